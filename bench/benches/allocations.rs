@@ -20,19 +20,20 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const KEY_COUNT: usize = 100_000;
 /// Operations per `run_on` call.
-const BATCH: usize = 500;
+const BATCH_SIZE: usize = 500;
 
 type Failure = Box<dyn std::error::Error>;
 
 fn main() -> Result<(), Failure> {
-    let Some(place) = std::env::args().skip(1).find(|argument| !argument.starts_with('-')) else {
+    let Some(directory) = std::env::args().skip(1).find(|argument| !argument.starts_with('-'))
+    else {
         println!("allocations: skipped because no directory was given");
         return Ok(());
     };
     println!("| backend | set, new key | set, again | get | get, no such key |");
     println!("| --- | ---: | ---: | ---: | ---: |");
     for backend in ["memory", "cache", "file", "lsm"] {
-        let data = std::path::Path::new(&place).join(format!("allocations-{backend}"));
+        let data = std::path::Path::new(&directory).join(format!("allocations-{backend}"));
         let engine = Engine::builder()
             .cores(1)
             .storage(backend)
@@ -61,17 +62,17 @@ fn main() -> Result<(), Failure> {
 /// Runs `operation` on each key and formats the mean allocation count and bytes per operation.
 fn measure(
     store: &Blocking,
-    kind: [u8; 4],
-    work: fn(&mut Shard, &[u8]) -> Result<(), Error>,
+    prefix: [u8; 4],
+    operation: fn(&mut Shard, &[u8]) -> Result<(), Error>,
 ) -> Result<String, Failure> {
     let region = Region::new(ALLOCATOR);
     let mut done = 0;
     while done < KEY_COUNT {
-        let end = (done + BATCH).min(KEY_COUNT);
+        let end = (done + BATCH_SIZE).min(KEY_COUNT);
         // The engine has one core with one shard, which owns every key.
         done = store.run_on("", move |shard| {
             for number in done..end {
-                match work(shard, &key_of(kind, number)) {
+                match operation(shard, &make_key(prefix, number)) {
                     Ok(()) => {}
                     // Backpressure: return so that the store can flush, then resume at this key.
                     Err(Error::Busy) => return Ok(number),
@@ -88,9 +89,9 @@ fn measure(
 }
 
 /// Builds a key without allocating.
-fn key_of(kind: [u8; 4], mut number: usize) -> [u8; 16] {
+fn make_key(prefix: [u8; 4], mut number: usize) -> [u8; 16] {
     let mut key = [b'0'; 16];
-    key[..4].copy_from_slice(&kind);
+    key[..4].copy_from_slice(&prefix);
     for digit in key[4..].iter_mut().rev() {
         *digit += u8::try_from(number % 10).expect("a decimal digit fits in a u8");
         number /= 10;

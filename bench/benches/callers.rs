@@ -25,7 +25,7 @@ use redis::Commands as _;
 const KEY_COUNT: u64 = 100_000;
 const VALUE: [u8; 64] = [7; 64];
 const ROUNDS: usize = 3;
-const TIME: Duration = Duration::from_millis(400);
+const DURATION: Duration = Duration::from_millis(400);
 const SHARED_BYTES: usize = 64 << 20;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -33,7 +33,7 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>
 type Caller = Box<dyn FnMut(&[u8], Op) -> Result<Option<Vec<u8>>> + Send>;
 /// Creates clients of one store.
 type Store = Box<dyn Fn() -> Result<Caller> + Sync>;
-type Part = fn() -> Result<()>;
+type Benchmark = fn() -> Result<()>;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Op {
@@ -44,10 +44,10 @@ enum Op {
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let has = |word: &str| arguments.iter().any(|it| it == word);
-    let parts: [(&str, Part); 4] =
+    let benchmarks: [(&str, Benchmark); 4] =
         [("threads", threads), ("tasks", tasks), ("core", on_core), ("large", large)];
-    let is_wanted = |name| has("--bench") && (arguments.len() == 1 || has(name));
-    parts.iter().filter(|(name, _)| is_wanted(name)).try_for_each(|(_, run)| run())
+    let is_selected = |name| has("--bench") && (arguments.len() == 1 || has(name));
+    benchmarks.iter().filter(|(name, _)| is_selected(name)).try_for_each(|(_, run)| run())
 }
 
 fn key(number: u64) -> [u8; 16] {
@@ -88,7 +88,7 @@ fn gridkv(engine: &Engine) -> Store {
     store(engine.handle().blocking(), |it, key| Ok(it.get(key)?), |it, key| Ok(it.set(key, VALUE)?))
 }
 
-fn peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>> {
+fn open_peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>> {
     const TABLE: redb::TableDefinition<'_, &[u8], &[u8]> = redb::TableDefinition::new("items");
     let dashmap = store(
         std::sync::Arc::new(dashmap::DashMap::<Vec<u8>, Vec<u8>>::new()),
@@ -113,9 +113,9 @@ fn peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>> {
         ),
         |db, key| Ok(db.begin_read()?.open_table(TABLE)?.get(key)?.map(|it| it.value().to_vec())),
         |db, key| {
-            let writing = db.begin_write()?;
-            writing.open_table(TABLE)?.insert(key, &VALUE[..])?;
-            Ok(writing.commit()?)
+            let transaction = db.begin_write()?;
+            transaction.open_table(TABLE)?.insert(key, &VALUE[..])?;
+            Ok(transaction.commit()?)
         },
     );
     let database = fjall::Database::builder(directory.join("fjall")).open()?;
@@ -125,7 +125,7 @@ fn peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>> {
         |it, key| Ok(it.0.insert(key, VALUE)?),
     );
     let mut peers = vec![("dashmap", dashmap), ("moka", moka), ("redb", redb), ("fjall", fjall)];
-    peers.extend(redis(&directory.join("socket")).map(|store| ("Redis", store)));
+    peers.extend(start_redis(&directory.join("socket")).map(|store| ("Redis", store)));
     for (_, store) in &peers {
         let mut call = store()?;
         (0..KEY_COUNT).try_for_each(|number| call(&key(number), Op::Set).map(drop))?;
@@ -133,7 +133,7 @@ fn peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>> {
     Ok(peers)
 }
 
-fn redis(socket: &std::path::Path) -> Option<Store> {
+fn start_redis(socket: &std::path::Path) -> Option<Store> {
     struct Server(Child, redis::Client);
     impl Drop for Server {
         fn drop(&mut self) {
@@ -157,7 +157,7 @@ fn redis(socket: &std::path::Path) -> Option<Store> {
 }
 
 /// Runs `round` once per round and prints a table row with the median of each column.
-fn row(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
+fn print_row(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
     let rounds = (0..ROUNDS).map(|_| round()).collect::<Result<Vec<_>>>()?;
     let median = |column: usize| {
         let mut samples: Vec<f64> = rounds.iter().map(|round| round[column]).collect();
@@ -168,27 +168,27 @@ fn row(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
     Ok(())
 }
 
-fn header(title: &str, columns: &[&str]) {
+fn print_header(title: &str, columns: &[&str]) {
     println!("\n| {title} | {} |\n|---|{}", columns.join(" | "), "---:|".repeat(columns.len()));
 }
 
 /// Prints two rows: one on an idle machine, and one with a busy loop pinned to each CPU.
-fn quiet_and_busy(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
-    row(name, &mut round)?;
-    let is_over = &AtomicBool::new(false);
+fn run_idle_and_busy(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
+    print_row(name, &mut round)?;
+    let stop = &AtomicBool::new(false);
     let allowed = rustix::thread::sched_getaffinity(None)?;
     std::thread::scope(|scope| {
         for cpu in (0..rustix::thread::CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)) {
             scope.spawn(move || {
-                let mut own = rustix::thread::CpuSet::new();
-                own.set(cpu);
-                rustix::thread::sched_setaffinity(None, &own)
+                let mut affinity = rustix::thread::CpuSet::new();
+                affinity.set(cpu);
+                rustix::thread::sched_setaffinity(None, &affinity)
                     .expect("the CPU is in the affinity mask");
-                while !black_box(is_over.load(Ordering::Relaxed)) {}
+                while !black_box(stop.load(Ordering::Relaxed)) {}
             });
         }
-        let result = row(&format!("{name}, busy"), round);
-        is_over.store(true, Ordering::Relaxed);
+        let result = print_row(&format!("{name}, busy"), round);
+        stop.store(true, Ordering::Relaxed);
         result
     })
 }
@@ -205,7 +205,7 @@ fn throughput(store: &Store, load: Load) -> Result<f64> {
     let started = Instant::now();
     let run = || -> Result<f64> {
         let (mut call, mut rng, mut count) = (store()?, Rng::new(), 0_u32);
-        while count % 64 != 0 || started.elapsed() < TIME {
+        while count % 64 != 0 || started.elapsed() < DURATION {
             let op = if rng.u8(..100) < load.write_percent { Op::Set } else { Op::Get };
             let value = black_box(call(&key(rng.u64(..load.key_count)), op)?);
             assert!(value.is_some() || op == Op::Set);
@@ -229,13 +229,15 @@ fn threads() -> Result<()> {
         ("`idle = park`", gridkv(&parked)),
         ("without `shared_reads`", gridkv(&without)),
     ];
-    stores.extend(peers(directory.path())?);
-    header("1,000 calls/s", &stores.iter().map(|it| it.0).collect::<Vec<_>>());
+    stores.extend(open_peers(directory.path())?);
+    print_header("1,000 calls/s", &stores.iter().map(|it| it.0).collect::<Vec<_>>());
     for (name, thread_count, write_percent) in
         [("1 thread reads", 1, 0), ("8 threads read", 8, 0), ("8 threads, 5 % writes", 8, 5)]
     {
         let load = Load { thread_count, write_percent, key_count: KEY_COUNT };
-        quiet_and_busy(name, || stores.iter().map(|(_, store)| throughput(store, load)).collect())?;
+        run_idle_and_busy(name, || {
+            stores.iter().map(|(_, store)| throughput(store, load)).collect()
+        })?;
     }
     Ok(())
 }
@@ -248,12 +250,12 @@ enum Call {
 }
 
 /// Records the latency of each call. Each sample includes one clock read.
-async fn task(mut call: Call, until: Instant) -> Result<Histogram<u32>> {
+async fn task(mut call: Call, deadline: Instant) -> Result<Histogram<u32>> {
     let (mut rng, mut latencies) = (Rng::new(), Histogram::new(2)?);
     loop {
         for _ in 0..16 {
             let (key, started) = (key(rng.u64(..KEY_COUNT)), Instant::now());
-            if started > until {
+            if started > deadline {
                 return Ok(latencies);
             }
             match &mut call {
@@ -270,21 +272,21 @@ async fn task(mut call: Call, until: Instant) -> Result<Histogram<u32>> {
 fn tasks() -> Result<()> {
     let engine = open(SHARED_BYTES, KEY_COUNT)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().build()?;
-    header("tokio tasks", &["1,000 calls/s", "p50, ns", "p99, ns"]);
+    print_header("tokio tasks", &["1,000 calls/s", "p50, ns", "p99, ns"]);
     let measure = |name: &str, count: usize, call: &dyn Fn() -> Result<Call>| {
-        quiet_and_busy(&format!("{name} from {count}"), || {
+        run_idle_and_busy(&format!("{name} from {count}"), || {
             let calls = (0..count).map(|_| call()).collect::<Result<Vec<_>>>()?;
-            let (started, mut all) = (Instant::now(), Histogram::<u32>::new(2)?);
-            let spawn = |call| runtime.spawn(task(call, started + TIME));
+            let (started, mut latencies) = (Instant::now(), Histogram::<u32>::new(2)?);
+            let spawn = |call| runtime.spawn(task(call, started + DURATION));
             for task in calls.into_iter().map(spawn).collect::<Vec<_>>() {
-                all += runtime.block_on(task)??;
+                latencies += runtime.block_on(task)??;
             }
-            let [p50, p99] = [0.5, 0.99].map(|it| all.value_at_quantile(it) as f64);
-            Ok(vec![all.len() as f64 / TIME.as_secs_f64() / 1e3, p50, p99])
+            let [p50, p99] = [0.5, 0.99].map(|it| latencies.value_at_quantile(it) as f64);
+            Ok(vec![latencies.len() as f64 / DURATION.as_secs_f64() / 1e3, p50, p99])
         })
     };
     let directory = tempfile::tempdir()?;
-    let peers = peers(directory.path())?;
+    let peers = open_peers(directory.path())?;
     for count in [1, 256] {
         measure("`get`", count, &|| Ok(Call::Get(engine.handle())))?;
         for (name, store) in &peers {
@@ -298,7 +300,7 @@ fn tasks() -> Result<()> {
 fn on_core() -> Result<()> {
     const COUNT: u32 = 1_000_000;
     let engines = [open(SHARED_BYTES, KEY_COUNT)?, open(0, KEY_COUNT)?];
-    header("on the core, ns", &["with `shared_reads`", "without"]);
+    print_header("on the core, ns", &["with `shared_reads`", "without"]);
     for (name, op) in [("get", Op::Get), ("set", Op::Set)] {
         let run = move |shard: &mut Shard| -> Result<f64> {
             let mut rng = Rng::new();
@@ -312,7 +314,7 @@ fn on_core() -> Result<()> {
             }
             Ok(started.elapsed().as_secs_f64() * 1e9 / f64::from(COUNT))
         };
-        quiet_and_busy(name, || {
+        run_idle_and_busy(name, || {
             engines.iter().map(|it| it.handle().blocking().run_on("", run)?).collect()
         })?;
     }
@@ -323,13 +325,13 @@ fn large() -> Result<()> {
     let key_count = 10_000_000;
     let (with, without) = (open(SHARED_BYTES, key_count)?, open(0, key_count)?);
     let hit_count = || with.handle().blocking().stats().map(|it| it.shared_read_count as f64);
-    header("10 M keys, 1,000 reads/s", &["with `shared_reads`", "without", "hits, %"]);
+    print_header("10 M keys, 1,000 reads/s", &["with `shared_reads`", "without", "hits, %"]);
     for thread_count in [1, 8] {
         let load = Load { thread_count, write_percent: 0, key_count };
-        quiet_and_busy(&format!("threads: {thread_count}"), || {
+        run_idle_and_busy(&format!("threads: {thread_count}"), || {
             let hits_before = hit_count()?;
             let shared = throughput(&gridkv(&with), load)?;
-            let read_count = shared * 1e3 * TIME.as_secs_f64();
+            let read_count = shared * 1e3 * DURATION.as_secs_f64();
             let percent = 100.0 * (hit_count()? - hits_before) / read_count;
             Ok(vec![shared, throughput(&gridkv(&without), load)?, percent])
         })?;

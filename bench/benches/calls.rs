@@ -26,7 +26,7 @@ const ROUNDS: usize = 5;
 /// Calls per variant and round.
 const CALLS: usize = 20_000;
 /// Reads per batch.
-const BATCH: usize = 16;
+const BATCH_SIZE: usize = 16;
 /// Number of calls after which a task on a core yields.
 const YIELD_EVERY: usize = 64;
 
@@ -41,7 +41,7 @@ fn main() -> Result<(), Failure> {
         (0..KEY_COUNT).map(|index| format!("key:{index:012}").into_bytes()).collect();
     let mut rows: Vec<(String, Vec<Latencies>)> = Vec::new();
     for _ in 0..ROUNDS {
-        let mut note = |name: String, mut latencies: Latencies| {
+        let mut record = |name: String, mut latencies: Latencies| {
             latencies.sort_unstable();
             match rows.iter_mut().find(|(known, _)| *known == name) {
                 Some((_, rounds)) => rounds.push(latencies),
@@ -54,11 +54,13 @@ fn main() -> Result<(), Failure> {
             ("spin:50us", Idle::Spin(Duration::from_micros(50))),
             ("poll", Idle::Poll),
         ] {
-            call_engine(idle, &keys, &mut |way, latencies| {
-                note(format!("{way} | {name}"), latencies);
+            measure_engine(idle, &keys, &mut |api, latencies| {
+                record(format!("{api} | {name}"), latencies);
             })?;
         }
-        call_others(&keys, &mut |name, latencies| note(format!("{name} | -"), latencies))?;
+        measure_other_stores(&keys, &mut |name, latencies| {
+            record(format!("{name} | -"), latencies)
+        })?;
     }
     let mut out = std::io::stdout().lock();
     writeln!(out, "| call | idle | p50 | p99 | p99.9 |\n| --- | --- | ---: | ---: | ---: |")?;
@@ -82,10 +84,10 @@ fn timed<T, E>(
     mut call: impl FnMut(&[u8]) -> Result<T, E>,
 ) -> Result<Latencies, E> {
     let mut latencies = Vec::with_capacity(CALLS);
-    for key in order(keys) {
+    for key in strided(keys) {
         let started = Instant::now();
         black_box(call(key)?);
-        latencies.push(nanos(started));
+        latencies.push(elapsed_ns(started));
     }
     Ok(latencies)
 }
@@ -99,54 +101,54 @@ fn infallible(mut call: impl FnMut(&[u8])) -> impl FnMut(&[u8]) -> Result<(), Er
 }
 
 /// Iterates over the keys with a large stride, so that consecutive keys are far apart.
-fn order(keys: &[Vec<u8>]) -> impl Iterator<Item = &Vec<u8>> {
+fn strided(keys: &[Vec<u8>]) -> impl Iterator<Item = &Vec<u8>> {
     (0..CALLS).map(|index| &keys[index * 7_919 % keys.len()])
 }
 
-fn nanos(started: Instant) -> u64 {
+fn elapsed_ns(started: Instant) -> u64 {
     u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
-fn call_engine(
+fn measure_engine(
     idle: Idle,
     keys: &[Vec<u8>],
-    note: &mut dyn FnMut(&str, Latencies),
+    record: &mut dyn FnMut(&str, Latencies),
 ) -> Result<(), Failure> {
     let engine = Engine::builder().storage("memory").cores(1).idle(idle).open()?;
     let (store, blocking) = (engine.handle(), engine.handle().blocking());
     keys.iter().try_for_each(|key| blocking.set(key, VALUE))?;
-    note("`Blocking::get`", timed(keys, |key| blocking.get(key))?);
-    note("`Blocking::set`", timed(keys, |key| blocking.set(key, VALUE))?);
+    record("`Blocking::get`", timed(keys, |key| blocking.get(key))?);
+    record("`Blocking::set`", timed(keys, |key| blocking.set(key, VALUE))?);
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let awaited = runtime.block_on(async {
         let mut latencies = Vec::with_capacity(CALLS);
-        for key in order(keys) {
+        for key in strided(keys) {
             let started = Instant::now();
             black_box(store.get(key).await?);
-            latencies.push(nanos(started));
+            latencies.push(elapsed_ns(started));
         }
         Ok::<_, Error>(latencies)
     })?;
-    note("`Handle::get`, from tokio", awaited);
-    let batches: Vec<Vec<u8>> = order(keys).cloned().collect();
-    let mut latencies = Vec::with_capacity(CALLS / BATCH);
-    for batch in batches.chunks_exact(BATCH) {
+    record("`Handle::get`, from tokio", awaited);
+    let batches: Vec<Vec<u8>> = strided(keys).cloned().collect();
+    let mut latencies = Vec::with_capacity(CALLS / BATCH_SIZE);
+    for batch in batches.chunks_exact(BATCH_SIZE) {
         let started = Instant::now();
         black_box(batch.iter().fold(store.batch(), |it, key| it.get(&key[..])).run_blocking());
-        latencies.push(nanos(started));
+        latencies.push(elapsed_ns(started));
     }
-    note("`Batch` of 16 reads", latencies);
+    record("`Batch` of 16 reads", latencies);
     if idle == Idle::Auto {
-        let own: Vec<Vec<u8>> = keys.to_vec();
+        let owned_keys: Vec<Vec<u8>> = keys.to_vec();
         let task = |local: gridkv::Local| async move {
             let (mut reads, mut writes) = (Vec::with_capacity(CALLS), Vec::with_capacity(CALLS));
-            for (index, key) in order(&own).enumerate() {
+            for (index, key) in strided(&owned_keys).enumerate() {
                 let started = Instant::now();
                 black_box(local.get(key).await?);
-                reads.push(nanos(started));
+                reads.push(elapsed_ns(started));
                 let started = Instant::now();
                 local.set(key, VALUE).await?;
-                writes.push(nanos(started));
+                writes.push(elapsed_ns(started));
                 if index % YIELD_EVERY == 0 {
                     local.yield_now().await;
                 }
@@ -154,23 +156,26 @@ fn call_engine(
             Ok::<_, Error>((reads, writes))
         };
         let (reads, writes) = runtime.block_on(async { store.spawn_on("", task).await?.await? })?;
-        note("`Local::get`, on the core", reads);
-        note("`Local::set`, on the core", writes);
+        record("`Local::get`, on the core", reads);
+        record("`Local::set`, on the core", writes);
     }
     engine.shutdown()?;
-    if idle == Idle::Auto { call_own_core(keys, note) } else { Ok(()) }
+    if idle == Idle::Auto { measure_local_core(keys, record) } else { Ok(()) }
 }
 
 /// Measures calls made by the thread that drives the core.
-fn call_own_core(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Result<(), Failure> {
+fn measure_local_core(
+    keys: &[Vec<u8>],
+    record: &mut dyn FnMut(&str, Latencies),
+) -> Result<(), Failure> {
     let mut core = Engine::builder().storage("memory").cores(1).open_local()?;
     let local = core.local().clone();
     let set = |key: &[u8]| local.with(key, |shard| shard.set(key, &VALUE))?;
     keys.iter().try_for_each(|key| set(key))?;
     let get = |key: &[u8]| local.with(key, |shard| shard.get(key).map(|it| it.map(Vec::from)))?;
-    note("`LocalCore`: get", timed(keys, get)?);
-    note("`LocalCore`: set", timed(keys, set)?);
-    note("`LocalCore::poll`, idle", timed(keys, |_| core.poll().map(drop))?);
+    record("`LocalCore`: get", timed(keys, get)?);
+    record("`LocalCore`: set", timed(keys, set)?);
+    record("`LocalCore::poll`, idle", timed(keys, |_| core.poll().map(drop))?);
     drop(local);
     core.shutdown()?;
     Ok(())
@@ -178,34 +183,37 @@ fn call_own_core(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Res
 
 /// Measures stores that run in the caller's thread. They have no dedicated core and do not order
 /// the calls of different threads.
-fn call_others(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Result<(), Failure> {
+fn measure_other_stores(
+    keys: &[Vec<u8>],
+    record: &mut dyn FnMut(&str, Latencies),
+) -> Result<(), Failure> {
     let map = DashMap::new();
     keys.iter().for_each(|key| drop(map.insert(key.clone(), VALUE.to_vec())));
     let get = |key: &[u8]| drop(black_box(map.get(key).map(|value| value.clone())));
-    note("dashmap: get", timed(keys, infallible(get))?);
+    record("dashmap: get", timed(keys, infallible(get))?);
     let set = |key: &[u8]| drop(map.insert(key.to_vec(), VALUE.to_vec()));
-    note("dashmap: set", timed(keys, infallible(set))?);
+    record("dashmap: set", timed(keys, infallible(set))?);
 
     let cache = moka::sync::Cache::new(10 * KEY_COUNT as u64);
     keys.iter().for_each(|key| cache.insert(key.clone(), VALUE.to_vec()));
     let get = |key: &[u8]| drop(black_box(cache.get(key)));
-    note("moka: get", timed(keys, infallible(get))?);
+    record("moka: get", timed(keys, infallible(get))?);
     let set = |key: &[u8]| cache.insert(key.to_vec(), VALUE.to_vec());
-    note("moka: set", timed(keys, infallible(set))?);
+    record("moka: set", timed(keys, infallible(set))?);
 
     let table: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("items");
     let database = redb::Builder::new().create_with_backend(InMemoryBackend::new())?;
-    let writing = database.begin_write()?;
+    let transaction = database.begin_write()?;
     {
-        let mut items = writing.open_table(table)?;
+        let mut items = transaction.open_table(table)?;
         for key in keys {
             items.insert(&key[..], &VALUE[..])?;
         }
     }
-    writing.commit()?;
+    transaction.commit()?;
     let items = database.begin_read()?.open_table(table)?;
     let get = |key: &[u8]| items.get(key).map(|value| value.map(|it| it.value().to_vec()));
-    note("redb, in memory: get", timed(keys, get)?);
+    record("redb, in memory: get", timed(keys, get)?);
 
     let directory = tempfile::tempdir()?;
     let database = Database::builder(directory.path()).open()?;
@@ -213,7 +221,7 @@ fn call_others(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Resul
     for key in keys {
         items.insert(&key[..], VALUE)?;
     }
-    note("fjall, not synced: get", timed(keys, |key| items.get(key))?);
-    note("fjall, not synced: set", timed(keys, |key| items.insert(key, VALUE))?);
+    record("fjall, not synced: get", timed(keys, |key| items.get(key))?);
+    record("fjall, not synced: set", timed(keys, |key| items.insert(key, VALUE))?);
     Ok(())
 }

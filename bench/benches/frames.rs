@@ -24,17 +24,18 @@ use std::hint::black_box;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 use gridkv::{Mutation, NodeId, Timestamp, Version};
 use gridkv_cluster::mutation;
-use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Kind, Seal};
+use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
 
 const BODY_BYTES: [usize; 3] = [64, 1 << 10, 64 << 10];
-const SEALS: [(&str, Seal); 2] = [("checksum", Seal::Checksum), ("key", Seal::Key([7; 32]))];
+const SEALS: [(&str, Integrity); 2] =
+    [("checksum", Integrity::Checksum), ("key", Integrity::Mac([7; 32]))];
 const WALL_MS: u64 = 1_700_000_000_000;
 
 /// Total size of the frames in one simulated socket read, in bytes.
-const ARRIVAL_BYTES: usize = 64 << 10;
+const READ_BYTES: usize = 64 << 10;
 
 fn main() {
-    let mut criterion = common::brief();
+    let mut criterion = common::short_runs();
     write(&mut criterion);
     read(&mut criterion);
     archives(&mut criterion);
@@ -47,7 +48,7 @@ fn write(criterion: &mut Criterion) {
         for bytes in BODY_BYTES {
             let body = vec![7; bytes];
             let mut writer = FrameWriter::default();
-            writer.set_seal(seal);
+            writer.set_integrity(seal);
             let mut out = Vec::with_capacity(2 * bytes);
             group.throughput(Throughput::Bytes(bytes as u64));
             group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
@@ -66,31 +67,31 @@ fn read(criterion: &mut Criterion) {
     for (name, seal) in SEALS {
         let mut group = criterion.benchmark_group(format!("frames/read/{name}"));
         for bytes in BODY_BYTES {
-            let count = (ARRIVAL_BYTES / bytes).min(64);
+            let count = (READ_BYTES / bytes).min(64);
             let body = vec![7; bytes];
             let (mut writer, mut reader) = (FrameWriter::default(), FrameReader::default());
-            writer.set_seal(seal);
-            reader.admit(seal);
+            writer.set_integrity(seal);
+            reader.set_authenticated(seal);
             group.throughput(Throughput::Bytes((bytes * count) as u64));
             group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
                 // Frame counters must keep increasing, so the input is regenerated for each
                 // iteration.
-                let arrival = || {
+                let setup = || {
                     let mut out = Vec::new();
                     for _ in 0..count {
                         writer.write(Kind::Messages, WALL_MS, &body, &mut out);
                     }
                     out
                 };
-                let take = |bytes: Vec<u8>| take_all(&mut reader, &bytes, count);
-                bencher.iter_batched(arrival, take, BatchSize::PerIteration);
+                let parse = |bytes: Vec<u8>| parse_frames(&mut reader, &bytes, count);
+                bencher.iter_batched(setup, parse, BatchSize::PerIteration);
             });
         }
         group.finish();
     }
 }
 
-fn take_all(reader: &mut FrameReader, bytes: &[u8], count: usize) {
+fn parse_frames(reader: &mut FrameReader, bytes: &[u8], count: usize) {
     reader.push(bytes);
     for _ in 0..count {
         let frame = reader.next_frame().expect("the frames are valid");

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant as Clock};
 
 use criterion::{BenchmarkId, Criterion, Throughput};
 use gridkv::storage::disk::{Faults, IoPort, SharedSpace, SimulatedDisk, probe};
-use gridkv::storage::file::{FileStorage, Setup};
+use gridkv::storage::file::{FileOptions, FileStorage};
 use gridkv::storage::{DiskOptions, Durability, Error, Options, Storage};
 use gridkv_cluster::{Instant, Mutation, NodeId, Timestamp, Version, WallTime};
 
@@ -39,7 +39,7 @@ const SEGMENT_BYTES: u32 = 16 << 20;
 const CACHE_BYTES: u64 = 16 << 20;
 
 fn main() {
-    let mut criterion = common::brief();
+    let mut criterion = common::short_runs();
     measure(&mut criterion, "simulated", simulated());
     if let Some(directory) = std::env::var_os("GRIDKV_BENCH_DIR") {
         let directory = tempfile::tempdir_in(directory).expect("GRIDKV_BENCH_DIR is writable");
@@ -86,7 +86,7 @@ impl Shard {
         loop {
             match self.store.apply(token, black_box(&mutation), NOW) {
                 Ok(_) => return,
-                Err(Error::Busy(_)) => self.turn(),
+                Err(Error::Busy(_)) => self.tick(),
                 Err(error) => panic!("{error}"),
             }
         }
@@ -95,13 +95,13 @@ impl Shard {
     fn commit(&mut self) {
         let position = self.store.appended();
         while self.store.durable() < position {
-            self.turn();
+            self.tick();
         }
     }
 
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         let nanos = u64::try_from(self.opened_at.elapsed().as_nanos()).expect("a short run");
-        self.store.turn(Instant::from_nanos(nanos));
+        self.store.tick(Instant::from_nanos(nanos));
         while self.store.poll_ready().is_some() {}
         assert!(!self.store.has_failed(), "the store has not failed");
         if let Some(io) = &self.io
@@ -113,7 +113,7 @@ impl Shard {
 }
 
 fn simulated() -> Shard {
-    let setup = Setup {
+    let setup = FileOptions {
         cache_bytes_max: CACHE_BYTES,
         durability: Durability::Commit,
         segment_bytes: SEGMENT_BYTES,

@@ -27,7 +27,7 @@ const WARM_UP: usize = 1_000_000;
 const CACHE_BYTES: u64 = 16 << 20;
 const VALUE: [u8; 64] = [7; 64];
 const NOW: WallTime = WallTime::from_millis(1_700_000_000_000);
-const BATCH: usize = 200;
+const PIPELINE_DEPTH: usize = 200;
 
 struct Pattern {
     name: &'static str,
@@ -39,16 +39,16 @@ struct Pattern {
 /// frequent.
 fn zipfian(exponent: f64) -> impl FnMut() -> u64 {
     let weights = (1..=KEY_COUNT).map(|rank| (rank as f64).powf(-exponent));
-    let sums: Vec<f64> = weights
+    let cumulative: Vec<f64> = weights
         .scan(0.0, |sum, weight| {
             *sum += weight;
             Some(*sum)
         })
         .collect();
-    let (total, mut rng) = (sums[KEY_COUNT - 1], Rng::with_seed(7));
+    let (total, mut rng) = (cumulative[KEY_COUNT - 1], Rng::with_seed(7));
     move || {
-        let at = rng.f64() * total;
-        sums.partition_point(|sum| *sum < at) as u64
+        let sample = rng.f64() * total;
+        cumulative.partition_point(|sum| *sum < sample) as u64
     }
 }
 
@@ -80,7 +80,7 @@ fn patterns() -> Vec<Pattern> {
     ]
 }
 
-fn key_of(number: u64) -> [u8; 16] {
+fn make_key(number: u64) -> [u8; 16] {
     let text = format!("key:{number:012}");
     text.into_bytes().try_into().expect("twelve digits")
 }
@@ -150,7 +150,7 @@ impl Redis {
     }
 }
 
-fn share(hit_count: usize) -> f64 {
+fn hit_percent(hit_count: usize) -> f64 {
     100.0 * hit_count as f64 / (REQUEST_COUNT - WARM_UP) as f64
 }
 
@@ -158,10 +158,10 @@ fn main() -> RedisResult<()> {
     let port = std::env::args().skip(1).find_map(|argument| argument.parse::<u16>().ok());
     println!("| requests | gridkv | moka | Redis | entries |\n|---|---|---|---|---|");
     for Pattern { name, mut key } in patterns() {
-        let keys: Vec<[u8; 16]> = (0..REQUEST_COUNT).map(|number| key_of(key(number))).collect();
+        let keys: Vec<[u8; 16]> = (0..REQUEST_COUNT).map(|number| make_key(key(number))).collect();
         let mut cache = Cache::new();
         let hits = keys.iter().map(|key| cache.request(key)).skip(WARM_UP);
-        let own = hits.filter(|is_hit| *is_hit).count();
+        let gridkv_hits = hits.filter(|is_hit| *is_hit).count();
         let entry_count = cache.store.stats().key_count;
 
         let moka = moka::sync::Cache::new(entry_count);
@@ -172,19 +172,23 @@ fn main() -> RedisResult<()> {
             }
             is_hit
         });
-        let others = hits.skip(WARM_UP).filter(|is_hit| *is_hit).count();
+        let moka_hits = hits.skip(WARM_UP).filter(|is_hit| *is_hit).count();
 
         let redis = port.map(|port| -> RedisResult<f64> {
             let mut redis = Redis::connect(port)?;
             let mut hit_count = 0;
-            for (number, keys) in keys.chunks(BATCH).enumerate() {
+            for (number, keys) in keys.chunks(PIPELINE_DEPTH).enumerate() {
                 let hits = redis.request(keys)?;
-                hit_count += if number * BATCH < WARM_UP { 0 } else { hits };
+                hit_count += if number * PIPELINE_DEPTH < WARM_UP { 0 } else { hits };
             }
-            Ok(share(hit_count))
+            Ok(hit_percent(hit_count))
         });
         let redis = redis.transpose()?.map_or_else(|| "-".to_owned(), |it| format!("{it:.1}"));
-        println!("| {name} | {:.1} | {:.1} | {redis} | {entry_count} |", share(own), share(others));
+        println!(
+            "| {name} | {:.1} | {:.1} | {redis} | {entry_count} |",
+            hit_percent(gridkv_hits),
+            hit_percent(moka_hits)
+        );
     }
     Ok(())
 }

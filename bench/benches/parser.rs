@@ -25,7 +25,7 @@ const VALUE_BYTES: [usize; 2] = [64, 1 << 10];
 const KEY: &[u8] = b"key:000000000001";
 
 fn main() {
-    let mut criterion = common::brief();
+    let mut criterion = common::short_runs();
     requests(&mut criterion, "get", &[b"GET", KEY]);
     for bytes in VALUE_BYTES {
         let value = vec![b'7'; bytes];

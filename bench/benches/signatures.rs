@@ -22,7 +22,8 @@ use std::hint::black_box;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 use gridkv::WallTime;
 use gridkv_cluster::identity::{
-    Arrival, Certificate, DatagramSeal, Handshake, Hello, Identity, Local, Security, Step, Trust,
+    Arrival, Certificate, Credentials, DatagramAuth, Handshake, Hello, Identity, Security, Step,
+    Trust,
 };
 
 const WALL_MS: u64 = 1_700_000_000_000;
@@ -34,7 +35,7 @@ const PAYLOAD_BYTES: [usize; 2] = [64, 1_200];
 const TARGET: u16 = 3;
 
 fn main() {
-    let mut criterion = common::brief();
+    let mut criterion = common::short_runs();
     handshakes(&mut criterion);
     datagrams(&mut criterion);
     criterion.final_summary();
@@ -45,9 +46,9 @@ fn identity(seed: u8) -> Identity {
 }
 
 /// Returns a pair of mutually trusting nodes for each security mode.
-fn pairs() -> [(&'static str, [Local; 2]); 3] {
+fn node_pairs() -> [(&'static str, [Credentials; 2]); 3] {
     let nodes = |security: &dyn Fn(u8) -> Security| {
-        [1, 2].map(|seed| Local {
+        [1, 2].map(|seed| Credentials {
             identity: identity(seed),
             security: security(seed),
             cluster: CLUSTER.to_owned(),
@@ -67,61 +68,62 @@ fn pairs() -> [(&'static str, [Local; 2]); 3] {
 
 fn hello() -> Hello {
     let address = ([10, 0, 0, 1], 7_000).into();
-    Hello { address, store: 1, epoch: 2, run: WALL_MS, cluster_id: 1 }
+    Hello { address, store: 1, epoch: 2, started_ms: WALL_MS, cluster_id: 1 }
 }
 
 fn handshakes(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("signatures/handshake");
     group.throughput(Throughput::Elements(1));
-    for (name, [initiator, responder]) in pairs() {
-        group.bench_function(name, |bencher| bencher.iter(|| shake(&initiator, &responder)));
+    for (name, [initiator, responder]) in node_pairs() {
+        group
+            .bench_function(name, |bencher| bencher.iter(|| run_handshake(&initiator, &responder)));
     }
     group.finish();
 }
 
 /// Runs both ends of a handshake.
-fn shake(initiator: &Local, responder: &Local) {
-    let (mut asking, first) = Handshake::initiate(initiator, hello(), [11; 32], TARGET);
-    let mut answering = Handshake::respond(responder, hello(), [22; 32], TARGET);
-    let Ok(Step::Send(second)) = answering.on_message(responder, &first) else {
+fn run_handshake(initiator: &Credentials, responder: &Credentials) {
+    let (mut client, first) = Handshake::initiate(initiator, hello(), [11; 32], TARGET);
+    let mut server = Handshake::respond(responder, hello(), [22; 32], TARGET);
+    let Ok(Step::Send(second)) = server.on_message(responder, &first) else {
         panic!("the responder did not reply to the first message")
     };
-    let Ok(Step::Finished { send: Some(third), peer }) = asking.on_message(initiator, &second)
+    let Ok(Step::Finished { send: Some(third), peer }) = client.on_message(initiator, &second)
     else {
         panic!("the initiator did not finish the handshake")
     };
-    let Ok(Step::Finished { peer: other, .. }) = answering.on_message(responder, &third) else {
+    let Ok(Step::Finished { peer: other, .. }) = server.on_message(responder, &third) else {
         panic!("the responder did not finish the handshake")
     };
     black_box((peer, other));
 }
 
 fn datagrams(criterion: &mut Criterion) {
-    for (name, nodes) in pairs() {
+    for (name, nodes) in node_pairs() {
         seal(criterion, name, &nodes[0]);
         open(criterion, name, &nodes);
     }
 }
 
-fn seal(criterion: &mut Criterion, name: &str, sender: &Local) {
+fn seal(criterion: &mut Criterion, name: &str, sender: &Credentials) {
     let mut group = criterion.benchmark_group(format!("signatures/datagram/seal/{name}"));
     for bytes in PAYLOAD_BYTES {
         let payload = vec![7; bytes];
-        let mut sealing = DatagramSeal::new(WALL_MS);
+        let mut sealer = DatagramAuth::new(WALL_MS);
         group.throughput(Throughput::Bytes(bytes as u64));
         group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
             let wall = WallTime::from_millis(WALL_MS);
-            bencher.iter(|| sealing.seal(sender, wall, black_box(&payload)));
+            bencher.iter(|| sealer.seal(sender, wall, black_box(&payload)));
         });
     }
     group.finish();
 }
 
-fn open(criterion: &mut Criterion, name: &str, [sender, receiver]: &[Local; 2]) {
+fn open(criterion: &mut Criterion, name: &str, [sender, receiver]: &[Credentials; 2]) {
     let mut group = criterion.benchmark_group(format!("signatures/datagram/open/{name}"));
     for bytes in PAYLOAD_BYTES {
         let payload = vec![7; bytes];
-        let (mut sealing, mut opening) = (DatagramSeal::new(WALL_MS), DatagramSeal::new(WALL_MS));
+        let (mut sealer, mut opener) = (DatagramAuth::new(WALL_MS), DatagramAuth::new(WALL_MS));
         let mut wall_ms = WALL_MS;
         let from = ([127, 0, 0, 1], 7_000).into();
         group.throughput(Throughput::Bytes(bytes as u64));
@@ -129,13 +131,13 @@ fn open(criterion: &mut Criterion, name: &str, [sender, receiver]: &[Local; 2]) 
             let arrival = || {
                 wall_ms += DATAGRAM_INTERVAL_MS;
                 let wall = WallTime::from_millis(wall_ms);
-                (Arrival { wall, from }, sealing.seal(sender, wall, &payload))
+                (Arrival { wall, from }, sealer.seal(sender, wall, &payload))
             };
-            let take = |(arrival, bytes): (Arrival, Vec<u8>)| {
-                let opened = opening.open(receiver, arrival, &bytes);
+            let verify = |(arrival, bytes): (Arrival, Vec<u8>)| {
+                let opened = opener.open(receiver, arrival, &bytes);
                 black_box(opened.expect("the sender is trusted"));
             };
-            bencher.iter_batched(arrival, take, BatchSize::SmallInput);
+            bencher.iter_batched(arrival, verify, BatchSize::SmallInput);
         });
     }
     group.finish();

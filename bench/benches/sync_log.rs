@@ -32,7 +32,7 @@ const LOG_BYTES: usize = 16 << 20;
 const VALUE_BYTES: [usize; 2] = [64, 1 << 10];
 
 fn main() {
-    let mut criterion = common::brief();
+    let mut criterion = common::short_runs();
     append(&mut criterion);
     append_and_read(&mut criterion);
     append_while_read(&mut criterion);
@@ -65,14 +65,14 @@ fn append_and_read(criterion: &mut Criterion) {
     for bytes in VALUE_BYTES {
         let entry = archive(bytes);
         let (mut log, reader) = sync_log(LOG_BYTES);
-        let mut into = mutation::encode(&mutation::access(&entry).expect("the archive is valid"));
+        let mut buffer = mutation::encode(&mutation::access(&entry).expect("the archive is valid"));
         group.throughput(Throughput::Bytes(entry.len() as u64));
         group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
             bencher.iter(|| {
                 let sequence = log.push(black_box(&entry));
-                let read = reader.read(sequence, &mut into);
+                let read = reader.read(sequence, &mut buffer);
                 assert!(matches!(read, Read::Entry { .. }));
-                black_box(&into);
+                black_box(&buffer);
             });
         });
     }
@@ -84,15 +84,15 @@ fn append_while_read(criterion: &mut Criterion) {
     for bytes in VALUE_BYTES {
         let entry = archive(bytes);
         let (mut log, reader) = sync_log(LOG_BYTES);
-        let is_over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         group.throughput(Throughput::Bytes(entry.len() as u64));
         thread::scope(|scope| {
-            let following = scope.spawn(|| follow(&reader, &is_over));
+            let follower = scope.spawn(|| follow(&reader, &stop));
             group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
                 bencher.iter(|| log.push(black_box(&entry)));
             });
-            is_over.store(true, Ordering::Relaxed);
-            let read_count = following.join().expect("a reader does not panic");
+            stop.store(true, Ordering::Relaxed);
+            let read_count = follower.join().expect("a reader does not panic");
             assert!(read_count > 0, "the reader read no entries");
         });
     }
@@ -100,18 +100,18 @@ fn append_while_read(criterion: &mut Criterion) {
 }
 
 /// Reads entries until `stop` is set, and returns how many were read.
-fn follow(reader: &SyncReader, is_over: &AtomicBool) -> u64 {
+fn follow(reader: &SyncReader, stop: &AtomicBool) -> u64 {
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
-    let mut into = mutation::encode(&Mutation::new(b"", None, version));
-    let (mut at, mut count) = (Sequence::FIRST, 0);
-    while !is_over.load(Ordering::Relaxed) {
-        match reader.read(at, &mut into) {
+    let mut buffer = mutation::encode(&Mutation::new(b"", None, version));
+    let (mut sequence, mut count) = (Sequence::FIRST, 0);
+    while !stop.load(Ordering::Relaxed) {
+        match reader.read(sequence, &mut buffer) {
             Read::Entry { next, .. } => {
-                black_box(&into);
+                black_box(&buffer);
                 count += 1;
-                at = next;
+                sequence = next;
             }
-            Read::Overrun { oldest } => at = oldest,
+            Read::Overrun { oldest } => sequence = oldest,
             Read::End => std::hint::spin_loop(),
         }
     }

@@ -28,7 +28,7 @@ use hashbrown::HashTable;
 const KEY_COUNT: u64 = 1_000_000;
 const GET_COUNT: usize = 4_000_000;
 const ROUNDS: usize = 5;
-const BATCH: usize = 16;
+const BATCH_SIZE: usize = 16;
 /// Arguments that select the key set when the benchmark runs itself as a child process.
 const UNTAGGED: &str = "untagged";
 const TAGGED: &str = "tagged";
@@ -80,10 +80,10 @@ fn found(lookup: Lookup<'_>) -> Option<Record<'_>> {
 /// Times `run` and returns nanoseconds per GET.
 fn time(run: impl FnOnce() -> usize) -> f64 {
     let started = Instant::now();
-    let seen = run();
-    let took = started.elapsed();
-    assert_eq!(black_box(seen), GET_COUNT * 7, "every key is found");
-    took.as_secs_f64() * 1e9 / GET_COUNT as f64
+    let checksum = run();
+    let elapsed = started.elapsed();
+    assert_eq!(black_box(checksum), GET_COUNT * 7, "every key is found");
+    elapsed.as_secs_f64() * 1e9 / GET_COUNT as f64
 }
 
 fn insert(store: &mut dyn Storage, key: &Key) {
@@ -114,7 +114,7 @@ fn tagged_key(index: u64) -> Key {
 
 /// Fills a store, reads from it, and prints the timings. This runs in a separate process because
 /// earlier allocations affect memory placement, which can change the timings by 50%.
-fn measure_filled(key_of: fn(u64) -> Key) {
+fn measure_key_set(key_of: fn(u64) -> Key) {
     let mut store = common::open("memory", &common::options());
     let started = Instant::now();
     (0..TAGGED_KEY_COUNT).for_each(|index| insert(&mut *store, &key_of(index)));
@@ -128,7 +128,7 @@ fn measure_filled(key_of: fn(u64) -> Key) {
     println!("{insert_ns} {bytes_per_key} {get_ns}");
 }
 
-fn measured(name: &str) -> [f64; 3] {
+fn measure_in_child(name: &str) -> [f64; 3] {
     let program = std::env::current_exe().expect("the path of the current executable is available");
     let output = Command::new(program).arg(name).output().expect("the child process starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -138,11 +138,11 @@ fn measured(name: &str) -> [f64; 3] {
     values.try_into().expect("the child prints three numbers")
 }
 
-fn compare_tagged_with_others() {
+fn compare_tagged_with_untagged() {
     println!("{TAGGED_KEY_COUNT} untagged keys vs. as many with one tag; ns per insertion or GET");
     println!("{:>12} {:>12} {:>12} {:>14}", "", "no tag", "one tag", "tag / none");
     for _ in 0..ROUNDS {
-        let (none, tag) = (measured(UNTAGGED), measured(TAGGED));
+        let (none, tag) = (measure_in_child(UNTAGGED), measure_in_child(TAGGED));
         for ((what, none), tag) in ["insert", "bytes/key", "get"].iter().zip(none).zip(tag) {
             println!("{what:>12} {none:>12.1} {tag:>12.1} {:>14.2}", tag / none);
         }
@@ -151,22 +151,22 @@ fn compare_tagged_with_others() {
 
 fn main() {
     match std::env::args().nth(1).as_deref() {
-        Some(UNTAGGED) => measure_filled(untagged_key),
-        Some(TAGGED) => measure_filled(tagged_key),
+        Some(UNTAGGED) => measure_key_set(untagged_key),
+        Some(TAGGED) => measure_key_set(tagged_key),
         _ => {
             compare_with_baseline();
-            compare_tagged_with_others();
+            compare_tagged_with_untagged();
         }
     }
 }
 
 fn compare_with_baseline() {
     let mut table = common::open("memory", &common::options());
-    let mut plain = Baseline { directory: (0..2_048).map(|_| HashTable::new()).collect() };
+    let mut baseline = Baseline { directory: (0..2_048).map(|_| HashTable::new()).collect() };
     for index in 0..KEY_COUNT {
         let key = key(index);
         insert(&mut *table, &key);
-        plain.insert(&key);
+        baseline.insert(&key);
     }
     let mut rng = fastrand::Rng::with_seed(5);
     let keys: Vec<Key> = (0..GET_COUNT).map(|_| key(rng.u64(0..KEY_COUNT))).collect();
@@ -174,18 +174,18 @@ fn compare_with_baseline() {
     println!("{KEY_COUNT} keys, {GET_COUNT} GETs per round, ns per GET");
     println!("{:>12} {:>12} {:>12} {:>14}", "baseline", "table", "table of 16", "base / table");
     for _ in 0..ROUNDS {
-        let baseline_ns = time(|| keys.iter().filter_map(|key| plain.get(key)).map(touch).sum());
+        let baseline_ns = time(|| keys.iter().filter_map(|key| baseline.get(key)).map(touch).sum());
         let single_ns = time_gets(&mut *table, &keys);
         let batched_ns = time(|| {
-            let mut seen = 0;
-            for batch in keys.chunks_exact(BATCH) {
-                let tokens: [Token; BATCH] = std::array::from_fn(|at| token_of(&batch[at]));
+            let mut checksum = 0;
+            for batch in keys.chunks_exact(BATCH_SIZE) {
+                let tokens: [Token; BATCH_SIZE] = std::array::from_fn(|at| token_of(&batch[at]));
                 table.prefetch(&tokens);
                 for (key, token) in batch.iter().zip(tokens) {
-                    seen += found(table.get(token, key, NOW)).map_or(0, |it| touch(it.value));
+                    checksum += found(table.get(token, key, NOW)).map_or(0, |it| touch(it.value));
                 }
             }
-            seen
+            checksum
         });
         let ratio = baseline_ns / single_ns;
         println!("{baseline_ns:>12.1} {single_ns:>12.1} {batched_ns:>12.1} {ratio:>14.2}");

@@ -12,13 +12,13 @@ use std::time::Instant;
 
 use crate::drivers::{self, Preparation};
 use crate::options::{MeasureOptions, ServerOptions, TargetName};
-use crate::proc::ServerProcess;
-use crate::report::{Rival, RunMetrics};
+use crate::proc::ProcessSet;
+use crate::report::{NoisyNeighbor, RunMetrics};
 use crate::rounds::Measure;
-use crate::server::{Running, Side, Values};
+use crate::server::{Bindings, Deployment, RunningServers};
 use crate::sweep::knob;
 use crate::workload::Workload;
-use crate::{interrupt, live, text};
+use crate::{error_text, interrupt, live};
 
 /// Limits on the servers kept between rounds: the total size of their keys and values, and their
 /// number.
@@ -27,42 +27,42 @@ const SERVER_COUNT_MAX: usize = 16;
 
 /// An idle contender's server is reported if it uses more than this fraction of a CPU during a
 /// measurement.
-const RIVAL_CPUS_MAX: f64 = 0.1;
+const IDLE_CPUS_MAX: f64 = 0.1;
 
 /// A target and the load to apply to it.
 #[derive(Clone, Debug)]
 pub(crate) struct Contender {
     /// The name given by the user, if any.
     pub(crate) name: Option<String>,
-    pub(crate) side: Side,
+    pub(crate) deployment: Deployment,
     /// Contenders in the same group share servers whose commands and keys are identical.
     pub(crate) group: usize,
     /// The values of the swept parameters.
-    pub(crate) knobs: Values,
+    pub(crate) params: Bindings,
     pub(crate) measure: MeasureOptions,
 }
 
 /// What is known about a contender's target after its first preparation.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Entry {
+pub(crate) struct TargetState {
     pub(crate) target: String,
     pub(crate) preparation: Preparation,
     /// The server's processes, if they were started externally.
-    process: Option<ServerProcess>,
+    process: Option<ProcessSet>,
     run_count: u32,
 }
 
 struct Slot {
     contender: Contender,
     workload: Workload,
-    state: Option<Entry>,
+    state: Option<TargetState>,
 }
 
 /// A set of servers shared by one or more contenders.
-struct Servers {
+struct ServerSet {
     group: usize,
     /// The parameter values that appear in the server commands.
-    values: Values,
+    values: Bindings,
     /// The workload whose keys are loaded. It is fixed for servers that the benchmark started; for
     /// external servers it is the most recent one.
     workload: Workload,
@@ -70,18 +70,18 @@ struct Servers {
     /// the address.
     loaded: Vec<TargetName>,
     /// True if the benchmark started these servers.
-    is_started: bool,
-    running: Running,
+    is_managed: bool,
+    running: RunningServers,
 }
 
-pub(crate) struct Arena {
+pub(crate) struct Testbed {
     slots: Vec<Slot>,
     options: ServerOptions,
     /// Ordered from least to most recently used.
-    servers: Vec<Servers>,
+    servers: Vec<ServerSet>,
 }
 
-impl Arena {
+impl Testbed {
     pub(crate) fn new(options: &ServerOptions) -> Self {
         Self { slots: Vec::new(), options: options.clone(), servers: Vec::new() }
     }
@@ -89,8 +89,12 @@ impl Arena {
     /// Validates and adds a contender without starting anything. Returns its index and its target.
     pub(crate) fn add(&mut self, mut contender: Contender) -> Result<(usize, TargetName), String> {
         let workload = contender.measure.workload.workload()?;
-        let target =
-            contender.side.layout(&contender.knobs, &self.options).map_err(text)?.target().clone();
+        let target = contender
+            .deployment
+            .plan(&contender.params, &self.options)
+            .map_err(error_text)?
+            .target()
+            .clone();
         contender.measure.check(&target)?;
         contender.measure.engine.directory.clone_from(&self.options.dir);
         self.slots.push(Slot { contender, workload, state: None });
@@ -102,22 +106,22 @@ impl Arena {
     }
 
     /// Returns `None` until the contender has been prepared.
-    pub(crate) fn entry(&self, index: usize) -> Option<&Entry> {
+    pub(crate) fn state(&self, index: usize) -> Option<&TargetState> {
         self.slots[index].state.as_ref()
     }
 
     /// Returns a contender's display name: the user-supplied name, else the name that the server
     /// reports, else the executable's name. Duplicate names get a numeric suffix.
     pub(crate) fn name(&self, index: usize) -> String {
-        let plain = |Slot { contender, state, .. }: &Slot| {
+        let base_name = |Slot { contender, state, .. }: &Slot| {
             let reported = state.as_ref().and_then(|it| it.preparation.program.clone());
-            let program = || contender.side.program().map(str::to_owned);
-            let target = || contender.side.to_string();
+            let program = || contender.deployment.program().map(str::to_owned);
+            let target = || contender.deployment.to_string();
             contender.name.clone().or(reported).or_else(program).unwrap_or_else(target)
         };
-        let name = plain(&self.slots[index]);
-        let same = |slots: &[Slot]| slots.iter().filter(|it| plain(it) == name).count();
-        let (total, ordinal) = (same(&self.slots), same(&self.slots[..=index]));
+        let name = base_name(&self.slots[index]);
+        let count_equal = |slots: &[Slot]| slots.iter().filter(|it| base_name(it) == name).count();
+        let (total, ordinal) = (count_equal(&self.slots), count_equal(&self.slots[..=index]));
         if total == 1 { name } else { format!("{name} #{ordinal}") }
     }
 
@@ -132,31 +136,31 @@ impl Arena {
         measure.workload.run_number = run_number;
         // An embedded engine is reopened, and therefore reloaded, for every run.
         measure.load &= workload.key_count > 0 && !servers.loaded.contains(&name);
-        let mut target = drivers::open(&name, workload, &measure).map_err(text)?;
-        let preparation = target.prepare().map_err(text)?;
+        let mut target = drivers::open(&name, workload, &measure).map_err(error_text)?;
+        let preparation = target.prepare().map_err(error_text)?;
         if measure.load && matches!(name, TargetName::Remote(_)) {
             servers.loaded.push(name.clone());
         }
-        let is_started = servers.is_started;
-        let state = Entry { target: name.to_string(), preparation, ..Entry::default() };
+        let is_managed = servers.is_managed;
+        let state = TargetState { target: name.to_string(), preparation, ..TargetState::default() };
         self.slots[index].state.get_or_insert(state);
         live::set_target(&self.name(index));
-        let (before, begun_at) = (self.cpu_seconds(), Instant::now());
+        let (before, started_at) = (self.cpu_seconds(), Instant::now());
         let measurement = target.measure();
-        let (after, seconds) = (self.cpu_seconds(), begun_at.elapsed().as_secs_f64());
-        target.rest();
-        let mut metrics = RunMetrics::new(&measurement.map_err(text)?);
+        let (after, seconds) = (self.cpu_seconds(), started_at.elapsed().as_secs_f64());
+        target.release();
+        let mut metrics = RunMetrics::new(&measurement.map_err(error_text)?);
         metrics.offered_rate = measure.rate;
-        let own = metrics.server.as_ref().filter(|it| !is_started && !it.includes_callers);
-        let own = own.map(|it| ServerProcess::of(it.process_ids.clone()));
-        metrics.rival = (0..self.slots.len()).find_map(|other| {
-            let is_other = self.entry(other)?.process != own;
+        let process = metrics.server.as_ref().filter(|it| !is_managed && !it.includes_callers);
+        let process = process.map(|it| ProcessSet::new(it.process_ids.clone()));
+        metrics.noisy_neighbor = (0..self.slots.len()).find_map(|other| {
+            let is_other = self.state(other)?.process != process;
             let cpus_busy = (after[other]? - before[other]?) / seconds;
-            (is_other && cpus_busy > RIVAL_CPUS_MAX)
-                .then(|| Rival { name: self.name(other), cpus_busy })
+            (is_other && cpus_busy > IDLE_CPUS_MAX)
+                .then(|| NoisyNeighbor { name: self.name(other), cpus_busy })
         });
         let state = self.slots[index].state.as_mut().expect("the state was inserted above");
-        state.process = own;
+        state.process = process;
         state.run_count += 1;
         Ok(metrics)
     }
@@ -165,39 +169,41 @@ impl Arena {
     /// observable.
     fn cpu_seconds(&self) -> Vec<Option<f64>> {
         let seconds =
-            |index| Some(self.entry(index)?.process.as_ref()?.cpu_time()?.total.as_secs_f64());
+            |index| Some(self.state(index)?.process.as_ref()?.cpu_time()?.total.as_secs_f64());
         (0..self.slots.len()).map(seconds).collect()
     }
 
     /// Starts or resumes a contender's servers, suspends all others, and returns its target.
     fn activate(&mut self, index: usize) -> Result<TargetName, String> {
         let Slot { contender, workload, .. } = &self.slots[index];
-        let Contender { side, group, knobs, .. } = contender;
-        let in_commands = side.command_placeholders();
-        let mut values = knobs.clone();
+        let Contender { deployment, group, params, .. } = contender;
+        let in_commands = deployment.command_placeholders();
+        let mut values = params.clone();
         values.retain(|name, _| in_commands.contains(name));
-        let is_its = |set: &Servers| {
+        let is_reusable = |set: &ServerSet| {
             set.group == *group
                 && set.values == values
-                && (!set.is_started || set.workload == *workload)
+                && (!set.is_managed || set.workload == *workload)
         };
-        let found = self.servers.iter().position(is_its).map(|at| self.servers.remove(at));
+        let found = self.servers.iter().position(is_reusable).map(|at| self.servers.remove(at));
         self.servers.iter_mut().for_each(|it| it.running.pause());
         let mut servers = if let Some(servers) = found {
             servers
         } else {
-            let is_started = side.program().is_some();
-            if is_started {
+            let is_managed = deployment.program().is_some();
+            if is_managed {
                 evict_if_full(&mut self.servers, workload);
             }
-            let running =
-                side.layout(knobs, &self.options).and_then(|it| it.start()).map_err(text)?;
-            Servers {
+            let running = deployment
+                .plan(params, &self.options)
+                .and_then(|it| it.start())
+                .map_err(error_text)?;
+            ServerSet {
                 group: *group,
                 values,
                 workload: workload.clone(),
                 loaded: Vec::new(),
-                is_started,
+                is_managed,
                 running,
             }
         };
@@ -206,17 +212,17 @@ impl Arena {
             servers.workload = workload.clone();
             servers.loaded.clear();
         }
-        let target = side.target_with(&servers.running, knobs).map_err(text)?;
+        let target = deployment.target_with(&servers.running, params).map_err(error_text)?;
         self.servers.push(servers);
-        let is_placed = side.placeholders().contains("consistency");
-        Ok(match knobs.get("consistency").filter(|_| !is_placed) {
+        let is_substituted = deployment.placeholders().contains("consistency");
+        Ok(match params.get("consistency").filter(|_| !is_substituted) {
             Some(level) => knob::with_consistency(target, level),
             None => target,
         })
     }
 }
 
-impl Measure for Arena {
+impl Measure for Testbed {
     fn measure(&mut self, index: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
         let result = interrupt::check().and_then(|()| self.try_measure(index, rate));
         // A signal also interrupts blocking calls. Report the signal instead of their error.
@@ -228,19 +234,20 @@ impl Measure for Arena {
             format!("{error}; {exit_report}")
         };
         let mut metrics = result.map_err(&mut with_exit_report)?;
-        metrics.partial = metrics.partial.or_else(interrupt::reason).map(with_exit_report);
+        metrics.abort_reason =
+            metrics.abort_reason.or_else(interrupt::reason).map(with_exit_report);
         Ok(metrics)
     }
 }
 
 /// Stops one set of servers if another for `workload` would exceed a limit. The victim is the most
 /// recently used one, because round-robin order needs it last.
-fn evict_if_full(servers: &mut Vec<Servers>, workload: &Workload) {
-    let managed = || servers.iter().filter(|it| it.is_started);
+fn evict_if_full(servers: &mut Vec<ServerSet>, workload: &Workload) {
+    let managed = || servers.iter().filter(|it| it.is_managed);
     let bytes: f64 = managed().map(|it| it.workload.payload_bytes()).sum();
     let is_full = bytes + workload.payload_bytes() > PAYLOAD_BYTES_MAX
         || managed().count() >= SERVER_COUNT_MAX;
-    if is_full && let Some(victim) = servers.iter().rposition(|it| it.is_started) {
+    if is_full && let Some(victim) = servers.iter().rposition(|it| it.is_managed) {
         servers.remove(victim);
     }
 }

@@ -6,14 +6,14 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::arena::{Arena, Contender};
+use crate::arena::{Contender, Testbed};
+use crate::error_text;
 use crate::options::{CompareOptions, MeasureOptions, RunOptions, ServerOptions, TargetName};
-use crate::report::{BaselineReport, CompareReport, Comparison, RunReport, SCHEMA, Setting};
+use crate::report::{BaselineReport, CompareReport, Comparison, RunReport, SCHEMA, Setup};
 use crate::rounds::{Procedure, Row, run_round};
-use crate::server::{Side, Values};
+use crate::server::{Bindings, Deployment};
 use crate::statistics::Ratio;
 use crate::summary::{Metric, Summary};
-use crate::text;
 
 /// The fields that must match for two saved reports to be comparable.
 const CONDITIONS: [&str; 6] =
@@ -21,106 +21,119 @@ const CONDITIONS: [&str; 6] =
 
 /// Creates a testbed with one contender per deployment, all with the same load. Also returns their
 /// targets.
-pub(crate) fn arena_of(
-    sides: Vec<(Side, Option<String>)>,
+pub(crate) fn build_testbed(
+    deployments: Vec<(Deployment, Option<String>)>,
     server: &ServerOptions,
     measure: &MeasureOptions,
-) -> Result<(Arena, Vec<TargetName>), String> {
-    let (mut arena, mut targets) = (Arena::new(server), Vec::new());
-    for (group, (side, name)) in sides.into_iter().enumerate() {
+) -> Result<(Testbed, Vec<TargetName>), String> {
+    let (mut testbed, mut targets) = (Testbed::new(server), Vec::new());
+    for (group, (deployment, name)) in deployments.into_iter().enumerate() {
         let measure = measure.clone();
         let (_, target) =
-            arena.add(Contender { name, side, group, knobs: Values::new(), measure })?;
+            testbed.add(Contender { name, deployment, group, params: Bindings::new(), measure })?;
         targets.push(target);
     }
-    Ok((arena, targets))
+    Ok((testbed, targets))
 }
 
 /// Runs the contenders in order for `round_count` rounds. Also returns the reason if the rounds
 /// stopped early.
-fn alternate<const N: usize>(
-    arena: &mut Arena,
+fn run_interleaved<const N: usize>(
+    testbed: &mut Testbed,
     round_count: u32,
 ) -> Result<([Row; N], Option<String>), String> {
     let mut rows: [Row; N] = std::array::from_fn(Row::new);
     let mut run_order = (0..round_count).flat_map(|_| 0..N);
-    let partial = run_order
-        .find_map(|index| run_round(arena, &mut [&mut rows[index]], 0, Procedure::default()).err());
-    rows.iter_mut().for_each(|it| it.describe(arena));
-    match partial {
-        Some(reason) if rows.iter().any(|it| it.refusal.is_some()) || rows[0].runs.is_empty() => {
+    let abort_reason = run_order.find_map(|index| {
+        run_round(testbed, &mut [&mut rows[index]], 0, Procedure::default()).err()
+    });
+    rows.iter_mut().for_each(|it| it.copy_metadata(testbed));
+    match abort_reason {
+        Some(reason)
+            if rows.iter().any(|it| it.skip_reason.is_some()) || rows[0].runs.is_empty() =>
+        {
             Err(reason)
         }
-        partial => Ok((rows, partial)),
+        abort_reason => Ok((rows, abort_reason)),
     }
 }
 
 /// Executes the `run` command.
 pub(crate) fn run(options: &RunOptions, command: String) -> Result<RunReport, String> {
-    let side = Side::new(&options.target, &options.commands, "", "--cmd").map_err(text)?;
-    let (mut arena, targets) = arena_of(vec![(side, None)], &options.server, &options.measure)?;
-    let setting = Setting::of(command, &options.measure, &targets)?;
-    let ([row], partial) = alternate(&mut arena, options.rounds)?;
-    Ok(RunReport::new(setting, row, partial))
+    let deployment =
+        Deployment::new(&options.target, &options.commands, "", "--cmd").map_err(error_text)?;
+    let (mut testbed, targets) =
+        build_testbed(vec![(deployment, None)], &options.server, &options.measure)?;
+    let setup = Setup::from_options(command, &options.measure, &targets)?;
+    let ([row], abort_reason) = run_interleaved(&mut testbed, options.rounds)?;
+    Ok(RunReport::new(setup, row, abort_reason))
 }
 
 /// Returns both sides of `compare`, with their names.
-pub(crate) fn sides(options: &CompareOptions) -> Result<Vec<(Side, Option<String>)>, String> {
-    let a =
-        Side::new(&options.a.target()?, &options.a_commands, " as A", "--a-cmd").map_err(text)?;
-    let b =
-        Side::new(&options.b.target()?, &options.b_commands, " as B", "--b-cmd").map_err(text)?;
+pub(crate) fn deployments(
+    options: &CompareOptions,
+) -> Result<Vec<(Deployment, Option<String>)>, String> {
+    let a = Deployment::new(&options.a.target()?, &options.a_commands, " as A", "--a-cmd")
+        .map_err(error_text)?;
+    let b = Deployment::new(&options.b.target()?, &options.b_commands, " as B", "--b-cmd")
+        .map_err(error_text)?;
     Ok(vec![(a, options.a_name.clone()), (b, options.b_name.clone())])
 }
 
 /// Executes `compare` for two targets.
 pub(crate) fn targets(options: &CompareOptions, command: String) -> Result<CompareReport, String> {
-    let (mut arena, targets) = arena_of(sides(options)?, &options.server, &options.measure)?;
-    let setting = Setting::of(command, &options.measure, &targets)?;
-    let ([a, b], partial) = alternate(&mut arena, options.pairs)?;
-    Ok(CompareReport { setting, comparison: Comparison::new(a, b, partial) })
+    let (mut testbed, targets) =
+        build_testbed(deployments(options)?, &options.server, &options.measure)?;
+    let setup = Setup::from_options(command, &options.measure, &targets)?;
+    let ([a, b], abort_reason) = run_interleaved(&mut testbed, options.pairs)?;
+    Ok(CompareReport { setup, comparison: Comparison::new(a, b, abort_reason) })
 }
 
 /// Executes `compare` for two saved reports of `run` or `capacity`. Ratios are new divided by old.
 pub(crate) fn files(old: &Path, new: &Path, command: String) -> Result<BaselineReport, String> {
-    let ((old_report, old_rounds), (new_report, new_rounds)) = (read(old)?, read(new)?);
+    let ((old_report, old_rounds), (new_report, new_rounds)) =
+        (read_report(old)?, read_report(new)?);
     let has_changed = |field: &&str| old_report.pointer(field) != new_report.pointer(field);
     let changes =
         CONDITIONS.into_iter().filter(has_changed).map(|it| it[1..].replace(['/', '_'], " "));
-    let all = |rounds: &[Summary], metric| {
+    let samples = |rounds: &[Summary], metric| {
         rounds.iter().filter_map(|it| it.get(metric)).collect::<Vec<_>>()
     };
     let ratio = |metric| {
-        Ratio::unpaired(&all(&new_rounds, metric), &all(&old_rounds, metric), Metric::ALL.len())
+        Ratio::unpaired(
+            &samples(&new_rounds, metric),
+            &samples(&old_rounds, metric),
+            Metric::ALL.len(),
+        )
     };
     Ok(BaselineReport {
         schema: SCHEMA,
         command,
         names: [new, old].map(|it| it.display().to_string()),
         means: [Summary::means(&new_rounds), Summary::means(&old_rounds)],
-        ratios: Summary::new(ratio),
+        ratios: Summary::from_fn(ratio),
         changes: changes.collect(),
     })
 }
 
-fn read(path: &Path) -> Result<(Value, Vec<Summary>), String> {
-    let refuse = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
-    let file = std::fs::File::open(path).map_err(|error| refuse(&error))?;
+fn read_report(path: &Path) -> Result<(Value, Vec<Summary>), String> {
+    let invalid = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
+    let file = std::fs::File::open(path).map_err(|error| invalid(&error))?;
     let report: Value =
-        serde_json::from_reader(std::io::BufReader::new(file)).map_err(|error| refuse(&error))?;
+        serde_json::from_reader(std::io::BufReader::new(file)).map_err(|error| invalid(&error))?;
     if report["schema"] != SCHEMA {
-        return Err(refuse(&format!("not a report with schema {SCHEMA}")));
+        return Err(invalid(&format!("not a report with schema {SCHEMA}")));
     }
     let mut notes = report["notes"].as_array().into_iter().flatten();
     if let Some(note) = notes.find(|it| it["kind"] == "partial" || it["kind"] == "failure") {
-        return Err(refuse(&format!("its results are not valid: {}", note["text"])));
+        return Err(invalid(&format!("its results are not valid: {}", note["text"])));
     }
     let only_row = report["rows"].as_array().filter(|it| it.len() == 1).map(|it| &it[0]);
     let rounds = Vec::<Summary>::deserialize(&only_row.unwrap_or(&report)["rounds"]);
     let mut rounds = rounds
-        .map_err(|_| refuse(&"expected a report of `run`, or of `capacity` with one target"))?;
+        .map_err(|_| invalid(&"expected a report of `run`, or of `capacity` with one target"))?;
     if rounds.iter().any(|it| it.rate.is_none()) {
-        return Err(refuse(&"a round has no throughput result"));
+        return Err(invalid(&"a round has no throughput result"));
     }
     // Compare only throughput: the other metrics of two saturation points were measured at
     // different rates.

@@ -16,7 +16,7 @@ pub const REASON: &str = "interrupted by a signal";
 static FLAG: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
 /// Installs the signal handlers.
-pub fn listen() -> io::Result<()> {
+pub fn install_handlers() -> io::Result<()> {
     for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::clone(&*FLAG))?;
     }

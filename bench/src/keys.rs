@@ -85,13 +85,13 @@ const AGE_DRAWS_MAX: u32 = 64;
 
 /// Samples keys from a distribution.
 #[derive(Clone, Debug)]
-pub struct KeyChooser {
+pub struct KeySampler {
     key_count: u64,
-    shape: Shape,
+    method: Method,
 }
 
 #[derive(Clone, Debug)]
-enum Shape {
+enum Method {
     Uniform,
     Zipfian { zipf: Zipf, factor: u64 },
     Latest { zipf: Zipf },
@@ -99,7 +99,7 @@ enum Shape {
     Exponential { mean_age: f64 },
 }
 
-impl KeyChooser {
+impl KeySampler {
     /// Creates a sampler over `key_count` keys.
     ///
     /// # Panics
@@ -108,49 +108,49 @@ impl KeyChooser {
     #[must_use]
     pub fn new(key_count: u64, distribution: Distribution) -> Self {
         assert!(key_count > 0);
-        let shape = match distribution {
-            Distribution::Uniform => Shape::Uniform,
-            Distribution::Zipfian { theta } => Shape::Zipfian {
+        let method = match distribution {
+            Distribution::Uniform => Method::Uniform,
+            Distribution::Zipfian { theta } => Method::Zipfian {
                 zipf: Zipf::new(key_count, theta),
                 factor: coprime_factor(key_count),
             },
-            Distribution::Latest { theta } => Shape::Latest { zipf: Zipf::new(key_count, theta) },
+            Distribution::Latest { theta } => Method::Latest { zipf: Zipf::new(key_count, theta) },
             Distribution::Hotspot { keys, requests } => {
                 assert!(keys > 0.0);
                 let hot_count = (key_count as f64 * keys).round() as u64;
-                Shape::Hotspot { hot_count: hot_count.clamp(1, key_count), requests }
+                Method::Hotspot { hot_count: hot_count.clamp(1, key_count), requests }
             }
             Distribution::Exponential { keys, requests } => {
                 assert!(keys > 0.0);
                 assert!(requests > 0.0);
                 assert!(requests < 1.0);
-                Shape::Exponential { mean_age: -(key_count as f64) * keys / (1.0 - requests).ln() }
+                Method::Exponential { mean_age: -(key_count as f64) * keys / (1.0 - requests).ln() }
             }
         };
-        Self { key_count, shape }
+        Self { key_count, method }
     }
 
     /// Returns true if [`Self::draw`] yields a key's age (0 for the newest) instead of its number.
     #[inline]
     #[must_use]
     pub fn draws_age(&self) -> bool {
-        matches!(self.shape, Shape::Latest { .. } | Shape::Exponential { .. })
+        matches!(self.method, Method::Latest { .. } | Method::Exponential { .. })
     }
 
     /// Draws a key number or age, which is less than the key count.
     #[inline]
     pub fn draw(&self, rng: &mut Rng) -> u64 {
-        match &self.shape {
-            Shape::Uniform => rng.u64(..self.key_count),
-            Shape::Zipfian { zipf, factor } => {
+        match &self.method {
+            Method::Uniform => rng.u64(..self.key_count),
+            Method::Zipfian { zipf, factor } => {
                 scatter(zipf.draw_rank(rng), *factor, self.key_count)
             }
-            Shape::Latest { zipf } => zipf.draw_rank(rng),
-            Shape::Hotspot { hot_count, requests } => {
+            Method::Latest { zipf } => zipf.draw_rank(rng),
+            Method::Hotspot { hot_count, requests } => {
                 let is_hot = *hot_count == self.key_count || rng.f64() < *requests;
                 if is_hot { rng.u64(..*hot_count) } else { rng.u64(*hot_count..self.key_count) }
             }
-            Shape::Exponential { mean_age } => {
+            Method::Exponential { mean_age } => {
                 for _ in 0..AGE_DRAWS_MAX {
                     // 1 - [0, 1) is never 0, so the logarithm is finite.
                     let age = (-(1.0 - rng.f64()).ln() * mean_age) as u64;
@@ -168,11 +168,11 @@ impl KeyChooser {
 fn coprime_factor(key_count: u64) -> u64 {
     (0..=SCATTER_FACTOR)
         .rev()
-        .find(|&factor| greatest_common_divisor(factor, key_count) == 1)
+        .find(|&factor| gcd(factor, key_count) == 1)
         .expect("1 is coprime with every number")
 }
 
-fn greatest_common_divisor(mut a: u64, mut b: u64) -> u64 {
+fn gcd(mut a: u64, mut b: u64) -> u64 {
     while b != 0 {
         (a, b) = (b, a % b);
     }
@@ -235,9 +235,9 @@ fn zeta(count: u64, theta: f64) -> f64 {
     }
     let (from, to) = (exact as f64, count as f64);
     let integral = (to.powf(1.0 - theta) - from.powf(1.0 - theta)) / (1.0 - theta);
-    let ends = (to.powf(-theta) - from.powf(-theta)) / 2.0;
-    let slopes = theta * (from.powf(-theta - 1.0) - to.powf(-theta - 1.0)) / 12.0;
-    sum + integral + ends + slopes
+    let endpoint_term = (to.powf(-theta) - from.powf(-theta)) / 2.0;
+    let derivative_term = theta * (from.powf(-theta - 1.0) - to.powf(-theta - 1.0)) / 12.0;
+    sum + integral + endpoint_term + derivative_term
 }
 
 /// A reusable buffer that formats a key as `key:` followed by its zero-padded number.
@@ -264,7 +264,7 @@ impl KeyBuffer {
 
     /// Formats `key`. The result exceeds the key's size if the digits do not fit.
     #[inline]
-    pub fn write(&mut self, key: u64) -> &[u8] {
+    pub fn format(&mut self, key: u64) -> &[u8] {
         let size = match &self.sizes {
             Sizes::Fixed(bytes) => *bytes,
             sizes => sizes.draw(&mut stream_rng(self.seed, key)),
@@ -288,15 +288,15 @@ mod tests {
     const DRAWS: u64 = 400_000;
 
     /// Draws [`DRAWS`] samples and checks that all are in range.
-    fn sample(chooser: &KeyChooser) -> Vec<u64> {
+    fn sample(sampler: &KeySampler) -> Vec<u64> {
         let mut rng = Rng::with_seed(1);
-        let drawn: Vec<u64> = (0..DRAWS).map(|_| chooser.draw(&mut rng)).collect();
-        assert!(drawn.iter().all(|it| *it < chooser.key_count));
-        drawn
+        let samples: Vec<u64> = (0..DRAWS).map(|_| sampler.draw(&mut rng)).collect();
+        assert!(samples.iter().all(|it| *it < sampler.key_count));
+        samples
     }
 
-    fn fraction_below(drawn: &[u64], bound: u64) -> f64 {
-        drawn.iter().filter(|it| **it < bound).count() as f64 / DRAWS as f64
+    fn fraction_below(samples: &[u64], bound: u64) -> f64 {
+        samples.iter().filter(|it| **it < bound).count() as f64 / DRAWS as f64
     }
 
     fn reference_zeta(count: u64, theta: f64) -> f64 {
@@ -316,22 +316,26 @@ mod tests {
         let (count, theta) = (1000_u64, 0.99);
         let zipf = Zipf::new(count, theta);
         let mut rng = Rng::with_seed(7);
-        let mut drawn = vec![0_u64; 1000];
+        let mut samples = vec![0_u64; 1000];
         for _ in 0..DRAWS {
-            drawn[zipf.draw_rank(&mut rng) as usize] += 1;
+            samples[zipf.draw_rank(&mut rng) as usize] += 1;
         }
         let zeta = reference_zeta(count, theta);
-        let share =
-            |ranks: std::ops::Range<usize>| drawn[ranks].iter().sum::<u64>() as f64 / DRAWS as f64;
-        let law = |ranks: std::ops::Range<usize>| {
+        let share = |ranks: std::ops::Range<usize>| {
+            samples[ranks].iter().sum::<u64>() as f64 / DRAWS as f64
+        };
+        let expected = |ranks: std::ops::Range<usize>| {
             ranks.map(|rank| ((rank + 1) as f64).powf(-theta) / zeta).sum::<f64>()
         };
         // Exact for the two lowest ranks, an approximation beyond them.
         for (ranks, tolerance) in
             [(0..1, 0.02), (1..2, 0.03), (2..10, 0.12), (10..100, 0.05), (100..1000, 0.05)]
         {
-            let (share, law) = (share(ranks.clone()), law(ranks.clone()));
-            assert!((share / law - 1.0).abs() < tolerance, "{ranks:?}: {share} for {law}");
+            let (share, expected) = (share(ranks.clone()), expected(ranks.clone()));
+            assert!(
+                (share / expected - 1.0).abs() < tolerance,
+                "{ranks:?}: {share} for {expected}"
+            );
         }
     }
 
@@ -360,60 +364,60 @@ mod tests {
 
     #[test]
     fn uniform_draws_cover_keys_evenly() {
-        let mut drawn = [0_u64; 100];
-        for key in sample(&KeyChooser::new(100, Distribution::Uniform)) {
-            drawn[key as usize] += 1;
+        let mut samples = [0_u64; 100];
+        for key in sample(&KeySampler::new(100, Distribution::Uniform)) {
+            samples[key as usize] += 1;
         }
         let even = DRAWS / 100;
-        assert!(drawn.iter().all(|&count| count.abs_diff(even) < even / 5), "{drawn:?}");
+        assert!(samples.iter().all(|&count| count.abs_diff(even) < even / 5), "{samples:?}");
     }
 
     #[test]
     fn zipfian_supports_one_or_two_keys() {
         for key_count in [1, 2] {
-            sample(&KeyChooser::new(key_count, Distribution::Zipfian { theta: 0.99 }));
+            sample(&KeySampler::new(key_count, Distribution::Zipfian { theta: 0.99 }));
         }
     }
 
     #[test]
     fn most_requests_go_to_the_hot_keys() {
         let distribution = Distribution::Hotspot { keys: 0.2, requests: 0.8 };
-        let drawn = sample(&KeyChooser::new(1000, distribution));
-        let hot = fraction_below(&drawn, 200);
+        let samples = sample(&KeySampler::new(1000, distribution));
+        let hot = fraction_below(&samples, 200);
         assert!((hot - 0.8).abs() < 0.01, "{hot}");
         // The distribution within the hot keys is uniform.
-        let first = fraction_below(&drawn, 100);
+        let first = fraction_below(&samples, 100);
         assert!((first - 0.4).abs() < 0.01, "{first}");
     }
 
     #[test]
     fn ages_are_exponential_and_in_range() {
         let distribution = Distribution::Exponential { keys: 0.2, requests: 0.8 };
-        let chooser = KeyChooser::new(1000, distribution);
-        assert!(chooser.draws_age());
-        let drawn = sample(&chooser);
+        let sampler = KeySampler::new(1000, distribution);
+        assert!(sampler.draws_age());
+        let samples = sample(&sampler);
         // Ages beyond the last key, a fraction of exp(-5 ln 5), are redrawn.
         let beyond = 0.2_f64.powi(5);
-        for young in [100, 200, 400] {
-            let share = fraction_below(&drawn, young);
-            let law = (1.0 - 0.2_f64.powf(young as f64 / 200.0)) / (1.0 - beyond);
-            assert!((share - law).abs() < 0.01, "{young}: {share} for {law}");
+        for age_max in [100, 200, 400] {
+            let share = fraction_below(&samples, age_max);
+            let expected = (1.0 - 0.2_f64.powf(age_max as f64 / 200.0)) / (1.0 - beyond);
+            assert!((share - expected).abs() < 0.01, "{age_max}: {share} for {expected}");
         }
     }
 
     #[test]
     fn newest_key_has_the_lowest_rank() {
-        let chooser = KeyChooser::new(1000, Distribution::Latest { theta: 0.99 });
-        assert!(chooser.draws_age());
-        let law = 1.0 / reference_zeta(1000, 0.99);
-        assert!((fraction_below(&sample(&chooser), 1) / law - 1.0).abs() < 0.03);
+        let sampler = KeySampler::new(1000, Distribution::Latest { theta: 0.99 });
+        assert!(sampler.draws_age());
+        let expected = 1.0 / reference_zeta(1000, 0.99);
+        assert!((fraction_below(&sample(&sampler), 1) / expected - 1.0).abs() < 0.03);
     }
 
     #[test]
     fn key_sizes_are_stable_per_key() {
         let mut key = KeyBuffer::new(Sizes::Uniform(10, 40), 1);
-        let all: Vec<Vec<u8>> = (0..10_000).map(|it| key.write(it).to_vec()).collect();
-        assert!(all.iter().enumerate().all(|(index, it)| key.write(index as u64) == it));
+        let all: Vec<Vec<u8>> = (0..10_000).map(|it| key.format(it).to_vec()).collect();
+        assert!(all.iter().enumerate().all(|(index, it)| key.format(index as u64) == it));
         let mut sorted = all.clone();
         sorted.sort();
         sorted.dedup();
@@ -426,10 +430,10 @@ mod tests {
     #[test]
     fn key_buffer_pads_and_overwrites_previous_key() {
         let mut key = KeyBuffer::new(Sizes::Fixed(16), 1);
-        assert_eq!(key.write(999_999_999_999), b"key:999999999999");
-        assert_eq!(key.write(12), b"key:000000000012");
-        assert_eq!(key.write(9_999_999_999_999), b"key:9999999999999");
-        assert_eq!(key.write(12), b"key:000000000012");
+        assert_eq!(key.format(999_999_999_999), b"key:999999999999");
+        assert_eq!(key.format(12), b"key:000000000012");
+        assert_eq!(key.format(9_999_999_999_999), b"key:9999999999999");
+        assert_eq!(key.format(12), b"key:000000000012");
         assert_eq!(KeyBuffer::key_count_max(16), 1_000_000_000_000);
         assert_eq!(KeyBuffer::key_count_max(4), 0);
         assert_eq!(KeyBuffer::key_count_max(64), u64::MAX);

@@ -60,12 +60,12 @@ pub mod tune;
 pub mod workload;
 
 use options::{
-    AgentOptions, ClusterOptions, Command, Compared, OutputOptions, RespondOptions, join,
-    mask_argument_passwords,
+    AgentOptions, ClusterOptions, Command, CompareOperand, OutputOptions, RespondOptions,
+    mask_argument_passwords, shell_join,
 };
-use report::{ClusterReport, Report, RunMetrics, Setting, publish};
+use report::{ClusterReport, Report, RunMetrics, Setup, publish};
 use responder::Responder;
-use sweep::Plan;
+use sweep::SweepPlan;
 use threshold::Basis;
 
 /// The reason for a non-zero exit status, as a one-line message.
@@ -90,40 +90,45 @@ impl From<String> for ExitError {
 /// Returns [`ExitError`] if the benchmark fails or a `--fail-if` condition holds.
 pub fn execute(command: Command, argv: &[String]) -> Result<(), ExitError> {
     let mut command = command.with_sampled_profile(argv)?;
-    interrupt::listen().map_err(|error| format!("cannot install signal handlers: {error}"))?;
-    server::orphans::adopt()
+    interrupt::install_handlers()
+        .map_err(|error| format!("cannot install signal handlers: {error}"))?;
+    server::orphans::become_subreaper()
         .map_err(|error| format!("cannot become a child subreaper: {error}"))?;
     let basis = if matches!(command, Command::Compare(_)) { Basis::Ratio } else { Basis::Absolute };
     if let Some((_, output)) = command.options() {
-        output.fail_if.iter().try_for_each(|it| it.check(basis))?;
-        export(output.prometheus)?;
+        output.fail_if.iter().try_for_each(|it| it.check_unit(basis))?;
+        serve_metrics(output.prometheus)?;
     }
-    let line = join(&mask_argument_passwords(argv));
+    let line = shell_join(&mask_argument_passwords(argv));
     match &command {
         Command::Capacity(args) => {
-            finish(&args.output, &Plan::of_capacity(args)?.run(line)?, basis)
+            finish(&args.output, &SweepPlan::for_capacity(args)?.run(line)?, basis)
         }
         Command::Tune(args) => {
             let report = tune::run(args, line)?;
             // Publish the report even if the options cannot be saved.
-            let saved = report.toml().map_or(Ok(()), |toml| std::fs::write(&args.toml, toml));
+            let saved = report.to_toml().map_or(Ok(()), |toml| std::fs::write(&args.toml, toml));
             finish(&args.output, &report, basis)?;
             Ok(saved.map_err(|error| format!("cannot write {}: {error}", args.toml.display()))?)
         }
         Command::Run(args) => finish(&args.output, &compare::run(args, line)?, basis),
         Command::Compare(args) => match (&args.a, &args.b) {
-            (Compared::File(old), Compared::File(new)) => {
+            (CompareOperand::File(old), CompareOperand::File(new)) => {
                 finish(&args.output, &compare::files(old, new, line)?, basis)
             }
-            _ if args.has_knees() => finish(&args.output, &Plan::of_knees(args)?.run(line)?, basis),
+            _ if args.compares_knees() => {
+                finish(&args.output, &SweepPlan::for_comparison(args)?.run(line)?, basis)
+            }
             _ => finish(&args.output, &compare::targets(args, line)?, basis),
         },
-        Command::Sweep(args) => finish(&args.output, &Plan::of_sweep(args)?.run(line)?, basis),
-        Command::Cluster(args) => finish(&args.output, &load_cluster(args, line)?, basis),
+        Command::Sweep(args) => {
+            finish(&args.output, &SweepPlan::for_sweep(args)?.run(line)?, basis)
+        }
+        Command::Cluster(args) => finish(&args.output, &run_cluster(args, line)?, basis),
         Command::Scenario(args) => Ok(scenario::run(args)?),
-        Command::Respond(args) => Ok(respond(args)?),
+        Command::Respond(args) => Ok(run_responder(args)?),
         Command::Transport(args) => Ok(transport::run(args)?),
-        Command::Agent(args) => Ok(serve_as_agent(args)?),
+        Command::Agent(args) => Ok(run_agent(args)?),
     }
 }
 
@@ -142,24 +147,24 @@ fn finish(output: &OutputOptions, report: &impl Report, basis: Basis) -> Result<
     Ok(())
 }
 
-fn load_cluster(options: &ClusterOptions, command: String) -> Result<ClusterReport, String> {
+fn run_cluster(options: &ClusterOptions, command: String) -> Result<ClusterReport, String> {
     let workload = options.measure.workload.workload()?;
     // Validate the fault schedule before starting any node.
-    options.faults().map_err(text)?;
+    options.faults().map_err(error_text)?;
     if !options.measure.agents.is_empty() {
         return Err("the nodes of `cluster` listen on loopback only: omit --agent".to_owned());
     }
     live::set_target("cluster");
-    let outcome = cluster::run(options, &workload).map_err(text)?;
+    let outcome = cluster::run(options, &workload).map_err(error_text)?;
     Ok(ClusterReport {
-        setting: Setting::observe(command, &workload, &options.measure, &[&outcome.target]),
+        setup: Setup::new(command, &workload, &options.measure, &[&outcome.target]),
         nodes: options.nodes,
         replicas: options.replica_count(),
         consistency: options.consistency.clone(),
         node_options: mask_argument_passwords(&options.node_arguments()),
         target: outcome.target.to_string(),
         preparation: outcome.preparation,
-        figures: RunMetrics {
+        metrics: RunMetrics {
             offered_rate: options.measure.rate,
             ..RunMetrics::new(&outcome.measurement)
         },
@@ -168,13 +173,13 @@ fn load_cluster(options: &ClusterOptions, command: String) -> Result<ClusterRepo
     })
 }
 
-fn export(address: Option<std::net::SocketAddr>) -> Result<(), String> {
+fn serve_metrics(address: Option<std::net::SocketAddr>) -> Result<(), String> {
     let Some(address) = address else { return Ok(()) };
     live::serve(address).map_err(|error| format!("--prometheus {address}: {error}"))
 }
 
-fn serve_as_agent(options: &AgentOptions) -> Result<(), String> {
-    export(options.prometheus)?;
+fn run_agent(options: &AgentOptions) -> Result<(), String> {
+    serve_metrics(options.prometheus)?;
     // The agent keeps running even if standard output is closed.
     drivers::agent::serve(options.listen, |address| {
         drop(report::print(&format!("listening at {address}\n")));
@@ -182,14 +187,14 @@ fn serve_as_agent(options: &AgentOptions) -> Result<(), String> {
 }
 
 /// Runs the no-op server until a signal arrives.
-fn respond(options: &RespondOptions) -> Result<(), String> {
+fn run_responder(options: &RespondOptions) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("cannot serve at {}: {error}", options.listen);
     let responder = Responder::bind(options.listen, options.stall()).map_err(failed)?;
-    let address = responder.address().map_err(failed)?;
+    let address = responder.local_addr().map_err(failed)?;
     report::print(&format!("listening at {address}\n")).map_err(failed)?;
     responder.serve(interrupt::flag()).map_err(failed)
 }
 
-fn text(error: impl std::error::Error) -> String {
+fn error_text(error: impl std::error::Error) -> String {
     error.to_string()
 }

@@ -17,7 +17,7 @@ const REQUEST_BYTES_MAX: u64 = 8 << 10;
 
 /// Latencies are exported only if their interval ended within this many seconds. Older ones belong
 /// to a finished measurement.
-const FRESH_SECONDS: f64 = 1.0;
+const LATENCY_AGE_SECONDS_MAX: f64 = 1.0;
 
 #[derive(Default)]
 struct State {
@@ -36,7 +36,7 @@ fn state() -> MutexGuard<'static, State> {
 /// Sets the `target` label for subsequent measurements.
 pub(crate) fn set_target(name: &str) {
     let mut state = state();
-    state.close();
+    state.retire_timeline();
     name.clone_into(&mut state.target);
 }
 
@@ -45,9 +45,9 @@ pub(crate) fn target() -> String {
 }
 
 /// Starts exporting the metrics of `timeline`.
-pub(crate) fn watch(timeline: &Arc<Timeline>) {
+pub(crate) fn set_timeline(timeline: &Arc<Timeline>) {
     let mut state = state();
-    state.close();
+    state.retire_timeline();
     state.timeline = Some(Arc::clone(timeline));
 }
 
@@ -56,11 +56,13 @@ pub(crate) fn watch(timeline: &Arc<Timeline>) {
 pub(crate) fn serve(address: SocketAddr) -> io::Result<()> {
     let listener = TcpListener::bind(address)?;
     // Errors are ignored because the scraper will retry.
-    std::thread::spawn(move || listener.incoming().flatten().for_each(|it| drop(answer(&it))));
+    std::thread::spawn(move || {
+        listener.incoming().flatten().for_each(|it| drop(handle_scrape(&it)))
+    });
     Ok(())
 }
 
-fn answer(mut stream: &TcpStream) -> io::Result<()> {
+fn handle_scrape(mut stream: &TcpStream) -> io::Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     for line in BufReader::new(stream.take(REQUEST_BYTES_MAX)).lines() {
@@ -68,29 +70,29 @@ fn answer(mut stream: &TcpStream) -> io::Result<()> {
             break;
         }
     }
-    let body = state().exposition(Instant::now());
+    let body = state().render(Instant::now());
     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\nConnection: close";
     stream.write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
 }
 
 impl State {
     /// Adds the current timeline to the totals, so that the counters never decrease.
-    fn close(&mut self) {
-        self.totals = self.totals_now();
+    fn retire_timeline(&mut self) {
+        self.totals = self.current_totals();
         self.timeline = None;
     }
 
-    fn totals_now(&self) -> BTreeMap<String, (u64, u64)> {
+    fn current_totals(&self) -> BTreeMap<String, (u64, u64)> {
         let mut totals = self.totals.clone();
-        if let Some((answered, failed)) = self.timeline.as_ref().map(|it| it.counts()) {
+        if let Some((completed, failed)) = self.timeline.as_ref().map(|it| it.counts()) {
             let sum = totals.entry(self.target.clone()).or_default();
-            *sum = (sum.0 + answered, sum.1 + failed);
+            *sum = (sum.0 + completed, sum.1 + failed);
         }
         totals
     }
 
     /// Formats the metrics in the Prometheus text exposition format.
-    fn exposition(&self, now: Instant) -> String {
+    fn render(&self, now: Instant) -> String {
         let label = |name: &str| {
             let escaped = name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', " ");
             format!("target=\"{escaped}\"")
@@ -103,7 +105,7 @@ impl State {
                 let _ = writeln!(text, "gridkv_bench_{name}{{{labels}}} {value}");
             }
         };
-        let totals = self.totals_now();
+        let totals = self.current_totals();
         let completed = totals.iter().map(|(name, &(count, _))| (label(name), count as f64));
         family("requests_total", "counter", completed.collect());
         let failed = totals.iter().map(|(name, &(_, count))| (label(name), count as f64));
@@ -112,7 +114,7 @@ impl State {
             let elapsed = now.saturating_duration_since(timeline.origin()).as_secs_f64();
             timeline
                 .latest(now)
-                .filter(|it| it.start_seconds + it.seconds + FRESH_SECONDS > elapsed)
+                .filter(|it| it.start_seconds + it.seconds + LATENCY_AGE_SECONDS_MAX > elapsed)
         });
         let quantiles = latest.iter().flat_map(|it| {
             [("0.5", it.p50_us), ("0.99", it.p99_us), ("0.999", it.p99_9_us), ("1", it.max_us)]
@@ -136,15 +138,15 @@ mod tests {
         let timeline = Timeline::new(origin);
         let mut writer = timeline.writer();
         for at in 0..2000 {
-            let answer = if at == 7 { RequestOutcome::Refused } else { RequestOutcome::Done };
-            writer.record(origin + Duration::from_millis(at), Duration::from_nanos(100), answer);
+            let outcome = if at == 7 { RequestOutcome::Error } else { RequestOutcome::Success };
+            writer.record(origin + Duration::from_millis(at), Duration::from_nanos(100), outcome);
         }
         writer.flush();
         let mut state = State { target: "a\"b".to_owned(), ..State::default() };
         state.timeline = Some(Arc::clone(&timeline));
-        state.close();
+        state.retire_timeline();
         state.timeline = Some(timeline);
-        let text = state.exposition(origin + Duration::from_secs(2));
+        let text = state.render(origin + Duration::from_secs(2));
         for line in [
             r#"gridkv_bench_requests_total{target="a\"b"} 3998"#,
             r#"gridkv_bench_errors_total{target="a\"b"} 2"#,
@@ -152,6 +154,6 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line} is not in {text}");
         }
-        assert!(!state.exposition(origin + Duration::from_secs(4)).contains("quantile"));
+        assert!(!state.render(origin + Duration::from_secs(4)).contains("quantile"));
     }
 }

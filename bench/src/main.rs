@@ -36,12 +36,12 @@ fn main() -> ExitCode {
 
 /// Prints help if it was requested, and otherwise the usage error on one line.
 fn report_usage(error: &clap::Error) -> ExitCode {
-    let asked = [
+    let help_kinds = [
         ErrorKind::DisplayHelp,
         ErrorKind::DisplayVersion,
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand,
     ];
-    if asked.contains(&error.kind()) {
+    if help_kinds.contains(&error.kind()) {
         // The error cannot be reported if standard output is closed.
         let _ = error.print();
         return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(USAGE_STATUS));

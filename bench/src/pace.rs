@@ -13,26 +13,26 @@ use crate::workload::stream_rng;
 
 /// Base index of the random number streams for schedules, which are separate from those for
 /// requests.
-const SCHEDULE_STREAMS: u64 = 1 << 32;
+const SCHEDULE_STREAM_BASE: u64 = 1 << 32;
 
 /// Identifies one of the threads, shards or agents among which a load is divided.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ThreadShare {
-    pub(crate) thread: usize,
-    pub(crate) thread_count: usize,
+pub(crate) struct LoadShare {
+    pub(crate) index: usize,
+    pub(crate) count: usize,
 }
 
-impl ThreadShare {
+impl LoadShare {
     /// Returns this share of `total`. The remainder goes to the lowest indexes.
     pub(crate) fn portion(self, total: u64) -> u64 {
-        let count = self.thread_count as u64;
-        total / count + u64::from((self.thread as u64) < total % count)
+        let count = self.count as u64;
+        total / count + u64::from((self.index as u64) < total % count)
     }
 }
 
 /// The pacing mode.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Pace {
+pub enum Pacing {
     /// Each request starts after the reply to the previous one.
     Closed,
     /// Requests start at a fixed rate, regardless of replies.
@@ -44,16 +44,11 @@ pub enum Pace {
     },
 }
 
-impl Pace {
+impl Pacing {
     /// Returns the schedule of one load thread starting at `origin`, or `None` for a closed loop.
-    pub(crate) fn schedule(
-        self,
-        origin: Instant,
-        share: ThreadShare,
-        seed: u64,
-    ) -> Option<Schedule> {
+    pub(crate) fn schedule(self, origin: Instant, share: LoadShare, seed: u64) -> Option<Schedule> {
         let Self::Open { rate, arrivals } = self else { return None };
-        let rng = stream_rng(seed, SCHEDULE_STREAMS + share.thread as u64);
+        let rng = stream_rng(seed, SCHEDULE_STREAM_BASE + share.index as u64);
         Some(Schedule::new(origin, rate, arrivals, share, rng))
     }
 }
@@ -80,14 +75,14 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     /// Creates one thread's share of a schedule of `rate` requests per second starting at `origin`.
-    fn new(origin: Instant, rate: f64, arrivals: Arrivals, share: ThreadShare, rng: Rng) -> Self {
+    fn new(origin: Instant, rate: f64, arrivals: Arrivals, share: LoadShare, rng: Rng) -> Self {
         assert!(rate.is_finite());
         assert!(rate > 0.0);
-        assert!(share.thread < share.thread_count);
-        let gap_seconds = share.thread_count as f64 / rate;
+        assert!(share.index < share.count);
+        let gap_seconds = share.count as f64 / rate;
         let mut schedule = Self { origin, gap_seconds, arrivals, rng, next_seconds: 0.0 };
         match arrivals {
-            Arrivals::Fixed => schedule.next_seconds = share.thread as f64 / rate,
+            Arrivals::Fixed => schedule.next_seconds = share.index as f64 / rate,
             Arrivals::Poisson => schedule.advance(),
         }
         schedule
@@ -113,7 +108,7 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    fn starts(mut schedule: Schedule, count: usize) -> Vec<f64> {
+    fn start_times(mut schedule: Schedule, count: usize) -> Vec<f64> {
         (0..count)
             .map(|_| {
                 let at = schedule.next_at().duration_since(schedule.origin).as_secs_f64();
@@ -124,14 +119,14 @@ mod tests {
     }
 
     fn schedule(arrivals: Arrivals, thread: usize, thread_count: usize) -> Schedule {
-        let part = ThreadShare { thread, thread_count };
+        let part = LoadShare { index: thread, count: thread_count };
         Schedule::new(Instant::now(), 1000.0, arrivals, part, Rng::with_seed(5))
     }
 
     #[test]
     fn fixed_arrivals_of_all_threads_interleave() {
-        let mut all = starts(schedule(Arrivals::Fixed, 0, 2), 500);
-        all.extend(starts(schedule(Arrivals::Fixed, 1, 2), 500));
+        let mut all = start_times(schedule(Arrivals::Fixed, 0, 2), 500);
+        all.extend(start_times(schedule(Arrivals::Fixed, 1, 2), 500));
         all.sort_by(f64::total_cmp);
         for (index, at) in all.into_iter().enumerate() {
             assert!((at - index as f64 / 1000.0).abs() < 1e-6, "request {index} at {at}");
@@ -140,7 +135,7 @@ mod tests {
 
     #[test]
     fn poisson_arrivals_keep_rate_and_variance() {
-        let all = starts(schedule(Arrivals::Poisson, 0, 1), 100_000);
+        let all = start_times(schedule(Arrivals::Poisson, 0, 1), 100_000);
         let gaps: Vec<f64> = all.windows(2).map(|pair| pair[1] - pair[0]).collect();
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
         let variance = gaps.iter().map(|gap| (gap - mean).powi(2)).sum::<f64>() / gaps.len() as f64;

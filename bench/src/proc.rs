@@ -34,7 +34,7 @@ pub struct CpuTime {
 }
 
 impl CpuTime {
-    fn with(self, other: Self, combine: fn(Duration, Duration) -> Duration) -> Self {
+    fn zip_with(self, other: Self, combine: fn(Duration, Duration) -> Duration) -> Self {
         Self {
             user: combine(self.user, other.user),
             system: combine(self.system, other.system),
@@ -52,20 +52,20 @@ pub(crate) struct CpuUsage {
 
 impl CpuUsage {
     pub(crate) fn since(self, earlier: Self) -> Self {
-        let time = self.time.with(earlier.time, Duration::saturating_sub);
+        let time = self.time.zip_with(earlier.time, Duration::saturating_sub);
         Self { time, wait: self.wait.saturating_sub(earlier.wait) }
     }
 }
 
 /// The processes that listen on one address. There is only one unless the server forks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ServerProcess {
+pub(crate) struct ProcessSet {
     process_ids: Vec<u32>,
 }
 
-impl ServerProcess {
+impl ProcessSet {
     /// Finds the processes that listen on `address`, if they are visible in `/proc`.
-    pub(crate) fn find(address: SocketAddr) -> Option<Self> {
+    pub(crate) fn listening_on(address: SocketAddr) -> Option<Self> {
         let mut inodes = BTreeSet::new();
         for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
             let text = fs::read_to_string(table).unwrap_or_default();
@@ -81,24 +81,24 @@ impl ServerProcess {
     }
 
     /// Finds the process that listens on the Unix-domain socket at `path`.
-    pub(crate) fn at_path(path: &Path) -> Option<Self> {
+    pub(crate) fn listening_on_path(path: &Path) -> Option<Self> {
         let connection = UnixStream::connect(path).ok()?;
         let peer = rustix::net::sockopt::socket_peercred(&connection).ok()?;
         Some(Self { process_ids: vec![peer.pid.as_raw_nonzero().get().cast_unsigned()] })
     }
 
-    pub(crate) fn with(mut self, others: Self) -> Self {
+    pub(crate) fn union(mut self, others: Self) -> Self {
         self.process_ids.extend(others.process_ids);
         self.process_ids.sort_unstable();
         self.process_ids.dedup();
         self
     }
 
-    pub(crate) const fn of(process_ids: Vec<u32>) -> Self {
+    pub(crate) const fn new(process_ids: Vec<u32>) -> Self {
         Self { process_ids }
     }
 
-    pub(crate) fn this() -> Self {
+    pub(crate) fn current() -> Self {
         Self { process_ids: vec![std::process::id()] }
     }
 
@@ -115,7 +115,7 @@ impl ServerProcess {
             let (user, system) = parse_cpu_time(&text, ticks_per_second)?;
             let clock = clock_getcpuclockid(Pid::from_raw(id.cast_signed())).ok()?;
             let total = clock.now().ok()?.into();
-            sum = sum.with(CpuTime { user, system, total }, Duration::saturating_add);
+            sum = sum.zip_with(CpuTime { user, system, total }, Duration::saturating_add);
         }
         Some(sum)
     }
@@ -173,7 +173,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub(crate) fn observe() -> Self {
+    pub(crate) fn detect() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let load = read("/proc/loadavg");
         Self {
@@ -364,7 +364,7 @@ mod tests {
     /// With only tick resolution, a short measurement window would show no CPU time.
     #[test]
     fn cpu_time_is_finer_than_a_tick() {
-        let total = || ServerProcess::this().cpu_time().unwrap().total;
+        let total = || ProcessSet::current().cpu_time().unwrap().total;
         assert!((0..5).any(|_| total().subsec_nanos() % 1_000_000 != 0));
     }
 
@@ -377,8 +377,8 @@ mod tests {
     #[test]
     fn this_process_is_found_by_its_own_listener() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let server = ServerProcess::find(listener.local_addr().unwrap()).unwrap();
-        assert_eq!(server, ServerProcess::this());
+        let server = ProcessSet::listening_on(listener.local_addr().unwrap()).unwrap();
+        assert_eq!(server, ProcessSet::current());
         assert!(server.cpu_time().is_some());
         assert!(server.resident_bytes().unwrap() > 0);
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::timeline::{Timeline, TimelinePoint};
 
-const INTERVAL: Duration = Duration::from_millis(250);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The condition under which a measurement is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,23 +22,23 @@ pub(crate) enum Goal {
 #[derive(Debug)]
 pub(crate) struct Progress {
     goal: Goal,
-    written_at: Option<Instant>,
-    is_shown: bool,
+    drawn_at: Option<Instant>,
+    is_terminal: bool,
 }
 
 impl Progress {
     pub(crate) fn new(goal: Goal) -> Self {
-        Self { goal, written_at: None, is_shown: io::stderr().is_terminal() }
+        Self { goal, drawn_at: None, is_terminal: io::stderr().is_terminal() }
     }
 
     /// Redraws the line if the refresh interval has elapsed.
     pub(crate) fn tick(&mut self, timeline: &Timeline) {
         let now = Instant::now();
-        let is_due = self.written_at.is_none_or(|at| now - at >= INTERVAL);
-        if !self.is_shown || !is_due {
+        let is_due = self.drawn_at.is_none_or(|at| now - at >= REFRESH_INTERVAL);
+        if !self.is_terminal || !is_due {
             return;
         }
-        self.written_at = Some(now);
+        self.drawn_at = Some(now);
         let text = self.line(timeline, now);
         // The error cannot be reported if standard error is closed.
         let _ = write!(io::stderr(), "\r{}: {text}\x1b[K", crate::live::target());
@@ -46,26 +46,32 @@ impl Progress {
 
     fn line(&self, timeline: &Timeline, now: Instant) -> String {
         if now < timeline.origin() {
-            let left = timeline.origin() - now;
-            return format!("warming up, {:.0} s left", left.as_secs_f64());
+            let remaining = timeline.origin() - now;
+            return format!("warming up, {:.0} s left", remaining.as_secs_f64());
         }
         let (completed, errors) = timeline.counts();
         let elapsed = now - timeline.origin();
         let latest = timeline.latest(now);
-        let left = match self.goal {
+        let remaining = match self.goal {
             Goal::Duration(duration) => {
                 format!("{:.0} s left", duration.saturating_sub(elapsed).as_secs_f64())
             }
             Goal::Requests(count) | Goal::Loading(count) => {
                 let share = completed as f64 / count as f64;
-                let left = elapsed.as_secs_f64() * (1.0 - share) / share;
-                let time =
-                    if left.is_finite() { format!(", {left:.0} s left") } else { String::new() };
+                let remaining = elapsed.as_secs_f64() * (1.0 - share) / share;
+                let time = if remaining.is_finite() {
+                    format!(", {remaining:.0} s left")
+                } else {
+                    String::new()
+                };
                 format!("{:.0} %{time}", share * 100.0)
             }
         };
-        let what = if matches!(self.goal, Goal::Loading(_)) { "loading: " } else { "" };
-        format!("{what}{}{errors} errors, {left}", latest.map(format_metrics).unwrap_or_default())
+        let prefix = if matches!(self.goal, Goal::Loading(_)) { "loading: " } else { "" };
+        format!(
+            "{prefix}{}{errors} errors, {remaining}",
+            latest.map(format_metrics).unwrap_or_default()
+        )
     }
 }
 
@@ -80,7 +86,7 @@ fn format_metrics(point: TimelinePoint) -> String {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.written_at.is_some() {
+        if self.drawn_at.is_some() {
             let _ = write!(io::stderr(), "\r\x1b[K");
         }
     }
@@ -96,7 +102,7 @@ mod tests {
         let timeline = Timeline::new(Instant::now());
         let mut writer = timeline.writer();
         for at in 0..2000 {
-            let outcome = if at == 7 { RequestOutcome::Refused } else { RequestOutcome::Done };
+            let outcome = if at == 7 { RequestOutcome::Error } else { RequestOutcome::Success };
             writer.record(timeline.origin() + Duration::from_millis(at), latency, outcome);
         }
         writer.flush();

@@ -20,15 +20,15 @@ const CURVE_TICKS_PER_HALF: u32 = 5;
 
 /// A latency histogram.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(from = "Counts", into = "Counts")]
+#[serde(from = "SparseHistogram", into = "SparseHistogram")]
 pub struct Latencies {
     nanoseconds: Histogram<u64>,
 }
 
 /// The serialized form of a histogram: pairs of a latency in nanoseconds and its count.
-pub(crate) type Counts = Vec<(u64, u32)>;
+pub(crate) type SparseHistogram = Vec<(u64, u32)>;
 
-impl From<Latencies> for Counts {
+impl From<Latencies> for SparseHistogram {
     fn from(latencies: Latencies) -> Self {
         let count = |it: u64| u32::try_from(it).unwrap_or(u32::MAX);
         let recorded = latencies.nanoseconds.iter_recorded();
@@ -36,8 +36,8 @@ impl From<Latencies> for Counts {
     }
 }
 
-impl From<Counts> for Latencies {
-    fn from(counts: Counts) -> Self {
+impl From<SparseHistogram> for Latencies {
+    fn from(counts: SparseHistogram) -> Self {
         let mut latencies = Self::new();
         for (value, count) in counts {
             latencies.nanoseconds.saturating_record_n(value, count.into());
@@ -73,7 +73,7 @@ impl Latencies {
     }
 
     /// Merges another histogram into this one.
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         self.nanoseconds.add(&other.nanoseconds).expect("all histograms have the same bounds");
     }
 
@@ -158,7 +158,7 @@ pub struct LatencySummary {
 
 /// Error counts, which are reported with every throughput result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Errors {
+pub struct ErrorCounts {
     /// Number of requests that received an error reply.
     pub error_replies: u64,
     /// Number of connections that closed with requests in flight.
@@ -172,7 +172,7 @@ pub struct Errors {
     pub first_error_reply: Option<String>,
 }
 
-impl Errors {
+impl ErrorCounts {
     /// Records an error reply.
     pub fn record_error(&mut self, text: &str) {
         self.error_replies += 1;
@@ -180,7 +180,7 @@ impl Errors {
     }
 
     /// Merges the errors of another thread.
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         self.error_replies += other.error_replies;
         self.lost_connections += other.lost_connections;
         self.unanswered += other.unanswered;
@@ -201,11 +201,11 @@ impl Errors {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestOutcome {
     /// Success.
-    Done,
+    Success,
     /// The key was not found.
-    Missing,
+    Miss,
     /// An error reply.
-    Refused,
+    Error,
     /// No reply arrived before the connection closed or the request timed out.
     Unanswered,
 }
@@ -215,7 +215,7 @@ impl RequestOutcome {
     #[inline]
     #[must_use]
     pub fn is_error(self) -> bool {
-        matches!(self, Self::Refused | Self::Unanswered)
+        matches!(self, Self::Error | Self::Unanswered)
     }
 }
 
@@ -232,18 +232,18 @@ pub struct Sample {
 
 /// The results of a group of requests, without their latencies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Group {
+pub(crate) struct GroupResult {
     /// All requests, including misses and errors.
     pub(crate) count: u64,
     pub(crate) missing: u64,
-    pub(crate) refused: u64,
+    pub(crate) errors: u64,
     pub(crate) first_error: Option<String>,
 }
 
 /// Counts of the replies that arrived within the measurement window, regardless of when their
 /// requests started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replies {
+pub struct ReplyCounts {
     /// Successful replies.
     pub completed: u64,
     /// Error replies.
@@ -270,9 +270,9 @@ pub struct Recorder {
     /// Number of reads that found no key.
     pub missing: u64,
     /// The error counts.
-    pub errors: Errors,
+    pub errors: ErrorCounts,
     /// `None` if all requests start and complete within the window.
-    replies: Option<Replies>,
+    replies: Option<ReplyCounts>,
     /// The start of the window, and its end if that is known in advance.
     #[serde(skip)]
     window: Option<(Instant, Option<Instant>)>,
@@ -290,44 +290,44 @@ impl Recorder {
     /// Like [`Self::with_timeline`], but for requests that may complete outside the window from
     /// `start` to `end`.
     #[must_use]
-    pub fn within(writer: TimelineWriter, start: Instant, end: Option<Instant>) -> Self {
-        let (replies, window) = (Some(Replies::default()), Some((start, end)));
+    pub fn with_window(writer: TimelineWriter, start: Instant, end: Option<Instant>) -> Self {
+        let (replies, window) = (Some(ReplyCounts::default()), Some((start, end)));
         Self { replies, window, ..Self::with_timeline(writer) }
     }
 
     /// Returns the counts of the replies that arrived within the window.
     #[must_use]
-    pub fn replies(&self) -> Replies {
-        let all = Replies { completed: self.completed, refused: self.errors.error_replies };
+    pub fn replies(&self) -> ReplyCounts {
+        let all = ReplyCounts { completed: self.completed, refused: self.errors.error_replies };
         self.replies.unwrap_or(all)
     }
 
     /// Counts `count` completions without adding to the latency histograms. Call it directly for
     /// requests that started before the window.
     #[inline]
-    pub fn record_completions(&mut self, sample: Sample, answer: RequestOutcome, count: u32) {
+    pub fn record_completions(&mut self, sample: Sample, outcome: RequestOutcome, count: u32) {
         if let (Some((start, end)), Some(replies)) = (self.window, &mut self.replies) {
             if sample.ended_at < start || end.is_some_and(|end| sample.ended_at >= end) {
                 return;
             }
-            match answer {
-                RequestOutcome::Done | RequestOutcome::Missing => {
+            match outcome {
+                RequestOutcome::Success | RequestOutcome::Miss => {
                     replies.completed += u64::from(count)
                 }
-                RequestOutcome::Refused => replies.refused += u64::from(count),
+                RequestOutcome::Error => replies.refused += u64::from(count),
                 RequestOutcome::Unanswered => {}
             }
         }
         if let Some(writer) = &mut self.writer {
-            writer.record_n(sample.ended_at, sample.response, answer, count);
+            writer.record_n(sample.ended_at, sample.response, outcome, count);
         }
     }
 
     /// Records a finished request. The latency of an error reply is included, because the client
     /// waits for it as for any other reply.
     #[inline]
-    pub fn record(&mut self, operation: Operation, latency: Duration, answer: RequestOutcome) {
-        self.record_n(operation, latency, answer, 1);
+    pub fn record(&mut self, operation: Operation, latency: Duration, outcome: RequestOutcome) {
+        self.record_n(operation, latency, outcome, 1);
     }
 
     #[inline]
@@ -335,26 +335,26 @@ impl Recorder {
         &mut self,
         operation: Operation,
         latency: Duration,
-        answer: RequestOutcome,
+        outcome: RequestOutcome,
         count: u32,
     ) {
-        self.latencies_at(operation.index()).record_n(latency, count);
+        self.latencies_mut(operation.index()).record_n(latency, count);
         let count = u64::from(count);
-        match answer {
-            RequestOutcome::Done => self.completed += count,
-            RequestOutcome::Missing => {
+        match outcome {
+            RequestOutcome::Success => self.completed += count,
+            RequestOutcome::Miss => {
                 self.completed += count;
                 self.missing += count;
             }
-            RequestOutcome::Refused => self.errors.error_replies += count,
+            RequestOutcome::Error => self.errors.error_replies += count,
             RequestOutcome::Unanswered => self.errors.unanswered += count,
         }
     }
 
     /// Like [`Self::record`], with the full timing of the request.
     #[inline]
-    pub fn record_sample(&mut self, operation: Operation, sample: Sample, answer: RequestOutcome) {
-        self.record_samples(operation, sample, answer, 1);
+    pub fn record_sample(&mut self, operation: Operation, sample: Sample, outcome: RequestOutcome) {
+        self.record_samples(operation, sample, outcome, 1);
     }
 
     /// Like [`Self::record_sample`], for `count` requests with identical timing, such as a
@@ -364,33 +364,33 @@ impl Recorder {
         &mut self,
         operation: Operation,
         sample: Sample,
-        answer: RequestOutcome,
+        outcome: RequestOutcome,
         count: u32,
     ) {
-        self.record_n(operation, sample.response, answer, count);
+        self.record_n(operation, sample.response, outcome, count);
         if let Some(service) = sample.service {
             self.service.get_or_insert_default().record_n(service, count);
         }
-        self.record_completions(sample, answer, count);
+        self.record_completions(sample, outcome, count);
     }
 
     /// Records a request that received an error reply.
     pub fn record_error(&mut self, operation: Operation, sample: Sample, error: &dyn Display) {
         self.errors.first_error_reply.get_or_insert_with(|| error.to_string());
-        self.record_sample(operation, sample, RequestOutcome::Refused);
+        self.record_sample(operation, sample, RequestOutcome::Error);
     }
 
     /// Records a group of requests, of which one was timed.
-    pub(crate) fn record_group(&mut self, timed: Operation, sample: Sample, group: &Group) {
-        self.latencies_at(timed.index()).record(sample.response);
-        self.completed += group.count - group.refused;
+    pub(crate) fn record_group(&mut self, timed: Operation, sample: Sample, group: &GroupResult) {
+        self.latencies_mut(timed.index()).record(sample.response);
+        self.completed += group.count - group.errors;
         self.missing += group.missing;
-        self.errors.error_replies += group.refused;
+        self.errors.error_replies += group.errors;
         if self.errors.first_error_reply.is_none() {
             self.errors.first_error_reply.clone_from(&group.first_error);
         }
         if let Some(writer) = &mut self.writer {
-            writer.record_group(sample.ended_at, sample.response, group.count, group.refused);
+            writer.record_group(sample.ended_at, sample.response, group.count, group.errors);
         }
     }
 
@@ -408,46 +408,46 @@ impl Recorder {
     }
 
     /// Merges the measurements of another thread.
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         for (index, latencies) in other.by_operation() {
-            self.latencies_at(index).add(latencies);
+            self.latencies_mut(index).merge(latencies);
         }
         if let Some(service) = &other.service {
-            self.service.get_or_insert_default().add(service);
+            self.service.get_or_insert_default().merge(service);
         }
-        if let Some(Replies { completed, refused }) = other.replies {
+        if let Some(ReplyCounts { completed, refused }) = other.replies {
             let sum = self.replies.get_or_insert_default();
             sum.completed += completed;
             sum.refused += refused;
         }
-        self.unsent.add(&other.unsent);
-        self.send_delays.add(&other.send_delays);
+        self.unsent.merge(&other.unsent);
+        self.send_delays.merge(&other.send_delays);
         self.completed += other.completed;
         self.missing += other.missing;
-        self.errors.add(&other.errors);
+        self.errors.merge(&other.errors);
     }
 
     /// Returns the latencies of all operations, including the waiting times of unsent requests.
     #[must_use]
-    pub fn all(&self) -> Latencies {
+    pub fn merged_latencies(&self) -> Latencies {
         let mut all = self.unsent.clone();
-        self.operations.iter().flatten().for_each(|it| all.add(it));
+        self.operations.iter().flatten().for_each(|it| all.merge(it));
         all
     }
 
     /// Iterates over the recorded operations as pairs of index and latencies.
     pub fn by_operation(&self) -> impl Iterator<Item = (usize, &Latencies)> {
-        self.operations.iter().enumerate().filter_map(|(place, it)| Some((place, it.as_deref()?)))
+        self.operations.iter().enumerate().filter_map(|(index, it)| Some((index, it.as_deref()?)))
     }
 
     /// Returns the latencies of `operation`, or `None` if it was never recorded.
     #[must_use]
-    pub fn of(&self, operation: Operation) -> Option<&Latencies> {
+    pub fn latencies(&self, operation: Operation) -> Option<&Latencies> {
         self.operations.get(operation.index())?.as_deref()
     }
 
     #[inline]
-    fn latencies_at(&mut self, index: usize) -> &mut Latencies {
+    fn latencies_mut(&mut self, index: usize) -> &mut Latencies {
         if self.operations.len() <= index {
             self.operations.resize_with(index + 1, || None);
         }
@@ -478,7 +478,7 @@ mod tests {
             sorted[rank - 1] as f64 / 1000.0
         };
         let summary = latencies.summary().unwrap();
-        for (found, expected) in [
+        for (actual, expected) in [
             (summary.p50_us, reference(0.5)),
             (summary.p90_us, reference(0.9)),
             (summary.p99_us, reference(0.99)),
@@ -486,7 +486,7 @@ mod tests {
             (summary.p99_99_us, reference(0.9999)),
             (summary.max_us, reference(1.0)),
         ] {
-            assert!((found / expected - 1.0).abs() < 0.001, "{found} for {expected}");
+            assert!((actual / expected - 1.0).abs() < 0.001, "{actual} for {expected}");
         }
         assert_eq!(summary.count, 50_000);
     }
@@ -518,24 +518,24 @@ mod tests {
     #[test]
     fn recorders_merge_across_threads() {
         let mut first = Recorder::default();
-        first.record(Operation::Get, micros(10), RequestOutcome::Done);
-        first.record(Operation::Get, micros(20), RequestOutcome::Missing);
+        first.record(Operation::Get, micros(10), RequestOutcome::Success);
+        first.record(Operation::Get, micros(20), RequestOutcome::Miss);
         let mut second = Recorder::default();
-        second.record(Operation::Set, micros(30), RequestOutcome::Refused);
+        second.record(Operation::Set, micros(30), RequestOutcome::Error);
         second.errors.lost_connections = 2;
         second.errors.first_error_reply = Some("OOM".to_owned());
-        first.add(&second);
+        first.merge(&second);
 
         assert_eq!((first.completed, first.missing), (2, 1));
-        let count = |operation| first.of(operation).map(Latencies::count);
+        let count = |operation| first.latencies(operation).map(Latencies::count);
         let counts = [Operation::Get, Operation::Set, Operation::Delete].map(count);
         assert_eq!(counts, [Some(2), Some(1), None]);
-        assert_eq!(first.all().count(), 3);
-        let errors = Errors {
+        assert_eq!(first.merged_latencies().count(), 3);
+        let errors = ErrorCounts {
             error_replies: 1,
             lost_connections: 2,
             first_error_reply: Some("OOM".to_owned()),
-            ..Errors::default()
+            ..ErrorCounts::default()
         };
         assert_eq!(first.errors, errors);
     }

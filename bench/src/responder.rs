@@ -23,17 +23,17 @@ const REQUEST_BYTES_MAX: usize = 128 << 10;
 
 const EVENTS_MAX: usize = 256;
 
-const TICK: Duration = Duration::from_millis(20);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-const LISTENER: u64 = u64::MAX;
+const LISTENER_TOKEN: u64 = u64::MAX;
 
 /// A single pause during which no connection is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
     /// Delay from the first request other than `PING` or `INFO` to the start of the stall.
-    pub after: Duration,
+    pub delay: Duration,
     /// Duration of the stall.
-    pub length: Duration,
+    pub duration: Duration,
 }
 
 /// A listening responder.
@@ -41,13 +41,13 @@ pub struct Stall {
 pub struct Responder {
     listener: TcpListener,
     epoll: OwnedFd,
-    peers: Vec<Option<Peer>>,
+    clients: Vec<Option<Client>>,
     stall: Option<Stall>,
     stall_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Peer {
+struct Client {
     stream: TcpStream,
     parser: Parser,
     arguments: Arguments,
@@ -64,12 +64,12 @@ impl Responder {
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
-        epoll::add(&epoll, &listener, EventData::new_u64(LISTENER), EventFlags::IN)?;
-        Ok(Self { listener, epoll, peers: Vec::new(), stall, stall_at: None })
+        epoll::add(&epoll, &listener, EventData::new_u64(LISTENER_TOKEN), EventFlags::IN)?;
+        Ok(Self { listener, epoll, clients: Vec::new(), stall, stall_at: None })
     }
 
     /// Returns the listening address.
-    pub fn address(&self) -> io::Result<SocketAddr> {
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
@@ -80,7 +80,8 @@ impl Responder {
     /// Fails if waiting for events or registering a connection fails.
     pub fn serve(mut self, stop: &AtomicBool) -> io::Result<()> {
         let mut events = Vec::with_capacity(EVENTS_MAX);
-        let tick = Timespec::try_from(TICK).expect("the tick interval fits in a Timespec");
+        let tick =
+            Timespec::try_from(STOP_POLL_INTERVAL).expect("the tick interval fits in a Timespec");
         while !stop.load(Ordering::Relaxed) {
             match epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&tick)) {
                 Ok(_) | Err(Errno::INTR) => {}
@@ -88,7 +89,7 @@ impl Responder {
             }
             for event in events.drain(..) {
                 match event.data.u64() {
-                    LISTENER => self.accept()?,
+                    LISTENER_TOKEN => self.accept()?,
                     // The token was created from a `usize`, so the cast is lossless.
                     index => self.on_ready(index as usize),
                 }
@@ -102,13 +103,13 @@ impl Responder {
         let Ok((stream, _)) = self.listener.accept() else { return Ok(()) };
         stream.set_nonblocking(true)?;
         stream.set_nodelay(true)?;
-        let free = self.peers.iter().position(Option::is_none);
+        let free = self.clients.iter().position(Option::is_none);
         let index = free.unwrap_or_else(|| {
-            self.peers.push(None);
-            self.peers.len() - 1
+            self.clients.push(None);
+            self.clients.len() - 1
         });
         epoll::add(&self.epoll, &stream, EventData::new_u64(index as u64), EventFlags::IN)?;
-        self.peers[index] = Some(Peer {
+        self.clients[index] = Some(Client {
             stream,
             parser: Parser::new(),
             arguments: Arguments::new(),
@@ -122,28 +123,28 @@ impl Responder {
     }
 
     fn on_ready(&mut self, index: usize) {
-        self.pause();
-        let Some(peer) = &mut self.peers[index] else { return };
-        match peer.on_ready(&self.epoll, index) {
+        self.stall_if_due();
+        let Some(client) = &mut self.clients[index] else { return };
+        match client.on_ready(&self.epoll, index) {
             Ok(has_request) if has_request && self.stall_at.is_none() => {
-                self.stall_at = self.stall.map(|stall| Instant::now() + stall.after);
+                self.stall_at = self.stall.map(|stall| Instant::now() + stall.delay);
             }
             Ok(_) => {}
             // Closing the socket also removes it from the epoll set.
-            Err(_) => self.peers[index] = None,
+            Err(_) => self.clients[index] = None,
         }
     }
 
-    fn pause(&mut self) {
+    fn stall_if_due(&mut self) {
         let Some(stall) = self.stall else { return };
         if self.stall_at.is_some_and(|at| Instant::now() >= at) {
             self.stall = None;
-            thread::sleep(stall.length);
+            thread::sleep(stall.duration);
         }
     }
 }
 
-impl Peer {
+impl Client {
     /// Performs one cycle of reading, replying and writing. Returns true if a request other than
     /// `PING` or `INFO` arrived.
     fn on_ready(&mut self, epoll: &OwnedFd, index: usize) -> io::Result<bool> {
@@ -157,10 +158,10 @@ impl Peer {
             }
             has_request = self.process_requests()?;
         }
-        let is_done = self.flush()?;
-        if is_done == self.awaits_writable {
-            self.awaits_writable = !is_done;
-            let flags = if is_done { EventFlags::IN } else { EventFlags::OUT };
+        let is_flushed = self.flush()?;
+        if is_flushed == self.awaits_writable {
+            self.awaits_writable = !is_flushed;
+            let flags = if is_flushed { EventFlags::IN } else { EventFlags::OUT };
             epoll::modify(epoll, &self.stream, EventData::new_u64(index as u64), flags)?;
         }
         Ok(has_request)
@@ -168,9 +169,9 @@ impl Peer {
 
     fn process_requests(&mut self) -> io::Result<bool> {
         let limits = Limits::new(BULK_BYTES_MAX, REQUEST_BYTES_MAX);
-        let (mut taken, mut has_request) = (0, false);
+        let (mut offset, mut has_request) = (0, false);
         loop {
-            let input = &self.input[taken..self.filled];
+            let input = &self.input[offset..self.filled];
             match self.parser.parse(input, &limits, &mut self.arguments) {
                 Ok(Step::Request { consumed }) => {
                     let name = self.arguments.get(0, input);
@@ -180,14 +181,14 @@ impl Peer {
                         b"PING" => b"+PONG\r\n",
                         _ => b"+OK\r\n",
                     });
-                    taken += consumed;
+                    offset += consumed;
                 }
                 Ok(_) => break,
                 Err(_) => return Err(io::ErrorKind::InvalidData.into()),
             }
         }
-        self.input.copy_within(taken..self.filled, 0);
-        self.filled -= taken;
+        self.input.copy_within(offset..self.filled, 0);
+        self.filled -= offset;
         Ok(has_request)
     }
 
@@ -217,7 +218,7 @@ mod tests {
     /// Calls `client` with the address of a responder, which is stopped afterwards.
     fn with_responder<T>(stall: Option<Stall>, client: impl FnOnce(SocketAddr) -> T) -> T {
         let responder = Responder::bind("127.0.0.1:0".parse().unwrap(), stall).unwrap();
-        let address = responder.address().unwrap();
+        let address = responder.local_addr().unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let should_stop = Arc::clone(&stop);
         let server = thread::spawn(move || responder.serve(&should_stop));
@@ -239,7 +240,7 @@ mod tests {
     #[test]
     fn every_request_is_answered() {
         let measurement = measure(None, "-n 20000 -c 5 -P 64 --value-size 1000 --warmup 0s");
-        assert_eq!(measurement.partial, None);
+        assert_eq!(measurement.abort_reason, None);
         assert_eq!(measurement.recorder.completed, 20_000);
         assert_eq!(measurement.recorder.errors.failed_requests(), 0);
     }
@@ -248,13 +249,13 @@ mod tests {
     /// each later one by 0.5 ms less. Other load on the machine can only increase the delays.
     #[test]
     fn stall_delays_all_requests_due_within_it() {
-        let (after, length) = (Duration::from_millis(500), Duration::from_millis(100));
+        let (delay, duration) = (Duration::from_millis(500), Duration::from_millis(100));
         let line = "-c 4 -P 1000 --rate 2000 --arrivals fixed -n 6000 --warmup 0s";
-        let measurement = measure(Some(Stall { after, length }), line);
+        let measurement = measure(Some(Stall { delay, duration }), line);
         let recorder = &measurement.recorder;
         assert_eq!((recorder.completed, recorder.errors.failed_requests()), (6000, 0));
         for (bound, expected) in [(80, 40), (60, 80), (40, 120)] {
-            let late = recorder.all().count_above(Duration::from_millis(bound));
+            let late = recorder.merged_latencies().count_above(Duration::from_millis(bound));
             assert!(late + 2 >= expected, "{late} above {bound} ms");
         }
         assert!(measurement.timeline.iter().any(|it| it.max_us.is_some_and(|max| max > 90_000.0)));

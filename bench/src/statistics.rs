@@ -29,7 +29,7 @@ pub struct Spread {
 impl Spread {
     /// Computes the spread of `samples`. Returns `None` if it is empty.
     #[must_use]
-    pub fn of(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
+    pub fn new(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = samples.into_iter().collect();
         sorted.sort_by(f64::total_cmp);
         let (&min, &max) = (sorted.first()?, sorted.last()?);
@@ -74,8 +74,8 @@ impl Estimate {
     /// Computes the mean and its 95 % confidence interval. Returns `None` if `samples` is empty or
     /// contains a value that is not positive.
     #[must_use]
-    pub fn of(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
-        Some(Logarithms::of(samples)?.estimate(1))
+    pub fn new(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
+        Some(LogMean::new(samples)?.estimate(1))
     }
 
     /// Wraps a single measurement, which has no confidence interval.
@@ -92,27 +92,28 @@ impl Estimate {
 }
 
 /// The mean of the logarithms of some samples, and its uncertainty.
-struct Logarithms {
+struct LogMean {
     count: usize,
     mean: f64,
     /// The variance of the mean and its degrees of freedom.
-    noise: Option<(f64, f64)>,
+    variance_and_dof: Option<(f64, f64)>,
 }
 
-impl Logarithms {
-    fn of(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
-        let all: Vec<f64> = samples.into_iter().map(f64::ln).collect();
-        let count = all.len() as f64;
-        let mean = all.iter().sum::<f64>() / count;
-        let squares: f64 = all.iter().map(|it| (it - mean).powi(2)).sum();
-        let noise = (all.len() > 1).then(|| (squares / (count - 1.0) / count, count - 1.0));
-        mean.is_finite().then_some(Self { count: all.len(), mean, noise })
+impl LogMean {
+    fn new(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
+        let logs: Vec<f64> = samples.into_iter().map(f64::ln).collect();
+        let count = logs.len() as f64;
+        let mean = logs.iter().sum::<f64>() / count;
+        let squares: f64 = logs.iter().map(|it| (it - mean).powi(2)).sum();
+        let variance_and_dof =
+            (logs.len() > 1).then(|| (squares / (count - 1.0) / count, count - 1.0));
+        mean.is_finite().then_some(Self { count: logs.len(), mean, variance_and_dof })
     }
 
-    fn estimate(&self, family: usize) -> Estimate {
-        let quantile = 1.0 - SIGNIFICANCE_LEVEL / 2.0 / family.max(1) as f64;
-        let margin = self.noise.and_then(|(variance, freedom)| {
-            Some(StudentsT::new(0.0, 1.0, freedom).ok()?.inverse_cdf(quantile) * variance.sqrt())
+    fn estimate(&self, family_size: usize) -> Estimate {
+        let quantile = 1.0 - SIGNIFICANCE_LEVEL / 2.0 / family_size.max(1) as f64;
+        let margin = self.variance_and_dof.and_then(|(variance, dof)| {
+            Some(StudentsT::new(0.0, 1.0, dof).ok()?.inverse_cdf(quantile) * variance.sqrt())
         });
         Estimate {
             count: self.count,
@@ -137,26 +138,28 @@ impl Ratio {
     /// Computes the paired ratio, corrected for `family_size` comparisons. Returns `None` if
     /// `pairs` is empty or contains a value that is not positive.
     #[must_use]
-    pub fn of(pairs: impl IntoIterator<Item = (f64, f64)>, family: usize) -> Option<Self> {
+    pub fn paired(pairs: impl IntoIterator<Item = (f64, f64)>, family_size: usize) -> Option<Self> {
         let ratios = pairs.into_iter().map(|(a, b)| if b > 0.0 { a / b } else { f64::NAN });
-        Some(Self::with_verdict(Logarithms::of(ratios)?.estimate(family)))
+        Some(Self::from_estimate(LogMean::new(ratios)?.estimate(family_size)))
     }
 
     /// Computes the ratio of runs that were not interleaved, using Welch's approximation. It cannot
     /// account for other changes on the machine between the runs.
     #[must_use]
-    pub fn unpaired(a: &[f64], b: &[f64], family: usize) -> Option<Self> {
-        let (a, b) = (Logarithms::of(a.iter().copied())?, Logarithms::of(b.iter().copied())?);
-        let noise = a.noise.zip(b.noise).map(|((a, a_freedom), (b, b_freedom))| {
-            let freedom = (a + b).powi(2) / (a * a / a_freedom + b * b / b_freedom);
-            // With zero variance the quotient is NaN, which `max` replaces with 1.
-            (a + b, freedom.max(1.0))
-        });
-        let difference = Logarithms { count: a.count.min(b.count), mean: a.mean - b.mean, noise };
-        Some(Self::with_verdict(difference.estimate(family)))
+    pub fn unpaired(a: &[f64], b: &[f64], family_size: usize) -> Option<Self> {
+        let (a, b) = (LogMean::new(a.iter().copied())?, LogMean::new(b.iter().copied())?);
+        let variance_and_dof =
+            a.variance_and_dof.zip(b.variance_and_dof).map(|((a, a_dof), (b, b_dof))| {
+                let dof = (a + b).powi(2) / (a * a / a_dof + b * b / b_dof);
+                // With zero variance the quotient is NaN, which `max` replaces with 1.
+                (a + b, dof.max(1.0))
+            });
+        let difference =
+            LogMean { count: a.count.min(b.count), mean: a.mean - b.mean, variance_and_dof };
+        Some(Self::from_estimate(difference.estimate(family_size)))
     }
 
-    fn with_verdict(estimate: Estimate) -> Self {
+    fn from_estimate(estimate: Estimate) -> Self {
         let verdict = match estimate.interval() {
             None => Verdict::Undecidable,
             Some((low, _)) if low > 1.0 => Verdict::Higher,
@@ -176,8 +179,8 @@ mod tests {
     #[test]
     fn median_of_even_count_is_the_midpoint() {
         let spread = Spread { median: 2.5, min: 1.0, max: 4.0 };
-        assert_eq!(Spread::of([4.0, 1.0, 3.0, 2.0]), Some(spread));
-        assert_eq!(Spread::of([]), None);
+        assert_eq!(Spread::new([4.0, 1.0, 3.0, 2.0]), Some(spread));
+        assert_eq!(Spread::new([]), None);
     }
 
     #[test]
@@ -185,8 +188,9 @@ mod tests {
         // Ratios e^0.1, e^0.2, e^0.3: mean 0.2, standard deviation 0.1, standard error 0.1 /
         // sqrt 3. The 0.975 and 0.995 quantiles are from the NIST/SEMATECH handbook of statistical
         // methods, 1.3.6.7.2.
-        for (family, quantile) in [(1, 4.303), (5, 9.925)] {
-            let ratio = Ratio::of([0.1, 0.2, 0.3_f64].map(|it| (it.exp(), 1.0)), family).unwrap();
+        for (family_size, quantile) in [(1, 4.303), (5, 9.925)] {
+            let ratio =
+                Ratio::paired([0.1, 0.2, 0.3_f64].map(|it| (it.exp(), 1.0)), family_size).unwrap();
             let (low, high) = ratio.estimate.interval().unwrap();
             let margin = quantile * 0.1 / 3.0_f64.sqrt();
             assert!((ratio.estimate.mean.ln() - 0.2).abs() < 1e-9);
@@ -198,18 +202,18 @@ mod tests {
 
     #[test]
     fn single_pair_gives_no_verdict() {
-        let ratio = Ratio::of([(3.0, 2.0)], 1).unwrap();
+        let ratio = Ratio::paired([(3.0, 2.0)], 1).unwrap();
         assert_eq!((ratio.estimate.interval(), ratio.verdict), (None, Verdict::Undecidable));
         assert_eq!(Ratio::unpaired(&[3.0], &[1.0, 1.1], 1).unwrap().verdict, Verdict::Undecidable);
-        assert_eq!(Ratio::of([], 1), None);
+        assert_eq!(Ratio::paired([], 1), None);
         for pair in [(0.0, 1.0), (1.0, 0.0), (-1.0, -1.0), (f64::NAN, 1.0), (f64::INFINITY, 1.0)] {
-            assert_eq!(Ratio::of([(1.0, 1.0), pair], 1), None);
+            assert_eq!(Ratio::paired([(1.0, 1.0), pair], 1), None);
         }
     }
 
     #[test]
     fn noiseless_samples_differ_only_when_unequal() {
-        let verdict = |a| Ratio::of([(a, 2.0); 5], 1).unwrap().verdict;
+        let verdict = |a| Ratio::paired([(a, 2.0); 5], 1).unwrap().verdict;
         assert_eq!(verdict(2.0), Verdict::NoDifference);
         assert_eq!(verdict(2.1), Verdict::Higher);
         assert_eq!(verdict(1.9), Verdict::Lower);
@@ -228,7 +232,7 @@ mod tests {
         let mut verdict = || {
             let pairs: Vec<_> =
                 (0..pair_count).map(|_| (noisy(&mut rng, a), noisy(&mut rng, b))).collect();
-            Ratio::of(pairs, 1).unwrap().verdict
+            Ratio::paired(pairs, 1).unwrap().verdict
         };
         (0..4000).map(|_| verdict()).collect()
     }
@@ -240,8 +244,12 @@ mod tests {
     #[test]
     fn false_positive_rate_is_five_percent() {
         for pair_count in [2, 5, 20] {
-            let missed = 1.0 - share(&verdicts(pair_count, 500.0, 500.0), Verdict::NoDifference);
-            assert!((0.04..0.06).contains(&missed), "{pair_count} pairs: {missed}");
+            let false_positives =
+                1.0 - share(&verdicts(pair_count, 500.0, 500.0), Verdict::NoDifference);
+            assert!(
+                (0.04..0.06).contains(&false_positives),
+                "{pair_count} pairs: {false_positives}"
+            );
         }
     }
 
@@ -251,8 +259,8 @@ mod tests {
         let mut runs = |count| (0..count).map(|_| noisy(&mut rng, 500.0)).collect::<Vec<_>>();
         let verdicts: Vec<_> =
             (0..4000).map(|_| Ratio::unpaired(&runs(5), &runs(8), 1).unwrap().verdict).collect();
-        let missed = 1.0 - share(&verdicts, Verdict::NoDifference);
-        assert!((0.035..0.06).contains(&missed), "{missed}");
+        let false_positives = 1.0 - share(&verdicts, Verdict::NoDifference);
+        assert!((0.035..0.06).contains(&false_positives), "{false_positives}");
     }
 
     #[test]

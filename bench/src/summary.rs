@@ -38,7 +38,7 @@ impl Metric {
 
     /// Returns the value of this metric in `run`, if it was measured.
     #[must_use]
-    pub fn of(self, run: &RunMetrics) -> Option<f64> {
+    pub fn value_in(self, run: &RunMetrics) -> Option<f64> {
         match self {
             Self::Rate => run.rate,
             Self::P50 => Some(run.latency.as_ref()?.p50_us),
@@ -62,14 +62,14 @@ pub struct Summary<T = f64> {
 
 impl<T: Copy> Default for Summary<T> {
     fn default() -> Self {
-        Self::new(|_| None)
+        Self::from_fn(|_| None)
     }
 }
 
 impl<T: Copy> Summary<T> {
     /// Builds a summary by calling `value` for each metric.
-    pub fn new(of: impl Fn(Metric) -> Option<T>) -> Self {
-        let [rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request] = Metric::ALL.map(of);
+    pub fn from_fn(value: impl Fn(Metric) -> Option<T>) -> Self {
+        let [rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request] = Metric::ALL.map(value);
         Self { rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request }
     }
 
@@ -89,21 +89,21 @@ impl<T: Copy> Summary<T> {
 impl Summary {
     /// Extracts the metrics of a run.
     #[must_use]
-    pub fn of(run: &RunMetrics) -> Self {
-        Self::new(|metric| metric.of(run))
+    pub fn from_run(run: &RunMetrics) -> Self {
+        Self::from_fn(|metric| metric.value_in(run))
     }
 
     /// Computes the mean of each metric over the rounds in which it was measured.
     #[must_use]
     pub fn means(rounds: &[Self]) -> Summary<Estimate> {
-        Summary::new(|metric| Estimate::of(rounds.iter().filter_map(|it| it.get(metric))))
+        Summary::from_fn(|metric| Estimate::new(rounds.iter().filter_map(|it| it.get(metric))))
     }
 
     /// Computes the paired ratios of `a` to `b`, each corrected for `family_size` comparisons.
     #[must_use]
-    pub fn ratios(a: &[Self], b: &[Self], family: usize) -> Summary<Ratio> {
+    pub fn ratios(a: &[Self], b: &[Self], family_size: usize) -> Summary<Ratio> {
         let pairs =
             |metric| a.iter().zip(b).filter_map(move |(a, b)| a.get(metric).zip(b.get(metric)));
-        Summary::new(|metric| Ratio::of(pairs(metric), family))
+        Summary::from_fn(|metric| Ratio::paired(pairs(metric), family_size))
     }
 }

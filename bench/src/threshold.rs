@@ -21,10 +21,10 @@ pub enum Basis {
 pub struct Threshold {
     text: String,
     metric: Metric,
-    is_above: bool,
+    fails_above: bool,
     /// The limit, in microseconds if it is a duration.
     limit: f64,
-    is_time: bool,
+    is_duration: bool,
 }
 
 impl FromStr for Threshold {
@@ -37,8 +37,14 @@ impl FromStr for Threshold {
             let number = limit.trim().parse().ok().filter(|it: &f64| it.is_finite());
             let time =
                 || humantime::parse_duration(limit.trim()).ok().map(|it| it.as_secs_f64() * 1e6);
-            let (limit, is_above) = (number.or_else(time)?, text.contains('>'));
-            Some(Self { text: text.to_owned(), metric, is_above, limit, is_time: number.is_none() })
+            let (limit, fails_above) = (number.or_else(time)?, text.contains('>'));
+            Some(Self {
+                text: text.to_owned(),
+                metric,
+                fails_above,
+                limit,
+                is_duration: number.is_none(),
+            })
         };
         text.split_once(['<', '>']).and_then(parse).ok_or(
             "expected a metric (rate, p50, p99, p99.9 or cpu), < or >, and a limit, such as \
@@ -55,9 +61,9 @@ impl fmt::Display for Threshold {
 
 impl Threshold {
     /// Checks that the limit has the same unit as the value that it is compared with.
-    pub(crate) fn check(&self, basis: Basis) -> Result<(), String> {
+    pub(crate) fn check_unit(&self, basis: Basis) -> Result<(), String> {
         let is_ratio = basis == Basis::Ratio;
-        let reason = match (self.is_time, self.metric) {
+        let reason = match (self.is_duration, self.metric) {
             (true, _) if is_ratio => "a comparison yields ratios: give a number, such as 'p99>1.2'",
             (true, Metric::Rate) => "the limit for rate must be a number of requests per second",
             (false, metric) if !is_ratio && metric != Metric::Rate => {
@@ -77,19 +83,19 @@ impl Threshold {
         basis: Basis,
     ) -> Result<Option<String>, String> {
         let name = self.metric.name();
-        let found = metrics.get(self.metric).ok_or_else(|| {
+        let estimate = metrics.get(self.metric).ok_or_else(|| {
             format!("{self}: {name} was not measured in every round, or is only a lower bound")
         })?;
-        let single = (basis == Basis::Absolute).then_some((found.mean, found.mean));
-        let interval = found.interval().or(single);
+        let single = (basis == Basis::Absolute).then_some((estimate.mean, estimate.mean));
+        let interval = estimate.interval().or(single);
         let (low, high) = interval.ok_or_else(|| {
             format!(
                 "{self}: a single run has no confidence interval: save both reports with --rounds 5"
             )
         })?;
-        let holds = if self.is_above { low > self.limit } else { high < self.limit };
-        let format = if self.is_time { units::time } else { units::digits };
-        Ok(holds.then(|| format!("{self} holds: {name} is {}", units::estimate(found, format))))
+        let holds = if self.fails_above { low > self.limit } else { high < self.limit };
+        let format = if self.is_duration { units::time } else { units::number };
+        Ok(holds.then(|| format!("{self} holds: {name} is {}", units::estimate(estimate, format))))
     }
 }
 
@@ -105,10 +111,11 @@ mod tests {
         basis: Basis,
     ) -> Result<bool, String> {
         let threshold: Threshold = text.parse()?;
-        threshold.check(basis)?;
+        threshold.check_unit(basis)?;
         let (interval_low, interval_high) = interval.unzip();
-        let found = Estimate { count: 5, mean, interval_low, interval_high };
-        let metrics = Summary { server_cpu_us_per_request: None, ..Summary::new(|_| Some(found)) };
+        let estimate = Estimate { count: 5, mean, interval_low, interval_high };
+        let metrics =
+            Summary { server_cpu_us_per_request: None, ..Summary::from_fn(|_| Some(estimate)) };
         Ok(threshold.evaluate(&metrics, basis)?.is_some())
     }
 

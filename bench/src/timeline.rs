@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Counts, RequestOutcome, nanos};
+use crate::record::{RequestOutcome, SparseHistogram, nanos};
 
 /// The initial interval width.
 const WIDTH_MIN: Duration = Duration::from_millis(100);
@@ -38,7 +38,7 @@ impl Bucket {
         Self { nanoseconds, completed: 0, errors: 0 }
     }
 
-    fn add(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         self.nanoseconds.add(&other.nanoseconds).expect("all histograms have the same bounds");
         self.completed += other.completed;
         self.errors += other.errors;
@@ -50,7 +50,7 @@ impl Bucket {
         self.errors = 0;
     }
 
-    fn point(&self, start: Duration, width: Duration) -> TimelinePoint {
+    fn to_point(&self, start: Duration, width: Duration) -> TimelinePoint {
         let micros = |nanoseconds: u64| nanoseconds as f64 / 1000.0;
         let at = |quantile| {
             (!self.nanoseconds.is_empty())
@@ -71,10 +71,10 @@ impl Bucket {
 
 /// The serialized form of a [`Bucket`], which an agent sends to the controller.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct SentBucket {
+pub(crate) struct WireBucket {
     start: Duration,
     width: Duration,
-    nanoseconds: Counts,
+    nanoseconds: SparseHistogram,
     completed: u64,
     errors: u64,
 }
@@ -110,14 +110,14 @@ pub struct Timeline {
 #[derive(Debug)]
 struct Buckets {
     width: Duration,
-    all: Vec<Bucket>,
+    entries: Vec<Bucket>,
 }
 
 impl Timeline {
     /// Creates an empty timeline that starts at `origin`.
     #[must_use]
     pub fn new(origin: Instant) -> Arc<Self> {
-        let buckets = Mutex::new(Buckets { width: WIDTH_MIN, all: Vec::new() });
+        let buckets = Mutex::new(Buckets { width: WIDTH_MIN, entries: Vec::new() });
         Arc::new(Self { origin, buckets })
     }
 
@@ -136,7 +136,7 @@ impl Timeline {
     pub fn writer(self: &Arc<Self>) -> TimelineWriter {
         TimelineWriter {
             timeline: Arc::clone(self),
-            until: self.origin + WIDTH_MIN,
+            interval_end: self.origin + WIDTH_MIN,
             bucket: Bucket::new(),
             is_empty: true,
         }
@@ -149,9 +149,9 @@ impl Timeline {
         let width = buckets.width;
         // The timeline has at most a few hundred points, so the index fits in a `u32`.
         let starts = (0..).map(|index| width * index);
-        let all = buckets.all.iter().zip(starts);
+        let all = buckets.entries.iter().zip(starts);
         all.take_while(|(_, start)| *start + width <= window + WIDTH_MIN / 10)
-            .map(|(bucket, start)| bucket.point(start, width))
+            .map(|(bucket, start)| bucket.to_point(start, width))
             .collect()
     }
 
@@ -161,27 +161,27 @@ impl Timeline {
         let buckets = self.lock();
         let elapsed = now.checked_duration_since(self.origin)?;
         // Skip the last point, which the load threads are still filling.
-        let end = index_of(elapsed, buckets.width).min(buckets.all.len()).checked_sub(1)?;
-        let count = index_of(Duration::from_secs(1), buckets.width).clamp(1, end.max(1));
+        let end = bucket_index(elapsed, buckets.width).min(buckets.entries.len()).checked_sub(1)?;
+        let count = bucket_index(Duration::from_secs(1), buckets.width).clamp(1, end.max(1));
         let start = end.checked_sub(count)?;
         let mut sum = Bucket::new();
-        buckets.all[start..end].iter().for_each(|it| sum.add(it));
+        buckets.entries[start..end].iter().for_each(|it| sum.merge(it));
         let width = |count: usize| buckets.width * u32::try_from(count).unwrap_or(u32::MAX);
-        Some(sum.point(width(start), width(count)))
+        Some(sum.to_point(width(start), width(count)))
     }
 
     /// Returns the counts of successful and failed requests that have been flushed so far.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
-        self.lock().all.iter().fold((0, 0), |sum, it| (sum.0 + it.completed, sum.1 + it.errors))
+        self.lock().entries.iter().fold((0, 0), |sum, it| (sum.0 + it.completed, sum.1 + it.errors))
     }
 
     /// Serializes all results for [`Timeline::import`] on another machine.
-    pub(crate) fn export(&self) -> Vec<SentBucket> {
+    pub(crate) fn export(&self) -> Vec<WireBucket> {
         let buckets = self.lock();
-        let sent = |(bucket, index): (&Bucket, u32)| {
+        let to_wire = |(bucket, index): (&Bucket, u32)| {
             let recorded = bucket.nanoseconds.iter_recorded();
-            SentBucket {
+            WireBucket {
                 start: buckets.width * index,
                 width: buckets.width,
                 nanoseconds: recorded
@@ -191,12 +191,12 @@ impl Timeline {
                 errors: bucket.errors,
             }
         };
-        buckets.all.iter().zip(0..).map(sent).collect()
+        buckets.entries.iter().zip(0..).map(to_wire).collect()
     }
 
     /// Merges the results of a timeline with the same origin.
-    pub(crate) fn import(&self, sent: &[SentBucket]) {
-        for SentBucket { start, width, nanoseconds, completed, errors } in sent {
+    pub(crate) fn import(&self, exported: &[WireBucket]) {
+        for WireBucket { start, width, nanoseconds, completed, errors } in exported {
             let mut buckets = self.lock();
             while buckets.width < *width && buckets.width < Duration::from_nanos(NANOSECONDS_MAX) {
                 buckets.widen();
@@ -204,20 +204,20 @@ impl Timeline {
             drop(buckets);
             let mut bucket = Bucket { completed: *completed, errors: *errors, ..Bucket::new() };
             nanoseconds.iter().for_each(|it| bucket.nanoseconds.saturating_record_n(it.0, it.1));
-            self.add(*start, &bucket);
+            self.merge_at(*start, &bucket);
         }
     }
 
-    fn add(&self, at: Duration, bucket: &Bucket) {
+    fn merge_at(&self, at: Duration, bucket: &Bucket) {
         let mut buckets = self.lock();
-        while index_of(at, buckets.width) >= POINTS_MAX {
+        while bucket_index(at, buckets.width) >= POINTS_MAX {
             buckets.widen();
         }
-        let index = index_of(at, buckets.width);
-        if buckets.all.len() <= index {
-            buckets.all.resize_with(index + 1, Bucket::new);
+        let index = bucket_index(at, buckets.width);
+        if buckets.entries.len() <= index {
+            buckets.entries.resize_with(index + 1, Bucket::new);
         }
-        buckets.all[index].add(bucket);
+        buckets.entries[index].merge(bucket);
     }
 }
 
@@ -226,17 +226,17 @@ impl Buckets {
     fn widen(&mut self) {
         self.width *= 2;
         let mut wider: Vec<Bucket> = Vec::with_capacity(POINTS_MAX);
-        for (index, bucket) in self.all.drain(..).enumerate() {
+        for (index, bucket) in self.entries.drain(..).enumerate() {
             match wider.last_mut() {
-                Some(last) if index % 2 == 1 => last.add(&bucket),
+                Some(last) if index % 2 == 1 => last.merge(&bucket),
                 _ => wider.push(bucket),
             }
         }
-        self.all = wider;
+        self.entries = wider;
     }
 }
 
-fn index_of(at: Duration, width: Duration) -> usize {
+fn bucket_index(at: Duration, width: Duration) -> usize {
     usize::try_from(at.as_nanos() / width.as_nanos()).unwrap_or(usize::MAX)
 }
 
@@ -246,7 +246,7 @@ pub struct TimelineWriter {
     timeline: Arc<Timeline>,
     /// The end of the current interval, which is [`WIDTH_MIN`] wide and contains all buffered
     /// results.
-    until: Instant,
+    interval_end: Instant,
     bucket: Bucket,
     is_empty: bool,
 }
@@ -254,8 +254,8 @@ pub struct TimelineWriter {
 impl TimelineWriter {
     /// Records a request that completed at `now`.
     #[inline]
-    pub fn record(&mut self, now: Instant, latency: Duration, answer: RequestOutcome) {
-        self.record_n(now, latency, answer, 1);
+    pub fn record(&mut self, now: Instant, latency: Duration, outcome: RequestOutcome) {
+        self.record_n(now, latency, outcome, 1);
     }
 
     /// Records `count` requests that completed at `now` with the same latency.
@@ -264,10 +264,10 @@ impl TimelineWriter {
         &mut self,
         now: Instant,
         latency: Duration,
-        answer: RequestOutcome,
+        outcome: RequestOutcome,
         count: u32,
     ) {
-        let errors = if answer.is_error() { count } else { 0 };
+        let errors = if outcome.is_error() { count } else { 0 };
         self.add(now, latency, count, count.into(), errors.into());
     }
 
@@ -279,7 +279,7 @@ impl TimelineWriter {
 
     #[inline]
     fn add(&mut self, now: Instant, latency: Duration, timed_count: u32, count: u64, errors: u64) {
-        if now >= self.until {
+        if now >= self.interval_end {
             self.advance_interval(now);
         }
         self.bucket.nanoseconds.saturating_record_n(nanos(latency).max(1), timed_count);
@@ -293,8 +293,8 @@ impl TimelineWriter {
     fn advance_interval(&mut self, now: Instant) {
         self.flush();
         let elapsed = now.saturating_duration_since(self.timeline.origin);
-        let next = u32::try_from(index_of(elapsed, WIDTH_MIN) + 1).unwrap_or(u32::MAX);
-        self.until = self.timeline.origin + WIDTH_MIN * next;
+        let next = u32::try_from(bucket_index(elapsed, WIDTH_MIN) + 1).unwrap_or(u32::MAX);
+        self.interval_end = self.timeline.origin + WIDTH_MIN * next;
     }
 
     /// Flushes the buffered results to the timeline.
@@ -302,8 +302,8 @@ impl TimelineWriter {
         if self.is_empty {
             return;
         }
-        let at = (self.until - WIDTH_MIN).saturating_duration_since(self.timeline.origin);
-        self.timeline.add(at, &self.bucket);
+        let at = (self.interval_end - WIDTH_MIN).saturating_duration_since(self.timeline.origin);
+        self.timeline.merge_at(at, &self.bucket);
         self.bucket.clear();
         self.is_empty = true;
     }
@@ -322,7 +322,7 @@ mod tests {
         let timeline = Timeline::new(Instant::now());
         let mut writer = timeline.writer();
         for offset in offsets {
-            writer.record(timeline.origin() + millis(offset), millis(1), RequestOutcome::Done);
+            writer.record(timeline.origin() + millis(offset), millis(1), RequestOutcome::Success);
         }
         writer.flush();
         timeline
@@ -335,8 +335,8 @@ mod tests {
             let mut writer = timeline.writer();
             for at in 0..1000 {
                 let fails = at == 250 && thread == 1;
-                let answer = if fails { RequestOutcome::Refused } else { RequestOutcome::Done };
-                writer.record(timeline.origin() + millis(at), millis(1 + at / 500), answer);
+                let outcome = if fails { RequestOutcome::Error } else { RequestOutcome::Success };
+                writer.record(timeline.origin() + millis(at), millis(1 + at / 500), outcome);
             }
             writer.flush();
         }
@@ -370,8 +370,8 @@ mod tests {
         let timeline = timeline_with((0..seconds).map(|it| it * 1000));
         let points = timeline.points(Duration::from_secs(seconds));
         assert!(points.len() <= POINTS_MAX);
-        let answered: f64 = points.iter().map(|it| it.rate * it.seconds).sum();
-        assert!((answered - seconds as f64).abs() < 60.0, "{answered}");
+        let completed: f64 = points.iter().map(|it| it.rate * it.seconds).sum();
+        assert!((completed - seconds as f64).abs() < 60.0, "{completed}");
     }
 
     #[test]

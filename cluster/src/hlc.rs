@@ -107,7 +107,7 @@ impl HybridClock {
     /// Advances the clock past `issued`, a timestamp that this node issued itself. No drift limit
     /// applies, because after the wall clock is set back, the node's own readings may be
     /// arbitrarily far ahead.
-    pub fn pass(&mut self, issued: Timestamp) {
+    pub fn advance_past(&mut self, issued: Timestamp) {
         self.latest = self.latest.max(issued);
     }
 
@@ -180,8 +180,8 @@ mod tests {
     fn own_timestamp_is_passed_however_far_ahead() {
         let mut clock = clock();
         let issued = Timestamp::last_of(WallTime::from_millis(1 << 40));
-        clock.pass(issued);
-        clock.pass(Timestamp::ZERO);
+        clock.advance_past(issued);
+        clock.advance_past(Timestamp::ZERO);
         let next = clock.tick(WallTime::from_millis(1_000)).timestamp;
         assert!(next > issued);
         assert_eq!(next.wall(), WallTime::from_millis((1 << 40) + 1));

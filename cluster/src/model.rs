@@ -40,7 +40,7 @@ impl Timestamp {
         Self(Self::from_wall(wall).0 | 0xffff)
     }
 
-    pub(crate) fn after(self, duration: Duration) -> Self {
+    pub(crate) fn saturating_add(self, duration: Duration) -> Self {
         let units = u64::try_from((duration.as_nanos() << 16) / 1_000_000).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(units))
     }

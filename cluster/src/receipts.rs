@@ -24,7 +24,7 @@ use crate::time::WallTime;
 pub const BYTES_MAX: usize = 64 << 10;
 
 /// Maximum size of a saved reply, in bytes.
-pub const ANSWER_BYTES_MAX: usize = 4 << 10;
+pub const REPLY_BYTES_MAX: usize = 4 << 10;
 
 /// The saved reply to a request, with the data needed to recognize a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,9 +36,9 @@ pub struct Receipt<'a> {
     /// Hash of the request.
     pub request: u64,
     /// Time after which a write may drop the receipt.
-    pub until: WallTime,
-    /// The reply, at most [`ANSWER_BYTES_MAX`] bytes.
-    pub answer: &'a [u8],
+    pub expires_at: WallTime,
+    /// The reply, at most [`REPLY_BYTES_MAX`] bytes.
+    pub reply: &'a [u8],
 }
 
 /// An in-place iterator over a record's receipts, oldest first. The default is empty.
@@ -52,16 +52,18 @@ impl<'a> Iterator for Receipts<'a> {
         let (id, rest) = self.0.split_first_chunk()?;
         let (sequence, rest) = rest.split_first_chunk()?;
         let (request, rest) = rest.split_first_chunk()?;
-        let (until, rest) = rest.split_first_chunk()?;
+        let (expires_at, rest) = rest.split_first_chunk()?;
         let (len, rest) = rest.split_first_chunk()?;
-        let (answer, rest) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;
+        let (reply, rest) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;
         self.0 = rest;
         Some(Receipt {
             id: u128::from_le_bytes(*id),
             sequence: u64::from_le_bytes(*sequence),
             request: u64::from_le_bytes(*request),
-            until: WallTime::from_millis(u64::from_le_bytes(*until).min(WallTime::MAX.as_millis())),
-            answer,
+            expires_at: WallTime::from_millis(
+                u64::from_le_bytes(*expires_at).min(WallTime::MAX.as_millis()),
+            ),
+            reply,
         })
     }
 }
@@ -88,7 +90,7 @@ pub fn split(value_type: ValueType, bytes: &[u8]) -> (ValueType, &[u8], Receipts
 ///
 /// # Panics
 ///
-/// May panic if a reply is longer than [`ANSWER_BYTES_MAX`].
+/// May panic if a reply is longer than [`REPLY_BYTES_MAX`].
 #[must_use]
 pub fn join<'a>(
     value_type: ValueType,
@@ -96,12 +98,14 @@ pub fn join<'a>(
     receipts: impl Iterator<Item = Receipt<'a>>,
 ) -> Option<(ValueType, Vec<u8>)> {
     let mut bytes = value.to_vec();
-    for Receipt { id, sequence, request, until, answer } in receipts {
-        let len = u16::try_from(answer.len()).expect("a reply's length fits u16");
+    for Receipt { id, sequence, request, expires_at, reply } in receipts {
+        let len = u16::try_from(reply.len()).expect("a reply's length fits u16");
         bytes.extend(id.to_le_bytes());
-        bytes.extend([sequence, request, until.as_millis()].map(u64::to_le_bytes).as_flattened());
+        bytes.extend(
+            [sequence, request, expires_at.as_millis()].map(u64::to_le_bytes).as_flattened(),
+        );
         bytes.extend(len.to_le_bytes());
-        bytes.extend_from_slice(answer);
+        bytes.extend_from_slice(reply);
     }
     let len = Some(bytes.len() - value.len()).filter(|it| *it <= BYTES_MAX)?;
     if len == 0 {
@@ -121,12 +125,12 @@ mod tests {
     proptest! {
         #[test]
         fn split_inverts_join(value: Vec<u8>, all: Vec<(u128, u64, u64, u32, Vec<u8>)>) {
-            let receipts = all.iter().map(|(id, sequence, request, until, answer)| Receipt {
+            let receipts = all.iter().map(|(id, sequence, request, until, reply)| Receipt {
                 id: *id,
                 sequence: *sequence,
                 request: *request,
-                until: WallTime::from_millis((*until).into()),
-                answer,
+                expires_at: WallTime::from_millis((*until).into()),
+                reply,
             });
             let (stored_type, bytes) = join(ValueType::Hash, &value, receipts.clone()).unwrap();
             prop_assert_eq!(stored_type == ValueType::Hash, all.is_empty());

@@ -16,7 +16,7 @@ pub struct ClusterState {
     /// The replica placement derived from that topology, with the same epoch.
     pub placement: Arc<Placement>,
     /// This node's number; `None` while it is not a member.
-    pub own: Option<NodeId>,
+    pub local: Option<NodeId>,
     /// Members that are presumed reachable, including those not heard from yet.
     pub alive: BTreeSet<NodeId>,
     /// Members of `alive` that failed their last probe.

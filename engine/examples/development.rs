@@ -33,8 +33,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(blocking.get("cart:ada")?.as_deref(), Some(&b"tea\ncups\n"[..]));
     // An unused cart expires. Instead of waiting half an hour, the test sets an expiry that has
     // already passed.
-    let ended = SetOptions::default().with_expiry(Expiry::After(Duration::ZERO));
-    blocking.set_with("cart:ada", "tea", ended)?;
+    let expired = SetOptions::default().with_expiry(Expiry::After(Duration::ZERO));
+    blocking.set_with("cart:ada", "tea", expired)?;
     assert_eq!(blocking.get("cart:ada")?, None);
 
     for _ in 0..5 {

@@ -16,7 +16,7 @@ const ROUNDS: i64 = 10;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let engine = Engine::builder().storage("memory").open()?;
-    let started = Instant::now();
+    let started_at = Instant::now();
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..TASK_COUNT {
         let store = engine.handle();
@@ -30,12 +30,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             Ok::<_, Error>(())
         });
     }
-    while let Some(ended) = tasks.join_next().await {
-        ended??;
+    while let Some(result) = tasks.join_next().await {
+        result??;
     }
-    let took = started.elapsed();
+    let elapsed = started_at.elapsed();
     assert_eq!(engine.handle().increment("requests", 0).await?, TASK_COUNT * ROUNDS);
-    println!("{TASK_COUNT} tasks each ran {ROUNDS} rounds of set, get and increment in {took:?}");
+    println!(
+        "{TASK_COUNT} tasks each ran {ROUNDS} rounds of set, get and increment in {elapsed:?}"
+    );
     engine.shutdown_async().await?;
     Ok(())
 }

@@ -19,29 +19,29 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let store = engine.handle().blocking();
 
     // One call per key: each call is a round trip to the core.
-    let started = Instant::now();
+    let started_at = Instant::now();
     for index in 0..1_000 {
         store.set(key(index), "value")?;
     }
-    let one_by_one = started.elapsed() / 1_000;
+    let one_by_one = started_at.elapsed() / 1_000;
 
     // One closure per shard, run on the core of that shard. Each closure writes only the keys that
     // its shard owns.
-    let started = Instant::now();
+    let started_at = Instant::now();
     let written: usize = store
         .run_on_all(|shard| {
-            let own: Vec<String> =
+            let owned: Vec<String> =
                 (0..KEY_COUNT).map(key).filter(|key| shard.owns(key.as_bytes())).collect();
-            own.iter().filter(|key| shard.set(key.as_bytes(), b"value").is_ok()).count()
+            owned.iter().filter(|key| shard.set(key.as_bytes(), b"value").is_ok()).count()
         })
         .map(|counts| counts.into_iter().sum())?;
-    let on_core = started.elapsed() / u32::try_from(written)?;
+    let on_core = started_at.elapsed() / u32::try_from(written)?;
 
     // Batched reads prefetch their records into the CPU cache together.
     let found = store.run_on(key(0), |shard| {
-        let own: Vec<String> =
+        let owned: Vec<String> =
             (0..KEY_COUNT).map(key).filter(|key| shard.owns(key.as_bytes())).take(16).collect();
-        let keys: Vec<&[u8]> = own.iter().map(String::as_bytes).collect();
+        let keys: Vec<&[u8]> = owned.iter().map(String::as_bytes).collect();
         let mut found = 0;
         shard.get_many(&keys, |_, value| found += usize::from(value.is_some())).map(|()| found)
     })??;

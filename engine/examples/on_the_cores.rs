@@ -17,7 +17,7 @@ use futures_lite::{AsyncBufReadExt as _, AsyncWriteExt as _, FutureExt as _};
 use gridkv::{Engine, Local};
 use smol::net::{TcpListener, TcpStream as Socket};
 
-const COUNT: usize = 10_000;
+const REQUEST_COUNT: usize = 10_000;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (sender, addresses) = channel();
@@ -34,7 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 let accepted = async { listener.accept().await.ok() };
                 let Some((socket, _)) = accepted.or(stopping).await else { return };
                 // The task ends when its client disconnects.
-                local.spawn(answer(local.clone(), socket));
+                local.spawn(serve_client(local.clone(), socket));
             }
         }
     };
@@ -43,22 +43,22 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut socket = TcpStream::connect(addresses.recv()??)?;
     socket.set_nodelay(true)?;
     let mut lines = BufReader::new(socket.try_clone()?).lines();
-    let started = Instant::now();
-    for _ in 0..COUNT {
+    let started_at = Instant::now();
+    for _ in 0..REQUEST_COUNT {
         socket.write_all(b"ada\n")?;
         lines.next().ok_or("the service closed the connection")??;
     }
-    let each = started.elapsed() / u32::try_from(COUNT)?;
+    let latency = started_at.elapsed() / u32::try_from(REQUEST_COUNT)?;
     drop((lines, socket));
 
     let count = engine.handle().blocking().get("ada")?;
-    assert_eq!(count, Some(COUNT.to_string().into_bytes()));
-    println!("{COUNT} sequential requests: {each:?} each, over a socket");
+    assert_eq!(count, Some(REQUEST_COUNT.to_string().into_bytes()));
+    println!("{REQUEST_COUNT} sequential requests: {latency:?} each, over a socket");
     engine.shutdown()?;
     Ok(())
 }
 
-async fn answer(local: Local, socket: Socket) {
+async fn serve_client(local: Local, socket: Socket) {
     let mut socket = futures_lite::io::BufReader::new(socket);
     let mut name = String::new();
     while matches!(socket.read_line(&mut name).await, Ok(1..)) {

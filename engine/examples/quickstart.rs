@@ -19,11 +19,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(store.get("user:1:name")?.as_deref(), Some(&b"Ada"[..]));
 
     // A session that expires automatically, written only if the key does not exist.
-    let once = SetOptions::default()
+    let if_absent = SetOptions::default()
         .with_condition(Condition::Absent)
         .with_expiry(Expiry::After(Duration::from_secs(30)));
-    let first = store.set_with("session:1", "open", once.clone())?;
-    let second = store.set_with("session:1", "open", once)?;
+    let first = store.set_with("session:1", "open", if_absent.clone())?;
+    let second = store.set_with("session:1", "open", if_absent)?;
     assert!(matches!(first, SetOutcome::Written(_)));
     assert_eq!(second, SetOutcome::ConditionFailed);
 

@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// Takes a token if one is available. The only state of a bucket is the time at which it is full
 /// again (the generic cell rate algorithm). That time is stored as the key's expiry, so inactive
 /// users use no memory.
-async fn allows(store: &Handle, user: &str) -> Result<bool, Error> {
+async fn try_acquire(store: &Handle, user: &str) -> Result<bool, Error> {
     let take = store.update_with(format!("bucket:{user}"), |bucket| {
         let full_at = bucket.expires_at.unwrap_or(bucket.now) + INTERVAL;
         if full_at > bucket.now + INTERVAL * BURST {
@@ -36,7 +36,7 @@ async fn flood(nodes: Vec<Engine>) -> Result<(), Error> {
         node.handle().wait_ready().await?;
     }
     for node in nodes.iter().cycle().take(30) {
-        allowed_count += u32::from(allows(&node.handle(), "ada").await?);
+        allowed_count += u32::from(try_acquire(&node.handle(), "ada").await?);
     }
     assert_eq!(allowed_count, BURST);
     println!("nodes: {}; allowed: {allowed_count} of 30", nodes.len());
@@ -47,11 +47,11 @@ async fn flood(nodes: Vec<Engine>) -> Result<(), Error> {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     flood(vec![Engine::builder().storage("memory").open()?]).await?;
 
-    let place = tempfile::tempdir()?;
+    let root = tempfile::tempdir()?;
     let address = |number: u8| SocketAddr::from(([127, 0, 85, number], 7_380));
     let node = |number: u8| {
         let builder =
-            Engine::builder().storage("memory").data(place.path().join(number.to_string()));
+            Engine::builder().storage("memory").data(root.path().join(number.to_string()));
         builder.cluster(address(number)).join((number > 1).then(|| address(1))).open()
     };
     Ok(flood(vec![node(1)?, node(2)?, node(3)?]).await?)

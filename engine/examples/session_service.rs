@@ -19,21 +19,21 @@ use gridkv::{Condition, Engine, Expiry, Handle, SetOptions, SetOutcome};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-const LIFETIME: Expiry = Expiry::After(Duration::from_secs(1_800));
+const SESSION_TTL: Expiry = Expiry::After(Duration::from_secs(1_800));
 
-type Answer = Result<String, (StatusCode, String)>;
+type Response = Result<String, (StatusCode, String)>;
 
 fn unavailable(error: gridkv::Error) -> (StatusCode, String) {
     (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
 }
 
-fn unknown() -> (StatusCode, String) {
+fn unauthorized() -> (StatusCode, String) {
     (StatusCode::UNAUTHORIZED, "log in".to_owned())
 }
 
 /// Creates a session and returns its ID.
-async fn login(State(store): State<Handle>, Path(user): Path<String>) -> Answer {
-    let options = SetOptions::default().with_expiry(LIFETIME).with_condition(Condition::Absent);
+async fn login(State(store): State<Handle>, Path(user): Path<String>) -> Response {
+    let options = SetOptions::default().with_expiry(SESSION_TTL).with_condition(Condition::Absent);
     loop {
         let session = format!("{:032x}", fastrand::u128(..));
         let set = store.set_with(format!("session:{session}"), user.clone(), options.clone());
@@ -44,9 +44,9 @@ async fn login(State(store): State<Handle>, Path(user): Path<String>) -> Answer 
 }
 
 /// Returns the user of a session, and renews its expiry.
-async fn whoami(State(store): State<Handle>, Path(session): Path<String>) -> Answer {
-    let user = store.get_and_expire(format!("session:{session}"), LIFETIME).await;
-    let user = user.map_err(unavailable)?.ok_or_else(unknown)?;
+async fn whoami(State(store): State<Handle>, Path(session): Path<String>) -> Response {
+    let user = store.get_and_expire(format!("session:{session}"), SESSION_TTL).await;
+    let user = user.map_err(unavailable)?.ok_or_else(unauthorized)?;
     Ok(String::from_utf8_lossy(&user).into_owned())
 }
 
@@ -58,27 +58,27 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .route("/login/{user}", get(login))
         .route("/whoami/{session}", get(whoami))
         .with_state(engine.handle());
-    let is_served = std::env::args().nth(1).as_deref() == Some("serve");
+    let should_serve = std::env::args().nth(1).as_deref() == Some("serve");
     let listener =
-        TcpListener::bind(if is_served { "127.0.0.1:7401" } else { "127.0.0.1:0" }).await?;
+        TcpListener::bind(if should_serve { "127.0.0.1:7401" } else { "127.0.0.1:0" }).await?;
     let address = listener.local_addr()?;
-    let serving = tokio::spawn(async { axum::serve(listener, service).await });
-    if is_served {
+    let server = tokio::spawn(async { axum::serve(listener, service).await });
+    if should_serve {
         println!("serving sessions on {address}; press Ctrl-C to stop");
         tokio::signal::ctrl_c().await?;
     } else {
-        let session = ask(address, "/login/ada").await?;
-        assert_eq!(ask(address, &format!("/whoami/{session}")).await?, "ada");
-        assert_eq!(ask(address, "/whoami/nobody").await?, "log in");
+        let session = http_get(address, "/login/ada").await?;
+        assert_eq!(http_get(address, &format!("/whoami/{session}")).await?, "ada");
+        assert_eq!(http_get(address, "/whoami/nobody").await?, "log in");
         println!("session {session} is ada's");
     }
-    serving.abort();
+    server.abort();
     engine.shutdown_async().await?;
     Ok(())
 }
 
 /// Sends a GET request and returns the response body.
-async fn ask(address: std::net::SocketAddr, path: &str) -> std::io::Result<String> {
+async fn http_get(address: std::net::SocketAddr, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: example\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;

@@ -13,7 +13,7 @@ use crate::config::{Config, ConfigError, Cores, Idle};
 use crate::error::OpenError;
 #[cfg(not(feature = "node"))]
 use crate::runtime::standalone::{Standalone as NodePlugin, StandaloneCore as CoreDriver};
-use crate::runtime::startup::{Extensions, Threads};
+use crate::runtime::startup::{CoreThreads, Extensions};
 #[cfg(feature = "node")]
 use crate::server::{driver::ServerCore as CoreDriver, plugin::ServerPlugin as NodePlugin};
 #[cfg(doc)]
@@ -237,7 +237,7 @@ impl Builder {
     /// Returns an [`OpenError`] that suggests a remedy. No thread is left running.
     pub fn open(self) -> Result<Engine, OpenError> {
         let admin = self.config.admin;
-        let (threads, _) = Threads::start::<CoreDriver>(
+        let (threads, _) = CoreThreads::start::<CoreDriver>(
             self.config,
             Box::new(self.plugin),
             self.extensions,
@@ -259,7 +259,7 @@ impl Builder {
     /// Panics if the thread is already running a `glommio` executor.
     pub fn open_local(self) -> Result<LocalCore, OpenError> {
         let admin = self.config.admin;
-        let (threads, hosted) = Threads::start::<CoreDriver>(
+        let (threads, hosted) = CoreThreads::start::<CoreDriver>(
             self.config,
             Box::new(self.plugin),
             self.extensions,

@@ -7,7 +7,7 @@ use gridkv_net::ring::SetupError;
 /// The engine did not shut down cleanly. Acknowledged writes are as durable as promised; calls in
 /// flight received no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}", self.text())]
+#[error("{}", self.describe())]
 pub struct ShutdownError {
     /// The indexes of the cores that panicked. Their threads have exited.
     pub panicked: Vec<usize>,
@@ -18,7 +18,7 @@ pub struct ShutdownError {
 }
 
 impl ShutdownError {
-    fn text(&self) -> String {
+    fn describe(&self) -> String {
         let list =
             |cores: &[usize]| cores.iter().map(usize::to_string).collect::<Vec<_>>().join(", ");
         let mut parts = Vec::new();

@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::spawn;
 
 use gridkv_net::ring::Interest;
-use gridkv_net::transport::{Dialled, Endpoint, Registry, Streams, Transport, contract};
+use gridkv_net::transport::{Connecting, Endpoint, Registry, Streams, Transport, contract};
 use rustix::event::{PollFd, PollFlags, poll};
 
 /// A bug injected into [`Relay`].
@@ -42,46 +42,50 @@ impl Relay {
 }
 
 impl Streams for Relay {
-    fn dial(&self, address: SocketAddr) -> io::Result<Dialled> {
+    fn dial(&self, address: SocketAddr) -> io::Result<Connecting> {
         let dialled = self.tcp.dial(address)?;
         let (tcp, fault) = (Arc::clone(&self.tcp), self.fault);
-        let (user, mut own) = UnixStream::pair()?;
+        let (user, mut inner) = UnixStream::pair()?;
         spawn(move || {
             let mut connecting = [PollFd::new(&dialled.socket, PollFlags::OUT)];
             poll(&mut connecting, None).expect("poll succeeds");
-            if tcp.finish(&dialled.socket).is_ok() && own.write_all(b"+").is_ok() {
-                join(fault, own, Arc::into_inner(dialled.socket).expect("the socket is unshared"));
+            if tcp.finish_dial(&dialled.socket).is_ok() && inner.write_all(b"+").is_ok() {
+                bridge(
+                    fault,
+                    inner,
+                    Arc::into_inner(dialled.socket).expect("the socket is unshared"),
+                );
             }
         });
-        Ok(Dialled { socket: Arc::new(user.into()), ready: Interest::Readable })
+        Ok(Connecting { socket: Arc::new(user.into()), interest: Interest::Readable })
     }
 
-    fn finish(&self, socket: &OwnedFd) -> io::Result<()> {
+    fn finish_dial(&self, socket: &OwnedFd) -> io::Result<()> {
         let is_connected = rustix::io::read(socket, &mut [0])? == 1;
         if is_connected { Ok(()) } else { Err(io::ErrorKind::ConnectionRefused.into()) }
     }
 
-    fn peer_waiting(&self) -> &Arc<OwnedFd> {
-        self.tcp.peer_waiting()
+    fn accept_fd(&self) -> &Arc<OwnedFd> {
+        self.tcp.accept_fd()
     }
 
     fn accept(&self) -> io::Result<Option<(OwnedFd, SocketAddr)>> {
         let Some((socket, address)) = self.tcp.accept()? else { return Ok(None) };
-        let (user, own) = UnixStream::pair()?;
-        join(self.fault, own, socket);
+        let (user, inner) = UnixStream::pair()?;
+        bridge(self.fault, inner, socket);
         Ok(Some((user.into(), address)))
     }
 }
 
 /// Copies bytes between two sockets in both directions.
-fn join(fault: Fault, near: UnixStream, far: OwnedFd) {
-    let far = TcpStream::from(far);
-    far.set_nonblocking(false).expect("the descriptor is a socket");
-    let near_reader = near.try_clone().expect("dup succeeds");
-    let far_reader = far.try_clone().expect("dup succeeds");
+fn bridge(fault: Fault, unix: UnixStream, tcp: OwnedFd) {
+    let tcp = TcpStream::from(tcp);
+    tcp.set_nonblocking(false).expect("the descriptor is a socket");
+    let unix_reader = unix.try_clone().expect("dup succeeds");
+    let tcp_reader = tcp.try_clone().expect("dup succeeds");
     let how = if fault == Fault::NoHalfClose { Shutdown::Both } else { Shutdown::Write };
-    spawn(move || read_all(fault, near_reader, far, move |far| far.shutdown(how)));
-    spawn(move || read_all(fault, far_reader, near, move |near| near.shutdown(how)));
+    spawn(move || read_all(fault, unix_reader, tcp, move |tcp| tcp.shutdown(how)));
+    spawn(move || read_all(fault, tcp_reader, unix, move |unix| unix.shutdown(how)));
 }
 
 /// Reads one socket to its end, while a second thread writes the data to the other.
@@ -91,21 +95,21 @@ fn read_all<W: Write + Send + 'static>(
     to: W,
     finish: impl FnOnce(&W) -> io::Result<()> + Send + 'static,
 ) {
-    let (pieces, written) = sync_channel(if fault == Fault::NoBackpressure { 1 << 16 } else { 0 });
-    spawn(move || write_all(&written, to, finish));
-    let mut kept = None;
+    let (chunks, receiver) = sync_channel(if fault == Fault::NoBackpressure { 1 << 16 } else { 0 });
+    spawn(move || write_all(&receiver, to, finish));
+    let mut delayed = None;
     let mut buffer = [0; 16 << 10];
     while let Ok(len @ 1..) = from.read(&mut buffer) {
-        let piece = buffer[..len].to_vec();
-        let sent = match (fault, kept.take()) {
+        let chunk = buffer[..len].to_vec();
+        let sent = match (fault, delayed.take()) {
             (Fault::Reorder, None) if len == buffer.len() => {
-                kept = Some(piece);
+                delayed = Some(chunk);
                 Ok(())
             }
             (Fault::Reorder, Some(earlier)) => {
-                pieces.send(piece).and_then(|()| pieces.send(earlier))
+                chunks.send(chunk).and_then(|()| chunks.send(earlier))
             }
-            _ => pieces.send(piece),
+            _ => chunks.send(chunk),
         };
         if sent.is_err() {
             break;
@@ -114,13 +118,13 @@ fn read_all<W: Write + Send + 'static>(
 }
 
 fn write_all<W: Write>(
-    pieces: &Receiver<Vec<u8>>,
+    chunks: &Receiver<Vec<u8>>,
     mut to: W,
     finish: impl FnOnce(&W) -> io::Result<()>,
 ) {
-    let is_written = |piece: Vec<u8>| to.write_all(&piece).is_ok();
+    let is_written = |chunk: Vec<u8>| to.write_all(&chunk).is_ok();
     // Stop after the last piece, or when the other end has disconnected.
-    let _ = pieces.iter().all(is_written);
+    let _ = chunks.iter().all(is_written);
     let _ = finish(&to);
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The log is a [`sync_log`] in which each entry consists of a kind byte followed by an archived
 //! mutation. An entry becomes visible to followers only when a crash can no longer undo it.
-//! [`ChangeLog::settle`] advances the visibility limit.
+//! [`ChangeLog::publish`] advances the visibility limit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,24 +22,24 @@ const CLEARED: u8 = 1;
 /// The writing end of the change log, owned by the store.
 pub struct ChangeLog {
     log: SyncLog,
-    entry: AlignedVec,
+    scratch: AlignedVec,
     /// Groups of entries that are not visible yet. Each pair holds the WAL position that must
     /// become durable and the sequence number below which entries are then visible.
     pending: VecDeque<(LogPosition, Sequence)>,
     /// Entries with sequence numbers below this value are visible to followers.
-    visible: Arc<AtomicU64>,
+    visible_end: Arc<AtomicU64>,
 }
 
 /// The reading end of the change log. It has no cursor; the caller passes the position to read.
 #[derive(Clone)]
 pub struct ChangeReader {
     reader: SyncReader,
-    visible: Arc<AtomicU64>,
+    visible_end: Arc<AtomicU64>,
 }
 
 /// The result of reading one position of the change log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen<'a> {
+pub enum ChangeRead<'a> {
     /// A key was written or deleted.
     Changed(Mutation<'a>),
     /// All keys written up to this version were removed.
@@ -58,8 +58,16 @@ pub enum Seen<'a> {
 pub fn change_log(bytes: usize) -> (ChangeLog, ChangeReader) {
     let (log, reader) = sync_log(bytes);
     let visible = Arc::new(AtomicU64::new(log.next().0));
-    let reader = ChangeReader { reader, visible: Arc::clone(&visible) };
-    (ChangeLog { log, entry: AlignedVec::new(), pending: VecDeque::new(), visible }, reader)
+    let reader = ChangeReader { reader, visible_end: Arc::clone(&visible) };
+    (
+        ChangeLog {
+            log,
+            scratch: AlignedVec::new(),
+            pending: VecDeque::new(),
+            visible_end: visible,
+        },
+        reader,
+    )
 }
 
 impl ChangeLog {
@@ -75,20 +83,20 @@ impl ChangeLog {
     }
 
     fn push_entry(&mut self, kind: u8, mutation: &Mutation<'_>) {
-        self.entry.clear();
-        self.entry.push(kind);
-        mutation::encode_into(mutation, &mut self.entry);
-        self.log.push(&self.entry);
+        self.scratch.clear();
+        self.scratch.push(kind);
+        mutation::encode_into(mutation, &mut self.scratch);
+        self.log.push(&self.scratch);
     }
 
     /// Advances the visibility limit, given the store's appended and durable WAL positions. Returns
     /// true if more entries became visible to followers.
-    pub fn settle(&mut self, appended: LogPosition, durable: LogPosition) -> bool {
+    pub fn publish(&mut self, appended: LogPosition, durable: LogPosition) -> bool {
         let next = self.log.next();
         match self.pending.back_mut() {
             Some((position, visible_end)) if *position == appended => *visible_end = next,
             Some((_, visible_end)) if *visible_end == next => {}
-            None if self.visible.load(Ordering::Relaxed) == next.0 => {}
+            None if self.visible_end.load(Ordering::Relaxed) == next.0 => {}
             _ => self.pending.push_back((appended, next)),
         }
         let mut visible = None;
@@ -99,7 +107,7 @@ impl ChangeLog {
             self.pending.pop_front();
         }
         if let Some(visible_end) = visible {
-            self.visible.store(visible_end.0, Ordering::Release);
+            self.visible_end.store(visible_end.0, Ordering::Release);
         }
         visible.is_some()
     }
@@ -107,24 +115,28 @@ impl ChangeLog {
 
 impl ChangeReader {
     /// Reads the entry at `from` into a buffer, replacing the buffer's contents.
-    pub fn read<'a>(&self, from: Sequence, into: &'a mut AlignedVec) -> Seen<'a> {
+    pub fn read<'a>(&self, from: Sequence, buffer: &'a mut AlignedVec) -> ChangeRead<'a> {
         if from >= self.next() {
-            return Seen::End;
+            return ChangeRead::End;
         }
-        match self.reader.read(from, into) {
+        match self.reader.read(from, buffer) {
             Read::Entry { .. } => {}
-            Read::End => return Seen::End,
-            Read::Overrun { oldest } => return Seen::Overrun { oldest },
+            Read::End => return ChangeRead::End,
+            Read::Overrun { oldest } => return ChangeRead::Overrun { oldest },
         }
-        let (kind, archive) = into.split_first().expect("change log entries are never empty");
+        let (kind, archive) = buffer.split_first().expect("change log entries are never empty");
         let mutation = mutation::access(archive).expect("a local archive is valid");
-        if *kind == CLEARED { Seen::Cleared(mutation.version) } else { Seen::Changed(mutation) }
+        if *kind == CLEARED {
+            ChangeRead::Cleared(mutation.version)
+        } else {
+            ChangeRead::Changed(mutation)
+        }
     }
 
     /// Returns the sequence number of the next entry to become visible.
     #[must_use]
     pub fn next(&self) -> Sequence {
-        Sequence(self.visible.load(Ordering::Acquire))
+        Sequence(self.visible_end.load(Ordering::Acquire))
     }
 }
 
@@ -147,21 +159,21 @@ mod tests {
                 .with_expiry(Some(WallTime::from_millis(9)))
         };
         let first = reader.next();
-        assert!(!log.settle(LogPosition(1), LogPosition(0)), "the log is empty");
+        assert!(!log.publish(LogPosition(1), LogPosition(0)), "the log is empty");
         log.push(&set(1));
-        assert!(!log.settle(LogPosition(1), LogPosition(0)));
+        assert!(!log.publish(LogPosition(1), LogPosition(0)));
         log.push(&set(2));
-        assert!(!log.settle(LogPosition(1), LogPosition(0)), "one write carries both");
+        assert!(!log.publish(LogPosition(1), LogPosition(0)), "one write carries both");
         log.push_cleared(version(3));
-        assert!(!log.settle(LogPosition(2), LogPosition(0)));
-        assert_eq!(reader.read(first, &mut buffer), Seen::End);
-        assert!(log.settle(LogPosition(2), LogPosition(1)));
-        assert_eq!(reader.read(first, &mut buffer), Seen::Changed(set(1)));
-        assert_eq!(reader.read(first.next(), &mut buffer), Seen::Changed(set(2)));
-        assert_eq!(reader.read(first.next().next(), &mut buffer), Seen::End);
-        assert!(log.settle(LogPosition(2), LogPosition(2)));
-        assert_eq!(reader.read(first.next().next(), &mut buffer), Seen::Cleared(version(3)));
-        assert!(!log.settle(LogPosition(2), LogPosition(2)));
+        assert!(!log.publish(LogPosition(2), LogPosition(0)));
+        assert_eq!(reader.read(first, &mut buffer), ChangeRead::End);
+        assert!(log.publish(LogPosition(2), LogPosition(1)));
+        assert_eq!(reader.read(first, &mut buffer), ChangeRead::Changed(set(1)));
+        assert_eq!(reader.read(first.next(), &mut buffer), ChangeRead::Changed(set(2)));
+        assert_eq!(reader.read(first.next().next(), &mut buffer), ChangeRead::End);
+        assert!(log.publish(LogPosition(2), LogPosition(2)));
+        assert_eq!(reader.read(first.next().next(), &mut buffer), ChangeRead::Cleared(version(3)));
+        assert!(!log.publish(LogPosition(2), LogPosition(2)));
     }
 
     #[test]
@@ -171,12 +183,12 @@ mod tests {
         for timestamp in 1..=1_000 {
             log.push(&Mutation::new(b"key", Some(&[7; 1_000]), version(timestamp)));
         }
-        log.settle(LogPosition(0), LogPosition(0));
+        log.publish(LogPosition(0), LogPosition(0));
         let mut buffer = AlignedVec::new();
-        let Seen::Overrun { oldest } = reader.read(first, &mut buffer) else {
+        let ChangeRead::Overrun { oldest } = reader.read(first, &mut buffer) else {
             panic!("1 MB of entries must overrun a 64 KiB log")
         };
         assert!(oldest > first);
-        assert!(matches!(reader.read(oldest, &mut buffer), Seen::Changed(_)));
+        assert!(matches!(reader.read(oldest, &mut buffer), ChangeRead::Changed(_)));
     }
 }

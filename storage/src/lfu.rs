@@ -54,8 +54,8 @@ pub(crate) struct Sketch {
     /// Number of accesses in which every word is halved once.
     period: u64,
     /// Number of words due to be halved, multiplied by the period.
-    due: u64,
-    word_next: usize,
+    halving_debt: u64,
+    halving_cursor: usize,
 }
 
 /// A counter: the index of its word in the block, and its shift in that word.
@@ -73,7 +73,7 @@ impl Sketch {
         let start = words.as_ptr().align_offset(CACHE_LINE_BYTES);
         assert!(start < WORDS_PER_BLOCK, "a cache line boundary lies within the first block");
         let period = block_count as u64 * KEYS_PER_BLOCK * ACCESSES_PER_KEY;
-        Self { words, start, block_count, period, due: 0, word_next: 0 }
+        Self { words, start, block_count, period, halving_debt: 0, halving_cursor: 0 }
     }
 
     /// Sets the ageing rate from the number of keys in the full store.
@@ -82,7 +82,7 @@ impl Sketch {
         let key_count = key_count.clamp(1, self.block_count as u64 * KEYS_PER_BLOCK);
         self.period =
             (key_count * ACCESSES_PER_KEY).max(self.word_count() as u64 / WORDS_PER_ACCESS_MAX);
-        self.due = self.due.min(self.period);
+        self.halving_debt = self.halving_debt.min(self.period);
     }
 
     const fn word_count(&self) -> usize {
@@ -106,7 +106,7 @@ impl Sketch {
     }
 
     /// Returns true if a sketch for this limit would have the same size.
-    pub(crate) fn fits(&self, memory_bytes_max: Option<u64>) -> bool {
+    pub(crate) fn is_sized_for(&self, memory_bytes_max: Option<u64>) -> bool {
         self.block_count == Self::block_count(memory_bytes_max)
     }
 
@@ -149,13 +149,13 @@ impl Sketch {
 
     /// Halves the words that are due after one access.
     fn age(&mut self) {
-        self.due += self.word_count() as u64;
-        while self.due >= self.period {
-            self.due -= self.period;
-            let word = &mut self.words[self.start + self.word_next];
+        self.halving_debt += self.word_count() as u64;
+        while self.halving_debt >= self.period {
+            self.halving_debt -= self.period;
+            let word = &mut self.words[self.start + self.halving_cursor];
             *word = (*word >> 1) & HALVING_MASK;
             // The number of words is a power of two.
-            self.word_next = (self.word_next + 1) & (self.word_count() - 1);
+            self.halving_cursor = (self.halving_cursor + 1) & (self.word_count() - 1);
         }
     }
 
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn uses_are_counted_up_to_the_bound() {
+    fn counters_saturate() {
         let mut sketch = Sketch::new(None);
         for uses in 0..30 {
             assert_eq!(sketch.frequency(token(1)), uses.min(15));
@@ -224,11 +224,11 @@ mod tests {
     }
 
     #[test]
-    fn sketch_is_a_small_part_of_the_bound() {
+    fn sketch_is_small_relative_to_memory_limit() {
         for bound in [1 << 20, 1 << 27, 1 << 30] {
             let sketch = Sketch::new(Some(bound));
             assert!(sketch.bytes() <= bound / 30);
-            assert!(sketch.fits(Some(bound)));
+            assert!(sketch.is_sized_for(Some(bound)));
         }
     }
 

@@ -28,13 +28,13 @@ pub enum Retention {
     Disk,
 }
 
-type Open = dyn Fn(&Options) -> Result<Box<dyn Storage>, OpenError> + Send + Sync;
+type OpenFn = dyn Fn(&Options) -> Result<Box<dyn Storage>, OpenError> + Send + Sync;
 
 /// A factory for one kind of store.
 #[derive(Clone)]
 pub struct Backend {
     retention: Retention,
-    open: Arc<Open>,
+    open: Arc<OpenFn>,
 }
 
 impl fmt::Debug for Backend {

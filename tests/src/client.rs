@@ -11,7 +11,7 @@ use gridkv_core::resp::{Value, encode_command, parse_reply, scan_reply};
 
 use crate::DEADLINE;
 
-/// Maximum number of requests per pipeline in [`Client::ask_all`].
+/// Maximum number of requests per pipeline in [`Client::pipeline`].
 const PIPELINE_LEN: usize = 50;
 
 /// A connection to a node.
@@ -24,13 +24,13 @@ pub struct Client {
 
 /// The reason why a read returned no data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum ReadEnd {
     /// The server closed the connection in an orderly way.
     Closed,
     /// The server reset the connection.
     Reset,
     /// The read timed out with neither data nor end of stream.
-    Silent,
+    TimedOut,
 }
 
 impl Client {
@@ -55,7 +55,7 @@ impl Client {
 
     /// Connects to a Unix domain socket.
     #[must_use]
-    pub fn at_path(path: &Path) -> Self {
+    pub fn connect_unix(path: &Path) -> Self {
         let socket = UnixStream::connect(path).expect("the node is listening");
         socket.set_read_timeout(Some(DEADLINE)).expect("the timeout is valid");
         // The client only uses stream operations that work on any kind of socket.
@@ -86,7 +86,7 @@ impl Client {
     }
 
     /// Shuts down the sending half of the connection.
-    pub fn finish_sending(&mut self) {
+    pub fn shutdown_write(&mut self) {
         self.stream.shutdown(Shutdown::Write).expect("the connection is open");
     }
 
@@ -106,7 +106,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns how the connection ended if it ends before the reply is complete.
-    pub fn try_reply_bytes(&mut self) -> Result<Vec<u8>, End> {
+    pub fn try_reply_bytes(&mut self) -> Result<Vec<u8>, ReadEnd> {
         loop {
             match scan_reply(&self.input) {
                 Ok(Some(scanned)) => return Ok(self.take(scanned.len)),
@@ -130,14 +130,14 @@ impl Client {
         value(&self.reply_bytes())
     }
 
-    /// Returns the next reply or push message, formatted by [`sentence`].
-    pub fn heard(&mut self) -> String {
-        sentence(&self.reply())
+    /// Returns the next reply or push message, formatted by [`flatten`].
+    pub fn reply_text(&mut self) -> String {
+        flatten(&self.reply())
     }
 
-    /// Like [`Client::ask`], but formats the reply with [`sentence`].
-    pub fn say(&mut self, line: &str) -> String {
-        sentence(&self.ask(line))
+    /// Like [`Client::cmd`], but formats the reply with [`flatten`].
+    pub fn cmd_text(&mut self, line: &str) -> String {
+        flatten(&self.cmd(line))
     }
 
     /// Sends one request and returns its reply.
@@ -147,26 +147,26 @@ impl Client {
     }
 
     /// Like [`Client::call`], but splits `line` into arguments at spaces.
-    pub fn ask(&mut self, line: &str) -> Value {
+    pub fn cmd(&mut self, line: &str) -> Value {
         self.call(&line.split(' ').collect::<Vec<_>>())
     }
 
-    /// Runs [`Client::ask`] for each line, using pipelines because they are much cheaper for the
+    /// Runs [`Client::cmd`] for each line, using pipelines because they are much cheaper for the
     /// node.
-    pub fn ask_all(&mut self, lines: impl IntoIterator<Item = String>) -> Vec<Value> {
+    pub fn pipeline(&mut self, lines: impl IntoIterator<Item = String>) -> Vec<Value> {
         let encoded = |line: String| encode(&line.split(' ').collect::<Vec<_>>());
         let requests: Vec<Vec<u8>> = lines.into_iter().map(encoded).collect();
         let mut replies = Vec::new();
-        for pipeline in requests.chunks(PIPELINE_LEN) {
-            self.send_raw(&pipeline.concat());
-            replies.extend(pipeline.iter().map(|_| self.reply()));
+        for batch in requests.chunks(PIPELINE_LEN) {
+            self.send_raw(&batch.concat());
+            replies.extend(batch.iter().map(|_| self.reply()));
         }
         replies
     }
 
     /// Sets the keys `key:0`, `key:1` and so on to `value`.
     pub fn fill(&mut self, count: usize) {
-        let replies = self.ask_all((0..count).map(|key| format!("SET key:{key} value")));
+        let replies = self.pipeline((0..count).map(|key| format!("SET key:{key} value")));
         assert_eq!(replies, vec![ok(); count]);
     }
 
@@ -191,7 +191,7 @@ impl Client {
     /// Panics if a request is rejected before `EXEC`.
     pub fn try_exec(&mut self, requests: &[&[&str]]) -> Value {
         let mut bytes = encode(&["MULTI"]);
-        requests.iter().for_each(|words| bytes.extend(encode(words)));
+        requests.iter().for_each(|args| bytes.extend(encode(args)));
         bytes.extend(encode(&["EXEC"]));
         self.send_raw(&bytes);
         assert_eq!(self.reply(), ok());
@@ -202,15 +202,15 @@ impl Client {
     }
 
     /// Sends `line` and returns the text of its error reply.
-    pub fn ask_error(&mut self, line: &str) -> String {
-        match self.ask(line) {
+    pub fn cmd_error(&mut self, line: &str) -> String {
+        match self.cmd(line) {
             Value::Error(text) => String::from_utf8_lossy(&text).into_owned(),
             other => panic!("expected an error, got {other:?}"),
         }
     }
 
     /// Reads until the connection ends. Returns all remaining bytes and how it ended.
-    pub fn rest(&mut self) -> (Vec<u8>, End) {
+    pub fn read_to_end(&mut self) -> (Vec<u8>, ReadEnd) {
         loop {
             if let Err(end) = self.receive() {
                 return (std::mem::take(&mut self.input), end);
@@ -223,7 +223,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns how the connection ended.
-    pub fn drop_received(&mut self) -> Result<usize, End> {
+    pub fn discard_input(&mut self) -> Result<usize, ReadEnd> {
         let len = self.receive();
         self.input.clear();
         len
@@ -234,16 +234,16 @@ impl Client {
     /// # Errors
     ///
     /// Returns how the connection ended.
-    pub fn receive(&mut self) -> Result<usize, End> {
+    pub fn receive(&mut self) -> Result<usize, ReadEnd> {
         let mut buffer = [0; 64 << 10];
         match self.stream.read(&mut buffer) {
-            Ok(0) => Err(End::Closed),
+            Ok(0) => Err(ReadEnd::Closed),
             Ok(len) => {
                 self.input.extend_from_slice(&buffer[..len]);
                 Ok(len)
             }
-            Err(error) if error.kind() == ErrorKind::ConnectionReset => Err(End::Reset),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => Err(End::Silent),
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => Err(ReadEnd::Reset),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Err(ReadEnd::TimedOut),
             Err(error) => panic!("the socket has failed: {error}"),
         }
     }
@@ -254,12 +254,12 @@ impl Client {
         self.stream.set_nonblocking(true).expect("the connection is open");
         let received = self.receive();
         self.stream.set_nonblocking(false).expect("the connection is open");
-        received == Err(End::Silent) && self.input.is_empty()
+        received == Err(ReadEnd::TimedOut) && self.input.is_empty()
     }
 
     /// Returns `true` if all received bytes have been consumed.
     #[must_use]
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.input.is_empty()
     }
 }
@@ -313,10 +313,10 @@ pub fn text(value: &Value) -> String {
 
 /// Flattens a RESP2 or RESP3 message, including nested arrays, into space-separated text.
 #[must_use]
-pub fn sentence(value: &Value) -> String {
+pub fn flatten(value: &Value) -> String {
     match value {
-        Value::Array(words) | Value::Push(words) => {
-            words.iter().map(sentence).collect::<Vec<_>>().join(" ")
+        Value::Array(items) | Value::Push(items) => {
+            items.iter().map(flatten).collect::<Vec<_>>().join(" ")
         }
         Value::Integer(number) => number.to_string(),
         Value::Null => "-".to_owned(),

@@ -10,19 +10,19 @@ use std::time::Duration;
 /// Connections are serviced in groups of this size, so that they open and close at an even rate.
 const GROUP_LEN: usize = 50;
 /// Pause between two groups.
-const PACE: Duration = Duration::from_millis(5);
+const GROUP_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of reconnects per group, which amounts to 600 per second and port.
 const RECONNECT_COUNT_MAX: usize = 3;
 
 /// Timeout for establishing a connection.
-const CONNECT_MAX: Duration = Duration::from_millis(200);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A flood of unauthenticated connections to one port. A third are idle, a third have sent the
 /// start of a valid request, and a third send that prefix one byte at a time. Closed connections
 /// are reopened. Dropping the value closes all connections.
 #[derive(Debug)]
-pub struct Crowd {
-    is_over: Arc<AtomicBool>,
+pub struct Flood {
+    should_stop: Arc<AtomicBool>,
     connected_count: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
 }
@@ -33,15 +33,15 @@ struct FloodConnection {
     sent_len: usize,
 }
 
-impl Crowd {
+impl Flood {
     /// Starts a flood of `count` connections. `prefix` is the start of a valid request.
     #[must_use]
-    pub fn gather(address: SocketAddr, count: usize, beginning: &[u8]) -> Self {
-        let (is_over, connected_count) = (Arc::default(), Arc::default());
-        let (over, connected) = (Arc::clone(&is_over), Arc::clone(&connected_count));
-        let beginning = beginning.to_vec();
-        let run = move || flood(address, count, &beginning, &over, &connected);
-        Self { is_over, connected_count, thread: Some(std::thread::spawn(run)) }
+    pub fn start(address: SocketAddr, count: usize, prefix: &[u8]) -> Self {
+        let (should_stop, connected_count) = (Arc::default(), Arc::default());
+        let (stop, connected) = (Arc::clone(&should_stop), Arc::clone(&connected_count));
+        let prefix = prefix.to_vec();
+        let run = move || flood(address, count, &prefix, &stop, &connected);
+        Self { should_stop, connected_count, thread: Some(std::thread::spawn(run)) }
     }
 
     /// Returns the number of connections established so far.
@@ -51,9 +51,9 @@ impl Crowd {
     }
 }
 
-impl Drop for Crowd {
+impl Drop for Flood {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Release);
+        self.should_stop.store(true, Ordering::Release);
         let is_ok = self.thread.take().is_some_and(|it| it.join().is_ok());
         assert!(is_ok || std::thread::panicking(), "the flood thread panicked");
     }
@@ -62,50 +62,50 @@ impl Drop for Crowd {
 fn flood(
     address: SocketAddr,
     count: usize,
-    beginning: &[u8],
-    is_over: &AtomicBool,
+    prefix: &[u8],
+    should_stop: &AtomicBool,
     connected_count: &AtomicUsize,
 ) {
     let mut connections: Vec<Option<FloodConnection>> =
         std::iter::repeat_with(|| None).take(count).collect();
     for first in (0..count).step_by(GROUP_LEN).cycle() {
-        if is_over.load(Ordering::Acquire) {
+        if should_stop.load(Ordering::Acquire) {
             return;
         }
         let mut reconnect_count = 0;
         let group = connections.iter_mut().enumerate().skip(first).take(GROUP_LEN);
-        for (number, place) in group {
-            if place.as_mut().is_some_and(|it| it.act(number, beginning)) {
+        for (index, slot) in group {
+            if slot.as_mut().is_some_and(|it| it.step(index, prefix)) {
                 continue;
             }
-            *place = None;
+            *slot = None;
             if reconnect_count < RECONNECT_COUNT_MAX {
                 reconnect_count += 1;
                 // The node may be down or at its connection limit.
-                *place = FloodConnection::connect(address);
-                connected_count.fetch_add(usize::from(place.is_some()), Ordering::AcqRel);
+                *slot = FloodConnection::connect(address);
+                connected_count.fetch_add(usize::from(slot.is_some()), Ordering::AcqRel);
             }
         }
-        std::thread::sleep(PACE);
+        std::thread::sleep(GROUP_INTERVAL);
     }
 }
 
 impl FloodConnection {
     fn connect(address: SocketAddr) -> Option<Self> {
-        let stream = TcpStream::connect_timeout(&address, CONNECT_MAX).ok()?;
+        let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).ok()?;
         stream.set_nonblocking(true).ok()?;
         Some(Self { stream, sent_len: 0 })
     }
 
     /// Sends nothing, the whole prefix or its next byte, depending on the connection's `index`.
     /// Returns `true` if it is still connected.
-    fn act(&mut self, number: usize, beginning: &[u8]) -> bool {
-        let end = match number % 3 {
+    fn step(&mut self, index: usize, prefix: &[u8]) -> bool {
+        let end = match index % 3 {
             0 => 0,
-            1 => beginning.len(),
-            _ => beginning.len().min(self.sent_len + 1),
+            1 => prefix.len(),
+            _ => prefix.len().min(self.sent_len + 1),
         };
-        let is_sent = self.stream.write_all(&beginning[self.sent_len..end]).is_ok();
+        let is_sent = self.stream.write_all(&prefix[self.sent_len..end]).is_ok();
         self.sent_len = end;
         let read = self.stream.read(&mut [0; 64]);
         is_sent && matches!(read, Err(error) if error.kind() == ErrorKind::WouldBlock)

@@ -24,26 +24,26 @@ pub fn reopened(cores: usize, data: &Path) -> Builder {
 
 /// Returns the WAL files in a data directory, sorted by name.
 #[must_use]
-pub fn log_files(data: &Path) -> Vec<PathBuf> {
-    let names = |path: &Path| {
+pub fn wal_files(data: &Path) -> Vec<PathBuf> {
+    let list = |path: &Path| {
         let entries = std::fs::read_dir(path).expect("the directory is readable");
         entries.map(|entry| entry.expect("the entry is readable").path()).collect::<Vec<_>>()
     };
     let is_shard = |path: &PathBuf| {
         path.file_name().is_some_and(|it| it.to_string_lossy().starts_with("shard-"))
     };
-    let shards = names(data).into_iter().filter(is_shard);
-    let mut files: Vec<PathBuf> = shards.flat_map(|shard| names(&shard)).collect();
+    let shards = list(data).into_iter().filter(is_shard);
+    let mut files: Vec<PathBuf> = shards.flat_map(|shard| list(&shard)).collect();
     files.sort_unstable();
     files
 }
 
 /// Restores a snapshot into a new data directory. Returns the number of keys restored.
 pub fn restore(snapshot: &Path, data: &Path, shard_count: u16) -> u64 {
-    let (from, note) = Directory::open_snapshot(snapshot).expect("the snapshot is valid");
-    let new = DirectorySettings { shard_count, segment_bytes: 1 << 20, token_secret: [7; 16] };
-    let to = Directory::create(data, &new).expect("the directory can be created");
-    let window = file::Window::of([&note]).expect("there is a snapshot");
+    let (from, manifest) = Directory::open_snapshot(snapshot).expect("the snapshot is valid");
+    let settings = DirectorySettings { shard_count, segment_bytes: 1 << 20, token_secret: [7; 16] };
+    let to = Directory::create(data, &settings).expect("the directory can be created");
+    let window = file::RestoreWindow::from_snapshots([&manifest]).expect("there is a snapshot");
     let restored = file::restore(&[from], window, &to, SyncMethod::Fdatasync);
     let restored = restored.expect("the snapshot can be read");
     assert_eq!(restored.damaged_count, 0);

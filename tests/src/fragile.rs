@@ -12,7 +12,7 @@ pub const POISON: &[u8] = b"this core is to end";
 #[must_use]
 pub fn fragile(builder: Builder) -> Builder {
     let backend = Backend::new(Retention::Process, |options| {
-        Ok(Box::new(Fragile(MemoryStorage::new(options))))
+        Ok(Box::new(PanickingStore(MemoryStorage::new(options))))
     });
     builder.register_backend("fragile", backend).storage("fragile")
 }
@@ -21,9 +21,9 @@ pub fn fragile(builder: Builder) -> Builder {
 #[delegate(Log)]
 #[delegate(Replicable)]
 #[delegate(Keyspace)]
-struct Fragile(MemoryStorage);
+struct PanickingStore(MemoryStorage);
 
-impl Records for Fragile {
+impl Records for PanickingStore {
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         self.0.get(token, key, now)
     }
@@ -46,8 +46,8 @@ impl Records for Fragile {
         self.0.admit(mutations, now)
     }
 
-    fn observe(&mut self, observer: Observer) -> Reporting {
-        self.0.observe(observer)
+    fn set_observer(&mut self, observer: Observer) -> Reporting {
+        self.0.set_observer(observer)
     }
 
     fn prefetch(&self, _: &[Token]) {}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv::storage::disk::{Buffer, Completion, DirectDisk, Disk, FileId, Op, OpId};
-use gridkv::storage::file::{FileStorage, Setup};
+use gridkv::storage::file::{FileOptions, FileStorage};
 use gridkv::storage::{Backend, OpenError, Options, Retention, Storage};
 use gridkv::{Builder, WallTime};
 
@@ -16,7 +16,7 @@ pub struct Gate(Arc<AtomicBool>);
 
 impl Gate {
     /// Closes the gate, which holds back write completions.
-    pub fn shut(&self) {
+    pub fn close(&self) {
         self.0.store(true, Ordering::Release);
     }
 
@@ -26,7 +26,7 @@ impl Gate {
         self.0.store(false, Ordering::Release);
     }
 
-    fn is_shut(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }
 
@@ -42,13 +42,13 @@ impl Gate {
 fn open(options: &Options, gate: &Gate) -> Result<Box<dyn Storage>, OpenError> {
     let Some(disk) = &options.disk else { return Err(OpenError::Backend("no disk".into())) };
     let opened = DirectDisk::open(&disk.directory, disk.io.clone(), disk.sync_method);
-    let gated = Gated {
+    let gated = GatedDisk {
         disk: opened.map_err(|error| OpenError::Backend(error.into()))?,
         gate: gate.clone(),
         writes: BTreeSet::new(),
         held: VecDeque::new(),
     };
-    let setup = Setup {
+    let setup = FileOptions {
         cache_bytes_max: disk.cache_bytes_max,
         durability: disk.durability,
         segment_bytes: disk.segment_bytes,
@@ -58,11 +58,11 @@ fn open(options: &Options, gate: &Gate) -> Result<Box<dyn Storage>, OpenError> {
     };
     let opened = FileStorage::open(gated, setup, options, WallTime::EPOCH);
     let (store, _) = opened.map_err(|error| OpenError::Backend(error.into()))?;
-    disk.io.stop_driving();
+    disk.io.close_private_ring();
     Ok(Box::new(store))
 }
 
-struct Gated {
+struct GatedDisk {
     disk: DirectDisk,
     gate: Gate,
     /// Writes and syncs in flight.
@@ -71,10 +71,10 @@ struct Gated {
     held: VecDeque<Completion>,
 }
 
-impl Disk for Gated {
-    fn start(&mut self, op: Op) -> OpId {
+impl Disk for GatedDisk {
+    fn submit(&mut self, op: Op) -> OpId {
         let is_write = matches!(op, Op::Write { .. } | Op::Sync { .. });
-        let id = self.disk.start(op);
+        let id = self.disk.submit(op);
         if is_write {
             self.writes.insert(id);
         }
@@ -82,13 +82,13 @@ impl Disk for Gated {
     }
 
     fn poll(&mut self) -> Option<Completion> {
-        if !self.gate.is_shut()
+        if !self.gate.is_closed()
             && let Some(completion) = self.held.pop_front()
         {
             return Some(completion);
         }
         while let Some(completion) = self.disk.poll() {
-            if !self.writes.remove(&completion.id) || !self.gate.is_shut() {
+            if !self.writes.remove(&completion.id) || !self.gate.is_closed() {
                 return Some(completion);
             }
             self.held.push_back(completion);
@@ -100,15 +100,15 @@ impl Disk for Gated {
         if self.held.is_empty() { self.disk.wait() } else { Ok(()) }
     }
 
-    fn read_now(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
-        self.disk.read_now(file, offset, buffer)
+    fn read_blocking(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
+        self.disk.read_blocking(file, offset, buffer)
     }
 
     fn files(&self) -> Vec<(FileId, u64)> {
         self.disk.files()
     }
 
-    fn is_shared(&self, file: FileId) -> bool {
-        self.disk.is_shared(file)
+    fn is_hard_linked(&self, file: FileId) -> bool {
+        self.disk.is_hard_linked(file)
     }
 }

@@ -11,13 +11,13 @@
 //! | run a cluster of processes and inject faults | [`cluster`] |
 //! | delay, drop and partition traffic between nodes | [`network`] |
 //! | run a cluster under all kinds of faults for hours | [`soak`] |
-//! | flood a port with unauthenticated connections | [`crowd::Crowd`] |
+//! | flood a port with unauthenticated connections | [`crowd::Flood`] |
 //! | give a node a disk that only makes progress on request | [`slow::Control`] |
 //! | delay the completions of a real disk | [`gated::Gate`] |
 //! | compare with a real Redis server | [`redis::Redis`] |
 //! | parse a table of requests and replies | [`script`] |
-//! | wait for a condition | [`until`] |
-//! | race against one of a node's timers | [`despite_stalls`] |
+//! | wait for a condition | [`wait_for`] |
+//! | race against one of a node's timers | [`retry_on_stall`] |
 //!
 //! Tests do not sleep for a fixed time. They wait for a condition, and deadlines only bound how
 //! long a failure takes.
@@ -51,18 +51,18 @@ use std::time::{Duration, Instant};
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Waits until `condition` holds.
-pub fn until(what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_in_time(condition), "timed out waiting for: {what}");
+pub fn wait_for(description: &str, condition: impl FnMut() -> bool) {
+    assert!(eventually(condition), "timed out waiting for: {description}");
 }
 
 /// Returns `true` if `condition` becomes true within [`DEADLINE`].
 ///
 /// The polling interval grows with the time waited, so that a test waiting for a node's timer
 /// leaves the CPUs to other tests.
-pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
-    let begun_at = Instant::now();
+pub fn eventually(mut condition: impl FnMut() -> bool) -> bool {
+    let started_at = Instant::now();
     while !condition() {
-        let waited = begun_at.elapsed();
+        let waited = started_at.elapsed();
         if waited > DEADLINE {
             return false;
         }
@@ -74,7 +74,7 @@ pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
 /// Runs a test that races against a node's timer and can therefore fail if the machine stalls. The
 /// test gets three attempts, so use this only if the bug that it looks for would fail every
 /// attempt.
-pub fn despite_stalls(mut test: impl FnMut()) {
+pub fn retry_on_stall(mut test: impl FnMut()) {
     if !(0..2).any(|_| catch_unwind(AssertUnwindSafe(&mut test)).is_ok()) {
         test();
     }

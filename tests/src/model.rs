@@ -21,51 +21,51 @@ impl Model {
     /// # Panics
     ///
     /// Panics on any other request.
-    pub fn answer(&mut self, words: &[Vec<u8>]) -> Value {
-        let key = words.get(1).cloned().unwrap_or_default();
-        match words[0].as_slice() {
+    pub fn apply(&mut self, args: &[Vec<u8>]) -> Value {
+        let key = args.get(1).cloned().unwrap_or_default();
+        match args[0].as_slice() {
             b"PING" => Value::Simple(b"PONG".to_vec()),
             b"ECHO" => Value::Bulk(key),
             b"GET" => self.get(&key),
             b"SET" => {
-                self.values.insert(key, words[2].clone());
+                self.values.insert(key, args[2].clone());
                 ok()
             }
             b"SETNX" => {
                 let is_absent = !self.values.contains_key(&key);
-                self.values.entry(key).or_insert_with(|| words[2].clone());
+                self.values.entry(key).or_insert_with(|| args[2].clone());
                 Value::Integer(i64::from(is_absent))
             }
             b"GETDEL" => self.values.remove(&key).map_or(Value::Null, Value::Bulk),
             b"APPEND" => {
                 let value = self.values.entry(key).or_default();
-                value.extend_from_slice(&words[2]);
+                value.extend_from_slice(&args[2]);
                 integer(value.len())
             }
             b"STRLEN" => integer(self.values.get(&key).map_or(0, Vec::len)),
             b"INCR" => self.increment(key),
-            b"MGET" => Value::Array(words[1..].iter().map(|key| self.get(key)).collect()),
+            b"MGET" => Value::Array(args[1..].iter().map(|key| self.get(key)).collect()),
             b"MSET" => {
-                self.set_all(&words[1..]);
+                self.set_all(&args[1..]);
                 ok()
             }
-            b"MSETNX" => self.set_all_if_absent(&words[1..]),
+            b"MSETNX" => self.set_all_if_absent(&args[1..]),
             b"DEL" => {
-                integer(words[1..].iter().filter(|key| self.values.remove(*key).is_some()).count())
+                integer(args[1..].iter().filter(|key| self.values.remove(*key).is_some()).count())
             }
             b"EXISTS" => {
-                integer(words[1..].iter().filter(|key| self.values.contains_key(*key)).count())
+                integer(args[1..].iter().filter(|key| self.values.contains_key(*key)).count())
             }
             b"RENAME" => match self.values.remove(&key) {
                 Some(value) => {
-                    self.values.insert(words[2].clone(), value);
+                    self.values.insert(args[2].clone(), value);
                     ok()
                 }
                 None => Value::Error(b"ERR no such key".to_vec()),
             },
             b"COPY" => match self.values.get(&key).cloned() {
-                Some(value) if !self.values.contains_key(&words[2]) => {
-                    self.values.insert(words[2].clone(), value);
+                Some(value) if !self.values.contains_key(&args[2]) => {
+                    self.values.insert(args[2].clone(), value);
                     Value::Integer(1)
                 }
                 _ => Value::Integer(0),
@@ -118,7 +118,7 @@ pub fn key(rng: &mut Rng, key_count: usize) -> Vec<u8> {
 }
 
 /// Returns a random value, usually a short one.
-pub fn any_value(rng: &mut Rng) -> Vec<u8> {
+pub fn random_value(rng: &mut Rng) -> Vec<u8> {
     let len = match rng.u8(..20) {
         0 => rng.usize(..20_000),
         1..=4 => return rng.u16(..).to_string().into_bytes(),
@@ -130,38 +130,38 @@ pub fn any_value(rng: &mut Rng) -> Vec<u8> {
 /// Returns a random request on a set of `key_count` keys.
 pub fn request(rng: &mut Rng, key_count: usize) -> Vec<Vec<u8>> {
     let name = |name: &str| name.as_bytes().to_vec();
-    let most = if rng.u8(..20) == 0 { 600 } else { 8 };
-    let many = rng.usize(1..most);
-    let one = key(rng, key_count);
+    let count_max = if rng.u8(..20) == 0 { 600 } else { 8 };
+    let count = rng.usize(1..count_max);
+    let first_key = key(rng, key_count);
     match rng.u8(..32) {
         0 => vec![name("PING")],
-        1 => vec![name("ECHO"), any_value(rng)],
+        1 => vec![name("ECHO"), random_value(rng)],
         2 => vec![name("DBSIZE")],
-        3 => vec![name("RENAME"), one, key(rng, key_count)],
+        3 => vec![name("RENAME"), first_key, key(rng, key_count)],
         4 => {
             // Copying a key to itself is an error. The command tables cover that case.
             let target = format!("copy:{}", rng.usize(..key_count)).into_bytes();
-            vec![name("COPY"), one, target]
+            vec![name("COPY"), first_key, target]
         }
-        5 => vec![name("GETDEL"), one],
-        6 => vec![name("STRLEN"), one],
-        7 => vec![name("SETNX"), one, any_value(rng)],
-        8 | 9 => vec![name("APPEND"), one, any_value(rng)],
-        10..=12 => vec![name("INCR"), one],
-        13 | 14 => [vec![name("MGET")], keys(rng, key_count, many)].concat(),
-        15 | 16 => [vec![name("DEL")], keys(rng, key_count, many)].concat(),
-        17 => [vec![name("EXISTS")], keys(rng, key_count, many)].concat(),
+        5 => vec![name("GETDEL"), first_key],
+        6 => vec![name("STRLEN"), first_key],
+        7 => vec![name("SETNX"), first_key, random_value(rng)],
+        8 | 9 => vec![name("APPEND"), first_key, random_value(rng)],
+        10..=12 => vec![name("INCR"), first_key],
+        13 | 14 => [vec![name("MGET")], keys(rng, key_count, count)].concat(),
+        15 | 16 => [vec![name("DEL")], keys(rng, key_count, count)].concat(),
+        17 => [vec![name("EXISTS")], keys(rng, key_count, count)].concat(),
         18 | 19 => {
             let command = if rng.bool() { "MSET" } else { "MSETNX" };
-            let mut words = vec![name(command)];
-            for _ in 0..many.min(20) {
-                words.push(key(rng, key_count));
-                words.push(any_value(rng));
+            let mut args = vec![name(command)];
+            for _ in 0..count.min(20) {
+                args.push(key(rng, key_count));
+                args.push(random_value(rng));
             }
-            words
+            args
         }
-        20..=25 => vec![name("SET"), one, any_value(rng)],
-        _ => vec![name("GET"), one],
+        20..=25 => vec![name("SET"), first_key, random_value(rng)],
+        _ => vec![name("GET"), first_key],
     }
 }
 

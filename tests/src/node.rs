@@ -34,7 +34,9 @@ pub fn builder(shape: Shape) -> Builder {
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
     let cores = shape.cores.min(cpu_count);
     if cores < shape.cores {
-        crate::process::say(&format!("only {cpu_count} CPUs: {shape:?} gets {cores} cores"));
+        crate::process::eprint_line(&format!(
+            "only {cpu_count} CPUs: {shape:?} gets {cores} cores"
+        ));
     }
     Engine::builder().cores(cores).shards(shape.shards).storage("memory").listen(any_port())
 }
@@ -83,15 +85,15 @@ impl Node {
 
     /// Returns one key for each shard.
     #[must_use]
-    pub fn key_of_each_shard(&self) -> Vec<String> {
+    pub fn key_per_shard(&self) -> Vec<String> {
         (0..self.engine.handle().shard_count())
-            .map(|shard| self.keys_of(shard, 1).remove(0))
+            .map(|shard| self.shard_keys(shard, 1).remove(0))
             .collect()
     }
 
     /// Returns the first `count` of the keys `key:0`, `key:1`, ... that a shard owns.
     #[must_use]
-    pub fn keys_of(&self, shard: u16, count: usize) -> Vec<String> {
+    pub fn shard_keys(&self, shard: u16, count: usize) -> Vec<String> {
         let handle = self.engine.handle();
         let keys = (0..).map(|number: usize| format!("key:{number}"));
         keys.filter(|key| handle.shard_of(key) == shard).take(count).collect()

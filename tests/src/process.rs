@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 /// Prints a line on standard error.
-pub fn say(line: &str) {
+pub fn eprint_line(line: &str) {
     // There is nowhere to report a failure to write to standard error.
     let _ = writeln!(std::io::stderr(), "{line}");
 }
@@ -21,7 +21,7 @@ pub fn print_line(line: &str) {
 /// Returns a flag that is set on Ctrl-C or `SIGTERM`, for binaries that must remove namespaces or
 /// mounts before they exit.
 #[must_use]
-pub fn interruption() -> Arc<AtomicBool> {
+pub fn interrupt_flag() -> Arc<AtomicBool> {
     let flag = Arc::default();
     for signal in [SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::clone(&flag)).expect("the signal can be caught");
@@ -34,13 +34,13 @@ pub fn interruption() -> Arc<AtomicBool> {
 /// # Errors
 ///
 /// Returns the command and its error output if the tool is missing or fails.
-pub fn tool(words: &[&str]) -> Result<String, String> {
-    let output = std::process::Command::new(words[0]).args(&words[1..]).output();
-    let output = output.map_err(|error| format!("{}: {error}", words[0]))?;
+pub fn run_tool(args: &[&str]) -> Result<String, String> {
+    let output = std::process::Command::new(args[0]).args(&args[1..]).output();
+    let output = output.map_err(|error| format!("{}: {error}", args[0]))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    Err(format!("{}: {}", words.join(" "), String::from_utf8_lossy(&output.stderr).trim()))
+    Err(format!("{}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim()))
 }
 
 /// Returns the resident set size of a process, in bytes.

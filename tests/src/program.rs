@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
 use crate::client::Client;
-use crate::{DEADLINE, holds_in_time};
+use crate::{DEADLINE, eventually};
 
 /// The name under which this package builds the `gridkv` binary, so that cargo builds it together
 /// with the tests.
@@ -25,8 +25,8 @@ pub fn path() -> &'static Path {
         if let Some(path) = std::env::var_os("TESTED_PROGRAM") {
             return path.into();
         }
-        let own = std::env::current_exe().expect("the executable has a path");
-        if let Some(deps) = own.parent().filter(|it| it.ends_with("deps")) {
+        let test_exe = std::env::current_exe().expect("the executable has a path");
+        if let Some(deps) = test_exe.parent().filter(|it| it.ends_with("deps")) {
             return deps.with_file_name(NAME);
         }
         let mut build = Command::new(env!("CARGO"));
@@ -59,12 +59,12 @@ pub fn path() -> &'static Path {
 #[must_use]
 pub fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(path());
-    clean(&mut command);
+    reset_env(&mut command);
     command.args(arguments);
     command
 }
 
-fn clean(command: &mut Command) {
+fn reset_env(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("GRIDKV_") {
             command.env_remove(name);
@@ -75,21 +75,21 @@ fn clean(command: &mut Command) {
 
 /// The result of a process that has exited.
 #[derive(Debug)]
-pub struct Ended {
+pub struct Finished {
     /// The exit status.
     pub status: ExitStatus,
     /// Standard output.
-    pub out: String,
+    pub stdout: String,
     /// Standard error.
-    pub err: String,
+    pub stderr: String,
 }
 
 /// Runs a command to completion.
 #[must_use]
-pub fn run(mut command: Command) -> Ended {
+pub fn run(mut command: Command) -> Finished {
     let output = command.stdin(Stdio::null()).output().expect("the binary starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ended { status: output.status, out: text(&output.stdout), err: text(&output.stderr) }
+    Finished { status: output.status, stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }
 
 /// A running node. Dropping it kills the process.
@@ -130,19 +130,19 @@ impl Program {
     /// Like [`Program::launch`], but listens on `host`.
     #[must_use]
     pub fn launch_on(mut command: Command, host: IpAddr, arguments: &[&str]) -> Self {
-        clean(&mut command);
+        reset_env(&mut command);
         let any_port = SocketAddr::new(host, 0).to_string();
         command.args(["--listen", &any_port, "--admin", &any_port]);
         command.args(["--log-format", "json"]).args(arguments);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the binary starts");
-        let errors = child.stderr.take().expect("stderr is piped");
+        let stderr = child.stderr.take().expect("stderr is piped");
         let (sender, log) = channel();
         std::thread::spawn(move || {
-            BufReader::new(errors).lines().map_while(Result::ok).try_for_each(|it| sender.send(it))
+            BufReader::new(stderr).lines().map_while(Result::ok).try_for_each(|it| sender.send(it))
         });
-        let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-        Self { child, log, lines: Vec::new(), address: nowhere, admin: nowhere }
+        let unknown = SocketAddr::from(([0, 0, 0, 0], 0));
+        Self { child, log, lines: Vec::new(), address: unknown, admin: unknown }
     }
 
     /// Waits until the node serves clients, and records its addresses.
@@ -210,18 +210,18 @@ impl Program {
     }
 
     /// Returns the exit status if the process has exited.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn try_wait(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("the child can be waited for")
     }
 
     /// Waits for the process to exit.
     pub fn wait(&mut self) -> ExitStatus {
-        if !holds_in_time(|| self.ended().is_some()) {
+        if !eventually(|| self.try_wait().is_some()) {
             self.read_log();
             panic!("the process did not exit: {:#?}", self.lines);
         }
         self.lines.extend(self.log.iter());
-        self.ended().expect("the process has exited")
+        self.try_wait().expect("the process has exited")
     }
 
     /// Sends `SIGTERM` and waits for the process to exit.
@@ -232,8 +232,8 @@ impl Program {
 
     /// Fetches a page from the admin port. Returns its HTTP status and body.
     #[must_use]
-    pub fn page(&self, path: &str) -> (u16, String) {
-        page(self.admin, path)
+    pub fn http_get(&self, path: &str) -> (u16, String) {
+        http_get(self.admin, path)
     }
 }
 
@@ -247,7 +247,7 @@ impl Drop for Program {
 
 /// Fetches a page. Returns its HTTP status and body.
 #[must_use]
-pub fn page(address: SocketAddr, path: &str) -> (u16, String) {
+pub fn http_get(address: SocketAddr, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).expect("the admin port is open");
     stream.set_read_timeout(Some(DEADLINE)).expect("the timeout is valid");
     let request = format!("GET {path} HTTP/1.1\r\nHost: gridkv\r\nConnection: close\r\n\r\n");

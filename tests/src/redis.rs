@@ -8,8 +8,8 @@ use std::process::{Child, Command, Stdio};
 use gridkv_net::free_address;
 
 use crate::client::Client;
-use crate::process::say;
-use crate::until;
+use crate::process::eprint_line;
+use crate::wait_for;
 
 /// A running `redis-server`. Dropping it kills the process.
 #[derive(Debug)]
@@ -40,7 +40,9 @@ impl Redis {
         // tables.
         let version = Command::new("redis-server").arg("--version").output();
         if !version.is_ok_and(|it| it.stdout.starts_with(b"Redis server")) {
-            say("SKIPPED: Redis' redis-server is not installed, so nothing is compared with it");
+            eprint_line(
+                "SKIPPED: Redis' redis-server is not installed, so nothing is compared with it",
+            );
             return None;
         }
         // Redis cannot choose a free port itself.
@@ -51,9 +53,9 @@ impl Redis {
         command.args(arguments);
         let spawned = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
         let redis = Self { child: spawned.expect("redis-server reported its version"), address };
-        until("redis-server answers", || {
+        wait_for("redis-server answers", || {
             Client::try_connect(address)
-                .is_ok_and(|mut it| it.ask("PING") == crate::client::value(b"+PONG\r\n"))
+                .is_ok_and(|mut it| it.cmd("PING") == crate::client::value(b"+PONG\r\n"))
         });
         Some(redis)
     }

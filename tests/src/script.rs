@@ -26,17 +26,17 @@
 
 /// How a reply is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum MatchKind {
     /// Byte for byte.
-    Same,
+    Exact,
     /// Against a pattern.
-    Like,
+    Pattern,
     /// Line by line, in any order.
     AnyOrder,
     /// Byte for byte, and not compared with Redis.
-    Own,
+    GridKvExact,
     /// Against a pattern, and not compared with Redis.
-    OwnLike,
+    GridKvPattern,
     /// The connection is closed.
     Closed,
 }
@@ -45,7 +45,7 @@ pub enum Mark {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expected {
     /// The kind of comparison.
-    pub mark: Mark,
+    pub kind: MatchKind,
     /// The expected text or pattern.
     pub text: String,
 }
@@ -56,7 +56,7 @@ pub struct Step {
     /// The line number in the file.
     pub line: usize,
     /// The request's arguments.
-    pub words: Vec<Vec<u8>>,
+    pub args: Vec<Vec<u8>>,
     /// The expected replies.
     pub replies: Vec<Expected>,
 }
@@ -84,11 +84,11 @@ pub fn parse(text: &str) -> Vec<Scenario> {
             scenarios.push(Scenario { title: title.to_owned(), steps: Vec::new() });
         } else if let Some(request) = line.strip_prefix("> ") {
             let scenario = scenarios.last_mut().expect("a scenario begins the table");
-            let words = words(request);
-            scenario.steps.push(Step { line: number, words, replies: Vec::new() });
+            let args = split_args(request);
+            scenario.steps.push(Step { line: number, args, replies: Vec::new() });
         } else if let Some(reply) = line.strip_prefix('<') {
             let step = scenarios.last_mut().and_then(|it| it.steps.last_mut());
-            step.expect("a request comes before its reply").replies.push(expected(reply));
+            step.expect("a request comes before its reply").replies.push(parse_expected(reply));
         } else {
             assert!(line.is_empty() || line.starts_with('#'), "line {number}: {line}");
         }
@@ -96,18 +96,18 @@ pub fn parse(text: &str) -> Vec<Scenario> {
     scenarios
 }
 
-fn expected(reply: &str) -> Expected {
+fn parse_expected(reply: &str) -> Expected {
     let (mark, text) = reply.split_once(' ').unwrap_or((reply, ""));
     let mark = match mark {
-        "" => Mark::Same,
-        "~" => Mark::Like,
-        "%" => Mark::AnyOrder,
-        "+" | "!" => Mark::Own,
-        "!~" | "+~" => Mark::OwnLike,
-        "x" => Mark::Closed,
+        "" => MatchKind::Exact,
+        "~" => MatchKind::Pattern,
+        "%" => MatchKind::AnyOrder,
+        "+" | "!" => MatchKind::GridKvExact,
+        "!~" | "+~" => MatchKind::GridKvPattern,
+        "x" => MatchKind::Closed,
         _ => panic!("unknown marker {mark}"),
     };
-    Expected { mark, text: text.to_owned() }
+    Expected { kind: mark, text: text.to_owned() }
 }
 
 /// Splits a request line into arguments.
@@ -116,48 +116,48 @@ fn expected(reply: &str) -> Expected {
 ///
 /// Panics on unbalanced quotes or braces.
 #[must_use]
-pub fn words(line: &str) -> Vec<Vec<u8>> {
-    let mut words = Vec::new();
+pub fn split_args(line: &str) -> Vec<Vec<u8>> {
+    let mut args = Vec::new();
     let mut rest = line.trim_start();
     while !rest.is_empty() {
-        let mut word = Vec::new();
+        let mut arg = Vec::new();
         if let Some(quoted) = rest.strip_prefix('"') {
-            rest = unquote(quoted, &mut word);
+            rest = unquote(quoted, &mut arg);
         } else {
             let end = rest.find(' ').unwrap_or(rest.len());
-            repeat(&rest[..end], &mut word);
+            expand(&rest[..end], &mut arg);
             rest = &rest[end..];
         }
-        words.push(word);
+        args.push(arg);
         rest = rest.trim_start();
     }
-    words
+    args
 }
 
-fn unquote<'a>(quoted: &'a str, word: &mut Vec<u8>) -> &'a str {
+fn unquote<'a>(quoted: &'a str, arg: &mut Vec<u8>) -> &'a str {
     let mut characters = quoted.char_indices();
-    while let Some((at, character)) = characters.next() {
+    while let Some((index, character)) = characters.next() {
         let mut next = || characters.next().expect("the escape is complete").1;
         match character {
-            '"' => return &quoted[at + 1..],
+            '"' => return &quoted[index + 1..],
             '\\' => match next() {
-                'n' => word.push(b'\n'),
-                'r' => word.push(b'\r'),
-                't' => word.push(b'\t'),
+                'n' => arg.push(b'\n'),
+                'r' => arg.push(b'\r'),
+                't' => arg.push(b'\t'),
                 'x' => {
                     let digits = String::from_iter([next(), next()]);
-                    word.push(u8::from_str_radix(&digits, 16).expect("two hex digits"));
+                    arg.push(u8::from_str_radix(&digits, 16).expect("two hex digits"));
                 }
-                other => word.extend_from_slice(other.to_string().as_bytes()),
+                other => arg.extend_from_slice(other.to_string().as_bytes()),
             },
-            other => word.extend_from_slice(other.to_string().as_bytes()),
+            other => arg.extend_from_slice(other.to_string().as_bytes()),
         }
     }
     panic!("unterminated quote: {quoted}")
 }
 
 /// Expands repetitions, so that `a{b*3}c` becomes `abbbc`.
-fn repeat(text: &str, word: &mut Vec<u8>) {
+fn expand(text: &str, arg: &mut Vec<u8>) {
     let repeated = text.split_once('{').and_then(|(before, rest)| {
         let (inner, after) = rest.split_once('}')?;
         let (piece, count) = inner.split_once('*')?;
@@ -165,11 +165,11 @@ fn repeat(text: &str, word: &mut Vec<u8>) {
     });
     match repeated {
         Some((before, middle, after)) => {
-            word.extend_from_slice(before.as_bytes());
-            word.extend_from_slice(middle.as_bytes());
-            repeat(after, word);
+            arg.extend_from_slice(before.as_bytes());
+            arg.extend_from_slice(middle.as_bytes());
+            expand(after, arg);
         }
-        None => word.extend_from_slice(text.as_bytes()),
+        None => arg.extend_from_slice(text.as_bytes()),
     }
 }
 
@@ -183,34 +183,36 @@ pub fn render(reply: &[u8]) -> String {
 impl Expected {
     /// Returns `true` if a GridKV reply meets this expectation.
     #[must_use]
-    pub fn is_met_by(&self, reply: &str) -> bool {
-        match self.mark {
-            Mark::Same | Mark::Own => reply == self.text,
-            Mark::Like | Mark::OwnLike => is_like(&self.text, reply),
-            Mark::AnyOrder => sorted(reply) == sorted(&self.text),
-            Mark::Closed => reply == "Closed",
+    pub fn matches(&self, reply: &str) -> bool {
+        match self.kind {
+            MatchKind::Exact | MatchKind::GridKvExact => reply == self.text,
+            MatchKind::Pattern | MatchKind::GridKvPattern => matches_pattern(&self.text, reply),
+            MatchKind::AnyOrder => sorted_lines(reply) == sorted_lines(&self.text),
+            MatchKind::Closed => reply == "Closed",
         }
     }
 
     /// Returns `true` if Redis must give the same reply.
     #[must_use]
-    pub fn is_shared(&self) -> bool {
-        !matches!(self.mark, Mark::Own | Mark::OwnLike)
+    pub fn applies_to_redis(&self) -> bool {
+        !matches!(self.kind, MatchKind::GridKvExact | MatchKind::GridKvPattern)
     }
 
     /// Returns `true` if two replies are equivalent under this kind of comparison.
     #[must_use]
-    pub fn are_same(&self, one: &str, other: &str) -> bool {
-        match self.mark {
-            Mark::Same => one == other,
-            Mark::AnyOrder => sorted(one) == sorted(other),
-            Mark::Like => is_like(&self.text, one) && is_like(&self.text, other),
-            Mark::Own | Mark::OwnLike | Mark::Closed => true,
+    pub fn are_equivalent(&self, one: &str, other: &str) -> bool {
+        match self.kind {
+            MatchKind::Exact => one == other,
+            MatchKind::AnyOrder => sorted_lines(one) == sorted_lines(other),
+            MatchKind::Pattern => {
+                matches_pattern(&self.text, one) && matches_pattern(&self.text, other)
+            }
+            MatchKind::GridKvExact | MatchKind::GridKvPattern | MatchKind::Closed => true,
         }
     }
 }
 
-fn sorted(reply: &str) -> Vec<&str> {
+fn sorted_lines(reply: &str) -> Vec<&str> {
     let mut lines: Vec<&str> = reply.split('|').collect();
     lines.sort_unstable();
     lines
@@ -218,14 +220,14 @@ fn sorted(reply: &str) -> Vec<&str> {
 
 /// Returns `true` if `text` matches a pattern in which `*` is a wildcard. A leading `*` also
 /// matches itself, because replies can start with one.
-fn is_like(pattern: &str, text: &str) -> bool {
+fn matches_pattern(pattern: &str, text: &str) -> bool {
     let mut pieces = pattern.split('*');
     let first = pieces.next().expect("split gives one piece");
     let Some(mut rest) = text.strip_prefix(first) else { return false };
     let mut last = None;
     for piece in pieces {
         match rest.find(piece) {
-            Some(at) => rest = &rest[at + piece.len()..],
+            Some(index) => rest = &rest[index + piece.len()..],
             None => return false,
         }
         last = Some(piece);
@@ -242,19 +244,19 @@ mod tests {
         let table =
             parse("# c\n=== one\n> SET \"a b\\x00\" x{ab*2}y\n< +OK|\n<! -ERR x|\n> QUIT\n<x\n");
         assert_eq!(table.len(), 1);
-        assert_eq!(table[0].steps[0].words, [&b"SET"[..], b"a b\0", b"xababy"]);
+        assert_eq!(table[0].steps[0].args, [&b"SET"[..], b"a b\0", b"xababy"]);
         assert_eq!(table[0].steps[0].replies.len(), 2);
-        assert!(!table[0].steps[0].replies[1].is_shared());
-        assert_eq!(table[0].steps[1].replies[0].mark, Mark::Closed);
+        assert!(!table[0].steps[0].replies[1].applies_to_redis());
+        assert_eq!(table[0].steps[1].replies[0].kind, MatchKind::Closed);
     }
 
     #[test]
     fn pattern_matches_wildcards() {
-        assert!(is_like(":*|", ":12|"));
-        assert!(is_like("$*|id=*|", "$9|id=4 x|"));
-        assert!(!is_like(":*|", "+OK|"));
-        assert!(!is_like("$*|id=*|", "$9|id=4 x"));
-        assert!(is_like("same", "same"));
-        assert!(!is_like("same", "same and more"));
+        assert!(matches_pattern(":*|", ":12|"));
+        assert!(matches_pattern("$*|id=*|", "$9|id=4 x|"));
+        assert!(!matches_pattern(":*|", "+OK|"));
+        assert!(!matches_pattern("$*|id=*|", "$9|id=4 x"));
+        assert!(matches_pattern("same", "same"));
+        assert!(!matches_pattern("same", "same and more"));
     }
 }

@@ -12,7 +12,7 @@ use gridkv::storage::{
 };
 use gridkv::{Builder, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 use gridkv_cluster::Instant;
-use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::anti_entropy::TokenRange;
 
 /// State that all shards of a node share with the test.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ struct State {
     /// The results of reads by key. Reads of other keys stay pending.
     read_results: BTreeMap<Vec<u8>, Result<(), ReadError>>,
     /// If set, all reads complete immediately.
-    reads_at_once: bool,
+    completes_reads: bool,
     is_holding: bool,
     /// A single shard whose commits are held.
     held_shard: Option<u16>,
@@ -60,7 +60,7 @@ impl Control {
     #[must_use]
     pub fn install(&self, builder: Builder) -> Builder {
         let control = self.clone();
-        let open = move |options: &Options| Ok(Box::new(Slow::new(&control, options)) as _);
+        let open = move |options: &Options| Ok(Box::new(SlowStore::new(&control, options)) as _);
         builder.register_backend("slow", Backend::new(Retention::Process, open)).storage("slow")
     }
 
@@ -70,13 +70,13 @@ impl Control {
     }
 
     /// Completes the read of `key` as soon as it has started.
-    pub fn read(&self, key: &str) {
+    pub fn complete_read(&self, key: &str) {
         self.state().read_results.insert(key.as_bytes().to_vec(), Ok(()));
     }
 
     /// Makes all reads complete as soon as they start.
-    pub fn read_at_once(&self) {
-        self.state().reads_at_once = true;
+    pub fn complete_all_reads(&self) {
+        self.state().completes_reads = true;
     }
 
     /// Fails the read of `key` as soon as it has started.
@@ -98,12 +98,12 @@ impl Control {
     }
 
     /// Stops this shard's writes from becoming durable.
-    pub fn hold_commits_of(&self, shard: u16) {
+    pub fn hold_shard_commits(&self, shard: u16) {
         self.state().held_shard = Some(shard);
     }
 
     /// Lets all writes become durable again.
-    pub fn commit(&self) {
+    pub fn resume_commits(&self) {
         let mut state = self.state();
         state.is_holding = false;
         state.held_shard = None;
@@ -120,7 +120,7 @@ impl Control {
     }
 
     /// Makes this shard's WAL full.
-    pub fn fill_log_of(&self, shard: u16) {
+    pub fn fill_shard_log(&self, shard: u16) {
         self.state().full_shard = Some(shard);
     }
 
@@ -180,7 +180,7 @@ enum WaitReason {
 }
 
 /// One shard's store.
-struct Slow {
+struct SlowStore {
     control: Control,
     range: ShardRange,
     memory: MemoryStorage,
@@ -194,10 +194,10 @@ struct Slow {
     has_failed: bool,
     /// The position of the latest mutation of each key.
     positions: BTreeMap<Vec<u8>, u64>,
-    turned_at: Instant,
+    now: Instant,
 }
 
-impl Slow {
+impl SlowStore {
     fn new(control: &Control, options: &Options) -> Self {
         Self {
             control: control.clone(),
@@ -211,20 +211,20 @@ impl Slow {
             durable: 0,
             has_failed: false,
             positions: BTreeMap::new(),
-            turned_at: Instant::ZERO,
+            now: Instant::ZERO,
         }
     }
 
-    fn ticket(&mut self, waits: WaitReason) -> Ticket {
+    fn new_ticket(&mut self, reason: WaitReason) -> Ticket {
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
-        self.waiting.insert(ticket, waits);
+        self.waiting.insert(ticket, reason);
         ticket
     }
 
     fn is_on_disk(&self, key: &[u8]) -> bool {
-        let is_kept = self.loaded.values().flatten().any(|it| it == key);
-        !is_kept && self.control.state().on_disk.contains(key)
+        let is_loaded = self.loaded.values().flatten().any(|it| it == key);
+        !is_loaded && self.control.state().on_disk.contains(key)
     }
 
     /// Checks that there is space for a write, or for a deletion if `has_value` is `false`.
@@ -243,7 +243,7 @@ impl Slow {
         if state.is_full(self.range) {
             state.capacity_waiter_count += 1;
             drop(state);
-            return Err(Error::Busy(self.ticket(WaitReason::Capacity)));
+            return Err(Error::Busy(self.new_ticket(WaitReason::Capacity)));
         }
         Ok(())
     }
@@ -270,13 +270,13 @@ impl Slow {
             return None;
         }
         self.control.state().reads.extend(missing.iter().cloned());
-        Some(self.ticket(WaitReason::Values(missing)))
+        Some(self.new_ticket(WaitReason::Values(missing)))
     }
 }
 
 /// Returns the combined result of reading several values, or `None` while any read is pending.
 fn read_result(state: &State, keys: &[Vec<u8>]) -> Option<Result<(), ReadError>> {
-    if state.reads_at_once {
+    if state.completes_reads {
         return Some(Ok(()));
     }
     let mut result = Ok(());
@@ -286,7 +286,7 @@ fn read_result(state: &State, keys: &[Vec<u8>]) -> Option<Result<(), ReadError>>
     Some(result)
 }
 
-impl Records for Slow {
+impl Records for SlowStore {
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         if self.is_on_disk(key) && self.memory.peek(token, key, now) != Lookup::Absent {
             return Lookup::OnDisk;
@@ -327,10 +327,10 @@ impl Records for Slow {
     fn load_all(&mut self, keys: &[(Token, &[u8])]) -> Ticket {
         let keys: Vec<Vec<u8>> = keys.iter().map(|(_, key)| key.to_vec()).collect();
         self.control.state().reads.extend(keys.iter().cloned());
-        self.ticket(WaitReason::Values(keys))
+        self.new_ticket(WaitReason::Values(keys))
     }
 
-    fn load_now(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
+    fn load_blocking(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
         let ticket = self.load(token, key);
         self.waiting.remove(&ticket);
         self.loaded.insert(ticket, vec![key.to_vec()]);
@@ -348,24 +348,24 @@ impl Records for Slow {
     }
 }
 
-impl Log for Slow {
-    fn turn(&mut self, now: Instant) {
-        self.turned_at = now;
+impl Log for SlowStore {
+    fn tick(&mut self, now: Instant) {
+        self.now = now;
         let state = self.control.state();
         self.has_failed |= state.has_failed && self.durable < self.appended;
         let is_holding = state.is_holding || state.held_shard == Some(self.range.shard().0);
         if !is_holding && !self.has_failed {
             self.durable = self.appended;
         }
-        let mut over = Vec::new();
-        for (ticket, waits) in &self.waiting {
-            let result = match waits {
+        let mut completed = Vec::new();
+        for (ticket, reason) in &self.waiting {
+            let result = match reason {
                 WaitReason::Values(keys) => read_result(&state, keys),
                 WaitReason::Capacity => (!state.is_full(self.range)).then_some(Ok(())),
             };
-            over.extend(result.map(|result| (*ticket, result)));
+            completed.extend(result.map(|result| (*ticket, result)));
         }
-        for (ticket, result) in over {
+        for (ticket, result) in completed {
             if let Some(WaitReason::Values(keys)) = self.waiting.remove(&ticket) {
                 self.loaded.insert(ticket, keys);
             }
@@ -373,9 +373,9 @@ impl Log for Slow {
         }
     }
 
-    fn turn_due_at(&self) -> Option<Instant> {
+    fn next_tick_at(&self) -> Option<Instant> {
         // Poll frequently so that changes made by the test are noticed.
-        Some(self.turned_at + Duration::from_millis(1))
+        Some(self.now + Duration::from_millis(1))
     }
 
     fn appended(&self) -> LogPosition {
@@ -386,7 +386,7 @@ impl Log for Slow {
         LogPosition(self.durable)
     }
 
-    fn unsettled(&self, _: Token, key: &[u8]) -> Option<LogPosition> {
+    fn pending_position(&self, _: Token, key: &[u8]) -> Option<LogPosition> {
         let position = self.positions.get(key).copied()?;
         (position > self.durable).then_some(LogPosition(position))
     }
@@ -412,7 +412,7 @@ impl Log for Slow {
     }
 }
 
-impl Replicable for Slow {
+impl Replicable for SlowStore {
     fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
         let is_on_disk = self.is_on_disk(key);
         match self.memory.accepted(token, key) {
@@ -441,37 +441,37 @@ impl Replicable for Slow {
         self.control.state().version_max
     }
 
-    fn walk_accepted(
+    fn scan_accepted(
         &mut self,
         from: Token,
         budget: usize,
-        wants: &mut dyn FnMut(Token, Version) -> bool,
+        filter: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
         let mut keys = Vec::new();
-        let mut note = |it: &Mutation<'_>| keys.push(it.key.to_vec());
-        let _ = self.memory.walk_accepted(from, budget, wants, &mut note);
+        let mut collect = |it: &Mutation<'_>| keys.push(it.key.to_vec());
+        let _ = self.memory.scan_accepted(from, budget, filter, &mut collect);
         match self.load_missing(keys) {
             Some(ticket) => Step::Loading(ticket),
-            None => self.memory.walk_accepted(from, budget, wants, visit),
+            None => self.memory.scan_accepted(from, budget, filter, visit),
         }
     }
 
-    fn walk_versions(
+    fn scan_versions(
         &self,
-        span: Stretch,
+        span: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        self.memory.walk_versions(span, budget, visit)
+        self.memory.scan_versions(span, budget, visit)
     }
 
-    fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        Replicable::forget(&mut self.memory, first, last, budget)
+    fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
+        Replicable::purge_range(&mut self.memory, first, last, budget)
     }
 
-    fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
-        self.memory.forget_dead(from, through, budget)
+    fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
+        self.memory.purge_tombstones(from, through, budget)
     }
 
     fn rekey(&mut self, token_key: &TokenKey) -> bool {
@@ -479,8 +479,8 @@ impl Replicable for Slow {
     }
 }
 
-impl Keyspace for Slow {
-    fn walk(
+impl Keyspace for SlowStore {
+    fn scan(
         &mut self,
         from: Token,
         budget: usize,
@@ -488,10 +488,10 @@ impl Keyspace for Slow {
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Step<Option<Token>> {
         let mut keys = Vec::new();
-        let _ = self.memory.walk(from, budget, now, &mut |entry| keys.push(entry.key.to_vec()));
+        let _ = self.memory.scan(from, budget, now, &mut |entry| keys.push(entry.key.to_vec()));
         match self.load_missing(keys) {
             Some(ticket) => Step::Loading(ticket),
-            None => self.memory.walk(from, budget, now, visit),
+            None => self.memory.scan(from, budget, now, visit),
         }
     }
 
@@ -500,11 +500,11 @@ impl Keyspace for Slow {
     }
 
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>> {
-        let drawn = match self.memory.random(now) {
+        let key = match self.memory.random(now) {
             Step::Done(entry) => entry.map(|entry| entry.key.to_vec()),
             Step::Loading(_) => unreachable!("the memory store never waits"),
         };
-        match self.load_missing(drawn.into_iter().collect()) {
+        match self.load_missing(key.into_iter().collect()) {
             Some(ticket) => Step::Loading(ticket),
             None => self.memory.random(now),
         }

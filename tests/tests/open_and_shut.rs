@@ -4,7 +4,7 @@
 use gridkv_core::resp::Value;
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::process::{descriptor_count, resident_bytes, thread_count};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 /// Opens a node, uses it from several clients, and stops it.
 fn open_use_and_stop(round: usize) {
@@ -29,8 +29,8 @@ fn reopening_leaks_no_descriptor_thread_or_memory() {
     let (descriptors, threads) = (descriptor_count(), thread_count());
     let before = resident_bytes(std::process::id());
     (0..60).for_each(open_use_and_stop);
-    until("the threads are gone", || thread_count() <= threads);
-    until("the descriptors are closed", || descriptor_count() <= descriptors);
+    wait_for("the threads are gone", || thread_count() <= threads);
+    wait_for("the descriptors are closed", || descriptor_count() <= descriptors);
     let grown = resident_bytes(std::process::id()).saturating_sub(before);
     assert!(grown < 8 << 20, "RSS grew by {grown} bytes in 60 restarts");
 }

@@ -10,26 +10,26 @@ use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 
 /// Repeats `step`, and fails if so many are slow that a core must have slept through messages.
-fn soak(count: usize, mut step: impl FnMut(usize)) {
+fn assert_responsive(count: usize, mut step: impl FnMut(usize)) {
     let mut slow_count = 0;
     for number in 0..count {
-        let begun_at = Instant::now();
+        let started_at = Instant::now();
         step(number);
-        slow_count += usize::from(begun_at.elapsed() > Duration::from_millis(50));
+        slow_count += usize::from(started_at.elapsed() > Duration::from_millis(50));
         assert!(slow_count <= count / 10 + 10, "{slow_count} of {number} steps were slow");
     }
 }
 
 /// Returns a key on each of two cores, and a client on each core.
-fn two_sides(node: &Node) -> (Vec<String>, [Client; 2]) {
-    (node.key_of_each_shard(), [node.connect(), node.connect()])
+fn keys_and_clients(node: &Node) -> (Vec<String>, [Client; 2]) {
+    (node.key_per_shard(), [node.connect(), node.connect()])
 }
 
 #[test]
 fn forwarded_request_wakes_the_other_core() {
     let node = Node::on_two_cores();
-    let (keys, mut clients) = two_sides(&node);
-    soak(2_000, |number| {
+    let (keys, mut clients) = keys_and_clients(&node);
+    assert_responsive(2_000, |number| {
         let value = number.to_string();
         let key = &keys[number / 2 % 2];
         assert_eq!(clients[number % 2].call(&["SET", key, &value]), ok());
@@ -43,11 +43,11 @@ fn multi_step_command_continues_immediately() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let mut client = node.connect();
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         let (from, to) = (&keys[0], &keys[keys.len() - 1]);
         let other = format!("{from}:other");
         let to = if from == to { &other } else { to };
-        soak(700, |_| {
+        assert_responsive(700, |_| {
             assert_eq!(client.call(&["SET", from, "value"]), ok());
             assert_eq!(client.call(&["RENAME", from, to]), ok());
             assert_eq!(client.call(&["LCS", from, to]), bulk(""));
@@ -61,9 +61,9 @@ fn multi_step_command_continues_immediately() {
 #[test]
 fn embedded_call_wakes_its_core() {
     let node = Node::on_two_cores();
-    let keys = node.key_of_each_shard();
+    let keys = node.key_per_shard();
     let store = node.engine.handle().blocking();
-    soak(2_000, |number| {
+    assert_responsive(2_000, |number| {
         store.set(&keys[number % 2], number.to_string()).unwrap();
         assert_eq!(store.get(&keys[number % 2]).unwrap(), Some(number.to_string().into_bytes()));
     });
@@ -76,11 +76,11 @@ fn core_awaiting_a_task_serves_its_clients() {
     let (mut sleeper, mut other) = (node.connect(), node.connect());
     sleeper.send(&["DEBUG", "SLEEP", "3600"]);
     let store = node.engine.handle().blocking();
-    soak(1_000, |number| {
+    assert_responsive(1_000, |number| {
         assert_eq!(other.call(&["SET", "key", &number.to_string()]), ok());
         assert_eq!(store.get("key").unwrap(), Some(number.to_string().into_bytes()));
     });
-    assert!(sleeper.is_quiet());
+    assert!(sleeper.is_drained());
     node.stop();
 }
 
@@ -90,7 +90,7 @@ fn core_awaiting_a_task_serves_its_clients() {
 fn batching_core_leaves_no_request_waiting() {
     let node = Node::open(with(builder(SHAPES[0]), "idle", "batch:5ms"));
     let mut clients: Vec<Client> = (0..40).map(|_| node.connect()).collect();
-    soak(100, |_| {
+    assert_responsive(100, |_| {
         clients.iter_mut().for_each(|client| client.send(&["SET", "key", "value"]));
         clients.iter_mut().for_each(|client| assert_eq!(client.reply(), ok()));
         assert_eq!(clients[0].call(&["GET", "key"]), bulk("value"));
@@ -102,8 +102,8 @@ fn batching_core_leaves_no_request_waiting() {
 fn spinning_core_loses_no_message() {
     for idle in ["spin:50us", "poll"] {
         let node = Node::open(with(builder(SHAPES[1]), "idle", idle));
-        let (keys, mut clients) = two_sides(&node);
-        soak(500, |number| {
+        let (keys, mut clients) = keys_and_clients(&node);
+        assert_responsive(500, |number| {
             let key = &keys[number / 2 % 2];
             assert_eq!(clients[number % 2].call(&["SET", key, "value"]), ok());
         });

@@ -14,7 +14,7 @@ use gridkv_cluster::{ShardRange, Token, TokenKey};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Configures 20 samples in half a second per benchmark. Command-line arguments override this.
-pub(crate) fn brief() -> Criterion {
+pub(crate) fn short_runs() -> Criterion {
     Criterion::default()
         .warm_up_time(Duration::from_millis(200))
         .measurement_time(Duration::from_millis(500))

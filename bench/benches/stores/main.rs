@@ -50,10 +50,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
-use gridkv_bench::drivers::{EmbeddedTarget, Failure, Target};
+use gridkv_bench::drivers::{EmbeddedTarget, Target, TargetError};
 use gridkv_bench::interrupt;
 use gridkv_bench::options::{EngineSetting, MeasureOptions, TargetName};
-use gridkv_bench::report::{RunMetrics, Setting, print_failure, write_json};
+use gridkv_bench::report::{RunMetrics, Setup, print_failure, write_json};
 use gridkv_bench::workload::Workload;
 use report::{Report, Run};
 use store::{Durability, StoreOptions, StoreTarget};
@@ -84,7 +84,7 @@ struct Cli {
     cache_bytes: u64,
     /// The stores, in running order. Ratios compare the first store with each of the others.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "gridkv,redb,fjall")]
-    stores: Vec<Kind>,
+    stores: Vec<StoreKind>,
     /// Number of rounds. Each store runs once per round.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     pairs: u32,
@@ -100,7 +100,7 @@ struct Cli {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Kind {
+enum StoreKind {
     /// GridKV with its write-ahead log, or in memory with `--durability none`.
     #[value(name = "gridkv")]
     GridKv,
@@ -112,7 +112,7 @@ enum Kind {
     Fjall,
 }
 
-impl Kind {
+impl StoreKind {
     const fn name(self) -> &'static str {
         match self {
             Self::GridKv => "gridkv",
@@ -124,8 +124,9 @@ impl Kind {
 }
 
 fn main() -> ExitCode {
-    let is_asked = |it: String| ["--dir", "-h", "--help"].iter().any(|word| it.starts_with(word));
-    if !std::env::args().any(is_asked) {
+    let enables_run =
+        |it: String| ["--dir", "-h", "--help"].iter().any(|word| it.starts_with(word));
+    if !std::env::args().any(enables_run) {
         let _ = writeln!(io::stdout(), "stores: skipped because --dir DIR was not given");
         return ExitCode::SUCCESS;
     }
@@ -142,10 +143,10 @@ fn main() -> ExitCode {
 fn execute(cli: &Cli, command: String) -> Result<(), String> {
     let workload = cli.measure.workload.workload()?;
     cli.measure.check(&TargetName::Embedded)?;
-    fs::create_dir_all(&cli.dir).map_err(|it| failed_in(&cli.dir, &it))?;
-    refuse_tmpfs(cli)?;
-    interrupt::listen().map_err(|it| it.to_string())?;
-    let setting = Setting::observe(command, &workload, &cli.measure, &[&TargetName::Embedded]);
+    fs::create_dir_all(&cli.dir).map_err(|it| path_error(&cli.dir, &it))?;
+    reject_tmpfs(cli)?;
+    interrupt::install_handlers().map_err(|it| it.to_string())?;
+    let setting = Setup::new(command, &workload, &cli.measure, &[&TargetName::Embedded]);
     let (runs, partial) = run_rounds(cli, &workload)?;
     let report = Report::new(setting, cli, runs, partial.clone());
     report::print(&report).map_err(|it| format!("cannot write the report: {it}"))?;
@@ -156,8 +157,8 @@ fn execute(cli: &Cli, command: String) -> Result<(), String> {
 }
 
 /// Rejects tmpfs for `--durability commit`, because a sync succeeds there without any disk I/O.
-fn refuse_tmpfs(cli: &Cli) -> Result<(), String> {
-    let stat = rustix::fs::statfs(&cli.dir).map_err(|it| failed_in(&cli.dir, &it.into()))?;
+fn reject_tmpfs(cli: &Cli) -> Result<(), String> {
+    let stat = rustix::fs::statfs(&cli.dir).map_err(|it| path_error(&cli.dir, &it.into()))?;
     let is_in_memory = u64::try_from(stat.f_type) == Ok(TMPFS_MAGIC);
     if is_in_memory && cli.durability == Durability::Commit {
         return Err(format!(
@@ -173,9 +174,9 @@ fn run_rounds(cli: &Cli, workload: &Workload) -> Result<(Vec<Vec<Run>>, Option<S
     let count = cli.stores.len();
     let mut runs = vec![Vec::new(); count];
     for run_index in 0..cli.pairs as usize * count {
-        let place = run_index % count;
-        match run_store(cli, workload, cli.stores[place]) {
-            Ok(run) => runs[place].push(run),
+        let store_index = run_index % count;
+        match run_store(cli, workload, cli.stores[store_index]) {
+            Ok(run) => runs[store_index].push(run),
             Err(failure) if run_index < count => return Err(failure),
             Err(failure) => return Ok((runs, Some(failure))),
         }
@@ -184,65 +185,65 @@ fn run_rounds(cli: &Cli, workload: &Workload) -> Result<(Vec<Vec<Run>>, Option<S
 }
 
 /// Opens, measures and closes one store.
-fn run_store(cli: &Cli, workload: &Workload, kind: Kind) -> Result<Run, String> {
+fn run_store(cli: &Cli, workload: &Workload, kind: StoreKind) -> Result<Run, String> {
     let owner = if cli.keep { "kept".to_owned() } else { std::process::id().to_string() };
     let directory = cli.dir.join(format!("stores-{owner}-{}", kind.name()));
-    fs::create_dir_all(&directory).map_err(|it| failed_in(&directory, &it))?;
+    fs::create_dir_all(&directory).map_err(|it| path_error(&directory, &it))?;
     let measured = measure(&mut *target(cli, workload, kind, &directory));
     let disk_bytes = disk_bytes(&directory);
     let removed = if cli.keep { Ok(()) } else { fs::remove_dir_all(&directory) };
-    let figures = measured.map_err(|it| format!("{}: {it}", kind.name()))?;
-    removed.map_err(|it| failed_in(&directory, &it))?;
-    if let Some(reason) = figures.partial {
+    let metrics = measured.map_err(|it| format!("{}: {it}", kind.name()))?;
+    removed.map_err(|it| path_error(&directory, &it))?;
+    if let Some(reason) = metrics.abort_reason {
         return Err(reason);
     }
-    let disk_bytes = disk_bytes.map_err(|it| failed_in(&directory, &it))?;
-    Ok(Run { figures, disk_bytes })
+    let disk_bytes = disk_bytes.map_err(|it| path_error(&directory, &it))?;
+    Ok(Run { metrics, disk_bytes })
 }
 
-fn target(cli: &Cli, workload: &Workload, kind: Kind, directory: &Path) -> Box<dyn Target> {
+fn target(cli: &Cli, workload: &Workload, kind: StoreKind, directory: &Path) -> Box<dyn Target> {
     let options = StoreOptions {
         directory: directory.to_owned(),
         durability: cli.durability,
         cache_bytes: cli.cache_bytes,
     };
     let open = match kind {
-        Kind::GridKv | Kind::Lsm => {
-            let options = with_engine(cli, kind, directory);
+        StoreKind::GridKv | StoreKind::Lsm => {
+            let options = engine_options(cli, kind, directory);
             return Box::new(EmbeddedTarget::new(workload.clone(), options));
         }
-        Kind::Redb => store::open_redb,
-        Kind::Fjall => store::open_fjall,
+        StoreKind::Redb => store::open_redb,
+        StoreKind::Fjall => store::open_fjall,
     };
     let (workload, measure) = (workload.clone(), cli.measure.clone());
     Box::new(StoreTarget::new(kind.name(), open, options, workload, measure))
 }
 
 /// Returns the options with the storage settings inserted before the user's own settings.
-fn with_engine(cli: &Cli, kind: Kind, directory: &Path) -> MeasureOptions {
+fn engine_options(cli: &Cli, kind: StoreKind, directory: &Path) -> MeasureOptions {
     let setting =
         |name: &str, value: &str| EngineSetting { name: name.to_owned(), value: value.to_owned() };
     let mut options = cli.measure.clone();
     let (storage, durability) = match (kind, cli.durability) {
-        (Kind::Lsm, Durability::Commit) => ("lsm", "commit"),
-        (Kind::Lsm, Durability::None) => ("lsm", "none"),
+        (StoreKind::Lsm, Durability::Commit) => ("lsm", "commit"),
+        (StoreKind::Lsm, Durability::None) => ("lsm", "none"),
         (_, Durability::Commit) => ("file", "commit"),
         (_, Durability::None) => ("memory", "none"),
     };
-    let own = vec![
+    let defaults = vec![
         setting("storage", storage),
         setting("durability", durability),
         setting("data", &directory.display().to_string()),
         setting("cache", &format!("{}B", cli.cache_bytes)),
     ];
-    options.engine.settings.splice(0..0, own);
+    options.engine.settings.splice(0..0, defaults);
     options
 }
 
-fn measure(target: &mut dyn Target) -> Result<RunMetrics, Failure> {
+fn measure(target: &mut dyn Target) -> Result<RunMetrics, TargetError> {
     target.prepare()?;
     let measurement = target.measure();
-    target.rest();
+    target.release();
     Ok(RunMetrics::new(&measurement?))
 }
 
@@ -257,6 +258,6 @@ fn disk_bytes(directory: &Path) -> io::Result<u64> {
     Ok(sum)
 }
 
-fn failed_in(path: &Path, error: &io::Error) -> String {
+fn path_error(path: &Path, error: &io::Error) -> String {
     format!("{}: {error}", path.display())
 }

@@ -2,15 +2,15 @@
 
 use std::io::{self, Write as _};
 
-use gridkv_bench::report::{RunMetrics, Setting};
+use gridkv_bench::report::{RunMetrics, Setup};
 use gridkv_bench::statistics::Spread;
 use serde::Serialize;
 
 use crate::store::Durability;
-use crate::{Cli, Kind};
+use crate::{Cli, StoreKind};
 
 /// The lock file, from which the versions of the other stores are read.
-const LOCK: &str = include_str!("../../../Cargo.lock");
+const CARGO_LOCK: &str = include_str!("../../../Cargo.lock");
 
 /// Placeholder for a value that was not measured.
 const ABSENT: &str = "-";
@@ -18,7 +18,7 @@ const ABSENT: &str = "-";
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Run {
     #[serde(flatten)]
-    pub(crate) figures: RunMetrics,
+    pub(crate) metrics: RunMetrics,
     /// Disk usage of the store after it was closed, in bytes.
     pub(crate) disk_bytes: u64,
 }
@@ -27,7 +27,7 @@ pub(crate) struct Run {
 pub(crate) struct Report {
     /// The workload and the machine.
     #[serde(flatten)]
-    setting: Setting,
+    setting: Setup,
     /// The reason why the benchmark stopped early, if it did.
     partial: Option<String>,
     /// Each store's cache size for on-disk records, in bytes.
@@ -41,19 +41,19 @@ struct StoreReport {
     version: String,
     /// The durability guarantee of an acknowledged write.
     #[serde(rename = "meaning")]
-    meaning: &'static str,
+    guarantee: &'static str,
     #[serde(rename = "reading")]
-    reading: &'static str,
+    read_path: &'static str,
     #[serde(rename = "figures")]
-    figures: Compared,
+    metrics: Summary,
     /// Per-round ratios of the first store's results to this store's.
-    first_ratios: Compared,
+    first_ratios: Summary,
     runs: Vec<Run>,
 }
 
 /// Metrics, or ratios of metrics, summarized over all runs.
 #[derive(Clone, Debug, Serialize)]
-struct Compared {
+struct Summary {
     rate: Option<Spread>,
     p50_us: Option<Spread>,
     p99_us: Option<Spread>,
@@ -64,32 +64,32 @@ struct Compared {
 
 type Metric = fn(&Run) -> Option<f64>;
 
-impl Compared {
+impl Summary {
     fn new(spread: impl Fn(Metric) -> Option<Spread>) -> Self {
         Self {
-            rate: spread(|it| it.figures.rate),
-            p50_us: spread(|it| Some(it.figures.latency.as_ref()?.p50_us)),
-            p99_us: spread(|it| Some(it.figures.latency.as_ref()?.p99_us)),
-            p99_9_us: spread(|it| Some(it.figures.latency.as_ref()?.p99_9_us)),
-            process_cpu_us_per_request: spread(|it| it.figures.server.as_ref()?.cpu_us_per_request),
+            rate: spread(|it| it.metrics.rate),
+            p50_us: spread(|it| Some(it.metrics.latency.as_ref()?.p50_us)),
+            p99_us: spread(|it| Some(it.metrics.latency.as_ref()?.p99_us)),
+            p99_9_us: spread(|it| Some(it.metrics.latency.as_ref()?.p99_9_us)),
+            process_cpu_us_per_request: spread(|it| it.metrics.server.as_ref()?.cpu_us_per_request),
             // A store in memory has no files.
             disk_bytes: spread(|it| (it.disk_bytes > 0).then_some(it.disk_bytes as f64)),
         }
     }
 
-    fn of(runs: &[Run]) -> Self {
-        Self::new(|metric| Spread::of(runs.iter().filter_map(metric)))
+    fn from_runs(runs: &[Run]) -> Self {
+        Self::new(|metric| Spread::new(runs.iter().filter_map(metric)))
     }
 
     fn ratios(a: &[Run], b: &[Run]) -> Self {
         let ratio = |a: f64, b: f64| (b > 0.0).then(|| a / b);
         Self::new(|metric| {
             let pairs = a.iter().zip(b);
-            Spread::of(pairs.filter_map(|(a, b)| ratio(metric(a)?, metric(b)?)))
+            Spread::new(pairs.filter_map(|(a, b)| ratio(metric(a)?, metric(b)?)))
         })
     }
 
-    fn all(&self) -> [Option<Spread>; 6] {
+    fn columns(&self) -> [Option<Spread>; 6] {
         [
             self.rate,
             self.p50_us,
@@ -104,7 +104,7 @@ impl Compared {
 impl Report {
     /// Summarizes `runs`, which holds one list of runs per store.
     pub(crate) fn new(
-        setting: Setting,
+        setting: Setup,
         cli: &Cli,
         runs: Vec<Vec<Run>>,
         partial: Option<String>,
@@ -113,10 +113,10 @@ impl Report {
         let stores = cli.stores.iter().copied().zip(runs).map(|(kind, runs)| StoreReport {
             name: kind.name(),
             version: version(kind),
-            meaning: meaning(kind, cli.durability),
-            reading: reading(kind),
-            figures: Compared::of(&runs),
-            first_ratios: Compared::ratios(&first, &runs),
+            guarantee: write_guarantee(kind, cli.durability),
+            read_path: read_path(kind),
+            metrics: Summary::from_runs(&runs),
+            first_ratios: Summary::ratios(&first, &runs),
             runs,
         });
         let stores = stores.collect();
@@ -124,44 +124,44 @@ impl Report {
     }
 }
 
-fn version(kind: Kind) -> String {
-    if matches!(kind, Kind::GridKv | Kind::Lsm) {
+fn version(kind: StoreKind) -> String {
+    if matches!(kind, StoreKind::GridKv | StoreKind::Lsm) {
         return env!("CARGO_PKG_VERSION").to_owned();
     }
     let head = format!("name = \"{}\"\nversion = \"", kind.name());
-    let rest = LOCK.split_once(&head).map(|it| it.1);
+    let rest = CARGO_LOCK.split_once(&head).map(|it| it.1);
     rest.and_then(|it| it.split('"').next()).unwrap_or(ABSENT).to_owned()
 }
 
-const fn meaning(kind: Kind, durability: Durability) -> &'static str {
+const fn write_guarantee(kind: StoreKind, durability: Durability) -> &'static str {
     match (kind, durability) {
-        (Kind::GridKv, Durability::Commit) => {
+        (StoreKind::GridKv, Durability::Commit) => {
             "on disk (storage=file, durability=commit): one sync commits the pending writes of \
              all threads"
         }
-        (Kind::GridKv, Durability::None) => {
+        (StoreKind::GridKv, Durability::None) => {
             "in memory (storage=memory): lost when the process exits"
         }
-        (Kind::Lsm, Durability::Commit) => {
+        (StoreKind::Lsm, Durability::Commit) => {
             "on disk (storage=lsm, durability=commit): one sync commits the pending writes of all \
              threads"
         }
-        (Kind::Lsm, Durability::None) => {
+        (StoreKind::Lsm, Durability::None) => {
             "queued for the operating system (storage=lsm, durability=none)"
         }
-        (Kind::Redb, Durability::Commit) => {
+        (StoreKind::Redb, Durability::Commit) => {
             "on disk (Durability::Immediate, fdatasync): a transaction for each write, or for each \
              batch; one writer at a time"
         }
-        (Kind::Redb, Durability::None) => {
+        (StoreKind::Redb, Durability::None) => {
             "in memory (InMemoryBackend, Durability::None): a transaction for each write, or for \
              each batch; lost when the process exits"
         }
-        (Kind::Fjall, Durability::Commit) => {
+        (StoreKind::Fjall, Durability::Commit) => {
             "on disk (PersistMode::SyncData, fdatasync): persisted after each write, or with each \
              batch; one writer at a time"
         }
-        (Kind::Fjall, Durability::None) => {
+        (StoreKind::Fjall, Durability::None) => {
             "buffered in the process (manual_journal_persist, never persisted by the caller): \
              flushed to its files when memtables are full"
         }
@@ -169,20 +169,20 @@ const fn meaning(kind: Kind, durability: Durability) -> &'static str {
 }
 
 /// Describes a store's read path, which does not depend on the durability setting.
-const fn reading(kind: Kind) -> &'static str {
+const fn read_path(kind: StoreKind) -> &'static str {
     match kind {
-        Kind::GridKv | Kind::Lsm => "sent to the core that owns the key, and awaited",
-        Kind::Redb => {
+        StoreKind::GridKv | StoreKind::Lsm => "sent to the core that owns the key, and awaited",
+        StoreKind::Redb => {
             "in the caller's thread, in a read transaction that is reused until the next commit"
         }
-        Kind::Fjall => "in the caller's thread, through a handle shared by all threads",
+        StoreKind::Fjall => "in the caller's thread, through a handle shared by all threads",
     }
 }
 
 /// Prints the report as text to standard output.
 pub(crate) fn print(report: &Report) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    let Setting { command, date, machine, workload, load, .. } = &report.setting;
+    let Setup { command, date, machine, workload, load, .. } = &report.setting;
     writeln!(out, "{command}")?;
     writeln!(
         out,
@@ -220,11 +220,11 @@ pub(crate) fn print(report: &Report) -> io::Result<()> {
     print_ratios(&mut out, report)?;
     writeln!(out, "\ndurability of an acknowledged write")?;
     for store in &report.stores {
-        writeln!(out, "  {:<8}{}", store.name, store.meaning)?;
+        writeln!(out, "  {:<8}{}", store.name, store.guarantee)?;
     }
     writeln!(out, "read path")?;
     for store in &report.stores {
-        writeln!(out, "  {:<8}{}", store.name, store.reading)?;
+        writeln!(out, "  {:<8}{}", store.name, store.read_path)?;
     }
     Ok(())
 }
@@ -233,12 +233,12 @@ pub(crate) fn print(report: &Report) -> io::Result<()> {
 fn print_cpus(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
     for store in &report.stores {
         let Some(run) = store.runs.first() else { continue };
-        let pinned = run.figures.generator.as_ref().map(|it| &it.pinned_cpus);
+        let pinned = run.metrics.generator.as_ref().map(|it| &it.pinned_cpus);
         let callers = match pinned {
             Some(cpus) if !cpus.is_empty() => format!("callers on CPU {cpus:?}"),
             _ => "callers on any CPU".to_owned(),
         };
-        let cores = &run.figures.engine_cpus;
+        let cores = &run.metrics.engine_cpus;
         let cores = if cores.is_empty() { String::new() } else { format!(", cores on {cores:?}") };
         writeln!(out, "{:<10}{callers}{cores}", store.name)?;
     }
@@ -248,27 +248,31 @@ fn print_cpus(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
 const COLUMNS: [&str; 6] = ["req/s", "p50 us", "p99 us", "p99.9 us", "CPU us/req", "disk MiB"];
 
 fn print_metrics(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
-    let header = row(COLUMNS);
+    let header = format_row(COLUMNS);
     writeln!(out, "\n{:<9}{:<10}{header}  CPUs awaited, errors, missing", "median", "version")?;
     for store in &report.stores {
         let StoreReport { name, version, runs, .. } = store;
-        let awaited = runs.iter().filter_map(|run| run.figures.server.as_ref()?.cpus_awaited);
-        let awaited = number(Spread::of(awaited).map(|it| it.median), 2);
-        let [rate, p50, p99, p99_9, cpu, disk] = store.figures.all().map(|it| Some(it?.median));
+        let awaited = runs.iter().filter_map(|run| run.metrics.server.as_ref()?.cpus_awaited);
+        let awaited = format_number(Spread::new(awaited).map(|it| it.median), 2);
+        let [rate, p50, p99, p99_9, cpu, disk] = store.metrics.columns().map(|it| Some(it?.median));
         let disk = disk.map(|it| it / f64::from(1 << 20));
         let cells = [
-            number(rate, 0),
-            number(p50, 1),
-            number(p99, 1),
-            number(p99_9, 1),
-            number(cpu, 2),
-            number(disk, 1),
+            format_number(rate, 0),
+            format_number(p50, 1),
+            format_number(p99, 1),
+            format_number(p99_9, 1),
+            format_number(cpu, 2),
+            format_number(disk, 1),
         ];
         let sum = |count: fn(&Run) -> u64| runs.iter().map(count).sum::<u64>();
-        let errors = sum(|it| it.figures.errors.error_replies);
-        let missing = sum(|it| it.figures.missing_keys);
-        writeln!(out, "{name:<9}{version:<10}{}  {awaited}, {errors}, {missing}", row(cells))?;
-        let first = runs.iter().find_map(|run| run.figures.errors.first_error_reply.as_ref());
+        let errors = sum(|it| it.metrics.errors.error_replies);
+        let missing = sum(|it| it.metrics.missing_keys);
+        writeln!(
+            out,
+            "{name:<9}{version:<10}{}  {awaited}, {errors}, {missing}",
+            format_row(cells)
+        )?;
+        let first = runs.iter().find_map(|run| run.metrics.errors.first_error_reply.as_ref());
         if let Some(text) = first {
             writeln!(out, "         first error: {text}")?;
         }
@@ -279,10 +283,12 @@ fn print_metrics(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
 fn print_ratios(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
     let pairs = report.stores[0].runs.len();
     let first = format!("{} /", report.stores[0].name);
-    writeln!(out, "\n{first:<19}{}  median of {pairs} rounds, and range", row(COLUMNS))?;
+    writeln!(out, "\n{first:<19}{}  median of {pairs} rounds, and range", format_row(COLUMNS))?;
     for store in report.stores.iter().skip(1) {
         let cell = |pick: fn(Spread) -> f64| {
-            row(store.first_ratios.all().map(|spread| number(spread.map(pick), 3)))
+            format_row(
+                store.first_ratios.columns().map(|spread| format_number(spread.map(pick), 3)),
+            )
         };
         writeln!(out, "{:<19}{}", store.name, cell(|it| it.median))?;
         writeln!(out, "{:<19}{}", "  min", cell(|it| it.min))?;
@@ -291,10 +297,10 @@ fn print_ratios(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
     Ok(())
 }
 
-fn row(cells: [impl std::fmt::Display; 6]) -> String {
+fn format_row(cells: [impl std::fmt::Display; 6]) -> String {
     cells.iter().map(|it| format!("{it:>12}")).collect()
 }
 
-fn number(metric: Option<f64>, decimals: usize) -> String {
+fn format_number(metric: Option<f64>, decimals: usize) -> String {
     metric.map_or_else(|| ABSENT.to_owned(), |it| format!("{it:.decimals$}"))
 }

@@ -28,13 +28,13 @@ fn measure_options(line: &str) -> MeasureOptions {
 
 /// Runs `ops`. Returns a found flag per operation, and the values read, separated by spaces.
 fn run(session: &mut dyn Session, ops: &[Op<'_>]) -> (Vec<bool>, String) {
-    let mut seen = String::new();
+    let mut values = String::new();
     let mut on_value = |value: &[u8]| {
-        seen.push_str(std::str::from_utf8(value).unwrap());
-        seen.push(' ');
+        values.push_str(std::str::from_utf8(value).unwrap());
+        values.push(' ');
     };
     let found = session.run(ops, &mut on_value).unwrap();
-    (found, seen)
+    (found, values)
 }
 
 fn check_operations(session: &mut dyn Session) {
@@ -108,12 +108,12 @@ fn reopened_gridkv_keeps_acknowledged_writes() {
     let mut target = EmbeddedTarget::new(workload.clone(), options);
     target.prepare().unwrap();
     assert_eq!(target.measure().unwrap().recorder.completed, 1);
-    target.rest();
+    target.release();
     let engine = Engine::builder().cores(1).data(&data).open().unwrap();
     let handle = engine.handle();
     let mut key = workload.key_buffer();
     for index in 0..100 {
-        let value = handle.blocking().get(key.write(index)).unwrap();
+        let value = handle.blocking().get(key.format(index)).unwrap();
         assert_eq!(value.map(|it| it.len()), Some(64), "key {index}");
     }
 }
@@ -133,7 +133,7 @@ fn each_store_is_loaded_and_measured() {
             let mut target = StoreTarget::new(name, open, options, workload, measure);
             target.prepare().unwrap();
             let recorder = target.measure().unwrap().recorder;
-            target.rest();
+            target.release();
             assert_eq!(recorder.completed, 64, "{name} {line}");
             assert_eq!(recorder.errors.error_replies, 0);
         }

@@ -13,10 +13,10 @@ const RECOVERY_FRACTION: f64 = 0.9;
 
 /// The effect of one fault, up to the next fault or the end of the run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Effect {
+pub struct FaultEffect {
     /// The fault, as in `kill node 2`.
     #[serde(rename = "what")]
-    pub what: String,
+    pub action: String,
     /// The time of the fault.
     pub at_seconds: f64,
     /// Baseline throughput before the fault, in requests per second.
@@ -25,11 +25,11 @@ pub struct Effect {
     pub rate_lowest: Option<f64>,
     /// Total duration of the timeline points without any reply.
     #[serde(rename = "seconds_without_answers")]
-    pub seconds_without_answers: f64,
+    pub outage_seconds: f64,
     /// Time from the fault to the first of two consecutive points with at least 90% of the baseline
     /// throughput. `None` if throughput did not recover.
     #[serde(rename = "seconds_until_back")]
-    pub seconds_until_back: Option<f64>,
+    pub recovery_seconds: Option<f64>,
     /// Number of requests that were rejected or abandoned.
     pub errors: u64,
     /// The maximum latency of a completed request.
@@ -38,12 +38,12 @@ pub struct Effect {
 
 /// Computes the effects of `events` from `points`.
 #[must_use]
-pub fn of(events: &[InjectedFault], points: &[TimelinePoint]) -> Vec<Effect> {
+pub fn analyze(events: &[InjectedFault], points: &[TimelinePoint]) -> Vec<FaultEffect> {
     let ends = events.iter().skip(1).map(|it| it.at_seconds).chain([f64::INFINITY]);
-    events.iter().zip(ends).map(|(event, end)| effect(event, end, points)).collect()
+    events.iter().zip(ends).map(|(event, end)| analyze_fault(event, end, points)).collect()
 }
 
-fn effect(event: &InjectedFault, end: f64, points: &[TimelinePoint]) -> Effect {
+fn analyze_fault(event: &InjectedFault, end: f64, points: &[TimelinePoint]) -> FaultEffect {
     let at = event.at_seconds;
     let end_of = |it: &TimelinePoint| it.start_seconds + it.seconds;
     let before = points
@@ -57,22 +57,22 @@ fn effect(event: &InjectedFault, end: f64, points: &[TimelinePoint]) -> Effect {
         |it: &TimelinePoint| rate_before.is_some_and(|rate| it.rate >= rate * RECOVERY_FRACTION);
     let outage = after.iter().filter(|it| it.rate <= 0.0);
     // Recovery follows the first drop. A fault that causes no drop has a recovery time of zero.
-    let first_low = after.iter().position(|it| !is_recovered(it));
-    let seconds_until_back = match first_low {
+    let first_drop = after.iter().position(|it| !is_recovered(it));
+    let recovery_seconds = match first_drop {
         None => rate_before.map(|_| 0.0),
         Some(low) => after[low..]
             .windows(2)
             .find(|pair| pair.iter().all(|it| is_recovered(it)))
             .map(|pair| (pair[0].start_seconds - at).max(0.0)),
     };
-    Effect {
-        what: event.what.clone(),
+    FaultEffect {
+        action: event.action.clone(),
         at_seconds: at,
         rate_before,
         rate_lowest: after.iter().map(|it| it.rate).min_by(f64::total_cmp),
         // Fold from 0.0, because `sum` of an empty iterator is -0.0.
-        seconds_without_answers: outage.fold(0.0, |sum, it| sum + it.seconds),
-        seconds_until_back,
+        outage_seconds: outage.fold(0.0, |sum, it| sum + it.seconds),
+        recovery_seconds,
         errors: after.iter().map(|it| it.errors).sum(),
         latency_max_us: after.iter().filter_map(|it| it.max_us).max_by(f64::total_cmp),
     }
@@ -101,32 +101,33 @@ mod tests {
         rates.iter().enumerate().map(point).collect()
     }
 
-    fn done(at_seconds: f64, what: &str) -> InjectedFault {
-        InjectedFault { at_seconds, what: what.to_owned() }
+    fn fault(at_seconds: f64, action: &str) -> InjectedFault {
+        InjectedFault { at_seconds, action: action.to_owned() }
     }
 
     #[test]
     fn effect_lasts_until_the_next_event() {
         let points = points(&[100.0, 100.0, 100.0, 10.0, 0.0, 95.0, 100.0, 100.0, 90.0, 100.0]);
-        let events = [done(3.2, "kill node 2"), done(7.0, "restart node 2")];
-        let effects = of(&events, &points);
+        let events = [fault(3.2, "kill node 2"), fault(7.0, "restart node 2")];
+        let effects = analyze(&events, &points);
         assert_eq!(effects[0].rate_before, Some(100.0));
         assert_eq!(effects[0].rate_lowest, Some(0.0));
-        assert_eq!((effects[0].seconds_without_answers, effects[0].errors), (1.0, 2));
-        let back = effects[0].seconds_until_back.unwrap();
-        assert!((back - 1.8).abs() < 1e-9, "{back}");
+        assert_eq!((effects[0].outage_seconds, effects[0].errors), (1.0, 2));
+        let recovery = effects[0].recovery_seconds.unwrap();
+        assert!((recovery - 1.8).abs() < 1e-9, "{recovery}");
         assert_eq!(effects[0].latency_max_us, Some(100.0));
         assert_eq!(effects[1].rate_lowest, Some(90.0));
-        assert!(effects[1].seconds_without_answers.is_sign_positive());
-        assert_eq!(effects[1].seconds_until_back, Some(0.0));
+        assert!(effects[1].outage_seconds.is_sign_positive());
+        assert_eq!(effects[1].recovery_seconds, Some(0.0));
     }
 
     #[test]
     fn missing_recovery_is_not_reported_as_one() {
-        let effects = of(&[done(2.0, "kill node 1")], &points(&[100.0, 100.0, 0.0, 0.0, 99.0]));
-        assert_eq!(effects[0].seconds_until_back, None);
-        assert_eq!(effects[0].seconds_without_answers, 2.0);
-        let nothing = of(&[done(0.0, "kill node 1")], &[]);
-        assert_eq!((nothing[0].rate_before, nothing[0].seconds_until_back), (None, None));
+        let effects =
+            analyze(&[fault(2.0, "kill node 1")], &points(&[100.0, 100.0, 0.0, 0.0, 99.0]));
+        assert_eq!(effects[0].recovery_seconds, None);
+        assert_eq!(effects[0].outage_seconds, 2.0);
+        let nothing = analyze(&[fault(0.0, "kill node 1")], &[]);
+        assert_eq!((nothing[0].rate_before, nothing[0].recovery_seconds), (None, None));
     }
 }

@@ -28,7 +28,7 @@ pub enum Action {
 const UPGRADE_STEP: Duration = Duration::from_secs(1);
 
 impl Action {
-    const NAMED: [(&'static str, Self); 7] = [
+    const NAMES: [(&'static str, Self); 7] = [
         ("kill", Self::Kill),
         ("stop", Self::Stop),
         ("restart", Self::Restart),
@@ -39,7 +39,7 @@ impl Action {
     ];
 
     fn name(self) -> &'static str {
-        Self::NAMED.iter().find(|it| it.1 == self).map_or("", |it| it.0)
+        Self::NAMES.iter().find(|it| it.1 == self).map_or("", |it| it.0)
     }
 }
 
@@ -66,7 +66,7 @@ pub struct Fault {
     events: Vec<Event>,
 }
 
-const EXPECTED: &str = "expected TIME:WHAT:NODE, as in 5s:kill:2, 9s:restart:2, 5s:stop:1, \
+const SYNTAX_HINT: &str = "expected TIME:WHAT:NODE, as in 5s:kill:2, 9s:restart:2, 5s:stop:1, \
                         5s:pause:3 and 7s:resume:3, 5s:pause:3:2s, or 5s:upgrade:1";
 
 impl FromStr for Fault {
@@ -74,12 +74,12 @@ impl FromStr for Fault {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let parts: Vec<&str> = text.split(':').collect();
-        let [at, name, node, ref rest @ ..] = parts[..] else { return Err(EXPECTED.to_owned()) };
-        let duration = |text| humantime::parse_duration(text).map_err(|_| EXPECTED);
+        let [at, name, node, ref rest @ ..] = parts[..] else { return Err(SYNTAX_HINT.to_owned()) };
+        let duration = |text| humantime::parse_duration(text).map_err(|_| SYNTAX_HINT);
         let at = duration(at)?;
-        let entry = Action::NAMED.into_iter().find(|(known, _)| *known == name);
-        let (_, action) = entry.ok_or_else(|| format!("unknown fault {name:?}: {EXPECTED}"))?;
-        let node: usize = node.parse().map_err(|_| EXPECTED)?;
+        let entry = Action::NAMES.into_iter().find(|(known, _)| *known == name);
+        let (_, action) = entry.ok_or_else(|| format!("unknown fault {name:?}: {SYNTAX_HINT}"))?;
+        let node: usize = node.parse().map_err(|_| SYNTAX_HINT)?;
         let event = |at, action| Event { at, node, action };
         let events = match (action, rest) {
             (Action::Upgrade, []) => vec![
@@ -91,7 +91,7 @@ impl FromStr for Fault {
                 vec![event(at, action), event(at + duration(length)?, Action::Resume)]
             }
             (_, []) => vec![event(at, action)],
-            _ => return Err(EXPECTED.to_owned()),
+            _ => return Err(SYNTAX_HINT.to_owned()),
         };
         Ok(Self { events })
     }
@@ -99,19 +99,19 @@ impl FromStr for Fault {
 
 /// All events of a run, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Faults {
+pub struct FaultSchedule {
     /// The remaining events, in reverse order.
-    left: Vec<Event>,
+    pending: Vec<Event>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum NodeState {
     Running,
     Paused,
     Stopped,
 }
 
-impl Faults {
+impl FaultSchedule {
     /// Builds the schedule for a run of `duration` on `node_count` nodes.
     ///
     /// # Errors
@@ -122,7 +122,7 @@ impl Faults {
         let mut events: Vec<Event> =
             faults.iter().flat_map(|it| it.events.iter().copied()).collect();
         events.sort_by_key(|it| it.at);
-        let mut states = vec![State::Running; node_count];
+        let mut states = vec![NodeState::Running; node_count];
         for event in &events {
             let (node, at) = (event.node, event.at.as_secs_f64());
             let Some(state) = node.checked_sub(1).and_then(|index| states.get_mut(index)) else {
@@ -139,29 +139,31 @@ impl Faults {
             let invalid =
                 |name: &str| format!("--fault: cannot {event} at {at} s, when it is {name}");
             *state = match (event.action, *state) {
-                (Action::Kill | Action::Stop, State::Running | State::Paused) => State::Stopped,
-                (Action::Pause, State::Running) => State::Paused,
-                (Action::Restart | Action::Upgrade, State::Running | State::Stopped)
-                | (Action::Drain, State::Running)
-                | (Action::Resume, State::Paused) => State::Running,
-                (_, State::Running) => return Err(invalid("running")),
-                (_, State::Paused) => return Err(invalid("paused")),
-                (_, State::Stopped) => return Err(invalid("stopped")),
+                (Action::Kill | Action::Stop, NodeState::Running | NodeState::Paused) => {
+                    NodeState::Stopped
+                }
+                (Action::Pause, NodeState::Running) => NodeState::Paused,
+                (Action::Restart | Action::Upgrade, NodeState::Running | NodeState::Stopped)
+                | (Action::Drain, NodeState::Running)
+                | (Action::Resume, NodeState::Paused) => NodeState::Running,
+                (_, NodeState::Running) => return Err(invalid("running")),
+                (_, NodeState::Paused) => return Err(invalid("paused")),
+                (_, NodeState::Stopped) => return Err(invalid("stopped")),
             };
         }
         events.reverse();
-        Ok(Self { left: events })
+        Ok(Self { pending: events })
     }
 
     /// Returns true if any remaining event drains a node.
     #[must_use]
     pub fn has_drain_event(&self) -> bool {
-        self.left.iter().any(|event| event.action == Action::Drain)
+        self.pending.iter().any(|event| event.action == Action::Drain)
     }
 
     /// Removes and returns the next event if it is due.
-    pub fn next_due(&mut self, elapsed: Duration) -> Option<Event> {
-        self.left.pop_if(|event| event.at <= elapsed)
+    pub fn pop_due(&mut self, elapsed: Duration) -> Option<Event> {
+        self.pending.pop_if(|event| event.at <= elapsed)
     }
 }
 
@@ -169,17 +171,17 @@ impl Faults {
 mod tests {
     use super::*;
 
-    fn faults(line: &str) -> Result<Faults, String> {
+    fn faults(line: &str) -> Result<FaultSchedule, String> {
         let all: Result<Vec<Fault>, String> = line.split(' ').map(str::parse).collect();
-        Faults::new(&all?, 3, Duration::from_secs(10))
+        FaultSchedule::new(&all?, 3, Duration::from_secs(10))
     }
 
     #[test]
     fn events_come_in_order_when_they_are_due() {
         let mut faults = faults("7s:restart:2 500ms:kill:2 1s:pause:3:2s").unwrap();
-        assert_eq!(faults.next_due(Duration::from_millis(499)), None);
+        assert_eq!(faults.pop_due(Duration::from_millis(499)), None);
         let mut due = |seconds| {
-            let event = faults.next_due(Duration::from_secs(seconds))?;
+            let event = faults.pop_due(Duration::from_secs(seconds))?;
             Some(event.to_string())
         };
         assert_eq!(due(2).as_deref(), Some("kill node 2"));
@@ -194,10 +196,10 @@ mod tests {
     fn upgrade_drains_the_node_first() {
         let mut faults = faults("2s:upgrade:1").unwrap();
         assert!(faults.has_drain_event());
-        let events = std::iter::from_fn(|| faults.next_due(Duration::from_secs(9)));
+        let events = std::iter::from_fn(|| faults.pop_due(Duration::from_secs(9)));
         let events: Vec<_> = events.map(|event| (event.at.as_secs(), event.to_string())).collect();
         let expected = [(2, "drain node 1"), (3, "stop node 1"), (4, "upgrade node 1")];
-        assert_eq!(events, expected.map(|(at, what)| (at, what.to_owned())));
+        assert_eq!(events, expected.map(|(at, text)| (at, text.to_owned())));
     }
 
     #[test]

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use crate::drivers::Readiness;
 
-const INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A node that takes longer than this to respond counts as not ready.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A polling thread that stops when this value is dropped.
 pub(super) struct HealthChecker {
-    is_over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -23,23 +23,23 @@ impl HealthChecker {
     /// Starts polling the admin addresses in `nodes` and publishes the results in `readiness`, by
     /// node index.
     pub(super) fn start(nodes: Vec<SocketAddr>, readiness: Readiness) -> Self {
-        let is_over = Arc::new(AtomicBool::new(false));
-        let should_stop = Arc::clone(&is_over);
+        let stop = Arc::new(AtomicBool::new(false));
+        let should_stop = Arc::clone(&stop);
         let thread = thread::spawn(move || {
             while !should_stop.load(Ordering::Relaxed) {
-                for (number, node) in nodes.iter().enumerate() {
-                    readiness.set(number, is_ready(node).unwrap_or(false));
+                for (index, node) in nodes.iter().enumerate() {
+                    readiness.set(index, is_ready(node).unwrap_or(false));
                 }
-                thread::sleep(INTERVAL);
+                thread::sleep(POLL_INTERVAL);
             }
         });
-        Self { is_over, thread: Some(thread) }
+        Self { stop, thread: Some(thread) }
     }
 }
 
 impl Drop for HealthChecker {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             // A panic in the thread has already been printed.
             let _ = thread.join();

@@ -21,13 +21,13 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::drivers::{Failure, Measurement, Preparation, RemoteTarget, Target};
+use crate::drivers::{Measurement, Preparation, RemoteTarget, Target, TargetError};
 use crate::options::{ClusterOptions, MeasureOptions, TargetName};
 use crate::workload::Workload;
-use effects::Effect;
-use faults::Faults;
+use effects::FaultEffect;
+use faults::FaultSchedule;
 use health_check::HealthChecker;
-use nodes::Nodes;
+use nodes::LocalCluster;
 
 /// The default request timeout. A connection whose oldest request exceeds it is closed, so that
 /// another node can be tried.
@@ -40,16 +40,16 @@ pub struct InjectedFault {
     pub at_seconds: f64,
     /// The action, as in `kill node 2`.
     #[serde(rename = "what")]
-    pub what: String,
+    pub action: String,
 }
 
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct ClusterRun {
     pub(crate) target: TargetName,
     pub(crate) preparation: Preparation,
     pub(crate) measurement: Measurement,
     pub(crate) events: Vec<InjectedFault>,
-    pub(crate) effects: Vec<Effect>,
+    pub(crate) effects: Vec<FaultEffect>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -57,23 +57,23 @@ pub(crate) enum Error {
     #[error(transparent)]
     Nodes(#[from] nodes::Error),
     #[error(transparent)]
-    Target(#[from] Failure),
+    Target(#[from] TargetError),
 }
 
-struct Chaos {
-    nodes: Nodes,
-    faults: Faults,
-    done: Vec<InjectedFault>,
+struct FaultInjector {
+    nodes: LocalCluster,
+    faults: FaultSchedule,
+    injected: Vec<InjectedFault>,
     /// The first error from injecting a fault, such as a failed restart.
     failure: Option<nodes::Error>,
 }
 
-impl Chaos {
+impl FaultInjector {
     fn inject_due(&mut self, elapsed: Duration) {
-        while let Some(event) = self.faults.next_due(elapsed) {
+        while let Some(event) = self.faults.pop_due(elapsed) {
             let at_seconds = elapsed.as_secs_f64();
-            self.done.push(InjectedFault { at_seconds, what: event.to_string() });
-            if let Err(error) = self.nodes.perform(event.node, event.action) {
+            self.injected.push(InjectedFault { at_seconds, action: event.to_string() });
+            if let Err(error) = self.nodes.apply(event.node, event.action) {
                 self.failure.get_or_insert(error);
             }
         }
@@ -82,29 +82,30 @@ impl Chaos {
 
 /// Starts the nodes and applies the load while injecting the faults. The nodes are stopped on
 /// return, even after an error.
-pub(crate) fn run(options: &ClusterOptions, workload: &Workload) -> Result<Outcome, Error> {
-    let nodes = Nodes::start(options)?;
+pub(crate) fn run(options: &ClusterOptions, workload: &Workload) -> Result<ClusterRun, Error> {
+    let nodes = LocalCluster::start(options)?;
     let url = nodes.url(options.consistency.as_deref());
     let measure = with_fault_tolerance(&options.measure);
     let mut target = RemoteTarget::open(&url, workload.clone(), measure)?;
     let preparation = target.prepare()?;
     let faults = options.faults()?;
-    let follows = faults.has_drain_event();
+    let has_drain = faults.has_drain_event();
     let _health_checker =
-        follows.then(|| HealthChecker::start(nodes.admin_addresses(), target.readiness()));
-    let chaos = Rc::new(RefCell::new(Chaos { nodes, faults, done: Vec::new(), failure: None }));
-    let shared = Rc::clone(&chaos);
+        has_drain.then(|| HealthChecker::start(nodes.admin_addresses(), target.readiness()));
+    let injector =
+        Rc::new(RefCell::new(FaultInjector { nodes, faults, injected: Vec::new(), failure: None }));
+    let shared = Rc::clone(&injector);
     target.on_tick(Box::new(move |elapsed| shared.borrow_mut().inject_due(elapsed)));
     let measurement = target.measure()?;
     drop(target);
-    let mut chaos = chaos.borrow_mut();
-    if let Some(error) = chaos.failure.take() {
+    let mut injector = injector.borrow_mut();
+    if let Some(error) = injector.failure.take() {
         return Err(error.into());
     }
-    let events = std::mem::take(&mut chaos.done);
-    chaos.nodes.stop();
-    let effects = effects::of(&events, &measurement.timeline);
-    Ok(Outcome { target: TargetName::Remote(url), preparation, measurement, events, effects })
+    let events = std::mem::take(&mut injector.injected);
+    injector.nodes.stop();
+    let effects = effects::analyze(&events, &measurement.timeline);
+    Ok(ClusterRun { target: TargetName::Remote(url), preparation, measurement, events, effects })
 }
 
 /// Returns `options` adjusted so that an unreachable node does not end the run.

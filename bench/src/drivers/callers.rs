@@ -4,17 +4,20 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Failure, GeneratorCost, Measurement, ServerCost, ThreadTime, pin, thread_cpu_time};
+use super::{
+    GeneratorUsage, Measurement, ServerUsage, TargetError, ThreadTime, pin_load_thread,
+    thread_cpu_time,
+};
 use crate::options::MeasureOptions;
-use crate::pace::{Schedule, ThreadShare};
-use crate::proc::{CpuUsage, ServerProcess, thread_cpu_wait};
+use crate::pace::{LoadShare, Schedule};
+use crate::proc::{CpuUsage, ProcessSet, thread_cpu_wait};
 use crate::progress::{Goal, Progress};
 use crate::record::{Recorder, RequestOutcome, Sample};
 use crate::timeline::{Timeline, TimelineWriter};
-use crate::workload::{Generator, Operation, Part, Workload};
+use crate::workload::{Generator, Operation, Partition, Workload};
 
 /// Interval at which the main thread checks whether the callers have finished.
-const WATCH_INTERVAL: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A request that owns its key and value, so it remains valid after the next request is generated.
 #[derive(Clone, Debug)]
@@ -33,10 +36,10 @@ pub struct OwnedRequest {
 }
 
 /// A per-thread client of a store.
-pub trait Calls: Send {
+pub trait StoreClient: Send {
     /// Executes `requests`, and may move their keys and values out. Returns the outcome or the
     /// store's error message for each, in order.
-    fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>>;
+    fn execute(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>>;
 }
 
 /// Applies the configured load to a store, with one thread per client.
@@ -44,32 +47,34 @@ pub trait Calls: Send {
 /// # Errors
 ///
 /// Fails if the threads cannot be pinned to `cpus`.
-pub fn call(
-    clients: Vec<Box<dyn Calls>>,
+pub fn run_load(
+    clients: Vec<Box<dyn StoreClient>>,
     workload: &Workload,
     options: &MeasureOptions,
     cpus: &BTreeSet<usize>,
-) -> Result<Measurement, Failure> {
+) -> Result<Measurement, TargetError> {
     let thread_count = clients.len();
     let start = Instant::now();
     let measure_at = start + options.warmup;
     let timeline = Timeline::new(measure_at);
-    crate::live::watch(&timeline);
+    crate::live::set_timeline(&timeline);
     let callers = clients.into_iter().enumerate().map(|(thread, client)| {
-        let share = ThreadShare { thread, thread_count };
+        let share = LoadShare { index: thread, count: thread_count };
         Caller::new(client, workload, options, share, start, timeline.writer())
     });
     let duration = options.time_limit();
     let goal = options.requests.map_or(Goal::Duration(options.duration), Goal::Requests);
     let mut progress = Progress::new(goal);
     let (outcomes, usage) =
-        run(callers.collect(), cpus, measure_at, duration, &mut || progress.tick(&timeline))?;
+        run_callers(callers.collect(), cpus, measure_at, duration, &mut || {
+            progress.tick(&timeline)
+        })?;
     drop(progress);
     let mut recorder = Recorder::default();
     let mut finished_at = measure_at;
     let mut time = ThreadTime::default();
     for outcome in outcomes {
-        recorder.add(&outcome.recorder);
+        recorder.merge(&outcome.recorder);
         finished_at = finished_at.max(outcome.finished_at);
         time.merge(outcome.time);
     }
@@ -80,15 +85,15 @@ pub fn call(
         recorder,
         timeline: timeline.points(window),
         window,
-        partial: crate::interrupt::reason(),
-        server: usage.map(|usage| ServerCost {
+        abort_reason: crate::interrupt::reason(),
+        server: usage.map(|usage| ServerUsage {
             process_ids: vec![std::process::id()],
             pinned_cpus: BTreeSet::new(),
             includes_callers: true,
             cpu: usage.time,
             cpu_wait: usage.wait,
         }),
-        generator: Some(GeneratorCost {
+        generator: Some(GeneratorUsage {
             threads: thread_count,
             cpus: cpus.clone(),
             busy_share: time.busy_share(),
@@ -100,32 +105,32 @@ pub fn call(
 }
 
 /// Runs each caller on its own thread. Also returns the CPU usage of the process.
-fn run(
+fn run_callers(
     callers: Vec<Caller>,
     cpus: &BTreeSet<usize>,
     measure_at: Instant,
     duration: Option<Duration>,
-    watch: &mut dyn FnMut(),
-) -> Result<(Vec<Outcome>, Option<CpuUsage>), Failure> {
-    let process = ServerProcess::this();
+    on_poll: &mut dyn FnMut(),
+) -> Result<(Vec<ThreadResult>, Option<CpuUsage>), TargetError> {
+    let process = ProcessSet::current();
     thread::scope(|scope| {
         let threads: Vec<_> = callers
             .into_iter()
-            .map(|caller| scope.spawn(move || pin(cpus).map(|()| caller.run())))
+            .map(|caller| scope.spawn(move || pin_load_thread(cpus).map(|()| caller.run())))
             .collect();
-        let mut wait_until = |until: Option<Instant>| {
-            while until.is_none_or(|it| Instant::now() < it)
+        let mut wait_until = |deadline: Option<Instant>| {
+            while deadline.is_none_or(|it| Instant::now() < it)
                 && !threads.iter().all(thread::ScopedJoinHandle::is_finished)
             {
-                thread::sleep(WATCH_INTERVAL);
-                watch();
+                thread::sleep(POLL_INTERVAL);
+                on_poll();
             }
         };
         wait_until(Some(measure_at));
         let before = process.cpu_usage();
         wait_until(duration.map(|it| measure_at + it));
         let usage = process.cpu_usage().zip(before).map(|(after, before)| after.since(before));
-        let outcomes: Result<Vec<Outcome>, Failure> =
+        let outcomes: Result<Vec<ThreadResult>, TargetError> =
             threads.into_iter().map(|it| it.join().expect("a caller does not panic")).collect();
         outcomes.map(|it| (it, usage))
     })
@@ -133,19 +138,19 @@ fn run(
 
 /// A thread that calls a store.
 struct Caller {
-    calls: Box<dyn Calls>,
-    requests: Generator,
+    client: Box<dyn StoreClient>,
+    generator: Generator,
     schedule: Option<Schedule>,
     pipeline: usize,
     measure_at: Instant,
-    end_at: Option<Instant>,
+    deadline: Option<Instant>,
     /// Number of requests that remain to be measured.
-    left: u64,
+    remaining: u64,
     recorder: Recorder,
     batch: Vec<OwnedRequest>,
 }
 
-struct Outcome {
+struct ThreadResult {
     recorder: Recorder,
     finished_at: Instant,
     time: ThreadTime,
@@ -153,81 +158,81 @@ struct Outcome {
 
 impl Caller {
     fn new(
-        calls: Box<dyn Calls>,
+        client: Box<dyn StoreClient>,
         workload: &Workload,
         options: &MeasureOptions,
-        share: ThreadShare,
+        share: LoadShare,
         start: Instant,
         writer: TimelineWriter,
     ) -> Self {
-        let (index, count) = (share.thread as u64, share.thread_count as u64);
+        let (index, count) = (share.index as u64, share.count as u64);
         let measure_at = start + options.warmup;
-        let end_at = options.time_limit().map(|it| measure_at + it);
-        let part = Part { index, count, in_flight_max: options.pipeline as u64 };
+        let deadline = options.time_limit().map(|it| measure_at + it);
+        let part = Partition { index, count, in_flight_max: options.pipeline as u64 };
         Self {
-            calls,
-            requests: workload.requests(part),
+            client,
+            generator: workload.requests(part),
             schedule: options.pace().schedule(start, share, workload.schedule_seed()),
             pipeline: options.pipeline,
             measure_at,
-            end_at,
-            left: options.requests.map_or(u64::MAX, |total| share.portion(total)),
-            recorder: Recorder::within(writer, measure_at, end_at),
+            deadline,
+            remaining: options.requests.map_or(u64::MAX, |total| share.portion(total)),
+            recorder: Recorder::with_window(writer, measure_at, deadline),
             batch: Vec::with_capacity(options.pipeline),
         }
     }
 
-    fn run(mut self) -> Outcome {
+    fn run(mut self) -> ThreadResult {
         let (start, cpu, cpu_wait) = (Instant::now(), thread_cpu_time(), thread_cpu_wait());
         let mut now = start;
-        while self.left > 0
-            && let Some(called_at) = self.draw(now)
+        while self.remaining > 0
+            && let Some(called_at) = self.fill_batch(now)
         {
             // In an open loop, the actual start is the time of this call, which is later than the
             // intended start.
-            let answers = self.calls.make(&mut self.batch);
+            let results = self.client.execute(&mut self.batch);
             now = Instant::now();
-            for (request, answer) in self.batch.drain(..).zip(answers) {
+            for (request, result) in self.batch.drain(..).zip(results) {
                 let sample = Sample {
                     ended_at: now,
                     response: now - request.started_at,
                     service: self.schedule.as_ref().map(|_| now - called_at),
                 };
-                match answer {
+                match result {
                     _ if request.started_at < self.measure_at => {
-                        let outcome = answer.unwrap_or(RequestOutcome::Refused);
+                        let outcome = result.unwrap_or(RequestOutcome::Error);
                         self.recorder.record_completions(sample, outcome, 1);
                     }
-                    Ok(answer) => self.recorder.record_sample(request.operation, sample, answer),
+                    Ok(result) => self.recorder.record_sample(request.operation, sample, result),
                     Err(error) => self.recorder.record_error(request.operation, sample, &error),
                 }
             }
         }
-        self.count_unsent(now);
+        self.record_unsent(now);
         self.recorder.flush();
         let time = ThreadTime {
             cpu: thread_cpu_time().saturating_sub(cpu),
             cpu_wait: thread_cpu_wait().saturating_sub(cpu_wait),
             wall: now - start,
         };
-        Outcome { recorder: self.recorder, finished_at: now, time }
+        ThreadResult { recorder: self.recorder, finished_at: now, time }
     }
 
     /// Generates the requests of the next call. Returns the call's start time, or `None` at the end
     /// of the run.
-    fn draw(&mut self, mut now: Instant) -> Option<Instant> {
+    fn fill_batch(&mut self, mut now: Instant) -> Option<Instant> {
         let is_over =
-            |at: Instant| self.end_at.is_some_and(|end| at >= end) || crate::interrupt::is_set();
-        let count = usize::try_from(self.left).unwrap_or(usize::MAX).min(self.pipeline);
+            |at: Instant| self.deadline.is_some_and(|end| at >= end) || crate::interrupt::is_set();
+        let count = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(self.pipeline);
         let Some(schedule) = &mut self.schedule else {
             for _ in 0..count {
-                self.batch.push(owned(&mut self.requests, now));
+                self.batch.push(next_request(&mut self.generator, now));
             }
             // Read the clock afterwards, so that request generation does not count as latency.
             now = Instant::now();
             self.batch.iter_mut().for_each(|it| it.started_at = now);
             if now >= self.measure_at {
-                self.left -= count as u64;
+                self.remaining -= count as u64;
             }
             return (!is_over(now)).then_some(now);
         };
@@ -240,10 +245,10 @@ impl Caller {
         }
         while self.batch.len() < count && schedule.next_at() <= now {
             let intended_at = schedule.next_at();
-            self.batch.push(owned(&mut self.requests, intended_at));
+            self.batch.push(next_request(&mut self.generator, intended_at));
             schedule.advance();
             if intended_at >= self.measure_at {
-                self.left -= 1;
+                self.remaining -= 1;
                 self.recorder.send_delays.record(now - intended_at);
             }
         }
@@ -251,21 +256,21 @@ impl Caller {
     }
 
     /// Records the requests that were due but not sent, with their waiting time so far.
-    fn count_unsent(&mut self, now: Instant) {
+    fn record_unsent(&mut self, now: Instant) {
         let Some(schedule) = &mut self.schedule else { return };
-        let end = self.end_at.unwrap_or(now).min(now);
-        while self.left > 0 && schedule.next_at() < end {
+        let end = self.deadline.unwrap_or(now).min(now);
+        while self.remaining > 0 && schedule.next_at() < end {
             if schedule.next_at() >= self.measure_at {
                 self.recorder.record_unsent(now - schedule.next_at());
-                self.left -= 1;
+                self.remaining -= 1;
             }
             schedule.advance();
         }
     }
 }
 
-fn owned(requests: &mut Generator, started_at: Instant) -> OwnedRequest {
-    let request = requests.draw();
+fn next_request(requests: &mut Generator, started_at: Instant) -> OwnedRequest {
+    let request = requests.next_request();
     OwnedRequest {
         operation: request.operation,
         key: request.key.to_vec(),

@@ -6,13 +6,13 @@ use futures_lite::future::block_on;
 use futures_util::future::join_all;
 use gridkv::{Batch, BatchResult, Error, Expiry, Handle, SetOptions};
 
-use super::callers::{Calls, OwnedRequest, call};
+use super::callers::{OwnedRequest, StoreClient, run_load};
 use super::engine::EngineSlot;
-use super::{Failure, Measurement, Preparation, Target};
+use super::{Measurement, Preparation, Target, TargetError};
+use crate::error_text;
 use crate::options::{CallStyle, MeasureOptions};
 use crate::proc::online_cpus;
 use crate::record::RequestOutcome;
-use crate::text;
 use crate::workload::{Operation, Workload};
 
 /// The `embedded` target.
@@ -29,18 +29,18 @@ impl EmbeddedTarget {
 }
 
 impl Target for EmbeddedTarget {
-    fn prepare(&mut self) -> Result<Preparation, Failure> {
+    fn prepare(&mut self) -> Result<Preparation, TargetError> {
         let (workload, style) = (&self.slot.workload, self.slot.options.engine.calls);
-        let refused = workload.mix.parts().iter().find(|it| !is_supported(it.0, style));
-        if let Some((operation, _)) = refused {
+        let unsupported = workload.mix.shares().iter().find(|it| !is_supported(it.0, style));
+        if let Some((operation, _)) = unsupported {
             let api = if style == CallStyle::Batch { "batch" } else { "embedded" };
-            let reason = format!("the {api} API has no {}", workload.name_of(*operation));
-            return Err(Failure::Unsupported { target: "embedded".to_owned(), reason });
+            let reason = format!("the {api} API has no {}", workload.operation_name(*operation));
+            return Err(TargetError::Unsupported { target: "embedded".to_owned(), reason });
         }
         self.slot.prepare()
     }
 
-    fn measure(&mut self) -> Result<Measurement, Failure> {
+    fn measure(&mut self) -> Result<Measurement, TargetError> {
         let (workload, options) = (self.slot.workload.clone(), self.slot.options.clone());
         let engine = self.slot.engine()?;
         let engine_cpus: BTreeSet<usize> = engine.cpus().iter().copied().collect();
@@ -48,11 +48,11 @@ impl Target for EmbeddedTarget {
             Some(list) => list.0.clone(),
             None => &online_cpus() - &engine_cpus,
         };
-        let new_client = |_| -> Box<dyn Calls> {
-            Box::new(EngineCalls { style: options.engine.calls, handle: engine.handle.clone() })
+        let new_client = |_| -> Box<dyn StoreClient> {
+            Box::new(EngineClient { style: options.engine.calls, handle: engine.handle.clone() })
         };
         let clients = (0..options.threads).map(new_client).collect();
-        let mut measurement = call(clients, &workload, &options, &cpus)?;
+        let mut measurement = run_load(clients, &workload, &options, &cpus)?;
         measurement.engine_cpus = engine.cpus().to_vec();
         if let Some(server) = &mut measurement.server {
             server.pinned_cpus = engine_cpus;
@@ -60,8 +60,8 @@ impl Target for EmbeddedTarget {
         Ok(measurement)
     }
 
-    fn rest(&mut self) {
-        self.slot.rest();
+    fn release(&mut self) {
+        self.slot.close();
     }
 }
 
@@ -80,48 +80,48 @@ fn is_supported(operation: Operation, style: CallStyle) -> bool {
 }
 
 /// Translates requests into engine API calls.
-struct EngineCalls {
+struct EngineClient {
     style: CallStyle,
     handle: Handle,
 }
 
-impl Calls for EngineCalls {
-    fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
+impl StoreClient for EngineClient {
+    fn execute(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
         match self.style {
             CallStyle::Blocking => requests
                 .iter_mut()
-                .map(|it| block_on(execute(&self.handle, it)).map_err(text))
+                .map(|it| block_on(execute(&self.handle, it)).map_err(error_text))
                 .collect(),
             CallStyle::Async => {
                 let futures = requests.iter_mut().map(|it| execute(&self.handle, it));
-                block_on(join_all(futures)).into_iter().map(|it| it.map_err(text)).collect()
+                block_on(join_all(futures)).into_iter().map(|it| it.map_err(error_text)).collect()
             }
-            CallStyle::Batch => self.batch(requests),
+            CallStyle::Batch => self.execute_batch(requests),
         }
     }
 }
 
-impl EngineCalls {
-    fn batch(&self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
-        let lengths: Vec<usize> = requests.iter().map(|it| it.rows.len().max(1)).collect();
-        let batch = requests.iter_mut().fold(self.handle.batch(), add);
+impl EngineClient {
+    fn execute_batch(&self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
+        let row_counts: Vec<usize> = requests.iter().map(|it| it.rows.len().max(1)).collect();
+        let batch = requests.iter_mut().fold(self.handle.batch(), add_to_batch);
         let mut results = batch.run_blocking().into_iter();
-        let answer = |length| {
+        let next_result = |length| {
             // The result of a scan is its first error, or else the result of its first row.
-            let mut first = Ok(RequestOutcome::Done);
+            let mut first = Ok(RequestOutcome::Success);
             for (index, result) in results.by_ref().take(length).enumerate() {
-                let result = result.map(outcome_of).map_err(text);
+                let result = result.map(batch_outcome).map_err(error_text);
                 if index == 0 || (result.is_err() && first.is_ok()) {
                     first = result;
                 }
             }
             first
         };
-        lengths.into_iter().map(answer).collect()
+        row_counts.into_iter().map(next_result).collect()
     }
 }
 
-fn add(batch: Batch, request: &mut OwnedRequest) -> Batch {
+fn add_to_batch(batch: Batch, request: &mut OwnedRequest) -> Batch {
     let key = std::mem::take(&mut request.key);
     let value = std::mem::take(&mut request.value);
     match request.operation {
@@ -130,31 +130,31 @@ fn add(batch: Batch, request: &mut OwnedRequest) -> Batch {
         Operation::Increment => batch.increment(key, 1),
         Operation::Set | Operation::Insert => match request.time_to_live {
             None => batch.set(key, value),
-            Some(time) => batch.set_with(key, value, expiring(time)),
+            Some(ttl) => batch.set_with(key, value, ttl_options(ttl)),
         },
         Operation::Get => batch.get(key),
         other => unreachable!("{other:?} was rejected when the target was prepared"),
     }
 }
 
-fn outcome_of(result: BatchResult) -> RequestOutcome {
+fn batch_outcome(result: BatchResult) -> RequestOutcome {
     match result {
-        BatchResult::Value(None) | BatchResult::Deleted(false) => RequestOutcome::Missing,
-        _ => RequestOutcome::Done,
+        BatchResult::Value(None) | BatchResult::Deleted(false) => RequestOutcome::Miss,
+        _ => RequestOutcome::Success,
     }
 }
 
 async fn execute(handle: &Handle, request: &mut OwnedRequest) -> Result<RequestOutcome, Error> {
     let key = &request.key;
     let write = async |value| match request.time_to_live {
-        None => handle.set(key, value).await.map(|()| RequestOutcome::Done),
-        Some(time) => {
-            handle.set_with(key, value, expiring(time)).await.map(|_| RequestOutcome::Done)
+        None => handle.set(key, value).await.map(|()| RequestOutcome::Success),
+        Some(ttl) => {
+            handle.set_with(key, value, ttl_options(ttl)).await.map(|_| RequestOutcome::Success)
         }
     };
     let value = std::mem::take(&mut request.value);
     match request.operation {
-        Operation::Get => Ok(found(handle.get(key).await?.is_some())),
+        Operation::Get => Ok(hit_or_miss(handle.get(key).await?.is_some())),
         Operation::Set | Operation::Insert => write(value).await,
         Operation::ReadModifyWrite => {
             handle.get(key).await?;
@@ -162,23 +162,23 @@ async fn execute(handle: &Handle, request: &mut OwnedRequest) -> Result<RequestO
         }
         Operation::Scan => {
             let rows = join_all(request.rows.iter().map(|row| handle.get(row))).await;
-            rows.into_iter().collect::<Result<Vec<_>, Error>>().map(|_| RequestOutcome::Done)
+            rows.into_iter().collect::<Result<Vec<_>, Error>>().map(|_| RequestOutcome::Success)
         }
-        Operation::Delete => Ok(found(handle.delete(key).await?)),
-        Operation::Exists => Ok(found(handle.exists(key).await?)),
-        Operation::Increment => handle.increment(key, 1).await.map(|_| RequestOutcome::Done),
+        Operation::Delete => Ok(hit_or_miss(handle.delete(key).await?)),
+        Operation::Exists => Ok(hit_or_miss(handle.exists(key).await?)),
+        Operation::Increment => handle.increment(key, 1).await.map(|_| RequestOutcome::Success),
         Operation::Append | Operation::Command(_) => {
             unreachable!("rejected when the target was prepared")
         }
     }
 }
 
-fn expiring(time: std::time::Duration) -> SetOptions {
-    SetOptions::default().with_expiry(Expiry::After(time))
+fn ttl_options(ttl: std::time::Duration) -> SetOptions {
+    SetOptions::default().with_expiry(Expiry::After(ttl))
 }
 
-fn found(is_found: bool) -> RequestOutcome {
-    if is_found { RequestOutcome::Done } else { RequestOutcome::Missing }
+fn hit_or_miss(is_found: bool) -> RequestOutcome {
+    if is_found { RequestOutcome::Success } else { RequestOutcome::Miss }
 }
 
 #[cfg(test)]
@@ -206,7 +206,7 @@ mod tests {
             let measurement = measure(&format!("{line} --keys 100 --load --warmup 5ms"));
             let count: u64 = line.split(' ').nth(1).unwrap().parse().unwrap();
             assert_eq!(measurement.recorder.completed, count, "{line}");
-            assert_eq!(measurement.recorder.all().count(), count);
+            assert_eq!(measurement.recorder.merged_latencies().count(), count);
             assert_eq!(measurement.recorder.missing, 0);
             assert!(measurement.window > Duration::ZERO);
         }

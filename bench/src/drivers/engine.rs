@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 use gridkv::{Engine, Error, Handle, Shard};
 use tempfile::TempDir;
 
-use super::{Failure, LoadMemory, Loading, Preparation};
+use super::{LoadMemory, LoadPhase, Preparation, TargetError};
 use crate::options::{EngineOptions, MeasureOptions};
-use crate::proc::ServerProcess;
-use crate::record::{Errors, Latencies};
+use crate::proc::ProcessSet;
+use crate::record::{ErrorCounts, Latencies};
 use crate::workload::{Generator, Workload};
 
 /// The time slice for which a closure occupies a core. It is long compared with the cost of
 /// dispatching to the core, and short compared with the interval of the core's periodic work.
-pub(super) const SLICE: Duration = Duration::from_millis(20);
+pub(super) const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// Interval at which the main thread checks whether the shards have finished.
-const WATCH_INTERVAL: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Number of keys between clock reads during loading.
 const LOADING_STRIDE: u64 = 256;
@@ -25,7 +25,7 @@ const LOADING_STRIDE: u64 = 256;
 /// Indicates whether a closure needs another time slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SliceResult {
-    Again,
+    Yield,
     Done,
 }
 
@@ -33,37 +33,37 @@ pub(super) enum SliceResult {
 pub(super) struct EngineSlot {
     pub(super) workload: Workload,
     pub(super) options: MeasureOptions,
-    open: Option<OpenEngine>,
+    engine: Option<OpenEngine>,
     /// True if an engine has been open in this process before, in which case its memory is reused.
     was_open: bool,
 }
 
 impl EngineSlot {
     pub(super) fn new(workload: Workload, options: MeasureOptions) -> Self {
-        Self { workload, options, open: None, was_open: false }
+        Self { workload, options, engine: None, was_open: false }
     }
 
     /// Opens an engine and, if requested, loads the keys.
-    pub(super) fn prepare(&mut self) -> Result<Preparation, Failure> {
-        self.rest();
+    pub(super) fn prepare(&mut self) -> Result<Preparation, TargetError> {
+        self.close();
         let engine = OpenEngine::open(&self.options.engine, &self.workload)?;
         let load = || engine.load(&self.workload, &self.options, !self.was_open);
         let loading = self.options.load.then(load).transpose()?;
         self.was_open = true;
-        self.open = Some(engine);
+        self.engine = Some(engine);
         Ok(Preparation { loading, ..Preparation::default() })
     }
 
     /// Returns the engine, preparing a new one if it has been closed.
-    pub(super) fn engine(&mut self) -> Result<&OpenEngine, Failure> {
-        if self.open.is_none() {
+    pub(super) fn engine(&mut self) -> Result<&OpenEngine, TargetError> {
+        if self.engine.is_none() {
             self.prepare()?;
         }
-        Ok(self.open.as_ref().expect("`prepare` opens an engine"))
+        Ok(self.engine.as_ref().expect("`prepare` opens an engine"))
     }
 
-    pub(super) fn rest(&mut self) {
-        if let Some(engine) = self.open.take() {
+    pub(super) fn close(&mut self) {
+        if let Some(engine) = self.engine.take() {
             // A core that fails to stop is logged, and the measurements remain valid.
             let _ = engine.engine.shutdown();
         }
@@ -80,8 +80,8 @@ pub(super) struct OpenEngine {
 }
 
 impl OpenEngine {
-    fn open(options: &EngineOptions, workload: &Workload) -> Result<Self, Failure> {
-        let failed = |error: &dyn std::error::Error| Failure::Engine(with_causes(error));
+    fn open(options: &EngineOptions, workload: &Workload) -> Result<Self, TargetError> {
+        let failed = |error: &dyn std::error::Error| TargetError::Engine(error_chain(error));
         let mut builder = match &options.cpus {
             Some(list) => Engine::builder().cpus(list.0.iter().copied().collect::<Vec<_>>()),
             None => Engine::builder().cores(options.cores).pinned(true),
@@ -103,7 +103,7 @@ impl OpenEngine {
         let mut shard_keys = vec![None; usize::from(handle.shard_count())];
         let mut key = workload.key_buffer();
         for index in 0.. {
-            let text = key.write(index);
+            let text = key.format(index);
             shard_keys[usize::from(handle.shard_of(text))].get_or_insert_with(|| text.to_vec());
             if shard_keys.iter().all(Option::is_some) {
                 break;
@@ -127,8 +127,8 @@ impl OpenEngine {
         &self,
         states: Vec<S>,
         work: fn(&mut S, &mut Shard) -> SliceResult,
-        watch: &mut dyn FnMut(),
-    ) -> Result<Vec<S>, Failure> {
+        on_poll: &mut dyn FnMut(),
+    ) -> Result<Vec<S>, TargetError> {
         assert_eq!(states.len(), self.shard_count());
         let run = |mut state: S, key: &[u8]| {
             let blocking = self.handle.blocking();
@@ -140,7 +140,7 @@ impl OpenEngine {
                 let slice_result;
                 (state, slice_result) = blocking
                     .run_on(key, slice)
-                    .map_err(|error| Failure::Engine(with_causes(&error)))?;
+                    .map_err(|error| TargetError::Engine(error_chain(&error)))?;
                 if slice_result == SliceResult::Done {
                     return Ok(state);
                 }
@@ -153,8 +153,8 @@ impl OpenEngine {
                 .map(|(state, key)| scope.spawn(move || run(state, key)))
                 .collect();
             while !threads.iter().all(thread::ScopedJoinHandle::is_finished) {
-                thread::sleep(WATCH_INTERVAL);
-                watch();
+                thread::sleep(POLL_INTERVAL);
+                on_poll();
             }
             threads.into_iter().map(|it| it.join().expect("a driver does not panic")).collect()
         })
@@ -165,40 +165,41 @@ impl OpenEngine {
         &self,
         workload: &Workload,
         options: &MeasureOptions,
-        is_first: bool,
-    ) -> Result<Loading, Failure> {
-        let resident = || ServerProcess::this().resident_bytes();
-        let states: Vec<LoadingShard> = (0..self.shard_count())
-            .map(|_| LoadingShard::new(workload, options.engine.growth))
+        is_first_engine: bool,
+    ) -> Result<LoadPhase, TargetError> {
+        let resident = || ProcessSet::current().resident_bytes();
+        let states: Vec<ShardLoader> = (0..self.shard_count())
+            .map(|_| ShardLoader::new(workload, options.engine.growth))
             .collect();
         let before = resident();
         let start = Instant::now();
-        let states = self.on_each_shard(states, LoadingShard::work, &mut || ())?;
+        let states = self.on_each_shard(states, ShardLoader::run_slice, &mut || ())?;
         let seconds = start.elapsed().as_secs_f64();
         let memory = before.zip(resident()).filter(|_| options.report_rss);
         let mut growth = Latencies::new();
-        let mut errors = Errors::default();
+        let mut errors = ErrorCounts::default();
         for state in &states {
-            if let Some(latencies) = &state.written.latencies {
-                growth.add(latencies);
+            if let Some(latencies) = &state.writer.latencies {
+                growth.merge(latencies);
             }
-            errors.add(&state.written.errors);
+            errors.merge(&state.writer.errors);
         }
         if errors.error_replies > 0 {
-            return Err(Failure::Loading {
+            return Err(TargetError::Loading {
                 target: "engine".to_owned(),
                 refused: errors.error_replies,
                 keys: workload.key_count,
                 first_error: errors.first_error_reply.unwrap_or_default(),
             });
         }
-        Ok(Loading {
+        Ok(LoadPhase {
             keys: workload.key_count,
             seconds,
             rate: workload.key_count as f64 / seconds,
             errors,
-            memory: memory
-                .map(|(before, after)| LoadMemory::new(before, after, workload, Some(is_first))),
+            memory: memory.map(|(before, after)| {
+                LoadMemory::new(before, after, workload, Some(is_first_engine))
+            }),
             growth: growth.summary(),
         })
     }
@@ -206,55 +207,55 @@ impl OpenEngine {
 
 /// One shard's part of the load phase. It iterates over all keys and writes those that the shard
 /// owns.
-struct LoadingShard {
+struct ShardLoader {
     requests: Generator,
-    left: u64,
-    written: Written,
+    remaining: u64,
+    writer: KeyWriter,
 }
 
 /// Writes keys to a shard and records the results.
 #[derive(Default)]
-struct Written {
+struct KeyWriter {
     latencies: Option<Latencies>,
-    errors: Errors,
+    errors: ErrorCounts,
     /// A write that was rejected by backpressure and must be retried.
     deferred: Option<(Vec<u8>, Vec<u8>)>,
 }
 
-impl LoadingShard {
+impl ShardLoader {
     fn new(workload: &Workload, is_timed: bool) -> Self {
         Self {
-            requests: workload.loading(0..workload.key_count),
-            left: workload.key_count,
-            written: Written { latencies: is_timed.then(Latencies::new), ..Written::default() },
+            requests: workload.load_requests(0..workload.key_count),
+            remaining: workload.key_count,
+            writer: KeyWriter { latencies: is_timed.then(Latencies::new), ..KeyWriter::default() },
         }
     }
 
-    fn work(&mut self, shard: &mut Shard) -> SliceResult {
-        let end = Instant::now() + SLICE;
-        if let Some((key, value)) = self.written.deferred.take() {
-            self.written.write(shard, &key, &value);
+    fn run_slice(&mut self, shard: &mut Shard) -> SliceResult {
+        let end = Instant::now() + TIME_SLICE;
+        if let Some((key, value)) = self.writer.deferred.take() {
+            self.writer.write(shard, &key, &value);
         }
-        while self.left > 0 && self.written.deferred.is_none() {
-            for _ in 0..self.left.min(LOADING_STRIDE) {
-                self.left -= 1;
-                let request = self.requests.draw();
+        while self.remaining > 0 && self.writer.deferred.is_none() {
+            for _ in 0..self.remaining.min(LOADING_STRIDE) {
+                self.remaining -= 1;
+                let request = self.requests.next_request();
                 if shard.owns(request.key) {
-                    self.written.write(shard, request.key, request.value);
+                    self.writer.write(shard, request.key, request.value);
                 }
-                if self.written.deferred.is_some() {
+                if self.writer.deferred.is_some() {
                     break;
                 }
             }
             if Instant::now() >= end {
-                return SliceResult::Again;
+                return SliceResult::Yield;
             }
         }
-        if self.written.deferred.is_none() { SliceResult::Done } else { SliceResult::Again }
+        if self.writer.deferred.is_none() { SliceResult::Done } else { SliceResult::Yield }
     }
 }
 
-impl Written {
+impl KeyWriter {
     fn write(&mut self, shard: &mut Shard, key: &[u8], value: &[u8]) {
         let start = self.latencies.as_ref().map(|_| Instant::now());
         let result = shard.set(key, value);
@@ -271,9 +272,9 @@ impl Written {
 }
 
 /// Formats an error and its chain of causes on one line.
-fn with_causes(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     match error.source() {
-        Some(cause) => format!("{error}: {}", with_causes(cause)),
+        Some(cause) => format!("{error}: {}", error_chain(cause)),
         None => error.to_string(),
     }
 }

@@ -11,17 +11,17 @@ use std::time::{Duration, Instant};
 
 use gridkv::{Error, Expiry, Handle, SetOptions, Shard};
 
-use super::engine::{EngineSlot, SLICE, SliceResult};
+use super::engine::{EngineSlot, SliceResult, TIME_SLICE};
 use super::{
-    Failure, GeneratorCost, Measurement, Preparation, Target, ThreadTime, thread_cpu_time,
+    GeneratorUsage, Measurement, Preparation, Target, TargetError, ThreadTime, thread_cpu_time,
 };
 use crate::options::MeasureOptions;
-use crate::pace::ThreadShare;
+use crate::pace::LoadShare;
 use crate::proc::thread_cpu_wait;
 use crate::progress::{Goal, Progress};
-use crate::record::{Group, Recorder, Sample};
+use crate::record::{GroupResult, Recorder, Sample};
 use crate::timeline::Timeline;
-use crate::workload::{Operation, Part, Workload, stream_rng};
+use crate::workload::{Operation, Partition, Workload, stream_rng};
 
 /// Pregenerated requests per key, within the following limits.
 const REQUESTS_PER_KEY: u64 = 4;
@@ -59,49 +59,51 @@ impl InCoreTarget {
 }
 
 impl Target for InCoreTarget {
-    fn prepare(&mut self) -> Result<Preparation, Failure> {
+    fn prepare(&mut self) -> Result<Preparation, TargetError> {
         let workload = &self.slot.workload;
-        let refused = workload.mix.parts().iter().find(|it| !is_supported(it.0));
-        if let Some((operation, _)) = refused {
-            let reason = format!("the shard API has no {}", workload.name_of(*operation));
-            return Err(Failure::Unsupported { target: "in-core".to_owned(), reason });
+        let unsupported = workload.mix.shares().iter().find(|it| !is_supported(it.0));
+        if let Some((operation, _)) = unsupported {
+            let reason = format!("the shard API has no {}", workload.operation_name(*operation));
+            return Err(TargetError::Unsupported { target: "in-core".to_owned(), reason });
         }
         self.slot.prepare()
     }
 
-    fn measure(&mut self) -> Result<Measurement, Failure> {
+    fn measure(&mut self) -> Result<Measurement, TargetError> {
         let (workload, options) = (self.slot.workload.clone(), self.slot.options.clone());
         let engine = self.slot.engine()?;
         let thread_count = engine.shard_count();
         // Generate the requests before the warm-up starts, because that can take seconds.
-        let rings: Vec<Prepared> = (0..thread_count as u64)
-            .map(|shard| Prepared::draw(&workload, &engine.handle, shard))
+        let rings: Vec<RequestRing> = (0..thread_count as u64)
+            .map(|shard| RequestRing::generate(&workload, &engine.handle, shard))
             .collect();
         let measure_at = Instant::now() + options.warmup;
         let timeline = Timeline::new(measure_at);
-        let states = rings.into_iter().enumerate().map(|(thread, prepared)| ShardLoad {
-            prepared,
-            batch: options.engine.batch,
+        let states = rings.into_iter().enumerate().map(|(thread, ring)| ShardLoad {
+            ring,
+            batch_size: options.engine.batch,
             measure_at,
             duration: options.duration,
-            left: options.requests.map(|total| ThreadShare { thread, thread_count }.portion(total)),
-            measured: None,
+            remaining: options
+                .requests
+                .map(|total| LoadShare { index: thread, count: thread_count }.portion(total)),
+            window: None,
             time: ThreadTime::default(),
             recorder: Recorder::with_timeline(timeline.writer()),
         });
         let goal = options.requests.map_or(Goal::Duration(options.duration), Goal::Requests);
-        crate::live::watch(&timeline);
+        crate::live::set_timeline(&timeline);
         let mut progress = Progress::new(goal);
-        let watch = &mut || progress.tick(&timeline);
-        let mut states = engine.on_each_shard(states.collect(), ShardLoad::work, watch)?;
+        let on_poll = &mut || progress.tick(&timeline);
+        let mut states = engine.on_each_shard(states.collect(), ShardLoad::run_slice, on_poll)?;
         drop(progress);
         states.iter_mut().for_each(|it| it.recorder.flush());
         let mut recorder = Recorder::default();
         let mut time = ThreadTime::default();
         let mut window: Option<(Instant, Instant)> = None;
         for state in &states {
-            recorder.add(&state.recorder);
-            if let Some((from, to)) = state.measured {
+            recorder.merge(&state.recorder);
+            if let Some((from, to)) = state.window {
                 time.merge(ThreadTime { wall: to - from, ..state.time });
                 let (start, end) = window.unwrap_or((from, to));
                 window = Some((start.min(from), end.max(to)));
@@ -113,9 +115,9 @@ impl Target for InCoreTarget {
             recorder,
             timeline: timeline.points(window),
             window,
-            partial: crate::interrupt::reason(),
+            abort_reason: crate::interrupt::reason(),
             server: None,
-            generator: Some(GeneratorCost {
+            generator: Some(GeneratorUsage {
                 threads: engine.cpus().len(),
                 cpus: engine.cpus().iter().copied().collect(),
                 busy_share: time.busy_share(),
@@ -126,8 +128,8 @@ impl Target for InCoreTarget {
         })
     }
 
-    fn rest(&mut self) {
-        self.slot.rest();
+    fn release(&mut self) {
+        self.slot.close();
     }
 }
 
@@ -137,10 +139,10 @@ fn is_supported(operation: Operation) -> bool {
 }
 
 /// The pregenerated requests of one shard, in execution order.
-struct Prepared {
+struct RequestRing {
     keys: Vec<u8>,
     requests: Vec<PreparedRequest>,
-    pool: Vec<u8>,
+    value_pool: Vec<u8>,
     next: usize,
 }
 
@@ -155,43 +157,43 @@ struct PreparedRequest {
     time_to_live: Option<Duration>,
 }
 
-impl Prepared {
-    fn draw(workload: &Workload, handle: &Handle, shard: u64) -> Self {
+impl RequestRing {
+    fn generate(workload: &Workload, handle: &Handle, shard: u64) -> Self {
         let shard_count = u64::from(handle.shard_count());
         let count =
             (workload.key_count * REQUESTS_PER_KEY / shard_count).clamp(PREPARED_MIN, PREPARED_MAX);
         let mut rng = stream_rng(workload.seed, VALUE_STREAM + shard);
-        let mut pool = vec![0; VALUE_POOL_BYTES + workload.value_sizes.max()];
-        rng.fill(&mut pool);
-        let mut drawn =
-            workload.requests(Part { index: shard, count: shard_count, in_flight_max: 0 });
-        let mut prepared = Self { keys: vec![], requests: vec![], pool, next: 0 };
+        let mut value_pool = vec![0; VALUE_POOL_BYTES + workload.value_sizes.max()];
+        rng.fill(&mut value_pool);
+        let mut generator =
+            workload.requests(Partition { index: shard, count: shard_count, in_flight_max: 0 });
+        let mut ring = Self { keys: vec![], requests: vec![], value_pool, next: 0 };
         // Bound the attempts: with very few keys, a shard may own none.
         for _ in 0..count.saturating_mul(shard_count * 8) {
-            let request = drawn.draw();
+            let request = generator.next_request();
             if u64::from(handle.shard_of(request.key)) != shard {
                 continue;
             }
             // The keys, the values and the pool are all far below 4 GiB.
-            prepared.requests.push(PreparedRequest {
+            ring.requests.push(PreparedRequest {
                 operation: request.operation,
-                key_start: prepared.keys.len() as u32,
+                key_start: ring.keys.len() as u32,
                 key_len: request.key.len() as u32,
                 value_start: rng.usize(..VALUE_POOL_BYTES) as u32,
                 value_len: request.value.len() as u32,
                 time_to_live: request.time_to_live,
             });
-            prepared.keys.extend_from_slice(request.key);
-            let is_full = prepared.keys.len() > KEY_BYTES_MAX;
-            if prepared.requests.len() as u64 == count || is_full {
+            ring.keys.extend_from_slice(request.key);
+            let is_full = ring.keys.len() > KEY_BYTES_MAX;
+            if ring.requests.len() as u64 == count || is_full {
                 break;
             }
         }
-        prepared
+        ring
     }
 
     #[inline]
-    fn take(requests: &[PreparedRequest], next: &mut usize) -> PreparedRequest {
+    fn advance(requests: &[PreparedRequest], next: &mut usize) -> PreparedRequest {
         let index = *next;
         *next = if index + 1 == requests.len() { 0 } else { index + 1 };
         requests[index]
@@ -204,20 +206,20 @@ impl Prepared {
 
     #[inline]
     fn value(&self, request: &PreparedRequest) -> &[u8] {
-        &self.pool[request.value_start as usize..][..request.value_len as usize]
+        &self.value_pool[request.value_start as usize..][..request.value_len as usize]
     }
 }
 
 /// The state of one shard's load, which persists across time slices.
 struct ShardLoad {
-    prepared: Prepared,
-    batch: usize,
+    ring: RequestRing,
+    batch_size: usize,
     measure_at: Instant,
     duration: Duration,
     /// Number of requests that remain to be measured; `None` for a timed run.
-    left: Option<u64>,
+    remaining: Option<u64>,
     /// Start and end of the measurement, once it has started.
-    measured: Option<(Instant, Instant)>,
+    window: Option<(Instant, Instant)>,
     /// CPU usage of the core in measured slices.
     time: ThreadTime,
     recorder: Recorder,
@@ -227,10 +229,10 @@ struct ShardLoad {
 #[derive(Default)]
 struct Tally {
     missing: u64,
-    refused: u64,
-    error: Option<Error>,
+    errors: u64,
+    first_error: Option<Error>,
     /// Prevents the compiler from optimizing the reads away.
-    bytes_seen: u64,
+    checksum: u64,
 }
 
 impl Tally {
@@ -238,14 +240,14 @@ impl Tally {
     #[inline]
     fn touch(&mut self, value: Option<&[u8]>) {
         match value {
-            Some([first, .., last]) => self.bytes_seen += u64::from(first ^ last),
+            Some([first, .., last]) => self.checksum += u64::from(first ^ last),
             Some(_) => {}
             None => self.missing += 1,
         }
     }
 
     #[inline]
-    fn make(&mut self, shard: &mut Shard, request: &PreparedRequest, key: &[u8], value: &[u8]) {
+    fn execute(&mut self, shard: &mut Shard, request: &PreparedRequest, key: &[u8], value: &[u8]) {
         let result = match request.operation {
             Operation::Get => shard.get(key).map(|it| self.touch(it)),
             Operation::ReadModifyWrite => shard
@@ -265,8 +267,8 @@ impl Tally {
 
     #[cold]
     fn record_error(&mut self, error: Error) {
-        self.refused += 1;
-        self.error.get_or_insert(error);
+        self.errors += 1;
+        self.first_error.get_or_insert(error);
     }
 }
 
@@ -279,43 +281,43 @@ fn write(
 ) -> Result<(), Error> {
     match request.time_to_live {
         None => shard.set(key, value),
-        Some(time) => {
-            let options = SetOptions::default().with_expiry(Expiry::After(time));
+        Some(ttl) => {
+            let options = SetOptions::default().with_expiry(Expiry::After(ttl));
             shard.set_with(key, value, &options).map(|_| ())
         }
     }
 }
 
 impl ShardLoad {
-    fn work(&mut self, shard: &mut Shard) -> SliceResult {
+    fn run_slice(&mut self, shard: &mut Shard) -> SliceResult {
         let (cpu, cpu_wait) = (thread_cpu_time(), thread_cpu_wait());
-        let slice_result = self.slice(shard);
-        if self.measured.is_some() {
+        let slice_result = self.run_groups(shard);
+        if self.window.is_some() {
             self.time.cpu += thread_cpu_time().saturating_sub(cpu);
             self.time.cpu_wait += thread_cpu_wait().saturating_sub(cpu_wait);
         }
         slice_result
     }
 
-    fn slice(&mut self, shard: &mut Shard) -> SliceResult {
-        if self.prepared.requests.is_empty() || crate::interrupt::is_set() {
+    fn run_groups(&mut self, shard: &mut Shard) -> SliceResult {
+        if self.ring.requests.is_empty() || crate::interrupt::is_set() {
             return SliceResult::Done;
         }
         let start = Instant::now();
-        let slice_end = start + SLICE;
+        let slice_end = start + TIME_SLICE;
         let is_measured = start >= self.measure_at;
         let groups_end = if is_measured {
-            let (from, _) = *self.measured.get_or_insert((start, start));
-            if self.left.is_some() { slice_end } else { slice_end.min(from + self.duration) }
+            let (from, _) = *self.window.get_or_insert((start, start));
+            if self.remaining.is_some() { slice_end } else { slice_end.min(from + self.duration) }
         } else {
             slice_end.min(self.measure_at)
         };
         loop {
-            let now = self.group(shard, is_measured);
-            if is_measured && let Some((from, to)) = &mut self.measured {
+            let now = self.run_group(shard, is_measured);
+            if is_measured && let Some((from, to)) = &mut self.window {
                 *to = now;
-                let is_done = match self.left {
-                    Some(left) => left == 0,
+                let is_done = match self.remaining {
+                    Some(remaining) => remaining == 0,
                     None => now >= *from + self.duration,
                 };
                 if is_done {
@@ -323,42 +325,42 @@ impl ShardLoad {
                 }
             }
             if now >= groups_end {
-                return SliceResult::Again;
+                return SliceResult::Yield;
             }
         }
     }
 
     /// Executes [`SAMPLE_STRIDE`] requests, rounded up to whole batches, and times the last request
     /// or batch.
-    fn group(&mut self, shard: &mut Shard, is_measured: bool) -> Instant {
-        let mut count = SAMPLE_STRIDE.next_multiple_of(self.batch);
-        if is_measured && let Some(left) = &mut self.left {
-            count = count.min(usize::try_from(*left).unwrap_or(usize::MAX));
-            *left -= count as u64;
+    fn run_group(&mut self, shard: &mut Shard, is_measured: bool) -> Instant {
+        let mut count = SAMPLE_STRIDE.next_multiple_of(self.batch_size);
+        if is_measured && let Some(remaining) = &mut self.remaining {
+            count = count.min(usize::try_from(*remaining).unwrap_or(usize::MAX));
+            *remaining -= count as u64;
         }
-        let timed = self.batch.min(count);
+        let timed = self.batch_size.min(count);
         let mut tally = Tally::default();
         let mut last_operation = Operation::Get;
         let mut start = Instant::now();
-        let mut keys: Vec<&[u8]> = Vec::with_capacity(self.batch);
-        let mut next = self.prepared.next;
-        let mut left = count;
-        while left > 0 {
-            let batch = if left > timed {
-                (left - timed).min(self.batch)
+        let mut keys: Vec<&[u8]> = Vec::with_capacity(self.batch_size);
+        let mut next = self.ring.next;
+        let mut remaining = count;
+        while remaining > 0 {
+            let batch = if remaining > timed {
+                (remaining - timed).min(self.batch_size)
             } else {
                 start = Instant::now();
-                left
+                remaining
             };
-            left -= batch;
+            remaining -= batch;
             for _ in 0..batch {
-                let request = Prepared::take(&self.prepared.requests, &mut next);
-                let key = self.prepared.key(&request);
+                let request = RequestRing::advance(&self.ring.requests, &mut next);
+                let key = self.ring.key(&request);
                 last_operation = request.operation;
-                if request.operation == Operation::Get && self.batch > 1 {
+                if request.operation == Operation::Get && self.batch_size > 1 {
                     keys.push(key);
                 } else {
-                    tally.make(shard, &request, key, self.prepared.value(&request));
+                    tally.execute(shard, &request, key, self.ring.value(&request));
                 }
             }
             if !keys.is_empty() {
@@ -371,14 +373,14 @@ impl ShardLoad {
         }
         let now = Instant::now();
         drop(keys);
-        self.prepared.next = next;
-        std::hint::black_box(tally.bytes_seen);
+        self.ring.next = next;
+        std::hint::black_box(tally.checksum);
         if is_measured {
-            let group = Group {
+            let group = GroupResult {
                 count: count as u64,
                 missing: tally.missing,
-                refused: tally.refused,
-                first_error: tally.error.map(|it| it.to_string()),
+                errors: tally.errors,
+                first_error: tally.first_error.map(|it| it.to_string()),
             };
             let sample = Sample { ended_at: now, response: now - start, service: None };
             self.recorder.record_group(last_operation, sample, &group);
@@ -409,8 +411,8 @@ mod tests {
             let recorder = &measurement.recorder;
             assert_eq!(recorder.completed, target.slot.options.requests.unwrap(), "{line}");
             assert_eq!(recorder.missing, 0);
-            assert_eq!(recorder.errors, crate::record::Errors::default());
-            assert!(recorder.all().count() > 0);
+            assert_eq!(recorder.errors, crate::record::ErrorCounts::default());
+            assert!(recorder.merged_latencies().count() > 0);
             assert!(measurement.window > Duration::ZERO);
         }
     }
@@ -419,8 +421,8 @@ mod tests {
     fn prepared_keys_keep_the_maximum_length() {
         let workload = parse_measure("in-core", "--keys 1 --key-size 65536").workload.workload();
         let engine = gridkv::Engine::builder().cores(1).storage("memory").open().unwrap();
-        let prepared = Prepared::draw(&workload.unwrap(), &engine.handle(), 0);
-        assert_eq!(prepared.key(&prepared.requests[0]).len(), 65_536);
+        let ring = RequestRing::generate(&workload.unwrap(), &engine.handle(), 0);
+        assert_eq!(ring.key(&ring.requests[0]).len(), 65_536);
     }
 
     #[test]
@@ -430,7 +432,7 @@ mod tests {
         for _ in 0..2 {
             let recorder = target.measure().unwrap().recorder;
             assert_eq!((recorder.completed, recorder.missing), (1000, 0));
-            target.rest();
+            target.release();
         }
     }
 

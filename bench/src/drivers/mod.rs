@@ -15,13 +15,15 @@ use serde::Serialize;
 
 use crate::options::{MeasureOptions, TargetName};
 use crate::proc::{CpuTime, pin_thread};
-use crate::record::{Errors, LatencySummary, Recorder};
+use crate::record::{ErrorCounts, LatencySummary, Recorder};
 use crate::timeline::TimelinePoint;
 use crate::workload::Workload;
 
 pub use embedded::EmbeddedTarget;
 pub use in_core::InCoreTarget;
-pub use remote::{OnTick, PASSWORD_VARIABLE, Readiness, RemoteTarget, WorkloadProfile, agent};
+pub use remote::{
+    PASSWORD_VARIABLE, Readiness, RemoteTarget, TickCallback, WorkloadProfile, agent,
+};
 
 /// A store that can be benchmarked.
 pub trait Target {
@@ -30,18 +32,18 @@ pub trait Target {
     /// # Errors
     ///
     /// Fails if the target is unreachable or rejects the requests.
-    fn prepare(&mut self) -> Result<Preparation, Failure>;
+    fn prepare(&mut self) -> Result<Preparation, TargetError>;
 
     /// Applies the load during warm-up and measurement. A failure during the run is reported in
-    /// [`Measurement::partial`].
+    /// [`Measurement::abort_reason`].
     ///
     /// # Errors
     ///
     /// Fails if the target cannot be reached at all.
-    fn measure(&mut self) -> Result<Measurement, Failure>;
+    fn measure(&mut self) -> Result<Measurement, TargetError>;
 
     /// Releases the target's resources for other targets until the next [`Target::measure`].
-    fn rest(&mut self) {}
+    fn release(&mut self) {}
 }
 
 /// Opens the target called `name`.
@@ -53,7 +55,7 @@ pub fn open(
     name: &TargetName,
     workload: &Workload,
     options: &MeasureOptions,
-) -> Result<Box<dyn Target>, Failure> {
+) -> Result<Box<dyn Target>, TargetError> {
     let (workload, options) = (workload.clone(), options.clone());
     Ok(match name {
         TargetName::Remote(url) => Box::new(RemoteTarget::open(url, workload, options)?),
@@ -65,7 +67,7 @@ pub fn open(
 /// An error that prevents a complete measurement of a target.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants and their fields")]
-pub enum Failure {
+pub enum TargetError {
     #[error("cannot resolve {target}: {source}")]
     Resolve { target: String, source: io::Error },
     #[error("cannot connect to {target}: {source}")]
@@ -101,14 +103,14 @@ pub struct Preparation {
     /// The number of primaries, if requests are routed by slot.
     pub primaries: Option<usize>,
     /// The results of the load phase, if it ran.
-    pub loading: Option<Loading>,
+    pub loading: Option<LoadPhase>,
     /// The results of opening idle connections, if requested.
-    pub idle_connections: Option<Idle>,
+    pub idle_connections: Option<IdleConnections>,
 }
 
 /// The result of writing all keys.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Loading {
+pub struct LoadPhase {
     /// Number of keys.
     pub keys: u64,
     /// Duration of the load phase.
@@ -116,7 +118,7 @@ pub struct Loading {
     /// Writes per second.
     pub rate: f64,
     /// The error counts.
-    pub errors: Errors,
+    pub errors: ErrorCounts,
     /// Memory usage, if it was requested and could be measured.
     pub memory: Option<LoadMemory>,
     /// Latencies of the individual writes, if they were timed.
@@ -163,7 +165,7 @@ impl LoadMemory {
 
 /// The target's memory usage before and after idle connections were opened.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Idle {
+pub struct IdleConnections {
     /// Number of connections that were opened and received a reply to `PING`.
     pub connections: usize,
     /// Resident bytes before, if they can be measured.
@@ -186,11 +188,11 @@ pub struct Measurement {
     /// Duration of the measurement.
     pub window: Duration,
     /// The reason why the measurement stopped early, if it did.
-    pub partial: Option<String>,
+    pub abort_reason: Option<String>,
     /// The server's CPU usage, if it could be measured.
-    pub server: Option<ServerCost>,
+    pub server: Option<ServerUsage>,
     /// The load generator's CPU usage, if it is separate from the target's.
-    pub generator: Option<GeneratorCost>,
+    pub generator: Option<GeneratorUsage>,
     /// The CPUs of the cores of an in-process engine.
     pub engine_cpus: Vec<usize>,
     /// The sampling interval: one in this many requests was timed.
@@ -199,7 +201,7 @@ pub struct Measurement {
 
 /// The server's CPU usage within the measurement window.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerCost {
+pub struct ServerUsage {
     /// The server's process IDs.
     pub process_ids: Vec<u32>,
     /// The CPUs to which the server is pinned; empty if it is unpinned.
@@ -214,7 +216,7 @@ pub struct ServerCost {
 
 /// The CPU usage of the load threads.
 #[derive(Clone, Debug, PartialEq)]
-pub struct GeneratorCost {
+pub struct GeneratorUsage {
     /// Number of threads.
     pub threads: usize,
     /// The CPUs to which the threads were pinned; empty if they were unpinned.
@@ -251,9 +253,9 @@ impl ThreadTime {
     }
 }
 
-fn pin(cpus: &BTreeSet<usize>) -> Result<(), Failure> {
+fn pin_load_thread(cpus: &BTreeSet<usize>) -> Result<(), TargetError> {
     pin_thread(cpus)
-        .map_err(|source| Failure::Generator { context: "pin to --client-cpus", source })
+        .map_err(|source| TargetError::Generator { context: "pin to --client-cpus", source })
 }
 
 fn thread_cpu_time() -> Duration {

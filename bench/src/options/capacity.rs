@@ -78,13 +78,13 @@ pub struct TuneOptions {
     /// Tune the server or the library. Either is started locally with new data directories; running
     /// nodes are not touched.
     #[arg(value_enum, value_name = "WHAT", default_value_t = TuneMode::Server)]
-    pub what: TuneMode,
+    pub mode: TuneMode,
     /// The latency bound, which a saturation point search requires.
     #[command(flatten)]
     pub search: SearchOptions,
     /// Required throughput in requests per second. The result is compared with it.
     #[arg(long = "need", value_name = "RATE", value_parser = super::measure::parse_rate)]
-    pub need: Option<f64>,
+    pub required_rate: Option<f64>,
     /// Acceptable loss of acknowledged writes on power failure. Only this option determines the
     /// allowed durability settings.
     #[arg(long, value_enum, default_value_t = Loss::None)]
@@ -92,7 +92,7 @@ pub struct TuneOptions {
     /// Also measure a competitor on the same CPUs: `valkey-server` or `redis-server`, configured
     /// for equal durability, or a command line with {port} and {dir}. May be repeated.
     #[arg(long = "beside", value_name = "PROGRAM")]
-    pub beside: Vec<CommandTemplate>,
+    pub competitors: Vec<CommandTemplate>,
     /// Approximate time budget. At least three rounds of trials and three of searches always run.
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_budget)]
     pub budget: Duration,
@@ -115,8 +115,8 @@ pub struct TuneOptions {
 
 /// Hides the options that a search controls from the help text.
 fn hide_search_controlled(argument: clap::Arg) -> clap::Arg {
-    let is_decided = ["rate", "requests", "load", "hgrm"].contains(&argument.get_id().as_str());
-    if is_decided { argument.hide(true) } else { argument }
+    let is_controlled = ["rate", "requests", "load", "hgrm"].contains(&argument.get_id().as_str());
+    if is_controlled { argument.hide(true) } else { argument }
 }
 
 fn parse_budget(text: &str) -> Result<Duration, humantime::DurationError> {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::{MeasureOptions, OutputOptions, ServerOptions};
-use crate::cluster::faults::{Fault, Faults};
+use crate::cluster::faults::{Fault, FaultSchedule};
 use crate::cluster::nodes;
 
 /// Options of `cluster`.
@@ -62,9 +62,9 @@ impl ClusterOptions {
     }
 
     /// Builds and validates the fault schedule.
-    pub(crate) fn faults(&self) -> Result<Faults, nodes::Error> {
+    pub(crate) fn faults(&self) -> Result<FaultSchedule, nodes::Error> {
         let duration = self.measure.duration;
-        Faults::new(&self.faults, self.nodes.into(), duration).map_err(nodes::Error::Faults)
+        FaultSchedule::new(&self.faults, self.nodes.into(), duration).map_err(nodes::Error::Faults)
     }
 }
 

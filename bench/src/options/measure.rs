@@ -10,7 +10,7 @@ use humantime::parse_duration;
 use super::{
     TargetName, WorkloadOptions, parse_cpus, parse_fraction, parse_positive, usage_error_line,
 };
-use crate::pace::{Arrivals, Pace};
+use crate::pace::{Arrivals, Pacing};
 
 /// Stands in for an unlimited `--reconnect-for` in an agent's arguments; about 194 days.
 const RECONNECT_FOR_MAX: Duration = Duration::from_secs(1 << 24);
@@ -136,8 +136,8 @@ pub struct EngineSetting {
 impl MeasureOptions {
     /// Returns the pacing mode: closed or open loop.
     #[must_use]
-    pub fn pace(&self) -> Pace {
-        self.rate.map_or(Pace::Closed, |rate| Pace::Open { rate, arrivals: self.arrivals })
+    pub fn pace(&self) -> Pacing {
+        self.rate.map_or(Pacing::Closed, |rate| Pacing::Open { rate, arrivals: self.arrivals })
     }
 
     /// Returns the duration of the measurement, or `None` if it ends after `--requests`.
@@ -151,23 +151,23 @@ impl MeasureOptions {
     ///
     /// Returns a message that names the unsupported option.
     pub fn check(&self, target: &TargetName) -> Result<(), String> {
-        let is_resp = matches!(target, TargetName::Remote(_));
+        let is_remote = matches!(target, TargetName::Remote(_));
         let is_blocking = self.engine.calls == CallStyle::Blocking;
-        let wrong = match target {
+        let problem = match target {
             TargetName::InCore if self.rate.is_some() => {
                 "does not support an open loop: omit --rate"
             }
             TargetName::Embedded if is_blocking && self.pipeline > 1 => {
                 "makes one blocking call at a time: --pipeline needs --calls async or batch"
             }
-            _ if self.idle_connections.is_some() && !is_resp => {
+            _ if self.idle_connections.is_some() && !is_remote => {
                 "does not support --idle-connections"
             }
-            _ if !self.agents.is_empty() && !is_resp => "does not support --agent",
-            _ if self.engine.growth && is_resp => "does not support --growth",
+            _ if !self.agents.is_empty() && !is_remote => "does not support --agent",
+            _ if self.engine.growth && is_remote => "does not support --growth",
             _ => return Ok(()),
         };
-        Err(format!("{target} {wrong}"))
+        Err(format!("{target} {problem}"))
     }
 
     /// Checks that these options allow a saturation point search on `target`.
@@ -192,7 +192,7 @@ impl MeasureOptions {
     }
 
     /// Returns the arguments that make an agent generate the same load.
-    pub(crate) fn arguments(&self) -> Vec<String> {
+    pub(crate) fn to_arguments(&self) -> Vec<String> {
         let time = |it: Duration| format!("{}ns", it.as_nanos());
         let options = [
             ("connections", Some(self.connections.to_string())),
@@ -209,7 +209,7 @@ impl MeasureOptions {
         ];
         let given =
             options.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?)));
-        given.chain(self.workload.arguments()).collect()
+        given.chain(self.workload.to_arguments()).collect()
     }
 
     /// Parses these options from `arguments`, without a subcommand.

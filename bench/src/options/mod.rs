@@ -27,7 +27,7 @@ pub use scenario::ScenarioOptions;
 pub use search::{KneeOption, SearchOptions};
 pub use server::ServerOptions;
 pub use sweep::SweepOptions;
-pub use target::{TargetName, join, mask_argument_passwords, mask_url_passwords};
+pub use target::{TargetName, mask_argument_passwords, mask_url_passwords, shell_join};
 pub use transport::{TransportOptions, TransportTarget};
 pub use workload::{DistributionName, TimeRange, WorkloadOptions};
 
@@ -124,8 +124,8 @@ impl Command {
 #[must_use]
 pub fn usage_error_line(error: &clap::Error) -> String {
     let text = error.to_string();
-    let what = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-    mask_url_passwords(&what.split_whitespace().collect::<Vec<_>>().join(" "))
+    let message = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+    mask_url_passwords(&message.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 /// Options of `run`.
@@ -161,10 +161,10 @@ pub struct CompareOptions {
     /// `auto` means resp://127.0.0.1:{port}. Alternatively, give OLD.json NEW.json as saved by
     /// `run` or `capacity`; ratios are then NEW/OLD.
     #[arg(default_value = "auto")]
-    pub a: Compared,
+    pub a: CompareOperand,
     /// The second target, in the same form.
     #[arg(default_value = "auto")]
-    pub b: Compared,
+    pub b: CompareOperand,
     /// Start this server for A and stop it afterwards. In the command line, {port} expands to a
     /// free port and {dir} to a new directory. May be repeated for multi-process servers.
     #[arg(long = "a-cmd", value_name = "TEMPLATE")]
@@ -202,21 +202,21 @@ impl CompareOptions {
     /// Returns true if saturation points are compared instead of single runs. Unlike in `sweep`, a
     /// latency bound alone implies this.
     #[must_use]
-    pub const fn has_knees(&self) -> bool {
+    pub const fn compares_knees(&self) -> bool {
         self.knee.knee.is_some() || self.search.p99.is_some() || self.search.bound.is_some()
     }
 }
 
 /// One side of `compare`.
 #[derive(Clone, Debug)]
-pub enum Compared {
+pub enum CompareOperand {
     /// A target.
     Target(TargetTemplate),
     /// A report that was saved as JSON.
     File(PathBuf),
 }
 
-impl std::str::FromStr for Compared {
+impl std::str::FromStr for CompareOperand {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -228,7 +228,7 @@ impl std::str::FromStr for Compared {
     }
 }
 
-impl Compared {
+impl CompareOperand {
     pub(crate) fn target(&self) -> Result<TargetTemplate, String> {
         match self {
             Self::Target(target) => Ok(target.clone()),
@@ -274,7 +274,7 @@ mod tests {
 
     use super::*;
     use crate::keys::Distribution;
-    use crate::pace::{Arrivals, Pace};
+    use crate::pace::{Arrivals, Pacing};
     use crate::workload::{CustomCommand, Mix, Operation, Preset, Sizes, Workload};
 
     fn parse(line: &str) -> Result<RunOptions, String> {
@@ -312,20 +312,20 @@ mod tests {
         };
         assert_eq!(options.measure.workload.workload(), Ok(workload));
         let target = TargetName::Remote("resp://[::1]:7000".to_owned());
-        assert_eq!(options.target, TargetTemplate::Plain(target));
-        assert_eq!(options.measure.pace(), Pace::Closed);
+        assert_eq!(options.target, TargetTemplate::Fixed(target));
+        assert_eq!(options.measure.pace(), Pacing::Closed);
     }
 
     #[test]
     fn explicit_options_override_the_preset() {
         let workload = |line| parse(line).unwrap().measure.workload.workload().unwrap();
         let named = workload("--workload ycsb-d");
-        let preset = Preset::named("ycsb-d").unwrap();
+        let preset = Preset::from_name("ycsb-d").unwrap();
         assert_eq!((named.name, named.mix), (Some("ycsb-d"), preset.mix));
         assert_eq!(named.value_sizes, Sizes::Fixed(1000));
         assert_eq!(named.distribution, preset.distribution);
         let changed = workload("--workload ycsb-d --reads 1 --distribution uniform --value-size 5");
-        assert_eq!(changed.mix, Mix::of_reads(1.0));
+        assert_eq!(changed.mix, Mix::from_read_share(1.0));
         assert_eq!(changed.distribution, Distribution::Uniform);
         assert_eq!(changed.value_sizes, Sizes::Fixed(5));
     }
@@ -350,9 +350,9 @@ mod tests {
             "--reads 0.3 -c 7 -P 3 --threads 2 --rate 1234.5 --arrivals fixed --warmup 1ms \
              --duration 7ms --request-timeout 1s",
         ] {
-            let ours = parse(line).unwrap().measure;
-            let parsed = MeasureOptions::from_arguments(&ours.arguments()).unwrap();
-            assert_eq!(format!("{parsed:?}"), format!("{ours:?}"));
+            let original = parse(line).unwrap().measure;
+            let parsed = MeasureOptions::from_arguments(&original.to_arguments()).unwrap();
+            assert_eq!(format!("{parsed:?}"), format!("{original:?}"));
         }
     }
 
@@ -364,7 +364,7 @@ mod tests {
     #[test]
     fn rate_makes_an_open_loop() {
         let pace = parse("--rate 5e4 --arrivals fixed").unwrap().measure.pace();
-        assert_eq!(pace, Pace::Open { rate: 50_000.0, arrivals: Arrivals::Fixed });
+        assert_eq!(pace, Pacing::Open { rate: 50_000.0, arrivals: Arrivals::Fixed });
     }
 
     #[test]
@@ -411,7 +411,7 @@ mod tests {
             assert!(parse(line).is_err(), "{line}");
         }
         let options = parse("--keys 1000 --key-size 6").unwrap();
-        let sentence = options.measure.workload.workload().unwrap_err();
-        assert_eq!(sentence, "--key-size 6 allows only 100 keys, but --keys is 1000");
+        let error = options.measure.workload.workload().unwrap_err();
+        assert_eq!(error, "--key-size 6 allows only 100 keys, but --keys is 1000");
     }
 }

@@ -27,7 +27,7 @@ impl RespondOptions {
     /// Returns the configured stall, if any.
     #[must_use]
     pub fn stall(&self) -> Option<Stall> {
-        self.stall.map(|length| Stall { after: self.stall_after, length })
+        self.stall.map(|duration| Stall { delay: self.stall_after, duration })
     }
 }
 

@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::{KneeOption, MeasureOptions, OutputOptions, SearchOptions, ServerOptions};
 use crate::server::{CommandTemplate, TargetTemplate};
-use crate::sweep::{Knob, POINTS_MAX};
+use crate::sweep::{POINTS_MAX, SweepParam};
 
 /// Options of `sweep`.
 #[derive(Clone, Debug, Args)]
@@ -23,7 +23,7 @@ pub struct SweepOptions {
     /// of the command, and any option of an in-process engine, such as cores, idle or durability
     /// (commit, interval:100ms, none).
     #[arg(long = "knob", value_name = "NAME=LIST")]
-    pub knobs: Vec<Knob>,
+    pub params: Vec<SweepParam>,
     /// Number of measurements per point. Points are interleaved, and confidence intervals are
     /// computed across rounds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -53,8 +53,8 @@ pub struct SweepOptions {
 impl SweepOptions {
     /// Checks the constraints between options that clap cannot express.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let names: Vec<&str> = self.knobs.iter().map(|it| it.name.as_str()).collect();
-        let point_count: usize = self.knobs.iter().map(|it| it.values.len()).product();
+        let names: Vec<&str> = self.params.iter().map(|it| it.name.as_str()).collect();
+        let point_count: usize = self.params.iter().map(|it| it.values.len()).product();
         match names[..] {
             [] if self.knee.knee.is_none() => {
                 Err("nothing to sweep: give --knob NAME=LIST, or --knee".to_owned())

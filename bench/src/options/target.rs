@@ -90,25 +90,25 @@ impl fmt::Display for TargetName {
 /// Replaces the passwords of URLs in `text` with `***`.
 #[must_use]
 pub fn mask_url_passwords(text: &str) -> String {
-    let mut shown = String::new();
+    let mut masked = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {
-        shown.push_str(before);
-        shown.push_str("://");
+        masked.push_str(before);
+        masked.push_str("://");
         // A password may contain any character, so err on the side of masking too much.
         let end = after.find("://");
         let (servers, tail) = after.split_at(end.unwrap_or(after.len()));
         match servers.rsplit_once('@') {
             Some((user, servers)) => {
                 let name = user.split_once(':').map_or("", |it| it.0);
-                shown.push_str(&format!("{name}:***@{servers}"));
+                masked.push_str(&format!("{name}:***@{servers}"));
             }
-            None => shown.push_str(servers),
+            None => masked.push_str(servers),
         }
         rest = tail;
     }
-    shown.push_str(rest);
-    shown
+    masked.push_str(rest);
+    masked
 }
 
 /// Replaces the passwords in a command line with `***`: in URLs, in the values of options and
@@ -121,10 +121,11 @@ pub fn mask_argument_passwords(argv: &[String]) -> Vec<String> {
             || ["pass", "password", "auth", "secret", "token"].iter().any(|it| name.ends_with(it))
     };
     let mask = |(index, word): (usize, &String)| {
-        let before = index.checked_sub(1).map_or("", |it| argv[it].as_str());
+        let previous = index.checked_sub(1).map_or("", |it| argv[it].as_str());
         // A Redis ACL rule gives a password as `>secret`.
-        let is_rule = word.starts_with('>') && argv[..index].iter().any(|it| it == "--user");
-        if (before.starts_with('-') && is_secret(before)) || is_rule {
+        let is_acl_password =
+            word.starts_with('>') && argv[..index].iter().any(|it| it == "--user");
+        if (previous.starts_with('-') && is_secret(previous)) || is_acl_password {
             return "***".to_owned();
         }
         let (name, value) =
@@ -140,7 +141,7 @@ pub fn mask_argument_passwords(argv: &[String]) -> Vec<String> {
         } else if masked == inner {
             mask_url_passwords(word)
         } else {
-            mask_url_passwords(&format!("{prefix}{}", join(&masked)))
+            mask_url_passwords(&format!("{prefix}{}", shell_join(&masked)))
         }
     };
     argv.iter().enumerate().map(mask).collect()
@@ -148,7 +149,7 @@ pub fn mask_argument_passwords(argv: &[String]) -> Vec<String> {
 
 /// Joins arguments into a shell command line, quoting them where necessary.
 #[must_use]
-pub fn join(argv: &[String]) -> String {
+pub fn shell_join(argv: &[String]) -> String {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_=:,./@+{}".contains(it);
     let quoted = |word: &String| match word.as_str() {
         "***" => word.clone(),
@@ -164,13 +165,13 @@ mod tests {
 
     #[test]
     fn addresses_of_other_clients_are_understood() {
-        for (text, ours) in [
+        for (text, expected) in [
             ("redis://host", "resp://host:6379"),
             ("rediss://me:a%2Fb@host:1/0?ca=x", "resps://me:a/b@host:1?ca=x"),
             ("valkey://[::1],b:2/", "resp://[::1]:6379,b:2"),
             ("10.0.0.1:7000", "resp://10.0.0.1:7000"),
         ] {
-            assert_eq!(text.parse(), Ok(TargetName::Remote(ours.to_owned())));
+            assert_eq!(text.parse(), Ok(TargetName::Remote(expected.to_owned())));
         }
         for text in ["redis://host/1", "host", "redis://:a%3Fb@host"] {
             assert!(text.parse::<TargetName>().is_err(), "{text}");
@@ -187,23 +188,23 @@ mod tests {
             "redis-server --user me on '>s3cret'",
             "capacity resp://me:s3cret@host:1 --like=redis://:s3cret@other",
         ] {
-            let shown = join(&mask_argument_passwords(&shlex::split(line).unwrap()));
-            assert!(!shown.contains("s3cret") && shown.contains("***"), "{shown}");
+            let masked = shell_join(&mask_argument_passwords(&shlex::split(line).unwrap()));
+            assert!(!masked.contains("s3cret") && masked.contains("***"), "{masked}");
         }
         let line = "run --cmd 'gridkv --listen 127.0.0.1:{port}' --mix get=1 --password-file x";
-        assert_eq!(join(&mask_argument_passwords(&shlex::split(line).unwrap())), line);
+        assert_eq!(shell_join(&mask_argument_passwords(&shlex::split(line).unwrap())), line);
     }
 
     #[test]
     fn passwords_are_not_shown() {
-        for (text, shown) in [
+        for (text, masked) in [
             ("resp://a:1", "resp://a:1"),
             ("run resp://me:se@cret@a:1,b:2?x=1 -c 5", "run resp://me:***@a:1,b:2?x=1 -c 5"),
             ("resp://secret@a:1 resps://:b@c:1", "resp://:***@a:1 resps://:***@c:1"),
             ("resp://me:p'a ?ss@a:1", "resp://me:***@a:1"),
             ("in-core", "in-core"),
         ] {
-            assert_eq!(mask_url_passwords(text), shown);
+            assert_eq!(mask_url_passwords(text), masked);
         }
     }
 }

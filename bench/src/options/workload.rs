@@ -52,7 +52,7 @@ pub struct WorkloadOptions {
     pub mix: Option<String>,
     /// Define a custom operation for --mix, such as `push=LPUSH {key} {value}`. May be repeated.
     #[arg(long = "command", value_name = "NAME=COMMAND", value_parser = CustomCommand::parse)]
-    pub own_commands: Vec<CustomCommand>,
+    pub custom_commands: Vec<CustomCommand>,
     /// Distribution of requests over keys. Default: uniform.
     #[arg(long, value_enum)]
     pub distribution: Option<DistributionName>,
@@ -129,18 +129,18 @@ impl WorkloadOptions {
                 self.key_size, self.keys
             ));
         }
-        if self.own_commands.len() > CUSTOM_COMMANDS_MAX {
+        if self.custom_commands.len() > CUSTOM_COMMANDS_MAX {
             return Err(format!("--command can be given at most {CUSTOM_COMMANDS_MAX} times"));
         }
         let preset = self.workload.as_ref();
         let mix = match (&self.mix, self.reads, preset) {
             (Some(mix), ..) => self.parse_mix(mix)?,
-            (None, Some(reads), _) => Mix::of_reads(reads),
+            (None, Some(reads), _) => Mix::from_read_share(reads),
             (None, None, Some(preset)) => preset.mix.clone(),
-            (None, None, None) => Mix::of_reads(0.5),
+            (None, None, None) => Mix::from_read_share(0.5),
         };
-        for (command, index) in self.own_commands.iter().zip(0..) {
-            if !mix.has(Operation::Command(index)) {
+        for (command, index) in self.custom_commands.iter().zip(0..) {
+            if !mix.contains(Operation::Command(index)) {
                 return Err(format!("--command {} is not part of --mix", command.name));
             }
         }
@@ -152,9 +152,9 @@ impl WorkloadOptions {
             value_sizes: self.value_size.clone().unwrap_or(Sizes::Fixed(value_bytes)),
             is_distinct: self.distinct,
             mix,
-            commands: self.own_commands.clone(),
+            commands: self.custom_commands.clone(),
             distribution: match (self.distribution, preset) {
-                (Some(name), _) => self.named(name),
+                (Some(name), _) => self.build_distribution(name),
                 (None, Some(preset)) => preset.distribution,
                 (None, None) => Distribution::Uniform,
             },
@@ -165,10 +165,10 @@ impl WorkloadOptions {
             trace: None,
             origin: self.profile.clone(),
         };
-        if self.replay.is_empty() { Ok(workload) } else { self.replayed(workload) }
+        if self.replay.is_empty() { Ok(workload) } else { self.apply_trace(workload) }
     }
 
-    fn replayed(&self, mut workload: Workload) -> Result<Workload, String> {
+    fn apply_trace(&self, mut workload: Workload) -> Result<Workload, String> {
         let trace = self.trace.get_or_init(|| Trace::read(&self.replay).map(Arc::new)).clone()?;
         if let Some(mix) = trace.mix() {
             if self.mix.is_some() || self.reads.is_some() {
@@ -179,7 +179,7 @@ impl WorkloadOptions {
             workload.mix = mix;
             workload.commands = trace.commands();
         }
-        if workload.mix.has(Operation::Scan) || workload.mix.has(Operation::Insert) {
+        if workload.mix.contains(Operation::Scan) || workload.mix.contains(Operation::Insert) {
             return Err("--replay cannot scan or insert: its keys are not numbered".to_owned());
         }
         let (key_count, origin) = (trace.loaded_count(), Some(trace.describe()));
@@ -187,7 +187,7 @@ impl WorkloadOptions {
     }
 
     /// Returns the arguments that reproduce this workload.
-    pub(super) fn arguments(&self) -> Vec<String> {
+    pub(super) fn to_arguments(&self) -> Vec<String> {
         let is_synthetic = self.replay.is_empty();
         let distribution = self.distribution.and_then(|it| it.to_possible_value());
         let options = [
@@ -209,13 +209,13 @@ impl WorkloadOptions {
         let given =
             options.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?)));
         let commands =
-            self.own_commands.iter().map(|it| format!("--command={}={}", it.name, it.text));
+            self.custom_commands.iter().map(|it| format!("--command={}={}", it.name, it.text));
         let files = self.replay.iter().map(|it| format!("--replay={}", it.display()));
         let distinct = self.distinct.then(|| "--distinct".to_owned());
         given.chain(commands).chain(files).chain(distinct).collect()
     }
 
-    fn named(&self, name: DistributionName) -> Distribution {
+    fn build_distribution(&self, name: DistributionName) -> Distribution {
         let (theta, keys, requests) = (self.zipf_theta, self.hot_keys, self.hot_requests);
         match name {
             DistributionName::Uniform => Distribution::Uniform,
@@ -233,13 +233,13 @@ impl WorkloadOptions {
                 part.split_once('=').ok_or("--mix: expected NAME=SHARE,NAME=SHARE")?;
             let weight =
                 weight.parse().map_err(|_| format!("--mix: {weight:?} is not a number"))?;
-            let named = Operation::NAMED.iter().find(|it| it.1 == name).map(|it| it.0);
-            let own = || {
-                let index = self.own_commands.iter().position(|it| it.name == name)?;
+            let built_in = Operation::BUILT_IN.iter().find(|it| it.1 == name).map(|it| it.0);
+            let custom = || {
+                let index = self.custom_commands.iter().position(|it| it.name == name)?;
                 u8::try_from(index).ok().map(Operation::Command)
             };
-            let operation = named.or_else(own).ok_or_else(|| {
-                let known = Operation::NAMED.map(|it| it.1).join(", ");
+            let operation = built_in.or_else(custom).ok_or_else(|| {
+                let known = Operation::BUILT_IN.map(|it| it.1).join(", ");
                 format!(
                     "--mix: unknown operation {name:?}: expected {known}, or a name from --command"
                 )
@@ -251,7 +251,7 @@ impl WorkloadOptions {
 }
 
 fn parse_preset(text: &str) -> Result<Preset, String> {
-    Preset::named(text)
+    Preset::from_name(text)
         .ok_or_else(|| format!("unknown workload: expected one of {}", PRESET_NAMES.join(", ")))
 }
 

@@ -27,7 +27,7 @@ pub(super) fn write(path: &Path, targets: &[(&str, &[RunMetrics])]) -> io::Resul
     for (name, runs) in targets {
         for (run, number) in runs.iter().zip(1_u64..) {
             let counts = (run.seconds, run.requests, run.errors.failed_requests());
-            let metrics = Metric::ALL.map(|it| it.of(run));
+            let metrics = Metric::ALL.map(|it| it.value_in(run));
             // Nested tuples and arrays are flattened into columns.
             file.serialize((name, number, run.offered_rate, counts, metrics))?;
         }

@@ -25,19 +25,19 @@ const TICKS_PER_HALF_DISTANCE: f64 = 5.0;
 
 /// Formats the percentile distribution. Values are divided by `unit`; see [`MICROSECONDS`].
 #[must_use]
-pub fn text(nanoseconds: &Histogram<u64>, unit: f64) -> String {
+pub fn render(nanoseconds: &Histogram<u64>, unit: f64) -> String {
     let mut text = format!(
         "{:>12} {:>14} {:>10} {:>14}\n\n",
         "Value", "Percentile", "TotalCount", "1/(1-Percentile)"
     );
     if !nanoseconds.is_empty() {
-        lines(&mut text, nanoseconds, unit);
+        write_percentiles(&mut text, nanoseconds, unit);
     }
-    footer(&mut text, nanoseconds, unit);
+    write_footer(&mut text, nanoseconds, unit);
     text
 }
 
-fn lines(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
+fn write_percentiles(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
     let digits = usize::from(nanoseconds.sigfig());
     let mut line = |nanoseconds: u64, percent: f64, count: u64| {
         let (value, quantile) = (nanoseconds as f64 / unit, percent / 100.0);
@@ -56,7 +56,7 @@ fn lines(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
         count += step.count_at_value();
         while percent < 100.0 && percent <= 100.0 * count as f64 / total as f64 {
             line(step.value_iterated_to(), percent, count);
-            percent = next(percent);
+            percent = next_percentile(percent);
             if count == total {
                 break;
             }
@@ -66,12 +66,12 @@ fn lines(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
 }
 
 /// Returns the next percentile to print. The steps shrink towards 100.
-fn next(percent: f64) -> f64 {
+fn next_percentile(percent: f64) -> f64 {
     let halvings = (100.0 / (100.0 - percent)).log2().floor();
     percent + 100.0 / (TICKS_PER_HALF_DISTANCE * (halvings + 1.0).exp2())
 }
 
-fn footer(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
+fn write_footer(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
     let digits = usize::from(nanoseconds.sigfig());
     // The smallest power of two that is at least `2 * 10^digits`.
     let sub_buckets = (2 * 10_u64.pow(u32::from(nanoseconds.sigfig()))).next_power_of_two();
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn layout_matches_the_java_library() {
-        let text = text(&histogram(&[1_000, 2_000, 2_000, 4_000]), MICROSECONDS);
+        let text = render(&histogram(&[1_000, 2_000, 2_000, 4_000]), MICROSECONDS);
         let expected = "       Value     Percentile TotalCount 1/(1-Percentile)
 
        1.000 0.000000000000          1           1.00
@@ -140,7 +140,7 @@ mod tests {
     fn percentiles_match_the_raw_values() {
         let values = values();
         for unit in [MICROSECONDS, MILLISECONDS] {
-            let text = text(&histogram(&values), unit);
+            let text = render(&histogram(&values), unit);
             let lines: Vec<Vec<f64>> = text
                 .lines()
                 .skip(2)
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn empty_histogram_is_an_empty_table() {
-        let text = text(&histogram(&[]), MICROSECONDS);
+        let text = render(&histogram(&[]), MICROSECONDS);
         assert_eq!(text.lines().count(), 5);
         assert!(text.contains("#[Max     =        0.000, Total count    =            0]"));
     }

@@ -3,16 +3,16 @@
 use serde::Serialize;
 
 use super::html::Page;
-use super::{Report, RunMetrics, Setting, pages};
+use super::{Report, RunMetrics, Setup, pages};
 use crate::cluster::InjectedFault;
-use crate::cluster::effects::Effect;
+use crate::cluster::effects::FaultEffect;
 use crate::drivers::Preparation;
 use crate::rounds::knee::Bound;
 use crate::rounds::{Row, rate_ratio};
-use crate::server::Values;
+use crate::server::Bindings;
 use crate::statistics::{Estimate, Ratio};
 use crate::summary::{Metric, Summary};
-use crate::sweep::Knob;
+use crate::sweep::SweepParam;
 use crate::threshold::Basis;
 use crate::tune::{IdleMachine, Loss, Trial};
 
@@ -21,25 +21,25 @@ use crate::tune::{IdleMachine, Loss, Trial};
 pub struct RunReport {
     /// The experimental setup.
     #[serde(flatten)]
-    pub setting: Setting,
+    pub setup: Setup,
     /// The reason why the benchmark stopped early, if it did.
     #[serde(rename = "partial")]
-    pub partial: Option<String>,
+    pub abort_reason: Option<String>,
     /// The target and all its rounds.
     #[serde(flatten)]
     pub row: Row,
     /// The run with the median throughput, or the last run if that is partial.
     #[serde(rename = "figures")]
-    pub figures: RunMetrics,
+    pub metrics: RunMetrics,
 }
 
 impl RunReport {
     /// Builds the report. `row` must have at least one run.
-    pub(crate) fn new(setting: Setting, row: Row, partial: Option<String>) -> Self {
-        let last = row.runs.last().filter(|it| it.partial.is_some());
-        let figures =
+    pub(crate) fn new(setup: Setup, row: Row, abort_reason: Option<String>) -> Self {
+        let last = row.runs.last().filter(|it| it.abort_reason.is_some());
+        let metrics =
             last.or_else(|| median_run(&row.runs)).expect("the row has at least one run").clone();
-        Self { setting, partial, row, figures }
+        Self { setup, abort_reason, row, metrics }
     }
 }
 
@@ -56,7 +56,7 @@ pub(super) fn median_run(runs: &[RunMetrics]) -> Option<&RunMetrics> {
 pub struct CompareReport {
     /// The experimental setup.
     #[serde(flatten)]
-    pub setting: Setting,
+    pub setup: Setup,
     /// The runs and their summary.
     pub comparison: Comparison,
 }
@@ -67,7 +67,7 @@ pub struct Comparison {
     /// The reason why the comparison stopped early, if it did. The last pair may then be
     /// incomplete.
     #[serde(rename = "partial")]
-    pub partial: Option<String>,
+    pub abort_reason: Option<String>,
     /// The first target.
     pub a: Row,
     /// The second target.
@@ -77,8 +77,13 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    pub(crate) fn new(a: Row, b: Row, partial: Option<String>) -> Self {
-        Self { partial, ratios: Summary::ratios(&a.rounds, &b.rounds, Metric::ALL.len()), a, b }
+    pub(crate) fn new(a: Row, b: Row, abort_reason: Option<String>) -> Self {
+        Self {
+            abort_reason,
+            ratios: Summary::ratios(&a.rounds, &b.rounds, Metric::ALL.len()),
+            a,
+            b,
+        }
     }
 }
 
@@ -104,15 +109,15 @@ pub struct BaselineReport {
 pub struct SweepReport {
     /// The experimental setup.
     #[serde(flatten)]
-    pub setting: Setting,
+    pub setup: Setup,
     /// The parameters that were swept.
     #[serde(rename = "knobs")]
-    pub knobs: Vec<Knob>,
+    pub params: Vec<SweepParam>,
     /// The latency bound, if one was given.
     pub bound: Option<Bound>,
     /// The reason why the benchmark stopped early, if it did.
     #[serde(rename = "partial")]
-    pub partial: Option<String>,
+    pub abort_reason: Option<String>,
     /// One row per point of the sweep, or per target.
     pub rows: Vec<Row>,
     /// The indexes of the best rows, which do not differ significantly, ordered by CPU cost.
@@ -122,9 +127,8 @@ pub struct SweepReport {
 impl SweepReport {
     /// Returns the latency bound if the report is of saturation point searches.
     pub(super) fn knee_bound(&self) -> Option<Bound> {
-        let is_search =
-            self.setting.load.pace == "open" && self.setting.load.offered_rate.is_none();
-        self.bound.filter(|_| is_search && self.knobs.iter().all(|it| it.name != "rate"))
+        let is_search = self.setup.load.pace == "open" && self.setup.load.offered_rate.is_none();
+        self.bound.filter(|_| is_search && self.params.iter().all(|it| it.name != "rate"))
     }
     fn unmet_bound_message(&self) -> Option<String> {
         self.bound.map(|bound| format!("no rate could be sustained within a {bound}"))
@@ -141,17 +145,17 @@ pub struct TuneReport {
     /// The number of finalists.
     pub finalist_count: usize,
     /// The winner's options, or `None` if no finalist meets the latency bound at any rate.
-    pub chosen: Option<Values>,
+    pub chosen: Option<Bindings>,
     /// Each option that was tried.
     pub trials: Vec<Trial>,
     /// The acceptable data loss on power failure.
     pub loss: Loss,
     /// The required throughput in requests per second.
     #[serde(rename = "need")]
-    pub need: Option<f64>,
+    pub required_rate: Option<f64>,
     /// Measurements of the idle machine.
     #[serde(rename = "look")]
-    pub look: IdleMachine,
+    pub idle_machine: IdleMachine,
     /// The load generator's throughput against a no-op server.
     pub generator_rate: Option<f64>,
     /// The number of CPUs available to the server's cores.
@@ -161,7 +165,7 @@ pub struct TuneReport {
 impl TuneReport {
     /// Formats the chosen options and their supporting results as a fragment of `node.toml`.
     #[must_use]
-    pub fn toml(&self) -> Option<String> {
+    pub fn to_toml(&self) -> Option<String> {
         pages::tune::toml(self)
     }
 }
@@ -171,7 +175,7 @@ impl TuneReport {
 pub struct ClusterReport {
     /// The experimental setup.
     #[serde(flatten)]
-    pub setting: Setting,
+    pub setup: Setup,
     /// Number of nodes.
     pub nodes: u8,
     /// The replication factor.
@@ -186,27 +190,24 @@ pub struct ClusterReport {
     pub preparation: Preparation,
     /// The measurement.
     #[serde(rename = "figures")]
-    pub figures: RunMetrics,
+    pub metrics: RunMetrics,
     /// The injected faults.
     pub events: Vec<InjectedFault>,
     /// The effects of the faults on the load.
-    pub effects: Vec<Effect>,
+    pub effects: Vec<FaultEffect>,
 }
 
-fn runs_of<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Vec<(&'a str, &'a [RunMetrics])> {
+fn runs_by_name<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Vec<(&'a str, &'a [RunMetrics])> {
     rows.into_iter().map(|it| (it.name.as_str(), &it.runs[..])).collect()
 }
 
-fn too_many_errors<'a>(
-    setting: &Setting,
-    rows: impl IntoIterator<Item = &'a Row>,
-) -> Option<String> {
+fn too_many_errors<'a>(setup: &Setup, rows: impl IntoIterator<Item = &'a Row>) -> Option<String> {
     let mut runs = rows.into_iter().flat_map(|it| &it.runs);
-    runs.find_map(|it| it.too_many_errors(setting.load.errors_max))
+    runs.find_map(|it| it.too_many_errors(setup.load.errors_max))
 }
 
 fn estimates(ratios: &Summary<Ratio>) -> Summary<Estimate> {
-    Summary::new(|metric| Some(ratios.get(metric)?.estimate))
+    Summary::from_fn(|metric| Some(ratios.get(metric)?.estimate))
 }
 
 impl Report for RunReport {
@@ -215,11 +216,11 @@ impl Report for RunReport {
     }
 
     fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
-        runs_of([&self.row])
+        runs_by_name([&self.row])
     }
 
     fn failure(&self) -> Option<String> {
-        self.partial.clone().or_else(|| too_many_errors(&self.setting, [&self.row]))
+        self.abort_reason.clone().or_else(|| too_many_errors(&self.setup, [&self.row]))
     }
 
     fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
@@ -233,12 +234,12 @@ impl Report for CompareReport {
     }
 
     fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
-        runs_of([&self.comparison.a, &self.comparison.b])
+        runs_by_name([&self.comparison.a, &self.comparison.b])
     }
 
     fn failure(&self) -> Option<String> {
-        let Comparison { partial, a, b, .. } = &self.comparison;
-        partial.clone().or_else(|| too_many_errors(&self.setting, [a, b]))
+        let Comparison { abort_reason, a, b, .. } = &self.comparison;
+        abort_reason.clone().or_else(|| too_many_errors(&self.setup, [a, b]))
     }
 
     fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
@@ -248,7 +249,7 @@ impl Report for CompareReport {
 
 impl Report for BaselineReport {
     fn page(&self) -> Page {
-        pages::compare::of_files(self)
+        pages::compare::baseline_page(self)
     }
 
     fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
@@ -270,19 +271,22 @@ impl Report for SweepReport {
     }
 
     fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
-        runs_of(&self.rows)
+        runs_by_name(&self.rows)
     }
 
     fn failure(&self) -> Option<String> {
         // A sweep tolerates a rejected parameter value, but every named target must be measured.
-        let refused =
-            self.rows.iter().find_map(|it| it.refusal.clone()).filter(|_| self.knobs.is_empty());
+        let skipped = self
+            .rows
+            .iter()
+            .find_map(|it| it.skip_reason.clone())
+            .filter(|_| self.params.is_empty());
         let errors =
-            || too_many_errors(&self.setting, &self.rows).filter(|_| self.knee_bound().is_none());
-        let has_none = self.best.is_empty()
-            || (self.knobs.is_empty() && self.rows.iter().any(|it| !it.is_eligible(self.bound)));
-        let unmet_bound = self.unmet_bound_message().filter(|_| has_none);
-        self.partial.clone().or(refused).or_else(errors).or(unmet_bound)
+            || too_many_errors(&self.setup, &self.rows).filter(|_| self.knee_bound().is_none());
+        let misses_bound = self.best.is_empty()
+            || (self.params.is_empty() && self.rows.iter().any(|it| !it.is_eligible(self.bound)));
+        let unmet_bound = self.unmet_bound_message().filter(|_| misses_bound);
+        self.abort_reason.clone().or(skipped).or_else(errors).or(unmet_bound)
     }
 
     fn threshold_metrics(&self, basis: Basis) -> Summary<Estimate> {
@@ -294,7 +298,7 @@ impl Report for SweepReport {
             let rate = rate_ratio(&self.rows, 0, 1).filter(|_| are_exact).map(|it| it.estimate);
             return Summary { rate, ..Summary::default() };
         }
-        let index = if self.knobs.is_empty() { Some(&0) } else { self.best.first() };
+        let index = if self.params.is_empty() { Some(&0) } else { self.best.first() };
         index.map(|it| self.rows[*it].means_if_complete()).unwrap_or_default()
     }
 }
@@ -305,12 +309,12 @@ impl Report for TuneReport {
     }
 
     fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
-        runs_of(self.trials.iter().map(|it| &it.row).chain(&self.finals.rows))
+        runs_by_name(self.trials.iter().map(|it| &it.row).chain(&self.finals.rows))
     }
 
     fn failure(&self) -> Option<String> {
         let unmet_bound = self.finals.unmet_bound_message().filter(|_| self.chosen.is_none());
-        self.finals.partial.clone().or(unmet_bound)
+        self.finals.abort_reason.clone().or(unmet_bound)
     }
 
     fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
@@ -325,15 +329,15 @@ impl Report for ClusterReport {
     }
 
     fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
-        vec![(&self.target, std::slice::from_ref(&self.figures))]
+        vec![(&self.target, std::slice::from_ref(&self.metrics))]
     }
 
     fn failure(&self) -> Option<String> {
-        let errors = || self.figures.too_many_errors(self.setting.load.errors_max);
-        self.figures.partial.clone().or_else(errors)
+        let errors = || self.metrics.too_many_errors(self.setup.load.errors_max);
+        self.metrics.abort_reason.clone().or_else(errors)
     }
 
     fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
-        Summary::new(|metric| metric.of(&self.figures).map(Estimate::single))
+        Summary::from_fn(|metric| metric.value_in(&self.metrics).map(Estimate::single))
     }
 }

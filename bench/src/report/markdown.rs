@@ -3,16 +3,17 @@
 use super::html::{NoteKind, Page, Section, Table};
 
 pub(super) fn render(title: Option<&str>, page: &Page) -> String {
-    let mut parts: Vec<String> = title.iter().map(|it| format!("### {}", plain(it))).collect();
-    parts.push(plain(&page.answer.join(" ")));
+    let mut parts: Vec<String> = title.iter().map(|it| format!("### {}", escape(it))).collect();
+    parts.push(escape(&page.summary.join(" ")));
     let notes = page.notes.iter().filter(|it| it.kind != NoteKind::Information);
-    parts.extend(notes.map(|it| format!("**{}**: {}", it.kind.name(), plain(&it.text))));
+    parts.extend(notes.map(|it| format!("**{}**: {}", it.kind.name(), escape(&it.text))));
     for section in &page.sections {
         if let Section::Table(table) = section {
-            parts.extend([format!("{}:", plain(&table.caption)), render_table(table)]);
+            parts.extend([format!("{}:", escape(&table.caption)), render_table(table)]);
         }
     }
-    let facts = page.facts.iter().map(|(name, text)| format!("- {}: {}", plain(name), plain(text)));
+    let facts =
+        page.facts.iter().map(|(name, text)| format!("- {}: {}", escape(name), escape(text)));
     parts.push(facts.collect::<Vec<_>>().join("\n"));
     parts.push(format!("```sh\n{}\n```\n\n", page.command.replace("```", "'''")));
     parts.join("\n\n")
@@ -20,7 +21,7 @@ pub(super) fn render(title: Option<&str>, page: &Page) -> String {
 
 fn render_table(table: &Table) -> String {
     let line = |cells: &Vec<String>| {
-        format!("| {} |", cells.iter().map(|it| plain(it)).collect::<Vec<_>>().join(" | "))
+        format!("| {} |", cells.iter().map(|it| escape(it)).collect::<Vec<_>>().join(" | "))
     };
     let rule = format!("| --- |{}", " ---: |".repeat(table.header.len().saturating_sub(1)));
     let mut lines = vec![line(&table.header), rule];
@@ -28,16 +29,16 @@ fn render_table(table: &Table) -> String {
     lines.join("\n")
 }
 
-fn plain(text: &str) -> String {
-    let mut plain = String::with_capacity(text.len());
+fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
-            '|' | '<' | '>' | '`' | '[' | ']' | '_' => plain.extend(['\\', character]),
-            _ if character.is_control() => plain.push(' '),
-            _ => plain.push(character),
+            '|' | '<' | '>' | '`' | '[' | ']' | '_' => escaped.extend(['\\', character]),
+            _ if character.is_control() => escaped.push(' '),
+            _ => escaped.push(character),
         }
     }
-    plain
+    escaped
 }
 
 #[cfg(test)]
@@ -46,6 +47,6 @@ mod tests {
 
     #[test]
     fn untrusted_text_stays_in_its_cell() {
-        assert_eq!(plain("a|b\n<c> [d](e)"), "a\\|b \\<c\\> \\[d\\](e)");
+        assert_eq!(escape("a|b\n<c> [d](e)"), "a\\|b \\<c\\> \\[d\\](e)");
     }
 }

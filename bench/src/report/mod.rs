@@ -38,14 +38,14 @@ use crate::drivers::Measurement;
 use crate::options::{CallStyle, MeasureOptions, TargetName};
 use crate::pace::Arrivals;
 use crate::proc::Machine;
-use crate::record::{Errors, Latencies, LatencySummary};
+use crate::record::{ErrorCounts, Latencies, LatencySummary};
 use crate::timeline::TimelinePoint;
 use crate::workload::{Operation, Workload};
 
 pub use kinds::{
     BaselineReport, ClusterReport, CompareReport, Comparison, RunReport, SweepReport, TuneReport,
 };
-pub use notes::Code;
+pub use notes::NoteCode;
 pub use publish::{Report, print, print_failure, publish, write_json};
 
 /// The version of the JSON schema, which `bench/README.md` describes. It changes when a field is
@@ -54,7 +54,7 @@ pub const SCHEMA: &str = "gridkv-bench/3";
 
 /// The experimental setup of a run: command, date, machine, workload and load.
 #[derive(Clone, Debug, Serialize)]
-pub struct Setting {
+pub struct Setup {
     /// [`SCHEMA`].
     pub schema: &'static str,
     /// The command line.
@@ -69,20 +69,20 @@ pub struct Setting {
     pub load: LoadReport,
 }
 
-impl Setting {
-    /// Like [`Setting::observe`], with the workload built from `options`.
-    pub(crate) fn of(
+impl Setup {
+    /// Like [`Setup::new`], with the workload built from `options`.
+    pub(crate) fn from_options(
         command: String,
         options: &MeasureOptions,
         targets: &[TargetName],
     ) -> Result<Self, String> {
         let targets: Vec<&TargetName> = targets.iter().collect();
-        Ok(Self::observe(command, &options.workload.workload()?, options, &targets))
+        Ok(Self::new(command, &options.workload.workload()?, options, &targets))
     }
 
     /// Describes a run that starts now on this machine.
     #[must_use]
-    pub fn observe(
+    pub fn new(
         command: String,
         workload: &Workload,
         options: &MeasureOptions,
@@ -92,7 +92,7 @@ impl Setting {
             schema: SCHEMA,
             command,
             date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
-            machine: Machine::observe(),
+            machine: Machine::detect(),
             workload: WorkloadReport::new(workload),
             load: LoadReport::new(options, targets),
         }
@@ -141,8 +141,8 @@ pub struct OperationShare {
 
 impl WorkloadReport {
     fn new(workload: &Workload) -> Self {
-        let mix = workload.mix.parts().iter().map(|&(operation, share)| OperationShare {
-            operation: workload.name_of(operation).to_owned(),
+        let mix = workload.mix.shares().iter().map(|&(operation, share)| OperationShare {
+            operation: workload.operation_name(operation).to_owned(),
             command: match operation {
                 Operation::Command(index) if workload.trace.is_none() => {
                     Some(workload.commands[usize::from(index)].text.clone())
@@ -162,7 +162,7 @@ impl WorkloadReport {
             distinct: workload.is_distinct,
             mix: mix.collect(),
             distribution: workload.distribution.to_string(),
-            scan_rows: workload.mix.has(Operation::Scan).then_some(workload.scan_rows),
+            scan_rows: workload.mix.contains(Operation::Scan).then_some(workload.scan_rows),
             ttl_seconds: workload.time_to_live.map(seconds),
             seed: workload.seed,
         }
@@ -189,26 +189,26 @@ pub struct LoadReport {
 
 impl LoadReport {
     /// Clears a parameter that varies between the points of a sweep.
-    pub(crate) fn vary(&mut self, knob: &str) {
-        match knob {
+    pub(crate) fn mark_swept(&mut self, param: &str) {
+        match param {
             "connections" => self.connections = None,
             "pipeline" => self.pipeline = None,
             "threads" => self.threads = None,
             "batch" => self.batch = None,
-            "rate" => self.search(),
+            "rate" => self.mark_rate_swept(),
             _ => {}
         }
     }
 
     /// Marks the load as an open loop with a varying rate.
-    pub(crate) fn search(&mut self) {
+    pub(crate) fn mark_rate_swept(&mut self) {
         self.pace = "open";
         self.offered_rate = None;
     }
 
     fn new(options: &MeasureOptions, targets: &[&TargetName]) -> Self {
         let any = |matches: fn(&TargetName) -> bool| targets.iter().any(|&it| matches(it));
-        let is_called = any(|it| *it != TargetName::InCore);
+        let has_load_threads = any(|it| *it != TargetName::InCore);
         Self {
             pace: if options.rate.is_some() { "open" } else { "closed" },
             offered_rate: options.rate,
@@ -218,8 +218,8 @@ impl LoadReport {
             }),
             connections: any(|it| matches!(it, TargetName::Remote(_)))
                 .then(|| options.connections.max(options.threads)),
-            pipeline: is_called.then_some(options.pipeline),
-            threads: is_called.then_some(options.threads),
+            pipeline: has_load_threads.then_some(options.pipeline),
+            threads: has_load_threads.then_some(options.threads),
             calls: any(|it| *it == TargetName::Embedded).then_some(match options.engine.calls {
                 CallStyle::Blocking => "blocking",
                 CallStyle::Async => "async",
@@ -239,7 +239,7 @@ impl LoadReport {
 pub struct RunMetrics {
     /// The reason why the measurement stopped early, if it did.
     #[serde(rename = "partial")]
-    pub partial: Option<String>,
+    pub abort_reason: Option<String>,
     /// Duration of the measurement.
     pub seconds: f64,
     /// The offered load of an open loop, in requests per second.
@@ -250,12 +250,12 @@ pub struct RunMetrics {
     pub rate: Option<f64>,
     /// The latency at the bound's percentile, if a bound was given.
     #[serde(rename = "bounded_us")]
-    pub bounded_us: Option<f64>,
+    pub bound_latency_us: Option<f64>,
     /// Another target's external server that used CPU time during this measurement.
     #[serde(rename = "rival")]
-    pub rival: Option<Rival>,
+    pub noisy_neighbor: Option<NoisyNeighbor>,
     /// The error counts.
-    pub errors: Errors,
+    pub errors: ErrorCounts,
     /// Number of reads that found no key.
     pub missing_keys: u64,
     /// Latency of all requests. In an open loop this is the response time, from the intended start.
@@ -289,7 +289,7 @@ pub struct RunMetrics {
 
 /// A server that was busy while another target was measured.
 #[derive(Clone, Debug, Serialize)]
-pub struct Rival {
+pub struct NoisyNeighbor {
     /// The server's display name.
     pub name: String,
     /// Mean number of CPUs that the server used.
@@ -347,26 +347,26 @@ impl RunMetrics {
     /// Computes the results of `measurement`.
     #[must_use]
     pub fn new(measurement: &Measurement) -> Self {
-        let Measurement { recorder, window, partial, server, generator, .. } = measurement;
+        let Measurement { recorder, window, abort_reason, server, generator, .. } = measurement;
         let seconds = window.as_secs_f64();
         let replies = recorder.replies();
-        let answered = replies.completed + replies.refused;
-        let all = recorder.all();
+        let reply_count = replies.completed + replies.refused;
+        let all = recorder.merged_latencies();
         let per = |amount: f64, divisor: f64| (divisor > 0.0).then(|| amount / divisor);
         let core_seconds = seconds * measurement.engine_cpus.len() as f64;
         Self {
-            partial: partial.clone(),
+            abort_reason: abort_reason.clone(),
             seconds,
             requests: recorder.completed,
             rate: per(replies.completed as f64, seconds),
             offered_rate: None,
-            bounded_us: None,
-            rival: None,
+            bound_latency_us: None,
+            noisy_neighbor: None,
             errors: recorder.errors.clone(),
             missing_keys: recorder.missing,
             latency: all.summary(),
             latency_service: recorder.service.as_ref().and_then(|it| it.summary()),
-            operations: operations(measurement),
+            operations: operation_metrics(measurement),
             send_delay: recorder.send_delays.summary(),
             server: server.as_ref().map(|server| {
                 let micros = |time: Duration| time.as_secs_f64() * 1e6;
@@ -374,9 +374,9 @@ impl RunMetrics {
                     process_ids: server.process_ids.clone(),
                     includes_callers: server.includes_callers,
                     pinned_cpus: server.pinned_cpus.clone(),
-                    cpu_us_per_request: per(micros(server.cpu.total), answered as f64),
-                    user_us_per_request: per(micros(server.cpu.user), answered as f64),
-                    system_us_per_request: per(micros(server.cpu.system), answered as f64),
+                    cpu_us_per_request: per(micros(server.cpu.total), reply_count as f64),
+                    user_us_per_request: per(micros(server.cpu.user), reply_count as f64),
+                    system_us_per_request: per(micros(server.cpu.system), reply_count as f64),
                     cpus_busy: per(server.cpu.total.as_secs_f64(), seconds),
                     cpus_awaited: per(server.cpu_wait.as_secs_f64(), seconds),
                 }
@@ -408,28 +408,28 @@ impl RunMetrics {
     /// results unreliable.
     #[must_use]
     pub fn too_many_errors(&self, share: f64) -> Option<String> {
-        let found = self.error_share();
-        (found > share).then(|| {
+        let actual = self.error_share();
+        (actual > share).then(|| {
             let first = self.errors.first_error_reply.as_ref();
             let first = first.map(|it| format!("; first error: {it}")).unwrap_or_default();
-            let [found, limit] = [found, share].map(units::percent);
-            format!("{found} of the requests failed, --errors-max is {limit}{first}")
+            let [actual, limit] = [actual, share].map(units::percent);
+            format!("{actual} of the requests failed, --errors-max is {limit}{first}")
         })
     }
 }
 
-fn operations(measurement: &Measurement) -> Vec<OperationMetrics> {
-    let metrics = measurement.recorder.by_operation().filter_map(|(place, latencies)| {
-        let operation = measurement.operation_names[place].clone();
+fn operation_metrics(measurement: &Measurement) -> Vec<OperationMetrics> {
+    let metrics = measurement.recorder.by_operation().filter_map(|(index, latencies)| {
+        let operation = measurement.operation_names[index].clone();
         let latency = latencies.summary()?;
         Some(OperationMetrics { operation, latency, curve: latencies.curve() })
     });
     metrics.collect()
 }
 
-fn sum(runs: &[RunMetrics]) -> Latencies {
+fn merge_latencies(runs: &[RunMetrics]) -> Latencies {
     let mut sum = Latencies::new();
-    runs.iter().flat_map(|it| &it.latencies).for_each(|it| sum.add(it));
+    runs.iter().flat_map(|it| &it.latencies).for_each(|it| sum.merge(it));
     sum
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use super::html::{self, Note, Page};
-use super::{RunMetrics, csv, hgrm, markdown, sum, text};
+use super::{RunMetrics, csv, hgrm, markdown, merge_latencies, text};
 use crate::options::OutputOptions;
 use crate::statistics::Estimate;
 use crate::summary::Summary;
@@ -41,7 +41,7 @@ pub(super) struct JsonReport<'a, R> {
 
 impl<'a, R: Report> JsonReport<'a, R> {
     pub(super) fn new(report: &'a R, page: &'a Page) -> Self {
-        Self { answer: &page.answer, notes: &page.notes, report }
+        Self { answer: &page.summary, notes: &page.notes, report }
     }
 }
 
@@ -68,13 +68,14 @@ pub fn publish(output: &OutputOptions, report: &impl Report) -> io::Result<()> {
     }
     if let Some(path) = &output.hgrm {
         for (index, (_, target_runs)) in runs.iter().enumerate() {
-            let side = match runs.len() {
+            let suffix = match runs.len() {
                 1 => String::new(),
                 2 => ["a", "b"][index].to_owned(),
                 _ => (index + 1).to_string(),
             };
-            let contents = hgrm::text(sum(target_runs).histogram(), hgrm::MICROSECONDS);
-            write(&with_side(Path::new(path), &side), &contents)?;
+            let contents =
+                hgrm::render(merge_latencies(target_runs).histogram(), hgrm::MICROSECONDS);
+            write(&with_suffix(Path::new(path), &suffix), &contents)?;
         }
     }
     Ok(())
@@ -111,13 +112,13 @@ fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
 }
 
 /// Inserts `suffix` before the extension: with `a`, `x.hgrm` becomes `x.a.hgrm`.
-fn with_side(path: &Path, side: &str) -> PathBuf {
-    if side.is_empty() {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    if suffix.is_empty() {
         return path.to_owned();
     }
     match path.extension() {
-        Some(extension) => path.with_extension(format!("{side}.{}", extension.to_string_lossy())),
-        None => path.with_extension(side),
+        Some(extension) => path.with_extension(format!("{suffix}.{}", extension.to_string_lossy())),
+        None => path.with_extension(suffix),
     }
 }
 
@@ -127,9 +128,9 @@ mod tests {
 
     #[test]
     fn each_side_gets_a_separate_file() {
-        let path = |side| with_side(Path::new("d.x/out.hgrm"), side).display().to_string();
+        let path = |suffix| with_suffix(Path::new("d.x/out.hgrm"), suffix).display().to_string();
         assert_eq!(path(""), "d.x/out.hgrm");
         assert_eq!(path("a"), "d.x/out.a.hgrm");
-        assert_eq!(with_side(Path::new("out"), "b"), Path::new("out.b"));
+        assert_eq!(with_suffix(Path::new("out"), "b"), Path::new("out.b"));
     }
 }

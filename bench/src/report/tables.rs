@@ -1,7 +1,7 @@
 //! Tables shared by several pages.
 
 use super::html::Table;
-use super::units::{count, digits, or_absent, time};
+use super::units::{count, number, or_absent, time};
 use super::{RunMetrics, words};
 use crate::record::LatencySummary;
 use crate::rounds::Row;
@@ -21,8 +21,8 @@ pub(super) fn table(
     Table { caption: caption.to_owned(), header, rows }
 }
 
-pub(super) fn format_of(metric: Metric) -> fn(f64) -> String {
-    if metric == Metric::Rate { digits } else { time }
+pub(super) fn formatter(metric: Metric) -> fn(f64) -> String {
+    if metric == Metric::Rate { number } else { time }
 }
 
 /// Builds the table of a run's latency percentiles, overall and per operation.
@@ -45,10 +45,10 @@ pub(super) fn latencies(run: &RunMetrics) -> Table {
 /// Builds a table that lists every run in `rows`.
 pub(super) fn runs(rows: &[&Row]) -> Table {
     let cells = |name: String, run: &RunMetrics| {
-        let metrics = Metric::ALL.map(|it| or_absent(it.of(run), format_of(it)));
+        let metrics = Metric::ALL.map(|it| or_absent(it.value_in(run), formatter(it)));
         let busy =
             or_absent(run.generator.as_ref(), |it| format!("{:.0} %", it.busy_share * 100.0));
-        let offered = or_absent(run.offered_rate, digits);
+        let offered = or_absent(run.offered_rate, number);
         [name, offered].into_iter().chain(metrics).chain([busy, words::errors([run])]).collect()
     };
     let all = rows.iter().flat_map(|row| {

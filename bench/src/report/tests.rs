@@ -7,14 +7,16 @@ use serde_json::Value;
 use super::html::NoteKind;
 use super::*;
 use crate::cluster::{InjectedFault, effects};
-use crate::drivers::{GeneratorCost, Idle, LoadMemory, Loading, Preparation, ServerCost};
+use crate::drivers::{
+    GeneratorUsage, IdleConnections, LoadMemory, LoadPhase, Preparation, ServerUsage,
+};
 use crate::options::parse_measure;
 use crate::proc::CpuTime;
 use crate::record::{Recorder, RequestOutcome, Sample};
 use crate::rounds::Row;
-use crate::rounds::knee::{Bound, Outcome, Point, Reason};
+use crate::rounds::knee::{Bound, FailureReason, Point, SearchResult};
 use crate::summary::Summary;
-use crate::sweep::Knob;
+use crate::sweep::SweepParam;
 use crate::threshold::Basis;
 use crate::timeline::Timeline;
 
@@ -27,7 +29,7 @@ fn workload() -> Workload {
     options().workload.workload().unwrap()
 }
 
-fn setting() -> Setting {
+fn setup() -> Setup {
     let machine = Machine {
         cpu_model: "CPU".to_owned(),
         cpu_count: 2,
@@ -36,7 +38,7 @@ fn setting() -> Setting {
     };
     let target = TargetName::Remote("resp://host:1".to_owned());
     let command = "gridkv-bench run".to_owned();
-    Setting { machine, ..Setting::of(command, &options(), &[target]).unwrap() }
+    Setup { machine, ..Setup::from_options(command, &options(), &[target]).unwrap() }
 }
 
 pub(crate) fn measurement() -> Measurement {
@@ -45,11 +47,11 @@ pub(crate) fn measurement() -> Measurement {
     for micros in 1..=80 {
         let response = Duration::from_micros(micros);
         let sample = Sample { ended_at: timeline.origin(), response, service: None };
-        recorder.record_sample(Operation::Get, sample, RequestOutcome::Done);
+        recorder.record_sample(Operation::Get, sample, RequestOutcome::Success);
     }
     recorder.flush();
     for _ in 0..20 {
-        recorder.record(Operation::Set, Duration::from_micros(100), RequestOutcome::Refused);
+        recorder.record(Operation::Set, Duration::from_micros(100), RequestOutcome::Error);
     }
     recorder.errors.first_error_reply = Some("OOM".to_owned());
     let [user, system, total] = [150, 50, 200].map(Duration::from_micros);
@@ -60,15 +62,15 @@ pub(crate) fn measurement() -> Measurement {
         recorder,
         timeline: timeline.points(window),
         window,
-        partial: None,
-        server: Some(ServerCost {
+        abort_reason: None,
+        server: Some(ServerUsage {
             process_ids: vec![42],
             pinned_cpus: [0].into(),
             includes_callers: false,
             cpu,
             cpu_wait: Duration::ZERO,
         }),
-        generator: Some(GeneratorCost {
+        generator: Some(GeneratorUsage {
             threads: 1,
             cpus: [1].into(),
             busy_share: 0.25,
@@ -83,15 +85,15 @@ fn preparation() -> Preparation {
     Preparation {
         program: Some("Valkey 9.1.0".to_owned()),
         primaries: None,
-        loading: Some(Loading {
+        loading: Some(LoadPhase {
             keys: 1000,
             seconds: 0.5,
             rate: 2000.0,
-            errors: Errors::default(),
+            errors: ErrorCounts::default(),
             growth: None,
             memory: Some(LoadMemory::new(1_000_000, 1_180_000, &workload(), Some(true))),
         }),
-        idle_connections: Some(Idle {
+        idle_connections: Some(IdleConnections {
             connections: 10,
             resident_bytes_before: Some(1000),
             resident_bytes_after: Some(3000),
@@ -105,30 +107,30 @@ fn row(name: &str, rates: &[f64]) -> Row {
     let run = RunMetrics::new(&measurement());
     let runs: Vec<RunMetrics> =
         rates.iter().map(|it| RunMetrics { rate: Some(*it), ..run.clone() }).collect();
-    let rounds: Vec<Summary> = runs.iter().map(Summary::of).collect();
+    let rounds: Vec<Summary> = runs.iter().map(Summary::from_run).collect();
     let (name, target, means) =
         (name.to_owned(), "resp://host:1".to_owned(), Summary::means(&rounds));
     Row { name, target, preparation: preparation(), means, rounds, runs, ..Row::default() }
 }
 
 fn run_report() -> RunReport {
-    RunReport::new(setting(), row("Valkey", &[40.0]), None)
+    RunReport::new(setup(), row("Valkey", &[40.0]), None)
 }
 
-fn terminal(report: &impl Report) -> String {
+fn render_text(report: &impl Report) -> String {
     text::render(&report.page())
 }
 
 /// Collects the paths of all JSON fields. The elements of an array share one path.
-fn paths(value: &Value, prefix: &str, found: &mut BTreeSet<String>) {
+fn collect_paths(value: &Value, prefix: &str, found: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
-                paths(value, &format!("{prefix}.{name}"), found);
+                collect_paths(value, &format!("{prefix}.{name}"), found);
             }
         }
         Value::Array(items) if items.iter().any(Value::is_object) => {
-            items.iter().for_each(|item| paths(item, &format!("{prefix}[]"), found));
+            items.iter().for_each(|item| collect_paths(item, &format!("{prefix}[]"), found));
         }
         _ => {
             found.insert(prefix.to_owned());
@@ -139,10 +141,10 @@ fn paths(value: &Value, prefix: &str, found: &mut BTreeSet<String>) {
 /// CPU cost is per reply, including errors, whereas throughput counts only successes.
 #[test]
 fn throughput_excludes_errors_but_cost_includes_them() {
-    let figures = RunMetrics::new(&measurement());
-    assert_eq!(figures.rate, Some(40.0));
-    assert_eq!(figures.requests, 80);
-    let server = figures.server.unwrap();
+    let metrics = RunMetrics::new(&measurement());
+    assert_eq!(metrics.rate, Some(40.0));
+    assert_eq!(metrics.requests, 80);
+    let server = metrics.server.unwrap();
     assert_eq!(server.cpu_us_per_request, Some(2.0));
     assert_eq!(server.user_us_per_request, Some(1.5));
     assert_eq!(server.cpus_busy, Some(0.0001));
@@ -150,15 +152,15 @@ fn throughput_excludes_errors_but_cost_includes_them() {
 
 #[test]
 fn unmeasured_metrics_are_null() {
-    let nothing = Measurement {
+    let unmeasured = Measurement {
         recorder: Recorder::default(),
         window: Duration::ZERO,
         server: None,
         ..measurement()
     };
-    let figures = serde_json::to_value(RunMetrics::new(&nothing)).unwrap();
+    let metrics = serde_json::to_value(RunMetrics::new(&unmeasured)).unwrap();
     for field in ["rate", "latency", "latency_service", "send_delay", "server"] {
-        assert_eq!(figures[field], Value::Null, "{field}");
+        assert_eq!(metrics[field], Value::Null, "{field}");
     }
 }
 
@@ -176,7 +178,7 @@ fn overhead_is_growth_beyond_the_payload() {
 
 fn fields(report: &impl Serialize) -> Vec<String> {
     let mut found = BTreeSet::new();
-    paths(&serde_json::to_value(report).unwrap(), "", &mut found);
+    collect_paths(&serde_json::to_value(report).unwrap(), "", &mut found);
     found.into_iter().collect()
 }
 
@@ -200,7 +202,7 @@ fn assert_fields(report: &impl Report, file: &str) {
 
 #[test]
 fn every_note_code_is_documented() {
-    for code in <Code as clap::ValueEnum>::value_variants() {
+    for code in <NoteCode as clap::ValueEnum>::value_variants() {
         let name = serde_json::to_value(code).unwrap();
         let quoted = format!("`{}`", name.as_str().unwrap());
         assert!(include_str!("../../README.md").contains(&quoted), "{name}");
@@ -211,13 +213,13 @@ fn every_note_code_is_documented() {
 fn compare_report(rates: &[f64]) -> CompareReport {
     let comparison =
         Comparison::new(row("GridKV", rates), row("Valkey", &vec![1.0; rates.len()]), None);
-    CompareReport { setting: setting(), comparison }
+    CompareReport { setup: setup(), comparison }
 }
 
 #[test]
 fn comparison_starts_with_its_verdict() {
     let first_line =
-        |rates: &[f64]| terminal(&compare_report(rates)).lines().next().unwrap().to_owned();
+        |rates: &[f64]| render_text(&compare_report(rates)).lines().next().unwrap().to_owned();
     let higher = first_line(&[1.14, 1.16, 1.15, 1.15, 1.15]);
     assert_eq!(higher, "GridKV achieves 1.15 times the throughput of Valkey (1.14 to 1.16).");
     // At 3.4 standard errors, this would be significant without the correction for multiple
@@ -230,7 +232,7 @@ fn comparison_starts_with_its_verdict() {
 
 #[test]
 fn run_begins_with_rate_and_errors() {
-    let text = terminal(&run_report());
+    let text = render_text(&run_report());
     let expected = "Valkey served 40.0 requests per second, with ERRORS: 20 refused.\n\
                     Latency was 50.0 us at p50 and 100 us at p99.\n";
     assert!(text.starts_with(expected), "{text}");
@@ -248,10 +250,10 @@ fn run_begins_with_rate_and_errors() {
 #[test]
 fn response_and_service_times_are_both_shown() {
     let mut report = run_report();
-    assert!(!terminal(&report).contains("response"));
-    let latency = report.figures.latency.clone().unwrap();
-    report.figures.latency_service = Some(LatencySummary { p99_us: 7.0, ..latency });
-    let table = terminal(&report);
+    assert!(!render_text(&report).contains("response"));
+    let latency = report.metrics.latency.clone().unwrap();
+    report.metrics.latency_service = Some(LatencySummary { p99_us: 7.0, ..latency });
+    let table = render_text(&report);
     for (name, p99) in [("  response", " 100 us "), ("  service", " 7.00 us ")] {
         let line = table.lines().find(|it| it.starts_with(name)).unwrap();
         assert!(line.contains(p99), "{line}");
@@ -261,9 +263,9 @@ fn response_and_service_times_are_both_shown() {
 #[test]
 fn partial_result_is_marked_and_sanitized() {
     let mut report = run_report();
-    assert!(!terminal(&report).contains("PARTIAL"));
-    report.partial = Some("host\u{7} died".to_owned());
-    assert!(terminal(&report).contains("\nPARTIAL       host? died\n"));
+    assert!(!render_text(&report).contains("PARTIAL"));
+    report.abort_reason = Some("host\u{7} died".to_owned());
+    assert!(render_text(&report).contains("\nPARTIAL       host? died\n"));
 }
 
 fn capacity_report() -> SweepReport {
@@ -276,36 +278,43 @@ fn capacity_report() -> SweepReport {
         unsent: 0,
         is_generator_late: false,
     };
-    let search = Outcome {
+    let search = SearchResult {
         knee: Some(point(1000.0, 500.0)),
         failing: Some(point(1050.0, 9000.0)),
-        reason: Some(Reason::Latency),
+        reason: Some(FailureReason::Latency),
     };
     let row = Row { searches: vec![search; 3], ..row("Valkey", &[60_000.0, 61_000.0, 62_000.0]) };
-    let mut setting = setting();
-    setting.load.search();
+    let mut setup = setup();
+    setup.load.mark_rate_swept();
     let bound = Some(Bound::new(99.0, Duration::from_millis(2)));
-    SweepReport { setting, knobs: Vec::new(), bound, partial: None, rows: vec![row], best: vec![0] }
+    SweepReport {
+        setup,
+        params: Vec::new(),
+        bound,
+        abort_reason: None,
+        rows: vec![row],
+        best: vec![0],
+    }
 }
 
 #[test]
 fn capacity_begins_with_the_number() {
     let mut report = capacity_report();
     assert_eq!(
-        report.page().answer,
+        report.page().summary,
         ["Valkey sustains 61,000 requests per second (58,600 to 63,500) within a p99 of 2.00 ms."]
     );
     for search in &mut report.rows[0].searches {
         search.failing.as_mut().unwrap().is_generator_late = true;
     }
-    assert!(report.page().answer[0].starts_with("Valkey sustains at least 61,000"));
+    assert!(report.page().summary[0].starts_with("Valkey sustains at least 61,000"));
     report.rows[0].rounds.push(Summary::default());
-    assert!(report.page().answer[0].ends_with("and no rate passed in 1 of 4 rounds."));
+    assert!(report.page().summary[0].ends_with("and no rate passed in 1 of 4 rounds."));
     let metrics = report.threshold_metrics(Basis::Absolute);
     assert_eq!(metrics, Summary::default(), "a failed round invalidates the means");
     report.rows[0].means = Summary::default();
     report.best.clear();
-    assert!(report.page().answer[0].ends_with(
+    assert!(report.page().summary[0].ends_with(
         "no rate within a p99 of 2.00 ms: even at 1,050 requests per second the latency is 9.00 ms."
     ));
     assert!(report.failure().is_some());
@@ -313,26 +322,30 @@ fn capacity_begins_with_the_number() {
 
 #[test]
 fn knee_on_a_flat_curve_has_a_warning() {
-    for (latency_us, expected) in [(2_200.0, &[Code::FlatCurve][..]), (50_000.0, &[])] {
+    for (latency_us, expected) in [(2_200.0, &[NoteCode::FlatCurve][..]), (50_000.0, &[])] {
         let mut report = capacity_report();
         let run = &mut report.rows[0].runs[0];
-        (run.offered_rate, run.bounded_us) = (Some(200_000.0), Some(latency_us));
+        (run.offered_rate, run.bound_latency_us) = (Some(200_000.0), Some(latency_us));
         assert_eq!(warnings(&report), expected);
     }
 }
 
 #[test]
 fn legend_names_percentiles_with_a_fixed_knob() {
-    let knob = |text: &str| text.parse::<Knob>().unwrap();
+    let param = |text: &str| text.parse::<SweepParam>().unwrap();
     let point = |pipeline: &str| {
-        let knobs = [("pipeline", pipeline), ("connections", "10")]
+        let params = [("pipeline", pipeline), ("connections", "10")]
             .map(|it| (it.0.to_owned(), it.1.to_owned()));
-        Row { knobs: knobs.into(), ..row(pipeline, &[5.0]) }
+        Row { params: params.into(), ..row(pipeline, &[5.0]) }
     };
-    let knobs = vec![knob("pipeline=1,4"), knob("connections=10")];
-    let page =
-        SweepReport { knobs, bound: None, rows: vec![point("1"), point("4")], ..capacity_report() }
-            .page();
+    let params = vec![param("pipeline=1,4"), param("connections=10")];
+    let page = SweepReport {
+        params,
+        bound: None,
+        rows: vec![point("1"), point("4")],
+        ..capacity_report()
+    }
+    .page();
     let names = page.sections.iter().find_map(|section| match section {
         html::Section::Plot(plot) if plot.title == "Latency by pipeline" => {
             Some(plot.series.iter().map(|it| &*it.name))
@@ -344,46 +357,46 @@ fn legend_names_percentiles_with_a_fixed_knob() {
 
 #[test]
 fn cluster_json_schema_is_stable() {
-    let figures = RunMetrics::new(&measurement());
-    let events = vec![InjectedFault { at_seconds: 1.0, what: "kill node 2".to_owned() }];
+    let metrics = RunMetrics::new(&measurement());
+    let events = vec![InjectedFault { at_seconds: 1.0, action: "kill node 2".to_owned() }];
     let report = ClusterReport {
-        setting: setting(),
+        setup: setup(),
         nodes: 3,
         replicas: 3,
         consistency: Some("quorum".to_owned()),
         node_options: Vec::new(),
         target: "resp://host:1".to_owned(),
         preparation: preparation(),
-        effects: effects::of(&events, &figures.timeline),
-        figures,
+        effects: effects::analyze(&events, &metrics.timeline),
+        metrics,
         events,
     };
     assert_fields(&report, "cluster_fields.txt");
 }
 
 /// Returns the codes of the report's machine notes and warnings.
-fn warnings(report: &impl Report) -> Vec<Code> {
+fn warnings(report: &impl Report) -> Vec<NoteCode> {
     let mut notes = report.page().notes;
     notes.retain(|it| matches!(it.kind, NoteKind::Machine | NoteKind::Warning));
-    notes.retain(|it| !matches!(it.code, Code::DebugBuild | Code::MachineQuiet));
+    notes.retain(|it| !matches!(it.code, NoteCode::DebugBuild | NoteCode::MachineQuiet));
     notes.iter().map(|it| it.code).collect()
 }
 
 #[test]
 fn notes_are_ordered_by_severity() {
     let mut report = run_report();
-    report.partial = Some("host died".to_owned());
+    report.abort_reason = Some("host died".to_owned());
     report.row.runs[0].latency_stride = 64;
     let codes =
-        report.page().notes.into_iter().map(|it| it.code).filter(|it| *it != Code::DebugBuild);
+        report.page().notes.into_iter().map(|it| it.code).filter(|it| *it != NoteCode::DebugBuild);
     let expected = [
-        Code::Partial,
-        Code::TooManyErrors,
-        Code::MachineQuiet,
-        Code::Sampled,
-        Code::CoarseCpuTime,
-        Code::OneMachine,
-        Code::ClosedLoop,
+        NoteCode::Partial,
+        NoteCode::TooManyErrors,
+        NoteCode::MachineQuiet,
+        NoteCode::Sampled,
+        NoteCode::CoarseCpuTime,
+        NoteCode::OneMachine,
+        NoteCode::ClosedLoop,
     ];
     assert_eq!(codes.collect::<Vec<_>>(), expected);
 }
@@ -391,17 +404,19 @@ fn notes_are_ordered_by_severity() {
 #[test]
 fn each_distortion_has_one_note() {
     type Distort = fn(&mut RunMetrics);
-    let distorted: [(Code, Distort); 7] = [
-        (Code::GeneratorLimit, |it| it.generator.as_mut().unwrap().busy_share = 0.99),
-        (Code::MachineDisturbed, |it| {
+    let distorted: [(NoteCode, Distort); 7] = [
+        (NoteCode::GeneratorLimit, |it| it.generator.as_mut().unwrap().busy_share = 0.99),
+        (NoteCode::MachineNoisy, |it| {
             it.generator.as_mut().unwrap().starved_share = 0.2;
             it.server.as_mut().unwrap().cpus_awaited = Some(0.3);
         }),
-        (Code::SharedCpus, |it| it.generator.as_mut().unwrap().pinned_cpus = [0].into()),
-        (Code::SharedCpus, |it| it.generator.as_mut().unwrap().pinned_cpus.clear()),
-        (Code::RivalBusy, |it| it.rival = Some(Rival { name: "other".to_owned(), cpus_busy: 0.5 })),
-        (Code::Unsent, |it| it.errors.unsent = 3),
-        (Code::MissingKeys, |it| it.missing_keys = 20),
+        (NoteCode::SharedCpus, |it| it.generator.as_mut().unwrap().pinned_cpus = [0].into()),
+        (NoteCode::SharedCpus, |it| it.generator.as_mut().unwrap().pinned_cpus.clear()),
+        (NoteCode::NoisyNeighbor, |it| {
+            it.noisy_neighbor = Some(NoisyNeighbor { name: "other".to_owned(), cpus_busy: 0.5 })
+        }),
+        (NoteCode::Unsent, |it| it.errors.unsent = 3),
+        (NoteCode::MissingKeys, |it| it.missing_keys = 20),
     ];
     assert_eq!(warnings(&run_report()), []);
     for (code, distort) in distorted {
@@ -414,7 +429,7 @@ fn each_distortion_has_one_note() {
 /// An open loop polls, so being busy is normal. The warning also requires late sends.
 #[test]
 fn open_loop_warns_only_when_late() {
-    for (p90_us, expected) in [(50.0, &[][..]), (150.0, &[Code::GeneratorLimit])] {
+    for (p90_us, expected) in [(50.0, &[][..]), (150.0, &[NoteCode::GeneratorLimit])] {
         let mut report = run_report();
         let run = &mut report.row.runs[0];
         run.generator.as_mut().unwrap().busy_share = 1.0;
@@ -427,10 +442,10 @@ fn open_loop_warns_only_when_late() {
 fn missing_keys_are_reported_with_their_cause() {
     let mut report = run_report();
     report.row.runs[0].missing_keys = 20;
-    assert!(terminal(&report).contains("although all were loaded"));
+    assert!(render_text(&report).contains("although all were loaded"));
     report.row.preparation = Preparation::default();
-    assert!(terminal(&report).contains("Was --load omitted?"));
-    report.setting.workload.mix[0].operation = "del".to_owned();
+    assert!(render_text(&report).contains("Was --load omitted?"));
+    report.setup.workload.mix[0].operation = "del".to_owned();
     assert_eq!(warnings(&report), []);
 }
 
@@ -438,8 +453,8 @@ fn missing_keys_are_reported_with_their_cause() {
 #[test]
 fn report_fits_the_terminal() {
     let mut report = compare_report(&[1.0; 5]);
-    report.setting.workload.distribution = "a distribution with many words ".repeat(8);
-    for line in (terminal(&report) + &terminal(&capacity_report())).lines() {
+    report.setup.workload.distribution = "a distribution with many words ".repeat(8);
+    for line in (render_text(&report) + &render_text(&capacity_report())).lines() {
         assert!(line.len() <= 110, "{}: {line}", line.len());
     }
 }

@@ -2,11 +2,11 @@
 
 use super::html::{NoteKind, Page, Section, Table};
 
-const NAME_LEN: usize = 13;
-const LINE_LEN: usize = 108;
+const LABEL_WIDTH: usize = 13;
+const LINE_WIDTH: usize = 108;
 
 pub(super) fn render(page: &Page) -> String {
-    let mut lines: Vec<String> = page.answer.iter().flat_map(|it| wrap(it, LINE_LEN)).collect();
+    let mut lines: Vec<String> = page.summary.iter().flat_map(|it| wrap(it, LINE_WIDTH)).collect();
     lines.push(String::new());
     let (remarks, warnings): (Vec<_>, Vec<_>) =
         page.notes.iter().partition(|it| it.kind == NoteKind::Information);
@@ -16,38 +16,38 @@ pub(super) fn render(page: &Page) -> String {
         } else {
             note.kind.name().to_uppercase()
         };
-        lines.extend(named(&name, &note.text));
+        lines.extend(labeled(&name, &note.text));
     }
     for section in &page.sections {
         match section {
             Section::Table(table) => {
                 lines.extend([String::new(), format!("{}:", table.caption)]);
-                lines.extend(grid(table));
+                lines.extend(table_lines(table));
             }
-            Section::Text(text) => lines.extend(wrap(text, LINE_LEN)),
+            Section::Text(text) => lines.extend(wrap(text, LINE_WIDTH)),
             Section::Heading(_) | Section::Details(_) | Section::Plot(_) | Section::Forest(_) => {}
         }
     }
     lines.push(String::new());
-    lines.extend(page.facts.iter().flat_map(|(name, text)| named(name, text)));
-    lines.extend(remarks.iter().flat_map(|note| named("note", &note.text)));
-    lines.push(format!("{:NAME_LEN$} {}", "command", page.command));
+    lines.extend(page.facts.iter().flat_map(|(name, text)| labeled(name, text)));
+    lines.extend(remarks.iter().flat_map(|note| labeled("note", &note.text)));
+    lines.push(format!("{:LABEL_WIDTH$} {}", "command", page.command));
     lines.dedup_by(|a, b| a.is_empty() && b.is_empty());
     // Text from a server must not be able to inject terminal control sequences.
     lines.iter().map(|it| it.replace(char::is_control, "?") + "\n").collect()
 }
 
 /// Wraps `text` into a column to the right of its label.
-fn named(name: &str, text: &str) -> impl Iterator<Item = String> {
+fn labeled(name: &str, text: &str) -> impl Iterator<Item = String> {
     let names = std::iter::once(name).chain(std::iter::repeat(""));
     names
-        .zip(wrap(text, LINE_LEN - NAME_LEN - 1))
-        .map(|(name, line)| format!("{name:NAME_LEN$} {line}"))
+        .zip(wrap(text, LINE_WIDTH - LABEL_WIDTH - 1))
+        .map(|(name, line)| format!("{name:LABEL_WIDTH$} {line}"))
 }
 
 /// Formats a table with each column as wide as its longest cell. The first and the verdict columns
 /// are left-aligned.
-fn grid(table: &Table) -> impl Iterator<Item = String> {
+fn table_lines(table: &Table) -> impl Iterator<Item = String> {
     let rows = || std::iter::once(&table.header).chain(&table.rows);
     let width = move |column: usize| {
         rows().filter_map(|it| it.get(column)).map(|it| it.chars().count()).max().unwrap_or(0)

@@ -7,7 +7,7 @@ pub(crate) const ABSENT: &str = "-";
 
 /// Formats a value with three significant digits, since more would be noise: `0.123`, `12.3`,
 /// `479,000`.
-pub(crate) fn digits(value: f64) -> String {
+pub(crate) fn number(value: f64) -> String {
     // Round first, because rounding may carry into another digit.
     let rounded: f64 = format!("{value:.2e}").parse().unwrap_or(value);
     match rounded.abs() {
@@ -32,16 +32,16 @@ pub(crate) fn count(number: u64) -> String {
 /// Formats a duration given in microseconds.
 pub(crate) fn time(micros: f64) -> String {
     match micros {
-        ..999.5 => format!("{} us", digits(micros)),
-        ..999_500.0 => format!("{} ms", digits(micros / 1e3)),
-        _ => format!("{} s", digits(micros / 1e6)),
+        ..999.5 => format!("{} us", number(micros)),
+        ..999_500.0 => format!("{} ms", number(micros / 1e3)),
+        _ => format!("{} s", number(micros / 1e6)),
     }
 }
 
 pub(crate) fn bytes(count: u64) -> String {
     for (unit, unit_bytes) in [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)] {
         if count >= unit_bytes {
-            return format!("{} {unit}", digits(count as f64 / unit_bytes as f64));
+            return format!("{} {unit}", number(count as f64 / unit_bytes as f64));
         }
     }
     format!("{count} B")
@@ -49,7 +49,7 @@ pub(crate) fn bytes(count: u64) -> String {
 
 /// Formats a fraction from 0 to 1 as a percentage without trailing zeros: `50 %`, `0.25 %`.
 pub(crate) fn percent(share: f64) -> String {
-    format!("{} %", trim_zeros(&digits(share * 100.0)))
+    format!("{} %", trim_zeros(&number(share * 100.0)))
 }
 
 /// Strips trailing zeros from the fractional part of a number.
@@ -58,8 +58,8 @@ pub(crate) fn trim_zeros(text: &str) -> &str {
 }
 
 /// Formats a ratio: `0.75`, `1.15`, `12.3`.
-pub(crate) fn times(ratio: f64) -> String {
-    if (0.1..1.0).contains(&ratio) { format!("{ratio:.2}") } else { digits(ratio) }
+pub(crate) fn factor(ratio: f64) -> String {
+    if (0.1..1.0).contains(&ratio) { format!("{ratio:.2}") } else { number(ratio) }
 }
 
 /// Formats the confidence interval, if the estimate has one: `58,000 to 64,000`.
@@ -69,12 +69,12 @@ pub(crate) fn interval(estimate: Estimate, format: fn(f64) -> String) -> Option<
 
 /// Formats a mean with its confidence interval: `61,000 (58,000 to 64,000)`.
 pub(crate) fn estimate(estimate: Estimate, format: fn(f64) -> String) -> String {
-    format!("{}{}", format(estimate.mean), bracket(estimate, format))
+    format!("{}{}", format(estimate.mean), interval_suffix(estimate, format))
 }
 
 /// Formats the confidence interval in parentheses after a space. Returns an empty string if the
 /// estimate has none.
-pub(crate) fn bracket(estimate: Estimate, format: fn(f64) -> String) -> String {
+pub(crate) fn interval_suffix(estimate: Estimate, format: fn(f64) -> String) -> String {
     interval(estimate, format).map(|it| format!(" ({it})")).unwrap_or_default()
 }
 
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn values_have_three_digits_and_a_unit() {
-        let texts = [0.1234, 9.996, 12.34, 999.6, 479_744.0, -1234.0, -0.0].map(digits);
+        let texts = [0.1234, 9.996, 12.34, 999.6, 479_744.0, -1234.0, -0.0].map(number);
         assert_eq!(texts, ["0.123", "10.0", "12.3", "1,000", "480,000", "-1,230", "0"]);
         assert_eq!(
             [0.123, 999.6, 23_887.9, 2e6].map(time),

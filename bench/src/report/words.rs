@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::units::{bytes, count, digits, or_absent, percent, time};
-use super::{OperationShare, RunMetrics, Setting, WorkloadReport};
+use super::units::{bytes, count, number, or_absent, percent, time};
+use super::{OperationShare, RunMetrics, Setup, WorkloadReport};
 use crate::drivers::Preparation;
-use crate::record::Errors;
-use crate::server::Values;
-use crate::sweep::Knob;
+use crate::record::ErrorCounts;
+use crate::server::Bindings;
+use crate::sweep::SweepParam;
 
 /// The name and the value of a fact.
 pub(super) type Fact = (String, String);
@@ -17,47 +17,47 @@ pub(super) fn fact(name: &str, text: impl Into<String>) -> Fact {
 }
 
 /// Formats a count with a pluralized noun: `1 thread`, `2 threads`.
-pub(super) fn counted(number: usize, noun: &str) -> String {
+pub(super) fn pluralize(number: usize, noun: &str) -> String {
     format!("{} {noun}{}", count(number as u64), if number == 1 { "" } else { "s" })
 }
 
 /// Describes the workload, the load and the machine.
-pub(super) fn setting(setting: &Setting, knobs: &[Knob]) -> Vec<Fact> {
-    let Setting { machine, workload, load, date, .. } = setting;
+pub(super) fn setup(setup: &Setup, params: &[SweepParam]) -> Vec<Fact> {
+    let Setup { machine, workload, load, date, .. } = setup;
     let host = format!(
         "{}, {}, Linux {}, load average {} at {date}",
         machine.cpu_model,
-        counted(machine.cpu_count, "CPU"),
+        pluralize(machine.cpu_count, "CPU"),
         machine.kernel,
         machine.load_average
     );
     let parts = [
         Some(format!("{} loop", load.pace)),
-        load.offered_rate.map(|it| format!("{} req/s", digits(it))),
+        load.offered_rate.map(|it| format!("{} req/s", number(it))),
         load.arrivals.map(|it| format!("{it} arrivals")),
-        load.connections.map(|it| counted(it, "connection")),
+        load.connections.map(|it| pluralize(it, "connection")),
         load.pipeline.map(|it| format!("pipeline {it}")),
-        load.threads.map(|it| counted(it, "load thread")),
-        (load.agents > 0).then(|| format!("on each of {}", counted(load.agents, "agent"))),
+        load.threads.map(|it| pluralize(it, "load thread")),
+        (load.agents > 0).then(|| format!("on each of {}", pluralize(load.agents, "agent"))),
         load.calls.map(|it| format!("{it} calls")),
         load.batch.map(|it| format!("in-core batches of {it}")),
         load.duration_seconds.map(|it| format!("runs of {it} s")),
         Some(format!("warm-up {} s", load.warmup_seconds)),
     ];
     let load = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
-    let mut facts = vec![fact("workload", describe_workload(workload, knobs))];
+    let mut facts = vec![fact("workload", describe_workload(workload, params))];
     facts.extend(workload.origin.iter().map(|it| fact("derived from", it)));
     facts.extend([fact("load", load), fact("host", host)]);
     facts
 }
 
-fn describe_workload(workload: &WorkloadReport, knobs: &[Knob]) -> String {
+fn describe_workload(workload: &WorkloadReport, params: &[SweepParam]) -> String {
     let share = |OperationShare { operation, command, share }: &OperationShare| {
         let command = command.as_ref().map(|text| format!(" ({text})")).unwrap_or_default();
         format!("{} {operation}{command}", percent(*share))
     };
     let name = workload.name.map(|it| format!("{it}: ")).unwrap_or_default();
-    let is_fixed = |knob: &str| !workload.is_replayed && knobs.iter().all(|it| it.name != knob);
+    let is_fixed = |param: &str| !workload.is_replayed && params.iter().all(|it| it.name != param);
     let keys =
         if is_fixed("keys") { format!("{} keys", count(workload.keys)) } else { "keys".to_owned() };
     let distinct = if workload.distinct { "distinct " } else { "" };
@@ -88,8 +88,10 @@ pub(super) fn target(
         Some(if name == address { name.to_owned() } else { format!("{name} at {address}") }),
         primaries.map(|it| format!("a cluster of {it} primaries, with requests routed by slot")),
         loading.map(|it| format!("{} keys loaded in {}", count(it.keys), time(it.seconds * 1e6))),
-        server.map(|it| format!("process {}, {}", list(&it.process_ids), pinned(&it.pinned_cpus))),
-        generator.map(|it| format!("load {}", pinned(&it.pinned_cpus))),
+        server.map(|it| {
+            format!("process {}, {}", comma_list(&it.process_ids), affinity(&it.pinned_cpus))
+        }),
+        generator.map(|it| format!("load {}", affinity(&it.pinned_cpus))),
     ];
     fact("target", parts.into_iter().flatten().collect::<Vec<_>>().join("; "))
 }
@@ -100,7 +102,7 @@ pub(super) fn memory(preparation: &Preparation) -> Vec<Fact> {
     if let Some(memory) = preparation.loading.as_ref().and_then(|it| it.memory.as_ref()) {
         let overhead = memory.overhead_bytes_per_key.map_or_else(
             || "overhead unknown: the target was not empty".to_owned(),
-            |it| format!("{} B overhead per key", digits(it)),
+            |it| format!("{} B overhead per key", number(it)),
         );
         let [before, after, payload] =
             [memory.resident_bytes_before, memory.resident_bytes_after, memory.payload_bytes]
@@ -115,28 +117,32 @@ pub(super) fn memory(preparation: &Preparation) -> Vec<Fact> {
         facts.push(fact("growth", text));
     }
     if let Some(idle) = &preparation.idle_connections {
-        let each = idle.bytes_per_connection.map_or_else(
+        let per_connection = idle.bytes_per_connection.map_or_else(
             || "memory usage unknown".to_owned(),
-            |it| format!("{} B resident per connection", digits(it)),
+            |it| format!("{} B resident per connection", number(it)),
         );
-        facts.push(fact("idle", format!("{}, {each}", counted(idle.connections, "connection"))));
+        facts.push(fact(
+            "idle",
+            format!("{}, {per_connection}", pluralize(idle.connections, "connection")),
+        ));
     }
     facts
 }
 
 /// Describes the request count of a run and the CPU usage of the server and the generator.
-pub(super) fn costs(run: &RunMetrics) -> Vec<Fact> {
+pub(super) fn cpu_usage(run: &RunMetrics) -> Vec<Fact> {
     let mut facts =
         vec![fact("requests", format!("{} in {}", count(run.requests), time(run.seconds * 1e6)))];
     if let Some(rate) = run.rate_per_core {
-        let text = format!("{} req/s per core, on CPU {}", digits(rate), list(&run.engine_cpus));
+        let text =
+            format!("{} req/s per core, on CPU {}", number(rate), comma_list(&run.engine_cpus));
         facts.push(fact("engine", text));
     }
     if let Some(server) = &run.server {
         let [all, user, system] =
             [server.cpu_us_per_request, server.user_us_per_request, server.system_us_per_request]
                 .map(|it| or_absent(it, time));
-        let busy = or_absent(server.cpus_busy, digits);
+        let busy = or_absent(server.cpus_busy, number);
         let text = format!("{all} per request (user {user}, system {system}), {busy} CPUs busy");
         facts.push(fact(if server.includes_callers { "process CPU" } else { "server CPU" }, text));
     }
@@ -148,28 +154,32 @@ pub(super) fn costs(run: &RunMetrics) -> Vec<Fact> {
 
 /// Summarizes the errors of `runs` by kind, or returns `none`.
 pub(super) fn errors<'a>(runs: impl IntoIterator<Item = &'a RunMetrics>) -> String {
-    let mut sum = Errors::default();
-    runs.into_iter().for_each(|it| sum.add(&it.errors));
+    let mut sum = ErrorCounts::default();
+    runs.into_iter().for_each(|it| sum.merge(&it.errors));
     let kinds = [
         (sum.error_replies, "refused"),
         (sum.lost_connections, "lost connections"),
         (sum.unanswered, "unanswered"),
         (sum.unsent, "unsent"),
     ];
-    let found: Vec<String> =
+    let parts: Vec<String> =
         kinds.iter().filter(|it| it.0 > 0).map(|it| format!("{} {}", count(it.0), it.1)).collect();
-    if found.is_empty() { "none".to_owned() } else { found.join(", ") }
+    if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }
 
 /// Formats parameter values, such as `pipeline=8 threads=2`.
-pub(crate) fn knobs(values: &Values) -> String {
+pub(crate) fn params(values: &Bindings) -> String {
     values.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
-pub(super) fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+pub(super) fn comma_list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|it| it.to_string()).collect::<Vec<_>>().join(",")
 }
 
-fn pinned(cpus: &BTreeSet<usize>) -> String {
-    if cpus.is_empty() { "not pinned".to_owned() } else { format!("pinned to CPU {}", list(cpus)) }
+fn affinity(cpus: &BTreeSet<usize>) -> String {
+    if cpus.is_empty() {
+        "not pinned".to_owned()
+    } else {
+        format!("pinned to CPU {}", comma_list(cpus))
+    }
 }

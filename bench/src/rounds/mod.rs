@@ -10,12 +10,12 @@ mod tests;
 
 use serde::Serialize;
 
-use self::knee::{Bound, Knee, Outcome, Point};
-use crate::arena::Arena;
+use self::knee::{Bound, KneeSearch, Point, SearchResult};
+use crate::arena::Testbed;
 use crate::drivers::Preparation;
 use crate::interrupt;
 use crate::report::RunMetrics;
-use crate::server::Values;
+use crate::server::Bindings;
 use crate::statistics::{Estimate, Ratio, Verdict};
 use crate::summary::{Metric, Summary};
 use crate::workload::INVERSE_GOLDEN_RATIO;
@@ -33,7 +33,7 @@ const CURVE_SHARES: [f64; 5] = [0.1, 0.25, 0.5, 0.75, 1.5];
 
 /// A generator is saturated if it is running or runnable for more than this fraction of the time
 /// and still sends late.
-const AWAKE_SHARE_MAX: f64 = 0.95;
+const RUNNABLE_SHARE_MAX: f64 = 0.95;
 
 /// A source of measurements.
 pub trait Measure {
@@ -73,14 +73,14 @@ pub struct Row {
     pub name: String,
     /// The parameter values.
     #[serde(rename = "knobs")]
-    pub knobs: Values,
+    pub params: Bindings,
     /// The target's address.
     pub target: String,
     /// The results of the preparation phase.
     pub preparation: Preparation,
     /// The reason why the contender could not be measured at all, if any.
     #[serde(rename = "refusal")]
-    pub refusal: Option<String>,
+    pub skip_reason: Option<String>,
     /// The results of each round. For a search, these are the results at the saturation point, or
     /// empty if no rate passed.
     pub rounds: Vec<Summary>,
@@ -88,7 +88,7 @@ pub struct Row {
     /// to cover that of the lowest failing rates.
     pub means: Summary<Estimate>,
     /// The searches, one per round.
-    pub searches: Vec<Outcome>,
+    pub searches: Vec<SearchResult>,
     /// All measurements, in order.
     pub runs: Vec<RunMetrics>,
 }
@@ -100,12 +100,12 @@ impl Row {
         Self { contender, ..Self::default() }
     }
 
-    pub(crate) fn describe(&mut self, arena: &Arena) {
-        let state = arena.entry(self.contender).cloned().unwrap_or_default();
-        self.name = arena.name(self.contender);
+    pub(crate) fn copy_metadata(&mut self, testbed: &Testbed) {
+        let state = testbed.state(self.contender).cloned().unwrap_or_default();
+        self.name = testbed.name(self.contender);
         self.target = state.target;
         self.preparation = state.preparation;
-        self.knobs = arena.contender(self.contender).knobs.clone();
+        self.params = testbed.contender(self.contender).params.clone();
     }
 
     /// Returns true if most searches were limited by the generator rather than by the contender.
@@ -129,7 +129,7 @@ impl Row {
     pub fn is_eligible(&self, bound: Option<Bound>) -> bool {
         let has_failed =
             |it: &RunMetrics| it.errors.failed_requests() + it.errors.lost_connections > 0;
-        let latency = Estimate::of(self.runs.iter().filter_map(|it| it.bounded_us));
+        let latency = Estimate::new(self.runs.iter().filter_map(|it| it.bound_latency_us));
         let meets_bound =
             bound.is_none_or(|bound| latency.is_some_and(|it| it.mean <= bound.latency_us));
         let is_valid = meets_bound && !self.runs.iter().any(has_failed);
@@ -144,12 +144,12 @@ impl Row {
     ) -> Result<(), String> {
         let summary = match procedure.bound.zip(procedure.search) {
             Some((bound, search)) => self.search(measure, bound, search)?,
-            None => Summary::of(self.run(measure, None, procedure.bound)?),
+            None => Summary::from_run(self.run(measure, None, procedure.bound)?),
         };
         self.rounds.push(summary);
         self.means = Summary::means(&self.rounds);
         let has_knee = self.searches.iter().filter(|it| it.knee.is_some());
-        let failing = Estimate::of(has_knee.filter_map(|it| Some(it.failing.as_ref()?.offered)));
+        let failing = Estimate::new(has_knee.filter_map(|it| Some(it.failing.as_ref()?.offered)));
         if let Some((knee, high)) =
             self.means.rate.as_mut().zip(failing.and_then(|it| it.interval_high))
         {
@@ -166,15 +166,15 @@ impl Row {
         bound: Option<Bound>,
     ) -> Result<&RunMetrics, String> {
         let mut metrics = measure.measure(self.contender, rate)?;
-        metrics.bounded_us =
+        metrics.bound_latency_us =
             bound.and_then(|it| metrics.latencies.as_ref()?.percentile_us(it.percentile));
         // A search makes hundreds of runs, and each histogram takes about 250 KB.
         if rate.is_some() {
             metrics.latencies = None;
         }
-        let partial = metrics.partial.clone();
+        let abort_reason = metrics.abort_reason.clone();
         self.runs.push(metrics);
-        partial.map_or_else(|| Ok(self.runs.last().expect("a run was just pushed")), Err)
+        abort_reason.map_or_else(|| Ok(self.runs.last().expect("a run was just pushed")), Err)
     }
 
     fn search(
@@ -184,11 +184,11 @@ impl Row {
         search: Search,
     ) -> Result<Summary, String> {
         let (start, uncertainty) = match (self.means.rate, search.start) {
-            (Some(known), _) => {
+            (Some(previous), _) => {
                 // Vary the initial rate between rounds. Otherwise every round would find the same
                 // rate, and the confidence interval would be misleadingly narrow.
                 let shift = (self.rounds.len() as f64 * INVERSE_GOLDEN_RATIO).fract() - 0.5;
-                (known.mean * (1.0 + search.precision).powf(shift), search.precision)
+                (previous.mean * (1.0 + search.precision).powf(shift), search.precision)
             }
             (None, _) if self.rounds.len() >= FAILED_SEARCHES_MAX => return Ok(Summary::default()),
             (None, Some(start)) => (start, 1.0),
@@ -200,16 +200,17 @@ impl Row {
                 (throughput * START_SHARE, START_UNCERTAINTY)
             }
         };
-        let mut knee = Knee::new(bound, start, uncertainty, search.precision);
+        let mut knee = KneeSearch::new(bound, start, uncertainty, search.precision);
         let first = self.runs.len();
-        while let Some(rate) = knee.next() {
-            knee.on_point(point(rate, self.run(measure, Some(rate), Some(bound))?, bound));
+        while let Some(rate) = knee.next_rate() {
+            knee.on_point(search_point(rate, self.run(measure, Some(rate), Some(bound))?, bound));
         }
         let outcome = knee.into_outcome();
         let rate = outcome.knee.as_ref().map(|it| it.offered);
         let knee_run =
             self.runs[first..].iter().rfind(|it| rate.is_some() && it.offered_rate == rate);
-        let summary = knee_run.map(|it| Summary { rate, ..Summary::of(it) }).unwrap_or_default();
+        let summary =
+            knee_run.map(|it| Summary { rate, ..Summary::from_run(it) }).unwrap_or_default();
         self.searches.push(outcome);
         Ok(summary)
     }
@@ -231,18 +232,18 @@ pub fn run_round(
     for offset in 0..rows.len() {
         let index = (first + offset) % rows.len();
         let row = &mut *rows[index];
-        if row.refusal.is_some() {
+        if row.skip_reason.is_some() {
             continue;
         }
         match row.measure_round(measure, procedure) {
             Err(reason) if row.runs.is_empty() && !interrupt::is_set() => {
-                row.refusal = Some(reason)
+                row.skip_reason = Some(reason)
             }
-            ended => ended?,
+            result => result?,
         }
     }
-    match rows.first().and_then(|it| it.refusal.clone()) {
-        Some(reason) if rows.iter().all(|it| it.refusal.is_some()) => Err(reason),
+    match rows.first().and_then(|it| it.skip_reason.clone()) {
+        Some(reason) if rows.iter().all(|it| it.skip_reason.is_some()) => Err(reason),
         _ => Ok(()),
     }
 }
@@ -270,7 +271,7 @@ pub fn complete_curves(
 /// Returns the eligible row with the highest throughput and all that do not differ significantly
 /// from it, ordered by CPU time per request.
 #[must_use]
-pub fn best(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
+pub fn best_rows(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
     let mean =
         |index: usize, metric| rows[index].means.get(metric).map_or(f64::INFINITY, |it| it.mean);
     let mut eligible: Vec<usize> =
@@ -289,16 +290,17 @@ pub fn best(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
 /// for comparing every row with `other`.
 #[must_use]
 pub fn rate_ratio(rows: &[Row], index: usize, other: usize) -> Option<Ratio> {
-    let family = rows.iter().filter(|it| it.means.rate.is_some()).count().saturating_sub(1);
-    Summary::ratios(&rows[index].rounds, &rows[other].rounds, family).rate
+    let family_size = rows.iter().filter(|it| it.means.rate.is_some()).count().saturating_sub(1);
+    Summary::ratios(&rows[index].rounds, &rows[other].rounds, family_size).rate
 }
 
-fn point(offered: f64, metrics: &RunMetrics, bound: Bound) -> Point {
+fn search_point(offered: f64, metrics: &RunMetrics, bound: Bound) -> Point {
     let errors = &metrics.errors;
     // A load thread that is never idle and whose p90 send delay exceeds half the bound is either
     // too slow or starved of CPU.
     let generator = metrics.generator.as_ref();
-    let is_awake = generator.is_some_and(|it| it.busy_share + it.starved_share > AWAKE_SHARE_MAX);
+    let is_saturated =
+        generator.is_some_and(|it| it.busy_share + it.starved_share > RUNNABLE_SHARE_MAX);
     let is_late = metrics.send_delay.as_ref().is_some_and(|it| it.p90_us > bound.latency_us / 2.0);
     // Threads that call an in-process engine busy-wait for it, so they always look busy.
     let is_separate = metrics.server.as_ref().is_none_or(|it| !it.includes_callers);
@@ -306,9 +308,9 @@ fn point(offered: f64, metrics: &RunMetrics, bound: Bound) -> Point {
         offered,
         achieved: metrics.rate.unwrap_or(0.0),
         seconds: metrics.seconds.max(1e-9),
-        latency_us: metrics.bounded_us,
+        latency_us: metrics.bound_latency_us,
         failed: errors.error_replies + errors.unanswered.max(errors.lost_connections),
         unsent: errors.unsent,
-        is_generator_late: is_awake && is_late && is_separate,
+        is_generator_late: is_saturated && is_late && is_separate,
     }
 }

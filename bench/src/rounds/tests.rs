@@ -22,7 +22,7 @@ struct Server {
     cpu_us: f64,
 }
 
-const USUAL: Server = Server { capacity: 50_000.0, latency_us: 100, cpu_us: 5.0 };
+const TYPICAL: Server = Server { capacity: 50_000.0, latency_us: 100, cpu_us: 5.0 };
 
 /// Simulated servers on a machine whose speed varies by up to `noise` between runs.
 struct Model {
@@ -38,7 +38,7 @@ impl Model {
     fn new(servers: &[Server], noise: f64) -> Self {
         let metrics = |micros| {
             let mut recorder = Recorder::default();
-            recorder.record(Operation::Get, Duration::from_micros(micros), RequestOutcome::Done);
+            recorder.record(Operation::Get, Duration::from_micros(micros), RequestOutcome::Success);
             let window = Duration::from_secs(1);
             RunMetrics::new(&Measurement { recorder, window, ..measurement() })
         };
@@ -47,7 +47,7 @@ impl Model {
         Self { servers: servers.to_vec(), noise, rng, order: Vec::new(), metrics }
     }
 
-    fn rows(&mut self, round_count: usize, procedure: Procedure) -> Vec<Row> {
+    fn run_rounds(&mut self, round_count: usize, procedure: Procedure) -> Vec<Row> {
         let mut rows: Vec<Row> = (0..self.servers.len()).map(Row::new).collect();
         for round in 0..round_count {
             run_round(self, &mut rows.iter_mut().collect::<Vec<_>>(), round, procedure).unwrap();
@@ -72,52 +72,56 @@ impl Measure for Model {
 
 #[test]
 fn order_changes_and_refusal_marks_one_row() {
-    let mut model = Model::new(&[USUAL, Server { capacity: 0.0, ..USUAL }, USUAL], 0.0);
-    let rows = model.rows(3, Procedure::default());
+    let mut model = Model::new(&[TYPICAL, Server { capacity: 0.0, ..TYPICAL }, TYPICAL], 0.0);
+    let rows = model.run_rounds(3, Procedure::default());
     assert_eq!(model.order, [0, 1, 2, 2, 0, 2, 0]);
-    assert_eq!(rows[1].refusal.as_deref(), Some("refused"));
-    assert_eq!(best(&rows, None), [0, 2]);
+    assert_eq!(rows[1].skip_reason.as_deref(), Some("refused"));
+    assert_eq!(best_rows(&rows, None), [0, 2]);
 }
 
 #[test]
 fn equal_servers_rarely_have_a_winner() {
-    let mut model = Model::new(&[USUAL; 4], 0.6);
-    let winner_count =
-        (0..100).filter(|_| best(&model.rows(5, Procedure::default()), None).len() == 1).count();
+    let mut model = Model::new(&[TYPICAL; 4], 0.6);
+    let winner_count = (0..100)
+        .filter(|_| best_rows(&model.run_rounds(5, Procedure::default()), None).len() == 1)
+        .count();
     assert!(winner_count <= 1, "{winner_count}");
 }
 
 #[test]
 fn best_meets_the_bound_and_is_cheapest() {
-    let late = Server { capacity: 500_000.0, latency_us: 19_000, ..USUAL };
+    let high_latency = Server { capacity: 500_000.0, latency_us: 19_000, ..TYPICAL };
     let servers = [
-        USUAL,
-        late,
-        Server { cpu_us: 4.0, ..USUAL },
-        Server { capacity: 20_000.0, cpu_us: 1.0, ..USUAL },
+        TYPICAL,
+        high_latency,
+        Server { cpu_us: 4.0, ..TYPICAL },
+        Server { capacity: 20_000.0, cpu_us: 1.0, ..TYPICAL },
     ];
     let mut rows =
-        Model::new(&servers, 0.1).rows(5, Procedure { bound: Some(BOUND), search: None });
-    assert_eq!((best(&rows, None), best(&rows, Some(BOUND))), (vec![1], vec![2, 0]));
+        Model::new(&servers, 0.1).run_rounds(5, Procedure { bound: Some(BOUND), search: None });
+    assert_eq!((best_rows(&rows, None), best_rows(&rows, Some(BOUND))), (vec![1], vec![2, 0]));
     rows[2].runs[3].errors.error_replies = 1;
-    assert_eq!(best(&rows, Some(BOUND)), [0]);
+    assert_eq!(best_rows(&rows, Some(BOUND)), [0]);
 }
 
 #[test]
 fn knee_interval_contains_the_true_capacity() {
-    let mut model = Model::new(&[USUAL, Server { latency_us: 3_000, ..USUAL }], 0.0);
-    let rows = model.rows(5, SEARCH);
+    let mut model = Model::new(&[TYPICAL, Server { latency_us: 3_000, ..TYPICAL }], 0.0);
+    let rows = model.run_rounds(5, SEARCH);
     let (low, high) = rows[0].means.rate.unwrap().interval().unwrap();
-    assert!(low < USUAL.capacity && USUAL.capacity < high && high / low < 1.15, "{low} to {high}");
+    assert!(
+        low < TYPICAL.capacity && TYPICAL.capacity < high && high / low < 1.15,
+        "{low} to {high}"
+    );
     assert!(rows[0].runs.len() < 30, "later searches begin near the knee: {}", rows[0].runs.len());
     assert_eq!((rows[1].means.rate, rows[1].searches.len()), (None, FAILED_SEARCHES_MAX));
 }
 
 #[test]
 fn knee_repeats_on_a_noisy_machine() {
-    let mut model = Model::new(&[USUAL], 0.2);
+    let mut model = Model::new(&[TYPICAL], 0.2);
     for _ in 0..20 {
-        let knee = model.rows(5, SEARCH)[0].means.rate.unwrap().mean;
+        let knee = model.run_rounds(5, SEARCH)[0].means.rate.unwrap().mean;
         assert!((42_000.0..48_500.0).contains(&knee), "{knee}");
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use toml::Value;
 
-use crate::server::Values;
+use crate::server::Bindings;
 
 /// Maximum depth of variables that refer to other variables. It bounds a cycle.
 const NESTING_MAX: usize = 16;
@@ -69,7 +69,7 @@ pub(super) enum Action {
 impl Scenario {
     /// Replaces the variable and all matrix lists called `name`. A value that is the `name` of a
     /// table in such a list selects that table.
-    pub(super) fn set(&mut self, name: &str, text: &str) -> Result<(), String> {
+    pub(super) fn apply_override(&mut self, name: &str, text: &str) -> Result<(), String> {
         let variable = self.variables.get_mut(name).map(|it| *it = text.into());
         let mut is_known = variable.is_some();
         let matrices = self.sections.iter_mut().flat_map(|section| {
@@ -77,8 +77,9 @@ impl Scenario {
         });
         for list in matrices.filter_map(|it| it.get_mut(name)) {
             let select = |word: &str| {
-                let table =
-                    list.iter().find(|item| item.get("name").is_some_and(|it| plain(it) == word));
+                let table = list
+                    .iter()
+                    .find(|item| item.get("name").is_some_and(|it| unquoted(it) == word));
                 table.cloned().unwrap_or_else(|| word.into())
             };
             *list = text.split(',').map(select).collect();
@@ -89,22 +90,22 @@ impl Scenario {
 }
 
 /// Defines the variable `name`. A table defines `name.KEY` for each of its keys.
-pub(super) fn define(values: &mut Values, name: &str, value: &Value) {
+pub(super) fn define(values: &mut Bindings, name: &str, value: &Value) {
     match value {
         Value::Table(table) => {
             table.iter().for_each(|(key, item)| define(values, &format!("{name}.{key}"), item));
         }
-        _ => drop(values.insert(name.to_owned(), plain(value))),
+        _ => drop(values.insert(name.to_owned(), unquoted(value))),
     }
 }
 
-fn plain(value: &Value) -> String {
+fn unquoted(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 /// Returns the variables of each combination. The alphabetically last name varies fastest.
-pub(super) fn combinations(matrix: &Matrix) -> Result<Vec<Values>, String> {
-    let mut combinations = vec![Values::new()];
+pub(super) fn combinations(matrix: &Matrix) -> Result<Vec<Bindings>, String> {
+    let mut combinations = vec![Bindings::new()];
     for (name, list) in matrix {
         if list.is_empty() {
             return Err(format!("matrix.{name} has no values"));
@@ -122,7 +123,7 @@ pub(super) fn combinations(matrix: &Matrix) -> Result<Vec<Values>, String> {
 }
 
 /// Replaces each `${name}` in `text` with its value, which may itself contain variables.
-pub(super) fn expand(text: &str, values: &Values) -> Result<String, String> {
+pub(super) fn expand(text: &str, values: &Bindings) -> Result<String, String> {
     let mut text = text.to_owned();
     for _ in 0..NESTING_MAX {
         let Some((head, tail)) = text.split_once("${") else { return Ok(text) };

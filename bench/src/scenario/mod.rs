@@ -5,7 +5,7 @@
 //!
 //! - Nothing starts until all selected steps have been expanded and their `gridkv-bench` arguments
 //!   parsed, so that a typo does not fail a run after half an hour.
-//! - Every child is a [`Process`] or belongs to a [`Nodes`], and is therefore stopped when
+//! - Every child is a [`Process`] or belongs to a [`LocalCluster`], and is therefore stopped when
 //!   its section ends for any reason.
 
 mod file;
@@ -18,10 +18,10 @@ use clap::Parser;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use tempfile::TempDir;
 
-use crate::cluster::nodes::Nodes;
+use crate::cluster::nodes::LocalCluster;
 use crate::options::{Cli, Command, ScenarioOptions, mask_url_passwords, usage_error_line};
-use crate::server::{CommandTemplate, Process, Values};
-use crate::{interrupt, report, text};
+use crate::server::{Bindings, CommandTemplate, Process};
+use crate::{error_text, interrupt, report};
 use file::{Action, Scenario, Section, Step, combinations, define, expand};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -43,7 +43,7 @@ pub(crate) fn run(options: &ScenarioOptions) -> Result<(), String> {
     }
     // Children inherit the limit, and some need thousands of connections.
     let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).map_err(text)?;
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).map_err(error_text)?;
     let mut failure_count = 0;
     for (section, values) in &runs {
         let mut runner = Runner::new(options, Mode::Run, values)?;
@@ -59,12 +59,12 @@ pub(crate) fn run(options: &ScenarioOptions) -> Result<(), String> {
 }
 
 fn load(options: &ScenarioOptions) -> Result<Scenario, String> {
-    let source = fs::read_to_string(&options.file).map_err(text)?;
+    let source = fs::read_to_string(&options.file).map_err(error_text)?;
     let mut scenario: Scenario = toml::from_str(&source).map_err(|error| {
         let before = &source[..error.span().map_or(0, |it| it.start)];
         format!("line {}: {}", before.split('\n').count(), error.message())
     })?;
-    options.overrides.iter().try_for_each(|(name, value)| scenario.set(name, value))?;
+    options.overrides.iter().try_for_each(|(name, value)| scenario.apply_override(name, value))?;
     Ok(scenario)
 }
 
@@ -72,15 +72,15 @@ fn load(options: &ScenarioOptions) -> Result<Scenario, String> {
 fn plan<'a>(
     scenario: &'a Scenario,
     options: &ScenarioOptions,
-) -> Result<Vec<(&'a Section, Values)>, String> {
+) -> Result<Vec<(&'a Section, Bindings)>, String> {
     let names: Vec<&str> = scenario.sections.iter().map(|it| it.name.as_str()).collect();
     if let Some(name) = options.sections.iter().find(|it| !names.contains(&it.as_str())) {
         return Err(format!("unknown section `{name}`: expected one of {}", names.join(", ")));
     }
-    let own = std::env::current_exe().map_err(text)?;
-    let mut values = Values::from([
-        ("bench".to_owned(), own.display().to_string()),
-        ("bin".to_owned(), own.parent().unwrap_or(&own).display().to_string()),
+    let current_exe = std::env::current_exe().map_err(error_text)?;
+    let mut values = Bindings::from([
+        ("bench".to_owned(), current_exe.display().to_string()),
+        ("bin".to_owned(), current_exe.parent().unwrap_or(&current_exe).display().to_string()),
     ]);
     scenario.variables.iter().for_each(|(name, value)| define(&mut values, name, value));
     let mut runs = Vec::new();
@@ -104,16 +104,16 @@ enum Mode {
 struct Runner<'a> {
     options: &'a ScenarioOptions,
     mode: Mode,
-    values: Values,
+    values: Bindings,
     failure_count: usize,
     /// Background processes by name. They are `None` in [`Mode::Check`].
     processes: BTreeMap<String, Option<Process>>,
-    clusters: Vec<Nodes>,
+    clusters: Vec<LocalCluster>,
     directory: TempDir,
 }
 
 impl<'a> Runner<'a> {
-    fn new(options: &'a ScenarioOptions, mode: Mode, values: &Values) -> Result<Self, String> {
+    fn new(options: &'a ScenarioOptions, mode: Mode, values: &Bindings) -> Result<Self, String> {
         let parent = options.dir.clone().unwrap_or_else(std::env::temp_dir);
         let directory = TempDir::with_prefix_in("gridkv-bench-", &parent).map_err(|error| {
             format!("cannot create a directory in {}: {error}", parent.display())
@@ -136,7 +136,7 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    fn run_step(&mut self, step: &Step, values: &Values) -> Result<(), String> {
+    fn run_step(&mut self, step: &Step, values: &Bindings) -> Result<(), String> {
         let [(&action, line)] = step.action.iter().collect::<Vec<_>>()[..] else {
             return Err("expected exactly one of bench, shell, until, start, cluster, wait, kill"
                 .to_owned());
@@ -146,7 +146,8 @@ impl<'a> Runner<'a> {
         let title = optional(&step.title).transpose()?;
         let name = optional(&step.name).transpose()?;
         if self.options.dry_run {
-            report::print(&format!("{action:?}: {}\n", mask_url_passwords(&line))).map_err(text)?;
+            report::print(&format!("{action:?}: {}\n", mask_url_passwords(&line)))
+                .map_err(error_text)?;
         }
         self.print(title.as_deref(), &format!("== {}\n", title.as_deref().unwrap_or_default()))?;
         let name = || name.ok_or("this step needs a `name`");
@@ -155,12 +156,12 @@ impl<'a> Runner<'a> {
             Action::Bench => self.spawn(&self.bench_arguments(&line, title.as_deref())?)?,
             Action::Shell => self.spawn(&shell())?,
             Action::Wait => self.take_process(&line)?,
-            Action::Until => return self.until(&shell(), title.as_deref()),
+            Action::Until => return self.retry_until_success(&shell(), title.as_deref()),
             Action::Start => return self.start(&name()?, &line),
             Action::Cluster => return self.start_cluster(&name()?, &line),
             Action::Kill => {
                 if let Some(mut process) = self.take_process(&line)? {
-                    process.send(Signal::KILL);
+                    process.signal(Signal::KILL);
                 }
                 return Ok(());
             }
@@ -207,7 +208,7 @@ impl<'a> Runner<'a> {
         options.server.dir.get_or_insert_with(|| self.directory.path().to_owned());
         let mut hosts = vec!["127.0.0.1".to_owned(); options.nodes.into()];
         if self.mode == Mode::Run {
-            let nodes = Nodes::start(&options).map_err(text)?;
+            let nodes = LocalCluster::start(&options).map_err(error_text)?;
             hosts = nodes.admin_addresses().iter().map(|it| it.ip().to_string()).collect();
             self.clusters.push(nodes);
         }
@@ -215,8 +216,8 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    fn until(&mut self, argv: &[String], title: Option<&str>) -> Result<(), String> {
-        let began_at = Instant::now();
+    fn retry_until_success(&mut self, argv: &[String], title: Option<&str>) -> Result<(), String> {
+        let started_at = Instant::now();
         while let Some(Err(reason)) = self.spawn(argv)?.map(|mut it| wait(&mut it)) {
             // A server that has crashed will never meet the condition.
             for process in self.processes.values_mut().flatten() {
@@ -224,11 +225,11 @@ impl<'a> Runner<'a> {
                     wait(process)?;
                 }
             }
-            if interrupt::is_set() || began_at.elapsed() > UNTIL_TIMEOUT {
-                return Err(format!("gave up after {:.0?}: {reason}", began_at.elapsed()));
+            if interrupt::is_set() || started_at.elapsed() > UNTIL_TIMEOUT {
+                return Err(format!("gave up after {:.0?}: {reason}", started_at.elapsed()));
             }
         }
-        self.print(title, &format!("{:.2?}\n\n", began_at.elapsed()))
+        self.print(title, &format!("{:.2?}\n\n", started_at.elapsed()))
     }
 
     fn take_process(&mut self, name: &str) -> Result<Option<Process>, String> {
@@ -242,20 +243,22 @@ impl<'a> Runner<'a> {
             return Ok(None);
         }
         let directory = self.directory.path();
-        let output = tempfile::NamedTempFile::new_in(directory).map_err(text)?;
-        let output = output.into_temp_path().keep().map_err(text)?;
+        let output = tempfile::NamedTempFile::new_in(directory).map_err(error_text)?;
+        let output = output.into_temp_path().keep().map_err(error_text)?;
         let prefix = ["env".to_owned(), format!("TMPDIR={}", directory.display())];
-        Process::start(&[&prefix, argv].concat(), output, &BTreeSet::new()).map(Some).map_err(text)
+        Process::spawn(&[&prefix, argv].concat(), output, &BTreeSet::new())
+            .map(Some)
+            .map_err(error_text)
     }
 
     /// Prints `output` if its step has a title.
     fn print(&self, title: Option<&str>, output: &str) -> Result<(), String> {
         let is_shown = title.is_some() && self.mode == Mode::Run;
-        if is_shown { report::print(output).map_err(text) } else { Ok(()) }
+        if is_shown { report::print(output).map_err(error_text) } else { Ok(()) }
     }
 
-    fn record_failure(&mut self, what: &str) {
-        report::print_failure(&format!("FAILED: {what}"));
+    fn record_failure(&mut self, description: &str) {
+        report::print_failure(&format!("FAILED: {description}"));
         self.failure_count += 1;
     }
 }

@@ -23,11 +23,11 @@ mod template;
 use std::collections::BTreeMap;
 
 pub(crate) use process::Process;
-pub(crate) use side::{Running, Side};
+pub(crate) use side::{Deployment, RunningServers};
 pub use template::{CommandTemplate, TargetTemplate};
 
 /// The values of placeholders, by name.
-pub type Values = BTreeMap<String, String>;
+pub type Bindings = BTreeMap<String, String>;
 
 /// An error in starting servers. No process is left running.
 #[derive(Debug, thiserror::Error)]
@@ -40,7 +40,7 @@ pub(crate) enum Error {
     #[error(
         "no target given{role}: specify an address, or a command that starts a server ({option})"
     )]
-    Nothing { role: &'static str, option: &'static str },
+    NoTarget { role: &'static str, option: &'static str },
     #[error("{target} runs in-process and takes no server command")]
     InProcess { target: String },
     #[error("cannot prepare to start a server: {context}: {source}")]

@@ -19,32 +19,32 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-static IS_ADOPTING: AtomicBool = AtomicBool::new(false);
+static IS_SUBREAPER: AtomicBool = AtomicBool::new(false);
 
 /// The processes that the benchmark has started and not yet stopped.
-static OWN: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
+static CHILDREN: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
 /// Makes this process a child subreaper, so that it inherits orphaned descendants. From then on,
 /// every child must be started as a [`Process`](super::Process).
-pub(crate) fn adopt() -> io::Result<()> {
+pub(crate) fn become_subreaper() -> io::Result<()> {
     set_child_subreaper(Some(rustix::process::getpid()))?;
-    IS_ADOPTING.store(true, Ordering::Relaxed);
+    IS_SUBREAPER.store(true, Ordering::Relaxed);
     Ok(())
 }
 
-pub(super) fn keep(process: Pid) {
-    OWN.lock().expect("the lock is not poisoned").insert(process.as_raw_pid());
+pub(super) fn register(process: Pid) {
+    CHILDREN.lock().expect("the lock is not poisoned").insert(process.as_raw_pid());
 }
 
 /// Unregisters a process that has exited, and kills all orphans.
-pub(super) fn release(process: Pid) {
-    OWN.lock().expect("the lock is not poisoned").remove(&process.as_raw_pid());
-    if !IS_ADOPTING.load(Ordering::Relaxed) {
+pub(super) fn unregister(process: Pid) {
+    CHILDREN.lock().expect("the lock is not poisoned").remove(&process.as_raw_pid());
+    if !IS_SUBREAPER.load(Ordering::Relaxed) {
         return;
     }
     let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
-        let orphans = orphans();
+        let orphans = find_orphans();
         for orphan in &orphans {
             // The orphan may already have exited. Its children are handled in the next pass.
             let _ = kill_process(*orphan, Signal::KILL);
@@ -57,20 +57,20 @@ pub(super) fn release(process: Pid) {
     }
 }
 
-fn orphans() -> Vec<Pid> {
-    let own = OWN.lock().expect("the lock is not poisoned");
-    let this = rustix::process::getpid().as_raw_pid();
+fn find_orphans() -> Vec<Pid> {
+    let children = CHILDREN.lock().expect("the lock is not poisoned");
+    let self_pid = rustix::process::getpid().as_raw_pid();
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let orphan = |entry: fs::DirEntry| {
         let id: i32 = entry.file_name().to_str()?.parse().ok()?;
         let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
-        (parent(&stat)? == this && !own.contains(&id)).then(|| Pid::from_raw(id))?
+        (parse_parent(&stat)? == self_pid && !children.contains(&id)).then(|| Pid::from_raw(id))?
     };
     entries.flatten().filter_map(orphan).collect()
 }
 
 /// Parses the parent PID from `/proc/<pid>/stat`, where it follows the name and the state.
-fn parent(stat: &str) -> Option<i32> {
+fn parse_parent(stat: &str) -> Option<i32> {
     stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(1)?.parse().ok()
 }
 
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn parent_parsing_handles_any_process_name() {
-        assert_eq!(parent("9 (a) b) S 12 7 7 0"), Some(12));
-        assert_eq!(parent("9 (a"), None);
+        assert_eq!(parse_parent("9 (a) b) S 12 7 7 0"), Some(12));
+        assert_eq!(parse_parent("9 (a"), None);
     }
 }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{Error, orphans};
-use crate::options::{join, mask_argument_passwords};
+use crate::options::{mask_argument_passwords, shell_join};
 use crate::proc::pin_thread;
 
 /// How long to wait for a graceful shutdown.
@@ -28,8 +28,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Limits on the output that an error message quotes.
-const QUOTED_LINES: usize = 3;
-const QUOTED_BYTES: u64 = 1000;
+const TAIL_LINES: usize = 3;
+const TAIL_BYTES: u64 = 1000;
 
 /// A running or exited process. Dropping it stops the process and waits for it to exit.
 #[derive(Debug)]
@@ -47,18 +47,18 @@ pub(crate) struct Process {
 impl Process {
     /// Runs the command `argv`, pinned to `cpus` unless that is empty, and redirects its output to
     /// the file `output`.
-    pub(crate) fn start(
+    pub(crate) fn spawn(
         argv: &[String],
         output: PathBuf,
         cpus: &BTreeSet<usize>,
     ) -> Result<Self, Error> {
-        let command = join(&mask_argument_passwords(argv));
+        let command = shell_join(&mask_argument_passwords(argv));
         let prepare = |source| Error::Prepare { context: output.display().to_string(), source };
-        let out = File::create(&output).map_err(prepare)?;
-        let stderr = out.try_clone().map_err(prepare)?;
+        let stdout = File::create(&output).map_err(prepare)?;
+        let stderr = stdout.try_clone().map_err(prepare)?;
         let mut process = Command::new(&argv[0]);
         process.args(&argv[1..]).process_group(0);
-        process.stdin(Stdio::null()).stdout(out).stderr(stderr);
+        process.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         // A process inherits the CPU affinity of the thread that spawns it.
         let spawned = thread::scope(|scope| {
             let start = || {
@@ -69,7 +69,7 @@ impl Process {
         });
         let child = spawned.map_err(|source| Error::Spawn { command: command.clone(), source })?;
         let group = Pid::from_child(&child);
-        orphans::keep(group);
+        orphans::register(group);
         Ok(Self { command, child, group, output, status: None, is_stopping: false })
     }
 
@@ -110,7 +110,7 @@ impl Process {
     }
 
     /// Sends a signal to the process group.
-    pub(crate) fn send(&mut self, signal: Signal) {
+    pub(crate) fn signal(&mut self, signal: Signal) {
         if !self.has_exited() {
             // This fails harmlessly if the last process has just exited.
             let _ = kill_process_group(self.group, signal);
@@ -121,9 +121,9 @@ impl Process {
     pub(crate) fn request_stop(&mut self) {
         if !self.is_stopping {
             self.is_stopping = true;
-            self.send(Signal::TERM);
+            self.signal(Signal::TERM);
             // The process may be suspended.
-            self.send(Signal::CONT);
+            self.signal(Signal::CONT);
         }
     }
 
@@ -131,7 +131,7 @@ impl Process {
     fn stop_within(&mut self, timeout: Duration) {
         self.request_stop();
         if !self.await_exit(timeout) {
-            self.send(Signal::KILL);
+            self.signal(Signal::KILL);
             // A process that survives `SIGKILL` is stuck in the kernel, so waiting longer would not
             // help.
             self.await_exit(KILL_TIMEOUT);
@@ -152,19 +152,19 @@ impl Process {
     /// Returns true if every process of the group has exited. Until then, the kernel does not reuse
     /// the group ID.
     fn has_exited(&mut self) -> bool {
-        self.status().is_some() && !has_member(self.group)
+        self.status().is_some() && !has_live_member(self.group)
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
         self.stop_within(STOP_TIMEOUT);
-        orphans::release(self.group);
+        orphans::unregister(self.group);
     }
 }
 
 /// Returns true if the group has a live process. Zombies do not count.
-fn has_member(group: Pid) -> bool {
+fn has_live_member(group: Pid) -> bool {
     let Ok(entries) = fs::read_dir("/proc") else { return false };
     entries.flatten().any(|entry| {
         let text = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
@@ -183,13 +183,13 @@ fn is_live_member(stat: &str, group: Pid) -> Option<bool> {
 fn tail(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let len = file.metadata()?.len();
-    file.seek(SeekFrom::Start(len.saturating_sub(QUOTED_BYTES)))?;
+    file.seek(SeekFrom::Start(len.saturating_sub(TAIL_BYTES)))?;
     let mut bytes = Vec::new();
-    file.take(QUOTED_BYTES).read_to_end(&mut bytes)?;
+    file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
     let lines = text.lines().map(str::trim).filter(|it| !it.is_empty());
     let lines: Vec<String> = lines.map(|it| it.replace(char::is_control, "?")).collect();
-    Ok(lines[lines.len().saturating_sub(QUOTED_LINES)..].join(" | "))
+    Ok(lines[lines.len().saturating_sub(TAIL_LINES)..].join(" | "))
 }
 
 #[cfg(test)]
@@ -211,7 +211,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (pids, output) = (directory.path().join("pids"), directory.path().join("output"));
         let argv = ["sh", "-c", script, "sh", pids.to_str().unwrap()].map(str::to_owned);
-        let mut process = Process::start(&argv, output, &BTreeSet::new()).unwrap();
+        let mut process = Process::spawn(&argv, output, &BTreeSet::new()).unwrap();
         let deadline = Instant::now() + Duration::from_secs(20);
         while process.output_tail() == "no output" {
             assert!(Instant::now() < deadline);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     /// Returns true if the process exists and is not a zombie.
-    fn lives(process: i32) -> bool {
+    fn is_alive(process: i32) -> bool {
         let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
         stat.rsplit_once(')').is_some_and(|it| !it.1.trim_start().starts_with(['Z', 'X']))
     }
@@ -234,7 +234,7 @@ mod tests {
         let pids =
             run_and_stop("trap '' TERM; echo $$ > $1; echo ready; while :; do sleep 1; done");
         assert_eq!(pids.len(), 1);
-        assert!(!lives(pids[0]));
+        assert!(!is_alive(pids[0]));
     }
 
     #[test]
@@ -242,11 +242,11 @@ mod tests {
         let script = "(trap '' TERM; sleep 100) & sleep 100 & echo $$ $! > $1; echo ready; wait";
         let pids = run_and_stop(script);
         assert_eq!(pids.len(), 2);
-        assert!(!pids.iter().any(|&it| lives(it)));
+        assert!(!pids.iter().any(|&it| is_alive(it)));
         // The same holds if the parent has already exited.
         let pids = run_and_stop("sleep 100 & echo $! > $1; echo ready");
         assert_eq!(pids.len(), 1);
-        assert!(!lives(pids[0]));
+        assert!(!is_alive(pids[0]));
     }
 
     #[test]
@@ -254,11 +254,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let output = directory.path().join("output");
         let argv = ["grep", "Cpus_allowed_list", "/proc/self/status"].map(str::to_owned);
-        let mut process = Process::start(&argv, output.clone(), &[0].into()).unwrap();
+        let mut process = Process::spawn(&argv, output.clone(), &[0].into()).unwrap();
         assert!(process.await_exit(Duration::from_secs(20)));
         assert_eq!(process.output_tail(), "last output: Cpus_allowed_list:?0");
-        let nowhere = Process::start(&argv, output, &[1000].into());
-        let error = nowhere.unwrap_err().to_string();
+        let on_absent_cpu = Process::spawn(&argv, output, &[1000].into());
+        let error = on_absent_cpu.unwrap_err().to_string();
         assert!(error.starts_with("cannot start `grep "), "{error}");
         assert!(error.contains("--server-cpus"), "{error}");
     }

@@ -20,7 +20,7 @@ use gridkv_net::free_address;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::{CommandTemplate, Error, Process, TargetTemplate, Values};
+use super::{Bindings, CommandTemplate, Error, Process, TargetTemplate};
 use crate::interrupt;
 use crate::options::{ServerOptions, TargetName};
 
@@ -38,12 +38,12 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A target and the commands that start its servers. Without commands, the target must already be
 /// running.
 #[derive(Clone, Debug)]
-pub(crate) struct Side {
+pub(crate) struct Deployment {
     target: TargetTemplate,
     commands: Vec<CommandTemplate>,
 }
 
-impl Side {
+impl Deployment {
     /// Fails if neither a target nor a command is given, or if an in-process target has a command.
     /// `role` and `option` appear in the message: " as A" and "--a-cmd", for example.
     pub(crate) fn new(
@@ -53,9 +53,9 @@ impl Side {
         option: &'static str,
     ) -> Result<Self, Error> {
         match (target, commands) {
-            (TargetTemplate::Auto, []) => Err(Error::Nothing { role, option }),
+            (TargetTemplate::Auto, []) => Err(Error::NoTarget { role, option }),
             (
-                TargetTemplate::Plain(name @ (TargetName::InCore | TargetName::Embedded)),
+                TargetTemplate::Fixed(name @ (TargetName::InCore | TargetName::Embedded)),
                 [_, ..],
             ) => Err(Error::InProcess { target: name.to_string() }),
             _ => Ok(Self { target: target.clone(), commands: commands.to_vec() }),
@@ -64,7 +64,7 @@ impl Side {
 
     /// A target for which no server is started.
     pub(crate) fn from_target(target: TargetName) -> Self {
-        Self { target: TargetTemplate::Plain(target), commands: Vec::new() }
+        Self { target: TargetTemplate::Fixed(target), commands: Vec::new() }
     }
 
     /// The RESP server that `command` starts on `{port}`.
@@ -87,66 +87,71 @@ impl Side {
     }
 
     /// Allocates ports and directories and substitutes all placeholders. Starts nothing.
-    pub(crate) fn layout(&self, knobs: &Values, options: &ServerOptions) -> Result<Layout, Error> {
+    pub(crate) fn plan(
+        &self,
+        params: &Bindings,
+        options: &ServerOptions,
+    ) -> Result<LaunchPlan, Error> {
         let names = self.placeholders();
-        let mut values = knobs.clone();
+        let mut values = params.clone();
         let ports = choose_ports(names.iter().filter(|it| is_numbered(it, "port")), &mut values)?;
-        let directory = if self.commands.is_empty() { None } else { Some(directory(options)?) };
+        let directory =
+            if self.commands.is_empty() { None } else { Some(create_directory(options)?) };
         if let Some(directory) = &directory {
             for name in names.iter().filter(|it| is_numbered(it, "dir")) {
                 let path = directory.path().join(name);
-                std::fs::create_dir(&path).map_err(prepare(&path.display().to_string()))?;
+                std::fs::create_dir(&path).map_err(prepare_error(&path.display().to_string()))?;
                 values.insert(name.clone(), path.display().to_string());
             }
         }
-        let mut named = BTreeSet::new();
+        let mut mentioned = BTreeSet::new();
         let mut servers = Vec::new();
         for command in &self.commands {
             let placeholders = command.placeholders();
-            let mut new = ports.iter().filter(|(name, _)| {
-                placeholders.contains(name.as_str()) && !named.contains(name.as_str())
+            let mut unclaimed = ports.iter().filter(|(name, _)| {
+                placeholders.contains(name.as_str()) && !mentioned.contains(name.as_str())
             });
-            let port = new.next().map(|it| it.1);
-            servers.push(Server { argv: command.fill(&values)?, port });
-            named.extend(placeholders);
+            let port = unclaimed.next().map(|it| it.1);
+            servers.push(Server { argv: command.substitute(&values)?, port });
+            mentioned.extend(placeholders);
         }
-        let target = self.target_of(&servers, &values)?;
-        Ok(Layout { target, values, servers, directory, options: options.clone() })
+        let target = self.resolve_target(&servers, &values)?;
+        Ok(LaunchPlan { target, values, servers, directory, options: options.clone() })
     }
 
     /// Returns the target of running servers, with new values for the parameters that their
     /// commands do not use.
     pub(crate) fn target_with(
         &self,
-        running: &Running,
-        knobs: &Values,
+        running: &RunningServers,
+        params: &Bindings,
     ) -> Result<TargetName, Error> {
         let mut values = running.values.clone();
-        values.extend(knobs.clone());
-        self.target_of(&running.servers, &values)
+        values.extend(params.clone());
+        self.resolve_target(&running.servers, &values)
     }
 
-    fn target_of(&self, servers: &[Server], values: &Values) -> Result<TargetName, Error> {
-        let target = self.target.fill(values)?;
+    fn resolve_target(&self, servers: &[Server], values: &Bindings) -> Result<TargetName, Error> {
+        let target = self.target.substitute(values)?;
         Ok(with_peers(target, servers.iter().skip(1).filter_map(|it| it.port)))
     }
 }
 
-impl std::fmt::Display for Side {
+impl std::fmt::Display for Deployment {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.target {
             TargetTemplate::Auto => f.write_str(TargetTemplate::AUTO),
-            TargetTemplate::Plain(name) => name.fmt(f),
-            TargetTemplate::Text(text) => f.write_str(&crate::options::mask_url_passwords(text)),
+            TargetTemplate::Fixed(name) => name.fmt(f),
+            TargetTemplate::Pattern(text) => f.write_str(&crate::options::mask_url_passwords(text)),
         }
     }
 }
 
 /// A deployment whose placeholders have been substituted.
 #[derive(Debug)]
-pub(crate) struct Layout {
+pub(crate) struct LaunchPlan {
     target: TargetName,
-    values: Values,
+    values: Bindings,
     servers: Vec<Server>,
     directory: Option<TempDir>,
     options: ServerOptions,
@@ -159,21 +164,27 @@ struct Server {
     port: Option<u16>,
 }
 
-impl Layout {
+impl LaunchPlan {
     pub(crate) fn target(&self) -> &TargetName {
         &self.target
     }
 
     /// Starts all processes and waits until they are ready. On failure, none is left running.
-    pub(crate) fn start(self) -> Result<Running, Error> {
+    pub(crate) fn start(self) -> Result<RunningServers, Error> {
         let Self { target, values, servers, directory, .. } = self;
-        let mut running =
-            Running { target, values, servers, processes: Vec::new(), is_paused: false, directory };
+        let mut running = RunningServers {
+            target,
+            values,
+            servers,
+            processes: Vec::new(),
+            is_paused: false,
+            directory,
+        };
         let Some(directory) = &running.directory else { return Ok(running) };
         let cpus = self.options.cpus();
         for (index, server) in running.servers.iter().enumerate() {
             let output = directory.path().join(format!("output{}", index + 1));
-            running.processes.push(Process::start(&server.argv, output, &cpus)?);
+            running.processes.push(Process::spawn(&server.argv, output, &cpus)?);
         }
         running.await_ready(self.options.server_start_timeout)?;
         Ok(running)
@@ -182,26 +193,26 @@ impl Layout {
 
 /// Dropping this value stops the processes and removes their directory.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct RunningServers {
     target: TargetName,
-    values: Values,
+    values: Bindings,
     servers: Vec<Server>,
     processes: Vec<Process>,
     is_paused: bool,
     directory: Option<TempDir>,
 }
 
-impl Running {
+impl RunningServers {
     /// Suspends the processes, so that they do not compete with another deployment.
     pub(crate) fn pause(&mut self) {
         if !std::mem::replace(&mut self.is_paused, true) {
-            self.processes.iter_mut().for_each(|it| it.send(Signal::STOP));
+            self.processes.iter_mut().for_each(|it| it.signal(Signal::STOP));
         }
     }
 
     pub(crate) fn resume(&mut self) {
         if std::mem::take(&mut self.is_paused) {
-            self.processes.iter_mut().for_each(|it| it.send(Signal::CONT));
+            self.processes.iter_mut().for_each(|it| it.signal(Signal::CONT));
             if self.processes.len() > 1 {
                 thread::sleep(RESUME_DELAY);
             }
@@ -222,8 +233,8 @@ impl Running {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         loop {
             let exit_report = self.exit_report();
-            let is_pointless = self.processes.is_empty() || interrupt::is_set();
-            if exit_report.is_some() || is_pointless || Instant::now() >= deadline {
+            let cannot_wait = self.processes.is_empty() || interrupt::is_set();
+            if exit_report.is_some() || cannot_wait || Instant::now() >= deadline {
                 return exit_report;
             }
             thread::sleep(POLL_INTERVAL);
@@ -237,7 +248,7 @@ impl Running {
         for (index, port) in ports.into_iter().enumerate() {
             let Some(port) = port else { continue };
             while let Err(error) = probe(port, is_resp && index == 0) {
-                self.all_live()?;
+                self.check_running()?;
                 if interrupt::is_set() {
                     return Err(Error::Interrupted);
                 }
@@ -254,15 +265,15 @@ impl Running {
             }
         }
         // Another process may be serving the port if this one failed to bind it.
-        self.all_live()
+        self.check_running()
     }
 
-    fn all_live(&mut self) -> Result<(), Error> {
+    fn check_running(&mut self) -> Result<(), Error> {
         self.processes.iter_mut().try_for_each(Process::check_running)
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningServers {
     fn drop(&mut self) {
         // Signal all processes before waiting for any, so that they shut down in parallel.
         self.processes.iter_mut().for_each(Process::request_stop);
@@ -281,11 +292,12 @@ fn is_numbered(name: &str, kind: &str) -> bool {
 /// Allocates a free port for each of `names`, in order.
 fn choose_ports<'a>(
     names: impl Iterator<Item = &'a String>,
-    values: &mut Values,
+    values: &mut Bindings,
 ) -> Result<Vec<(String, u16)>, Error> {
     let mut ports = Vec::new();
     for name in names {
-        let address = free_address(Ipv4Addr::LOCALHOST.into()).map_err(prepare("a free port"))?;
+        let address =
+            free_address(Ipv4Addr::LOCALHOST.into()).map_err(prepare_error("a free port"))?;
         let port = address.port();
         values.insert(name.clone(), port.to_string());
         ports.push((name.clone(), port));
@@ -293,10 +305,10 @@ fn choose_ports<'a>(
     Ok(ports)
 }
 
-fn directory(options: &ServerOptions) -> Result<TempDir, Error> {
+fn create_directory(options: &ServerOptions) -> Result<TempDir, Error> {
     let parent = options.base_dir();
     TempDir::with_prefix_in("gridkv-bench-", &parent)
-        .map_err(prepare(&format!("a directory in {}", parent.display())))
+        .map_err(prepare_error(&format!("a directory in {}", parent.display())))
 }
 
 /// Adds `ports` to the target as `peers`, so that the CPU time of all processes is counted.
@@ -308,8 +320,8 @@ fn with_peers(target: TargetName, ports: impl Iterator<Item = u16>) -> TargetNam
                 && !peers.is_empty()
                 && !address.contains("peers=") =>
         {
-            let mark = if address.contains('?') { '&' } else { '?' };
-            TargetName::Remote(format!("{address}{mark}peers={}", peers.join(",")))
+            let separator = if address.contains('?') { '&' } else { '?' };
+            TargetName::Remote(format!("{address}{separator}peers={}", peers.join(",")))
         }
         other => other,
     }
@@ -324,11 +336,11 @@ fn probe(port: u16, is_resp: bool) -> io::Result<()> {
     }
     stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     stream.write_all(b"PING\r\n")?;
-    let no_answer = |error: io::Error| io::Error::other(format!("no reply to PING ({error})"));
-    stream.read_exact(&mut [0]).map_err(no_answer)
+    let no_reply = |error: io::Error| io::Error::other(format!("no reply to PING ({error})"));
+    stream.read_exact(&mut [0]).map_err(no_reply)
 }
 
-fn prepare(context: &str) -> impl Fn(io::Error) -> Error {
+fn prepare_error(context: &str) -> impl Fn(io::Error) -> Error {
     move |source| Error::Prepare { context: context.to_owned(), source }
 }
 
@@ -346,37 +358,37 @@ mod tests {
         }
     }
 
-    fn side(target: &str, commands: &[&str]) -> Result<Side, Error> {
+    fn deployment(target: &str, commands: &[&str]) -> Result<Deployment, Error> {
         let commands: Vec<CommandTemplate> =
             commands.iter().map(|it| it.parse().unwrap()).collect();
-        Side::new(&target.parse().unwrap(), &commands, " as A", "--a-cmd")
+        Deployment::new(&target.parse().unwrap(), &commands, " as A", "--a-cmd")
     }
 
-    fn layout(target: &str, commands: &[&str]) -> Layout {
-        side(target, commands).unwrap().layout(&Values::new(), &options()).unwrap()
+    fn plan(target: &str, commands: &[&str]) -> LaunchPlan {
+        deployment(target, commands).unwrap().plan(&Bindings::new(), &options()).unwrap()
     }
 
-    fn has_no(process: u32) -> bool {
+    fn has_exited(process: u32) -> bool {
         !Path::new(&format!("/proc/{process}")).exists()
     }
 
     #[test]
     fn commands_of_a_side_share_its_placeholders() {
-        let layout = layout(
+        let plan = plan(
             "auto",
             &["a {port} {dir}", "b {port} {port2} {dir}", "c {port}", "d {port3} {dir2}"],
         );
-        let word = |server: usize, word: usize| layout.servers[server].argv[word].as_str();
+        let word = |server: usize, word: usize| plan.servers[server].argv[word].as_str();
         assert_eq!(word(0, 1), word(1, 1));
         assert_eq!(word(0, 2), word(1, 3));
         assert_ne!(word(1, 1), word(1, 2));
         assert_ne!(word(0, 2), word(3, 2));
         assert!(std::fs::read_dir(word(0, 2)).unwrap().next().is_none());
-        let ports: Vec<bool> = layout.servers.iter().map(|it| it.port.is_some()).collect();
+        let ports: Vec<bool> = plan.servers.iter().map(|it| it.port.is_some()).collect();
         assert_eq!(ports, [true, true, false, true]);
         let (first, second, third) = (word(0, 1), word(1, 2), word(3, 1));
         let target = format!("resp://127.0.0.1:{first}?peers=127.0.0.1:{second},127.0.0.1:{third}");
-        assert_eq!(layout.target().to_string(), target);
+        assert_eq!(plan.target().to_string(), target);
     }
 
     #[test]
@@ -390,13 +402,13 @@ mod tests {
 
     #[test]
     fn side_has_a_target_or_a_command() {
-        let error = side("auto", &[]).unwrap_err().to_string();
+        let error = deployment("auto", &[]).unwrap_err().to_string();
         let expected =
             "no target given as A: specify an address, or a command that starts a server (--a-cmd)";
         assert_eq!(error, expected);
-        assert!(side("in-core", &["x"]).is_err());
-        assert!(side("in-core", &[]).is_ok());
-        let known = side("auto", &["x {prot}"]).unwrap().layout(&Values::new(), &options());
+        assert!(deployment("in-core", &["x"]).is_err());
+        assert!(deployment("in-core", &[]).is_ok());
+        let known = deployment("auto", &["x {prot}"]).unwrap().plan(&Bindings::new(), &options());
         assert!(known.unwrap_err().to_string().contains("{prot}"));
     }
 
@@ -410,19 +422,21 @@ mod tests {
 
     #[test]
     fn directory_is_removed_with_the_side() {
-        let layout = layout("auto", &["x {dir}"]);
-        let path = layout.directory.as_ref().unwrap().path().to_owned();
+        let plan = plan("auto", &["x {dir}"]);
+        let path = plan.directory.as_ref().unwrap().path().to_owned();
         assert!(path.join("dir").is_dir());
-        assert!(matches!(layout.start(), Err(Error::Prepare { .. } | Error::Spawn { .. })));
+        assert!(matches!(plan.start(), Err(Error::Prepare { .. } | Error::Spawn { .. })));
         assert!(!path.exists());
     }
 
     #[test]
     fn early_exit_shows_the_last_output() {
-        let side = side("auto", &["sh -c 'echo out of luck >&2; exit 3' {port}"]).unwrap();
-        let patient = ServerOptions { server_start_timeout: Duration::from_secs(20), ..options() };
-        let layout = side.layout(&Values::new(), &patient).unwrap();
-        let error = layout.start().unwrap_err().to_string();
+        let deployment =
+            deployment("auto", &["sh -c 'echo out of luck >&2; exit 3' {port}"]).unwrap();
+        let long_timeout =
+            ServerOptions { server_start_timeout: Duration::from_secs(20), ..options() };
+        let plan = deployment.plan(&Bindings::new(), &long_timeout).unwrap();
+        let error = plan.start().unwrap_err().to_string();
         assert!(error.contains("exited before it was ready (exit status: 3)"), "{error}");
         assert!(error.ends_with("last output: out of luck"), "{error}");
     }
@@ -432,10 +446,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("pid");
         let line = format!("sh -c 'echo $$ > {}; exec sleep 100' {{port}}", file.display());
-        let error = layout("auto", &[&line]).start().unwrap_err().to_string();
+        let error = plan("auto", &[&line]).start().unwrap_err().to_string();
         assert!(error.contains("was not ready within 0.2 s: port "), "{error}");
         // On a busy machine, the process may be stopped before it writes the file.
         let process = std::fs::read_to_string(file).ok().and_then(|it| it.trim().parse().ok());
-        assert!(process.is_none_or(has_no));
+        assert!(process.is_none_or(has_exited));
     }
 }

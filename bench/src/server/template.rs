@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use super::{Error, Values};
+use super::{Bindings, Error};
 use crate::options::{TargetName, mask_argument_passwords, mask_url_passwords};
 
 /// A command line with placeholders.
@@ -33,12 +33,12 @@ impl CommandTemplate {
     /// Returns the file name of the executable, skipping wrappers such as `env` and `taskset`.
     #[must_use]
     pub fn program(&self) -> &str {
-        let is_wrapping = |word: &str| {
+        let is_wrapper = |word: &str| {
             ["env", "nice", "numactl", "taskset"].contains(&word)
                 || word.contains('=')
                 || word.starts_with(|it: char| it == '-' || it.is_ascii_digit())
         };
-        let word = self.argv.iter().find(|it| !is_wrapping(it)).unwrap_or(&self.argv[0]);
+        let word = self.argv.iter().find(|it| !is_wrapper(it)).unwrap_or(&self.argv[0]);
         word.rsplit('/').next().unwrap_or(word)
     }
 
@@ -47,8 +47,8 @@ impl CommandTemplate {
     }
 
     /// Returns the arguments with all placeholders substituted. Fails if one is not in `values`.
-    pub(super) fn fill(&self, values: &Values) -> Result<Vec<String>, Error> {
-        self.argv.iter().map(|it| fill(it, values)).collect()
+    pub(super) fn substitute(&self, values: &Bindings) -> Result<Vec<String>, Error> {
+        self.argv.iter().map(|it| substitute(it, values)).collect()
     }
 }
 
@@ -70,9 +70,9 @@ pub enum TargetTemplate {
     /// The RESP server that the first command starts.
     Auto,
     /// A target without placeholders.
-    Plain(TargetName),
+    Fixed(TargetName),
     /// A string that is parsed as a target after placeholder substitution.
-    Text(String),
+    Pattern(String),
 }
 
 impl TargetTemplate {
@@ -84,19 +84,19 @@ impl TargetTemplate {
     }
 
     /// Fails if a placeholder is not in `values` or the result is not a valid target.
-    pub(super) fn fill(&self, values: &Values) -> Result<TargetName, Error> {
-        if let Self::Plain(target) = self {
+    pub(super) fn substitute(&self, values: &Bindings) -> Result<TargetName, Error> {
+        if let Self::Fixed(target) = self {
             return Ok(target.clone());
         }
-        let text = fill(self.text(), values)?;
+        let text = substitute(self.text(), values)?;
         text.parse().map_err(|reason| Error::Target { text: mask_url_passwords(&text), reason })
     }
 
     fn text(&self) -> &str {
         match self {
             Self::Auto => Self::AUTO,
-            Self::Plain(_) => "",
-            Self::Text(text) => text,
+            Self::Fixed(_) => "",
+            Self::Pattern(text) => text,
         }
     }
 }
@@ -108,57 +108,57 @@ impl FromStr for TargetTemplate {
         if text == "auto" {
             Ok(Self::Auto)
         } else if placeholders(text).is_empty() {
-            text.parse().map(Self::Plain)
+            text.parse().map(Self::Fixed)
         } else {
-            Ok(Self::Text(text.to_owned()))
+            Ok(Self::Pattern(text.to_owned()))
         }
     }
 }
 
-enum Part<'a> {
-    Plain(&'a str),
+enum Segment<'a> {
+    Literal(&'a str),
     Placeholder(&'a str),
 }
 
-fn parts(mut text: &str) -> Vec<Part<'_>> {
+fn segments(mut text: &str) -> Vec<Segment<'_>> {
     let is_name = |name: &str| {
         name.starts_with(|it: char| it.is_ascii_alphabetic())
             && name.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it))
     };
-    let mut parts = Vec::new();
+    let mut segments = Vec::new();
     let mut from = 0;
     while let Some(open) = text[from..].find('{').map(|it| it + from) {
         let name = text[open + 1..].split_once('}').map_or("", |it| it.0);
         if is_name(name) {
-            parts.push(Part::Plain(&text[..open]));
-            parts.push(Part::Placeholder(name));
+            segments.push(Segment::Literal(&text[..open]));
+            segments.push(Segment::Placeholder(name));
             text = &text[open + name.len() + 2..];
             from = 0;
         } else {
             from = open + 1;
         }
     }
-    parts.push(Part::Plain(text));
-    parts
+    segments.push(Segment::Literal(text));
+    segments
 }
 
 fn placeholders(text: &str) -> BTreeSet<String> {
-    let names = parts(text).into_iter().filter_map(|part| match part {
-        Part::Placeholder(name) => Some(name.to_owned()),
-        Part::Plain(_) => None,
+    let names = segments(text).into_iter().filter_map(|segment| match segment {
+        Segment::Placeholder(name) => Some(name.to_owned()),
+        Segment::Literal(_) => None,
     });
     names.collect()
 }
 
-fn fill(text: &str, values: &Values) -> Result<String, Error> {
+fn substitute(text: &str, values: &Bindings) -> Result<String, Error> {
     let mut filled = String::with_capacity(text.len());
-    for part in parts(text) {
-        filled.push_str(match part {
-            Part::Plain(text) => text,
-            Part::Placeholder(name) => values.get(name).ok_or_else(|| Error::Placeholder {
+    for segment in segments(text) {
+        filled.push_str(match segment {
+            Segment::Literal(text) => text,
+            Segment::Placeholder(name) => values.get(name).ok_or_else(|| Error::Placeholder {
                 text: mask_argument_passwords(&[text.to_owned()]).concat(),
                 name: name.to_owned(),
-                known: known(values),
+                known: known_placeholders(values),
             })?,
         });
     }
@@ -166,10 +166,10 @@ fn fill(text: &str, values: &Values) -> Result<String, Error> {
 }
 
 /// Lists the built-in placeholders and those in `values`, for error messages.
-fn known(values: &Values) -> String {
-    let always = ["port", "port2", "port3", "dir", "dir2"].map(|it| format!("{{{it}}}"));
-    let others = values.keys().map(|it| format!("{{{it}}}")).filter(|it| !always.contains(it));
-    let names: Vec<String> = always.iter().cloned().chain(others).collect();
+fn known_placeholders(values: &Bindings) -> String {
+    let built_in = ["port", "port2", "port3", "dir", "dir2"].map(|it| format!("{{{it}}}"));
+    let others = values.keys().map(|it| format!("{{{it}}}")).filter(|it| !built_in.contains(it));
+    let names: Vec<String> = built_in.iter().cloned().chain(others).collect();
     format!("{} and so on", names.join(", "))
 }
 
@@ -177,7 +177,7 @@ fn known(values: &Values) -> String {
 mod tests {
     use super::*;
 
-    fn values() -> Values {
+    fn values() -> Bindings {
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         [pair("port", "7000"), pair("dir", "/a b"), pair("io-threads", "4")].into()
     }
@@ -187,7 +187,7 @@ mod tests {
         let command: CommandTemplate =
             "server --port {port} --save \"\" 'a b'{dir}/x --t={io-threads}".parse().unwrap();
         let expected = ["server", "--port", "7000", "--save", "", "a b/a b/x", "--t=4"];
-        assert_eq!(command.fill(&values()).unwrap(), expected);
+        assert_eq!(command.substitute(&values()).unwrap(), expected);
         let names: Vec<String> = command.placeholders().into_iter().collect();
         assert_eq!(names, ["dir", "io-threads", "port"]);
     }
@@ -196,17 +196,17 @@ mod tests {
     fn braces_without_a_name_are_literal() {
         for text in ["{}", "{a b}", "{\"a\": {port2", "}{", "{1}", "{{"] {
             let command: CommandTemplate = format!("x '{text}'").parse().unwrap();
-            assert_eq!(command.fill(&values()).unwrap(), ["x", text]);
+            assert_eq!(command.substitute(&values()).unwrap(), ["x", text]);
         }
         let command: CommandTemplate = "x '{ {port}}'".parse().unwrap();
-        assert_eq!(command.fill(&values()).unwrap(), ["x", "{ 7000}"]);
+        assert_eq!(command.substitute(&values()).unwrap(), ["x", "{ 7000}"]);
     }
 
     #[test]
     fn unknown_placeholder_error_lists_known_ones() {
         let command: CommandTemplate = "x --p={prot}".parse().unwrap();
         assert_eq!(
-            command.fill(&values()).unwrap_err().to_string(),
+            command.substitute(&values()).unwrap_err().to_string(),
             "`--p={prot}` has the unknown placeholder {prot}; expected {port}, {port2}, {port3}, \
              {dir}, {dir2}, {io-threads} and so on"
         );
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn target_may_have_placeholders() {
-        let target = |text: &str| text.parse::<TargetTemplate>().unwrap().fill(&values());
+        let target = |text: &str| text.parse::<TargetTemplate>().unwrap().substitute(&values());
         let resp = |address: &str| TargetName::Remote(format!("resp://{address}"));
         assert_eq!(target("auto").unwrap(), resp("127.0.0.1:7000"));
         assert_eq!(target("resp://h:{port}?wait=1").unwrap(), resp("h:7000?wait=1"));

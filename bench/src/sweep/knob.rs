@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::options::{CallStyle, EngineSetting, MeasureOptions, TargetName};
 
-const CLIENT_KNOBS: [&str; 7] =
+const CLIENT_PARAMS: [&str; 7] =
     ["pipeline", "connections", "threads", "value-size", "keys", "rate", "batch"];
 
 /// Checks that the parameter `name` has an effect on `target`.
@@ -17,30 +17,30 @@ pub(super) fn check(
     measure: &MeasureOptions,
     placeholders: &BTreeSet<String>,
 ) -> Result<(), String> {
-    let is_resp = matches!(target, TargetName::Remote(_));
+    let is_remote = matches!(target, TargetName::Remote(_));
     let is_in_core = *target == TargetName::InCore;
-    let batches = is_resp || (!is_in_core && measure.engine.calls != CallStyle::Blocking);
-    let keeps_files =
+    let can_pipeline = is_remote || (!is_in_core && measure.engine.calls != CallStyle::Blocking);
+    let is_persistent =
         measure.engine.settings.iter().any(|it| it.name == "storage" && it.value != "memory");
     let requirement = match name {
         _ if placeholders.contains(name) => return Ok(()),
-        "pipeline" if !batches => "needs --calls async or batch, or a server",
-        "connections" if !is_resp => "needs a server",
+        "pipeline" if !can_pipeline => "needs --calls async or batch, or a server",
+        "connections" if !is_remote => "needs a server",
         "threads" if is_in_core => "needs a server, or the embedded target",
         "rate" if is_in_core => "needs an open loop, which in-core does not support",
         "batch" if !is_in_core => "needs the in-core target",
-        "cores" | "durability" if is_resp => {
+        "cores" | "durability" if is_remote => {
             return Err(format!("--knob {name} needs the placeholder {{{name}}} in a command"));
         }
         "cores" if measure.engine.cpus.is_some() => "cannot be used with --cpus",
-        "durability" if !keeps_files => "needs a persistent --engine storage=",
-        "consistency" if !is_resp => "needs a RESP server",
+        "durability" if !is_persistent => "needs a persistent --engine storage=",
+        "consistency" if !is_remote => "needs a RESP server",
         "cores" | "durability" | "consistency" => return Ok(()),
-        name if CLIENT_KNOBS.contains(&name) || (!is_resp && is_engine_option(name)) => {
+        name if CLIENT_PARAMS.contains(&name) || (!is_remote && is_engine_option(name)) => {
             return Ok(());
         }
         _ => {
-            let known = CLIENT_KNOBS.join(", ");
+            let known = CLIENT_PARAMS.join(", ");
             return Err(format!(
                 "unknown knob {name}: expected {known}, cores, durability, consistency, a \
                  placeholder of a command, or an option of an in-process engine"
@@ -61,20 +61,20 @@ pub(crate) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Re
         measure.engine.settings.retain(|it| it.name != name);
         measure.engine.settings.push(setting);
     }
-    if !CLIENT_KNOBS.contains(&name) && name != "cores" {
+    if !CLIENT_PARAMS.contains(&name) && name != "cores" {
         return Ok(());
     }
-    let read = MeasureOptions::from_arguments(&[format!("--{name}={value}")]);
-    let read = read.map_err(|reason| format!("--knob {name}: {reason}"))?;
+    let parsed = MeasureOptions::from_arguments(&[format!("--{name}={value}")]);
+    let parsed = parsed.map_err(|reason| format!("--knob {name}: {reason}"))?;
     match name {
-        "pipeline" => measure.pipeline = read.pipeline,
-        "connections" => measure.connections = read.connections,
-        "threads" => measure.threads = read.threads,
-        "value-size" => measure.workload.value_size = read.workload.value_size,
-        "keys" => measure.workload.keys = read.workload.keys,
-        "rate" => measure.rate = read.rate,
-        "batch" => measure.engine.batch = read.engine.batch,
-        _ => measure.engine.cores = read.engine.cores,
+        "pipeline" => measure.pipeline = parsed.pipeline,
+        "connections" => measure.connections = parsed.connections,
+        "threads" => measure.threads = parsed.threads,
+        "value-size" => measure.workload.value_size = parsed.workload.value_size,
+        "keys" => measure.workload.keys = parsed.workload.keys,
+        "rate" => measure.rate = parsed.rate,
+        "batch" => measure.engine.batch = parsed.engine.batch,
+        _ => measure.engine.cores = parsed.engine.cores,
     }
     Ok(())
 }
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn knob_without_effect_is_refused() {
         let none = BTreeSet::new();
-        let ok = |name: &str, target: &TargetName, line: &str| {
+        let check_with = |name: &str, target: &TargetName, line: &str| {
             check(name, target, &parse_measure("in-core", line), &none)
         };
         let (server, in_core, embedded) = (resp("h:1"), TargetName::InCore, TargetName::Embedded);
@@ -147,7 +147,7 @@ mod tests {
             ("consistency", &embedded, ""),
             ("io-threads", &server, ""),
         ] {
-            assert!(ok(name, target, line).is_err(), "{name} {target}");
+            assert!(check_with(name, target, line).is_err(), "{name} {target}");
         }
         for (name, target, line) in [
             ("pipeline", &server, ""),
@@ -159,14 +159,14 @@ mod tests {
             ("durability", &embedded, "--engine storage=file"),
             ("consistency", &server, ""),
         ] {
-            assert_eq!(ok(name, target, line), Ok(()), "{name} {target}");
+            assert_eq!(check_with(name, target, line), Ok(()), "{name} {target}");
         }
         let placeholders = ["cores".to_owned(), "io-threads".to_owned()].into();
         for name in ["cores", "io-threads"] {
             let measure = parse_measure("resp://h:1", "");
             assert_eq!(check(name, &server, &measure, &placeholders), Ok(()));
         }
-        let error = ok("cores", &server, "").unwrap_err();
+        let error = check_with("cores", &server, "").unwrap_err();
         assert_eq!(error, "--knob cores needs the placeholder {cores} in a command");
     }
 

@@ -13,14 +13,14 @@ pub const POINTS_MAX: usize = 200;
 
 /// A parameter that a sweep varies.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-pub struct Knob {
+pub struct SweepParam {
     /// The parameter's name.
     pub name: String,
     /// The values to measure, in order.
     pub values: Vec<String>,
 }
 
-impl FromStr for Knob {
+impl FromStr for SweepParam {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -32,7 +32,7 @@ impl FromStr for Knob {
         let mut values = Vec::new();
         for item in list.split(',') {
             match item.split_once("..") {
-                Some((first, last)) => range(first, last, &mut values)?,
+                Some((first, last)) => expand_range(first, last, &mut values)?,
                 None if item.is_empty() => return Err("a value is missing".to_owned()),
                 None => values.push(item.to_owned()),
             }
@@ -46,18 +46,18 @@ impl FromStr for Knob {
 
 /// Appends the values of a range that starts at `first`. `rest` holds the inclusive upper bound and
 /// the step.
-fn range(first: &str, rest: &str, values: &mut Vec<String>) -> Result<(), String> {
-    let wrong =
+fn expand_range(first: &str, rest: &str, values: &mut Vec<String>) -> Result<(), String> {
+    let invalid =
         || format!("invalid range {first}..{rest}: expected a form such as 1..64*2 or 1..10+3");
-    let at = rest.find(['*', '+']).ok_or_else(wrong)?;
+    let at = rest.find(['*', '+']).ok_or_else(invalid)?;
     let (last, step) = rest.split_at(at);
-    let is_factor = step.starts_with('*');
-    let number = |text: &str| text.parse::<u64>().map_err(|_| wrong());
+    let is_geometric = step.starts_with('*');
+    let number = |text: &str| text.parse::<u64>().map_err(|_| invalid());
     let (first_value, last, step) = (number(first)?, number(last)?, number(&step[1..])?);
     if first_value > last {
         return Err(format!("{first}..{rest} is empty"));
     }
-    if step == 0 || (is_factor && (step == 1 || first_value == 0)) {
+    if step == 0 || (is_geometric && (step == 1 || first_value == 0)) {
         return Err(format!("{first}..{rest} never reaches its end"));
     }
     let mut next = Some(first_value);
@@ -66,7 +66,7 @@ fn range(first: &str, rest: &str, values: &mut Vec<String>) -> Result<(), String
         if values.len() > POINTS_MAX {
             return Err(format!("{first}..{rest} has more than {POINTS_MAX} values"));
         }
-        next = if is_factor { value.checked_mul(step) } else { value.checked_add(step) };
+        next = if is_geometric { value.checked_mul(step) } else { value.checked_add(step) };
     }
     Ok(())
 }
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     fn values(list: &str) -> Result<Vec<String>, String> {
-        format!("x={list}").parse::<Knob>().map(|it| it.values)
+        format!("x={list}").parse::<SweepParam>().map(|it| it.values)
     }
 
     #[test]
@@ -95,8 +95,8 @@ mod tests {
         ] {
             assert_eq!(values(list).unwrap().join(" "), expected, "{list}");
         }
-        let knob: Knob = "io-threads=a=b".parse().unwrap();
-        assert_eq!((knob.name.as_str(), knob.values), ("io-threads", vec!["a=b".to_owned()]));
+        let param: SweepParam = "io-threads=a=b".parse().unwrap();
+        assert_eq!((param.name.as_str(), param.values), ("io-threads", vec!["a=b".to_owned()]));
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
         }
         assert_eq!(values("1..200+1").unwrap().len(), 200);
         for text in ["pipeline", "=1", ""] {
-            assert!(text.parse::<Knob>().is_err(), "{text}");
+            assert!(text.parse::<SweepParam>().is_err(), "{text}");
         }
     }
 }

@@ -11,71 +11,75 @@
 pub(crate) mod knob;
 pub mod list;
 
-pub use list::{Knob, POINTS_MAX};
+pub use list::{POINTS_MAX, SweepParam};
 
-use crate::arena::{Arena, Contender};
-use crate::compare::{self, arena_of};
+use crate::arena::{Contender, Testbed};
+use crate::compare::{self, build_testbed};
+use crate::error_text;
 use crate::options::{CapacityOptions, CompareOptions, MeasureOptions, SweepOptions, TargetName};
-use crate::report::{Setting, SweepReport, words};
-use crate::rounds::{Procedure, Row, best, complete_curves, run_round};
-use crate::server::{Side, Values};
-use crate::text;
+use crate::report::{Setup, SweepReport, words};
+use crate::rounds::{Procedure, Row, best_rows, complete_curves, run_round};
+use crate::server::{Bindings, Deployment};
 
 /// A validated set of contenders, ready to be measured.
-pub(crate) struct Plan {
-    arena: Arena,
+pub(crate) struct SweepPlan {
+    arena: Testbed,
     /// The target of each contender.
     targets: Vec<TargetName>,
     measure: MeasureOptions,
-    knobs: Vec<Knob>,
+    params: Vec<SweepParam>,
     procedure: Procedure,
     round_count: u32,
 }
 
-impl Plan {
-    pub(crate) fn of_sweep(options: &SweepOptions) -> Result<Self, String> {
+impl SweepPlan {
+    pub(crate) fn for_sweep(options: &SweepOptions) -> Result<Self, String> {
         options.check()?;
-        let side = Side::new(&options.target, &options.commands, "", "--cmd").map_err(text)?;
-        let combined = combine(&options.knobs);
-        let target = side.layout(&combined[0], &options.server).map_err(text)?.target().clone();
-        let placeholders = side.placeholders();
-        for Knob { name, .. } in &options.knobs {
+        let deployment =
+            Deployment::new(&options.target, &options.commands, "", "--cmd").map_err(error_text)?;
+        let points = cartesian_product(&options.params);
+        let target =
+            deployment.plan(&points[0], &options.server).map_err(error_text)?.target().clone();
+        let placeholders = deployment.placeholders();
+        for SweepParam { name, .. } in &options.params {
             if is_reserved(name) {
                 return Err(format!("--knob {name}: {{{name}}} is a reserved placeholder"));
             }
             knob::check(name, &target, &options.measure, &placeholders)?;
         }
-        let (mut arena, mut targets) = (Arena::new(&options.server), Vec::new());
-        for knobs in combined {
+        let (mut testbed, mut targets) = (Testbed::new(&options.server), Vec::new());
+        for params in points {
             let mut measure = options.measure.clone();
-            knobs.iter().try_for_each(|(name, value)| knob::apply(name, value, &mut measure))?;
-            let name = (!knobs.is_empty()).then(|| words::knobs(&knobs));
-            let contender = Contender { name, side: side.clone(), group: 0, knobs, measure };
-            targets.push(arena.add(contender)?.1);
+            params.iter().try_for_each(|(name, value)| knob::apply(name, value, &mut measure))?;
+            let name = (!params.is_empty()).then(|| words::params(&params));
+            let contender =
+                Contender { name, deployment: deployment.clone(), group: 0, params, measure };
+            targets.push(testbed.add(contender)?.1);
         }
         let procedure = options.knee.procedure(&options.search)?;
-        let plan = Self::new((arena, targets), &options.measure, procedure, options.rounds)?;
-        Ok(Self { knobs: options.knobs.clone(), ..plan })
+        let plan = Self::new((testbed, targets), &options.measure, procedure, options.rounds)?;
+        Ok(Self { params: options.params.clone(), ..plan })
     }
 
-    pub(crate) fn of_capacity(options: &CapacityOptions) -> Result<Self, String> {
-        let external = options.targets.iter().cloned().map(Side::from_target);
-        let managed = options.commands.iter().cloned().map(Side::from_command);
+    pub(crate) fn for_capacity(options: &CapacityOptions) -> Result<Self, String> {
+        let external = options.targets.iter().cloned().map(Deployment::from_target);
+        let managed = options.commands.iter().cloned().map(Deployment::from_command);
         let names = options.names.iter().cloned().map(Some).chain(std::iter::repeat(None));
-        let sides = external.chain(managed).zip(names).collect();
+        let deployments = external.chain(managed).zip(names).collect();
         let measure = MeasureOptions { load: !options.no_load, ..options.measure.clone() };
-        let arena = arena_of(sides, &options.server, &measure)?;
-        Self::new(arena, &measure, options.search.procedure()?, options.rounds)
+        let testbed = build_testbed(deployments, &options.server, &measure)?;
+        Self::new(testbed, &measure, options.search.procedure()?, options.rounds)
     }
 
     /// Builds the plan for `compare --knee`.
-    pub(crate) fn of_knees(options: &CompareOptions) -> Result<Self, String> {
-        let arena = arena_of(compare::sides(options)?, &options.server, &options.measure)?;
-        Self::new(arena, &options.measure, options.knee.search(&options.search)?, options.pairs)
+    pub(crate) fn for_comparison(options: &CompareOptions) -> Result<Self, String> {
+        let testbed =
+            build_testbed(compare::deployments(options)?, &options.server, &options.measure)?;
+        Self::new(testbed, &options.measure, options.knee.search(&options.search)?, options.pairs)
     }
 
     fn new(
-        (arena, targets): (Arena, Vec<TargetName>),
+        (testbed, targets): (Testbed, Vec<TargetName>),
         measure: &MeasureOptions,
         procedure: Procedure,
         round_count: u32,
@@ -84,34 +88,34 @@ impl Plan {
             targets.iter().try_for_each(|it| measure.check_search(it))?;
         }
         let measure = measure.clone();
-        Ok(Self { arena, targets, measure, knobs: Vec::new(), procedure, round_count })
+        Ok(Self { arena: testbed, targets, measure, params: Vec::new(), procedure, round_count })
     }
 
     /// Measures all contenders. A failure or a signal yields a partial report, or an error if no
     /// run has been recorded yet.
     pub(crate) fn run(mut self, command: String) -> Result<SweepReport, String> {
-        let mut setting = Setting::of(command, &self.measure, &self.targets)?;
-        self.knobs.iter().for_each(|it| setting.load.vary(&it.name));
+        let mut setup = Setup::from_options(command, &self.measure, &self.targets)?;
+        self.params.iter().for_each(|it| setup.load.mark_swept(&it.name));
         let mut rows: Vec<Row> = (0..self.targets.len()).map(Row::new).collect();
-        let mut ended = (0..self.round_count as usize).try_for_each(|round| {
+        let mut result = (0..self.round_count as usize).try_for_each(|round| {
             // Rotate the order, so that no contender always runs first.
             let first = round * rows.len().div_ceil(self.round_count as usize);
             let mut rows: Vec<&mut Row> = rows.iter_mut().collect();
             run_round(&mut self.arena, &mut rows, first, self.procedure)
         });
         if let Some((bound, _)) = self.procedure.bound.zip(self.procedure.search) {
-            setting.load.search();
-            ended = ended.and_then(|()| complete_curves(&mut self.arena, &mut rows, bound));
+            setup.load.mark_rate_swept();
+            result = result.and_then(|()| complete_curves(&mut self.arena, &mut rows, bound));
         }
-        rows.iter_mut().for_each(|it| it.describe(&self.arena));
-        match ended {
+        rows.iter_mut().for_each(|it| it.copy_metadata(&self.arena));
+        match result {
             Err(reason) if rows.iter().all(|it| it.runs.is_empty()) => Err(reason),
-            ended => Ok(SweepReport {
-                setting,
-                knobs: self.knobs,
+            result => Ok(SweepReport {
+                setup,
+                params: self.params,
                 bound: self.procedure.bound,
-                partial: ended.err(),
-                best: best(&rows, self.procedure.bound),
+                abort_reason: result.err(),
+                best: best_rows(&rows, self.procedure.bound),
                 rows,
             }),
         }
@@ -119,19 +123,19 @@ impl Plan {
 }
 
 /// Returns all combinations of parameter values, with the last parameter varying fastest.
-fn combine(knobs: &[Knob]) -> Vec<Values> {
-    let mut combined = vec![Values::new()];
-    for knob in knobs {
-        let extended = combined.iter().flat_map(|point| {
-            knob.values.iter().map(|value| {
+fn cartesian_product(params: &[SweepParam]) -> Vec<Bindings> {
+    let mut points = vec![Bindings::new()];
+    for param in params {
+        let extended = points.iter().flat_map(|point| {
+            param.values.iter().map(|value| {
                 let mut point = point.clone();
-                point.insert(knob.name.clone(), value.clone());
+                point.insert(param.name.clone(), value.clone());
                 point
             })
         });
-        combined = extended.collect();
+        points = extended.collect();
     }
-    combined
+    points
 }
 
 /// Returns true if `name` is reserved for a port or directory placeholder.
@@ -154,14 +158,14 @@ mod tests {
         }
     }
 
-    fn refusal(line: &str) -> String {
-        Plan::of_sweep(&options(line)).err().unwrap_or_else(|| panic!("{line}"))
+    fn plan_error(line: &str) -> String {
+        SweepPlan::for_sweep(&options(line)).err().unwrap_or_else(|| panic!("{line}"))
     }
 
     #[test]
     fn second_knob_varies_within_the_first() {
         let options = options("resp://h:1 --knob pipeline=1,8 --knob threads=1..2+1");
-        let plan = Plan::of_sweep(&options).unwrap();
+        let plan = SweepPlan::for_sweep(&options).unwrap();
         let pairs: Vec<_> = (0..4)
             .map(|it| &plan.arena.contender(it).measure)
             .map(|it| (it.pipeline, it.threads))
@@ -186,8 +190,8 @@ mod tests {
             ("--cmd x{port} --knob port=1", "is a reserved placeholder"),
             ("resp://h:1 --key-size 6 --knob keys=1000", "--key-size 6 allows only"),
         ] {
-            let refusal = refusal(line);
-            assert!(refusal.contains(expected), "{line}: {refusal}");
+            let error = plan_error(line);
+            assert!(error.contains(expected), "{line}: {error}");
         }
     }
 }

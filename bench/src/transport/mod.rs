@@ -21,10 +21,10 @@ use crate::options::{TransportOptions, TransportTarget};
 use crate::record::nanos;
 use crate::report;
 
-const LATENCY_MAX: u64 = 60_000_000_000;
+const LATENCY_NANOS_MAX: u64 = 60_000_000_000;
 
 /// The results for one transport and message size.
-struct RunMetrics {
+struct TransportMetrics {
     messages: u64,
     elapsed: Duration,
     cpu: Duration,
@@ -32,10 +32,10 @@ struct RunMetrics {
     latencies: Histogram<u64>,
 }
 
-impl RunMetrics {
+impl TransportMetrics {
     fn new() -> Self {
         let latencies =
-            Histogram::new_with_max(LATENCY_MAX, 3).expect("the histogram bounds are valid");
+            Histogram::new_with_max(LATENCY_NANOS_MAX, 3).expect("the histogram bounds are valid");
         Self { messages: 0, elapsed: Duration::ZERO, cpu: Duration::ZERO, latencies }
     }
 }
@@ -48,7 +48,7 @@ pub(crate) fn run(options: &TransportOptions) -> Result<(), String> {
     let registry = Registry::new();
     let open = |target: &TransportTarget| {
         let transport = registry.get(&target.name).map_err(|error| error.to_string())?;
-        Pair::open(transport, target).map_err(|error| failed(target, &error))
+        EndpointPair::open(transport, target).map_err(|error| describe_error(target, &error))
     };
     let pairs = options.targets.iter().map(open).collect::<Result<Vec<_>, _>>()?;
     print(&format!(
@@ -56,22 +56,23 @@ pub(crate) fn run(options: &TransportOptions) -> Result<(), String> {
         "", "bytes", "messages/s", "MB/s", "CPU us/msg", "p50 us", "p99 us", "p99.9 us"
     ))?;
     for size in &options.sizes {
-        let mut all: Vec<RunMetrics> = pairs.iter().map(|_| RunMetrics::new()).collect();
+        let mut results: Vec<TransportMetrics> =
+            pairs.iter().map(|_| TransportMetrics::new()).collect();
         for _ in 0..options.rounds {
-            for ((pair, metrics), target) in pairs.iter().zip(&mut all).zip(&options.targets) {
+            for ((pair, metrics), target) in pairs.iter().zip(&mut results).zip(&options.targets) {
                 let measured = pair.measure(*size, options.duration, metrics);
-                measured.map_err(|error| failed(target, &error))?;
+                measured.map_err(|error| describe_error(target, &error))?;
                 interrupt::check()?;
             }
         }
-        for (target, metrics) in options.targets.iter().zip(&all) {
+        for (target, metrics) in options.targets.iter().zip(&results) {
             write_row(&target.name, *size, metrics)?;
         }
     }
     Ok(())
 }
 
-fn failed(target: &TransportTarget, error: &io::Error) -> String {
+fn describe_error(target: &TransportTarget, error: &io::Error) -> String {
     format!("{}://{}: {error}", target.name, target.address)
 }
 
@@ -79,10 +80,10 @@ fn print(text: &str) -> Result<(), String> {
     report::print(text).map_err(|error| format!("cannot write the results: {error}"))
 }
 
-fn write_row(name: &str, size: usize, metrics: &RunMetrics) -> Result<(), String> {
+fn write_row(name: &str, size: usize, metrics: &TransportMetrics) -> Result<(), String> {
     let rate = metrics.messages as f64 / metrics.elapsed.as_secs_f64();
     let cpu = metrics.cpu.as_secs_f64() * 1e6 / metrics.messages.max(1) as f64;
-    let latency = |share| metrics.latencies.value_at_quantile(share) as f64 / 1e3;
+    let latency = |quantile| metrics.latencies.value_at_quantile(quantile) as f64 / 1e3;
     let [p50, p99, p99_9] = [0.5, 0.99, 0.999].map(latency);
     print(&format!(
         "{name:<8}{size:>10}{rate:>14.0}{:>10.1}{cpu:>14.2}{p50:>12.1}{p99:>12.1}{p99_9:>12.1}\n",
@@ -90,12 +91,12 @@ fn write_row(name: &str, size: usize, metrics: &RunMetrics) -> Result<(), String
     ))
 }
 
-struct Pair {
+struct EndpointPair {
     transport: Transport,
-    ends: [(Endpoint, Options); 2],
+    endpoints: [(Endpoint, Options); 2],
 }
 
-impl Pair {
+impl EndpointPair {
     fn open(transport: &Transport, target: &TransportTarget) -> io::Result<Self> {
         let open_endpoint = |number: u8| -> io::Result<_> {
             let mut options = Options {
@@ -109,16 +110,21 @@ impl Pair {
             }
             Ok((transport.open(&options)?, options))
         };
-        Ok(Self { transport: transport.clone(), ends: [open_endpoint(1)?, open_endpoint(2)?] })
+        Ok(Self { transport: transport.clone(), endpoints: [open_endpoint(1)?, open_endpoint(2)?] })
     }
 
     /// Opens a new stream and returns its dialing and accepting ends.
     fn connect(&self) -> io::Result<[Stream; 2]> {
-        let [(server, server_options), (client, client_options)] = &self.ends;
+        let [(server, server_options), (client, client_options)] = &self.endpoints;
         Stream::connect(client, client_options, server, server_options, self.transport.encryption())
     }
 
-    fn measure(&self, size: usize, duration: Duration, metrics: &mut RunMetrics) -> io::Result<()> {
+    fn measure(
+        &self,
+        size: usize,
+        duration: Duration,
+        metrics: &mut TransportMetrics,
+    ) -> io::Result<()> {
         self.measure_rate(size, duration, metrics)?;
         self.measure_latency(size, duration, metrics)
     }
@@ -127,21 +133,21 @@ impl Pair {
         &self,
         size: usize,
         duration: Duration,
-        metrics: &mut RunMetrics,
+        metrics: &mut TransportMetrics,
     ) -> io::Result<()> {
         let [mut writer, mut reader] = self.connect()?;
-        let reading = thread::spawn(move || reader.read_to_end());
+        let reader_thread = thread::spawn(move || reader.read_to_end());
         let message = vec![7; size];
-        let (started_at, cpu) = (Instant::now(), cpu_time());
+        let (started_at, cpu) = (Instant::now(), process_cpu_time());
         writer.write(&message)?;
         while started_at.elapsed() < duration {
             writer.write(&message)?;
         }
         writer.finish()?;
         let bytes =
-            reading.join().map_err(|_| io::Error::other("the reader thread panicked"))??;
+            reader_thread.join().map_err(|_| io::Error::other("the reader thread panicked"))??;
         metrics.elapsed += started_at.elapsed();
-        metrics.cpu += cpu_time().saturating_sub(cpu);
+        metrics.cpu += process_cpu_time().saturating_sub(cpu);
         metrics.messages += bytes / size as u64;
         Ok(())
     }
@@ -150,7 +156,7 @@ impl Pair {
         &self,
         size: usize,
         duration: Duration,
-        metrics: &mut RunMetrics,
+        metrics: &mut TransportMetrics,
     ) -> io::Result<()> {
         let [mut client, mut echo_server] = self.connect()?;
         let echo = thread::spawn(move || {
@@ -173,7 +179,7 @@ impl Pair {
     }
 }
 
-fn cpu_time() -> Duration {
+fn process_cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::try_from(time).unwrap_or_default()
 }
@@ -188,8 +194,8 @@ mod tests {
             let address = "127.0.0.1:0".parse().unwrap();
             let target = TransportTarget { name: name.to_owned(), address };
             let registry = Registry::new();
-            let pair = Pair::open(registry.get(name).unwrap(), &target).unwrap();
-            let mut metrics = RunMetrics::new();
+            let pair = EndpointPair::open(registry.get(name).unwrap(), &target).unwrap();
+            let mut metrics = TransportMetrics::new();
             pair.measure(1_000, Duration::from_millis(5), &mut metrics).unwrap();
             assert!(metrics.messages > 0 && metrics.latencies.max() > 0, "{name}");
         }

@@ -19,17 +19,17 @@ const PREFIX: &str = "gridkv_cluster_peer_";
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The metrics of each peer, by name.
-type Peers = BTreeMap<String, BTreeMap<String, f64>>;
+type PeerMetrics = BTreeMap<String, BTreeMap<String, f64>>;
 
 /// Prints a table once per interval until a signal arrives.
 pub(super) fn run(admin: SocketAddr, interval: Duration) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("cannot fetch metrics from {admin}: {error}");
-    let (mut before, mut read_at) = (parse(&fetch(admin).map_err(failed)?), Instant::now());
+    let (mut previous, mut read_at) = (parse(&fetch(admin).map_err(failed)?), Instant::now());
     while !interrupt::is_set() {
         thread::sleep(interval);
-        let (now, at) = (parse(&fetch(admin).map_err(failed)?), Instant::now());
-        super::print(&table(&before, &now, at - read_at))?;
-        (before, read_at) = (now, at);
+        let (current, at) = (parse(&fetch(admin).map_err(failed)?), Instant::now());
+        super::print(&format_table(&previous, &current, at - read_at))?;
+        (previous, read_at) = (current, at);
     }
     Ok(())
 }
@@ -37,23 +37,30 @@ pub(super) fn run(admin: SocketAddr, interval: Duration) -> Result<(), String> {
 fn fetch(admin: SocketAddr) -> std::io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&admin, FETCH_TIMEOUT)?;
     stream.set_read_timeout(Some(FETCH_TIMEOUT))?;
-    let login = std::env::var(PASSWORD_VARIABLE).map_or_else(
+    let authorization = std::env::var(PASSWORD_VARIABLE).map_or_else(
         |_| String::new(),
         |password| {
-            let plain = format!("default:{password}");
-            format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(plain))
+            let credentials = format!("default:{password}");
+            format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(credentials))
         },
     );
-    write!(stream, "GET /metrics HTTP/1.1\r\nHost: gridkv\r\n{login}Connection: close\r\n\r\n")?;
+    write!(
+        stream,
+        "GET /metrics HTTP/1.1\r\nHost: gridkv\r\n{authorization}Connection: close\r\n\r\n"
+    )?;
     let mut page = String::new();
     stream.read_to_string(&mut page)?;
-    let first = page.lines().next().unwrap_or_default();
-    if first.contains(" 200 ") { Ok(page) } else { Err(std::io::Error::other(first.to_owned())) }
+    let status_line = page.lines().next().unwrap_or_default();
+    if status_line.contains(" 200 ") {
+        Ok(page)
+    } else {
+        Err(std::io::Error::other(status_line.to_owned()))
+    }
 }
 
 /// Parses lines such as `gridkv_cluster_peer_bytes_in_total{peer="b"} 17`.
-fn parse(page: &str) -> Peers {
-    let mut peers = Peers::new();
+fn parse(page: &str) -> PeerMetrics {
+    let mut peers = PeerMetrics::new();
     for line in page.lines().filter_map(|line| line.strip_prefix(PREFIX)) {
         let Some((name, rest)) = line.split_once("{peer=\"") else { continue };
         let Some((peer, value)) = rest.rsplit_once("\"} ") else { continue };
@@ -64,15 +71,15 @@ fn parse(page: &str) -> Peers {
     peers
 }
 
-fn table(before: &Peers, now: &Peers, elapsed: Duration) -> String {
+fn format_table(previous: &PeerMetrics, current: &PeerMetrics, elapsed: Duration) -> String {
     let mut text = format!(
         "{:<16}{:>6}{:>12}{:>12}{:>12}{:>12}{:>12}{:>10}\n",
         "peer", "links", "in kB/s", "out kB/s", "in msg/s", "out msg/s", "queued B", "rtt us"
     );
-    for (peer, values) in now {
+    for (peer, values) in current {
         let value = |name: &str| values.get(name).copied().unwrap_or(0.0);
         let rate = |name: &str| {
-            let earlier = before.get(peer).and_then(|it| it.get(name)).copied().unwrap_or(0.0);
+            let earlier = previous.get(peer).and_then(|it| it.get(name)).copied().unwrap_or(0.0);
             (value(name) - earlier).max(0.0) / elapsed.as_secs_f64()
         };
         let _ = writeln!(
@@ -103,7 +110,7 @@ mod tests {
                  2\ngridkv_cluster_peer_messages_in_total{{peer=\"b\"}} {count}\ngridkv_keys 7\n"
             ))
         };
-        let text = table(&page(100), &page(300), Duration::from_secs(2));
+        let text = format_table(&page(100), &page(300), Duration::from_secs(2));
         let row: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["b", "2", "0.0", "0.0", "100", "0", "0", "0"]);
     }

@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use gridkv_net::ring::Interest;
-use gridkv_net::tls::{Nodes, Secure};
+use gridkv_net::tls::{NodeTls, TlsConnection};
 use gridkv_net::transport::{Encryption, Endpoint, Options};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::Shutdown;
@@ -15,69 +15,70 @@ const READ_BUFFER_BYTES: usize = 256 << 10;
 /// One end of a stream.
 pub(super) struct Stream {
     socket: OwnedFd,
-    secure: Option<Secure>,
+    tls: Option<TlsConnection>,
     /// Decrypted bytes that have not been read yet.
-    plain: Vec<u8>,
+    plaintext: Vec<u8>,
     buffer: Vec<u8>,
 }
 
 impl Stream {
     /// Connects two endpoints. Returns the client's end and the server's.
     pub(super) fn connect(
-        dialling: &Endpoint,
-        own: &Options,
-        accepting: &Endpoint,
-        options: &Options,
+        client: &Endpoint,
+        client_options: &Options,
+        server: &Endpoint,
+        server_options: &Options,
         encryption: Encryption,
     ) -> io::Result<[Self; 2]> {
-        let dialled = dialling.streams.dial(options.address)?;
-        let flags = match dialled.ready {
+        let dialed = client.streams.dial(server_options.address)?;
+        let flags = match dialed.interest {
             Interest::Readable => PollFlags::IN,
             Interest::Writable => PollFlags::OUT,
         };
-        wait(&dialled.socket, flags)?;
-        dialling.streams.finish(&dialled.socket)?;
+        wait(&dialed.socket, flags)?;
+        client.streams.finish_dial(&dialed.socket)?;
         let accepted = loop {
-            if let Some((socket, _)) = accepting.streams.accept()? {
+            if let Some((socket, _)) = server.streams.accept()? {
                 break socket;
             }
-            wait(accepting.streams.peer_waiting(), PollFlags::IN)?;
+            wait(server.streams.accept_fd(), PollFlags::IN)?;
         };
-        let dialled = Arc::into_inner(dialled.socket);
-        let dialled =
-            dialled.ok_or_else(|| io::Error::other("the transport did not release the socket"))?;
+        let dialed = Arc::into_inner(dialed.socket);
+        let dialed =
+            dialed.ok_or_else(|| io::Error::other("the transport did not release the socket"))?;
         let is_tls = encryption == Encryption::Tls;
-        let nodes = |it: &Options| Nodes::new(it.identity.secret(), &it.identity.public().0);
-        let mut dialled = Self::new(dialled, is_tls.then(|| nodes(own).dial()))?;
-        let mut accepted = Self::new(accepted, is_tls.then(|| nodes(options).accept()))?;
+        let tls_config = |it: &Options| NodeTls::new(it.identity.secret(), &it.identity.public().0);
+        let mut dialed = Self::new(dialed, is_tls.then(|| tls_config(client_options).dial()))?;
+        let mut accepted =
+            Self::new(accepted, is_tls.then(|| tls_config(server_options).accept()))?;
         if is_tls {
             // Alternate between the ends, because each blocks on the other's last message.
-            dialled.write(&[])?;
+            dialed.write(&[])?;
             accepted.receive()?;
-            dialled.shake_hands()?;
-            accepted.shake_hands()?;
+            dialed.finish_handshake()?;
+            accepted.finish_handshake()?;
         }
-        Ok([dialled, accepted])
+        Ok([dialed, accepted])
     }
 
-    fn shake_hands(&mut self) -> io::Result<()> {
-        while self.secure.as_ref().is_some_and(Secure::is_handshaking) {
+    fn finish_handshake(&mut self) -> io::Result<()> {
+        while self.tls.as_ref().is_some_and(TlsConnection::is_handshaking) {
             self.receive()?;
         }
         Ok(())
     }
 
-    fn new(socket: OwnedFd, secure: Option<Secure>) -> io::Result<Self> {
+    fn new(socket: OwnedFd, tls: Option<TlsConnection>) -> io::Result<Self> {
         rustix::io::ioctl_fionbio(&socket, false)?;
-        Ok(Self { socket, secure, plain: Vec::new(), buffer: vec![0; READ_BUFFER_BYTES] })
+        Ok(Self { socket, tls, plaintext: Vec::new(), buffer: vec![0; READ_BUFFER_BYTES] })
     }
 
     pub(super) fn write(&mut self, message: &[u8]) -> io::Result<()> {
-        match &mut self.secure {
+        match &mut self.tls {
             None => self.send(message),
-            Some(secure) => {
-                let sealed = secure.seal(message);
-                self.send(&sealed)
+            Some(tls) => {
+                let ciphertext = tls.encrypt(message);
+                self.send(&ciphertext)
             }
         }
     }
@@ -99,27 +100,27 @@ impl Stream {
     /// stream.
     fn receive(&mut self) -> io::Result<usize> {
         let len = rustix::io::read(&self.socket, &mut *self.buffer)?;
-        let Some(secure) = &mut self.secure else {
-            self.plain.extend_from_slice(&self.buffer[..len]);
+        let Some(tls) = &mut self.tls else {
+            self.plaintext.extend_from_slice(&self.buffer[..len]);
             return Ok(len);
         };
-        secure.open(&self.buffer[..len], &mut self.plain).map_err(io::Error::other)?;
-        if secure.has_output() {
-            let answer = secure.take_output();
-            self.send(&answer)?;
+        tls.decrypt(&self.buffer[..len], &mut self.plaintext).map_err(io::Error::other)?;
+        if tls.has_output() {
+            let output = tls.take_output();
+            self.send(&output)?;
         }
         Ok(len)
     }
 
     /// Fills `message`. Returns `false` if the stream ends first.
     pub(super) fn read(&mut self, message: &mut [u8]) -> io::Result<bool> {
-        while self.plain.len() < message.len() {
+        while self.plaintext.len() < message.len() {
             if self.receive()? == 0 {
                 return Ok(false);
             }
         }
-        message.copy_from_slice(&self.plain[..message.len()]);
-        self.plain.drain(..message.len());
+        message.copy_from_slice(&self.plaintext[..message.len()]);
+        self.plaintext.drain(..message.len());
         Ok(true)
     }
 
@@ -127,8 +128,8 @@ impl Stream {
     pub(super) fn read_to_end(&mut self) -> io::Result<u64> {
         let mut bytes = 0;
         while self.receive()? > 0 {
-            bytes += self.plain.len() as u64;
-            self.plain.clear();
+            bytes += self.plaintext.len() as u64;
+            self.plaintext.clear();
         }
         Ok(bytes)
     }

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::options::TuneMode;
 use crate::rounds::Row;
-use crate::server::Values;
+use crate::server::Bindings;
 use crate::statistics::{Ratio, Verdict};
 use crate::summary::{Metric, Summary};
 
@@ -61,11 +61,11 @@ impl Trial {
     }
 
     /// Returns true if further rounds could change the trial's outcome.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_undecided(&self) -> bool {
         match self.verdict(Metric::Rate) {
             Some(Verdict::Lower) => false,
             Some(Verdict::Higher) => self.role == Role::Candidate,
-            _ => self.row.refusal.is_none(),
+            _ => self.row.skip_reason.is_none(),
         }
     }
 
@@ -82,7 +82,7 @@ impl Trial {
 }
 
 /// Returns the tuned options with their default values.
-pub(super) fn defaults(mode: TuneMode, cpu_count: usize) -> Values {
+pub(super) fn defaults(mode: TuneMode, cpu_count: usize) -> Bindings {
     let cores = if mode == TuneMode::Embedded { 1 } else { cpu_count }.to_string();
     let mut options = vec![
         ("cores", &*cores),
@@ -108,9 +108,11 @@ pub(super) fn trials(
 ) -> Vec<Trial> {
     let defaults = defaults(mode, cpu_count);
     let cores: usize = defaults["cores"].parse().expect("the default core count is a number");
-    let allowed_from = |least| if loss >= least { Role::Candidate } else { Role::Unsafe };
-    let fewer = (0..).map(|it| 1_usize << it).take_while(|it| *it < cpu_count);
-    let mut trials: Vec<Trial> = fewer.map(|it| Trial::new("cores", it, Role::Candidate)).collect();
+    let role_given_loss =
+        |possible_loss| if loss >= possible_loss { Role::Candidate } else { Role::Unsafe };
+    let powers_of_two = (0..).map(|it| 1_usize << it).take_while(|it| *it < cpu_count);
+    let mut trials: Vec<Trial> =
+        powers_of_two.map(|it| Trial::new("cores", it, Role::Candidate)).collect();
     trials.extend([
         Trial::new("cores", cpu_count, Role::Candidate),
         Trial::new("shards", 4 * cores, Role::Candidate),
@@ -119,9 +121,9 @@ pub(super) fn trials(
         Trial::new("sync", "fdatasync", Role::Candidate),
         Trial::new("sync", "dsync", Role::Candidate),
         Trial::new("storage", "lsm", Role::Candidate),
-        Trial::new("storage", "memory", allowed_from(Loss::Any)),
-        Trial::new("durability", "interval:1s", allowed_from(Loss::Second)),
-        Trial::new("durability", "none", allowed_from(Loss::Any)),
+        Trial::new("storage", "memory", role_given_loss(Loss::Any)),
+        Trial::new("durability", "interval:1s", role_given_loss(Loss::Second)),
+        Trial::new("durability", "none", role_given_loss(Loss::Any)),
     ]);
     match mode {
         TuneMode::Embedded => trials.push(Trial::new("shared_reads", "off", Role::Candidate)),
@@ -138,7 +140,7 @@ pub(super) fn trials(
 
 /// Returns up to three distinct configurations: the defaults; the fastest or cheapest value of each
 /// option; and the same plus the values that reduce latency.
-pub(super) fn finalists(defaults: &Values, trials: &[Trial]) -> Vec<Values> {
+pub(super) fn finalists(defaults: &Bindings, trials: &[Trial]) -> Vec<Bindings> {
     let rate = |trial: &Trial| trial.ratios.rate.map_or(0.0, |it| it.estimate.mean);
     let mut finalists = vec![defaults.clone()];
     for metrics in [&[Metric::Cpu][..], &[Metric::Cpu, Metric::P99]] {
@@ -176,13 +178,13 @@ mod tests {
             let found =
                 ratios.iter().find(|it| it.0 == format!("{}={}", trial.option, trial.value));
             let (_, rate, p99) = found.copied().unwrap_or(("", 1.0, 1.0));
-            let noisy = |mean: f64| Ratio::of([0.97, 1.0, 1.03].map(|it| (mean * it, 1.0)), 1);
+            let noisy = |mean: f64| Ratio::paired([0.97, 1.0, 1.03].map(|it| (mean * it, 1.0)), 1);
             trial.ratios = Summary { rate: noisy(rate), p99_us: noisy(p99), ..Summary::default() };
             trial.row.means.rate = Some(Estimate::single(rate));
         }
-        let changed = |mut options: Values| {
+        let changed = |mut options: Bindings| {
             options.retain(|name, value| defaults[name] != *value);
-            crate::report::words::knobs(&options)
+            crate::report::words::params(&options)
         };
         finalists(&defaults, &trials).into_iter().map(changed).collect()
     }

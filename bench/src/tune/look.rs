@@ -19,7 +19,7 @@ const BUSY_FIELDS: [usize; 5] = [0, 1, 2, 5, 6];
 const STEAL_FIELD: usize = 7;
 
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of `linux/magic.h`.
-const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+const IN_MEMORY_FS_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Measurements of the machine while the benchmark is idle.
 #[derive(Clone, Debug, Serialize)]
@@ -38,7 +38,7 @@ pub struct IdleMachine {
 
 impl IdleMachine {
     /// Takes the measurements, which needs about a second.
-    pub(super) fn take(directory: &Path) -> io::Result<Self> {
+    pub(super) fn measure(directory: &Path) -> io::Result<Self> {
         let before = cpu_ticks();
         std::thread::sleep(IDLE_TIME);
         let ticks: Vec<f64> =
@@ -49,9 +49,9 @@ impl IdleMachine {
         };
         let file = tempfile::tempfile_in(directory)?;
         let sync = |_| {
-            let begun_at = Instant::now();
+            let started_at = Instant::now();
             file.write_all_at(&[1; 4096], 0).and_then(|()| file.sync_data())?;
-            Ok(begun_at.elapsed().as_secs_f64() * 1e6)
+            Ok(started_at.elapsed().as_secs_f64() * 1e6)
         };
         let times: Vec<f64> = (0..SYNC_COUNT).map(sync).collect::<io::Result<_>>()?;
         let governor =
@@ -60,9 +60,9 @@ impl IdleMachine {
             others_share: share(&BUSY_FIELDS),
             stolen_share: share(&[STEAL_FIELD]),
             governor: governor.ok().map(|it| it.trim().to_owned()),
-            sync_us: Spread::of(times).expect("at least one sync was timed").median,
+            sync_us: Spread::new(times).expect("at least one sync was timed").median,
             // The magic numbers are 32 bits wide.
-            is_in_memory: IN_MEMORY.contains(&(rustix::fs::fstatfs(&file)?.f_type as u32)),
+            is_in_memory: IN_MEMORY_FS_TYPES.contains(&(rustix::fs::fstatfs(&file)?.f_type as u32)),
         })
     }
 }

@@ -19,16 +19,16 @@ use std::time::{Duration, Instant};
 
 pub use self::choice::{Loss, Role, Trial};
 pub use self::look::IdleMachine;
-use crate::arena::{Arena, Contender};
+use crate::arena::{Contender, Testbed};
+use crate::error_text;
 use crate::options::{
     CpuList, EngineSetting, MeasureOptions, ServerOptions, TargetName, TuneMode, TuneOptions,
 };
-use crate::report::{RunMetrics, Setting, SweepReport, TuneReport, words};
-use crate::rounds::{Measure, Procedure, Row, best, complete_curves, run_round};
-use crate::server::{CommandTemplate, Side, TargetTemplate, Values};
+use crate::report::{RunMetrics, Setup, SweepReport, TuneReport, words};
+use crate::rounds::{Measure, Procedure, Row, best_rows, complete_curves, run_round};
+use crate::server::{Bindings, CommandTemplate, Deployment, TargetTemplate};
 use crate::summary::Summary;
 use crate::sweep::knob;
-use crate::text;
 
 /// The minimum number of rounds per phase, regardless of the budget, and the maximum.
 const ROUND_COUNT_MIN: usize = 3;
@@ -40,66 +40,73 @@ const SEARCHES_SHARE: f64 = 0.95;
 
 /// Executes the `tune` command.
 pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, String> {
-    let begun_at = Instant::now();
+    let started_at = Instant::now();
     let procedure = options.search.procedure()?;
     let bound = procedure.bound.expect("a search has a bound");
     let tuner = Tuner::new(options)?;
     let directory = options.server.base_dir();
-    let look = IdleMachine::take(&directory)
+    let idle_machine = IdleMachine::measure(&directory)
         .map_err(|error| format!("cannot write to {}: {error}", directory.display()))?;
-    let mut setting = Setting::of(command, &tuner.measure, &[tuner.target()])?;
-    setting.load.search();
+    let mut setup = Setup::from_options(command, &tuner.measure, &[tuner.target()])?;
+    setup.load.mark_rate_swept();
     let generator_rate = tuner.generator_rate()?;
     // Start each competitor once, so that a bad command fails before minutes have been spent.
-    for rival in tuner.rivals(0) {
-        tuner.measure_alone(rival)?;
+    for competitor in tuner.competitors(0) {
+        tuner.measure_alone(competitor)?;
     }
 
-    let defaults = choice::defaults(options.what, tuner.cpu_count);
-    let trials = tuner.try_options(&defaults, begun_at + options.budget.mul_f64(TRIALS_SHARE))?;
+    let defaults = choice::defaults(options.mode, tuner.cpu_count);
+    let trials = tuner.run_trials(&defaults, started_at + options.budget.mul_f64(TRIALS_SHARE))?;
     let mut finalists = choice::finalists(&defaults, &trials);
 
-    let mut arena = Arena::new(&tuner.server);
+    let mut testbed = Testbed::new(&tuner.server);
     let mut rows = Vec::new();
     for (group, finalist) in finalists.iter().enumerate() {
-        rows.push(Row::new(arena.add(tuner.contender(&defaults, finalist, group)?)?.0));
+        rows.push(Row::new(testbed.add(tuner.contender(&defaults, finalist, group)?)?.0));
     }
-    for rival in tuner.rivals(finalists.len()) {
-        rows.push(Row::new(arena.add(rival)?.0));
+    for competitor in tuner.competitors(finalists.len()) {
+        rows.push(Row::new(testbed.add(competitor)?.0));
     }
-    let searched = in_rounds(begun_at + options.budget.mul_f64(SEARCHES_SHARE), |round| {
-        run_round(&mut arena, &mut rows.iter_mut().collect::<Vec<_>>(), round, procedure)
+    let result = run_rounds_until(started_at + options.budget.mul_f64(SEARCHES_SHARE), |round| {
+        run_round(&mut testbed, &mut rows.iter_mut().collect::<Vec<_>>(), round, procedure)
             .map(|()| true)
     });
-    let partial = searched.and_then(|()| complete_curves(&mut arena, &mut rows, bound)).err();
-    rows.iter_mut().for_each(|it| it.describe(&arena));
-    let best = best(&rows[..finalists.len()], Some(bound));
+    let abort_reason = result.and_then(|()| complete_curves(&mut testbed, &mut rows, bound)).err();
+    rows.iter_mut().for_each(|it| it.copy_metadata(&testbed));
+    let best = best_rows(&rows[..finalists.len()], Some(bound));
     Ok(TuneReport {
-        look,
+        idle_machine,
         loss: options.loss,
-        need: options.need,
+        required_rate: options.required_rate,
         generator_rate,
         server_cpu_count: tuner.cpu_count,
         trials,
         finalist_count: finalists.len(),
         chosen: best.first().map(|it| finalists.swap_remove(*it)),
-        finals: SweepReport { setting, knobs: Vec::new(), bound: Some(bound), partial, best, rows },
+        finals: SweepReport {
+            setup,
+            params: Vec::new(),
+            bound: Some(bound),
+            abort_reason,
+            best,
+            rows,
+        },
     })
 }
 
 /// Runs rounds while `round` returns true and another round as long as the last would finish before
 /// `deadline`.
-fn in_rounds(
+fn run_rounds_until(
     deadline: Instant,
     mut round: impl FnMut(usize) -> Result<bool, String>,
 ) -> Result<(), String> {
-    let mut last = Duration::ZERO;
+    let mut last_duration = Duration::ZERO;
     for number in 0..ROUND_COUNT_MAX {
-        let begun_at = Instant::now();
-        if (number >= ROUND_COUNT_MIN && begun_at + last > deadline) || !round(number)? {
+        let started_at = Instant::now();
+        if (number >= ROUND_COUNT_MIN && started_at + last_duration > deadline) || !round(number)? {
             break;
         }
-        last = begun_at.elapsed();
+        last_duration = started_at.elapsed();
     }
     Ok(())
 }
@@ -121,28 +128,31 @@ impl<'a> Tuner<'a> {
             return Err("the servers of `tune` listen on loopback only: omit --agent".to_owned());
         }
         let allowed = look::allowed_cpus();
-        let rest = |taken: &BTreeSet<usize>| Some(&allowed - taken).filter(|it| !it.is_empty());
+        let other_cpus =
+            |taken: &BTreeSet<usize>| Some(&allowed - taken).filter(|it| !it.is_empty());
         // A request costs the load generator about as much CPU time as the server.
-        let share = allowed.len().div_ceil(2);
+        let half = allowed.len().div_ceil(2);
         let given = server.server_cpus.take().map(|it| it.0);
-        let of_server = given.or_else(|| rest(&measure.client_cpus.as_ref()?.0));
-        let of_server = of_server.unwrap_or_else(|| allowed.iter().copied().take(share).collect());
-        if options.what == TuneMode::Server {
-            measure.client_cpus = measure.client_cpus.or_else(|| rest(&of_server).map(CpuList));
+        let server_cpus = given.or_else(|| other_cpus(&measure.client_cpus.as_ref()?.0));
+        let server_cpus =
+            server_cpus.unwrap_or_else(|| allowed.iter().copied().take(half).collect());
+        if options.mode == TuneMode::Server {
+            measure.client_cpus =
+                measure.client_cpus.or_else(|| other_cpus(&server_cpus).map(CpuList));
             if measure.threads == 1 {
                 let client_cpu_count = measure.client_cpus.as_ref().map_or(1, |it| it.0.len());
                 measure.threads = client_cpu_count.min(measure.connections);
             }
         }
-        let cpu_count = of_server.len();
-        server.server_cpus = Some(CpuList(of_server));
+        let cpu_count = server_cpus.len();
+        server.server_cpus = Some(CpuList(server_cpus));
         let tuner = Self { options, server, measure, cpu_count };
         tuner.measure.check_search(&tuner.target())?;
         Ok(tuner)
     }
 
     fn is_embedded(&self) -> bool {
-        self.options.what == TuneMode::Embedded
+        self.options.mode == TuneMode::Embedded
     }
 
     /// Returns a target of the kind that is being tuned.
@@ -154,23 +164,29 @@ impl<'a> Tuner<'a> {
         }
     }
 
-    fn started(&self, name: Option<String>, argv: Vec<String>, group: usize) -> Contender {
-        let side = Side::from_command(CommandTemplate::new(argv));
-        Contender { name, side, group, knobs: Values::new(), measure: self.measure.clone() }
+    fn server_contender(&self, name: Option<String>, argv: Vec<String>, group: usize) -> Contender {
+        let deployment = Deployment::from_command(CommandTemplate::new(argv));
+        Contender {
+            name,
+            deployment,
+            group,
+            params: Bindings::new(),
+            measure: self.measure.clone(),
+        }
     }
 
     /// Starts a contender, measures it once and stops it.
     fn measure_alone(&self, contender: Contender) -> Result<RunMetrics, String> {
-        let mut arena = Arena::new(&self.server);
-        let (index, _) = arena.add(contender)?;
-        arena.measure(index, None)
+        let mut testbed = Testbed::new(&self.server);
+        let (index, _) = testbed.add(contender)?;
+        testbed.measure(index, None)
     }
 
     /// Builds a GridKV contender with `options`, named after those that differ from the defaults.
     fn contender(
         &self,
-        defaults: &Values,
-        options: &Values,
+        defaults: &Bindings,
+        options: &Bindings,
         group: usize,
     ) -> Result<Contender, String> {
         let mut changed = options.clone();
@@ -178,7 +194,7 @@ impl<'a> Tuner<'a> {
         let name = Some(if changed.is_empty() {
             "GridKV (defaults)".to_owned()
         } else {
-            format!("GridKV ({})", words::knobs(&changed))
+            format!("GridKV ({})", words::params(&changed))
         });
         let mut settings =
             vec![EngineSetting { name: "data".to_owned(), value: "{dir}/data".to_owned() }];
@@ -186,38 +202,38 @@ impl<'a> Tuner<'a> {
             .extend(options.clone().into_iter().map(|(name, value)| EngineSetting { name, value }));
         settings.extend(self.measure.engine.settings.iter().cloned());
         if self.is_embedded() {
-            let side = Side::from_target(TargetName::Embedded);
+            let deployment = Deployment::from_target(TargetName::Embedded);
             let mut measure = self.measure.clone();
             measure.engine.settings = settings;
-            return Ok(Contender { name, side, group, knobs: Values::new(), measure });
+            return Ok(Contender { name, deployment, group, params: Bindings::new(), measure });
         }
-        let program =
-            crate::cluster::nodes::program(self.options.gridkv.as_deref()).map_err(text)?;
+        let program = crate::cluster::nodes::find_binary(self.options.gridkv.as_deref())
+            .map_err(error_text)?;
         let fixed = [&program.display().to_string(), "--listen=127.0.0.1:{port}", "--admin=off"]
             .map(str::to_owned);
         let flags =
             settings.iter().map(|it| format!("--{}={}", it.name.replace('_', "-"), it.value));
-        Ok(self.started(name, fixed.into_iter().chain(flags).collect(), group))
+        Ok(self.server_contender(name, fixed.into_iter().chain(flags).collect(), group))
     }
 
     /// Builds the contenders for `--beside`. A bare executable name is assumed to be Redis or
     /// Valkey, and is configured for the same durability.
-    fn rivals(&self, first_group: usize) -> Vec<Contender> {
+    fn competitors(&self, first_group: usize) -> Vec<Contender> {
         let durability_args = match self.options.loss {
             Loss::None => "--appendonly yes --appendfsync always",
             Loss::Second => "--appendonly yes --appendfsync everysec",
             Loss::Any => "--appendonly no",
         };
-        let rival = |(command, group): (&CommandTemplate, usize)| {
+        let competitor = |(command, group): (&CommandTemplate, usize)| {
             let mut argv = command.argv().to_vec();
             if argv.len() == 1 {
                 let fixed =
                     ["--port", "{port}", "--bind", "127.0.0.1", "--dir", "{dir}", "--save", ""];
                 argv.extend(fixed.into_iter().chain(durability_args.split(' ')).map(str::to_owned));
             }
-            self.started(None, argv, group)
+            self.server_contender(None, argv, group)
         };
-        self.options.beside.iter().zip(first_group..).map(rival).collect()
+        self.options.competitors.iter().zip(first_group..).map(competitor).collect()
     }
 
     /// Measures the load generator's throughput against a no-op server.
@@ -225,18 +241,18 @@ impl<'a> Tuner<'a> {
         if self.is_embedded() {
             return Ok(None);
         }
-        let own = std::env::current_exe().map_err(text)?.display().to_string();
-        let argv = [&own, "respond", "--listen=127.0.0.1:{port}"].map(str::to_owned);
-        let mut responder = self.started(None, argv.into(), 0);
+        let current_exe = std::env::current_exe().map_err(error_text)?.display().to_string();
+        let argv = [&current_exe, "respond", "--listen=127.0.0.1:{port}"].map(str::to_owned);
+        let mut responder = self.server_contender(None, argv.into(), 0);
         responder.measure.load = false;
         Ok(self.measure_alone(responder)?.rate)
     }
 
-    fn try_options(&self, defaults: &Values, deadline: Instant) -> Result<Vec<Trial>, String> {
-        let (mode, loss) = (self.options.what, self.options.loss);
+    fn run_trials(&self, defaults: &Bindings, deadline: Instant) -> Result<Vec<Trial>, String> {
+        let (mode, loss) = (self.options.mode, self.options.loss);
         let mut trials = choice::trials(mode, self.cpu_count, self.measure.connections, loss);
-        let mut arena = Arena::new(&self.server);
-        let mut baseline = Row::new(arena.add(self.contender(defaults, defaults, 0)?)?.0);
+        let mut testbed = Testbed::new(&self.server);
+        let mut baseline = Row::new(testbed.add(self.contender(defaults, defaults, 0)?)?.0);
         for (trial, group) in trials.iter_mut().zip(1..) {
             let mut contender = self.contender(defaults, defaults, 0)?;
             if trial.role == Role::Advice {
@@ -247,26 +263,27 @@ impl<'a> Tuner<'a> {
                 contender = self.contender(defaults, &options, group)?;
             }
             contender.name = Some(format!("{}={}", trial.option, trial.value));
-            trial.row = Row::new(arena.add(contender)?.0);
+            trial.row = Row::new(testbed.add(contender)?.0);
         }
-        in_rounds(deadline, |round| {
-            let open = trials.iter_mut().filter(|it| round < ROUND_COUNT_MIN || it.is_open());
-            let mut rows: Vec<&mut Row> = open.map(|it| &mut it.row).collect();
+        run_rounds_until(deadline, |round| {
+            let undecided =
+                trials.iter_mut().filter(|it| round < ROUND_COUNT_MIN || it.is_undecided());
+            let mut rows: Vec<&mut Row> = undecided.map(|it| &mut it.row).collect();
             // Run the baseline in the middle, so that it is close in time to every trial.
             rows.insert(rows.len() / 2, &mut baseline);
             if round % 2 == 1 {
                 rows.reverse();
             }
-            run_round(&mut arena, &mut rows, 0, Procedure::default())?;
-            if let Some(reason) = &baseline.refusal {
+            run_round(&mut testbed, &mut rows, 0, Procedure::default())?;
+            if let Some(reason) = &baseline.skip_reason {
                 return Err(reason.clone());
             }
             for trial in &mut trials {
                 trial.ratios = Summary::ratios(&trial.row.rounds, &baseline.rounds, 1);
             }
-            Ok(round < ROUND_COUNT_MIN || trials.iter().any(Trial::is_open))
+            Ok(round < ROUND_COUNT_MIN || trials.iter().any(Trial::is_undecided))
         })?;
-        trials.iter_mut().for_each(|it| it.row.describe(&arena));
+        trials.iter_mut().for_each(|it| it.row.copy_metadata(&testbed));
         Ok(trials)
     }
 }

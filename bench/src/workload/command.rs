@@ -7,12 +7,12 @@ pub struct CustomCommand {
     pub name: String,
     /// The command as given.
     pub text: String,
-    arguments: Vec<Vec<Part>>,
+    arguments: Vec<Vec<Segment>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Part {
-    Text(Vec<u8>),
+enum Segment {
+    Literal(Vec<u8>),
     Key,
     Value,
 }
@@ -23,8 +23,8 @@ impl CustomCommand {
         let (name, command) = text
             .split_once('=')
             .ok_or("expected NAME=COMMAND, such as push=LPUSH {key} {value}")?;
-        let arguments: Vec<Vec<Part>> =
-            command.split_ascii_whitespace().map(parts).collect::<Result<_, _>>()?;
+        let arguments: Vec<Vec<Segment>> =
+            command.split_ascii_whitespace().map(parse_segments).collect::<Result<_, _>>()?;
         if arguments.is_empty() {
             return Err("expected a command after the =".to_owned());
         }
@@ -34,44 +34,44 @@ impl CustomCommand {
     /// Returns true if the command contains `{value}`.
     #[must_use]
     pub fn has_value(&self) -> bool {
-        self.arguments.iter().flatten().any(|it| *it == Part::Value)
+        self.arguments.iter().flatten().any(|it| *it == Segment::Value)
     }
 
     /// Writes the first argument that contains `{key}` to `out`, or `key` itself if no argument
     /// does.
     pub(super) fn write_key(&self, key: &[u8], out: &mut Vec<u8>) {
         out.clear();
-        let argument = self.arguments.iter().find(|it| it.contains(&Part::Key));
-        for part in argument.map_or(&[Part::Key][..], Vec::as_slice) {
-            out.extend_from_slice(if let Part::Text(text) = part { text } else { key });
+        let argument = self.arguments.iter().find(|it| it.contains(&Segment::Key));
+        for segment in argument.map_or(&[Segment::Key][..], Vec::as_slice) {
+            out.extend_from_slice(if let Segment::Literal(text) = segment { text } else { key });
         }
     }
 
     /// Returns the arguments with `key` and `value` substituted.
     #[must_use]
     pub fn arguments(&self, key: &[u8], value: &[u8]) -> Vec<Vec<u8>> {
-        let part = |part: &Part| match part {
-            Part::Text(text) => text.clone(),
-            Part::Key => key.to_vec(),
-            Part::Value => value.to_vec(),
+        let segment = |segment: &Segment| match segment {
+            Segment::Literal(text) => text.clone(),
+            Segment::Key => key.to_vec(),
+            Segment::Value => value.to_vec(),
         };
-        self.arguments.iter().map(|it| it.iter().flat_map(part).collect()).collect()
+        self.arguments.iter().map(|it| it.iter().flat_map(segment).collect()).collect()
     }
 }
 
 /// Splits one argument into literal text and placeholders.
-fn parts(argument: &str) -> Result<Vec<Part>, String> {
-    let mut parts = Vec::new();
+fn parse_segments(argument: &str) -> Result<Vec<Segment>, String> {
+    let mut segments = Vec::new();
     let mut rest = argument;
     while let Some((literal, tail)) = rest.split_once('{') {
         let (name, tail) =
             tail.split_once('}').ok_or_else(|| format!("{argument:?} is missing a closing }}"))?;
         if !literal.is_empty() {
-            parts.push(Part::Text(literal.into()));
+            segments.push(Segment::Literal(literal.into()));
         }
-        parts.push(match name {
-            "key" => Part::Key,
-            "value" => Part::Value,
+        segments.push(match name {
+            "key" => Segment::Key,
+            "value" => Segment::Value,
             _ => {
                 return Err(format!(
                     "unknown placeholder {{{name}}}: expected {{key}} or {{value}}"
@@ -81,9 +81,9 @@ fn parts(argument: &str) -> Result<Vec<Part>, String> {
         rest = tail;
     }
     if !rest.is_empty() {
-        parts.push(Part::Text(rest.into()));
+        segments.push(Segment::Literal(rest.into()));
     }
-    Ok(parts)
+    Ok(segments)
 }
 
 #[cfg(test)]

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use super::values::{ValueId, Values};
-use super::{CustomCommand, Mix, Operation, Part, Sizes, Trace, Workload, stream_rng};
-use crate::keys::{KeyBuffer, KeyChooser};
+use super::values::{ValueId, ValuePool};
+use super::{CustomCommand, Mix, Operation, Partition, Sizes, Trace, Workload, stream_rng};
+use crate::keys::{KeyBuffer, KeySampler};
 
 /// The run number is shifted by this many bits into the stream index, beyond the streams of
 /// schedules and values.
 const RUN_SHIFT: u32 = 34;
 
-/// The random choices that define a request, without its bytes. See [`Generator::request`].
+/// The random choices that define a request, without its bytes. See [`Generator::build_request`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pick {
+pub struct RequestSpec {
     /// The operation.
     pub operation: Operation,
     key_index: u64,
@@ -27,12 +27,12 @@ pub struct Pick {
     time_to_live: Option<Duration>,
 }
 
-impl Pick {
+impl RequestSpec {
     /// A placeholder for commands that are not part of the workload.
     pub const NONE: Self = Self {
         operation: Operation::Get,
         key_index: 0,
-        value_id: ValueId { number: 0, len: 0 },
+        value_id: ValueId { seed: 0, len: 0 },
         row_count: 0,
         step: None,
         time_to_live: None,
@@ -59,8 +59,8 @@ pub struct Request<'a> {
 }
 
 #[derive(Clone, Debug)]
-enum Keys {
-    Chosen(KeyChooser),
+enum KeySource {
+    Sampled(KeySampler),
     Sequence {
         next: u64,
         keys: Range<u64>,
@@ -75,7 +75,7 @@ enum Keys {
 /// Generates the requests of one random number stream.
 #[derive(Clone, Debug)]
 pub struct Generator {
-    keys: Keys,
+    keys: KeySource,
     mix: Mix,
     value_sizes: Sizes,
     scan_rows: (u32, u32),
@@ -86,58 +86,58 @@ pub struct Generator {
     /// Buffer for the key argument of the latest custom command.
     command_key: Vec<u8>,
     trace: Option<Arc<Trace>>,
-    values: Values,
+    values: ValuePool,
     rows: Vec<Vec<u8>>,
-    inserted: Inserted,
+    inserted: InsertedKeys,
 }
 
 /// The keys inserted beyond the initial ones. Each thread inserts every `part.count`-th key and
 /// reads only its own, because the keys of other threads may not exist yet.
 #[derive(Clone, Copy, Debug)]
-struct Inserted {
-    key_count: u64,
-    part: Part,
+struct InsertedKeys {
+    initial_count: u64,
+    part: Partition,
     count: u64,
 }
 
-impl Inserted {
+impl InsertedKeys {
     fn key(&self, number: u64) -> u64 {
-        self.key_count + number * self.part.count + self.part.index
+        self.initial_count + number * self.part.count + self.part.index
     }
 
     /// Returns the key that is `age` keys older than the newest one that is known to exist.
     #[inline]
-    fn aged(&self, age: u64) -> u64 {
-        let settled = self.count.saturating_sub(self.part.in_flight_max);
-        match settled.checked_sub(age + 1) {
+    fn key_by_age(&self, age: u64) -> u64 {
+        let acknowledged = self.count.saturating_sub(self.part.in_flight_max);
+        match acknowledged.checked_sub(age + 1) {
             Some(number) => self.key(number),
-            None => (self.key_count - 1).saturating_sub(age - settled),
+            None => (self.initial_count - 1).saturating_sub(age - acknowledged),
         }
     }
 }
 
 impl Generator {
-    pub(super) fn chosen(workload: &Workload, part: Part) -> Self {
+    pub(super) fn for_run(workload: &Workload, part: Partition) -> Self {
         let keys = match &workload.trace {
-            Some(trace) if trace.has_steps() => Keys::Replayed {
-                next: trace.start_of(workload.run_number) + part.index,
+            Some(trace) if trace.has_steps() => KeySource::Replayed {
+                next: trace.first_step(workload.run_number) + part.index,
                 stride: part.count,
             },
-            _ => Keys::Chosen(KeyChooser::new(workload.key_count, workload.distribution)),
+            _ => KeySource::Sampled(KeySampler::new(workload.key_count, workload.distribution)),
         };
         let stream = part.index | u64::from(workload.run_number) << RUN_SHIFT;
         Self::new(workload, keys, workload.mix.clone(), part, stream)
     }
 
-    pub(super) fn sequence(workload: &Workload, keys: Range<u64>) -> Self {
+    pub(super) fn for_loading(workload: &Workload, keys: Range<u64>) -> Self {
         // The complement avoids the streams of load threads, which count from 0.
         let stream = !keys.start;
-        let part = Part { index: 0, count: 1, in_flight_max: 0 };
-        let keys = Keys::Sequence { next: keys.start, keys };
-        Self::new(workload, keys, Mix::of_reads(0.0), part, stream)
+        let part = Partition { index: 0, count: 1, in_flight_max: 0 };
+        let keys = KeySource::Sequence { next: keys.start, keys };
+        Self::new(workload, keys, Mix::from_read_share(0.0), part, stream)
     }
 
-    fn new(workload: &Workload, keys: Keys, mix: Mix, part: Part, stream: u64) -> Self {
+    fn new(workload: &Workload, keys: KeySource, mix: Mix, part: Partition, stream: u64) -> Self {
         let recorded_max = workload.trace.as_ref().map_or(0, |it| it.value_bytes_max());
         let bytes_max = workload.value_sizes.max().max(recorded_max);
         Self {
@@ -151,32 +151,32 @@ impl Generator {
             commands: workload.commands.clone(),
             command_key: Vec::new(),
             trace: workload.trace.clone(),
-            values: Values::new(workload.seed, bytes_max, workload.is_distinct),
+            values: ValuePool::new(workload.seed, bytes_max, workload.is_distinct),
             rows: Vec::new(),
-            inserted: Inserted { key_count: workload.key_count, part, count: 0 },
+            inserted: InsertedKeys { initial_count: workload.key_count, part, count: 0 },
         }
     }
 
     /// Generates the next request.
     #[inline]
-    pub fn draw(&mut self) -> Request<'_> {
-        let pick = self.pick();
-        self.request(pick)
+    pub fn next_request(&mut self) -> Request<'_> {
+        let spec = self.next_spec();
+        self.build_request(spec)
     }
 
     /// Makes the random choices for the next request.
     #[inline(always)]
-    pub fn pick(&mut self) -> Pick {
+    pub fn next_spec(&mut self) -> RequestSpec {
         let mut operation = self.mix.draw(&mut self.rng);
         let mut key_index = self.draw_key(operation);
         let (mut step, mut recorded_len) = (None, None);
         if let Some(trace) = &self.trace {
-            if matches!(self.keys, Keys::Replayed { .. }) {
-                let (number, found) = trace.step(key_index);
+            if matches!(self.keys, KeySource::Replayed { .. }) {
+                let (number, traced) = trace.step(key_index);
                 step = Some(number);
-                recorded_len = found.value_len;
-                operation = found.operation.unwrap_or(operation);
-                key_index = found.key.into();
+                recorded_len = traced.value_len;
+                operation = traced.operation.unwrap_or(operation);
+                key_index = traced.key.into();
             }
             recorded_len = recorded_len.or_else(|| trace.value_len(key_index));
         }
@@ -185,7 +185,7 @@ impl Generator {
         let value_id = if operation.carries_value() {
             // Sizes are bounded far below 4 GiB, so the cast is lossless.
             let len = recorded_len.unwrap_or_else(|| self.value_sizes.draw(&mut self.rng) as u32);
-            ValueId { number: self.rng.u64(..), len }
+            ValueId { seed: self.rng.u64(..), len }
         } else {
             ValueId::default()
         };
@@ -193,22 +193,22 @@ impl Generator {
             Some((min, max)) if min < max => Some(min + (max - min).mul_f64(self.rng.f64())),
             fixed => fixed.map(|it| it.0),
         };
-        Pick { operation, key_index, value_id, row_count, step, time_to_live }
+        RequestSpec { operation, key_index, value_id, row_count, step, time_to_live }
     }
 
     /// Builds the request for `spec`. This is repeatable and can be done at any time.
     #[inline(always)]
-    pub fn request(&mut self, pick: Pick) -> Request<'_> {
-        let Pick { operation, key_index, value_id, time_to_live, .. } = pick;
-        let row_count = pick.row_count as usize;
+    pub fn build_request(&mut self, spec: RequestSpec) -> Request<'_> {
+        let RequestSpec { operation, key_index, value_id, time_to_live, .. } = spec;
+        let row_count = spec.row_count as usize;
         if row_count > 0 {
             self.write_rows(key_index, row_count);
         }
         let (key, recorded) = match &self.trace {
             Some(trace) => {
-                (trace.key(key_index), pick.step.map_or(&[][..], |it| trace.command(it)))
+                (trace.key(key_index), spec.step.map_or(&[][..], |it| trace.command(it)))
             }
-            None => (self.key.write(key_index), &[][..]),
+            None => (self.key.format(key_index), &[][..]),
         };
         let value = if value_id.len == 0 { &[] } else { self.values.bytes(value_id) };
         let rows = &self.rows[..row_count];
@@ -217,12 +217,12 @@ impl Generator {
 
     /// Returns the key that the server sees in the request for `spec`.
     #[inline]
-    pub fn key(&mut self, pick: Pick) -> &[u8] {
+    pub fn key(&mut self, spec: RequestSpec) -> &[u8] {
         let key = match &self.trace {
-            Some(trace) => trace.key(pick.key_index),
-            None => self.key.write(pick.key_index),
+            Some(trace) => trace.key(spec.key_index),
+            None => self.key.format(spec.key_index),
         };
-        let Operation::Command(index) = pick.operation else { return key };
+        let Operation::Command(index) = spec.operation else { return key };
         self.commands[usize::from(index)].write_key(key, &mut self.command_key);
         &self.command_key
     }
@@ -231,35 +231,35 @@ impl Generator {
     #[inline]
     fn draw_key(&mut self, operation: Operation) -> u64 {
         match &mut self.keys {
-            Keys::Chosen(_) if operation == Operation::Insert => {
+            KeySource::Sampled(_) if operation == Operation::Insert => {
                 self.inserted.count += 1;
                 self.inserted.key(self.inserted.count - 1)
             }
-            Keys::Chosen(chooser) if chooser.draws_age() => {
-                self.inserted.aged(chooser.draw(&mut self.rng))
+            KeySource::Sampled(sampler) if sampler.draws_age() => {
+                self.inserted.key_by_age(sampler.draw(&mut self.rng))
             }
-            Keys::Chosen(chooser) => chooser.draw(&mut self.rng),
-            Keys::Sequence { next, keys } => {
+            KeySource::Sampled(sampler) => sampler.draw(&mut self.rng),
+            KeySource::Sequence { next, keys } => {
                 let key = *next;
                 *next = if key + 1 < keys.end { key + 1 } else { keys.start };
                 key
             }
-            Keys::Replayed { next, stride } => std::mem::replace(next, *next + *stride),
+            KeySource::Replayed { next, stride } => std::mem::replace(next, *next + *stride),
         }
     }
 
     /// Draws the row count of a scan that starts at `first`, limited to the keys that exist.
     fn draw_row_count(&mut self, first: u64) -> u32 {
         let wanted = self.rng.u32(self.scan_rows.0..=self.scan_rows.1);
-        let left = self.inserted.key_count.saturating_sub(first).max(1);
-        wanted.min(u32::try_from(left).unwrap_or(u32::MAX))
+        let available = self.inserted.initial_count.saturating_sub(first).max(1);
+        wanted.min(u32::try_from(available).unwrap_or(u32::MAX))
     }
 
     fn write_rows(&mut self, first: u64, count: usize) {
         self.rows.resize_with(count.max(self.rows.len()), Vec::new);
         for (key, row) in (first..).zip(&mut self.rows[..count]) {
             row.clear();
-            row.extend_from_slice(self.key.write(key));
+            row.extend_from_slice(self.key.format(key));
         }
     }
 }

@@ -30,7 +30,7 @@ pub enum Operation {
 
 impl Operation {
     /// The built-in operations and their names.
-    pub const NAMED: [(Self, &'static str); 9] = [
+    pub const BUILT_IN: [(Self, &'static str); 9] = [
         (Self::Get, "get"),
         (Self::Set, "set"),
         (Self::Insert, "insert"),
@@ -56,7 +56,7 @@ impl Operation {
             Self::Exists => 6,
             Self::Increment => 7,
             Self::Append => 8,
-            Self::Command(number) => Self::NAMED.len() + usize::from(number),
+            Self::Command(number) => Self::BUILT_IN.len() + usize::from(number),
         }
     }
 
@@ -72,7 +72,7 @@ impl Operation {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mix {
     /// The fractions are positive and sum to 1.
-    parts: Vec<(Operation, f64)>,
+    shares: Vec<(Operation, f64)>,
 }
 
 impl Mix {
@@ -89,7 +89,7 @@ impl Mix {
             );
         }
         let shares = weights.iter().filter(|it| it.1 > 0.0).map(|it| (it.0, it.1 / sum));
-        Ok(Self { parts: shares.collect() })
+        Ok(Self { shares: shares.collect() })
     }
 
     /// Creates a mix in which the fraction `share` of the requests are reads and the rest are
@@ -99,36 +99,36 @@ impl Mix {
     ///
     /// Panics if `share` is not between 0 and 1.
     #[must_use]
-    pub fn of_reads(share: f64) -> Self {
+    pub fn from_read_share(share: f64) -> Self {
         Self::new(&[(Operation::Get, share), (Operation::Set, 1.0 - share)])
             .expect("the read fraction is between 0 and 1")
     }
 
     /// Returns the operations and their fractions.
     #[must_use]
-    pub fn parts(&self) -> &[(Operation, f64)] {
-        &self.parts
+    pub fn shares(&self) -> &[(Operation, f64)] {
+        &self.shares
     }
 
     /// Returns true if the mix includes `operation`.
     #[must_use]
-    pub fn has(&self, operation: Operation) -> bool {
-        self.parts.iter().any(|it| it.0 == operation)
+    pub fn contains(&self, operation: Operation) -> bool {
+        self.shares.iter().any(|it| it.0 == operation)
     }
 
     /// Draws the next operation.
     #[inline]
     pub fn draw(&self, rng: &mut Rng) -> Operation {
-        let (last, others) = self.parts.split_last().expect("a mix is never empty");
+        let (last, others) = self.shares.split_last().expect("a mix is never empty");
         if others.is_empty() {
             return last.0;
         }
-        let mut left = rng.f64();
+        let mut remaining = rng.f64();
         for (operation, share) in others {
-            if left < *share {
+            if remaining < *share {
                 return *operation;
             }
-            left -= share;
+            remaining -= share;
         }
         last.0
     }
@@ -140,14 +140,14 @@ mod tests {
 
     #[test]
     fn operations_have_distinct_indexes_and_names() {
-        for (place, (operation, _)) in Operation::NAMED.iter().enumerate() {
-            assert_eq!(operation.index(), place);
+        for (index, (operation, _)) in Operation::BUILT_IN.iter().enumerate() {
+            assert_eq!(operation.index(), index);
         }
-        assert_eq!(Operation::Command(0).index(), Operation::NAMED.len());
-        let mut names: Vec<&str> = Operation::NAMED.iter().map(|it| it.1).collect();
+        assert_eq!(Operation::Command(0).index(), Operation::BUILT_IN.len());
+        let mut names: Vec<&str> = Operation::BUILT_IN.iter().map(|it| it.1).collect();
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), Operation::NAMED.len());
+        assert_eq!(names.len(), Operation::BUILT_IN.len());
     }
 
     #[test]
@@ -170,7 +170,7 @@ mod tests {
             assert!(Mix::new(&parts).is_err(), "{weights:?}");
         }
         let mix = Mix::new(&[(Operation::Get, 3.0), (Operation::Set, 1.0)]);
-        assert_eq!(mix, Ok(Mix::of_reads(0.75)));
-        assert_eq!(Mix::of_reads(1.0).parts(), [(Operation::Get, 1.0)]);
+        assert_eq!(mix, Ok(Mix::from_read_share(0.75)));
+        assert_eq!(Mix::from_read_share(1.0).shares(), [(Operation::Get, 1.0)]);
     }
 }

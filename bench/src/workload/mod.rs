@@ -20,7 +20,7 @@ use fastrand::Rng;
 use crate::keys::{Distribution, KeyBuffer};
 
 pub use command::CustomCommand;
-pub use generator::{Generator, Pick, Request};
+pub use generator::{Generator, Request, RequestSpec};
 pub use mix::{Mix, Operation};
 pub use preset::{NAMES as PRESET_NAMES, Preset, ROW_BYTES};
 pub use sizes::Sizes;
@@ -66,7 +66,7 @@ pub struct Workload {
 
 /// One load thread's share of a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Part {
+pub struct Partition {
     /// The thread's index, from 0.
     pub index: u64,
     /// Number of threads.
@@ -83,9 +83,9 @@ impl Workload {
     ///
     /// Panics if `part.index` is not less than `part.count`.
     #[must_use]
-    pub fn requests(&self, part: Part) -> Generator {
+    pub fn requests(&self, part: Partition) -> Generator {
         assert!(part.index < part.count);
-        Generator::chosen(self, part)
+        Generator::for_run(self, part)
     }
 
     /// Returns a generator of one [`Operation::Set`] per key of `keys`, in order. It wraps around
@@ -95,9 +95,9 @@ impl Workload {
     ///
     /// Panics if `keys` extends beyond the last key.
     #[must_use]
-    pub fn loading(&self, keys: Range<u64>) -> Generator {
+    pub fn load_requests(&self, keys: Range<u64>) -> Generator {
         assert!(keys.end <= self.key_count);
-        Generator::sequence(self, keys)
+        Generator::for_loading(self, keys)
     }
 
     /// Returns the key range that thread `part` of `part_count` loads.
@@ -106,7 +106,7 @@ impl Workload {
     ///
     /// Panics if `part` is not less than `part_count`.
     #[must_use]
-    pub fn loading_range(&self, part: u64, part_count: u64) -> Range<u64> {
+    pub fn load_range(&self, part: u64, part_count: u64) -> Range<u64> {
         assert!(part < part_count);
         let bound = |part| {
             let key = u128::from(self.key_count) * u128::from(part) / u128::from(part_count);
@@ -129,17 +129,17 @@ impl Workload {
 
     /// Returns the name of `operation`.
     #[must_use]
-    pub fn name_of(&self, operation: Operation) -> &str {
+    pub fn operation_name(&self, operation: Operation) -> &str {
         match operation {
             Operation::Command(index) => &self.commands[usize::from(index)].name,
-            named => Operation::NAMED[named.index()].1,
+            named => Operation::BUILT_IN[named.index()].1,
         }
     }
 
     /// Returns the names of all operations, by index.
     #[must_use]
     pub fn operation_names(&self) -> Vec<String> {
-        let named = Operation::NAMED.iter().map(|it| it.1.to_owned());
+        let named = Operation::BUILT_IN.iter().map(|it| it.1.to_owned());
         named.chain(self.commands.iter().map(|it| it.name.clone())).collect()
     }
 

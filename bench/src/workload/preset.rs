@@ -26,13 +26,13 @@ pub const ROW_BYTES: usize = 1000;
 /// The Zipfian exponent that YCSB uses.
 const THETA: f64 = 0.99;
 
-/// The names that [`Preset::named`] accepts.
+/// The names that [`Preset::from_name`] accepts.
 pub const NAMES: [&str; 6] = ["ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-e", "ycsb-f"];
 
 impl Preset {
     /// Looks up a preset by name, ignoring case.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         use Operation::{Get, Insert, ReadModifyWrite, Scan, Set};
         let zipfian = Distribution::Zipfian { theta: THETA };
         let latest = Distribution::Latest { theta: THETA };
@@ -57,9 +57,9 @@ mod tests {
     #[test]
     fn preset_names_ignore_case() {
         for name in NAMES {
-            assert_eq!(Preset::named(name).unwrap().name, name);
+            assert_eq!(Preset::from_name(name).unwrap().name, name);
         }
-        assert_eq!(Preset::named("YCSB-E").unwrap().summary, "short ranges");
-        assert_eq!(Preset::named("ycsb-g"), None);
+        assert_eq!(Preset::from_name("YCSB-E").unwrap().summary, "short ranges");
+        assert_eq!(Preset::from_name("ycsb-g"), None);
     }
 }

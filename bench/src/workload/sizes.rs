@@ -36,10 +36,10 @@ impl Sizes {
             Self::Fixed(bytes) => *bytes,
             Self::Uniform(min, max) => rng.usize(*min..=*max),
             Self::Weighted(parts) => {
-                let mut left = rng.f64();
+                let mut remaining = rng.f64();
                 let found = parts.iter().find(|(_, share)| {
-                    left -= share;
-                    left < 0.0
+                    remaining -= share;
+                    remaining < 0.0
                 });
                 found.or_else(|| parts.last()).expect("the list is not empty").0
             }
@@ -86,7 +86,7 @@ impl Sizes {
     }
 }
 
-const EXPECTED: &str = "expected a size such as 64, 16-1024 (uniform), 64:90,4096:10 (weighted) \
+const SYNTAX_HINT: &str = "expected a size such as 64, 16-1024 (uniform), 64:90,4096:10 (weighted) \
                         or lognormal:MEDIAN:SIGMA:MAX";
 
 impl FromStr for Sizes {
@@ -96,22 +96,22 @@ impl FromStr for Sizes {
         let bytes = |text: &str| match text.parse::<usize>() {
             Ok(bytes) if bytes <= BYTES_MAX => Ok(bytes),
             Ok(_) => Err(format!("{text} exceeds the maximum of {BYTES_MAX} bytes")),
-            Err(_) => Err(EXPECTED.to_owned()),
+            Err(_) => Err(SYNTAX_HINT.to_owned()),
         };
         let positive = |text: &str| match text.parse::<f64>() {
             Ok(number) if number > 0.0 && number < 1e9 => Ok(number),
-            _ => Err(EXPECTED.to_owned()),
+            _ => Err(SYNTAX_HINT.to_owned()),
         };
         if let Some(rest) = text.strip_prefix("lognormal:") {
             let parts: Vec<&str> = rest.split(':').collect();
-            let [median, sigma, max] = parts[..] else { return Err(EXPECTED.to_owned()) };
+            let [median, sigma, max] = parts[..] else { return Err(SYNTAX_HINT.to_owned()) };
             let (median, sigma) = (positive(median)?, positive(sigma)?);
             return Ok(Self::LogNormal { median, sigma, bytes_max: bytes(max)?.max(1) });
         }
         if text.contains(':') {
             let mut parts = Vec::new();
             for part in text.split(',') {
-                let (size, weight) = part.split_once(':').ok_or(EXPECTED)?;
+                let (size, weight) = part.split_once(':').ok_or(SYNTAX_HINT)?;
                 parts.push((bytes(size)?, positive(weight)?));
             }
             let sum: f64 = parts.iter().map(|it| it.1).sum();
@@ -123,7 +123,7 @@ impl FromStr for Sizes {
             Some((min, max)) => match (bytes(min)?, bytes(max)?) {
                 (min, max) if min < max => Ok(Self::Uniform(min, max)),
                 (min, max) if min == max => Ok(Self::Fixed(min)),
-                _ => Err(EXPECTED.to_owned()),
+                _ => Err(SYNTAX_HINT.to_owned()),
             },
         }
     }
@@ -154,33 +154,33 @@ mod tests {
 
     const DRAWS: usize = 200_000;
 
-    fn drawn(text: &str) -> (Sizes, Vec<usize>) {
+    fn sorted_samples(text: &str) -> (Sizes, Vec<usize>) {
         let sizes: Sizes = text.parse().unwrap();
         let mut rng = Rng::with_seed(1);
-        let mut drawn: Vec<usize> = (0..DRAWS).map(|_| sizes.draw(&mut rng)).collect();
-        drawn.sort_unstable();
-        (sizes, drawn)
+        let mut samples: Vec<usize> = (0..DRAWS).map(|_| sizes.draw(&mut rng)).collect();
+        samples.sort_unstable();
+        (sizes, samples)
     }
 
     #[test]
     fn drawn_sizes_match_reported_mean_and_bounds() {
         for text in ["64", "16-1024", "64:90,4096:10", "lognormal:200:1:100000"] {
-            let (sizes, drawn) = drawn(text);
+            let (sizes, samples) = sorted_samples(text);
             assert_eq!(sizes.to_string(), text);
-            let mean = drawn.iter().sum::<usize>() as f64 / DRAWS as f64;
+            let mean = samples.iter().sum::<usize>() as f64 / DRAWS as f64;
             assert!((mean / sizes.mean() - 1.0).abs() < 0.02, "{text}: {mean}");
-            assert!(drawn[0] >= sizes.min(), "{text}");
-            assert!(drawn[DRAWS - 1] <= sizes.max(), "{text}");
+            assert!(samples[0] >= sizes.min(), "{text}");
+            assert!(samples[DRAWS - 1] <= sizes.max(), "{text}");
         }
     }
 
     #[test]
     fn log_normal_has_the_requested_median() {
-        let (_, drawn) = drawn("lognormal:200:0.5:100000");
-        assert!(drawn[DRAWS / 2].abs_diff(200) <= 2, "{}", drawn[DRAWS / 2]);
+        let (_, samples) = sorted_samples("lognormal:200:0.5:100000");
+        assert!(samples[DRAWS / 2].abs_diff(200) <= 2, "{}", samples[DRAWS / 2]);
         // One sigma above the median is the 84.13th percentile.
         let above = (200.0 * 0.5_f64.exp()) as usize;
-        assert!(drawn[(DRAWS as f64 * 0.8413) as usize].abs_diff(above) <= 4);
+        assert!(samples[(DRAWS as f64 * 0.8413) as usize].abs_diff(above) <= 4);
     }
 
     #[test]

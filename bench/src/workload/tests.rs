@@ -13,22 +13,22 @@ fn insert_workload() -> Workload {
     Workload { mix, distribution: Distribution::Latest { theta: 0.99 }, ..workload() }
 }
 
-fn part(index: u64) -> Part {
-    Part { index, count: 8, in_flight_max: 4 }
+fn part(index: u64) -> Partition {
+    Partition { index, count: 8, in_flight_max: 4 }
 }
 
 #[derive(Debug, PartialEq)]
-struct Owned {
+struct DrawnRequest {
     operation: Operation,
     key_index: u64,
     key: Vec<u8>,
     value: Vec<u8>,
 }
 
-fn draw(generator: &mut Generator, count: usize) -> Vec<Owned> {
+fn draw(generator: &mut Generator, count: usize) -> Vec<DrawnRequest> {
     let next = |_| {
-        let Request { operation, key_index, key, value, .. } = generator.draw();
-        Owned { operation, key_index, key: key.to_vec(), value: value.to_vec() }
+        let Request { operation, key_index, key, value, .. } = generator.next_request();
+        DrawnRequest { operation, key_index, key: key.to_vec(), value: value.to_vec() }
     };
     (0..count).map(next).collect()
 }
@@ -50,7 +50,7 @@ fn read_fraction_and_value_sizes_match_options() {
     let requests = draw(&mut workload().requests(part(0)), 100_000);
     let reads = requests.iter().filter(|it| it.operation == Operation::Get).count();
     assert!(reads.abs_diff(25_000) < 1000, "{reads}");
-    for Owned { operation, key, value, .. } in &requests {
+    for DrawnRequest { operation, key, value, .. } in &requests {
         assert_eq!(key.len(), 16);
         match operation {
             Operation::Get => assert!(value.is_empty()),
@@ -67,9 +67,9 @@ fn loading_writes_every_key_once() {
     let workload = workload();
     let mut keys = Vec::new();
     for part in 0..3 {
-        let range = workload.loading_range(part, 3);
+        let range = workload.load_range(part, 3);
         let count = usize::try_from(range.end - range.start).unwrap();
-        let requests = draw(&mut workload.loading(range), count);
+        let requests = draw(&mut workload.load_requests(range), count);
         assert!(requests.iter().all(|it| it.operation == Operation::Set));
         keys.extend(requests.into_iter().map(|it| it.key));
     }
@@ -82,7 +82,7 @@ fn values_do_not_repeat() {
     let value_sizes = Sizes::Uniform(16, 32);
     let workload = Workload { value_sizes, ..workload() };
     let values: BTreeSet<Vec<u8>> =
-        draw(&mut workload.loading(0..1000), 1000).into_iter().map(|it| it.value).collect();
+        draw(&mut workload.load_requests(0..1000), 1000).into_iter().map(|it| it.value).collect();
     assert_eq!(values.len(), 1000);
 }
 
@@ -90,10 +90,10 @@ fn values_do_not_repeat() {
 fn drawn_requests_are_repeatable() {
     let mut generator = Workload { is_distinct: true, ..workload() }.requests(part(0));
     for _ in 0..100 {
-        let pick = generator.pick();
-        let first = format!("{:?}", generator.request(pick));
-        generator.draw();
-        assert_eq!(format!("{:?}", generator.request(pick)), first);
+        let spec = generator.next_spec();
+        let first = format!("{:?}", generator.build_request(spec));
+        generator.next_request();
+        assert_eq!(format!("{:?}", generator.build_request(spec)), first);
     }
 }
 
@@ -102,18 +102,18 @@ fn threads_insert_distinct_keys_and_read_existing() {
     let workload = insert_workload();
     let mut inserted = BTreeSet::new();
     for index in 0..8 {
-        let mut own = Vec::new();
+        let mut thread_keys = Vec::new();
         let requests = draw(&mut workload.requests(part(index)), 1000);
-        for Owned { operation, key_index: key, .. } in requests {
+        for DrawnRequest { operation, key_index: key, .. } in requests {
             if operation == Operation::Insert {
                 assert!(inserted.insert(key), "{key} twice");
-                own.push(key);
+                thread_keys.push(key);
             } else {
-                let settled = &own[..own.len().saturating_sub(4)];
-                assert!(key < 1000 || settled.contains(&key), "{key}");
+                let acknowledged = &thread_keys[..thread_keys.len().saturating_sub(4)];
+                assert!(key < 1000 || acknowledged.contains(&key), "{key}");
             }
         }
-        assert!(own.len() > 400);
+        assert!(thread_keys.len() > 400);
     }
     // The inserted keys interleave without gaps, up to the progress of the slowest thread.
     assert!((1000..1000 + 8 * 400).all(|key| inserted.contains(&key)));
@@ -121,20 +121,21 @@ fn threads_insert_distinct_keys_and_read_existing() {
 
 #[test]
 fn newest_keys_are_read_most() {
-    let mut generator = insert_workload().requests(Part { index: 0, count: 1, in_flight_max: 0 });
+    let mut generator =
+        insert_workload().requests(Partition { index: 0, count: 1, in_flight_max: 0 });
     let mut newest = 999;
-    let (mut reads, mut of_newest) = (0, 0);
-    for Owned { operation, key_index: key, .. } in draw(&mut generator, 20_000) {
+    let (mut reads, mut newest_reads) = (0, 0);
+    for DrawnRequest { operation, key_index: key, .. } in draw(&mut generator, 20_000) {
         if operation == Operation::Insert {
             newest = key;
         } else {
             reads += 1;
-            of_newest += u32::from(key == newest);
+            newest_reads += u32::from(key == newest);
         }
     }
     // The expected fraction is 1 / zeta(1000, 0.99) = 1 / 7.7.
-    let fraction = f64::from(of_newest) / f64::from(reads);
-    assert!((fraction - 0.13).abs() < 0.02, "{of_newest} of {reads}");
+    let fraction = f64::from(newest_reads) / f64::from(reads);
+    assert!((fraction - 0.13).abs() < 0.02, "{newest_reads} of {reads}");
 }
 
 #[test]
@@ -144,11 +145,11 @@ fn scans_read_consecutive_existing_keys() {
     let mut lengths = BTreeSet::new();
     let mut keys = workload().key_buffer();
     for _ in 0..10_000 {
-        let request = generator.draw();
+        let request = generator.next_request();
         assert_eq!(request.rows[0], request.key);
         for (row, index) in request.rows.iter().zip(request.key_index..) {
             assert!(index < 1000);
-            assert_eq!(keys.write(index), row);
+            assert_eq!(keys.format(index), row);
         }
         lengths.insert(request.rows.len());
     }
@@ -158,8 +159,10 @@ fn scans_read_consecutive_existing_keys() {
 #[test]
 fn times_to_live_are_within_their_bounds() {
     let bounds = (Duration::from_secs(10), Duration::from_secs(20));
-    let mut generator = Workload { time_to_live: Some(bounds), ..workload() }.loading(0..1000);
-    let drawn: Vec<Duration> = (0..1000).map(|_| generator.draw().time_to_live.unwrap()).collect();
+    let mut generator =
+        Workload { time_to_live: Some(bounds), ..workload() }.load_requests(0..1000);
+    let drawn: Vec<Duration> =
+        (0..1000).map(|_| generator.next_request().time_to_live.unwrap()).collect();
     assert!(drawn.iter().all(|it| (bounds.0..=bounds.1).contains(it)));
     assert!(drawn.iter().any(|it| *it < Duration::from_secs(11)));
     assert!(drawn.iter().any(|it| *it > Duration::from_secs(19)));

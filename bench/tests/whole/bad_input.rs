@@ -2,7 +2,7 @@
 
 use rustix::process::{Signal, kill_process};
 
-use crate::program::{Run, SHORT_RUN, await_load, bench, started};
+use crate::program::{Run, SHORT_RUN, await_load, bench, bench_with};
 use crate::responder::command;
 
 fn run(line: &str) -> Run {
@@ -42,7 +42,7 @@ fn invalid_options_print_one_error_line() {
         ("compare in-core embedded --pairs 4", "invalid value '4' for '--pairs"),
         ("run in-core --client-cpus 9999", "invalid value '9999' for '--client-cpus"),
     ] {
-        run(line).fails_with(expected);
+        run(line).assert_fails_with(expected);
     }
     for line in ["fly", "sweep in-core --knob fly=1", "cluster --fault 1s:melt:1 --nodes 3"] {
         assert!(!run(line).output.status.success(), "{line}");
@@ -52,9 +52,12 @@ fn invalid_options_print_one_error_line() {
 
 #[test]
 fn unreachable_servers_are_reported() {
-    run("run resp://127.0.0.1:1").fails_with("cannot connect to 127.0.0.1:1: Connection refused");
-    run("run resp://no-such-host.invalid:1").fails_with("cannot resolve no-such-host.invalid:1");
-    run("run resp://me:secret@127.0.0.1:1?x=1").fails_with("cannot resolve resp://me:***@127");
+    run("run resp://127.0.0.1:1")
+        .assert_fails_with("cannot connect to 127.0.0.1:1: Connection refused");
+    run("run resp://no-such-host.invalid:1")
+        .assert_fails_with("cannot resolve no-such-host.invalid:1");
+    run("run resp://me:secret@127.0.0.1:1?x=1")
+        .assert_fails_with("cannot resolve resp://me:***@127");
 }
 
 #[test]
@@ -62,7 +65,7 @@ fn protocol_mismatch_is_reported() {
     // The responder speaks RESP, not the memcached protocol.
     let server = command("other", "");
     let arguments = ["run", "memcached://127.0.0.1:{port}", "--cmd", &server];
-    bench("other", &arguments, SHORT_RUN).fails_with("127.0.0.1:");
+    bench("other", &arguments, SHORT_RUN).assert_fails_with("127.0.0.1:");
 }
 
 #[test]
@@ -72,11 +75,11 @@ fn excess_errors_fail_but_still_report_results() {
     let arguments = ["run", "resp://127.0.0.1:{port}?wait=1", "--cmd", &server];
     let line = format!("{SHORT_RUN} --reads 0.5 --json -").replace("--duration 50ms", "-n 200");
     let failed = bench("errors", &arguments, &line);
-    failed.fails_with("of the requests failed, --errors-max is 1 %");
+    failed.assert_fails_with("of the requests failed, --errors-max is 1 %");
     let metrics = &failed.json()["figures"];
     assert!(metrics["errors"]["error_replies"].as_u64().unwrap() > 0);
     assert!(metrics["rate"].as_f64().unwrap() > 0.0);
-    bench("errors", &arguments, &format!("{line} --errors-max 1")).succeeds();
+    bench("errors", &arguments, &format!("{line} --errors-max 1")).assert_success();
 }
 
 #[test]
@@ -85,7 +88,7 @@ fn server_crash_leaves_a_partial_result() {
     let arguments = ["run", "--cmd", &server];
     let line = format!("{SHORT_RUN} --json -").replace("50ms", "20s");
     let failed = bench("dying", &arguments, &line);
-    failed.fails_with("failed during the run");
+    failed.assert_fails_with("failed during the run");
     let report = failed.json();
     let reason = report["figures"]["partial"].as_str().unwrap();
     assert!(reason.contains("failed during the run"), "{reason}");
@@ -96,10 +99,10 @@ fn server_crash_leaves_a_partial_result() {
 fn signal_leaves_a_partial_measurement() {
     let server = command("long", "");
     let line = format!("{SHORT_RUN} --json -").replace("50ms", "600s");
-    let failed = started("long", &["run", "--cmd", &server], &line, |program| {
+    let failed = bench_with("long", &["run", "--cmd", &server], &line, |program| {
         await_load("long");
         kill_process(program, Signal::INT).unwrap();
     });
-    failed.fails_with("interrupted by a signal");
+    failed.assert_fails_with("interrupted by a signal");
     assert_eq!(failed.json()["figures"]["partial"], "interrupted by a signal");
 }

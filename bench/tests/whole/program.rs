@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Pid;
 use serde_json::Value;
 
-use crate::responder::running;
+use crate::responder::running_pids;
 
 pub(crate) const SHORT_RUN: &str =
     "--keys 100 --warmup 10ms --duration 50ms -c 2 --server-start-timeout 5s";
@@ -62,21 +62,21 @@ impl Run {
 
     /// Checks that the run failed with one line on standard error and left no process or file
     /// behind.
-    pub(crate) fn fails_with(&self, expected: &str) {
+    pub(crate) fn assert_fails_with(&self, expected: &str) {
         let stderr = self.stderr();
         assert!(stderr.contains(expected), "{stderr}");
         assert_eq!(stderr.lines().count(), 1, "{stderr}");
         assert!(!self.output.status.success());
-        self.leaves_nothing();
+        self.assert_cleaned_up();
     }
 
-    pub(crate) fn succeeds(&self) {
+    pub(crate) fn assert_success(&self) {
         assert!(self.output.status.success(), "{}", self.stderr());
-        self.leaves_nothing();
+        self.assert_cleaned_up();
     }
 
-    pub(crate) fn leaves_nothing(&self) {
-        assert_eq!(running(&self.tag), Vec::<u32>::new());
+    pub(crate) fn assert_cleaned_up(&self) {
+        assert_eq!(running_pids(&self.tag), Vec::<u32>::new());
         assert!(std::fs::read_dir(self.directory.path()).unwrap().next().is_none());
     }
 }
@@ -84,11 +84,11 @@ impl Run {
 /// Runs the binary with `arguments`, which may contain spaces, and the space-separated options in
 /// `line`.
 pub(crate) fn bench(tag: &str, arguments: &[&str], line: &str) -> Run {
-    started(tag, arguments, line, |_| {})
+    bench_with(tag, arguments, line, |_| {})
 }
 
 /// Like `bench`, but calls `meanwhile` while the binary is running.
-pub(crate) fn started(
+pub(crate) fn bench_with(
     tag: &str,
     arguments: &[&str],
     line: &str,
@@ -112,8 +112,8 @@ pub(crate) fn await_load(tag: &str) {
         // parenthesis.
         fields.skip(11).take(2).filter_map(|it| it.parse::<u64>().ok()).sum()
     };
-    let enough = rustix::param::clock_ticks_per_second() / 10;
-    await_condition(|| running(tag).iter().map(ticks).sum::<u64>() >= enough);
+    let ticks_min = rustix::param::clock_ticks_per_second() / 10;
+    await_condition(|| running_pids(tag).iter().map(ticks).sum::<u64>() >= ticks_min);
 }
 
 pub(crate) fn await_condition(holds: impl Fn() -> bool) {

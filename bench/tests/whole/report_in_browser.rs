@@ -17,7 +17,7 @@ use gridkv_bench::record::{Recorder, RequestOutcome, Sample};
 use gridkv_bench::report::html::{
     Axis, Mark, Page, Plot, Scale, Section, Series, SeriesStyle, Table, render,
 };
-use gridkv_bench::report::{ClusterReport, Code, Report as _, RunMetrics, Setting};
+use gridkv_bench::report::{ClusterReport, NoteCode, Report as _, RunMetrics, Setup};
 use gridkv_bench::timeline::Timeline;
 use gridkv_bench::workload::Operation;
 
@@ -26,18 +26,18 @@ use crate::program::{Daemon, binary};
 const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 
 /// Timeout after which an unresponsive browser is killed and the test fails.
-const DEADLINE: Duration = Duration::from_secs(120);
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(120);
 
 const HOSTILE: &str = "-ERR </script><script>throw 1</script> <img src=http://192.0.2.1/x.png \
     onerror='a()'> \"&\u{1b}[31m";
 
 /// The DOM and console output of a loaded page.
-struct Seen {
+struct LoadedPage {
     dom: String,
     console: Vec<String>,
 }
 
-fn browser() -> Option<PathBuf> {
+fn find_browser() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path)
         .flat_map(|directory| BROWSERS.map(|name| directory.join(name)))
@@ -54,12 +54,12 @@ fn browser() -> Option<PathBuf> {
 }
 
 /// Loads a page and runs its script. Returns `None` if no browser is installed.
-fn seen(html: &str) -> Option<Seen> {
-    seen_at(html, 1200)
+fn load(html: &str) -> Option<LoadedPage> {
+    load_at_width(html, 1200)
 }
 
-fn seen_at(html: &str, width: u32) -> Option<Seen> {
-    let browser = browser()?;
+fn load_at_width(html: &str, width: u32) -> Option<LoadedPage> {
+    let browser = find_browser()?;
     let directory = tempfile::tempdir().expect("a directory for the page");
     let page = directory.path().join("page.html");
     std::fs::write(&page, html).expect("the page is written");
@@ -84,30 +84,30 @@ fn seen_at(html: &str, width: u32) -> Option<Seen> {
     let (dom, log) = (text("dom"), text("log"));
     assert!(dom.contains("<html"), "the browser showed nothing: {log}");
     let console = log.lines().filter(|it| it.contains("CONSOLE")).map(str::to_owned).collect();
-    Some(Seen { dom, console })
+    Some(LoadedPage { dom, console })
 }
 
 fn wait(child: &mut Child) {
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + BROWSER_TIMEOUT;
     while child.try_wait().expect("a child of this process").is_none() {
         if Instant::now() >= deadline {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("the browser did not end within {DEADLINE:?}");
+            panic!("the browser did not end within {BROWSER_TIMEOUT:?}");
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 /// Lists the missing parts of the page and the browser's console errors.
-fn problems(seen: &Seen, plot_count: usize) -> Vec<String> {
-    let mut problems = seen.console.clone();
+fn problems(loaded: &LoadedPage, plot_count: usize) -> Vec<String> {
+    let mut problems = loaded.console.clone();
     // Match entire tags, because the style sheet and script contain the same words.
-    if !seen.dom.contains("<html lang=\"en\" data-ready=\"\">") {
+    if !loaded.dom.contains("<html lang=\"en\" data-ready=\"\">") {
         problems.push("the script did not run to its end".to_owned());
     }
     // Each plot is drawn twice, for wide and for narrow pages.
-    let drawn = seen.dom.matches(" role=\"img\"").count() / 2;
+    let drawn = loaded.dom.matches(" role=\"img\"").count() / 2;
     if drawn != plot_count {
         problems.push(format!("{drawn} plots of {plot_count}"));
     }
@@ -134,7 +134,7 @@ fn mark(at: f64, label: &str) -> Mark {
 }
 
 /// Builds a throughput plot with a dip at the faults and a gap of missing data.
-fn time_line() -> Plot {
+fn timeline_plot() -> Plot {
     let mut rng = fastrand::Rng::with_seed(1);
     let mut line = |base: f64| -> Vec<(f64, f64)> {
         let dip = |second: f64| if (30.0..36.0).contains(&second) { 0.2 } else { 1.0 };
@@ -159,7 +159,7 @@ fn time_line() -> Plot {
     }
 }
 
-fn percentiles() -> Plot {
+fn percentile_plot() -> Plot {
     let quantiles: Vec<f64> = (0..60).map(|it| 1.0 - 0.5_f64.powf(f64::from(it) / 3.0)).collect();
     let line = |base: f64, tail: f64| {
         let latency = |it: &f64| (*it, base * (1.0 / (1.0 - it)).powf(tail));
@@ -176,7 +176,7 @@ fn percentiles() -> Plot {
     }
 }
 
-fn rates() -> Plot {
+fn load_plot() -> Plot {
     let offered = [5e4, 1e5, 2e5, 3e5, 4e5, 5e5, 5.5e5, 6e5];
     let line = |limit: f64| {
         let latency = |it: &f64| (*it, 0.2 / (1.0 - it / limit).max(0.004));
@@ -219,17 +219,20 @@ fn tables() -> [Table; 2] {
 }
 
 /// Builds a page with every kind of section and value.
-fn everything() -> Page {
+fn full_page() -> Page {
     let fact = |name: &str, text: &str| (name.to_owned(), text.to_owned());
     let [full, empty] = tables();
-    let nothing = Plot { series: Vec::new(), title: "A plot of nothing".to_owned(), ..rates() };
+    let nothing = Plot { series: Vec::new(), title: "A plot of nothing".to_owned(), ..load_plot() };
     let heading = |it: &str| Section::Heading(it.to_owned());
     Page {
         title: "GridKV under load".to_owned(),
         command: "gridkv-bench run --target resp:127.0.0.1:6379 --keys 1000000 --reads 0.9 --rate \
             500000 --connections 64 --pipeline 8 --html report.html"
             .to_owned(),
-        answer: vec!["GridKV answered 500,000 requests per second.".to_owned(), HOSTILE.to_owned()],
+        summary: vec![
+            "GridKV answered 500,000 requests per second.".to_owned(),
+            HOSTILE.to_owned(),
+        ],
         facts: vec![
             fact("machine", "a CPU of some make, 16 CPUs, Linux 6.1, load average 0.12"),
             fact(
@@ -240,12 +243,12 @@ fn everything() -> Page {
             fact("first error", HOSTILE),
         ],
         notes: vec![
-            Code::Sampled.note("One request in 16 was timed."),
-            Code::GeneratorLimit.note(
+            NoteCode::Sampled.note("One request in 16 was timed."),
+            NoteCode::GeneratorLimit.note(
                 "Load threads were busy for 97 % of the time: they may be \
                 what was measured.",
             ),
-            Code::TooManyErrors.note(HOSTILE),
+            NoteCode::TooManyErrors.note(HOSTILE),
         ],
         sections: vec![
             heading("Over time"),
@@ -254,12 +257,12 @@ fn everything() -> Page {
                 measured."
                     .to_owned(),
             ),
-            Section::Plot(time_line()),
+            Section::Plot(timeline_plot()),
             heading("Latencies"),
             Section::Table(full),
             Section::Table(empty),
-            Section::Plot(percentiles()),
-            Section::Plot(rates()),
+            Section::Plot(percentile_plot()),
+            Section::Plot(load_plot()),
             heading(HOSTILE),
             Section::Text(HOSTILE.to_owned()),
             Section::Plot(hostile_plot()),
@@ -268,62 +271,62 @@ fn everything() -> Page {
     }
 }
 
-/// Number of non-empty plots in [`everything`].
-const DRAWN_COUNT: usize = 4;
+/// Number of non-empty plots in [`full_page`].
+const PLOT_COUNT: usize = 4;
 
 #[test]
 fn page_with_all_content_loads_without_errors() {
-    let html = render(&everything());
+    let html = render(&full_page());
     if let Some(path) = std::env::var_os("KEEP_PAGE") {
         std::fs::write(path, &html).unwrap();
     }
-    let Some(seen) = seen(&html) else { return };
-    assert_eq!(problems(&seen, DRAWN_COUNT), Vec::<String>::new());
-    assert!(seen.dom.contains("no data"));
+    let Some(loaded) = load(&html) else { return };
+    assert_eq!(problems(&loaded, PLOT_COUNT), Vec::<String>::new());
+    assert!(loaded.dom.contains("no data"));
 }
 
 #[test]
 fn script_that_throws_is_noticed() {
-    let html = render(&everything());
+    let html = render(&full_page());
     let thrown = with_script(&html, "throw new Error('on purpose')");
-    let Some(seen) = seen(&thrown) else { return };
-    let problems = problems(&seen, DRAWN_COUNT);
+    let Some(loaded) = load(&thrown) else { return };
+    let problems = problems(&loaded, PLOT_COUNT);
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(problems[0].contains("on purpose"));
 }
 
 #[test]
 fn script_that_ends_early_is_noticed() {
-    let html = render(&everything());
+    let html = render(&full_page());
     let broken = html.replacen("\"use strict\";", "throw new Error('on purpose');", 1);
-    let Some(seen) = seen(&broken) else { return };
-    let problems = problems(&seen, DRAWN_COUNT);
+    let Some(loaded) = load(&broken) else { return };
+    let problems = problems(&loaded, PLOT_COUNT);
     assert!(problems.iter().any(|it| it.contains("did not run")), "{problems:?}");
 }
 
 #[test]
 fn content_policy_violations_are_noticed() {
-    let html = render(&everything());
-    for smuggled in [
+    let html = render(&full_page());
+    for injected in [
         "<img src=\"http://192.0.2.1/x.png\" alt=\"\">",
         "<script>document.title = 'taken'</script>",
         "<p style=\"color: red\">red</p>",
     ] {
-        let Some(seen) = seen(&html.replace("<main>", &format!("<main>{smuggled}"))) else {
+        let Some(loaded) = load(&html.replace("<main>", &format!("<main>{injected}"))) else {
             return;
         };
-        let problems = problems(&seen, DRAWN_COUNT);
+        let problems = problems(&loaded, PLOT_COUNT);
         assert!(problems.iter().any(|it| it.contains("Content Security Policy")), "{problems:?}");
-        assert!(!seen.dom.contains("taken</title>"));
+        assert!(!loaded.dom.contains("taken</title>"));
     }
 }
 
 #[test]
 fn plot_that_is_missing_is_noticed() {
-    let mut page = everything();
+    let mut page = full_page();
     page.sections.retain(|it| !matches!(it, Section::Plot(plot) if plot.title.contains("time")));
-    let Some(seen) = seen(&render(&page)) else { return };
-    assert_eq!(problems(&seen, DRAWN_COUNT), ["3 plots of 4"]);
+    let Some(loaded) = load(&render(&page)) else { return };
+    assert_eq!(problems(&loaded, PLOT_COUNT), ["3 plots of 4"]);
 }
 
 #[test]
@@ -340,9 +343,9 @@ fn values_show_under_the_pointer_and_by_key() {
         const second = tip.querySelector('caption').innerText;
         canvas.dispatchEvent(new KeyboardEvent('keydown', { key: 'Escape' }));
         document.title = [shown, first, second, tip.hidden].join('; ');";
-    let Some(seen) = seen(&with_script(&render(&everything()), script)) else { return };
-    assert_eq!(problems(&seen, DRAWN_COUNT), Vec::<String>::new());
-    let title = seen.dom.split("<title>").nth(1).and_then(|it| it.split("</title>").next());
+    let Some(loaded) = load(&with_script(&render(&full_page()), script)) else { return };
+    assert_eq!(problems(&loaded, PLOT_COUNT), Vec::<String>::new());
+    let title = loaded.dom.split("<title>").nth(1).and_then(|it| it.split("</title>").next());
     let title = title.unwrap();
     let parts: Vec<&str> = title.split("; ").collect();
     assert!(parts[0].starts_with("time 5") || parts[0].starts_with("time 6"), "{title}");
@@ -365,8 +368,8 @@ fn plot_labels_do_not_overlap() {
           }));
         }
         document.title = covered.length + ' covered: ' + covered.join('; ');";
-    let Some(seen) = seen(&with_script(&render(&everything()), script)) else { return };
-    let title = seen.dom.split("<title>").nth(1).and_then(|it| it.split("</title>").next());
+    let Some(loaded) = load(&with_script(&render(&full_page()), script)) else { return };
+    let title = loaded.dom.split("<title>").nth(1).and_then(|it| it.split("</title>").next());
     assert_eq!(title, Some("0 covered: "));
 }
 
@@ -375,8 +378,10 @@ fn page_fits_into_500_pixels() {
     let script = "
         const cut = [document.documentElement, ...document.querySelectorAll('.scroll')];
         document.title = innerWidth + ' ' + cut.filter((it) => it.scrollWidth > it.clientWidth).length;";
-    let Some(seen) = seen_at(&with_script(&render(&everything()), script), 500) else { return };
-    assert!(seen.dom.contains("<title>500 0</title>"), "{:?}", seen.dom.split("title>").nth(1));
+    let Some(loaded) = load_at_width(&with_script(&render(&full_page()), script), 500) else {
+        return;
+    };
+    assert!(loaded.dom.contains("<title>500 0</title>"), "{:?}", loaded.dom.split("title>").nth(1));
 }
 
 fn start_responder() -> Daemon {
@@ -384,7 +389,7 @@ fn start_responder() -> Daemon {
 }
 
 /// Runs a short benchmark and returns its HTML report.
-fn page_of(line: &str) -> String {
+fn html_report(line: &str) -> String {
     let directory = tempfile::tempdir().expect("a directory for the page");
     let page = directory.path().join("page.html");
     let mut command = binary();
@@ -396,14 +401,14 @@ fn page_of(line: &str) -> String {
 
 /// Checks that a page loads without errors and contains the given plots and phrases.
 fn assert_page(html: &str, plot_titles: &[&str], phrases: &[&str]) {
-    let Some(seen) = seen(html) else { return };
-    assert_eq!(problems(&seen, plot_titles.len()), Vec::<String>::new());
-    assert!(!seen.dom.contains("class=\"empty\""), "a plot is empty");
+    let Some(loaded) = load(html) else { return };
+    assert_eq!(problems(&loaded, plot_titles.len()), Vec::<String>::new());
+    assert!(!loaded.dom.contains("class=\"empty\""), "a plot is empty");
     for title in plot_titles {
-        assert!(seen.dom.contains(&format!("<figcaption>{title}</figcaption>")), "{title}");
+        assert!(loaded.dom.contains(&format!("<figcaption>{title}</figcaption>")), "{title}");
     }
     for phrase in phrases {
-        assert!(seen.dom.contains(phrase), "{phrase}");
+        assert!(loaded.dom.contains(phrase), "{phrase}");
     }
 }
 
@@ -412,14 +417,14 @@ const RUN_PLOTS: [&str; 4] =
 
 #[test]
 fn page_of_a_run_loads() {
-    let html = page_of("run in-core --duration 3s");
+    let html = html_report("run in-core --duration 3s");
     assert_page(&html, &RUN_PLOTS, &["The engine ran in-process", "One request in 64"]);
 }
 
 #[test]
 fn page_of_an_open_loop_shows_service_time() {
     let responder = start_responder();
-    let html = page_of(&format!("run {} --rate 2000 --duration 3s", responder.address));
+    let html = html_report(&format!("run {} --rate 2000 --duration 3s", responder.address));
     let words = ["service time, from the actual start", "send delay", "Client and server"];
     assert_page(&html, &RUN_PLOTS, &words);
 }
@@ -427,7 +432,8 @@ fn page_of_an_open_loop_shows_service_time() {
 #[test]
 fn page_of_a_comparison_loads() {
     let responder = start_responder();
-    let html = page_of(&format!("compare in-core {} --pairs 5 --duration 1s", responder.address));
+    let html =
+        html_report(&format!("compare in-core {} --pairs 5 --duration 1s", responder.address));
     let plots = [
         "Latency by percentile, all runs of each target combined",
         "Throughput of each pair",
@@ -444,10 +450,10 @@ fn page_of_a_sweep_loads() {
         format!("sweep {} --duration 1s --rounds 2 --knob pipeline=1,16", responder.address);
     let plots = ["Throughput by pipeline", "Latency by pipeline", "Server CPU time by pipeline"];
     let throughput = "p99 by throughput";
-    let html = page_of(&sweep);
+    let html = html_report(&sweep);
     assert_page(&html, &[&plots[..], &[throughput]].concat(), &["best"]);
 
-    let two = page_of(&format!("{sweep} --knob connections=1,2"));
+    let two = html_report(&format!("{sweep} --knob connections=1,2"));
     let plots = ["Throughput by", "p50 by", "p99 by", "p99.9 by", "Server CPU time by"];
     let plots = plots.map(|it| format!("{it} pipeline"));
     let plots: Vec<&str> = plots.iter().map(String::as_str).chain([throughput]).collect();
@@ -459,7 +465,7 @@ fn page_of_a_knee_search_loads() {
     let responder = start_responder();
     // With one connection, few points are needed before the connection or the generator saturates.
     let sweep = format!("sweep {} --duration 50ms --connections 1 --rounds 2", responder.address);
-    let html = page_of(&format!("{sweep} --knee 1s --knee-start 500 --knee-precision 1"));
+    let html = html_report(&format!("{sweep} --knee 1s --knee-start 500 --knee-precision 1"));
     assert_page(&html, &["p99.9 by offered load"], &["bound", " sustains "]);
 }
 
@@ -470,39 +476,39 @@ fn cluster_report() -> ClusterReport {
     let timeline = Timeline::new(Instant::now());
     let mut recorder = Recorder::with_timeline(timeline.writer());
     for index in 0..2000_u64 {
-        let is_away = (500..1000).contains(&index);
-        let answer = if is_away { RequestOutcome::Unanswered } else { RequestOutcome::Done };
-        let response = Duration::from_micros(if is_away { 90_000 } else { 200 + index % 7 });
+        let is_down = (500..1000).contains(&index);
+        let outcome = if is_down { RequestOutcome::Unanswered } else { RequestOutcome::Success };
+        let response = Duration::from_micros(if is_down { 90_000 } else { 200 + index % 7 });
         let ended_at = timeline.origin() + Duration::from_millis(index);
         let sample = Sample { ended_at, response, service: None };
-        recorder.record_sample(Operation::Get, sample, answer);
+        recorder.record_sample(Operation::Get, sample, outcome);
     }
     recorder.flush();
     let window = Duration::from_secs(2);
-    let figures = RunMetrics::new(&Measurement {
+    let metrics = RunMetrics::new(&Measurement {
         operation_names: vec!["get".to_owned()],
         recorder,
         timeline: timeline.points(window),
         window,
-        partial: None,
+        abort_reason: None,
         server: None,
         generator: None,
         engine_cpus: Vec::new(),
         latency_stride: 1,
     });
-    let done = |at_seconds, what: &str| InjectedFault { at_seconds, what: what.to_owned() };
-    let events = vec![done(0.5, "kill node 2"), done(1.0, "restart node 2")];
+    let fault = |at_seconds, action: &str| InjectedFault { at_seconds, action: action.to_owned() };
+    let events = vec![fault(0.5, "kill node 2"), fault(1.0, "restart node 2")];
     let workload = options.measure.workload.workload().expect("the defaults are a workload");
     ClusterReport {
-        setting: Setting::observe(line.join(" "), &workload, &options.measure, &[]),
+        setup: Setup::new(line.join(" "), &workload, &options.measure, &[]),
         nodes: options.nodes,
         replicas: options.replica_count(),
         consistency: None,
         node_options: vec!["--durability".to_owned(), "none".to_owned()],
         target: "resp://127.0.0.1:1,127.0.0.1:2".to_owned(),
         preparation: Preparation::default(),
-        effects: effects::of(&events, &figures.timeline),
-        figures,
+        effects: effects::analyze(&events, &metrics.timeline),
+        metrics,
         events,
     }
 }

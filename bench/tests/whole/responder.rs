@@ -25,7 +25,7 @@ pub(crate) fn command(tag: &str, mode: &str) -> String {
 }
 
 /// Returns the PIDs of the running responders tagged with `tag`.
-pub(crate) fn running(tag: &str) -> Vec<u32> {
+pub(crate) fn running_pids(tag: &str) -> Vec<u32> {
     let tag = format!("{TAG}=.{tag}.");
     let ids = std::fs::read_dir("/proc").unwrap().flatten();
     let ids = ids.filter_map(|it| it.file_name().to_str()?.parse().ok());
@@ -55,8 +55,8 @@ fn serves_when_asked() {
     let busy = number("busy-us=").map(Duration::from_micros);
     let service = Service {
         is_mute: mode == "mute",
-        left: AtomicU64::new(number("die-after=").unwrap_or(u64::MAX)),
-        busy: busy.unwrap_or_default(),
+        remaining: AtomicU64::new(number("die-after=").unwrap_or(u64::MAX)),
+        service_time: busy.unwrap_or_default(),
         serial_lock: Mutex::new(()),
     };
     thread::scope(|scope| {
@@ -68,8 +68,8 @@ fn serves_when_asked() {
 
 struct Service {
     is_mute: bool,
-    left: AtomicU64,
-    busy: Duration,
+    remaining: AtomicU64,
+    service_time: Duration,
     serial_lock: Mutex<()>,
 }
 
@@ -81,8 +81,8 @@ impl Service {
         while let Ok(read @ 1..) = stream.read(&mut chunk) {
             input.extend_from_slice(&chunk[..read]);
             let mut replies = Vec::new();
-            while let Some((name, len)) = request(&input) {
-                replies.extend_from_slice(self.answer(&name));
+            while let Some((name, len)) = parse_request(&input) {
+                replies.extend_from_slice(self.reply(&name));
                 input.drain(..len);
             }
             if !self.is_mute && stream.write_all(&replies).is_err() {
@@ -91,15 +91,15 @@ impl Service {
         }
     }
 
-    fn answer(&self, name: &[u8]) -> &'static [u8] {
-        if self.left.fetch_sub(1, Ordering::Relaxed) == 0 {
+    fn reply(&self, name: &[u8]) -> &'static [u8] {
+        if self.remaining.fetch_sub(1, Ordering::Relaxed) == 0 {
             std::io::stderr().write_all(b"had enough\n").unwrap();
             std::process::exit(4);
         }
-        if !self.busy.is_zero() {
+        if !self.service_time.is_zero() {
             let _guard = self.serial_lock.lock().unwrap();
             let start = Instant::now();
-            while start.elapsed() < self.busy {
+            while start.elapsed() < self.service_time {
                 thread::yield_now();
             }
         }
@@ -113,7 +113,7 @@ impl Service {
 }
 
 /// Returns the name and length of the first request, if it has arrived completely.
-fn request(input: &[u8]) -> Option<(Vec<u8>, usize)> {
+fn parse_request(input: &[u8]) -> Option<(Vec<u8>, usize)> {
     let line = |from: usize| {
         let len = input.get(from..)?.windows(2).position(|it| it == b"\r\n")?;
         Some((&input[from..from + len], from + len + 2))

@@ -1,6 +1,6 @@
 //! The `scenario` command, and the scenarios in `bench/scenarios`.
 
-use crate::program::{Run, await_load, bench, started};
+use crate::program::{Run, await_load, bench, bench_with};
 use crate::responder::TAG;
 
 /// A section that starts a responder, tagged with its address so that it can be found afterwards.
@@ -41,7 +41,7 @@ fn shipped_scenarios_are_valid() {
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios")).unwrap();
     for path in files.map(|it| it.unwrap().path()) {
         let run = bench(&free_address(), &["scenario", path.to_str().unwrap()], "--dry-run");
-        run.succeeds();
+        run.assert_success();
         assert!(!run.stdout().is_empty(), "{}", path.display());
     }
 }
@@ -50,7 +50,7 @@ fn shipped_scenarios_are_valid() {
 fn steps_run_for_each_overridden_combination() {
     let report = tempfile::NamedTempFile::new().unwrap();
     let line = format!("--set depth=3,4 --set mix=SET --markdown {}", report.path().display());
-    run(RESPONDER, &format!("{line} --set requests=77")).succeeds();
+    run(RESPONDER, &format!("{line} --set requests=77")).assert_success();
     let report = std::fs::read_to_string(report).unwrap();
     let titles: Vec<&str> = report.lines().filter(|it| it.starts_with("###")).collect();
     assert_eq!(titles, ["### SET at depth 3", "### SET at depth 4"]);
@@ -66,7 +66,7 @@ fn failed_step_ends_only_its_section() {
     assert_eq!(run.output.status.code(), Some(1));
     assert!(run.stderr().contains("(exit status: 7); last output: broken"), "{}", run.stderr());
     assert!(run.stdout().contains("== reached") && !run.stdout().contains("skipped"));
-    run.leaves_nothing();
+    run.assert_cleaned_up();
 }
 
 #[test]
@@ -81,11 +81,11 @@ fn signal_stops_all_processes() {
     let address = free_address();
     let file = scenario_file(&address, RESPONDER);
     let arguments = ["scenario", file.path().to_str().unwrap()];
-    let run = started(&address, &arguments, "--set requests=1000000000", |process| {
+    let run = bench_with(&address, &arguments, "--set requests=1000000000", |process| {
         await_load(&address);
         rustix::process::kill_process(process, rustix::process::Signal::TERM).unwrap();
     });
-    run.fails_with("interrupted by a signal");
+    run.assert_fails_with("interrupted by a signal");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn invalid_scenario_fails_before_any_step() {
         ("shell = 'true'", "second", "unknown section `second`: expected one of first"),
     ] {
         let run = run(&format!("{RESPONDER}[[section.step]]\n{step}"), line);
-        run.fails_with(expected);
+        run.assert_fails_with(expected);
         assert_eq!(run.stdout(), "");
     }
 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Signal, kill_process};
 
-use crate::program::{SHORT_RUN, await_condition, await_load, bench, started};
-use crate::responder::{command, running};
+use crate::program::{SHORT_RUN, await_condition, await_load, bench, bench_with};
+use crate::responder::{command, running_pids};
 
 /// Saves a shell script, and returns its file and a command that runs it with `{port}`.
 fn script_command(script: &str) -> (tempfile::NamedTempFile, String) {
@@ -21,7 +21,7 @@ fn script_command(script: &str) -> (tempfile::NamedTempFile, String) {
 fn server_is_started_loaded_and_stopped() {
     let line = format!("{SHORT_RUN} --load --json -").replace("--duration 50ms", "-n 50");
     let run = bench("plain", &["run", "--cmd", &command("plain", "")], &line);
-    run.succeeds();
+    run.assert_success();
     let report = run.json();
     assert_eq!(report["preparation"]["loading"]["keys"], 100);
     assert!(report["figures"]["requests"].as_u64().unwrap() > 0);
@@ -37,7 +37,7 @@ fn cpu_time_covers_all_server_processes() {
         &["run", "--cmd", &first, "--cmd", &second],
         &format!("{SHORT_RUN} --json -"),
     );
-    run.succeeds();
+    run.assert_success();
     let metrics = &run.json()["figures"];
     assert_eq!(metrics["server"]["process_ids"].as_array().unwrap().len(), 2);
 }
@@ -48,7 +48,7 @@ fn both_sides_of_comparison_are_started_and_stopped() {
     let arguments = ["compare", "--a-cmd", &server, "--b-cmd", &server];
     let line = format!("{SHORT_RUN} --json -").replace("--duration 50ms", "-n 50");
     let run = bench("sides", &arguments, &line);
-    run.succeeds();
+    run.assert_success();
     let report = run.json();
     let comparison = &report["comparison"];
     assert_eq!(comparison["a"]["runs"].as_array().unwrap().len(), 5);
@@ -66,17 +66,17 @@ fn is_suspended(id: u32) -> bool {
 fn idle_side_is_suspended() {
     let arguments =
         ["compare", "--a-cmd", &command("still-a", ""), "--b-cmd", &command("still-b", "")];
-    let run = started("still-a", &arguments, &format!("{SHORT_RUN} --pairs 10000"), |program| {
+    let run = bench_with("still-a", &arguments, &format!("{SHORT_RUN} --pairs 10000"), |program| {
         let deadline = Instant::now() + Duration::from_secs(20);
-        let is_seen = |tag| running(tag).into_iter().any(is_suspended);
+        let is_seen = |tag| running_pids(tag).into_iter().any(is_suspended);
         let are_seen = ["still-a", "still-b"].map(|tag| {
             std::iter::repeat_with(|| is_seen(tag)).find(|it| *it || Instant::now() > deadline)
         });
         kill_process(program, Signal::TERM).unwrap();
         assert_eq!(are_seen, [Some(true); 2]);
     });
-    run.fails_with("interrupted by a signal");
-    assert_eq!(running("still-b"), Vec::<u32>::new());
+    run.assert_fails_with("interrupted by a signal");
+    assert_eq!(running_pids("still-b"), Vec::<u32>::new());
 }
 
 #[test]
@@ -92,39 +92,40 @@ fn command_password_is_masked_in_output() {
 #[test]
 fn invalid_server_options_print_one_error_line() {
     let run = |line: &str| bench("none", &[], line);
-    run("run").fails_with(
+    run("run").assert_fails_with(
         "no target given: specify an address, or a command that starts a server (--cmd)",
     );
-    run("compare").fails_with("no target given as A");
+    run("compare").assert_fails_with("no target given as A");
     run("run --cmd server-{prot}")
-        .fails_with("has the unknown placeholder {prot}; expected {port},");
-    run("run --cmd no-such-program-{port}").fails_with("cannot start `no-such-program-");
-    run("run in-core --cmd x").fails_with("in-core runs in-process and takes no server command");
-    run("run resp://127.0.0.1:1").fails_with("cannot connect to 127.0.0.1:1");
-    run("run --server-cpus 4000 --cmd no-{port}").fails_with("cannot start `no-");
+        .assert_fails_with("has the unknown placeholder {prot}; expected {port},");
+    run("run --cmd no-such-program-{port}").assert_fails_with("cannot start `no-such-program-");
+    run("run in-core --cmd x")
+        .assert_fails_with("in-core runs in-process and takes no server command");
+    run("run resp://127.0.0.1:1").assert_fails_with("cannot connect to 127.0.0.1:1");
+    run("run --server-cpus 4000 --cmd no-{port}").assert_fails_with("cannot start `no-");
 }
 
 #[test]
 fn early_exit_shows_the_last_output() {
     let run = bench("exits", &["run", "--cmd", &command("exits", "exit")], SHORT_RUN);
-    run.fails_with("exited before it was ready (exit status: 3); last output: ");
-    run.fails_with("out of luck");
+    run.assert_fails_with("exited before it was ready (exit status: 3); last output: ");
+    run.assert_fails_with("out of luck");
 }
 
 #[test]
 fn server_that_never_listens_is_stopped() {
     let line = SHORT_RUN.replace("timeout 5s", "timeout 300ms");
     bench("deaf", &["run", "--cmd", &command("deaf", "deaf")], &line)
-        .fails_with("was not ready within 0.3 s");
+        .assert_fails_with("was not ready within 0.3 s");
     let mute = bench("mute", &["run", "--cmd", &command("mute", "mute")], SHORT_RUN);
-    mute.fails_with("no reply to PING");
+    mute.assert_fails_with("no reply to PING");
 }
 
 #[test]
 fn failure_of_second_side_stops_the_first() {
     let (good, bad) = (command("second", ""), command("second", "exit"));
     bench("second", &["compare", "--a-cmd", &good, "--b-cmd", &bad], SHORT_RUN)
-        .fails_with("out of luck");
+        .assert_fails_with("out of luck");
 }
 
 #[test]
@@ -132,8 +133,8 @@ fn server_crash_leaves_a_partial_comparison() {
     let (good, bad) = (command("dies", ""), command("dies", "die-after=3000"));
     let line = format!("{SHORT_RUN} --pairs 100 --rate 5000 --arrivals fixed");
     let run = bench("dies", &["compare", "--a-cmd", &good, "--b-cmd", &bad], &line);
-    run.fails_with("exited (exit status: 4); last output: ");
-    run.fails_with("had enough");
+    run.assert_fails_with("exited (exit status: 4); last output: ");
+    run.assert_fails_with("had enough");
     assert!(run.stdout().contains("\nPARTIAL "), "{}", run.stdout());
     assert!(run.stdout().contains("\n  rate "), "{}", run.stdout());
 }
@@ -143,11 +144,11 @@ fn signal_leaves_a_partial_comparison() {
     for (tag, signal) in [("term", Signal::TERM), ("int", Signal::INT)] {
         let server = command(tag, "");
         let arguments = ["compare", "--a-cmd", &server, "--b-cmd", &server];
-        let run = started(tag, &arguments, &format!("{SHORT_RUN} --pairs 10000"), |program| {
+        let run = bench_with(tag, &arguments, &format!("{SHORT_RUN} --pairs 10000"), |program| {
             await_load(tag);
             kill_process(program, signal).unwrap();
         });
-        run.fails_with("interrupted by a signal");
+        run.assert_fails_with("interrupted by a signal");
         assert!(run.stdout().contains("\nPARTIAL       interrupted"), "{}", run.stdout());
     }
 }
@@ -155,11 +156,11 @@ fn signal_leaves_a_partial_comparison() {
 #[test]
 fn signal_ends_the_wait_for_a_server() {
     let server = command("wait", "deaf");
-    let run = started("wait", &["run", "--cmd", &server], SHORT_RUN, |program| {
-        await_condition(|| !running("wait").is_empty());
+    let run = bench_with("wait", &["run", "--cmd", &server], SHORT_RUN, |program| {
+        await_condition(|| !running_pids("wait").is_empty());
         kill_process(program, Signal::TERM).unwrap();
     });
-    run.fails_with("interrupted by a signal");
+    run.assert_fails_with("interrupted by a signal");
 }
 
 /// A server that ignores `SIGTERM` is killed together with its children.
@@ -168,18 +169,18 @@ fn stubborn_server_is_killed_with_its_children() {
     let script =
         format!("trap '' TERM; {} & {}", command("stubborn", "deaf"), command("stubborn", ""));
     let (_file, line) = script_command(&script);
-    bench("stubborn", &["run", "--cmd", &line], SHORT_RUN).succeeds();
+    bench("stubborn", &["run", "--cmd", &line], SHORT_RUN).assert_success();
 }
 
 #[test]
 fn daemonizing_server_is_refused_and_ended() {
     let (_file, line) = script_command(&format!("setsid {} &", command("daemon", "deaf")));
     let run = bench("daemon", &["run", "--cmd", &line], SHORT_RUN);
-    run.fails_with("exited before it was ready (exit status: 0)");
+    run.assert_fails_with("exited before it was ready (exit status: 0)");
     let twice = bench(
         "daemon",
         &["compare", "--a-cmd", &command("daemon", ""), "--b-cmd", &line],
         SHORT_RUN,
     );
-    twice.fails_with("exited before it was ready (exit status: 0)");
+    twice.assert_fails_with("exited before it was ready (exit status: 0)");
 }

@@ -2,8 +2,8 @@
 
 use rustix::process::{Signal, kill_process};
 
-use crate::program::{await_load, bench, started};
-use crate::responder::{command, running};
+use crate::program::{await_load, bench, bench_with};
+use crate::responder::{command, running_pids};
 
 const SHORT_RUN: &str =
     "--keys 100 --warmup 10ms --duration 100ms -c 2 --server-start-timeout 5s --rounds 2";
@@ -12,16 +12,16 @@ const SHORT_RUN: &str =
 fn each_combination_of_the_knobs_is_a_point() {
     let line = format!("{SHORT_RUN} --load --knob pipeline=1..4*2 --knob keys=50,100 --json -");
     let run = bench("grid", &["sweep", "--cmd", &command("grid", "")], &line);
-    run.succeeds();
+    run.assert_success();
     let report = run.json();
     let points = report["rows"].as_array().unwrap();
-    let knobs: Vec<_> = points
+    let params: Vec<_> = points
         .iter()
         .map(|it| format!("{} {}", it["knobs"]["pipeline"], it["knobs"]["keys"]))
         .collect();
     let quoted = |a: u32, b: u32| format!("\"{a}\" \"{b}\"");
     let expected = [(1, 50), (1, 100), (2, 50), (2, 100), (4, 50), (4, 100)];
-    assert_eq!(knobs, expected.map(|(a, b)| quoted(a, b)));
+    assert_eq!(params, expected.map(|(a, b)| quoted(a, b)));
     let target = |index: usize| &points[index]["target"];
     assert_eq!((target(0), target(1)), (target(4), target(5)), "one server for each set of keys");
     assert_ne!(target(0), target(1));
@@ -35,7 +35,7 @@ fn changed_command_line_restarts_the_server() {
     let server = command("anew", "busy-us={cost}");
     let line = format!("{SHORT_RUN} --load --knob cost=1,300 --knob pipeline=1,2 --json -");
     let run = bench("anew", &["sweep", "--cmd", &server], &line);
-    run.succeeds();
+    run.assert_success();
     let report = run.json();
     let target = |index: usize| report["rows"][index]["target"].clone();
     let is_loaded = |index: usize| report["rows"][index]["preparation"]["loading"].is_object();
@@ -55,7 +55,7 @@ fn capacity_of_a_slow_server_is_found() {
     .replace("--duration 100ms", "--duration 300ms");
     let run =
         bench("knee", &["capacity", "--cmd", &server], &format!("{line} --fail-if rate<1e300"));
-    run.leaves_nothing();
+    run.assert_cleaned_up();
     let row = &run.json()["rows"][0];
     assert_eq!(row["searches"].as_array().unwrap().len(), 2);
     // A busy machine lowers the saturation point, possibly until no rate passes.
@@ -68,12 +68,13 @@ fn capacity_of_a_slow_server_is_found() {
 #[test]
 fn invalid_sweep_is_one_error_line() {
     let run = |line: &str| bench("nothing", &[], line);
-    run("sweep resp://127.0.0.1:1").fails_with("nothing to sweep: give --knob NAME=LIST");
-    run("sweep resp://127.0.0.1:1 --knob speed=1").fails_with("unknown knob speed: expected");
-    run("sweep in-core --knob connections=1,2").fails_with("has no effect on in-core");
-    run("sweep in-core --knee 5ms").fails_with("in-core does not support an open loop");
-    run("sweep --knob pipeline=1").fails_with("no target given");
-    run("sweep resp://127.0.0.1:1 --knob pipeline=1,2").fails_with("cannot connect");
+    run("sweep resp://127.0.0.1:1").assert_fails_with("nothing to sweep: give --knob NAME=LIST");
+    run("sweep resp://127.0.0.1:1 --knob speed=1")
+        .assert_fails_with("unknown knob speed: expected");
+    run("sweep in-core --knob connections=1,2").assert_fails_with("has no effect on in-core");
+    run("sweep in-core --knee 5ms").assert_fails_with("in-core does not support an open loop");
+    run("sweep --knob pipeline=1").assert_fails_with("no target given");
+    run("sweep resp://127.0.0.1:1 --knob pipeline=1,2").assert_fails_with("cannot connect");
     let list = run("sweep resp://127.0.0.1:1 --knob pipeline=8..1*2");
     assert!(list.stderr().contains("8..1*2 is empty"), "{}", list.stderr());
     assert!(!list.output.status.success());
@@ -84,7 +85,7 @@ fn server_crash_leaves_a_partial_sweep() {
     let server = command("sweep-dies", "die-after=600");
     let line = format!("{SHORT_RUN} --rate 2000 --arrivals fixed --knob pipeline=1..100+1");
     let run = bench("sweep-dies", &["sweep", "--cmd", &server], &line);
-    run.fails_with("had enough");
+    run.assert_fails_with("had enough");
     assert!(run.stdout().contains("\nPARTIAL "), "{}", run.stdout());
 }
 
@@ -93,7 +94,7 @@ fn refused_value_marks_its_row_only() {
     let server = command("sweep-exit", "{mode}");
     let line = format!("{SHORT_RUN} --knob mode=busy-us=1,exit,busy-us=2");
     let run = bench("sweep-exit", &["sweep", "--cmd", &server], &line);
-    run.succeeds();
+    run.assert_success();
     let output = run.stdout();
     let is_refused =
         |name| output.lines().find(|it| it.starts_with(name)).unwrap().ends_with(" refused");
@@ -105,22 +106,22 @@ fn refused_value_marks_its_row_only() {
 fn signal_leaves_a_partial_sweep() {
     let server = command("sweep-term", "");
     let line = format!("{SHORT_RUN} --knob pipeline=1..200+1");
-    let run = started("sweep-term", &["sweep", "--cmd", &server], &line, |program| {
+    let run = bench_with("sweep-term", &["sweep", "--cmd", &server], &line, |program| {
         await_load("sweep-term");
-        assert_eq!(running("sweep-term").len(), 1);
+        assert_eq!(running_pids("sweep-term").len(), 1);
         kill_process(program, Signal::TERM).unwrap();
     });
-    run.fails_with("interrupted by a signal");
+    run.assert_fails_with("interrupted by a signal");
     assert!(run.stdout().contains("\nPARTIAL       interrupted"), "{}", run.stdout());
 }
 
 #[test]
 fn saved_reports_are_compared_and_fail_a_build() {
-    let place = tempfile::tempdir().unwrap();
-    let path = |name: &str| place.path().join(name).display().to_string();
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).display().to_string();
     let line = format!("{SHORT_RUN} --json {} --csv {}", path("old.json"), path("old.csv"))
         .replace("--duration 100ms", "-n 50");
-    bench("saved", &["run", "--cmd", &command("saved", "")], &line).succeeds();
+    bench("saved", &["run", "--cmd", &command("saved", "")], &line).assert_success();
     let csv = std::fs::read_to_string(path("old.csv")).unwrap();
     assert_eq!(csv.lines().map(|it| it.split(',').count()).collect::<Vec<_>>(), [11; 3], "{csv}");
     let mut report: serde_json::Value =
@@ -133,7 +134,7 @@ fn saved_reports_are_compared_and_fail_a_build() {
     let (old, new) = (path("old.json"), path("new.json"));
     let compare = |condition| bench("saved", &["compare", &old, &new, "--fail-if", condition], "");
     let slower = compare("rate<0.95");
-    slower.fails_with("--fail-if 'rate<0.95' holds: rate is 0.900");
+    slower.assert_fails_with("--fail-if 'rate<0.95' holds: rate is 0.900");
     assert!(slower.stdout().contains("The reports differ in: workload."), "{}", slower.stdout());
     let runs = [slower, compare("rate<0.9"), compare("p99>2")];
     assert_eq!(runs.map(|it| it.output.status.code()), [3, 0, 1].map(Some));
@@ -141,18 +142,18 @@ fn saved_reports_are_compared_and_fail_a_build() {
 
 #[test]
 fn embedded_engine_is_tuned_within_its_loss() {
-    let place = tempfile::tempdir().unwrap();
-    let toml = place.path().join("tuned.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let toml = directory.path().join("tuned.toml");
     let line = "--bound p50=1s --keys 10 --warmup 0s --duration 20ms --budget 1ms --knee-start 500 \
         --knee-precision 1 --engine segment=1MiB --json -";
     let run = bench("tune", &["tune", "embedded", "--toml", toml.to_str().unwrap()], line);
-    run.leaves_nothing();
+    run.assert_cleaned_up();
     let report = run.json();
     let trials = report["trials"].as_array().unwrap();
     assert!(trials.iter().all(|it| it["row"]["refusal"].is_null()), "{report}");
     // On a busy machine, possibly no rate passes.
     let Ok(text) = std::fs::read_to_string(toml) else {
-        return run.fails_with("no rate could be sustained");
+        return run.assert_fails_with("no rate could be sustained");
     };
     assert!(text.contains("\ndurability = \"commit\"\n"), "{text}");
     assert!(!text.contains("\nstorage = \"memory\""), "{text}");

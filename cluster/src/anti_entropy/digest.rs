@@ -6,18 +6,18 @@ use crate::model::Version;
 use crate::token::Token;
 
 /// Number of subranges into which a range is split when the replicas differ.
-pub const PART_COUNT: usize = 16;
+pub const SUBRANGE_COUNT: usize = 16;
 
 /// An inclusive range of tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stretch {
+pub struct TokenRange {
     /// First token of the range.
     pub first: Token,
     /// Last token of the range.
     pub last: Token,
 }
 
-impl Stretch {
+impl TokenRange {
     /// Creates a range. Returns `None` if `first` is greater than `last`.
     #[must_use]
     pub fn new(first: Token, last: Token) -> Option<Self> {
@@ -31,25 +31,25 @@ impl Stretch {
     }
 
     /// Returns the number of tokens per subrange. The last subrange may be shorter.
-    fn part_len(self) -> u64 {
-        (self.last.0 - self.first.0) / PART_COUNT as u64 + 1
+    fn subrange_len(self) -> u64 {
+        (self.last.0 - self.first.0) / SUBRANGE_COUNT as u64 + 1
     }
 
-    /// Returns the index, below [`PART_COUNT`], of the subrange that contains `token`. Panics if
+    /// Returns the index, below [`SUBRANGE_COUNT`], of the subrange that contains `token`. Panics if
     /// the token is outside the range.
     #[must_use]
-    pub fn part_of(self, token: Token) -> usize {
+    pub fn subrange_index(self, token: Token) -> usize {
         assert!(self.contains(token));
-        let index = (token.0 - self.first.0) / self.part_len();
+        let index = (token.0 - self.first.0) / self.subrange_len();
         usize::try_from(index).expect("a subrange index fits usize")
     }
 
     /// Returns the subrange at `index`, or `None` if the range is too short to have one.
     #[must_use]
-    pub fn part(self, at: usize) -> Option<Self> {
-        assert!(at < PART_COUNT);
-        let first = self.part_len().checked_mul(at as u64)?.checked_add(self.first.0)?;
-        let last = first.saturating_add(self.part_len() - 1).min(self.last.0);
+    pub fn subrange(self, index: usize) -> Option<Self> {
+        assert!(index < SUBRANGE_COUNT);
+        let first = self.subrange_len().checked_mul(index as u64)?.checked_add(self.first.0)?;
+        let last = first.saturating_add(self.subrange_len() - 1).min(self.last.0);
         Self::new(Token(first), Token(last))
     }
 }
@@ -89,13 +89,13 @@ mod tests {
         #[test]
         fn subranges_are_contiguous(first: u64, len: u64, at: u64) {
             let last = first.saturating_add(len);
-            let stretch = Stretch::new(Token(first), Token(last)).unwrap();
-            let parts: Vec<Stretch> = (0..PART_COUNT).filter_map(|at| stretch.part(at)).collect();
+            let stretch = TokenRange::new(Token(first), Token(last)).unwrap();
+            let parts: Vec<TokenRange> = (0..SUBRANGE_COUNT).filter_map(|at| stretch.subrange(at)).collect();
             prop_assert_eq!(parts[0].first, stretch.first);
             prop_assert_eq!(parts.last().unwrap().last, stretch.last);
             prop_assert!(parts.windows(2).all(|two| two[0].last.next() == Some(two[1].first)));
             let token = Token(first + at % (last - first).max(1));
-            prop_assert!(parts[stretch.part_of(token)].contains(token));
+            prop_assert!(parts[stretch.subrange_index(token)].contains(token));
         }
     }
 }

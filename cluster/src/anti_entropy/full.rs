@@ -19,7 +19,7 @@
 
 use std::time::Duration;
 
-use super::digest::Stretch;
+use super::digest::TokenRange;
 use super::section::Section;
 use super::{AntiEntropy, Versions};
 use crate::model::NodeId;
@@ -29,12 +29,12 @@ use crate::time::{Instant, Now};
 use crate::wire::message::Reason;
 
 /// A value that expires within this time is skipped, so that it does not use up the disk reserve.
-const EXPIRES_SOON: Duration = Duration::from_secs(60);
+const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
 
 impl AntiEntropy {
     /// Returns true if the current comparison may skip tombstones.
     pub(super) fn may_skip_tombstones(&self, versions: &impl Versions) -> bool {
-        let section = self.pass.as_ref().map(|(at, _)| &self.sections[*at]);
+        let section = self.pass.as_ref().map(|(index, _)| &self.sections[*index]);
         let has_few_peers = section.is_some_and(|it| it.is_stable() && it.peers.len() <= 2);
         has_few_peers && !self.is_incomplete && versions.is_disk_full()
     }
@@ -47,19 +47,19 @@ impl AntiEntropy {
         versions: &impl Versions,
         record: &Mutation<'_>,
     ) -> bool {
-        let (Some(view), Some((at, pass))) = (&self.view, &mut self.pass) else { return false };
-        let cutoff = now.wall + EXPIRES_SOON;
+        let (Some(view), Some((index, pass))) = (&self.view, &mut self.pass) else { return false };
+        let cutoff = now.wall + EXPIRY_MARGIN;
         if record.value.is_some() && record.expires_at.is_none_or(|it| it > cutoff) {
             return false;
         }
         let token = view.placement.token(record.key);
-        let range = Stretch { first: token, last: token };
+        let range = TokenRange { first: token, last: token };
         let mut has_record = false;
-        versions.walk_versions(range, 1, &mut |_, _| has_record = true);
+        versions.scan_versions(range, 1, &mut |_, _| has_record = true);
         if !has_record {
             probe!(true, "tombstone skipped on a full disk");
             pass.refusal = Some(Reason::DiskFull);
-            let peers = self.sections[*at].peers.iter_mut();
+            let peers = self.sections[*index].peers.iter_mut();
             peers.filter(|it| it.node == pass.peer).for_each(|it| it.has_skipped = true);
         }
         !has_record
@@ -68,9 +68,9 @@ impl AntiEntropy {
     /// Records that the peer sent a value at or below the fence, which a skipped tombstone may have
     /// deleted. Called before the record is merged.
     pub(super) fn record_old_value(&mut self, record: &Mutation<'_>) {
-        let (Some(view), Some((at, pass))) = (&self.view, &self.pass) else { return };
-        if record.value.is_some() && record.version <= view.topology.collection.fence() {
-            let peers = self.sections[*at].peers.iter_mut();
+        let (Some(view), Some((index, pass))) = (&self.view, &self.pass) else { return };
+        if record.value.is_some() && record.version <= view.topology.gc.fence() {
+            let peers = self.sections[*index].peers.iter_mut();
             peers.filter(|it| it.node == pass.peer).for_each(|it| it.has_sent_old_value = true);
         }
     }

@@ -48,21 +48,21 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-pub use self::digest::{Digest, PART_COUNT, Stretch};
-pub use self::pass::{NEWER_COUNT_MAX, VERSION_COUNT_MAX, compare};
+pub use self::digest::{Digest, SUBRANGE_COUNT, TokenRange};
 use self::pass::{Pass, PassProgress};
-pub use self::requests::{Obstacle, RepairProgress};
-pub use self::rounds::Garbage;
+pub use self::pass::{RECENT_COUNT_MAX, VERSION_COUNT_MAX, compare};
+pub use self::requests::{RepairFailure, RepairProgress};
+pub use self::rounds::GarbageStats;
 use self::rounds::Round;
-use self::section::{Merged, Peer, Section, sections};
-pub use self::stats::{Compared, Stats};
+use self::section::{MergeState, Peer, Section, build_sections};
+pub use self::stats::{PeerProgress, Stats};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{Archive, Mutation};
 use crate::probe;
-use crate::quorum::{Quorums, View, Why};
+use crate::quorum::{OpError, Quorums, View};
 use crate::time::{Instant, Now};
 use crate::token::{ShardRange, Token};
-use crate::topology::slots::Filled;
+use crate::topology::slots::Backfill;
 use crate::wire::comparison::ComparisonReply;
 use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId};
 
@@ -91,7 +91,7 @@ pub struct Config {
     /// Interval between comparisons of the same section with the same peer.
     pub interval: Duration,
     /// Limit on fetched record bytes per second; `None` for no limit.
-    pub rate: Option<u64>,
+    pub bytes_per_second: Option<u64>,
     /// Maximum number of slots per section; a power of two. A recovering node rejoins quorums one
     /// section at a time.
     pub section_slots: u16,
@@ -99,19 +99,19 @@ pub struct Config {
 
 /// Read access to the record versions in this core's stores.
 pub trait Versions {
-    /// Visits the tokens and versions in `span` in token order. Stops after about `budget` entries
+    /// Visits the tokens and versions in `range` in token order. Stops after about `budget` entries
     /// or at the end of the first token's shard, and returns the token at which to resume in that
     /// shard.
-    fn walk_versions(
+    fn scan_versions(
         &self,
-        span: Stretch,
+        range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token>;
 
     /// Returns true if corruption was found in the stores, at startup or later, so that records may
     /// be missing.
-    fn are_damaged(&self) -> bool;
+    fn is_damaged(&self) -> bool;
 
     /// Returns true if a store's disk is full. Needed only on the requesting side.
     fn is_disk_full(&self) -> bool {
@@ -120,8 +120,8 @@ pub trait Versions {
 
     /// Returns how much tombstone garbage collection would free. Needed only on the requesting
     /// side.
-    fn garbage(&self) -> Garbage {
-        Garbage::default()
+    fn garbage(&self) -> GarbageStats {
+        GarbageStats::default()
     }
 }
 
@@ -130,7 +130,7 @@ pub trait Versions {
 fn only_version(versions: &impl Versions, token: Token) -> Option<Version> {
     let (mut only, mut count) = (None, 0);
     let mut visit = |_, version| (only, count) = (Some(version), count + 1);
-    versions.walk_versions(Stretch { first: token, last: token }, 1, &mut visit);
+    versions.scan_versions(TokenRange { first: token, last: token }, 1, &mut visit);
     only.filter(|_| count == 1)
 }
 
@@ -144,7 +144,7 @@ pub enum AntiEntropyOutput {
         /// First token of the compared range.
         token: Token,
         /// The request header, with the ID that the reply will carry.
-        ask: PeerRequest,
+        request: PeerRequest,
         /// The serialized comparison request.
         query: Archive,
     },
@@ -152,23 +152,23 @@ pub enum AntiEntropyOutput {
     /// [`AntiEntropy::on_merged`].
     Merge {
         /// The header of the merge request.
-        ask: PeerRequest,
+        request: PeerRequest,
         /// The serialized record.
         record: Archive,
     },
     /// Purge the record with this token if it still has this version. The record was deleted, but
     /// this core's store has lost the tombstone.
-    Forget(Token, Version),
+    Purge(Token, Version),
     /// This node has backfilled slots that are migrating to it. Repeated until the migration
     /// completes.
-    Filled(Vec<Filled>),
+    Backfilled(Vec<Backfill>),
     /// This core has compared all its sections in this round of tombstone garbage
-    /// [`collection`](crate::topology::collection). All writes up to the timestamp had arrived
+    /// [`gc`](crate::topology::collection). All writes up to the timestamp had arrived
     /// before the round. Repeated until the round ends.
     Settled(u64, Timestamp),
     /// This core's shards hold every record that peers can provide. Repeated until the topology
     /// reflects it.
-    CaughtUp {
+    Recovered {
         /// Number of sections with too few intact replicas to guarantee that no acknowledged write
         /// was lost.
         unverified_count: usize,
@@ -187,15 +187,15 @@ pub struct AntiEntropy {
     /// The comparison in progress, with the index of its section.
     pass: Option<(usize, Pass)>,
     /// ID of the most recent request.
-    request: RequestId,
+    request_id: RequestId,
     /// For each unreachable peer, a lower bound on the timestamps of the writes missed since it
     /// became unreachable.
-    lost_at: BTreeMap<NodeId, Timestamp>,
+    missed_since: BTreeMap<NodeId, Timestamp>,
     /// Newest timestamp in the stores when they were opened. Peer records newer than this were
     /// missed.
     opened_at: Timestamp,
     /// Time of the next comparison.
-    next_at: Option<Instant>,
+    next_pass_at: Option<Instant>,
     report_at: Option<Instant>,
     /// Rate limit: no request is sent before this time.
     throttled_until: Instant,
@@ -213,7 +213,7 @@ impl AntiEntropy {
     /// Creates the state machine for `shards`, whose stores had no record newer than `opened_at`.
     #[must_use]
     pub fn new(config: Config, shards: Vec<ShardRange>, opened_at: Timestamp, seed: u64) -> Self {
-        let opened_at = before(opened_at, config.drift_max);
+        let opened_at = arrival_horizon(opened_at, config.drift_max);
         Self {
             config,
             shards,
@@ -221,10 +221,10 @@ impl AntiEntropy {
             sections: Vec::new(),
             is_incomplete: false,
             pass: None,
-            request: REQUEST_ID_MIN,
-            lost_at: BTreeMap::new(),
+            request_id: REQUEST_ID_MIN,
+            missed_since: BTreeMap::new(),
             opened_at,
-            next_at: None,
+            next_pass_at: None,
             report_at: None,
             throttled_until: Instant::ZERO,
             round: Round::default(),
@@ -253,8 +253,8 @@ impl AntiEntropy {
     /// Returns true if this node has every surviving acknowledged write for the token.
     #[must_use]
     pub fn is_complete(&self, token: Token) -> bool {
-        let at = self.sections.partition_point(|section| section.stretch.last < token);
-        let section = self.sections.get(at).filter(|section| section.stretch.contains(token));
+        let index = self.sections.partition_point(|section| section.range.last < token);
+        let section = self.sections.get(index).filter(|section| section.range.contains(token));
         section.is_none_or(|section| section.is_complete(true))
     }
 
@@ -268,9 +268,10 @@ impl AntiEntropy {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let pass = self.pass.as_ref().map(|(_, pass)| {
-            if pass.is_waiting() { pass.until } else { pass.until.min(self.throttled_until) }
+            if pass.is_waiting() { pass.deadline } else { pass.deadline.min(self.throttled_until) }
         });
-        let next = self.next_at.filter(|_| pass.is_none()).map(|at| at.max(self.throttled_until));
+        let next =
+            self.next_pass_at.filter(|_| pass.is_none()).map(|at| at.max(self.throttled_until));
         [pass, next, self.report_at, self.round.check_at].into_iter().flatten().min()
     }
 
@@ -280,17 +281,17 @@ impl AntiEntropy {
         let previous = self.view.replace(Rc::clone(view));
         if previous.as_ref().is_none_or(|it| it.epoch() != view.epoch()) {
             self.rebuild_sections(now.at, view);
-            self.adopt_round(now, view.topology.collection.round);
+            self.adopt_round(now, view.topology.gc.round);
             self.expedite(now.at);
         }
         for node in previous.iter().flat_map(|it| it.reachable.difference(&view.reachable)) {
-            let newer_than = before(Timestamp::from_wall(now.wall), self.config.drift_max);
-            self.lost_at.entry(*node).or_insert(newer_than);
+            let newer_than = arrival_horizon(Timestamp::from_wall(now.wall), self.config.drift_max);
+            self.missed_since.entry(*node).or_insert(newer_than);
         }
         let was_reachable =
             |node: &NodeId| previous.as_ref().is_some_and(|it| it.reachable.contains(node));
         for node in view.reachable.iter().filter(|node| !was_reachable(node)) {
-            let newer_than = self.lost_at.remove(node).unwrap_or(self.opened_at);
+            let newer_than = self.missed_since.remove(node).unwrap_or(self.opened_at);
             let delay = if self.is_recovering() { Duration::ZERO } else { RECONNECT_DELAY };
             self.schedule_comparison(*node, now.at + delay, newer_than);
         }
@@ -310,20 +311,21 @@ impl AntiEntropy {
 
     /// Immediately schedules the sections that this node must now backfill because another member
     /// became unreachable.
-    fn schedule_new_backfills(&mut self, now: Instant, before: &View, view: &View) {
+    fn schedule_new_backfills(&mut self, now: Instant, previous: &View, view: &View) {
         for section in &mut self.sections {
-            if section.needs_backfill(view) && !section.needs_backfill(before) {
-                let unmerged = section.peers.iter_mut().filter(|peer| peer.merged == Merged::No);
+            if section.needs_backfill(view) && !section.needs_backfill(previous) {
+                let unmerged =
+                    section.peers.iter_mut().filter(|peer| peer.merged == MergeState::Pending);
                 unmerged.for_each(|peer| peer.due_at = peer.due_at.min(now));
             }
         }
     }
 
     /// Schedules a comparison of all sections with a peer.
-    fn schedule_comparison(&mut self, node: NodeId, at: Instant, newer_than: Timestamp) {
+    fn schedule_comparison(&mut self, node: NodeId, due_at: Instant, newer_than: Timestamp) {
         let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
         for peer in peers.filter(|peer| peer.node == node) {
-            peer.due_at = peer.due_at.min(at);
+            peer.due_at = peer.due_at.min(due_at);
             let is_missing = peer.newer_than > Timestamp::ZERO;
             peer.newer_than = if is_missing { peer.newer_than.min(newer_than) } else { newer_than };
         }
@@ -333,25 +335,25 @@ impl AntiEntropy {
     /// state.
     fn rebuild_sections(&mut self, now: Instant, view: &View) {
         let rebuilt =
-            sections(view, &self.shards, self.config.quorums, self.config.section_slots, now);
+            build_sections(view, &self.shards, self.config.quorums, self.config.section_slots, now);
         let previous = std::mem::replace(&mut self.sections, rebuilt);
         let mut previous = previous.into_iter().peekable();
         let is_recovering = self.is_recovering();
         for section in &mut self.sections {
             section.peers.iter_mut().for_each(|it| it.newer_than = self.opened_at);
-            let is_before = |it: &Section| it.stretch.first < section.stretch.first;
+            let is_before = |it: &Section| it.range.first < section.range.first;
             while previous.next_if(is_before).is_some() {}
             let is_needed = is_recovering || section.needs_backfill(view);
-            let is_reusable = |it: &Section| it.since == section.since || !is_needed;
-            let is_same = |it: &Section| it.stretch == section.stretch && is_reusable(it);
+            let is_reusable = |it: &Section| it.epoch == section.epoch || !is_needed;
+            let is_same = |it: &Section| it.range == section.range && is_reusable(it);
             if let Some(same) = previous.next_if(is_same) {
                 section.inherit_from(same);
             }
         }
         self.sections.iter_mut().for_each(|section| section.retry_comparisons(view, now));
-        if let Some((at, pass)) = &mut self.pass {
-            let section = self.sections.get(*at);
-            if section.is_none_or(|it| it.since != pass.since || !pass.covers(it.stretch)) {
+        if let Some((index, pass)) = &mut self.pass {
+            let section = self.sections.get(*index);
+            if section.is_none_or(|it| it.epoch != pass.epoch || !pass.covers(it.range)) {
                 self.pass = None;
             }
         }
@@ -366,12 +368,12 @@ impl AntiEntropy {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let collected = self.collected();
+        let collected = self.purged_through();
         let ignored_up_to = self.ignored_through();
         let trusted_through = self.trusted_deletions_through();
-        let needs_old = self.needs_old_records_of(from, versions);
+        let needs_old = self.needs_old_records_from(from, versions);
         let Some((_, pass)) = &mut self.pass else { return };
-        if reply.request != self.request || from != pass.peer {
+        if reply.id != self.request_id || from != pass.peer {
             return;
         }
         let ReplyKind::Compared { is_complete } = reply.kind else { return pass.fail() };
@@ -379,7 +381,10 @@ impl AntiEntropy {
         // An incomplete peer may have lost tombstones.
         let distrusts_old = !is_complete && !needs_old;
         let ignored_up_to = if is_complete { Version::ZERO } else { ignored_up_to };
-        probe!(matches!(response, ComparisonReply::Parts(_)), "copies that differ in some parts");
+        probe!(
+            matches!(response, ComparisonReply::Subranges(_)),
+            "copies that differ in some parts"
+        );
         let merging_count = pass.on_reply(now.at, versions, is_complete, &response);
         if let ComparisonReply::Records(records) = &response
             && is_complete
@@ -387,25 +392,25 @@ impl AntiEntropy {
             let is_deleted = |(token, version): &(Token, Version)| {
                 *version <= trusted_through && only_version(versions, *token) == Some(*version)
             };
-            for (token, version) in records.gone().filter(is_deleted) {
+            for (token, version) in records.deleted().filter(is_deleted) {
                 probe!(true, "deletions that were forgotten, and lost");
-                self.outputs.push_back(AntiEntropyOutput::Forget(token, version));
+                self.outputs.push_back(AntiEntropyOutput::Purge(token, version));
             }
         }
         if merging_count == 0 {
             return;
         }
-        if let Some(rate) = self.config.rate {
+        if let Some(rate) = self.config.bytes_per_second {
             self.throttled_until = self.throttled_until.max(now.at) + transfer_time(mutation, rate);
-            pass.rest(self.throttled_until);
+            pass.extend_deadline(self.throttled_until);
         }
         let ComparisonReply::Records(records) = response else {
             unreachable!("only records are merged")
         };
         // Merge requests get their own request ID.
-        self.request += 1;
-        let ask =
-            PeerRequest { request: self.request, epoch: pass.since, kind: PeerRequestKind::Merge };
+        self.request_id += 1;
+        let request =
+            PeerRequest { id: self.request_id, epoch: pass.epoch, kind: PeerRequestKind::Merge };
         let may_skip = self.may_skip_tombstones(versions);
         for (archive, mutation) in records.iter().map_while(Result::ok) {
             // A tombstone or expired record may already be purged here but not yet on the peer.
@@ -423,31 +428,31 @@ impl AntiEntropy {
                 continue;
             }
             self.record_old_value(&mutation);
-            self.merge(ask, archive);
+            self.merge(request, archive);
         }
     }
 
-    fn merge(&mut self, ask: PeerRequest, archive: &[u8]) {
+    fn merge(&mut self, request: PeerRequest, archive: &[u8]) {
         self.stats.records += 1;
         self.stats.record_bytes += archive.len() as u64;
         let record = Rc::new(crate::wire::aligned(archive));
-        self.outputs.push_back(AntiEntropyOutput::Merge { ask, record });
+        self.outputs.push_back(AntiEntropyOutput::Merge { request, record });
     }
 
     /// Handles the local replica's reply to a merge. `clock_error` is the reason why this node
     /// cannot issue versions, if any.
-    pub fn on_merged(&mut self, now: Now, reply: Reply, clock_error: Option<Why>) {
-        if reply.request != self.request {
+    pub fn on_merged(&mut self, now: Now, reply: Reply, clock_error: Option<OpError>) {
+        if reply.id != self.request_id {
             return;
         }
-        let Some((at, pass)) = &mut self.pass else { return };
-        let section = &self.sections[*at];
+        let Some((index, pass)) = &mut self.pass else { return };
+        let section = &self.sections[*index];
         let replica_count = section.peers.len() + usize::from(section.is_replica);
         // Versions that are ahead of a correct clock date from a time when it was wrong. A majority
         // of clocks may have been wrong and acknowledged such records, so a comparison may succeed
         // without them, but a recovery or backfill may not (seed 0x7cd47).
         let trusts_clock =
-            clock_error.is_none_or(|error| error == Why::VersionsAhead && !self.is_incomplete);
+            clock_error.is_none_or(|error| error == OpError::VersionsAhead && !self.is_incomplete);
         let is_merged = match reply.kind {
             ReplyKind::Written { .. } => true,
             // The record was written by a clock that was far ahead, and replicas reject it until
@@ -464,7 +469,7 @@ impl AntiEntropy {
     }
 
     /// Fails the comparison with a peer that has been lost and will not reply.
-    pub fn on_lost(&mut self, node: NodeId) {
+    pub fn on_peer_lost(&mut self, node: NodeId) {
         if let Some((_, pass)) = &mut self.pass
             && pass.peer == node
         {
@@ -475,19 +480,19 @@ impl AntiEntropy {
     /// Starts comparisons that are due and sends the next request.
     pub fn advance(&mut self, now: Now, versions: &impl Versions) {
         loop {
-            let next_at = self.next_at.map(|at| at.max(self.throttled_until));
+            let next_at = self.next_pass_at.map(|at| at.max(self.throttled_until));
             if self.pass.is_none() && next_at.is_some_and(|at| at <= now.at) {
                 self.start_pass(now.at);
             }
             let Some((_, pass)) = &mut self.pass else { break };
-            if pass.until <= now.at {
+            if pass.deadline <= now.at {
                 pass.fail();
             }
             match pass.progress() {
                 PassProgress::Waiting => break,
                 PassProgress::Ready if self.throttled_until > now.at => break,
                 PassProgress::Ready => {
-                    self.ask(now.at, versions);
+                    self.send_request(now.at, versions);
                     break;
                 }
                 outcome => {
@@ -510,43 +515,45 @@ impl AntiEntropy {
         let Some(view) = self.view.clone() else { return };
         self.report_at = self.is_incomplete.then_some(now + REPORT_INTERVAL);
         let is_recovering = self.is_recovering();
-        let mut filled: Vec<Filled> = Vec::new();
-        let is_filled = |it: &&Section| it.needs_backfill(&view) && it.is_filled(is_recovering);
-        for Section { stretch, since, .. } in self.sections.iter().filter(is_filled) {
-            let (first, last) = (stretch.first.slot().number(), stretch.last.slot().number());
+        let mut filled: Vec<Backfill> = Vec::new();
+        let is_filled = |it: &&Section| it.needs_backfill(&view) && it.is_backfilled(is_recovering);
+        for Section { range, epoch: since, .. } in self.sections.iter().filter(is_filled) {
+            let (first, last) = (range.first.slot().number(), range.last.slot().number());
             match filled.last_mut() {
-                Some(before) if before.last + 1 == first && before.since == *since => {
-                    before.last = last;
+                Some(previous) if previous.last + 1 == first && previous.epoch == *since => {
+                    previous.last = last;
                 }
-                _ => filled.push(Filled { first, last, since: *since }),
+                _ => filled.push(Backfill { first, last, epoch: *since }),
             }
         }
         if !filled.is_empty() {
-            self.outputs.push_back(AntiEntropyOutput::Filled(filled));
+            self.outputs.push_back(AntiEntropyOutput::Backfilled(filled));
         }
         let mut current = self.sections.iter().filter(|it| it.is_replica);
         if is_recovering && current.all(|it| it.is_complete(true)) {
             let unverified_count = self.sections.iter().filter(|it| it.is_unverified()).count();
-            self.outputs.push_back(AntiEntropyOutput::CaughtUp { unverified_count });
+            self.outputs.push_back(AntiEntropyOutput::Recovered { unverified_count });
         }
     }
 
     /// Returns true if this node is recovering, and so may be missing writes that it acknowledged.
     fn is_recovering(&self) -> bool {
-        self.view.as_ref().is_some_and(|view| view.own.is_some_and(|own| view.is_recovering(own)))
+        self.view
+            .as_ref()
+            .is_some_and(|view| view.local.is_some_and(|local| view.is_recovering(local)))
     }
 
-    fn ask(&mut self, now: Instant, versions: &impl Versions) {
+    fn send_request(&mut self, now: Instant, versions: &impl Versions) {
         let (_, pass) = self.pass.as_mut().expect("a pass is in progress");
-        let query = pass.ask(now, versions);
+        let query = pass.next_request(now, versions);
         self.stats.requests += 1;
-        self.request += 1;
+        self.request_id += 1;
         self.outputs.push_back(AntiEntropyOutput::PeerRequest {
             to: pass.peer,
-            token: query.stretch.first,
-            ask: PeerRequest {
-                request: self.request,
-                epoch: pass.since,
+            token: query.range.first,
+            request: PeerRequest {
+                id: self.request_id,
+                epoch: pass.epoch,
                 kind: PeerRequestKind::Compare,
             },
             query: Rc::new(query.encode()),
@@ -558,20 +565,22 @@ impl AntiEntropy {
         let Some(view) = self.view.clone() else { return };
         let is_recovering = self.is_recovering();
         let mut next: Option<(_, &Peer)> = None;
-        for (at, section) in self.sections.iter().enumerate() {
+        for (index, section) in self.sections.iter().enumerate() {
             let is_incomplete = self.is_incomplete && !section.is_caught_up(&view, is_recovering);
             for peer in section.peers.iter().filter(|peer| peer.due_at <= now) {
-                let rank = (!is_incomplete, peer.due_at, at);
-                if next.is_none_or(|(before, _)| rank < before) && is_available(&view, peer.node) {
+                let rank = (!is_incomplete, peer.due_at, index);
+                if next.is_none_or(|(previous, _)| rank < previous)
+                    && is_available(&view, peer.node)
+                {
                     next = Some((rank, peer));
                 }
             }
         }
-        let Some(((.., at), peer)) = next else { return self.schedule() };
+        let Some(((.., index), peer)) = next else { return self.schedule() };
         let Some(member) = view.topology.by_node(peer.node) else { return };
         let timeout = self.config.request_timeout * 2;
-        let pass = Pass::new(&self.sections[at], peer, member.shard_count, now, timeout);
-        self.pass = Some((at, pass));
+        let pass = Pass::new(&self.sections[index], peer, member.shard_count, now, timeout);
+        self.pass = Some((index, pass));
     }
 
     /// Completes a comparison and schedules the next one.
@@ -595,14 +604,14 @@ impl AntiEntropy {
             peer.started_at = Some(started_at);
             // The peer may have received missing writes since the request.
             peer.merged = match peer.merged {
-                Merged::Complete => Merged::Complete,
-                _ if is_complete => Merged::Complete,
-                _ => Merged::Incomplete,
+                MergeState::Complete => MergeState::Complete,
+                _ if is_complete => MergeState::Complete,
+                _ => MergeState::Incomplete,
             };
             section.recheck_skipped(node, now);
             if is_incomplete && !section.is_complete(is_recovering) {
                 let incomplete =
-                    section.peers.iter_mut().filter(|it| it.merged == Merged::Incomplete);
+                    section.peers.iter_mut().filter(|it| it.merged == MergeState::Incomplete);
                 incomplete.for_each(|it| it.due_at = it.due_at.min(now + REPORT_INTERVAL));
             }
             if let Some(report_at) = &mut self.report_at {
@@ -624,7 +633,7 @@ impl AntiEntropy {
         let Some(view) = &self.view else { return };
         let peers = self.sections.iter().flat_map(|section| &section.peers);
         let reachable = peers.filter(|peer| is_available(view, peer.node));
-        self.next_at = reachable.map(|peer| peer.due_at).min();
+        self.next_pass_at = reachable.map(|peer| peer.due_at).min();
     }
 }
 
@@ -642,7 +651,7 @@ fn is_available(view: &View, node: NodeId) -> bool {
 
 /// Returns `timestamp` minus the drift and a safety margin. All writes up to the result had arrived
 /// by `timestamp`.
-fn before(timestamp: Timestamp, drift_max: Duration) -> Timestamp {
+fn arrival_horizon(timestamp: Timestamp, drift_max: Duration) -> Timestamp {
     let margin = u64::try_from((IN_FLIGHT_MARGIN + drift_max).as_millis())
         .expect("the margin fits 64 bits of milliseconds");
     Timestamp(timestamp.0.saturating_sub(margin << 16))

@@ -19,34 +19,34 @@ impl AntiEntropy {
     /// Returns the version up to which peers are trusted about deletions. It is zero unless the
     /// store was replaced or the compared slots are being backfilled.
     pub(super) fn trusted_deletions_through(&self) -> Version {
-        let is_new = self.pass.as_ref().is_some_and(|(at, _)| !self.sections[*at].is_replica);
+        let is_new = self.pass.as_ref().is_some_and(|(index, _)| !self.sections[*index].is_replica);
         let view = self.view.as_ref().filter(|_| self.is_recovering() || is_new);
-        view.map_or(Version::ZERO, |view| view.topology.collection.collected())
+        view.map_or(Version::ZERO, |view| view.topology.gc.horizon())
     }
 
     /// Returns the version up to which this node, while incomplete, ignores the records of a
     /// recovering peer, because another peer holds those that were not deleted.
     pub(super) fn ignored_through(&self) -> Version {
         let view = self.view.as_ref().filter(|view| {
-            let section = self.pass.as_ref().map(|(at, _)| &self.sections[*at]);
+            let section = self.pass.as_ref().map(|(index, _)| &self.sections[*index]);
             self.is_incomplete && section.is_some_and(|section| section.has_intact_peer(view))
         });
-        view.map_or(Version::ZERO, |view| view.topology.collection.collected())
+        view.map_or(Version::ZERO, |view| view.topology.gc.horizon())
     }
 
     /// Returns true if this node may have lost old records to corruption and `peer` is the best
     /// remaining source.
-    pub(super) fn needs_old_records_of(&self, peer: NodeId, versions: &impl Versions) -> bool {
-        let Some((view, (at, _))) = self.view.as_ref().zip(self.pass.as_ref()) else {
+    pub(super) fn needs_old_records_from(&self, peer: NodeId, versions: &impl Versions) -> bool {
+        let Some((view, (index, _))) = self.view.as_ref().zip(self.pass.as_ref()) else {
             return false;
         };
-        versions.are_damaged() && self.sections[*at].intact_peers(view).all(|sure| sure == peer)
+        versions.is_damaged() && self.sections[*index].intact_peers(view).all(|node| node == peer)
     }
 
     /// Returns the version up to which tombstones and expired records can be purged. It is zero
     /// while this node is missing records.
-    pub(super) fn collected(&self) -> Version {
+    pub(super) fn purged_through(&self) -> Version {
         let view = self.view.as_ref().filter(|_| !self.is_incomplete);
-        view.map_or(Version::ZERO, |view| view.topology.collection.collected())
+        view.map_or(Version::ZERO, |view| view.topology.gc.horizon())
     }
 }

@@ -17,7 +17,7 @@
 use std::time::Duration;
 
 use super::Versions;
-use super::digest::{Digest, PART_COUNT, Stretch};
+use super::digest::{Digest, SUBRANGE_COUNT, TokenRange};
 use super::section::{Peer, Section};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::Instant;
@@ -32,7 +32,7 @@ pub const VERSION_COUNT_MAX: usize = 64;
 /// The corresponding limit when only recent records are compared. Nearly all of those are missing
 /// locally, and catch-up has delivered some. Splitting them into ranges of 64 would cost a scan on
 /// both nodes per range.
-pub const NEWER_COUNT_MAX: usize = 2_048;
+pub const RECENT_COUNT_MAX: usize = 2_048;
 
 /// The state of a pass, which determines the caller's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(super) enum PassProgress {
 /// A range that has yet to be compared.
 #[derive(Clone, Copy, Debug)]
 struct PendingRange {
-    stretch: Stretch,
+    range: TokenRange,
     /// True if the replicas are known to differ in this range.
     differs: bool,
 }
@@ -63,8 +63,8 @@ pub(super) struct Pass {
     /// The peer's shard count. Each request must stay within one of its shards.
     shard_count: u16,
     /// Epoch in which the section's replica set last changed.
-    pub(super) since: u64,
-    section_range: Stretch,
+    pub(super) epoch: u64,
+    section_range: TokenRange,
     /// Only records newer than this are compared. It is zero once all records are compared.
     newer_than: Timestamp,
     /// Stack of ranges to compare.
@@ -72,14 +72,14 @@ pub(super) struct Pass {
     /// The range of the outstanding request.
     in_flight: Option<PendingRange>,
     /// Number of merges in flight.
-    merging: usize,
+    merge_count: usize,
     is_complete: bool,
     has_failed: bool,
     /// The reason for the local store's most recent rejection of a record.
     pub(super) refusal: Option<Reason>,
     pub(super) started_at: Instant,
     /// Deadline for the next reply.
-    pub(super) until: Instant,
+    pub(super) deadline: Instant,
     timeout: Duration,
 }
 
@@ -95,24 +95,24 @@ impl Pass {
         Self {
             peer: peer.node,
             shard_count,
-            since: section.since,
-            section_range: section.stretch,
+            epoch: section.epoch,
+            section_range: section.range,
             newer_than: peer.newer_than,
-            pending: vec![PendingRange { stretch: section.stretch, differs }],
+            pending: vec![PendingRange { range: section.range, differs }],
             in_flight: None,
-            merging: 0,
+            merge_count: 0,
             is_complete: true,
             has_failed: false,
             refusal: None,
             started_at: now,
-            until: now + timeout,
+            deadline: now + timeout,
             timeout,
         }
     }
 
     /// Returns true if this pass covers exactly `range`.
-    pub(super) fn covers(&self, stretch: Stretch) -> bool {
-        self.section_range == stretch
+    pub(super) fn covers(&self, range: TokenRange) -> bool {
+        self.section_range == range
     }
 
     /// Returns the state, after queuing the full comparison if the recent records are done.
@@ -125,9 +125,9 @@ impl Pass {
         }
         if self.pending.is_empty() && self.newer_than > Timestamp::ZERO {
             self.newer_than = Timestamp::ZERO;
-            self.pending.push(PendingRange { stretch: self.section_range, differs: false });
+            self.pending.push(PendingRange { range: self.section_range, differs: false });
         }
-        match (self.pending.is_empty(), self.merging) {
+        match (self.pending.is_empty(), self.merge_count) {
             // Records that are not merged yet would be returned again in the next reply.
             (_, 1..) => PassProgress::Waiting,
             (false, 0) => PassProgress::Ready,
@@ -136,42 +136,46 @@ impl Pass {
     }
 
     /// Builds the next request. Panics unless the pass is [ready](PassProgress::Ready).
-    pub(super) fn ask(&mut self, now: Instant, versions: &impl Versions) -> ComparisonRequest {
+    pub(super) fn next_request(
+        &mut self,
+        now: Instant,
+        versions: &impl Versions,
+    ) -> ComparisonRequest {
         assert!(self.in_flight.is_none(), "a pass has at most one outstanding request");
-        let PendingRange { mut stretch, differs } =
+        let PendingRange { mut range, differs } =
             self.pending.pop().expect("the pass has a range left");
-        let mut split = |stretch: &mut Stretch, last: Token| {
-            if let Some(rest) = last.next().and_then(|first| Stretch::new(first, stretch.last)) {
-                self.pending.push(PendingRange { stretch: rest, differs });
-                stretch.last = last;
+        let mut split = |range: &mut TokenRange, last: Token| {
+            if let Some(rest) = last.next().and_then(|first| TokenRange::new(first, range.last)) {
+                self.pending.push(PendingRange { range: rest, differs });
+                range.last = last;
             }
         };
-        let shard = ShardRange::owner(stretch.first, self.shard_count);
-        split(&mut stretch, ShardRange::new(shard.0, self.shard_count).last());
+        let shard = ShardRange::owner(range.first, self.shard_count);
+        split(&mut range, ShardRange::new(shard.0, self.shard_count).last());
         let is_recent_only = self.newer_than > Timestamp::ZERO;
-        let count_max = if is_recent_only { NEWER_COUNT_MAX } else { VERSION_COUNT_MAX };
-        let (mut digest, mut own) = (Digest::default(), Vec::new());
+        let count_max = if is_recent_only { RECENT_COUNT_MAX } else { VERSION_COUNT_MAX };
+        let (mut digest, mut local) = (Digest::default(), Vec::new());
         let mut visit = |token, version: Version| {
             if version.timestamp > self.newer_than {
                 digest.add(token, version);
-                if own.len() <= count_max {
-                    own.push((token, version));
+                if local.len() <= count_max {
+                    local.push((token, version));
                 }
             }
         };
-        let next = versions.walk_versions(stretch, DIGEST_KEY_COUNT, &mut visit);
-        if let Some(next) = next.filter(|next| stretch.contains(*next)) {
-            split(&mut stretch, Token(next.0 - 1));
+        let next = versions.scan_versions(range, DIGEST_KEY_COUNT, &mut visit);
+        if let Some(next) = next.filter(|next| range.contains(*next)) {
+            split(&mut range, Token(next.0 - 1));
         }
-        let fits = own.len() <= count_max;
-        let own = if own.is_empty() || (differs && fits) {
-            Summary::Versions(own)
+        let fits = local.len() <= count_max;
+        let local = if local.is_empty() || (differs && fits) {
+            Summary::Versions(local)
         } else {
             Summary::Digest(digest)
         };
-        self.in_flight = Some(PendingRange { stretch, differs });
-        self.until = now + self.timeout;
-        ComparisonRequest { stretch, newer_than: self.newer_than, own }
+        self.in_flight = Some(PendingRange { range, differs });
+        self.deadline = now + self.timeout;
+        ComparisonRequest { range, newer_than: self.newer_than, summary: local }
     }
 
     /// Handles the peer's reply and returns the number of records to merge. `is_complete` is true
@@ -183,59 +187,61 @@ impl Pass {
         is_complete: bool,
         reply: &ComparisonReply<'_>,
     ) -> usize {
-        let Some(PendingRange { stretch, .. }) = self.in_flight.take() else { return 0 };
-        self.until = now + self.timeout;
+        let Some(PendingRange { range, .. }) = self.in_flight.take() else { return 0 };
+        self.deadline = now + self.timeout;
         self.is_complete &= is_complete;
         match reply {
-            ComparisonReply::Same => {}
-            ComparisonReply::Parts(remote) => {
-                let own = parts(versions, stretch, self.newer_than);
+            ComparisonReply::Equal => {}
+            ComparisonReply::Subranges(remote) => {
+                let local = subrange_digests(versions, range, self.newer_than);
                 // Push in reverse order, because `pending` is a stack.
-                for at in (0..PART_COUNT).rev() {
-                    if let Some(stretch) = stretch.part(at).filter(|_| own[at] != remote[at]) {
-                        self.pending.push(PendingRange { stretch, differs: true });
+                for index in (0..SUBRANGE_COUNT).rev() {
+                    if let Some(range) =
+                        range.subrange(index).filter(|_| local[index] != remote[index])
+                    {
+                        self.pending.push(PendingRange { range, differs: true });
                     }
                 }
             }
             ComparisonReply::TooMany => {
-                let parts = (0..PART_COUNT).rev().filter_map(|at| stretch.part(at));
-                self.pending.extend(parts.map(|stretch| PendingRange { stretch, differs: false }));
+                let parts = (0..SUBRANGE_COUNT).rev().filter_map(|index| range.subrange(index));
+                self.pending.extend(parts.map(|range| PendingRange { range, differs: false }));
             }
             ComparisonReply::Records(records) => {
                 if let Some(first) = records.next {
                     // A continuation must make progress and stay within the range.
-                    match Stretch::new(first, stretch.last).filter(|_| first > stretch.first) {
-                        Some(stretch) => self.pending.push(PendingRange { stretch, differs: true }),
+                    match TokenRange::new(first, range.last).filter(|_| first > range.first) {
+                        Some(range) => self.pending.push(PendingRange { range, differs: true }),
                         None => self.has_failed = true,
                     }
                 }
                 for record in records.iter() {
                     match record {
-                        Ok(_) => self.merging += 1,
+                        Ok(_) => self.merge_count += 1,
                         Err(_) => self.has_failed = true,
                     }
                 }
-                return self.merging;
+                return self.merge_count;
             }
         }
         0
     }
 
     pub(super) fn on_merged(&mut self, now: Instant, is_merged: bool) {
-        assert!(self.merging > 0, "each record is merged once");
-        self.merging -= 1;
+        assert!(self.merge_count > 0, "each record is merged once");
+        self.merge_count -= 1;
         self.has_failed |= !is_merged;
-        self.until = now + self.timeout;
+        self.deadline = now + self.timeout;
     }
 
     /// Accounts for the rate limit, which delays the next request until `resume_at`.
-    pub(super) fn rest(&mut self, until: Instant) {
-        self.until = self.until.max(until + self.timeout);
+    pub(super) fn extend_deadline(&mut self, resume_at: Instant) {
+        self.deadline = self.deadline.max(resume_at + self.timeout);
     }
 
     /// Returns true while a reply or a merge is outstanding.
     pub(super) const fn is_waiting(&self) -> bool {
-        self.in_flight.is_some() || self.merging > 0
+        self.in_flight.is_some() || self.merge_count > 0
     }
 
     pub(super) const fn fail(&mut self) {
@@ -244,20 +250,21 @@ impl Pass {
 }
 
 /// Returns the digest of each subrange, counting only records newer than `newer_than`.
-fn parts(
+fn subrange_digests(
     versions: &impl Versions,
-    stretch: Stretch,
+    range: TokenRange,
     newer_than: Timestamp,
-) -> [Digest; PART_COUNT] {
-    let mut digests = [Digest::default(); PART_COUNT];
+) -> [Digest; SUBRANGE_COUNT] {
+    let mut digests = [Digest::default(); SUBRANGE_COUNT];
     let mut visit = |token, version: Version| {
         if version.timestamp > newer_than {
-            digests[stretch.part_of(token)].add(token, version);
+            digests[range.subrange_index(token)].add(token, version);
         }
     };
-    let mut cursor = Some(stretch.first);
-    while let Some(first) = cursor.filter(|first| stretch.contains(*first)) {
-        cursor = versions.walk_versions(Stretch { first, ..stretch }, DIGEST_KEY_COUNT, &mut visit);
+    let mut cursor = Some(range.first);
+    while let Some(first) = cursor.filter(|first| range.contains(*first)) {
+        cursor =
+            versions.scan_versions(TokenRange { first, ..range }, DIGEST_KEY_COUNT, &mut visit);
     }
     digests
 }
@@ -266,24 +273,24 @@ fn parts(
 #[must_use]
 pub fn compare(
     versions: &impl Versions,
-    stretch: Stretch,
+    range: TokenRange,
     newer_than: Timestamp,
     remote: Digest,
 ) -> ComparisonReply<'static> {
-    let (mut own, mut parts) = (Digest::default(), vec![Digest::default(); PART_COUNT]);
+    let (mut local, mut parts) = (Digest::default(), vec![Digest::default(); SUBRANGE_COUNT]);
     // The requester's digest covers at most a quarter of this budget. If this node has far more
     // keys, the requester compares smaller ranges instead.
-    let next = versions.walk_versions(stretch, 4 * DIGEST_KEY_COUNT, &mut |token, version| {
+    let next = versions.scan_versions(range, 4 * DIGEST_KEY_COUNT, &mut |token, version| {
         if version.timestamp > newer_than {
-            own.add(token, version);
-            parts[stretch.part_of(token)].add(token, version);
+            local.add(token, version);
+            parts[range.subrange_index(token)].add(token, version);
         }
     });
-    if next.is_some_and(|next| stretch.contains(next)) {
+    if next.is_some_and(|next| range.contains(next)) {
         ComparisonReply::TooMany
-    } else if own == remote {
-        ComparisonReply::Same
+    } else if local == remote {
+        ComparisonReply::Equal
     } else {
-        ComparisonReply::Parts(parts)
+        ComparisonReply::Subranges(parts)
     }
 }

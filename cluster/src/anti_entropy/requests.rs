@@ -14,11 +14,11 @@ use crate::wire::message::Reason;
 const REPAIR_COUNT_MAX: usize = 16;
 /// A repair abandons a peer when comparisons with it are failing and none has succeeded for this
 /// long.
-const STALL_MAX: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why a replica may still differ from a peer after a repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Obstacle {
+pub enum RepairFailure {
     /// The peer is unreachable.
     Unreachable,
     /// The local store rejects the peer's records.
@@ -34,7 +34,7 @@ pub struct RepairProgress {
     /// Number of comparisons that may still succeed.
     pub pending_count: usize,
     /// Peers whose comparisons were abandoned, with the reasons.
-    pub obstacles: BTreeSet<(NodeId, Obstacle)>,
+    pub failures: BTreeSet<(NodeId, RepairFailure)>,
 }
 
 impl AntiEntropy {
@@ -61,7 +61,7 @@ impl AntiEntropy {
             let is_reachable = self.view.as_ref().is_some_and(|it| it.reachable.contains(&node));
             let succeeded_at =
                 peers.iter().filter_map(|it| it.compared_at).fold(since, Instant::max);
-            let is_stalled = now.saturating_since(succeeded_at) > STALL_MAX
+            let is_stalled = now.saturating_since(succeeded_at) > STALL_TIMEOUT
                 && peers.iter().any(|it| it.failed_count > 0);
             // A comparison can succeed although it skipped tombstones or records too far in the
             // future.
@@ -70,14 +70,14 @@ impl AntiEntropy {
             let refusal = attempted.filter_map(|it| it.refusal).find(|reason| {
                 matches!(reason, Reason::OutOfMemory | Reason::DiskFull | Reason::Drift)
             });
-            let obstacle = match refusal {
-                Some(reason) => Some(Obstacle::Refused(reason)),
+            let failure = match refusal {
+                Some(reason) => Some(RepairFailure::Refused(reason)),
                 None if pending_count == 0 => None,
-                None if !is_reachable => Some(Obstacle::Unreachable),
-                None => is_stalled.then_some(Obstacle::Failing),
+                None if !is_reachable => Some(RepairFailure::Unreachable),
+                None => is_stalled.then_some(RepairFailure::Failing),
             };
-            match obstacle {
-                Some(obstacle) => _ = progress.obstacles.insert((node, obstacle)),
+            match failure {
+                Some(failure) => _ = progress.failures.insert((node, failure)),
                 None => progress.pending_count += pending_count,
             }
         }

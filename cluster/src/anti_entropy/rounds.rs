@@ -12,27 +12,27 @@
 
 use std::time::Duration;
 
-use super::{AntiEntropy, AntiEntropyOutput, REPORT_INTERVAL, Versions, before};
+use super::{AntiEntropy, AntiEntropyOutput, REPORT_INTERVAL, Versions, arrival_horizon};
 use crate::model::Timestamp;
 use crate::time::{Instant, Now};
 
 /// Minimum delay before a round.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const DELAY_MIN: Duration = Duration::from_secs(1);
 /// Minimum delay per member, because each member's report is a topology change.
-const PAUSE_PER_MEMBER: Duration = Duration::from_millis(100);
+const DELAY_PER_MEMBER: Duration = Duration::from_millis(100);
 /// The delay is at least this multiple of the previous round's comparison time, unless space is
 /// low.
 const WORK_FACTOR_MIN: u64 = 4;
 /// Maximum delay per record. In a small store, comparison time is mostly network latency, which
 /// costs no CPU.
-const PAUSE_PER_RECORD: Duration = Duration::from_micros(100);
+const DELAY_PER_RECORD: Duration = Duration::from_micros(100);
 /// Smaller tombstone counts are rounded up to this, so that the last tombstones of a small store do
 /// not linger.
 const TOMBSTONE_COUNT_MIN: u64 = 10_000;
 
 /// Statistics that determine how much garbage collection would free in a core's stores.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Garbage {
+pub struct GarbageStats {
     /// Number of keys with a value.
     pub key_count: u64,
     /// Number of deleted keys, plus expired keys whose values were freed.
@@ -67,18 +67,18 @@ impl Round {
     }
 }
 
-impl Garbage {
+impl GarbageStats {
     /// Returns the delay between the start of a round and its comparisons, or `None` without
     /// tombstones.
-    fn pause(self, last_work: Duration, member_count: usize) -> Option<Duration> {
+    fn round_delay(self, last_work: Duration, member_count: usize) -> Option<Duration> {
         let keys_per_tombstone = self.key_count / self.tombstone_count.max(TOMBSTONE_COUNT_MIN);
         let factor = if self.is_urgent { 1 } else { keys_per_tombstone.max(WORK_FACTOR_MIN) };
         let multiply =
             |time: Duration, count| time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
-        let by_size = multiply(PAUSE_PER_RECORD, self.key_count + self.tombstone_count);
+        let by_size = multiply(DELAY_PER_RECORD, self.key_count + self.tombstone_count);
         let by_work = multiply(last_work, factor).min(by_size);
-        let by_members = multiply(PAUSE_PER_MEMBER, member_count as u64);
-        (self.tombstone_count > 0).then(|| by_work.max(by_members).max(PAUSE_MIN))
+        let by_members = multiply(DELAY_PER_MEMBER, member_count as u64);
+        (self.tombstone_count > 0).then(|| by_work.max(by_members).max(DELAY_MIN))
     }
 }
 
@@ -89,8 +89,8 @@ impl AntiEntropy {
             self.round = Round {
                 number,
                 started_at: now.at,
-                floor: before(now.timestamp(), self.config.drift_max),
-                check_at: Some(now.at + PAUSE_MIN),
+                floor: arrival_horizon(now.timestamp(), self.config.drift_max),
+                check_at: Some(now.at + DELAY_MIN),
                 is_active: false,
                 work: Duration::ZERO,
                 last_work: self.round.work,
@@ -108,20 +108,22 @@ impl AntiEntropy {
 
     /// Starts the round's comparisons when they are due, and reports once all have succeeded.
     pub(super) fn advance_round(&mut self, now: Now, versions: &impl Versions) {
-        let view = self.view.clone().filter(|view| view.own.is_some());
+        let view = self.view.clone().filter(|view| view.local.is_some());
         if let Some(view) = view.filter(|_| !self.is_incomplete) {
             if !self.round.is_active {
-                let pause =
-                    versions.garbage().pause(self.round.last_work, view.topology.members.len());
-                let pause = pause.unwrap_or(Duration::MAX).min(self.config.interval);
-                if now.at.saturating_since(self.round.started_at) >= pause {
+                let delay = versions
+                    .garbage()
+                    .round_delay(self.round.last_work, view.topology.members.len());
+                let delay = delay.unwrap_or(Duration::MAX).min(self.config.interval);
+                if now.at.saturating_since(self.round.started_at) >= delay {
                     self.join_round(now.at);
                 }
             }
             let mut peers = self.sections.iter().flat_map(|it| &it.peers);
             if self.round.is_active && peers.all(|it| it.is_compared_since(self.round.started_at)) {
                 // The clock may have been wrong at the start of the round or may be wrong now.
-                let floor = self.round.floor.min(before(now.timestamp(), self.config.drift_max));
+                let floor =
+                    self.round.floor.min(arrival_horizon(now.timestamp(), self.config.drift_max));
                 self.outputs.push_back(AntiEntropyOutput::Settled(self.round.number, floor));
             }
         }
@@ -134,16 +136,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pause_follows_cost_benefit_and_urgency() {
-        let pause = |key_count, tombstone_count, is_urgent, member_count| {
-            let garbage = Garbage { key_count, tombstone_count, is_urgent };
-            garbage.pause(Duration::from_secs(2), member_count).map(|it| it.as_secs())
+    fn delay_follows_cost_benefit_and_urgency() {
+        let delay = |key_count, tombstone_count, is_urgent, member_count| {
+            let garbage = GarbageStats { key_count, tombstone_count, is_urgent };
+            garbage.round_delay(Duration::from_secs(2), member_count).map(|it| it.as_secs())
         };
-        assert_eq!(pause(1_000, 0, true, 3), None);
-        assert_eq!(pause(1_000, 1, false, 3), Some(1));
-        assert_eq!(pause(1_000, 100_000, false, 3), Some(8));
-        assert_eq!(pause(1_000_000, 20_000, false, 3), Some(100));
-        assert_eq!(pause(1_000_000, 20_000, true, 3), Some(2));
-        assert_eq!(pause(1_000, 1_000, true, 300), Some(30));
+        assert_eq!(delay(1_000, 0, true, 3), None);
+        assert_eq!(delay(1_000, 1, false, 3), Some(1));
+        assert_eq!(delay(1_000, 100_000, false, 3), Some(8));
+        assert_eq!(delay(1_000_000, 20_000, false, 3), Some(100));
+        assert_eq!(delay(1_000_000, 20_000, true, 3), Some(2));
+        assert_eq!(delay(1_000, 1_000, true, 300), Some(30));
     }
 }

@@ -3,7 +3,7 @@
 
 use smallvec::SmallVec;
 
-use super::digest::Stretch;
+use super::digest::TokenRange;
 use crate::model::{NodeId, Timestamp};
 use crate::quorum::{Quorums, View};
 use crate::time::Instant;
@@ -12,10 +12,10 @@ use crate::wire::message::Reason;
 
 /// How much of a peer's data this node has merged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Merged {
+pub(super) enum MergeState {
     /// No comparison with the peer has completed.
     #[default]
-    No,
+    Pending,
     /// All of the peer's records are merged, but the peer may have been incomplete.
     Incomplete,
     /// All of the peer's records are merged, and the peer held every write that it acknowledged.
@@ -31,7 +31,7 @@ pub(super) struct Peer {
     /// Records newer than this are requested first, because they account for most of the
     /// difference.
     pub(super) newer_than: Timestamp,
-    pub(super) merged: Merged,
+    pub(super) merged: MergeState,
     /// True if the peer is permanently gone.
     pub(super) is_gone: bool,
     /// End time of the last successful comparison.
@@ -59,16 +59,16 @@ impl Peer {
 /// A range of tokens with the same replicas.
 #[derive(Clone, Debug)]
 pub(super) struct Section {
-    pub(super) stretch: Stretch,
-    /// See [`ReplicaSet::since`](crate::topology::replica_set::ReplicaSet::since).
-    pub(super) since: u64,
+    pub(super) range: TokenRange,
+    /// See [`ReplicaSet::epoch`](crate::topology::replica_set::ReplicaSet::since).
+    pub(super) epoch: u64,
     pub(super) peers: SmallVec<[Peer; 4]>,
     /// Number of complete replicas needed to intersect every write quorum.
     required_count: usize,
     /// True if this node is in the current replica set.
     pub(super) is_replica: bool,
     /// The next replica set, sorted; empty unless the slots are migrating.
-    next: SmallVec<[NodeId; 4]>,
+    next_replicas: SmallVec<[NodeId; 4]>,
     /// True if old records of a recovering peer were ignored because another peer knows which of
     /// them were deleted.
     pub(super) has_ignored_old: bool,
@@ -79,25 +79,25 @@ impl Section {
     /// this node is itself recovering.
     pub(super) fn is_complete(&self, is_recovering: bool) -> bool {
         let count = |merged| self.peers.iter().filter(|peer| peer.merged == merged).count();
-        let own = usize::from(self.is_replica && !is_recovering);
-        let is_pending = |peer: &Peer| peer.merged == Merged::No && !peer.is_gone;
-        let has_old_records = !self.has_ignored_old || count(Merged::Complete) > 0;
-        own + count(Merged::Complete) >= self.required_count
+        let local = usize::from(self.is_replica && !is_recovering);
+        let is_pending = |peer: &Peer| peer.merged == MergeState::Pending && !peer.is_gone;
+        let has_old_records = !self.has_ignored_old || count(MergeState::Complete) > 0;
+        local + count(MergeState::Complete) >= self.required_count
             || (has_old_records && !self.peers.iter().any(is_pending))
     }
 
     /// Returns true if this node has backfilled the section: it is complete and has merged from all
     /// departing replicas, which may be the only holders of writes at level `one`.
-    pub(super) fn is_filled(&self, is_recovering: bool) -> bool {
-        let is_departing = |peer: &&Peer| !self.next.contains(&peer.node) && !peer.is_gone;
-        let is_merged = |peer: &Peer| peer.merged != Merged::No;
+    pub(super) fn is_backfilled(&self, is_recovering: bool) -> bool {
+        let is_departing = |peer: &&Peer| !self.next_replicas.contains(&peer.node) && !peer.is_gone;
+        let is_merged = |peer: &Peer| peer.merged != MergeState::Pending;
         self.is_complete(is_recovering) && self.peers.iter().filter(is_departing).all(is_merged)
     }
 
     /// Returns true if neither a backfill nor this node's recovery is waiting for the section.
     pub(super) fn is_caught_up(&self, view: &View, is_recovering: bool) -> bool {
         if self.needs_backfill(view) {
-            self.is_filled(is_recovering)
+            self.is_backfilled(is_recovering)
         } else {
             !is_recovering || self.is_complete(is_recovering)
         }
@@ -107,14 +107,16 @@ impl Section {
     /// applies to a new replica or, if none is added, to the first reachable remaining replicas up
     /// to a majority.
     pub(super) fn needs_backfill(&self, view: &View) -> bool {
-        let is_arriving = |node: &NodeId| !self.is_peer(*node) && view.own != Some(*node);
-        let Some(own) = view.own.filter(|own| self.next.contains(own)) else { return false };
+        let is_arriving = |node: &NodeId| !self.is_peer(*node) && view.local != Some(*node);
+        let Some(local) = view.local.filter(|local| self.next_replicas.contains(local)) else {
+            return false;
+        };
         if !self.is_replica {
             return true;
         }
-        let remaining = self.next.iter().filter(|node| view.reachable.contains(node));
-        let mut backfillers = remaining.take(self.next.len() / 2 + 1);
-        !self.next.iter().any(is_arriving) && backfillers.any(|node| *node == own)
+        let remaining = self.next_replicas.iter().filter(|node| view.reachable.contains(node));
+        let mut backfillers = remaining.take(self.next_replicas.len() / 2 + 1);
+        !self.next_replicas.iter().any(is_arriving) && backfillers.any(|node| *node == local)
     }
 
     /// Returns true if a peer with an intact store remains. Such a peer holds exactly the old
@@ -125,8 +127,8 @@ impl Section {
 
     /// Returns the peers whose stores are not known to have lost data.
     pub(super) fn intact_peers(&self, view: &View) -> impl Iterator<Item = NodeId> {
-        let present = self.peers.iter().filter(|peer| !peer.is_gone).map(|peer| peer.node);
-        present.filter(|node| !view.is_recovering(*node))
+        let nodes = self.peers.iter().filter(|peer| !peer.is_gone).map(|peer| peer.node);
+        nodes.filter(|node| !view.is_recovering(*node))
     }
 
     /// Repeats the comparisons if old records were ignored and no intact peer remains to provide
@@ -135,7 +137,7 @@ impl Section {
         if self.has_ignored_old && !self.has_intact_peer(view) {
             self.has_ignored_old = false;
             for peer in &mut self.peers {
-                peer.merged = Merged::No;
+                peer.merged = MergeState::Pending;
                 peer.due_at = now;
             }
         }
@@ -143,7 +145,7 @@ impl Section {
 
     /// Returns true if this node is a current replica and the slots are not migrating.
     pub(super) fn is_stable(&self) -> bool {
-        self.is_replica && self.next.is_empty()
+        self.is_replica && self.next_replicas.is_empty()
     }
 
     fn is_peer(&self, node: NodeId) -> bool {
@@ -152,7 +154,7 @@ impl Section {
 
     /// Inherits the peer state of the section that this one replaces.
     pub(super) fn inherit_from(&mut self, old: Self) {
-        let is_same = old.since == self.since;
+        let is_same = old.epoch == self.epoch;
         if is_same || self.peers.iter().map(|it| it.node).eq(old.peers.iter().map(|it| it.node)) {
             for (peer, old) in self.peers.iter_mut().zip(old.peers) {
                 *peer = Peer { is_gone: peer.is_gone, ..old };
@@ -161,7 +163,7 @@ impl Section {
         self.has_ignored_old = old.has_ignored_old;
         if !is_same {
             for peer in &mut self.peers {
-                peer.merged = Merged::No;
+                peer.merged = MergeState::Pending;
                 peer.started_at = None;
             }
         }
@@ -170,64 +172,64 @@ impl Section {
     /// Returns true if too few peers were known to be complete, so that the section counts as
     /// complete only because no other peers remain.
     pub(super) fn is_unverified(&self) -> bool {
-        self.peers.iter().filter(|peer| peer.merged == Merged::Complete).count()
+        self.peers.iter().filter(|peer| peer.merged == MergeState::Complete).count()
             < self.required_count
     }
 }
 
 /// Returns, in token order, the sections for which this node is a current or future replica. Each
 /// has at most `slots_max` slots. All peers start unmerged and due at `due_at`.
-pub(super) fn sections(
+pub(super) fn build_sections(
     view: &View,
     shards: &[ShardRange],
     quorums: Quorums,
     slots_max: u16,
     due_at: Instant,
 ) -> Vec<Section> {
-    let Some(own) = view.own else { return Vec::new() };
+    let Some(local) = view.local else { return Vec::new() };
     let section_limit = |token| section_limit(token, slots_max);
     let mut sections: Vec<Section> = Vec::new();
     for shard in shards {
-        let mut at = Some(shard.first());
+        let mut cursor = Some(shard.first());
         let shard_start = sections.len();
-        while let Some(first) = at.filter(|first| *first <= shard.last()) {
+        while let Some(first) = cursor.filter(|first| *first <= shard.last()) {
             let last = view.placement.run_end(first).min(shard.last()).min(section_limit(first));
-            at = last.next();
-            let set = view.placement.set(first);
-            if !set.nodes().contains(&own) {
+            cursor = last.next();
+            let set = view.placement.replica_set(first);
+            if !set.nodes().contains(&local) {
                 continue;
             }
             let mut others: SmallVec<[NodeId; 4]> =
-                set.present().iter().copied().filter(|node| *node != own).collect();
+                set.current().iter().copied().filter(|node| *node != local).collect();
             others.sort_unstable();
             let mut next: SmallVec<[NodeId; 4]> = SmallVec::new();
-            if set.is_moving() {
+            if set.is_migrating() {
                 next.extend(set.next());
                 next.sort_unstable();
             }
             if let Some(previous) = sections[shard_start..].last_mut()
-                && previous.since == set.since()
+                && previous.epoch == set.epoch()
                 && previous.peers.iter().map(|peer| peer.node).eq(others.iter().copied())
-                && previous.next == next
-                && previous.stretch.last.next() == Some(first)
-                && section_limit(previous.stretch.first) >= last
+                && previous.next_replicas == next
+                && previous.range.last.next() == Some(first)
+                && section_limit(previous.range.first) >= last
             {
-                previous.stretch.last = last;
+                previous.range.last = last;
                 continue;
             }
-            let count = set.present().len();
-            let write_quorum = (count / 2 + 1).min(quorums.to_write(count, 0));
+            let count = set.current().len();
+            let write_quorum = (count / 2 + 1).min(quorums.write_size(count, 0));
             let peer = |node: NodeId| {
                 let is_gone = view.topology.gone.contains(&node.0);
                 Peer { node, due_at, is_gone, ..Peer::default() }
             };
             sections.push(Section {
-                stretch: Stretch { first, last },
-                since: set.since(),
+                range: TokenRange { first, last },
+                epoch: set.epoch(),
                 peers: others.into_iter().map(peer).collect(),
                 required_count: (count + 1).saturating_sub(write_quorum).max(1),
-                is_replica: set.present().contains(&own),
-                next,
+                is_replica: set.current().contains(&local),
+                next_replicas: next,
                 has_ignored_old: false,
             });
         }
@@ -249,10 +251,10 @@ mod tests {
     use crate::topology::placement::Placement;
     use crate::topology::tests::topology;
 
-    fn view(count: u16, replica_count: u8, own: u16) -> View {
+    fn view(count: u16, replica_count: u8, local: u16) -> View {
         let topology = topology(count, replica_count);
         let placement = Placement::new(&topology);
-        View::new(Arc::new(topology), Arc::new(placement), Some(NodeId(own)))
+        View::new(Arc::new(topology), Arc::new(placement), Some(NodeId(local)))
     }
 
     #[test]
@@ -260,10 +262,10 @@ mod tests {
         for (count, replica_count) in [(1, 3), (3, 3), (5, 3), (6, 2), (4, 1)] {
             let view = view(count, replica_count, 1);
             let shards: Vec<ShardRange> = (0..3).map(|shard| ShardRange::new(shard, 3)).collect();
-            let sections = sections(&view, &shards, Quorums::default(), 256, Instant::ZERO);
+            let sections = build_sections(&view, &shards, Quorums::default(), 256, Instant::ZERO);
             let mut slot_count = 0;
             for section in &sections {
-                let Stretch { first, last } = section.stretch;
+                let TokenRange { first, last } = section.range;
                 assert!(last.slot().number() - first.slot().number() < 256);
                 for slot in first.slot().number()..=last.slot().number() {
                     let token = Slot::new(slot).unwrap().first();
@@ -282,24 +284,30 @@ mod tests {
     /// A section is complete once the merged peers together hold every acknowledged write.
     #[test]
     fn merged_peers_intersect_every_write_quorum() {
-        let of_five = |merged: &[Merged]| {
+        let is_complete = |merged: &[MergeState]| {
             let shards = [ShardRange::WHOLE];
             let mut section =
-                sections(&view(5, 5, 1), &shards, Quorums::default(), 256, Instant::ZERO).remove(0);
+                build_sections(&view(5, 5, 1), &shards, Quorums::default(), 256, Instant::ZERO)
+                    .remove(0);
             for (peer, merged) in section.peers.iter_mut().zip(merged) {
                 peer.merged = *merged;
             }
             section.is_complete(true)
         };
-        use Merged::{Complete, Incomplete, No};
+        use MergeState::{Complete, Incomplete, Pending};
         // Each write is on three of five replicas. This node may be one of them, so at least two of
         // its four peers have the write, and any three peers include one of those.
-        assert!(!of_five(&[Complete, Complete, No, No]));
-        assert!(of_five(&[Complete, Complete, Complete, No]));
-        assert!(!of_five(&[Complete, Complete, Incomplete, No]));
-        assert!(of_five(&[Complete, Incomplete, Incomplete, Incomplete]), "no peer is left");
-        let alone =
-            sections(&view(1, 3, 1), &[ShardRange::WHOLE], Quorums::default(), 256, Instant::ZERO);
+        assert!(!is_complete(&[Complete, Complete, Pending, Pending]));
+        assert!(is_complete(&[Complete, Complete, Complete, Pending]));
+        assert!(!is_complete(&[Complete, Complete, Incomplete, Pending]));
+        assert!(is_complete(&[Complete, Incomplete, Incomplete, Incomplete]), "no peer is left");
+        let alone = build_sections(
+            &view(1, 3, 1),
+            &[ShardRange::WHOLE],
+            Quorums::default(),
+            256,
+            Instant::ZERO,
+        );
         assert!(alone.iter().all(|it| it.is_complete(true)), "there are no peers");
     }
 }

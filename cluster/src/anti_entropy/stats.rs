@@ -34,17 +34,17 @@ impl Stats {
 
 /// Progress of the comparison with one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Compared {
+pub struct PeerProgress {
     /// Sections that are compared with this peer.
     pub section_count: usize,
     /// Sections compared since this node started or since their replica set changed.
     pub compared_count: usize,
     /// Sections that are due for a comparison.
-    pub waiting_count: usize,
+    pub due_count: usize,
     /// Sections that may be missing writes because this node or the peer was unreachable.
-    pub scan_count: usize,
+    pub lagging_count: usize,
     /// Completion time of the least recently compared section.
-    pub since: Option<Instant>,
+    pub oldest_compared_at: Option<Instant>,
 }
 
 impl AntiEntropy {
@@ -56,16 +56,17 @@ impl AntiEntropy {
 
     /// Returns the progress of the comparisons with each peer.
     #[must_use]
-    pub fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
+    pub fn peer_progress(&self, now: Instant) -> BTreeMap<NodeId, PeerProgress> {
         let mut progress = BTreeMap::new();
         for peer in self.sections.iter().flat_map(|section| &section.peers) {
-            let entry: &mut Compared = progress.entry(peer.node).or_default();
+            let entry: &mut PeerProgress = progress.entry(peer.node).or_default();
             entry.section_count += 1;
-            entry.waiting_count += usize::from(peer.due_at <= now);
-            entry.scan_count += usize::from(peer.newer_than > Timestamp::ZERO);
+            entry.due_count += usize::from(peer.due_at <= now);
+            entry.lagging_count += usize::from(peer.newer_than > Timestamp::ZERO);
             if let Some(at) = peer.compared_at {
                 entry.compared_count += 1;
-                entry.since = Some(entry.since.map_or(at, |it| it.min(at)));
+                entry.oldest_compared_at =
+                    Some(entry.oldest_compared_at.map_or(at, |it| it.min(at)));
             }
         }
         progress

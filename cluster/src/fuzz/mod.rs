@@ -44,8 +44,8 @@ impl<'a> Source<'a> {
     }
 
     /// Returns true with probability 1 in `n`.
-    pub(crate) fn is_rare(&mut self, one_in: u8) -> bool {
-        self.byte() % one_in == one_in - 1
+    pub(crate) fn one_in(&mut self, n: u8) -> bool {
+        self.byte() % n == n - 1
     }
 
     /// Returns a number below `count`, which must be at most 256.
@@ -54,8 +54,8 @@ impl<'a> Source<'a> {
         usize::from(self.byte()) % count
     }
 
-    pub(crate) fn pick<T: Clone>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len().min(256))].clone()
+    pub(crate) fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len().min(256))].clone()
     }
 
     /// Returns a small, extreme or arbitrary number.
@@ -71,7 +71,7 @@ impl<'a> Source<'a> {
     }
 
     /// Returns a delay between zero and a century.
-    pub(crate) fn pause(&mut self) -> Duration {
+    pub(crate) fn delay(&mut self) -> Duration {
         let byte = u64::from(self.byte());
         match self.below(8) {
             0 | 1 => Duration::ZERO,
@@ -90,15 +90,15 @@ impl<'a> Source<'a> {
     }
 
     /// With probability 1 in 8, corrupts `bytes` by changing one byte, truncating or appending.
-    pub(crate) fn damage(&mut self, bytes: &mut Vec<u8>) {
-        if !self.is_rare(8) || bytes.is_empty() {
+    pub(crate) fn maybe_corrupt(&mut self, bytes: &mut Vec<u8>) {
+        if !self.one_in(8) || bytes.is_empty() {
             return;
         }
-        let at = usize::from(u16::from_le_bytes([self.byte(), self.byte()])) % bytes.len();
+        let offset = usize::from(u16::from_le_bytes([self.byte(), self.byte()])) % bytes.len();
         match self.below(4) {
-            0 => bytes[at] = self.byte(),
-            1 => bytes[at] ^= 1 << (self.byte() % 8),
-            2 => bytes.truncate(at),
+            0 => bytes[offset] = self.byte(),
+            1 => bytes[offset] ^= 1 << (self.byte() % 8),
+            2 => bytes.truncate(offset),
             _ => bytes.extend(self.bytes(8)),
         }
     }

@@ -12,12 +12,12 @@ use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::quorum::{
     Applied, Archive, Computed, Config, Context, Coordinator, CoordinatorOutput, Level, LogSlice,
-    OpId, OperationKind, Quorums, Records, Replica, ReplicaState, Unready, View,
+    OpId, OpKind, Quorums, RecordError, RecordStore, Replica, ReplicaState, View,
 };
 use crate::time::{Instant, Now, WallTime};
 use crate::token::{Slot, Token};
 use crate::topology::placement::Placement;
-use crate::topology::tests::{member, moving, topology};
+use crate::topology::tests::{member, migrations, topology};
 use crate::topology::{Change, Member, Topology};
 use crate::wire::message::{
     self, Lease, Message, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind,
@@ -36,40 +36,42 @@ const KEYS: [&[u8]; 4] = [b"a", b"b", b"{a}c", b""];
 const REASONS: [Reason; 5] =
     [Reason::Epoch, Reason::Frozen, Reason::Drift, Reason::Failed, Reason::Overloaded];
 
-fn view(source: &mut Source<'_>) -> View {
+fn initial_view(source: &mut Source<'_>) -> View {
     let topology = topology(1 + u16::from(source.byte() % 4), 1 + source.byte() % 4);
-    view_of(source, topology)
+    view_with(source, topology)
 }
 
 /// Generates a later view with different reachable members or a new topology.
-fn view_after(source: &mut Source<'_>, previous: &View) -> View {
+fn next_view(source: &mut Source<'_>, previous: &View) -> View {
     let topology = &previous.topology;
     let number = 1 + u16::from(source.byte() % 6);
     let member = member(number);
     let change = match source.below(8) {
         0 | 1 => Change::Join(member),
         2 => Change::Remove(member.id),
-        3 => Change::Replicas(1 + source.byte() % 4, 1),
-        4 => Change::Clear(source.number() >> 17, number),
-        5 | 6 => Change::Fill(moving(topology).map(|(filled, _)| (member.id, filled)).collect()),
-        _ => Change::Nothing,
+        3 => Change::SetReplicas(1 + source.byte() % 4, 1),
+        4 => Change::Flush(source.number() >> 17, number),
+        5 | 6 => Change::Backfilled(
+            migrations(topology).map(|(filled, _)| (member.id, filled)).collect(),
+        ),
+        _ => Change::Noop,
     };
-    let next = topology.after(&change).ok().flatten();
-    view_of(source, next.unwrap_or_else(|| Topology::clone(topology)))
+    let next = topology.apply(&change).ok().flatten();
+    view_with(source, next.unwrap_or_else(|| Topology::clone(topology)))
 }
 
-fn view_of(source: &mut Source<'_>, topology: Topology) -> View {
+fn view_with(source: &mut Source<'_>, topology: Topology) -> View {
     let topology = Arc::new(topology);
     let placement = Arc::new(Placement::new(&topology));
-    let own = topology.by_node(NodeId(1)).map(Member::node).filter(|_| !source.is_rare(8));
-    let mut view = View::new(topology, placement, own);
-    view.reachable.retain(|_| !source.is_rare(4));
+    let local = topology.by_node(NodeId(1)).map(Member::node).filter(|_| !source.one_in(8));
+    let mut view = View::new(topology, placement, local);
+    view.reachable.retain(|_| !source.one_in(4));
     view
 }
 
 fn version(source: &mut Source<'_>, wall: WallTime) -> Version {
     let near = Timestamp::from_wall(wall).0.wrapping_add(source.number() % 7).wrapping_sub(3);
-    let timestamp = Timestamp(if source.is_rare(4) { source.number() } else { near });
+    let timestamp = Timestamp(if source.one_in(4) { source.number() } else { near });
     Version { timestamp, node: NodeId(u16::from(source.byte() % 6)) }
 }
 
@@ -77,14 +79,14 @@ fn version(source: &mut Source<'_>, wall: WallTime) -> Version {
 fn archive(source: &mut Source<'_>, wall: WallTime) -> AlignedVec {
     let value = source.flag().then_some(&b"value"[..]);
     let expires_at =
-        value.and_then(|_| source.is_rare(4).then(|| WallTime::from_millis(source.number())));
+        value.and_then(|_| source.one_in(4).then(|| WallTime::from_millis(source.number())));
     let key = source.pick(&KEYS);
     mutation::encode(&Mutation::new(key, value, version(source, wall)).with_expiry(expires_at))
 }
 
 fn peer_request(source: &mut Source<'_>, epoch: u64) -> PeerRequest {
     let request = source.number();
-    let epoch = if source.is_rare(8) { source.number() } else { epoch };
+    let epoch = if source.one_in(8) { source.number() } else { epoch };
     let kinds = [
         PeerRequestKind::Write,
         PeerRequestKind::Read,
@@ -93,7 +95,7 @@ fn peer_request(source: &mut Source<'_>, epoch: u64) -> PeerRequest {
         PeerRequestKind::Repair,
         PeerRequestKind::Clock,
     ];
-    PeerRequest { request, epoch, kind: source.pick(&kinds) }
+    PeerRequest { id: request, epoch, kind: source.pick(&kinds) }
 }
 
 fn peer_reply(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
@@ -106,17 +108,17 @@ fn peer_reply(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
         5 => ReplyKind::Clock,
         _ => ReplyKind::Refused { epoch: source.number(), reason: source.pick(&REASONS) },
     };
-    let lease = source.is_rare(4).then(|| Lease {
+    let lease = source.one_in(4).then(|| Lease {
         holder: NodeId(u16::from(source.byte() % 4)),
-        left_ms: source.number() as u32,
+        remaining_ms: source.number() as u32,
     });
-    Reply { request, kind, lease }
+    Reply { id: request, kind, lease }
 }
 
 /// Possibly corrupts a message body and decodes it. A message that cannot be parsed is dropped.
-fn on_the_wire(source: &mut Source<'_>, body: &[u8], deliver: impl FnOnce(Message<'_>)) {
+fn transmit(source: &mut Source<'_>, body: &[u8], deliver: impl FnOnce(Message<'_>)) {
     let mut damaged = body.to_vec();
-    source.damage(&mut damaged);
+    source.maybe_corrupt(&mut damaged);
     let body = crate::wire::aligned(&damaged);
     if let Some(Ok(message)) = message::read(&body).next() {
         deliver(message);
@@ -127,22 +129,26 @@ fn on_the_wire(source: &mut Source<'_>, body: &[u8], deliver: impl FnOnce(Messag
 struct Store {
     records: BTreeMap<Vec<u8>, AlignedVec>,
     promised: Version,
-    fault: Option<Unready>,
+    fault: Option<RecordError>,
 }
 
-impl Records for Store {
-    fn latest<'a>(&'a mut self, _: Token, key: &'a [u8]) -> Result<Option<Mutation<'a>>, Unready> {
+impl RecordStore for Store {
+    fn latest<'a>(
+        &'a mut self,
+        _: Token,
+        key: &'a [u8],
+    ) -> Result<Option<Mutation<'a>>, RecordError> {
         match self.fault {
-            Some(Unready::Busy) => Err(Unready::Busy),
+            Some(RecordError::Busy) => Err(RecordError::Busy),
             _ => Ok(self.records.get(key).map(|it| mutation::access(it).unwrap())),
         }
     }
 
-    fn version(&mut self, _: Token, key: &[u8]) -> Result<Version, Unready> {
+    fn version(&mut self, _: Token, key: &[u8]) -> Result<Version, RecordError> {
         Ok(self.records.get(key).map_or(Version::ZERO, |it| mutation::access(it).unwrap().version))
     }
 
-    fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
+    fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError> {
         if let Some(fault) = self.fault {
             return Err(fault);
         }
@@ -154,17 +160,17 @@ impl Records for Store {
         Ok(Applied::Won { replaced: previous.as_ref().is_some_and(is_live) })
     }
 
-    fn promise(&mut self, through: Version) -> Result<(), Unready> {
+    fn raise_promise_bound(&mut self, through: Version) -> Result<(), RecordError> {
         self.fault.map_or(Ok(()), Err)?;
         self.promised = self.promised.max(through);
         Ok(())
     }
 
-    fn promised(&self) -> Version {
+    fn promise_bound(&self) -> Version {
         self.promised
     }
 
-    fn floor(&self) -> Version {
+    fn flush_cutoff(&self) -> Version {
         Version::ZERO
     }
 }
@@ -175,19 +181,19 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
     let promised = version(source, wall);
     let mut store = Store { records: BTreeMap::new(), promised, fault: None };
     let mut replica = Replica::new(promised);
-    let mut view = view(source);
+    let mut view = initial_view(source);
     while !source.is_empty() {
-        if source.is_rare(16) {
-            view = view_after(source, &view);
+        if source.one_in(16) {
+            view = next_view(source, &view);
         }
-        wall = if source.is_rare(32) {
+        wall = if source.one_in(32) {
             WallTime::from_millis(source.number() >> 17)
         } else {
-            wall + source.pause()
+            wall + source.delay()
         };
         store.fault = match source.below(16) {
-            0 => Some(Unready::Busy),
-            1 => Some(Unready::Refused(Reason::DiskFull)),
+            0 => Some(RecordError::Busy),
+            1 => Some(RecordError::Refused(Reason::DiskFull)),
             _ => None,
         };
         let states = [
@@ -198,28 +204,29 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
         ];
         let replica_state = source.pick(&states);
         let context = Context {
-            started: WallTime::EPOCH,
+            started_at: WallTime::EPOCH,
             view: &view,
             replica_state,
-            is_complete: &|_| false,
+            is_recovered: &|_| false,
             wall,
         };
         let mut body = Vec::new();
         let header = peer_request(source, view.epoch());
         message::push_request(header, &archive(source, wall), &mut body);
-        on_the_wire(source, &body, |message| {
-            let Message::PeerRequest(ask, mutation) = message else { return };
+        transmit(source, &body, |message| {
+            let Message::PeerRequest(request, mutation) = message else { return };
             let token = view.placement.token(mutation.key);
-            let answer = replica.handle(&mut store, &mut clock, &context, ask, token, &mutation);
-            let answered = answer.ok().and_then(|answer| answer.reply);
-            assert!(answered.is_none_or(|it| it.request == ask.request));
+            let response =
+                replica.handle(&mut store, &mut clock, &context, request, token, &mutation);
+            let reply = response.ok().and_then(|response| response.reply);
+            assert!(reply.is_none_or(|it| it.id == request.id));
         });
         assert!(replica.promise_count() <= KEYS.len() * 8);
     }
 }
 
 /// A coordinator with a fake driver.
-struct Rig {
+struct Harness {
     coordinator: Coordinator,
     now: Now,
     requests: Vec<u64>,
@@ -231,7 +238,7 @@ struct Rig {
     completed_count: usize,
 }
 
-impl Rig {
+impl Harness {
     fn new(source: &mut Source<'_>) -> Self {
         let clock = HybridClock::new(NodeId(0), Timestamp::ZERO, CONFIG.drift_max);
         let coordinator = Coordinator::new(CONFIG, clock, source.number());
@@ -249,9 +256,9 @@ impl Rig {
     }
 
     fn step(&mut self, source: &mut Source<'_>) {
-        let pause = source.pause();
-        self.now = Now::new(self.now.at + pause, self.now.wall + pause);
-        if source.is_rare(32) {
+        let delay = source.delay();
+        self.now = Now::new(self.now.at + delay, self.now.wall + delay);
+        if source.one_in(32) {
             self.now.wall = WallTime::from_millis(source.number() >> 17);
         }
         let now = self.now;
@@ -262,59 +269,59 @@ impl Rig {
                 self.now.at = due.map_or(now.at, |due| due.max(now.at));
                 self.coordinator.handle_timeout(self.now);
             }
-            1..=3 => self.begin(source),
-            4..=7 => self.answer(source, node),
+            1..=3 => self.start_operation(source),
+            4..=7 => self.deliver_reply(source, node),
             8 => self.coordinator.on_lost(now, node),
             9 => {
                 let remote = WallTime::from_millis(source.number() >> 17);
-                self.coordinator.on_heard(now, node, remote);
+                self.coordinator.on_peer_clock(now, node, remote);
             }
             10 => {
                 let previous = self.coordinator.view().cloned();
                 let next = match previous {
-                    Some(previous) => view_after(source, &previous),
-                    None => view(source),
+                    Some(previous) => next_view(source, &previous),
+                    None => initial_view(source),
                 };
                 self.coordinator.on_view(now, next);
             }
             _ => {
                 if let Some(op) = self.computing.pop() {
-                    let computed = self.computed(source, op);
-                    self.coordinator.computed(now, op, computed);
+                    let computed = self.compute(source, op);
+                    self.coordinator.on_computed(now, op, computed);
                 }
             }
         }
         self.drain(source);
     }
 
-    fn begin(&mut self, source: &mut Source<'_>) {
+    fn start_operation(&mut self, source: &mut Source<'_>) {
         let count = 1 + source.byte() % 6;
         let levels =
             [Level::One, Level::Quorum, Level::Count(count), Level::All, Level::Linearizable];
         let (key, level) = (source.pick(&KEYS), source.pick(&levels));
         let value = source.flag().then_some(&b"some value"[..]);
-        let work = match source.below(3) {
-            0 => OperationKind::Read,
-            1 => OperationKind::Write(Draft::new(key, value, None)),
-            _ => OperationKind::Change,
+        let kind = match source.below(3) {
+            0 => OpKind::Read,
+            1 => OpKind::Write(Draft::new(key, value, None)),
+            _ => OpKind::Rmw,
         };
-        let token = Slot::of(key).first();
+        let token = Slot::for_key(key).first();
         // A new operation may request a computation immediately.
         let op =
-            self.coordinator.begin(self.now, crate::quorum::ClientId(0), token, key, level, work);
+            self.coordinator.begin(self.now, crate::quorum::ClientId(0), token, key, level, kind);
         self.keys.insert(op, key);
         self.started_count += 1;
     }
 
-    fn answer(&mut self, source: &mut Source<'_>, node: NodeId) {
-        let known = !self.requests.is_empty() && !source.is_rare(8);
+    fn deliver_reply(&mut self, source: &mut Source<'_>, node: NodeId) {
+        let known = !self.requests.is_empty() && !source.one_in(8);
         let request = if known { source.pick(&self.requests) } else { source.number() };
         let (now, wall) = (self.now, self.now.wall);
         let archive = if source.flag() { archive(source, wall) } else { AlignedVec::new() };
         let mut body = Vec::new();
         message::push_reply(peer_reply(source, request, wall), &archive, &mut body);
         let coordinator = &mut self.coordinator;
-        on_the_wire(source, &body, |message| {
+        transmit(source, &body, |message| {
             if let Message::Reply(reply, record) = message {
                 coordinator.on_reply(now, node, reply, record.as_ref());
             }
@@ -329,27 +336,27 @@ impl Rig {
                 count += 1;
                 assert!(count <= 5_000, "one event caused too many outputs");
                 match output {
-                    CoordinatorOutput::Send { ask, .. } => self.requests.push(ask.request),
+                    CoordinatorOutput::Send { request, .. } => self.requests.push(request.id),
                     CoordinatorOutput::Record { .. } | CoordinatorOutput::Done { .. } => {
                         self.completed_count += 1;
                     }
                     CoordinatorOutput::Compute { op, .. } => computes.push_back(op),
-                    CoordinatorOutput::Log { sequence, mutation } => {
+                    CoordinatorOutput::AppendLog { sequence, mutation } => {
                         self.log.push(mutation);
                         assert_eq!(self.log.len() as u64, sequence);
                     }
-                    CoordinatorOutput::CatchUp { peer, from } => catch_ups.push_back((peer, from)),
+                    CoordinatorOutput::ReadLog { peer, from } => catch_ups.push_back((peer, from)),
                 }
             }
             if let Some((peer, from)) = catch_ups.pop_front() {
-                let slice = self.slice(from);
+                let slice = self.read_log(from);
                 self.coordinator.on_log_read(self.now, peer, &slice);
             } else if let Some(op) = computes.pop_front() {
-                if source.is_rare(4) {
+                if source.one_in(4) {
                     self.computing.push(op);
                 } else {
-                    let computed = self.computed(source, op);
-                    self.coordinator.computed(self.now, op, computed);
+                    let computed = self.compute(source, op);
+                    self.coordinator.on_computed(self.now, op, computed);
                 }
             } else {
                 break;
@@ -361,15 +368,15 @@ impl Rig {
         assert!(self.coordinator.op_count() <= CONFIG.op_count_max + 6 * LogSlice::COUNT_MAX);
     }
 
-    fn computed(&self, source: &mut Source<'_>, op: OpId) -> Computed {
-        if source.is_rare(3) {
+    fn compute(&self, source: &mut Source<'_>, op: OpId) -> Computed {
+        if source.one_in(3) {
             return Computed::Keep;
         }
         let value = source.flag().then_some(&b"made"[..]);
         Computed::Put(Draft::new(self.keys[&op], value, None))
     }
 
-    fn slice(&self, from: u64) -> LogSlice {
+    fn read_log(&self, from: u64) -> LogSlice {
         let from = usize::try_from(from).unwrap() - 1;
         let entries = self.log[from..].iter().take(LogSlice::COUNT_MAX);
         let entries: Vec<_> = entries.map(|it| AlignedVec::clone(it)).collect();
@@ -387,9 +394,9 @@ fn fuzz_replica_answers_arbitrary_requests() {
 #[test]
 fn fuzz_coordinator_operations_end_once() {
     super::run!(2_000, 1_500, |source| {
-        let mut rig = Rig::new(source);
+        let mut harness = Harness::new(source);
         while !source.is_empty() {
-            rig.step(source);
+            harness.step(source);
         }
     });
 }

@@ -15,7 +15,7 @@ use std::rc::Rc;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Edit, Field, Fields, millis_of, time_of};
+use super::{Edit, Field, Fields, decode_expiry, encode_expiry};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Archive, Mutation, ValueType};
 
@@ -31,11 +31,11 @@ pub fn large_hash<'a>(record: &Mutation<'a>) -> Option<&'a [u8]> {
 /// Encodes the delta from `base` to `new`. Returns `None` unless both are large hashes and the
 /// delta is at most half the size of the new value.
 #[must_use]
-pub fn between(base: &Mutation<'_>, new: &Mutation<'_>) -> Option<Archive> {
-    let (old, value) = (Fields::of(large_hash(base)?), large_hash(new)?);
+pub fn encode(base: &Mutation<'_>, new: &Mutation<'_>) -> Option<Archive> {
+    let (old, value) = (Fields::new(large_hash(base)?), large_hash(new)?);
     let (mut set, mut removed, mut old) = (Vec::new(), Vec::new(), old.stored().peekable());
     let name_only = |field| Edit::Set(Field { value: &[], expires_at: None, ..field });
-    for field in Fields::of(value).stored() {
+    for field in Fields::new(value).stored() {
         if old.next_if_eq(&field).is_some() {
             continue;
         }
@@ -49,7 +49,7 @@ pub fn between(base: &Mutation<'_>, new: &Mutation<'_>) -> Option<Archive> {
     let mut delta = base.version.timestamp.0.to_le_bytes().to_vec();
     delta.extend(base.version.node.0.to_le_bytes());
     delta.extend(xxh3_64(value).to_le_bytes());
-    delta.extend(millis_of(Fields::of(value).key_expiry(None)).to_le_bytes());
+    delta.extend(encode_expiry(Fields::new(value).key_expiry(None)).to_le_bytes());
     let mut fields = Vec::new();
     Fields::default().write(&set, None, None, &mut fields);
     delta.extend((fields.len() as u64).to_le_bytes());
@@ -67,17 +67,17 @@ pub fn apply(base: &Mutation<'_>, delta: &[u8]) -> Option<Vec<u8>> {
     let (node, rest) = rest.split_first_chunk()?;
     let (numbers, fields) = rest.split_at_checked(24)?;
     let [checksum, key_expiry, set_len] =
-        [0, 1, 2].map(|at| u64::from_le_bytes(numbers.as_chunks().0[at]));
+        [0, 1, 2].map(|index| u64::from_le_bytes(numbers.as_chunks().0[index]));
     let timestamp = Timestamp(u64::from_le_bytes(*timestamp));
     if base.version != (Version { timestamp, node: NodeId(u16::from_le_bytes(*node)) }) {
         return None;
     }
     let (set, removed) = fields.split_at_checked(set_len.try_into().ok()?)?;
-    let removed = Fields::of(removed).stored().map(|field| Edit::Remove(field.name));
+    let removed = Fields::new(removed).stored().map(|field| Edit::Remove(field.name));
     let mut edits: SmallVec<[_; 8]> =
-        Fields::of(set).stored().map(Edit::Set).chain(removed).collect();
+        Fields::new(set).stored().map(Edit::Set).chain(removed).collect();
     Edit::normalize(&mut edits);
     let mut value = Vec::new();
-    Fields::of(large_hash(base)?).write(&edits, time_of(key_expiry), None, &mut value);
+    Fields::new(large_hash(base)?).write(&edits, decode_expiry(key_expiry), None, &mut value);
     (xxh3_64(&value) == checksum).then_some(value)
 }

@@ -4,7 +4,9 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use super::{Field, Fields, HAS_EXPIRIES, IS_WIDE, LEADING_TIME_COUNT, NEVER, millis_of, width};
+use super::{
+    Field, Fields, HAS_EXPIRIES, HEADER_EXPIRY_COUNT, IS_WIDE, NEVER, encode_expiry, width,
+};
 use crate::time::WallTime;
 
 /// An edit of one field.
@@ -67,7 +69,7 @@ impl<'a> Plan<'a> {
         self.count += indexes.len();
         self.entry_bytes += entries.len();
         if old.has_expiries() {
-            self.record_expiry_min(old.first_millis(indexes.clone()));
+            self.record_expiry_min(old.earliest_expiry(indexes.clone()));
         }
         self.segments.push(Segment::Unchanged(indexes, entries));
     }
@@ -75,7 +77,7 @@ impl<'a> Plan<'a> {
     /// Like `keep`, but drops the fields that have expired by `now`.
     fn keep_live(&mut self, old: &Fields<'a>, mut indexes: Range<usize>, now: Option<WallTime>) {
         if let Some(now) = now.filter(|now| old.has_expired(*now)) {
-            for index in indexes.clone().filter(|index| old.millis(*index) <= now.as_millis()) {
+            for index in indexes.clone().filter(|index| old.expiry_ms(*index) <= now.as_millis()) {
                 self.keep(old, indexes.start..index);
                 indexes.start = index + 1;
             }
@@ -86,39 +88,41 @@ impl<'a> Plan<'a> {
     fn add(&mut self, field: Field<'a>) {
         self.count += 1;
         self.entry_bytes += entry_len(&field);
-        self.record_expiry_min(millis_of(field.expires_at));
+        self.record_expiry_min(encode_expiry(field.expires_at));
         self.segments.push(Segment::New(field));
     }
 
-    fn record_expiry_min(&mut self, millis: u64) {
-        if millis < self.first_expiry.unwrap_or(NEVER) {
-            self.first_expiry = Some(millis);
+    fn record_expiry_min(&mut self, expiry_ms: u64) {
+        if expiry_ms < self.first_expiry.unwrap_or(NEVER) {
+            self.first_expiry = Some(expiry_ms);
         }
     }
 
     /// Writes the flags, the field count and the end offsets.
     fn write_index(&self, old: &Fields<'_>, out: &mut Vec<u8>) {
         let is_wide = needs_wide_index(self.entry_bytes);
-        let times = if self.first_expiry.is_some() { HAS_EXPIRIES } else { 0 };
-        out.push(if is_wide { IS_WIDE } else { 0 } | times);
-        push_number(out, self.count, is_wide);
+        let expiry_flag = if self.first_expiry.is_some() { HAS_EXPIRIES } else { 0 };
+        out.push(if is_wide { IS_WIDE } else { 0 } | expiry_flag);
+        push_uint(out, self.count, is_wide);
         let mut end = 0;
         for segment in &self.segments {
             match segment {
                 Segment::New(field) => {
                     end += entry_len(field);
-                    push_number(out, end, is_wide);
+                    push_uint(out, end, is_wide);
                 }
                 Segment::Unchanged(indexes, entries) => {
                     let at = out.len();
-                    let shift = end.wrapping_sub(old.start(indexes.start));
+                    let shift = end.wrapping_sub(old.entry_offset(indexes.start));
                     if is_wide == old.is_wide {
                         let width = width(is_wide);
                         out.extend(&old.ends[indexes.start * width..indexes.end * width]);
                     } else {
-                        indexes.clone().for_each(|it| push_number(out, old.start(it + 1), is_wide));
+                        indexes
+                            .clone()
+                            .for_each(|it| push_uint(out, old.entry_offset(it + 1), is_wide));
                     }
-                    add_to_all(&mut out[at..], shift, is_wide);
+                    shift_offsets(&mut out[at..], shift, is_wide);
                     end += entries.len();
                 }
             }
@@ -126,13 +130,13 @@ impl<'a> Plan<'a> {
     }
 
     /// Writes the expiries, unless no field has one.
-    fn write_times(&self, old: &Fields<'_>, key_expiry: Option<WallTime>, out: &mut Vec<u8>) {
+    fn write_expiries(&self, old: &Fields<'_>, key_expiry: Option<WallTime>, out: &mut Vec<u8>) {
         let Some(first) = self.first_expiry else { return };
-        out.extend([millis_of(key_expiry), first].map(u64::to_le_bytes).as_flattened());
+        out.extend([encode_expiry(key_expiry), first].map(u64::to_le_bytes).as_flattened());
         for segment in &self.segments {
             match segment {
-                Segment::New(field) => out.extend(millis_of(field.expires_at).to_le_bytes()),
-                Segment::Unchanged(indexes, _) => match old.times.get(LEADING_TIME_COUNT..) {
+                Segment::New(field) => out.extend(encode_expiry(field.expires_at).to_le_bytes()),
+                Segment::Unchanged(indexes, _) => match old.expiries.get(HEADER_EXPIRY_COUNT..) {
                     Some(times) => out.extend(times[indexes.clone()].as_flattened()),
                     None => out.resize(out.len() + 8 * indexes.len(), 0xff),
                 },
@@ -162,7 +166,7 @@ impl<'a> Fields<'a> {
             match (*edit, found) {
                 (Edit::Set(field), _) => plan.add(field),
                 (Edit::Expire(_, expires_at), Ok(index)) => {
-                    plan.add(Field { expires_at, ..self.at(index) });
+                    plan.add(Field { expires_at, ..self.field_at(index) });
                 }
                 (Edit::Expire(..) | Edit::Remove(_), _) => {}
             }
@@ -170,19 +174,20 @@ impl<'a> Fields<'a> {
         plan.keep_live(self, next..self.count, now);
         out.reserve(plan.entry_bytes + 4 * plan.count + 32);
         plan.write_index(self, out);
-        plan.write_times(self, key_expiry, out);
+        plan.write_expiries(self, key_expiry, out);
         for segment in &plan.segments {
             match segment {
                 Segment::Unchanged(_, entries) => out.extend_from_slice(entries),
-                Segment::New(field) => entry_parts(field, |part| out.extend_from_slice(part)),
+                Segment::New(field) => encode_entry(field, |part| out.extend_from_slice(part)),
             }
         }
         plan.count
     }
 
-    fn first_millis(&self, indexes: Range<usize>) -> u64 {
-        let times =
-            self.times.get(LEADING_TIME_COUNT + indexes.start..LEADING_TIME_COUNT + indexes.end);
+    fn earliest_expiry(&self, indexes: Range<usize>) -> u64 {
+        let times = self
+            .expiries
+            .get(HEADER_EXPIRY_COUNT + indexes.start..HEADER_EXPIRY_COUNT + indexes.end);
         times.unwrap_or_default().iter().map(|at| u64::from_le_bytes(*at)).fold(NEVER, u64::min)
     }
 
@@ -190,16 +195,16 @@ impl<'a> Fields<'a> {
     /// field is removed if `new` is `None`. Returns `None` if no expiry would remain or the
     /// record's own expiry might change.
     fn first_expiry_after(&self, found: Result<usize, usize>, new: Option<u64>) -> Option<u64> {
-        let first = u64::from_le_bytes(self.times[1]);
-        let old = found.ok().map(|index| self.millis(index));
+        let first = u64::from_le_bytes(self.expiries[1]);
+        let old = found.ok().map(|index| self.expiry_ms(index));
         if old == new {
             return Some(first);
         }
         // The record's expiry is unaffected as long as another field never expires.
-        (0..self.count).find(|index| Ok(*index) != found && self.millis(*index) == NEVER)?;
+        (0..self.count).find(|index| Ok(*index) != found && self.expiry_ms(*index) == NEVER)?;
         let others_min = match found {
             Ok(index) if old == Some(first) => {
-                self.first_millis(0..index).min(self.first_millis(index + 1..self.count))
+                self.earliest_expiry(0..index).min(self.earliest_expiry(index + 1..self.count))
             }
             _ => first,
         };
@@ -212,33 +217,33 @@ impl<'a> Fields<'a> {
     #[must_use]
     pub fn splice<'e>(&self, edit: Edit<'e>, now: WallTime) -> Option<Splice<'e>> {
         let found = self.search(edit.name());
-        let (field, millis) = match edit {
-            Edit::Set(field) => (Some(field), Some(millis_of(field.expires_at))),
+        let (field, expiry_ms) = match edit {
+            Edit::Set(field) => (Some(field), Some(encode_expiry(field.expires_at))),
             Edit::Remove(_) => (None, None),
-            Edit::Expire(_, at) => (None, Some(found.map(|_| millis_of(at)).ok()?)),
+            Edit::Expire(_, at) => (None, Some(found.map(|_| encode_expiry(at)).ok()?)),
         };
         let first_expiry = match self.has_expiries() {
             true if self.has_expired(now) => return None,
-            true => Some(self.first_expiry_after(found, millis)?),
-            false if self.count == 0 || millis.is_some_and(|it| it != NEVER) => return None,
+            true => Some(self.first_expiry_after(found, expiry_ms)?),
+            false if self.count == 0 || expiry_ms.is_some_and(|it| it != NEVER) => return None,
             false => None,
         };
         let index = found.unwrap_or_else(|index| index);
         let old = self.span(index..index + usize::from(found.is_ok()));
         // Rejects a corrupt index.
         self.entries.get(old.clone())?;
-        let new_len = field.as_ref().map_or_else(|| millis.map_or(0, |_| old.len()), entry_len);
-        let (is_wide, is_present) = (self.is_wide, found.is_ok());
+        let new_len = field.as_ref().map_or_else(|| expiry_ms.map_or(0, |_| old.len()), entry_len);
+        let (is_wide, field_existed) = (self.is_wide, found.is_ok());
         let entry_bytes = self.entries.len();
         let splice = Splice {
             field,
-            millis,
+            expiry_ms,
             first_expiry,
             is_wide,
             count: self.count,
             entry_bytes,
             index,
-            is_present,
+            field_existed,
             old,
             new_len,
         };
@@ -253,14 +258,14 @@ pub struct Splice<'a> {
     /// The new field; `None` if the entry is kept or removed.
     field: Option<Field<'a>>,
     /// The field's new expiry; `None` if the field is removed.
-    millis: Option<u64>,
+    expiry_ms: Option<u64>,
     /// The earliest expiry of all fields, if the value stores expiries.
     first_expiry: Option<u64>,
     is_wide: bool,
     count: usize,
     entry_bytes: usize,
     index: usize,
-    is_present: bool,
+    field_existed: bool,
     /// Byte range of the replaced entry, relative to the first entry.
     old: Range<usize>,
     new_len: usize,
@@ -269,12 +274,12 @@ pub struct Splice<'a> {
 impl Splice<'_> {
     /// Returns true if the field existed before the edit.
     #[must_use]
-    pub const fn is_present(&self) -> bool {
-        self.is_present
+    pub const fn field_existed(&self) -> bool {
+        self.field_existed
     }
 
     fn new_count(&self) -> usize {
-        self.count + usize::from(self.millis.is_some()) - usize::from(self.is_present)
+        self.count + usize::from(self.expiry_ms.is_some()) - usize::from(self.field_existed)
     }
 
     /// Returns the offset in the value at which the end of field `index` is stored.
@@ -286,7 +291,7 @@ impl Splice<'_> {
     /// entries start after the last expiry.
     const fn expiry_offset(&self, count: usize, index: usize) -> usize {
         self.end_offset(count)
-            + if self.first_expiry.is_some() { 8 * (LEADING_TIME_COUNT + index) } else { 0 }
+            + if self.first_expiry.is_some() { 8 * (HEADER_EXPIRY_COUNT + index) } else { 0 }
     }
 
     /// Returns the length of the value after the edit, in bytes.
@@ -306,47 +311,47 @@ impl Splice<'_> {
     pub fn apply(&self, bytes: &mut [u8]) {
         let Self { count, is_wide, .. } = *self;
         let new_count = self.new_count();
-        let entries_at = self.expiry_offset(count, count);
+        let entries_start = self.expiry_offset(count, count);
         // Index of the following field, before and after the edit.
-        let suffix_at = self.index + usize::from(self.is_present);
-        let next_index = self.index + usize::from(self.millis.is_some());
-        let mut entry_at = self.expiry_offset(new_count, new_count) + self.old.start;
+        let old_next = self.index + usize::from(self.field_existed);
+        let new_next = self.index + usize::from(self.expiry_ms.is_some());
+        let mut cursor = self.expiry_offset(new_count, new_count) + self.old.start;
         // Three regions move: the later ends with the earlier expiries, the later expiries with the
         // earlier entries, and the later entries.
         let mut moves = [
             (
-                self.end_offset(suffix_at)..self.expiry_offset(count, self.index),
-                self.end_offset(next_index),
+                self.end_offset(old_next)..self.expiry_offset(count, self.index),
+                self.end_offset(new_next),
             ),
             (
-                self.expiry_offset(count, suffix_at)..entries_at + self.old.start,
-                self.expiry_offset(new_count, next_index),
+                self.expiry_offset(count, old_next)..entries_start + self.old.start,
+                self.expiry_offset(new_count, new_next),
             ),
-            (entries_at + self.old.end..entries_at + self.entry_bytes, entry_at + self.new_len),
+            (entries_start + self.old.end..entries_start + self.entry_bytes, cursor + self.new_len),
         ];
         // An insertion moves the regions up, so the last one must move first.
-        if !self.is_present {
+        if !self.field_existed {
             moves.reverse();
         }
         for (from, to) in moves.into_iter().filter(|(from, to)| from.start != *to) {
             bytes.copy_within(from, to);
         }
-        let later_ends = self.end_offset(next_index)..self.end_offset(new_count);
-        add_to_all(&mut bytes[later_ends], self.new_len.wrapping_sub(self.old.len()), is_wide);
-        set_number(&mut bytes[1..], new_count, is_wide);
+        let later_ends = self.end_offset(new_next)..self.end_offset(new_count);
+        shift_offsets(&mut bytes[later_ends], self.new_len.wrapping_sub(self.old.len()), is_wide);
+        write_uint(&mut bytes[1..], new_count, is_wide);
         if let Some(first) = self.first_expiry {
             let expiries = &mut bytes[self.expiry_offset(new_count, 0) - 8..];
             expiries[..8].copy_from_slice(&first.to_le_bytes());
-            if let Some(millis) = self.millis {
-                expiries[8 * (1 + self.index)..][..8].copy_from_slice(&millis.to_le_bytes());
+            if let Some(expiry_ms) = self.expiry_ms {
+                expiries[8 * (1 + self.index)..][..8].copy_from_slice(&expiry_ms.to_le_bytes());
             }
         }
         let Some(field) = &self.field else { return };
         let end = self.old.start + self.new_len;
-        set_number(&mut bytes[self.end_offset(self.index)..], end, is_wide);
-        entry_parts(field, |part| {
-            bytes[entry_at..][..part.len()].copy_from_slice(part);
-            entry_at += part.len();
+        write_uint(&mut bytes[self.end_offset(self.index)..], end, is_wide);
+        encode_entry(field, |part| {
+            bytes[cursor..][..part.len()].copy_from_slice(part);
+            cursor += part.len();
         });
     }
 }
@@ -362,7 +367,7 @@ fn entry_len(field: &Field<'_>) -> usize {
 
 /// Visits the bytes of an entry, in order.
 #[inline]
-fn entry_parts(field: &Field<'_>, mut visit: impl FnMut(&[u8])) {
+fn encode_entry(field: &Field<'_>, mut visit: impl FnMut(&[u8])) {
     let mut len = field.name.len();
     while len >= 0x80 {
         visit(&[len.to_le_bytes()[0] | 0x80]);
@@ -373,11 +378,11 @@ fn entry_parts(field: &Field<'_>, mut visit: impl FnMut(&[u8])) {
     visit(field.value);
 }
 
-fn push_number(out: &mut Vec<u8>, number: usize, is_wide: bool) {
+fn push_uint(out: &mut Vec<u8>, number: usize, is_wide: bool) {
     out.extend_from_slice(&number.to_le_bytes()[..width(is_wide)]);
 }
 
-fn set_number(bytes: &mut [u8], number: usize, is_wide: bool) {
+fn write_uint(bytes: &mut [u8], number: usize, is_wide: bool) {
     if is_wide {
         bytes[..4].copy_from_slice(&number.to_le_bytes()[..4]);
     } else {
@@ -387,7 +392,7 @@ fn set_number(bytes: &mut [u8], number: usize, is_wide: bool) {
 
 /// Adds `shift` to each offset in an index, wrapping at the offset width.
 #[expect(clippy::cast_possible_truncation, reason = "a negative shift has wrapped")]
-fn add_to_all(numbers: &mut [u8], shift: usize, is_wide: bool) {
+fn shift_offsets(numbers: &mut [u8], shift: usize, is_wide: bool) {
     if shift == 0 {
         return;
     }

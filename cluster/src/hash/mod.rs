@@ -43,7 +43,7 @@ const HAS_EXPIRIES: u8 = 2;
 /// The stored expiry of a field that does not expire.
 const NEVER: u64 = u64::MAX;
 /// Number of expiries before the per-field ones: the key's and the earliest field expiry.
-const LEADING_TIME_COUNT: usize = 2;
+const HEADER_EXPIRY_COUNT: usize = 2;
 
 /// A field of a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub struct Fields<'a> {
     /// The end offset of each entry.
     ends: &'a [u8],
     /// Empty unless a field has an expiry.
-    times: &'a [[u8; 8]],
+    expiries: &'a [[u8; 8]],
     entries: &'a [u8],
 }
 
@@ -81,7 +81,7 @@ impl<'a> Fields<'a> {
     /// Parses the header of a value in constant time.
     #[inline]
     #[must_use]
-    pub fn of(value: &'a [u8]) -> Self {
+    pub fn new(value: &'a [u8]) -> Self {
         Self::parse(value).unwrap_or_default()
     }
 
@@ -90,11 +90,11 @@ impl<'a> Fields<'a> {
         let (flags, rest) = value.split_first()?;
         let is_wide = flags & IS_WIDE != 0;
         let (count, rest) = rest.split_at_checked(width(is_wide))?;
-        let count = number_at(count, 0, is_wide);
+        let count = read_uint(count, 0, is_wide);
         let (ends, rest) = rest.split_at_checked(count * width(is_wide))?;
-        let time_count = if flags & HAS_EXPIRIES == 0 { 0 } else { LEADING_TIME_COUNT + count };
+        let time_count = if flags & HAS_EXPIRIES == 0 { 0 } else { HEADER_EXPIRY_COUNT + count };
         let (times, entries) = rest.split_at_checked(time_count * 8)?;
-        Some(Self { count, is_wide, ends, times: times.as_chunks().0, entries })
+        Some(Self { count, is_wide, ends, expiries: times.as_chunks().0, entries })
     }
 
     /// Returns the number of fields, including expired ones.
@@ -115,42 +115,42 @@ impl<'a> Fields<'a> {
         if !self.has_expired(now) {
             return self.count;
         }
-        (0..self.count).filter(|index| self.millis(*index) > now.as_millis()).count()
+        (0..self.count).filter(|index| self.expiry_ms(*index) > now.as_millis()).count()
     }
 
     /// Returns true if any field has an expiry.
     #[must_use]
     pub const fn has_expiries(&self) -> bool {
-        !self.times.is_empty()
+        !self.expiries.is_empty()
     }
 
     fn has_expired(&self, now: WallTime) -> bool {
-        self.times.get(1).is_some_and(|first| u64::from_le_bytes(*first) <= now.as_millis())
+        self.expiries.get(1).is_some_and(|first| u64::from_le_bytes(*first) <= now.as_millis())
     }
 
     /// Returns the earliest field expiry after `now`.
     #[must_use]
     pub fn next_expiry(&self, now: WallTime) -> Option<WallTime> {
         if !self.has_expired(now) {
-            return time_of(u64::from_le_bytes(*self.times.get(1)?));
+            return decode_expiry(u64::from_le_bytes(*self.expiries.get(1)?));
         }
-        let all = (0..self.count).map(|index| self.millis(index));
-        time_of(all.filter(|at| *at > now.as_millis()).min()?)
+        let expiries = (0..self.count).map(|index| self.expiry_ms(index));
+        decode_expiry(expiries.filter(|at| *at > now.as_millis()).min()?)
     }
 
     /// Returns the key's own expiry, given the record's expiry.
     #[inline]
     #[must_use]
     pub fn key_expiry(&self, record_expires_at: Option<WallTime>) -> Option<WallTime> {
-        self.times.first().map_or(record_expires_at, |at| time_of(u64::from_le_bytes(*at)))
+        self.expiries.first().map_or(record_expires_at, |at| decode_expiry(u64::from_le_bytes(*at)))
     }
 
     /// Returns the record's expiry, given the key's own expiry.
     #[must_use]
     pub fn record_expiry(&self, key_expires_at: Option<WallTime>) -> Option<WallTime> {
-        let field_times = self.times.iter().skip(LEADING_TIME_COUNT);
+        let field_times = self.expiries.iter().skip(HEADER_EXPIRY_COUNT);
         let last = field_times.map(|at| u64::from_le_bytes(*at)).max();
-        time_of(last.unwrap_or(NEVER).min(millis_of(key_expires_at)))
+        decode_expiry(last.unwrap_or(NEVER).min(encode_expiry(key_expires_at)))
     }
 
     /// Returns the index of a field, or the index at which it would be inserted.
@@ -172,7 +172,7 @@ impl<'a> Fields<'a> {
     #[inline]
     #[must_use]
     pub fn get(&self, name: &[u8], now: WallTime) -> Option<Field<'a>> {
-        Some(self.at(self.search(name).ok()?)).filter(|field| field.is_live(now))
+        Some(self.field_at(self.search(name).ok()?)).filter(|field| field.is_live(now))
     }
 
     /// Returns the field at `index`, even if it has expired.
@@ -182,8 +182,8 @@ impl<'a> Fields<'a> {
     /// Panics if `index` is not below [`Fields::stored_count`].
     #[inline]
     #[must_use]
-    pub fn at(&self, index: usize) -> Field<'a> {
-        self.field(index, self.entry(index))
+    pub fn field_at(&self, index: usize) -> Field<'a> {
+        self.decode_field(index, self.entry(index))
     }
 
     /// Iterates over all fields in name order, including expired ones.
@@ -191,8 +191,8 @@ impl<'a> Fields<'a> {
         let mut start = 0;
         (0..self.count).map(move |index| {
             // Clamping ensures that no byte is returned twice, even if the index is corrupt.
-            let end = self.start(index + 1).clamp(start, self.entries.len());
-            self.field(index, &self.entries[std::mem::replace(&mut start, end)..end])
+            let end = self.entry_offset(index + 1).clamp(start, self.entries.len());
+            self.decode_field(index, &self.entries[std::mem::replace(&mut start, end)..end])
         })
     }
 
@@ -202,26 +202,26 @@ impl<'a> Fields<'a> {
     }
 
     #[inline]
-    fn field(&self, index: usize, entry: &'a [u8]) -> Field<'a> {
+    fn decode_field(&self, index: usize, entry: &'a [u8]) -> Field<'a> {
         let (name, value) = split_entry(entry);
-        Field { name, value, expires_at: time_of(self.millis(index)) }
+        Field { name, value, expires_at: decode_expiry(self.expiry_ms(index)) }
     }
 
     #[inline]
-    fn millis(&self, index: usize) -> u64 {
-        self.times.get(LEADING_TIME_COUNT + index).map_or(NEVER, |at| u64::from_le_bytes(*at))
+    fn expiry_ms(&self, index: usize) -> u64 {
+        self.expiries.get(HEADER_EXPIRY_COUNT + index).map_or(NEVER, |at| u64::from_le_bytes(*at))
     }
 
     /// Returns the offset of the entry at `index`, or the end of the last entry if `index` is the
     /// count.
     #[inline]
-    fn start(&self, index: usize) -> usize {
-        index.checked_sub(1).map_or(0, |previous| number_at(self.ends, previous, self.is_wide))
+    fn entry_offset(&self, index: usize) -> usize {
+        index.checked_sub(1).map_or(0, |previous| read_uint(self.ends, previous, self.is_wide))
     }
 
     #[inline]
     fn span(&self, indexes: Range<usize>) -> Range<usize> {
-        self.start(indexes.start)..self.start(indexes.end)
+        self.entry_offset(indexes.start)..self.entry_offset(indexes.end)
     }
 
     #[inline]
@@ -235,7 +235,7 @@ const fn width(is_wide: bool) -> usize {
 }
 
 #[inline]
-fn number_at(numbers: &[u8], index: usize, is_wide: bool) -> usize {
+fn read_uint(numbers: &[u8], index: usize, is_wide: bool) -> usize {
     if is_wide {
         u32::from_le_bytes(numbers.as_chunks().0[index]) as usize
     } else {
@@ -244,11 +244,11 @@ fn number_at(numbers: &[u8], index: usize, is_wide: bool) -> usize {
 }
 
 #[inline]
-fn time_of(millis: u64) -> Option<WallTime> {
+fn decode_expiry(millis: u64) -> Option<WallTime> {
     (millis <= WallTime::MAX.as_millis()).then(|| WallTime::from_millis(millis))
 }
 
-fn millis_of(time: Option<WallTime>) -> u64 {
+fn encode_expiry(time: Option<WallTime>) -> u64 {
     time.map_or(NEVER, WallTime::as_millis)
 }
 
@@ -256,10 +256,10 @@ fn millis_of(time: Option<WallTime>) -> u64 {
 #[inline]
 fn split_entry(entry: &[u8]) -> (&[u8], &[u8]) {
     let mut name_len = 0;
-    for (at, byte) in entry.iter().take(5).enumerate() {
-        name_len |= usize::from(byte & 0x7f) << (7 * at);
+    for (index, byte) in entry.iter().take(5).enumerate() {
+        name_len |= usize::from(byte & 0x7f) << (7 * index);
         if *byte < 0x80 {
-            return entry[at + 1..].split_at_checked(name_len).unwrap_or_default();
+            return entry[index + 1..].split_at_checked(name_len).unwrap_or_default();
         }
     }
     (&[], &[])

@@ -39,7 +39,7 @@ fn encode(model: &Model, key_expiry: Option<WallTime>) -> Vec<u8> {
     value
 }
 
-fn change(model: &mut Model, name: &[u8], entry: Option<&Entry>) {
+fn apply_to_model(model: &mut Model, name: &[u8], entry: Option<&Entry>) {
     match entry {
         Some(entry) => model.insert(name.to_vec(), entry.clone()),
         None => model.remove(name),
@@ -68,7 +68,7 @@ proptest! {
     fn fields_are_found_until_they_expire(model in model(0.6), other in name(), now in 0_u64..7) {
         let (now, key_expiry) = (WallTime::from_millis(now), Some(WallTime::from_millis(4)));
         let value = encode(&model, key_expiry);
-        let fields = Fields::of(&value);
+        let fields = Fields::new(&value);
         let all = model.iter().map(|(name, (value, at))| Field { name, value, expires_at: *at });
         let live: Vec<_> = all.clone().filter(|it| it.is_live(now)).collect();
         prop_assert!(fields.live(now).eq(live.iter().copied()));
@@ -91,12 +91,12 @@ proptest! {
     ) {
         let (before, now) = (encode(&model, None), WallTime::from_millis(now));
         model.retain(|_, (_, at)| at.is_none_or(|at| at > now));
-        changes.iter().for_each(|(name, entry)| change(&mut model, name, entry.as_ref()));
+        changes.iter().for_each(|(name, entry)| apply_to_model(&mut model, name, entry.as_ref()));
         let mut edits: SmallVec<[_; 8]> =
             changes.iter().map(|(name, entry)| edit(name, entry.as_ref())).collect();
         Edit::normalize(&mut edits);
         let mut after = Vec::new();
-        prop_assert_eq!(Fields::of(&before).write(&edits, None, Some(now), &mut after), model.len());
+        prop_assert_eq!(Fields::new(&before).write(&edits, None, Some(now), &mut after), model.len());
         prop_assert!(after == encode(&model, None));
     }
 
@@ -113,16 +113,16 @@ proptest! {
             new.0.clone_from(&old.0);
             Edit::Expire(&name, new.1)
         });
-        let fields = Fields::of(&bytes);
+        let fields = Fields::new(&bytes);
         let edit = expire.unwrap_or_else(|| edit(&name, entry.as_ref()));
         let Some(splice) = fields.splice(edit, WallTime::EPOCH) else { return Ok(()) };
         let record_expiry = fields.record_expiry(None);
-        prop_assert_eq!(splice.is_present(), model.contains_key(&name));
+        prop_assert_eq!(splice.field_existed(), model.contains_key(&name));
         bytes.resize(bytes.len().max(splice.value_len()), 0);
         splice.apply(&mut bytes);
-        change(&mut model, &name, entry.as_ref());
+        apply_to_model(&mut model, &name, entry.as_ref());
         prop_assert!(bytes[..splice.value_len()] == encode(&model, None));
-        prop_assert_eq!(Fields::of(&bytes).record_expiry(None), record_expiry);
+        prop_assert_eq!(Fields::new(&bytes).record_expiry(None), record_expiry);
     }
 
     #[test]
@@ -131,9 +131,9 @@ proptest! {
     ) {
         model.insert(b"ballast".into(), (vec![0; 250_000], None));
         let before = encode(&model, None);
-        changes.iter().for_each(|(name, entry)| change(&mut model, name, entry.as_ref()));
+        changes.iter().for_each(|(name, entry)| apply_to_model(&mut model, name, entry.as_ref()));
         let after = encode(&model, Some(WallTime::from_millis(7)));
-        let archive = delta::between(&record(&before, 1), &record(&after, 2)).unwrap();
+        let archive = delta::encode(&record(&before, 1), &record(&after, 2)).unwrap();
         let bytes = mutation::access(&archive).unwrap().value.unwrap();
         let changed = changes.iter().map(|(name, entry)| name.len() + entry.as_ref().map_or(0, |it| it.0.len()));
         prop_assert!(bytes.len() <= changed.sum::<usize>() + 128);
@@ -155,7 +155,7 @@ proptest! {
             let at = at % bytes.len();
             bytes[at] = byte;
         }
-        let fields = Fields::of(&bytes);
+        let fields = Fields::new(&bytes);
         let edit = edit(&name, entry.as_ref());
         prop_assert!(fields.live(now).map(|it| it.name.len() + it.value.len()).sum::<usize>() <= bytes.len());
         let _ = (fields.get(&name, now), fields.next_expiry(now), fields.record_expiry(None));

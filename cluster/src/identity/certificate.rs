@@ -49,8 +49,8 @@ impl Certificate {
     /// Returns true if the owner of `cluster_key` has certified that `node` belongs to the cluster.
     /// Takes about 60 us.
     #[must_use]
-    pub fn certifies(&self, cluster_key: PublicKey, node: PublicKey, cluster: &str) -> bool {
-        cluster_key.has_signed(&digest(node, cluster), &self.signature)
+    pub fn verify(&self, cluster_key: PublicKey, node: PublicKey, cluster: &str) -> bool {
+        cluster_key.verify(&digest(node, cluster), &self.signature)
     }
 
     /// Returns the binary form of the certificate.
@@ -59,7 +59,7 @@ impl Certificate {
         self.signature
     }
 
-    /// Wraps bytes as a certificate without verifying them. Use [`Self::certifies`] to verify.
+    /// Wraps bytes as a certificate without verifying them. Use [`Self::verify`] to verify.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; CERTIFICATE_BYTES]) -> Self {
         Self { signature: bytes }
@@ -113,10 +113,10 @@ mod tests {
     fn certificate_binds_node_cluster_and_key() {
         let (key, node) = (identity(1), identity(2).public());
         let certificate = Certificate::issue(&key, node, "blue");
-        assert!(certificate.certifies(key.public(), node, "blue"));
-        assert!(!certificate.certifies(key.public(), node, "red"));
-        assert!(!certificate.certifies(key.public(), identity(3).public(), "blue"));
-        assert!(!certificate.certifies(identity(3).public(), node, "blue"));
+        assert!(certificate.verify(key.public(), node, "blue"));
+        assert!(!certificate.verify(key.public(), node, "red"));
+        assert!(!certificate.verify(key.public(), identity(3).public(), "blue"));
+        assert!(!certificate.verify(identity(3).public(), node, "blue"));
     }
 
     #[test]
@@ -138,7 +138,7 @@ mod tests {
             let mut damaged = bytes;
             damaged[at] ^= 0x10;
             let certificate = Certificate::from_bytes(damaged);
-            assert!(!certificate.certifies(key.public(), node, "blue"), "byte {at}");
+            assert!(!certificate.verify(key.public(), node, "blue"), "byte {at}");
         }
     }
 }

@@ -11,7 +11,7 @@ fn identity(number: u8) -> Identity {
 }
 
 /// Returns a node with one of the three security modes. No other node trusts node 4.
-fn local(number: u8, security: usize) -> Local {
+fn local(number: u8, security: usize) -> Credentials {
     let identity = identity(number);
     let security = match security {
         0 => Security::Off,
@@ -25,42 +25,42 @@ fn local(number: u8, security: usize) -> Local {
             })
         }
     };
-    Local { identity, security, cluster: "blue".to_owned() }
+    Credentials { identity, security, cluster: "blue".to_owned() }
 }
 
 fn hello(source: &mut Source<'_>, number: u8) -> Hello {
     let address = std::net::SocketAddr::from(([10, 0, 0, number], 7_000));
     let cluster_id = source.pick(&[0, 0, 7, 8]);
-    Hello { address, store: number.into(), epoch: source.number(), run: 1_000, cluster_id }
+    Hello { address, store: number.into(), epoch: source.number(), started_ms: 1_000, cluster_id }
 }
 
 /// Runs several concurrent handshakes whose messages may be misrouted, delayed, duplicated or
 /// corrupted.
 fn run_handshakes(source: &mut Source<'_>) {
-    let kinds = [source.below(3), source.below(3)];
-    let (mut ends, mut messages) = (Vec::new(), vec![Vec::new()]);
-    for at in 0..4_u8 {
+    let modes = [source.below(3), source.below(3)];
+    let (mut handshakes, mut messages) = (Vec::new(), vec![Vec::new()]);
+    for index in 0..4_u8 {
         let number = 1 + source.byte() % 4;
-        let local = local(number, kinds[usize::from(at) / 2]);
-        let (hello, random) = (hello(source, number), [at; 32]);
-        let end = if at % 2 == 0 {
+        let local = local(number, modes[usize::from(index) / 2]);
+        let (hello, random) = (hello(source, number), [index; 32]);
+        let end = if index % 2 == 0 {
             let (handshake, first) = Handshake::initiate(&local, hello, random, TARGET);
             messages.push(first);
             handshake
         } else {
             Handshake::respond(&local, hello, random, TARGET)
         };
-        ends.push((local, end));
+        handshakes.push((local, end));
     }
     while !source.is_empty() {
         let mut message = source.pick(&messages);
-        if source.is_rare(8) {
+        if source.one_in(8) {
             message = source.bytes(64);
         }
-        source.damage(&mut message);
-        let at = source.below(ends.len());
-        let (local, end) = &mut ends[at];
-        let response = match end.on_message(local, &message) {
+        source.maybe_corrupt(&mut message);
+        let index = source.below(handshakes.len());
+        let (local, handshake) = &mut handshakes[index];
+        let response = match handshake.on_message(local, &message) {
             Ok(Step::Send(bytes)) => Some(bytes),
             Ok(Step::Finished { send, peer }) => {
                 let is_trusted = peer.key != identity(4).public() || !local.security.is_signing();
@@ -77,33 +77,33 @@ fn run_handshakes(source: &mut Source<'_>) {
 
 /// Delivers datagrams from a few senders, one of them untrusted, in any order and at any time.
 fn deliver_datagrams(source: &mut Source<'_>) {
-    let kind = source.below(3);
-    let receiver = local(1, kind);
-    let mut receiving = DatagramSeal::new(1_000);
-    let mut senders: Vec<(Local, DatagramSeal)> =
-        (2..=4).map(|it| (local(it, kind), DatagramSeal::new(1_000))).collect();
+    let mode = source.below(3);
+    let receiver = local(1, mode);
+    let mut verifier = DatagramAuth::new(1_000);
+    let mut senders: Vec<(Credentials, DatagramAuth)> =
+        (2..=4).map(|it| (local(it, mode), DatagramAuth::new(1_000))).collect();
     let mut wall = WallTime::from_millis(1_700_000_000_000);
     let (mut captured, mut accepted) = (Vec::new(), Vec::<(Sender, Vec<u8>)>::new());
     while !source.is_empty() {
-        wall = if source.is_rare(32) {
+        wall = if source.one_in(32) {
             WallTime::from_millis(source.number())
         } else {
-            wall + source.pause()
+            wall + source.delay()
         };
-        if source.is_rare(3) || captured.is_empty() {
+        if source.one_in(3) || captured.is_empty() {
             let (local, seal) = &mut senders[source.below(3)];
             // Each datagram has a distinct payload.
             let payload = [&captured.len().to_le_bytes()[..], &source.bytes(4)].concat();
             captured.push(seal.seal(local, wall, &payload));
         }
         let mut bytes = source.pick(&captured);
-        source.damage(&mut bytes);
+        source.maybe_corrupt(&mut bytes);
         let arrival = Arrival { wall, from: ([10, 0, 0, 1], 7_000).into() };
-        if let Ok((sender, _)) = receiving.open(&receiver, arrival, &bytes) {
-            let is_trusted = sender != Sender::Proven(identity(4).id());
+        if let Ok((sender, _)) = verifier.open(&receiver, arrival, &bytes) {
+            let is_trusted = sender != Sender::Verified(identity(4).id());
             assert!(is_trusted, "the peer is not trusted");
             let is_first = !accepted.contains(&(sender, bytes.clone()));
-            assert!(is_first || kind == 0, "a signed datagram is accepted at most once");
+            assert!(is_first || mode == 0, "a signed datagram is accepted at most once");
             accepted.push((sender, bytes));
         }
     }
@@ -124,14 +124,14 @@ fn fuzz_reasons_and_certificates_reject_arbitrary_bytes() {
     let valid = Refusal::Untrusted(identity(2).public());
     fuzz::run!(2_000, 200, |source| {
         let mut bytes = valid.encode().unwrap_or_default();
-        source.damage(&mut bytes);
+        source.maybe_corrupt(&mut bytes);
         let _ = Refusal::decode(&bytes);
         let bytes = source.bytes(200);
         let _ = Refusal::decode(&bytes);
         if let Some(bytes) = bytes.first_chunk::<CERTIFICATE_BYTES>() {
             let certificate = Certificate::from_bytes(*bytes);
             let (key, node) = (identity(9).public(), identity(1).public());
-            assert!(!certificate.certifies(key, node, "blue"), "the certificate is not signed");
+            assert!(!certificate.verify(key, node, "blue"), "the certificate is not signed");
         }
     });
 }

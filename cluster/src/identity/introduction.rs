@@ -62,7 +62,7 @@ pub struct Hello {
     /// Epoch of the node's topology.
     pub epoch: u64,
     /// Start time of the node's process, in milliseconds since the Unix epoch.
-    pub run: u64,
+    pub started_ms: u64,
     /// ID of the node's cluster; 0 if it has none.
     pub cluster_id: u64,
 }
@@ -115,8 +115,8 @@ impl Introduction {
         bytes.extend(self.key.0);
         bytes.extend(self.ephemeral);
         bytes.extend(self.nonce);
-        let Hello { store, epoch, run, cluster_id, .. } = self.hello;
-        for number in [store, epoch, run, cluster_id] {
+        let Hello { store, epoch, started_ms, cluster_id, .. } = self.hello;
+        for number in [store, epoch, started_ms, cluster_id] {
             bytes.extend(number.to_le_bytes());
         }
         bytes.extend(address);
@@ -144,7 +144,7 @@ impl Introduction {
         let key = PublicKey(take(&mut rest)?);
         let (ephemeral, nonce) = (take(&mut rest)?, take(&mut rest)?);
         let mut number = || take(&mut rest).map(u64::from_le_bytes);
-        let (store, epoch, run, cluster_id) = (number()?, number()?, number()?, number()?);
+        let (store, epoch, started_ms, cluster_id) = (number()?, number()?, number()?, number()?);
         let ip = take_ip(&mut rest, family)?;
         let address = SocketAddr::new(ip, u16::from_le_bytes(take(&mut rest)?));
         take_zeros::<6>(&mut rest)?;
@@ -158,7 +158,7 @@ impl Introduction {
             Mode::Certified => Some(Certificate::from_bytes(take(&mut rest)?)),
             Mode::Unsigned | Mode::Signed => None,
         };
-        let hello = Hello { address, store, epoch, run, cluster_id };
+        let hello = Hello { address, store, epoch, started_ms, cluster_id };
         let introduction =
             Self { kind, mode, target, key, ephemeral, nonce, hello, cluster, certificate };
         Some((introduction, rest))
@@ -265,7 +265,7 @@ mod tests {
             key: PublicKey([1; 32]),
             ephemeral: [2; 32],
             nonce: [3; 32],
-            hello: Hello { address, store: 4, epoch: 5, run: 6, cluster_id: 7 },
+            hello: Hello { address, store: 4, epoch: 5, started_ms: 6, cluster_id: 7 },
             cluster: cluster.to_owned(),
             certificate: (mode == Mode::Certified).then(|| Certificate::from_bytes([8; 64])),
         }
@@ -319,8 +319,8 @@ mod tests {
     fn introduction_of_wrong_length_is_refused() {
         let bytes = introduction(Mode::Certified, "[::1]:1".parse().unwrap(), "blue").encode();
         for len in 0..bytes.len() {
-            let cut = Introduction::decode(Kind::Initiator, &bytes[..len]);
-            assert_eq!(cut, Err(DecodeError::Malformed), "{len} bytes");
+            let truncated = Introduction::decode(Kind::Initiator, &bytes[..len]);
+            assert_eq!(truncated, Err(DecodeError::Malformed), "{len} bytes");
         }
         let proof = encode_proof(Mode::Signed, Some([5; 64]));
         assert_eq!(decode_proof(Mode::Signed, &proof), Ok(Some([5; 64])));

@@ -65,7 +65,7 @@ impl fmt::Debug for Identity {
 impl PublicKey {
     /// Returns true if the owner of this key signed `digest`. Takes about 60 us, so run cheaper
     /// checks first.
-    pub(super) fn has_signed(&self, digest: &Digest, signature: &[u8; SIGNATURE_BYTES]) -> bool {
+    pub(super) fn verify(&self, digest: &Digest, signature: &[u8; SIGNATURE_BYTES]) -> bool {
         let signature = Signature::from_bytes(signature);
         VerifyingKey::from_bytes(&self.0)
             .and_then(|key| key.verify_strict(digest, &signature))
@@ -119,13 +119,13 @@ mod tests {
     fn signature_binds_key_and_digest() {
         let (identity, other) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
         let signature = identity.sign(&[9; 32]);
-        assert!(identity.public().has_signed(&[9; 32], &signature));
-        assert!(!other.public().has_signed(&[9; 32], &signature));
-        assert!(!identity.public().has_signed(&[8; 32], &signature));
+        assert!(identity.public().verify(&[9; 32], &signature));
+        assert!(!other.public().verify(&[9; 32], &signature));
+        assert!(!identity.public().verify(&[8; 32], &signature));
         for at in 0..SIGNATURE_BYTES {
             let mut damaged = signature;
             damaged[at] ^= 1;
-            assert!(!identity.public().has_signed(&[9; 32], &damaged), "byte {at}");
+            assert!(!identity.public().verify(&[9; 32], &damaged), "byte {at}");
         }
     }
 
@@ -137,8 +137,8 @@ mod tests {
         point[0] = 1;
         let mut signature = [0; SIGNATURE_BYTES];
         signature[0] = 1;
-        assert!(!PublicKey(point).has_signed(&[9; 32], &signature));
-        assert!(!PublicKey([0; 32]).has_signed(&[9; 32], &[0; SIGNATURE_BYTES]));
+        assert!(!PublicKey(point).verify(&[9; 32], &signature));
+        assert!(!PublicKey([0; 32]).verify(&[9; 32], &[0; SIGNATURE_BYTES]));
     }
 
     #[test]

@@ -7,7 +7,7 @@ pub const CLUSTER_NAME_BYTES_MAX: usize = 64;
 
 /// A node's identity, security settings and cluster name.
 #[derive(Clone, Debug)]
-pub struct Local {
+pub struct Credentials {
     /// The key pair of the node.
     pub identity: Identity,
     /// Whether the node authenticates its peers, and which keys it trusts.
@@ -18,38 +18,38 @@ pub struct Local {
 
 /// An error in a node's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LocalError {
+pub enum CredentialsError {
     /// The cluster name is invalid.
     #[error(
         "the cluster's name must be 1 to {CLUSTER_NAME_BYTES_MAX} ASCII letters, digits or \
          punctuation characters, without spaces"
     )]
-    Name,
+    InvalidName,
     /// No other node would trust this node's certificate.
     #[error(
         "this node's certificate is not for its key, is for a different cluster name, or was not \
          signed by the cluster's key"
     )]
-    Certificate,
+    InvalidCertificate,
 }
 
-impl Local {
+impl Credentials {
     /// Validates the settings at startup, to catch errors that would make other nodes reject this
     /// one.
     ///
     /// # Errors
     ///
-    /// Returns a [`LocalError`] if the cluster name or the certificate is invalid.
-    pub fn check(&self) -> Result<(), LocalError> {
+    /// Returns a [`CredentialsError`] if the cluster name or the certificate is invalid.
+    pub fn validate(&self) -> Result<(), CredentialsError> {
         if !is_cluster_name(&self.cluster) {
-            return Err(LocalError::Name);
+            return Err(CredentialsError::InvalidName);
         }
         if let Security::Sign(Trust::ClusterKeys { keys, certificate }) = &self.security
-            && !keys.first().is_some_and(|key| {
-                certificate.certifies(*key, self.identity.public(), &self.cluster)
-            })
+            && !keys
+                .first()
+                .is_some_and(|key| certificate.verify(*key, self.identity.public(), &self.cluster))
         {
-            return Err(LocalError::Certificate);
+            return Err(CredentialsError::InvalidCertificate);
         }
         Ok(())
     }
@@ -88,7 +88,7 @@ mod tests {
     fn certificate_of_another_node_is_found_at_start() {
         let (cluster_key, identity) =
             (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
-        let local = |node: &Identity, name: &str, cluster: &str| Local {
+        let local = |node: &Identity, name: &str, cluster: &str| Credentials {
             identity: identity.clone(),
             security: Security::Sign(Trust::ClusterKeys {
                 keys: vec![cluster_key.public()],
@@ -96,9 +96,15 @@ mod tests {
             }),
             cluster: cluster.to_owned(),
         };
-        assert_eq!(local(&identity, "blue", "blue").check(), Ok(()));
-        assert_eq!(local(&cluster_key, "blue", "blue").check(), Err(LocalError::Certificate));
-        assert_eq!(local(&identity, "red", "blue").check(), Err(LocalError::Certificate));
-        assert_eq!(local(&identity, "blue", "").check(), Err(LocalError::Name));
+        assert_eq!(local(&identity, "blue", "blue").validate(), Ok(()));
+        assert_eq!(
+            local(&cluster_key, "blue", "blue").validate(),
+            Err(CredentialsError::InvalidCertificate)
+        );
+        assert_eq!(
+            local(&identity, "red", "blue").validate(),
+            Err(CredentialsError::InvalidCertificate)
+        );
+        assert_eq!(local(&identity, "blue", "").validate(), Err(CredentialsError::InvalidName));
     }
 }

@@ -6,7 +6,7 @@
 //! - [`cluster_key`]: derives the cluster key from a secret that all nodes share.
 //! - [`Security`], [`Trust`]: whether nodes authenticate, and which keys are trusted.
 //! - [`Handshake`]: authenticates a connection.
-//! - [`DatagramSeal`]: authenticates each datagram.
+//! - [`DatagramAuth`]: authenticates each datagram.
 //! - [`Sender`]: the authenticated sender of a message.
 //!
 //! Callers supply random bytes and the time. No state is kept about a node until it has
@@ -30,15 +30,15 @@ mod window;
 
 pub use certificate::{CERTIFICATE_BYTES, Certificate, CertificateError};
 pub use datagram::{
-    Arrival, CLOCK_DIFFERENCE_MAX, DATAGRAM_BYTES_MAX, DatagramError, DatagramSeal, DatagramStats,
+    Arrival, CLOCK_SKEW_MAX, DATAGRAM_BYTES_MAX, DatagramAuth, DatagramError, DatagramStats,
     OVERHEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, VERIFICATIONS_PER_SECOND, VERIFICATIONS_PER_SENDER,
     is_datagram,
 };
-pub use handshake::{Handshake, Keys, Peer, Step};
+pub use handshake::{Handshake, Peer, SessionKeys, Step};
 pub use introduction::{Hello, MESSAGE_BYTES_MAX};
 pub use key::{Identity, KeyError};
 use local::hash_name;
-pub use local::{CLUSTER_NAME_BYTES_MAX, Local, LocalError, is_cluster_name};
+pub use local::{CLUSTER_NAME_BYTES_MAX, Credentials, CredentialsError, is_cluster_name};
 pub use public_key::{KEY_BYTES, PublicKey};
 pub use refusal::{Reason, Refusal};
 pub use secret::cluster_key;

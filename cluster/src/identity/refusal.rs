@@ -20,7 +20,7 @@ pub enum Refusal {
     #[error(
         "the peer belongs to the cluster {name:?}, but this node belongs to another: compare cluster.name"
     )]
-    OtherCluster {
+    WrongCluster {
         /// Name of the peer's cluster.
         name: String,
     },
@@ -30,7 +30,7 @@ pub enum Refusal {
          were created separately or restored from different plans, and one must join the other \
          with an empty data directory"
     )]
-    OtherClusterId {
+    WrongClusterId {
         /// ID of the peer's cluster.
         cluster_id: u64,
     },
@@ -42,7 +42,7 @@ pub enum Refusal {
     },
     /// The peer requests a different shard than the connection was opened for.
     #[error("the peer requests shard {target}, but the connection was opened for another")]
-    OtherTarget {
+    WrongShard {
         /// Number of the requested shard.
         target: u16,
     },
@@ -51,7 +51,7 @@ pub enum Refusal {
         "the peer has this node's own key: the node has connected to itself, or a data directory \
          was copied"
     )]
-    Own,
+    SameKey,
     /// The peer's key is not in the trust list.
     #[error("the peer's key {0} is not among the trusted keys")]
     Untrusted(PublicKey),
@@ -99,21 +99,21 @@ pub enum Reason {
         /// The peer's version.
         version: u16,
     },
-    /// See [`Refusal::OtherCluster`].
+    /// See [`Refusal::WrongCluster`].
     #[error("it belongs to a cluster with a different name")]
-    OtherCluster,
-    /// See [`Refusal::OtherClusterId`].
+    WrongCluster,
+    /// See [`Refusal::WrongClusterId`].
     #[error("it belongs to another cluster of the same name")]
-    OtherClusterId,
+    WrongClusterId,
     /// See [`Refusal::Security`].
     #[error("only one of the two nodes signs: compare cluster_secret")]
     Security,
-    /// See [`Refusal::OtherTarget`].
+    /// See [`Refusal::WrongShard`].
     #[error("the requested shard is not the one the connection was opened for")]
-    OtherTarget,
-    /// See [`Refusal::Own`].
+    WrongShard,
+    /// See [`Refusal::SameKey`].
     #[error("it has the same key as this node")]
-    Own,
+    SameKey,
     /// See [`Refusal::Untrusted`].
     #[error("it does not trust this node's key: add the key to its trusted keys")]
     Untrusted,
@@ -148,11 +148,11 @@ impl Refusal {
     pub fn encode(&self) -> Option<Vec<u8>> {
         let reason = match self {
             Self::Version { .. } => 1,
-            Self::OtherCluster { .. } => 2,
-            Self::OtherClusterId { .. } => 3,
+            Self::WrongCluster { .. } => 2,
+            Self::WrongClusterId { .. } => 3,
             Self::Security { .. } => 4,
-            Self::OtherTarget { .. } => 5,
-            Self::Own => 6,
+            Self::WrongShard { .. } => 5,
+            Self::SameKey => 6,
             Self::Untrusted(_) => 7,
             Self::NoCertificate(_) => 8,
             Self::BadCertificate(_) => 9,
@@ -172,11 +172,11 @@ impl Refusal {
         let (reason, version) = introduction::decode_refusal(bytes)?;
         Some(match reason {
             1 => Reason::Version { version },
-            2 => Reason::OtherCluster,
-            3 => Reason::OtherClusterId,
+            2 => Reason::WrongCluster,
+            3 => Reason::WrongClusterId,
             4 => Reason::Security,
-            5 => Reason::OtherTarget,
-            6 => Reason::Own,
+            5 => Reason::WrongShard,
+            6 => Reason::SameKey,
             7 => Reason::Untrusted,
             8 => Reason::NoCertificate,
             9 => Reason::BadCertificate,
@@ -207,11 +207,11 @@ mod tests {
         let key = PublicKey([1; 32]);
         let cases = [
             (Refusal::Version { version: 9 }, Reason::Version { version: VERSION }),
-            (Refusal::OtherCluster { name: "red".to_owned() }, Reason::OtherCluster),
-            (Refusal::OtherClusterId { cluster_id: 1 }, Reason::OtherClusterId),
+            (Refusal::WrongCluster { name: "red".to_owned() }, Reason::WrongCluster),
+            (Refusal::WrongClusterId { cluster_id: 1 }, Reason::WrongClusterId),
             (Refusal::Security { signs: true }, Reason::Security),
-            (Refusal::OtherTarget { target: 1 }, Reason::OtherTarget),
-            (Refusal::Own, Reason::Own),
+            (Refusal::WrongShard { target: 1 }, Reason::WrongShard),
+            (Refusal::SameKey, Reason::SameKey),
             (Refusal::Untrusted(key), Reason::Untrusted),
             (Refusal::NoCertificate(key), Reason::NoCertificate),
             (Refusal::BadCertificate(key), Reason::BadCertificate),
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn refusal_is_not_answered() {
-        assert_eq!(Refusal::ByPeer(Reason::Own).encode(), None);
+        assert_eq!(Refusal::ByPeer(Reason::SameKey).encode(), None);
         assert_eq!(Refusal::decode(&[4, 200, 7, 0, 0, 0, 0, 0]), Some(Reason::Unknown(200)));
         assert_eq!(Refusal::decode(&[4, 2, 1, 0, 0, 0, 0]), None);
         assert_eq!(Refusal::decode(&[3, 2, 1, 0, 0, 0, 0, 0]), None);

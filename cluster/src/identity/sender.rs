@@ -3,29 +3,29 @@
 use super::PublicKey;
 use crate::model::MemberId;
 
-/// The sender of a message. Trust a message's claims about its sender only where [`Sender::may_be`]
+/// The sender of a message. Trust a message's claims about its sender only where [`Sender::may_claim`]
 /// allows it: a signature proves who signed the bytes, not whom the bytes name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
     /// The node has authenticated with this identity.
-    Proven(MemberId),
+    Verified(MemberId),
     /// Authentication is disabled: see [`Security::Off`](super::Security::Off).
-    Unproven,
+    Unverified,
 }
 
 impl Sender {
     /// Returns false if the sender authenticated with an identity other than `id`.
     #[must_use]
-    pub fn may_be(self, id: MemberId) -> bool {
+    pub fn may_claim(self, id: MemberId) -> bool {
         match self {
-            Self::Proven(proven) => proven == id,
-            Self::Unproven => true,
+            Self::Verified(verified) => verified == id,
+            Self::Unverified => true,
         }
     }
 
     /// Returns false if the sender authenticated with a key other than `key`.
     #[must_use]
-    pub fn may_have(self, key: PublicKey) -> bool {
-        self.may_be(key.id())
+    pub fn may_claim_key(self, key: PublicKey) -> bool {
+        self.may_claim(key.id())
     }
 }

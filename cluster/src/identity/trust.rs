@@ -105,7 +105,7 @@ impl Trust {
             Self::Keys(_) => Err(Refusal::Untrusted(key)),
             Self::ClusterKeys { keys, .. } => {
                 let certificate = certificate.ok_or(Refusal::NoCertificate(key))?;
-                let is_certified = keys.iter().any(|it| certificate.certifies(*it, key, cluster));
+                let is_certified = keys.iter().any(|it| certificate.verify(*it, key, cluster));
                 if is_certified { Ok(()) } else { Err(Refusal::BadCertificate(key)) }
             }
         }

@@ -8,14 +8,14 @@ pub(super) const WINDOW_LEN: u64 = 64;
 /// The highest sequence number seen, and a bitmap of the [`WINDOW_LEN`] numbers up to it, with the
 /// highest in bit 0. Older numbers count as seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Window {
+pub(super) struct ReplayWindow {
     newest: u64,
     seen: u64,
 }
 
 const _: () = assert!(WINDOW_LEN == u64::BITS as u64);
 
-impl Window {
+impl ReplayWindow {
     /// Creates a window that has seen only `sequence`.
     pub(super) const fn starting_at(sequence: u64) -> Self {
         Self { newest: sequence, seen: 1 }
@@ -58,7 +58,7 @@ pub(super) struct Budget {
 
 impl Budget {
     /// Consumes one unit. Returns false if this second's budget is exhausted.
-    pub(super) const fn spend(&mut self, wall: WallTime, per_second: u32) -> bool {
+    pub(super) const fn try_spend(&mut self, wall: WallTime, per_second: u32) -> bool {
         let second = wall.as_millis() / 1_000;
         if second != self.second {
             *self = Self { second, spent: 0 };
@@ -85,7 +85,7 @@ mod tests {
             start in 200_u64..1_000,
             steps in proptest::collection::vec(0_u64..200, 1..100),
         ) {
-            let mut window = Window::starting_at(start);
+            let mut window = ReplayWindow::starting_at(start);
             let mut seen = BTreeSet::from([start]);
             for step in steps {
                 let newest = *seen.last().unwrap();
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn window_boundaries_are_exact() {
-        let mut window = Window::starting_at(100);
+        let mut window = ReplayWindow::starting_at(100);
         assert!(!window.is_new(100));
         assert!(window.is_new(100 - 63));
         assert!(!window.is_new(100 - 64));
@@ -125,7 +125,10 @@ mod tests {
     fn budget_is_filled_again_each_second() {
         let mut budget = Budget::default();
         let wall = WallTime::from_millis;
-        assert_eq!([5_000, 5_500, 5_999].map(|it| budget.spend(wall(it), 2)), [true, true, false]);
-        assert!(budget.spend(wall(6_000), 2));
+        assert_eq!(
+            [5_000, 5_500, 5_999].map(|it| budget.try_spend(wall(it), 2)),
+            [true, true, false]
+        );
+        assert!(budget.try_spend(wall(6_000), 2));
     }
 }

@@ -23,7 +23,7 @@ use crate::model::MemberId;
 use crate::swim;
 use crate::time::Now;
 use crate::topology::endpoint::Endpoint;
-use crate::topology::{self, Topology, consensus, is_nowhere, nowhere};
+use crate::topology::{self, Topology, consensus, is_placeholder_address, placeholder_address};
 
 /// Address information that is newer than the committed topology.
 #[derive(Debug, Default)]
@@ -46,31 +46,32 @@ impl AddressBook {
         committed: &Topology,
         is_live: impl Fn(MemberId) -> bool,
     ) {
-        let addresses_of = |it: &topology::Member| (it.address, it.clients.clone());
+        let addresses_of = |it: &topology::Member| (it.address, it.client_endpoint.clone());
         let is_unchanged =
             |id| previous.member(id).map(addresses_of) == committed.member(id).map(addresses_of);
-        let has_no_address = |id| committed.member(id).is_some_and(|it| is_nowhere(it.address));
+        let has_no_address =
+            |id| committed.member(id).is_some_and(|it| is_placeholder_address(it.address));
         self.clients.retain(|id, _| is_unchanged(*id));
         self.processes.retain(|id, _| is_live(*id) || is_unchanged(*id) || has_no_address(*id));
     }
 
     /// Returns the topology with the members' current addresses, as far as this node knows them.
-    fn apply(&self, committed: &Topology, own: &topology::Member) -> Topology {
+    fn apply(&self, committed: &Topology, local: &topology::Member) -> Topology {
         let mut current = committed.clone();
         for member in &mut current.members {
             if let Some((_, address)) = self.processes.get(&member.id()) {
                 member.address = *address;
             }
-            if member.address == own.address {
-                member.address = nowhere(member.node);
+            if member.address == local.address {
+                member.address = placeholder_address(member.node);
             }
-            if member.id == own.id {
-                member.address = own.address;
-                member.clients.clone_from(&own.clients);
+            if member.id == local.id {
+                member.address = local.address;
+                member.client_endpoint.clone_from(&local.client_endpoint);
             } else if let Some((process, clients)) = self.clients.get(&member.id())
                 && self.processes.get(&member.id()) == Some(process)
             {
-                member.clients.clone_from(clients);
+                member.client_endpoint.clone_from(clients);
             }
         }
         current
@@ -80,7 +81,7 @@ impl AddressBook {
 impl Member {
     /// Records the failure detector's view of another node. Returns true if the node's address is
     /// new or has changed.
-    pub(super) fn record_node(&mut self, node: &swim::Member) -> bool {
+    pub(super) fn record_address(&mut self, node: &swim::Member) -> bool {
         let previous = self.addresses.processes.insert(node.id, (node.run, node.address));
         let current = self.state.as_ref().and_then(|state| state.topology.member(node.id));
         let previous =
@@ -96,20 +97,20 @@ impl Member {
     }
 
     /// Records the client address from a member's request to update its description.
-    pub(super) fn record_description(&mut self, now: Now, member: &topology::Member) {
+    pub(super) fn record_client_address(&mut self, now: Now, member: &topology::Member) {
         let Some(state) = &self.state else { return };
         let id = member.id();
-        if state.topology.member(id).is_some_and(|it| it.clients != member.clients)
+        if state.topology.member(id).is_some_and(|it| it.client_endpoint != member.client_endpoint)
             && let Some(process @ (_, address)) = self.addresses.processes.get(&id).copied()
             && address == member.address
         {
-            self.addresses.clients.insert(id, (process, member.clients.clone()));
+            self.addresses.clients.insert(id, (process, member.client_endpoint.clone()));
             self.publish_addresses(now);
         }
     }
 
     /// Installs a chosen topology and returns it with the current addresses applied.
-    pub(super) fn place_members(&mut self, committed: Topology) -> Arc<Topology> {
+    pub(super) fn set_committed(&mut self, committed: Topology) -> Arc<Topology> {
         if let Some(previous) = &self.committed {
             let is_live = |id| self.swim.member(id).is_some_and(|it| it.state.is_live());
             self.addresses.install(previous, &committed, is_live);
@@ -128,21 +129,23 @@ impl Member {
 
     pub(super) fn on_seeds(&mut self, now: Now, seeds: Vec<SocketAddr>) {
         self.send_to_consensus(now, consensus::Input::Seeds(seeds));
-        self.new_members = Some(self.others());
+        self.new_members = Some(self.peer_addresses());
     }
 
     /// Returns all addresses where other nodes may be: the members' committed and current
     /// addresses, and the seeds.
-    pub(super) fn others(&self) -> Vec<SocketAddr> {
-        let own = self.consensus.own();
+    pub(super) fn peer_addresses(&self) -> Vec<SocketAddr> {
+        let local = self.consensus.local();
         let current = self.state.as_ref().map(|state| &state.topology);
         let members = current.into_iter().chain(&self.committed).flat_map(|it| &it.members);
         let members = members.map(|member| member.address);
-        let mut others: Vec<SocketAddr> = members.chain(own.seeds.iter().copied()).collect();
-        others.sort_unstable();
-        others.dedup();
-        others.retain(|address| *address != own.member.address && !is_nowhere(*address));
-        others
+        let mut addresses: Vec<SocketAddr> = members.chain(local.seeds.iter().copied()).collect();
+        addresses.sort_unstable();
+        addresses.dedup();
+        addresses.retain(|address| {
+            *address != local.member.address && !is_placeholder_address(*address)
+        });
+        addresses
     }
 
     /// Returns the committed topology with current addresses, and reports the changed addresses to
@@ -151,10 +154,10 @@ impl Member {
         let others = self.addresses.processes.iter().map(|(id, (_, address))| (*id, *address));
         let Some(committed) = &self.committed else {
             // Any of these nodes may be able to provide the first topology.
-            self.consensus.set_moved(others.collect());
+            self.consensus.set_address_overrides(others.collect());
             return None;
         };
-        let current = self.addresses.apply(committed, &self.consensus.own().member);
+        let current = self.addresses.apply(committed, &self.consensus.local().member);
         let pairs = committed.members.iter().zip(&current.members);
         let moved = pairs.filter(|(committed, current)| committed.address != current.address);
         let moved = moved.map(|(_, current)| (current.id(), current.address));
@@ -163,7 +166,7 @@ impl Member {
         let moved = moved.chain(joining).collect();
         let topology =
             if current == **committed { Arc::clone(committed) } else { Arc::new(current) };
-        self.consensus.set_moved(moved);
+        self.consensus.set_address_overrides(moved);
         Some(topology)
     }
 }

@@ -3,55 +3,66 @@
 
 use super::*;
 use crate::fuzz::{self, Source};
-use crate::swim::fuzz::{address, machine, packet_of};
+use crate::swim::fuzz::{address, arbitrary_packet, new_swim};
 use crate::time::WallTime;
 use crate::topology::consensus::fuzz::{
-    Observed, address as member_address, change, own as topology_own, request_on_the_wire,
-    response_on_the_wire,
+    Observed, address as member_address, change, local_config as topology_own, wire_request,
+    wire_response,
 };
 
 /// Generates a sender that is authenticated as the identity in its message, as another one, or not
 /// at all.
 fn sender(source: &mut Source<'_>) -> Sender {
-    if source.flag() { Sender::Unproven } else { Sender::Proven(MemberId(source.below(6) as u64)) }
+    if source.flag() {
+        Sender::Unverified
+    } else {
+        Sender::Verified(MemberId(source.below(6) as u64))
+    }
 }
 
-struct Rig {
+struct Harness {
     member: Member,
-    known: Observed,
+    observed: Observed,
     now: Now,
-    open: BTreeSet<ReplyTo>,
+    pending: BTreeSet<ReplyTo>,
     surveys: Vec<ReplyTo>,
     request_count: u64,
     is_persisting: bool,
 }
 
-impl Rig {
+impl Harness {
     fn new(source: &mut Source<'_>) -> Self {
         let number = 1 + source.byte() % 4;
         let now = Now::new(Instant::ZERO, WallTime::from_millis(1_000_000));
-        let own = topology_own(source);
-        let consensus = Consensus::new(own, None, 7, 1, now.at).unwrap();
+        let local = topology_own(source);
+        let consensus = Consensus::new(local, None, 7, 1, now.at).unwrap();
         let config = Config { evict_after: source.flag().then_some(Duration::from_secs(1)) };
-        let member = Member::new(now, machine(number), consensus, config);
-        let (known, open, surveys) = (Observed::default(), BTreeSet::new(), Vec::new());
-        let mut rig =
-            Self { member, known, now, open, surveys, request_count: 0, is_persisting: false };
-        rig.drain();
-        rig
+        let member = Member::new(now, new_swim(number), consensus, config);
+        let (observed, pending, surveys) = (Observed::default(), BTreeSet::new(), Vec::new());
+        let mut harness = Self {
+            member,
+            observed,
+            now,
+            pending,
+            surveys,
+            request_count: 0,
+            is_persisting: false,
+        };
+        harness.drain();
+        harness
     }
 
     fn step(&mut self, source: &mut Source<'_>) {
-        if self.is_persisting && !source.is_rare(4) {
+        if self.is_persisting && !source.one_in(4) {
             self.is_persisting = false;
             self.member.handle(self.now, Input::Persisted);
             self.drain();
         }
-        self.now.at = self.now.at + source.pause();
-        if source.is_rare(8) {
+        self.now.at = self.now.at + source.delay();
+        if source.one_in(8) {
             self.now.wall = WallTime::from_millis(source.number());
         }
-        let bytes = packet_of(source);
+        let bytes = arbitrary_packet(source);
         let input = match source.below(14) {
             0..=2 => {
                 let due = self.member.poll_timeout();
@@ -59,27 +70,27 @@ impl Rig {
                 Input::Timeout
             }
             3 | 4 => {
-                Input::Datagram { from: address(source), sender: Sender::Unproven, bytes: &bytes }
+                Input::Datagram { from: address(source), sender: Sender::Unverified, bytes: &bytes }
             }
-            5 => Input::Exchange { sender: Sender::Unproven, bytes: &bytes },
+            5 => Input::Exchange { sender: Sender::Unverified, bytes: &bytes },
             6 | 7 => {
-                let Some(request) = request_on_the_wire(source, &self.known) else { return };
+                let Some(request) = wire_request(source, &self.observed) else { return };
                 self.request_count += 1;
-                self.open.insert(ReplyTo(self.request_count));
+                self.pending.insert(ReplyTo(self.request_count));
                 Input::Request(ReplyTo(self.request_count), sender(source), request)
             }
             8 | 9 => {
-                let Some(answer) = response_on_the_wire(source, &self.known) else { return };
-                Input::Response(member_address(source), sender(source), answer)
+                let Some(response) = wire_response(source, &self.observed) else { return };
+                Input::Response(member_address(source), sender(source), response)
             }
             10 => {
                 let reply_to = self.surveys.pop().unwrap_or_else(|| ReplyTo(source.number()));
                 Input::Surveyed(reply_to, Survey { is_empty: source.flag(), latest: 0 })
             }
             11 => Input::ChangeRequest(Tag(source.number()), change(source)),
-            12 => Input::Heard(address(source), Epoch(source.number())),
-            _ if source.is_rare(16) => Input::Leave,
-            _ if source.is_rare(4) => Input::Seeds(vec![address(source), member_address(source)]),
+            12 => Input::PeerEpoch(address(source), Epoch(source.number())),
+            _ if source.one_in(16) => Input::Leave,
+            _ if source.one_in(4) => Input::Seeds(vec![address(source), member_address(source)]),
             _ => Input::DuplicateIdentity(address(source)),
         };
         self.member.handle(self.now, input);
@@ -92,12 +103,12 @@ impl Rig {
             count += 1;
             assert!(count <= 2_000, "one event caused too many outputs");
             match output {
-                MemberOutput::PeerRequest(_, request) => self.known.record_request(&request),
+                MemberOutput::PeerRequest(_, request) => self.observed.record_request(&request),
                 MemberOutput::Response(reply_to, _) => {
-                    assert!(self.open.remove(&reply_to), "a request gets at most one response");
+                    assert!(self.pending.remove(&reply_to), "a request gets at most one response");
                 }
                 MemberOutput::Survey(reply_to) => self.surveys.push(reply_to),
-                MemberOutput::Installed(topology) => self.known.record_topology(&topology),
+                MemberOutput::Installed(topology) => self.observed.record_topology(&topology),
                 MemberOutput::Persist(_) => {
                     assert!(!self.is_persisting, "at most one write is in flight");
                     self.is_persisting = true;
@@ -105,16 +116,16 @@ impl Rig {
                 _ => {}
             }
         }
-        assert!(self.open.len() <= 64 + HELD_COUNT_MAX, "pending requests are bounded");
+        assert!(self.pending.len() <= 64 + DEFERRED_COUNT_MAX, "pending requests are bounded");
     }
 }
 
 #[test]
 fn fuzz_member_survives_arbitrary_input() {
     fuzz::run!(1_500, 1_500, |source| {
-        let mut rig = Rig::new(source);
+        let mut harness = Harness::new(source);
         while !source.is_empty() {
-            rig.step(source);
+            harness.step(source);
         }
     });
 }

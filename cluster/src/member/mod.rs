@@ -41,17 +41,17 @@ use crate::quorum::ReplicaState;
 use crate::state::{ClusterState, Survey};
 use crate::swim::{self, Swim, SwimOutput};
 use crate::time::{Instant, Now};
-use crate::topology::collection::Settled;
+use crate::topology::collection::GcReport;
 use crate::topology::consensus::{
     self, Consensus, ConsensusOutput, Failure, ReplyTo, Request, Response, Tag,
 };
 use crate::topology::placement::Placement;
-use crate::topology::slots::Filled;
-use crate::topology::{self, Change, Epoch, Refusal, Topology, is_nowhere};
+use crate::topology::slots::Backfill;
+use crate::topology::{self, Change, Epoch, Refusal, Topology, is_placeholder_address};
 
 /// Time for which a member is presumed alive if it has not been heard from since this node started
 /// or since the member joined. One round trip establishes whether it is reachable.
-const PRESUMED_ALIVE_TIME: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Interval between checks for members to evict.
 const EVICTION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -90,9 +90,9 @@ pub enum Input<'a> {
         bytes: &'a [u8],
     },
     /// Any other frame from this member arrived on a link that its control core serves.
-    HeardByLink(MemberId),
+    LinkActivity(MemberId),
     /// Another node's topology request. The reply address must be neither [`ReplyTo`] 0 nor
-    /// [`ReplyTo::OWN_SURVEY`].
+    /// [`ReplyTo::LOCAL_SURVEY`].
     Request(ReplyTo, Sender, Request),
     /// A reply from the node at this address.
     Response(SocketAddr, Sender, Response),
@@ -101,10 +101,10 @@ pub enum Input<'a> {
     /// Propose a topology change.
     ChangeRequest(Tag, Change),
     /// Like [`Input::ChangeRequest`], but proceed even if the change loses acknowledged writes: see
-    /// [`Topology::lost_by`].
-    ChangeRequestWithLoss(Tag, Change),
+    /// [`Topology::slots_lost_by`].
+    ForcedChange(Tag, Change),
     /// The node at this address reports that it belongs to a cluster with this name, in this epoch.
-    Heard(SocketAddr, Epoch),
+    PeerEpoch(SocketAddr, Epoch),
     /// A process at this address appears to have this node's identity.
     DuplicateIdentity(SocketAddr),
     /// Replaces the seed addresses. A host name may resolve to different addresses over time.
@@ -112,7 +112,7 @@ pub enum Input<'a> {
     /// Announce to the other members that this node is leaving.
     Leave,
     /// A core has merged from enough peers to hold every record that they have.
-    CaughtUp {
+    Recovered {
         /// Index of the core.
         core: usize,
         /// Number of cores on the node.
@@ -122,7 +122,7 @@ pub enum Input<'a> {
     /// identity.
     DataLossSuspected(u64),
     /// A core has backfilled slots that are migrating to this node.
-    Filled(Vec<Filled>),
+    Backfilled(Vec<Backfill>),
     /// A core has completed its comparisons in a garbage collection round.
     Settled {
         /// Index of the core.
@@ -130,12 +130,12 @@ pub enum Input<'a> {
         /// Number of cores on the node.
         core_count: usize,
         /// The round, and the time up to which all writes had arrived.
-        settled: Settled,
+        settled: GcReport,
     },
 }
 
 /// Maximum number of outputs held for the disk. Beyond it, requests are deferred.
-const HELD_COUNT_MAX: usize = 1_024;
+const DEFERRED_COUNT_MAX: usize = 1_024;
 
 /// An action for the driver. Actions must be executed in order.
 #[derive(Clone, Debug)]
@@ -168,7 +168,7 @@ pub enum MemberOutput {
     /// A topology was installed. The next state contains it.
     Installed(Arc<Topology>),
     /// The installed topology names a different store for this node, so the old data is lost.
-    Lost,
+    DataLost,
     /// Another member has joined or changed.
     Changed(swim::Member),
     /// A long-dead member has been removed from the SWIM membership list.
@@ -202,25 +202,25 @@ pub struct Member {
     loopback: VecDeque<Request>,
     /// Dead members that [`Swim`] has forgotten. Unlike members not heard from yet, they are not
     /// presumed alive.
-    gone: BTreeSet<MemberId>,
+    forgotten: BTreeSet<MemberId>,
     config: Config,
     /// Unreachable members, with the time at which they became unreachable.
-    silent: BTreeMap<MemberId, Instant>,
+    unreachable: BTreeMap<MemberId, Instant>,
     /// Time at which the next member that was never heard from stops being presumed alive.
-    presumed_alive_until: Option<Instant>,
+    grace_deadline: Option<Instant>,
     /// Time of the next check for members to evict.
     evict_at: Option<Instant>,
     /// The last reported reason why this node is not admitted.
     reported_refusal: Option<Refusal>,
     /// The next timeout of [`Swim`], cached because it is expensive to compute.
-    swim_due: Option<Instant>,
-    caught_up: BTreeSet<usize>,
+    swim_deadline: Option<Instant>,
+    recovered_cores: BTreeSet<usize>,
     /// Reports of the cores that have completed their comparisons in the current garbage collection
     /// round.
-    settled: BTreeMap<usize, Settled>,
+    settled: BTreeMap<usize, GcReport>,
     outputs: VecDeque<MemberOutput>,
     /// Outputs held for the disk; `None` while no write is in flight.
-    held: Option<VecDeque<MemberOutput>>,
+    deferred: Option<VecDeque<MemberOutput>>,
 }
 
 impl MemberOutput {
@@ -242,8 +242,8 @@ impl Member {
     #[must_use]
     pub fn new(now: Now, swim: Swim, consensus: Consensus, config: Config) -> Self {
         let mut machine = Self {
-            new_members: Some(consensus.own().seeds.clone()),
-            swim_due: swim.poll_timeout(),
+            new_members: Some(consensus.local().seeds.clone()),
+            swim_deadline: swim.poll_timeout(),
             swim,
             consensus,
             committed: None,
@@ -252,16 +252,16 @@ impl Member {
             published: None,
             new_epoch: None,
             loopback: VecDeque::new(),
-            gone: BTreeSet::new(),
+            forgotten: BTreeSet::new(),
             config,
-            silent: BTreeMap::new(),
-            presumed_alive_until: None,
+            unreachable: BTreeMap::new(),
+            grace_deadline: None,
             evict_at: config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL),
             reported_refusal: None,
-            caught_up: BTreeSet::new(),
+            recovered_cores: BTreeSet::new(),
             settled: BTreeMap::new(),
             outputs: VecDeque::new(),
-            held: None,
+            deferred: None,
         };
         machine.drain(now);
         machine.defer_outputs();
@@ -285,7 +285,7 @@ impl Member {
             Input::Exchange { sender, bytes } => {
                 self.send_to_swim(now, swim::Input::Exchange { sender, bytes });
             }
-            Input::HeardByLink(id) => self.send_to_swim(now, swim::Input::HeardByLink(id)),
+            Input::LinkActivity(id) => self.send_to_swim(now, swim::Input::LinkActivity(id)),
             Input::DuplicateIdentity(address) => {
                 self.send_to_swim(now, swim::Input::DuplicateIdentity(address));
             }
@@ -299,8 +299,8 @@ impl Member {
                     self.send_to_consensus(now, consensus::Input::Response(from, reply));
                 }
             }
-            Input::Heard(from, epoch) => {
-                self.send_to_consensus(now, consensus::Input::Heard(from, epoch));
+            Input::PeerEpoch(from, epoch) => {
+                self.send_to_consensus(now, consensus::Input::NewerEpoch(from, epoch));
             }
             Input::Surveyed(reply_to, survey) => {
                 self.send_to_consensus(now, consensus::Input::Surveyed(reply_to, survey));
@@ -308,15 +308,17 @@ impl Member {
             Input::ChangeRequest(tag, change) => {
                 self.send_to_consensus(now, consensus::Input::ChangeRequest(tag, change));
             }
-            Input::ChangeRequestWithLoss(tag, change) => {
+            Input::ForcedChange(tag, change) => {
                 self.send_to_consensus(now, consensus::Input::ChangeRequestWithLoss(tag, change));
             }
             Input::DataLossSuspected(store) => {
-                self.caught_up.clear();
+                self.recovered_cores.clear();
                 self.consensus.on_data_loss_suspected(now.at, store);
             }
-            Input::CaughtUp { core, core_count } => self.on_caught_up(now, core, core_count),
-            Input::Filled(filled) => self.send_to_consensus(now, consensus::Input::Filled(filled)),
+            Input::Recovered { core, core_count } => self.on_recovered(now, core, core_count),
+            Input::Backfilled(filled) => {
+                self.send_to_consensus(now, consensus::Input::Backfilled(filled))
+            }
             Input::Settled { core, core_count, settled } => {
                 self.on_settled(now, core, core_count, settled);
             }
@@ -329,11 +331,11 @@ impl Member {
     /// Holds the outputs that depend on a pending disk write.
     fn defer_outputs(&mut self) {
         for output in std::mem::take(&mut self.outputs) {
-            match &mut self.held {
-                Some(held) if output.depends_on_disk() => held.push_back(output),
+            match &mut self.deferred {
+                Some(deferred) if output.depends_on_disk() => deferred.push_back(output),
                 Some(_) => self.outputs.push_back(output),
                 None => {
-                    self.held = matches!(output, MemberOutput::Persist(_)).then(VecDeque::new);
+                    self.deferred = matches!(output, MemberOutput::Persist(_)).then(VecDeque::new);
                     self.outputs.push_back(output);
                 }
             }
@@ -344,37 +346,38 @@ impl Member {
     /// performed, because it supersedes the others.
     fn on_persisted(&mut self) {
         let is_persist = |output: &MemberOutput| matches!(output, MemberOutput::Persist(_));
-        let mut held = self.held.take().expect("outputs are held during a write");
-        if let Some(first) = held.iter().position(is_persist) {
-            let last = held.iter().rposition(is_persist).and_then(|index| held.remove(index));
-            let mut waiting = held.split_off(first);
+        let mut deferred = self.deferred.take().expect("outputs are held during a write");
+        if let Some(first) = deferred.iter().position(is_persist) {
+            let last =
+                deferred.iter().rposition(is_persist).and_then(|index| deferred.remove(index));
+            let mut waiting = deferred.split_off(first);
             waiting.retain(|output| !is_persist(output));
-            held.extend(last);
-            held.append(&mut waiting);
+            deferred.extend(last);
+            deferred.append(&mut waiting);
         }
-        self.outputs.append(&mut held);
+        self.outputs.append(&mut deferred);
     }
 
     /// Returns the unreachable members, with the time at which they became unreachable.
-    pub fn silent(&self) -> impl Iterator<Item = (MemberId, Instant)> {
-        self.silent.iter().map(|(id, since)| (*id, *since))
+    pub fn unreachable(&self) -> impl Iterator<Item = (MemberId, Instant)> {
+        self.unreachable.iter().map(|(id, since)| (*id, *since))
     }
 
     /// Proposes to evict a member that has been unreachable for too long. Only the first live voter
     /// does this.
     fn evict_unreachable(&mut self, now: Now) {
         self.evict_at = self.config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL);
-        let (Some(after), Some(state)) = (self.config.evict_after, &self.state) else { return };
+        let (Some(timeout), Some(state)) = (self.config.evict_after, &self.state) else { return };
         let topology = &state.topology;
         let first = topology.voters().find(|node| state.alive.contains(node));
-        if first.is_none() || first != state.own || !topology.leaving.is_empty() {
+        if first.is_none() || first != state.local || !topology.leaving.is_empty() {
             return;
         }
-        let Some((id, since)) = self.silent().min_by_key(|(_, since)| *since) else { return };
+        let Some((id, since)) = self.unreachable().min_by_key(|(_, since)| *since) else { return };
         let change = Change::Evict(id.0);
-        if now.at.saturating_since(since) >= after
-            && matches!(topology.after(&change), Ok(Some(_)))
-            && topology.lost_by(&change) == 0
+        if now.at.saturating_since(since) >= timeout
+            && matches!(topology.apply(&change), Ok(Some(_)))
+            && topology.slots_lost_by(&change) == 0
         {
             self.send_to_consensus(now, consensus::Input::Propose(change));
         }
@@ -393,7 +396,7 @@ impl Member {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let consensus = self.consensus.poll_timeout();
-        let timers = [self.swim_due, consensus, self.evict_at, self.presumed_alive_until];
+        let timers = [self.swim_deadline, consensus, self.evict_at, self.grace_deadline];
         timers.into_iter().flatten().min()
     }
 
@@ -435,36 +438,36 @@ impl Member {
         self.consensus.must_join() || self.swim.needs_contact()
     }
 
-    fn on_caught_up(&mut self, now: Now, core: usize, core_count: usize) {
+    fn on_recovered(&mut self, now: Now, core: usize, core_count: usize) {
         assert!(core < core_count);
-        self.caught_up.insert(core);
-        if self.caught_up.len() == core_count {
+        self.recovered_cores.insert(core);
+        if self.recovered_cores.len() == core_count {
             self.send_to_consensus(now, consensus::Input::CaughtUp);
         }
     }
 
-    fn on_settled(&mut self, now: Now, core: usize, core_count: usize, settled: Settled) {
+    fn on_settled(&mut self, now: Now, core: usize, core_count: usize, settled: GcReport) {
         assert!(core < core_count);
         self.settled.retain(|_, report| report.round == settled.round);
         self.settled.insert(core, settled);
         if self.settled.len() == core_count {
             let is_alone = self.state.as_ref().is_some_and(|it| it.topology.members.len() == 1);
-            let floor = Settled::combined_floor(self.settled.values().copied(), is_alone);
-            self.send_to_consensus(now, consensus::Input::Settled(settled.round, floor));
+            let floor = GcReport::combined_floor(self.settled.values().copied(), is_alone);
+            self.send_to_consensus(now, consensus::Input::GcReport(settled.round, floor));
         } else if self.state.as_ref().is_some_and(|state| !state.is_collecting) {
             self.republish_state(now);
         }
     }
 
     fn handle_timeout(&mut self, now: Now) {
-        if self.swim_due.is_some_and(|at| at <= now.at) {
+        if self.swim_deadline.is_some_and(|at| at <= now.at) {
             self.send_to_swim(now, swim::Input::Timeout);
         }
         self.drain(now);
         if self.consensus.poll_timeout().is_some_and(|at| at <= now.at) {
             self.send_to_consensus(now, consensus::Input::Timeout);
         }
-        if self.presumed_alive_until.is_some_and(|at| at <= now.at) {
+        if self.grace_deadline.is_some_and(|at| at <= now.at) {
             self.republish_state(now);
         }
         if self.evict_at.is_some_and(|at| at <= now.at) {
@@ -474,7 +477,7 @@ impl Member {
 
     fn send_to_swim(&mut self, now: Now, input: swim::Input<'_>) {
         self.swim.handle(now.at, input);
-        self.swim_due = self.swim.poll_timeout();
+        self.swim_deadline = self.swim.poll_timeout();
     }
 
     fn send_to_consensus(&mut self, now: Now, input: consensus::Input) {
@@ -510,24 +513,24 @@ impl Member {
                 SwimOutput::Exchange { to, bytes } => MemberOutput::Exchange { to, bytes },
                 SwimOutput::Changed(member) => {
                     has_changed = true;
-                    has_moved |= self.record_node(&member);
-                    self.gone.remove(&member.id);
+                    has_moved |= self.record_address(&member);
+                    self.forgotten.remove(&member.id);
                     if member.state.is_live() {
-                        self.silent.remove(&member.id);
+                        self.unreachable.remove(&member.id);
                     } else {
-                        self.silent.entry(member.id).or_insert(now.at);
+                        self.unreachable.entry(member.id).or_insert(now.at);
                     }
                     MemberOutput::Changed(member)
                 }
                 SwimOutput::Forgotten(member) => {
                     has_changed = true;
                     self.remove_address(member);
-                    self.gone.insert(member);
+                    self.forgotten.insert(member);
                     MemberOutput::Forgotten(member)
                 }
                 SwimOutput::Conflict { address } => MemberOutput::Conflict(address),
                 SwimOutput::Epoch { from, epoch } => {
-                    self.send_to_consensus(now, consensus::Input::Heard(from, Epoch(epoch)));
+                    self.send_to_consensus(now, consensus::Input::NewerEpoch(from, Epoch(epoch)));
                     continue;
                 }
             };
@@ -554,14 +557,15 @@ impl Member {
         let output = match output {
             ConsensusOutput::Persist(bytes) => MemberOutput::Persist(bytes),
             ConsensusOutput::PeerRequest(to, request)
-                if to == self.consensus.own().member.address =>
+                if to == self.consensus.local().member.address =>
             {
                 return self.loopback.push_back(request);
             }
-            ConsensusOutput::PeerRequest(to, _) if is_nowhere(to) => return,
+            ConsensusOutput::PeerRequest(to, _) if is_placeholder_address(to) => return,
             ConsensusOutput::PeerRequest(to, request) => MemberOutput::PeerRequest(to, request),
             ConsensusOutput::Response(LOOPBACK, reply) => {
-                let reply = consensus::Input::Response(self.consensus.own().member.address, reply);
+                let reply =
+                    consensus::Input::Response(self.consensus.local().member.address, reply);
                 return self.send_to_consensus(now, reply);
             }
             ConsensusOutput::Response(reply_to, reply) => MemberOutput::Response(reply_to, reply),
@@ -588,22 +592,22 @@ impl Member {
     fn install(&mut self, now: Now, topology: Topology) {
         self.new_epoch = Some(topology.epoch);
         self.reported_refusal = None;
-        self.gone.retain(|id| topology.member(*id).is_some());
-        self.silent.retain(|id, _| topology.member(*id).is_some());
-        let own = self.consensus.own().member.id();
-        for member in topology.members.iter().filter(|member| member.id() != own) {
+        self.forgotten.retain(|id| topology.member(*id).is_some());
+        self.unreachable.retain(|id, _| topology.member(*id).is_some());
+        let local = self.consensus.local().member.id();
+        for member in topology.members.iter().filter(|member| member.id() != local) {
             // A member that was never heard from may have been down since before this node started.
             if self.swim.member(member.id()).is_none() {
-                self.silent.entry(member.id()).or_insert(now.at);
+                self.unreachable.entry(member.id()).or_insert(now.at);
             }
         }
         let placement = Arc::new(Placement::new(&topology));
-        let topology = self.place_members(topology);
+        let topology = self.set_committed(topology);
         self.outputs.extend(self.committed.clone().map(MemberOutput::Installed));
         self.publish_state(now, topology, placement);
-        self.new_members = Some(self.others());
+        self.new_members = Some(self.peer_addresses());
         if self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Empty) {
-            self.outputs.push_back(MemberOutput::Lost);
+            self.outputs.push_back(MemberOutput::DataLost);
         }
     }
 
@@ -628,35 +632,35 @@ impl Member {
                 continue;
             }
             // A member that SWIM does not know is presumed alive during the grace period.
-            let deadline = self.silent.get(&id).map(|since| *since + PRESUMED_ALIVE_TIME);
+            let deadline = self.unreachable.get(&id).map(|since| *since + GRACE_PERIOD);
             deadlines.extend(deadline.filter(|it| *it > now.at));
-            let is_gone = self.gone.contains(&id) || topology.gone.contains(&member.node);
+            let is_gone = self.forgotten.contains(&id) || topology.gone.contains(&member.node);
             if !is_gone && deadline.is_none_or(|it| it > now.at) {
                 alive.insert(node);
             }
         }
         let replica_state = self.replica_state(&topology);
         let state = ClusterState {
-            own: topology.member(self.consensus.own().member.id()).map(topology::Member::node),
+            local: topology.member(self.consensus.local().member.id()).map(topology::Member::node),
             alive,
             suspected,
             stopping,
             replica_state,
             has_restarted: self.consensus.has_restarted() || replica_state == ReplicaState::Empty,
-            is_collecting: !topology.collection.reported.is_empty()
-                || self.settled.values().any(|it| it.round == topology.collection.round),
+            is_collecting: !topology.gc.reported.is_empty()
+                || self.settled.values().any(|it| it.round == topology.gc.round),
             topology,
             placement,
         };
-        self.presumed_alive_until = deadlines.into_iter().min();
+        self.grace_deadline = deadlines.into_iter().min();
         self.state = Some(state.clone());
         self.outputs.push_back(MemberOutput::State(state));
     }
 
     fn replica_state(&self, topology: &Topology) -> ReplicaState {
-        let own = &self.consensus.own().member;
-        match topology.member(own.id()) {
-            Some(member) if member.store != own.store => ReplicaState::Empty,
+        let local = &self.consensus.local().member;
+        match topology.member(local.id()) {
+            Some(member) if member.store != local.store => ReplicaState::Empty,
             _ if self.consensus.is_frozen() => ReplicaState::Frozen,
             Some(member) if topology.recovering.contains(&member.node) => ReplicaState::Recovering,
             _ => ReplicaState::Serving,

@@ -1,6 +1,6 @@
 //! Filters other nodes' topology requests before they reach the consensus state machine.
 
-use super::{HELD_COUNT_MAX, LOOPBACK, Member, MemberOutput};
+use super::{DEFERRED_COUNT_MAX, LOOPBACK, Member, MemberOutput};
 use crate::identity::Sender;
 use crate::model::MemberId;
 use crate::swim;
@@ -17,8 +17,9 @@ impl Member {
         request: Request,
     ) {
         assert_ne!(reply_to, LOOPBACK, "local requests bypass the driver");
-        assert_ne!(reply_to, ReplyTo::OWN_SURVEY, "the survey is for another node");
-        let is_disk_stalled = self.held.as_ref().is_some_and(|held| held.len() >= HELD_COUNT_MAX);
+        assert_ne!(reply_to, ReplyTo::LOCAL_SURVEY, "the survey is for another node");
+        let is_disk_stalled =
+            self.deferred.as_ref().is_some_and(|held| held.len() >= DEFERRED_COUNT_MAX);
         let refusal = if !request.may_come_from(sender) {
             Response::Rejected(Refusal::Invalid)
         } else if is_disk_stalled || self.would_evict_live_member(&request) {
@@ -28,7 +29,7 @@ impl Member {
             Response::Rejected(Refusal::IsAlive)
         } else {
             if let Request::Join { member, .. } = &request {
-                self.record_description(now, member);
+                self.record_client_address(now, member);
             }
             return self.send_to_consensus(now, consensus::Input::Request(reply_to, request));
         };
@@ -50,6 +51,6 @@ impl Member {
     /// Returns true if the request would evict a member that this node can reach.
     fn would_evict_live_member(&self, request: &Request) -> bool {
         let Request::Accept { change: Change::Evict(id), .. } = request else { return false };
-        !self.silent.contains_key(&MemberId(*id))
+        !self.unreachable.contains_key(&MemberId(*id))
     }
 }

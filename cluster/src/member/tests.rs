@@ -6,17 +6,17 @@ use std::time::Duration;
 use super::*;
 use crate::identity::PublicKey;
 use crate::time::WallTime;
-use crate::topology::consensus::Forming;
+use crate::topology::consensus::BootstrapMode;
 use crate::topology::consensus::update::TopologyUpdate;
 
 const STEP: Duration = Duration::from_millis(50);
-const FORGET: Duration = Duration::from_secs(60);
+const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 fn address(number: u16) -> SocketAddr {
     ([127, 0, 0, 1], 7_000 + number).into()
 }
 
-fn key_of(number: u64) -> PublicKey {
+fn public_key(number: u64) -> PublicKey {
     let mut key = [0; 32];
     key[..8].copy_from_slice(&number.to_le_bytes());
     PublicKey(key)
@@ -74,28 +74,39 @@ impl Net {
         persisted: Option<Vec<u8>>,
         seeds: Vec<SocketAddr>,
     ) {
-        let key = key_of(key);
+        let key = public_key(key);
         let id = key.id();
         let run = u64::try_from(self.now.as_millis()).unwrap() + 1;
-        let swim = swim::Own { id, address, run, cluster: 1 };
+        let swim = swim::LocalNode { id, address, started_ms: run, cluster: 1 };
         let at = self.now().at;
-        let config = swim::Config { forget_after: FORGET, ..swim::Config::lan() };
+        let config = swim::Config { forget_after: FORGET_AFTER, ..swim::Config::lan() };
         let swim = Swim::new(config, swim, u64::from(number), at);
         let clients = Some(address.into());
         let template = topology::tests::member(number);
-        let member = topology::Member { id: id.0, key: key.0, address, store, clients, ..template };
-        let own = consensus::Own {
+        let member = topology::Member {
+            id: id.0,
+            key: key.0,
+            address,
+            store,
+            client_endpoint: clients,
+            ..template
+        };
+        let local = consensus::LocalConfig {
             member,
-            forming: if seeds.is_empty() { Forming::AfterListening } else { Forming::Never },
+            bootstrap: if seeds.is_empty() {
+                BootstrapMode::AfterListening
+            } else {
+                BootstrapMode::Never
+            },
             seeds,
             replaces: String::new(),
             replica_count: 3,
-            copies_min: 0,
+            acks_min: 0,
             token_secret: [7; 16],
             drift_max: Duration::from_millis(500),
         };
         let consensus =
-            Consensus::new(own, persisted.as_deref(), id.0, u64::from(number), at).unwrap();
+            Consensus::new(local, persisted.as_deref(), id.0, u64::from(number), at).unwrap();
         let config = Config { evict_after: self.evict_after };
         let member = Member::new(self.now(), swim, consensus, config);
         let node = Node { member, persisted, observed: Vec::new(), requesters: BTreeMap::new() };
@@ -115,8 +126,8 @@ impl Net {
 
     /// Returns the authenticated identity of the node at an address.
     fn sender(&self, at: SocketAddr) -> Sender {
-        let member = self.nodes.get(&at).map(|node| node.member.consensus.own().member.id());
-        member.map_or(Sender::Unproven, Sender::Proven)
+        let member = self.nodes.get(&at).map(|node| node.member.consensus.local().member.id());
+        member.map_or(Sender::Unverified, Sender::Verified)
     }
 
     fn handle(&mut self, to: SocketAddr, input: Input<'_>) {
@@ -147,7 +158,7 @@ impl Net {
                 }
                 MemberOutput::Survey(reply_to) => {
                     // A node that surveys itself is not a member.
-                    if reply_to != ReplyTo::OWN_SURVEY {
+                    if reply_to != ReplyTo::LOCAL_SURVEY {
                         node.observed.push(None);
                     }
                     surveys.push(reply_to);
@@ -155,8 +166,8 @@ impl Net {
                 }
                 _ => continue,
             };
-            let is_asked = matches!(packet, Packet::Request(_));
-            assert!(!is_asked || to != at, "local requests bypass the network");
+            let is_request = matches!(packet, Packet::Request(_));
+            assert!(!is_request || to != at, "local requests bypass the network");
             self.packets.push_back((at, to, packet));
         }
         for reply_to in surveys {
@@ -230,8 +241,8 @@ fn nodes_meet_and_agree_on_state() {
         assert_eq!(state.topology.members.len(), 3);
         assert_eq!(state.topology.epoch(), net.state(1).topology.epoch());
         assert_eq!(state.placement.epoch(), state.topology.epoch());
-        let own = state.topology.by_node(state.own.unwrap()).unwrap();
-        assert_eq!(own.address, address(number));
+        let local = state.topology.by_node(state.local.unwrap()).unwrap();
+        assert_eq!(local.address, address(number));
         assert_eq!(state.alive.len(), 3);
         assert_eq!(state.replica_state, ReplicaState::Serving);
     }
@@ -263,9 +274,9 @@ fn joining_node_uses_updated_seeds() {
 #[test]
 fn survey_freezes_writes_until_the_decision() {
     let mut net = Net::default().with_nodes(3);
-    net.handle(address(2), Input::ChangeRequest(Tag(1), Change::Clear(1, 2)));
+    net.handle(address(2), Input::ChangeRequest(Tag(1), Change::Flush(1, 2)));
     net.run(Duration::from_secs(2));
-    assert!(net.state(1).topology.cleared() > crate::Version::ZERO);
+    assert!(net.state(1).topology.flush_cutoff() > crate::Version::ZERO);
     let observed = &net.nodes[&address(1)].observed;
     assert!(observed.contains(&None), "a flush triggers a survey");
     for (at, _) in observed.iter().enumerate().filter(|(_, observed)| observed.is_none()) {
@@ -319,7 +330,7 @@ fn lost_store_is_reported_until_readmission() {
     for (core, replica_state) in
         [(1, ReplicaState::Recovering), (1, ReplicaState::Recovering), (0, ReplicaState::Serving)]
     {
-        net.handle(address(3), Input::CaughtUp { core, core_count: 2 });
+        net.handle(address(3), Input::Recovered { core, core_count: 2 });
         net.run(Duration::from_secs(2));
         assert_eq!(net.state(3).replica_state, replica_state, "core {core}");
     }
@@ -354,7 +365,7 @@ fn members_without_seed_meet_by_stored_topology() {
 fn forgotten_member_is_not_reported_alive() {
     let mut net = Net::default().with_nodes(3);
     let persisted = net.kill(3);
-    net.run(FORGET * 3);
+    net.run(FORGET_AFTER * 3);
     let is_remembered =
         net.nodes[&address(1)].member.swim().members().any(|it| it.address == address(3));
     assert!(!is_remembered, "SWIM has forgotten the member");
@@ -376,7 +387,7 @@ fn erased_first_node_forms_no_second_cluster() {
     let lost = &net.nodes[&address(1)].member;
     assert_eq!(lost.refusal(), Some(Refusal::AddressTaken));
     let state = lost.state().expect("the topology was fetched");
-    assert_eq!((state.topology.cluster, state.own), (cluster, None));
+    assert_eq!((state.topology.cluster, state.local), (cluster, None));
     for number in [2, 3] {
         assert_eq!(net.state(number).replica_state, ReplicaState::Serving);
         assert_eq!(net.state(number).topology.members.len(), 3);
@@ -392,11 +403,11 @@ fn dialled_node_forms_no_second_cluster() {
     net.run(Duration::from_secs(10));
     net.start_as(77, 1, 2, None);
     assert!(net.nodes[&address(1)].member.is_listening());
-    net.handle(address(1), Input::Heard(address(2), Epoch(3)));
+    net.handle(address(1), Input::PeerEpoch(address(2), Epoch(3)));
     assert!(!net.nodes[&address(1)].member.is_listening());
     net.run(Duration::from_secs(10));
     let observed = &net.nodes[&address(1)].member;
-    assert_eq!(observed.state().map(|state| state.own), Some(None));
+    assert_eq!(observed.state().map(|state| state.local), Some(None));
     assert_eq!(observed.refusal(), Some(Refusal::AddressTaken));
 }
 
@@ -406,7 +417,7 @@ fn outputs_wait_for_the_state_on_disk() {
     let mut net = Net::default().with_nodes(3);
     let epoch = net.state(1).topology.epoch;
     net.is_disk_slow = true;
-    net.handle(address(1), Input::ChangeRequest(Tag(1), Change::Replicas(2, 0)));
+    net.handle(address(1), Input::ChangeRequest(Tag(1), Change::SetReplicas(2, 0)));
     net.run(Duration::from_secs(1));
     // No vote is durable yet on any node.
     assert!((1..=3).all(|number| net.state(number).topology.epoch == epoch));
@@ -423,22 +434,22 @@ fn outputs_wait_for_the_state_on_disk() {
 #[test]
 fn busy_disk_gets_only_the_latest_state() {
     let mut net = Net::default().with_nodes(3);
-    let (now, keep) = (net.now(), |number| MemberOutput::Persist(vec![number]));
+    let (now, persist) = (net.now(), |number| MemberOutput::Persist(vec![number]));
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     let done = |number| MemberOutput::Done(Tag(number), Ok(Epoch(number)));
-    member.outputs.extend([keep(1), done(1), keep(2), done(2), keep(3), done(3)]);
+    member.outputs.extend([persist(1), done(1), persist(2), done(2), persist(3), done(3)]);
     member.defer_outputs();
     let mut seen = Vec::new();
     loop {
         let outputs: Vec<String> =
             std::iter::from_fn(|| member.poll_output()).map(|it| format!("{it:?}")).collect();
         seen.push(outputs);
-        if member.held.is_none() {
+        if member.deferred.is_none() {
             break;
         }
         member.handle(now, Input::Persisted);
     }
-    let expected = [vec![keep(1)], vec![done(1), keep(3)], vec![done(2), done(3)]];
+    let expected = [vec![persist(1)], vec![done(1), persist(3)], vec![done(2), done(3)]];
     let expected = expected.map(|outputs| outputs.iter().map(|it| format!("{it:?}")).collect());
     assert_eq!(seen, Vec::<Vec<String>>::from(expected));
 }
@@ -462,17 +473,17 @@ fn eviction_removes_unreachable_members_but_keeps_enough() {
     assert_eq!(members(&net).len(), 3, "the member count stays at the replication factor");
     // With data, the second eviction waits until the first member's data is re-replicated.
     let five = topology::tests::topology(5, 3);
-    let one = five.after(&Change::Evict(five.members[4].id)).unwrap().unwrap();
+    let one = five.apply(&Change::Evict(five.members[4].id)).unwrap().unwrap();
     assert_eq!(one.gone, [5]);
-    assert_eq!(one.after(&Change::Evict(five.members[3].id)), Err(Refusal::Busy));
+    assert_eq!(one.apply(&Change::Evict(five.members[3].id)), Err(Refusal::Busy));
 }
 
 #[test]
-fn eviction_spares_members_that_most_voters_hear() {
+fn eviction_spares_members_that_most_voters_reach() {
     let evict_after = Some(Duration::from_secs(60));
     let mut net = Net { evict_after, ..Net::default() }.with_nodes(4);
     let base = net.state(2).topology.clone();
-    let fourth = net.nodes[&address(4)].member.consensus.own().member.id;
+    let fourth = net.nodes[&address(4)].member.consensus.local().member.id;
     // The first node believes that the member is dead and proposes to evict it.
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
@@ -502,15 +513,15 @@ fn unheard_member_soon_stops_counting_as_alive() {
 /// member was killed before it had persisted the change, and restarted with the old member in its
 /// topology.
 #[test]
-fn topology_is_shown_only_when_durable() {
+fn topology_is_published_only_when_durable() {
     let mut net = Net::default().with_nodes(3);
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     let epoch = |member: &Member| member.state().map(|state| state.topology.epoch);
     let before = epoch(member);
-    let next = member.state().unwrap().topology.after(&Change::Replicas(2, 0)).unwrap().unwrap();
+    let next = member.state().unwrap().topology.apply(&Change::SetReplicas(2, 0)).unwrap().unwrap();
     let update = Request::Learn(TopologyUpdate::Snapshot(Box::new(next)));
-    member.handle(now, Input::Request(ReplyTo(77), Sender::Unproven, update));
+    member.handle(now, Input::Request(ReplyTo(77), Sender::Unverified, update));
     while member.poll_output().is_some() {}
     assert_eq!(epoch(member), before);
     member.handle(now, Input::Persisted);
@@ -523,17 +534,17 @@ fn topology_is_shown_only_when_durable() {
 #[test]
 fn impersonated_requests_are_refused() {
     let mut net = Net::default().with_nodes(3);
-    let (now, liar) = (net.now(), net.sender(address(3)));
+    let (now, impostor) = (net.now(), net.sender(address(3)));
     let topology = net.state(1).topology.clone();
     let victim = topology.members.iter().find(|it| it.address == address(2)).unwrap().clone();
-    let base = consensus::update::Stamp::of(&topology);
+    let base = consensus::update::Stamp::new(&topology);
     let ballot = consensus::Ballot { timestamp: u64::MAX / 4, proposer: victim.id };
     let moved = topology::Member { address: address(9), ..victim.clone() };
     let replaces = String::new();
     let requests = [
-        Request::Prepare { update: TopologyUpdate::Nothing, base, ballot, is_barrier: false },
+        Request::Prepare { update: TopologyUpdate::UpToDate, base, ballot, must_freeze: false },
         Request::Accept {
-            update: TopologyUpdate::Nothing,
+            update: TopologyUpdate::UpToDate,
             base,
             ballot,
             change: Change::Remove(victim.id),
@@ -542,7 +553,7 @@ fn impersonated_requests_are_refused() {
     ];
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     for (reply_to, request) in (100..).map(ReplyTo).zip(requests) {
-        member.handle(now, Input::Request(reply_to, liar, request));
+        member.handle(now, Input::Request(reply_to, impostor, request));
         let reply = member.poll_output();
         let is_refused = matches!(
             reply,
@@ -551,7 +562,7 @@ fn impersonated_requests_are_refused() {
         assert!(is_refused, "{reply:?}");
         assert!(member.poll_output().is_none());
     }
-    assert!(!Response::Accepted { voter: victim.id, ballot }.may_come_from(liar));
+    assert!(!Response::Accepted { voter: victim.id, ballot }.may_come_from(impostor));
     assert!(Response::Accepted { voter: victim.id, ballot }.may_come_from(net.sender(address(2))));
 }
 
@@ -560,13 +571,13 @@ fn impersonated_requests_are_refused() {
 #[test]
 fn members_find_each_other_wherever_they_restart() {
     let numbers = |numbers: &[u16]| numbers.iter().copied().map(address).collect::<Vec<_>>();
-    let sixth = |port: u16| SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), port);
+    let ipv6 = |port: u16| SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), port);
     for addresses in [
         numbers(&[2, 3, 1]),
         numbers(&[2, 1, 3]),
         numbers(&[11, 12, 13]),
         numbers(&[2, 12, 1]),
-        vec![sixth(1), sixth(2), sixth(3)],
+        vec![ipv6(1), ipv6(2), ipv6(3)],
         numbers(&[1, 12, 13, 14, 15]),
         numbers(&[5, 4, 1, 3, 2]),
     ] {
@@ -603,8 +614,8 @@ fn members_follow_each_other_without_a_majority() {
     for at in addresses {
         let state = net.nodes[&at].member.state().unwrap();
         assert_eq!(member_addresses(&state.topology), [1, 2, 3, 14, 15].map(address));
-        let is_shown = |it: &topology::Member| it.clients == Some(it.address.into());
-        assert!(state.topology.members.iter().all(is_shown), "client addresses are published");
+        let is_published = |it: &topology::Member| it.client_endpoint == Some(it.address.into());
+        assert!(state.topology.members.iter().all(is_published), "client addresses are published");
         assert_eq!(state.alive.len(), 2);
     }
 }
@@ -615,9 +626,9 @@ fn claimed_address_moves_no_member() {
     let mut net = Net::default().with_nodes(3);
     let persisted = net.kill(3);
     net.start(3, 1, persisted);
-    let liar = net.nodes[&address(3)].member.consensus.own().member.id();
+    let impostor = net.nodes[&address(3)].member.consensus.local().member.id();
     let claim = swim::Member {
-        id: liar,
+        id: impostor,
         address: address(2),
         state: swim::State::Alive,
         incarnation: 0,
@@ -625,7 +636,7 @@ fn claimed_address_moves_no_member() {
     };
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
-    assert!(member.record_node(&claim), "the address has changed");
+    assert!(member.record_address(&claim), "the address has changed");
     member.publish_addresses(now);
     net.drain(address(1));
     assert_eq!(member_addresses(&net.state(1).topology), [1, 2, 2].map(address));
@@ -659,7 +670,7 @@ fn joining_node_follows_moved_first_node() {
     let epoch = Epoch(net.state(1).topology.epoch);
     let persisted = net.kill(1);
     net.start(2, 1, None);
-    net.handle(address(2), Input::Heard(address(1), epoch));
+    net.handle(address(2), Input::PeerEpoch(address(1), epoch));
     let now = net.now();
     let joiner = &mut net.nodes.get_mut(&address(2)).unwrap().member;
     // From here on, its failure detector reports no later epoch.

@@ -13,7 +13,7 @@ use crate::probe;
 use crate::time::Instant;
 
 /// Number of entries read from the sync log per batch.
-pub(super) const BATCH_COUNT: usize = 128;
+pub(super) const BATCH_LEN_MAX: usize = 128;
 /// Delay before catch-up of a peer resumes after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -27,9 +27,9 @@ pub(super) struct SliceEnd {
 
 /// The writes that a peer has missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Missed {
+pub struct PeerLag {
     /// Sequence number of the first sync log entry that the peer may have missed.
-    pub from: u64,
+    pub first_missed: u64,
     /// Number of entries that were overwritten before they could be sent.
     pub lost_count: u64,
 }
@@ -38,7 +38,7 @@ pub struct Missed {
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerCatchUp {
     /// Sequence number at which the next batch starts; `None` if the peer is up to date.
-    from: Option<u64>,
+    first_missed: Option<u64>,
     batch: Option<Batch>,
     resume_at: Instant,
     lost_count: u64,
@@ -65,12 +65,12 @@ pub(super) struct CatchUp {
 
 impl CatchUp {
     /// Records that a peer may have missed an entry.
-    pub(super) fn missed(&mut self, peer: NodeId, sequence: u64) {
+    pub(super) fn record_miss(&mut self, peer: NodeId, sequence: u64) {
         let progress = self.peers.entry(peer).or_default();
         probe!(progress.batch.is_some(), "mark during an excerpt");
         let first = match &mut progress.batch {
             Some(batch) => &mut batch.missed_since,
-            None => &mut progress.from,
+            None => &mut progress.first_missed,
         };
         *first = Some(first.map_or(sequence, |first| first.min(sequence)));
     }
@@ -81,13 +81,13 @@ impl CatchUp {
     }
 
     /// Returns the next peer that is due for catch-up, and the entry to start from.
-    pub(super) fn due(
+    pub(super) fn next_due(
         &self,
         now: Instant,
         is_reachable: impl Fn(NodeId) -> bool,
     ) -> Option<(NodeId, u64)> {
         self.peers.iter().find_map(|(peer, progress)| {
-            let from = progress.from?;
+            let from = progress.first_missed?;
             let is_due =
                 progress.batch.is_none() && progress.resume_at <= now && is_reachable(*peer);
             is_due.then_some((*peer, from))
@@ -99,7 +99,9 @@ impl CatchUp {
     pub(super) fn resume_at(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<Instant> {
         self.peers
             .iter()
-            .filter(|(peer, it)| it.from.is_some() && it.batch.is_none() && is_reachable(**peer))
+            .filter(|(peer, it)| {
+                it.first_missed.is_some() && it.batch.is_none() && is_reachable(**peer)
+            })
             .map(|(_, progress)| progress.resume_at)
             .min()
     }
@@ -118,15 +120,18 @@ impl CatchUp {
         SliceEnd { next, lost_count, is_last }: SliceEnd,
         outstanding: usize,
     ) {
-        assert!(outstanding <= BATCH_COUNT);
+        assert!(outstanding <= BATCH_LEN_MAX);
         let progress = self.peers.get_mut(&peer).expect("the peer is catching up");
-        assert!(progress.from.is_some_and(|from| from <= next), "catch-up only moves forward");
+        assert!(
+            progress.first_missed.is_some_and(|from| from <= next),
+            "catch-up only moves forward"
+        );
         progress.lost_count += lost_count;
         let missed_since = progress.batch.take().and_then(|previous| previous.missed_since);
         progress.batch =
             Some(Batch { next, outstanding, has_failed: false, is_last, missed_since });
         if outstanding == 0 {
-            self.finish(now, peer);
+            self.finish_batch(now, peer);
         }
     }
 
@@ -140,26 +145,26 @@ impl CatchUp {
         batch.outstanding -= 1;
         batch.has_failed |= !is_confirmed;
         if batch.outstanding == 0 {
-            self.finish(now, peer);
+            self.finish_batch(now, peer);
         }
     }
 
-    fn finish(&mut self, now: Instant, peer: NodeId) {
+    fn finish_batch(&mut self, now: Instant, peer: NodeId) {
         let progress = self.peers.get_mut(&peer).expect("the peer is catching up");
         let batch = progress.batch.take().expect("the peer has a batch");
         assert_eq!(batch.outstanding, 0, "every entry of the batch has a result");
         if batch.has_failed {
             progress.resume_at = now + RETRY_DELAY;
         } else {
-            progress.from = (!batch.is_last).then_some(batch.next);
+            progress.first_missed = (!batch.is_last).then_some(batch.next);
         }
-        progress.from = progress.from.into_iter().chain(batch.missed_since).min();
+        progress.first_missed = progress.first_missed.into_iter().chain(batch.missed_since).min();
     }
 
-    pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
+    pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, PeerLag)> {
         self.peers.iter().filter_map(|(peer, progress)| {
-            let from = progress.from?;
-            Some((*peer, Missed { from, lost_count: progress.lost_count }))
+            let from = progress.first_missed?;
+            Some((*peer, PeerLag { first_missed: from, lost_count: progress.lost_count }))
         })
     }
 
@@ -179,26 +184,29 @@ mod tests {
     #[test]
     fn write_missed_during_log_read_is_remembered() {
         let (mut catch_up, now) = (CatchUp::default(), Instant::ZERO);
-        catch_up.missed(PEER, 5);
-        assert_eq!(catch_up.due(now, |_| true), Some((PEER, 5)));
+        catch_up.record_miss(PEER, 5);
+        assert_eq!(catch_up.next_due(now, |_| true), Some((PEER, 5)));
         catch_up.start_read(now, PEER, 5);
-        catch_up.missed(PEER, 9);
+        catch_up.record_miss(PEER, 9);
         catch_up.start_batch(now, PEER, SliceEnd { next: 8, lost_count: 0, is_last: true }, 3);
         for _ in 0..3 {
             catch_up.on_reply(now, PEER, true);
         }
-        assert_eq!(catch_up.due(now, |_| true), Some((PEER, 9)));
-        assert_eq!(catch_up.lags().next(), Some((PEER, Missed { from: 9, lost_count: 0 })));
+        assert_eq!(catch_up.next_due(now, |_| true), Some((PEER, 9)));
+        assert_eq!(
+            catch_up.lags().next(),
+            Some((PEER, PeerLag { first_missed: 9, lost_count: 0 }))
+        );
     }
 
-    fn missed_from(catch_up: &CatchUp, peer: NodeId) -> Option<u64> {
-        catch_up.lags().find(|it| it.0 == peer).map(|(_, missed)| missed.from)
+    fn first_missed(catch_up: &CatchUp, peer: NodeId) -> Option<u64> {
+        catch_up.lags().find(|it| it.0 == peer).map(|(_, missed)| missed.first_missed)
     }
 
     /// Reads a batch for the peer, up to entry 8, and sends `sent` entries of it.
-    fn send(catch_up: &mut CatchUp, is_last: bool, sent: usize) {
+    fn send_batch(catch_up: &mut CatchUp, is_last: bool, sent: usize) {
         let now = Instant::ZERO;
-        let (_, from) = catch_up.due(now, |_| true).expect("the peer is lagging");
+        let (_, from) = catch_up.next_due(now, |_| true).expect("the peer is lagging");
         catch_up.start_read(now, PEER, from);
         catch_up.start_batch(now, PEER, SliceEnd { next: 8, lost_count: 0, is_last }, sent);
     }
@@ -207,32 +215,32 @@ mod tests {
     fn catch_up_starts_at_earliest_missed_entry() {
         let mut catch_up = CatchUp::default();
         for sequence in [7, 5, 9] {
-            catch_up.missed(PEER, sequence);
+            catch_up.record_miss(PEER, sequence);
         }
-        assert_eq!(missed_from(&catch_up, PEER), Some(5));
-        send(&mut catch_up, true, 1);
-        assert_eq!(catch_up.due(Instant::ZERO, |_| true), None, "one batch at a time");
+        assert_eq!(first_missed(&catch_up, PEER), Some(5));
+        send_batch(&mut catch_up, true, 1);
+        assert_eq!(catch_up.next_due(Instant::ZERO, |_| true), None, "one batch at a time");
         assert_eq!(catch_up.resume_at(|_| true), None);
         for sequence in [14, 12, 13] {
-            catch_up.missed(PEER, sequence);
+            catch_up.record_miss(PEER, sequence);
         }
         catch_up.on_reply(Instant::ZERO, PEER, true);
-        assert_eq!(missed_from(&catch_up, PEER), Some(12));
+        assert_eq!(first_missed(&catch_up, PEER), Some(12));
     }
 
     #[test]
     fn catch_up_sends_batches_until_log_end() {
         let mut catch_up = CatchUp::default();
-        catch_up.missed(PEER, 5);
-        send(&mut catch_up, false, 2);
+        catch_up.record_miss(PEER, 5);
+        send_batch(&mut catch_up, false, 2);
         catch_up.on_reply(Instant::ZERO, PEER, true);
-        assert_eq!(missed_from(&catch_up, PEER), Some(5), "one entry is unconfirmed");
+        assert_eq!(first_missed(&catch_up, PEER), Some(5), "one entry is unconfirmed");
         catch_up.on_reply(Instant::ZERO, PEER, true);
-        assert_eq!(missed_from(&catch_up, PEER), Some(8));
+        assert_eq!(first_missed(&catch_up, PEER), Some(8));
         // No entry of the next batch is for this peer.
-        send(&mut catch_up, true, 0);
-        assert_eq!(missed_from(&catch_up, PEER), None);
-        assert_eq!(catch_up.due(Instant::ZERO, |_| true), None);
+        send_batch(&mut catch_up, true, 0);
+        assert_eq!(first_missed(&catch_up, PEER), None);
+        assert_eq!(catch_up.next_due(Instant::ZERO, |_| true), None);
         assert_eq!(catch_up.resume_at(|_| true), None);
         catch_up.on_reply(Instant::ZERO, PEER, true);
         catch_up.on_reply(Instant::ZERO, OTHER, true);
@@ -243,16 +251,16 @@ mod tests {
     fn unconfirmed_batch_is_sent_again() {
         for confirmed in [[true, false], [false, true], [false, false]] {
             let mut catch_up = CatchUp::default();
-            catch_up.missed(PEER, 5);
-            send(&mut catch_up, true, 2);
+            catch_up.record_miss(PEER, 5);
+            send_batch(&mut catch_up, true, 2);
             for is_confirmed in confirmed {
                 catch_up.on_reply(Instant::ZERO, PEER, is_confirmed);
             }
-            assert_eq!(missed_from(&catch_up, PEER), Some(5));
+            assert_eq!(first_missed(&catch_up, PEER), Some(5));
             let resume_at = Instant::ZERO + RETRY_DELAY;
             assert_eq!(catch_up.resume_at(|_| true), Some(resume_at));
-            assert_eq!(catch_up.due(Instant::ZERO, |_| true), None);
-            assert_eq!(catch_up.due(resume_at, |_| true), Some((PEER, 5)));
+            assert_eq!(catch_up.next_due(Instant::ZERO, |_| true), None);
+            assert_eq!(catch_up.next_due(resume_at, |_| true), Some((PEER, 5)));
         }
     }
 
@@ -260,10 +268,10 @@ mod tests {
     #[test]
     fn absent_peer_delays_no_other_catch_up() {
         let mut catch_up = CatchUp::default();
-        catch_up.missed(PEER, 5);
-        catch_up.missed(OTHER, 6);
-        assert_eq!(catch_up.due(Instant::ZERO, |peer| peer == OTHER), Some((OTHER, 6)));
-        assert_eq!(catch_up.due(Instant::ZERO, |_| false), None);
+        catch_up.record_miss(PEER, 5);
+        catch_up.record_miss(OTHER, 6);
+        assert_eq!(catch_up.next_due(Instant::ZERO, |peer| peer == OTHER), Some((OTHER, 6)));
+        assert_eq!(catch_up.next_due(Instant::ZERO, |_| false), None);
         assert_eq!(catch_up.resume_at(|_| false), None, "an unreachable peer needs no timer");
         assert_eq!(catch_up.resume_at(|peer| peer == OTHER), Some(Instant::ZERO));
     }
@@ -272,13 +280,13 @@ mod tests {
     fn overwritten_entries_count_for_all_peers() {
         let mut catch_up = CatchUp::default();
         for (peer, lost_count) in [(PEER, 3), (OTHER, 4), (PEER, 10)] {
-            catch_up.missed(peer, 5);
+            catch_up.record_miss(peer, 5);
             let end = SliceEnd { next: 9, lost_count, is_last: false };
             catch_up.start_batch(Instant::ZERO, peer, end, 0);
         }
         assert_eq!(catch_up.lost_count(), 17);
         let lags: Vec<_> = catch_up.lags().collect();
-        let missed = |lost_count| Missed { from: 9, lost_count };
+        let missed = |lost_count| PeerLag { first_missed: 9, lost_count };
         assert_eq!(lags, [(PEER, missed(13)), (OTHER, missed(4))]);
     }
 }

@@ -43,7 +43,7 @@ fn decode(record: &Archive) -> Mutation<'_> {
 }
 
 /// Returns the expiry of a serialized record, whether past or future.
-pub(super) fn expiry_of(record: Option<&Archive>) -> Option<WallTime> {
+pub(super) fn expires_at(record: Option<&Archive>) -> Option<WallTime> {
     decode(record?).expires_at
 }
 
@@ -64,11 +64,11 @@ pub(super) fn apply_expiry(record: Option<Archive>, wall: WallTime) -> Option<Ar
 
 /// Returns the record that a read-modify-write proposes, or a tombstone if the new value has
 /// already expired.
-pub(super) fn proposal(change: &mut Draft, ballot: Version, wall: WallTime) -> Archive {
-    if is_expired(&change.mutation(), wall) {
-        return tombstone(change.mutation().key, ballot);
+pub(super) fn proposal(draft: &mut Draft, ballot: Version, wall: WallTime) -> Archive {
+    if is_expired(&draft.mutation(), wall) {
+        return tombstone(draft.mutation().key, ballot);
     }
-    change.stamp(ballot)
+    draft.stamp(ballot)
 }
 
 pub(super) fn tombstone(key: &[u8], version: Version) -> Archive {

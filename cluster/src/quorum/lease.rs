@@ -61,7 +61,7 @@ use crate::wire::message::{Lease, PeerRequestKind, Reason, ReplyKind};
 const HELD_BYTES_MAX: usize = 16 << 20;
 
 /// Memory per held lease in bytes, excluding its key but including unused map and queue capacity.
-const HELD_BYTES: usize = 192;
+const LEASE_OVERHEAD_BYTES: usize = 192;
 
 /// The holder of the leases that an earlier process may have granted.
 const UNKNOWN_HOLDER: NodeId = NodeId(0);
@@ -69,7 +69,7 @@ const UNKNOWN_HOLDER: NodeId = NodeId(0);
 /// Returns true if `node` may obtain a lease for `token`.
 pub(super) fn may_hold(view: &View, node: NodeId, token: Token) -> bool {
     view.topology.version >= VERSION_LEASES
-        && !view.placement.is_moving()
+        && !view.placement.is_migrating()
         && view.placement.replicas(token).first() == Some(&node)
 }
 
@@ -79,37 +79,37 @@ pub(super) fn may_hold(view: &View, node: NodeId, token: Token) -> bool {
 /// it serves such reads of that key locally as long as its record is unchanged, and every operation
 /// on the slot waits for its reply.
 #[derive(Debug)]
-pub struct Grants {
+pub struct LeaseGrants {
     /// The duration of a lease, or `None` if leases are disabled.
     term: Option<Duration>,
     /// The holder and expiry of each slot's latest lease.
     by_slot: FxHashMap<Slot, (NodeId, Instant)>,
     /// The expiry of leases that an earlier process may have granted. `None` until this node is a
     /// member.
-    unknown_until: Option<Instant>,
+    unknown_expiry: Option<Instant>,
     /// The time by which all leases have expired.
     last_expiry: Instant,
 }
 
-impl Grants {
+impl LeaseGrants {
     /// Creates an empty table that grants leases of duration `term`, or none if it is `None`.
     #[must_use]
     pub fn new(term: Option<Duration>) -> Self {
         Self {
             term,
             by_slot: FxHashMap::default(),
-            unknown_until: None,
+            unknown_expiry: None,
             last_expiry: Instant::ZERO,
         }
     }
 
     /// Handles a new cluster view. Must be called before any request is served under that view.
     pub fn on_view(&mut self, now: Instant, view: &View) {
-        let Some(term) = self.term.filter(|_| view.own.is_some()) else { return };
+        let Some(term) = self.term.filter(|_| view.local.is_some()) else { return };
         // Assume a restart, because a member that has lost its directory cannot detect one.
         let may_have_granted = view.topology.version >= VERSION_LEASES;
-        let until = if may_have_granted { now + term } else { Instant::ZERO };
-        self.last_expiry = self.last_expiry.max(*self.unknown_until.get_or_insert(until));
+        let expiry = if may_have_granted { now + term } else { Instant::ZERO };
+        self.last_expiry = self.last_expiry.max(*self.unknown_expiry.get_or_insert(expiry));
     }
 
     /// Checks a peer's request before the replica handles it, and grants a lease if it requests
@@ -142,7 +142,7 @@ impl Grants {
                 self.by_slot.insert(token.slot(), (from, self.last_expiry));
                 Ok(())
             }
-            PeerRequestKind::Compare if now < self.last_expiry && view.placement.is_moving() => {
+            PeerRequestKind::Compare if now < self.last_expiry && view.placement.is_migrating() => {
                 probe!(true, "a move waits for leases");
                 Err(Reason::Frozen)
             }
@@ -154,7 +154,7 @@ impl Grants {
     #[must_use]
     #[inline]
     pub fn lease_for(&self, now: Instant, token: Token, kind: ReplyKind) -> Option<Lease> {
-        let (holder, until) = self.active_lease(now, token)?;
+        let (holder, expiry) = self.active_lease(now, token)?;
         let counts_in_quorum = matches!(
             kind,
             ReplyKind::Written { .. }
@@ -163,9 +163,9 @@ impl Grants {
                 | ReplyKind::PromisedBrief { .. }
                 | ReplyKind::Accepted
         );
-        let left_ms = until.saturating_since(now).as_nanos().div_ceil(1_000_000);
+        let left_ms = expiry.saturating_since(now).as_nanos().div_ceil(1_000_000);
         counts_in_quorum
-            .then(|| Lease { holder, left_ms: u32::try_from(left_ms).unwrap_or(u32::MAX) })
+            .then(|| Lease { holder, remaining_ms: u32::try_from(left_ms).unwrap_or(u32::MAX) })
     }
 
     /// Returns the holder and the expiry of the active lease on the token's slot.
@@ -174,8 +174,8 @@ impl Grants {
         if now >= self.last_expiry {
             return None;
         }
-        let unknown = self.unknown_until.map(|until| (UNKNOWN_HOLDER, until));
-        self.by_slot.get(&token.slot()).copied().or(unknown).filter(|(_, until)| now < *until)
+        let unknown = self.unknown_expiry.map(|expiry| (UNKNOWN_HOLDER, expiry));
+        self.by_slot.get(&token.slot()).copied().or(unknown).filter(|(_, expiry)| now < *expiry)
     }
 }
 
@@ -184,10 +184,10 @@ impl Grants {
 struct HeldLease {
     key: Rc<[u8]>,
     version: Version,
-    /// See [`View::since`].
-    since: u64,
-    until: Instant,
-    wall_until: WallTime,
+    /// See [`View::slot_epoch`].
+    epoch: u64,
+    expiry: Instant,
+    wall_expiry: WallTime,
 }
 
 /// The leases that one core holds, by key.
@@ -203,29 +203,29 @@ pub(super) struct HeldLeases {
 impl HeldLeases {
     /// Returns the version that the local replica must have to serve a read by itself, or `None` if
     /// no valid lease is held.
-    pub(super) fn version(
+    pub(super) fn leased_version(
         &self,
         now: Now,
         token: Token,
         key: &[u8],
-        since: u64,
+        epoch: u64,
     ) -> Option<Version> {
         let held = self.by_token.get(&token)?;
-        let is_valid = now.at < held.until && now.wall < held.wall_until;
-        (is_valid && held.since == since && *held.key == *key).then_some(held.version)
+        let is_valid = now.at < held.expiry && now.wall < held.wall_expiry;
+        (is_valid && held.epoch == epoch && *held.key == *key).then_some(held.version)
     }
 
     /// Removes a few expired leases. Returns true if there is capacity for another one.
     pub(super) fn reclaim_expired(&mut self, now: Instant) -> bool {
         // Remove more than one per call, so that the table shrinks when fewer keys are read.
         for _ in 0..4 {
-            let Some((until, token, bytes)) = self.expiries.front().copied() else { break };
-            if now < until {
+            let Some((expiry, token, bytes)) = self.expiries.front().copied() else { break };
+            if now < expiry {
                 break;
             }
             self.expiries.pop_front();
             self.bytes -= bytes;
-            if self.by_token.get(&token).is_some_and(|held| held.until <= now) {
+            if self.by_token.get(&token).is_some_and(|held| held.expiry <= now) {
                 self.by_token.remove(&token);
             }
         }
@@ -233,21 +233,21 @@ impl HeldLeases {
     }
 
     /// Stores the lease obtained by a read. Its term counts from the time the read was sent.
-    pub(super) fn insert_lease(
+    pub(super) fn insert(
         &mut self,
         (token, key): (Token, Rc<[u8]>),
-        since: u64,
+        epoch: u64,
         version: Version,
-        sent: Now,
+        sent_at: Now,
         term: Duration,
     ) {
         // The last fifth is a margin for replicas whose clocks run faster than this one.
         let usable = term * 4 / 5;
-        let (until, wall_until) = (sent.at + usable, sent.wall + usable);
-        let bytes = HELD_BYTES + key.len();
+        let (expiry, wall_expiry) = (sent_at.at + usable, sent_at.wall + usable);
+        let bytes = LEASE_OVERHEAD_BYTES + key.len();
         self.bytes += bytes;
-        self.expiries.push_back((until, token, bytes));
-        self.by_token.insert(token, HeldLease { key, version, since, until, wall_until });
+        self.expiries.push_back((expiry, token, bytes));
+        self.by_token.insert(token, HeldLease { key, version, epoch, expiry, wall_expiry });
         assert!(self.by_token.len() <= self.expiries.len(), "each lease has an expiry");
     }
 }
@@ -259,21 +259,15 @@ mod tests {
     #[test]
     fn held_leases_are_bounded_and_release_memory() {
         const TERM: Duration = Duration::from_millis(500);
-        let (mut holdings, key) = (HeldLeases::default(), Rc::<[u8]>::from([7; 1_000]));
-        let sent = Now::new(Instant::ZERO, WallTime::EPOCH);
+        let (mut held, key) = (HeldLeases::default(), Rc::<[u8]>::from([7; 1_000]));
+        let sent_at = Now::new(Instant::ZERO, WallTime::EPOCH);
         let mut count = 0;
-        while holdings.reclaim_expired(sent.at) {
+        while held.reclaim_expired(sent_at.at) {
             assert!(count * key.len() < HELD_BYTES_MAX, "{count} leases are held");
-            holdings.insert_lease(
-                (Token(count as u64), Rc::clone(&key)),
-                1,
-                Version::ZERO,
-                sent,
-                TERM,
-            );
+            held.insert((Token(count as u64), Rc::clone(&key)), 1, Version::ZERO, sent_at, TERM);
             count += 1;
         }
-        assert!((0..count).all(|_| holdings.reclaim_expired(sent.at + TERM)));
-        assert_eq!((holdings.bytes, holdings.by_token.len()), (0, 0));
+        assert!((0..count).all(|_| held.reclaim_expired(sent_at.at + TERM)));
+        assert_eq!((held.bytes, held.by_token.len()), (0, 0));
     }
 }

@@ -49,13 +49,15 @@ mod write;
 
 pub use crate::mutation::Archive;
 
-pub use self::catch_up::Missed;
-pub use self::coordinator::{Config, Coordinator, CoordinatorOutput, LogSlice, Stats, op_of};
-pub use self::lease::Grants;
-pub use self::op::{ClientId, Computed, Level, OpId, OperationKind, Outcome, Why};
+pub use self::catch_up::PeerLag;
+pub use self::coordinator::{
+    Config, Coordinator, CoordinatorOutput, LogSlice, Stats, split_request_id,
+};
+pub use self::lease::LeaseGrants;
+pub use self::op::{ClientId, Computed, Level, OpError, OpId, OpKind, Outcome};
 pub use self::replica::{
-    Applied, Busy, Context, Hold, PROMISE_BOUND_MARGIN, PROMISE_COUNT_MAX, Records, Replica,
-    ReplicaState, Response, Unready, comparable,
+    Applied, Busy, Context, Hold, PROMISE_BOUND_MARGIN, PROMISE_COUNT_MAX, RecordError,
+    RecordStore, Replica, ReplicaState, Response, admit_anti_entropy,
 };
 pub use self::thresholds::Quorums;
 pub use self::view::View;

@@ -40,13 +40,13 @@ pub enum Level {
 
 /// The kind of an operation.
 #[derive(Clone, Debug)]
-pub enum OperationKind {
+pub enum OpKind {
     /// Read the record of the key.
     Read,
     /// Write this value unconditionally.
     Write(Draft),
     /// Read-modify-write: atomically replace the record with one that the driver computes from it.
-    Change,
+    Rmw,
 }
 
 /// The driver's result for [`CoordinatorOutput::Compute`](super::CoordinatorOutput::Compute).
@@ -72,15 +72,15 @@ pub enum Outcome {
         version: Version,
     },
     /// The operation did not take effect and never will.
-    NotApplied(Why),
+    NotApplied(OpError),
     /// The operation may have taken effect, or may still do so.
-    Unknown(Why),
+    Unknown(OpError),
 }
 
 /// The reason why an operation failed or has an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Why {
+pub enum OpError {
     /// Too few replicas are reachable.
     #[error("{reachable} replicas can be reached and {needed} are needed")]
     TooFew {
@@ -98,7 +98,7 @@ pub enum Why {
         needed: usize,
     },
     /// A replica rejected the request.
-    #[error("{}", describe(*.0))]
+    #[error("{}", refusal_message(*.0))]
     Refused(Reason),
     /// A concurrent write intervened, and the order of the two cannot be determined.
     #[error("a concurrent write to the key intervened")]
@@ -127,9 +127,9 @@ pub enum Why {
     Overloaded,
 }
 
-const fn describe(reason: Reason) -> &'static str {
+const fn refusal_message(reason: Reason) -> &'static str {
     match reason {
-        Reason::Epoch | Reason::Frozen | Reason::NotMine => "the topology is being changed",
+        Reason::Epoch | Reason::Frozen | Reason::NotReplica => "the topology is being changed",
         Reason::Empty => "the replicas have lost their data",
         Reason::Recovering => "the replicas are recovering and may be missing acknowledged writes",
         Reason::Drift => "this node's clock is too far ahead",
@@ -150,9 +150,9 @@ pub(super) enum Status {
     /// The request was sent, and its reply is outstanding.
     Sent,
     /// The replica counts towards the quorum.
-    Yes,
+    Acked,
     /// The replica has rejected the request, and a retry would not help.
-    No(Reason),
+    Refused(Reason),
     /// The replica has promised or accepted a higher version.
     Preempted,
     /// The replica discarded a plain write in favor of a newer record, which may have been
@@ -164,8 +164,8 @@ pub(super) enum Status {
 
 impl Status {
     /// Returns true if the replica has acknowledged the request or still may.
-    pub(super) const fn may_acknowledge(self) -> bool {
-        matches!(self, Self::Yes | Self::Sent | Self::RetryPending(_))
+    pub(super) const fn may_ack(self) -> bool {
+        matches!(self, Self::Acked | Self::Sent | Self::RetryPending(_))
     }
 
     /// Returns true if the replica would accept a higher version.
@@ -179,11 +179,11 @@ impl Status {
 pub(super) struct Targets {
     pub(super) nodes: SmallVec<[(NodeId, Status); 5]>,
     /// The current set is a prefix of `nodes` with this length.
-    present_count: usize,
+    current_count: usize,
     /// Bit `n` is set if `nodes[n]` is in the next set.
-    next: u32,
-    /// See [`ReplicaSet::since`].
-    since: u64,
+    next_mask: u32,
+    /// See [`ReplicaSet::epoch`].
+    epoch: u64,
 }
 
 impl Targets {
@@ -191,25 +191,25 @@ impl Targets {
         assert!(!set.nodes().is_empty(), "a slot has a replica");
         Self {
             nodes: set.nodes().iter().map(|node| (*node, Status::Unsent)).collect(),
-            present_count: set.present().len(),
-            next: set.next_bits(),
-            since: set.since(),
+            current_count: set.current().len(),
+            next_mask: set.next_mask(),
+            epoch: set.epoch(),
         }
     }
 
     /// Targets only `node`, which must be in the current set.
-    pub(super) fn only(node: NodeId, set: &ReplicaSet) -> Self {
-        assert!(set.present().contains(&node), "a sole target is a current replica");
-        Self::new(&ReplicaSet::stable([node].into_iter().collect(), set.since()))
+    pub(super) fn single(node: NodeId, set: &ReplicaSet) -> Self {
+        assert!(set.current().contains(&node), "a sole target is a current replica");
+        Self::new(&ReplicaSet::stable([node].into_iter().collect(), set.epoch()))
     }
 
     /// Returns the epoch that requests to these replicas refer to.
-    pub(super) const fn since(&self) -> u64 {
-        self.since
+    pub(super) const fn epoch(&self) -> u64 {
+        self.epoch
     }
 
     /// Returns false, and changes nothing, if `node` is not a target.
-    pub(super) fn set(&mut self, node: NodeId, status: Status) -> bool {
+    pub(super) fn set_status(&mut self, node: NodeId, status: Status) -> bool {
         let Some(entry) = self.nodes.iter_mut().find(|it| it.0 == node) else { return false };
         entry.1 = status;
         true
@@ -242,40 +242,40 @@ impl Targets {
         quorum: Quorum,
         predicate: impl Fn(Status) -> bool,
     ) -> Option<(usize, usize)> {
-        let (mut present, mut next) = (0, 0);
-        for (at, (_, status)) in self.nodes.iter().enumerate() {
+        let (mut current, mut next) = (0, 0);
+        for (index, (_, status)) in self.nodes.iter().enumerate() {
             if predicate(*status) {
-                present += usize::from(at < self.present_count);
-                next += (self.next >> at & 1) as usize;
+                current += usize::from(index < self.current_count);
+                next += (self.next_mask >> index & 1) as usize;
             }
         }
-        if present < quorum.present {
-            return Some((present, quorum.present));
+        if current < quorum.current {
+            return Some((current, quorum.current));
         }
         (next < quorum.next).then_some((next, quorum.next))
     }
 
-    pub(super) fn timed_out(&self, quorum: Quorum) -> Why {
-        match (self.refusal(), self.shortfall(quorum, |it| it == Status::Yes)) {
-            (Some(reason), _) => Why::Refused(reason),
-            (None, Some((answered, needed))) => Why::TimedOut { answered, needed },
+    pub(super) fn timeout_error(&self, quorum: Quorum) -> OpError {
+        match (self.last_refusal(), self.shortfall(quorum, |it| it == Status::Acked)) {
+            (Some(reason), _) => OpError::Refused(reason),
+            (None, Some((answered, needed))) => OpError::TimedOut { answered, needed },
             // Enough replicas replied, so the deadline passed between two attempts.
-            (None, None) => Why::Contended,
+            (None, None) => OpError::Contended,
         }
     }
 
     pub(super) fn ack_count(&self) -> usize {
-        self.count(|it| it == Status::Yes)
+        self.count(|it| it == Status::Acked)
     }
 
     /// Returns true if a replica may have applied the operation or still may.
     pub(super) fn may_be_applied(&self) -> bool {
-        self.count(|it| matches!(it, Status::Yes | Status::Sent | Status::Lost)) > 0
+        self.count(|it| matches!(it, Status::Acked | Status::Sent | Status::Lost)) > 0
     }
 
-    pub(super) fn refusal(&self) -> Option<Reason> {
+    pub(super) fn last_refusal(&self) -> Option<Reason> {
         self.nodes.iter().rev().find_map(|&(_, status)| match status {
-            Status::No(reason) | Status::RetryPending(reason) => Some(reason),
+            Status::Refused(reason) | Status::RetryPending(reason) => Some(reason),
             _ => None,
         })
     }
@@ -285,14 +285,14 @@ impl Targets {
     }
 
     /// Returns true if no reply or retry is outstanding.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.count(|it| matches!(it, Status::Sent | Status::RetryPending(_))) == 0
     }
 }
 
 /// Fields common to all operations.
 #[derive(Clone, Debug)]
-pub(super) struct Common {
+pub(super) struct OpMeta {
     pub(super) token: Token,
     pub(super) key: Rc<[u8]>,
     pub(super) client: ClientId,
@@ -308,7 +308,7 @@ pub(super) struct ReplicaRecord {
     pub(super) from: NodeId,
     pub(super) rank: Rank,
     /// False if a repair may have merged the record below a promise.
-    pub(super) is_in_order: bool,
+    pub(super) is_accepted: bool,
     /// `None` if the replica has no record, or if the record cannot be the result and was dropped.
     pub(super) record: Option<Archive>,
     pub(super) charge: Option<Rc<Charge>>,
@@ -324,21 +324,21 @@ pub(super) struct Rank {
 
 /// Returns the newest record that the replicas returned. Among equal records, only the first was
 /// retained in full.
-pub(super) fn newest(reported: &[ReplicaRecord]) -> Option<&ReplicaRecord> {
-    reported.iter().rev().max_by_key(|it| (it.rank, it.record.is_some()))
+pub(super) fn newest(records: &[ReplicaRecord]) -> Option<&ReplicaRecord> {
+    records.iter().rev().max_by_key(|it| (it.rank, it.record.is_some()))
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
 
-    const FULL: Status = Status::No(Reason::DiskFull);
-    const MOVED: Status = Status::RetryPending(Reason::Epoch);
+    const FULL: Status = Status::Refused(Reason::DiskFull);
+    const STALE_EPOCH: Status = Status::RetryPending(Reason::Epoch);
 
-    pub(in crate::quorum) fn op_meta(level: Level) -> Common {
+    pub(in crate::quorum) fn op_meta(level: Level) -> OpMeta {
         let key = Rc::from(&b"k"[..]);
         let client = ClientId::default();
-        Common { token: Token::MIN, key, client, level, deadline: Instant::ZERO, charge: None }
+        OpMeta { token: Token::MIN, key, client, level, deadline: Instant::ZERO, charge: None }
     }
 
     pub(in crate::quorum) fn stable_set(nodes: &[u16], epoch: u64) -> ReplicaSet {
@@ -354,7 +354,7 @@ pub(super) mod tests {
         let nodes: Vec<u16> = statuses.iter().map(|(node, _)| *node).collect();
         let mut targets = Targets::new(&stable_set(&nodes, 1));
         for (node, status) in statuses {
-            targets.set(NodeId(*node), *status);
+            targets.set_status(NodeId(*node), *status);
         }
         targets
     }
@@ -364,9 +364,9 @@ pub(super) mod tests {
         // Columns: acknowledged, may acknowledge, may have applied, is complete, needs a retry.
         let table = [
             (Status::Unsent, [false, false, false, true, false]),
-            (MOVED, [false, true, false, false, true]),
+            (STALE_EPOCH, [false, true, false, false, true]),
             (Status::Sent, [false, true, true, false, false]),
-            (Status::Yes, [true, true, true, true, false]),
+            (Status::Acked, [true, true, true, true, false]),
             (FULL, [false, false, false, true, false]),
             (Status::Preempted, [false, false, false, true, false]),
             (Status::Lost, [false, false, true, true, false]),
@@ -374,9 +374,9 @@ pub(super) mod tests {
         for (status, [ack_count, may_ack, may_be_applied, is_settled, needs_retry]) in table {
             let one = targets(&[(1, Status::Unsent), (2, status)]);
             assert_eq!(one.ack_count(), usize::from(ack_count), "{status:?}");
-            assert_eq!(one.count(Status::may_acknowledge), usize::from(may_ack), "{status:?}");
+            assert_eq!(one.count(Status::may_ack), usize::from(may_ack), "{status:?}");
             assert_eq!(one.may_be_applied(), may_be_applied, "{status:?}");
-            assert_eq!(one.is_settled(), is_settled, "{status:?}");
+            assert_eq!(one.is_complete(), is_settled, "{status:?}");
             assert_eq!(one.needs_retry(), needs_retry, "{status:?}");
         }
     }
@@ -385,44 +385,53 @@ pub(super) mod tests {
     #[test]
     fn joint_quorum_reports_the_short_set() {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
-        let mut moving = Targets::new(&ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([2, 3, 4]), 1));
-        let quorum = Quorum { present: 2, next: 2 };
+        let mut joint = Targets::new(&ReplicaSet::joint(&nodes([1, 2, 3]), &nodes([2, 3, 4]), 1));
+        let quorum = Quorum { current: 2, next: 2 };
         let mut shortfall_after = |node, status| {
-            moving.set(NodeId(node), status);
-            moving.shortfall(quorum, |it| it == Status::Yes)
+            joint.set_status(NodeId(node), status);
+            joint.shortfall(quorum, |it| it == Status::Acked)
         };
-        assert_eq!(shortfall_after(1, Status::Yes), Some((1, 2)));
-        assert_eq!(shortfall_after(2, Status::Yes), Some((1, 2)));
-        assert_eq!(shortfall_after(4, Status::Yes), None);
+        assert_eq!(shortfall_after(1, Status::Acked), Some((1, 2)));
+        assert_eq!(shortfall_after(2, Status::Acked), Some((1, 2)));
+        assert_eq!(shortfall_after(4, Status::Acked), None);
         assert_eq!(shortfall_after(4, Status::Sent), Some((1, 2)), "the next set is short");
         shortfall_after(1, Status::Lost);
-        assert_eq!(shortfall_after(3, Status::Yes), None, "nodes 2 and 3 are in both sets");
+        assert_eq!(shortfall_after(3, Status::Acked), None, "nodes 2 and 3 are in both sets");
     }
 
     #[test]
     fn timeout_counts_the_slower_set() {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
-        let set = ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([3, 4, 5]), 1);
-        let quorum = Quorum { present: 2, next: 2 };
-        let why = |statuses: &[(u16, Status)]| {
-            let mut moving = Targets::new(&set);
-            statuses.iter().for_each(|(node, status)| assert!(moving.set(NodeId(*node), *status)));
-            moving.timed_out(quorum)
+        let set = ReplicaSet::joint(&nodes([1, 2, 3]), &nodes([3, 4, 5]), 1);
+        let quorum = Quorum { current: 2, next: 2 };
+        let error = |statuses: &[(u16, Status)]| {
+            let mut joint = Targets::new(&set);
+            statuses
+                .iter()
+                .for_each(|(node, status)| assert!(joint.set_status(NodeId(*node), *status)));
+            joint.timeout_error(quorum)
         };
-        let timed_out = |answered| Why::TimedOut { answered, needed: 2 };
-        assert_eq!(why(&[(1, Status::Yes), (2, Status::Yes)]), timed_out(0), "of the next set");
-        assert_eq!(why(&[(1, Status::Yes), (4, Status::Yes), (5, Status::Yes)]), timed_out(1));
-        assert_eq!(why(&[(1, Status::Yes), (2, Status::Lost)]), timed_out(1));
-        assert_eq!(why(&[(1, Status::Yes), (4, FULL)]), Why::Refused(Reason::DiskFull));
+        let timed_out = |answered| OpError::TimedOut { answered, needed: 2 };
+        assert_eq!(
+            error(&[(1, Status::Acked), (2, Status::Acked)]),
+            timed_out(0),
+            "of the next set"
+        );
+        assert_eq!(
+            error(&[(1, Status::Acked), (4, Status::Acked), (5, Status::Acked)]),
+            timed_out(1)
+        );
+        assert_eq!(error(&[(1, Status::Acked), (2, Status::Lost)]), timed_out(1));
+        assert_eq!(error(&[(1, Status::Acked), (4, FULL)]), OpError::Refused(Reason::DiskFull));
     }
 
     #[test]
     fn last_refusal_determines_the_message() {
-        assert_eq!(targets(&[(1, Status::Yes), (2, Status::Preempted)]).refusal(), None);
-        let refused = targets(&[(1, MOVED), (2, FULL), (3, Status::Yes)]);
-        assert_eq!(refused.refusal(), Some(Reason::DiskFull));
-        assert_eq!(targets(&[(1, FULL), (2, MOVED)]).refusal(), Some(Reason::Epoch));
-        let reported = Why::Refused(Reason::DiskFull).to_string();
+        assert_eq!(targets(&[(1, Status::Acked), (2, Status::Preempted)]).last_refusal(), None);
+        let refused = targets(&[(1, STALE_EPOCH), (2, FULL), (3, Status::Acked)]);
+        assert_eq!(refused.last_refusal(), Some(Reason::DiskFull));
+        assert_eq!(targets(&[(1, FULL), (2, STALE_EPOCH)]).last_refusal(), Some(Reason::Epoch));
+        let reported = OpError::Refused(Reason::DiskFull).to_string();
         assert_eq!(reported, "the disk of the replicas is full");
     }
 
@@ -431,7 +440,7 @@ pub(super) mod tests {
         let reported = |from, number| {
             let version = Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) };
             let rank = Rank { version, has_value: true };
-            ReplicaRecord { from, rank, is_in_order: true, record: None, charge: None }
+            ReplicaRecord { from, rank, is_accepted: true, record: None, charge: None }
         };
         let reported = [reported(NodeId(1), 4), reported(NodeId(2), 5), reported(NodeId(3), 5)];
         assert_eq!(newest(&reported).map(|it| it.from), Some(NodeId(2)));

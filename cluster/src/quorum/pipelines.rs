@@ -15,7 +15,7 @@ use std::collections::hash_map::Entry;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use super::op::{ClientId, Common, OpId};
+use super::op::{ClientId, OpId, OpMeta};
 use crate::token::Token;
 
 /// For each client and key with a write in flight: that write and the operations that started after
@@ -25,21 +25,21 @@ pub(super) struct Pipelines(FxHashMap<(Token, ClientId), SmallVec<[OpId; 2]>>);
 
 impl Pipelines {
     /// Appends a write. Returns true if it is blocked.
-    pub(super) fn add_write(&mut self, common: &Common, id: OpId) -> bool {
-        let ops = self.0.entry((common.token, common.client)).or_default();
+    pub(super) fn push_write(&mut self, meta: &OpMeta, id: OpId) -> bool {
+        let ops = self.0.entry((meta.token, meta.client)).or_default();
         ops.push(id);
         ops.len() > 1
     }
 
     /// Appends a read if it follows a write, in which case it is blocked. Returns true if it was
     /// appended.
-    pub(super) fn add_read(&mut self, common: &Common, id: OpId) -> bool {
-        self.0.get_mut(&(common.token, common.client)).map(|ops| ops.push(id)).is_some()
+    pub(super) fn push_read(&mut self, meta: &OpMeta, id: OpId) -> bool {
+        self.0.get_mut(&(meta.token, meta.client)).map(|ops| ops.push(id)).is_some()
     }
 
     /// Returns the operations in a write's pipeline, in order.
-    pub(super) fn of(&self, common: &Common) -> SmallVec<[OpId; 2]> {
-        self.0[&(common.token, common.client)].clone()
+    pub(super) fn ops(&self, meta: &OpMeta) -> SmallVec<[OpId; 2]> {
+        self.0[&(meta.token, meta.client)].clone()
     }
 
     pub(super) fn count(&self) -> usize {
@@ -47,17 +47,17 @@ impl Pipelines {
     }
 
     /// Removes an operation. If it was the first and others remain, returns the new first one.
-    pub(super) fn remove(&mut self, common: &Common, id: OpId) -> Option<OpId> {
-        let Entry::Occupied(mut entry) = self.0.entry((common.token, common.client)) else {
+    pub(super) fn remove(&mut self, meta: &OpMeta, id: OpId) -> Option<OpId> {
+        let Entry::Occupied(mut entry) = self.0.entry((meta.token, meta.client)) else {
             unreachable!("the operation is in a pipeline")
         };
         let ops = entry.get_mut();
-        let at = ops.iter().position(|it| *it == id).expect("the operation is in its pipeline");
-        ops.remove(at);
+        let index = ops.iter().position(|it| *it == id).expect("the operation is in its pipeline");
+        ops.remove(index);
         let Some(first) = ops.first().copied() else {
             entry.remove();
             return None;
         };
-        (at == 0).then_some(first)
+        (index == 0).then_some(first)
     }
 }

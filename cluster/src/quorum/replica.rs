@@ -4,7 +4,7 @@
 //! # Invariants
 //!
 //! - No ballot below a promise is accepted from a coordinator.
-//! - Every promise is at most [`Records::promised`], which is durable. An individual promise may be
+//! - Every promise is at most [`RecordStore::promise_bound`], which is durable. An individual promise may be
 //!   lost in a crash but is still honored through the *floor*, the highest promise that may have
 //!   been made.
 //!
@@ -52,37 +52,37 @@ pub const PROMISE_COUNT_MAX: usize = 16 << 10;
 ///
 /// # Errors
 ///
-/// A method that returns [`Unready`] leaves the store unchanged. Reads return [`Unready::Busy`] if
+/// A method that returns [`RecordError`] leaves the store unchanged. Reads return [`RecordError::Busy`] if
 /// the record must first be loaded from disk.
-pub trait Records {
+pub trait RecordStore {
     /// Returns the record of a key as it was accepted, or `None` without one. Tombstones are
     /// included, as are expired records, whose value may have been freed.
     fn latest<'a>(
         &'a mut self,
         token: Token,
         key: &'a [u8],
-    ) -> Result<Option<Mutation<'a>>, Unready>;
+    ) -> Result<Option<Mutation<'a>>, RecordError>;
 
     /// Returns the version of the key's record, or [`Version::ZERO`] without one.
-    fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, Unready>;
+    fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, RecordError>;
 
     /// Merges a mutation: the higher version wins.
-    fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready>;
+    fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError>;
 
-    /// Like [`Records::apply`], for a record fetched by anti-entropy. The store may use its
+    /// Like [`RecordStore::apply`], for a record fetched by anti-entropy. The store may use its
     /// reserved space.
-    fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
+    fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError> {
         self.apply(token, mutation)
     }
 
     /// Raises the bound up to which promises may be made.
-    fn promise(&mut self, through: Version) -> Result<(), Unready>;
+    fn raise_promise_bound(&mut self, through: Version) -> Result<(), RecordError>;
 
-    /// Returns the durable bound set by [`Records::promise`].
-    fn promised(&self) -> Version;
+    /// Returns the durable bound set by [`RecordStore::raise_promise_bound`].
+    fn promise_bound(&self) -> Version;
 
     /// Returns the version up to which all records were flushed. Mutations up to it are ignored.
-    fn floor(&self) -> Version;
+    fn flush_cutoff(&self) -> Version;
 }
 
 /// The result of merging a mutation.
@@ -99,7 +99,7 @@ pub enum Applied {
 
 /// The reason why a store could not perform an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unready {
+pub enum RecordError {
     /// The store is waiting for disk I/O. Retry when it reports that it is ready.
     Busy,
     /// The store rejected the operation.
@@ -130,19 +130,19 @@ pub struct Context<'a> {
     /// The state of the node's replicas.
     pub replica_state: ReplicaState,
     /// For a recovering node, returns true if it has caught up on a token.
-    pub is_complete: &'a dyn Fn(Token) -> bool,
+    pub is_recovered: &'a dyn Fn(Token) -> bool,
     /// The current wall time.
     pub wall: WallTime,
     /// The wall time at which this process started serving. Any data that the node has lost was
     /// written earlier. Ignored in the state [`ReplicaState::Serving`].
-    pub started: WallTime,
+    pub started_at: WallTime,
 }
 
 impl Context<'_> {
     /// Returns the state of the node's replica of one token.
-    fn state_of(&self, token: Token) -> ReplicaState {
+    fn state_for(&self, token: Token) -> ReplicaState {
         match self.replica_state {
-            ReplicaState::Recovering if (self.is_complete)(token) => ReplicaState::Serving,
+            ReplicaState::Recovering if (self.is_recovered)(token) => ReplicaState::Serving,
             replica_state => replica_state,
         }
     }
@@ -183,7 +183,7 @@ struct Promise {
 #[derive(Debug, Default)]
 pub struct Replica {
     by_key: BTreeMap<Box<[u8]>, Promise>,
-    by_version: BTreeSet<(Version, Box<[u8]>)>,
+    by_ballot: BTreeSet<(Version, Box<[u8]>)>,
     /// All versions up to this one count as promised.
     floor: Version,
 }
@@ -192,7 +192,7 @@ impl Replica {
     /// Creates a replica for an opened store. `promised` is the store's durable promise bound.
     #[must_use]
     pub const fn new(promised: Version) -> Self {
-        Self { by_key: BTreeMap::new(), by_version: BTreeSet::new(), floor: promised }
+        Self { by_key: BTreeMap::new(), by_ballot: BTreeSet::new(), floor: promised }
     }
 
     /// Returns the number of per-key promises.
@@ -210,110 +210,108 @@ impl Replica {
     /// repeated.
     pub fn handle(
         &mut self,
-        records: &mut impl Records,
+        store: &mut impl RecordStore,
         clock: &mut HybridClock,
         context: &Context<'_>,
-        header: PeerRequest,
+        request: PeerRequest,
         token: Token,
         mutation: &Mutation<'_>,
     ) -> Result<Response, Busy> {
         use PeerRequestKind as Kind;
-        let (request, kind) = (header.request, header.kind.base_kind());
+        let (id, kind) = (request.id, request.kind.base_kind());
         if kind == Kind::Clock {
-            return Ok(Response::plain(request, ReplyKind::Clock));
+            return Ok(Response::immediate(id, ReplyKind::Clock));
         }
         let refused = |reason| {
             let epoch = context.view.epoch();
-            Response::plain(request, ReplyKind::Refused { epoch, reason })
+            Response::immediate(id, ReplyKind::Refused { epoch, reason })
         };
-        if let Some(reason) = refusal_reason(context, PeerRequest { kind, ..header }, token) {
+        if let Some(reason) = refusal_reason(context, PeerRequest { kind, ..request }, token) {
             return Ok(refused(reason));
         }
         let version = if kind == Kind::Read { Version::ZERO } else { mutation.version };
         if clock.observe(version.timestamp, context.wall).is_err() {
             return Ok(refused(Reason::Drift));
         }
-        let fence = context.view.topology.collection.fence();
+        let fence = context.view.topology.gc.fence();
         let result = match kind {
-            Kind::Read | Kind::ReadForLease => self.read(records, request, token, mutation.key),
+            Kind::Read | Kind::ReadForLease => self.read(store, id, token, mutation.key),
             // Acknowledged writes below the fence are already here or will arrive through
             // anti-entropy.
             Kind::Repair | Kind::Write | Kind::Prepare if version <= fence => {
                 probe!(kind == Kind::Repair, "late for the fence");
-                let preempted = Response::preempted(request, fence);
-                Ok(Response { reply: preempted.reply.filter(|_| request != 0), ..preempted })
+                let preempted = Response::preempted(id, fence);
+                Ok(Response { reply: preempted.reply.filter(|_| id != 0), ..preempted })
             }
             Kind::Write => {
-                if let Some(reason) = may_have_lost_newer(context, clock, token, version) {
+                if let Some(reason) = lost_write_refusal(context, clock, token, version) {
                     return Ok(refused(reason));
                 }
                 let is_within_drift =
                     |newest: Version| clock.check(newest.timestamp, context.wall).is_ok();
-                self.write(records, request, token, mutation, is_within_drift)
+                self.write(store, id, token, mutation, is_within_drift)
             }
-            Kind::Repair | Kind::Merge => self.repair(records, header, token, mutation),
-            Kind::Accept if kind == header.kind => {
-                self.accept(records, request, token, fence, mutation)
-            }
+            Kind::Repair | Kind::Merge => self.repair(store, request, token, mutation),
+            Kind::Accept if kind == request.kind => self.accept(store, id, token, fence, mutation),
             Kind::Accept | Kind::AcceptDelta => {
-                self.accept_delta(records, request, token, fence, mutation)
+                self.accept_delta(store, id, token, fence, mutation)
             }
             Kind::Prepare | Kind::PrepareBrief => {
-                self.prepare(records, header, token, mutation.key, version)
+                self.prepare(store, request, token, mutation.key, version)
             }
             // The owner of the store handles anti-entropy, and its driver handles watermarks.
-            Kind::Clock | Kind::Compare | Kind::Mark | Kind::ReadWatermark => {
-                return Ok(refused(Reason::NotMine));
+            Kind::Clock | Kind::Compare | Kind::StoreWatermark | Kind::ReadWatermark => {
+                return Ok(refused(Reason::NotReplica));
             }
         };
         self.assert_invariants();
         match result {
             Ok(response) => Ok(response),
-            Err(Unready::Busy) => Err(Busy),
-            Err(Unready::Refused(reason)) => Ok(refused(reason)),
+            Err(RecordError::Busy) => Err(Busy),
+            Err(RecordError::Refused(reason)) => Ok(refused(reason)),
         }
     }
 
     fn read(
         &self,
-        records: &mut impl Records,
-        request: u64,
+        store: &mut impl RecordStore,
+        id: u64,
         token: Token,
         key: &[u8],
-    ) -> Result<Response, Unready> {
-        let found = records.latest(token, key)?;
-        let is_in_order = self.is_in_order(key, found.as_ref());
+    ) -> Result<Response, RecordError> {
+        let found = store.latest(token, key)?;
+        let is_accepted = self.is_accepted(key, found.as_ref());
         probe!(self.is_overtaken(key), "overtaken read");
         let record = found.as_ref().map(mutation::encode);
-        let reply = Some(Reply::new(request, ReplyKind::Found { is_in_order }));
+        let reply = Some(Reply::new(id, ReplyKind::Found { is_in_order: is_accepted }));
         Ok(Response { reply, record, hold: Hold::Record })
     }
 
     /// Applies a plain write unless a promise or a flush covers its version.
     fn write(
         &mut self,
-        records: &mut impl Records,
-        request: u64,
+        store: &mut impl RecordStore,
+        id: u64,
         token: Token,
         mutation: &Mutation<'_>,
         is_within_drift: impl Fn(Version) -> bool,
-    ) -> Result<Response, Unready> {
+    ) -> Result<Response, RecordError> {
         // A write that a flush covers is not acknowledged. The coordinator retries it with a higher
         // version.
-        let bound = self.bound(mutation.key).max(records.floor());
+        let bound = self.promised_ballot(mutation.key).max(store.flush_cutoff());
         if mutation.version <= bound {
-            return Ok(Response::preempted(request, bound));
+            return Ok(Response::preempted(id, bound));
         }
-        let applied = records.apply(token, mutation)?;
+        let applied = store.apply(token, mutation)?;
         let (replaced, hold, record) = match applied {
             Applied::Won { replaced } => (replaced, Hold::Appended, None),
             Applied::Superseded => {
-                let newest = records.version(token, mutation.key)?;
+                let newest = store.version(token, mutation.key)?;
                 if !is_within_drift(newest) {
                     // The record was written while most clocks were wrong. It is not a concurrent
                     // write that may legitimately win, and no node can issue a higher version yet.
                     probe!(true, "a record from the future");
-                    return Ok(Response::preempted(request, newest));
+                    return Ok(Response::preempted(id, newest));
                 }
                 // Only the coordinator can tell whether that record is concurrent or was
                 // acknowledged earlier.
@@ -322,50 +320,50 @@ impl Replica {
                 (false, Hold::Record, newer)
             }
         };
-        self.release(mutation);
-        let reply = Some(Reply::new(request, ReplyKind::Written { replaced }));
+        self.release_promise(mutation);
+        let reply = Some(Reply::new(id, ReplyKind::Written { replaced }));
         Ok(Response { reply, record, hold })
     }
 
     /// Merges a record from read repair, catch-up or anti-entropy, even below a promise.
     fn repair(
         &mut self,
-        records: &mut impl Records,
-        PeerRequest { request, kind, .. }: PeerRequest,
+        store: &mut impl RecordStore,
+        PeerRequest { id, kind, .. }: PeerRequest,
         token: Token,
         mutation: &Mutation<'_>,
-    ) -> Result<Response, Unready> {
+    ) -> Result<Response, RecordError> {
         // Only anti-entropy may use the reserve. Catch-up would fill it with writes that have since
         // expired or been overwritten.
         let applied = match kind {
-            PeerRequestKind::Merge => records.repair(token, mutation)?,
-            _ => records.apply(token, mutation)?,
+            PeerRequestKind::Merge => store.repair(token, mutation)?,
+            _ => store.apply(token, mutation)?,
         };
         match self.by_key.get_mut(mutation.key) {
             Some(promise) if mutation.version < promise.ballot => {
                 promise.is_overtaken |= matches!(applied, Applied::Won { .. });
             }
-            _ => self.release(mutation),
+            _ => self.release_promise(mutation),
         }
         let kind = ReplyKind::Written { replaced: false };
-        let reply = (request != 0).then_some(Reply::new(request, kind));
+        let reply = (id != 0).then_some(Reply::new(id, kind));
         Ok(Response { reply, record: None, hold: Hold::Appended })
     }
 
     /// Handles the accept phase of a round.
     fn accept(
         &mut self,
-        records: &mut impl Records,
-        request: u64,
+        store: &mut impl RecordStore,
+        id: u64,
         token: Token,
         fence: Version,
         mutation: &Mutation<'_>,
-    ) -> Result<Response, Unready> {
+    ) -> Result<Response, RecordError> {
         let ballot = mutation.version;
-        let promise = self.promise_of(mutation.key);
-        let accepted = records.version(token, mutation.key)?;
-        let purged_through = records.floor().max(fence);
-        let bound = self.bound(mutation.key).max(accepted).max(purged_through);
+        let promise = self.key_promise(mutation.key);
+        let accepted = store.version(token, mutation.key)?;
+        let purged_through = store.flush_cutoff().max(fence);
+        let bound = self.promised_ballot(mutation.key).max(accepted).max(purged_through);
         // A record merged by a repair was not accepted, and the promised proposer does not know of
         // it.
         let is_overtaken = self.is_overtaken(mutation.key);
@@ -373,84 +371,85 @@ impl Replica {
         let is_repeated = accepted == ballot && ballot > self.floor && !is_overtaken;
         let may_accept = promise == Some(ballot) || ballot > bound;
         if !is_repeated && (!may_accept || accepted > ballot || purged_through >= ballot) {
-            return Ok(Response::preempted(request, bound));
+            return Ok(Response::preempted(id, bound));
         }
-        let applied = records.apply(token, mutation)?;
+        let applied = store.apply(token, mutation)?;
         // Otherwise the proposer would count a replica that does not hold the value.
         let has_won = matches!(applied, Applied::Won { .. });
         assert!(has_won || accepted == ballot, "the accepted ballot is the key's version");
         probe!(promise.is_none() && !is_repeated, "accept without a promise");
-        self.release(mutation);
-        let reply = Some(Reply::new(request, ReplyKind::Accepted));
+        self.release_promise(mutation);
+        let reply = Some(Reply::new(id, ReplyKind::Accepted));
         Ok(Response { reply, record: None, hold: Hold::Appended })
     }
 
     /// Rebuilds the proposed value from a delta and the stored record, and accepts it.
     fn accept_delta(
         &mut self,
-        records: &mut impl Records,
-        request: u64,
+        store: &mut impl RecordStore,
+        id: u64,
         token: Token,
         fence: Version,
         mutation: &Mutation<'_>,
-    ) -> Result<Response, Unready> {
-        let base = records.latest(token, mutation.key)?;
+    ) -> Result<Response, RecordError> {
+        let base = store.latest(token, mutation.key)?;
         let value = base.and_then(|base| delta::apply(&base, mutation.value?));
         probe!(value.is_some(), "delta applied");
         probe!(value.is_none(), "delta without its base");
         let Some(value) = value else {
-            return Ok(Response::plain(request, ReplyKind::BaseMissing));
+            return Ok(Response::immediate(id, ReplyKind::BaseMissing));
         };
-        self.accept(records, request, token, fence, &Mutation { value: Some(&value), ..*mutation })
+        self.accept(store, id, token, fence, &Mutation { value: Some(&value), ..*mutation })
     }
 
     /// Handles the prepare phase of a round: promises `ballot` and returns the key's record.
     fn prepare(
         &mut self,
-        records: &mut impl Records,
-        PeerRequest { request, kind, .. }: PeerRequest,
+        store: &mut impl RecordStore,
+        PeerRequest { id, kind, .. }: PeerRequest,
         token: Token,
         key: &[u8],
         ballot: Version,
-    ) -> Result<Response, Unready> {
-        let accepted = records.version(token, key)?;
-        let bound = self.bound(key).max(accepted).max(records.floor());
+    ) -> Result<Response, RecordError> {
+        let accepted = store.version(token, key)?;
+        let bound = self.promised_ballot(key).max(accepted).max(store.flush_cutoff());
         probe!(ballot <= self.floor, "raised floor");
         if ballot <= bound {
-            return Ok(Response::preempted(request, bound));
+            return Ok(Response::preempted(id, bound));
         }
-        let found = records.latest(token, key)?;
-        let is_in_order = self.is_in_order(key, found.as_ref());
+        let found = store.latest(token, key)?;
+        let is_accepted = self.is_accepted(key, found.as_ref());
         let is_brief = kind == PeerRequestKind::PrepareBrief
             && found.as_ref().and_then(delta::large_hash).is_some();
         let record = found
             .map(|it| mutation::encode(&Mutation { value: it.value.filter(|_| !is_brief), ..it }));
-        if ballot > records.promised() {
-            let until = ballot.timestamp.wall() + PROMISE_BOUND_MARGIN;
-            let through = Version { timestamp: Timestamp::last_of(until), node: NodeId(u16::MAX) };
-            records.promise(through)?;
+        if ballot > store.promise_bound() {
+            let bound_time = ballot.timestamp.wall() + PROMISE_BOUND_MARGIN;
+            let through =
+                Version { timestamp: Timestamp::last_of(bound_time), node: NodeId(u16::MAX) };
+            store.raise_promise_bound(through)?;
         }
-        assert!(ballot <= records.promised(), "the durable bound covers every promise");
+        assert!(ballot <= store.promise_bound(), "the durable bound covers every promise");
         self.record_promise(key, ballot);
         let kind = if is_brief {
-            ReplyKind::PromisedBrief { is_in_order }
+            ReplyKind::PromisedBrief { is_in_order: is_accepted }
         } else {
-            ReplyKind::Promised { is_in_order }
+            ReplyKind::Promised { is_in_order: is_accepted }
         };
-        Ok(Response { reply: Some(Reply::new(request, kind)), record, hold: Hold::Promise })
+        Ok(Response { reply: Some(Reply::new(id, kind)), record, hold: Hold::Promise })
     }
 
     /// Returns the version that a plain write to the key must exceed.
-    fn bound(&self, key: &[u8]) -> Version {
-        self.promise_of(key).unwrap_or(Version::ZERO).max(self.floor)
+    fn promised_ballot(&self, key: &[u8]) -> Version {
+        self.key_promise(key).unwrap_or(Version::ZERO).max(self.floor)
     }
 
-    fn promise_of(&self, key: &[u8]) -> Option<Version> {
+    fn key_promise(&self, key: &[u8]) -> Option<Version> {
         self.by_key.get(key).map(|promise| promise.ballot)
     }
 
     /// Returns true if the key's record was accepted, not merged by a repair.
-    fn is_in_order(&self, key: &[u8], found: Option<&Mutation<'_>>) -> bool {
+    fn is_accepted(&self, key: &[u8], found: Option<&Mutation<'_>>) -> bool {
         let Some(found) = found else { return true };
         probe!(found.version <= self.floor, "unsure below the floor");
         found.version > self.floor && !self.is_overtaken(key)
@@ -468,30 +467,30 @@ impl Replica {
         self.by_key.insert(key.into(), Promise { ballot, is_overtaken });
         if let Some(previous) = previous {
             assert!(previous.ballot < ballot, "a promise only grows");
-            self.by_version.remove(&(previous.ballot, key.into()));
+            self.by_ballot.remove(&(previous.ballot, key.into()));
         }
-        self.by_version.insert((ballot, key.into()));
+        self.by_ballot.insert((ballot, key.into()));
         if self.by_key.len() > PROMISE_COUNT_MAX {
-            let (version, key) = self.by_version.pop_first().expect("the table is full");
+            let (version, key) = self.by_ballot.pop_first().expect("the table is full");
             self.by_key.remove(&key);
             self.floor = self.floor.max(version);
         }
     }
 
     /// Drops a key's promise once the key's version has reached it.
-    fn release(&mut self, mutation: &Mutation<'_>) {
-        if let Some(promise) = self.promise_of(mutation.key)
+    fn release_promise(&mut self, mutation: &Mutation<'_>) {
+        if let Some(promise) = self.key_promise(mutation.key)
             && promise <= mutation.version
         {
             self.by_key.remove(mutation.key);
-            self.by_version.remove(&(promise, mutation.key.into()));
+            self.by_ballot.remove(&(promise, mutation.key.into()));
         }
     }
 
     fn assert_invariants(&self) {
-        assert_eq!(self.by_key.len(), self.by_version.len());
+        assert_eq!(self.by_key.len(), self.by_ballot.len());
         assert!(self.by_key.len() <= PROMISE_COUNT_MAX);
-        let lowest = self.by_version.first().map(|(version, _)| *version);
+        let lowest = self.by_ballot.first().map(|(version, _)| *version);
         assert!(lowest.is_none_or(|it| it >= self.floor), "no promise is below the floor");
     }
 }
@@ -502,13 +501,13 @@ impl Replica {
 /// # Errors
 ///
 /// Returns the rejection to send if the replica cannot serve the request.
-pub fn comparable(
+pub fn admit_anti_entropy(
     context: &Context<'_>,
-    header: PeerRequest,
+    request: PeerRequest,
     token: Token,
 ) -> Result<bool, ReplyKind> {
-    match refusal_reason(context, header, token) {
-        None => Ok(context.state_of(token) == ReplicaState::Serving),
+    match refusal_reason(context, request, token) {
+        None => Ok(context.state_for(token) == ReplicaState::Serving),
         Some(reason) => Err(ReplyKind::Refused { epoch: context.view.epoch(), reason }),
     }
 }
@@ -518,16 +517,16 @@ pub fn comparable(
 pub struct Busy;
 
 /// Returns the reason why this node cannot serve the request, regardless of its store's contents.
-fn refusal_reason(context: &Context<'_>, header: PeerRequest, token: Token) -> Option<Reason> {
-    if header.epoch != context.view.since(token) {
+fn refusal_reason(context: &Context<'_>, request: PeerRequest, token: Token) -> Option<Reason> {
+    if request.epoch != context.view.slot_epoch(token) {
         return Some(Reason::Epoch);
     }
-    match context.state_of(token) {
+    match context.state_for(token) {
         ReplicaState::Empty => Some(Reason::Empty),
         ReplicaState::Frozen => Some(Reason::Frozen),
         ReplicaState::Recovering
             if matches!(
-                header.kind,
+                request.kind,
                 PeerRequestKind::Read | PeerRequestKind::Prepare | PeerRequestKind::Accept
             ) =>
         {
@@ -535,14 +534,14 @@ fn refusal_reason(context: &Context<'_>, header: PeerRequest, token: Token) -> O
         }
         ReplicaState::Verifying
             if matches!(
-                header.kind,
+                request.kind,
                 PeerRequestKind::Read | PeerRequestKind::Prepare | PeerRequestKind::Accept
             ) =>
         {
             Some(Reason::Frozen)
         }
         ReplicaState::Serving | ReplicaState::Recovering | ReplicaState::Verifying => {
-            (!context.view.is_mine(token)).then_some(Reason::NotMine)
+            (!context.view.is_replica(token)).then_some(Reason::NotReplica)
         }
     }
 }
@@ -550,26 +549,26 @@ fn refusal_reason(context: &Context<'_>, header: PeerRequest, token: Token) -> O
 /// Returns the reason to reject a plain write if this node may have lost a newer acknowledged one.
 /// Confirming it would let the later write lose to the earlier. Lost versions are at most the
 /// allowed drift ahead of the start time.
-fn may_have_lost_newer(
+fn lost_write_refusal(
     context: &Context<'_>,
     clock: &HybridClock,
     token: Token,
     version: Version,
 ) -> Option<Reason> {
-    let reason = match context.state_of(token) {
+    let reason = match context.state_for(token) {
         ReplicaState::Recovering => Reason::Recovering,
         ReplicaState::Verifying => Reason::Frozen,
         _ => return None,
     };
-    clock.check(version.timestamp, context.started).is_ok().then_some(reason)
+    clock.check(version.timestamp, context.started_at).is_ok().then_some(reason)
 }
 
 impl Response {
-    fn preempted(request: RequestId, by: Version) -> Self {
-        Self::plain(request, ReplyKind::Preempted { by: by.into() })
+    fn preempted(id: RequestId, by: Version) -> Self {
+        Self::immediate(id, ReplyKind::Preempted { by: by.into() })
     }
 
-    const fn plain(request: RequestId, kind: ReplyKind) -> Self {
-        Self { reply: Some(Reply::new(request, kind)), record: None, hold: Hold::Nothing }
+    const fn immediate(id: RequestId, kind: ReplyKind) -> Self {
+        Self { reply: Some(Reply::new(id, kind)), record: None, hold: Hold::Nothing }
     }
 }

@@ -53,7 +53,7 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use super::op::{Common, Rank, ReplicaRecord, Status, Targets, Why, newest};
+use super::op::{OpError, OpMeta, Rank, ReplicaRecord, Status, Targets, newest};
 use super::thresholds::Quorum;
 use super::{Archive, OpId};
 use crate::model::{NodeId, Timestamp, Version};
@@ -83,18 +83,18 @@ pub(super) enum RoundProgress {
     ValueMissing,
     /// The caller proposes this record unchanged. It comes from an uncertain attempt, or from a
     /// deletion that could not be confirmed.
-    Adopt(Archive),
+    Repropose(Archive),
     /// A majority has accepted.
-    Done,
+    Chosen,
     /// Another proposer has a higher ballot. The caller retries after a backoff.
     Preempted,
-    Failed(Why),
+    Failed(OpError),
 }
 
 /// The proposer state for one key.
 #[derive(Debug)]
 pub(super) struct Round {
-    pub(super) common: Common,
+    pub(super) meta: OpMeta,
     /// The operations that share this round.
     pub(super) ops: SmallVec<[OpId; 2]>,
     pub(super) targets: Targets,
@@ -102,16 +102,16 @@ pub(super) struct Round {
     pub(super) phase: Phase,
     pub(super) ballot: Version,
     /// The versions of intermediate results, which a later operation of the round has replaced.
-    pub(super) superseded: BTreeMap<OpId, Version>,
+    pub(super) interim_versions: BTreeMap<OpId, Version>,
     /// Part of the request ID. It changes with each phase, so that stale replies are ignored.
     pub(super) attempt: u8,
     pub(super) attempt_count: u32,
     /// True if the key's replica set changed while the driver was computing the new value.
-    pub(super) is_moved: bool,
+    pub(super) must_retarget: bool,
     /// True if the prepare phase is waiting only for the value of the newest record.
     pub(super) is_value_missing: bool,
     /// The promises of the current attempt, each with the replica's record.
-    reported: SmallVec<[ReplicaRecord; 5]>,
+    promises: SmallVec<[ReplicaRecord; 5]>,
     /// The proposed record, during the accept phase.
     pub(super) proposed: Option<Archive>,
     /// The ballots that some replica may have accepted. All of them proposed `retained`, which was
@@ -122,20 +122,20 @@ pub(super) struct Round {
 }
 
 impl Round {
-    pub(super) fn new(common: Common, quorum: Quorum) -> Self {
+    pub(super) fn new(meta: OpMeta, quorum: Quorum) -> Self {
         Self {
-            common,
+            meta,
             ops: SmallVec::new(),
             targets: Targets::default(),
             quorum,
             phase: Phase::Backoff,
             ballot: Version::ZERO,
-            superseded: BTreeMap::new(),
+            interim_versions: BTreeMap::new(),
             attempt: 0,
             attempt_count: 0,
-            is_moved: false,
+            must_retarget: false,
             is_value_missing: false,
-            reported: SmallVec::new(),
+            promises: SmallVec::new(),
             proposed: None,
             uncertain: SmallVec::new(),
             retained: None,
@@ -151,9 +151,9 @@ impl Round {
         self.ballot = ballot;
         self.attempt = self.attempt.wrapping_add(1);
         self.attempt_count += 1;
-        self.reported.clear();
+        self.promises.clear();
         self.proposed = None;
-        self.is_moved = false;
+        self.must_retarget = false;
         self.is_value_missing = false;
         self.phase = Phase::Preparing;
     }
@@ -175,30 +175,30 @@ impl Round {
 
     /// Returns true if a record of this rank may be the newest, and must therefore be kept.
     pub(super) fn needs_record(&self, rank: Rank) -> bool {
-        newest(&self.reported)
+        newest(&self.promises)
             .is_none_or(|newest| (newest.rank, newest.record.is_some()) < (rank, true))
     }
 
     /// Returns the record to which the operations of this attempt are applied.
     pub(super) fn base_record(&self) -> Option<&Archive> {
-        newest(&self.reported)?.record.as_ref()
+        newest(&self.promises)?.record.as_ref()
     }
 
     /// Handles a replica's promise, which includes its record.
-    pub(super) fn on_promise(&mut self, reported: ReplicaRecord) -> RoundProgress {
-        let is_in_flight = matches!(self.targets.status(reported.from), Some(Status::Sent));
+    pub(super) fn on_promise(&mut self, promise: ReplicaRecord) -> RoundProgress {
+        let is_in_flight = matches!(self.targets.status(promise.from), Some(Status::Sent));
         if !matches!(self.phase, Phase::Preparing | Phase::Confirming) || !is_in_flight {
             return RoundProgress::Pending;
         }
-        self.targets.set(reported.from, Status::Yes);
-        self.reported.push(reported);
+        self.targets.set_status(promise.from, Status::Acked);
+        self.promises.push(promise);
         if self.phase == Phase::Confirming
-            || self.targets.shortfall(self.quorum, |it| it == Status::Yes).is_some()
+            || self.targets.shortfall(self.quorum, |it| it == Status::Acked).is_some()
         {
             return self.evaluate();
         }
-        assert!(self.reported.len() >= self.targets.ack_count(), "every promise is recorded");
-        let newest = newest(&self.reported).expect("a quorum is not empty").clone();
+        assert!(self.promises.len() >= self.targets.ack_count(), "every promise is recorded");
+        let newest = newest(&self.promises).expect("a quorum is not empty").clone();
         self.is_value_missing = newest.rank.has_value && newest.record.is_none();
         if self.is_value_missing {
             return RoundProgress::ValueMissing;
@@ -213,11 +213,11 @@ impl Round {
         } else {
             let version = newest.rank.version;
             if version != self.base && !self.uncertain.contains(&version) {
-                return RoundProgress::Failed(Why::Contended);
+                return RoundProgress::Failed(OpError::Contended);
             }
             self.phase = Phase::Computing;
             probe!(true, "adopt");
-            return RoundProgress::Adopt(self.retained.clone().expect("a value was proposed"));
+            return RoundProgress::Repropose(self.retained.clone().expect("a value was proposed"));
         }
         self.phase = Phase::Computing;
         RoundProgress::Compute(newest.record, newest.rank.version)
@@ -227,9 +227,9 @@ impl Round {
     /// phase is needed.
     pub(super) fn is_unanimous(&self) -> bool {
         assert_eq!(self.phase, Phase::Computing, "a majority has promised");
-        self.reported
+        self.promises
             .iter()
-            .all(|it| it.is_in_order && it.rank.version == self.reported[0].rank.version)
+            .all(|it| it.is_accepted && it.rank.version == self.promises[0].rank.version)
     }
 
     /// Waits for all replicas to confirm that they have nothing newer than the majority. If they do
@@ -246,32 +246,32 @@ impl Round {
         assert_eq!(self.phase, Phase::Confirming);
         probe!(true, "deletion of nothing is written");
         self.phase = Phase::Computing;
-        RoundProgress::Adopt(self.retained.take().expect("a confirming round has a record"))
+        RoundProgress::Repropose(self.retained.take().expect("a confirming round has a record"))
     }
 
     fn evaluate_confirmations(&mut self) -> RoundProgress {
-        let has_newer = self.reported.iter().any(|it| it.rank.version > self.base);
-        if has_newer || self.targets.count(|it| !matches!(it, Status::Yes | Status::Sent)) > 0 {
+        let has_newer = self.promises.iter().any(|it| it.rank.version > self.base);
+        if has_newer || self.targets.count(|it| !matches!(it, Status::Acked | Status::Sent)) > 0 {
             return self.abandon_confirmation();
         }
         if self.targets.count(|it| it == Status::Sent) > 0 {
             return RoundProgress::Pending;
         }
         (self.phase, self.ballot) = (Phase::Complete, self.base);
-        RoundProgress::Done
+        RoundProgress::Chosen
     }
 
     pub(super) fn on_accepted(&mut self, from: NodeId) -> RoundProgress {
         if self.phase != Phase::Accepting {
             return RoundProgress::Pending;
         }
-        self.targets.set(from, Status::Yes);
+        self.targets.set_status(from, Status::Acked);
         self.evaluate()
     }
 
     /// Records that a replica has rejected the request or is unreachable.
     pub(super) fn on_failure(&mut self, from: NodeId, status: Status) -> RoundProgress {
-        self.targets.set(from, status);
+        self.targets.set_status(from, status);
         self.evaluate()
     }
 
@@ -282,17 +282,15 @@ impl Round {
         if !matches!(self.phase, Phase::Preparing | Phase::Accepting) {
             return RoundProgress::Pending;
         }
-        let has_accepted = |it| it == Status::Yes;
+        let has_accepted = |it| it == Status::Acked;
         if self.phase == Phase::Accepting
             && self.targets.shortfall(self.quorum, has_accepted).is_none()
         {
             assert!(self.proposed.is_some(), "an accepted round has a proposal");
             self.phase = Phase::Complete;
-            return RoundProgress::Done;
+            return RoundProgress::Chosen;
         }
-        let Some((reachable, needed)) =
-            self.targets.shortfall(self.quorum, Status::may_acknowledge)
-        else {
+        let Some((reachable, needed)) = self.targets.shortfall(self.quorum, Status::may_ack) else {
             return RoundProgress::Pending;
         };
         // Wait for the last replica, because its reply determines whether the attempt is uncertain.
@@ -302,12 +300,12 @@ impl Round {
         }
         self.record_uncertain();
         self.phase = Phase::Backoff;
-        let may_retry = |it: Status| it.may_acknowledge() || it == Status::Preempted;
+        let may_retry = |it: Status| it.may_ack() || it == Status::Preempted;
         if self.targets.shortfall(self.quorum, may_retry).is_none() {
             return RoundProgress::Preempted;
         }
-        let too_few = Why::TooFew { reachable, needed };
-        RoundProgress::Failed(self.targets.refusal().map_or(too_few, Why::Refused))
+        let too_few = OpError::TooFew { reachable, needed };
+        RoundProgress::Failed(self.targets.last_refusal().map_or(too_few, OpError::Refused))
     }
 
     /// Aborts the current attempt, for example because the key's replica set has changed. Its
@@ -352,26 +350,26 @@ mod tests {
     use crate::quorum::op::tests::{op_meta, sent_targets};
     use crate::wire::message::Reason;
 
-    const FULL: Status = Status::No(Reason::DiskFull);
+    const FULL: Status = Status::Refused(Reason::DiskFull);
 
     fn version(number: u64) -> Version {
         Version { timestamp: Timestamp(number), node: NodeId(1) }
     }
 
-    fn archive(value: &[u8], number: u64) -> Archive {
-        Rc::new(mutation::encode(&Mutation::new(b"k", Some(value), version(number))))
+    fn archive(value: &[u8], timestamp: u64) -> Archive {
+        Rc::new(mutation::encode(&Mutation::new(b"k", Some(value), version(timestamp))))
     }
 
     /// Returns a promise whose record has the timestamp of its version as its value.
-    fn reported(from: u16, number: u64) -> ReplicaRecord {
-        let rank = Rank { version: version(number), has_value: true };
-        let record = Some(archive(&[u8::try_from(number).unwrap()], number));
-        ReplicaRecord { from: NodeId(from), rank, is_in_order: true, record, charge: None }
+    fn promise(from: u16, timestamp: u64) -> ReplicaRecord {
+        let rank = Rank { version: version(timestamp), has_value: true };
+        let record = Some(archive(&[u8::try_from(timestamp).unwrap()], timestamp));
+        ReplicaRecord { from: NodeId(from), rank, is_accepted: true, record, charge: None }
     }
 
     /// Returns a round that has sent `Prepare` to three replicas.
     fn preparing() -> Round {
-        let mut round = Round::new(op_meta(Level::Linearizable), Quorum::of(2));
+        let mut round = Round::new(op_meta(Level::Linearizable), Quorum::stable(2));
         round.prepare(sent_targets(), version(100));
         round
     }
@@ -379,8 +377,8 @@ mod tests {
     /// A round that has proposed "new", computed from the record at version 5.
     fn accepting() -> Round {
         let mut round = preparing();
-        round.on_promise(reported(1, 5));
-        assert_eq!(describe(&round.on_promise(reported(2, 5))), "compute 5 of 5");
+        round.on_promise(promise(1, 5));
+        assert_eq!(describe(&round.on_promise(promise(2, 5))), "compute 5 of 5");
         round.accept(sent_targets(), archive(b"new", 100));
         round
     }
@@ -392,29 +390,29 @@ mod tests {
             RoundProgress::ValueMissing => "value missing".into(),
             RoundProgress::Pending => "pending".into(),
             RoundProgress::Compute(record, version) => {
-                let of = record.as_ref().map_or(0, |record| value(record)[0]);
-                format!("compute {of} of {}", version.timestamp.0)
+                let base = record.as_ref().map_or(0, |record| value(record)[0]);
+                format!("compute {base} of {}", version.timestamp.0)
             }
-            RoundProgress::Adopt(record) => {
+            RoundProgress::Repropose(record) => {
                 format!("adopt {}", String::from_utf8(value(record)).unwrap())
             }
-            RoundProgress::Done => "done".into(),
+            RoundProgress::Chosen => "done".into(),
             RoundProgress::Preempted => "preempted".into(),
-            RoundProgress::Failed(why) => format!("failed: {why}"),
+            RoundProgress::Failed(error) => format!("failed: {error}"),
         }
     }
 
     #[test]
     fn round_starts_from_newest_of_a_majority() {
         let mut round = preparing();
-        assert_eq!(describe(&round.on_promise(reported(1, 7))), "pending");
-        assert_eq!(describe(&round.on_promise(reported(1, 7))), "pending", "once");
-        assert_eq!(describe(&round.on_promise(reported(9, 8))), "pending", "not a replica");
+        assert_eq!(describe(&round.on_promise(promise(1, 7))), "pending");
+        assert_eq!(describe(&round.on_promise(promise(1, 7))), "pending", "once");
+        assert_eq!(describe(&round.on_promise(promise(9, 8))), "pending", "not a replica");
         assert_eq!(describe(&round.on_accepted(NodeId(2))), "pending", "nothing is proposed");
-        assert!(!round.needs_record(reported(2, 7).rank), "equal rank");
-        assert!(round.needs_record(reported(2, 8).rank));
-        assert_eq!(describe(&round.on_promise(reported(3, 5))), "compute 7 of 7");
-        assert_eq!(describe(&round.on_promise(reported(2, 9))), "pending", "already computing");
+        assert!(!round.needs_record(promise(2, 7).rank), "equal rank");
+        assert!(round.needs_record(promise(2, 8).rank));
+        assert_eq!(describe(&round.on_promise(promise(3, 5))), "compute 7 of 7");
+        assert_eq!(describe(&round.on_promise(promise(2, 9))), "pending", "already computing");
         assert_eq!(describe(&round.on_failure(NodeId(2), FULL)), "pending");
     }
 
@@ -422,14 +420,14 @@ mod tests {
     fn round_is_unanimous_when_all_versions_match() {
         let is_unanimous = |second: ReplicaRecord| {
             let mut round = preparing();
-            round.on_promise(reported(1, 5));
+            round.on_promise(promise(1, 5));
             round.on_promise(second);
             round.is_unanimous()
         };
-        assert!(is_unanimous(reported(2, 5)));
-        assert!(!is_unanimous(reported(2, 6)));
-        assert!(!is_unanimous(reported(2, 4)));
-        assert!(!is_unanimous(ReplicaRecord { is_in_order: false, ..reported(2, 5) }));
+        assert!(is_unanimous(promise(2, 5)));
+        assert!(!is_unanimous(promise(2, 6)));
+        assert!(!is_unanimous(promise(2, 4)));
+        assert!(!is_unanimous(ReplicaRecord { is_accepted: false, ..promise(2, 5) }));
     }
 
     #[test]
@@ -438,7 +436,7 @@ mod tests {
         assert_eq!(describe(&round.on_accepted(NodeId(1))), "pending");
         assert_eq!(describe(&round.on_accepted(NodeId(1))), "pending", "once");
         assert_eq!(describe(&round.on_accepted(NodeId(9))), "pending", "not a replica");
-        assert_eq!(describe(&round.on_promise(reported(2, 5))), "pending", "a stale reply");
+        assert_eq!(describe(&round.on_promise(promise(2, 5))), "pending", "a stale reply");
         assert_eq!(describe(&round.on_accepted(NodeId(3))), "done");
         assert_eq!(describe(&round.on_accepted(NodeId(2))), "pending", "already complete");
     }
@@ -481,17 +479,17 @@ mod tests {
         assert!(!round.may_be_applied(), "no replica has accepted it");
         // No replica accepted, so the next attempt is computed from whichever record it finds.
         round.prepare(sent_targets(), version(200));
-        round.on_promise(reported(1, 9));
-        assert_eq!(describe(&round.on_promise(reported(2, 9))), "compute 9 of 9");
+        round.on_promise(promise(1, 9));
+        assert_eq!(describe(&round.on_promise(promise(2, 9))), "compute 9 of 9");
     }
 
     /// A value that a replica may have accepted is proposed again unless another write intervened.
     #[test]
     fn possibly_accepted_value_is_proposed_again() {
-        for status in [Status::Yes, Status::Lost] {
+        for status in [Status::Acked, Status::Lost] {
             // Each case has the version that the next majority reports, and the expected progress.
             let contended = "failed: a concurrent write to the key intervened";
-            for (found, then) in [(5, "adopt new"), (100, "adopt new"), (101, contended)] {
+            for (found, expected) in [(5, "adopt new"), (100, "adopt new"), (101, contended)] {
                 let mut round = accepting();
                 assert!(round.may_be_applied(), "accept requests are outstanding");
                 round.on_failure(NodeId(1), Status::Preempted);
@@ -500,8 +498,8 @@ mod tests {
                 assert!(round.may_be_applied(), "the third {status:?}");
                 round.prepare(sent_targets(), version(200));
                 assert!(round.may_be_applied(), "an earlier attempt is uncertain");
-                round.on_promise(reported(1, 5));
-                assert_eq!(describe(&round.on_promise(reported(2, found))), then, "{status:?}");
+                round.on_promise(promise(1, 5));
+                assert_eq!(describe(&round.on_promise(promise(2, found))), expected, "{status:?}");
             }
         }
     }
@@ -512,23 +510,23 @@ mod tests {
         let mut early = preparing();
         early.abort_attempt();
         assert!(!early.may_be_applied());
-        assert_eq!(describe(&early.on_promise(reported(1, 5))), "pending");
+        assert_eq!(describe(&early.on_promise(promise(1, 5))), "pending");
         assert_eq!(early.phase, Phase::Backoff);
 
         let mut late = accepting();
         late.abort_attempt();
         assert!(late.may_be_applied());
         late.prepare(sent_targets(), version(200));
-        late.on_promise(reported(1, 5));
-        assert_eq!(describe(&late.on_promise(reported(2, 5))), "adopt new");
+        late.on_promise(promise(1, 5));
+        assert_eq!(describe(&late.on_promise(promise(2, 5))), "adopt new");
     }
 
     #[test]
     fn phases_and_tries_have_distinct_numbers() {
         let mut round = preparing();
         let mut numbers = vec![round.attempt];
-        round.on_promise(reported(1, 5));
-        round.on_promise(reported(2, 5));
+        round.on_promise(promise(1, 5));
+        round.on_promise(promise(2, 5));
         round.accept(sent_targets(), archive(b"new", 100));
         numbers.push(round.attempt);
         round.abort_attempt();

@@ -13,13 +13,13 @@ use crate::time::Instant;
 use crate::wire::message::RequestId;
 
 /// Maximum number of unconfirmed writes per peer.
-pub(super) const COUNT_MAX: usize = 8 << 10;
+pub(super) const PER_PEER_MAX: usize = 8 << 10;
 
 /// A decided write that one peer has not confirmed.
 #[derive(Clone, Copy, Debug)]
-struct Copy {
+struct PendingAck {
     /// The request that the peer will reply to.
-    request: RequestId,
+    id: RequestId,
     /// Sequence number of the write in the sync log.
     sequence: u64,
     deadline: Instant,
@@ -28,46 +28,46 @@ struct Copy {
 /// The unconfirmed writes of each peer, sorted by request ID. They are mostly added and removed in
 /// that order.
 #[derive(Debug, Default)]
-pub(super) struct Unconfirmed {
-    peers: BTreeMap<NodeId, VecDeque<Copy>>,
+pub(super) struct UnconfirmedWrites {
+    peers: BTreeMap<NodeId, VecDeque<PendingAck>>,
 }
 
-impl Unconfirmed {
+impl UnconfirmedWrites {
     /// Registers an expected reply. If the peer has too many unconfirmed writes, evicts the oldest
     /// and returns its sequence number, which the caller must record as missed.
     #[must_use]
-    pub(super) fn expect(
+    pub(super) fn insert(
         &mut self,
         peer: NodeId,
-        request: RequestId,
+        id: RequestId,
         sequence: u64,
         deadline: Instant,
     ) -> Option<u64> {
         let pending = self.peers.entry(peer).or_default();
         let position = match pending.back() {
-            Some(last) if last.request >= request => position_of(pending, request),
+            Some(last) if last.id >= id => search(pending, id),
             _ => Err(pending.len()),
         };
         let index = position.expect_err("a write is registered once per peer");
-        pending.insert(index, Copy { request, sequence, deadline });
-        if pending.len() <= COUNT_MAX {
+        pending.insert(index, PendingAck { id, sequence, deadline });
+        if pending.len() <= PER_PEER_MAX {
             return None;
         }
         let oldest = pending.pop_front().map(|oldest| oldest.sequence);
-        assert_eq!(pending.len(), COUNT_MAX);
+        assert_eq!(pending.len(), PER_PEER_MAX);
         oldest
     }
 
     /// Handles a peer's reply. Returns the sequence number of the write that was waiting for it.
-    pub(super) fn take(&mut self, peer: NodeId, request: RequestId) -> Option<u64> {
+    pub(super) fn remove(&mut self, peer: NodeId, id: RequestId) -> Option<u64> {
         let pending = self.peers.get_mut(&peer)?;
-        let is_first = pending.front()?.request == request;
-        let position = if is_first { 0 } else { position_of(pending, request).ok()? };
+        let is_first = pending.front()?.id == id;
+        let position = if is_first { 0 } else { search(pending, id).ok()? };
         Some(pending.remove(position)?.sequence)
     }
 
     /// Drops the entries of a lost peer. Returns the first write that it may have missed.
-    pub(super) fn on_lost(&mut self, peer: NodeId) -> Option<u64> {
+    pub(super) fn remove_peer(&mut self, peer: NodeId) -> Option<u64> {
         let pending = self.peers.remove(&peer)?;
         pending.iter().map(|write| write.sequence).min()
     }
@@ -81,7 +81,7 @@ impl Unconfirmed {
         })
     }
 
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.peers.values().filter_map(VecDeque::front).map(|write| write.deadline).min()
     }
 
@@ -91,8 +91,8 @@ impl Unconfirmed {
     }
 }
 
-fn position_of(pending: &VecDeque<Copy>, request: RequestId) -> Result<usize, usize> {
-    pending.binary_search_by_key(&request, |write| write.request)
+fn search(pending: &VecDeque<PendingAck>, id: RequestId) -> Result<usize, usize> {
+    pending.binary_search_by_key(&id, |write| write.id)
 }
 
 #[cfg(test)]
@@ -110,55 +110,55 @@ mod tests {
     /// A write that is not confirmed in time, or before its peer is lost, counts as missed.
     #[test]
     fn timeout_or_lost_peer_means_missed() {
-        let mut unconfirmed = Unconfirmed::default();
-        for request in 1..=3 {
-            assert_eq!(unconfirmed.expect(PEER, request, 10 + request, at(request)), None);
+        let mut unconfirmed = UnconfirmedWrites::default();
+        for id in 1..=3 {
+            assert_eq!(unconfirmed.insert(PEER, id, 10 + id, at(id)), None);
         }
-        assert_eq!(unconfirmed.due_at(), Some(at(1)));
-        assert_eq!(unconfirmed.take(PEER, 1), Some(11));
-        assert_eq!(unconfirmed.take(PEER, 1), None, "once");
+        assert_eq!(unconfirmed.next_deadline(), Some(at(1)));
+        assert_eq!(unconfirmed.remove(PEER, 1), Some(11));
+        assert_eq!(unconfirmed.remove(PEER, 1), None, "once");
         assert_eq!(unconfirmed.pop_expired(at(1)), None);
         assert_eq!(unconfirmed.pop_expired(at(2)), Some((PEER, 12)));
-        assert_eq!(unconfirmed.on_lost(NodeId(3)), None);
-        assert_eq!(unconfirmed.on_lost(PEER), Some(13));
-        assert_eq!(unconfirmed.take(PEER, 3), None, "it was abandoned");
-        assert_eq!(unconfirmed.due_at(), None);
+        assert_eq!(unconfirmed.remove_peer(NodeId(3)), None);
+        assert_eq!(unconfirmed.remove_peer(PEER), Some(13));
+        assert_eq!(unconfirmed.remove(PEER, 3), None, "it was abandoned");
+        assert_eq!(unconfirmed.next_deadline(), None);
     }
 
     #[test]
     fn entries_are_added_and_removed_in_any_order() {
-        let mut unconfirmed = Unconfirmed::default();
-        for request in [5, 2, 9, 7] {
-            assert_eq!(unconfirmed.expect(PEER, request, 10 + request, at(request)), None);
+        let mut unconfirmed = UnconfirmedWrites::default();
+        for id in [5, 2, 9, 7] {
+            assert_eq!(unconfirmed.insert(PEER, id, 10 + id, at(id)), None);
         }
-        assert_eq!(unconfirmed.due_at(), Some(at(2)));
-        let taken = [7, 3, 2, 9, 5].map(|request| unconfirmed.take(PEER, request));
+        assert_eq!(unconfirmed.next_deadline(), Some(at(2)));
+        let taken = [7, 3, 2, 9, 5].map(|id| unconfirmed.remove(PEER, id));
         assert_eq!(taken, [Some(17), None, Some(12), Some(19), Some(15)]);
     }
 
     #[test]
     fn overflow_marks_the_oldest_as_missed() {
-        let mut unconfirmed = Unconfirmed::default();
-        for request in 0..COUNT_MAX as u64 {
-            assert_eq!(unconfirmed.expect(PEER, request, request, at(1)), None);
+        let mut unconfirmed = UnconfirmedWrites::default();
+        for id in 0..PER_PEER_MAX as u64 {
+            assert_eq!(unconfirmed.insert(PEER, id, id, at(1)), None);
         }
-        assert_eq!(unconfirmed.expect(PEER, 1 << 40, 1 << 40, at(1)), Some(0));
-        assert_eq!(unconfirmed.count(), COUNT_MAX);
+        assert_eq!(unconfirmed.insert(PEER, 1 << 40, 1 << 40, at(1)), Some(0));
+        assert_eq!(unconfirmed.count(), PER_PEER_MAX);
     }
 
     /// The timer uses the earliest deadline of all peers, and a lost peer reports its earliest
     /// write.
     #[test]
     fn earliest_deadline_and_first_lost_write_count() {
-        let mut unconfirmed = Unconfirmed::default();
-        for (peer, request, sequence, ms) in [(3, 1, 31, 5), (2, 2, 30, 7), (3, 3, 29, 9)] {
-            assert_eq!(unconfirmed.expect(NodeId(peer), request, sequence, at(ms)), None);
+        let mut unconfirmed = UnconfirmedWrites::default();
+        for (peer, id, sequence, ms) in [(3, 1, 31, 5), (2, 2, 30, 7), (3, 3, 29, 9)] {
+            assert_eq!(unconfirmed.insert(NodeId(peer), id, sequence, at(ms)), None);
         }
         assert_eq!(unconfirmed.count(), 3);
-        assert_eq!(unconfirmed.due_at(), Some(at(5)));
+        assert_eq!(unconfirmed.next_deadline(), Some(at(5)));
         assert_eq!(unconfirmed.pop_expired(at(4)), None);
-        assert_eq!(unconfirmed.on_lost(NodeId(3)), Some(29), "the lowest sequence number");
-        assert_eq!(unconfirmed.due_at(), Some(at(7)));
+        assert_eq!(unconfirmed.remove_peer(NodeId(3)), Some(29), "the lowest sequence number");
+        assert_eq!(unconfirmed.next_deadline(), Some(at(7)));
         assert_eq!(unconfirmed.pop_expired(at(8)), Some((NodeId(2), 30)));
         assert_eq!(unconfirmed.pop_expired(at(99)), None);
         assert_eq!(unconfirmed.count(), 0);

@@ -16,14 +16,14 @@ pub struct View {
     /// The replica placement of that topology.
     pub placement: Arc<Placement>,
     /// This node's number; `None` while it is not a member.
-    pub own: Option<NodeId>,
+    pub local: Option<NodeId>,
     /// The reachable members, including this node.
     pub reachable: BTreeSet<NodeId>,
     /// Reachable members that have not replied recently. They receive requests like all others but
     /// are never preferred.
     pub suspected: BTreeSet<NodeId>,
     /// True if this node's local replicas serve reads. Otherwise reads go to other nodes.
-    pub serves: bool,
+    pub serves_reads: bool,
     /// True if an earlier process of this member may have issued versions.
     pub has_restarted: bool,
 }
@@ -32,11 +32,19 @@ impl View {
     /// Creates a view in which every member is reachable. Panics unless `placement` has the epoch
     /// of `topology`.
     #[must_use]
-    pub fn new(topology: Arc<Topology>, placement: Arc<Placement>, own: Option<NodeId>) -> Self {
+    pub fn new(topology: Arc<Topology>, placement: Arc<Placement>, local: Option<NodeId>) -> Self {
         assert_eq!(topology.epoch(), placement.epoch());
         let reachable = topology.members.iter().map(Member::node).collect();
         let suspected = BTreeSet::new();
-        Self { topology, placement, own, reachable, suspected, serves: true, has_restarted: false }
+        Self {
+            topology,
+            placement,
+            local,
+            reachable,
+            suspected,
+            serves_reads: true,
+            has_restarted: false,
+        }
     }
 
     /// Returns the epoch of the topology.
@@ -47,22 +55,22 @@ impl View {
 
     /// Returns true if this node is a current or future replica of the token.
     #[must_use]
-    pub fn is_mine(&self, token: Token) -> bool {
-        self.own.is_some_and(|own| self.placement.set(token).nodes().contains(&own))
+    pub fn is_replica(&self, token: Token) -> bool {
+        self.local.is_some_and(|local| self.placement.replica_set(token).nodes().contains(&local))
     }
 
     /// Returns the epoch in which the token's replica set last changed. Replica requests and
     /// replies refer to this epoch, regardless of other topology changes.
     #[must_use]
-    pub fn since(&self, token: Token) -> u64 {
-        self.placement.set(token).since()
+    pub fn slot_epoch(&self, token: Token) -> u64 {
+        self.placement.replica_set(token).epoch()
     }
 
     /// Returns this node's number if it is a current replica of the token and serves reads.
     #[must_use]
     pub fn local_replica(&self, token: Token) -> Option<NodeId> {
-        let is_replica = |own: &NodeId| self.placement.replicas(token).contains(own);
-        self.own.filter(|_| self.serves).filter(is_replica)
+        let is_replica = |local: &NodeId| self.placement.replicas(token).contains(local);
+        self.local.filter(|_| self.serves_reads).filter(is_replica)
     }
 
     /// Returns true if a member is recovering, and so may be missing writes that it acknowledged.
@@ -74,14 +82,15 @@ impl View {
     /// Returns the token's first reachable replica, which is the preferred proposer. A suspected
     /// replica is chosen only if all are suspected.
     #[must_use]
-    pub fn preferred(&self, token: Token) -> Option<NodeId> {
-        self.preferred_except(token, None)
+    pub fn proposer(&self, token: Token) -> Option<NodeId> {
+        self.proposer_except(token, None)
     }
 
-    /// Like [`View::preferred`], but never returns `excluded`.
+    /// Like [`View::proposer`], but never returns `excluded`.
     #[must_use]
-    pub fn preferred_except(&self, token: Token, other: Option<NodeId>) -> Option<NodeId> {
-        let replicas = self.placement.replicas(token).iter().filter(|node| Some(**node) != other);
+    pub fn proposer_except(&self, token: Token, excluded: Option<NodeId>) -> Option<NodeId> {
+        let replicas =
+            self.placement.replicas(token).iter().filter(|node| Some(**node) != excluded);
         let mut reachable = replicas.filter(|node| self.reachable.contains(node)).copied();
         let first = reachable.clone().next();
         reachable.find(|node| !self.suspected.contains(node)).or(first)

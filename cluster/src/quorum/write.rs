@@ -24,7 +24,7 @@
 //! - A write that was sent and not acknowledged has an unknown outcome unless every replica
 //!   rejected it.
 
-use super::op::{Common, Outcome, Status, Targets, Why};
+use super::op::{OpError, OpMeta, Outcome, Status, Targets};
 use crate::model::{NodeId, Version};
 use crate::mutation::{Archive, Draft};
 use crate::quorum::thresholds::Quorum;
@@ -45,7 +45,7 @@ pub(super) enum WriteProgress {
 /// A plain write in flight.
 #[derive(Debug)]
 pub(super) struct QuorumWrite {
-    pub(super) common: Common,
+    pub(super) meta: OpMeta,
     pub(super) targets: Targets,
     pub(super) quorum: Quorum,
     draft: Draft,
@@ -53,7 +53,7 @@ pub(super) struct QuorumWrite {
     /// The attempt number in the request ID. It wraps around.
     pub(super) attempt: u8,
     /// Number of earlier attempts that were sent to the current replica set.
-    earlier_count: u8,
+    retry_count: u8,
     /// The newer version that each replica reported in its first reply, or zero. Empty without a
     /// conflict.
     first_replies: Vec<(NodeId, Version)>,
@@ -68,20 +68,20 @@ pub(super) struct QuorumWrite {
 
 impl QuorumWrite {
     pub(super) const fn new(
-        common: Common,
+        meta: OpMeta,
         targets: Targets,
         quorum: Quorum,
         draft: Draft,
         version: Version,
     ) -> Self {
         Self {
-            common,
+            meta,
             targets,
             quorum,
             draft,
             version,
             attempt: 0,
-            earlier_count: 0,
+            retry_count: 0,
             first_replies: Vec::new(),
             is_blocked: false,
             replaced: false,
@@ -97,28 +97,29 @@ impl QuorumWrite {
         status: Status,
         replaced: bool,
     ) -> WriteProgress {
-        self.targets.set(from, status);
+        self.targets.set_status(from, status);
         self.replaced |= replaced;
         self.evaluate()
     }
 
     /// Handles a replica that has discarded this attempt for a record of version `newer`.
     pub(super) fn on_superseded(&mut self, from: NodeId, newer: Version) -> WriteProgress {
-        let is_concurrent = self.record_reply(from, newer) <= self.version && !newer.is_ballot();
-        self.on_reply(from, if is_concurrent { Status::Yes } else { Status::Superseded }, false)
+        let is_concurrent =
+            self.record_first_reply(from, newer) <= self.version && !newer.is_ballot();
+        self.on_reply(from, if is_concurrent { Status::Acked } else { Status::Superseded }, false)
     }
 
     /// Handles a late reply to an earlier attempt, which still shows what the replica held after
     /// the write started.
-    pub(super) fn on_earlier_reply(&mut self, attempt: u8, from: NodeId, newer: Version) {
-        if self.attempt.wrapping_sub(attempt) <= self.earlier_count {
-            self.record_reply(from, newer);
+    pub(super) fn on_stale_reply(&mut self, attempt: u8, from: NodeId, newer: Version) {
+        if self.attempt.wrapping_sub(attempt) <= self.retry_count {
+            self.record_first_reply(from, newer);
         }
     }
 
     /// Records `newer` if this is the replica's first reply, and returns the version of its first
     /// reply.
-    fn record_reply(&mut self, from: NodeId, newer: Version) -> Version {
+    fn record_first_reply(&mut self, from: NodeId, newer: Version) -> Version {
         let first = self.first_replies.iter().find(|(node, _)| *node == from).map(|it| it.1);
         first.unwrap_or_else(|| {
             self.first_replies.push((from, newer));
@@ -131,33 +132,31 @@ impl QuorumWrite {
         if self.is_decided || self.is_blocked {
             return WriteProgress::Pending;
         }
-        if self.targets.has_quorum(self.quorum, |it| it == Status::Yes) {
+        if self.targets.has_quorum(self.quorum, |it| it == Status::Acked) {
             let outcome = Outcome::Acknowledged { replaced: self.replaced, version: self.version };
             return self.decide(outcome);
         }
-        let Some((reachable, needed)) =
-            self.targets.shortfall(self.quorum, Status::may_acknowledge)
-        else {
+        let Some((reachable, needed)) = self.targets.shortfall(self.quorum, Status::may_ack) else {
             let is_contended = self.is_contended();
             return if is_contended { WriteProgress::Contended } else { WriteProgress::Pending };
         };
-        if self.targets.has_quorum(self.quorum, |it| it.may_acknowledge() || it.is_conflict()) {
+        if self.targets.has_quorum(self.quorum, |it| it.may_ack() || it.is_conflict()) {
             return WriteProgress::Preempted;
         }
         let is_stored_nowhere = !self.may_be_stored
-            && self.targets.count(|it| matches!(it, Status::Yes | Status::Lost)) == 0;
+            && self.targets.count(|it| matches!(it, Status::Acked | Status::Lost)) == 0;
         if is_stored_nowhere && self.targets.may_be_applied() {
             // The last reply decides between "not applied" and "unknown".
             return WriteProgress::Pending;
         }
-        let too_few = Why::TooFew { reachable, needed };
-        let error = self.targets.refusal().map_or(too_few, Why::Refused);
-        self.decide(self.failed(error))
+        let too_few = OpError::TooFew { reachable, needed };
+        let error = self.targets.last_refusal().map_or(too_few, OpError::Refused);
+        self.decide(self.failure_outcome(error))
     }
 
     /// Returns true if the replicas that have replied would form a quorum for a higher version.
     pub(super) fn is_contended(&self) -> bool {
-        let has_replied = |it: Status| it == Status::Yes || it.is_conflict();
+        let has_replied = |it: Status| it == Status::Acked || it.is_conflict();
         !self.is_blocked && self.targets.has_quorum(self.quorum, has_replied)
     }
 
@@ -166,10 +165,10 @@ impl QuorumWrite {
         if self.is_decided {
             return WriteProgress::Pending;
         }
-        self.decide(self.failed(self.targets.timed_out(self.quorum)))
+        self.decide(self.failure_outcome(self.targets.timeout_error(self.quorum)))
     }
 
-    fn failed(&self, error: Why) -> Outcome {
+    fn failure_outcome(&self, error: OpError) -> Outcome {
         if self.may_be_stored || self.targets.may_be_applied() {
             Outcome::Unknown(error)
         } else {
@@ -187,31 +186,31 @@ impl QuorumWrite {
     /// to all of them, because a new replica may have replied before it had the older writes.
     pub(super) fn retarget(&mut self, set: &ReplicaSet) {
         assert!(!self.is_decided, "a decided write keeps its replicas");
-        if set.since() == self.targets.since() {
+        if set.epoch() == self.targets.epoch() {
             return;
         }
         self.may_be_stored |= self.targets.may_be_applied();
         self.targets = Targets::new(set);
         self.attempt = self.attempt.wrapping_add(1);
-        self.earlier_count = 0;
+        self.retry_count = 0;
         self.first_replies.clear();
     }
 
     /// Discards the acknowledgement of a replica that has lost its store.
     pub(super) fn discard_reply(&mut self, node: NodeId) {
-        if self.targets.status(node) == Some(Status::Yes) {
-            self.targets.set(node, Status::Unsent);
+        if self.targets.status(node) == Some(Status::Acked) {
+            self.targets.set_status(node, Status::Unsent);
             self.may_be_stored = true;
         }
     }
 
     /// Returns true if an earlier attempt was sent to the current replica set.
     pub(super) const fn was_retried(&self) -> bool {
-        self.earlier_count > 0
+        self.retry_count > 0
     }
 
     /// Returns the record to send: the draft stamped with this attempt's version.
-    pub(super) fn proposed(&mut self) -> Archive {
+    pub(super) fn stamped(&mut self) -> Archive {
         self.draft.stamp(self.version)
     }
 
@@ -223,12 +222,12 @@ impl QuorumWrite {
         self.version = version;
         self.attempt = self.attempt.wrapping_add(1);
         // Capped at half the range, so that wrapped attempt numbers stay unambiguous.
-        self.earlier_count = (self.earlier_count + 1).min(u8::MAX / 2);
-        for at in 0..self.targets.nodes.len() {
-            let (node, status) = &mut self.targets.nodes[at];
+        self.retry_count = (self.retry_count + 1).min(u8::MAX / 2);
+        for index in 0..self.targets.nodes.len() {
+            let (node, status) = &mut self.targets.nodes[index];
             let node = *node;
-            if std::mem::replace(status, Status::Unsent) == Status::Yes {
-                self.record_reply(node, Version::ZERO);
+            if std::mem::replace(status, Status::Unsent) == Status::Acked {
+                self.record_first_reply(node, Version::ZERO);
             }
         }
     }
@@ -244,9 +243,9 @@ mod tests {
     use crate::wire::message::Reason;
 
     /// Returns a write that was sent to three replicas.
-    fn write(needed: usize) -> QuorumWrite {
+    fn sent_write(needed: usize) -> QuorumWrite {
         let draft = Draft::new(b"k", Some(b"v"), None);
-        let quorum = Quorum::of(needed);
+        let quorum = Quorum::stable(needed);
         QuorumWrite::new(op_meta(Level::Quorum), sent_targets(), quorum, draft, Version::ZERO)
     }
 
@@ -256,42 +255,42 @@ mod tests {
 
     #[test]
     fn repeated_ack_counts_once() {
-        let mut write = write(2);
-        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), Pending);
-        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), Pending);
-        assert_eq!(write.on_reply(NodeId(3), Status::Yes, false), acknowledged());
-        assert_eq!(write.on_reply(NodeId(2), Status::Yes, false), Pending);
+        let mut write = sent_write(2);
+        assert_eq!(write.on_reply(NodeId(1), Status::Acked, false), Pending);
+        assert_eq!(write.on_reply(NodeId(1), Status::Acked, false), Pending);
+        assert_eq!(write.on_reply(NodeId(3), Status::Acked, false), acknowledged());
+        assert_eq!(write.on_reply(NodeId(2), Status::Acked, false), Pending);
     }
 
     #[test]
     fn acknowledgement_of_a_lost_store_is_void() {
-        let mut write = write(2);
-        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), Pending);
+        let mut write = sent_write(2);
+        assert_eq!(write.on_reply(NodeId(1), Status::Acked, false), Pending);
         write.discard_reply(NodeId(1));
-        assert_eq!(write.on_reply(NodeId(2), Status::Yes, false), Pending);
-        assert_eq!(write.on_reply(NodeId(3), Status::Yes, false), acknowledged());
+        assert_eq!(write.on_reply(NodeId(2), Status::Acked, false), Pending);
+        assert_eq!(write.on_reply(NodeId(3), Status::Acked, false), acknowledged());
     }
 
     #[test]
     fn non_replica_ack_does_not_count() {
-        let mut write = write(1);
-        assert_eq!(write.on_reply(NodeId(9), Status::Yes, false), Pending);
+        let mut write = sent_write(1);
+        assert_eq!(write.on_reply(NodeId(9), Status::Acked, false), Pending);
     }
 
     #[test]
     fn write_fails_early_without_a_possible_quorum() {
-        let full = Status::No(Reason::DiskFull);
-        let error = Why::Refused(Reason::DiskFull);
-        let mut refused = write(3);
-        refused.targets.set(NodeId(2), full);
-        refused.targets.set(NodeId(3), full);
+        let full = Status::Refused(Reason::DiskFull);
+        let error = OpError::Refused(Reason::DiskFull);
+        let mut refused = sent_write(3);
+        refused.targets.set_status(NodeId(2), full);
+        refused.targets.set_status(NodeId(3), full);
         let progress = refused.on_reply(NodeId(1), full, false);
         assert_eq!(progress, Decided(Outcome::NotApplied(error)));
 
         for (third, outcome) in
-            [(full, Outcome::NotApplied(error)), (Status::Yes, Outcome::Unknown(error))]
+            [(full, Outcome::NotApplied(error)), (Status::Acked, Outcome::Unknown(error))]
         {
-            let mut half = write(2);
+            let mut half = sent_write(2);
             assert_eq!(half.on_reply(NodeId(1), full, false), Pending);
             assert_eq!(half.on_reply(NodeId(2), full, false), Pending, "node 3 may store it");
             assert_eq!(half.on_reply(NodeId(3), third, false), Decided(outcome));
@@ -300,7 +299,7 @@ mod tests {
 
     #[test]
     fn larger_promise_leads_to_another_try() {
-        let mut write = write(2);
+        let mut write = sent_write(2);
         assert_eq!(write.on_reply(NodeId(1), Status::Preempted, false), Pending);
         assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), Preempted);
     }
@@ -308,10 +307,10 @@ mod tests {
     #[test]
     fn outcome_reports_replacement_on_any_replica() {
         for first in [true, false] {
-            let mut write = write(2);
-            write.on_reply(NodeId(1), Status::Yes, first);
+            let mut write = sent_write(2);
+            write.on_reply(NodeId(1), Status::Acked, first);
             let replaced = Outcome::Acknowledged { replaced: true, version: Version::ZERO };
-            let progress = write.on_reply(NodeId(2), Status::Yes, !first);
+            let progress = write.on_reply(NodeId(2), Status::Acked, !first);
             assert_eq!(progress, Decided(replaced));
         }
     }
@@ -319,7 +318,7 @@ mod tests {
     /// One outstanding replica and one that preempted the write are enough to justify a retry.
     #[test]
     fn pending_and_preempting_replicas_justify_retry() {
-        let mut write = write(2);
+        let mut write = sent_write(2);
         assert_eq!(write.on_reply(NodeId(1), Status::Lost, false), Pending);
         assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), Preempted);
     }
@@ -327,28 +326,28 @@ mod tests {
     /// A timeout reports how many replicas replied and whether the write may have been applied.
     #[test]
     fn write_timeout_reports_answers_and_outcome() {
-        let mut silent = write(3);
-        silent.on_reply(NodeId(1), Status::Yes, false);
-        silent.targets.set(NodeId(2), Status::Unsent);
-        let unknown = Outcome::Unknown(Why::TimedOut { answered: 1, needed: 3 });
+        let mut silent = sent_write(3);
+        silent.on_reply(NodeId(1), Status::Acked, false);
+        silent.targets.set_status(NodeId(2), Status::Unsent);
+        let unknown = Outcome::Unknown(OpError::TimedOut { answered: 1, needed: 3 });
         assert_eq!(silent.on_timeout(), Decided(unknown));
         assert_eq!(silent.on_timeout(), Pending, "already decided");
-        assert_eq!(silent.on_reply(NodeId(3), Status::Yes, false), Pending);
+        assert_eq!(silent.on_reply(NodeId(3), Status::Acked, false), Pending);
 
-        let mut refused = write(2);
+        let mut refused = sent_write(2);
         for node in 1..=3 {
-            refused.targets.set(NodeId(node), Status::RetryPending(Reason::Frozen));
+            refused.targets.set_status(NodeId(node), Status::RetryPending(Reason::Frozen));
         }
-        let nothing = Outcome::NotApplied(Why::Refused(Reason::Frozen));
+        let nothing = Outcome::NotApplied(OpError::Refused(Reason::Frozen));
         assert_eq!(refused.on_timeout(), Decided(nothing));
     }
 
     /// Once an attempt may have been stored, every later failure has an unknown outcome.
     #[test]
     fn possibly_stored_attempt_makes_outcome_unknown() {
-        let full = Status::No(Reason::DiskFull);
-        for (third, is_unknown) in [(Status::Yes, true), (Status::Lost, true), (full, false)] {
-            let mut write = write(2);
+        let full = Status::Refused(Reason::DiskFull);
+        for (third, is_unknown) in [(Status::Acked, true), (Status::Lost, true), (full, false)] {
+            let mut write = sent_write(2);
             write.on_reply(NodeId(3), third, false);
             write.on_reply(NodeId(1), Status::Preempted, false);
             assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), Preempted);
@@ -358,7 +357,7 @@ mod tests {
                 assert_eq!(write.attempt, u8::try_from(number).unwrap());
                 assert!(write.targets.nodes.iter().all(|it| it.1 == Status::Unsent));
             }
-            let error = Why::Refused(Reason::DiskFull);
+            let error = OpError::Refused(Reason::DiskFull);
             let expected =
                 if is_unknown { Outcome::Unknown(error) } else { Outcome::NotApplied(error) };
             let progress = write.on_reply(NodeId(1), full, false);
@@ -368,17 +367,17 @@ mod tests {
 
     #[test]
     fn write_on_former_replica_makes_outcome_unknown() {
-        let full = Status::No(Reason::DiskFull);
-        let error = Why::Refused(Reason::DiskFull);
+        let full = Status::Refused(Reason::DiskFull);
+        let error = OpError::Refused(Reason::DiskFull);
         for (left, is_unknown) in [(Status::Sent, true), (Status::Lost, true), (full, false)] {
-            let mut write = write(2);
-            write.targets.set(NodeId(1), full);
-            write.targets.set(NodeId(2), full);
-            write.targets.set(NodeId(3), left);
+            let mut write = sent_write(2);
+            write.targets.set_status(NodeId(1), full);
+            write.targets.set_status(NodeId(2), full);
+            write.targets.set_status(NodeId(3), left);
             write.retarget(&stable_set(&[1, 2, 4], 2));
             assert_eq!(write.targets.status(NodeId(3)), None);
             write.retarget(&stable_set(&[1, 2, 5], 3));
-            write.targets.set(NodeId(1), full);
+            write.targets.set_status(NodeId(1), full);
             let expected =
                 if is_unknown { Outcome::Unknown(error) } else { Outcome::NotApplied(error) };
             let progress = write.on_reply(NodeId(2), full, false);

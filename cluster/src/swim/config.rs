@@ -118,7 +118,12 @@ impl Config {
     }
 
     /// Returns the timeout of a suspicion with `confirmed` of `expected` confirmations.
-    pub(super) fn suspicion(&self, min: Duration, confirmed: usize, expected: usize) -> Duration {
+    pub(super) fn suspicion_timeout(
+        &self,
+        min: Duration,
+        confirmed: usize,
+        expected: usize,
+    ) -> Duration {
         assert!(expected < LOG2_MILLI.len());
         if expected == 0 {
             return min;
@@ -134,7 +139,7 @@ impl Config {
     }
 
     /// Returns the interval between full state exchanges for `live_count` members.
-    pub(super) fn exchange_wait(&self, live_count: usize) -> Duration {
+    pub(super) fn scaled_exchange_interval(&self, live_count: usize) -> Duration {
         let doublings_above_32 = (live_count.max(1).ilog2() + 1).saturating_sub(5);
         self.exchange_interval * doublings_above_32.max(1)
     }
@@ -154,14 +159,14 @@ const LOG2_MILLI: [u32; 9] = [0, 1_000, 1_585, 2_000, 2_322, 2_585, 2_807, 3_000
 
 /// Identity of the local process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Own {
+pub struct LocalNode {
     /// Identity of the node, for the lifetime of its data directory.
     pub id: MemberId,
     /// Address at which other members reach the node, for datagrams and TCP.
     pub address: SocketAddr,
     /// Wall-clock start time of this process in milliseconds, which distinguishes two runs of one
     /// node.
-    pub run: u64,
+    pub started_ms: u64,
     /// Hash of the cluster name. Packets from other clusters are rejected.
     pub cluster: u64,
 }
@@ -175,7 +180,7 @@ mod tests {
         let config = Config::lan();
         config.assert_valid();
         let min = config.suspicion_min(100);
-        let times: Vec<Duration> = (0..6).map(|it| config.suspicion(min, it, 3)).collect();
+        let times: Vec<Duration> = (0..6).map(|it| config.suspicion_timeout(min, it, 3)).collect();
         assert_eq!(times[0], min * config.suspicion_max_factor);
         assert!(times[0] > times[1] && times[1] > times[2] && times[2] > times[3]);
         assert_eq!(times[3], min);
@@ -195,8 +200,8 @@ mod tests {
         let config = Config::lan();
         assert_eq!(config.suspicion_min(3), config.probe_interval * 3);
         assert!(config.suspicion_min(1_000) < config.probe_interval * 9);
-        assert_eq!(config.exchange_wait(3), config.exchange_interval);
-        assert_eq!(config.exchange_wait(1_000), config.exchange_interval * 5);
+        assert_eq!(config.scaled_exchange_interval(3), config.exchange_interval);
+        assert_eq!(config.scaled_exchange_interval(1_000), config.exchange_interval * 5);
         assert_eq!(config.dead_probe_interval(1), config.probe_interval * 3);
         assert_eq!(config.dead_probe_interval(10), config.probe_interval * 10);
         assert_eq!(config.dead_probe_interval(1_000), config.exchange_interval);

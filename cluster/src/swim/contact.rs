@@ -18,7 +18,7 @@ use std::time::Duration;
 use super::config::Config;
 use super::packet::Body;
 use super::roster::LiveDigest;
-use super::{Swim, fraction};
+use super::{Swim, jitter};
 use crate::time::Instant;
 
 /// Maximum number of seeds. Further seeds are ignored.
@@ -30,7 +30,7 @@ const SEEDS_PER_ATTEMPT: usize = 8;
 
 /// Timers for seed attempts, full state exchanges and probes of dead members.
 #[derive(Debug)]
-pub(super) struct Contact {
+pub(super) struct ContactTimers {
     seeds: Vec<SocketAddr>,
     seed_at: Instant,
     seed_backoff: Duration,
@@ -45,7 +45,7 @@ pub(super) struct Contact {
     dead_probe_at: Instant,
 }
 
-impl Contact {
+impl ContactTimers {
     pub(super) fn new(config: &Config, now: Instant, rng: &mut fastrand::Rng) -> Self {
         Self {
             seeds: Vec::new(),
@@ -54,10 +54,10 @@ impl Contact {
             was_alone: true,
             needed_contact: true,
             member_count: 0,
-            exchange_at: now + fraction(config.exchange_interval, rng),
+            exchange_at: now + jitter(config.exchange_interval, rng),
             exchanged_at: now,
             differs_since: None,
-            dead_probe_at: now + fraction(config.exchange_interval, rng),
+            dead_probe_at: now + jitter(config.exchange_interval, rng),
         }
     }
 
@@ -75,8 +75,8 @@ impl Contact {
 
 impl Swim {
     pub(super) fn join(&mut self, seeds: &[SocketAddr]) {
-        let own = self.own.address;
-        self.contact.seeds = seeds.iter().copied().filter(|it| *it != own).collect();
+        let local = self.local.address;
+        self.contact.seeds = seeds.iter().copied().filter(|it| *it != local).collect();
         self.contact.seeds.truncate(SEEDS_MAX);
         self.contact.seed_backoff = self.config.seed_retry_min;
         self.contact.seed_at = self.now;
@@ -93,18 +93,18 @@ impl Swim {
 
     /// Returns a random time between 0.5 and 1.5 times `interval` from now.
     fn jittered_deadline(&mut self, interval: Duration) -> Instant {
-        self.now + interval / 2 + fraction(interval, &mut self.rng)
+        self.now + interval / 2 + jitter(interval, &mut self.rng)
     }
 
-    pub(super) fn run_contact(&mut self) {
-        self.on_peer_presence();
+    pub(super) fn run_contact_timers(&mut self) {
+        self.update_connectivity();
         self.try_seeds();
         if self.contact.exchange_at <= self.now {
-            let interval = self.config.exchange_wait(self.roster.live_count() + 1);
+            let interval = self.config.scaled_exchange_interval(self.roster.live_count() + 1);
             self.contact.exchange_at = self.jittered_deadline(interval);
             self.contact.exchanged_at = self.now;
             self.contact.differs_since = None;
-            let partner = self.roster.sample(1, self.own.id, &mut self.rng);
+            let partner = self.roster.sample(1, self.local.id, &mut self.rng);
             if let Some(member) = partner.first() {
                 self.send_exchange(member.address, Body::ExchangeRequest, &[]);
             }
@@ -118,7 +118,7 @@ impl Swim {
             let member =
                 dead.or_else(|| is_alone.then(|| self.roster.random_forgotten(&mut self.rng))?);
             if let Some(member) = member {
-                self.dead_probe(&member);
+                self.probe_dead(&member);
             }
         }
     }
@@ -126,21 +126,21 @@ impl Swim {
     /// Compares the sender's live set with the local one and schedules an earlier exchange if they
     /// differ.
     pub(super) fn compare_live_digest(&mut self, remote: LiveDigest) {
-        let own = self.roster.live_digest().with(self.own.id);
-        if remote == own {
+        let local = self.roster.live_digest().with(self.local.id);
+        if remote == local {
             self.contact.differs_since = None;
             return;
         }
         let since = *self.contact.differs_since.get_or_insert(self.now);
-        let at = if remote.count.abs_diff(own.count) > LIVE_COUNT_DIFFERENCE_MAX {
+        let due_at = if remote.count.abs_diff(local.count) > LIVE_COUNT_DIFFERENCE_MAX {
             self.contact.exchanged_at + self.config.probe_interval * 2
         } else {
             since + self.config.exchange_interval / 2
         };
-        self.contact.exchange_at = self.contact.exchange_at.min(at.max(self.now));
+        self.contact.exchange_at = self.contact.exchange_at.min(due_at.max(self.now));
     }
 
-    fn on_peer_presence(&mut self) {
+    fn update_connectivity(&mut self) {
         let is_alone = self.roster.live_count() == 0;
         let needs_contact = self.needs_contact();
         if needs_contact && !self.contact.needed_contact {
@@ -150,7 +150,7 @@ impl Swim {
         }
         if !is_alone && self.contact.was_alone {
             // The member that disseminated this node's address has just exchanged lists with it.
-            let interval = self.config.exchange_wait(self.roster.live_count() + 1);
+            let interval = self.config.scaled_exchange_interval(self.roster.live_count() + 1);
             self.contact.exchange_at = self.jittered_deadline(interval);
         }
         self.contact.was_alone = is_alone;

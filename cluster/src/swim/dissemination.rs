@@ -59,7 +59,7 @@ impl GossipQueue {
     }
 
     /// Passes updates to `send` until it returns false, and counts the accepted ones as sent.
-    pub(super) fn take(&mut self, sent_max: u32, mut send: impl FnMut(&Claim) -> bool) {
+    pub(super) fn transmit(&mut self, sent_max: u32, mut send: impl FnMut(&Claim) -> bool) {
         assert!(sent_max > 0);
         let selected: Vec<_> =
             self.order.iter().copied().take_while(|(_, id)| send(&self.claims[id].1)).collect();
@@ -85,12 +85,12 @@ mod tests {
     fn claim(id: u64, incarnation: u32) -> Claim {
         let address = "10.0.0.1:7000".parse().unwrap();
         let member = Member { id: MemberId(id), address, state: State::Alive, incarnation, run: 1 };
-        Claim::plain(member)
+        Claim::new(member)
     }
 
-    fn selected(dissemination: &mut GossipQueue, count: usize) -> Vec<u64> {
+    fn transmit(queue: &mut GossipQueue, count: usize) -> Vec<u64> {
         let mut ids = Vec::new();
-        dissemination.take(2, |it| {
+        queue.transmit(2, |it| {
             let fits = ids.len() < count;
             if fits {
                 ids.push(it.member.id.0);
@@ -102,25 +102,25 @@ mod tests {
 
     #[test]
     fn least_sent_update_goes_first() {
-        let mut dissemination = GossipQueue::default();
+        let mut queue = GossipQueue::default();
         for id in 1..=3 {
-            dissemination.add(claim(id, 0));
+            queue.add(claim(id, 0));
         }
-        assert_eq!(selected(&mut dissemination, 2), [3, 2]);
-        assert_eq!(selected(&mut dissemination, 2), [1, 3]);
-        assert_eq!(selected(&mut dissemination, 9), [2, 1]);
-        assert_eq!(dissemination.len(), 0);
+        assert_eq!(transmit(&mut queue, 2), [3, 2]);
+        assert_eq!(transmit(&mut queue, 2), [1, 3]);
+        assert_eq!(transmit(&mut queue, 9), [2, 1]);
+        assert_eq!(queue.len(), 0);
     }
 
     #[test]
     fn newer_update_resets_transmit_count() {
-        let mut dissemination = GossipQueue::default();
-        dissemination.add(claim(1, 0));
-        assert_eq!(selected(&mut dissemination, 9), [1]);
-        dissemination.add(claim(1, 1));
-        assert_eq!(dissemination.len(), 1);
-        assert_eq!(selected(&mut dissemination, 9), [1]);
-        assert_eq!(selected(&mut dissemination, 9), [1]);
-        assert_eq!(dissemination.len(), 0);
+        let mut queue = GossipQueue::default();
+        queue.add(claim(1, 0));
+        assert_eq!(transmit(&mut queue, 9), [1]);
+        queue.add(claim(1, 1));
+        assert_eq!(queue.len(), 1);
+        assert_eq!(transmit(&mut queue, 9), [1]);
+        assert_eq!(transmit(&mut queue, 9), [1]);
+        assert_eq!(queue.len(), 0);
     }
 }

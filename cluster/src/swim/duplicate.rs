@@ -38,8 +38,8 @@ pub(super) struct Check {
 impl Swim {
     /// Checks whether the other process is alive, unless a check is already in progress.
     pub(super) fn check_duplicate(&mut self, other: &Member) {
-        assert_eq!(other.id, self.own.id);
-        assert_ne!(other.address, self.own.address);
+        assert_eq!(other.id, self.local.id);
+        assert_ne!(other.address, self.local.address);
         if let Some(check) = &mut self.duplicate
             && check.other.address == other.address
         {
@@ -57,8 +57,8 @@ impl Swim {
 
     /// Like [`Swim::check_duplicate`], for a process of which only the address is known.
     pub(super) fn suspect_duplicate(&mut self, address: SocketAddr) {
-        if address != self.own.address && self.local_member.state == State::Alive {
-            let (id, state) = (self.own.id, State::Alive);
+        if address != self.local.address && self.local_member.state == State::Alive {
+            let (id, state) = (self.local.id, State::Alive);
             // Run 0 is below every real run, so this node never has to supersede it.
             self.check_duplicate(&Member { id, address, state, incarnation: 0, run: 0 });
         }
@@ -77,7 +77,7 @@ impl Swim {
         if check.ping_count <= PING_COUNT_MAX {
             check.next_at = self.now + self.config.probe_timeout;
             let (to, nonce) = (check.other.address, check.nonce);
-            self.send(to, Body::Ping { target: self.own.id, nonce }, &[]);
+            self.send(to, Body::Ping { target: self.local.id, nonce }, &[]);
             return;
         }
         let other = check.other;
@@ -90,14 +90,14 @@ impl Swim {
     /// Handles a packet with this node's own identity.
     pub(super) fn on_duplicate(&mut self, from: SocketAddr, packet: &Packet) {
         let header = &packet.header;
-        let other = (header.started, header.sender.address);
-        let local = (self.own.run, self.own.address);
+        let other = (header.started_ms, header.sender.address);
+        let local = (self.local.started_ms, self.local.address);
         if other == local {
             // This node's own packet: one of the seeds is another address of this node.
             return;
         }
         match packet.body {
-            Body::Ping { target, nonce } if target == self.own.id => {
+            Body::Ping { target, nonce } if target == self.local.id => {
                 self.send(from, Body::Ack { nonce }, &[]);
             }
             Body::Ack { nonce } => {
@@ -117,7 +117,7 @@ impl Swim {
             }
             _ => {}
         }
-        if header.sender.address != self.own.address {
+        if header.sender.address != self.local.address {
             self.check_duplicate(&header.sender);
         }
     }

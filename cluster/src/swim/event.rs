@@ -32,7 +32,7 @@ pub enum Input<'a> {
     },
     /// A frame from this member arrived on the link between the two nodes' SWIM drivers. Traffic on
     /// other links proves nothing, because they may work while the SWIM driver is stalled.
-    HeardByLink(MemberId),
+    LinkActivity(MemberId),
     /// Sets the seed addresses to join through. They are retried continually while no majority is
     /// known to be live, and occasionally afterwards.
     Join(&'a [SocketAddr]),

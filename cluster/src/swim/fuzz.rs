@@ -9,7 +9,7 @@ const CLUSTER: u64 = 1;
 const DATAGRAM_BYTES_MAX: usize = Config::lan().datagram_bytes_max;
 
 fn id(source: &mut Source<'_>) -> MemberId {
-    if source.is_rare(16) { MemberId(source.number()) } else { MemberId(1 + source.number() % 5) }
+    if source.one_in(16) { MemberId(source.number()) } else { MemberId(1 + source.number() % 5) }
 }
 
 pub(crate) fn address(source: &mut Source<'_>) -> SocketAddr {
@@ -19,7 +19,7 @@ pub(crate) fn address(source: &mut Source<'_>) -> SocketAddr {
 
 fn member(source: &mut Source<'_>) -> Member {
     let states = [State::Alive, State::Suspect, State::Dead, State::Left];
-    let run = if source.is_rare(4) { source.number() >> 1 } else { 1_000 };
+    let run = if source.one_in(4) { source.number() >> 1 } else { 1_000 };
     let incarnation = source.pick(&[0, 1, 2, u32::MAX - 1, u32::MAX]);
     let (id, state) = (id(source), source.pick(&states));
     Member { id, address: address(source), state, incarnation, run }
@@ -40,37 +40,37 @@ fn body(source: &mut Source<'_>) -> Body {
 }
 
 /// Generates a packet that a member, or an attacker with its key, could send.
-pub(crate) fn packet_of(source: &mut Source<'_>) -> Vec<u8> {
+pub(crate) fn arbitrary_packet(source: &mut Source<'_>) -> Vec<u8> {
     let mut sender = member(source);
-    sender.state = if source.is_rare(8) { State::Left } else { State::Alive };
-    let epoch = if source.is_rare(4) { source.number() } else { 0 };
-    let cluster = if source.is_rare(16) { source.number() } else { CLUSTER };
+    sender.state = if source.one_in(8) { State::Left } else { State::Alive };
+    let epoch = if source.one_in(4) { source.number() } else { 0 };
+    let cluster = if source.one_in(16) { source.number() } else { CLUSTER };
     let live_digest = LiveDigest { count: source.byte().into(), sum: source.number() };
-    let header = Header { cluster, sender, started: sender.run, epoch, live_digest };
+    let header = Header { cluster, sender, started_ms: sender.run, epoch, live_digest };
     let mut writer = Writer::new(&header, body(source), DATAGRAM_BYTES_MAX);
     for _ in 0..source.below(6) {
-        writer.push(&Claim { member: member(source), by: id(source) });
+        writer.push(&Claim { member: member(source), accuser: id(source) });
     }
     let mut bytes = writer.finish();
-    source.damage(&mut bytes);
+    source.maybe_corrupt(&mut bytes);
     bytes
 }
 
-pub(crate) fn machine(number: u8) -> Swim {
-    let own = Own {
+pub(crate) fn new_swim(number: u8) -> Swim {
+    let local = LocalNode {
         id: MemberId(number.into()),
         address: SocketAddr::from(([127, 0, 0, number], 7_000)),
-        run: 1_000,
+        started_ms: 1_000,
         cluster: CLUSTER,
     };
-    Swim::new(Config::lan(), own, number.into(), Instant::ZERO)
+    Swim::new(Config::lan(), local, number.into(), Instant::ZERO)
 }
 
 fn run_arbitrary_inputs(source: &mut Source<'_>) {
-    let (mut swim, mut now) = (machine(1), Instant::ZERO);
+    let (mut swim, mut now) = (new_swim(1), Instant::ZERO);
     while !source.is_empty() {
-        now = now + source.pause();
-        let bytes = packet_of(source);
+        now = now + source.delay();
+        let bytes = arbitrary_packet(source);
         let seeds = [address(source), address(source)];
         let input = match source.below(12) {
             0..=2 => {
@@ -78,12 +78,12 @@ fn run_arbitrary_inputs(source: &mut Source<'_>) {
                 Input::Timeout
             }
             3..=6 => {
-                Input::Datagram { from: address(source), sender: Sender::Unproven, bytes: &bytes }
+                Input::Datagram { from: address(source), sender: Sender::Unverified, bytes: &bytes }
             }
-            7..=8 => Input::Exchange { sender: Sender::Unproven, bytes: &bytes },
+            7..=8 => Input::Exchange { sender: Sender::Unverified, bytes: &bytes },
             9 => Input::Join(&seeds),
             10 => Input::DuplicateIdentity(address(source)),
-            _ if source.is_rare(32) => Input::Leave,
+            _ if source.one_in(32) => Input::Leave,
             _ => Input::Topology { epoch: source.number(), member_count: 5 },
         };
         swim.handle(now, input);

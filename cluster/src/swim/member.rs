@@ -65,7 +65,7 @@ pub(super) struct Rank {
 }
 
 impl Rank {
-    pub(super) const fn of(self, id: MemberId) -> Member {
+    pub(super) const fn to_member(self, id: MemberId) -> Member {
         let (run, address) = self.process;
         Member { id, address, state: self.state, incarnation: self.incarnation, run }
     }
@@ -76,13 +76,13 @@ impl Rank {
 pub(super) struct Claim {
     pub(super) member: Member,
     /// The member that raised the suspicion. Transmitted only with suspicions.
-    pub(super) by: MemberId,
+    pub(super) accuser: MemberId,
 }
 
 impl Claim {
     /// Creates a claim made by the member itself, or one whose origin is irrelevant.
-    pub(super) const fn plain(member: Member) -> Self {
-        Self { member, by: member.id }
+    pub(super) const fn new(member: Member) -> Self {
+        Self { member, accuser: member.id }
     }
 }
 
@@ -101,6 +101,6 @@ mod tests {
         assert!(restarted.rank() > refuted.rank());
         assert!(refuted.rank() > left.rank());
         assert!(left.rank() > member.rank());
-        assert_eq!(left.rank().of(member.id), left);
+        assert_eq!(left.rank().to_member(member.id), left);
     }
 }

@@ -71,7 +71,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-pub use config::{Config, MEMBERS_MAX, Own};
+pub use config::{Config, LocalNode, MEMBERS_MAX};
 pub use event::{Input, Stats, SwimOutput};
 pub use member::{Member, State};
 
@@ -90,24 +90,24 @@ use crate::time::Instant;
 #[derive(Debug)]
 pub struct Swim {
     config: Config,
-    own: Own,
+    local: LocalNode,
     local_member: Member,
     rng: fastrand::Rng,
     now: Instant,
     roster: Roster,
-    dissemination: GossipQueue,
+    updates: GossipQueue,
     suspicions: BTreeMap<MemberId, Suspicion>,
     probes: probe::Probes,
-    contact: contact::Contact,
+    contact: contact::ContactTimers,
     duplicate: Option<duplicate::Check>,
     /// Time at which a frame last arrived on each live member's link.
-    links_heard: BTreeMap<MemberId, Instant>,
+    link_seen_at: BTreeMap<MemberId, Instant>,
     gossip_at: Option<Instant>,
     /// See [`Self::local_health`].
     health: u32,
     epoch: u64,
     /// The highest epoch reported in a [`SwimOutput::Epoch`].
-    epoch_heard: u64,
+    peer_epoch_max: u64,
     outputs: VecDeque<SwimOutput>,
     stats: Stats,
 }
@@ -117,38 +117,43 @@ impl Swim {
     ///
     /// # Panics
     ///
-    /// Panics if `config` is inconsistent or `own.address` is not an address that other nodes can
+    /// Panics if `config` is inconsistent or `local.address` is not an address that other nodes can
     /// connect to.
     #[must_use]
-    pub fn new(config: Config, own: Own, seed: u64, now: Instant) -> Self {
+    pub fn new(config: Config, local: LocalNode, seed: u64, now: Instant) -> Self {
         config.assert_valid();
-        assert!(own.address.port() != 0);
-        assert!(!own.address.ip().is_unspecified());
+        assert!(local.address.port() != 0);
+        assert!(!local.address.ip().is_unspecified());
         // Drops the IPv6 flow label and scope, which packets do not carry.
-        let address = SocketAddr::new(own.address.ip(), own.address.port());
-        let own = Own { address, ..own };
-        let local_member =
-            Member { id: own.id, address, state: State::Alive, incarnation: 0, run: own.run };
+        let address = SocketAddr::new(local.address.ip(), local.address.port());
+        let local = LocalNode { address, ..local };
+        let local_member = Member {
+            id: local.id,
+            address,
+            state: State::Alive,
+            incarnation: 0,
+            run: local.started_ms,
+        };
         let mut rng = fastrand::Rng::with_seed(seed);
-        let probes = probe::Probes::new(now + fraction(config.probe_interval, &mut rng));
-        let contact = contact::Contact::new(&config, now, &mut rng);
+        let probes = probe::Probes::new(now + jitter(config.probe_interval, &mut rng));
+        let contact = contact::ContactTimers::new(&config, now, &mut rng);
         Self {
             config,
-            own,
+            local,
             local_member,
             rng,
             now,
             roster: Roster::default(),
-            dissemination: GossipQueue::default(),
+            updates: GossipQueue::default(),
             suspicions: BTreeMap::new(),
             probes,
             contact,
             duplicate: None,
-            links_heard: BTreeMap::new(),
+            link_seen_at: BTreeMap::new(),
             gossip_at: None,
             health: 0,
             epoch: 0,
-            epoch_heard: 0,
+            peer_epoch_max: 0,
             outputs: VecDeque::new(),
             stats: Stats::default(),
         }
@@ -169,17 +174,17 @@ impl Swim {
             Input::Datagram { from, sender, bytes } => {
                 self.stats.datagram_in_count += 1;
                 self.stats.datagram_in_bytes += bytes.len() as u64;
-                if let Some(packet) = self.accept(sender, bytes, false) {
+                if let Some(packet) = self.parse_packet(sender, bytes, false) {
                     self.on_datagram(from, &packet);
                 }
             }
             Input::Exchange { sender, bytes } => {
                 self.stats.exchange_in_count += 1;
-                if let Some(packet) = self.accept(sender, bytes, true) {
+                if let Some(packet) = self.parse_packet(sender, bytes, true) {
                     self.on_exchange(&packet);
                 }
             }
-            Input::HeardByLink(id) => self.on_heard_by_link(id),
+            Input::LinkActivity(id) => self.on_link_activity(id),
             Input::Join(seeds) if self.local_member.state == State::Alive => self.join(seeds),
             Input::Join(_) => {}
             Input::Leave => self.leave(),
@@ -226,7 +231,7 @@ impl Swim {
     /// Returns the member with this identity, which may be this node.
     #[must_use]
     pub fn member(&self, id: MemberId) -> Option<&Member> {
-        if id == self.own.id { Some(&self.local_member) } else { self.roster.get(id) }
+        if id == self.local.id { Some(&self.local_member) } else { self.roster.get(id) }
     }
 
     /// Returns Lifeguard's local health multiplier, from 0 (healthy) to 8. At `h`, probe intervals
@@ -252,31 +257,31 @@ impl Swim {
         }
         self.run_probes();
         self.expire_suspicions();
-        self.run_contact();
+        self.run_contact_timers();
         self.run_duplicate_check();
-        while let Some(id) = self.roster.forget(self.now) {
+        while let Some(id) = self.roster.forget_expired(self.now) {
             self.on_forgotten(id);
         }
     }
 
     fn on_forgotten(&mut self, id: MemberId) {
-        self.dissemination.remove(id);
+        self.updates.remove(id);
         self.outputs.push_back(SwimOutput::Forgotten(id));
     }
 
     /// Parses a packet. Returns `None` if it is corrupt, belongs to another cluster, arrived over
     /// the wrong transport, or names a sender other than the authenticated one.
-    fn accept(&mut self, sender: Sender, bytes: &[u8], is_exchange: bool) -> Option<Packet> {
+    fn parse_packet(&mut self, sender: Sender, bytes: &[u8], is_exchange: bool) -> Option<Packet> {
         let packet = packet::parse(bytes).filter(|it| it.body.is_exchange() == is_exchange);
         let Some(packet) = packet else {
             self.stats.bad_packet_count += 1;
             return None;
         };
-        if packet.header.cluster != self.own.cluster {
+        if packet.header.cluster != self.local.cluster {
             self.stats.foreign_packet_count += 1;
             return None;
         }
-        if !sender.may_be(packet.header.sender.id) {
+        if !sender.may_claim(packet.header.sender.id) {
             self.stats.impostor_packet_count += 1;
             return None;
         }
@@ -302,9 +307,9 @@ impl Swim {
         self.contact.exchange_soon(now);
     }
 
-    fn raise_health_multiplier(&mut self, by: u32) {
+    fn raise_health_multiplier(&mut self, amount: u32) {
         if self.config.is_lifeguard {
-            self.health = (self.health + by).min(HEALTH_MAX);
+            self.health = (self.health + amount).min(HEALTH_MAX);
         }
     }
 
@@ -313,48 +318,48 @@ impl Swim {
             return;
         }
         self.local_member.state = State::Left;
-        self.dissemination.clear();
-        self.dissemination.add(Claim::plain(self.local_member));
+        self.updates.clear();
+        self.updates.add(Claim::new(self.local_member));
         self.suspicions.clear();
-        for member in self.roster.sample(LEAVE_FANOUT, self.own.id, &mut self.rng) {
+        for member in self.roster.sample(LEAVE_FANOUT, self.local.id, &mut self.rng) {
             self.send(member.address, Body::Gossip, &[]);
         }
     }
 
     /// Gossips queued updates to a few members, and notifies each member that this node suspects.
     fn gossip(&mut self) {
-        if !self.dissemination.is_empty() {
-            for member in self.roster.sample(self.config.gossip_fanout, self.own.id, &mut self.rng)
+        if !self.updates.is_empty() {
+            for member in
+                self.roster.sample(self.config.gossip_fanout, self.local.id, &mut self.rng)
             {
-                if !self.dissemination.is_empty() {
+                if !self.updates.is_empty() {
                     self.send_to(&member, Body::Gossip);
                 }
             }
         }
         if self.roster.live_count() == 0 {
             // No member can receive the updates, and joining nodes get the full list anyway.
-            self.dissemination.clear();
+            self.updates.clear();
         }
-        let own = self.suspicions.iter().filter(|(_, it)| it.is_own).map(|(id, _)| *id);
-        for id in own.collect::<Vec<_>>() {
+        let suspects = self.suspicions.iter().filter(|(_, it)| it.is_local).map(|(id, _)| *id);
+        for id in suspects.collect::<Vec<_>>() {
             self.send_claim_to(id);
         }
     }
 
     fn schedule_gossip(&mut self) {
-        let is_needed =
-            !self.dissemination.is_empty() || self.suspicions.values().any(|it| it.is_own);
+        let is_needed = !self.updates.is_empty() || self.suspicions.values().any(|it| it.is_local);
         let next = self.now + self.config.gossip_interval;
         self.gossip_at = is_needed.then(|| self.gossip_at.unwrap_or(next));
     }
 
     fn header(&self) -> Header {
         Header {
-            cluster: self.own.cluster,
+            cluster: self.local.cluster,
             sender: self.local_member,
-            started: self.own.run,
+            started_ms: self.local.started_ms,
             epoch: self.epoch,
-            live_digest: self.roster.live_digest().with(self.own.id),
+            live_digest: self.roster.live_digest().with(self.local.id),
         }
     }
 
@@ -365,7 +370,7 @@ impl Swim {
             State::Suspect => self.config.is_lifeguard,
             State::Dead => true,
         };
-        let claim = includes_claim.then(|| self.claim_of(*member));
+        let claim = includes_claim.then(|| self.claim_about(*member));
         self.send(member.address, body, claim.as_slice());
     }
 
@@ -381,7 +386,7 @@ impl Swim {
         // The count includes this node.
         let sent_max = self.config.retransmit_max(self.roster.live_count() + 1);
         if body != Body::Correction {
-            self.dissemination.take(sent_max, |it| writer.push(it));
+            self.updates.transmit(sent_max, |it| writer.push(it));
         }
         let bytes = writer.finish();
         self.stats.datagram_out_count += 1;
@@ -391,20 +396,21 @@ impl Swim {
 
     /// Returns this node's claim about a member. A suspicion raised by another node stays
     /// attributed to that node, so that it counts as one confirmation however often it is repeated.
-    fn claim_of(&self, member: Member) -> Claim {
+    fn claim_about(&self, member: Member) -> Claim {
         let suspicion = self.suspicions.get(&member.id);
-        let by = suspicion.filter(|it| !it.is_own).map_or(self.own.id, Suspicion::any_confirmer);
-        Claim { member, by }
+        let accuser =
+            suspicion.filter(|it| !it.is_local).map_or(self.local.id, Suspicion::any_accuser);
+        Claim { member, accuser }
     }
 
     fn assert_invariants(&self) {
         assert!(matches!(self.local_member.state, State::Alive | State::Left));
-        assert!(self.local_member.run >= self.own.run);
+        assert!(self.local_member.run >= self.local.started_ms);
         assert!(self.roster.len() == self.roster.live_count() + self.roster.dead_count());
         assert_eq!(self.roster.live_digest().count as usize, self.roster.live_count());
-        assert!(self.dissemination.len() <= self.roster.len() + 1);
+        assert!(self.updates.len() <= self.roster.len() + 1);
         assert!(self.suspicions.len() <= self.roster.live_count());
-        assert!(self.links_heard.len() <= self.roster.live_count());
+        assert!(self.link_seen_at.len() <= self.roster.live_count());
         assert!(self.health <= HEALTH_MAX);
         assert!(self.config.is_lifeguard || self.health == 0);
     }
@@ -417,7 +423,7 @@ const LEAVE_FANOUT: usize = 8;
 
 /// Returns a random fraction of a duration, as jitter so that nodes started together do not
 /// synchronize.
-fn fraction(duration: Duration, rng: &mut fastrand::Rng) -> Duration {
+fn jitter(duration: Duration, rng: &mut fastrand::Rng) -> Duration {
     duration * rng.u32(0..1_000) / 1_000
 }
 

@@ -19,7 +19,7 @@
 //!           5 gossip, 6 correction, 7 exchange request, 8 exchange reply: no fields
 //! ```
 //!
-//! `started` is the start time of the sender's process. `run` is equal to it, or greater if the
+//! `started_ms` is the start time of the sender's process. `run` is equal to it, or greater if the
 //! sender had to supersede an earlier run of its node whose clock was ahead.
 //!
 //! A packet is accepted or rejected as a whole. The version, kind, states and addresses must be
@@ -49,7 +49,7 @@ pub(super) struct Header {
     pub(super) cluster: u64,
     /// The sender's own view of itself: alive or left.
     pub(super) sender: Member,
-    pub(super) started: u64,
+    pub(super) started_ms: u64,
     pub(super) epoch: u64,
     pub(super) live_digest: LiveDigest,
 }
@@ -108,7 +108,7 @@ impl Writer {
         let mut bytes = Vec::with_capacity(128);
         let sender = &header.sender;
         bytes.extend([VERSION, body.kind()]);
-        put_u64s(&mut bytes, &[header.cluster, sender.id.0, sender.run, header.started]);
+        put_u64s(&mut bytes, &[header.cluster, sender.id.0, sender.run, header.started_ms]);
         bytes.extend(sender.incarnation.to_le_bytes());
         bytes.extend(header.epoch.to_le_bytes());
         bytes.extend(header.live_digest.count.to_le_bytes());
@@ -141,7 +141,7 @@ impl Writer {
         self.bytes.extend(member.incarnation.to_le_bytes());
         put_address(&mut self.bytes, member.address);
         if member.state == State::Suspect {
-            self.bytes.extend(claim.by.0.to_le_bytes());
+            self.bytes.extend(claim.accuser.0.to_le_bytes());
         }
         assert!(self.bytes.len() - len_before >= CLAIM_BYTES_MIN);
         if self.bytes.len() > self.bytes_max {
@@ -186,17 +186,17 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Packet> {
     }
     let kind = reader.u8()?;
     let cluster = reader.u64()?;
-    let (id, run, started) = (MemberId(reader.u64()?), reader.u64()?, reader.u64()?);
+    let (id, run, started_ms) = (MemberId(reader.u64()?), reader.u64()?, reader.u64()?);
     let (incarnation, epoch) = (reader.u32()?, reader.u64()?);
     let live_digest = LiveDigest { count: reader.u32()?, sum: reader.u64()? };
     let state = reader.state()?;
-    if !matches!(state, State::Alive | State::Left) || started > run || run > RUN_MAX {
+    if !matches!(state, State::Alive | State::Left) || started_ms > run || run > RUN_MAX {
         return None;
     }
     let sender = Member { id, address: reader.address()?, state, incarnation, run };
     let body = reader.body(kind)?;
     let claims = reader.claims()?;
-    let header = Header { cluster, sender, started, epoch, live_digest };
+    let header = Header { cluster, sender, started_ms, epoch, live_digest };
     reader.rest.is_empty().then_some(Packet { header, body, claims })
 }
 
@@ -273,8 +273,8 @@ impl Reader<'_> {
             if run > RUN_MAX {
                 return None;
             }
-            let by = if state == State::Suspect { MemberId(self.u64()?) } else { id };
-            claims.push(Claim { member: Member { id, address, state, incarnation, run }, by });
+            let accuser = if state == State::Suspect { MemberId(self.u64()?) } else { id };
+            claims.push(Claim { member: Member { id, address, state, incarnation, run }, accuser });
         }
         Some(claims)
     }
@@ -292,10 +292,10 @@ mod tests {
         Member { id: MemberId(id), address, state, incarnation: 3, run: 1_700_000_000_000 }
     }
 
-    fn written(body: Body, claims: &[Claim]) -> (Packet, Vec<u8>) {
+    fn encode(body: Body, claims: &[Claim]) -> (Packet, Vec<u8>) {
         let sender = member(1, State::Alive, true);
         let live_digest = LiveDigest { count: 3, sum: 5 };
-        let header = Header { cluster: 7, sender, started: sender.run, epoch: 9, live_digest };
+        let header = Header { cluster: 7, sender, started_ms: sender.run, epoch: 9, live_digest };
         let mut writer = Writer::new(&header, body, 4_000);
         for claim in claims {
             assert!(writer.push(claim));
@@ -312,7 +312,7 @@ mod tests {
             .flat_map(|it| [member(2, *it, false), member(3, *it, true)])
             .map(|member| Claim {
                 member,
-                by: if member.state == State::Suspect { MemberId(8) } else { member.id },
+                accuser: if member.state == State::Suspect { MemberId(8) } else { member.id },
             })
             .collect();
         [
@@ -326,7 +326,7 @@ mod tests {
             Body::ExchangeRequest,
             Body::ExchangeReply,
         ]
-        .map(|body| written(body, &claims))
+        .map(|body| encode(body, &claims))
         .to_vec()
     }
 
@@ -352,9 +352,9 @@ mod tests {
     fn oversized_claim_leaves_the_packet_unchanged() {
         let sender = member(1, State::Alive, false);
         let live_digest = LiveDigest { count: 3, sum: 5 };
-        let header = Header { cluster: 7, sender, started: sender.run, epoch: 9, live_digest };
+        let header = Header { cluster: 7, sender, started_ms: sender.run, epoch: 9, live_digest };
         let mut writer = Writer::new(&header, Body::Gossip, 256);
-        let claim = Claim { member: member(2, State::Suspect, true), by: MemberId(3) };
+        let claim = Claim { member: member(2, State::Suspect, true), accuser: MemberId(3) };
         let mut count = 0;
         while writer.push(&claim) {
             count += 1;

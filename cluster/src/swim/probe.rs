@@ -28,7 +28,7 @@ const RELAYS_MAX: usize = 256;
 #[derive(Debug)]
 pub(super) struct Probes {
     next_at: Instant,
-    pending: Option<Pending>,
+    pending: Option<Probe>,
     relays: BTreeMap<u64, Relay>,
     /// The dead member that was probed most recently, and the nonce of that probe.
     dead_probe: Option<(MemberId, u64)>,
@@ -36,7 +36,7 @@ pub(super) struct Probes {
 
 /// This node's own probe in the current protocol period.
 #[derive(Debug)]
-struct Pending {
+struct Probe {
     target: MemberId,
     nonce: u64,
     /// Time at which to send ping-reqs; `None` once they have been sent.
@@ -75,7 +75,7 @@ impl Swim {
 
     pub(super) fn run_probes(&mut self) {
         self.expire_relays();
-        let is_overdue = |it: &Pending| it.indirect_at.is_some_and(|at| at <= self.now);
+        let is_overdue = |it: &Probe| it.indirect_at.is_some_and(|at| at <= self.now);
         if self.probes.pending.as_ref().is_some_and(is_overdue) {
             self.probe_indirectly();
         }
@@ -92,7 +92,7 @@ impl Swim {
         let Some(target) = self.roster.next_in_round(&mut self.rng) else { return };
         self.stats.probe_count += 1;
         let nonce = self.rng.u64(..);
-        self.probes.pending = Some(Pending {
+        self.probes.pending = Some(Probe {
             target: target.id,
             nonce,
             indirect_at: Some(self.now + self.scaled(self.config.probe_timeout)),
@@ -167,7 +167,7 @@ impl Swim {
     }
 
     /// Completes a pending probe of this member, because it was heard from over its link.
-    pub(super) fn on_target_heard(&mut self, id: MemberId) {
+    pub(super) fn ack_probe_of(&mut self, id: MemberId) {
         if self.probes.pending.as_ref().is_some_and(|it| it.target == id) {
             self.on_probe_acked();
         }
@@ -182,14 +182,14 @@ impl Swim {
     }
 
     /// Handles a ping-req: probes `target` on behalf of a node that received no ack from it.
-    pub(super) fn relay(
+    pub(super) fn on_ping_req(
         &mut self,
         requester: SocketAddr,
         requester_nonce: u64,
         target: MemberId,
         address: SocketAddr,
     ) {
-        if target == self.own.id || self.probes.relays.len() >= RELAYS_MAX {
+        if target == self.local.id || self.probes.relays.len() >= RELAYS_MAX {
             return;
         }
         let nonce = self.rng.u64(..);
@@ -213,7 +213,7 @@ impl Swim {
     }
 
     /// Probes a dead member to detect whether it has returned.
-    pub(super) fn dead_probe(&mut self, member: &Member) {
+    pub(super) fn probe_dead(&mut self, member: &Member) {
         assert_eq!(member.state, State::Dead);
         let nonce = self.rng.u64(..);
         self.probes.dead_probe = Some((member.id, nonce));

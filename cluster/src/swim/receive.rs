@@ -16,7 +16,7 @@ use crate::model::MemberId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     /// From the member itself.
-    Itself,
+    Direct,
     /// Piggybacked on a probe or gossip packet.
     Gossip,
     /// In a list from a member whose whole view may be stale. If `is_disseminated` is set, this
@@ -34,7 +34,7 @@ struct Reaction {
 }
 
 impl Reaction {
-    const fn is_due(&self) -> bool {
+    const fn needs_reply(&self) -> bool {
         self.is_accused || !self.corrections.is_empty()
     }
 }
@@ -42,7 +42,7 @@ impl Reaction {
 impl Swim {
     pub(super) fn on_datagram(&mut self, from: SocketAddr, packet: &Packet) {
         let header = &packet.header;
-        if header.sender.id == self.own.id {
+        if header.sender.id == self.local.id {
             self.on_duplicate(from, packet);
             return;
         }
@@ -52,13 +52,13 @@ impl Swim {
         };
         let reaction = self.receive(packet, origin);
         match packet.body {
-            Body::Ping { target, nonce } if target == self.own.id => {
+            Body::Ping { target, nonce } if target == self.local.id => {
                 // The header of the ack refutes the sender's belief about this node.
                 self.send(from, Body::Ack { nonce }, &reaction.corrections);
                 return;
             }
             Body::PingReq { target, nonce, address } => {
-                self.relay(from, nonce, target, address);
+                self.on_ping_req(from, nonce, target, address);
             }
             Body::Ack { nonce } => self.on_ack(header.sender.id, nonce),
             Body::RelayedAck { nonce } => self.on_relayed_ack(nonce),
@@ -67,14 +67,14 @@ impl Swim {
             Body::Ping { .. } | Body::Gossip | Body::Correction => {}
             Body::ExchangeRequest | Body::ExchangeReply => unreachable!("not a datagram"),
         }
-        if reaction.is_due() {
-            self.correct(from, &reaction.corrections);
+        if reaction.needs_reply() {
+            self.send_corrections(from, &reaction.corrections);
         }
     }
 
     pub(super) fn on_exchange(&mut self, packet: &Packet) {
         let sender = &packet.header.sender;
-        if sender.id == self.own.id {
+        if sender.id == self.local.id {
             self.on_duplicate(sender.address, packet);
             return;
         }
@@ -83,16 +83,16 @@ impl Swim {
         let is_disseminated = self.roster.live_count() > 0;
         let reaction = self.receive(packet, Origin::List { is_disseminated });
         // Exchanges arrive over links.
-        self.on_heard_by_link(sender.id);
+        self.on_link_activity(sender.id);
         if packet.body == Body::ExchangeRequest {
             self.send_exchange(sender.address, Body::ExchangeReply, &reaction.corrections);
-        } else if reaction.is_due() {
-            self.correct(sender.address, &reaction.corrections);
+        } else if reaction.needs_reply() {
+            self.send_corrections(sender.address, &reaction.corrections);
         }
     }
 
     /// Sends corrections in as many datagrams as needed, and always at least one.
-    fn correct(&mut self, to: SocketAddr, claims: &[Claim]) {
+    fn send_corrections(&mut self, to: SocketAddr, claims: &[Claim]) {
         assert!(claims.len() <= super::packet::CLAIMS_MAX + 1);
         if claims.is_empty() {
             // The header alone refutes the belief.
@@ -114,7 +114,7 @@ impl Swim {
         assert!(body.is_exchange());
         let mut writer = Writer::new(&self.header(), body, usize::MAX);
         for member in self.roster.live() {
-            let fits = writer.push(&self.claim_of(*member));
+            let fits = writer.push(&self.claim_about(*member));
             assert!(fits, "an exchange is not bounded by bytes");
         }
         for claim in corrections.iter().filter(|it| !it.member.state.is_live()).take(MEMBERS_MAX) {
@@ -128,11 +128,11 @@ impl Swim {
     fn receive(&mut self, packet: &Packet, origin: Origin) -> Reaction {
         let mut reaction = Reaction::default();
         self.receive_epoch(&packet.header);
-        let sender = Claim::plain(packet.header.sender);
-        self.receive_claim(&sender, Origin::Itself, &mut reaction);
+        let sender = Claim::new(packet.header.sender);
+        self.receive_claim(&sender, Origin::Direct, &mut reaction);
         for claim in &packet.claims {
-            if claim.member.id == self.own.id {
-                reaction.is_accused |= self.receive_own_claim(&claim.member);
+            if claim.member.id == self.local.id {
+                reaction.is_accused |= self.receive_local_claim(&claim.member);
             } else if claim.member.id != sender.member.id {
                 self.receive_claim(claim, origin, &mut reaction);
             }
@@ -142,8 +142,8 @@ impl Swim {
     }
 
     fn receive_epoch(&mut self, header: &Header) {
-        if header.epoch > self.epoch.max(self.epoch_heard) {
-            self.epoch_heard = header.epoch;
+        if header.epoch > self.epoch.max(self.peer_epoch_max) {
+            self.peer_epoch_max = header.epoch;
             let (from, epoch) = (header.sender.address, header.epoch);
             self.outputs.push_back(SwimOutput::Epoch { from, epoch });
         }
@@ -151,10 +151,10 @@ impl Swim {
 
     fn receive_claim(&mut self, claim: &Claim, origin: Origin, reaction: &mut Reaction) {
         let id = claim.member.id;
-        assert_ne!(id, self.own.id);
+        assert_ne!(id, self.local.id);
         let Some(stored) = self.roster.rank(id) else {
             if claim.member.state.is_live() {
-                self.set(claim, origin);
+                self.apply_claim(claim, origin);
             }
             return;
         };
@@ -163,8 +163,8 @@ impl Swim {
             // Always correct a stale claim about the sender itself. Correct claims about others
             // only if they are dead or have left.
             let is_stale_alive = !stored.state.is_live() && claim.member.state.is_live();
-            if is_stale_alive || origin == Origin::Itself {
-                reaction.corrections.push(self.claim_of(stored.of(id)));
+            if is_stale_alive || origin == Origin::Direct {
+                reaction.corrections.push(self.claim_about(stored.to_member(id)));
             }
             return;
         }
@@ -177,12 +177,11 @@ impl Swim {
             return;
         }
         let is_death = claim.member.state == State::Dead;
-        let is_unconfirmed =
-            matches!(origin, Origin::List { .. }) || self.was_just_heard_by_link(id);
+        let is_unconfirmed = matches!(origin, Origin::List { .. }) || self.is_link_active(id);
         if is_death && stored.state.is_live() && is_unconfirmed {
             self.suspect_reported_dead(claim, origin);
         } else {
-            self.set(claim, origin);
+            self.apply_claim(claim, origin);
         }
     }
 
@@ -192,12 +191,12 @@ impl Swim {
         let member = Member { state: State::Suspect, ..claim.member };
         let stored = self.roster.rank(id).expect("the member is in the roster");
         if member.rank() > stored {
-            self.set(&self.claim_of(member), origin);
+            self.apply_claim(&self.claim_about(member), origin);
         }
         if let Some(suspicion) = self.suspicions.get_mut(&id)
-            && !suspicion.is_own
+            && !suspicion.is_local
         {
-            suspicion.is_own = true;
+            suspicion.is_local = true;
             self.send_claim_to(id);
         }
     }
@@ -205,23 +204,24 @@ impl Swim {
     /// Adds a confirmation to a suspicion.
     fn confirm(&mut self, claim: &Claim) {
         let Some(suspicion) = self.suspicions.get_mut(&claim.member.id) else { return };
-        if suspicion.confirm(claim.by) {
-            self.dissemination.add(*claim);
+        if suspicion.confirm(claim.accuser) {
+            self.updates.add(*claim);
         }
     }
 
     /// Suspects a live member that failed this node's probe.
     pub(super) fn suspect(&mut self, id: MemberId) {
         let Some(member) = self.roster.get(id).filter(|it| it.state.is_live()) else { return };
-        let claim = Claim { member: Member { state: State::Suspect, ..*member }, by: self.own.id };
+        let claim =
+            Claim { member: Member { state: State::Suspect, ..*member }, accuser: self.local.id };
         if member.state == State::Suspect {
             self.confirm(&claim);
         } else {
-            self.set(&claim, Origin::Gossip);
+            self.apply_claim(&claim, Origin::Gossip);
         }
         let suspicion = self.suspicions.get_mut(&id).expect("the member is suspected");
-        if self.config.is_lifeguard && !suspicion.is_own {
-            suspicion.is_own = true;
+        if self.config.is_lifeguard && !suspicion.is_local {
+            suspicion.is_local = true;
             self.send_claim_to(id);
         }
         self.send_suspicion_by_link(id);
@@ -235,26 +235,26 @@ impl Swim {
     }
 
     /// Handles evidence that a member's process is running, even if its datagrams do not arrive.
-    pub(super) fn on_heard_by_link(&mut self, id: MemberId) {
+    pub(super) fn on_link_activity(&mut self, id: MemberId) {
         if !self.roster.get(id).is_some_and(|it| it.state.is_live()) {
             return;
         }
-        self.links_heard.insert(id, self.now);
-        self.on_target_heard(id);
+        self.link_seen_at.insert(id, self.now);
+        self.ack_probe_of(id);
         if let Some(suspicion) = self.suspicions.get_mut(&id) {
             suspicion.restart_timer(self.now);
         }
     }
 
-    fn was_just_heard_by_link(&self, id: MemberId) -> bool {
-        let heard_at = self.links_heard.get(&id);
-        heard_at.is_some_and(|at| *at + self.config.probe_interval > self.now)
+    fn is_link_active(&self, id: MemberId) -> bool {
+        let seen_at = self.link_seen_at.get(&id);
+        seen_at.is_some_and(|at| *at + self.config.probe_interval > self.now)
     }
 
     /// Sends a member this node's claim about it.
     pub(super) fn send_claim_to(&mut self, id: MemberId) {
         let member = *self.roster.get(id).expect("the member is in the roster");
-        let claim = self.claim_of(member);
+        let claim = self.claim_about(member);
         self.send(member.address, Body::Correction, &[claim]);
     }
 
@@ -273,13 +273,13 @@ impl Swim {
             let member = self.roster.get(id).expect("a suspected member is in the roster");
             assert_eq!(member.state, State::Suspect);
             let dead = Member { state: State::Dead, ..*member };
-            self.set(&self.claim_of(dead), Origin::Gossip);
+            self.apply_claim(&self.claim_about(dead), Origin::Gossip);
         }
     }
 
     /// Stores a claim that is newer than the known one and queues it for dissemination.
-    fn set(&mut self, claim: &Claim, origin: Origin) {
-        let Claim { member, by } = *claim;
+    fn apply_claim(&mut self, claim: &Claim, origin: Origin) {
+        let Claim { member, accuser } = *claim;
         let is_new = self.roster.get(member.id).is_none();
         if is_new {
             match self.roster.evict_if_full() {
@@ -293,33 +293,33 @@ impl Swim {
         }
         self.suspicions.remove(&member.id);
         let forget_at = self.now + self.config.forget_after;
-        self.roster.set(member, forget_at, &mut self.rng);
+        self.roster.upsert(member, forget_at, &mut self.rng);
         if !member.state.is_live() {
-            self.links_heard.remove(&member.id);
+            self.link_seen_at.remove(&member.id);
         }
         if member.state == State::Suspect {
             self.stats.suspicion_count += 1;
             // The count includes this node.
             let live_count = self.roster.live_count() + 1;
-            let suspicion = Suspicion::new(&self.config, self.now, live_count, by);
+            let suspicion = Suspicion::new(&self.config, self.now, live_count, accuser);
             self.suspicions.insert(member.id, suspicion);
         }
         if !is_new || origin != (Origin::List { is_disseminated: false }) {
-            self.dissemination.add(*claim);
+            self.updates.add(*claim);
         }
         self.outputs.push_back(SwimOutput::Changed(member));
     }
 
     /// Handles a claim about this node. Returns true if the claim is wrong and the sender must be
     /// corrected.
-    fn receive_own_claim(&mut self, claim: &Member) -> bool {
+    fn receive_local_claim(&mut self, claim: &Member) -> bool {
         let (claimed, local) = (claim.rank(), self.local_member.rank());
-        if claimed.process > local.process && claim.address != self.own.address {
+        if claimed.process > local.process && claim.address != self.local.address {
             self.check_duplicate(claim);
             return false;
         }
         if claimed.process < local.process {
-            if claim.state.is_live() && claim.address != self.own.address {
+            if claim.state.is_live() && claim.address != self.local.address {
                 self.check_duplicate(claim);
             }
             return true;
@@ -350,6 +350,6 @@ impl Swim {
         if claim.state == State::Suspect {
             self.raise_health_multiplier(1);
         }
-        self.dissemination.add(Claim::plain(self.local_member));
+        self.updates.add(Claim::new(self.local_member));
     }
 }

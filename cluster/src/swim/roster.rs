@@ -49,7 +49,7 @@ pub(super) struct Roster {
     round: Vec<MemberId>,
     live_digest: LiveDigest,
     /// Index in `round` of the next member to probe.
-    round_next: usize,
+    cursor: usize,
     forget_queue: BTreeSet<(Instant, MemberId)>,
     forget_at: BTreeMap<MemberId, Instant>,
     forgotten: BTreeMap<MemberId, Rank>,
@@ -104,16 +104,16 @@ impl Roster {
     }
 
     /// Adds a member, or replaces the last claim about it.
-    pub(super) fn set(&mut self, member: Member, forget_at: Instant, rng: &mut fastrand::Rng) {
+    pub(super) fn upsert(&mut self, member: Member, forget_at: Instant, rng: &mut fastrand::Rng) {
         let id = member.id;
-        let before = self.members.insert(id, member);
+        let previous = self.members.insert(id, member);
         assert!(
-            before.is_none_or(|it| it.rank() < member.rank()),
+            previous.is_none_or(|it| it.rank() < member.rank()),
             "a claim replaces only an older one"
         );
         assert!(self.members.len() <= MEMBERS_MAX);
         self.remove_forgotten(id);
-        let was_live = before.is_some_and(|it| it.state.is_live());
+        let was_live = previous.is_some_and(|it| it.state.is_live());
         match (was_live, member.state.is_live()) {
             (false, true) => self.enter_round(id, rng),
             (true, false) => self.leave_round(id),
@@ -136,21 +136,22 @@ impl Roster {
     }
 
     fn enter_round(&mut self, id: MemberId, rng: &mut fastrand::Rng) {
-        let at = rng.usize(..=self.round.len());
-        self.round.insert(at, id);
+        let index = rng.usize(..=self.round.len());
+        self.round.insert(index, id);
         self.live_digest = self.live_digest.with(id);
         // Keep the cursor on the same member, so that none is skipped or probed twice.
-        if at < self.round_next {
-            self.round_next += 1;
+        if index < self.cursor {
+            self.cursor += 1;
         }
     }
 
     fn leave_round(&mut self, id: MemberId) {
-        let at = self.round.iter().position(|it| *it == id).expect("a live member is in the round");
-        self.round.remove(at);
+        let index =
+            self.round.iter().position(|it| *it == id).expect("a live member is in the round");
+        self.round.remove(index);
         self.live_digest = self.live_digest.without(id);
-        if at < self.round_next {
-            self.round_next -= 1;
+        if index < self.cursor {
+            self.cursor -= 1;
         }
     }
 
@@ -166,12 +167,12 @@ impl Roster {
         if self.round.is_empty() {
             return None;
         }
-        if self.round_next >= self.round.len() {
+        if self.cursor >= self.round.len() {
             rng.shuffle(&mut self.round);
-            self.round_next = 0;
+            self.cursor = 0;
         }
-        let id = self.round[self.round_next];
-        self.round_next += 1;
+        let id = self.round[self.cursor];
+        self.cursor += 1;
         Some(self.members[&id])
     }
 
@@ -205,7 +206,7 @@ impl Roster {
         let dead = self.forgotten.iter().filter(|(_, rank)| rank.state == State::Dead);
         let skipped = rng.usize(..dead.clone().count().max(1));
         let (id, rank) = dead.clone().nth(skipped)?;
-        Some(rank.of(*id))
+        Some(rank.to_member(*id))
     }
 
     /// Returns the time at which the next dead member will be forgotten.
@@ -214,7 +215,7 @@ impl Roster {
     }
 
     /// Forgets one dead member whose retention period has expired.
-    pub(super) fn forget(&mut self, now: Instant) -> Option<MemberId> {
+    pub(super) fn forget_expired(&mut self, now: Instant) -> Option<MemberId> {
         let (at, id) = *self.forget_queue.first()?;
         if at > now {
             return None;

@@ -15,12 +15,12 @@ use crate::time::Instant;
 #[derive(Debug)]
 pub(super) struct Suspicion {
     started_at: Instant,
-    min: Duration,
+    timeout_min: Duration,
     /// Number of confirmations that reduce the timeout to its minimum.
     expected: usize,
-    by: BTreeSet<MemberId>,
+    accusers: BTreeSet<MemberId>,
     /// True if this node's own probe failed. It then keeps notifying the suspected member.
-    pub(super) is_own: bool,
+    pub(super) is_local: bool,
     /// True if the suspected member has been contacted over its link.
     pub(super) is_contacted: bool,
 }
@@ -28,32 +28,32 @@ pub(super) struct Suspicion {
 impl Suspicion {
     pub(super) fn new(config: &Config, now: Instant, live_count: usize, accuser: MemberId) -> Self {
         let expected = config.confirmations_expected(live_count);
-        let min = config.suspicion_min(live_count);
-        assert!(min > Duration::ZERO);
+        let timeout_min = config.suspicion_min(live_count);
+        assert!(timeout_min > Duration::ZERO);
         Self {
             started_at: now,
-            min,
+            timeout_min,
             expected,
-            by: [accuser].into(),
-            is_own: false,
+            accusers: [accuser].into(),
+            is_local: false,
             is_contacted: false,
         }
     }
 
     /// Returns true if the confirmation counts, in which case the claim should be disseminated.
-    pub(super) fn confirm(&mut self, by: MemberId) -> bool {
-        assert!(!self.by.is_empty(), "a suspicion has an originator");
-        self.by.len() <= self.expected && self.by.insert(by)
+    pub(super) fn confirm(&mut self, accuser: MemberId) -> bool {
+        assert!(!self.accusers.is_empty(), "a suspicion has an originator");
+        self.accusers.len() <= self.expected && self.accusers.insert(accuser)
     }
 
-    pub(super) fn any_confirmer(&self) -> MemberId {
-        *self.by.first().expect("a suspicion has an originator")
+    pub(super) fn any_accuser(&self) -> MemberId {
+        *self.accusers.first().expect("a suspicion has an originator")
     }
 
     pub(super) fn deadline(&self, config: &Config) -> Instant {
-        let confirmed = self.by.len() - 1;
+        let confirmed = self.accusers.len() - 1;
         assert!(confirmed <= self.expected);
-        self.started_at + config.suspicion(self.min, confirmed, self.expected)
+        self.started_at + config.suspicion_timeout(self.timeout_min, confirmed, self.expected)
     }
 
     /// Extends the timeout, for example by the length of a pause of this node.
@@ -75,11 +75,11 @@ mod tests {
     fn suspicion_counts_each_confirmation_once() {
         let config = Config::lan();
         let mut suspicion = Suspicion::new(&config, Instant::ZERO, 100, MemberId(1));
-        let alone = suspicion.deadline(&config);
+        let unconfirmed = suspicion.deadline(&config);
         assert!(!suspicion.confirm(MemberId(1)));
-        assert_eq!(suspicion.deadline(&config), alone);
+        assert_eq!(suspicion.deadline(&config), unconfirmed);
         assert!(suspicion.confirm(MemberId(2)));
-        assert!(suspicion.deadline(&config) < alone);
+        assert!(suspicion.deadline(&config) < unconfirmed);
         assert!(suspicion.confirm(MemberId(3)));
         assert!(suspicion.confirm(MemberId(4)));
         assert!(!suspicion.confirm(MemberId(5)));

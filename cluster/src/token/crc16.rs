@@ -10,14 +10,14 @@
 //! needed.
 
 /// Bytes processed per step.
-const STEP: usize = 16;
+const STEP_BYTES: usize = 16;
 const POLYNOMIAL: u16 = 0x1021;
 
 /// `TABLES[n][byte]` is the contribution of `byte` to the CRC when `n` bytes follow it.
-static TABLES: [[u16; 256]; STEP] = tables();
+static TABLES: [[u16; 256]; STEP_BYTES] = tables();
 
-const fn tables() -> [[u16; 256]; STEP] {
-    let mut tables = [[0; 256]; STEP];
+const fn tables() -> [[u16; 256]; STEP_BYTES] {
+    let mut tables = [[0; 256]; STEP_BYTES];
     let mut byte = 0;
     while byte < 256 {
         let mut crc = (byte as u16) << 8;
@@ -30,7 +30,7 @@ const fn tables() -> [[u16; 256]; STEP] {
         byte += 1;
     }
     let mut trailing = 1;
-    while trailing < STEP {
+    while trailing < STEP_BYTES {
         let mut byte = 0;
         while byte < 256 {
             let previous = tables[trailing - 1][byte];
@@ -45,15 +45,15 @@ const fn tables() -> [[u16; 256]; STEP] {
 /// Returns the CRC of `bytes`.
 #[inline]
 pub(super) fn crc16(bytes: &[u8]) -> u16 {
-    if bytes.len() <= STEP / 2 {
+    if bytes.len() <= STEP_BYTES / 2 {
         return half_step(load_half(bytes));
     }
-    if bytes.len() <= STEP {
-        return step(0, number(bytes));
+    if bytes.len() <= STEP_BYTES {
+        return step(0, load(bytes));
     }
-    let (first, rest) = bytes.split_at(bytes.len() % STEP);
-    let (steps, _) = rest.as_chunks::<STEP>();
-    let crc = step(0, number(first));
+    let (first, rest) = bytes.split_at(bytes.len() % STEP_BYTES);
+    let (steps, _) = rest.as_chunks::<STEP_BYTES>();
+    let crc = step(0, load(first));
     steps.iter().fold(crc, |crc, bytes| step(crc, u128::from_be_bytes(*bytes)))
 }
 
@@ -83,7 +83,7 @@ fn crc_of_four<const LEN: usize>(bytes: [u8; LEN], at: usize) -> u16 {
 /// Loads up to sixteen bytes as a big-endian integer. It reads a word from each end, possibly
 /// overlapping, because copying a few bytes would cost more than the CRC.
 #[inline]
-fn number(bytes: &[u8]) -> u128 {
+fn load(bytes: &[u8]) -> u128 {
     match (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
         (Some(first), Some(last)) => {
             u128::from(u64::from_be_bytes(*first)) << ((bytes.len() - 8) * 8)
@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    fn bit_by_bit(bytes: &[u8]) -> u16 {
+    fn crc16_bitwise(bytes: &[u8]) -> u16 {
         let mut crc = 0_u16;
         for byte in bytes {
             crc ^= u16::from(*byte) << 8;
@@ -130,7 +130,7 @@ mod tests {
     proptest! {
         #[test]
         fn sliced_crc_equals_the_bitwise_one(bytes: Vec<u8>) {
-            prop_assert_eq!(crc16(&bytes), bit_by_bit(&bytes));
+            prop_assert_eq!(crc16(&bytes), crc16_bitwise(&bytes));
         }
     }
 }

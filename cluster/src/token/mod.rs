@@ -50,7 +50,7 @@ impl Slot {
     /// tags").
     #[must_use]
     #[inline]
-    pub fn of(key: &[u8]) -> Self {
+    pub fn for_key(key: &[u8]) -> Self {
         Self(crc16::crc16(hash_tag(key)) & (SLOT_COUNT - 1))
     }
 
@@ -141,11 +141,11 @@ impl Token {
 /// Unkeyed XXH3-64 is easy to attack: its authors document unlimited collisions for inputs of 17 to
 /// 240 bytes. With an unknown secret, clients cannot predict which keys have nearby tokens.
 #[derive(Clone, PartialEq, Eq)]
-pub struct TokenKey(Arc<Expanded>);
+pub struct TokenKey(Arc<KeyMaterial>);
 
 /// The secret and the hash parameters derived from it.
 #[derive(PartialEq, Eq)]
-struct Expanded {
+struct KeyMaterial {
     secret: [u8; TokenKey::BYTES],
     /// The secret for XXH3.
     hash_secret: [u8; SECRET_BYTES],
@@ -168,7 +168,7 @@ impl TokenKey {
         output.fill(&mut seed);
         output.fill(&mut id);
         let (seed, id) = (u64::from_le_bytes(seed), u64::from_le_bytes(id));
-        Self(Arc::new(Expanded { secret, hash_secret, seed, id }))
+        Self(Arc::new(KeyMaterial { secret, hash_secret, seed, id }))
     }
 
     /// Returns the secret from which the key was derived.
@@ -188,7 +188,7 @@ impl TokenKey {
     #[inline]
     pub fn token(&self, key: &[u8]) -> Token {
         let hash = xxh3_64_with_secret(key, &self.0.hash_secret);
-        Token(Slot::of(key).first().0 | hash >> SLOT_BITS)
+        Token(Slot::for_key(key).first().0 | hash >> SLOT_BITS)
     }
 
     /// Returns a second, independent hash of a database key, which distinguishes keys with the same
@@ -224,13 +224,13 @@ mod tests {
             (b"foo{hash_tag}", 2_515),
             (b"bar{hash_tag}", 2_515),
         ] {
-            assert_eq!(Slot::of(key).number(), slot, "{}", String::from_utf8_lossy(key));
+            assert_eq!(Slot::for_key(key).number(), slot, "{}", String::from_utf8_lossy(key));
         }
-        assert_eq!(Slot::of(b"{user1000}.following"), Slot::of(b"{user1000}.followers"));
-        assert_eq!(Slot::of(b"foo{}{bar}"), Slot(crc16::crc16(b"foo{}{bar}") & 0x3fff));
-        assert_eq!(Slot::of(b"foo{{bar}}zap"), Slot::of(b"{bar"));
-        assert_eq!(Slot::of(b"foo{bar}{zap}"), Slot::of(b"bar"));
-        assert_eq!(Slot::of(b"{open"), Slot(crc16::crc16(b"{open") & 0x3fff));
+        assert_eq!(Slot::for_key(b"{user1000}.following"), Slot::for_key(b"{user1000}.followers"));
+        assert_eq!(Slot::for_key(b"foo{}{bar}"), Slot(crc16::crc16(b"foo{}{bar}") & 0x3fff));
+        assert_eq!(Slot::for_key(b"foo{{bar}}zap"), Slot::for_key(b"{bar"));
+        assert_eq!(Slot::for_key(b"foo{bar}{zap}"), Slot::for_key(b"bar"));
+        assert_eq!(Slot::for_key(b"{open"), Slot(crc16::crc16(b"{open") & 0x3fff));
     }
 
     #[test]
@@ -239,7 +239,7 @@ mod tests {
         for number in 0..1_000_u32 {
             let name = format!("user:{{{}}}:{number}", number % 7);
             let token = key.token(name.as_bytes());
-            assert_eq!(token.slot(), Slot::of(name.as_bytes()));
+            assert_eq!(token.slot(), Slot::for_key(name.as_bytes()));
             assert!((token.slot().first()..=token.slot().last()).contains(&token));
         }
     }

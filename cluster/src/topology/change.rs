@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::slots::{self, FILLED_COUNT_MAX, Filled};
+use super::slots::{self, BACKFILL_COUNT_MAX, Backfill};
 use super::{
-    CLEARED_TIMESTAMP_MAX, EPOCH_MAX, MEMBER_COUNT_MAX, Member, REVOKED_COUNT_MAX, Topology,
+    EPOCH_MAX, FLUSH_TIMESTAMP_MAX, MEMBER_COUNT_MAX, Member, REVOKED_COUNT_MAX, Topology,
     insert_sorted,
 };
 use crate::model::{MemberId, NodeId, Timestamp, Version};
@@ -21,7 +21,7 @@ const REPLICATION_FACTOR_MAX: u8 = 16;
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Change {
     /// A no-op that only increments the epoch.
-    Nothing,
+    Noop,
     /// A node joins, or returns with a different address, weight or store. Its number is 0 if it is
     /// new and its previous number otherwise, so a node that was removed in the meantime cannot
     /// rejoin as a new one by mistake.
@@ -38,18 +38,18 @@ pub enum Change {
     /// for a long time. Members are evicted one at a time, and never below the replication factor.
     Evict(u64),
     /// Cancels the departure of the member with this identity, if it is still a member.
-    Stay(u64),
+    CancelLeave(u64),
     /// Sets the replication factor and the minimum number of replicas that must acknowledge a
     /// write. A minimum of 0 keeps the current value, capped at the new replication factor.
-    Replicas(u8, u8),
+    SetReplicas(u8, u8),
     /// The members with these identities have backfilled slots.
-    Fill(Vec<(u64, Filled)>),
+    Backfilled(Vec<(u64, Backfill)>),
     /// The member with this identity has completed anti-entropy in this round of
     /// [garbage collection](super::collection). All writes up to `floor` had arrived before
     /// the round.
-    Settled { id: u64, round: u64, floor: u64 },
+    GcReport { id: u64, round: u64, floor: u64 },
     /// Flushes all records up to the version with this timestamp and node.
-    Clear(u64, u16),
+    Flush(u64, u16),
     /// The member with this identity has completed the recovery of this store.
     Recovered { id: u64, store: u64 },
     /// Permanently bans this public key, and removes its owner if that is a member.
@@ -151,7 +151,7 @@ impl Change {
     pub(super) fn is_valid(&self) -> bool {
         match self {
             Self::Join(member) | Self::Replace(member, _) => member.is_valid(),
-            Self::Fill(filled) => filled.len() <= FILLED_COUNT_MAX,
+            Self::Backfilled(ranges) => ranges.len() <= BACKFILL_COUNT_MAX,
             _ => true,
         }
     }
@@ -165,7 +165,7 @@ impl Change {
     }
 
     pub(super) const fn is_flush(&self) -> bool {
-        matches!(self, Self::Clear(..))
+        matches!(self, Self::Flush(..))
     }
 }
 
@@ -175,24 +175,24 @@ impl Topology {
     /// # Errors
     ///
     /// Returns a [`Refusal`] if the change is not allowed.
-    pub fn after(&self, change: &Change) -> Result<Option<Self>, Refusal> {
+    pub fn apply(&self, change: &Change) -> Result<Option<Self>, Refusal> {
         let mut next = self.clone();
         next.epoch += 1;
         if next.epoch > EPOCH_MAX {
             return Err(Refusal::Full);
         }
-        let mut renewed = Vec::new();
+        let mut new_stores = Vec::new();
         match change {
-            Change::Nothing => return Ok(Some(next)),
-            Change::Clear(timestamp, _) if *timestamp > CLEARED_TIMESTAMP_MAX => {
+            Change::Noop => return Ok(Some(next)),
+            Change::Flush(timestamp, _) if *timestamp > FLUSH_TIMESTAMP_MAX => {
                 return Err(Refusal::Invalid);
             }
-            Change::Clear(timestamp, node) => {
+            Change::Flush(timestamp, node) => {
                 let version = Version { timestamp: Timestamp(*timestamp), node: NodeId(*node) };
-                if version <= self.cleared() {
+                if version <= self.flush_cutoff() {
                     return Ok(None);
                 }
-                (next.cleared_timestamp, next.cleared_node) = (*timestamp, *node);
+                (next.flush_timestamp, next.flush_node) = (*timestamp, *node);
                 // After a flush, no member can be missing records.
                 next.recovering.clear();
             }
@@ -201,28 +201,33 @@ impl Topology {
                 let node = member.map(|member| member.node);
                 next.recovering.retain(|recovering| Some(*recovering) != node);
             }
-            Change::Settled { id, round, floor } => next.settle(MemberId(*id), *round, *floor),
-            Change::Join(joiner) => renewed.extend(next.admit(joiner, None)?),
-            Change::Replace(joiner, old) => renewed.extend(next.admit(joiner, Some(*old))?),
+            Change::GcReport { id, round, floor } => {
+                next.record_gc_report(MemberId(*id), *round, *floor)
+            }
+            Change::Join(joiner) => new_stores.extend(next.admit(joiner, None)?),
+            Change::Replace(joiner, old) => new_stores.extend(next.admit(joiner, Some(*old))?),
             Change::Leave { id, .. }
             | Change::Remove(id)
             | Change::Evict(id)
-            | Change::Stay(id) => {
+            | Change::CancelLeave(id) => {
                 let node = self.member(MemberId(*id)).ok_or(Refusal::Unknown)?.node;
                 next.apply_departure(node, change)?;
             }
-            Change::Replicas(count, min_count) => next.set_replica_count(*count, *min_count)?,
+            Change::SetReplicas(count, min_count) => next.set_replica_count(*count, *min_count)?,
             Change::Revoke(key) => next.revoke(*key)?,
-            Change::Fill(filled) => {
+            Change::Backfilled(ranges) => {
                 // Ignore reports from nodes that are no longer members.
                 let node = |id: u64| self.member(MemberId(id)).map(|member| member.node);
-                let filled = filled.iter().filter_map(|(id, it)| Some((node(*id)?, *it)));
-                slots::fill(&mut next, &filled.collect::<Vec<_>>());
+                let ranges = ranges.iter().filter_map(|(id, it)| Some((node(*id)?, *it)));
+                slots::apply_backfills(&mut next, &ranges.collect::<Vec<_>>());
             }
         }
         next.drop_stale_layout();
-        if !matches!(change, Change::Fill(..) | Change::Recovered { .. } | Change::Settled { .. }) {
-            slots::plan(&mut next, &renewed, change.is_flush());
+        if !matches!(
+            change,
+            Change::Backfilled(..) | Change::Recovered { .. } | Change::GcReport { .. }
+        ) {
+            slots::plan_migrations(&mut next, &new_stores, change.is_flush());
         }
         next.remove_departed();
         let version_min = next.members.iter().map(|member| member.version).min();
@@ -233,8 +238,8 @@ impl Topology {
         let epoch = std::mem::replace(&mut next.epoch, self.epoch);
         let is_same = next == *self;
         next.epoch = epoch;
-        if !matches!(change, Change::Settled { .. }) {
-            next.collection.start_next_round();
+        if !matches!(change, Change::GcReport { .. }) {
+            next.gc.start_next_round();
         }
         Ok((!is_same).then_some(next))
     }
@@ -269,11 +274,11 @@ impl Topology {
 
     /// Bans a key and removes the member that owns it.
     fn revoke(&mut self, key: [u8; 32]) -> Result<(), Refusal> {
-        let Err(place) = self.revoked.binary_search(&key) else { return Ok(()) };
+        let Err(index) = self.revoked.binary_search(&key) else { return Ok(()) };
         if self.revoked.len() >= REVOKED_COUNT_MAX {
             return Err(Refusal::TooManyRevoked);
         }
-        self.revoked.insert(place, key);
+        self.revoked.insert(index, key);
         let member = self.members.iter().find(|member| member.key == key);
         let Some(node) = member.map(|member| member.node) else { return Ok(()) };
         self.force_remove(node)
@@ -286,12 +291,12 @@ impl Topology {
     }
 
     /// Ignores reports for other rounds and from recovering members.
-    fn settle(&mut self, id: MemberId, round: u64, floor: u64) {
+    fn record_gc_report(&mut self, id: MemberId, round: u64, floor: u64) {
         let node = self.member(id).map(|member| member.node);
         if let Some(node) = node.filter(|node| !self.recovering.contains(node))
-            && round == self.collection.round
+            && round == self.gc.round
         {
-            self.collection.report(node, floor, self.members.len());
+            self.gc.report(node, floor, self.members.len());
         }
     }
 
@@ -302,8 +307,8 @@ impl Topology {
         }
         // New replicas take time to backfill, so keep the old minimum to avoid rejecting writes
         // meanwhile.
-        let before = u8::try_from(self.copies_min()).unwrap_or(count).min(count);
-        self.copies_min = if min_count == 0 { before } else { min_count };
+        let before = u8::try_from(self.acks_min()).unwrap_or(count).min(count);
+        self.acks_min = if min_count == 0 { before } else { min_count };
         self.replica_count = count;
         Ok(())
     }
@@ -340,18 +345,18 @@ impl Topology {
         }
         for member in &mut self.members {
             if member.id != joiner.id && member.address == joiner.address {
-                member.address = nowhere(member.node);
+                member.address = placeholder_address(member.node);
             }
         }
         if let Some(existing) = self.members.iter_mut().find(|it| it.id == joiner.id) {
             let node = existing.node;
-            let is_renewed = existing.store != joiner.store;
-            *existing = Member { node, place: existing.place, ..joiner.clone() };
-            if is_renewed && !self.recovering.contains(&node) {
+            let has_new_store = existing.store != joiner.store;
+            *existing = Member { node, ring_seed: existing.ring_seed, ..joiner.clone() };
+            if has_new_store && !self.recovering.contains(&node) {
                 self.recovering.push(node);
                 self.recovering.sort_unstable();
             }
-            return Ok(is_renewed.then_some(node));
+            return Ok(has_new_store.then_some(node));
         }
         if joiner.node != 0 {
             return Err(Refusal::WasRemoved);
@@ -361,8 +366,8 @@ impl Topology {
         }
         let node = self.next_node;
         self.next_node = node.checked_add(1).ok_or(Refusal::Full)?;
-        let seed = replaced.map_or(joiner.id, |old| old.place);
-        self.members.push(Member { node, place: seed, ..joiner.clone() });
+        let seed = replaced.map_or(joiner.id, |old| old.ring_seed);
+        self.members.push(Member { node, ring_seed: seed, ..joiner.clone() });
         Ok(None)
     }
 
@@ -375,32 +380,32 @@ impl Topology {
     pub(super) fn remove_departed(&mut self) {
         let slots = &self.slots;
         let holds_replica = |node: u16| {
-            slots.iter().any(|run| run.present.contains(&node) || run.next.contains(&node))
+            slots.iter().any(|run| run.current.contains(&node) || run.next.contains(&node))
         };
-        let gone: Vec<u16> =
+        let departed: Vec<u16> =
             self.leaving.iter().copied().filter(|node| !holds_replica(*node)).collect();
-        self.members.retain(|member| !gone.contains(&member.node));
-        self.leaving.retain(|node| !gone.contains(node));
-        self.gone.retain(|node| !gone.contains(node));
-        self.recovering.retain(|node| !gone.contains(node));
+        self.members.retain(|member| !departed.contains(&member.node));
+        self.leaving.retain(|node| !departed.contains(node));
+        self.gone.retain(|node| !departed.contains(node));
+        self.recovering.retain(|node| !departed.contains(node));
     }
 }
 
 /// Returns a unique unroutable placeholder (RFC 6666) for a member whose address another member has
 /// taken.
-pub(crate) fn nowhere(node: u16) -> SocketAddr {
+pub(crate) fn placeholder_address(node: u16) -> SocketAddr {
     (std::net::Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, node), 1).into()
 }
 
 /// Returns true for the placeholder address of a member whose address another member has taken.
 #[must_use]
-pub fn is_nowhere(address: SocketAddr) -> bool {
+pub fn is_placeholder_address(address: SocketAddr) -> bool {
     matches!(address, SocketAddr::V6(v6) if v6.ip().segments()[..7] == [0x100, 0, 0, 0, 0, 0, 0])
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{member, settled, topology};
+    use super::super::tests::{member, rebalanced, topology};
     use super::*;
     use crate::topology::NAME_BYTES_MAX;
     use crate::wire::{VERSION, VERSION_MIN};
@@ -409,38 +414,35 @@ mod tests {
     #[test]
     fn revoked_key_removes_its_member_permanently() {
         let keyed = |number: u16| Member { key: [number as u8; 32], ..member(number) };
-        let one = Topology::first(7, [7; 16], 3, keyed(1));
+        let one = Topology::bootstrap(7, [7; 16], 3, keyed(1));
         let three = one.with(&Change::Join(keyed(2))).with(&Change::Join(keyed(3)));
         let two = three.with(&Change::Revoke([3; 32]));
         assert_eq!(two.members.len(), 2, "it has no replicas yet");
-        assert_eq!(two.after(&Change::Revoke([3; 32])), Ok(None));
-        let with_unknown_revoked = two.with(&Change::Revoke([9; 32]));
-        assert_eq!(with_unknown_revoked.after(&Change::Join(keyed(9))), Err(Refusal::Revoked));
-        assert_eq!(with_unknown_revoked.after(&Change::Join(keyed(3))), Err(Refusal::Revoked));
-        assert_eq!(
-            Topology::decode(&with_unknown_revoked.encode()).as_ref(),
-            Ok(&with_unknown_revoked)
-        );
-        assert_eq!(one.after(&Change::Revoke([1; 32])), Err(Refusal::TooFewLeft));
+        assert_eq!(two.apply(&Change::Revoke([3; 32])), Ok(None));
+        let revoked = two.with(&Change::Revoke([9; 32]));
+        assert_eq!(revoked.apply(&Change::Join(keyed(9))), Err(Refusal::Revoked));
+        assert_eq!(revoked.apply(&Change::Join(keyed(3))), Err(Refusal::Revoked));
+        assert_eq!(Topology::decode(&revoked.encode()).as_ref(), Ok(&revoked));
+        assert_eq!(one.apply(&Change::Revoke([1; 32])), Err(Refusal::TooFewLeft));
     }
 
     /// Unreachable members are evicted one at a time, and never below the replication factor.
     #[test]
     fn eviction_is_serial_and_keeps_replication_factor() {
         let evict = |number| Change::Evict(member(number).id);
-        assert_eq!(topology(3, 3).after(&evict(2)), Err(Refusal::TooFewLeft));
-        let going = topology(5, 3).with(&evict(2));
-        assert_eq!((&going.leaving[..], &going.gone[..]), (&[2][..], &[2][..]));
-        assert_eq!(going.after(&evict(2)), Ok(None));
-        assert_eq!(going.after(&evict(3)), Err(Refusal::Busy));
-        assert!(settled(going).after(&evict(3)).is_ok());
+        assert_eq!(topology(3, 3).apply(&evict(2)), Err(Refusal::TooFewLeft));
+        let evicted = topology(5, 3).with(&evict(2));
+        assert_eq!((&evicted.leaving[..], &evicted.gone[..]), (&[2][..], &[2][..]));
+        assert_eq!(evicted.apply(&evict(2)), Ok(None));
+        assert_eq!(evicted.apply(&evict(3)), Err(Refusal::Busy));
+        assert!(rebalanced(evicted).apply(&evict(3)).is_ok());
     }
 
     #[test]
     fn stay_restores_only_the_named_member() {
         let removed = [2, 3].map(|number| Change::Remove(member(number).id));
         let both = topology(5, 3).with(&removed[0]).with(&removed[1]);
-        let stays = both.with(&Change::Stay(member(2).id));
+        let stays = both.with(&Change::CancelLeave(member(2).id));
         assert_eq!((&stays.leaving[..], &stays.gone[..]), (&[3][..], &[3][..]));
     }
 
@@ -457,9 +459,9 @@ mod tests {
             (5, 0, Some(2)),
             (1, 0, Some(1)),
         ] {
-            let changed = before.after(&Change::Replicas(count, min_count));
+            let changed = before.apply(&Change::SetReplicas(count, min_count));
             let expected = copies_min.ok_or(Refusal::TooManyReplicas);
-            assert_eq!(changed.map(|it| it.unwrap().copies_min), expected, "{count} {min_count}");
+            assert_eq!(changed.map(|it| it.unwrap().acks_min), expected, "{count} {min_count}");
         }
     }
 
@@ -468,13 +470,13 @@ mod tests {
     #[test]
     fn member_cannot_choose_its_ring_positions() {
         let before = topology(3, 3);
-        let thief = Member { place: member(1).place, ..member(4) };
-        let joined = before.with(&Change::Join(thief.clone()));
-        assert_eq!(joined.members[3].place, member(4).place);
-        let replaced = before.with(&Change::Replace(thief.clone(), member(2).id));
-        assert_eq!(replaced.members[3].place, member(2).place);
-        let back = replaced.with(&Change::Join(Member { store: 77, ..thief }));
-        assert_eq!(back.members[3].place, member(2).place);
+        let intruder = Member { ring_seed: member(1).ring_seed, ..member(4) };
+        let joined = before.with(&Change::Join(intruder.clone()));
+        assert_eq!(joined.members[3].ring_seed, member(4).ring_seed);
+        let replaced = before.with(&Change::Replace(intruder.clone(), member(2).id));
+        assert_eq!(replaced.members[3].ring_seed, member(2).ring_seed);
+        let rejoined = replaced.with(&Change::Join(Member { store: 77, ..intruder }));
+        assert_eq!(rejoined.members[3].ring_seed, member(2).ring_seed);
     }
 
     #[test]
@@ -491,37 +493,35 @@ mod tests {
             (Member { name: long.clone(), ..member(5) }, false),
             (Member { zone: long.clone(), ..member(5) }, false),
         ] {
-            let refusal = before.after(&Change::Join(member.clone())).err();
+            let refusal = before.apply(&Change::Join(member.clone())).err();
             assert_eq!(refusal, (!is_valid).then_some(Refusal::Invalid), "{member:?}");
         }
     }
 
     #[test]
     fn change_names_a_bounded_number_of_slots() {
-        let filled = |count| Change::Fill(vec![(1, Filled { first: 1, last: 1, since: 1 }); count]);
-        assert!(filled(FILLED_COUNT_MAX).is_valid());
-        assert!(!filled(FILLED_COUNT_MAX + 1).is_valid());
+        let ranges =
+            |count| Change::Backfilled(vec![(1, Backfill { first: 1, last: 1, epoch: 1 }); count]);
+        assert!(ranges(BACKFILL_COUNT_MAX).is_valid());
+        assert!(!ranges(BACKFILL_COUNT_MAX + 1).is_valid());
     }
 
     /// Replicas may have moved since anti-entropy compared them.
     #[test]
     fn topology_change_resets_the_comparison_round() {
         let before = topology(3, 3);
-        let settled = before.with(&Change::Settled {
-            id: member(1).id,
-            round: before.collection.round,
-            floor: 5,
-        });
-        assert_eq!(settled.collection.reported, [1]);
-        assert_eq!(settled.with(&Change::Replicas(2, 0)).collection.reported, [0; 0]);
+        let settled =
+            before.with(&Change::GcReport { id: member(1).id, round: before.gc.round, floor: 5 });
+        assert_eq!(settled.gc.reported, [1]);
+        assert_eq!(settled.with(&Change::SetReplicas(2, 0)).gc.reported, [0; 0]);
     }
 
     /// Otherwise a node would receive messages that it cannot decode.
     #[test]
     fn cluster_version_is_common_and_never_falls() {
         let with_version = |number, version| Member { version, ..member(number) };
-        let join = |before: &Topology, member| before.after(&Change::Join(member));
-        let first = Topology::first(7, [7; 16], 3, with_version(1, VERSION_MIN));
+        let join = |before: &Topology, member| before.apply(&Change::Join(member));
+        let first = Topology::bootstrap(7, [7; 16], 3, with_version(1, VERSION_MIN));
         let two = join(&first, with_version(2, VERSION)).unwrap().unwrap();
         assert_eq!((first.version, two.version), (VERSION_MIN, VERSION_MIN));
         let upgraded = join(&two, with_version(1, VERSION)).unwrap().unwrap();
@@ -537,8 +537,8 @@ mod tests {
     #[test]
     fn last_epoch_and_last_timestamp_can_be_reached() {
         let before = Topology { epoch: EPOCH_MAX - 1, ..topology(3, 3) };
-        let last = before.with(&Change::Clear(CLEARED_TIMESTAMP_MAX, 1));
-        assert_eq!((last.epoch, last.cleared_timestamp), (EPOCH_MAX, CLEARED_TIMESTAMP_MAX));
-        assert_eq!(last.after(&Change::Replicas(2, 0)), Err(Refusal::Full));
+        let last = before.with(&Change::Flush(FLUSH_TIMESTAMP_MAX, 1));
+        assert_eq!((last.epoch, last.flush_timestamp), (EPOCH_MAX, FLUSH_TIMESTAMP_MAX));
+        assert_eq!(last.apply(&Change::SetReplicas(2, 0)), Err(Refusal::Full));
     }
 }

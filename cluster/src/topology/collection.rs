@@ -21,27 +21,27 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{CLEARED_TIMESTAMP_MAX, insert_sorted, is_member_set};
+use super::{FLUSH_TIMESTAMP_MAX, insert_sorted, is_member_set};
 use crate::model::{NodeId, Timestamp, Version};
 
 /// Garbage collection state: the current round and the versions that earlier rounds reached.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Collection {
+pub struct GcState {
     /// Round number. Any other topology change starts a new round.
     pub round: u64,
     /// Sorted numbers of the members that have completed anti-entropy in this round.
     pub reported: Vec<u16>,
     /// The lowest floor reported in this round. This and the following fields are timestamps.
-    next: u64,
+    next_fence: u64,
     fence: u64,
     /// The previous fence, which all members enforce by now.
-    known: u64,
-    collected: u64,
+    known_fence: u64,
+    horizon: u64,
 }
 
 /// The report of a core that has completed anti-entropy in a round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Settled {
+pub struct GcReport {
     /// Round number.
     pub round: u64,
     /// All writes up to this timestamp had arrived before anti-entropy started.
@@ -50,7 +50,7 @@ pub struct Settled {
     pub latest: Timestamp,
 }
 
-impl Settled {
+impl GcReport {
     /// Computes a member's floor from the reports of all its cores. A single-node cluster cannot
     /// detect that its clock is wrong, so its floor is capped at the latest timestamp of its own
     /// writes.
@@ -64,30 +64,37 @@ impl Settled {
     }
 }
 
-impl Collection {
+impl GcState {
     pub(super) const fn new() -> Self {
-        let next = CLEARED_TIMESTAMP_MAX;
-        Self { round: 1, reported: Vec::new(), next, fence: 0, known: 0, collected: 0 }
+        let next = FLUSH_TIMESTAMP_MAX;
+        Self {
+            round: 1,
+            reported: Vec::new(),
+            next_fence: next,
+            fence: 0,
+            known_fence: 0,
+            horizon: 0,
+        }
     }
 
     /// Returns the fence. Records up to this version are accepted only from anti-entropy.
     #[must_use]
     pub const fn fence(&self) -> Version {
-        last_of(self.fence)
+        max_version_at(self.fence)
     }
 
     /// Returns the garbage collection horizon. All replicas are equal up to this version and remain
     /// so, which allows tombstones and expired records to be purged.
     #[must_use]
-    pub const fn collected(&self) -> Version {
-        last_of(self.collected)
+    pub const fn horizon(&self) -> Version {
+        max_version_at(self.horizon)
     }
 
     /// Starts the next round and discards the reports so far, because replicas may have moved.
     pub(super) fn start_next_round(&mut self) {
         self.round += 1;
         self.reported.clear();
-        self.next = CLEARED_TIMESTAMP_MAX;
+        self.next_fence = FLUSH_TIMESTAMP_MAX;
     }
 
     /// Records the report of a member whose replicas had all writes up to `floor`.
@@ -95,11 +102,11 @@ impl Collection {
         if !insert_sorted(&mut self.reported, node) {
             return;
         }
-        self.next = self.next.min(floor);
+        self.next_fence = self.next_fence.min(floor);
         if self.reported.len() == member_count {
-            self.collected = self.known;
-            self.known = self.fence;
-            self.fence = self.fence.max(self.next);
+            self.horizon = self.known_fence;
+            self.known_fence = self.fence;
+            self.fence = self.fence.max(self.next_fence);
             self.start_next_round();
         }
     }
@@ -107,14 +114,14 @@ impl Collection {
     pub(super) fn is_valid(&self, is_member: impl Fn(u16) -> bool) -> bool {
         is_member_set(&self.reported, is_member)
             && self.round < u64::MAX / 2
-            && self.next <= CLEARED_TIMESTAMP_MAX
-            && self.fence <= CLEARED_TIMESTAMP_MAX
-            && self.collected <= self.known
-            && self.known <= self.fence
+            && self.next_fence <= FLUSH_TIMESTAMP_MAX
+            && self.fence <= FLUSH_TIMESTAMP_MAX
+            && self.horizon <= self.known_fence
+            && self.known_fence <= self.fence
     }
 }
 
-const fn last_of(timestamp: u64) -> Version {
+const fn max_version_at(timestamp: u64) -> Version {
     // Timestamp zero means no version.
     let node = if timestamp == 0 { 0 } else { u16::MAX };
     Version { timestamp: Timestamp(timestamp), node: NodeId(node) }
@@ -124,71 +131,77 @@ const fn last_of(timestamp: u64) -> Version {
 mod tests {
     use super::*;
 
-    fn report_all(collection: &mut Collection, floor: u64) {
-        (1..=3).for_each(|node| collection.report(node, floor + u64::from(node), 3));
+    fn report_all(gc: &mut GcState, floor: u64) {
+        (1..=3).for_each(|node| gc.report(node, floor + u64::from(node), 3));
     }
 
     #[test]
     fn reported_tombstones_are_collected_two_rounds_later() {
-        let mut collection = Collection::new();
-        report_all(&mut collection, 10);
-        assert_eq!((collection.fence().timestamp.0, collection.collected()), (11, Version::ZERO));
-        report_all(&mut collection, 20);
-        assert_eq!((collection.fence().timestamp.0, collection.collected()), (21, Version::ZERO));
-        report_all(&mut collection, 30);
-        assert_eq!((collection.fence().timestamp.0, collection.collected().timestamp.0), (31, 11));
-        assert_eq!(collection.round, 4);
-        assert!(collection.is_valid(|node| node <= 3));
+        let mut gc = GcState::new();
+        report_all(&mut gc, 10);
+        assert_eq!((gc.fence().timestamp.0, gc.horizon()), (11, Version::ZERO));
+        report_all(&mut gc, 20);
+        assert_eq!((gc.fence().timestamp.0, gc.horizon()), (21, Version::ZERO));
+        report_all(&mut gc, 30);
+        assert_eq!((gc.fence().timestamp.0, gc.horizon().timestamp.0), (31, 11));
+        assert_eq!(gc.round, 4);
+        assert!(gc.is_valid(|node| node <= 3));
     }
 
     #[test]
     fn unreachable_collection_state_is_invalid() {
-        const MAX: u64 = CLEARED_TIMESTAMP_MAX;
+        const MAX: u64 = FLUSH_TIMESTAMP_MAX;
         let (round, reported) = (u64::MAX / 2 - 1, vec![1, 3]);
-        let last =
-            Collection { round, reported, next: MAX, fence: MAX, known: MAX, collected: MAX };
-        let is_valid = |change: fn(&mut Collection)| {
+        let last = GcState {
+            round,
+            reported,
+            next_fence: MAX,
+            fence: MAX,
+            known_fence: MAX,
+            horizon: MAX,
+        };
+        let is_valid = |change: fn(&mut GcState)| {
             let mut changed = last.clone();
             change(&mut changed);
             changed.is_valid(|node| node <= 3)
         };
         assert!(is_valid(|_| {}));
-        let faults: [fn(&mut Collection); 8] = [
+        let corruptions: [fn(&mut GcState); 8] = [
             |it| it.reported = vec![3, 1],
             |it| it.reported = vec![3, 3],
             |it| it.reported = vec![3, 4],
             |it| it.round += 1,
-            |it| it.next += 1,
+            |it| it.next_fence += 1,
             |it| it.fence += 1,
-            |it| it.known -= 1,
+            |it| it.known_fence -= 1,
             |it| it.fence -= 1,
         ];
-        assert_eq!(faults.map(is_valid), [false; 8]);
+        assert_eq!(corruptions.map(is_valid), [false; 8]);
     }
 
     /// A missing report blocks the round, and a topology change restarts it.
     #[test]
     fn collection_waits_for_members_and_restarts_on_change() {
-        let mut collection = Collection::new();
-        (0..3).for_each(|_| collection.report(1, 10, 2));
-        assert_eq!((collection.round, collection.fence()), (1, Version::ZERO));
-        collection.start_next_round();
-        collection.report(2, 10, 2);
-        assert_eq!(collection.fence(), Version::ZERO, "node 1 must report again");
-        collection.report(1, 5, 2);
-        assert_eq!(collection.fence().timestamp.0, 5);
+        let mut gc = GcState::new();
+        (0..3).for_each(|_| gc.report(1, 10, 2));
+        assert_eq!((gc.round, gc.fence()), (1, Version::ZERO));
+        gc.start_next_round();
+        gc.report(2, 10, 2);
+        assert_eq!(gc.fence(), Version::ZERO, "node 1 must report again");
+        gc.report(1, 5, 2);
+        assert_eq!(gc.fence().timestamp.0, 5);
     }
 
     /// Cores write at different rates, and one may have been idle for a long time.
     #[test]
     fn idle_core_does_not_delay_collection() {
-        let core = |floor, latest| Settled {
+        let core = |floor, latest| GcReport {
             round: 1,
             floor: Timestamp(floor),
             latest: Timestamp(latest),
         };
         let cores = [core(100, 5), core(90, 70)];
-        assert_eq!(Settled::combined_floor(cores.into_iter(), true), Timestamp(70));
-        assert_eq!(Settled::combined_floor(cores.into_iter(), false), Timestamp(90));
+        assert_eq!(GcReport::combined_floor(cores.into_iter(), true), Timestamp(70));
+        assert_eq!(GcReport::combined_floor(cores.into_iter(), false), Timestamp(90));
     }
 }

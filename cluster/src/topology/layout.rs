@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::replica_set::Replicas;
-use super::slots::Set;
+use super::slots::NodeSet;
 use super::{Member, Topology};
 use crate::model::NodeId;
 use crate::token::{SLOT_COUNT, Slot, Token};
@@ -53,7 +53,7 @@ impl Topology {
     }
 
     /// Returns the members that are not leaving, with their indexes.
-    fn staying(&self) -> impl Iterator<Item = (usize, &Member)> {
+    fn ring_members(&self) -> impl Iterator<Item = (usize, &Member)> {
         self.members.iter().enumerate().filter(|(_, member)| !self.leaving.contains(&member.node))
     }
 
@@ -61,7 +61,8 @@ impl Topology {
     /// change that raises the protocol version does not migrate slots for this, because a member
     /// running the older version may compute it; the next change does.
     fn has_even_ranges(&self) -> bool {
-        self.version >= VERSION_EVEN_RANGES && self.staying().all(|(_, member)| member.weight == 1)
+        self.version >= VERSION_EVEN_RANGES
+            && self.ring_members().all(|(_, member)| member.weight == 1)
     }
 
     /// Drops a cached layout that belongs to an earlier topology.
@@ -77,7 +78,7 @@ fn hash_inputs(topology: &Topology) -> u64 {
     hash.update(&[topology.replica_count]);
     hash.update(&topology.version.to_le_bytes());
     for member in &topology.members {
-        hash.update(&member.place.to_le_bytes());
+        hash.update(&member.ring_seed.to_le_bytes());
         hash.update(&member.node.to_le_bytes());
         hash.update(&member.weight.to_le_bytes());
         hash.update(&[u8::from(topology.leaving.contains(&member.node))]);
@@ -106,10 +107,10 @@ impl Layout {
         // A member whose replacement was cancelled has the same positions as its intended
         // successor.
         positions.sort_unstable();
-        let staying = topology.members.len() - topology.leaving.len();
-        let width = usize::from(topology.replica_count).min(staying);
+        let member_count = topology.members.len() - topology.leaving.len();
+        let replica_count = usize::from(topology.replica_count).min(member_count);
         let last = SLOT_COUNT - 1;
-        let mut layout = Self { runs: Vec::new(), zones: zones_of(topology) };
+        let mut layout = Self { runs: Vec::new(), zones: zone_hashes(topology) };
         if positions.is_empty() {
             layout.runs.push((last, Replicas::new()));
             return layout;
@@ -120,12 +121,12 @@ impl Layout {
         for start in 0..positions.len() {
             let end = positions[start].0.slot().number();
             if end >= next {
-                layout.push(end, choose(topology, &positions, start, width));
+                layout.push(end, preference_list(topology, &positions, start, replica_count));
                 next = end + 1;
             }
         }
         if next <= last {
-            layout.push(last, choose(topology, &positions, 0, width));
+            layout.push(last, preference_list(topology, &positions, 0, replica_count));
         }
         layout
     }
@@ -139,9 +140,9 @@ impl Layout {
     }
 
     /// Returns the last slot of the run that contains `slot`, and the run's target replicas.
-    pub(super) fn run(&self, slot: Slot) -> (u16, &Replicas) {
-        let at = self.runs.partition_point(|(last, _)| *last < slot.number());
-        let (last, members) = &self.runs[at];
+    pub(super) fn run_at(&self, slot: Slot) -> (u16, &Replicas) {
+        let index = self.runs.partition_point(|(last, _)| *last < slot.number());
+        let (last, members) = &self.runs[index];
         (*last, members)
     }
 }
@@ -150,10 +151,10 @@ impl Layout {
 /// index.
 fn hashed_positions(topology: &Topology) -> Vec<(Token, usize)> {
     let mut positions = Vec::new();
-    for (index, member) in topology.staying() {
+    for (index, member) in topology.ring_members() {
         for number in 0..u64::from(member.weight) {
             let mut seed = [0; 16];
-            seed[..8].copy_from_slice(&member.place.to_le_bytes());
+            seed[..8].copy_from_slice(&member.ring_seed.to_le_bytes());
             seed[8..].copy_from_slice(&number.to_le_bytes());
             positions.push((Token(xxh3_64(&seed)), index));
         }
@@ -164,65 +165,69 @@ fn hashed_positions(topology: &Topology) -> Vec<(Token, usize)> {
 /// Returns one evenly spaced ring position per member that is not leaving. The members of each zone
 /// are spread around the ring, because a zone may hold a replica of every slot.
 fn even_positions(topology: &Topology) -> Vec<(Token, usize)> {
-    let mut members: Vec<_> = topology.staying().collect();
+    let mut members: Vec<_> = topology.ring_members().collect();
     // A replacement inherits its predecessor's seed, and therefore its range.
-    members.sort_by_key(|(_, member)| (&member.zone, member.place));
-    let end_of = |rank: usize, count: usize| {
+    members.sort_by_key(|(_, member)| (&member.zone, member.ring_seed));
+    let range_end = |rank: usize, count: usize| {
         let end = ((rank as u128 + 1) << u64::BITS) / count as u128 - 1;
         Token(u64::try_from(end).expect("the rank is below the count"))
     };
     let mut order = Vec::new();
     for zone in members.chunk_by(|(_, a), (_, b)| a.zone == b.zone) {
         // The midpoint of the member's range if the ring were divided among its zone only.
-        let middle = |rank: usize| end_of(2 * rank, 2 * zone.len());
+        let middle = |rank: usize| range_end(2 * rank, 2 * zone.len());
         order.extend(zone.iter().enumerate().map(|(rank, (index, _))| (middle(rank), *index)));
     }
     // The sort is stable, so zones of equal size alternate.
     order.sort_by_key(|(middle, _)| *middle);
-    order.iter().enumerate().map(|(rank, (_, index))| (end_of(rank, order.len()), *index)).collect()
+    order
+        .iter()
+        .enumerate()
+        .map(|(rank, (_, index))| (range_end(rank, order.len()), *index))
+        .collect()
 }
 
 /// Chooses the replicas for slots whose first ring position is `positions[start]`.
-fn choose(
+fn preference_list(
     topology: &Topology,
     positions: &[(Token, usize)],
     start: usize,
-    width: usize,
+    replica_count: usize,
 ) -> Replicas {
-    let mut order: SmallVec<[usize; 8]> = SmallVec::new();
+    let mut visited: SmallVec<[usize; 8]> = SmallVec::new();
     let mut chosen: SmallVec<[usize; 5]> = SmallVec::new();
-    let staying = topology.members.len() - topology.leaving.len();
+    let member_count = topology.members.len() - topology.leaving.len();
     let zone = |index: usize| &topology.members[index].zone;
     for step in 0..positions.len() {
         let (_, index) = positions[(start + step) % positions.len()];
-        if order.contains(&index) {
+        if visited.contains(&index) {
             continue;
         }
-        order.push(index);
+        visited.push(index);
         // Members without a zone name never share a zone.
         let is_new_zone = chosen.iter().all(|it| zone(*it).is_empty() || zone(*it) != zone(index));
         if is_new_zone {
             chosen.push(index);
         }
-        if chosen.len() == width || order.len() == staying {
+        if chosen.len() == replica_count || visited.len() == member_count {
             break;
         }
     }
     // With too few zones, add the skipped members in ring order.
-    for index in order {
-        if chosen.len() == width {
+    for index in visited {
+        if chosen.len() == replica_count {
             break;
         }
         if !chosen.contains(&index) {
             chosen.push(index);
         }
     }
-    assert_eq!(chosen.len(), width);
+    assert_eq!(chosen.len(), replica_count);
     chosen.into_iter().map(|index| topology.members[index].node()).collect()
 }
 
 /// Returns the zones that constrain slot migration.
-fn zones_of(topology: &Topology) -> Vec<(u16, u64)> {
+fn zone_hashes(topology: &Topology) -> Vec<(u16, u64)> {
     if topology.version < VERSION_ZONES {
         return Vec::new();
     }
@@ -234,8 +239,8 @@ impl Layout {
     /// Returns true if two members are in the same zone. Members without a zone name never are.
     fn share_zone(&self, a: u16, b: u16) -> bool {
         let zone = |node: u16| {
-            let at = self.zones.binary_search_by_key(&node, |(key, _)| *key).ok()?;
-            Some(self.zones[at].1)
+            let index = self.zones.binary_search_by_key(&node, |(key, _)| *key).ok()?;
+            Some(self.zones[index].1)
         };
         zone(a).is_some_and(|hash| zone(b) == Some(hash))
     }
@@ -243,17 +248,23 @@ impl Layout {
     /// Returns the next replica set on the way from `current` to `target`, with one replica
     /// replaced, added or removed. Returns `None` if the target is reached. Single steps keep a
     /// majority of the current set close to a majority of the next set.
-    pub(super) fn step(&self, present: &[u16], target: &[NodeId], leaving: &[u16]) -> Option<Set> {
-        let surplus = || present.iter().copied().filter(|node| !target.contains(&NodeId(*node)));
-        let missing = || target.iter().map(|node| node.0).filter(|node| !present.contains(node));
+    pub(super) fn next_step(
+        &self,
+        current: &[u16],
+        target: &[NodeId],
+        leaving: &[u16],
+    ) -> Option<NodeSet> {
+        let surplus = || current.iter().copied().filter(|node| !target.contains(&NodeId(*node)));
+        let missing = || target.iter().map(|node| node.0).filter(|node| !current.contains(node));
         // Members that are leaving the cluster are removed first.
         let (added, removed) = match surplus().find(|node| leaving.contains(node)) {
             Some(removed) => {
-                let stays = || present.iter().filter(|node| **node != removed);
-                let is_apart = |node: &u16| stays().all(|it| !self.share_zone(*it, *node));
+                let remaining = || current.iter().filter(|node| **node != removed);
+                let has_distinct_zone =
+                    |node: &u16| remaining().all(|it| !self.share_zone(*it, *node));
                 // An over-replicated slot does not need an immediate replacement.
-                let any = missing().next().filter(|_| present.len() <= target.len());
-                (missing().find(is_apart).or(any), Some(removed))
+                let fallback = missing().next().filter(|_| current.len() <= target.len());
+                (missing().find(has_distinct_zone).or(fallback), Some(removed))
             }
             None => {
                 let added = missing().next();
@@ -264,8 +275,8 @@ impl Layout {
         if added.is_none() && removed.is_none() {
             return None;
         }
-        let stays = present.iter().copied().filter(|node| Some(*node) != removed);
-        let mut next: Set = stays.chain(added).collect();
+        let remaining = current.iter().copied().filter(|node| Some(*node) != removed);
+        let mut next: NodeSet = remaining.chain(added).collect();
         next.sort_unstable();
         // Keep the last replica until another member can take it over.
         if next.is_empty() { None } else { Some(next) }
@@ -281,20 +292,20 @@ mod tests {
     use super::super::Change;
     use super::super::placement::Placement;
     use super::super::slots;
-    use super::super::tests::{join, member, moving, settled};
+    use super::super::tests::{join, member, migrations, rebalanced};
     use super::*;
     use crate::wire::{VERSION, VERSION_MIN};
 
-    fn steps(mut present: Vec<u16>, target: &[u16], leaving: &[u16]) -> Vec<Vec<u16>> {
+    fn steps(mut current: Vec<u16>, target: &[u16], leaving: &[u16]) -> Vec<Vec<u16>> {
         // The tens digit of a member's number is its zone. Members below 10 have no zone.
         let zones = (10..100).map(|node| (node, u64::from(node / 10))).collect();
         let layout = Layout { runs: Vec::new(), zones };
         let target: Vec<NodeId> = target.iter().map(|node| NodeId(*node)).collect();
         let mut steps = Vec::new();
-        while let Some(next) = layout.step(&present, &target, leaving) {
+        while let Some(next) = layout.next_step(&current, &target, leaving) {
             assert!(steps.len() < 20, "the migration terminates");
             steps.push(next.to_vec());
-            present = next.to_vec();
+            current = next.to_vec();
         }
         steps
     }
@@ -324,11 +335,11 @@ mod tests {
     }
 
     /// Counts the replica sets that have two replicas in one zone.
-    fn shared_count(topology: &Topology) -> usize {
+    fn zone_conflicts(topology: &Topology) -> usize {
         let zone = |node: &u16| &topology.by_node(NodeId(*node)).unwrap().zone;
         let is_shared =
-            |set: &&Set| set.iter().map(zone).collect::<BTreeSet<_>>().len() < set.len();
-        topology.slots.iter().flat_map(|run| [&run.present, &run.next]).filter(is_shared).count()
+            |set: &&NodeSet| set.iter().map(zone).collect::<BTreeSet<_>>().len() < set.len();
+        topology.slots.iter().flat_map(|run| [&run.current, &run.next]).filter(is_shared).count()
     }
 
     proptest! {
@@ -348,46 +359,47 @@ mod tests {
     fn assert_zones_stay_distinct(changes: Vec<(u16, u8, u64)>, weight: u16) {
         let in_zone =
             |number, zone: u16| Member { zone: format!("z{zone}"), weight, ..member(number) };
-        let mut ring = Topology::first(7, [7; 16], 3, in_zone(1, 0));
+        let mut ring = Topology::bootstrap(7, [7; 16], 3, in_zone(1, 0));
         for number in 1..3 {
             ring = join(&ring, in_zone(number + 1, number));
         }
         for (number, (zone, kind, seed)) in (4..).zip(changes) {
             let mut rng = fastrand::Rng::with_seed(seed);
             let leaver = &ring.members[rng.usize(..ring.members.len())];
-            let zone_size = ring.staying().filter(|(_, member)| member.zone == leaver.zone).count();
+            let zone_size =
+                ring.ring_members().filter(|(_, member)| member.zone == leaver.zone).count();
             let change = match kind {
                 0 if zone_size > 1 => Change::Leave { id: leaver.id, is_forced: false },
                 _ => Change::Join(in_zone(number, zone)),
             };
-            if let Ok(Some(next)) = ring.after(&change) {
+            if let Ok(Some(next)) = ring.apply(&change) {
                 ring = next;
             }
-            assert_eq!(shared_count(&ring), 0);
+            assert_eq!(zone_conflicts(&ring), 0);
             // Backfill some of the slots before the next change.
             for _ in 0..rng.usize(..6) {
-                let ranges = moving(&ring)
+                let ranges = migrations(&ring)
                     .flat_map(|(range, next)| next.iter().map(move |node| (*node, range)))
                     .filter(|_| rng.bool())
-                    .take(slots::FILLED_COUNT_MAX)
+                    .take(slots::BACKFILL_COUNT_MAX)
                     .map(|(node, range)| (ring.by_node(NodeId(node)).unwrap().id, range))
                     .collect();
-                let Ok(Some(next)) = ring.after(&Change::Fill(ranges)) else { break };
+                let Ok(Some(next)) = ring.apply(&Change::Backfilled(ranges)) else { break };
                 ring = next;
-                assert_eq!(shared_count(&ring), 0);
+                assert_eq!(zone_conflicts(&ring), 0);
             }
         }
     }
 
     /// Builds a topology of members with one virtual node each, in the given zones.
-    fn with_one_place(zones: &[&str], version: u16) -> Topology {
+    fn with_one_vnode(zones: &[&str], version: u16) -> Topology {
         let mut members = (1..).zip(zones).map(|(number, zone)| Member {
             zone: (*zone).to_owned(),
             weight: 1,
             version,
             ..member(number)
         });
-        let first = Topology::first(7, [7; 16], 3, members.next().unwrap());
+        let first = Topology::bootstrap(7, [7; 16], 3, members.next().unwrap());
         members.fold(first, |before, member| join(&before, member))
     }
 
@@ -406,7 +418,7 @@ mod tests {
             (&["a", "b", "c", "a", "a", "a", "b"], &[14.0, 43.0, 100.0, 29.0, 29.0, 29.0, 57.0]),
         ];
         for (zones, expected) in cases {
-            let topology = with_one_place(zones, VERSION);
+            let topology = with_one_vnode(zones, VERSION);
             assert_eq!(shares(&topology), expected, "{zones:?}");
             let layout = topology.layout();
             let firsts: BTreeSet<_> = layout.runs.iter().map(|(_, members)| members[0]).collect();
@@ -419,13 +431,13 @@ mod tests {
     #[test]
     fn join_shifts_all_even_ranges() {
         let moved = |count: usize| {
-            let before = with_one_place(&vec![""; count], VERSION);
+            let before = with_one_vnode(&vec![""; count], VERSION);
             let gained = |rotation: u64| {
-                let place = rotation * member(1).place + 1;
-                let joiner = Member { weight: 1, place, ..member(99) };
+                let place = rotation * member(1).ring_seed + 1;
+                let joiner = Member { weight: 1, ring_seed: place, ..member(99) };
                 let (old, new) = (before.layout(), join(&before, joiner).layout());
                 let gained = |slot| {
-                    new.run(slot).1.iter().filter(|it| !old.run(slot).1.contains(it)).count()
+                    new.run_at(slot).1.iter().filter(|it| !old.run_at(slot).1.contains(it)).count()
                 };
                 Slot::all().map(gained).sum::<usize>()
             };
@@ -437,21 +449,21 @@ mod tests {
 
     #[test]
     fn replacement_inherits_even_range() {
-        let before = with_one_place(&[""; 5], VERSION);
+        let before = with_one_vnode(&[""; 5], VERSION);
         let change = Change::Replace(Member { weight: 1, ..member(9) }, member(2).id);
         let replaced = before.with(&change);
-        assert_eq!(replaced.filler_count(), 1);
-        assert_eq!(shares(&settled(replaced)), [60.0; 5]);
+        assert_eq!(replaced.backfilling_count(), 1);
+        assert_eq!(shares(&rebalanced(replaced)), [60.0; 5]);
     }
 
     /// Members running an older version hash their single position, and all members must compute
     /// the same layout.
     #[test]
     fn ranges_become_even_after_the_last_upgrade() {
-        let mut now = with_one_place(&[""; 5], VERSION_EVEN_RANGES - 1);
+        let mut now = with_one_vnode(&[""; 5], VERSION_EVEN_RANGES - 1);
         for member in now.members.clone() {
             now = now.with(&Change::Join(Member { version: VERSION, ..member }));
-            assert_eq!(now.moving_count(), 0);
+            assert_eq!(now.migrating_count(), 0);
         }
         assert_ne!(shares(&now), [60.0; 5]);
         assert_eq!(shares(&join(&now, now.members[0].clone())), [60.0; 5]);
@@ -463,7 +475,7 @@ mod tests {
         let zone_count = |version| {
             let in_zone =
                 |number: u16| Member { zone: format!("z{number}"), version, ..member(number) };
-            let first = Topology::first(7, [7; 16], 3, in_zone(1));
+            let first = Topology::bootstrap(7, [7; 16], 3, in_zone(1));
             first.with(&Change::Join(in_zone(2))).layout().zones.len()
         };
         assert_eq!((zone_count(VERSION_MIN), zone_count(VERSION_ZONES)), (0, 2));

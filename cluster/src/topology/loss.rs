@@ -15,7 +15,7 @@ impl Topology {
     /// Returns the number of slots that would newly lose a majority of their replicas through
     /// `change`.
     #[must_use]
-    pub fn lost_by(&self, change: &Change) -> u16 {
+    pub fn slots_lost_by(&self, change: &Change) -> u16 {
         let member = match change {
             Change::Remove(id) | Change::Evict(id) | Change::Replace(_, id) => {
                 self.member(MemberId(*id))
@@ -33,8 +33,8 @@ impl Topology {
         };
         let (mut first, mut count) = (0, 0);
         for run in &self.slots {
-            let missing_count = run.present.iter().filter(|node| is_missing(node)).count();
-            if run.present.contains(&departing) && missing_count * 2 > run.present.len() {
+            let missing_count = run.current.iter().filter(|node| is_missing(node)).count();
+            if run.current.contains(&departing) && missing_count * 2 > run.current.len() {
                 count += run.last + 1 - first;
             }
             first = run.last + 1;
@@ -45,7 +45,7 @@ impl Topology {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{member, settled, topology};
+    use super::super::tests::{member, rebalanced, topology};
     use super::super::{Member, Refusal};
     use super::*;
     use crate::token::SLOT_COUNT;
@@ -58,44 +58,46 @@ mod tests {
     #[test]
     fn sequential_removals_lose_no_data() {
         let five = topology(5, 3);
-        assert_eq!(five.lost_by(&remove(2)), 0);
+        assert_eq!(five.slots_lost_by(&remove(2)), 0);
         let first = five.with(&remove(2));
-        assert!(first.slots.iter().any(|it| it.present.contains(&2) && it.present.contains(&3)));
-        let lost = first.lost_by(&remove(3));
+        assert!(first.slots.iter().any(|it| it.current.contains(&2) && it.current.contains(&3)));
+        let lost = first.slots_lost_by(&remove(3));
         assert!((1..SLOT_COUNT / 2).contains(&lost), "{lost}");
         let joiner = Member { name: "new".to_owned(), ..member(6) };
-        assert_eq!(first.lost_by(&Change::Replace(joiner, member(3).id)), lost);
-        assert_eq!(first.lost_by(&Change::Evict(member(3).id)), lost);
-        assert_eq!(first.lost_by(&remove(2)), 0, "it is already marked as lost");
-        assert_eq!(settled(first).lost_by(&remove(3)), 0, "its data is re-replicated");
+        assert_eq!(first.slots_lost_by(&Change::Replace(joiner, member(3).id)), lost);
+        assert_eq!(first.slots_lost_by(&Change::Evict(member(3).id)), lost);
+        assert_eq!(first.slots_lost_by(&remove(2)), 0, "it is already marked as lost");
+        assert_eq!(rebalanced(first).slots_lost_by(&remove(3)), 0, "its data is re-replicated");
     }
 
     #[test]
     fn only_replica_is_lost_with_its_member() {
         for (factor, lost) in [(1, true), (2, false), (3, false)] {
-            assert_eq!(topology(3, factor).lost_by(&remove(2)) > 0, lost, "{factor}");
+            assert_eq!(topology(3, factor).slots_lost_by(&remove(2)) > 0, lost, "{factor}");
         }
     }
 
     /// A member that has lost its store counts as a missing replica until it has caught up.
     #[test]
     fn erased_member_counts_as_lost_until_recovered() {
-        let back = Change::Join(Member { store: 99, ..member(2) });
-        let recovering = topology(3, 3).with(&back);
-        assert_eq!(recovering.lost_by(&remove(1)), SLOT_COUNT);
-        assert_eq!(recovering.lost_by(&remove(2)), 0);
-        let healed = recovering.with(&Change::Recovered { id: member(2).id, store: 99 });
-        assert_eq!(healed.lost_by(&remove(1)), 0);
+        let rejoin = Change::Join(Member { store: 99, ..member(2) });
+        let recovering = topology(3, 3).with(&rejoin);
+        assert_eq!(recovering.slots_lost_by(&remove(1)), SLOT_COUNT);
+        assert_eq!(recovering.slots_lost_by(&remove(2)), 0);
+        let recovered = recovering.with(&Change::Recovered { id: member(2).id, store: 99 });
+        assert_eq!(recovered.slots_lost_by(&remove(1)), 0);
     }
 
     #[test]
     fn handover_loses_nothing() {
         let gone = topology(5, 3).with(&remove(2));
-        for change in
-            [Change::Leave { id: member(3).id, is_forced: true }, Change::Replicas(1, 0), remove(9)]
-        {
-            assert_eq!(gone.lost_by(&change), 0);
+        for change in [
+            Change::Leave { id: member(3).id, is_forced: true },
+            Change::SetReplicas(1, 0),
+            remove(9),
+        ] {
+            assert_eq!(gone.slots_lost_by(&change), 0);
         }
-        assert_eq!(gone.after(&remove(9)), Err(Refusal::Unknown));
+        assert_eq!(gone.apply(&remove(9)), Err(Refusal::Unknown));
     }
 }

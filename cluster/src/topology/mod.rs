@@ -24,12 +24,12 @@ use rkyv::bytecheck::CheckBytes;
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
-pub(crate) use self::change::nowhere;
-pub use self::change::{Change, Refusal, is_nowhere};
-use self::collection::Collection;
+pub(crate) use self::change::placeholder_address;
+pub use self::change::{Change, Refusal, is_placeholder_address};
+use self::collection::GcState;
 use self::endpoint::Endpoint;
 use self::replica_set::REPLICA_COUNT_MAX;
-use self::slots::Run;
+use self::slots::SlotRun;
 use crate::model::{MemberId, NodeId, Timestamp, Version};
 use crate::token::SLOT_COUNT;
 
@@ -41,7 +41,7 @@ pub struct Epoch(pub u64);
 pub(crate) const EPOCH_MAX: u64 = u64::MAX / 2;
 
 /// Maximum timestamp of a flush, in the year 6429. Clocks must be able to advance past it.
-const CLEARED_TIMESTAMP_MAX: u64 = u64::MAX / 2;
+const FLUSH_TIMESTAMP_MAX: u64 = u64::MAX / 2;
 
 /// Maximum number of members that vote on changes. The voters are those with the lowest numbers.
 pub const VOTER_COUNT_MAX: usize = 7;
@@ -74,13 +74,13 @@ pub struct Member {
     /// [`ClusterState`](crate::state::ClusterState).
     pub address: SocketAddr,
     /// Advertised client address; `None` if the member serves no clients.
-    pub clients: Option<Endpoint>,
+    pub client_endpoint: Option<Endpoint>,
     /// Availability zone. Replicas are placed in different zones if enough zones exist.
     pub zone: String,
     /// Number of virtual nodes on the ring.
     pub weight: u16,
     /// Seed for the ring positions: the member's identity, or that of the member it replaced.
-    pub place: u64,
+    pub ring_seed: u64,
     /// Number of shards.
     pub shard_count: u16,
     /// Identity of the member's store. A new, empty store gets a new identity.
@@ -108,7 +108,7 @@ impl Member {
             && self.shard_count > 0
             && self.name.len() <= NAME_BYTES_MAX
             && self.zone.len() <= NAME_BYTES_MAX
-            && self.clients.as_ref().is_none_or(Endpoint::is_valid)
+            && self.client_endpoint.as_ref().is_none_or(Endpoint::is_valid)
             && !self.address.ip().to_canonical().is_unspecified()
             && self.address.port() != 0
     }
@@ -127,15 +127,15 @@ pub struct Topology {
     /// Replication factor.
     pub replica_count: u8,
     /// Minimum number of replicas that must acknowledge a write; 0 means a majority.
-    pub copies_min: u8,
+    pub acks_min: u8,
     /// Number to assign to the next joining node.
     pub next_node: u16,
     /// Members, sorted by number.
     pub members: Vec<Member>,
     /// Timestamp of the last `FLUSHALL`.
-    pub cleared_timestamp: u64,
+    pub flush_timestamp: u64,
     /// Node component of that flush's version.
-    pub cleared_node: u16,
+    pub flush_node: u16,
     /// Sorted numbers of the members that are leaving. They remain members until they hold no
     /// replicas.
     pub leaving: Vec<u16>,
@@ -143,9 +143,9 @@ pub struct Topology {
     /// lost.
     pub gone: Vec<u16>,
     /// The replica sets of all slots, in slot order.
-    pub slots: Vec<Run>,
+    pub slots: Vec<SlotRun>,
     /// State of tombstone garbage collection.
-    pub collection: Box<Collection>,
+    pub gc: Box<GcState>,
     /// Sorted numbers of the recovering members: those that lost the store with which they
     /// acknowledged writes and have not caught up yet.
     pub recovering: Vec<u16>,
@@ -168,7 +168,7 @@ impl Topology {
     /// Creates the topology of a new single-member cluster. The member gets number 1, because 0
     /// denotes a standalone node.
     #[must_use]
-    pub fn first(
+    pub fn bootstrap(
         cluster: u64,
         token_secret: [u8; 16],
         replica_count: u8,
@@ -182,15 +182,15 @@ impl Topology {
             cluster,
             token_secret,
             replica_count,
-            copies_min: 0,
+            acks_min: 0,
             next_node: 2,
             members: vec![member],
-            cleared_timestamp: 0,
-            cleared_node: 0,
+            flush_timestamp: 0,
+            flush_node: 0,
             leaving: Vec::new(),
             gone: Vec::new(),
-            slots: vec![Run::all_on(1)],
-            collection: Box::new(Collection::new()),
+            slots: vec![SlotRun::all_on(1)],
+            gc: Box::new(GcState::new()),
             recovering: Vec::new(),
             revoked: Vec::new(),
             cached_layout: layout::CachedLayout::default(),
@@ -205,8 +205,8 @@ impl Topology {
 
     /// Returns the version up to which all records were flushed.
     #[must_use]
-    pub const fn cleared(&self) -> Version {
-        Version { timestamp: Timestamp(self.cleared_timestamp), node: NodeId(self.cleared_node) }
+    pub const fn flush_cutoff(&self) -> Version {
+        Version { timestamp: Timestamp(self.flush_timestamp), node: NodeId(self.flush_node) }
     }
 
     /// Returns the member with this identity.
@@ -226,12 +226,12 @@ impl Topology {
     /// Returns the member with this number.
     #[must_use]
     pub fn by_node(&self, node: NodeId) -> Option<&Member> {
-        let at = self.members.binary_search_by_key(&node.0, |member| member.node).ok()?;
-        Some(&self.members[at])
+        let index = self.members.binary_search_by_key(&node.0, |member| member.node).ok()?;
+        Some(&self.members[index])
     }
 
     /// Returns the members that are not permanently gone.
-    pub fn present_members(&self) -> impl Iterator<Item = &Member> {
+    pub fn active_members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !self.gone.contains(&member.node))
     }
 
@@ -245,8 +245,8 @@ impl Topology {
 
     /// Returns the minimum number of replicas that must acknowledge a write.
     #[must_use]
-    pub fn copies_min(&self) -> usize {
-        match self.copies_min {
+    pub fn acks_min(&self) -> usize {
+        match self.acks_min {
             0 => usize::from(self.replica_count) / 2 + 1,
             configured => usize::from(configured),
         }
@@ -254,12 +254,12 @@ impl Topology {
 
     /// Returns the number of slots that are migrating.
     #[must_use]
-    pub fn moving_count(&self) -> u16 {
-        self.count_slots(Run::is_moving)
+    pub fn migrating_count(&self) -> u16 {
+        self.count_slots(SlotRun::is_migrating)
     }
 
     /// Returns the number of slots in the runs that match `predicate`.
-    fn count_slots(&self, predicate: impl Fn(&Run) -> bool) -> u16 {
+    fn count_slots(&self, predicate: impl Fn(&SlotRun) -> bool) -> u16 {
         let (mut first, mut count) = (0, 0);
         for run in &self.slots {
             if predicate(run) {
@@ -272,11 +272,11 @@ impl Topology {
 
     /// Returns the number of members that still have slots to backfill.
     #[must_use]
-    pub fn filler_count(&self) -> usize {
+    pub fn backfilling_count(&self) -> usize {
         let waiting = self
             .slots
             .iter()
-            .flat_map(|run| run.next.iter().copied().filter(|node| run.waits_for(*node)));
+            .flat_map(|run| run.next.iter().copied().filter(|node| run.awaits_backfill(*node)));
         waiting.collect::<BTreeSet<u16>>().len()
     }
 
@@ -295,14 +295,14 @@ impl Topology {
         decode_checked(bytes, Self::is_valid)
     }
 
-    /// Returns true if [`Topology::after`] could have produced this topology.
+    /// Returns true if [`Topology::apply`] could have produced this topology.
     pub(crate) fn is_valid(&self) -> bool {
         let is_member = |node| self.by_node(NodeId(node)).is_some();
         let node_sets = [&self.recovering, &self.leaving, &self.gone];
         (1..=EPOCH_MAX).contains(&self.epoch)
-            && self.cleared_timestamp <= CLEARED_TIMESTAMP_MAX
+            && self.flush_timestamp <= FLUSH_TIMESTAMP_MAX
             && (1..REPLICA_COUNT_MAX).contains(&usize::from(self.replica_count))
-            && self.copies_min <= self.replica_count
+            && self.acks_min <= self.replica_count
             && (1..=MEMBER_COUNT_MAX).contains(&self.members.len())
             && self.members.iter().all(|member| member.is_valid() && member.node > 0)
             && self.members.iter().all(|member| member.version >= self.version)
@@ -311,7 +311,7 @@ impl Topology {
             && node_sets.iter().all(|nodes| is_member_set(nodes, is_member))
             && self.revoked.len() <= REVOKED_COUNT_MAX
             && self.revoked.is_sorted_by(|a, b| a < b)
-            && self.collection.is_valid(is_member)
+            && self.gc.is_valid(is_member)
             && self.slots.last().is_some_and(|run| run.last == SLOT_COUNT - 1)
             && self.slots.is_sorted_by(|a, b| a.last < b.last)
             && self.slots.iter().all(|run| run.is_valid(self.epoch, is_member))
@@ -350,7 +350,7 @@ fn are_distinct<T: Ord>(items: impl ExactSizeIterator<Item = T>) -> bool {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::slots::Filled;
+    use super::slots::Backfill;
     use super::*;
     use crate::wire::VERSION;
 
@@ -358,7 +358,7 @@ pub(crate) mod tests {
         /// Applies a change that must be allowed and must have an effect.
         #[track_caller]
         pub(crate) fn with(&self, change: &Change) -> Self {
-            self.after(change).expect("the change is allowed").expect("the change has an effect")
+            self.apply(change).expect("the change is allowed").expect("the change has an effect")
         }
     }
 
@@ -370,10 +370,10 @@ pub(crate) mod tests {
             key: [0; 32],
             name: format!("n{number}"),
             address: SocketAddr::from(([127, 0, 0, 1], 7_000 + number)),
-            clients: None,
+            client_endpoint: None,
             zone: String::new(),
             weight: 128,
-            place: u64::from(number) * 1_000_003,
+            ring_seed: u64::from(number) * 1_000_003,
             shard_count: 1,
             store: u64::from(number),
             version: VERSION,
@@ -382,7 +382,7 @@ pub(crate) mod tests {
 
     /// Returns a topology with `count` members.
     pub(crate) fn topology(count: u16, replica_count: u8) -> Topology {
-        let mut topology = Topology::first(7, [7; 16], replica_count, member(1));
+        let mut topology = Topology::bootstrap(7, [7; 16], replica_count, member(1));
         for number in 2..=count {
             topology = join(&topology, member(number));
         }
@@ -391,27 +391,27 @@ pub(crate) mod tests {
 
     /// Returns the topology after `member` has joined and backfilled all its slots.
     pub(crate) fn join(before: &Topology, member: Member) -> Topology {
-        settled(before.with(&Change::Join(member)))
+        rebalanced(before.with(&Change::Join(member)))
     }
 
     /// Completes all slot migrations without changing the epoch.
-    pub(crate) fn settled(mut topology: Topology) -> Topology {
-        while topology.moving_count() > 0 {
-            let filled = moving(&topology);
+    pub(crate) fn rebalanced(mut topology: Topology) -> Topology {
+        while topology.migrating_count() > 0 {
+            let filled = migrations(&topology);
             let filled = filled.flat_map(|(range, next)| next.iter().map(move |it| (*it, range)));
-            let filled: Vec<(u16, Filled)> = filled.collect();
-            slots::fill(&mut topology, &filled);
+            let filled: Vec<(u16, Backfill)> = filled.collect();
+            slots::apply_backfills(&mut topology, &filled);
         }
         topology.remove_departed();
         topology
     }
 
     /// Returns the migrating slot ranges with their next replica sets.
-    pub(crate) fn moving(topology: &Topology) -> impl Iterator<Item = (Filled, &[u16])> {
+    pub(crate) fn migrations(topology: &Topology) -> impl Iterator<Item = (Backfill, &[u16])> {
         let mut next = 0;
         let runs = topology.slots.iter().map(move |run| {
             let first = std::mem::replace(&mut next, run.last + 1);
-            (Filled { first, last: run.last, since: run.since }, &run.next[..])
+            (Backfill { first, last: run.last, epoch: run.epoch }, &run.next[..])
         });
         runs.filter(|(_, next)| !next.is_empty())
     }
@@ -429,10 +429,10 @@ pub(crate) mod tests {
     #[test]
     fn returning_member_moves_no_data() {
         let before = topology(3, 3);
-        let mut back = member(2);
-        assert_eq!(before.after(&Change::Join(back.clone())), Ok(None));
-        back.address = SocketAddr::from(([127, 0, 0, 1], 9_999));
-        let after = before.with(&Change::Join(back));
+        let mut rejoined = member(2);
+        assert_eq!(before.apply(&Change::Join(rejoined.clone())), Ok(None));
+        rejoined.address = SocketAddr::from(([127, 0, 0, 1], 9_999));
+        let after = before.with(&Change::Join(rejoined));
         assert_eq!(after.members[1].node, 2);
         assert_eq!((&after.slots, after.recovering.len()), (&before.slots, 0));
     }
@@ -441,15 +441,15 @@ pub(crate) mod tests {
     #[test]
     fn removed_member_cannot_return_as_before() {
         let before = topology(3, 3);
-        let back = Change::Join(Member { node: 2, store: 77, ..member(2) });
-        assert_eq!(before.with(&back).members.len(), 3);
-        let after = settled(before.with(&Change::Remove(member(2).id)));
-        assert_eq!(after.after(&back), Err(Refusal::WasRemoved));
-        assert!(after.after(&Change::Join(member(2))).is_ok(), "as a joining node");
+        let rejoined = Change::Join(Member { node: 2, store: 77, ..member(2) });
+        assert_eq!(before.with(&rejoined).members.len(), 3);
+        let after = rebalanced(before.with(&Change::Remove(member(2).id)));
+        assert_eq!(after.apply(&rejoined), Err(Refusal::WasRemoved));
+        assert!(after.apply(&Change::Join(member(2))).is_ok(), "as a joining node");
     }
 
-    fn since(topology: &Topology) -> Vec<u64> {
-        let mut since: Vec<u64> = topology.slots.iter().map(|run| run.since).collect();
+    fn slot_epochs(topology: &Topology) -> Vec<u64> {
+        let mut since: Vec<u64> = topology.slots.iter().map(|run| run.epoch).collect();
         since.dedup();
         since
     }
@@ -458,20 +458,20 @@ pub(crate) mod tests {
     fn slots_migrate_as_joining_node_backfills() {
         let before = topology(3, 3);
         let joined = before.with(&Change::Join(member(4)));
-        assert!((8_000..16_000).contains(&joined.moving_count()), "three of four replicas");
-        let (filled, next) = moving(&joined).next().unwrap();
+        assert!((8_000..16_000).contains(&joined.migrating_count()), "three of four replicas");
+        let (filled, next) = migrations(&joined).next().unwrap();
         assert!(next.contains(&4) && next.len() == 3);
-        assert_eq!(joined.after(&Change::Fill(vec![(member(1).id, filled)])), Ok(None));
-        let stale = Filled { since: filled.since - 1, ..filled };
-        assert_eq!(joined.after(&Change::Fill(vec![(member(4).id, stale)])), Ok(None));
-        let half = Filled { last: filled.first + (filled.last - filled.first) / 2, ..filled };
-        let after = joined.with(&Change::Fill(vec![(member(4).id, half)]));
+        assert_eq!(joined.apply(&Change::Backfilled(vec![(member(1).id, filled)])), Ok(None));
+        let stale = Backfill { epoch: filled.epoch - 1, ..filled };
+        assert_eq!(joined.apply(&Change::Backfilled(vec![(member(4).id, stale)])), Ok(None));
+        let half = Backfill { last: filled.first + (filled.last - filled.first) / 2, ..filled };
+        let after = joined.with(&Change::Backfilled(vec![(member(4).id, half)]));
         let moved = half.last + 1 - half.first;
-        assert_eq!(after.moving_count() + moved, joined.moving_count());
+        assert_eq!(after.migrating_count() + moved, joined.migrating_count());
         let placement = placement::Placement::new(&after);
-        let set = placement.set(crate::token::Slot::new(half.first).unwrap().first());
-        assert_eq!((set.since(), set.is_moving()), (after.epoch, false));
-        assert!(set.present().contains(&NodeId(4)));
+        let set = placement.replica_set(crate::token::Slot::new(half.first).unwrap().first());
+        assert_eq!((set.epoch(), set.is_migrating()), (after.epoch, false));
+        assert!(set.current().contains(&NodeId(4)));
     }
 
     /// A leaving node remains a member until its data has been transferred.
@@ -482,20 +482,20 @@ pub(crate) mod tests {
         let leaving = before.with(&leaves);
         assert_eq!((leaving.members.len(), &leaving.leaving[..]), (4, &[2][..]));
         assert!(leaving.voters().all(|node| node != NodeId(2)));
-        assert_eq!(leaving.after(&leaves), Ok(None));
-        let stays = leaving.with(&Change::Stay(member(2).id));
-        assert_eq!((stays.moving_count(), stays.leaving.len()), (0, 0), "nothing had moved yet");
-        let left = settled(leaving);
+        assert_eq!(leaving.apply(&leaves), Ok(None));
+        let stays = leaving.with(&Change::CancelLeave(member(2).id));
+        assert_eq!((stays.migrating_count(), stays.leaving.len()), (0, 0), "nothing had moved yet");
+        let left = rebalanced(leaving);
         assert_eq!((left.members.len(), left.leaving.len()), (3, 0));
-        assert!(left.slots.iter().all(|run| run.present[..] == [1, 3, 4]));
+        assert!(left.slots.iter().all(|run| run.current[..] == [1, 3, 4]));
         // Dropping below the replication factor requires force.
-        let leaves = |is_forced| left.after(&Change::Leave { id: member(1).id, is_forced });
+        let leaves = |is_forced| left.apply(&Change::Leave { id: member(1).id, is_forced });
         assert_eq!(leaves(false), Err(Refusal::TooFewLeft));
-        let forced = settled(leaves(true).unwrap().unwrap());
-        assert!(forced.slots.iter().all(|run| run.present[..] == [3, 4]));
+        let forced = rebalanced(leaves(true).unwrap().unwrap());
+        assert!(forced.slots.iter().all(|run| run.current[..] == [3, 4]));
         let alone = topology(1, 3);
         assert_eq!(
-            alone.after(&Change::Leave { id: member(1).id, is_forced: true }),
+            alone.apply(&Change::Leave { id: member(1).id, is_forced: true }),
             Err(Refusal::TooFewLeft)
         );
     }
@@ -505,9 +505,9 @@ pub(crate) mod tests {
     fn replacement_inherits_ring_positions() {
         let before = topology(5, 3);
         let joiner = Member { address: member(2).address, name: member(2).name, ..member(6) };
-        assert_eq!(before.after(&Change::Join(joiner.clone())), Err(Refusal::AddressTaken));
+        assert_eq!(before.apply(&Change::Join(joiner.clone())), Err(Refusal::AddressTaken));
         let change = Change::Replace(joiner, member(2).id);
-        let after = settled(before.with(&change));
+        let after = rebalanced(before.with(&change));
         assert_eq!(after.members.len(), 5);
         let (before, after) =
             (placement::Placement::new(&before), placement::Placement::new(&after));
@@ -533,20 +533,20 @@ pub(crate) mod tests {
     fn cancelled_replacement_keeps_both_members() {
         let joiner = Member { id: 5, name: "new".to_owned(), ..member(9) };
         let replaced = topology(4, 3).with(&Change::Replace(joiner, member(2).id));
-        let both = replaced.with(&Change::Stay(member(2).id));
-        assert_eq!(settled(both).members.len(), 5);
+        let both = replaced.with(&Change::CancelLeave(member(2).id));
+        assert_eq!(rebalanced(both).members.len(), 5);
     }
 
     #[test]
     fn replication_factor_changes_one_replica_per_step() {
         let mut now = topology(5, 1);
         for count in [5, 2, 3] {
-            now = now.with(&Change::Replicas(count, 0));
-            for run in now.slots.iter().filter(|run| run.is_moving()) {
-                assert!(run.present.len().abs_diff(run.next.len()) <= 1);
+            now = now.with(&Change::SetReplicas(count, 0));
+            for run in now.slots.iter().filter(|run| run.is_migrating()) {
+                assert!(run.current.len().abs_diff(run.next.len()) <= 1);
             }
-            now = settled(now);
-            assert!(now.slots.iter().all(|run| run.present.len() == usize::from(count)));
+            now = rebalanced(now);
+            assert!(now.slots.iter().all(|run| run.current.len() == usize::from(count)));
         }
     }
 
@@ -555,28 +555,28 @@ pub(crate) mod tests {
     #[test]
     fn member_with_new_store_starts_recovering() {
         let before = topology(3, 3);
-        let back = Member { store: 99, ..member(2) };
-        let after = before.with(&Change::Join(back.clone()));
-        assert_eq!((since(&after), &after.recovering[..]), (vec![4], &[2][..]));
-        let again = Member { store: 100, ..back };
+        let rejoined = Member { store: 99, ..member(2) };
+        let after = before.with(&Change::Join(rejoined.clone()));
+        assert_eq!((slot_epochs(&after), &after.recovering[..]), (vec![4], &[2][..]));
+        let again = Member { store: 100, ..rejoined };
         let again = after.with(&Change::Join(again));
-        assert_eq!((since(&again), &again.recovering[..]), (vec![5], &[2][..]));
+        assert_eq!((slot_epochs(&again), &again.recovering[..]), (vec![5], &[2][..]));
         assert_eq!(
-            again.after(&Change::Recovered { id: member(2).id, store: 99 }),
+            again.apply(&Change::Recovered { id: member(2).id, store: 99 }),
             Ok(None),
             "a stale store"
         );
-        let healed = again.with(&Change::Recovered { id: member(2).id, store: 100 });
-        assert_eq!((since(&healed), healed.recovering.len()), (vec![5], 0));
-        assert_eq!(healed.after(&Change::Recovered { id: member(2).id, store: 100 }), Ok(None));
-        let cleared = again.with(&Change::Clear(7, 1));
+        let recovered = again.with(&Change::Recovered { id: member(2).id, store: 100 });
+        assert_eq!((slot_epochs(&recovered), recovered.recovering.len()), (vec![5], 0));
+        assert_eq!(recovered.apply(&Change::Recovered { id: member(2).id, store: 100 }), Ok(None));
+        let cleared = again.with(&Change::Flush(7, 1));
         assert!(cleared.recovering.is_empty());
     }
 
     #[test]
     fn address_belongs_to_one_member() {
-        let thief = Member { address: member(1).address, ..member(4) };
-        assert_eq!(topology(3, 3).after(&Change::Join(thief)), Err(Refusal::AddressTaken));
+        let intruder = Member { address: member(1).address, ..member(4) };
+        assert_eq!(topology(3, 3).apply(&Change::Join(intruder)), Err(Refusal::AddressTaken));
     }
 
     /// A clock forced past the maximum timestamp could not issue another version.
@@ -584,17 +584,18 @@ pub(crate) mod tests {
     fn topology_with_exhausted_counters_is_invalid() {
         let valid = topology(3, 3);
         let epoch = |epoch| Topology { epoch, ..valid.clone() };
-        let cleared = |cleared_timestamp| Topology { cleared_timestamp, ..valid.clone() };
+        let cleared =
+            |cleared_timestamp| Topology { flush_timestamp: cleared_timestamp, ..valid.clone() };
         for (topology, is_valid) in [
             (epoch(EPOCH_MAX), true),
             (epoch(EPOCH_MAX + 1), false),
-            (cleared(CLEARED_TIMESTAMP_MAX), true),
+            (cleared(FLUSH_TIMESTAMP_MAX), true),
             (cleared(u64::MAX), false),
         ] {
             assert_eq!(Topology::decode(&topology.encode()).is_ok(), is_valid);
         }
-        assert_eq!(valid.after(&Change::Clear(u64::MAX, 1)), Err(Refusal::Invalid));
-        assert_eq!(epoch(EPOCH_MAX).after(&Change::Clear(1, 1)), Err(Refusal::Full));
+        assert_eq!(valid.apply(&Change::Flush(u64::MAX, 1)), Err(Refusal::Invalid));
+        assert_eq!(epoch(EPOCH_MAX).apply(&Change::Flush(1, 1)), Err(Refusal::Full));
     }
 
     /// Advertised addresses are sent to clients one per line.
@@ -612,8 +613,9 @@ pub(crate) mod tests {
             (None, "0.0.0.0:7380", false),
             (None, "10.0.0.4:0", false),
         ] {
-            let joiner = Member { clients, address: address.parse().unwrap(), ..member(4) };
-            let after = topology(3, 3).after(&Change::Join(joiner.clone()));
+            let joiner =
+                Member { client_endpoint: clients, address: address.parse().unwrap(), ..member(4) };
+            let after = topology(3, 3).apply(&Change::Join(joiner.clone()));
             assert_eq!(after != Err(Refusal::Invalid), is_valid, "{joiner:?}");
         }
     }
@@ -626,9 +628,9 @@ pub(crate) mod tests {
         let changes: [fn(&mut Member); 3] =
             [|it| it.id = member(1).id, |it| it.node = 1, |it| it.address = member(1).address];
         for change in changes {
-            let mut double = valid.clone();
-            change(&mut double.members[2]);
-            assert_eq!(Topology::decode(&double.encode()), Err(DecodeError));
+            let mut duplicate = valid.clone();
+            change(&mut duplicate.members[2]);
+            assert_eq!(Topology::decode(&duplicate.encode()), Err(DecodeError));
         }
     }
 

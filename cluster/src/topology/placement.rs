@@ -5,7 +5,7 @@
 //! - The placement depends only on the topology, so it is the same on every node.
 
 use super::replica_set::{ReplicaSet, Replicas};
-use super::slots::Run;
+use super::slots::SlotRun;
 use super::{Epoch, Topology};
 use crate::model::NodeId;
 use crate::token::{SLOT_COUNT, Slot, Token, TokenKey};
@@ -17,12 +17,12 @@ pub struct Placement {
     token_key: TokenKey,
     /// The last token of each run of slots that have the same replicas in the same order. The last
     /// run ends at the maximum token.
-    ends: Vec<Token>,
+    run_ends: Vec<Token>,
     /// The replicas of each run.
     sets: Vec<ReplicaSet>,
     /// The run index of each slot. Precomputed because a write looks up its replicas many times.
     slot_runs: Vec<u16>,
-    is_moving: bool,
+    is_migrating: bool,
 }
 
 impl Placement {
@@ -30,37 +30,37 @@ impl Placement {
     #[must_use]
     pub fn new(topology: &Topology) -> Self {
         let layout = topology.layout();
-        let mut ends = Vec::new();
+        let mut run_ends = Vec::new();
         let mut sets: Vec<ReplicaSet> = Vec::new();
         let mut slot_runs = Vec::with_capacity(SLOT_COUNT.into());
         let mut first = 0;
         for run in &topology.slots {
             while first <= run.last {
-                let (end, target) = layout.run(Slot::new(first).expect("the slot is valid"));
+                let (end, target) = layout.run_at(Slot::new(first).expect("the slot is valid"));
                 let last = Slot::new(end.min(run.last)).expect("the slot is valid");
                 first = last.number() + 1;
-                let set = set_of(run, target);
+                let set = ordered_replica_set(run, target);
                 if sets.last() == Some(&set) {
-                    *ends.last_mut().expect("each set has a last slot") = last.last();
+                    *run_ends.last_mut().expect("each set has a last slot") = last.last();
                 } else {
                     sets.push(set);
-                    ends.push(last.last());
+                    run_ends.push(last.last());
                 }
                 let index =
                     u16::try_from(sets.len() - 1).expect("there is at most one run per slot");
                 slot_runs.resize(first.into(), index);
             }
         }
-        assert_eq!(ends.last(), Some(&Token::MAX));
+        assert_eq!(run_ends.last(), Some(&Token::MAX));
         let token_key = TokenKey::new(topology.token_secret);
-        let is_moving = sets.iter().any(ReplicaSet::is_moving);
-        Self { epoch: topology.epoch(), token_key, ends, sets, slot_runs, is_moving }
+        let is_migrating = sets.iter().any(ReplicaSet::is_migrating);
+        Self { epoch: topology.epoch(), token_key, run_ends, sets, slot_runs, is_migrating }
     }
 
     /// Returns true while any slot is migrating.
     #[must_use]
-    pub const fn is_moving(&self) -> bool {
-        self.is_moving
+    pub const fn is_migrating(&self) -> bool {
+        self.is_migrating
     }
 
     /// Returns the key from which tokens are computed.
@@ -86,18 +86,18 @@ impl Placement {
     #[must_use]
     #[inline]
     pub fn replicas(&self, token: Token) -> &[NodeId] {
-        self.set(token).present()
+        self.replica_set(token).current()
     }
 
     /// Returns the current and next replica sets of a token.
     #[must_use]
     #[inline]
-    pub fn set(&self, token: Token) -> &ReplicaSet {
-        &self.sets[self.run_of(token)]
+    pub fn replica_set(&self, token: Token) -> &ReplicaSet {
+        &self.sets[self.run_index(token)]
     }
 
     #[inline]
-    fn run_of(&self, token: Token) -> usize {
+    fn run_index(&self, token: Token) -> usize {
         self.slot_runs[usize::from(token.slot().number())].into()
     }
 
@@ -105,7 +105,7 @@ impl Placement {
     /// same order.
     #[must_use]
     pub fn run_end(&self, token: Token) -> Token {
-        self.ends[self.run_of(token)]
+        self.run_ends[self.run_index(token)]
     }
 
     /// Iterates over the runs of slots from the slot of `first` to the slot of `last`, yielding one
@@ -130,17 +130,17 @@ impl Placement {
 
 /// Returns a run's replicas in the layout's preference order, which spreads the proposer role
 /// across members.
-fn set_of(run: &Run, target: &[NodeId]) -> ReplicaSet {
+fn ordered_replica_set(run: &SlotRun, target: &[NodeId]) -> ReplicaSet {
     let in_order = |set: &[u16]| {
         let preferred = target.iter().copied().filter(|node| set.contains(&node.0));
         let others = set.iter().copied().map(NodeId).filter(|node| !target.contains(node));
         preferred.chain(others).collect::<Replicas>()
     };
-    let present = in_order(&run.present);
-    if run.is_moving() {
-        ReplicaSet::moving(&present, &in_order(&run.next), run.since)
+    let current = in_order(&run.current);
+    if run.is_migrating() {
+        ReplicaSet::joint(&current, &in_order(&run.next), run.epoch)
     } else {
-        ReplicaSet::stable(present, run.since)
+        ReplicaSet::stable(current, run.epoch)
     }
 }
 
@@ -158,8 +158,9 @@ mod tests {
         for (first, last) in [(0, SLOT_COUNT - 1), (5_461, 10_922), (77, 77)] {
             let slot = |number| Slot::new(number).unwrap();
             let runs = placement.runs(slot(first).first(), slot(last).last());
-            let sets = |(token, count): (Token, u16)| vec![placement.set(token); count.into()];
-            let by_slot = (first..=last).map(|number| placement.set(slot(number).first()));
+            let sets =
+                |(token, count): (Token, u16)| vec![placement.replica_set(token); count.into()];
+            let by_slot = (first..=last).map(|number| placement.replica_set(slot(number).first()));
             assert!(runs.flat_map(sets).eq(by_slot), "from {first} to {last}");
         }
     }
@@ -180,9 +181,9 @@ mod tests {
             prop_assert_eq!(distinct.len(), replicas.len());
             let end = placement.run_end(Token(token));
             prop_assert!(end.0 >= token);
-            prop_assert_eq!(placement.set(end), placement.set(Token(token)));
+            prop_assert_eq!(placement.replica_set(end), placement.replica_set(Token(token)));
             if let Some(next) = end.next() {
-                prop_assert_ne!(placement.set(next), placement.set(Token(token)));
+                prop_assert_ne!(placement.replica_set(next), placement.replica_set(Token(token)));
             }
         }
     }
@@ -190,7 +191,7 @@ mod tests {
     #[test]
     fn zones_come_before_neighbours() {
         let zoned = |number, zone: &str| Member { zone: zone.to_owned(), ..member(number) };
-        let mut topology = Topology::first(7, [7; 16], 3, zoned(1, "a"));
+        let mut topology = Topology::bootstrap(7, [7; 16], 3, zoned(1, "a"));
         for (number, zone) in [(2, "a"), (3, "a"), (4, "b"), (5, "c")] {
             topology = join(&topology, zoned(number, zone));
         }

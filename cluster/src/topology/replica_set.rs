@@ -25,11 +25,11 @@ pub type Replicas = SmallVec<[NodeId; 5]>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaSet {
     nodes: Replicas,
-    present_count: u8,
+    current_count: u8,
     /// Bit `n` is set if `nodes[n]` is in the next set. Every replica's bit is set unless the slot
     /// is migrating.
     next: u32,
-    since: u64,
+    epoch: u64,
 }
 
 impl ReplicaSet {
@@ -39,8 +39,8 @@ impl ReplicaSet {
     ///
     /// Panics if given more than [`REPLICA_COUNT_MAX`] replicas.
     #[must_use]
-    pub fn stable(nodes: Replicas, since: u64) -> Self {
-        Self::moving(&nodes, &nodes, since)
+    pub fn stable(nodes: Replicas, epoch: u64) -> Self {
+        Self::joint(&nodes, &nodes, epoch)
     }
 
     /// Creates the replica sets of a slot that is migrating from `current` to `next`.
@@ -49,14 +49,14 @@ impl ReplicaSet {
     ///
     /// Panics if the two sets together have more than [`REPLICA_COUNT_MAX`] replicas.
     #[must_use]
-    pub fn moving(present: &[NodeId], next: &[NodeId], since: u64) -> Self {
-        let added = next.iter().filter(|node| !present.contains(node));
-        let nodes: Replicas = present.iter().chain(added).copied().collect();
+    pub fn joint(current: &[NodeId], next: &[NodeId], epoch: u64) -> Self {
+        let added = next.iter().filter(|node| !current.contains(node));
+        let nodes: Replicas = current.iter().chain(added).copied().collect();
         assert!(nodes.len() <= REPLICA_COUNT_MAX, "a slot has at most REPLICA_COUNT_MAX replicas");
-        let bit = |(at, node): (usize, &NodeId)| u32::from(next.contains(node)) << at;
+        let bit = |(index, node): (usize, &NodeId)| u32::from(next.contains(node)) << index;
         let next = nodes.iter().enumerate().map(bit).sum();
-        let present_count = u8::try_from(present.len()).expect("a replica set has under 256 nodes");
-        Self { nodes, present_count, next, since }
+        let current_count = u8::try_from(current.len()).expect("a replica set has under 256 nodes");
+        Self { nodes, current_count, next, epoch }
     }
 
     /// Returns all replicas of the slot: the current set, then the new members.
@@ -69,36 +69,36 @@ impl ReplicaSet {
     /// Returns the current replicas, which hold the slot's full data, in preference order.
     #[must_use]
     #[inline]
-    pub fn present(&self) -> &[NodeId] {
-        &self.nodes[..usize::from(self.present_count)]
+    pub fn current(&self) -> &[NodeId] {
+        &self.nodes[..usize::from(self.current_count)]
     }
 
     /// Returns the replicas after the migration, or the current set if the slot is not migrating.
     pub fn next(&self) -> impl Iterator<Item = NodeId> {
-        let is_next = |at: &usize| self.next >> at & 1 == 1;
-        (0..self.nodes.len()).filter(is_next).map(|at| self.nodes[at])
+        let is_next = |index: &usize| self.next >> index & 1 == 1;
+        (0..self.nodes.len()).filter(is_next).map(|index| self.nodes[index])
     }
 
     /// Returns the next set as a bit mask over [`ReplicaSet::nodes`].
     #[must_use]
     #[inline]
-    pub(crate) const fn next_bits(&self) -> u32 {
+    pub(crate) const fn next_mask(&self) -> u32 {
         self.next
     }
 
     /// Returns true while the slot is migrating and so has two sets.
     #[must_use]
     #[inline]
-    pub const fn is_moving(&self) -> bool {
-        let present = (1 << self.present_count) - 1;
-        self.next != present
+    pub const fn is_migrating(&self) -> bool {
+        let current = (1 << self.current_count) - 1;
+        self.next != current
     }
 
     /// Returns the epoch in which the slot's replicas or their stores last changed.
     #[must_use]
     #[inline]
-    pub const fn since(&self) -> u64 {
-        self.since
+    pub const fn epoch(&self) -> u64 {
+        self.epoch
     }
 }
 
@@ -112,23 +112,23 @@ mod tests {
 
     #[test]
     fn moving_slot_has_two_overlapping_sets() {
-        let moving = ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([4, 2, 3]), 7);
-        assert!(moving.is_moving());
-        assert_eq!(moving.nodes(), nodes([1, 2, 3, 4]));
-        assert_eq!(moving.present(), nodes([1, 2, 3]));
-        assert_eq!(moving.next().collect::<Vec<_>>(), nodes([2, 3, 4]));
-        let grows = ReplicaSet::moving(&nodes([1]), &nodes([1, 2]), 7);
-        assert!(grows.is_moving());
-        let shrinks = ReplicaSet::moving(&nodes([1, 2]), &nodes([2]), 7);
-        assert!(shrinks.is_moving());
+        let joint = ReplicaSet::joint(&nodes([1, 2, 3]), &nodes([4, 2, 3]), 7);
+        assert!(joint.is_migrating());
+        assert_eq!(joint.nodes(), nodes([1, 2, 3, 4]));
+        assert_eq!(joint.current(), nodes([1, 2, 3]));
+        assert_eq!(joint.next().collect::<Vec<_>>(), nodes([2, 3, 4]));
+        let grows = ReplicaSet::joint(&nodes([1]), &nodes([1, 2]), 7);
+        assert!(grows.is_migrating());
+        let shrinks = ReplicaSet::joint(&nodes([1, 2]), &nodes([2]), 7);
+        assert!(shrinks.is_migrating());
         assert_eq!(shrinks.next().collect::<Vec<_>>(), nodes([2]));
     }
 
     #[test]
     fn order_of_a_set_does_not_move_it() {
         let stable = ReplicaSet::stable(nodes([3, 1]).into_iter().collect(), 7);
-        assert!(!stable.is_moving());
+        assert!(!stable.is_migrating());
         assert_eq!(stable.next().collect::<Vec<_>>(), nodes([3, 1]));
-        assert!(!ReplicaSet::moving(&nodes([3, 1]), &nodes([1, 3]), 7).is_moving());
+        assert!(!ReplicaSet::joint(&nodes([3, 1]), &nodes([1, 3]), 7).is_migrating());
     }
 }

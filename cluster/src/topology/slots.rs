@@ -28,62 +28,68 @@ use crate::model::NodeId;
 use crate::token::{SLOT_COUNT, Slot};
 
 /// Sorted member numbers. A topology of a hundred nodes contains thousands of these sets.
-pub type Set = SmallVec<[u16; 6]>;
+pub type NodeSet = SmallVec<[u16; 6]>;
 
 /// Adjacent slots with the same replicas. The sets are sorted by member number.
 #[derive(Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Run {
+pub struct SlotRun {
     /// The last slot of the run.
     pub last: u16,
     /// The epoch in which the run last changed.
-    pub since: u64,
+    pub epoch: u64,
     /// The current replicas, which hold the full data. A read at level `one` goes to one of them.
-    pub present: Set,
+    pub current: NodeSet,
     /// The next replicas; empty unless the slots are migrating.
-    pub next: Set,
+    pub next: NodeSet,
     /// Members of the next set that have backfilled the slots.
-    pub filled: Set,
+    pub backfilled: NodeSet,
 }
 
 /// Every topology starts as a clone of the previous one. This implementation copies the sets as
 /// bytes, which cloning a [`SmallVec`] does not.
-impl Clone for Run {
+impl Clone for SlotRun {
     fn clone(&self) -> Self {
         Self {
             last: self.last,
-            since: self.since,
-            present: Set::from_slice(&self.present),
-            next: Set::from_slice(&self.next),
-            filled: Set::from_slice(&self.filled),
+            epoch: self.epoch,
+            current: NodeSet::from_slice(&self.current),
+            next: NodeSet::from_slice(&self.next),
+            backfilled: NodeSet::from_slice(&self.backfilled),
         }
     }
 }
 
 /// Maximum number of backfilled slot ranges in one topology change.
-pub const FILLED_COUNT_MAX: usize = 1_024;
+pub const BACKFILL_COUNT_MAX: usize = 1_024;
 
 /// A range of slots that a member has backfilled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-pub struct Filled {
+pub struct Backfill {
     /// The first slot.
     pub first: u16,
     /// The last slot.
     pub last: u16,
     /// The epoch of the replica set from which the member backfilled.
-    pub since: u64,
+    pub epoch: u64,
 }
 
-impl Run {
+impl SlotRun {
     /// Returns a run that places all slots on one member.
     pub(super) fn all_on(node: u16) -> Self {
-        let (next, filled) = (Set::new(), Set::new());
-        Self { last: SLOT_COUNT - 1, since: 1, present: Set::from_slice(&[node]), next, filled }
+        let (next, filled) = (NodeSet::new(), NodeSet::new());
+        Self {
+            last: SLOT_COUNT - 1,
+            epoch: 1,
+            current: NodeSet::from_slice(&[node]),
+            next,
+            backfilled: filled,
+        }
     }
 
     /// Returns true while the slots are migrating to the next set. Writes then need a quorum in
     /// both sets.
     #[must_use]
-    pub fn is_moving(&self) -> bool {
+    pub fn is_migrating(&self) -> bool {
         !self.next.is_empty()
     }
 
@@ -92,73 +98,77 @@ impl Run {
     /// of them would ever backfill the slots.
     fn is_migrating_to(&self, target: &[NodeId], gone: &[u16]) -> bool {
         let is_target = |node: &u16| target.contains(&NodeId(*node));
-        let mut added = self.next.iter().filter(|node| !self.present.contains(node));
-        let mut dropped = self.present.iter().filter(|node| !self.next.contains(node));
+        let mut added = self.next.iter().filter(|node| !self.current.contains(node));
+        let mut dropped = self.current.iter().filter(|node| !self.next.contains(node));
         let has_survivor = self.next.iter().any(|node| !gone.contains(node));
         has_survivor && added.all(is_target) && !dropped.any(is_target)
     }
 
     /// Returns true if this member is responsible for backfilling the slots. That applies to new
     /// members or, if none is added, to the remaining ones.
-    fn is_filled_by(&self, node: u16) -> bool {
-        let adds_nobody = self.next.iter().all(|it| self.present.contains(it));
-        self.next.contains(&node) && (adds_nobody || !self.present.contains(&node))
+    fn must_backfill(&self, node: u16) -> bool {
+        let adds_nobody = self.next.iter().all(|it| self.current.contains(it));
+        self.next.contains(&node) && (adds_nobody || !self.current.contains(&node))
     }
 
     /// Returns true if this member has yet to backfill the slots.
-    pub(super) fn waits_for(&self, node: u16) -> bool {
-        self.is_filled_by(node) && !self.filled.contains(&node)
+    pub(super) fn awaits_backfill(&self, node: u16) -> bool {
+        self.must_backfill(node) && !self.backfilled.contains(&node)
     }
 
     /// Returns true if the next set can become the current set: all new members have backfilled the
     /// slots, including the data of the departing members. Without new members, a majority of the
     /// remaining ones must have backfilled, because a departing member may be part of the quorum of
     /// an acknowledged write (seed 0x5a0bbd).
-    fn is_filled(&self) -> bool {
-        let mut added = self.next.iter().filter(|node| !self.present.contains(node)).peekable();
+    fn is_backfilled(&self) -> bool {
+        let mut added = self.next.iter().filter(|node| !self.current.contains(node)).peekable();
         if added.peek().is_none() {
-            return self.filled.len() > self.next.len() / 2;
+            return self.backfilled.len() > self.next.len() / 2;
         }
-        added.all(|node| self.filled.contains(node))
+        added.all(|node| self.backfilled.contains(node))
     }
 
-    fn is_same(&self, other: &Self) -> bool {
-        (self.since, &self.present, &self.next, &self.filled)
-            == (other.since, &other.present, &other.next, &other.filled)
+    fn can_merge(&self, other: &Self) -> bool {
+        (self.epoch, &self.current, &self.next, &self.backfilled)
+            == (other.epoch, &other.current, &other.next, &other.backfilled)
     }
 
     /// Returns true if the run is valid in a topology with this epoch and these members.
     pub(super) fn is_valid(&self, epoch: u64, is_member: impl Fn(u16) -> bool) -> bool {
-        let sets = [&self.present, &self.next, &self.filled];
-        (1..=epoch).contains(&self.since)
+        let sets = [&self.current, &self.next, &self.backfilled];
+        (1..=epoch).contains(&self.epoch)
             && self.last < SLOT_COUNT
-            && !self.present.is_empty()
+            && !self.current.is_empty()
             && sets.iter().all(|set| is_member_set(set, &is_member))
             && sets.iter().all(|set| set.len() < super::REPLICA_COUNT_MAX)
-            && self.filled.iter().all(|node| self.next.contains(node))
+            && self.backfilled.iter().all(|node| self.next.contains(node))
     }
 }
 
 /// Appends a run, merging it into the last one if they are equal.
-fn push(runs: &mut Vec<Run>, run: Run) {
+fn push_run(runs: &mut Vec<SlotRun>, run: SlotRun) {
     match runs.last_mut() {
-        Some(before) if before.is_same(&run) => before.last = run.last,
+        Some(previous) if previous.can_merge(&run) => previous.last = run.last,
         _ => runs.push(run),
     }
 }
 
 /// Rebuilds the slots of a topology: splits each run at the layout's boundaries and applies
 /// `change` to each piece. `change` also receives the index of the original run.
-fn rebuild(topology: &mut Topology, layout: &Layout, change: impl Fn(&mut Run, usize, &[NodeId])) {
+fn rebuild(
+    topology: &mut Topology,
+    layout: &Layout,
+    change: impl Fn(&mut SlotRun, usize, &[NodeId]),
+) {
     let mut runs = Vec::with_capacity(topology.slots.len());
     let mut first = 0;
     for (index, run) in topology.slots.iter().enumerate() {
         while first <= run.last {
-            let (end, target) = layout.run(Slot::new(first).expect("the slot is valid"));
-            let mut piece = Run { last: end.min(run.last), ..run.clone() };
+            let (end, target) = layout.run_at(Slot::new(first).expect("the slot is valid"));
+            let mut piece = SlotRun { last: end.min(run.last), ..run.clone() };
             change(&mut piece, index, target);
             first = piece.last + 1;
-            push(&mut runs, piece);
+            push_run(&mut runs, piece);
         }
     }
     topology.slots = runs;
@@ -166,7 +176,7 @@ fn rebuild(topology: &mut Topology, layout: &Layout, change: impl Fn(&mut Run, u
 
 /// Starts the next migration step towards the layout, in the topology's epoch. `new_stores` lists the
 /// members with a new store, which invalidates earlier requests to them.
-pub(super) fn plan(topology: &mut Topology, renewed: &[u16], is_flush: bool) {
+pub(super) fn plan_migrations(topology: &mut Topology, new_stores: &[u16], is_flush: bool) {
     let layout = topology.layout();
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
     let gone = topology.gone.clone();
@@ -174,50 +184,51 @@ pub(super) fn plan(topology: &mut Topology, renewed: &[u16], is_flush: bool) {
         let next = if run.is_migrating_to(target, &gone) {
             run.next.clone()
         } else {
-            layout.step(&run.present, target, &leaving).unwrap_or_default()
+            layout.next_step(&run.current, target, &leaving).unwrap_or_default()
         };
-        let is_renewed = renewed.iter().any(|it| run.present.contains(it) || run.next.contains(it));
-        if run.next != next || is_renewed || is_flush {
-            (run.next, run.since) = (next, epoch);
-            run.filled.clear();
+        let has_new_store =
+            new_stores.iter().any(|it| run.current.contains(it) || run.next.contains(it));
+        if run.next != next || has_new_store || is_flush {
+            (run.next, run.epoch) = (next, epoch);
+            run.backfilled.clear();
         }
     });
 }
 
 /// Applies the ranges that members have backfilled. A slot that all its new members have backfilled
 /// switches to the next set and starts its next step.
-pub(super) fn fill(topology: &mut Topology, filled: &[(u16, Filled)]) {
+pub(super) fn apply_backfills(topology: &mut Topology, ranges: &[(u16, Backfill)]) {
     let layout = topology.layout();
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
     // A backfilled range may start or end inside a run.
-    split_runs(topology, filled);
-    let backfilled = backfilled_by(topology, filled);
+    split_runs(topology, ranges);
+    let backfilled = backfilled_by(topology, ranges);
     rebuild(topology, &layout, |run, index, target| {
-        let previous_count = run.filled.len();
+        let previous_count = run.backfilled.len();
         for node in &backfilled[index] {
-            if run.waits_for(*node) {
-                run.filled.push(*node);
+            if run.awaits_backfill(*node) {
+                run.backfilled.push(*node);
             }
         }
-        run.filled.sort_unstable();
-        if run.filled.len() > previous_count && run.is_filled() {
-            run.present = std::mem::take(&mut run.next);
-            run.next = layout.step(&run.present, target, &leaving).unwrap_or_default();
-            run.filled.clear();
-            run.since = epoch;
+        run.backfilled.sort_unstable();
+        if run.backfilled.len() > previous_count && run.is_backfilled() {
+            run.current = std::mem::take(&mut run.next);
+            run.next = layout.next_step(&run.current, target, &leaving).unwrap_or_default();
+            run.backfilled.clear();
+            run.epoch = epoch;
         }
     });
 }
 
 /// Returns, for each run, the members that have backfilled it. A range counts only if its epoch
 /// matches the run's.
-fn backfilled_by(topology: &Topology, filled: &[(u16, Filled)]) -> Vec<Set> {
+fn backfilled_by(topology: &Topology, ranges: &[(u16, Backfill)]) -> Vec<NodeSet> {
     let runs = &topology.slots;
-    let mut backfilled = vec![Set::new(); runs.len()];
-    for (node, range) in filled {
+    let mut backfilled = vec![NodeSet::new(); runs.len()];
+    for (node, range) in ranges {
         let first = runs.partition_point(|run| run.last < range.first);
         let inside = (first..runs.len()).take_while(|index| runs[*index].last <= range.last);
-        for index in inside.filter(|index| runs[*index].since == range.since) {
+        for index in inside.filter(|index| runs[*index].epoch == range.epoch) {
             backfilled[index].push(*node);
         }
     }
@@ -225,7 +236,7 @@ fn backfilled_by(topology: &Topology, filled: &[(u16, Filled)]) -> Vec<Set> {
 }
 
 /// Splits runs at the boundaries of `ranges`.
-fn split_runs(topology: &mut Topology, ranges: &[(u16, Filled)]) {
+fn split_runs(topology: &mut Topology, ranges: &[(u16, Backfill)]) {
     let mut ends: Vec<u16> = ranges.iter().map(|(_, range)| range.last).collect();
     ends.extend(ranges.iter().filter_map(|(_, range)| range.first.checked_sub(1)));
     ends.sort_unstable();
@@ -236,7 +247,7 @@ fn split_runs(topology: &mut Topology, ranges: &[(u16, Filled)]) {
         let to = ends.partition_point(|end| *end < run.last);
         // An inverted range splits nothing.
         let inside = ends.get(from..to).unwrap_or_default().iter().copied();
-        runs.extend(inside.chain([run.last]).map(|last| Run { last, ..run.clone() }));
+        runs.extend(inside.chain([run.last]).map(|last| SlotRun { last, ..run.clone() }));
         first = run.last + 1;
     }
     topology.slots = runs;
@@ -248,9 +259,15 @@ mod tests {
     use super::super::tests::{member, topology};
     use super::*;
 
-    fn run(present: &[u16], next: &[u16], filled: &[u16]) -> Run {
-        let set = Set::from_slice;
-        Run { last: 9, since: 5, present: set(present), next: set(next), filled: set(filled) }
+    fn run(current: &[u16], next: &[u16], filled: &[u16]) -> SlotRun {
+        let set = NodeSet::from_slice;
+        SlotRun {
+            last: 9,
+            epoch: 5,
+            current: set(current),
+            next: set(next),
+            backfilled: set(filled),
+        }
     }
 
     /// A migration continues as long as it leads towards the target layout.
@@ -275,9 +292,13 @@ mod tests {
             (&[1, 2, 3, 4], &[1, 2], false),
             (&[1, 2, 3, 4], &[1, 2, 4], true),
         ] {
-            assert_eq!(run(&[1, 2, 3, 4, 5], next, filled).is_filled(), is_filled, "{filled:?}");
+            assert_eq!(
+                run(&[1, 2, 3, 4, 5], next, filled).is_backfilled(),
+                is_filled,
+                "{filled:?}"
+            );
         }
-        assert!(run(&[1, 2, 3], &[2, 3, 4], &[4]).is_filled());
+        assert!(run(&[1, 2, 3], &[2, 3, 4], &[4]).is_backfilled());
     }
 
     /// Seed 0x4aca71: a slot was shrinking from two replicas to one when the remaining member died,
@@ -285,8 +306,8 @@ mod tests {
     #[test]
     fn slot_never_moves_to_gone_members_only() {
         let two = topology(2, 2);
-        let one = two.with(&Change::Replicas(1, 0));
-        let is_left_to_second = |run: &Run| run.present[..] == [1, 2] && run.next[..] == [2];
+        let one = two.with(&Change::SetReplicas(1, 0));
+        let is_left_to_second = |run: &SlotRun| run.current[..] == [1, 2] && run.next[..] == [2];
         assert!(one.slots.iter().any(is_left_to_second));
         let removed = one.with(&Change::Remove(member(2).id));
         assert!(!removed.slots.iter().any(is_left_to_second), "node 1 keeps its replica");
@@ -295,7 +316,8 @@ mod tests {
     /// New members backfill a slot. If none is added, the remaining members do.
     #[test]
     fn new_or_remaining_replicas_backfill_slot() {
-        let waits_for = |run: Run| (1..=4).filter(|node| run.waits_for(*node)).collect::<Vec<_>>();
+        let waits_for =
+            |run: SlotRun| (1..=4).filter(|node| run.awaits_backfill(*node)).collect::<Vec<_>>();
         assert_eq!(waits_for(run(&[1, 2, 3], &[2, 3, 4], &[])), [4]);
         assert_eq!(waits_for(run(&[1, 2, 3], &[2, 3], &[])), [2, 3]);
         assert_eq!(waits_for(run(&[1, 2, 3], &[2, 3], &[2])), [3]);
@@ -305,55 +327,59 @@ mod tests {
     /// Returns, for each slot, whether the member is a current replica and whether it has yet to
     /// backfill.
     fn replica_flags(topology: &Topology, node: u16) -> Vec<(bool, bool)> {
-        let of = |slot: u16| &topology.slots[topology.slots.partition_point(|it| it.last < slot)];
-        let copy = |run: &Run| (run.present.contains(&node), run.waits_for(node));
-        (0..SLOT_COUNT).map(|slot| copy(of(slot))).collect()
+        let run_at =
+            |slot: u16| &topology.slots[topology.slots.partition_point(|it| it.last < slot)];
+        let flags = |run: &SlotRun| (run.current.contains(&node), run.awaits_backfill(node));
+        (0..SLOT_COUNT).map(|slot| flags(run_at(slot))).collect()
     }
 
     #[test]
     fn only_backfilled_slots_advance() {
         let before = topology(3, 3).with(&Change::Join(member(4)));
-        let (node, since) = (4, before.epoch);
-        let fill = |first, last, since| {
-            before.after(&Change::Fill(vec![(member(node).id, Filled { first, last, since })]))
+        let (node, epoch) = (4, before.epoch);
+        let fill = |first, last, epoch| {
+            before.apply(&Change::Backfilled(vec![(
+                member(node).id,
+                Backfill { first, last, epoch },
+            )]))
         };
-        let at = before.slots.iter().position(|it| it.is_moving() && it.last > 3).unwrap() + 1;
+        let at = before.slots.iter().position(|it| it.is_migrating() && it.last > 3).unwrap() + 1;
         let [one, .., other] = &before.slots[at..at + 5] else { panic!("too few runs") };
         assert!(other.last - one.last > 3);
         let known = replica_flags(&before, node);
         let ends = [one.last - 1, one.last, one.last + 1, one.last + 2, other.last, other.last + 1];
         for (first, last) in ends.iter().flat_map(|first| ends.map(|last| (*first, last))) {
-            let after = fill(first, last, since).unwrap().unwrap_or_else(|| before.clone());
-            let expected = known.iter().zip(0..).map(|((has, comes), slot)| {
-                let is_filled = *comes && (first..=last).contains(&slot);
-                (*has || is_filled, *comes && !is_filled)
+            let after = fill(first, last, epoch).unwrap().unwrap_or_else(|| before.clone());
+            let expected = known.iter().zip(0..).map(|((is_replica, is_pending), slot)| {
+                let is_filled = *is_pending && (first..=last).contains(&slot);
+                (*is_replica || is_filled, *is_pending && !is_filled)
             });
             assert!(expected.eq(replica_flags(&after, node)), "{first} to {last}");
-            assert_eq!(fill(first, last, since - 1), Ok(None), "a stale epoch");
+            assert_eq!(fill(first, last, epoch - 1), Ok(None), "a stale epoch");
         }
     }
 
     #[test]
     fn unreachable_slot_state_is_invalid() {
         let most: Vec<u16> = (1..=30).collect();
-        let last = Run { last: SLOT_COUNT - 1, ..run(&most, &[1, 2, 30], &[1, 30]) };
-        let is_valid = |change: fn(&mut Run)| {
+        let last = SlotRun { last: SLOT_COUNT - 1, ..run(&most, &[1, 2, 30], &[1, 30]) };
+        let is_valid = |change: fn(&mut SlotRun)| {
             let mut changed = last.clone();
             change(&mut changed);
             changed.is_valid(5, |node| node <= 31)
         };
         assert!(is_valid(|_| {}));
-        let faults: [fn(&mut Run); 9] = [
-            |it| it.since = 0,
-            |it| it.since = 6,
+        let corruptions: [fn(&mut SlotRun); 9] = [
+            |it| it.epoch = 0,
+            |it| it.epoch = 6,
             |it| it.last += 1,
-            |it| it.present.clear(),
-            |it| it.present.push(31),
-            |it| it.next = Set::from_slice(&[1, 30, 2]),
-            |it| it.next = Set::from_slice(&[1, 30, 30]),
-            |it| it.next = Set::from_slice(&[1, 30, 32]),
-            |it| it.filled = Set::from_slice(&[1, 3]),
+            |it| it.current.clear(),
+            |it| it.current.push(31),
+            |it| it.next = NodeSet::from_slice(&[1, 30, 2]),
+            |it| it.next = NodeSet::from_slice(&[1, 30, 30]),
+            |it| it.next = NodeSet::from_slice(&[1, 30, 32]),
+            |it| it.backfilled = NodeSet::from_slice(&[1, 3]),
         ];
-        assert_eq!(faults.map(is_valid), [false; 9]);
+        assert_eq!(corruptions.map(is_valid), [false; 9]);
     }
 }

@@ -64,7 +64,7 @@ pub fn tagged(tag: u8, bytes: &[u8]) -> Vec<u8> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::frame::{FrameReader, HEADER_BYTES, Seal};
+    use super::super::frame::{FrameReader, HEADER_BYTES, Integrity};
     use super::*;
 
     proptest! {
@@ -77,7 +77,7 @@ mod tests {
                 write(&mut writer, Kind::Command, 1, body, &mut out);
             }
             let mut reader = FrameReader::default();
-            reader.admit(Seal::Checksum);
+            reader.set_authenticated(Integrity::Checksum);
             reader.push(&out);
             for body in &bodies {
                 let frame = reader.next_frame().unwrap().expect("the frame is complete");

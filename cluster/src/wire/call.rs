@@ -12,7 +12,7 @@ use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use super::{Malformed, aligned};
 
-const CALL: Malformed = Malformed("malformed remote call");
+const MALFORMED: Malformed = Malformed("malformed remote call");
 
 /// A request to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub enum Call {
     /// Take a snapshot with this name that includes all versions up to the timestamp `cut`.
     Snapshot { name: String, cut: u64 },
     /// Return whether the snapshot with this name is complete, and its path.
-    SnapshotTaken(String),
+    SnapshotStatus(String),
     /// Return about `budget` live keys in `first..end`, in byte order.
     Range { first: Vec<u8>, end: Option<Vec<u8>>, budget: u32 },
     /// Return the node's health report. Requires [`VERSION_REPORTS`](super::VERSION_REPORTS).
@@ -55,11 +55,11 @@ pub struct ClientFamily {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Report {
     /// Problems that need an operator's attention.
-    pub troubles: Vec<String>,
+    pub problems: Vec<String>,
     /// Client requests per second.
-    pub per_second: u64,
+    pub ops_per_second: u64,
     /// 99th percentile read and write latency in microseconds; 0 without samples.
-    pub times: [u32; 2],
+    pub p99_us: [u32; 2],
     /// Free bytes on the data disk; `None` without a disk.
     pub free_bytes: Option<u64>,
 }
@@ -72,7 +72,7 @@ pub enum CallReply {
     /// A number of keys.
     Count(u64),
     /// A boolean result.
-    Is(bool),
+    Bool(bool),
     /// Path of the snapshot on the node.
     Path(String),
     /// The node is not serving its replicas.
@@ -106,9 +106,9 @@ macro_rules! impl_codec {
             ///
             /// Returns [`Malformed`] for any other input.
             pub fn decode(bytes: &[u8]) -> Result<(u64, Self), Malformed> {
-                let (id, bytes) = bytes.split_first_chunk::<8>().ok_or(CALL)?;
+                let (id, bytes) = bytes.split_first_chunk::<8>().ok_or(MALFORMED)?;
                 let decoded = rkyv::from_bytes::<Self, rancor::Error>(&aligned(bytes));
-                Ok((u64::from_le_bytes(*id), decoded.map_err(|_| CALL)?))
+                Ok((u64::from_le_bytes(*id), decoded.map_err(|_| MALFORMED)?))
             }
         }
     )*};
@@ -127,20 +127,20 @@ mod tests {
         let family = ClientFamily { host, library: b"redis-py".to_vec(), version: Vec::new() };
         let has_cleared = Call::HasCleared { timestamp: 4, node: 5 };
         let snapshot = Call::Snapshot { name: "a".to_owned(), cut: 8 };
-        let taken = Call::SnapshotTaken("a".to_owned());
+        let status = Call::SnapshotStatus("a".to_owned());
         let range = Call::Range { first: b"a".to_vec(), end: None, budget: 9 };
-        let others = [Call::KnowsClientFamily(family), snapshot, taken, range, Call::Report];
+        let others = [Call::KnowsClientFamily(family), snapshot, status, range, Call::Report];
         for call in [scan, Call::Count, has_cleared].into_iter().chain(others) {
             assert_eq!(Call::decode(&call.encode(7)), Ok((7, call)));
         }
         let keys = CallReply::Keys(vec![b"a".to_vec(), Vec::new()], Some(9));
         let failed = CallReply::Failed("why".to_owned());
         let path = CallReply::Path("/a".to_owned());
-        let (count, is) = (CallReply::Count(1), CallReply::Is(true));
+        let (count, boolean) = (CallReply::Count(1), CallReply::Bool(true));
         let range = CallReply::Range(vec![b"a".to_vec()], Some(b"b".to_vec()));
-        let report = Report { troubles: vec!["why".to_owned()], ..Report::default() };
+        let report = Report { problems: vec!["why".to_owned()], ..Report::default() };
         let others = [CallReply::Unordered, CallReply::NotServing, CallReply::Report(report)];
-        for reply in [keys, count, is, failed, path, range].into_iter().chain(others) {
+        for reply in [keys, count, boolean, failed, path, range].into_iter().chain(others) {
             assert_eq!(CallReply::decode(&reply.encode(u64::MAX)), Ok((u64::MAX, reply)));
         }
     }

@@ -31,12 +31,12 @@ pub struct Command<'a> {
     /// that node is the sender.
     pub is_relayed: bool,
     /// The command name followed by its arguments; never empty.
-    pub words: SmallVec<[&'a [u8]; 8]>,
+    pub args: SmallVec<[&'a [u8]; 8]>,
 }
 
 /// The outcome of a forwarded command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum CommandOutcome {
     /// The command ran. The bytes are the reply in the client's protocol.
     Reply,
     /// The command was one part of a request that returns a count. True if this part adds to the
@@ -60,7 +60,7 @@ pub struct CommandReply<'a> {
     /// The version that the command wrote or read.
     pub version: Version,
     /// Outcome of the command.
-    pub end: End,
+    pub outcome: CommandOutcome,
     /// The reply, or the reason for the failure.
     pub bytes: &'a [u8],
 }
@@ -73,16 +73,16 @@ impl<'a> Command<'a> {
     /// Panics if the command has no name, or an argument is 4 GiB or larger.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        assert!(!self.words.is_empty(), "a command has a name");
-        let words_bytes = self.words.iter().map(|word| 4 + word.len()).sum::<usize>();
-        let mut entry = Vec::with_capacity(COMMAND_HEADER_BYTES + words_bytes);
+        assert!(!self.args.is_empty(), "a command has a name");
+        let args_bytes = self.args.iter().map(|arg| 4 + arg.len()).sum::<usize>();
+        let mut entry = Vec::with_capacity(COMMAND_HEADER_BYTES + args_bytes);
         entry.extend_from_slice(&self.id.to_le_bytes());
         entry.extend_from_slice(&self.deadline.as_millis().to_le_bytes());
         entry.extend([self.protocol, self.is_relayed.into()]);
-        entry.extend_from_slice(&length(self.words.len()));
-        for word in &self.words {
-            entry.extend_from_slice(&length(word.len()));
-            entry.extend_from_slice(word);
+        entry.extend_from_slice(&encode_len(self.args.len()));
+        for arg in &self.args {
+            entry.extend_from_slice(&encode_len(arg.len()));
+            entry.extend_from_slice(arg);
         }
         entry
     }
@@ -92,22 +92,22 @@ impl<'a> Command<'a> {
     /// # Errors
     ///
     /// Returns [`Malformed`] if the bytes are not a valid command.
-    pub fn take(rest: &mut &'a [u8]) -> Result<Self, Malformed> {
-        Self::try_take(rest).ok_or(Malformed("malformed forwarded command"))
+    pub fn decode(rest: &mut &'a [u8]) -> Result<Self, Malformed> {
+        Self::parse(rest).ok_or(Malformed("malformed forwarded command"))
     }
 
-    fn try_take(rest: &mut &'a [u8]) -> Option<Self> {
+    fn parse(rest: &mut &'a [u8]) -> Option<Self> {
         let id = take_u64(rest)?;
         let deadline = WallTime::from_millis(take_u64(rest)?);
         let [protocol, is_relayed] = take(rest)?;
         let count = u32::from_le_bytes(take(rest)?);
         // The count is not trusted, so no memory is reserved for it.
-        let mut words = SmallVec::new();
+        let mut args = SmallVec::new();
         for _ in 0..count {
-            words.push(take_prefixed(rest)?);
+            args.push(take_prefixed(rest)?);
         }
-        let is_valid = matches!((protocol, is_relayed), (2 | 3, 0 | 1)) && !words.is_empty();
-        is_valid.then_some(Self { id, deadline, protocol, is_relayed: is_relayed == 1, words })
+        let is_valid = matches!((protocol, is_relayed), (2 | 3, 0 | 1)) && !args.is_empty();
+        is_valid.then_some(Self { id, deadline, protocol, is_relayed: is_relayed == 1, args })
     }
 }
 
@@ -124,15 +124,15 @@ impl<'a> CommandReply<'a> {
         entry.extend_from_slice(&self.clock.0.to_le_bytes());
         entry.extend_from_slice(&self.version.timestamp.0.to_le_bytes());
         entry.extend_from_slice(&self.version.node.0.to_le_bytes());
-        entry.push(match self.end {
-            End::Reply => 0,
-            End::Count(false) => 1,
-            End::Count(true) => 2,
-            End::Failed => 3,
-            End::NotStarted => 4,
-            End::Uncertain => 5,
+        entry.push(match self.outcome {
+            CommandOutcome::Reply => 0,
+            CommandOutcome::Count(false) => 1,
+            CommandOutcome::Count(true) => 2,
+            CommandOutcome::Failed => 3,
+            CommandOutcome::NotStarted => 4,
+            CommandOutcome::Uncertain => 5,
         });
-        entry.extend_from_slice(&length(self.bytes.len()));
+        entry.extend_from_slice(&encode_len(self.bytes.len()));
         entry.extend_from_slice(self.bytes);
         entry
     }
@@ -142,29 +142,29 @@ impl<'a> CommandReply<'a> {
     /// # Errors
     ///
     /// Returns [`Malformed`] if the bytes are not a valid reply.
-    pub fn take(rest: &mut &'a [u8]) -> Result<Self, Malformed> {
-        Self::try_take(rest).ok_or(Malformed("malformed reply to a forwarded command"))
+    pub fn decode(rest: &mut &'a [u8]) -> Result<Self, Malformed> {
+        Self::parse(rest).ok_or(Malformed("malformed reply to a forwarded command"))
     }
 
-    fn try_take(rest: &mut &'a [u8]) -> Option<Self> {
+    fn parse(rest: &mut &'a [u8]) -> Option<Self> {
         let id = take_u64(rest)?;
         let clock = Timestamp(take_u64(rest)?);
         let timestamp = Timestamp(take_u64(rest)?);
         let version = Version { timestamp, node: NodeId(u16::from_le_bytes(take(rest)?)) };
-        let end = match u8::from_le_bytes(take(rest)?) {
-            0 => End::Reply,
-            1 => End::Count(false),
-            2 => End::Count(true),
-            3 => End::Failed,
-            4 => End::NotStarted,
-            5 => End::Uncertain,
+        let outcome = match u8::from_le_bytes(take(rest)?) {
+            0 => CommandOutcome::Reply,
+            1 => CommandOutcome::Count(false),
+            2 => CommandOutcome::Count(true),
+            3 => CommandOutcome::Failed,
+            4 => CommandOutcome::NotStarted,
+            5 => CommandOutcome::Uncertain,
             _ => return None,
         };
-        Some(Self { id, clock, version, end, bytes: take_prefixed(rest)? })
+        Some(Self { id, clock, version, outcome, bytes: take_prefixed(rest)? })
     }
 }
 
-fn length(len: usize) -> [u8; 4] {
+fn encode_len(len: usize) -> [u8; 4] {
     u32::try_from(len).expect("the length fits u32").to_le_bytes()
 }
 
@@ -178,13 +178,13 @@ mod tests {
 
     use super::*;
 
-    const ENDS: [End; 6] = [
-        End::Reply,
-        End::Count(false),
-        End::Count(true),
-        End::Failed,
-        End::NotStarted,
-        End::Uncertain,
+    const OUTCOMES: [CommandOutcome; 6] = [
+        CommandOutcome::Reply,
+        CommandOutcome::Count(false),
+        CommandOutcome::Count(true),
+        CommandOutcome::Failed,
+        CommandOutcome::NotStarted,
+        CommandOutcome::Uncertain,
     ];
 
     /// Returns a distinct version for each pair of numbers.
@@ -206,12 +206,12 @@ mod tests {
                 deadline: WallTime::from_millis(*at),
                 protocol: protocol.0,
                 is_relayed: protocol.1,
-                words: words.iter().map(Vec::as_slice).collect(),
+                args: words.iter().map(Vec::as_slice).collect(),
             }).collect();
             body.extend(commands.iter().flat_map(Command::encode));
             let mut rest = &body[..];
             for command in commands {
-                prop_assert_eq!(Command::take(&mut rest), Ok(command));
+                prop_assert_eq!(Command::decode(&mut rest), Ok(command));
             }
             prop_assert!(rest.is_empty());
         }
@@ -226,12 +226,12 @@ mod tests {
             let replies = replies.iter().map(|(id, clock, index, bytes)| {
                 let version = version(*clock, *id);
                 let clock = Timestamp(*clock);
-                CommandReply { id: *id, clock, version, end: ENDS[*index], bytes }
+                CommandReply { id: *id, clock, version, outcome: OUTCOMES[*index], bytes }
             });
             let body: Vec<u8> = replies.clone().flat_map(|it| it.encode()).collect();
             let mut rest = &body[..];
             for reply in replies {
-                prop_assert_eq!(CommandReply::take(&mut rest), Ok(reply));
+                prop_assert_eq!(CommandReply::decode(&mut rest), Ok(reply));
             }
             prop_assert!(rest.is_empty());
         }

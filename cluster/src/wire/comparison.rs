@@ -15,7 +15,9 @@ use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use super::{aligned, take_prefixed};
-use crate::anti_entropy::{Digest, NEWER_COUNT_MAX, PART_COUNT, Stretch, VERSION_COUNT_MAX};
+use crate::anti_entropy::{
+    Digest, RECENT_COUNT_MAX, SUBRANGE_COUNT, TokenRange, VERSION_COUNT_MAX,
+};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Mutation};
 use crate::token::Token;
@@ -24,11 +26,11 @@ use crate::token::Token;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ComparisonRequest {
     /// Range of tokens to compare.
-    pub stretch: Stretch,
+    pub range: TokenRange,
     /// Records up to this timestamp are ignored.
     pub newer_than: Timestamp,
     /// Summary of the requester's records in the range.
-    pub own: Summary,
+    pub summary: Summary,
 }
 
 /// A summary of the requester's records in a range.
@@ -45,9 +47,9 @@ pub enum Summary {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ComparisonReply<'a> {
     /// The digests are equal.
-    Same,
-    /// The digests differ. Contains the digests of the [`PART_COUNT`] subranges, in order.
-    Parts(Vec<Digest>),
+    Equal,
+    /// The digests differ. Contains the digests of the [`SUBRANGE_COUNT`] subranges, in order.
+    Subranges(Vec<Digest>),
     /// The range has too many keys for one digest. The requester must compare the subranges.
     TooMany,
     /// Reply to a version list: the records that the requester is missing.
@@ -61,7 +63,7 @@ pub struct Records<'a> {
     pub next: Option<Token>,
     /// The requester's versions that were deleted everywhere and whose tombstones are already
     /// purged.
-    gone: &'a [[u8; DELETED_BYTES]],
+    deleted: &'a [[u8; DELETED_BYTES]],
     /// Length-prefixed serialized mutations.
     bytes: &'a [u8],
 }
@@ -74,7 +76,7 @@ struct WireRecord {
 }
 
 #[derive(Archive, Serialize, Deserialize)]
-enum Body {
+enum WireSummary {
     Digest(u64, u64),
     Versions(Vec<WireRecord>),
 }
@@ -83,12 +85,12 @@ enum Body {
 struct RequestBody {
     last: u64,
     newer_than: u64,
-    own: Body,
+    summary: WireSummary,
 }
 
 // The first byte of a reply.
-const SAME: u8 = 0;
-const PARTS: u8 = 1;
+const EQUAL: u8 = 0;
+const SUBRANGES: u8 = 1;
 const TOO_MANY: u8 = 2;
 const RECORDS: u8 = 3;
 const DIGEST_BYTES: usize = 16;
@@ -104,15 +106,17 @@ impl ComparisonRequest {
     /// Serializes the request as a mutation.
     #[must_use]
     pub fn encode(&self) -> AlignedVec {
-        let own = match &self.own {
-            Summary::Digest(digest) => Body::Digest(digest.count, digest.sum),
-            Summary::Versions(versions) => Body::Versions(versions.iter().map(known).collect()),
+        let summary = match &self.summary {
+            Summary::Digest(digest) => WireSummary::Digest(digest.count, digest.sum),
+            Summary::Versions(versions) => {
+                WireSummary::Versions(versions.iter().map(to_wire).collect())
+            }
         };
-        let (last, newer_than) = (self.stretch.last.0, self.newer_than.0);
-        let body = RequestBody { last, newer_than, own };
+        let (last, newer_than) = (self.range.last.0, self.newer_than.0);
+        let body = RequestBody { last, newer_than, summary };
         let value =
             rkyv::to_bytes::<rancor::Error>(&body).expect("writing into memory does not fail");
-        encode(self.stretch.first, &value)
+        encode_carrier(self.range.first, &value)
     }
 
     /// Parses the output of [`ComparisonRequest::encode`].
@@ -125,15 +129,17 @@ impl ComparisonRequest {
         let value = aligned(mutation.value.ok_or(DecodeError)?);
         let body: RequestBody =
             rkyv::from_bytes::<_, rancor::Error>(&value).map_err(|_| DecodeError)?;
-        let own = match body.own {
-            Body::Digest(count, sum) => Summary::Digest(Digest { count, sum }),
-            Body::Versions(versions) if versions.len() > NEWER_COUNT_MAX => {
+        let summary = match body.summary {
+            WireSummary::Digest(count, sum) => Summary::Digest(Digest { count, sum }),
+            WireSummary::Versions(versions) if versions.len() > RECENT_COUNT_MAX => {
                 return Err(DecodeError);
             }
-            Body::Versions(versions) => Summary::Versions(versions.iter().map(version).collect()),
+            WireSummary::Versions(versions) => {
+                Summary::Versions(versions.iter().map(from_wire).collect())
+            }
         };
-        let stretch = Stretch::new(first, Token(body.last)).ok_or(DecodeError)?;
-        Ok(Self { stretch, newer_than: Timestamp(body.newer_than), own })
+        let range = TokenRange::new(first, Token(body.last)).ok_or(DecodeError)?;
+        Ok(Self { range, newer_than: Timestamp(body.newer_than), summary })
     }
 }
 
@@ -143,32 +149,32 @@ pub fn first_token(mutation: &Mutation<'_>) -> Option<Token> {
     Some(Token(u64::from_be_bytes(mutation.key.try_into().ok()?)))
 }
 
-fn known((token, version): &(Token, Version)) -> WireRecord {
+fn to_wire((token, version): &(Token, Version)) -> WireRecord {
     WireRecord { token: token.0, timestamp: version.timestamp.0, node: version.node.0 }
 }
 
-fn version(known: &WireRecord) -> (Token, Version) {
-    let WireRecord { token, timestamp, node } = *known;
+fn from_wire(record: &WireRecord) -> (Token, Version) {
+    let WireRecord { token, timestamp, node } = *record;
     (Token(token), Version { timestamp: Timestamp(timestamp), node: NodeId(node) })
 }
 
 /// Placeholder version for the carrier mutation, because every valid record has a nonzero version.
 const CARRIER_VERSION: Version = Version { timestamp: Timestamp(1), node: NodeId(0) };
 
-fn encode(first: Token, value: &[u8]) -> AlignedVec {
+fn encode_carrier(first: Token, value: &[u8]) -> AlignedVec {
     let key = first.0.to_be_bytes();
     mutation::encode(&Mutation::new(&key, Some(value), CARRIER_VERSION))
 }
 
 /// Builds the reply to an anti-entropy request.
 #[derive(Debug)]
-pub struct ComparisonReplyWriter {
+pub struct ReplyWriter {
     value: Vec<u8>,
 }
 
-impl ComparisonReplyWriter {
-    /// Encodes [`ComparisonReply::Same`], [`ComparisonReply::TooMany`] or
-    /// [`ComparisonReply::Parts`].
+impl ReplyWriter {
+    /// Encodes [`ComparisonReply::Equal`], [`ComparisonReply::TooMany`] or
+    /// [`ComparisonReply::Subranges`].
     ///
     /// # Panics
     ///
@@ -177,11 +183,11 @@ impl ComparisonReplyWriter {
     pub fn digests(reply: &ComparisonReply<'_>) -> Self {
         let mut value = Vec::new();
         match reply {
-            ComparisonReply::Same => value.push(SAME),
+            ComparisonReply::Equal => value.push(EQUAL),
             ComparisonReply::TooMany => value.push(TOO_MANY),
-            ComparisonReply::Parts(parts) => {
-                assert_eq!(parts.len(), PART_COUNT);
-                value.push(PARTS);
+            ComparisonReply::Subranges(parts) => {
+                assert_eq!(parts.len(), SUBRANGE_COUNT);
+                value.push(SUBRANGES);
                 for part in parts {
                     value.extend_from_slice(&part.count.to_le_bytes());
                     value.extend_from_slice(&part.sum.to_le_bytes());
@@ -199,12 +205,12 @@ impl ComparisonReplyWriter {
     ///
     /// Panics if there are more than [`VERSION_COUNT_MAX`] of them.
     #[must_use]
-    pub fn records(gone: &[(Token, Version)]) -> Self {
-        assert!(gone.len() <= VERSION_COUNT_MAX);
+    pub fn records(deleted: &[(Token, Version)]) -> Self {
+        assert!(deleted.len() <= VERSION_COUNT_MAX);
         let mut value = vec![RECORDS];
         value.extend_from_slice(&[0; 8]);
-        value.push(u8::try_from(gone.len()).expect("a reply has under 256 deleted versions"));
-        for (token, version) in gone {
+        value.push(u8::try_from(deleted.len()).expect("a reply has under 256 deleted versions"));
+        for (token, version) in deleted {
             value.extend_from_slice(&token.0.to_le_bytes());
             value.extend_from_slice(&version.timestamp.0.to_le_bytes());
             value.extend_from_slice(&version.node.0.to_le_bytes());
@@ -239,12 +245,12 @@ impl ComparisonReplyWriter {
             // Zero marks the end, because no range resumes at the minimum token.
             self.value[1..9].copy_from_slice(&next.map_or(0, |next| next.0).to_le_bytes());
         }
-        encode(Token::MIN, &self.value)
+        encode_carrier(Token::MIN, &self.value)
     }
 }
 
 impl<'a> ComparisonReply<'a> {
-    /// Parses a mutation produced by a [`ComparisonReplyWriter`].
+    /// Parses a mutation produced by a [`ReplyWriter`].
     ///
     /// # Errors
     ///
@@ -252,32 +258,36 @@ impl<'a> ComparisonReply<'a> {
     pub fn decode(mutation: &Mutation<'a>) -> Result<Self, DecodeError> {
         let (kind, rest) = mutation.value.and_then(<[u8]>::split_first).ok_or(DecodeError)?;
         match (*kind, rest.len()) {
-            (SAME, 0) => Ok(Self::Same),
+            (EQUAL, 0) => Ok(Self::Equal),
             (TOO_MANY, 0) => Ok(Self::TooMany),
-            (PARTS, len) if len == PART_COUNT * DIGEST_BYTES => {
+            (SUBRANGES, len) if len == SUBRANGE_COUNT * DIGEST_BYTES => {
                 let (parts, _) = rest.as_chunks::<DIGEST_BYTES>();
-                Ok(Self::Parts(parts.iter().map(digest).collect()))
+                Ok(Self::Subranges(parts.iter().map(decode_digest).collect()))
             }
             (RECORDS, 9..) => {
                 let (next, rest) = rest.split_first_chunk::<8>().ok_or(DecodeError)?;
                 let next = u64::from_le_bytes(*next);
                 let (count, rest) = rest.split_first().ok_or(DecodeError)?;
-                let gone = rest.split_at_checked(usize::from(*count) * DELETED_BYTES);
-                let (gone, bytes) = gone.ok_or(DecodeError)?;
-                let (gone, _) = gone.as_chunks();
-                Ok(Self::Records(Records { next: (next != 0).then_some(Token(next)), gone, bytes }))
+                let deleted = rest.split_at_checked(usize::from(*count) * DELETED_BYTES);
+                let (deleted, bytes) = deleted.ok_or(DecodeError)?;
+                let (deleted, _) = deleted.as_chunks();
+                Ok(Self::Records(Records {
+                    next: (next != 0).then_some(Token(next)),
+                    deleted,
+                    bytes,
+                }))
             }
             _ => Err(DecodeError),
         }
     }
 }
 
-fn digest(bytes: &[u8; DIGEST_BYTES]) -> Digest {
+fn decode_digest(bytes: &[u8; DIGEST_BYTES]) -> Digest {
     let [count, sum] = [0, 1].map(|index| u64::from_le_bytes(bytes.as_chunks().0[index]));
     Digest { count, sum }
 }
 
-fn gone(bytes: &[u8; DELETED_BYTES]) -> (Token, Version) {
+fn decode_deleted(bytes: &[u8; DELETED_BYTES]) -> (Token, Version) {
     let [token, timestamp] = [0, 1].map(|index| u64::from_le_bytes(bytes.as_chunks().0[index]));
     let node = NodeId(u16::from_le_bytes([bytes[16], bytes[17]]));
     (Token(token), Version { timestamp: Timestamp(timestamp), node })
@@ -285,8 +295,8 @@ fn gone(bytes: &[u8; DELETED_BYTES]) -> (Token, Version) {
 
 impl<'a> Records<'a> {
     /// Returns the requester's versions that were deleted everywhere.
-    pub fn gone(&self) -> impl Iterator<Item = (Token, Version)> {
-        self.gone.iter().map(gone)
+    pub fn deleted(&self) -> impl Iterator<Item = (Token, Version)> {
+        self.deleted.iter().map(decode_deleted)
     }
 
     /// Iterates over the records, each in serialized and parsed form. Stops after the first invalid
@@ -297,7 +307,7 @@ impl<'a> Records<'a> {
             if rest.is_empty() {
                 return None;
             }
-            let record = take(&mut rest);
+            let record = take_record(&mut rest);
             if record.is_err() {
                 rest = &[];
             }
@@ -306,7 +316,7 @@ impl<'a> Records<'a> {
     }
 }
 
-fn take<'a>(rest: &mut &'a [u8]) -> Result<(&'a [u8], Mutation<'a>), DecodeError> {
+fn take_record<'a>(rest: &mut &'a [u8]) -> Result<(&'a [u8], Mutation<'a>), DecodeError> {
     let archive = take_prefixed(rest).ok_or(DecodeError)?;
     let mutation = mutation::access(archive).map_err(|_| DecodeError)?;
     if mutation.version == Version::ZERO { Err(DecodeError) } else { Ok((archive, mutation)) }
@@ -318,8 +328,8 @@ mod tests {
 
     use super::*;
 
-    fn stretch() -> Stretch {
-        Stretch::new(Token(5), Token(5 << 40)).unwrap()
+    fn range() -> TokenRange {
+        TokenRange::new(Token(5), Token(5 << 40)).unwrap()
     }
 
     fn versions(count: u64) -> Vec<(Token, Version)> {
@@ -330,29 +340,29 @@ mod tests {
     #[test]
     fn requests_round_trip_and_limit_version_count() {
         let digest = Summary::Digest(Digest { count: 3, sum: u64::MAX });
-        for own in [digest, Summary::Versions(versions(0)), Summary::Versions(versions(9))] {
-            let request = ComparisonRequest { stretch: stretch(), newer_than: Timestamp(7), own };
+        for summary in [digest, Summary::Versions(versions(0)), Summary::Versions(versions(9))] {
+            let request = ComparisonRequest { range: range(), newer_than: Timestamp(7), summary };
             let bytes = request.encode();
             let mutation = mutation::access(&bytes).unwrap();
             assert_eq!(first_token(&mutation), Some(Token(5)));
             assert_eq!(ComparisonRequest::decode(&mutation), Ok(request));
         }
-        let own = Summary::Versions(versions(NEWER_COUNT_MAX as u64 + 1));
+        let summary = Summary::Versions(versions(RECENT_COUNT_MAX as u64 + 1));
         let bytes =
-            ComparisonRequest { stretch: stretch(), newer_than: Timestamp(7), own }.encode();
+            ComparisonRequest { range: range(), newer_than: Timestamp(7), summary }.encode();
         assert_eq!(ComparisonRequest::decode(&mutation::access(&bytes).unwrap()), Err(DecodeError));
     }
 
     #[test]
     fn replies_round_trip() {
-        let parts = vec![Digest { count: 1, sum: 2 }; PART_COUNT];
+        let parts = vec![Digest { count: 1, sum: 2 }; SUBRANGE_COUNT];
         for reply in
-            [ComparisonReply::Same, ComparisonReply::TooMany, ComparisonReply::Parts(parts)]
+            [ComparisonReply::Equal, ComparisonReply::TooMany, ComparisonReply::Subranges(parts)]
         {
-            let bytes = ComparisonReplyWriter::digests(&reply).finish(None);
+            let bytes = ReplyWriter::digests(&reply).finish(None);
             assert_eq!(ComparisonReply::decode(&mutation::access(&bytes).unwrap()), Ok(reply));
         }
-        let mut writer = ComparisonReplyWriter::records(&versions(2));
+        let mut writer = ReplyWriter::records(&versions(2));
         let record = |key| Mutation::new(key, Some(b"v"), CARRIER_VERSION);
         writer.push(&record(b"a"));
         writer.push(&record(b"bc"));
@@ -363,7 +373,7 @@ mod tests {
             panic!("expected a reply with records");
         };
         assert_eq!(records.next, Some(Token(9)));
-        assert!(records.gone().eq(versions(2)));
+        assert!(records.deleted().eq(versions(2)));
         let found: Vec<_> = records.iter().map(|it| it.unwrap().1).collect();
         assert_eq!(found, [record(b"a"), record(b"bc")]);
     }

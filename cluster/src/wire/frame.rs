@@ -39,7 +39,7 @@ const ALIGNMENT: usize = 16;
 /// mostly unused for a while.
 const IDLE_BYTES_MAX: usize = 1 << 20;
 /// A buffer up to this capacity is always retained.
-const IDLE_BYTES: usize = 64 << 10;
+const IDLE_BYTES_MIN: usize = 64 << 10;
 
 const _: () = assert!(CHECK_OFFSET + CHECK_BYTES == HEADER_BYTES);
 const _: () = assert!(HEADER_BYTES.is_multiple_of(ALIGNMENT));
@@ -64,25 +64,25 @@ pub enum Kind {
 
 /// The integrity check applied to the frames of one direction.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub enum Seal {
+pub enum Integrity {
     /// A checksum, which detects accidental corruption.
     #[default]
     Checksum,
     /// A MAC keyed with a secret that both ends share, which also detects forgery.
-    Key([u8; 32]),
+    Mac([u8; 32]),
 }
 
-impl std::fmt::Debug for Seal {
+impl std::fmt::Debug for Integrity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Checksum => "Checksum",
-            Self::Key(_) => "Mac(..)",
+            Self::Mac(_) => "Mac(..)",
         })
     }
 }
 
-impl Seal {
-    fn check(&self, header: &[u8], body: &[u8]) -> [u8; CHECK_BYTES] {
+impl Integrity {
+    fn compute(&self, header: &[u8], body: &[u8]) -> [u8; CHECK_BYTES] {
         match self {
             Self::Checksum => {
                 let mut hash = Xxh3::new();
@@ -90,7 +90,7 @@ impl Seal {
                 hash.update(body);
                 hash.digest128().to_le_bytes()
             }
-            Self::Key(key) => {
+            Self::Mac(key) => {
                 let mut hash = blake3::Hasher::new_keyed(key);
                 hash.update(header);
                 hash.update(body);
@@ -107,7 +107,7 @@ impl Seal {
 pub enum FrameError {
     /// The bytes do not start with a valid frame header.
     #[error("invalid frame header")]
-    NotAFrame,
+    InvalidHeader,
     /// The declared body length exceeds the limit.
     #[error("frame of {bytes} bytes exceeds the limit of {max} bytes")]
     TooLong {
@@ -118,7 +118,7 @@ pub enum FrameError {
     },
     /// The checksum or MAC does not match.
     #[error("frame failed its integrity check")]
-    Damaged,
+    Corrupt,
     /// The frame counter is not the next in sequence.
     #[error("frame is out of sequence: a frame was repeated or dropped")]
     OutOfOrder,
@@ -146,14 +146,14 @@ pub fn begin(out: &mut Vec<u8>) -> usize {
 /// Writes the frames of one direction.
 #[derive(Debug, Default)]
 pub struct FrameWriter {
-    seal: Seal,
+    integrity: Integrity,
     counter: u64,
 }
 
 impl FrameWriter {
     /// Sets the integrity check for subsequent frames.
-    pub fn set_seal(&mut self, seal: Seal) {
-        self.seal = seal;
+    pub fn set_integrity(&mut self, integrity: Integrity) {
+        self.integrity = integrity;
     }
 
     /// Appends a frame to `out`.
@@ -184,7 +184,7 @@ impl FrameWriter {
         header[8..12].copy_from_slice(&len.to_le_bytes());
         header[16..24].copy_from_slice(&wall_ms.to_le_bytes());
         header[24..32].copy_from_slice(&self.counter.to_le_bytes());
-        let check = self.seal.check(&header[..CHECK_OFFSET], body);
+        let check = self.integrity.compute(&header[..CHECK_OFFSET], body);
         header[CHECK_OFFSET..].copy_from_slice(&check);
         self.counter += 1;
         out.resize(start + padded(out.len() - start), 0);
@@ -194,7 +194,7 @@ impl FrameWriter {
 /// Reassembles the frames of one direction from received bytes.
 #[derive(Default)]
 pub struct FrameReader {
-    seal: Seal,
+    integrity: Integrity,
     counter: u64,
     is_authenticated: bool,
     buffer: AlignedVec,
@@ -207,8 +207,8 @@ pub struct FrameReader {
 impl FrameReader {
     /// Sets the integrity check for subsequent frames and lifts the pre-authentication size limit.
     /// Called once the sender has authenticated.
-    pub fn admit(&mut self, seal: Seal) {
-        self.seal = seal;
+    pub fn set_authenticated(&mut self, integrity: Integrity) {
+        self.integrity = integrity;
         self.is_authenticated = true;
     }
 
@@ -224,7 +224,7 @@ impl FrameReader {
         if self.buffer.is_empty() {
             // The peak decays, so that a buffer that grew for one burst is eventually freed.
             self.peak_bytes -= self.peak_bytes / 16;
-            let is_oversized = self.buffer.capacity() > IDLE_BYTES.max(self.peak_bytes * 4);
+            let is_oversized = self.buffer.capacity() > IDLE_BYTES_MIN.max(self.peak_bytes * 4);
             if is_oversized || self.buffer.capacity() > IDLE_BYTES_MAX {
                 self.buffer = AlignedVec::new();
             }
@@ -248,12 +248,12 @@ impl FrameReader {
         let rest = &self.buffer[self.start..];
         let Some(header) = rest.get(..HEADER_BYTES) else {
             let is_prefix = MAGIC.starts_with(&rest[..rest.len().min(MAGIC.len())]);
-            return if is_prefix { Ok(None) } else { Err(FrameError::NotAFrame) };
+            return if is_prefix { Ok(None) } else { Err(FrameError::InvalidHeader) };
         };
         if header[..4] != MAGIC || header[4] != FORMAT {
-            return Err(FrameError::NotAFrame);
+            return Err(FrameError::InvalidHeader);
         }
-        let kind = kind_of(header[5]).ok_or(FrameError::NotAFrame)?;
+        let kind = decode_kind(header[5]).ok_or(FrameError::InvalidHeader)?;
         let u64_at = |offset: usize| u64::from_le_bytes(header[offset..].as_chunks().0[0]);
         let bytes = u32::from_le_bytes(header[8..].as_chunks().0[0]) as usize;
         let max = if self.is_authenticated { BODY_BYTES_MAX } else { PRE_AUTH_BODY_BYTES_MAX };
@@ -261,7 +261,7 @@ impl FrameReader {
             return Err(FrameError::TooLong { bytes, max });
         }
         if !bytes.is_multiple_of(8) {
-            return Err(FrameError::NotAFrame);
+            return Err(FrameError::InvalidHeader);
         }
         let (wall_ms, counter) = (u64_at(16), u64_at(24));
         let end = HEADER_BYTES + bytes;
@@ -272,8 +272,8 @@ impl FrameReader {
             return Err(FrameError::OutOfOrder);
         }
         let (fields, check) = header.split_at(CHECK_OFFSET);
-        if self.seal.check(fields, &rest[HEADER_BYTES..end]) != *check {
-            return Err(FrameError::Damaged);
+        if self.integrity.compute(fields, &rest[HEADER_BYTES..end]) != *check {
+            return Err(FrameError::Corrupt);
         }
         self.counter += 1;
         let body = self.start + HEADER_BYTES..self.start + end;
@@ -288,7 +288,7 @@ const fn padded(len: usize) -> usize {
     len.next_multiple_of(ALIGNMENT)
 }
 
-const fn kind_of(byte: u8) -> Option<Kind> {
+const fn decode_kind(byte: u8) -> Option<Kind> {
     Some(match byte {
         1 => Kind::Handshake,
         2 => Kind::Messages,
@@ -306,20 +306,20 @@ mod tests {
 
     use super::*;
 
-    const KEY: Seal = Seal::Key([7; 32]);
+    const KEY: Integrity = Integrity::Mac([7; 32]);
 
-    fn frames(seal: Seal, bodies: &[Vec<u8>]) -> Vec<u8> {
+    fn frames(integrity: Integrity, bodies: &[Vec<u8>]) -> Vec<u8> {
         let (mut writer, mut out) = (FrameWriter::default(), Vec::new());
-        writer.set_seal(seal);
+        writer.set_integrity(integrity);
         for body in bodies {
             writer.write(Kind::Messages, 77, body, &mut out);
         }
         out
     }
 
-    fn reader(seal: Seal) -> FrameReader {
+    fn reader(integrity: Integrity) -> FrameReader {
         let mut reader = FrameReader::default();
-        reader.admit(seal);
+        reader.set_authenticated(integrity);
         reader
     }
 
@@ -330,7 +330,7 @@ mod tests {
             cut in 1_usize..200,
             has_key: bool,
         ) {
-            let seal = if has_key { KEY } else { Seal::Checksum };
+            let seal = if has_key { KEY } else { Integrity::Checksum };
             let bodies: Vec<Vec<u8>> = (0_u8..).zip(&lens).map(|(it, len)| vec![it; len * 8]).collect();
             let bytes = frames(seal, &bodies);
             let (mut reader, mut found) = (reader(seal), Vec::new());
@@ -354,7 +354,7 @@ mod tests {
 
         #[test]
         fn flipped_bit_is_found(at: prop::sample::Index, bit in 0..8, has_key: bool) {
-            let seal = if has_key { KEY } else { Seal::Checksum };
+            let seal = if has_key { KEY } else { Integrity::Checksum };
             let mut bytes = frames(seal, &[vec![1; 64]]);
             let at = at.index(bytes.len());
             bytes[at] ^= 1_u8 << bit;
@@ -376,22 +376,22 @@ mod tests {
         let mut second = reader(KEY);
         second.push(&bytes[half..]);
         assert_eq!(second.next_frame(), Err(FrameError::OutOfOrder));
-        for seal in [Seal::Key([8; 32]), Seal::Checksum] {
+        for integrity in [Integrity::Mac([8; 32]), Integrity::Checksum] {
             let mut reader = reader(KEY);
-            reader.push(&frames(seal, &[vec![1; 8]]));
-            assert_eq!(reader.next_frame(), Err(FrameError::Damaged));
+            reader.push(&frames(integrity, &[vec![1; 8]]));
+            assert_eq!(reader.next_frame(), Err(FrameError::Corrupt));
         }
     }
 
     #[test]
     fn unauthenticated_frame_size_is_limited() {
-        let bytes = frames(Seal::Checksum, &[vec![1; PRE_AUTH_BODY_BYTES_MAX + 8]]);
+        let bytes = frames(Integrity::Checksum, &[vec![1; PRE_AUTH_BODY_BYTES_MAX + 8]]);
         let mut reader = FrameReader::default();
         reader.push(&bytes[..HEADER_BYTES]);
         let (bytes, max) = (PRE_AUTH_BODY_BYTES_MAX + 8, PRE_AUTH_BODY_BYTES_MAX);
         assert_eq!(reader.next_frame(), Err(FrameError::TooLong { bytes, max }));
         let mut text = FrameReader::default();
         text.push(b"GET ");
-        assert_eq!(text.next_frame(), Err(FrameError::NotAFrame));
+        assert_eq!(text.next_frame(), Err(FrameError::InvalidHeader));
     }
 }

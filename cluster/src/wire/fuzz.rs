@@ -11,16 +11,16 @@ use crate::mutation::{self, Mutation};
 
 /// Returns the bytes of each sample message.
 fn samples() -> Vec<Vec<u8>> {
-    let hexadecimal = |line: &str| -> Vec<u8> {
+    let decode_hex = |line: &str| -> Vec<u8> {
         let digits = line.rsplit(' ').next().unwrap_or_default().as_bytes();
         let byte = |pair: &[u8; 2]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16);
         digits.as_chunks().0.iter().map(|pair| byte(pair).unwrap()).collect()
     };
-    include_str!("samples.txt").lines().map(hexadecimal).collect()
+    include_str!("samples.txt").lines().map(decode_hex).collect()
 }
 
 /// Decodes a mutation as each payload that a message can carry in it.
-fn compare(mutation: &Mutation<'_>) {
+fn decode_comparison(mutation: &Mutation<'_>) {
     if let Ok(request) = ComparisonRequest::decode(mutation) {
         let bytes = request.encode();
         assert_eq!(ComparisonRequest::decode(&mutation::access(&bytes).unwrap()), Ok(request));
@@ -28,23 +28,23 @@ fn compare(mutation: &Mutation<'_>) {
     let _ = ComparisonReply::decode(mutation);
 }
 
-fn read_as_all(bytes: &[u8]) {
+fn run_decoders(bytes: &[u8]) {
     if let Some(bytes) = bytes.first_chunk() {
         let _ = preamble::Preamble::decode(bytes);
     }
     let _ = (Call::decode(bytes), CallReply::decode(bytes), body::read(bytes));
     let mut rest = bytes;
-    while !rest.is_empty() && Command::take(&mut rest).is_ok() {}
+    while !rest.is_empty() && Command::decode(&mut rest).is_ok() {}
     let mut rest = bytes;
-    while !rest.is_empty() && CommandReply::take(&mut rest).is_ok() {}
+    while !rest.is_empty() && CommandReply::decode(&mut rest).is_ok() {}
     let aligned = super::aligned(bytes);
     for message in message::read(&aligned) {
         if let Ok(Message::PeerRequest(_, mutation) | Message::Reply(_, Some(mutation))) = message {
-            compare(&mutation);
+            decode_comparison(&mutation);
         }
     }
     if let Ok(mutation) = mutation::access(&aligned) {
-        compare(&mutation);
+        decode_comparison(&mutation);
     }
     let mut reader = FrameReader::default();
     reader.push(bytes);
@@ -55,7 +55,7 @@ fn read_as_all(bytes: &[u8]) {
 
 #[test]
 fn fuzz_arbitrary_bytes_are_a_message_or_none() {
-    fuzz::run!(4_000, 400, |source: &mut Source<'_>| read_as_all(&source.bytes(400)));
+    fuzz::run!(4_000, 400, |source: &mut Source<'_>| run_decoders(&source.bytes(400)));
 }
 
 #[test]
@@ -64,8 +64,8 @@ fn fuzz_damaged_messages_are_read_or_refused() {
     fuzz::run!(4_000, 60, |source: &mut Source<'_>| {
         let mut bytes = source.pick(&samples);
         while !source.is_empty() {
-            source.damage(&mut bytes);
+            source.maybe_corrupt(&mut bytes);
         }
-        read_as_all(&bytes);
+        run_decoders(&bytes);
     });
 }

@@ -26,16 +26,16 @@ pub type RequestId = u64;
 
 /// The wire form of a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Stamp(u64, u16);
+pub struct WireVersion(u64, u16);
 
-impl From<Version> for Stamp {
+impl From<Version> for WireVersion {
     fn from(version: Version) -> Self {
         Self(version.timestamp.0, version.node.0)
     }
 }
 
-impl From<Stamp> for Version {
-    fn from(stamp: Stamp) -> Self {
+impl From<WireVersion> for Version {
+    fn from(stamp: WireVersion) -> Self {
         Self { timestamp: Timestamp(stamp.0), node: NodeId(stamp.1) }
     }
 }
@@ -48,7 +48,7 @@ pub enum Reason {
     /// A topology change is in progress. The request should be retried.
     Frozen,
     /// The node is not a replica of the key.
-    NotMine,
+    NotReplica,
     /// The replica has lost its data.
     Empty,
     /// The replica is recovering and may be missing writes that it acknowledged.
@@ -69,7 +69,7 @@ pub enum Reason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PeerRequest {
     /// ID echoed in the reply. 0 requests no reply and is allowed only for repairs.
-    pub request: RequestId,
+    pub id: RequestId,
     /// The epoch that the request refers to.
     pub epoch: u64,
     /// The kind of the request.
@@ -98,7 +98,7 @@ pub enum PeerRequestKind {
     Clock,
     /// Store a watermark: the requester's shard has this version on disk. The key is the shard
     /// number, and the value identifies the store.
-    Mark,
+    StoreWatermark,
     /// Return the watermark stored for that shard and store.
     ReadWatermark,
     /// Compare a token range for anti-entropy. The mutation is a
@@ -133,7 +133,7 @@ impl PeerRequestKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Reply {
     /// ID of the request. It includes the attempt number, so late replies can be recognized.
-    pub request: RequestId,
+    pub id: RequestId,
     /// The result of the request.
     pub kind: ReplyKind,
     /// The lease that the replica has granted for the key's slot. It is encoded outside the reply,
@@ -145,8 +145,8 @@ pub struct Reply {
 impl Reply {
     /// Creates a reply without a lease.
     #[must_use]
-    pub const fn new(request: RequestId, kind: ReplyKind) -> Self {
-        Self { request, kind, lease: None }
+    pub const fn new(id: RequestId, kind: ReplyKind) -> Self {
+        Self { id, kind, lease: None }
     }
 }
 
@@ -157,7 +157,7 @@ pub struct Lease {
     /// The lease holder; 0 if the replica has restarted and does not know the holder.
     pub holder: NodeId,
     /// Remaining duration of the lease, in milliseconds.
-    pub left_ms: u32,
+    pub remaining_ms: u32,
 }
 
 /// The result of a request. The request kind determines which results are possible.
@@ -188,7 +188,7 @@ pub enum ReplyKind {
     /// The request was preempted: the replica has already promised or accepted a higher version.
     Preempted {
         /// The higher version.
-        by: Stamp,
+        by: WireVersion,
     },
     /// The request was rejected.
     Refused {
@@ -199,10 +199,10 @@ pub enum ReplyKind {
     },
     /// The replica's clock is in the frame header.
     Clock,
-    /// The last version stored with [`PeerRequestKind::Mark`].
+    /// The last version stored with [`PeerRequestKind::StoreWatermark`].
     StoredWatermark {
         /// The watermark; zero if none is stored.
-        mark: Stamp,
+        mark: WireVersion,
     },
     /// The accompanying mutation is an [anti-entropy reply](super::comparison::ComparisonReply).
     Compared {
@@ -220,7 +220,7 @@ pub enum ReplyKind {
 
 /// The header of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-enum Head {
+enum Header {
     PeerRequest(PeerRequest),
     Reply(Reply),
     /// A reply with the fields of a [`Lease`]. They fit in the padding after the tag, so the header
@@ -249,19 +249,19 @@ const ALIGNMENT: usize = 8;
 /// call. `mutation` is serialized (see [`mutation::encode`]).
 pub fn push_request(header: PeerRequest, mutation: &[u8], body: &mut Vec<u8>) {
     assert!(!mutation.is_empty(), "a request has a key");
-    push(Head::PeerRequest(header), mutation, body);
+    push(Header::PeerRequest(header), mutation, body);
 }
 
 /// Appends a reply to a frame body, like [`push_request`]. An empty `record` means no record.
 pub fn push_reply(reply: Reply, record: &[u8], body: &mut Vec<u8>) {
     let head = match reply.lease {
-        None => Head::Reply(reply),
-        Some(Lease { holder, left_ms }) => Head::LeasedReply(holder.0, left_ms, reply),
+        None => Header::Reply(reply),
+        Some(Lease { holder, remaining_ms }) => Header::LeasedReply(holder.0, remaining_ms, reply),
     };
     push(head, record, body);
 }
 
-fn push(head: Head, mutation: &[u8], body: &mut Vec<u8>) {
+fn push(head: Header, mutation: &[u8], body: &mut Vec<u8>) {
     assert!(body.len().is_multiple_of(ALIGNMENT));
     let start = body.len();
     body.extend_from_slice(&[0; LENGTHS_BYTES]);
@@ -305,19 +305,19 @@ fn read_one<'a>(rest: &mut &'a [u8]) -> Result<Message<'a>, DecodeError> {
     let archive_len = u32::from_le_bytes(super::take(rest).ok_or(DecodeError)?) as usize;
     let head = take_padded(rest, head_len).ok_or(DecodeError)?;
     let archive = take_padded(rest, archive_len).ok_or(DecodeError)?;
-    let head = rkyv::from_bytes::<Head, rancor::Error>(head).map_err(|_| DecodeError)?;
+    let head = rkyv::from_bytes::<Header, rancor::Error>(head).map_err(|_| DecodeError)?;
     let mutation = if archive.is_empty() {
         None
     } else {
         Some(mutation::access(archive).map_err(|_| DecodeError)?)
     };
     let reply = match head {
-        Head::PeerRequest(header) => {
+        Header::PeerRequest(header) => {
             return mutation.map(|it| Message::PeerRequest(header, it)).ok_or(DecodeError);
         }
-        Head::Reply(reply) => reply,
-        Head::LeasedReply(holder, left_ms, reply) => {
-            Reply { lease: Some(Lease { holder: NodeId(holder), left_ms }), ..reply }
+        Header::Reply(reply) => reply,
+        Header::LeasedReply(holder, remaining_ms, reply) => {
+            Reply { lease: Some(Lease { holder: NodeId(holder), remaining_ms }), ..reply }
         }
     };
     let is_plausible = is_plausible_reply(reply.kind, mutation.as_ref());
@@ -352,13 +352,13 @@ mod tests {
     use crate::wire::aligned;
     use crate::wire::samples::{REQUEST_KINDS, reply_kinds};
 
-    fn heads() -> Vec<Head> {
-        let (request, epoch) = (u64::MAX, 3);
+    fn headers() -> Vec<Header> {
+        let (id, epoch) = (u64::MAX, 3);
         let requests =
-            REQUEST_KINDS.map(|kind| Head::PeerRequest(PeerRequest { request, epoch, kind }));
+            REQUEST_KINDS.map(|kind| Header::PeerRequest(PeerRequest { id, epoch, kind }));
         let kinds = reply_kinds().into_iter().chain([ReplyKind::Found { is_in_order: false }]);
-        let replies = kinds.map(|kind| Head::Reply(Reply::new(request, kind)));
-        let leased = Head::LeasedReply(3, 500, Reply::new(request, ReplyKind::Accepted));
+        let replies = kinds.map(|kind| Header::Reply(Reply::new(id, kind)));
+        let leased = Header::LeasedReply(3, 500, Reply::new(id, ReplyKind::Accepted));
         requests.into_iter().chain(replies).chain([leased]).collect()
     }
 
@@ -368,21 +368,21 @@ mod tests {
         let value = Some(&b"some value"[..]);
         let mutation = Mutation::new(b"key", value, version);
         let (mut body, mut expected) = (Vec::new(), Vec::new());
-        for (number, head) in heads().into_iter().enumerate() {
+        for (number, head) in headers().into_iter().enumerate() {
             match head {
-                Head::PeerRequest(header) => {
+                Header::PeerRequest(header) => {
                     push_request(header, &mutation::encode(&mutation), &mut body);
                     expected.push(Message::PeerRequest(header, mutation));
                 }
-                Head::Reply(reply) => {
+                Header::Reply(reply) => {
                     let omits_record = is_plausible_reply(reply.kind, None) && number % 2 == 0;
                     let record = (!omits_record).then_some(mutation);
                     let archive = record.as_ref().map(mutation::encode).unwrap_or_default();
                     push_reply(reply, &archive, &mut body);
                     expected.push(Message::Reply(reply, record));
                 }
-                Head::LeasedReply(holder, left_ms, reply) => {
-                    let lease = Some(Lease { holder: NodeId(holder), left_ms });
+                Header::LeasedReply(holder, remaining_ms, reply) => {
+                    let lease = Some(Lease { holder: NodeId(holder), remaining_ms });
                     push_reply(Reply { lease, ..reply }, &[], &mut body);
                     expected.push(Message::Reply(Reply { lease, ..reply }, None));
                 }
@@ -396,7 +396,7 @@ mod tests {
     #[test]
     fn request_without_a_key_is_malformed() {
         let mut body = Vec::new();
-        push(heads()[0], &[], &mut body);
+        push(headers()[0], &[], &mut body);
         assert_eq!(read(&aligned(&body)).collect::<Vec<_>>(), [Err(DecodeError)]);
     }
 
@@ -429,12 +429,12 @@ mod tests {
         #[test]
         fn damaged_messages_are_read_without_a_panic(at: prop::sample::Index, flip in 1_u8..) {
             let mut body = Vec::new();
-            for head in heads() {
+            for head in headers() {
                 push(head, &encode_key(b"some key", Version::ZERO), &mut body);
             }
             let at = at.index(body.len());
             body[at] ^= flip;
-            prop_assert!(read(&aligned(&body)).count() <= heads().len() + 1);
+            prop_assert!(read(&aligned(&body)).count() <= headers().len() + 1);
         }
     }
 }

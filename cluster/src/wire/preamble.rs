@@ -36,7 +36,7 @@ pub struct Preamble {
 /// The bytes are not a preamble, so the peer is not a GridKV node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a GridKV node")]
-pub struct NotANode;
+pub struct InvalidPreamble;
 
 impl Preamble {
     /// Creates a preamble with the versions that this build supports.
@@ -60,33 +60,33 @@ impl Preamble {
     /// Returns the reason why the sender is incompatible with this node, if any. `is_encrypted` is
     /// true if this node encrypts its connections.
     #[must_use]
-    pub fn difference(self, is_encrypted: bool) -> Option<String> {
+    pub fn incompatibility(self, is_encrypted: bool) -> Option<String> {
         if self.version < VERSION_MIN || self.version_min > VERSION {
             return Some(format!(
                 "the peer uses cluster protocol version {}, but this node supports versions {VERSION_MIN} to {VERSION}",
                 self.version
             ));
         }
-        let difference = match (self.is_encrypted, is_encrypted) {
+        let reason = match (self.is_encrypted, is_encrypted) {
             (true, false) => "the peer encrypts cluster traffic, but this node does not",
             (false, true) => "the peer does not encrypt cluster traffic, but this node does",
             _ => return None,
         };
-        Some(format!("{difference} (cluster_security)"))
+        Some(format!("{reason} (cluster_security)"))
     }
 
     /// Parses a preamble of any version.
     ///
     /// # Errors
     ///
-    /// Returns [`NotANode`] if the bytes are not a preamble.
-    pub fn decode(bytes: &[u8; BYTES]) -> Result<Self, NotANode> {
+    /// Returns [`InvalidPreamble`] if the bytes are not a preamble.
+    pub fn decode(bytes: &[u8; BYTES]) -> Result<Self, InvalidPreamble> {
         if bytes[..6] != MAGIC || bytes[10] > 1 || [bytes[11], bytes[14], bytes[15]] != [0; 3] {
-            return Err(NotANode);
+            return Err(InvalidPreamble);
         }
-        let number = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
-        let (version, version_min) = (number(6), number(12));
-        Ok(Self { version, version_min, target: number(8), is_encrypted: bytes[10] == 1 })
+        let u16_at = |offset: usize| u16::from_le_bytes([bytes[offset], bytes[offset + 1]]);
+        let (version, version_min) = (u16_at(6), u16_at(12));
+        Ok(Self { version, version_min, target: u16_at(8), is_encrypted: bytes[10] == 1 })
     }
 }
 
@@ -101,23 +101,26 @@ mod tests {
         for preamble in [preamble, Preamble { is_encrypted: true, ..preamble }] {
             assert_eq!(Preamble::decode(&preamble.encode()), Ok(preamble));
         }
-        assert_eq!(Preamble::decode(b"GET / HTTP/1.1\r\n"), Err(NotANode));
-        assert_eq!((preamble.difference(false), preamble.difference(true).is_some()), (None, true));
-        let mut longer = bytes;
-        longer[15] = 1;
-        assert_eq!(Preamble::decode(&longer), Err(NotANode));
+        assert_eq!(Preamble::decode(b"GET / HTTP/1.1\r\n"), Err(InvalidPreamble));
+        assert_eq!(
+            (preamble.incompatibility(false), preamble.incompatibility(true).is_some()),
+            (None, true)
+        );
+        let mut bad_padding = bytes;
+        bad_padding[15] = 1;
+        assert_eq!(Preamble::decode(&bad_padding), Err(InvalidPreamble));
     }
 
     #[test]
     fn nodes_with_common_version_are_compatible() {
-        for (version_min, version, can_talk) in [
+        for (version_min, version, is_compatible) in [
             (0, VERSION_MIN - 1, false),
             (0, VERSION_MIN, true),
             (VERSION, VERSION + 5, true),
             (VERSION + 1, VERSION + 5, false),
         ] {
             let preamble = Preamble { version, version_min, ..Preamble::new(7, false) };
-            assert_eq!(preamble.difference(false).is_none(), can_talk, "{preamble:?}");
+            assert_eq!(preamble.incompatibility(false).is_none(), is_compatible, "{preamble:?}");
         }
     }
 }

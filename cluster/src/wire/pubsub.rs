@@ -56,7 +56,7 @@ impl<'a> Entry<'a> {
     /// # Panics
     ///
     /// Panics if the name or payload is 4 GiB or larger.
-    pub fn push(&self, batch: &mut Vec<u8>) {
+    pub fn encode(&self, batch: &mut Vec<u8>) {
         let writer_bytes;
         let (kind, name, payload): (u8, &[u8], &[u8]) = match *self {
             Self::Message { kind, channel, payload } => {
@@ -77,7 +77,7 @@ impl<'a> Entry<'a> {
 
     /// Parses the first entry of a batch and advances past it. Returns `None` at the end or on
     /// invalid bytes.
-    pub fn take(batch: &mut &'a [u8]) -> Option<Self> {
+    pub fn decode(batch: &mut &'a [u8]) -> Option<Self> {
         let (kind, rest) = batch.split_first()?;
         let (name_len, rest) = rest.split_first_chunk()?;
         let (payload_len, rest) = rest.split_first_chunk()?;
@@ -98,8 +98,8 @@ impl<'a> Entry<'a> {
     }
 
     /// Iterates over the entries of a batch, stopping at the first invalid one.
-    pub fn all(mut batch: &'a [u8]) -> impl Iterator<Item = Self> {
-        std::iter::from_fn(move || Self::take(&mut batch))
+    pub fn decode_all(mut batch: &'a [u8]) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || Self::decode(&mut batch))
     }
 }
 
@@ -107,12 +107,12 @@ impl<'a> Entry<'a> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Position {
     pub series: u64,
-    pub number: u64,
+    pub sequence: u64,
 }
 
 /// The header of a batch of key invalidations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct ChangesHead {
+pub struct ChangesHeader {
     /// Each core has a separate series per receiver.
     pub position: Position,
     pub core: u32,
@@ -133,9 +133,9 @@ pub enum PeerMessage {
     Interest(Position, Vec<(Topic, bool)>),
     /// Acknowledges a subscription update. False if the update does not follow the last one that
     /// the receiver has.
-    Taken(Position, bool),
+    InterestAck(Position, bool),
     /// A batch of invalidation entries. An empty batch serves as a heartbeat.
-    Changes(ChangesHead, Vec<u8>),
+    Changes(ChangesHeader, Vec<u8>),
 }
 
 impl PeerMessage {
@@ -174,15 +174,15 @@ pub(super) fn samples() -> (Vec<PeerMessage>, [Entry<'static>; 5]) {
         Entry::Flushed,
     ];
     let mut batch = Vec::new();
-    entries.iter().for_each(|entry| entry.push(&mut batch));
-    let position = Position { series: 7, number: 2 };
+    entries.iter().for_each(|entry| entry.encode(&mut batch));
+    let position = Position { series: 7, sequence: 2 };
     let kinds = [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard, TopicKind::Changes];
     let topics = kinds.map(|kind| (Topic { kind, name: b"n".to_vec() }, true)).to_vec();
-    let head = ChangesHead { position, core: 1, core_count: 3, wall_ms: 5 };
+    let head = ChangesHeader { position, core: 1, core_count: 3, wall_ms: 5 };
     let messages = vec![
         PeerMessage::Messages(batch),
         PeerMessage::Interest(position, topics),
-        PeerMessage::Taken(position, true),
+        PeerMessage::InterestAck(position, true),
         PeerMessage::Changes(head, Vec::new()),
     ];
     (messages, entries)
@@ -201,7 +201,7 @@ mod tests {
             assert_eq!(PeerMessage::decode(&message.encode()).as_ref(), Ok(message));
         }
         let PeerMessage::Messages(batch) = &messages[0] else { panic!("expected a batch") };
-        assert!(Entry::all(batch).eq(entries));
+        assert!(Entry::decode_all(batch).eq(entries));
     }
 
     proptest! {
@@ -211,7 +211,7 @@ mod tests {
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
             if let Ok(PeerMessage::Messages(batch)) = PeerMessage::decode(&bytes) {
-                prop_assert!(Entry::all(&batch).count() <= batch.len() / 9);
+                prop_assert!(Entry::decode_all(&batch).count() <= batch.len() / 9);
             }
         }
     }

@@ -8,22 +8,22 @@
 use std::fmt::Write;
 
 use super::call::{Call, CallReply, ClientFamily, Report};
-use super::command::{Command, CommandReply, End};
-use super::comparison::{ComparisonReply, ComparisonReplyWriter, ComparisonRequest, Summary};
+use super::command::{Command, CommandOutcome, CommandReply};
+use super::comparison::{ComparisonReply, ComparisonRequest, ReplyWriter, Summary};
 use super::frame::{FrameWriter, Kind};
 use super::message::{
     Lease, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, push_reply, push_request,
 };
 use super::preamble::Preamble;
 use super::{VERSION_MIN, body};
-use crate::anti_entropy::{Digest, PART_COUNT, Stretch};
+use crate::anti_entropy::{Digest, SUBRANGE_COUNT, TokenRange};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Mutation};
 use crate::time::WallTime;
 use crate::token::Token;
 use crate::topology::consensus::update::{Stamp, TopologyUpdate};
-use crate::topology::consensus::{Ballot, Request, Response, durable_state_of};
-use crate::topology::slots::Filled;
+use crate::topology::consensus::{Ballot, Request, Response, encode_durable_state};
+use crate::topology::slots::Backfill;
 use crate::topology::tests::member;
 use crate::topology::{Change, Member, Refusal, Topology};
 
@@ -31,30 +31,30 @@ const VERSION_7: Version = Version { timestamp: Timestamp(7 << 16), node: NodeId
 const BALLOT: Ballot = Ballot { timestamp: 9 << 16, proposer: 3 };
 const STAMP: Stamp = Stamp { epoch: 5, hash: 6 };
 
-fn light(number: u16) -> Member {
+fn small_member(number: u16) -> Member {
     Member { weight: 1, version: VERSION_MIN, ..member(number) }
 }
 
 /// Returns a topology with migrating slots.
 fn topology() -> Topology {
-    let first = Topology::first(7, [7; 16], 2, light(1));
-    first.after(&Change::Join(light(2))).unwrap().unwrap()
+    let first = Topology::bootstrap(7, [7; 16], 2, small_member(1));
+    first.apply(&Change::Join(small_member(2))).unwrap().unwrap()
 }
 
 fn changes() -> Vec<Change> {
-    let filled = Filled { first: 3, last: 9, since: 4 };
+    let filled = Backfill { first: 3, last: 9, epoch: 4 };
     vec![
-        Change::Nothing,
-        Change::Join(light(3)),
-        Change::Replace(light(3), 8),
+        Change::Noop,
+        Change::Join(small_member(3)),
+        Change::Replace(small_member(3), 8),
         Change::Leave { id: 8, is_forced: true },
         Change::Remove(8),
         Change::Evict(8),
-        Change::Stay(8),
-        Change::Replicas(3, 2),
-        Change::Fill(vec![(8, filled)]),
-        Change::Settled { id: 8, round: 2, floor: 77 },
-        Change::Clear(77, 2),
+        Change::CancelLeave(8),
+        Change::SetReplicas(3, 2),
+        Change::Backfilled(vec![(8, filled)]),
+        Change::GcReport { id: 8, round: 2, floor: 77 },
+        Change::Flush(77, 2),
         Change::Recovered { id: 8, store: 5 },
         Change::Revoke([9; 32]),
     ]
@@ -66,23 +66,28 @@ fn requests() -> Vec<Request> {
     let (base, ballot) = (STAMP, BALLOT);
     vec![
         Request::Fetch(STAMP),
-        Request::Prepare { update: update(), base, ballot, is_barrier: true },
+        Request::Prepare { update: update(), base, ballot, must_freeze: true },
         Request::Accept {
-            update: TopologyUpdate::Nothing,
+            update: TopologyUpdate::UpToDate,
             base,
             ballot,
-            change: Change::Clear(77, 2),
+            change: Change::Flush(77, 2),
         },
         Request::Learn(TopologyUpdate::Snapshot(Box::new(topology()))),
-        Request::Join { member: light(3), cluster: 7, is_empty: true, replaces: "n1".to_owned() },
-        Request::Filled(vec![(8, Filled { first: 3, last: 9, since: 4 })]),
+        Request::Join {
+            member: small_member(3),
+            cluster: 7,
+            is_empty: true,
+            replaces: "n1".to_owned(),
+        },
+        Request::Backfilled(vec![(8, Backfill { first: 3, last: 9, epoch: 4 })]),
     ]
 }
 
 fn responses() -> Vec<Response> {
-    let (voter, ballot, accepted) = (8, BALLOT, Some((BALLOT, Change::Nothing)));
+    let (voter, ballot, accepted) = (8, BALLOT, Some((BALLOT, Change::Noop)));
     vec![
-        Response::Update(TopologyUpdate::Nothing),
+        Response::Update(TopologyUpdate::UpToDate),
         Response::Lagging(STAMP),
         Response::Promised { voter, ballot, accepted, latest: 3 },
         Response::Accepted { voter, ballot },
@@ -100,7 +105,7 @@ pub(super) const REQUEST_KINDS: [PeerRequestKind; 13] = [
     PeerRequestKind::Repair,
     PeerRequestKind::Merge,
     PeerRequestKind::Clock,
-    PeerRequestKind::Mark,
+    PeerRequestKind::StoreWatermark,
     PeerRequestKind::ReadWatermark,
     PeerRequestKind::Compare,
     PeerRequestKind::PrepareBrief,
@@ -114,7 +119,7 @@ fn peer_requests() -> Vec<Vec<u8>> {
     let mutation = mutation::encode(&mutation);
     let push = |kind| {
         let mut body = Vec::new();
-        push_request(PeerRequest { request: 6, epoch: 5, kind }, &mutation, &mut body);
+        push_request(PeerRequest { id: 6, epoch: 5, kind }, &mutation, &mut body);
         body
     };
     REQUEST_KINDS.map(push).to_vec()
@@ -142,24 +147,25 @@ fn replies() -> Vec<Vec<u8>> {
         push_reply(reply, &[], &mut body);
         body
     };
-    let lease = Some(Lease { holder: NodeId(3), left_ms: 500 });
+    let lease = Some(Lease { holder: NodeId(3), remaining_ms: 500 });
     let leased = Reply { lease, ..Reply::new(6, ReplyKind::Accepted) };
     reply_kinds().into_iter().map(|kind| Reply::new(6, kind)).chain([leased]).map(push).collect()
 }
 
 fn comparisons() -> Vec<Vec<u8>> {
-    let stretch = Stretch { first: Token(3), last: Token(9) };
-    let ask = |own| ComparisonRequest { stretch, newer_than: Timestamp(4), own }.encode().to_vec();
-    let reply = |reply| ComparisonReplyWriter::digests(&reply).finish(None).to_vec();
+    let range = TokenRange { first: Token(3), last: Token(9) };
+    let request =
+        |summary| ComparisonRequest { range, newer_than: Timestamp(4), summary }.encode().to_vec();
+    let reply = |reply| ReplyWriter::digests(&reply).finish(None).to_vec();
     let digest = Digest { count: 2, sum: 6 };
-    let mut records = ComparisonReplyWriter::records(&[(Token(5), VERSION_7)]);
+    let mut records = ReplyWriter::records(&[(Token(5), VERSION_7)]);
     records.push(&Mutation::new(b"key", None, VERSION_7));
     vec![
-        ask(Summary::Digest(digest)),
-        ask(Summary::Versions(vec![(Token(5), VERSION_7)])),
-        reply(ComparisonReply::Same),
+        request(Summary::Digest(digest)),
+        request(Summary::Versions(vec![(Token(5), VERSION_7)])),
+        reply(ComparisonReply::Equal),
         reply(ComparisonReply::TooMany),
-        reply(ComparisonReply::Parts(vec![digest; PART_COUNT])),
+        reply(ComparisonReply::Subranges(vec![digest; SUBRANGE_COUNT])),
         records.finish(Some(Token(7))).to_vec(),
     ]
 }
@@ -170,10 +176,10 @@ fn commands() -> Vec<Vec<u8>> {
         deadline: WallTime::from_millis(5),
         protocol: 3,
         is_relayed: true,
-        words: [&b"INCR"[..], b"key"].into_iter().collect(),
+        args: [&b"INCR"[..], b"key"].into_iter().collect(),
     };
-    let (id, clock, end) = (6, Timestamp(9), End::Reply);
-    let reply = CommandReply { id, clock, version: VERSION_7, end, bytes: b":1\r\n" };
+    let (id, clock, outcome) = (6, Timestamp(9), CommandOutcome::Reply);
+    let reply = CommandReply { id, clock, version: VERSION_7, outcome, bytes: b":1\r\n" };
     vec![command.encode(), reply.encode()]
 }
 
@@ -189,12 +195,12 @@ fn calls() -> Vec<Vec<u8>> {
         Call::HasCleared { timestamp: 4, node: 5 },
         Call::KnowsClientFamily(family),
         Call::Snapshot { name: "name".to_owned(), cut: 4 },
-        Call::SnapshotTaken("name".to_owned()),
+        Call::SnapshotStatus("name".to_owned()),
     ];
     let responses = [
         CallReply::Keys(vec![b"key".to_vec()], Some(3)),
         CallReply::Count(4),
-        CallReply::Is(true),
+        CallReply::Bool(true),
         CallReply::Path("/path".to_owned()),
         CallReply::NotServing,
         CallReply::Failed("why".to_owned()),
@@ -206,14 +212,14 @@ fn calls() -> Vec<Vec<u8>> {
 /// Returns the messages added in version 12.
 fn ranges() -> Vec<Vec<u8>> {
     let call = Call::Range { first: b"a".to_vec(), end: Some(b"b".to_vec()), budget: 3 };
-    let answer = CallReply::Range(vec![b"key".to_vec()], Some(b"next".to_vec()));
-    vec![call.encode(6), answer.encode(6), CallReply::Unordered.encode(6)]
+    let response = CallReply::Range(vec![b"key".to_vec()], Some(b"next".to_vec()));
+    vec![call.encode(6), response.encode(6), CallReply::Unordered.encode(6)]
 }
 
 /// Returns the messages added in version 14.
 fn reports() -> Vec<Vec<u8>> {
-    let troubles = vec!["why".to_owned()];
-    let report = Report { troubles, per_second: 3, times: [4, 5], free_bytes: Some(6) };
+    let problems = vec!["why".to_owned()];
+    let report = Report { problems, ops_per_second: 3, p99_us: [4, 5], free_bytes: Some(6) };
     vec![Call::Report.encode(6), CallReply::Report(report).encode(6)]
 }
 
@@ -224,7 +230,7 @@ fn samples() -> String {
     let groups = [
         ("preamble", vec![preamble.encode().to_vec()]),
         ("frame", vec![frame]),
-        ("kept", vec![durable_state_of(&topology())]),
+        ("kept", vec![encode_durable_state(&topology())]),
         ("request", requests().iter().map(Request::encode).collect()),
         ("answer", responses().iter().map(Response::encode).collect()),
         ("ask", peer_requests()),
@@ -237,8 +243,8 @@ fn samples() -> String {
         ("pubsub", super::pubsub::samples().0.iter().map(|it| it.encode()).collect()),
     ];
     let mut text = String::new();
-    for (name, all) in groups {
-        for (number, bytes) in all.iter().enumerate() {
+    for (name, encodings) in groups {
+        for (number, bytes) in encodings.iter().enumerate() {
             write!(text, "{name} {number} ").unwrap();
             bytes.iter().for_each(|byte| write!(text, "{byte:02x}").unwrap());
             text.push('\n');
@@ -267,7 +273,7 @@ fn samples_are_read_by_every_version() {
     for request in requests() {
         assert_eq!(Request::decode(&request.encode()).as_ref(), Ok(&request));
     }
-    for answer in responses() {
-        assert_eq!(Response::decode(&answer.encode()).as_ref(), Ok(&answer));
+    for response in responses() {
+        assert_eq!(Response::decode(&response.encode()).as_ref(), Ok(&response));
     }
 }

@@ -101,28 +101,28 @@ impl WorkBudget {
     }
 
     /// Resets the counter to zero.
-    pub fn renew(&self) {
+    pub fn reset(&self) {
         self.spent.replace(self.spent.bytes(), 0);
     }
 }
 
 /// Counts the reply bytes that clients have not read yet.
 #[derive(Clone, Debug, Default)]
-pub struct Unread {
-    all: Account,
+pub struct UnreadReplies {
+    total: Account,
     client_count: Account,
 }
 
-impl Unread {
+impl UnreadReplies {
     /// Returns the total over all clients.
     pub fn bytes(&self) -> usize {
-        self.all.bytes()
+        self.total.bytes()
     }
 
     /// Changes one client's unread bytes from `previous` to `current`.
     #[inline]
     pub fn replace(&self, previous: usize, current: usize) {
-        self.all.replace(previous, current);
+        self.total.replace(previous, current);
         self.client_count.replace(usize::from(previous > 0), usize::from(current > 0));
     }
 
@@ -162,7 +162,7 @@ impl Drop for ChargeGuard {
 #[derive(Debug, Default)]
 pub struct ClientMemory {
     /// The total over all clients.
-    pub all: Account,
+    pub total: Account,
     /// The total of each user with restricted permissions.
     users: BTreeMap<String, Account>,
 }
@@ -170,7 +170,7 @@ pub struct ClientMemory {
 impl ClientMemory {
     /// Returns the accounts to charge for a connection. `user` is the connection's user if that
     /// user is restricted. `limit` applies to the total over all clients, in bytes.
-    pub fn owner(&mut self, user: Option<&str>, limit: usize) -> Owner {
+    pub fn accounts(&mut self, user: Option<&str>, limit: usize) -> ClientAccounts {
         let user = user.map(|name| match self.users.get(name) {
             Some(account) => account.clone(),
             None => {
@@ -178,38 +178,38 @@ impl ClientMemory {
                 self.users.entry(name.to_owned()).or_default().clone()
             }
         });
-        Owner { all: self.all.clone(), user, limit }
+        ClientAccounts { total: self.total.clone(), user, limit }
     }
 }
 
 /// The accounts to which one connection's memory is charged.
 #[derive(Clone, Debug)]
-pub struct Owner {
-    all: Account,
+pub struct ClientAccounts {
+    total: Account,
     user: Option<Account>,
     limit: usize,
 }
 
 /// Memory that a core holds for one connection, released on drop.
 #[derive(Debug)]
-pub struct Share {
-    all: ChargeGuard,
+pub struct ClientCharge {
+    total: ChargeGuard,
     user: Option<ChargeGuard>,
     limit: usize,
 }
 
-impl Owner {
+impl ClientAccounts {
     /// Opens a charge of zero bytes against these accounts.
-    pub fn share(&self) -> Share {
+    pub fn charge(&self) -> ClientCharge {
         let user = self.user.as_ref().map(|account| account.charge(0));
-        Share { all: self.all.charge(0), user, limit: self.limit }
+        ClientCharge { total: self.total.charge(0), user, limit: self.limit }
     }
 }
 
-impl Share {
+impl ClientCharge {
     /// Releases bytes that were added earlier.
     pub fn subtract(&mut self, bytes: usize) {
-        for charge in std::iter::once(&mut self.all).chain(&mut self.user) {
+        for charge in std::iter::once(&mut self.total).chain(&mut self.user) {
             charge.account.subtract(bytes);
             charge.bytes -= bytes;
         }
@@ -217,17 +217,17 @@ impl Share {
 
     /// Adds `bytes`, or returns the name of the limit that they would exceed.
     pub fn add(&mut self, bytes: usize) -> Result<(), &'static str> {
-        if self.all.bytes + bytes > self.limit / CONNECTION_DIVISOR {
+        if self.total.bytes + bytes > self.limit / CONNECTION_DIVISOR {
             return Err("one connection");
         }
         let user_bytes = self.user.as_ref().map_or(0, |charge| charge.account.bytes());
         if user_bytes + bytes > self.limit / USER_DIVISOR {
             return Err("one user");
         }
-        if self.all.account.bytes() + bytes > self.limit {
+        if self.total.account.bytes() + bytes > self.limit {
             return Err("all clients");
         }
-        self.all.add(bytes);
+        self.total.add(bytes);
         if let Some(charge) = &mut self.user {
             charge.add(bytes);
         }
@@ -242,29 +242,30 @@ mod tests {
     #[test]
     fn share_limits_each_connection_and_user() {
         let mut memory = ClientMemory::default();
-        let fill = |owner: Owner| {
-            let mut share = owner.share();
-            let refused = std::iter::repeat_with(|| share.add(10)).find_map(Result::err).unwrap();
-            (share, refused)
+        let fill = |accounts: ClientAccounts| {
+            let mut charge = accounts.charge();
+            let limit_name =
+                std::iter::repeat_with(|| charge.add(10)).find_map(Result::err).unwrap();
+            (charge, limit_name)
         };
-        let (first, refused) = fill(memory.owner(Some("a"), 800));
-        assert_eq!((first.all.bytes(), refused), (100, "one connection"));
-        let others: Vec<_> = (0..4).map(|_| fill(memory.owner(Some("a"), 800))).collect();
+        let (first, limit_name) = fill(memory.accounts(Some("a"), 800));
+        assert_eq!((first.total.bytes(), limit_name), (100, "one connection"));
+        let others: Vec<_> = (0..4).map(|_| fill(memory.accounts(Some("a"), 800))).collect();
         assert_eq!(others[2].1, "one connection");
-        assert_eq!((others[3].0.all.bytes(), others[3].1), (0, "one user"));
-        let free: Vec<_> = (0..5).map(|_| fill(memory.owner(None, 800))).collect();
-        assert_eq!((free[3].0.all.bytes(), free[3].1), (100, "one connection"));
-        assert_eq!((free[4].0.all.bytes(), free[4].1), (0, "all clients"));
-        drop((first, others, free));
-        assert_eq!(memory.all.bytes(), 0);
-        drop(memory.owner(Some("b"), 800));
+        assert_eq!((others[3].0.total.bytes(), others[3].1), (0, "one user"));
+        let unrestricted: Vec<_> = (0..5).map(|_| fill(memory.accounts(None, 800))).collect();
+        assert_eq!((unrestricted[3].0.total.bytes(), unrestricted[3].1), (100, "one connection"));
+        assert_eq!((unrestricted[4].0.total.bytes(), unrestricted[4].1), (0, "all clients"));
+        drop((first, others, unrestricted));
+        assert_eq!(memory.total.bytes(), 0);
+        drop(memory.accounts(Some("b"), 800));
         assert_eq!(memory.users.len(), 1, "users without bytes are forgotten");
     }
 
     /// Clients that never read exhaust the limit, but a slow reader still gets its share.
     #[test]
     fn unread_limit_gives_each_client_a_share() {
-        let unread = Unread::default();
+        let unread = UnreadReplies::default();
         unread.replace(0, 60);
         assert!(!unread.must_pause(60, 100));
         unread.replace(0, 50);
@@ -283,7 +284,7 @@ mod tests {
         assert!(!budget.is_spent());
         budget.add_time(Duration::from_millis(1));
         assert!(budget.is_spent());
-        budget.renew();
+        budget.reset();
         assert!(!budget.is_spent());
     }
 

@@ -61,7 +61,7 @@ impl CommitQueue {
         self.batches.is_empty()
     }
 
-    pub(crate) fn part(
+    pub(crate) fn hold_part(
         &mut self,
         point: DurablePoint,
         reply_to: ReplyTo,
@@ -77,25 +77,25 @@ impl CommitQueue {
 
     /// Holds the result of a job until the first of `points` is durable. The job then waits for the
     /// remaining points.
-    pub(crate) fn job(&mut self, job: Box<dyn Job>, mut points: DurablePoints) {
+    pub(crate) fn hold_job(&mut self, job: Box<dyn Job>, mut points: DurablePoints) {
         let point = points.remove(0);
         self.count += 1;
         self.batches.entry(point).or_default().jobs.push((job, points));
     }
 
-    pub(crate) fn branch(&mut self, point: DurablePoint, id: BranchId) {
+    pub(crate) fn hold_branch(&mut self, point: DurablePoint, id: BranchId) {
         self.count += 1;
         self.batches.entry(point).or_default().branches.push(id);
     }
 
     /// Records that the next reply of a connection is held.
-    pub(crate) fn connection(&mut self, point: DurablePoint, id: u64) {
+    pub(crate) fn hold_connection(&mut self, point: DurablePoint, id: u64) {
         self.batches.entry(point).or_default().connections.push(id);
     }
 
     /// Removes and returns the replies that wait for the lowest durable point of `shard`, if its
     /// position is at most `through`.
-    pub(crate) fn take(
+    pub(crate) fn pop_through(
         &mut self,
         shard: u16,
         through: LogPosition,
@@ -120,19 +120,19 @@ mod tests {
         let reply_to = |id| ReplyTo::Core { core: 1, id };
         for (number, at) in [(0, point(1, 7)), (1, point(1, 5)), (2, point(0, 9)), (3, point(1, 5))]
         {
-            queue.part(at, reply_to(number), ReplyPart::Reply, number.to_string().as_bytes());
+            queue.hold_part(at, reply_to(number), ReplyPart::Reply, number.to_string().as_bytes());
         }
-        let (at, batch) = queue.take(1, LogPosition(6)).unwrap();
+        let (at, batch) = queue.pop_through(1, LogPosition(6)).unwrap();
         assert_eq!(at, point(1, 5));
         let parts: Vec<_> = batch.parts().collect();
         let expected: [(ReplyTo, ReplyPart, &[u8]); 2] =
             [(reply_to(1), ReplyPart::Reply, b"1"), (reply_to(3), ReplyPart::Reply, b"3")];
         assert_eq!(parts, expected);
-        assert!(queue.take(1, LogPosition(6)).is_none());
-        assert!(queue.take(2, LogPosition(u64::MAX)).is_none());
-        assert!(queue.take(0, LogPosition(u64::MAX)).is_some());
+        assert!(queue.pop_through(1, LogPosition(6)).is_none());
+        assert!(queue.pop_through(2, LogPosition(u64::MAX)).is_none());
+        assert!(queue.pop_through(0, LogPosition(u64::MAX)).is_some());
         assert!(!queue.is_empty());
-        assert_eq!(queue.take(1, LogPosition(7)).unwrap().0, point(1, 7));
+        assert_eq!(queue.pop_through(1, LogPosition(7)).unwrap().0, point(1, 7));
         assert!(queue.is_empty());
     }
 }

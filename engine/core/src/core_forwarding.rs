@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 use crate::reply_to::{ReplyPart, ReplySlot, ReplyTo};
 use crate::request::RequestHeader;
-use crate::transaction::execution::TransactionStep;
+use crate::transaction::execution::TxnMessage;
 
 /// Maximum number of outstanding requests to one core.
 const REQUEST_COUNT_MAX: usize = 16 << 10;
@@ -33,21 +33,21 @@ const PREFETCH_COUNT: usize = 16;
 
 /// A batch from one core to another. Batches between two cores must arrive in order.
 pub enum Mail {
-    /// For [`Core::serve`](crate::machine::Core::serve).
-    RequestBatch(RequestBatch),
-    /// For [`Core::take_replies`](crate::machine::Core::take_replies).
-    ReplyBatch(ReplyBatch),
-    /// For [`Core::take_steps`](crate::machine::Core::take_steps).
-    Steps(TransactionSteps),
+    /// For [`Core::serve_batch`](crate::machine::Core::serve).
+    Requests(RequestBatch),
+    /// For [`Core::match_replies`](crate::machine::Core::take_replies).
+    Replies(ReplyBatch),
+    /// For [`Core::on_transaction_batch`](crate::machine::Core::take_steps).
+    Transactions(TransactionBatch),
 }
 
 /// A batch of transaction messages.
-pub struct TransactionSteps(pub(crate) Vec<TransactionStep>);
+pub struct TransactionBatch(pub(crate) Vec<TxnMessage>);
 
 /// The metadata of one request in a batch.
 struct BatchedRequest {
     header: RequestHeader,
-    argument_count: u32,
+    arg_count: u32,
 }
 
 /// A batch of requests for keys that the receiving core owns.
@@ -95,43 +95,43 @@ struct CoreLink {
     full_batches: VecDeque<RequestBatch>,
     requests: RequestBatch,
     replies: ReplyBatch,
-    steps: Vec<TransactionStep>,
+    messages: Vec<TxnMessage>,
     is_stopped: bool,
     /// The reply slot and size in bytes of each request from number `first_id` on. `None` marks a
     /// request that completed before an earlier one.
     outstanding: VecDeque<Option<(ReplySlot, u32)>>,
-    base: u64,
+    first_id: u64,
     waiting_bytes: usize,
 }
 
 /// The links to all other cores.
 #[derive(Default)]
 pub(crate) struct CoreLinks {
-    own: usize,
+    local_core: usize,
     links: Vec<CoreLink>,
     /// One bit per link that may have something to post, so that the cost of an event loop
     /// iteration does not grow with the number of cores.
-    unposted: Vec<u64>,
+    dirty: Vec<u64>,
     /// The count and total size of all outstanding requests.
     waiting_count: usize,
     waiting_bytes: usize,
 }
 
 impl CoreLinks {
-    pub(crate) fn new(own: usize, core_count: usize) -> Self {
+    pub(crate) fn new(local_core: usize, core_count: usize) -> Self {
         let link = |_| CoreLink {
-            requests: RequestBatch::empty(own),
-            replies: ReplyBatch::empty(own),
+            requests: RequestBatch::new(local_core),
+            replies: ReplyBatch::new(local_core),
             ..CoreLink::default()
         };
-        let unposted = vec![0; core_count.div_ceil(64)];
-        Self { own, links: (0..core_count).map(link).collect(), unposted, ..Self::default() }
+        let dirty = vec![0; core_count.div_ceil(64)];
+        Self { local_core, links: (0..core_count).map(link).collect(), dirty, ..Self::default() }
     }
 
     /// Returns the link to `core` and marks it as having something to post.
     #[inline]
     fn link_for_write(&mut self, core: usize) -> &mut CoreLink {
-        self.unposted[core / 64] |= 1 << (core % 64);
+        self.dirty[core / 64] |= 1 << (core % 64);
         &mut self.links[core]
     }
 
@@ -152,31 +152,31 @@ impl CoreLinks {
     }
 
     /// Adds a request to the next batch for `core`.
-    pub(crate) fn request(
+    pub(crate) fn send_request(
         &mut self,
         core: usize,
         reply_slot: ReplySlot,
         header: RequestHeader,
-        arguments: &[&[u8]],
+        args: &[&[u8]],
     ) {
-        assert_ne!(core, self.own);
+        assert_ne!(core, self.local_core);
         let link = self.link_for_write(core);
         if link.requests.is_full() {
-            let next = RequestBatch::empty(link.requests.from);
+            let next = RequestBatch::new(link.requests.from);
             link.full_batches.push_back(std::mem::replace(&mut link.requests, next));
         }
         if link.requests.requests.is_empty() {
-            link.requests.first_id = link.base + link.outstanding.len() as u64;
+            link.requests.first_id = link.first_id + link.outstanding.len() as u64;
         }
         let mut request_bytes = 0;
-        for argument in arguments {
-            let len = u32::try_from(argument.len()).expect("an argument is below 2 GiB");
+        for arg in args {
+            let len = u32::try_from(arg.len()).expect("an argument is below 2 GiB");
             link.requests.lengths.push(len);
-            link.requests.bytes.extend_from_slice(argument);
+            link.requests.bytes.extend_from_slice(arg);
             request_bytes += len;
         }
-        let argument_count = u32::try_from(arguments.len()).expect("bounded by the parser");
-        link.requests.requests.push(BatchedRequest { header, argument_count });
+        let arg_count = u32::try_from(args.len()).expect("bounded by the parser");
+        link.requests.requests.push(BatchedRequest { header, arg_count });
         link.outstanding.push_back(Some((reply_slot, request_bytes)));
         link.waiting_bytes += request_bytes as usize;
         self.waiting_bytes += request_bytes as usize;
@@ -187,13 +187,13 @@ impl CoreLinks {
     pub(crate) fn send_reply(&mut self, core: usize, id: u64, part: ReplyPart, bytes: &[u8]) {
         let replies = &mut self.link_for_write(core).replies;
         replies.bytes.extend_from_slice(bytes);
-        replies.add(id, part, bytes.len());
+        replies.push(id, part, bytes.len());
     }
 
     /// Sends a transaction message to another core.
-    pub(crate) fn send(&mut self, core: usize, step: TransactionStep) {
-        assert_ne!(core, self.own);
-        self.link_for_write(core).steps.push(step);
+    pub(crate) fn send(&mut self, core: usize, message: TxnMessage) {
+        assert_ne!(core, self.local_core);
+        self.link_for_write(core).messages.push(message);
     }
 
     pub(crate) fn is_stopped(&self, core: usize) -> bool {
@@ -208,11 +208,11 @@ impl CoreLinks {
 
     /// Adds the reply that occupies the last `len` bytes of the buffer.
     pub(crate) fn commit_reply(&mut self, core: usize, id: u64, part: ReplyPart, len: usize) {
-        self.link_for_write(core).replies.add(id, part, len);
+        self.link_for_write(core).replies.push(id, part, len);
     }
 
     /// Matches the replies of a batch with their reply slots.
-    pub(crate) fn take_replies<'a>(
+    pub(crate) fn match_replies<'a>(
         &mut self,
         batch: &'a ReplyBatch,
     ) -> Vec<(ReplySlot, ReplyPart, &'a [u8])> {
@@ -221,14 +221,15 @@ impl CoreLinks {
         self.waiting_count -= batch.parts.len();
         let mut bytes = &batch.bytes[..];
         for &BatchedReply { id, part, len } in &batch.parts {
-            let index = usize::try_from(id - link.base).expect("the request index fits into usize");
+            let index =
+                usize::try_from(id - link.first_id).expect("the request index fits into usize");
             let (reply_slot, request_bytes) =
                 link.outstanding[index].take().expect("a request gets only one reply");
             link.waiting_bytes -= request_bytes as usize;
             self.waiting_bytes -= request_bytes as usize;
             while let Some(None) = link.outstanding.front() {
                 link.outstanding.pop_front();
-                link.base += 1;
+                link.first_id += 1;
             }
             let reply = bytes.split_off(..len as usize).expect("a batch contains all its replies");
             replies.push((reply_slot, part, reply));
@@ -240,13 +241,13 @@ impl CoreLinks {
     pub(crate) fn abandon(&mut self, core: usize) -> Vec<ReplySlot> {
         let link = &mut self.links[core];
         link.full_batches.clear();
-        link.requests = RequestBatch::empty(self.own);
-        link.replies = ReplyBatch::empty(self.own);
-        link.steps.clear();
+        link.requests = RequestBatch::new(self.local_core);
+        link.replies = ReplyBatch::new(self.local_core);
+        link.messages.clear();
         link.is_stopped = true;
         self.waiting_bytes -= std::mem::take(&mut link.waiting_bytes);
         self.waiting_count -= link.outstanding.iter().flatten().count();
-        link.base += link.outstanding.len() as u64;
+        link.first_id += link.outstanding.len() as u64;
         link.outstanding.drain(..).flatten().map(|(reply_slot, _)| reply_slot).collect()
     }
 
@@ -254,14 +255,14 @@ impl CoreLinks {
     /// any batch remains.
     pub(crate) fn post(&mut self, mut post: impl FnMut(usize, Mail) -> Option<Mail>) -> bool {
         let mut has_backlog = false;
-        for (word, unposted) in self.unposted.iter_mut().enumerate() {
-            let mut remaining = std::mem::take(unposted);
+        for (word, dirty) in self.dirty.iter_mut().enumerate() {
+            let mut remaining = std::mem::take(dirty);
             while remaining != 0 {
                 let bit = remaining.trailing_zeros() as usize;
                 remaining &= remaining - 1;
                 let core = word * 64 + bit;
                 if !self.links[core].post(|mail| post(core, mail)) {
-                    *unposted |= 1 << bit;
+                    *dirty |= 1 << bit;
                     has_backlog = true;
                 }
             }
@@ -275,9 +276,9 @@ impl CoreLink {
     fn post(&mut self, post: impl FnMut(Mail) -> Option<Mail>) -> bool {
         match std::iter::from_fn(|| self.take_mail()).find_map(post) {
             None => return true,
-            Some(Mail::ReplyBatch(batch)) => self.replies = batch,
-            Some(Mail::Steps(batch)) => self.steps = batch.0,
-            Some(Mail::RequestBatch(batch)) => self.full_batches.push_front(batch),
+            Some(Mail::Replies(batch)) => self.replies = batch,
+            Some(Mail::Transactions(batch)) => self.messages = batch.0,
+            Some(Mail::Requests(batch)) => self.full_batches.push_front(batch),
         }
         false
     }
@@ -287,29 +288,29 @@ impl CoreLink {
     fn take_mail(&mut self) -> Option<Mail> {
         let from = self.requests.from;
         if !self.replies.parts.is_empty() {
-            let batch = std::mem::replace(&mut self.replies, ReplyBatch::empty(from));
-            return Some(Mail::ReplyBatch(batch));
+            let batch = std::mem::replace(&mut self.replies, ReplyBatch::new(from));
+            return Some(Mail::Replies(batch));
         }
-        if !self.steps.is_empty() {
-            return Some(Mail::Steps(TransactionSteps(std::mem::take(&mut self.steps))));
+        if !self.messages.is_empty() {
+            return Some(Mail::Transactions(TransactionBatch(std::mem::take(&mut self.messages))));
         }
         if self.full_batches.is_empty() && !self.requests.requests.is_empty() {
-            let batch = std::mem::replace(&mut self.requests, RequestBatch::empty(from));
-            return Some(Mail::RequestBatch(batch));
+            let batch = std::mem::replace(&mut self.requests, RequestBatch::new(from));
+            return Some(Mail::Requests(batch));
         }
-        self.full_batches.pop_front().map(Mail::RequestBatch)
+        self.full_batches.pop_front().map(Mail::Requests)
     }
 }
 
 impl RequestBatch {
     /// Returns the number of requests that have not been served yet.
-    pub fn count(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.requests.len() - self.cursor.request
     }
 
     /// Serves the requests in order on `core`, prefetching the records of upcoming ones. Stops
     /// after a request for which `serve` returns false, and resumes there on the next call.
-    pub(crate) fn for_each<W>(
+    pub(crate) fn serve_each<W>(
         &mut self,
         core: &mut W,
         prefetch: impl Fn(&mut W, &[Token]),
@@ -321,15 +322,15 @@ impl RequestBatch {
                 requests.iter().map(|it| it.header.token).collect();
             prefetch(core, &tokens);
             for request in requests {
-                let mut arguments: SmallVec<[&[u8]; 8]> = SmallVec::new();
-                for &len in &self.lengths[cursor.length..][..request.argument_count as usize] {
-                    arguments.push(&self.bytes[cursor.byte..][..len as usize]);
+                let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
+                for &len in &self.lengths[cursor.length..][..request.arg_count as usize] {
+                    args.push(&self.bytes[cursor.byte..][..len as usize]);
                     cursor.byte += len as usize;
                 }
                 let id = self.first_id + cursor.request as u64;
-                cursor.length += arguments.len();
+                cursor.length += args.len();
                 cursor.request += 1;
-                if !serve(core, ReplyTo::Core { core: self.from, id }, request.header, &arguments) {
+                if !serve(core, ReplyTo::Core { core: self.from, id }, request.header, &args) {
                     break 'batch;
                 }
             }
@@ -341,18 +342,18 @@ impl RequestBatch {
         self.requests.len() >= BATCH_COUNT_MAX || self.bytes.len() >= BATCH_BYTES_MAX
     }
 
-    fn empty(from: usize) -> Self {
+    fn new(from: usize) -> Self {
         Self { from, ..Self::default() }
     }
 }
 
 impl ReplyBatch {
-    fn empty(from: usize) -> Self {
+    fn new(from: usize) -> Self {
         Self { from, ..Self::default() }
     }
 
     /// Adds the reply that occupies the last `len` bytes of the buffer.
-    fn add(&mut self, id: u64, part: ReplyPart, len: usize) {
+    fn push(&mut self, id: u64, part: ReplyPart, len: usize) {
         let len = u32::try_from(len).expect("a reply is below 4 GiB");
         assert!(part != ReplyPart::Wait, "a part that must wait is never sent as a reply");
         self.parts.push(BatchedReply { id, part, len });

@@ -31,12 +31,12 @@ use crate::wait::{Wait, Waits};
 /// While this many entries are queued, no new work is started, however small.
 const ENTRY_COUNT_MAX: usize = 16 << 10;
 /// Work that has waited this long is reported as stuck.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+const STUCK_THRESHOLD: Duration = Duration::from_secs(10);
 /// Interval between checks for stuck work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Work that can be retried.
-pub(crate) enum Waiting {
+pub(crate) enum Work {
     Request(Request),
     Job(Box<dyn Job>),
     /// A transaction branch that waits to lock the key of its queue or, in a keyless queue, for
@@ -44,7 +44,7 @@ pub(crate) enum Waiting {
     Branch(BranchId, Access),
 }
 
-impl Waiting {
+impl Work {
     pub(crate) fn access(&self) -> Access {
         match self {
             Self::Request(request) => request.access(),
@@ -79,7 +79,7 @@ pub(crate) enum QueueId {
 }
 
 pub(crate) struct QueueEntry {
-    pub(crate) work: Waiting,
+    pub(crate) work: Work,
     /// Ready tickets, to be released when the work completes.
     pub(crate) tickets: Vec<Wait>,
     /// The first error among the ready tickets.
@@ -92,15 +92,15 @@ pub(crate) struct QueueEntry {
 }
 
 impl QueueEntry {
-    fn stuck(&self, now: Instant) -> Option<Stuck> {
+    fn stuck(&self, now: Instant) -> Option<StuckWork> {
         let waited = now.saturating_since(self.first_seen_at?);
-        (waited >= WAIT_MAX).then(|| Stuck { name: self.work.name(), waited })
+        (waited >= STUCK_THRESHOLD).then(|| StuckWork { name: self.work.name(), waited })
     }
 }
 
 /// Work that has waited for the disk for a long time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stuck {
+pub struct StuckWork {
     /// The command name, or the kind of work.
     pub name: &'static str,
     /// The time spent waiting, at least ten seconds.
@@ -114,7 +114,7 @@ pub(crate) struct DiskQueue {
     queues: BTreeMap<QueueId, VecDeque<QueueEntry>>,
     tickets: BTreeMap<Wait, QueueId>,
     keyless_count: u64,
-    check_at: Instant,
+    next_check_at: Instant,
     len: usize,
     bytes: usize,
     bytes_max: usize,
@@ -140,13 +140,13 @@ impl DiskQueue {
 
     /// Returns true if work is queued for `token`, in which case later work for it must also queue.
     #[inline]
-    pub(crate) fn has(&self, token: Token) -> bool {
+    pub(crate) fn contains(&self, token: Token) -> bool {
         self.len > 0 && self.queues.contains_key(&QueueId::Key(token))
     }
 
     /// Appends work to its key's queue. Only the first entry of a queue has already run, so only it
     /// can have `waits`.
-    pub(crate) fn push(&mut self, token: Option<Token>, work: Waiting, waits: Waits) {
+    pub(crate) fn push(&mut self, token: Option<Token>, work: Work, waits: Waits) {
         self.keyless_count += u64::from(token.is_none());
         let id = token.map_or(QueueId::Keyless(self.keyless_count), QueueId::Key);
         assert!(
@@ -165,7 +165,7 @@ impl DiskQueue {
     }
 
     /// Returns the entry that was just popped to the front of its queue, to wait again.
-    pub(crate) fn put_back(&mut self, id: QueueId, mut entry: QueueEntry, waits: Waits) {
+    pub(crate) fn requeue(&mut self, id: QueueId, mut entry: QueueEntry, waits: Waits) {
         assert!(!waits.is_empty(), "requeued work must wait for a ticket");
         self.register(id, &mut entry, waits).push_front(entry);
     }
@@ -203,7 +203,7 @@ impl DiskQueue {
     pub(crate) fn pop(
         &mut self,
         id: QueueId,
-        may_run: impl FnOnce(&Waiting) -> bool,
+        may_run: impl FnOnce(&Work) -> bool,
     ) -> Option<QueueEntry> {
         let queue = self.queues.get_mut(&id)?;
         if queue[0].pending_ticket_count > 0 || !may_run(&queue[0].work) {
@@ -222,21 +222,21 @@ impl DiskQueue {
     }
 
     /// Returns the work that has become stuck since the last call. Checks at most once per second.
-    pub(crate) fn newly_stuck(&mut self, now: Instant) -> Vec<Stuck> {
-        if self.len == 0 || now < self.check_at {
+    pub(crate) fn poll_stuck(&mut self, now: Instant) -> Vec<StuckWork> {
+        if self.len == 0 || now < self.next_check_at {
             return Vec::new();
         }
-        self.check_at = now + CHECK_INTERVAL;
+        self.next_check_at = now + CHECK_INTERVAL;
         let report = |entry: &mut QueueEntry| {
             entry.first_seen_at.get_or_insert(now);
             entry.stuck(now).filter(|_| !std::mem::replace(&mut entry.is_reported, true))
         };
-        let first = self.queues.values_mut().map(|queue| &mut queue[0]);
-        first.filter(|entry| entry.pending_ticket_count > 0).filter_map(report).collect()
+        let heads = self.queues.values_mut().map(|queue| &mut queue[0]);
+        heads.filter(|entry| entry.pending_ticket_count > 0).filter_map(report).collect()
     }
 
     /// Returns all stuck work.
-    pub(crate) fn stuck(&self, now: Instant) -> Vec<Stuck> {
+    pub(crate) fn stuck(&self, now: Instant) -> Vec<StuckWork> {
         self.queues.values().filter_map(|queue| queue[0].stuck(now)).collect()
     }
 }
@@ -254,7 +254,7 @@ mod tests {
     fn queue_with(token: Option<Token>, tickets: &[u64]) -> DiskQueue {
         let mut queue = DiskQueue::new(1 << 20, Account::default());
         let waits = tickets.iter().copied().map(wait).collect();
-        queue.push(token, Waiting::Branch(BranchId(1), Access::Read), waits);
+        queue.push(token, Work::Branch(BranchId(1), Access::Read), waits);
         queue
     }
 
@@ -266,7 +266,7 @@ mod tests {
         assert!(queue.pop(id, |_| true).is_none());
         queue.on_ready(wait(1), Ok(()));
         let entry = queue.pop(id, |_| true).unwrap();
-        queue.put_back(id, entry, Waits::from([wait(3)]));
+        queue.requeue(id, entry, Waits::from([wait(3)]));
         queue.on_ready(wait(3), Err(Error::Interrupted));
         let entry = queue.pop(id, |_| true).unwrap();
         assert_eq!(entry.tickets, [wait(2), wait(1), wait(3)]);
@@ -276,22 +276,22 @@ mod tests {
     #[test]
     fn later_work_waits_behind_the_first() {
         let (token, mut queue) = (Token(7), queue_with(Some(Token(7)), &[1]));
-        queue.push(Some(token), Waiting::Branch(BranchId(2), Access::Write), Waits::new());
+        queue.push(Some(token), Work::Branch(BranchId(2), Access::Write), Waits::new());
         let id = queue.on_ready(wait(1), Ok(())).unwrap();
         assert!(queue.pop(id, |work| work.access() == Access::Write).is_none());
         let order = std::iter::from_fn(|| queue.pop(id, |_| true)).map(|it| it.work.access());
         assert_eq!(order.collect::<Vec<_>>(), [Access::Read, Access::Write]);
-        assert!(!queue.has(token));
+        assert!(!queue.contains(token));
     }
 
     #[test]
     fn long_wait_is_reported_once() {
         let mut queue = queue_with(None, &[1]);
         let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
-        assert_eq!(queue.newly_stuck(at(0)), []);
-        assert_eq!((queue.newly_stuck(at(9)), queue.stuck(at(9))), (vec![], vec![]));
-        let stuck = Stuck { name: "a transaction", waited: Duration::from_secs(12) };
-        assert_eq!(queue.newly_stuck(at(12)), [stuck]);
-        assert_eq!((queue.newly_stuck(at(14)), queue.stuck(at(12))), (vec![], vec![stuck]));
+        assert_eq!(queue.poll_stuck(at(0)), []);
+        assert_eq!((queue.poll_stuck(at(9)), queue.stuck(at(9))), (vec![], vec![]));
+        let stuck = StuckWork { name: "a transaction", waited: Duration::from_secs(12) };
+        assert_eq!(queue.poll_stuck(at(12)), [stuck]);
+        assert_eq!((queue.poll_stuck(at(14)), queue.stuck(at(12))), (vec![], vec![stuck]));
     }
 }

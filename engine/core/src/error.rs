@@ -1,6 +1,6 @@
 //! Errors of key operations. Each variant documents whether the operation took effect.
 
-use gridkv_cluster::quorum::Why;
+use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::topology::Refusal;
 use gridkv_storage::ReadError;
 
@@ -122,14 +122,14 @@ pub enum Error {
     #[error("{why}")]
     NotApplied {
         /// The reason.
-        why: Why,
+        why: OpError,
     },
     /// The replicas did not acknowledge the call in time. A write may have been applied, or may be
     /// applied later.
     #[error("{why}: the outcome is unknown")]
     Unknown {
         /// The reason.
-        why: Why,
+        why: OpError,
     },
     /// The cluster members did not reach consensus on the topology change. Not applied.
     #[error("{refusal}")]

@@ -3,17 +3,17 @@
 /// Returns true if `text` matches `pattern`. Takes `O(pattern.len() * text.len())` time, because a
 /// mismatch backtracks only to the last `*`.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    let mut steps = u64::MAX;
-    matches_within(pattern, text, &mut steps).expect("the match has unlimited steps")
+    let mut steps_left = u64::MAX;
+    matches_within(pattern, text, &mut steps_left).expect("the match has unlimited steps")
 }
 
 /// Like [`matches()`], but subtracts its steps from `steps_left`. Returns `None` if they run out.
-pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bool> {
+pub fn matches_within(pattern: &[u8], text: &[u8], steps_left: &mut u64) -> Option<bool> {
     let (mut p, mut t) = (0, 0);
     // The pattern position after the last `*`, and the end of the text that it has matched.
     let mut backtrack: Option<(usize, usize)> = None;
     while t < text.len() {
-        *steps = steps.checked_sub(1)?;
+        *steps_left = steps_left.checked_sub(1)?;
         if pattern.get(p) == Some(&b'*') {
             p += 1;
             if p == pattern.len() {
@@ -24,7 +24,7 @@ pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bo
         }
         let (next, is_match) = match_one(pattern, p, text[t]);
         // A long character class costs extra steps.
-        *steps = steps.checked_sub((next - p) as u64 / 4)?;
+        *steps_left = steps_left.checked_sub((next - p) as u64 / 4)?;
         if is_match {
             p = next;
             t += 1;
@@ -37,7 +37,7 @@ pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bo
         }
     }
     let star_count = pattern[p..].iter().take_while(|byte| **byte == b'*').count();
-    *steps = steps.checked_sub(star_count as u64)?;
+    *steps_left = steps_left.checked_sub(star_count as u64)?;
     Some(p + star_count == pattern.len())
 }
 
@@ -60,26 +60,26 @@ fn match_class(pattern: &[u8], mut p: usize, byte: u8) -> (usize, bool) {
     if is_negated {
         p += 1;
     }
-    let mut found = false;
+    let mut is_in_class = false;
     while let Some(&element) = pattern.get(p) {
         match element {
-            b']' => return (p + 1, found != is_negated),
+            b']' => return (p + 1, is_in_class != is_negated),
             b'\\' if p + 1 < pattern.len() => {
-                found |= pattern[p + 1] == byte;
+                is_in_class |= pattern[p + 1] == byte;
                 p += 2;
             }
             first if pattern.get(p + 1) == Some(&b'-') && p + 2 < pattern.len() => {
                 let last = pattern[p + 2];
-                found |= (first.min(last)..=first.max(last)).contains(&byte);
+                is_in_class |= (first.min(last)..=first.max(last)).contains(&byte);
                 p += 3;
             }
             literal => {
-                found |= literal == byte;
+                is_in_class |= literal == byte;
                 p += 1;
             }
         }
     }
-    (p, found != is_negated)
+    (p, is_in_class != is_negated)
 }
 
 #[cfg(test)]
@@ -126,8 +126,8 @@ mod tests {
         let pattern = b"*a".repeat(200);
         let text = vec![b'b'; 10_000];
         assert!(!matches(&pattern, &text));
-        let mut steps = 1_000;
-        assert_eq!(matches_within(&pattern, &text, &mut steps), None);
+        let mut steps_left = 1_000;
+        assert_eq!(matches_within(&pattern, &text, &mut steps_left), None);
         assert_eq!(matches_within(b"*b", &text[..10], &mut 100), Some(true));
     }
 }

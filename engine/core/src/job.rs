@@ -7,7 +7,7 @@
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Token, Version};
 
-use crate::equivalent::{Equivalent, Words};
+use crate::equivalent::{EquivalentCommand, OwnedArgs};
 use crate::error::Error;
 use crate::resp::Value;
 use crate::shards::Shards;
@@ -68,7 +68,7 @@ pub trait Job: Send {
     fn token(&self) -> Option<Token>;
 
     /// Returns true if the job may be retried after waiting.
-    fn can_wait(&self) -> bool;
+    fn is_retryable(&self) -> bool;
 
     /// Runs the job and stores its result.
     fn run(&mut self, shards: &mut Shards);
@@ -79,12 +79,12 @@ pub trait Job: Send {
     fn on_version(&mut self, _version: Version) {}
 
     /// Returns the equivalent client command, so that another node can run the job.
-    fn command(&self) -> Option<Words> {
+    fn command(&self) -> Option<OwnedArgs> {
         None
     }
 
     /// Sets the result from the reply to that command. Returns true if the reply is valid.
-    fn replied(&mut self, _reply: Value) -> bool {
+    fn on_reply(&mut self, _reply: Value) -> bool {
         false
     }
 
@@ -101,33 +101,33 @@ pub struct JobHeader {
     /// The consistency level.
     pub level: Level,
     /// The memory used by the job's other data, in bytes.
-    pub bytes: usize,
+    pub payload_bytes: usize,
 }
 
 /// Stores the version of a write in the result.
-pub(crate) type Stamp<T> = fn(&mut T, Version);
+pub(crate) type SetVersion<T> = fn(&mut T, Version);
 
 /// Hooks that a job needs if its key is replicated.
 pub struct ReplicationHooks<T> {
     /// Set if the result contains the version of the write.
-    pub stamp: Option<Stamp<T>>,
+    pub set_version: Option<SetVersion<T>>,
     /// Set if another node can run the job as a command.
-    pub equivalent: Option<Equivalent<T>>,
+    pub equivalent: Option<EquivalentCommand<T>>,
 }
 
 impl<T> Default for ReplicationHooks<T> {
     fn default() -> Self {
-        Self { stamp: None, equivalent: None }
+        Self { set_version: None, equivalent: None }
     }
 }
 
 impl JobHeader {
     /// The header of a job without a key.
-    pub(crate) const NOTHING: Self =
-        Self { access: Access::Local, key: Vec::new(), level: Level::Quorum, bytes: 0 };
+    pub(crate) const KEYLESS: Self =
+        Self { access: Access::Local, key: Vec::new(), level: Level::Quorum, payload_bytes: 0 };
     /// The header of a job that may access any key.
-    pub const ANYTHING: Self =
-        Self { access: Access::Any, key: Vec::new(), level: Level::Quorum, bytes: 0 };
+    pub const ANY_KEY: Self =
+        Self { access: Access::Any, key: Vec::new(), level: Level::Quorum, payload_bytes: 0 };
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -162,9 +162,9 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
     }
 
     fn memory_bytes(&self) -> usize {
-        let words = self.hooks.equivalent.iter().flat_map(|it| &it.words);
-        let command_bytes = words.map(|word| size_of::<Vec<u8>>() + word.len()).sum::<usize>();
-        size_of::<Self>() + self.header.key.len() + self.header.bytes + command_bytes
+        let args = self.hooks.equivalent.iter().flat_map(|it| &it.args);
+        let command_bytes = args.map(|arg| size_of::<Vec<u8>>() + arg.len()).sum::<usize>();
+        size_of::<Self>() + self.header.key.len() + self.header.payload_bytes + command_bytes
     }
 
     fn name(&self) -> &'static str {
@@ -183,7 +183,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
         self.token
     }
 
-    fn can_wait(&self) -> bool {
+    fn is_retryable(&self) -> bool {
         self.kind != JobKind::Once
     }
 
@@ -192,17 +192,17 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
     }
 
     fn on_version(&mut self, version: Version) {
-        if let (Some(stamp), Some(Ok(result))) = (self.hooks.stamp, &mut self.result) {
-            stamp(result, version);
+        if let (Some(set_version), Some(Ok(result))) = (self.hooks.set_version, &mut self.result) {
+            set_version(result, version);
         }
     }
 
-    fn command(&self) -> Option<Words> {
-        self.hooks.equivalent.as_ref().map(|equivalent| equivalent.words.clone())
+    fn command(&self) -> Option<OwnedArgs> {
+        self.hooks.equivalent.as_ref().map(|equivalent| equivalent.args.clone())
     }
 
-    fn replied(&mut self, reply: Value) -> bool {
-        self.result = self.hooks.equivalent.as_ref().and_then(|it| (it.read)(reply)).map(Ok);
+    fn on_reply(&mut self, reply: Value) -> bool {
+        self.result = self.hooks.equivalent.as_ref().and_then(|it| (it.decode)(reply)).map(Ok);
         self.result.is_some()
     }
 
@@ -216,14 +216,14 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
 
 /// Creates a job that is retried after waiting. Before it fails with [`Error::Busy`], it must
 /// either change nothing or keep track of its changes.
-pub fn repeatable<T: Send + 'static>(
+pub fn retryable<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     keyless(JobKind::Retryable, Access::Local, work)
 }
 
-/// Like [`repeatable`], for a job with a key. If the key is replicated, the job runs as a dry run.
-pub fn repeatable_with_key<T: Send + 'static>(
+/// Like [`retryable`], for a job with a key. If the key is replicated, the job runs as a dry run.
+pub fn retryable_with_key<T: Send + 'static>(
     header: JobHeader,
     token: Option<Token>,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
@@ -236,7 +236,7 @@ pub fn repeatable_with_key<T: Send + 'static>(
 
 /// Creates one step of a scan over the keys of a core. The step is dropped if its caller stops
 /// waiting.
-pub fn step<T: Send + 'static>(
+pub fn scan_step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     keyless(JobKind::ScanStep, Access::Local, work)
@@ -258,7 +258,7 @@ fn keyless<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (sender, receiver) = oneshot::async_channel();
-    let header = JobHeader { access, ..JobHeader::NOTHING };
+    let header = JobHeader { access, ..JobHeader::KEYLESS };
     let hooks = ReplicationHooks::default();
     let job = ClosureJob { token: None, header, kind, work, hooks, result: None, sender };
     (Box::new(job), receiver)

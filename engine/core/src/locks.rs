@@ -19,11 +19,11 @@ use crate::job::{Access, Job};
 pub(crate) struct BranchId(pub(crate) u64);
 
 /// Work that waits at the gate.
-pub(crate) enum Gated {
+pub(crate) enum Waiter {
     /// A transaction on specific keys.
     Keys(BranchId),
     /// A transaction on all keys.
-    Core(BranchId),
+    AllKeys(BranchId),
     Job(Box<dyn Job>),
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Locks {
     admitted_count: usize,
     /// True if the transaction that has passed the gate uses all keys.
     is_core_locked: bool,
-    gate: VecDeque<Gated>,
+    gate: VecDeque<Waiter>,
 }
 
 impl Locks {
@@ -53,13 +53,13 @@ impl Locks {
 
     /// Returns true if a new transaction would wait at the gate.
     #[inline]
-    pub(crate) fn is_closed(&self) -> bool {
+    pub(crate) fn is_gate_closed(&self) -> bool {
         self.is_core_locked || !self.gate.is_empty()
     }
 
     /// Returns true if a lock conflicts with this access to the key.
     #[inline]
-    pub(crate) fn forbid(&self, token: Token, access: Access) -> bool {
+    pub(crate) fn conflicts(&self, token: Token, access: Access) -> bool {
         let conflicts = |lock| access != Access::Read || lock == &KeyLock::Exclusive;
         !self.keys.is_empty() && self.keys.get(&token).is_some_and(conflicts)
     }
@@ -84,21 +84,21 @@ impl Locks {
         }
     }
 
-    pub(crate) fn arrive(&mut self, work: Gated) {
-        self.gate.push_back(work);
+    pub(crate) fn enqueue(&mut self, waiter: Waiter) {
+        self.gate.push_back(waiter);
     }
 
     /// Returns the first work at the gate if it may pass. An admitted transaction must later call
     /// [`Locks::leave`].
-    pub(crate) fn admit(&mut self) -> Option<Gated> {
-        let needs_all = !matches!(self.gate.front()?, Gated::Keys(_));
+    pub(crate) fn admit(&mut self) -> Option<Waiter> {
+        let needs_all = !matches!(self.gate.front()?, Waiter::Keys(_));
         if self.is_core_locked || (needs_all && self.admitted_count > 0) {
             return None;
         }
-        let work = self.gate.pop_front()?;
-        self.is_core_locked = matches!(work, Gated::Core(_));
-        self.admitted_count += usize::from(!matches!(work, Gated::Job(_)));
-        Some(work)
+        let waiter = self.gate.pop_front()?;
+        self.is_core_locked = matches!(waiter, Waiter::AllKeys(_));
+        self.admitted_count += usize::from(!matches!(waiter, Waiter::Job(_)));
+        Some(waiter)
     }
 
     /// Records that a transaction has unlocked its keys.
@@ -118,28 +118,28 @@ mod tests {
     #[test]
     fn shared_lock_lasts_until_its_last_holder() {
         let mut locks = Locks::default();
-        locks.arrive(Gated::Keys(BranchId(1)));
+        locks.enqueue(Waiter::Keys(BranchId(1)));
         assert!(locks.admit().is_some());
-        let forbidden =
-            |locks: &Locks| [Access::Read, Access::Write].map(|it| locks.forbid(KEY, it));
+        let conflicts =
+            |locks: &Locks| [Access::Read, Access::Write].map(|it| locks.conflicts(KEY, it));
         locks.lock(KEY, Access::Read);
         locks.lock(KEY, Access::Read);
         locks.unlock(KEY);
-        assert_eq!(forbidden(&locks), [false, true]);
+        assert_eq!(conflicts(&locks), [false, true]);
         locks.unlock(KEY);
-        assert_eq!(forbidden(&locks), [false, false]);
+        assert_eq!(conflicts(&locks), [false, false]);
         locks.lock(KEY, Access::Write);
-        assert_eq!(forbidden(&locks), [true, true]);
+        assert_eq!(conflicts(&locks), [true, true]);
     }
 
     #[test]
     fn flush_passes_the_gate_alone_in_order() {
         let mut locks = Locks::default();
-        locks.arrive(Gated::Keys(BranchId(1)));
-        locks.arrive(Gated::Core(BranchId(2)));
-        locks.arrive(Gated::Keys(BranchId(3)));
+        locks.enqueue(Waiter::Keys(BranchId(1)));
+        locks.enqueue(Waiter::AllKeys(BranchId(2)));
+        locks.enqueue(Waiter::Keys(BranchId(3)));
         for number in 1..=3 {
-            let Some(Gated::Keys(id) | Gated::Core(id)) = locks.admit() else {
+            let Some(Waiter::Keys(id) | Waiter::AllKeys(id)) = locks.admit() else {
                 panic!("{number} waits")
             };
             assert_eq!(id, BranchId(number));

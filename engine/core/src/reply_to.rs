@@ -19,7 +19,7 @@ pub enum ReplyTo {
 pub struct ReplySlot {
     /// The driver's ID for the connection.
     pub connection: u64,
-    /// The sequence number from [`Replies::wait`](crate::replies::Replies::wait).
+    /// The sequence number from [`ReplyQueue::reserve`](crate::replies::Replies::wait).
     pub sequence: u64,
 }
 
@@ -32,7 +32,7 @@ pub struct LinkId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
     /// This core's own coordinator.
-    Own,
+    Local,
     /// A peer's coordinator.
     Link(LinkId),
 }

@@ -25,7 +25,7 @@ pub struct RequestHeader {
     /// The connection ID, unique on this node.
     pub client: u64,
     /// The client ID if the client receives no invalidations for its own writes, otherwise 0.
-    pub writer: u64,
+    pub noloop_client: u64,
 }
 
 /// A single-key request that owns its arguments.
@@ -44,30 +44,30 @@ pub(crate) struct Request {
 
 impl Request {
     pub(crate) fn new(
-        waiting: &Account,
+        account: &Account,
         reply_to: ReplyTo,
         header: RequestHeader,
-        arguments: &[&[u8]],
+        args: &[&[u8]],
     ) -> Self {
         let RequestHeader { command, protocol, token, client, .. } = header;
-        let bytes = arguments.concat();
+        let bytes = args.concat();
         let mut end = 0;
-        let mut ends = SmallVec::<[usize; 3]>::with_capacity(arguments.len());
-        for arg in arguments {
+        let mut ends = SmallVec::<[usize; 3]>::with_capacity(args.len());
+        for arg in args {
             end += arg.len();
             ends.push(end);
         }
-        let charge = waiting.charge(size_of::<Self>() + bytes.len() + size_of_val(&ends[..]));
+        let charge = account.charge(size_of::<Self>() + bytes.len() + size_of_val(&ends[..]));
         Self { reply_to, command, protocol, token, client, bytes, ends, charge }
     }
 
-    fn argument(&self, index: usize) -> &[u8] {
+    fn arg(&self, index: usize) -> &[u8] {
         let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         &self.bytes[start..self.ends[index]]
     }
 
-    fn arguments(&self) -> impl Iterator<Item = &[u8]> {
-        (0..self.ends.len()).map(|index| self.argument(index))
+    fn args(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.ends.len()).map(|index| self.arg(index))
     }
 
     pub(crate) const fn memory_bytes(&self) -> usize {
@@ -87,18 +87,18 @@ impl Request {
     }
 
     /// Returns the command name followed by the arguments of this single-key part.
-    pub(crate) fn words(&self) -> SmallVec<[&[u8]; 8]> {
+    pub(crate) fn name_and_args(&self) -> SmallVec<[&[u8]; 8]> {
         let name = std::iter::once(self.command.name.as_bytes());
-        name.chain(self.arguments()).collect()
+        name.chain(self.args()).collect()
     }
 
     pub(crate) fn key(&self) -> &[u8] {
-        self.argument(self.command.key_of_part())
+        self.arg(self.command.part_key_index())
     }
 
     /// Runs the command, and appends the reply to `out`.
     pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> ReplyPart {
-        let arguments: SmallVec<[&[u8]; 8]> = self.arguments().collect();
-        self.command.run_part(shard, self.token, &arguments, out, self.protocol)
+        let args: SmallVec<[&[u8]; 8]> = self.args().collect();
+        self.command.run_part(shard, self.token, &args, out, self.protocol)
     }
 }

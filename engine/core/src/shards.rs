@@ -52,9 +52,9 @@ pub struct Shards {
     local_core: usize,
     /// The hash key for computing tokens.
     token_key: TokenKey,
-    effort: WorkBudget,
-    changed: Rc<ChangedKeys>,
-    first: u16,
+    budget: WorkBudget,
+    changed_keys: Rc<ChangedKeys>,
+    first_index: u16,
     shards: Vec<Shard>,
     /// True if the token key has been replaced.
     was_rekeyed: bool,
@@ -64,8 +64,8 @@ pub struct Shards {
 impl Shards {
     /// Returns this core's changed keys, which also give access to the subscription directory.
     #[inline]
-    pub const fn changed(&self) -> &Rc<ChangedKeys> {
-        &self.changed
+    pub const fn changed_keys(&self) -> &Rc<ChangedKeys> {
+        &self.changed_keys
     }
 
     pub(crate) fn new(
@@ -73,22 +73,22 @@ impl Shards {
         local_core: usize,
         stores: Vec<Box<dyn Storage>>,
         options: ShardOptions,
-        effort: WorkBudget,
+        budget: WorkBudget,
     ) -> Self {
-        let first = layout.shards_of(local_core).next().unwrap_or(0);
+        let first_index = layout.shards_of(local_core).next().unwrap_or(0);
         assert_eq!(stores.len(), layout.shards_of(local_core).count());
         let open = |(index, store)| {
-            Shard::new(index, layout.shard_count, store, options.clone(), effort.clone())
+            Shard::new(index, layout.shard_count, store, options.clone(), budget.clone())
         };
         let shards = layout.shards_of(local_core).zip(stores).map(open).collect();
-        let ShardOptions { token_key, changed, .. } = options;
+        let ShardOptions { token_key, changed_keys, .. } = options;
         Self {
-            changed,
+            changed_keys,
             layout,
             local_core,
             token_key,
-            effort,
-            first,
+            budget,
+            first_index,
             shards,
             was_rekeyed: false,
             next_to_expire: 0,
@@ -154,8 +154,8 @@ impl Shards {
 
     /// Returns the work budget of the current event loop iteration.
     #[inline]
-    pub const fn effort(&self) -> &WorkBudget {
-        &self.effort
+    pub const fn budget(&self) -> &WorkBudget {
+        &self.budget
     }
 
     /// Returns the shard that owns `token`.
@@ -164,19 +164,19 @@ impl Shards {
     ///
     /// Panics if the token belongs to another core.
     #[inline]
-    pub fn of(&mut self, token: Token) -> &mut Shard {
+    pub fn by_token(&mut self, token: Token) -> &mut Shard {
         let shard = ShardRange::owner(token, self.layout.shard_count);
-        &mut self.shards[usize::from(shard.0 - self.first)]
+        &mut self.shards[usize::from(shard.0 - self.first_index)]
     }
 
     /// Returns the first and last token that this core owns, or `None` if it has no shards.
-    pub fn ends(&self) -> Option<(Token, Token)> {
+    pub fn token_bounds(&self) -> Option<(Token, Token)> {
         Some((self.shards.first()?.range().first(), self.shards.last()?.range().last()))
     }
 
     /// Returns a shard by its index in the node. Panics if it belongs to another core.
     pub(crate) fn by_index(&mut self, index: u16) -> &mut Shard {
-        &mut self.shards[usize::from(index - self.first)]
+        &mut self.shards[usize::from(index - self.first_index)]
     }
 
     /// Prefetches the memory that lookups will read; tokens of other cores are skipped.
@@ -202,8 +202,8 @@ impl Shards {
     }
 
     /// Returns a message for operators if any shard rejects writes for lack of space.
-    pub fn fullness(&self) -> Option<&'static str> {
-        if self.iter().any(Shard::is_full) {
+    pub fn capacity_warning(&self) -> Option<&'static str> {
+        if self.iter().any(Shard::is_disk_full) {
             Some("the disk is full: writes are refused")
         } else {
             let is_full = self.iter().any(Shard::is_out_of_memory);
@@ -213,18 +213,18 @@ impl Shards {
 
     /// Removes records that had expired by `cutoff`, with bounded work. Successive calls
     /// visit the shards round-robin.
-    pub(crate) fn collect_expired(&mut self, budget: usize, until: WallTime) -> usize {
+    pub(crate) fn collect_expired(&mut self, budget: usize, cutoff: WallTime) -> usize {
         if self.shards.is_empty() {
             return 0;
         }
         self.next_to_expire = (self.next_to_expire + 1) % self.shards.len();
-        self.shards[self.next_to_expire].collect_expired(budget, until)
+        self.shards[self.next_to_expire].collect_expired(budget, cutoff)
     }
 
     /// Lets each store do its pending work.
-    pub(crate) fn turn(&mut self, now: Instant) {
+    pub(crate) fn tick(&mut self, now: Instant) {
         for shard in &mut self.shards {
-            shard.turn(now);
+            shard.tick(now);
         }
     }
 
@@ -254,7 +254,7 @@ impl Shards {
 
     /// Discards the waits of a job that will not be retried.
     pub(crate) fn discard_waits(&mut self) {
-        self.shards.iter_mut().for_each(Shard::discard_wait);
+        self.shards.iter_mut().for_each(Shard::discard_waits);
     }
 
     /// Takes the positions that must be durable before the last job's result may be sent.
@@ -264,12 +264,12 @@ impl Shards {
 
     /// Returns the state of a hold as of the last event loop iteration.
     pub fn hold_state(&self, hold: DurablePoint) -> HoldState {
-        self.shards[usize::from(hold.shard - self.first)].hold_state(hold.position)
+        self.shards[usize::from(hold.shard - self.first_index)].hold_state(hold.position)
     }
 
     /// Returns, for each shard, the position up to which holds are either durable or lost.
-    pub(crate) fn decided(&self) -> SmallVec<[(u16, LogPosition); 8]> {
-        self.shards.iter().map(|shard| (shard.index(), shard.decided())).collect()
+    pub(crate) fn resolved_positions(&self) -> SmallVec<[(u16, LogPosition); 8]> {
+        self.shards.iter().map(|shard| (shard.index(), shard.resolved_position())).collect()
     }
 
     /// Returns true if the stores have write-ahead logs, and therefore work in every iteration.
@@ -283,7 +283,7 @@ impl Shards {
     }
 
     /// Returns the vector of shards, so that the core can lend it.
-    pub(crate) const fn all_mut(&mut self) -> &mut Vec<Shard> {
+    pub(crate) const fn as_vec_mut(&mut self) -> &mut Vec<Shard> {
         &mut self.shards
     }
 
@@ -305,7 +305,7 @@ impl Shards {
 
 /// The rolled write-ahead logs of a core, ready for a snapshot.
 #[derive(Debug)]
-pub struct Rolled {
+pub struct RolledLogs {
     /// The names of each shard's immutable files, or `None` if the stores have no files.
     pub files: Option<Vec<Vec<String>>>,
     /// The number of records appended to the logs.
@@ -314,18 +314,18 @@ pub struct Rolled {
 
 /// Returns the work of a job that rolls a core's logs. The job completes when all earlier writes
 /// are durable.
-pub fn roll_logs() -> impl FnMut(&mut Shards) -> Result<Rolled, Error> + Send {
+pub fn roll_logs() -> impl FnMut(&mut Shards) -> Result<RolledLogs, Error> + Send {
     let mut rolled_count = 0;
     // The job is retried if a log has no space to roll. Logs that were already rolled are skipped.
     move |shards: &mut Shards| {
         for shard in shards.iter_mut().skip(rolled_count) {
-            shard.roll()?;
+            shard.roll_log()?;
             rolled_count += 1;
         }
         let logs = shards.iter().filter_map(Shard::log_stats);
         let record_count = logs.map(|log| log.record_count).sum();
-        let files = shards.iter_mut().map(Shard::settled_files).collect();
-        Ok(Rolled { files, record_count })
+        let files = shards.iter_mut().map(Shard::sealed_files).collect();
+        Ok(RolledLogs { files, record_count })
     }
 }
 
@@ -335,7 +335,7 @@ pub fn roll_logs() -> impl FnMut(&mut Shards) -> Result<Rolled, Error> + Send {
 /// # Errors
 ///
 /// The first error of `work`. [`Error::Busy`] is returned only if there is no other error.
-pub fn for_all<I, T>(
+pub fn try_map_all<I, T>(
     items: impl IntoIterator<Item = I>,
     mut work: impl FnMut(I) -> Result<T, Error>,
 ) -> Result<Vec<T>, Error> {

@@ -21,9 +21,9 @@ use gridkv_storage::{KeyRange, RemovalCause, Stats, StoreEvent};
 use crate::pubsub::changed::ChangedKeys;
 
 /// One in this many shared reads is reported to the core.
-pub const SAMPLED_ONE_IN: u8 = 64;
+pub const SAMPLE_INTERVAL: u8 = 64;
 /// The number of keys per set that one step of the sweep checks.
-const SWEPT_COUNT: usize = 128;
+const SWEEP_BATCH: usize = 128;
 
 /// Receives the keys that have expired or were evicted.
 pub type RemovalListener = Box<dyn Fn(&[u8], RemovalCause)>;
@@ -42,21 +42,21 @@ pub struct ViewOptions {
 #[derive(Default)]
 pub(crate) struct Views {
     pub(crate) read_index: Option<ReadIndex>,
-    /// The number of reads from other threads that were sampled. See [`SAMPLED_ONE_IN`].
+    /// The number of reads from other threads that were sampled. See [`SAMPLE_INTERVAL`].
     pub(crate) sampled_count: u64,
-    pub(crate) order: Option<BTreeSet<Box<[u8]>>>,
+    pub(crate) sorted_keys: Option<BTreeSet<Box<[u8]>>>,
     /// The keys with an expiry, for the listener of a store that reports only tokens.
     pub(crate) expiring: Option<BTreeMap<Token, Box<[u8]>>>,
     pub(crate) listener: Option<RemovalListener>,
-    pub(crate) changed: Option<Rc<ChangedKeys>>,
+    pub(crate) changed_keys: Option<Rc<ChangedKeys>>,
     /// The positions at which the sweeps resume.
-    swept_key: Vec<u8>,
-    swept_token: Option<Token>,
+    sweep_key: Vec<u8>,
+    sweep_token: Option<Token>,
 }
 
 impl Views {
     pub(crate) fn on_event(&mut self, event: StoreEvent<'_>) {
-        self.changed.iter().for_each(|changed| changed.on_event(&event));
+        self.changed_keys.iter().for_each(|changed| changed.on_event(&event));
         match event {
             StoreEvent::Applied(token, mutation) => {
                 self.withdraw(token);
@@ -84,14 +84,14 @@ impl Views {
         self.read_index.iter_mut().for_each(ReadIndex::withdraw_all);
     }
 
-    pub(crate) const fn has_keys(&self) -> bool {
-        self.order.is_some() || self.expiring.is_some()
+    pub(crate) const fn tracks_keys(&self) -> bool {
+        self.sorted_keys.is_some() || self.expiring.is_some()
     }
 
     #[inline]
     pub(crate) fn insert(&mut self, token: Token, key: &[u8], expires_at: Option<WallTime>) {
-        if let Some(order) = self.order.as_mut().filter(|order| !order.contains(key)) {
-            order.insert(key.into());
+        if let Some(sorted) = self.sorted_keys.as_mut().filter(|sorted| !sorted.contains(key)) {
+            sorted.insert(key.into());
         }
         match (&mut self.expiring, expires_at) {
             (Some(keys), Some(_)) => drop(keys.insert(token, key.into())),
@@ -101,8 +101,8 @@ impl Views {
     }
 
     fn remove(&mut self, token: Token, key: &[u8]) {
-        if let Some(order) = &mut self.order {
-            order.remove(key);
+        if let Some(sorted) = &mut self.sorted_keys {
+            sorted.remove(key);
         }
         if let Some(keys) = &mut self.expiring {
             keys.remove(&token);
@@ -111,20 +111,20 @@ impl Views {
 
     /// Visits up to `budget` keys of a range in order, and removes those for which `should_keep`
     /// returns false. Returns the next key.
-    pub(crate) fn walk(
+    pub(crate) fn scan(
         &mut self,
         range: &KeyRange,
         budget: usize,
         mut should_keep: impl FnMut(&[u8]) -> bool,
     ) -> Option<Vec<u8>> {
-        let order = self.order.as_mut()?;
+        let sorted = self.sorted_keys.as_mut()?;
         let from = (Bound::Included(&range.first[..]), Bound::Unbounded);
-        let mut keys = order.range::<[u8], _>(from).take_while(|key| range.contains(key));
+        let mut keys = sorted.range::<[u8], _>(from).take_while(|key| range.contains(key));
         let stale: Vec<_> =
             keys.by_ref().take(budget.max(1)).filter(|key| !should_keep(key)).cloned().collect();
         let next = keys.next().map(|key| key.to_vec());
         for key in stale {
-            order.remove(&key);
+            sorted.remove(&key);
         }
         next
     }
@@ -133,16 +133,16 @@ impl Views {
     /// stale.
     pub(crate) fn sweep(&mut self, stats: &Stats, is_stored: impl Fn(&[u8]) -> bool) {
         let is_stale = |len: usize, count: u64| len as u64 > count + count / 8;
-        if self.order.as_ref().is_some_and(|order| is_stale(order.len(), stats.key_count)) {
-            let rest = KeyRange { first: std::mem::take(&mut self.swept_key), end: None };
-            self.swept_key = self.walk(&rest, SWEPT_COUNT, &is_stored).unwrap_or_default();
+        if self.sorted_keys.as_ref().is_some_and(|sorted| is_stale(sorted.len(), stats.key_count)) {
+            let rest = KeyRange { first: std::mem::take(&mut self.sweep_key), end: None };
+            self.sweep_key = self.scan(&rest, SWEEP_BATCH, &is_stored).unwrap_or_default();
         }
         if let Some(keys) =
             self.expiring.as_mut().filter(|it| is_stale(it.len(), stats.expiring_key_count))
         {
-            let first = self.swept_token.unwrap_or(Token::MIN);
-            self.swept_token = keys.range(first..).nth(SWEPT_COUNT).map(|(token, _)| *token);
-            let last = self.swept_token.unwrap_or(Token::MAX);
+            let first = self.sweep_token.unwrap_or(Token::MIN);
+            self.sweep_token = keys.range(first..).nth(SWEEP_BATCH).map(|(token, _)| *token);
+            let last = self.sweep_token.unwrap_or(Token::MAX);
             keys.extract_if(first..=last, |_, key| !is_stored(key)).for_each(drop);
         }
     }
@@ -155,14 +155,14 @@ mod tests {
     #[test]
     fn sweep_frees_flushed_keys_in_steps() {
         let mut views = Views {
-            order: Some(BTreeSet::new()),
+            sorted_keys: Some(BTreeSet::new()),
             expiring: Some(BTreeMap::new()),
             ..Views::default()
         };
         (0..1_000).for_each(|it| views.insert(Token(it), &it.to_be_bytes(), Some(WallTime::MAX)));
         let mut sweep = || {
             views.sweep(&Stats::default(), |key| key[6] == 1);
-            [views.order.as_ref().unwrap().len(), views.expiring.as_ref().unwrap().len()]
+            [views.sorted_keys.as_ref().unwrap().len(), views.expiring.as_ref().unwrap().len()]
         };
         assert_eq!(sweep(), [872, 871]);
         assert_eq!((0..8).map(|_| sweep()).min(), Some([256; 2]));

@@ -36,7 +36,7 @@ pub enum HoldState {
 
 /// The result of work that completed immediately.
 #[derive(Debug)]
-pub struct Done<T> {
+pub struct Completed<T> {
     /// The value that the work returned.
     pub result: T,
     /// The position that must be durable before any client may see the result.

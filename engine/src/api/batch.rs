@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures_lite::future::block_on;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Token, Version};
-use gridkv_core::equivalent::{self, Words};
+use gridkv_core::equivalent::{self, OwnedArgs};
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Job};
 use gridkv_core::resp::Value;
 use gridkv_core::shard::{Key, SetOptions, SetOutcome, Shard};
 use gridkv_core::shards::Shards;
-use gridkv_core::wait::{Done, DurablePoints};
+use gridkv_core::wait::{Completed, DurablePoints};
 
 use crate::api::handle::Handle;
 use crate::runtime::mailbox::Message;
@@ -76,7 +76,7 @@ impl Item {
 /// which they were added.
 pub struct Batch {
     handle: Handle,
-    cores: Vec<Vec<Item>>,
+    items_by_core: Vec<Vec<Item>>,
     count: usize,
 }
 
@@ -91,7 +91,7 @@ impl Handle {
     #[must_use]
     pub fn batch(&self) -> Batch {
         let cores = (0..self.node().layout.core_count).map(|_| Vec::new()).collect();
-        Batch { handle: self.clone(), cores, count: 0 }
+        Batch { handle: self.clone(), items_by_core: cores, count: 0 }
     }
 
     /// Returns the values of `keys` in order, using one message per core instead of one per key.
@@ -114,13 +114,13 @@ impl Batch {
     /// Reads a key.
     #[must_use]
     pub fn get(self, key: impl Into<Vec<u8>>) -> Self {
-        self.add(key.into(), Operation::Get)
+        self.push(key.into(), Operation::Get)
     }
 
     /// Sets a key to a value that does not expire.
     #[must_use]
     pub fn set(self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
-        self.add(key.into(), Operation::Set(value.into()))
+        self.push(key.into(), Operation::Set(value.into()))
     }
 
     /// Sets a key to a value if the options' condition holds.
@@ -131,19 +131,19 @@ impl Batch {
         value: impl Into<Vec<u8>>,
         options: SetOptions,
     ) -> Self {
-        self.add(key.into(), Operation::SetWith(Box::new((value.into(), options))))
+        self.push(key.into(), Operation::SetWith(Box::new((value.into(), options))))
     }
 
     /// Deletes a key.
     #[must_use]
     pub fn delete(self, key: impl Into<Vec<u8>>) -> Self {
-        self.add(key.into(), Operation::Delete)
+        self.push(key.into(), Operation::Delete)
     }
 
     /// Adds `delta` to the decimal integer stored at a key.
     #[must_use]
     pub fn increment(self, key: impl Into<Vec<u8>>, delta: i64) -> Self {
-        self.add(key.into(), Operation::Increment(delta))
+        self.push(key.into(), Operation::Increment(delta))
     }
 
     /// Returns the number of operations in the batch.
@@ -162,16 +162,16 @@ impl Batch {
     pub async fn run(self) -> Vec<Result<BatchResult, Error>> {
         let mut results = vec![Err(Error::Closed); self.count];
         let mut receivers = Vec::new();
-        for (core, mut items) in self.cores.into_iter().enumerate() {
+        for (core, mut items) in self.items_by_core.into_iter().enumerate() {
             serve_shared_reads(&self.handle, &mut items, &mut results);
             if items.is_empty() {
                 continue;
             }
             let indexes: Vec<usize> = items.iter().map(|item| item.index).collect();
-            let (reply_channel, receiver) = oneshot::async_channel();
+            let (sender, receiver) = oneshot::async_channel();
             let level = self.handle.level();
-            let work = move |state: &mut CoreState| run_items(state, items, level, reply_channel);
-            let call = Message::Items(Box::new(work));
+            let work = move |state: &mut CoreState| run_items(state, items, level, sender);
+            let call = Message::Batch(Box::new(work));
             match self.handle.post(core, call).await {
                 Ok(()) => receivers.push((indexes, receiver)),
                 Err(error) => fail_all(&mut results, &indexes, &error),
@@ -196,13 +196,13 @@ impl Batch {
         if spin::is_core() {
             return vec![Err(Error::OnCore); self.count];
         }
-        spin::blocked(|| block_on(self.run()))
+        spin::with_blocking(|| block_on(self.run()))
     }
 
-    fn add(mut self, key: Vec<u8>, operation: Operation) -> Self {
+    fn push(mut self, key: Vec<u8>, operation: Operation) -> Self {
         let token = self.handle.token_of(&key);
         let core = self.handle.node().layout.core_of(token);
-        self.cores[core].push(Item { index: self.count, token, key, operation });
+        self.items_by_core[core].push(Item { index: self.count, token, key, operation });
         self.count += 1;
         self
     }
@@ -241,34 +241,34 @@ type ItemResult = Result<BatchResult, Error>;
 struct Collector {
     results: Vec<Option<ItemResult>>,
     pending_count: usize,
-    reply_channel: Option<oneshot::Sender<Vec<ItemResult>>>,
+    sender: Option<oneshot::Sender<Vec<ItemResult>>>,
 }
 
 impl Collector {
     /// Stores one result, and sends the reply if it was the last.
-    fn take(&mut self, slot: usize, result: ItemResult) {
+    fn complete(&mut self, slot: usize, result: ItemResult) {
         assert!(self.results[slot].is_none(), "an item has one result");
         self.results[slot] = Some(result);
         self.pending_count -= 1;
         if self.pending_count == 0 {
-            let reply_channel = self.reply_channel.take().expect("a batch is replied to once");
-            send(reply_channel, std::mem::take(&mut self.results));
+            let sender = self.sender.take().expect("a batch is replied to once");
+            send_results(sender, std::mem::take(&mut self.results));
         }
     }
 }
 
-fn send(reply_channel: oneshot::Sender<Vec<ItemResult>>, results: Vec<Option<ItemResult>>) {
+fn send_results(sender: oneshot::Sender<Vec<ItemResult>>, results: Vec<Option<ItemResult>>) {
     let results = results.into_iter().map(|it| it.expect("each item has a result")).collect();
     // The receiver may have been dropped.
-    let _ = reply_channel.send(results);
+    let _ = sender.send(results);
 }
 
 /// Locked only by the thread of one core: a batch has one collector per core.
 type SharedCollector = Arc<Mutex<Collector>>;
 
-fn lock(shared: &SharedCollector) -> MutexGuard<'_, Collector> {
+fn lock(collector: &SharedCollector) -> MutexGuard<'_, Collector> {
     // Poisoning is harmless: a panic stops the core, and no other thread takes this lock.
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+    collector.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// An item that has to wait, either to run or to become durable.
@@ -311,12 +311,12 @@ impl Job for DeferredItem {
         Some(self.item.token)
     }
 
-    fn can_wait(&self) -> bool {
+    fn is_retryable(&self) -> bool {
         true
     }
 
     fn run(&mut self, shards: &mut Shards) {
-        self.result = Some(run_item(shards.of(self.item.token), &self.item));
+        self.result = Some(run_item(shards.by_token(self.item.token), &self.item));
     }
 
     fn on_version(&mut self, version: Version) {
@@ -325,7 +325,7 @@ impl Job for DeferredItem {
         }
     }
 
-    fn command(&self) -> Option<Words> {
+    fn command(&self) -> Option<OwnedArgs> {
         match &self.item.operation {
             Operation::Get | Operation::Set(_) => None,
             Operation::SetWith(write) => equivalent::set(&self.item.key, &write.0, &write.1),
@@ -334,12 +334,12 @@ impl Job for DeferredItem {
         }
     }
 
-    fn replied(&mut self, reply: Value) -> bool {
+    fn on_reply(&mut self, reply: Value) -> bool {
         let result = match &self.item.operation {
             Operation::Get | Operation::Set(_) => None,
-            Operation::SetWith(_) => equivalent::outcome(reply).map(BatchResult::Set),
-            Operation::Delete => equivalent::flag(reply).map(BatchResult::Deleted),
-            Operation::Increment(_) => equivalent::integer(reply).map(BatchResult::Sum),
+            Operation::SetWith(_) => equivalent::to_set_outcome(reply).map(BatchResult::Set),
+            Operation::Delete => equivalent::to_bool(reply).map(BatchResult::Deleted),
+            Operation::Increment(_) => equivalent::to_integer(reply).map(BatchResult::Sum),
         };
         self.result = result.map(Ok);
         self.result.is_some()
@@ -348,7 +348,7 @@ impl Job for DeferredItem {
     fn finish(self: Box<Self>, status: Result<(), Error>) {
         let Self { slot, result, collector, .. } = *self;
         let result = status.and_then(|()| result.expect("the job has run"));
-        lock(&collector).take(slot, result);
+        lock(&collector).complete(slot, result);
     }
 }
 
@@ -357,10 +357,10 @@ fn run_items(
     state: &mut CoreState,
     items: Vec<Item>,
     level: Level,
-    reply_channel: oneshot::Sender<Vec<ItemResult>>,
+    sender: oneshot::Sender<Vec<ItemResult>>,
 ) {
     const PREFETCH_COUNT: usize = 16;
-    let shared = OnceCell::new();
+    let collector = OnceCell::new();
     let mut results = Vec::with_capacity(items.len());
     let mut items = items.into_iter();
     while !items.as_slice().is_empty() {
@@ -372,16 +372,15 @@ fn run_items(
         state.core.shards.prefetch(&tokens[..count]);
         for item in items.by_ref().take(count) {
             let slot = results.len();
-            results.push(start_item(state, item, slot, level, &shared));
+            results.push(start_item(state, item, slot, level, &collector));
         }
     }
-    match shared.into_inner() {
-        None => send(reply_channel, results),
-        Some(shared) => {
+    match collector.into_inner() {
+        None => send_results(sender, results),
+        Some(collector) => {
             // No deferred item can have completed yet.
             let pending_count = results.iter().filter(|result| result.is_none()).count();
-            *lock(&shared) =
-                Collector { results, pending_count, reply_channel: Some(reply_channel) };
+            *lock(&collector) = Collector { results, pending_count, sender: Some(sender) };
         }
     }
 }
@@ -398,17 +397,19 @@ fn start_item(
         let collector = Arc::clone(shared.get_or_init(SharedCollector::default));
         Box::new(DeferredItem { item, slot, result, level, collector })
     };
-    match state.core.attempt(item.token, item.access(), |shard| run_item(shard, &item)) {
-        Some(Done { result, hold: None }) => {
+    match state.core.try_run(item.token, item.access(), |shard| run_item(shard, &item)) {
+        Some(Completed { result, hold: None }) => {
             if item.access() == Access::Read {
                 state.core.publish(Key { bytes: &item.key, token: item.token }, level);
             }
             return Some(result);
         }
-        Some(Done { result, hold: Some(hold) }) => {
-            state.core.finish(deferred(item, Some(result)), DurablePoints::from([hold]));
+        Some(Completed { result, hold: Some(hold) }) => {
+            state
+                .core
+                .finish_when_durable(deferred(item, Some(result)), DurablePoints::from([hold]));
         }
-        None => state.core.defer(deferred(item, None)),
+        None => state.core.defer_job(deferred(item, None)),
     }
     None
 }
@@ -427,6 +428,6 @@ fn run_item(shard: &mut Shard, item: &Item) -> ItemResult {
             BatchResult::Set(shard.set_with(key.bytes, &write.0, &write.1)?)
         }
         Operation::Delete => BatchResult::Deleted(shard.remove(key)?),
-        Operation::Increment(delta) => BatchResult::Sum(shard.add(key, *delta)?),
+        Operation::Increment(delta) => BatchResult::Sum(shard.increment_value(key, *delta)?),
     })
 }

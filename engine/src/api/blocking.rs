@@ -85,14 +85,15 @@ impl Blocking {
             return Err(Error::OnCore.into());
         }
         let mut call = pin!(call);
-        spin::blocked(|| {
+        spin::with_blocking(|| {
             // Most reads complete on the first poll and need no waker.
             if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(Waker::noop()))
             {
                 return result;
             }
             let Some(timeout) = self.timeout else { return block_on(call) };
-            block_within(timeout, call).unwrap_or_else(|| Err(Error::TimedOut { outcome }.into()))
+            block_on_timeout(timeout, call)
+                .unwrap_or_else(|| Err(Error::TimedOut { outcome }.into()))
         })
     }
 
@@ -323,7 +324,7 @@ impl Blocking {
 }
 
 /// Runs a future on this thread for at most `timeout`. Returns `None` on timeout.
-pub(crate) fn block_within<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
+pub(crate) fn block_on_timeout<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
     let (parker, unparker) = parking::pair();
     let waker = Waker::from(unparker);
     let mut context = Context::from_waker(&waker);

@@ -19,7 +19,7 @@ use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{Mutation, ValueType, Version, WallTime};
 use gridkv_core::error::Error;
 use gridkv_core::shard::FieldMap;
-use gridkv_storage::changes::{ChangeLog, ChangeReader, Seen, change_log};
+use gridkv_storage::changes::{ChangeLog, ChangeRead, ChangeReader, change_log};
 use gridkv_storage::sync_log::Sequence;
 use rkyv::util::AlignedVec;
 
@@ -34,7 +34,7 @@ pub(crate) struct ChangeLogs {
     /// Set when the stream has ended.
     is_closed: AtomicBool,
     /// For each core, true if it must be woken when there are new changes.
-    cores: Vec<AtomicBool>,
+    subscribed_cores: Vec<AtomicBool>,
 }
 
 impl ChangeLogs {
@@ -43,7 +43,7 @@ impl ChangeLogs {
             readers: (0..shard_count).map(|_| OnceLock::new()).collect(),
             event: Event::new(),
             is_closed: AtomicBool::new(false),
-            cores: (0..core_count).map(|_| AtomicBool::new(false)).collect(),
+            subscribed_cores: (0..core_count).map(|_| AtomicBool::new(false)).collect(),
         }
     }
 
@@ -55,19 +55,20 @@ impl ChangeLogs {
     }
 
     /// Notifies consumers of new changes.
-    pub(crate) fn announce(&self) {
+    pub(crate) fn notify(&self) {
         self.event.notify(usize::MAX);
     }
 
     /// Returns the cores that serve change stream clients and may need to be woken.
-    pub(crate) fn cores(&self) -> impl Iterator<Item = usize> {
-        (0..self.cores.len()).filter(|core| self.cores[*core].load(Ordering::Relaxed))
+    pub(crate) fn subscribed_cores(&self) -> impl Iterator<Item = usize> {
+        (0..self.subscribed_cores.len())
+            .filter(|core| self.subscribed_cores[*core].load(Ordering::Relaxed))
     }
 
     /// Ends the stream. Called once no core writes any more.
-    pub(crate) fn end(&self) {
+    pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
-        self.announce();
+        self.notify();
     }
 
     fn reader(&self, shard: usize) -> &ChangeReader {
@@ -140,13 +141,13 @@ pub enum Change {
 pub struct ChangeCursor {
     run_id: String,
     /// The next sequence number to read from each shard.
-    next: Vec<u64>,
+    sequences: Vec<u64>,
 }
 
 impl fmt::Display for ChangeCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.run_id)?;
-        self.next.iter().try_for_each(|next| write!(f, ".{next}"))
+        self.sequences.iter().try_for_each(|next| write!(f, ".{next}"))
     }
 }
 
@@ -163,7 +164,9 @@ impl FromStr for ChangeCursor {
         let run_id = parts.next().unwrap_or_default().to_owned();
         let next: Result<Vec<u64>, _> = parts.map(str::parse).collect();
         match next {
-            Ok(next) if !run_id.is_empty() && !next.is_empty() => Ok(Self { run_id, next }),
+            Ok(next) if !run_id.is_empty() && !next.is_empty() => {
+                Ok(Self { run_id, sequences: next })
+            }
             _ => Err(ChangeCursorError),
         }
     }
@@ -203,7 +206,7 @@ impl Handle {
     ///
     /// [`Builder::change_log`]: crate::Builder::change_log
     pub fn changes(&self) -> Result<Changes, Error> {
-        Changes::of(self.node())
+        Changes::new(self.node())
     }
 
     /// Like [`Handle::changes`], but resumes at `cursor`. If the cursor is from another run of the
@@ -214,9 +217,10 @@ impl Handle {
     /// As [`Handle::changes`].
     pub fn changes_since(&self, cursor: &ChangeCursor) -> Result<Changes, Error> {
         let mut changes = self.changes()?;
-        if cursor.run_id == self.node().run_id && cursor.next.len() == changes.next.len() {
+        if cursor.run_id == self.node().run_id && cursor.sequences.len() == changes.next.len() {
             // Clamp positions that were never issued to the valid range.
-            let resumed = cursor.next.iter().map(|next| Sequence((*next).max(Sequence::FIRST.0)));
+            let resumed =
+                cursor.sequences.iter().map(|next| Sequence((*next).max(Sequence::FIRST.0)));
             changes.next =
                 resumed.zip(&changes.next).map(|(resumed, end)| resumed.min(*end)).collect();
         } else {
@@ -251,7 +255,7 @@ impl fmt::Debug for Changes {
 
 impl Changes {
     /// Creates a consumer that starts at the current end of the stream.
-    fn of(node: &Arc<Node>) -> Result<Self, Error> {
+    fn new(node: &Arc<Node>) -> Result<Self, Error> {
         let change_logs = node.change_logs.as_ref().ok_or(Error::ChangeLogOff)?;
         let shards = 0..change_logs.readers.len();
         Ok(Self {
@@ -282,7 +286,7 @@ impl Changes {
     #[must_use]
     pub fn cursor(&self) -> ChangeCursor {
         let next = self.next.iter().map(|next| next.0).collect();
-        ChangeCursor { run_id: self.node.run_id.clone(), next }
+        ChangeCursor { run_id: self.node.run_id.clone(), sequences: next }
     }
 
     /// Waits for the next change. Returns `None` once the engine has shut down. Cancel-safe:
@@ -293,7 +297,7 @@ impl Changes {
 
     /// Returns the next change if one is available, without waiting.
     pub fn try_next(&mut self) -> Option<Change> {
-        self.find(|item| match item {
+        self.try_next_with(|item| match item {
             ChangeItem::Changed(Mutation {
                 key,
                 value: Some(value),
@@ -301,7 +305,7 @@ impl Changes {
                 version,
                 expires_at,
             }) => {
-                let hash = Fields::of(value);
+                let hash = Fields::new(value);
                 let live = || hash.live(version.timestamp.wall());
                 Change::Hash {
                     key: key.to_vec(),
@@ -326,7 +330,10 @@ impl Changes {
     }
 
     /// Like [`Changes::try_next`], but passes the borrowed item to `visit` instead of copying it.
-    pub(crate) fn find<T>(&mut self, visit: impl FnOnce(ChangeItem<'_>) -> T) -> Option<T> {
+    pub(crate) fn try_next_with<T>(
+        &mut self,
+        visit: impl FnOnce(ChangeItem<'_>) -> T,
+    ) -> Option<T> {
         if let Some(shard) = self.lagged.pop() {
             return Some(visit(ChangeItem::Lagged(shard)));
         }
@@ -338,16 +345,16 @@ impl Changes {
             let reader = change_logs.reader(shard);
             loop {
                 let sequence = self.next[shard];
-                let seen = reader.read(sequence, &mut self.buffer);
-                self.next[shard] = match seen {
-                    Seen::End => break,
-                    Seen::Overrun { oldest } => oldest,
-                    Seen::Changed(_) | Seen::Cleared(_) => sequence.next(),
+                let entry = reader.read(sequence, &mut self.buffer);
+                self.next[shard] = match entry {
+                    ChangeRead::End => break,
+                    ChangeRead::Overrun { oldest } => oldest,
+                    ChangeRead::Changed(_) | ChangeRead::Cleared(_) => sequence.next(),
                 };
-                match seen {
-                    Seen::Overrun { .. } => return Some(visit(ChangeItem::Lagged(index))),
-                    Seen::Cleared(_) => return Some(visit(ChangeItem::Cleared(index))),
-                    Seen::Changed(mutation) if mutation.key.starts_with(&self.prefix) => {
+                match entry {
+                    ChangeRead::Overrun { .. } => return Some(visit(ChangeItem::Lagged(index))),
+                    ChangeRead::Cleared(_) => return Some(visit(ChangeItem::Cleared(index))),
+                    ChangeRead::Changed(mutation) if mutation.key.starts_with(&self.prefix) => {
                         return Some(visit(ChangeItem::Changed(mutation.without_receipts())));
                     }
                     _ => {}
@@ -386,23 +393,24 @@ impl Changes {
     /// Like [`Handle::changes`], for the clients of a core. The core is woken when there are new
     /// changes.
     pub(crate) fn on_core(node: &Arc<Node>, core: usize) -> Result<Self, Error> {
-        let mut changes = Self::of(node)?;
+        let mut changes = Self::new(node)?;
         changes.core = Some(core);
-        changes.change_logs().cores[core].store(true, Ordering::Relaxed);
+        changes.change_logs().subscribed_cores[core].store(true, Ordering::Relaxed);
         Ok(changes)
     }
 
     /// Returns true if an unread change is available.
     pub(crate) fn has_more(&self) -> bool {
-        let mut ends = self.change_logs().readers.iter().flat_map(OnceLock::get).zip(&self.next);
-        !self.lagged.is_empty() || ends.any(|(reader, next)| reader.next() > *next)
+        let mut positions =
+            self.change_logs().readers.iter().flat_map(OnceLock::get).zip(&self.next);
+        !self.lagged.is_empty() || positions.any(|(reader, next)| reader.next() > *next)
     }
 }
 
 impl Drop for Changes {
     fn drop(&mut self) {
         if let Some(core) = self.core {
-            self.change_logs().cores[core].store(false, Ordering::Relaxed);
+            self.change_logs().subscribed_cores[core].store(false, Ordering::Relaxed);
         }
     }
 }
@@ -451,8 +459,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn position_round_trips_as_text() {
-        let cursor = ChangeCursor { run_id: "ab12".to_owned(), next: vec![1, 77] };
+    fn cursor_round_trips_as_text() {
+        let cursor = ChangeCursor { run_id: "ab12".to_owned(), sequences: vec![1, 77] };
         assert_eq!(cursor.to_string().parse(), Ok(cursor));
         for text in ["", "ab12", ".1", "ab12.x", "ab12.1.", "ab12.-1"] {
             assert_eq!(text.parse::<ChangeCursor>(), Err(ChangeCursorError), "{text}");

@@ -24,15 +24,15 @@ pub(crate) fn is_running() -> bool {
 }
 
 /// Runs a closure and converts a panic into an error with the given outcome.
-pub(crate) fn catch<T>(outcome: Outcome, work: impl FnOnce() -> T) -> Result<T, Error> {
+pub(crate) fn catch_panic<T>(outcome: Outcome, work: impl FnOnce() -> T) -> Result<T, Error> {
     let was_running = IS_RUNNING.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
     IS_RUNNING.set(was_running);
-    result.map_err(|panic| panicked(&*panic, outcome))
+    result.map_err(|panic| panic_error(&*panic, outcome))
 }
 
 /// Converts a panic payload into an error that carries its message.
-pub(crate) fn panicked(panic: &dyn Any, outcome: Outcome) -> Error {
+pub(crate) fn panic_error(panic: &dyn Any, outcome: Outcome) -> Error {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let message = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
     Error::Panicked { message: message.into(), outcome }
@@ -40,7 +40,7 @@ pub(crate) fn panicked(panic: &dyn Any, outcome: Outcome) -> Error {
 
 /// Runs a closure whose writes take effect individually, not atomically.
 pub(crate) fn run<T>(shard: &mut Shard, work: impl FnOnce(&mut Shard) -> T) -> Result<T, Error> {
-    catch(Outcome::Unknown, || work(shard)).inspect_err(|_| shard.abandon())
+    catch_panic(Outcome::Unknown, || work(shard)).inspect_err(|_| shard.reset_after_panic())
 }
 
 /// Updates a key with an application closure. If the closure panics, the key is unchanged.
@@ -49,14 +49,16 @@ pub(crate) fn update<T>(
     key: &[u8],
     change: impl FnOnce(Current<'_>) -> (Update, T),
 ) -> Result<T, Error> {
-    shard.update_with(key, |current| match catch(Outcome::NotApplied, || change(current)) {
-        Ok((update, result)) => (update, Ok(result)),
-        Err(error) => (Update::Keep, Err(error)),
+    shard.update_with(key, |current| {
+        match catch_panic(Outcome::NotApplied, || change(current)) {
+            Ok((update, result)) => (update, Ok(result)),
+            Err(error) => (Update::Keep, Err(error)),
+        }
     })?
 }
 
 /// Adapts a closure for `update` to `update_with`.
-pub(crate) fn with_expiry_kept<T>(
+pub(crate) fn keep_expiry<T>(
     mut change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T),
 ) -> impl FnMut(Current<'_>) -> (Update, T) {
     move |current| {
@@ -71,7 +73,7 @@ pub(crate) fn transaction<T, E: From<Error>>(
     key: &[u8],
     work: impl FnOnce(&mut Shard) -> Result<T, E>,
 ) -> Result<T, E> {
-    shard.with_tag_of(key, |shard| {
-        shard.transaction(|shard| catch(Outcome::NotApplied, || work(shard))?)
+    shard.with_hash_tag(key, |shard| {
+        shard.transaction(|shard| catch_panic(Outcome::NotApplied, || work(shard))?)
     })
 }

@@ -7,14 +7,14 @@ use super::handle::Handle;
 use crate::config::RuntimeKind;
 use crate::error::{OpenError, ShutdownError};
 use crate::runtime::plugin::Guard;
-use crate::runtime::startup::Threads;
+use crate::runtime::startup::CoreThreads;
 
 /// An open store and the threads of its cores. A process can open any number of engines.
 ///
 /// Dropping it shuts it down, like [`Engine::shutdown`].
 pub struct Engine {
     pub(crate) admin: Option<Guard>,
-    pub(crate) threads: Threads,
+    pub(crate) threads: CoreThreads,
 }
 
 impl std::fmt::Debug for Engine {
@@ -97,12 +97,12 @@ impl Engine {
     ///
     /// Panics if the shutdown thread panics.
     pub async fn shutdown_async(self) -> Result<(), ShutdownError> {
-        let (sender, done) = oneshot::async_channel();
+        let (sender, receiver) = oneshot::async_channel();
         let stop = move || {
             // The receiver may have been dropped.
             let _ = sender.send(self.shutdown());
         };
         std::thread::spawn(stop);
-        done.await.expect("the shutdown thread sends its result")
+        receiver.await.expect("the shutdown thread sends its result")
     }
 }

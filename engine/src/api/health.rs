@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_core::disk_queue::Stuck;
-use gridkv_core::dispatch::readiness::Unready;
+use gridkv_core::disk_queue::StuckWork;
+use gridkv_core::dispatch::readiness::UnreadyReason;
 use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 
 use crate::api::handle::Handle;
-use crate::runtime::executor::pause;
+use crate::runtime::executor::sleep;
 use crate::runtime::state::CoreState;
 use crate::telemetry::metrics::{Totals, prometheus};
 
@@ -146,35 +146,39 @@ impl Handle {
         let cores = self.on_all_cores(core_health).await?;
         let failed_shards: Vec<u16> =
             cores.iter().flat_map(|it| &it.failed_shards).copied().collect();
-        let lacks_membership = cores.iter().any(|it| it.unready.contains(&Unready::NoMember));
+        let lacks_membership =
+            cores.iter().any(|it| it.unready.contains(&UnreadyReason::NotMember));
         let fullness_reason = cores.iter().find_map(|it| it.fullness_reason).map(str::to_owned);
         let is_starting = cores.iter().any(|it| it.is_starting);
-        let stuck: Vec<String> = cores.iter().filter_map(|it| it.stuck.clone()).collect();
-        let lacks_quorum =
-            cores.iter().flat_map(|it| &it.unready).any(|it| matches!(it, Unready::NoQuorum(_)));
-        let mut lines = unready_lines(cores.into_iter().flat_map(|it| it.unready));
+        let disk_stalls: Vec<String> =
+            cores.iter().filter_map(|it| it.disk_stall.clone()).collect();
+        let lacks_quorum = cores
+            .iter()
+            .flat_map(|it| &it.unready)
+            .any(|it| matches!(it, UnreadyReason::NoQuorum(_)));
+        let mut reasons = describe_unready(cores.into_iter().flat_map(|it| it.unready));
         if let Some(cluster) = self.node().cluster {
             match cluster.join_problem(self).await {
-                Ok(Some(reason)) => lines.push(reason),
+                Ok(Some(reason)) => reasons.push(reason),
                 // The node is a member, but its cores do not have the cluster state yet.
-                Ok(None) if lacks_membership => lines.push("the node is starting".to_owned()),
+                Ok(None) if lacks_membership => reasons.push("the node is starting".to_owned()),
                 _ => {}
             }
         }
         if !failed_shards.is_empty() {
-            lines.push(format!(
+            reasons.push(format!(
                 "these shards reject writes because their WAL has failed: {failed_shards:?}; see \
                  the node's log, then restart it"
             ));
         }
         if lacks_quorum && let Some(cluster) = self.node().cluster {
-            lines.extend(cluster.problems(self, false).await?);
+            reasons.extend(cluster.problems(self, false).await?);
         }
-        if !lines.is_empty() {
+        if !reasons.is_empty() {
             // A full disk or memory may be why the node cannot catch up.
-            lines.extend(fullness_reason.clone());
+            reasons.extend(fullness_reason.clone());
         }
-        health.unready = lines;
+        health.unready = reasons;
         let is_draining = self.node().draining.load(Ordering::Acquire);
         health.turns_away = is_draining || is_starting;
         if is_draining {
@@ -184,7 +188,7 @@ impl Handle {
             if let Some(cluster) = self.node().cluster {
                 health.degraded.extend(cluster.problems(self, true).await?);
             }
-            health.degraded.extend(stuck);
+            health.degraded.extend(disk_stalls);
             health.degraded.extend(self.node().snapshots.upload_problem());
             health.degraded.extend(fullness_reason.clone());
             health.writes_refused = fullness_reason;
@@ -228,7 +232,7 @@ impl Handle {
                 return Ok(());
             }
             // Use a core's timer, so that this works with any executor.
-            self.spawn_on([], |_| pause(POLL_INTERVAL)).await?.await?;
+            self.spawn_on([], |_| sleep(POLL_INTERVAL)).await?.await?;
         }
     }
 
@@ -236,7 +240,7 @@ impl Handle {
     pub async fn core_stopped(&self) -> usize {
         loop {
             // Register before checking, so that a core that stops in between is not missed.
-            let listener = self.node().core_stops.listen();
+            let listener = self.node().core_stopped.listen();
             if let Some(core) = self.stopped_cores().first() {
                 return *core;
             }
@@ -284,60 +288,60 @@ impl Handle {
 struct CoreHealth {
     /// Shards whose WAL has failed.
     failed_shards: Vec<u16>,
-    unready: Vec<Unready>,
+    unready: Vec<UnreadyReason>,
     fullness_reason: Option<&'static str>,
     /// True if the other members are still learning that this node is up.
     is_starting: bool,
     /// Describes requests that have waited unusually long for the disk.
-    stuck: Option<String>,
+    disk_stall: Option<String>,
 }
 
 fn core_health(state: &mut CoreState) -> CoreHealth {
     let now = state.time();
     let CoreState { id, core, .. } = state;
     let (shards, replication) = (&core.shards, &core.replication);
-    let stuck = core.stuck(now.at);
+    let stuck = core.stuck_work(now.at);
     let count = stuck.len();
     let failed_shards = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
-    let stuck = stuck.into_iter().max_by_key(|it| it.waited).map(|Stuck { name, waited }| {
+    let stuck = stuck.into_iter().max_by_key(|it| it.waited).map(|StuckWork { name, waited }| {
         let waited = humantime::format_duration(Duration::from_secs(waited.as_secs()));
         let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
         format!("core {id}: {name} has been waiting on the disk for {waited}{others}")
     });
     CoreHealth {
         failed_shards: failed_shards.collect(),
-        unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready(now, shards)),
-        fullness_reason: shards.fullness(),
+        unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready_reasons(now, shards)),
+        fullness_reason: shards.capacity_warning(),
         is_starting: replication.as_ref().is_some_and(|it| it.is_recently_started(now)),
-        stuck,
+        disk_stall: stuck,
     }
 }
 
 /// Returns one line for each reason why requests at `quorum` cannot be served.
-fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
+fn describe_unready(reasons: impl Iterator<Item = UnreadyReason>) -> Vec<String> {
     let mut lines = BTreeSet::new();
     let mut slots = 0_u32;
     let (mut incomplete_count, mut range_count) = (0, 0);
     for reason in reasons {
         let line = match reason {
             // The control core reports this reason in more detail.
-            Unready::NoMember => continue,
-            Unready::Frozen => "a topology change is in progress; writes are paused",
-            Unready::Verifying => {
+            UnreadyReason::NotMember => continue,
+            UnreadyReason::Frozen => "a topology change is in progress; writes are paused",
+            UnreadyReason::Verifying => {
                 "verifying with the other replicas that no acknowledged writes were lost"
             }
-            Unready::Empty => "this node has lost its data and serves no keys",
-            Unready::Recovering(incomplete, total) => {
+            UnreadyReason::Empty => "this node has lost its data and serves no keys",
+            UnreadyReason::Recovering(incomplete, total) => {
                 incomplete_count += incomplete;
                 range_count += total;
                 continue;
             }
-            Unready::Clearing => "a FLUSHALL is still being applied on this node",
-            Unready::Clocks(reason) => {
+            UnreadyReason::Flushing => "a FLUSHALL is still being applied on this node",
+            UnreadyReason::ClockSkew(reason) => {
                 lines.insert(reason.to_string());
                 continue;
             }
-            Unready::NoQuorum(count) => {
+            UnreadyReason::NoQuorum(count) => {
                 slots += u32::from(count);
                 continue;
             }

@@ -44,9 +44,9 @@ const SWEEP_BATCH: usize = 256;
 pub(crate) struct Keyspaces {
     /// The catalog as last written by this process. It is the fallback if the catalog key was
     /// evicted, which can happen only on a standalone node.
-    written_catalog: Arc<Mutex<Option<String>>>,
+    fallback: Arc<Mutex<Option<String>>>,
     /// Number of sweeps requested and not yet completed.
-    sweep_count: AtomicUsize,
+    pending_sweeps: AtomicUsize,
     /// True once the catalog has been checked for a sweep that an earlier process left unfinished.
     has_resumed: AtomicBool,
 }
@@ -169,7 +169,7 @@ impl Handle {
     /// delete some keys first.
     pub async fn drop_keyspace(&self, name: &str) -> Result<bool, Error> {
         let name = name.to_owned();
-        let existed = self.change_catalog(move |catalog| Ok(catalog.remove(&name))).await?;
+        let existed = self.update_catalog(move |catalog| Ok(catalog.remove(&name))).await?;
         if existed {
             self.start_sweep().await;
         }
@@ -193,24 +193,22 @@ impl Handle {
     /// Reads the catalog, falling back to the last one written if its key does not exist.
     async fn catalog(&self) -> Result<Catalog, Error> {
         let stored = self.stored_catalog().await?;
-        stored.map_or_else(|| last_written(&self.node().keyspaces.written_catalog), Ok)
+        stored.map_or_else(|| fallback_catalog(&self.node().keyspaces.fallback), Ok)
     }
 
     /// Updates the catalog atomically and durably, because writes on other shards depend on it.
-    async fn change_catalog<T: Send + 'static>(
+    async fn update_catalog<T: Send + 'static>(
         &self,
         mut change: impl FnMut(&mut Catalog) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let written_catalog = Arc::clone(&self.node().keyspaces.written_catalog);
+        let fallback = Arc::clone(&self.node().keyspaces.fallback);
         let is_standalone = !self.is_replicated();
         let mut attempt = move |stored: Option<&[u8]>| {
-            let mut catalog =
-                stored.map_or_else(|| last_written(&written_catalog), Catalog::parse)?;
+            let mut catalog = stored.map_or_else(|| fallback_catalog(&fallback), Catalog::parse)?;
             let result = change(&mut catalog)?;
             let text = format!("{}\n{}", catalog.unswept_count, catalog.lines);
             if is_standalone {
-                *written_catalog.lock().unwrap_or_else(PoisonError::into_inner) =
-                    Some(text.clone());
+                *fallback.lock().unwrap_or_else(PoisonError::into_inner) = Some(text.clone());
             }
             Ok((Update::Set(text.into_bytes(), Expiry::Never), Ok(result)))
         };
@@ -224,9 +222,9 @@ impl Handle {
     /// Starts a sweep, or makes the running sweep run again.
     async fn start_sweep(&self) {
         // Unlike a task's handle, this handle's calls fail at shutdown, which stops the sweep.
-        let handle = Self::new(self.node()).at_level(Level::Linearizable);
+        let handle = Self::new(self.node()).with_level(Level::Linearizable);
         let run_sweeps = move |_| async move {
-            let count = &handle.node().keyspaces.sweep_count;
+            let count = &handle.node().keyspaces.pending_sweeps;
             // If a sweep is running, its task picks up this request and this task exits.
             let mut requested = usize::from(count.fetch_add(1, Ordering::AcqRel) == 0);
             while requested > 0 {
@@ -279,16 +277,14 @@ impl Handle {
                 catalog.unswept_count = catalog.unswept_count.saturating_sub(due_count);
                 Ok(())
             };
-            self.change_catalog(record_sweep).await
+            self.update_catalog(record_sweep).await
         })
     }
 }
 
-fn last_written(written_catalog: &Mutex<Option<String>>) -> Result<Catalog, Error> {
-    let written_catalog = written_catalog.lock().unwrap_or_else(PoisonError::into_inner);
-    written_catalog
-        .as_ref()
-        .map_or_else(|| Ok(Catalog::default()), |text| Catalog::parse(text.as_bytes()))
+fn fallback_catalog(fallback: &Mutex<Option<String>>) -> Result<Catalog, Error> {
+    let fallback = fallback.lock().unwrap_or_else(PoisonError::into_inner);
+    fallback.as_ref().map_or_else(|| Ok(Catalog::default()), |text| Catalog::parse(text.as_bytes()))
 }
 
 /// A named set of keys. See [`Handle::keyspace`]. After a drop it is empty and can be used again.
@@ -322,16 +318,16 @@ impl Keyspace {
         let name = Arc::clone(&self.name);
         // `random_secret` may be predictable early during boot.
         let id = u128::from_le_bytes(random_secret()) as u64 ^ fastrand::u64(..);
-        self.handle.change_catalog(move |catalog| catalog.add(&name, id)).await
+        self.handle.update_catalog(move |catalog| catalog.add(&name, id)).await
     }
 
     /// Returns the full key, creating the keyspace if necessary.
-    async fn key_to_write(&self, key: &[u8]) -> Result<Vec<u8>, Error> {
+    async fn resolve_or_create(&self, key: &[u8]) -> Result<Vec<u8>, Error> {
         Ok([&self.prefix().await?[..], key].concat())
     }
 
     /// Returns the full key, or `None` if the keyspace does not exist.
-    async fn key_to_read(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+    async fn resolve(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let prefix = self.handle.catalog().await?.prefix_of(&self.name);
         Ok(prefix.map(|prefix| [&prefix[..], key].concat()))
     }
@@ -339,14 +335,14 @@ impl Keyspace {
     /// Returns the value of a key, or `None` if the key or the keyspace does not exist. Does not
     /// create the keyspace.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        let Some(key) = self.key_to_read(key.as_ref()).await? else { return Ok(None) };
+        let Some(key) = self.resolve(key.as_ref()).await? else { return Ok(None) };
         self.handle.get(key).await
     }
 
     /// Sets a key to a value that does not expire. A write concurrent with a drop may be dropped
     /// with the keyspace.
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
-        self.handle.set(self.key_to_write(key.as_ref()).await?, value).await
+        self.handle.set(self.resolve_or_create(key.as_ref()).await?, value).await
     }
 
     /// Sets a key conditionally. See [`Handle::set_with`]. Creates the keyspace even if the
@@ -357,7 +353,7 @@ impl Keyspace {
         value: impl Into<Vec<u8>>,
         options: SetOptions,
     ) -> Result<SetOutcome, Error> {
-        let key = self.key_to_write(key.as_ref()).await?;
+        let key = self.resolve_or_create(key.as_ref()).await?;
         if options.durability.is_some() {
             // Another call may have just created the keyspace with weaker durability than this
             // write requires.
@@ -376,7 +372,7 @@ impl Keyspace {
     /// Adds `delta` to the integer at a key and returns the new value. After a drop, it starts from
     /// 0 again.
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
-        self.handle.increment(self.key_to_write(key.as_ref()).await?, delta).await
+        self.handle.increment(self.resolve_or_create(key.as_ref()).await?, delta).await
     }
 
     /// Updates a value atomically. See [`Handle::update_with`]. Creates the keyspace even if
@@ -386,13 +382,13 @@ impl Keyspace {
         key: impl AsRef<[u8]>,
         change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
     ) -> Result<T, Error> {
-        self.handle.update_with(self.key_to_write(key.as_ref()).await?, change).await
+        self.handle.update_with(self.resolve_or_create(key.as_ref()).await?, change).await
     }
 
     /// Scans the keys that start with `prefix`, with their values. See
     /// [`Keys::entries`](crate::Keys::entries).
     pub async fn entries(&self, prefix: impl AsRef<[u8]>) -> Result<KeyspaceEntries, Error> {
-        let prefix = self.key_to_read(prefix.as_ref()).await?;
+        let prefix = self.resolve(prefix.as_ref()).await?;
         Ok(KeyspaceEntries(prefix.map(|prefix| self.handle.keys().prefix(prefix).entries())))
     }
 }

@@ -9,15 +9,15 @@ use event_listener::Event;
 
 /// The keys being loaded, each with an event that is notified when its permit is released.
 #[derive(Default)]
-pub(crate) struct Loads(Mutex<BTreeMap<Vec<u8>, Event>>);
+pub(crate) struct SingleFlight(Mutex<BTreeMap<Vec<u8>, Event>>);
 
 /// The exclusive right to load a key, released on drop.
 pub(crate) struct Permit<'a> {
-    loads: &'a Loads,
+    loads: &'a SingleFlight,
     key: &'a [u8],
 }
 
-impl Loads {
+impl SingleFlight {
     /// Acquires the permit for a key. If another caller holds it, waits until it is released and
     /// returns `None`.
     pub(crate) async fn acquire_or_wait<'a>(&'a self, key: &'a [u8]) -> Option<Permit<'a>> {

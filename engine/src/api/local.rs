@@ -17,7 +17,7 @@ use gridkv_core::error::{Error, Outcome};
 use gridkv_core::job::Access;
 use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update, Versioned};
 use gridkv_core::shards::Shards;
-use gridkv_core::wait::{Done, DurablePoint};
+use gridkv_core::wait::{Completed, DurablePoint};
 
 use crate::api::closure;
 use crate::api::handle::Handle;
@@ -98,8 +98,8 @@ impl Local {
     /// # Panics
     ///
     /// As [`Local::spawn`].
-    pub async fn sleep(&self, time: Duration) {
-        executor::pause(time).await;
+    pub async fn sleep(&self, duration: Duration) {
+        executor::sleep(duration).await;
     }
 
     /// Yields, so that the core can serve other work.
@@ -139,7 +139,7 @@ impl Local {
         if !self.owns_token(token) {
             return Err(Error::WrongShard);
         }
-        let done = self.run(token, |shard| shard.reading_now(work))?;
+        let done = self.attempt(token, |shard| shard.with_blocking_reads(work))?;
         Ok(done.expect("a call with blocking reads never has to wait").result)
     }
 
@@ -165,7 +165,7 @@ impl Local {
         key: impl AsRef<[u8]>,
         change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
     ) -> Result<T, Error> {
-        self.update_with(key, closure::with_expiry_kept(change)).await
+        self.update_with(key, closure::keep_expiry(change)).await
     }
 
     /// Updates the value and expiry of a key atomically. See [`Handle::update_with`].
@@ -184,7 +184,7 @@ impl Local {
     ///
     /// [`Error::NotDurable`] if a write-ahead log has failed, and the errors of [`Handle::get`].
     pub async fn sync(&self) -> Result<(), Error> {
-        let hold_all = |shards: &mut Shards| shards.iter_mut().for_each(Shard::hold_all);
+        let hold_all = |shards: &mut Shards| shards.iter_mut().for_each(Shard::sync_and_hold);
         self.handle.on_shards(self.core(), hold_all).await
     }
 
@@ -300,33 +300,35 @@ impl Local {
         work: impl FnOnce(&mut Shard) -> Result<T, Error>,
     ) -> Option<Result<T, Error>> {
         let token = self.handle.token_of(key);
-        if !self.owns_token(token) || !self.shard_access.is_free(token, access) {
+        if !self.owns_token(token) || !self.shard_access.is_uncontended(token, access) {
             return None;
         }
-        match self.run(token, work).transpose()? {
-            Ok(Done { result, hold: None }) => Some(result),
-            Ok(Done { result, hold: Some(hold) }) => Some(self.wait_for(hold).await.and(result)),
+        match self.attempt(token, work).transpose()? {
+            Ok(Completed { result, hold: None }) => Some(result),
+            Ok(Completed { result, hold: Some(hold) }) => {
+                Some(self.wait_durable(hold).await.and(result))
+            }
             Err(error) => Some(Err(error)),
         }
     }
 
     /// Attempts `work` on a shard of this core. Returns `None` if it would have to wait.
-    fn run<T>(
+    fn attempt<T>(
         &self,
         token: Token,
         work: impl FnOnce(&mut Shard) -> T,
-    ) -> Result<Option<Done<T>>, Error> {
+    ) -> Result<Option<Completed<T>>, Error> {
         self.shard_access.with_shard(token, |shard| {
             shard.refresh_time();
-            let done = shard.attempt(work);
-            shard.discard_wait();
+            let done = shard.try_run(work);
+            shard.discard_waits();
             done
         })
     }
 
     /// Waits until the WAL is durable up to the given point.
-    async fn wait_for(&self, hold: DurablePoint) -> Result<(), Error> {
-        let synced = self.handle.on_shards(self.core(), move |shards| shards.hold(hold)).await;
+    async fn wait_durable(&self, point: DurablePoint) -> Result<(), Error> {
+        let synced = self.handle.on_shards(self.core(), move |shards| shards.hold(point)).await;
         // The work has been applied, so a failure to wait for the WAL means an unknown outcome.
         synced.map_err(|error| if error == Error::OnCore { Error::Interrupted } else { error })
     }
@@ -339,7 +341,7 @@ pub(crate) async fn run_and_report<T>(
 ) {
     let result = AssertUnwindSafe(task).catch_unwind().await;
     // The receiver may have been dropped.
-    let _ = sender.send(result.map_err(|panic| closure::panicked(&*panic, Outcome::Unknown)));
+    let _ = sender.send(result.map_err(|panic| closure::panic_error(&*panic, Outcome::Unknown)));
 }
 
 /// A future for the result of a task on a core ([`Handle::spawn_on`]). Dropping it detaches the

@@ -10,7 +10,7 @@ use crate::api::engine::Engine;
 use crate::api::handle::Handle;
 use crate::api::local::Local;
 use crate::error::ShutdownError;
-use crate::runtime::host::Hosted;
+use crate::runtime::host::HostedCore;
 
 /// An engine whose last core runs on the thread that opened it ([`Builder::open_local`]). It is not
 /// `Send`.
@@ -44,7 +44,7 @@ pub struct LocalCore {
     /// `None` after shutdown.
     engine: Option<Engine>,
     local: Option<Local>,
-    hosted: Hosted,
+    hosted: HostedCore,
 }
 
 impl std::fmt::Debug for LocalCore {
@@ -54,7 +54,7 @@ impl std::fmt::Debug for LocalCore {
 }
 
 impl LocalCore {
-    pub(crate) fn new(engine: Engine, hosted: Hosted) -> Self {
+    pub(crate) fn new(engine: Engine, hosted: HostedCore) -> Self {
         let local = Local::new(Handle::new(hosted.node()), hosted.take_shard_access());
         Self { engine: Some(engine), local: Some(local), hosted }
     }
@@ -92,7 +92,7 @@ impl LocalCore {
     /// may still have work when this returns, so call [`LocalCore::poll`] before waiting on the
     /// descriptor.
     pub fn block_on<T>(&mut self, future: impl Future<Output = T>) -> T {
-        self.hosted.drive_with(future)
+        self.hosted.block_on(future)
     }
 
     /// Like [`Engine::shutdown`]. Clones of [`LocalCore::local`] count as running tasks, so it
@@ -120,7 +120,7 @@ impl LocalCore {
 impl AsFd for LocalCore {
     /// Returns a descriptor that is readable while the core has work for [`LocalCore::poll`].
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.hosted.alarm()
+        self.hosted.wake_fd()
     }
 }
 

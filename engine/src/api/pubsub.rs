@@ -17,7 +17,7 @@ use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::pubsub::{Topic, TopicKind};
 use gridkv_core::shard::KEY_BYTES_MAX;
 
-use crate::api::blocking::block_within;
+use crate::api::blocking::block_on_timeout;
 use crate::api::handle::Handle;
 use crate::runtime::mailbox::{self, Port};
 use crate::runtime::state::CoreState;
@@ -36,7 +36,7 @@ pub struct Message {
 }
 
 impl Message {
-    const fn bytes(&self) -> usize {
+    const fn memory_bytes(&self) -> usize {
         self.channel.len() + self.payload.len() + ENTRY_BYTES
     }
 }
@@ -53,7 +53,7 @@ struct Inbox {
 struct Queue {
     messages: VecDeque<Message>,
     bytes: usize,
-    is_cut_off: bool,
+    has_overflowed: bool,
     waker: Option<Waker>,
 }
 
@@ -74,9 +74,9 @@ impl Listener for Inbox {
         }
         let message = Message { channel: channel.to_vec(), payload: payload.to_vec() };
         let mut queue = self.queue();
-        queue.is_cut_off |= queue.bytes > self.bytes_max;
-        if !queue.is_cut_off {
-            queue.bytes += message.bytes();
+        queue.has_overflowed |= queue.bytes > self.bytes_max;
+        if !queue.has_overflowed {
+            queue.bytes += message.memory_bytes();
             queue.messages.push_back(message);
         }
         let waker = queue.waker.take();
@@ -142,7 +142,7 @@ impl Handle {
             // The receiver may have been dropped.
             let reply = move |_: &mut CoreState| _ = sender.send(count);
             if routing.router.is_congested() {
-                routing.held.push(Box::new(reply));
+                routing.throttled.push(Box::new(reply));
             } else {
                 reply(state);
             }
@@ -158,7 +158,7 @@ impl Handle {
     ///
     /// As [`Handle::publish`].
     pub async fn subscribe(&self, channel: impl AsRef<[u8]>) -> Result<Subscription, Error> {
-        self.listen(Topic { kind: TopicKind::Channel, name: channel.as_ref().to_vec() }).await
+        self.subscribe_to(Topic { kind: TopicKind::Channel, name: channel.as_ref().to_vec() }).await
     }
 
     /// Like [`Handle::subscribe`], for all channels that match a glob pattern such as `news.*`.
@@ -170,11 +170,11 @@ impl Handle {
         &self,
         pattern: impl AsRef<[u8]>,
     ) -> Result<Subscription, Error> {
-        self.listen(Topic { kind: TopicKind::Pattern, name: pattern.as_ref().to_vec() }).await
+        self.subscribe_to(Topic { kind: TopicKind::Pattern, name: pattern.as_ref().to_vec() }).await
     }
 
     /// Registers a subscription and waits until it is confirmed.
-    async fn listen(&self, topic: Topic) -> Result<Subscription, Error> {
+    async fn subscribe_to(&self, topic: Topic) -> Result<Subscription, Error> {
         check_name(&topic.name)?;
         let inbox = Arc::new(Inbox {
             topic,
@@ -220,20 +220,20 @@ impl Subscription {
     /// Returns the next message if one is available, without waiting.
     pub fn try_next(&mut self) -> Option<Message> {
         let mut queue = self.inbox.queue();
-        queue.messages.pop_front().inspect(|message| queue.bytes -= message.bytes())
+        queue.messages.pop_front().inspect(|message| queue.bytes -= message.memory_bytes())
     }
 
     /// Blocks until the next message. Returns `None` after `timeout` or when the stream has ended.
     /// Must not be called on a core.
-    pub fn next_within(&mut self, limit: Duration) -> Option<Message> {
-        block_within(limit, self.next()).flatten()
+    pub fn next_within(&mut self, timeout: Duration) -> Option<Message> {
+        block_on_timeout(timeout, self.next()).flatten()
     }
 
     /// Returns true if more than `output_limit` bytes were left unread. Earlier messages can still
     /// be read; later ones require a new subscription.
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
-        self.inbox.queue().is_cut_off
+        self.inbox.queue().has_overflowed
     }
 
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Message>> {
@@ -248,7 +248,7 @@ impl Subscription {
             }
             match &mut self.stop_listener {
                 // Check again after registering, because the engine may have stopped in between.
-                None => self.stop_listener = Some(self.handle.node().core_stops.listen()),
+                None => self.stop_listener = Some(self.handle.node().core_stopped.listen()),
                 Some(stop_listener) => {
                     ready!(Pin::new(stop_listener).poll(context));
                     self.stop_listener = None;

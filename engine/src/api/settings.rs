@@ -32,17 +32,17 @@ const DYNAMIC_OPTIONS: [&str; 16] = [
 ];
 
 /// Option names with their new values as text.
-pub(crate) type NewValues = Vec<(&'static str, String)>;
+pub(crate) type OptionChanges = Vec<(&'static str, String)>;
 
 /// The error returned when no option was changed.
 #[derive(Debug)]
-pub(crate) enum ChangeError {
+pub(crate) enum ReconfigureError {
     /// The value of the option at this index was rejected.
-    Refused(usize, String),
+    Rejected(usize, String),
     Failed(Error),
 }
 
-impl From<Error> for ChangeError {
+impl From<Error> for ReconfigureError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
@@ -50,20 +50,20 @@ impl From<Error> for ChangeError {
 
 impl Handle {
     /// Changes options on all cores. Either all changes are applied or none.
-    pub(crate) async fn change(&self, changes: NewValues) -> Result<(), ChangeError> {
+    pub(crate) async fn reconfigure(&self, changes: OptionChanges) -> Result<(), ReconfigureError> {
         let mut candidate = self.on_core(0, |state: &mut CoreState| state.settings.clone()).await?;
         for (index, (name, value)) in changes.iter().enumerate() {
-            let reject = |reason| ChangeError::Refused(index, reason);
-            candidate.parse(name, value).map_err(|it| reject(it.to_string()))?;
+            let reject = |reason| ReconfigureError::Rejected(index, reason);
+            candidate.set_option(name, value).map_err(|it| reject(it.to_string()))?;
             if let Some(reason) = rejection_reason(&self.node().config, &candidate) {
                 return Err(reject(reason));
             }
         }
         let names: Vec<&str> = changes.iter().map(|(name, _)| *name).collect();
         let reconfigured = self.node().plugin.reconfigure(self, &names, &candidate).await;
-        reconfigured.map_err(|(index, reason)| ChangeError::Refused(index, reason))?;
+        reconfigured.map_err(|(index, reason)| ReconfigureError::Rejected(index, reason))?;
         if names.contains(&"log") {
-            let mut log = self.node().log.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut log = self.node().log_filter.lock().unwrap_or_else(PoisonError::into_inner);
             log.clone_from(&candidate.log);
         }
         let apply = move |state: &mut CoreState| apply(state, &changes);
@@ -99,7 +99,7 @@ impl Engine {
         let mut config = config.clone();
         config.set_retention(current.retention).map_err(|error| error.to_string())?;
         let mut report = ReloadReport::default();
-        let mut changes = NewValues::new();
+        let mut changes = OptionChanges::new();
         for option in OPTIONS {
             let (old, new) = (current.text(option.name), config.text(option.name));
             if old == new {
@@ -112,18 +112,22 @@ impl Engine {
                 report.needs_restart.push(option.name);
             }
         }
-        block_on(handle.change(changes)).map_err(|change_error| match change_error {
-            ChangeError::Refused(index, reason) => format!("{}: {reason}", report.changed[index]),
-            ChangeError::Failed(error) => error.to_string(),
+        block_on(handle.reconfigure(changes)).map_err(|change_error| match change_error {
+            ReconfigureError::Rejected(index, reason) => {
+                format!("{}: {reason}", report.changed[index])
+            }
+            ReconfigureError::Failed(error) => error.to_string(),
         })?;
         // The path is unchanged, but the file may contain different secrets.
         let secret = &config.cluster.secret;
         if secret.starts_with("file:") && *secret == current.cluster.secret {
             let secret_change = vec![("cluster_secret", secret.clone())];
-            block_on(handle.change(secret_change)).map_err(|change_error| match change_error {
-                ChangeError::Refused(_, reason) => format!("cluster_secret: {reason}"),
-                ChangeError::Failed(error) => error.to_string(),
-            })?;
+            block_on(handle.reconfigure(secret_change)).map_err(
+                |change_error| match change_error {
+                    ReconfigureError::Rejected(_, reason) => format!("cluster_secret: {reason}"),
+                    ReconfigureError::Failed(error) => error.to_string(),
+                },
+            )?;
         }
         if config.acl_file.is_some() && config.acl_file == current.acl_file {
             handle.node().plugin.reload_users(handle.node())?;
@@ -135,33 +139,31 @@ impl Engine {
     /// `CONFIG SET loglevel`.
     #[must_use]
     pub fn log_filter(&self) -> String {
-        self.handle().node().log.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.handle().node().log_filter.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 /// Returns the reason why a running node cannot switch to these settings, if there is one.
-fn rejection_reason(started_with: &Config, requested: &Config) -> Option<String> {
-    if requested.eviction != Eviction::Refuse && started_with.cluster.address.is_some() {
+fn rejection_reason(initial: &Config, requested: &Config) -> Option<String> {
+    if requested.eviction != Eviction::Refuse && initial.cluster.address.is_some() {
         return Some(
             "eviction requires a standalone node: replicas would restore evicted keys".to_owned(),
         );
     }
     // A store syncs at the interval that it was opened with, and more often only on request.
-    let is_possible = match (started_with.durability, requested.durability) {
+    let is_possible = match (initial.durability, requested.durability) {
         (Durability::Commit, _) | (_, Durability::Commit | Durability::None) => true,
         (Durability::Interval(old), Durability::Interval(new)) => old <= new,
         (Durability::None, Durability::Interval(_)) => false,
     };
-    let started_with = started_with.text("durability").unwrap_or_default();
+    let initial = initial.text("durability").unwrap_or_default();
     (!is_possible).then(|| {
-        format!(
-            "the node was started with durability = {started_with}: restart it to use this value"
-        )
+        format!("the node was started with durability = {initial}: restart it to use this value")
     })
 }
 
 /// Applies validated option changes to one core.
-fn apply(state: &mut CoreState, changes: &NewValues) {
+fn apply(state: &mut CoreState, changes: &OptionChanges) {
     let settings = &mut state.settings;
     for (name, value) in changes {
         settings.set(name, value).expect("the value was already validated");

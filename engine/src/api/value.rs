@@ -35,7 +35,7 @@ impl ValueGuard {
     /// Copies the value of a hit, like [`Hit::value`]. Returns `None` if a concurrent write
     /// invalidated the copy, and `Some(None)` if the key does not exist.
     #[inline]
-    pub(crate) fn of_hit(hit: &Hit<'_>) -> Option<Option<Self>> {
+    pub(crate) fn from_hit(hit: &Hit<'_>) -> Option<Option<Self>> {
         let Some(len) = hit.value_len() else { return Some(None) };
         let mut guard = Self::with_len(len);
         let words = &mut guard.buffer.as_chunks_mut().0[..len.div_ceil(8)];

@@ -38,20 +38,22 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
-use gridkv_cluster::quorum::Why;
+use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::{Slot, Timestamp, Version, WallTime};
-use gridkv_core::dispatch::readiness::Unready;
+use gridkv_core::dispatch::readiness::UnreadyReason;
 use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 use gridkv_core::shards::{Shards, roll_logs};
-use gridkv_storage::directory::{Contents, DirectoryError, NameError, Part, SnapshotName};
+use gridkv_storage::directory::{
+    ClusterPart, DirectoryError, NameError, SnapshotName, SnapshotSpec,
+};
 
 use crate::api::handle::Handle;
-use crate::backup::remote::{SCHEDULED, UploadMetrics, Uploader};
+use crate::backup::remote::{SCHEDULED_PREFIX, UploadMetrics, Uploader};
 use crate::config::Config;
 use crate::error::{OpenError, invalid_option};
 use crate::runtime::clock::wall_time;
-use crate::runtime::data::Data;
+use crate::runtime::data::DataDir;
 use crate::runtime::node::Node;
 use crate::runtime::plugin::Cluster;
 use crate::runtime::state::CoreState;
@@ -134,7 +136,7 @@ pub enum SnapshotError {
 /// A node's snapshot schedule, its snapshot in progress and its uploader.
 pub(crate) struct Snapshots {
     /// Weak, because a handle may outlive its engine and must not keep the directory locked.
-    data: Weak<Data>,
+    data: Weak<DataDir>,
     state: Mutex<SnapshotState>,
     uploader: Option<Uploader>,
 }
@@ -150,7 +152,7 @@ pub(crate) struct SnapshotMetrics {
     /// True if the last snapshot succeeded.
     pub(crate) succeeded: bool,
     /// The duration of the last snapshot.
-    pub(crate) took: Option<Duration>,
+    pub(crate) duration: Option<Duration>,
     pub(crate) count: u64,
     /// Records written by all shards up to the last successful snapshot.
     pub(crate) record_count: u64,
@@ -181,12 +183,12 @@ impl Snapshots {
     /// Creates the snapshot state. The schedule continues from the most recent scheduled snapshot
     /// on disk.
     pub(crate) fn new(
-        data: Option<&Arc<Data>>,
+        data: Option<&Arc<DataDir>>,
         started_at: WallTime,
         config: &Config,
     ) -> Result<Self, OpenError> {
         let interval = config.snapshot_every;
-        let latest = data.and_then(|data| data.directory().snapshots_of(SCHEDULED).pop());
+        let latest = data.and_then(|data| data.directory().list_snapshots(SCHEDULED_PREFIX).pop());
         let age =
             latest.and_then(|(_, modified_at)| modified_at.elapsed().ok()).unwrap_or_default();
         let due_at = data.and(interval).map(|it| Instant::now() + it.saturating_sub(age));
@@ -194,7 +196,7 @@ impl Snapshots {
             started_at: None,
             saved_at: started_at,
             succeeded: true,
-            took: None,
+            duration: None,
             count: 0,
             record_count: 0,
         };
@@ -272,21 +274,21 @@ impl Snapshots {
     }
 
     /// Returns the upload metrics, if uploads are configured.
-    pub(crate) fn uploads(&self) -> Option<UploadMetrics> {
+    pub(crate) fn upload_metrics(&self) -> Option<UploadMetrics> {
         self.uploader.as_ref().map(Uploader::metrics)
     }
 
     pub(crate) fn upload_problem(&self) -> Option<String> {
-        self.uploads()?.describe_problem()
+        self.upload_metrics()?.describe_problem()
     }
 
     /// Cancels the upload in progress. It is retried when the node next starts.
-    pub(crate) fn finish_uploads(&self) {
-        self.uploader.iter().for_each(Uploader::finish);
+    pub(crate) fn stop_uploads(&self) {
+        self.uploader.iter().for_each(Uploader::stop);
     }
 
     /// Waits until no snapshot is in progress.
-    pub(crate) fn finish(&self) {
+    pub(crate) fn join(&self) {
         let thread = self.state().thread.take();
         if let Some(thread) = thread {
             // If the thread panicked, it has already reported the panic.
@@ -302,7 +304,7 @@ impl Snapshots {
     /// Records the end of a snapshot. On success, `result` is its creation time and record count.
     fn record_result(
         &self,
-        took: Duration,
+        duration: Duration,
         result: Option<(WallTime, u64)>,
         part: Option<PartResult>,
     ) {
@@ -312,7 +314,7 @@ impl Snapshots {
         }
         let metrics = &mut state.metrics;
         metrics.started_at = None;
-        metrics.took = Some(took);
+        metrics.duration = Some(duration);
         metrics.succeeded = result.is_some();
         if let Some((saved_at, record_count)) = result {
             metrics.saved_at = saved_at;
@@ -336,7 +338,7 @@ impl Snapshots {
 
     /// Returns the result of this node's part of the named cluster-wide snapshot, or `None` while
     /// it is in progress.
-    pub(crate) fn outcome_of(&self, name: &str) -> Option<PartResult> {
+    pub(crate) fn part_result(&self, name: &str) -> Option<PartResult> {
         match &self.state().part {
             Some((part_name, outcome)) if part_name == name => outcome.clone(),
             _ => Some(Err("the node has since restarted or started another snapshot".to_owned())),
@@ -346,7 +348,7 @@ impl Snapshots {
 
 /// Starts the upload thread, if an upload target is configured.
 fn start_uploader(
-    data: Option<&Arc<Data>>,
+    data: Option<&Arc<DataDir>>,
     config: &Config,
 ) -> Result<Option<Uploader>, OpenError> {
     let Some(target) = &config.uploads.target else { return Ok(None) };
@@ -359,7 +361,8 @@ fn start_uploader(
     let store =
         target.open(config.uploads.timeout, Arc::clone(&quit)).map_err(|it| option_error(&it))?;
     tracing::info!(%target, "snapshot uploads enabled");
-    let started = Uploader::start(store, quit, data.directory().snapshots(), config.uploads.keep);
+    let started =
+        Uploader::start(store, quit, data.directory().snapshots_path(), config.uploads.keep);
     started.map(Some).map_err(|error| option_error(&SnapshotError::Thread(error).to_string()))
 }
 
@@ -382,7 +385,7 @@ pub(crate) fn start(
         Some(name) => SnapshotName::new(name)?,
         None => SnapshotName::new(&timestamp_name(created_at))?,
     };
-    let (sender, outcome) = oneshot::async_channel();
+    let (sender, receiver) = oneshot::async_channel();
     let mut state = snapshots.state();
     // A thread that panicked has not cleared `started_at`.
     let is_running = state.thread.as_ref().is_some_and(|it| !it.is_finished());
@@ -393,7 +396,7 @@ pub(crate) fn start(
     if cut.is_some() {
         state.part = Some((name.as_str().to_owned(), None));
     }
-    if cut.is_some() && name.as_str().starts_with(SCHEDULED) {
+    if cut.is_some() && name.as_str().starts_with(SCHEDULED_PREFIX) {
         state.cluster_wide_count += 1;
         state.due_at = handle.node().config.snapshot_every.map(|interval| started_at + interval);
     }
@@ -409,11 +412,11 @@ pub(crate) fn start(
     let thread = std::thread::Builder::new().name("gridkv-snapshot".to_owned()).spawn(run);
     state.thread = Some(thread.map_err(SnapshotError::Thread)?);
     state.metrics.started_at = Some(started_at);
-    Ok(outcome)
+    Ok(receiver)
 }
 
 fn scheduled_name() -> String {
-    format!("{SCHEDULED}{}", timestamp_name(wall_time()))
+    format!("{SCHEDULED_PREFIX}{}", timestamp_name(wall_time()))
 }
 
 /// Returns a name that sorts chronologically.
@@ -425,7 +428,7 @@ fn timestamp_name(time: WallTime) -> String {
 /// Coordinates a snapshot on a dedicated thread.
 struct Coordinator {
     handle: Handle,
-    data: Arc<Data>,
+    data: Arc<DataDir>,
     name: SnapshotName,
     /// The agreed cut of a cluster-wide snapshot; `None` for a local one.
     cut: Option<Timestamp>,
@@ -446,8 +449,8 @@ impl Coordinator {
             ),
             Err(error) => tracing::error!(name, %error, "snapshot failed"),
         }
-        if result.is_ok() && name.starts_with(SCHEDULED) {
-            self.remove_old();
+        if result.is_ok() && name.starts_with(SCHEDULED_PREFIX) {
+            self.prune();
         }
         if let (Ok(_), Some(uploader)) = (&result, &self.handle.node().snapshots.uploader) {
             uploader.on_snapshot();
@@ -457,20 +460,20 @@ impl Coordinator {
         let outcome = result.as_ref().map(|(info, _)| info.path.display().to_string());
         let part = self.cut.map(|_| outcome.map_err(ToString::to_string));
         self.handle.node().snapshots.record_result(took, completed, part);
-        if result.is_err() && self.cut.is_some() && name.starts_with(SCHEDULED) {
+        if result.is_err() && self.cut.is_some() && name.starts_with(SCHEDULED_PREFIX) {
             self.handle.node().snapshots.state().needs_local_snapshot = true;
         }
         result.map(|(info, _)| SnapshotInfo { took, ..info })
     }
 
     /// Removes the oldest scheduled snapshots beyond the retention count.
-    fn remove_old(&self) {
-        let mut completed = self.data.directory().snapshots_of(SCHEDULED);
+    fn prune(&self) {
+        let mut completed = self.data.directory().list_snapshots(SCHEDULED_PREFIX);
         let excess = completed.len().saturating_sub(self.handle.node().config.snapshot_keep);
         // Keep a snapshot that is being uploaded. Otherwise an upload slower than the retention
         // period would never complete.
         let uploader = self.handle.node().snapshots.uploader.as_ref();
-        let is_uploading = |name: &SnapshotName| uploader.is_some_and(|it| it.is_sending(name));
+        let is_uploading = |name: &SnapshotName| uploader.is_some_and(|it| it.is_uploading(name));
         for (name, _) in completed.drain(..excess).filter(|(name, _)| !is_uploading(name)) {
             match self.data.directory().remove_snapshot(&name) {
                 Ok(()) => tracing::info!(name = name.as_str(), "removed an old snapshot"),
@@ -481,24 +484,25 @@ impl Coordinator {
 
     /// Returns the part of the cluster's data that this node currently holds, or `None` for a
     /// standalone node.
-    fn owned_data(&self) -> Result<Option<OwnedData>, SnapshotError> {
+    fn ownership(&self) -> Result<Option<Ownership>, SnapshotError> {
         if !self.handle.is_replicated() {
             return Ok(None);
         }
         let state = block_on(self.handle.cluster_state())?;
-        let own = state.own.and_then(|own| state.topology.by_node(own));
-        let own = own.ok_or(Error::NotApplied { why: Why::NoCluster })?;
+        let local = state.local.and_then(|local| state.topology.by_node(local));
+        let local = local.ok_or(Error::NotApplied { why: OpError::NoCluster })?;
         let is_complete = block_on(self.handle.on_all_cores(is_complete))?.into_iter().all(|it| it);
         if !is_complete && self.cut.is_some() {
             return Err(SnapshotError::Behind);
         }
-        let is_replica_of =
-            |slot: &Slot| state.placement.set(slot.first()).present().contains(&own.node());
-        Ok(Some(OwnedData {
-            member: own.name.to_string(),
+        let is_replica_of = |slot: &Slot| {
+            state.placement.replica_set(slot.first()).current().contains(&local.node())
+        };
+        Ok(Some(Ownership {
+            member: local.name.to_string(),
             members: state.topology.members.iter().map(|it| it.name.to_string()).collect(),
             slots: Slot::all().filter(|slot| is_complete && is_replica_of(slot)).collect(),
-            cleared: state.topology.cleared(),
+            flush_version: state.topology.flush_cutoff(),
         }))
     }
 
@@ -506,16 +510,16 @@ impl Coordinator {
     /// and now.
     fn part(
         &self,
-        initial: Option<OwnedData>,
+        initial: Option<Ownership>,
         cut: Timestamp,
-    ) -> Result<Option<Part>, SnapshotError> {
-        let Some((initial, now)) = initial.zip(self.owned_data()?) else { return Ok(None) };
+    ) -> Result<Option<ClusterPart>, SnapshotError> {
+        let Some((initial, current)) = initial.zip(self.ownership()?) else { return Ok(None) };
         // A slot that moved in the meantime might be missing from every member's snapshot.
-        if initial.slots != now.slots && self.cut.is_some() {
+        if initial.slots != current.slots && self.cut.is_some() {
             return Err(SnapshotError::Moved);
         }
         let mut slots: Vec<(u16, u16)> = Vec::new();
-        for slot in initial.slots.intersection(&now.slots) {
+        for slot in initial.slots.intersection(&current.slots) {
             match slots.last_mut() {
                 Some((_, last)) if *last + 1 == slot.number() => *last += 1,
                 _ => slots.push((slot.number(), slot.number())),
@@ -523,23 +527,27 @@ impl Coordinator {
         }
         // A flush that happened while the snapshot waited for its cut is also recorded in the
         // pinned files, but a member of a new cluster reads only some of those files.
-        let cleared = if now.cleared.timestamp <= cut { now.cleared } else { initial.cleared };
-        Ok(Some(Part { member: now.member, members: now.members, slots, cleared }))
+        let cleared = if current.flush_version.timestamp <= cut {
+            current.flush_version
+        } else {
+            initial.flush_version
+        };
+        Ok(Some(ClusterPart { member: current.member, members: current.members, slots, cleared }))
     }
 
     /// Performs the steps in the module documentation. Returns the snapshot and the number of
     /// records that the shards have written.
     fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
-        let mut pins = Pins { handle: &self.handle, cores: Vec::new() };
+        let mut pins = PinGuard { handle: &self.handle, cores: Vec::new() };
         let latest = pins.pin()?;
-        let owned_data = self.owned_data()?;
+        let ownership = self.ownership()?;
         let local_cut = Timestamp::last_of(wall_time().max(latest.wall()));
         let cut = self.cut.unwrap_or(local_cut);
         if latest > cut {
             return Err(SnapshotError::Ahead);
         }
         // The clocks of other nodes may lag by up to the allowed drift.
-        let (wait_until, limit) = match self.cut {
+        let (wait_until, timeout) = match self.cut {
             Some(cut) => {
                 let drift_max = self.handle.node().config.cluster.clock_drift_max;
                 (cut.wall() + drift_max, CUT_WAIT_MAX)
@@ -547,22 +555,22 @@ impl Coordinator {
             None => (cut.wall(), WALL_CLOCK_WAIT_MAX),
         };
         let wait_started_at = Instant::now();
-        while wall_time() <= wait_until && wait_started_at.elapsed() < limit {
+        while wall_time() <= wait_until && wait_started_at.elapsed() < timeout {
             std::thread::sleep(CUT_POLL_INTERVAL);
         }
-        let pass = move |state: &mut CoreState| state.core.pass(cut);
-        block_on(self.handle.on_all_cores(pass))?;
+        let advance_clocks = move |state: &mut CoreState| state.core.advance_clocks(cut);
+        block_on(self.handle.on_all_cores(advance_clocks))?;
         let (mut files, mut record_count) = (Vec::new(), 0);
         for core in 0..self.handle.node().layout.core_count {
-            let rolled = block_on(self.handle.retry_on(core, roll_logs()))?;
+            let rolled = block_on(self.handle.run_retryable(core, roll_logs()))?;
             files.extend(rolled.files.ok_or_else(|| not_on_disk(&self.handle))?);
             record_count += rolled.record_count;
         }
         let created_ms = self.created_at.as_millis();
-        let part = self.part(owned_data, cut)?;
+        let part = self.part(ownership, cut)?;
         let token_key = self.handle.node().token_keys.current();
         let contents =
-            Contents { name: &self.name, cut, created_ms, files: &files, token_key, part };
+            SnapshotSpec { name: &self.name, cut, created_ms, files: &files, token_key, part };
         let is_cancelled = || self.handle.node().quit.load(Ordering::Acquire);
         let (path, metadata) = self.data.directory().take_snapshot(&contents, &is_cancelled)?;
         let info = SnapshotInfo {
@@ -579,12 +587,12 @@ impl Coordinator {
 }
 
 /// The part of the cluster's data that a member holds at one point in time.
-struct OwnedData {
+struct Ownership {
     member: String,
     members: Vec<String>,
     /// The slots for which the member has complete replicas.
     slots: BTreeSet<Slot>,
-    cleared: Version,
+    flush_version: Version,
 }
 
 /// Returns false if the core may be missing acknowledged writes, or may hold keys whose tombstones
@@ -592,26 +600,30 @@ struct OwnedData {
 fn is_complete(state: &mut CoreState) -> bool {
     let now = state.time();
     let core = &state.core;
-    let is_incomplete =
-        |it: &Unready| matches!(it, Unready::Verifying | Unready::Empty | Unready::Recovering(..));
+    let is_incomplete = |it: &UnreadyReason| {
+        matches!(
+            it,
+            UnreadyReason::Verifying | UnreadyReason::Empty | UnreadyReason::Recovering(..)
+        )
+    };
     core.replication
         .as_ref()
-        .is_none_or(|it| !it.unready(now, &core.shards).iter().any(is_incomplete))
+        .is_none_or(|it| !it.unready_reasons(now, &core.shards).iter().any(is_incomplete))
 }
 
 /// A guard that unpins the WAL files of these cores when dropped.
-struct Pins<'a> {
+struct PinGuard<'a> {
     handle: &'a Handle,
     cores: Vec<usize>,
 }
 
-impl Pins<'_> {
+impl PinGuard<'_> {
     /// Pins all shards. Returns the highest timestamp known to any of them.
     fn pin(&mut self) -> Result<Timestamp, Error> {
         let mut latest = Timestamp::ZERO;
         for core in 0..self.handle.node().layout.core_count {
             let pin = |shards: &mut Shards| {
-                shards.iter_mut().map(Shard::pin).max().unwrap_or(Timestamp::ZERO)
+                shards.iter_mut().map(Shard::pin_files).max().unwrap_or(Timestamp::ZERO)
             };
             latest = latest.max(block_on(self.handle.on_shards(core, pin))?);
             self.cores.push(core);
@@ -620,10 +632,10 @@ impl Pins<'_> {
     }
 }
 
-impl Drop for Pins<'_> {
+impl Drop for PinGuard<'_> {
     fn drop(&mut self) {
         for core in self.cores.drain(..) {
-            let unpin = |shards: &mut Shards| shards.iter_mut().for_each(Shard::unpin);
+            let unpin = |shards: &mut Shards| shards.iter_mut().for_each(Shard::unpin_files);
             // This fails only if the core has stopped, which also releases its pins.
             let _ = block_on(self.handle.on_shards(core, unpin));
         }

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::text::{Parsed, address, expected, join};
+use super::text::{ParseResult, address, invalid, join};
 
-const UNIX: &str = "unix:";
+const UNIX_PREFIX: &str = "unix:";
 
 /// An address that clients connect to, or the address of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,34 +46,34 @@ impl From<SocketAddr> for ClientAddress {
 
 /// Uses the syntax of the `listen` option.
 impl fmt::Display for ClientAddress {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tcp(address) => address.fmt(formatter),
-            Self::Unix(path) => write!(formatter, "{UNIX}{}", path.display()),
+            Self::Tcp(address) => address.fmt(f),
+            Self::Unix(path) => write!(f, "{UNIX_PREFIX}{}", path.display()),
         }
     }
 }
 
 /// Parses a comma-separated list of addresses, or `off` for none.
-pub(super) fn addresses(text: &str) -> Parsed<Vec<ClientAddress>> {
+pub(super) fn parse_addresses(text: &str) -> ParseResult<Vec<ClientAddress>> {
     if text == "off" {
         return Ok(Vec::new());
     }
-    text.split(',').map(|text| one_address(text.trim())).collect()
+    text.split(',').map(|text| parse_address(text.trim())).collect()
 }
 
-fn one_address(text: &str) -> Parsed<ClientAddress> {
-    match text.strip_prefix(UNIX) {
-        Some("") => expected("expected a path, as in unix:/run/gridkv.sock"),
+fn parse_address(text: &str) -> ParseResult<ClientAddress> {
+    match text.strip_prefix(UNIX_PREFIX) {
+        Some("") => invalid("expected a path, as in unix:/run/gridkv.sock"),
         Some(path) => Ok(ClientAddress::Unix(Path::new(path).into())),
         None => match address(text)? {
             Some(address) => Ok(ClientAddress::Tcp(address)),
-            None => expected("expected either addresses or off, not both"),
+            None => invalid("expected either addresses or off, not both"),
         },
     }
 }
 
 /// Formats addresses so that [`addresses`] can parse them back.
-pub(super) fn text_of(addresses: &[ClientAddress]) -> String {
+pub(super) fn format_addresses(addresses: &[ClientAddress]) -> String {
     if addresses.is_empty() { "off".to_owned() } else { join(addresses.iter()) }
 }

@@ -7,8 +7,8 @@ use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 
 use super::text::{
-    OptionError, Parsed, address, endpoint, expected, flag, format_duration, format_size, join,
-    keyword_or, name_of, number, one_of, or_keyword, positive_duration, size,
+    OptionError, ParseResult, address, boolean, endpoint, format_duration, format_size, invalid,
+    join, keyword_or, name_of, number, one_of, or_keyword, positive_duration, size,
 };
 
 /// How nodes authenticate each other.
@@ -126,7 +126,7 @@ pub struct ClusterConfig {
 
 impl ClusterConfig {
     /// Returns invalid values, which `Config::default` overwrites with those of `OPTIONS`.
-    pub(super) const fn empty() -> Self {
+    pub(super) const fn placeholder() -> Self {
         Self {
             address: None,
             announce: None,
@@ -169,13 +169,15 @@ impl ClusterConfig {
     }
 
     /// Sets one option from its text.
-    pub(super) fn set(&mut self, name: &str, text: &str) -> Parsed<()> {
+    pub(super) fn set(&mut self, name: &str, text: &str) -> ParseResult<()> {
         let quorum = || keyword_or(text, "majority", |it| number(it, 1, REPLICAS_MAX));
         match name {
             "cluster" => self.address = cluster_address(text)?,
             "cluster_announce" => self.announce = keyword_or(text, "auto", endpoint)?,
-            "join" => self.join = list(text).map(endpoint).collect::<Parsed<Vec<_>>>()?,
-            "bootstrap" => self.bootstrap = flag(text)?,
+            "join" => {
+                self.join = split_list(text).map(endpoint).collect::<ParseResult<Vec<_>>>()?
+            }
+            "bootstrap" => self.bootstrap = boolean(text)?,
             "cluster_name" => self.name = short_name(text)?,
             "node_id" => self.node_name = short_name(text)?,
             "zone" => self.zone = short_name(text)?,
@@ -187,7 +189,7 @@ impl ClusterConfig {
             "virtual_nodes" => self.virtual_nodes = number(text, 1, 4_096)?,
             "request_timeout" => self.request_timeout = positive_duration(text)?,
             "max_clock_drift" => self.clock_drift_max = positive_duration(text)?,
-            "read_leases" => self.has_read_leases = flag(text)?,
+            "read_leases" => self.has_read_leases = boolean(text)?,
             "sync_log" => self.sync_log_bytes = size(text, 64 << 10, 16 << 30)?,
             "probe_interval" => self.probe_interval = positive_duration(text)?,
             "probe_timeout" => self.probe_timeout = positive_duration(text)?,
@@ -199,23 +201,25 @@ impl ClusterConfig {
             "trace_sample" if text == "off" => self.trace_sample = 0,
             "trace_sample" => self.trace_sample = number(text, 1, u64::MAX)?,
             "otlp" if text == "off" => self.otlp = String::new(),
-            "otlp" => self.otlp = collector(text)?,
+            "otlp" => self.otlp = collector_url(text)?,
             "evict_after" => self.evict_after = keyword_or(text, "off", positive_duration)?,
             "max_absence" => self.absence_max = positive_duration(text)?,
             "forget_after" => self.forget_after = positive_duration(text)?,
             "replace" => self.replaces = short_name(text)?,
             "protocol" if text == "latest" => self.protocol = VERSION,
             "protocol" => self.protocol = number(text, VERSION_MIN, VERSION)?,
-            "transport" if text.is_empty() => return expected("expected a name, such as tcp"),
+            "transport" if text.is_empty() => return invalid("expected a name, such as tcp"),
             "transport" => self.transport = text.to_owned(),
             "connect_timeout" => self.connect_timeout = positive_duration(text)?,
             "peer_timeout" => self.peer_timeout = positive_duration(text)?,
             "keepalive" => self.keepalive = positive_duration(text)?,
             "cluster_security" => self.security = one_of(text, &SECURITY_MODES)?,
             "cluster_secret" => text.clone_into(&mut self.secret),
-            "trusted_keys" => self.trusted_keys = list(text).map(key).collect::<Parsed<_>>()?,
+            "trusted_keys" => {
+                self.trusted_keys = split_list(text).map(public_key).collect::<ParseResult<_>>()?
+            }
             "cluster_key" if text.is_empty() => self.cluster_key.clear(),
-            "cluster_key" => self.cluster_key = key(text)?,
+            "cluster_key" => self.cluster_key = public_key(text)?,
             _ => return Err(OptionError::Unknown),
         }
         Ok(())
@@ -270,45 +274,45 @@ impl ClusterConfig {
     }
 }
 
-fn collector(text: &str) -> Parsed<String> {
+fn collector_url(text: &str) -> ParseResult<String> {
     if !cfg!(feature = "otlp") {
-        return expected("expected off, because gridkv was built without the otlp feature");
+        return invalid("expected off, because gridkv was built without the otlp feature");
     }
     match text.strip_prefix("http://").and_then(|rest| rest.split('/').next()) {
         Some(host) if !host.is_empty() => Ok(text.to_owned()),
-        _ => expected("expected a collector URL, such as http://127.0.0.1:4318"),
+        _ => invalid("expected a collector URL, such as http://127.0.0.1:4318"),
     }
 }
 
 /// Parses the cluster address. Port 0 is rejected, because the address is advertised to other
 /// nodes.
-fn cluster_address(text: &str) -> Parsed<Option<SocketAddr>> {
+fn cluster_address(text: &str) -> ParseResult<Option<SocketAddr>> {
     match address(text)? {
-        Some(address) if address.port() == 0 => expected(
+        Some(address) if address.port() == 0 => invalid(
             "expected the address at which other nodes reach this one, such as 10.0.0.1:7380",
         ),
         parsed => Ok(parsed),
     }
 }
 
-fn list(text: &str) -> impl Iterator<Item = &str> {
+fn split_list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|it| !it.is_empty())
 }
 
 /// Parses a name of at most 64 printable ASCII characters.
-fn short_name(text: &str) -> Parsed<String> {
+fn short_name(text: &str) -> ParseResult<String> {
     if text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic()) {
         Ok(text.to_owned())
     } else {
-        expected("expected at most 64 printable ASCII characters, without spaces")
+        invalid("expected at most 64 printable ASCII characters, without spaces")
     }
 }
 
-fn key(text: &str) -> Parsed<String> {
+fn public_key(text: &str) -> ParseResult<String> {
     let is_key = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_key {
         Ok(text.to_ascii_lowercase())
     } else {
-        expected("expected public keys of 64 hexadecimal digits, as printed by `gridkv keygen`")
+        invalid("expected public keys of 64 hexadecimal digits, as printed by `gridkv keygen`")
     }
 }

@@ -22,12 +22,12 @@ use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Durability, Eviction, Retention};
 
 pub use self::address::ClientAddress;
-use self::address::{addresses, text_of};
+use self::address::{format_addresses, parse_addresses};
 pub use self::cluster::{ClusterConfig, ClusterSecurity};
 pub use self::options::{OPTIONS, OptionInfo};
 use self::text::{
-    OptionError, Parsed, address, cpu_list, durability, duration, endpoint, eviction, expected,
-    flag, format_duration, format_size, idle, join, keyword_or, name_of, number, one_of,
+    OptionError, ParseResult, address, boolean, cpu_list, durability, duration, endpoint, eviction,
+    format_duration, format_size, idle, invalid, join, keyword_or, name_of, number, one_of,
     or_keyword, permissions, positive_duration, segment, size,
 };
 pub use self::tls::{CertificateUser, ClientCertificates, TlsConfig};
@@ -258,7 +258,7 @@ impl Default for Config {
             latency_threshold: None,
             is_resharded: false,
             retention: Retention::Disk,
-            cluster: ClusterConfig::empty(),
+            cluster: ClusterConfig::placeholder(),
             log: String::new(),
             log_format: LogFormat::Human,
         };
@@ -353,11 +353,11 @@ impl Config {
     }
 
     /// Like [`Config::set`], with an error that names neither the option nor its source.
-    pub(crate) fn parse(&mut self, name: &str, text: &str) -> Parsed<()> {
+    pub(crate) fn set_option(&mut self, name: &str, text: &str) -> ParseResult<()> {
         let text = text.trim();
         let buffer = |text: &str| size(text, 64 << 10, 16 << 30);
         match name {
-            "listen" => self.listen = addresses(text)?,
+            "listen" => self.listen = parse_addresses(text)?,
             "socket_mode" => self.socket_mode = permissions(text)?,
             "announce" => self.announce = keyword_or(text, "auto", endpoint)?,
             "admin" => self.admin = address(text)?,
@@ -375,7 +375,7 @@ impl Config {
             "cpus" => self.cores = Cores::Cpus(cpu_list(text)?),
             "shards" => self.shards = keyword_or(text, "cores", |text| number(text, 1, 4_096))?,
             "storage" => self.storage = text.to_owned(),
-            "data" if text.is_empty() => return expected("expected a directory"),
+            "data" if text.is_empty() => return invalid("expected a directory"),
             "data" => self.data = PathBuf::from(text),
             "durability" => self.durability = durability(text)?,
             "cache" => self.cache = size(text, 1 << 20, u64::MAX)?,
@@ -389,8 +389,8 @@ impl Config {
             "max_value" => self.max_value = size(text, 1, 512 << 20)?,
             "change_log" => self.change_log = keyword_or(text, "off", buffer)?,
             "shared_reads" => self.shared_reads = keyword_or(text, "off", buffer)?,
-            "ordered_index" => self.has_ordered_index = flag(text)?,
-            "pinned" => self.is_pinned = flag(text)?,
+            "ordered_index" => self.has_ordered_index = boolean(text)?,
+            "pinned" => self.is_pinned = boolean(text)?,
             "runtime" => self.runtime = one_of(text, &RUNTIMES)?,
             "idle" => self.idle = idle(text)?,
             name => return self.set_service_option(name, text),
@@ -399,7 +399,7 @@ impl Config {
     }
 
     /// Sets a client, logging or snapshot option, or delegates to the group that has `name`.
-    fn set_service_option(&mut self, name: &str, text: &str) -> Parsed<()> {
+    fn set_service_option(&mut self, name: &str, text: &str) -> ParseResult<()> {
         let bytes = |text: &str| keyword_or(text, "off", |text| size(text, 0, u64::MAX));
         match name {
             "max_clients" => self.max_clients = number(text, 1, 10_000_000)?,
@@ -411,9 +411,9 @@ impl Config {
             "password" => text.clone_into(&mut self.password),
             "acl_file" => self.acl_file = (!text.is_empty()).then(|| PathBuf::from(text)),
             "protected_mode" => self.is_protected = one_of(text, &[("yes", true), ("no", false)])?,
-            "admin_auth" => self.admin_auth = keyword_or(text, "auto", flag)?,
-            "admin_tls" => self.admin_tls = flag(text)?,
-            "debug_commands" => self.debug_commands = flag(text)?,
+            "admin_auth" => self.admin_auth = keyword_or(text, "auto", boolean)?,
+            "admin_tls" => self.admin_tls = boolean(text)?,
+            "debug_commands" => self.debug_commands = boolean(text)?,
             "slowlog_threshold" => self.slowlog_threshold = keyword_or(text, "off", duration)?,
             "slowlog_len" => self.slowlog_len = number(text, 0, 1_000_000)?,
             "log" => text.clone_into(&mut self.log),
@@ -492,7 +492,7 @@ impl Config {
         source_name: &str,
     ) -> Result<(), ConfigError> {
         let source_name = source_name.to_owned();
-        self.parse(name, text).map_err(|error| match error {
+        self.set_option(name, text).map_err(|error| match error {
             OptionError::Invalid(expected) => ConfigError::Invalid {
                 name: name.to_owned(),
                 value: if is_secret(name, text) { "***".to_owned() } else { text.to_owned() },
@@ -511,7 +511,7 @@ impl Config {
     #[must_use]
     pub fn text(&self, name: &str) -> Option<String> {
         Some(match name {
-            "listen" => text_of(&self.listen),
+            "listen" => format_addresses(&self.listen),
             "socket_mode" => format!("{:03o}", self.socket_mode),
             "announce" => or_keyword(self.announce.as_ref(), "auto"),
             "admin" => or_keyword(self.admin, "off"),

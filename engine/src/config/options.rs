@@ -33,7 +33,7 @@ impl OptionInfo {
         match self.name {
             "password" => !text.trim().is_empty(),
             "cluster_secret" => !text.trim().is_empty() && !text.starts_with("file:"),
-            "snapshot_to" => SnapshotTarget::has_secret(text),
+            "snapshot_to" => SnapshotTarget::may_contain_secret(text),
             _ => false,
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use gridkv_cluster::topology::endpoint::{Endpoint, ParseError};
-use gridkv_storage::directory::is_segment_size;
+use gridkv_storage::directory::is_valid_segment_size;
 use gridkv_storage::{Durability, Eviction};
 
 use super::Idle;
@@ -22,19 +22,19 @@ pub(crate) enum OptionError {
     Invalid(String),
 }
 
-pub(super) type Parsed<T> = Result<T, OptionError>;
+pub(super) type ParseResult<T> = Result<T, OptionError>;
 
-pub(super) fn expected<T>(text: impl Into<String>) -> Parsed<T> {
+pub(super) fn invalid<T>(text: impl Into<String>) -> ParseResult<T> {
     Err(OptionError::Invalid(text.into()))
 }
 
 /// Returns `None` if `text` is the keyword, such as `off`, and otherwise parses it.
 pub(super) fn keyword_or<T>(
     text: &str,
-    word: &str,
-    parse: impl FnOnce(&str) -> Parsed<T>,
-) -> Parsed<Option<T>> {
-    if text == word { Ok(None) } else { parse(text).map(Some) }
+    keyword: &str,
+    parse: impl FnOnce(&str) -> ParseResult<T>,
+) -> ParseResult<Option<T>> {
+    if text == keyword { Ok(None) } else { parse(text).map(Some) }
 }
 
 /// The inverse of [`keyword_or`].
@@ -42,22 +42,22 @@ pub(super) fn or_keyword(value: Option<impl fmt::Display>, keyword: &str) -> Str
     value.map_or_else(|| keyword.to_owned(), |value| value.to_string())
 }
 
-pub(super) fn address(text: &str) -> Parsed<Option<SocketAddr>> {
+pub(super) fn address(text: &str) -> ParseResult<Option<SocketAddr>> {
     keyword_or(text, "off", |text| {
         let resolved = text.to_socket_addrs().ok().and_then(|mut resolved| resolved.next());
-        resolved.map_or_else(|| expected("expected an address such as 127.0.0.1:7379, or off"), Ok)
+        resolved.map_or_else(|| invalid("expected an address such as 127.0.0.1:7379, or off"), Ok)
     })
 }
 
 /// Parses octal file permissions.
-pub(super) fn permissions(text: &str) -> Parsed<u32> {
+pub(super) fn permissions(text: &str) -> ParseResult<u32> {
     let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
-    mode.map_or_else(|| expected("expected permissions such as 770"), Ok)
+    mode.map_or_else(|| invalid("expected permissions such as 770"), Ok)
 }
 
 /// Parses the address of another node without resolving its host name.
-pub(super) fn endpoint(text: &str) -> Parsed<Endpoint> {
-    text.parse().or_else(|error: ParseError| expected(error.to_string()))
+pub(super) fn endpoint(text: &str) -> ParseResult<Endpoint> {
+    text.parse().or_else(|error: ParseError| invalid(error.to_string()))
 }
 
 /// Parses an integer in an inclusive range.
@@ -65,15 +65,15 @@ pub(super) fn number<T: FromStr + PartialOrd + fmt::Display>(
     text: &str,
     min: T,
     max: T,
-) -> Parsed<T> {
+) -> ParseResult<T> {
     match text.parse::<T>() {
         Ok(number) if number >= min && number <= max => Ok(number),
-        _ => expected(format!("expected a whole number from {min} to {max}")),
+        _ => invalid(format!("expected a whole number from {min} to {max}")),
     }
 }
 
 /// Parses a size in bytes, such as `64MiB`, in an inclusive range.
-pub(super) fn size<T: TryFrom<u64>>(text: &str, min: u64, max: u64) -> Parsed<T> {
+pub(super) fn size<T: TryFrom<u64>>(text: &str, min: u64, max: u64) -> ParseResult<T> {
     if let Ok(size) = text.parse::<ByteSize>()
         && (min..=max).contains(&size.as_u64())
         && let Ok(bytes) = T::try_from(size.as_u64())
@@ -81,24 +81,24 @@ pub(super) fn size<T: TryFrom<u64>>(text: &str, min: u64, max: u64) -> Parsed<T>
         return Ok(bytes);
     }
     let min = ByteSize::b(min).display().iec();
-    expected(format!("expected a size such as 64MiB or 4GiB, at least {min}"))
+    invalid(format!("expected a size such as 64MiB or 4GiB, at least {min}"))
 }
 
 pub(super) fn format_size(bytes: u64) -> String {
     ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
 }
 
-pub(super) fn duration(text: &str) -> Parsed<Duration> {
+pub(super) fn duration(text: &str) -> ParseResult<Duration> {
     match humantime::parse_duration(text) {
         Ok(duration) => Ok(duration),
         Err(_) if text == "0" => Ok(Duration::ZERO),
-        Err(_) => expected("expected a duration such as 50us, 100ms, 5s or 2m"),
+        Err(_) => invalid("expected a duration such as 50us, 100ms, 5s or 2m"),
     }
 }
 
-pub(super) fn positive_duration(text: &str) -> Parsed<Duration> {
+pub(super) fn positive_duration(text: &str) -> ParseResult<Duration> {
     match duration(text)? {
-        Duration::ZERO => expected("expected a duration above zero"),
+        Duration::ZERO => invalid("expected a duration above zero"),
         time => Ok(time),
     }
 }
@@ -107,17 +107,17 @@ pub(super) fn format_duration(duration: Duration) -> String {
     humantime::format_duration(duration).to_string()
 }
 
-pub(super) fn flag(text: &str) -> Parsed<bool> {
+pub(super) fn boolean(text: &str) -> ParseResult<bool> {
     one_of(text, &[("true", true), ("false", false)])
 }
 
 /// Returns the value whose name is `text`.
-pub(super) fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> Parsed<T> {
+pub(super) fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> ParseResult<T> {
     match choices.iter().find(|(word, _)| *word == text) {
         Some((_, value)) => Ok(*value),
         None => {
             let choices = choices.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(" or ");
-            expected(format!("expected {choices}"))
+            invalid(format!("expected {choices}"))
         }
     }
 }
@@ -128,61 +128,61 @@ pub(super) fn name_of<T: PartialEq>(value: T, choices: &[(&str, T)]) -> Option<S
 }
 
 /// Parses an eviction policy, with or without Redis's `allkeys-` prefix.
-pub(super) fn eviction(text: &str) -> Parsed<Eviction> {
+pub(super) fn eviction(text: &str) -> ParseResult<Eviction> {
     let short = Eviction::NAMED.map(|(name, policy)| (name.trim_start_matches("allkeys-"), policy));
     one_of(text, &Eviction::NAMED).or_else(|_| one_of(text, &short))
 }
 
-pub(super) fn idle(text: &str) -> Parsed<Idle> {
+pub(super) fn idle(text: &str) -> ParseResult<Idle> {
     match text.split_once(':') {
         Some(("spin", time)) => duration(time).map(Idle::Spin),
         Some(("batch", time)) => duration(time).map(Idle::Batch),
         None if text == "auto" => Ok(Idle::Auto),
         None if text == "park" => Ok(Idle::Park),
         None if text == "poll" => Ok(Idle::Poll),
-        _ => expected("expected auto, park, batch:TIME, spin:TIME (such as spin:50us) or poll"),
+        _ => invalid("expected auto, park, batch:TIME, spin:TIME (such as spin:50us) or poll"),
     }
 }
 
-pub(super) fn durability(text: &str) -> Parsed<Durability> {
+pub(super) fn durability(text: &str) -> ParseResult<Durability> {
     let usage = "expected commit, interval:TIME (such as interval:100ms) or none";
     match text.split_once(':') {
         Some(("interval", time)) => match duration(time)? {
-            Duration::ZERO => expected(usage),
+            Duration::ZERO => invalid(usage),
             time => Ok(Durability::Interval(time)),
         },
         None if text == "commit" => Ok(Durability::Commit),
         None if text == "none" => Ok(Durability::None),
-        _ => expected(usage),
+        _ => invalid(usage),
     }
 }
 
-const SEGMENT_MIN: u32 = 1 << 20;
+const SEGMENT_BYTES_MIN: u32 = 1 << 20;
 
-pub(super) fn segment(text: &str) -> Parsed<u32> {
+pub(super) fn segment(text: &str) -> ParseResult<u32> {
     let parsed = text.parse::<ByteSize>().ok().and_then(|size| u32::try_from(size.as_u64()).ok());
     parsed
-        .filter(|bytes| *bytes >= SEGMENT_MIN && is_segment_size(*bytes as usize))
-        .map_or_else(|| expected("expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB"), Ok)
+        .filter(|bytes| *bytes >= SEGMENT_BYTES_MIN && is_valid_segment_size(*bytes as usize))
+        .map_or_else(|| invalid("expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB"), Ok)
 }
 
-pub(super) fn cpu_list(text: &str) -> Parsed<Vec<usize>> {
+pub(super) fn cpu_list(text: &str) -> ParseResult<Vec<usize>> {
     let mut cpus = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (Ok(first), Ok(last)) = (first.trim().parse::<usize>(), last.trim().parse::<usize>())
         else {
-            return expected("expected a list of CPU numbers such as 0,2-3");
+            return invalid("expected a list of CPU numbers such as 0,2-3");
         };
         if first > last || last >= 65_536 {
-            return expected("CPU ranges must be ascending and below 65536");
+            return invalid("CPU ranges must be ascending and below 65536");
         }
         cpus.extend(first..=last);
     }
     let mut distinct = cpus.clone();
     distinct.sort_unstable();
     distinct.dedup();
-    if distinct.len() == cpus.len() { Ok(cpus) } else { expected("a CPU is listed twice") }
+    if distinct.len() == cpus.len() { Ok(cpus) } else { invalid("a CPU is listed twice") }
 }
 
 pub(super) fn join(items: impl Iterator<Item = impl fmt::Display>) -> String {

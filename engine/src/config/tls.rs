@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use super::text::{OptionError, Parsed, address, name_of, one_of, or_keyword};
+use super::text::{OptionError, ParseResult, address, name_of, one_of, or_keyword};
 
 /// The policy for client certificates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct TlsConfig {
 
 impl TlsConfig {
     /// Sets an option by its name, like [`Config::set`](super::Config::set).
-    pub(super) fn set(&mut self, name: &str, text: &str) -> Parsed<()> {
+    pub(super) fn set(&mut self, name: &str, text: &str) -> ParseResult<()> {
         match name {
             "tls_listen" => self.address = address(text)?,
             "tls_cert" => self.certificate = PathBuf::from(text),

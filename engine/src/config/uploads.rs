@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::text::{
-    OptionError, Parsed, format_duration, keyword_or, number, or_keyword, positive_duration,
+    OptionError, ParseResult, format_duration, keyword_or, number, or_keyword, positive_duration,
 };
 use crate::backup::remote::SnapshotTarget;
 
@@ -22,7 +22,7 @@ pub struct UploadConfig {
 
 impl UploadConfig {
     /// Sets one option from its text.
-    pub(super) fn set(&mut self, name: &str, text: &str) -> Parsed<()> {
+    pub(super) fn set(&mut self, name: &str, text: &str) -> ParseResult<()> {
         match name {
             "snapshot_to" => {
                 self.target =
@@ -38,7 +38,9 @@ impl UploadConfig {
     /// Returns an option's value as text, like [`Config::text`](super::Config::text).
     pub(super) fn text(&self, name: &str) -> Option<String> {
         Some(match name {
-            "snapshot_to" => or_keyword(self.target.as_ref().map(SnapshotTarget::text), "off"),
+            "snapshot_to" => {
+                or_keyword(self.target.as_ref().map(SnapshotTarget::unredacted), "off")
+            }
             "snapshot_to_keep" => self.keep.to_string(),
             "snapshot_to_timeout" => format_duration(self.timeout),
             _ => return None,

@@ -20,14 +20,14 @@ use gridkv_cluster::identity::Handshake;
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{DataRing, Interest};
-use gridkv_net::transport::{First, read_preamble};
+use gridkv_net::transport::{PreambleStatus, read_preamble};
 
-use super::control::{BATCH_COUNT_MAX, Control, ControlContext, LISTENER};
+use super::control::{BATCH_COUNT_MAX, Control, ControlContext, LISTENER_TOKEN};
 use super::host;
 use super::link::{Link, LinkState};
-use super::links::{Links, close, random};
+use super::links::{Links, close, random_bytes};
 use super::transport::pre_auth_limits;
-use crate::runtime::sockets::pre_auth::{Origin, UnidentifiedPeers};
+use crate::runtime::sockets::pre_auth::{Origin, PreAuth};
 
 /// Minimum interval between log messages about rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,15 +35,15 @@ const LOG_INTERVAL: Duration = Duration::from_millis(500);
 const RECHECK_DELAY: Duration = Duration::from_millis(20);
 
 /// An accepted connection whose preamble, which names the target shard, has not arrived.
-struct Arrival {
+struct Incoming {
     socket: Arc<OwnedFd>,
     address: SocketAddr,
 }
 
 /// The connections that are waiting for their preamble.
-pub(crate) struct Arrivals {
-    unauthenticated: UnidentifiedPeers<u32, Instant>,
-    waiting: BTreeMap<u32, Arrival>,
+pub(crate) struct Acceptor {
+    unauthenticated: PreAuth<u32, Instant>,
+    pending: BTreeMap<u32, Incoming>,
     /// Connections with a partial preamble and the time to read each again, in time order. The
     /// partial bytes stay in the socket, so waiting for readability would fire continuously.
     rechecks: VecDeque<(Instant, u32)>,
@@ -52,20 +52,20 @@ pub(crate) struct Arrivals {
     pub(super) refused_count: u64,
 }
 
-impl Arrivals {
+impl Acceptor {
     pub(super) fn new(timeout: Duration) -> Self {
         Self {
-            unauthenticated: UnidentifiedPeers::new(pre_auth_limits(timeout)),
-            waiting: BTreeMap::new(),
+            unauthenticated: PreAuth::new(pre_auth_limits(timeout)),
+            pending: BTreeMap::new(),
             rechecks: VecDeque::new(),
             next_log_at: Instant::ZERO,
             refused_count: 0,
         }
     }
 
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let recheck_at = self.rechecks.front().map(|(at, _)| *at);
-        [self.unauthenticated.due_at(), recheck_at].into_iter().flatten().min()
+        [self.unauthenticated.poll_timeout(), recheck_at].into_iter().flatten().min()
     }
 
     pub(super) const fn evicted_count(&self) -> u64 {
@@ -74,7 +74,7 @@ impl Arrivals {
 
     fn evict(&mut self, ring: &mut DataRing, now: Instant, tokens: Vec<u32>) {
         for token in tokens {
-            self.waiting.remove(&token);
+            self.pending.remove(&token);
             ring.unwatch(token);
         }
         log_evictions(&mut self.unauthenticated, now);
@@ -82,8 +82,8 @@ impl Arrivals {
 }
 
 /// Logs the number of evicted connections, rate-limited.
-fn log_evictions<K: Copy + Ord>(unauthenticated: &mut UnidentifiedPeers<K, Instant>, now: Instant) {
-    if let Some(count) = unauthenticated.report(now) {
+fn log_evictions<K: Copy + Ord>(unauthenticated: &mut PreAuth<K, Instant>, now: Instant) {
+    if let Some(count) = unauthenticated.poll_report(now) {
         tracing::warn!(
             count,
             "closed unauthenticated connections on the cluster port; the port is being \
@@ -94,7 +94,7 @@ fn log_evictions<K: Copy + Ord>(unauthenticated: &mut UnidentifiedPeers<K, Insta
 
 impl Control {
     pub(super) fn accept(&mut self, context: &mut ControlContext<'_>) {
-        let streams = Arc::clone(&context.links.carrier.streams);
+        let streams = Arc::clone(&context.links.transport.streams);
         let now = context.now.at;
         for _ in 0..BATCH_COUNT_MAX {
             let (socket, address) = match streams.accept() {
@@ -107,69 +107,69 @@ impl Control {
             };
             let token = context.links.next_token();
             let origin = context.links.origin(address);
-            let evicted = self.arrivals.unauthenticated.admit(now, token, origin);
-            self.arrivals.evict(context.ring, now, evicted);
+            let evicted = self.acceptor.unauthenticated.admit(now, token, origin);
+            self.acceptor.evict(context.ring, now, evicted);
             let socket = Arc::new(socket);
             context.ring.watch(Arc::clone(&socket), Interest::Readable, token);
-            self.arrivals.waiting.insert(token, Arrival { socket, address });
+            self.acceptor.pending.insert(token, Incoming { socket, address });
         }
-        context.ring.watch(Arc::clone(streams.peer_waiting()), Interest::Readable, LISTENER);
+        context.ring.watch(Arc::clone(streams.accept_fd()), Interest::Readable, LISTENER_TOKEN);
     }
 
     /// Evicts expired connections and rereads partial preambles that are due.
-    pub(super) fn poll_arrivals(&mut self, context: &mut ControlContext<'_>) {
+    pub(super) fn poll_acceptor(&mut self, context: &mut ControlContext<'_>) {
         let now = context.now.at;
-        let expired = self.arrivals.unauthenticated.expire(now);
-        self.arrivals.evict(context.ring, now, expired);
-        while let Some(&(at, token)) = self.arrivals.rechecks.front()
+        let expired = self.acceptor.unauthenticated.expire(now);
+        self.acceptor.evict(context.ring, now, expired);
+        while let Some(&(at, token)) = self.acceptor.rechecks.front()
             && at <= now
         {
-            self.arrivals.rechecks.pop_front();
-            self.on_arrival(context, token);
+            self.acceptor.rechecks.pop_front();
+            self.on_incoming_readable(context, token);
         }
     }
 
     /// Reads the preamble of an accepted connection and passes the socket to the target's core.
-    pub(super) fn on_arrival(&mut self, context: &mut ControlContext<'_>, token: u32) {
-        let Some(arrival) = self.arrivals.waiting.remove(&token) else { return };
-        let preamble = match read_preamble(&arrival.socket) {
-            First::Preamble(preamble) => preamble,
-            First::Incomplete => {
-                self.arrivals.unauthenticated.on_heard(token);
-                self.arrivals.rechecks.push_back((context.now.at + RECHECK_DELAY, token));
-                self.arrivals.waiting.insert(token, arrival);
+    pub(super) fn on_incoming_readable(&mut self, context: &mut ControlContext<'_>, token: u32) {
+        let Some(incoming) = self.acceptor.pending.remove(&token) else { return };
+        let preamble = match read_preamble(&incoming.socket) {
+            PreambleStatus::Complete(preamble) => preamble,
+            PreambleStatus::Incomplete => {
+                self.acceptor.unauthenticated.on_data(token);
+                self.acceptor.rechecks.push_back((context.now.at + RECHECK_DELAY, token));
+                self.acceptor.pending.insert(token, incoming);
                 return;
             }
-            First::Nobody => {
-                self.arrivals.unauthenticated.remove(token);
-                self.arrivals.refused_count += 1;
+            PreambleStatus::Invalid => {
+                self.acceptor.unauthenticated.remove(token);
+                self.acceptor.refused_count += 1;
                 return;
             }
         };
-        self.arrivals.unauthenticated.remove(token);
+        self.acceptor.unauthenticated.remove(token);
         let is_encrypted = context.links.is_encrypted();
-        if let Some(why) = preamble.difference(is_encrypted) {
+        if let Some(why) = preamble.incompatibility(is_encrypted) {
             let our_preamble = Preamble::new(preamble.target, is_encrypted).encode();
             // The peer may have disconnected already.
-            let _ = rustix::io::write(&arrival.socket, &our_preamble);
-            self.arrivals.refused_count += 1;
-            if context.now.at >= self.arrivals.next_log_at {
-                self.arrivals.next_log_at = context.now.at + LOG_INTERVAL;
-                tracing::warn!(address = %arrival.address, why, "rejected a peer connection");
+            let _ = rustix::io::write(&incoming.socket, &our_preamble);
+            self.acceptor.refused_count += 1;
+            if context.now.at >= self.acceptor.next_log_at {
+                self.acceptor.next_log_at = context.now.at + LOG_INTERVAL;
+                tracing::warn!(address = %incoming.address, why, "rejected a peer connection");
             }
             return;
         }
-        let Some(socket) = Arc::into_inner(arrival.socket) else { return };
+        let Some(socket) = Arc::into_inner(incoming.socket) else { return };
         let layout = context.node.layout;
         let core = match preamble.target {
             CONTROL => context.core,
             shard if shard < layout.shard_count => layout.core_of_shard(shard),
             _ => {
-                self.arrivals.refused_count += 1;
+                self.acceptor.refused_count += 1;
                 return;
             }
         };
-        let (address, target) = (arrival.address, preamble.target);
+        let (address, target) = (incoming.address, preamble.target);
         if core == context.core {
             return context.links.adopt(context.ring, socket, address, target, context.now.at);
         }
@@ -181,7 +181,7 @@ impl Control {
 
 impl Links {
     fn origin(&self, address: SocketAddr) -> Origin {
-        Origin { address: Some(address.ip()), is_known: self.is_known(address.ip()) }
+        Origin { address: Some(address.ip()), is_known: self.is_member_ip(address.ip()) }
     }
 
     /// Takes over an accepted socket and starts the handshake.
@@ -190,20 +190,20 @@ impl Links {
         ring: &mut DataRing,
         socket: OwnedFd,
         address: SocketAddr,
-        target: u16,
+        shard: u16,
         now: Instant,
     ) {
         let id = LinkId(self.next_token());
         let evicted = self.unauthenticated.admit(now, id, self.origin(address));
         self.evict(ring, now, evicted);
-        let proven_key = self.carrier.proven_key(&socket);
+        let proven_key = self.transport.peer_key(&socket);
         let connection = ring.adopt(socket);
-        let handshake = Handshake::respond(&self.local, self.hello, random(), target);
-        let deadline = now + self.carrier.connect_timeout;
+        let handshake = Handshake::respond(&self.local, self.hello, random_bytes(), shard);
+        let deadline = now + self.transport.connect_timeout;
         let state = LinkState::Handshaking(connection, Box::new(handshake), deadline);
-        let mut link = Link::accepted(address, target, state);
-        link.proven_key = proven_key;
-        link.secure = self.carrier.tls.as_ref().map(|tls| Box::new(tls.accept()));
+        let mut link = Link::accepted(address, shard, state);
+        link.transport_key = proven_key;
+        link.tls = self.transport.tls.as_ref().map(|tls| Box::new(tls.accept()));
         self.links.insert(id, link);
         self.register_connection(connection, id);
     }

@@ -26,7 +26,7 @@ const REQUEST_WINDOW: Duration = Duration::from_millis(300);
 /// Interval at which members are polled for completion.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time that a member waits per preceding member before it starts a scheduled snapshot itself.
-const STAGGER: Duration = Duration::from_secs(2);
+const STAGGER_DELAY: Duration = Duration::from_secs(2);
 
 /// Takes a snapshot with this name on all members, blocking until done. Returns one line per
 /// member, with its name and snapshot directory. On failure, completed snapshots are kept.
@@ -35,14 +35,14 @@ pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, St
         return Err("this node is not part of a cluster; run `gridkv snapshot` without --cluster"
             .to_owned());
     }
-    let cluster_state = all_alive(handle)?;
-    start_on_all_members(handle, &cluster_state, name)?;
+    let state = require_all_alive(handle)?;
+    start_on_all_members(handle, &state, name)?;
     let mut lines = String::new();
-    for member in &cluster_state.topology.members {
+    for member in &state.topology.members {
         let path = loop {
-            match call_member(handle, member, Call::SnapshotTaken(name.to_owned()))? {
+            match call_member(handle, member, Call::SnapshotStatus(name.to_owned()))? {
                 CallReply::Path(path) => break path,
-                CallReply::Is(false) => std::thread::sleep(POLL_INTERVAL),
+                CallReply::Bool(false) => std::thread::sleep(POLL_INTERVAL),
                 other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
             }
         };
@@ -59,38 +59,38 @@ pub(crate) fn start_staggered_snapshots(
     name: &dyn Fn() -> String,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<(), String> {
-    let cluster_state = all_alive(handle)?;
-    let members = cluster_state.topology.members.iter();
-    let preceding = members.take_while(|it| Some(it.node()) != cluster_state.own);
-    let start_at = preceding.fold(Instant::now(), |at, _| at + STAGGER);
+    let state = require_all_alive(handle)?;
+    let members = state.topology.members.iter();
+    let preceding = members.take_while(|it| Some(it.node()) != state.local);
+    let start_at = preceding.fold(Instant::now(), |at, _| at + STAGGER_DELAY);
     while Instant::now() < start_at && !is_cancelled() {
         std::thread::sleep(POLL_INTERVAL);
     }
-    if is_cancelled() { Ok(()) } else { start_on_all_members(handle, &all_alive(handle)?, &name()) }
+    if is_cancelled() {
+        Ok(())
+    } else {
+        start_on_all_members(handle, &require_all_alive(handle)?, &name())
+    }
 }
 
 /// Returns the cluster state, or an error if a member is unreachable.
-fn all_alive(handle: &Handle) -> Result<ClusterState, String> {
-    let cluster_state = block_on(handle.cluster_state()).map_err(|error| error.to_string())?;
-    let members = &cluster_state.topology.members;
-    if let Some(member) = members.iter().find(|it| !cluster_state.alive.contains(&it.node())) {
+fn require_all_alive(handle: &Handle) -> Result<ClusterState, String> {
+    let state = block_on(handle.cluster_state()).map_err(|error| error.to_string())?;
+    let members = &state.topology.members;
+    if let Some(member) = members.iter().find(|it| !state.alive.contains(&it.node())) {
         let problem = "is unreachable and may have writes that the other members are missing";
         return Err(format!("{} {problem}", member.name));
     }
-    Ok(cluster_state)
+    Ok(state)
 }
 
 /// Asks every member to start a snapshot at a common cut. Does not wait for completion.
-fn start_on_all_members(
-    handle: &Handle,
-    cluster_state: &ClusterState,
-    name: &str,
-) -> Result<(), String> {
+fn start_on_all_members(handle: &Handle, state: &ClusterState, name: &str) -> Result<(), String> {
     let drift_max = handle.node().config.cluster.clock_drift_max;
     let cut = Timestamp::last_of(wall_time() + drift_max + REQUEST_WINDOW);
-    for member in &cluster_state.topology.members {
+    for member in &state.topology.members {
         match call_member(handle, member, Call::Snapshot { name: name.to_owned(), cut: cut.0 })? {
-            CallReply::Is(true) => {}
+            CallReply::Bool(true) => {}
             other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
         }
     }
@@ -108,15 +108,15 @@ fn call_member(handle: &Handle, member: &Member, call: Call) -> Result<CallReply
 /// Starts this node's part of a cluster-wide snapshot.
 pub(super) fn start_local_snapshot(handle: &Handle, name: &str, cut: Timestamp) -> CallReply {
     match start(handle, Some(name), Some(cut)) {
-        Ok(_) => CallReply::Is(true),
+        Ok(_) => CallReply::Bool(true),
         Err(error) => CallReply::Failed(error.to_string()),
     }
 }
 
 /// Returns the outcome of this node's part of a cluster-wide snapshot.
 pub(super) fn local_snapshot_outcome(handle: &Handle, name: &str) -> CallReply {
-    match handle.node().snapshots.outcome_of(name) {
-        None => CallReply::Is(false),
+    match handle.node().snapshots.part_result(name) {
+        None => CallReply::Bool(false),
         Some(Ok(path)) => CallReply::Path(path),
         Some(Err(reason)) => CallReply::Failed(reason),
     }

@@ -62,7 +62,7 @@ impl PeerHost {
         cluster.links.ban(key);
         if let Some(control) = &mut cluster.control {
             // The operator's request makes the first proposal.
-            control.propose_at = Some(now + PROPOSE_INTERVAL);
+            control.propose_bans_at = Some(now + PROPOSE_INTERVAL);
         }
     }
 }
@@ -70,14 +70,14 @@ impl PeerHost {
 impl Control {
     /// Proposes the banned keys that are not yet in the topology, if a proposal is due.
     pub(super) fn propose_bans(&mut self, context: &mut ControlContext<'_>) {
-        if self.propose_at.is_none_or(|at| context.now.at < at) {
+        if self.propose_bans_at.is_none_or(|at| context.now.at < at) {
             return;
         }
         let revoked = self.member.state().map_or(&[][..], |state| &state.topology.revoked);
         let is_committed = |key: &PublicKey| revoked.binary_search(&key.0).is_ok();
         let keys = context.links.local_bans.iter().filter(|key| !is_committed(key)).copied();
         let keys: Vec<PublicKey> = keys.collect();
-        self.propose_at = (!keys.is_empty()).then_some(context.now.at + PROPOSE_INTERVAL);
+        self.propose_bans_at = (!keys.is_empty()).then_some(context.now.at + PROPOSE_INTERVAL);
         for key in keys {
             let tag = self.allocate_tag();
             self.notify_member(context, Input::ChangeRequest(tag, Change::Revoke(key.0)));

@@ -3,14 +3,14 @@
 //!
 //! A frame body is limited to [`BODY_BYTES_MAX`], but the queued data can be larger: one value may
 //! be 512 MiB, with other entries queued alongside. Entries therefore share a body up to
-//! [`SHARED_BYTES_MAX`], a larger entry gets its own, and an entry that fits in no frame is
+//! [`BATCH_BYTES_MAX`], a larger entry gets its own, and an entry that fits in no frame is
 //! rejected before it is copied.
 
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{self, BODY_BYTES_MAX};
 
 /// Maximum size of a body shared by several entries, in bytes.
-const SHARED_BYTES_MAX: usize = 64 << 20;
+const BATCH_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum capacity reserved up front for a new frame, in bytes.
 const RESERVE_BYTES_MAX: usize = 1 << 20;
@@ -20,63 +20,63 @@ const OVERHEAD_BYTES_MAX: usize = 512;
 
 /// Queued entries of one kind. The default queue holds replication messages, which have no tag.
 #[derive(Default)]
-pub(super) struct Batches {
+pub(super) struct FrameQueue {
     /// The first byte of each body.
     tag: Option<u8>,
     /// Oldest first.
-    closed: Vec<Vec<u8>>,
+    full: Vec<Vec<u8>>,
     /// The frame being filled. Empty if it has no entries.
-    open: Vec<u8>,
-    closed_bytes: usize,
+    current: Vec<u8>,
+    full_bytes: usize,
     /// Typical size of recent frames, used to preallocate the next one.
     typical_bytes: usize,
 }
 
-impl Batches {
+impl FrameQueue {
     /// Creates a queue of entries in [bodies](body) that start with `tag`.
-    pub(super) fn of_bodies(tag: u8) -> Self {
+    pub(super) fn tagged(tag: u8) -> Self {
         Self { tag: Some(tag), ..Self::default() }
     }
 
-    pub(super) fn waiting_bytes(&self) -> usize {
-        self.closed_bytes + self.open.len()
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.full_bytes + self.current.len()
     }
 
     /// Returns the frame to which an entry of `len` bytes can be appended, or `None` if the entry
     /// is too large for any frame.
-    pub(super) fn frame_for(&mut self, bytes: usize) -> Option<&mut Vec<u8>> {
-        if bytes > BODY_BYTES_MAX - OVERHEAD_BYTES_MAX {
+    pub(super) fn frame_for(&mut self, len: usize) -> Option<&mut Vec<u8>> {
+        if len > BODY_BYTES_MAX - OVERHEAD_BYTES_MAX {
             return None;
         }
-        let fits_open_frame = self.open.len() + bytes + OVERHEAD_BYTES_MAX <= SHARED_BYTES_MAX;
-        if !fits_open_frame && !self.open.is_empty() {
-            self.closed_bytes += self.open.len();
-            self.closed.push(std::mem::take(&mut self.open));
+        let fits = self.current.len() + len + OVERHEAD_BYTES_MAX <= BATCH_BYTES_MAX;
+        if !fits && !self.current.is_empty() {
+            self.full_bytes += self.current.len();
+            self.full.push(std::mem::take(&mut self.current));
         }
-        if self.open.is_empty() {
+        if self.current.is_empty() {
             let typical = self.typical_bytes.min(RESERVE_BYTES_MAX);
-            self.open.reserve(typical.max(bytes + OVERHEAD_BYTES_MAX));
+            self.current.reserve(typical.max(len + OVERHEAD_BYTES_MAX));
             if let Some(tag) = self.tag {
-                body::begin(&mut self.open);
-                self.open.push(tag);
+                body::begin(&mut self.current);
+                self.current.push(tag);
             } else {
-                frame::begin(&mut self.open);
+                frame::begin(&mut self.current);
             }
         }
-        Some(&mut self.open)
+        Some(&mut self.current)
     }
 
     /// Removes all frames, oldest first. Their headers are not filled in yet.
     pub(super) fn take(&mut self) -> impl Iterator<Item = Vec<u8>> + use<> {
-        self.closed_bytes = 0;
-        let closed = std::mem::take(&mut self.closed);
-        let open = std::mem::take(&mut self.open);
-        if !open.is_empty() {
+        self.full_bytes = 0;
+        let full = std::mem::take(&mut self.full);
+        let current = std::mem::take(&mut self.current);
+        if !current.is_empty() {
             // The estimate grows immediately and decays slowly, because an undersized buffer has to
             // be reallocated.
-            self.typical_bytes = open.len().max(self.typical_bytes - self.typical_bytes / 16);
+            self.typical_bytes = current.len().max(self.typical_bytes - self.typical_bytes / 16);
         }
-        closed.into_iter().chain((!open.is_empty()).then_some(open))
+        full.into_iter().chain((!current.is_empty()).then_some(current))
     }
 }
 
@@ -89,14 +89,14 @@ mod tests {
     /// Bytes before the first entry.
     const PREFIX_BYTES: usize = HEADER_BYTES + 4 + 1;
 
-    fn add(batches: &mut Batches, byte: u8, len: usize) {
+    fn push(batches: &mut FrameQueue, byte: u8, len: usize) {
         batches.frame_for(len).unwrap().extend_from_slice(&vec![byte; len]);
     }
 
-    fn bodies(batches: &mut Batches) -> Vec<(u8, usize)> {
+    fn take_bodies(batches: &mut FrameQueue) -> Vec<(u8, usize)> {
         let bodies =
             batches.take().map(|frame| (frame[PREFIX_BYTES], frame.len() - PREFIX_BYTES)).collect();
-        assert_eq!(batches.waiting_bytes(), 0);
+        assert_eq!(batches.queued_bytes(), 0);
         bodies
     }
 
@@ -104,24 +104,27 @@ mod tests {
     /// frame.
     #[test]
     fn batch_splits_into_enough_frames() {
-        let mut batches = Batches::of_bodies(9);
-        let (third, oversized) = (SHARED_BYTES_MAX / 3, SHARED_BYTES_MAX + 1);
+        let mut batches = FrameQueue::tagged(9);
+        let (third, oversized) = (BATCH_BYTES_MAX / 3, BATCH_BYTES_MAX + 1);
         for (byte, len) in [(1, third), (1, third), (2, third), (3, oversized), (4, 10), (4, 10)] {
-            add(&mut batches, byte, len);
+            push(&mut batches, byte, len);
         }
-        assert_eq!(batches.waiting_bytes(), third * 3 + oversized + 20 + 4 * PREFIX_BYTES);
-        assert_eq!(bodies(&mut batches), [(1, third * 2), (2, third), (3, oversized), (4, 20)]);
-        add(&mut batches, 5, 1);
-        assert_eq!(bodies(&mut batches), [(5, 1)]);
+        assert_eq!(batches.queued_bytes(), third * 3 + oversized + 20 + 4 * PREFIX_BYTES);
+        assert_eq!(
+            take_bodies(&mut batches),
+            [(1, third * 2), (2, third), (3, oversized), (4, 20)]
+        );
+        push(&mut batches, 5, 1);
+        assert_eq!(take_bodies(&mut batches), [(5, 1)]);
     }
 
     #[test]
     fn oversized_message_is_refused_before_copying() {
-        let mut batches = Batches::of_bodies(9);
-        add(&mut batches, 1, 10);
+        let mut batches = FrameQueue::tagged(9);
+        push(&mut batches, 1, 10);
         assert!(batches.frame_for(BODY_BYTES_MAX).is_none());
         assert!(batches.frame_for(usize::MAX).is_none());
-        assert_eq!(bodies(&mut batches), [(1, 10)]);
+        assert_eq!(take_bodies(&mut batches), [(1, 10)]);
         // The largest value with the longest key fits.
         let value_and_key = (512 << 20) + gridkv_core::shard::KEY_BYTES_MAX;
         assert!(batches.frame_for(value_and_key + OVERHEAD_BYTES_MAX).is_some());

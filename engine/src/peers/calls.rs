@@ -38,12 +38,12 @@ const CALL_COUNT_MAX: usize = 1_024;
 /// Maximum total size of the keys in one reply, in bytes.
 const REPLY_BYTES_MAX: usize = 4 << 20;
 
-type Caller = oneshot::Sender<Result<CallReply, Error>>;
+type ReplySender = oneshot::Sender<Result<CallReply, Error>>;
 
 /// An outgoing call that is waiting for its reply.
 struct PendingCall {
-    until: Instant,
-    caller: Caller,
+    deadline: Instant,
+    reply_to: ReplySender,
     /// The link on which the reply must arrive.
     link: LinkId,
 }
@@ -51,16 +51,16 @@ struct PendingCall {
 /// The calls in flight.
 #[derive(Default)]
 pub(crate) struct Calls {
-    waiting: BTreeMap<u64, PendingCall>,
-    next: u64,
+    pending: BTreeMap<u64, PendingCall>,
+    last_id: u64,
     /// Number of incoming calls being served.
-    served_count: usize,
+    incoming_count: usize,
 }
 
 impl Control {
     /// Abandons calls that have timed out.
     pub(super) fn expire_calls(&mut self, now: Instant) {
-        self.calls.waiting.retain(|_, waiting| waiting.until > now);
+        self.calls.pending.retain(|_, pending| pending.deadline > now);
     }
 }
 
@@ -68,23 +68,27 @@ impl Control {
 /// not a member, the call times out, or too many calls are in flight.
 pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<CallReply, Error> {
     let cluster_state = handle.cluster_state().await?;
-    if cluster_state.own == Some(node) {
+    if cluster_state.local == Some(node) {
         return Ok(serve(handle, call).await);
     }
     let address = cluster_state.topology.by_node(node).ok_or(Error::Interrupted)?.address;
     let (sender, receiver) = oneshot::async_channel();
     let start = move |host: &mut PeerHost| {
         host.with_control(|control, context| {
-            if control.calls.waiting.len() >= CALL_COUNT_MAX {
+            if control.calls.pending.len() >= CALL_COUNT_MAX {
                 return;
             }
-            control.calls.next += 1;
-            let id = control.calls.next;
+            control.calls.last_id += 1;
+            let id = control.calls.last_id;
             let target = Target { node: Some(node), address, shard: CONTROL };
             let link = context.links.dial(target);
-            let until = context.now.at + CALL_TIMEOUT;
-            control.calls.waiting.insert(id, PendingCall { until, caller: sender, link });
-            context.links.push(link, Kind::Command, body::tagged(body::REQUEST, &call.encode(id)));
+            let deadline = context.now.at + CALL_TIMEOUT;
+            control.calls.pending.insert(id, PendingCall { deadline, reply_to: sender, link });
+            context.links.send_frame(
+                link,
+                Kind::Command,
+                body::tagged(body::REQUEST, &call.encode(id)),
+            );
         });
     };
     handle.on_core(CONTROL_CORE, start).await?;
@@ -97,8 +101,8 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
     let (sender, receiver) = oneshot::async_channel();
     let start = move |host: &mut PeerHost| {
         let now = host.state().time();
-        let version = host.parts().0.core.replication.as_mut()?.tick(now);
-        let change = Change::Clear(version.timestamp.0, version.node.0);
+        let version = host.parts().0.core.replication.as_mut()?.next_version(now);
+        let change = Change::Flush(version.timestamp.0, version.node.0);
         host.propose(|tag| Input::ChangeRequest(tag, change), sender);
         Some(version)
     };
@@ -112,12 +116,12 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
     let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
     loop {
         let cluster_state = handle.cluster_state().await?;
-        let mut are_cleared = true;
+        let mut all_cleared = true;
         for node in &cluster_state.alive {
             let response = self::call(handle, *node, call.clone()).await;
-            are_cleared &= response == Ok(CallReply::Is(true));
+            all_cleared &= response == Ok(CallReply::Bool(true));
         }
-        if are_cleared {
+        if all_cleared {
             return Ok(());
         }
         if std::time::Instant::now() > deadline {
@@ -139,11 +143,11 @@ impl Control {
         if *tag == body::REPLY {
             let (id, response) = CallReply::decode(bytes)?;
             // Ignore the reply if the call has timed out, or was sent to another node.
-            if self.calls.waiting.get(&id).is_some_and(|call| call.link == link)
-                && let Some(call) = self.calls.waiting.remove(&id)
+            if self.calls.pending.get(&id).is_some_and(|call| call.link == link)
+                && let Some(call) = self.calls.pending.remove(&id)
             {
                 // The receiver may have been dropped.
-                let _ = call.caller.send(Ok(response));
+                let _ = call.reply_to.send(Ok(response));
             }
             return Ok(());
         }
@@ -151,19 +155,19 @@ impl Control {
         let refusal = if context.links.node_of(link).is_none() {
             Some("the calling node is not a member of this cluster")
         } else {
-            (self.calls.served_count >= CALL_COUNT_MAX).then_some("too many calls in flight")
+            (self.calls.incoming_count >= CALL_COUNT_MAX).then_some("too many calls in flight")
         };
         if let Some(reason) = refusal {
             send_reply(context, link, id, &CallReply::Failed(reason.to_owned()));
             return Ok(());
         }
-        self.calls.served_count += 1;
+        self.calls.incoming_count += 1;
         let handle = Handle::for_command(context.node);
         context.tasks.spawn_detached(Priority::Background, async move {
             let response = serve(&handle, call).await;
             let reply = move |host: &mut PeerHost| {
                 host.with_control(|control, context| {
-                    control.calls.served_count -= 1;
+                    control.calls.incoming_count -= 1;
                     send_reply(context, link, id, &response);
                 });
             };
@@ -175,7 +179,7 @@ impl Control {
 }
 
 fn send_reply(context: &mut ControlContext<'_>, link: LinkId, id: u64, reply: &CallReply) {
-    context.links.push(link, Kind::Command, body::tagged(body::REPLY, &reply.encode(id)));
+    context.links.send_frame(link, Kind::Command, body::tagged(body::REPLY, &reply.encode(id)));
 }
 
 /// Serves a call from this node's local data.
@@ -194,19 +198,19 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
         Call::Snapshot { name, cut } => {
             Ok(backup::start_local_snapshot(handle, &name, Timestamp(cut)))
         }
-        Call::SnapshotTaken(name) => Ok(backup::local_snapshot_outcome(handle, &name)),
-        Call::Report => super::reports::report(handle).await.map(CallReply::Report),
-        Call::Repair(id) => super::repair::repair_here(handle, id).await,
+        Call::SnapshotStatus(name) => Ok(backup::local_snapshot_outcome(handle, &name)),
+        Call::Report => super::reports::local_report(handle).await.map(CallReply::Report),
+        Call::Repair(id) => super::repair::repair_local(handle, id).await,
         // Sent by older nodes, which then show all keys to their clients.
-        Call::KnowsClientFamily(_) => Ok(CallReply::Is(false)),
+        Call::KnowsClientFamily(_) => Ok(CallReply::Bool(false)),
         Call::Count => key_count(handle).await.map(CallReply::Count),
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
             let has_cleared = move |host: &mut PeerHost| {
-                host.replication().is_some_and(|it| it.has_cleared(version))
+                host.replication().is_some_and(|it| it.has_flushed(version))
             };
             let cores = handle.on_all_cores(has_cleared).await;
-            cores.map(|cores| CallReply::Is(cores.into_iter().all(|it| it)))
+            cores.map(|cores| CallReply::Bool(cores.into_iter().all(|it| it)))
         }
         Call::Scan { from, to, budget } => {
             scan_tokens(handle, Token(from), Token(to), budget as usize).await
@@ -228,7 +232,9 @@ async fn key_count(handle: &Handle) -> Result<u64, Error> {
     let count = handle.stats().await?.key_count;
     if count == 0 {
         for core in 0..handle.node().layout.core_count {
-            handle.on_shards(core, |shards| shards.iter_mut().for_each(Shard::hold_all)).await?;
+            handle
+                .on_shards(core, |shards| shards.iter_mut().for_each(Shard::sync_and_hold))
+                .await?;
         }
     }
     Ok(count)
@@ -244,16 +250,16 @@ async fn scan_tokens(
 ) -> Result<CallReply, Error> {
     const STEP_SLOTS: usize = 2_048;
     let (mut next, mut keys, mut bytes) = (Some(from), Vec::new(), 0);
-    while let Some(at) = next
-        && at <= to
+    while let Some(cursor) = next
+        && cursor <= to
         && budget > 0
         && bytes < REPLY_BYTES_MAX
     {
         let slots = budget.min(STEP_SLOTS);
-        let (found, after) = step_local(handle, at, slots, |_| true).await?;
+        let (found, resume_at) = step_local(handle, cursor, slots, |_| true).await?;
         bytes += found.iter().map(Vec::len).sum::<usize>();
         keys.extend(found.into_iter().filter(|key| handle.token_of(key) <= to));
-        next = after;
+        next = resume_at;
         budget -= slots;
     }
     let next = next.filter(|next| *next <= to).map(|next| next.0);
@@ -269,7 +275,7 @@ struct PendingSurvey {
 
 /// Makes all cores stop accepting writes and report if they hold any data. If a mailbox is full,
 /// the survey never completes and the proposer retries.
-pub(super) fn survey(node: &Node, via: ReplyTo) {
+pub(super) fn survey_cores(node: &Node, reply_to: ReplyTo) {
     let pending = Arc::new(PendingSurvey {
         remaining_cores: AtomicUsize::new(node.ports.len()),
         is_empty: AtomicBool::new(true),
@@ -286,7 +292,7 @@ pub(super) fn survey(node: &Node, via: ReplyTo) {
             if pending.remaining_cores.fetch_sub(1, Ordering::AcqRel) == 1 {
                 let is_empty = pending.is_empty.load(Ordering::Acquire);
                 let total = Survey { is_empty, latest: pending.latest.load(Ordering::Acquire) };
-                control::try_notify(&host.state().node, Input::Surveyed(via, total));
+                control::try_notify(&host.state().node, Input::Surveyed(reply_to, total));
             }
         }));
     }

@@ -38,13 +38,13 @@ pub(crate) enum AdminRequest {
         accepts_loss: bool,
     },
     /// Cancel a member's leave or removal.
-    Stay {
+    CancelLeave {
         /// The member's name or ID.
         member: String,
     },
     /// Set the replication factor and the minimum number of replicas for a write. 0 leaves a value
     /// unchanged.
-    Replicas(u8, u8),
+    SetReplicas(u8, u8),
     /// Accept that this node may have lost data, so that it counts towards quorums again with the
     /// data it has.
     AcceptLoss,
@@ -62,14 +62,14 @@ impl AdminRequest {
 
 /// Executes an operator request. Returns one line with the result, or with the reason for
 /// rejecting it. The outer error means that the control core did not respond.
-pub(crate) async fn order(
+pub(crate) async fn execute(
     handle: &Handle,
-    order: AdminRequest,
+    request: AdminRequest,
 ) -> Result<Result<String, String>, Error> {
     if !handle.is_replicated() {
         return Ok(Err("this node is not part of a cluster".to_owned()));
     }
-    let request_copy = order.clone();
+    let request_copy = request.clone();
     let change =
         handle.on_core(CONTROL_CORE, move |host| validated_change(host, &request_copy)).await?;
     let change = match change {
@@ -80,23 +80,22 @@ pub(crate) async fn order(
         super::ban::ban(handle, PublicKey(key)).await?;
     }
     let (sender, receiver) = oneshot::async_channel();
-    let input =
-        if order.accepts_loss() { Input::ChangeRequestWithLoss } else { Input::ChangeRequest };
+    let input = if request.accepts_loss() { Input::ForcedChange } else { Input::ChangeRequest };
     let start = move |host: &mut PeerHost| host.propose(|tag| input(tag, change), sender);
     handle.on_core(CONTROL_CORE, start).await?;
     let result = receiver.await.map_err(|_| Error::Interrupted)?;
-    if let (AdminRequest::Revoke { member, .. }, Err(failure)) = (&order, &result) {
+    if let (AdminRequest::Revoke { member, .. }, Err(failure)) = (&request, &result) {
         return Ok(Ok(format!(
             "the key of {member} is now banned on this node. The other members have not agreed yet \
              ({failure}): this node keeps proposing the ban, and it takes effect on them once a \
              majority is reachable"
         )));
     }
-    let member_count = match &order {
-        AdminRequest::Replicas(..) => handle.cluster_state().await?.topology.members.len(),
+    let member_count = match &request {
+        AdminRequest::SetReplicas(..) => handle.cluster_state().await?.topology.members.len(),
         _ => usize::MAX,
     };
-    Ok(result.map(|_| success_message(&order, member_count)).map_err(|failure| match failure {
+    Ok(result.map(|_| success_message(&request, member_count)).map_err(|failure| match failure {
         Failure::Refused(Refusal::TooFewLeft) => {
             let remedy = "add a member first, lower `gridkv replicas`, or use --force";
             format!("{}: {remedy}", Refusal::TooFewLeft)
@@ -109,8 +108,8 @@ pub(crate) async fn order(
 }
 
 /// Returns the message reported once the change has been committed.
-fn success_message(order: &AdminRequest, member_count: usize) -> String {
-    match order {
+fn success_message(request: &AdminRequest, member_count: usize) -> String {
+    match request {
         AdminRequest::Leave { .. } => {
             "this node is migrating its data to other members and will then exit".to_owned()
         }
@@ -122,12 +121,12 @@ fn success_message(order: &AdminRequest, member_count: usize) -> String {
                 "the key of {member} is banned on all members, with immediate effect on this node"
             )
         }
-        AdminRequest::Stay { member } => format!("{member} remains a member"),
-        AdminRequest::Replicas(count, _) if usize::from(*count) > member_count => format!(
+        AdminRequest::CancelLeave { member } => format!("{member} remains a member"),
+        AdminRequest::SetReplicas(count, _) if usize::from(*count) > member_count => format!(
             "creating {member_count} replicas of each key, because the cluster has only \
              {member_count} members; the rest are created when more members join"
         ),
-        AdminRequest::Replicas(count, _) => format!("creating {count} replicas of each key"),
+        AdminRequest::SetReplicas(count, _) => format!("creating {count} replicas of each key"),
         AdminRequest::AcceptLoss => {
             "this node now counts towards quorums with the data it has".to_owned()
         }
@@ -135,11 +134,11 @@ fn success_message(order: &AdminRequest, member_count: usize) -> String {
 }
 
 /// Translates a request into a topology change, or returns the reason why it is not possible.
-fn validated_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> {
-    let change = find_change(host, order)?;
+fn validated_change(host: &PeerHost, request: &AdminRequest) -> Result<Change, String> {
+    let change = resolve_change(host, request)?;
     let state = host.replication().and_then(|replication| replication.state());
-    let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
-    if lost_count > 0 && !order.accepts_loss() {
+    let lost_count = state.map_or(0, |state| state.topology.slots_lost_by(&change));
+    if lost_count > 0 && !request.accepts_loss() {
         return Err(format!(
             "{lost_count} of {SLOT_COUNT} slots would lose a majority of their replicas, and \
              possibly acknowledged writes. Restart a lost member, or wait until its data is \
@@ -151,31 +150,31 @@ fn validated_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, Str
 }
 
 /// Resolves the member that a request names and builds the corresponding topology change.
-fn find_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> {
+fn resolve_change(host: &PeerHost, request: &AdminRequest) -> Result<Change, String> {
     let control = host.control().ok_or("this core is not the control core")?;
     let member = &control.member;
     let state = member.state().ok_or("this node is not a member of the cluster yet")?;
     let find_member = |name: &str| {
-        let found = state.topology.find_member(name);
-        found.ok_or_else(|| format!("no member is named {name:?}; see `gridkv status`"))
+        let target = state.topology.find_member(name);
+        target.ok_or_else(|| format!("no member is named {name:?}; see `gridkv status`"))
     };
-    let local = state.own.and_then(|node| state.topology.by_node(node));
+    let local = state.local.and_then(|node| state.topology.by_node(node));
     let local = local.ok_or("this node is not a member of the cluster");
-    match order {
+    match request {
         AdminRequest::Leave { is_forced } => {
             Ok(Change::Leave { id: local?.id, is_forced: *is_forced })
         }
         AdminRequest::Remove { member: name, is_forced, .. } => {
-            let found = find_member(name)?;
+            let target = find_member(name)?;
             let is_live = |state: State| matches!(state, State::Alive | State::Suspect);
-            let swim_member = member.swim().member(found.id());
+            let swim_member = member.swim().member(target.id());
             if !is_forced && swim_member.is_some_and(|it| is_live(it.state)) {
                 return Err(format!(
                     "{name} is alive: run `gridkv leave` on it to migrate its data, or use --force \
                      to remove it anyway"
                 ));
             }
-            Ok(Change::Remove(found.id))
+            Ok(Change::Remove(target.id))
         }
         AdminRequest::Revoke { member: name, .. } => {
             if !control.local.security.is_signing() {
@@ -187,9 +186,11 @@ fn find_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> 
             let key = name.parse::<PublicKey>().map(|key| key.0);
             Ok(Change::Revoke(key.or_else(|_| find_member(name).map(|it| it.key))?))
         }
-        AdminRequest::Stay { member: name } => Ok(Change::Stay(find_member(name)?.id)),
-        AdminRequest::Replicas(count, write_replicas_min) => {
-            Ok(Change::Replicas(*count, *write_replicas_min))
+        AdminRequest::CancelLeave { member: name } => {
+            Ok(Change::CancelLeave(find_member(name)?.id))
+        }
+        AdminRequest::SetReplicas(count, write_replicas_min) => {
+            Ok(Change::SetReplicas(*count, *write_replicas_min))
         }
         AdminRequest::AcceptLoss => {
             let local = local?;

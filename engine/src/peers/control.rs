@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::TrySendError;
-use gridkv_cluster::identity::{Arrival, DatagramSeal, Local, Sender};
+use gridkv_cluster::identity::{Arrival, Credentials, DatagramAuth, Sender};
 use gridkv_cluster::member::{Input, Member, MemberOutput};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::token::SLOT_COUNT;
@@ -29,7 +29,7 @@ use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::Datagrams;
 
 use super::Cluster;
-use super::arrivals::Arrivals;
+use super::arrivals::Acceptor;
 use super::host::{self, PeerHost};
 use super::link::Target;
 use super::links::Links;
@@ -43,8 +43,8 @@ use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::tasks::Tasks;
 
 /// Ring tokens of the control core's descriptors.
-pub(super) const LISTENER: u32 = 1;
-const DATAGRAMS: u32 = 2;
+pub(super) const LISTENER_TOKEN: u32 = 1;
+const GOSSIP_TOKEN: u32 = 2;
 
 /// Maximum number of connections accepted, and of datagrams read, per event loop iteration.
 pub(super) const BATCH_COUNT_MAX: usize = 64;
@@ -52,25 +52,25 @@ pub(super) const BATCH_COUNT_MAX: usize = 64;
 const DATAGRAM_BUFFER_BYTES: usize = 2_048;
 
 /// Receives the outcome of a requested topology change.
-type Callback = oneshot::Sender<Result<Epoch, Failure>>;
+type OutcomeSender = oneshot::Sender<Result<Epoch, Failure>>;
 
 /// The state held only by the control core.
 pub(crate) struct Control {
     pub(crate) member: Member,
-    pub(crate) seal: DatagramSeal,
-    pub(super) local: Arc<Local>,
+    pub(crate) seal: DatagramAuth,
+    pub(super) local: Arc<Credentials>,
     datagrams: Box<dyn Datagrams>,
     state_writer: StateWriter,
     seeds: Seeds,
-    pub(super) arrivals: Arrivals,
+    pub(super) acceptor: Acceptor,
     /// The link on which each pending request arrived.
     reply_links: BTreeMap<ReplyTo, LinkId>,
     next_reply_to: u64,
-    callbacks: BTreeMap<Tag, Callback>,
+    proposals: BTreeMap<Tag, OutcomeSender>,
     next_tag: u64,
     /// When to propose the locally revoked keys again, if some are not yet committed to the
     /// topology.
-    pub(super) propose_at: Option<Instant>,
+    pub(super) propose_bans_at: Option<Instant>,
     /// Deadline for peers to prove knowledge of a currently valid secret. Links to the other peers
     /// are then closed.
     pub(super) proof_deadline: Option<Instant>,
@@ -79,49 +79,49 @@ pub(crate) struct Control {
     /// The latest cluster state, to be sent to all cores.
     cluster_state: Option<Box<ClusterState>>,
     /// Start time of the current slot migration, and the number of slots migrating at that time.
-    pub(super) moving_since: Option<(Instant, u16)>,
+    pub(super) migration_start: Option<(Instant, u16)>,
     /// Bytes that anti-entropy had fetched when the migration started.
     fetched_bytes_at_start: Arc<AtomicU64>,
-    installed: Option<Arc<Topology>>,
+    logged_topology: Option<Arc<Topology>>,
     is_first_iteration: bool,
     pub(super) calls: super::calls::Calls,
 }
 
 pub(crate) struct ControlSetup {
     pub(crate) member: Member,
-    pub(crate) local: Arc<Local>,
-    pub(crate) run: u64,
+    pub(crate) local: Arc<Credentials>,
+    pub(crate) run_id: u64,
     pub(crate) datagrams: Box<dyn Datagrams>,
-    pub(crate) peer_waiting: Arc<OwnedFd>,
+    pub(crate) listener: Arc<OwnedFd>,
     /// Time allowed for a peer to send its preamble.
     pub(crate) connect_timeout: Duration,
-    pub(crate) file: PathBuf,
+    pub(crate) topology_file: PathBuf,
     pub(super) seeds: Seeds,
 }
 
 impl Control {
     pub(crate) fn new(setup: ControlSetup, ring: &mut DataRing) -> Self {
-        ring.watch(setup.peer_waiting, Interest::Readable, LISTENER);
-        ring.watch(Arc::clone(setup.datagrams.descriptor()), Interest::Readable, DATAGRAMS);
+        ring.watch(setup.listener, Interest::Readable, LISTENER_TOKEN);
+        ring.watch(Arc::clone(setup.datagrams.descriptor()), Interest::Readable, GOSSIP_TOKEN);
         Self {
             member: setup.member,
-            seal: DatagramSeal::new(setup.run),
+            seal: DatagramAuth::new(setup.run_id),
             local: setup.local,
             datagrams: setup.datagrams,
-            state_writer: StateWriter::new(setup.file),
+            state_writer: StateWriter::new(setup.topology_file),
             seeds: setup.seeds,
-            arrivals: Arrivals::new(setup.connect_timeout),
+            acceptor: Acceptor::new(setup.connect_timeout),
             reply_links: BTreeMap::new(),
             next_reply_to: 1,
-            callbacks: BTreeMap::new(),
+            proposals: BTreeMap::new(),
             next_tag: 1,
-            propose_at: Some(Instant::ZERO),
+            propose_bans_at: Some(Instant::ZERO),
             proof_deadline: None,
             stale_cores: BTreeSet::new(),
             cluster_state: None,
-            moving_since: None,
+            migration_start: None,
             fetched_bytes_at_start: Arc::default(),
-            installed: None,
+            logged_topology: None,
             is_first_iteration: true,
             calls: super::calls::Calls::default(),
         }
@@ -133,12 +133,16 @@ impl Control {
         Tag(self.next_tag - 1)
     }
 
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let has_work =
             self.is_first_iteration || !self.stale_cores.is_empty() || self.state_writer.is_done();
         let now = has_work.then_some(Instant::ZERO);
-        let timers =
-            [self.arrivals.due_at(), self.seeds.due_at(), self.propose_at, self.proof_deadline];
+        let timers = [
+            self.acceptor.poll_timeout(),
+            self.seeds.resolve_at(),
+            self.propose_bans_at,
+            self.proof_deadline,
+        ];
         let times = [self.member.poll_timeout(), now].into_iter().chain(timers);
         times.flatten().min()
     }
@@ -156,21 +160,21 @@ pub(super) struct ControlContext<'a> {
 
 impl Control {
     /// Handles sockets and timers.
-    pub(super) fn run_iteration(&mut self, context: &mut ControlContext<'_>, ready: &[u32]) {
+    pub(super) fn tick(&mut self, context: &mut ControlContext<'_>, ready: &[u32]) {
         self.is_first_iteration = false;
         for token in ready {
             match *token {
-                LISTENER => self.accept(context),
-                DATAGRAMS => self.receive(context),
-                token => self.on_arrival(context, token),
+                LISTENER_TOKEN => self.accept(context),
+                GOSSIP_TOKEN => self.receive_gossip(context),
+                token => self.on_incoming_readable(context, token),
             }
         }
-        self.poll_arrivals(context);
+        self.poll_acceptor(context);
         self.poll_state_writer(context);
         if self.member.poll_timeout().is_some_and(|at| at <= context.now.at) {
             self.notify_member(context, Input::Timeout);
         }
-        self.seeds.run_iteration(context.now.at, context.node, self.member.needs_seeds());
+        self.seeds.tick(context.now.at, context.node, self.member.needs_seeds());
         self.propose_bans(context);
         self.close_unproven_links(context);
         self.expire_calls(context.now.at);
@@ -204,11 +208,11 @@ impl Control {
         };
         match member.state {
             swim::State::Alive => {
-                node.events().note(format!("{name} is reachable at {}", member.address));
+                node.events().info(format!("{name} is reachable at {}", member.address));
             }
             swim::State::Suspect => tracing::debug!(member = name, "a member is suspected"),
             swim::State::Dead => node.events().warn(format!("{name} is unreachable: dead")),
-            swim::State::Left => node.events().note(format!("{name} has shut down")),
+            swim::State::Left => node.events().info(format!("{name} has shut down")),
         }
     }
 
@@ -230,28 +234,30 @@ impl Control {
                 }
                 MemberOutput::Exchange { to, bytes } => {
                     let link = context.links.dial(Target::any_node_at(to));
-                    context.links.push(link, Kind::Exchange, bytes);
+                    context.links.send_frame(link, Kind::Exchange, bytes);
                 }
                 MemberOutput::PeerRequest(to, request) => {
                     let link = context.links.dial(Target::any_node_at(to));
                     let request = body::tagged(body::REQUEST, &request.encode());
-                    context.links.push(link, Kind::Consensus, request);
+                    context.links.send_frame(link, Kind::Consensus, request);
                 }
-                MemberOutput::Response(via, response) => {
-                    let Some(link) = self.reply_links.remove(&via) else { continue };
+                MemberOutput::Response(reply_to, response) => {
+                    let Some(link) = self.reply_links.remove(&reply_to) else { continue };
                     let response = body::tagged(body::REPLY, &response.encode());
-                    context.links.push(link, Kind::Consensus, response);
+                    context.links.send_frame(link, Kind::Consensus, response);
                 }
-                MemberOutput::Survey(via) => super::calls::survey(context.node, via),
+                MemberOutput::Survey(reply_to) => {
+                    super::calls::survey_cores(context.node, reply_to)
+                }
                 MemberOutput::State(state) => self.on_state(context.node, state),
                 MemberOutput::Done(tag, result) => {
-                    if let Some(sender) = self.callbacks.remove(&tag) {
+                    if let Some(sender) = self.proposals.remove(&tag) {
                         // The receiver may have been dropped.
                         let _ = sender.send(result);
                     }
                 }
                 MemberOutput::Installed(topology) => self.on_installed(context, topology),
-                MemberOutput::Lost => tracing::warn!(
+                MemberOutput::DataLost => tracing::warn!(
                     "this node's store differs from the one in the topology; it is recovering its \
                      data from the other replicas, and rejoins read and consensus quorums key by \
                      key"
@@ -272,7 +278,7 @@ impl Control {
                     tracing::info!(
                         "this node has left the cluster; its data has migrated to other members"
                     );
-                    context.node.stop_for_leaving();
+                    context.node.request_shutdown();
                 }
                 MemberOutput::Conflict(address) => {
                     tracing::error!(
@@ -280,7 +286,7 @@ impl Control {
                         "another process with this node's identity is running at this address; \
                          stopping. Two nodes must not use copies of one data directory"
                     );
-                    context.node.stop_for_conflict();
+                    context.node.on_identity_conflict();
                 }
             }
         }
@@ -289,8 +295,8 @@ impl Control {
     /// Stores a new cluster state and marks all cores as stale.
     fn on_state(&mut self, node: &Node, state: ClusterState) {
         if let Some(cluster) = node.cluster_node() {
-            let is_accompanied = state.alive.iter().any(|it| Some(*it) != state.own);
-            cluster.set_accompanied(is_accompanied);
+            let has_live_peers = state.alive.iter().any(|it| Some(*it) != state.local);
+            cluster.set_has_live_peers(has_live_peers);
         }
         let topology = &state.topology;
         if self.cluster_state.as_ref().is_none_or(|it| !Arc::ptr_eq(&it.topology, topology)) {
@@ -303,23 +309,24 @@ impl Control {
 
     /// Logs a newly installed topology and tracks the start and completion of slot migration.
     fn on_installed(&mut self, context: &ControlContext<'_>, topology: Arc<Topology>) {
-        for text in describe_changes(self.installed.as_deref(), &topology) {
-            context.node.events().note(text);
+        for text in describe_changes(self.logged_topology.as_deref(), &topology) {
+            context.node.events().info(text);
         }
         tracing::debug!(epoch = topology.epoch, "topology");
-        let moving = topology.moving_count();
+        let migrating_count = topology.migrating_count();
         let now = context.now.at;
         // Progress is measured from the last time that the count exceeded its starting value.
-        let previous = self.moving_since.filter(|(_, count)| moving <= *count);
-        match (self.moving_since, moving) {
+        let previous = self.migration_start.filter(|(_, count)| migrating_count <= *count);
+        match (self.migration_start, migrating_count) {
             (Some((started_at, count)), 0) => {
                 self.log_migration(context, count, Some(now.saturating_since(started_at)));
             }
-            (None, 1..) => self.log_migration(context, moving, None),
+            (None, 1..) => self.log_migration(context, migrating_count, None),
             _ => {}
         }
-        self.moving_since = (moving > 0).then_some(previous.unwrap_or((now, moving)));
-        self.installed = Some(topology);
+        self.migration_start =
+            (migrating_count > 0).then_some(previous.unwrap_or((now, migrating_count)));
+        self.logged_topology = Some(topology);
     }
 
     /// Logs that a migration of `count` slots has started or, given `elapsed`, completed.
@@ -329,7 +336,7 @@ impl Control {
         context.tasks.spawn_detached(Priority::Background, async move {
             // Fails only when a core has stopped.
             let Ok(status) = Status::collect(&handle).await else { return };
-            let fetched = status.metrics.comparisons.record_bytes;
+            let fetched = status.metrics.anti_entropy.record_bytes;
             let bytes = fetched.saturating_sub(baseline.swap(fetched, Ordering::Relaxed));
             let text = if let Some(elapsed) = elapsed {
                 let millis = u64::try_from(elapsed.as_millis()).unwrap_or(0);
@@ -339,13 +346,13 @@ impl Control {
             } else {
                 format!("migrating {count} of {SLOT_COUNT} slots")
             };
-            handle.node().events().note(text);
+            handle.node().events().info(text);
         });
     }
 
     /// Reads a batch of gossip datagrams. Drops those that fail authentication or come from a
     /// banned node.
-    fn receive(&mut self, context: &mut ControlContext<'_>) {
+    fn receive_gossip(&mut self, context: &mut ControlContext<'_>) {
         let mut buffer = [0; DATAGRAM_BUFFER_BYTES];
         for _ in 0..BATCH_COUNT_MAX {
             let Some((len, from)) = self.datagrams.receive(&mut buffer) else { break };
@@ -354,13 +361,13 @@ impl Control {
             let Ok((sender, bytes)) = self.seal.open(&local, arrival, &buffer[..len]) else {
                 continue;
             };
-            if matches!(sender, Sender::Proven(id) if context.links.is_revoked(id)) {
+            if matches!(sender, Sender::Verified(id) if context.links.is_revoked(id)) {
                 continue;
             }
             self.notify_member(context, Input::Datagram { from, sender, bytes });
         }
         let descriptor = Arc::clone(self.datagrams.descriptor());
-        context.ring.watch(descriptor, Interest::Readable, DATAGRAMS);
+        context.ring.watch(descriptor, Interest::Readable, GOSSIP_TOKEN);
     }
 
     /// Handles a membership, topology or call frame.
@@ -371,11 +378,11 @@ impl Control {
         kind: Kind,
         body: &[u8],
     ) -> Result<(), &'static str> {
-        let peer = context.links.get(link).and_then(|link| link.peer);
+        let peer = context.links.get_mut(link).and_then(|link| link.peer);
         let peer = peer.ok_or("the peer has not identified itself")?;
         let is_proven = self.local.security.is_signing();
-        let sender = if is_proven { Sender::Proven(peer) } else { Sender::Unproven };
-        self.notify_member(context, Input::HeardByLink(peer));
+        let sender = if is_proven { Sender::Verified(peer) } else { Sender::Unverified };
+        self.notify_member(context, Input::LinkActivity(peer));
         if kind == Kind::Exchange {
             self.notify_member(context, Input::Exchange { sender, bytes: body });
             return Ok(());
@@ -386,17 +393,17 @@ impl Control {
         let malformed = "the peer sent a malformed topology message";
         let (tag, bytes) = body.split_first().ok_or(malformed)?;
         if *tag == body::REPLY {
-            let Some(target) = context.links.get(link).and_then(|link| link.target) else {
+            let Some(target) = context.links.get_mut(link).and_then(|link| link.target) else {
                 return Err("the peer sent an unexpected reply");
             };
             let response = Response::decode(bytes).map_err(|_| malformed)?;
             self.notify_member(context, Input::Response(target.address, sender, response));
         } else {
             let request = Request::decode(bytes).map_err(|_| malformed)?;
-            let via = ReplyTo(self.next_reply_to);
+            let reply_to = ReplyTo(self.next_reply_to);
             self.next_reply_to += 1;
-            self.reply_links.insert(via, link);
-            self.notify_member(context, Input::Request(via, sender, request));
+            self.reply_links.insert(reply_to, link);
+            self.notify_member(context, Input::Request(reply_to, sender, request));
         }
         Ok(())
     }
@@ -433,27 +440,31 @@ impl PeerHost {
     /// Called when the store with the ID `store` has lost acknowledged data.
     pub(super) fn on_data_loss_suspected(&mut self, store: u64) {
         let cluster = self.state().node.cluster_node();
-        let Some(store) = cluster.and_then(|cluster| cluster.lose_store(store)) else { return };
+        let Some(store) = cluster.and_then(|cluster| cluster.on_data_loss(store)) else { return };
         self.notify_member(Input::DataLossSuspected(store));
     }
 
     /// Proposes the topology change that `input` builds. `sender` receives the outcome.
-    pub(super) fn propose(&mut self, input: impl FnOnce(Tag) -> Input<'static>, sender: Callback) {
+    pub(super) fn propose(
+        &mut self,
+        input: impl FnOnce(Tag) -> Input<'static>,
+        sender: OutcomeSender,
+    ) {
         self.with_control(|control, context| {
             let tag = control.allocate_tag();
-            control.callbacks.insert(tag, sender);
+            control.proposals.insert(tag, sender);
             control.notify_member(context, input(tag));
         });
     }
 
     /// Called with the addresses of a seed, or with the error from resolving its host name.
-    pub(super) fn seed_resolved(
+    pub(super) fn on_seed_resolved(
         &mut self,
         index: usize,
         resolution: Result<Vec<SocketAddr>, String>,
     ) {
         self.with_control(|control, context| {
-            if let Some(addresses) = control.seeds.resolved(index, resolution) {
+            if let Some(addresses) = control.seeds.on_resolved(index, resolution) {
                 control.notify_member(context, Input::Seeds(addresses));
             }
         });

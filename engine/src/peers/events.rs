@@ -27,11 +27,11 @@ impl Event {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Events(Mutex<VecDeque<Event>>);
+pub(crate) struct EventLog(Mutex<VecDeque<Event>>);
 
-impl Events {
+impl EventLog {
     /// Records an informational event: an operator action, an expected change or a recovery.
-    pub(crate) fn note(&self, text: String) {
+    pub(crate) fn info(&self, text: String) {
         tracing::info!("{text}");
         self.append(false, text);
     }
@@ -52,7 +52,7 @@ impl Events {
     }
 
     /// Returns the most recent events, newest first.
-    pub(crate) fn latest(&self) -> Vec<Event> {
+    pub(crate) fn recent(&self) -> Vec<Event> {
         let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         events.iter().rev().cloned().collect()
     }

@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 use gridkv_cluster::identity::{Certificate, Identity, KEY_BYTES, hex};
 use rustix::rand::{GetRandomFlags, getrandom};
 
-const KEY: &str = "identity.key";
-const CERTIFICATE: &str = "identity.cert";
+const KEY_FILE: &str = "identity.key";
+const CERTIFICATE_FILE: &str = "identity.cert";
 /// Maximum size of a valid file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 10;
 const SECRET_MODE: u32 = 0o600;
@@ -74,13 +74,13 @@ fn io_error<'a>(
 /// Returns the path of the secret key in a data directory.
 #[must_use]
 pub fn key_path(directory: &Path) -> PathBuf {
-    directory.join(KEY)
+    directory.join(KEY_FILE)
 }
 
 /// Returns the path of the certificate in a data directory.
 #[must_use]
 pub fn certificate_path(directory: &Path) -> PathBuf {
-    directory.join(CERTIFICATE)
+    directory.join(CERTIFICATE_FILE)
 }
 
 /// Returns the initial store ID of the data directory with this ID. The store ID changes when the
@@ -107,7 +107,7 @@ pub fn load_or_create(directory: &Path) -> Result<Identity, IdentityError> {
 
 /// Loads a key pair from its secret key file. Returns `None` if the file does not exist.
 pub fn load_key(path: &Path) -> Result<Option<Identity>, IdentityError> {
-    let Some(text) = read(path)? else { return Ok(None) };
+    let Some(text) = read_optional(path)? else { return Ok(None) };
     let secret = hex::decode::<KEY_BYTES>(text.trim());
     let secret = secret.ok_or_else(|| IdentityError::NotAKey { path: path.to_owned() })?;
     Ok(Some(Identity::from_secret(secret)))
@@ -117,7 +117,7 @@ pub fn load_key(path: &Path) -> Result<Option<Identity>, IdentityError> {
 /// Fails with [`IdentityError::Exists`] instead of overwriting a file.
 pub fn create_key(path: &Path) -> Result<Identity, IdentityError> {
     let identity = Identity::from_secret(random_secret()?);
-    make_directory(parent_of(path))?;
+    create_private_dir(parent_of(path))?;
     let text = format!("{}\n", hex::encode(identity.secret()));
     let temporary = write_temporary(path, &text, SECRET_MODE)?;
     // Unlike a rename, a link does not replace an existing file.
@@ -137,7 +137,7 @@ pub fn create_key(path: &Path) -> Result<Identity, IdentityError> {
 /// Loads the certificate of a data directory, if it has one.
 pub fn load_certificate(directory: &Path) -> Result<Option<Certificate>, IdentityError> {
     let path = certificate_path(directory);
-    let Some(text) = read(&path)? else { return Ok(None) };
+    let Some(text) = read_optional(&path)? else { return Ok(None) };
     text.parse().map(Some).map_err(|_| IdentityError::NotACertificate { path })
 }
 
@@ -155,7 +155,7 @@ pub fn load_secret(path: &Path) -> Result<String, IdentityError> {
     if std::fs::metadata(path).is_ok_and(|it| !it.is_file()) {
         return Err(io_error("read", path)(io::Error::other("it is not a regular file")));
     }
-    read(path)?.ok_or_else(|| io_error("read", path)(rustix::io::Errno::NOENT.into()))
+    read_optional(path)?.ok_or_else(|| io_error("read", path)(rustix::io::Errno::NOENT.into()))
 }
 
 fn random_secret() -> Result<[u8; KEY_BYTES], IdentityError> {
@@ -167,7 +167,7 @@ fn random_secret() -> Result<[u8; KEY_BYTES], IdentityError> {
 }
 
 /// Reads a file as text. Returns `None` if it does not exist.
-fn read(path: &Path) -> Result<Option<String>, IdentityError> {
+fn read_optional(path: &Path) -> Result<Option<String>, IdentityError> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|it| it.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
         Ok(_) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
@@ -201,7 +201,7 @@ fn write_temporary(path: &Path, text: &str, mode: u32) -> Result<PathBuf, Identi
     Ok(temporary)
 }
 
-fn make_directory(path: &Path) -> Result<(), IdentityError> {
+fn create_private_dir(path: &Path) -> Result<(), IdentityError> {
     if path.is_dir() {
         return Ok(());
     }
@@ -227,7 +227,7 @@ mod tests {
 
     use super::*;
 
-    fn names(directory: &Path) -> Vec<String> {
+    fn file_names(directory: &Path) -> Vec<String> {
         let entries = std::fs::read_dir(directory).unwrap();
         let mut names: Vec<_> =
             entries.map(|it| it.unwrap().file_name().into_string().unwrap()).collect();
@@ -241,12 +241,12 @@ mod tests {
         let directory = temp_dir.path().join("new").join("data");
         let identity = load_or_create(&directory).unwrap();
         assert_eq!(load_or_create(&directory).unwrap().id(), identity.id());
-        assert_eq!(names(&directory), [KEY]);
+        assert_eq!(file_names(&directory), [KEY_FILE]);
         let mode = std::fs::metadata(key_path(&directory)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, SECRET_MODE);
         let again = create_key(&key_path(&directory)).unwrap_err();
         assert!(matches!(again, IdentityError::Exists { .. }), "{again}");
-        assert_eq!(names(&directory), [KEY]);
+        assert_eq!(file_names(&directory), [KEY_FILE]);
         assert_eq!(load_or_create(&directory).unwrap().id(), identity.id());
         let other = load_or_create(temp_dir.path()).unwrap();
         assert_ne!(other.id(), identity.id());
@@ -262,7 +262,7 @@ mod tests {
             store_certificate(temp_dir.path(), &certificate).unwrap();
             assert_eq!(load_certificate(temp_dir.path()).unwrap(), Some(certificate));
         }
-        assert_eq!(names(temp_dir.path()), [CERTIFICATE]);
+        assert_eq!(file_names(temp_dir.path()), [CERTIFICATE_FILE]);
     }
 
     #[test]
@@ -270,21 +270,21 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         for text in ["", "abc", &"0".repeat(63), &"g".repeat(64)] {
             std::fs::write(key_path(temp_dir.path()), text).unwrap();
-            let actual = load_or_create(temp_dir.path()).unwrap_err();
-            assert!(matches!(actual, IdentityError::NotAKey { .. }), "{actual}");
+            let error = load_or_create(temp_dir.path()).unwrap_err();
+            assert!(matches!(error, IdentityError::NotAKey { .. }), "{error}");
             assert_eq!(std::fs::read_to_string(key_path(temp_dir.path())).unwrap(), text);
             std::fs::write(certificate_path(temp_dir.path()), text).unwrap();
-            let actual = load_certificate(temp_dir.path()).unwrap_err();
-            assert!(matches!(actual, IdentityError::NotACertificate { .. }), "{actual}");
+            let error = load_certificate(temp_dir.path()).unwrap_err();
+            assert!(matches!(error, IdentityError::NotACertificate { .. }), "{error}");
         }
     }
 
     #[test]
     fn leftovers_of_interrupted_attempts_are_harmless() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let left = format!("{KEY}.{}.tmp", std::process::id());
-        std::fs::write(temp_dir.path().join(left), "half").unwrap();
+        let leftover = format!("{KEY_FILE}.{}.tmp", std::process::id());
+        std::fs::write(temp_dir.path().join(leftover), "half").unwrap();
         load_or_create(temp_dir.path()).unwrap();
-        assert_eq!(names(temp_dir.path()), [KEY]);
+        assert_eq!(file_names(temp_dir.path()), [KEY_FILE]);
     }
 }

@@ -14,22 +14,22 @@ use std::time::Duration;
 use gridkv_cluster::identity::Handshake;
 use gridkv_cluster::model::MemberId;
 use gridkv_cluster::wire::body;
-use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Kind, Seal};
+use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
 use gridkv_cluster::wire::message::{self, PeerRequest, Reply};
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, NodeId};
-use gridkv_core::dispatch::Place;
+use gridkv_core::dispatch::PeerShard;
 use gridkv_net::ring::ConnectionId;
 
-use super::batches::Batches;
+use super::batches::FrameQueue;
 use crate::peers::link_metrics::Traffic;
-use crate::runtime::sockets::tls::Secure;
+use crate::runtime::sockets::tls::TlsConnection;
 
 /// Initial and maximum backoff between connection attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of bytes queued on a link. Further messages are dropped.
-pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
+pub(super) const QUEUED_BYTES_MAX: usize = 64 << 20;
 
 /// The destination of an outgoing link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,8 +50,8 @@ impl Target {
     }
 }
 
-impl From<Place> for Target {
-    fn from(place: Place) -> Self {
+impl From<PeerShard> for Target {
+    fn from(place: PeerShard) -> Self {
         Self { node: Some(place.node), address: place.address, shard: place.shard }
     }
 }
@@ -59,7 +59,7 @@ impl From<Place> for Target {
 /// The connection state of a link. In `Connecting` and `Handshaking`, the instant is the deadline.
 pub(super) enum LinkState {
     /// Waiting until this time to be dialled.
-    Waiting(Instant),
+    Backoff(Instant),
     Connecting(Arc<OwnedFd>, Instant),
     Handshaking(ConnectionId, Box<Handshake>, Instant),
     Open(ConnectionId),
@@ -77,31 +77,31 @@ pub(super) struct Link {
     pub(super) reader: FrameReader,
     pub(super) writer: FrameWriter,
     /// Queued replication messages.
-    messages: Batches,
+    messages: FrameQueue,
     /// Queued commands for the peer, and queued replies to the peer's commands.
-    commands: Batches,
-    command_replies: Batches,
-    pub(super) others: Vec<(Kind, Vec<u8>)>,
+    commands: FrameQueue,
+    command_replies: FrameQueue,
+    pub(super) other_frames: Vec<(Kind, Vec<u8>)>,
     /// The final handshake message, not yet sent, and the seal for the frames that follow it.
     pub(super) final_handshake_message: Option<Vec<u8>>,
-    pub(super) seal_after_handshake: Option<Seal>,
+    pub(super) seal_after_handshake: Option<Integrity>,
     /// The seal expected on the peer's frames after the handshake.
-    pub(super) receive_seal: Seal,
+    pub(super) receive_seal: Integrity,
     /// The peer's authenticated identity.
     pub(super) peer: Option<MemberId>,
     /// The peer's key as authenticated by the transport, if the transport encrypts.
-    pub(super) proven_key: Option<[u8; 32]>,
+    pub(super) transport_key: Option<[u8; 32]>,
     /// The TLS state, if nodes encrypt their connections themselves.
-    pub(super) secure: Option<Box<Secure>>,
+    pub(super) tls: Option<Box<TlsConnection>>,
     /// Traffic since the link was connected.
     pub(super) traffic: Traffic,
     /// The number of consecutive failed attempts.
-    pub(super) failures: u32,
+    pub(super) failure_count: u32,
 }
 
 impl Link {
     pub(super) fn dialled(target: Target, now: Instant) -> Self {
-        Self::new(Some(target), target.address, target.shard, LinkState::Waiting(now))
+        Self::new(Some(target), target.address, target.shard, LinkState::Backoff(now))
     }
 
     pub(super) fn accepted(address: SocketAddr, shard: u16, state: LinkState) -> Self {
@@ -116,18 +116,18 @@ impl Link {
             state,
             reader: FrameReader::default(),
             writer: FrameWriter::default(),
-            messages: Batches::default(),
-            commands: Batches::of_bodies(body::REQUEST),
-            command_replies: Batches::of_bodies(body::REPLY),
-            others: Vec::new(),
+            messages: FrameQueue::default(),
+            commands: FrameQueue::tagged(body::REQUEST),
+            command_replies: FrameQueue::tagged(body::REPLY),
+            other_frames: Vec::new(),
             final_handshake_message: None,
             seal_after_handshake: None,
-            receive_seal: Seal::Checksum,
+            receive_seal: Integrity::Checksum,
             peer: None,
-            proven_key: None,
-            secure: None,
+            transport_key: None,
+            tls: None,
             traffic: Traffic::default(),
-            failures: 0,
+            failure_count: 0,
         }
     }
 
@@ -136,7 +136,7 @@ impl Link {
             LinkState::Handshaking(connection, ..) | LinkState::Open(connection) => {
                 Some(connection)
             }
-            LinkState::Waiting(_) | LinkState::Connecting(..) => None,
+            LinkState::Backoff(_) | LinkState::Connecting(..) => None,
         }
     }
 
@@ -146,18 +146,18 @@ impl Link {
 
     /// Returns true if the last connection attempt failed, so queued data is unlikely to arrive.
     pub(super) fn is_failing(&self) -> bool {
-        self.failures > 0 && !self.is_open()
+        self.failure_count > 0 && !self.is_open()
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.waiting_bytes() > WAITING_BYTES_MAX
+        self.queued_bytes() > QUEUED_BYTES_MAX
     }
 
-    pub(super) fn waiting_bytes(&self) -> usize {
-        let commands = self.commands.waiting_bytes() + self.command_replies.waiting_bytes();
-        self.messages.waiting_bytes()
+    pub(super) fn queued_bytes(&self) -> usize {
+        let commands = self.commands.queued_bytes() + self.command_replies.queued_bytes();
+        self.messages.queued_bytes()
             + commands
-            + self.others.iter().map(|(_, body)| body.len()).sum::<usize>()
+            + self.other_frames.iter().map(|(_, body)| body.len()).sum::<usize>()
     }
 
     /// Queues a request to a replica. Returns `false` if it is too large for a frame.
@@ -187,9 +187,9 @@ impl Link {
         true
     }
 
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
         match self.state {
-            LinkState::Waiting(at)
+            LinkState::Backoff(at)
             | LinkState::Connecting(_, at)
             | LinkState::Handshaking(_, _, at) => Some(at),
             LinkState::Open(_) => None,
@@ -199,10 +199,10 @@ impl Link {
     /// Resets a failed link and discards all queued data. A dialled link is redialled after a
     /// backoff.
     pub(super) fn fail(&mut self, now: Instant) {
-        let backoff = BACKOFF_MIN * (1 << self.failures.min(5));
-        let state = LinkState::Waiting(now + backoff.min(BACKOFF_MAX));
+        let backoff = BACKOFF_MIN * (1 << self.failure_count.min(5));
+        let state = LinkState::Backoff(now + backoff.min(BACKOFF_MAX));
         *self = Self {
-            failures: self.failures + 1,
+            failure_count: self.failure_count + 1,
             traffic: self.traffic,
             receive_seal: self.receive_seal,
             ..Self::new(self.target, self.address, self.shard, state)
@@ -210,35 +210,35 @@ impl Link {
     }
 
     /// Decrypts received bytes if the link uses TLS.
-    pub(super) fn unseal<'b>(&mut self, bytes: &'b [u8]) -> Result<Cow<'b, [u8]>, String> {
-        let Some(secure) = &mut self.secure else { return Ok(Cow::Borrowed(bytes)) };
+    pub(super) fn decrypt<'b>(&mut self, bytes: &'b [u8]) -> Result<Cow<'b, [u8]>, String> {
+        let Some(tls) = &mut self.tls else { return Ok(Cow::Borrowed(bytes)) };
         let mut plaintext = Vec::with_capacity(bytes.len());
-        secure.open(bytes, &mut plaintext)?;
+        tls.decrypt(bytes, &mut plaintext)?;
         Ok(Cow::Owned(plaintext))
     }
 
     /// Encrypts outgoing bytes. They are buffered until the TLS handshake completes.
-    pub(super) fn seal(&mut self, plaintext: Vec<u8>) -> Vec<u8> {
-        match &mut self.secure {
+    pub(super) fn encrypt(&mut self, plaintext: Vec<u8>) -> Vec<u8> {
+        match &mut self.tls {
             None => plaintext,
-            Some(secure) => secure.seal(&plaintext),
+            Some(tls) => tls.encrypt(&plaintext),
         }
     }
 
     /// Returns true if TLS has protocol data of its own to send.
-    pub(super) fn has_sealed_output(&self) -> bool {
-        self.secure.as_ref().is_some_and(|secure| secure.has_output())
+    pub(super) fn has_tls_output(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.has_output())
     }
 
     /// Writes the queued handshake messages. Other frames stay queued until the handshake
     /// completes.
     pub(super) fn write_handshake(&mut self, wall_ms: u64, out: &mut Vec<u8>) {
-        let queued = self.others.extract_if(.., |(kind, _)| *kind == Kind::Handshake);
+        let queued = self.other_frames.extract_if(.., |(kind, _)| *kind == Kind::Handshake);
         for body in queued.map(|(_, body)| body).chain(self.final_handshake_message.take()) {
             body::write(&mut self.writer, Kind::Handshake, wall_ms, &body, out);
         }
         if let Some(seal) = self.seal_after_handshake.take() {
-            self.writer.set_seal(seal);
+            self.writer.set_integrity(seal);
         }
     }
 
@@ -253,20 +253,20 @@ impl Link {
 
     /// Writes all queued frames. If `out` is empty, the first frame of messages, usually the
     /// largest, becomes the send buffer without a copy.
-    pub(super) fn write_frames(&mut self, wall_ms: u64, out: &mut Vec<u8>, count: &mut u64) {
-        for (kind, body) in std::mem::take(&mut self.others) {
+    pub(super) fn write_frames(&mut self, wall_ms: u64, out: &mut Vec<u8>, frame_count: &mut u64) {
+        for (kind, body) in std::mem::take(&mut self.other_frames) {
             body::write(&mut self.writer, kind, wall_ms, &body, out);
-            *count += 1;
+            *frame_count += 1;
         }
         for mut frame in self.messages.take() {
             self.writer.finish(Kind::Messages, wall_ms, 0, &mut frame);
             append(out, frame);
-            *count += 1;
+            *frame_count += 1;
         }
         for mut frame in self.commands.take().chain(self.command_replies.take()) {
             body::finish(&mut self.writer, Kind::Command, wall_ms, 0, &mut frame);
             append(out, frame);
-            *count += 1;
+            *frame_count += 1;
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use gridkv_cluster::topology::is_nowhere;
+use gridkv_cluster::topology::is_placeholder_address;
 use gridkv_cluster::wire::preamble::CONTROL;
 
 use super::link::Link;
@@ -22,18 +22,18 @@ const LOGGED_COUNT_MAX: usize = 256;
 pub(super) struct LinkLog {
     logged: BTreeSet<(SocketAddr, Problem)>,
     /// The latest problem with a dialled peer, until a connection to it succeeds.
-    latest: Option<(SocketAddr, String)>,
+    last_problem: Option<(SocketAddr, String)>,
 }
 
 impl LinkLog {
     /// Logs why a peer is unreachable, once until it is reachable again.
     pub(super) fn on_failure(&mut self, link: &Link, why: &str) {
         let Some(target) = link.target else { return };
-        self.latest = Some((target.address, why.to_owned()));
+        self.last_problem = Some((target.address, why.to_owned()));
         // A shard link is redialled promptly and its first failure may be just a restart. Control
         // links are discarded on failure, so they have no failure count.
-        let should_log = link.failures > 0 || (target.shard == CONTROL && !link.is_open());
-        let should_log = should_log && !is_nowhere(target.address);
+        let should_log = link.failure_count > 0 || (target.shard == CONTROL && !link.is_open());
+        let should_log = should_log && !is_placeholder_address(target.address);
         if should_log && self.record(target.address, Problem::Unreachable) {
             tracing::warn!(address = %target.address, why, "peer is unreachable");
         }
@@ -48,7 +48,7 @@ impl LinkLog {
             return;
         }
         if let Some(target) = link.target {
-            self.latest = Some((target.address, why.to_owned()));
+            self.last_problem = Some((target.address, why.to_owned()));
             tracing::warn!(%address, why, "handshake with peer failed");
         } else {
             tracing::warn!(from = %address.ip(), why, "refused a connection to the cluster port");
@@ -58,11 +58,11 @@ impl LinkLog {
     /// Called when a handshake has succeeded.
     pub(super) fn on_connected(&mut self, address: SocketAddr) {
         self.logged.retain(|(peer, _)| *peer != address);
-        self.latest.take_if(|(peer, _)| *peer == address);
+        self.last_problem.take_if(|(peer, _)| *peer == address);
     }
 
-    pub(super) fn latest(&self) -> Option<String> {
-        self.latest.as_ref().map(|(address, why)| format!("{address}: {why}"))
+    pub(super) fn last_problem(&self) -> Option<String> {
+        self.last_problem.as_ref().map(|(address, why)| format!("{address}: {why}"))
     }
 
     /// Records a problem. Returns true if it should be logged.

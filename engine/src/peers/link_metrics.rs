@@ -53,20 +53,20 @@ impl AddAssign for PeerMetrics {
 impl Links {
     /// Returns the metrics of this core's links, by member.
     pub(super) fn metrics(&self, ring: &mut DataRing) -> BTreeMap<NodeId, PeerMetrics> {
-        let lost = self.closed_link_traffic.iter().map(|(node, traffic)| {
+        let closed = self.closed_link_traffic.iter().map(|(node, traffic)| {
             (*node, PeerMetrics { traffic: *traffic, ..PeerMetrics::default() })
         });
-        let mut by_member: BTreeMap<NodeId, PeerMetrics> = lost.collect();
+        let mut by_member: BTreeMap<NodeId, PeerMetrics> = closed.collect();
         for (id, link) in self.iter() {
             let Some(node) = self.node_of(id).or_else(|| link.target?.node) else { continue };
             let connection = link.connection();
             let socket = connection.and_then(|it| ring.socket(it));
-            let round_trip = socket.and_then(|it| self.carrier.streams.round_trip(it));
+            let round_trip = socket.and_then(|it| self.transport.streams.rtt(it));
             let unsent = connection.map_or(0, |it| ring.unsent_bytes(it));
             *by_member.entry(node).or_default() += PeerMetrics {
                 traffic: link.traffic,
                 link_count: link.is_open().into(),
-                queued_bytes: (link.waiting_bytes() + unsent) as u64,
+                queued_bytes: (link.queued_bytes() + unsent) as u64,
                 round_trip,
             };
         }
@@ -81,19 +81,19 @@ pub(crate) struct ClusterMetrics {
     pub(crate) op_count: u64,
     pub(crate) promise_count: u64,
     /// Writes that can no longer be resent to the peers that missed them.
-    pub(crate) lost_count: u64,
+    pub(crate) dropped_hint_count: u64,
     pub(crate) bytes_in: u64,
     pub(crate) bytes_out: u64,
     pub(crate) frames_in: u64,
     pub(crate) frames_out: u64,
-    pub(crate) refused: u64,
+    pub(crate) refused_count: u64,
     /// Connections evicted before they authenticated.
-    pub(crate) evicted: u64,
+    pub(crate) evicted_count: u64,
     pub(crate) swim: swim::Stats,
     pub(crate) forwarded_count: u64,
     pub(crate) local_health: u32,
     pub(crate) datagrams_refused: u64,
-    pub(crate) comparisons: anti_entropy::Stats,
+    pub(crate) anti_entropy: anti_entropy::Stats,
 }
 
 impl ClusterMetrics {
@@ -101,16 +101,16 @@ impl ClusterMetrics {
         self.replication.add(&other.replication);
         self.op_count += other.op_count;
         self.promise_count += other.promise_count;
-        self.lost_count += other.lost_count;
+        self.dropped_hint_count += other.dropped_hint_count;
         self.bytes_in += other.bytes_in;
         self.bytes_out += other.bytes_out;
         self.frames_in += other.frames_in;
         self.frames_out += other.frames_out;
-        self.refused += other.refused;
+        self.refused_count += other.refused_count;
         self.forwarded_count += other.forwarded_count;
         self.datagrams_refused += other.datagrams_refused;
-        self.evicted += other.evicted;
-        self.comparisons.add(&other.comparisons);
+        self.evicted_count += other.evicted_count;
+        self.anti_entropy.add(&other.anti_entropy);
         // Only the control core runs SWIM.
         if other.swim != swim::Stats::default() {
             self.swim = other.swim;

@@ -10,7 +10,7 @@
 //! - Queues are bounded: a message is rejected if its link [is full](Link::is_full) or the message
 //!   is too large for a frame. The sender is notified that it will not arrive.
 //! - Unauthenticated connections are read only for the handshake, last at most
-//!   [`Carrier::connect_timeout`], and are limited in number: see [`arrivals`](super::arrivals).
+//!   [`PeerTransport::connect_timeout`], and are limited in number: see [`arrivals`](super::arrivals).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -18,24 +18,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::identity::{
-    Handshake, Hello, Local, Peer, PublicKey, Reason, Refusal, Security, Step, Trust,
+    Credentials, Handshake, Hello, Peer, PublicKey, Reason, Refusal, Security, Step, Trust,
 };
 use gridkv_cluster::model::MemberId;
 use gridkv_cluster::topology::{Epoch, Topology};
 use gridkv_cluster::wire::body;
-use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Kind, Seal};
+use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Integrity, Kind};
 use gridkv_cluster::wire::message::{self, DecodeError, Message, PeerRequest, Reply, ReplyKind};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_cluster::{Instant, NodeId, ShardRange, Token, WallTime};
-use gridkv_core::dispatch::Place;
+use gridkv_core::dispatch::PeerShard;
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing};
 
 use super::link::{Link, LinkState, Target};
 use super::link_log::LinkLog;
 use super::link_metrics::{ClusterMetrics, Traffic};
-use super::transport::{Carrier, pre_auth_limits};
-use crate::runtime::sockets::pre_auth::UnidentifiedPeers;
+use super::transport::{PeerTransport, pre_auth_limits};
+use crate::runtime::sockets::pre_auth::PreAuth;
 
 /// Time allowed for sending the rejection reason to a peer before closing.
 const REJECTION_LINGER: Duration = Duration::from_millis(100);
@@ -45,28 +45,28 @@ const CONTROL_FRAME_BYTES_MAX: usize = BODY_BYTES_MAX - 64;
 
 /// The peer links of one core, with their indexes and counters.
 pub(crate) struct Links {
-    pub(super) local: Arc<Local>,
+    pub(super) local: Arc<Credentials>,
     pub(super) hello: Hello,
-    pub(super) carrier: Carrier,
+    pub(super) transport: PeerTransport,
     pub(super) links: BTreeMap<LinkId, Link>,
     /// Links that may not be open and need their timers checked. Unauthenticated accepted links
     /// share one timer instead.
     pub(super) unopened: BTreeSet<LinkId>,
     /// Accepted links whose peer has not authenticated yet.
-    pub(super) unauthenticated: UnidentifiedPeers<LinkId, Instant>,
+    pub(super) unauthenticated: PreAuth<LinkId, Instant>,
     by_target: BTreeMap<Target, LinkId>,
     /// Indexed by the connection's ring slot.
     by_slot: Vec<Option<(ConnectionId, LinkId)>>,
     next_id: u32,
     /// Traffic totals of closed links, by member.
     pub(super) closed_link_traffic: BTreeMap<NodeId, Traffic>,
-    queue: Vec<LinkId>,
+    flush_queue: Vec<LinkId>,
     /// Connections that will be closed once their final data has been sent.
     closing: Vec<(ConnectionId, Instant)>,
     /// Links to close because their peer has left the cluster or changed its address.
-    obsolete: Vec<LinkId>,
+    to_remove: Vec<LinkId>,
     /// Links that must repeat the handshake, for example because this node's store ID changed.
-    outdated: Vec<LinkId>,
+    to_reconnect: Vec<LinkId>,
     /// Node IDs by member identity in the current topology.
     nodes: BTreeMap<MemberId, NodeId>,
     /// Addresses of the members.
@@ -81,7 +81,7 @@ pub(crate) struct Links {
     pub(super) local_bans: BTreeSet<PublicKey>,
     link_log: LinkLog,
     /// An address where this node's own key was seen.
-    pub(super) duplicate_at: Option<SocketAddr>,
+    pub(super) duplicate_address: Option<SocketAddr>,
     /// Address and epoch of a cluster member that connected while this node is in no cluster.
     pub(super) discovered_cluster: Option<(SocketAddr, Epoch)>,
     pub(super) bytes_in: u64,
@@ -89,29 +89,29 @@ pub(crate) struct Links {
     pub(super) frames_in: u64,
     pub(super) frames_out: u64,
     /// The number of connections that were closed because of invalid data.
-    pub(super) refused: u64,
+    pub(super) refused_count: u64,
 }
 
 /// Lower ring tokens are reserved for `Control`.
-const FIRST_LINK: u32 = 16;
+const FIRST_LINK_TOKEN: u32 = 16;
 
 impl Links {
-    pub(crate) fn new(local: Arc<Local>, hello: Hello, carrier: Carrier) -> Self {
+    pub(crate) fn new(local: Arc<Credentials>, hello: Hello, transport: PeerTransport) -> Self {
         Self {
             local,
             hello,
-            unauthenticated: UnidentifiedPeers::new(pre_auth_limits(carrier.connect_timeout)),
-            carrier,
+            unauthenticated: PreAuth::new(pre_auth_limits(transport.connect_timeout)),
+            transport,
             links: BTreeMap::new(),
             unopened: BTreeSet::new(),
             by_target: BTreeMap::new(),
             by_slot: Vec::new(),
-            next_id: FIRST_LINK,
+            next_id: FIRST_LINK_TOKEN,
             closed_link_traffic: BTreeMap::new(),
-            queue: Vec::new(),
+            flush_queue: Vec::new(),
             closing: Vec::new(),
-            obsolete: Vec::new(),
-            outdated: Vec::new(),
+            to_remove: Vec::new(),
+            to_reconnect: Vec::new(),
             nodes: BTreeMap::new(),
             addresses: BTreeSet::new(),
             stores: BTreeMap::new(),
@@ -119,19 +119,23 @@ impl Links {
             revoked: BTreeSet::new(),
             local_bans: BTreeSet::new(),
             link_log: LinkLog::default(),
-            duplicate_at: None,
+            duplicate_address: None,
             discovered_cluster: None,
             bytes_in: 0,
             bytes_out: 0,
             frames_in: 0,
             frames_out: 0,
-            refused: 0,
+            refused_count: 0,
         }
     }
 
     /// Applies a topology change and closes links to removed members. `token_range` is the first
     /// and last token of this core.
-    pub(super) fn set_topology(&mut self, topology: &Topology, own: Option<(Token, Token)>) {
+    pub(super) fn set_topology(
+        &mut self,
+        topology: &Topology,
+        token_range: Option<(Token, Token)>,
+    ) {
         self.hello.epoch = topology.epoch;
         self.hello.cluster_id = topology.cluster;
         let members = &topology.members;
@@ -148,14 +152,14 @@ impl Links {
             let is_current =
                 target.node.is_none_or(|node| address_of(node) == Some(target.address));
             if !is_current {
-                self.obsolete.push(*id);
+                self.to_remove.push(*id);
             }
             is_current
         });
         // Dial eagerly, so that unreachable peers are known before there is anything to send.
-        let Some((first, last)) = own else { return };
-        let own_address = self.hello.address;
-        for member in members.iter().filter(|it| it.address != own_address) {
+        let Some((first, last)) = token_range else { return };
+        let local_address = self.hello.address;
+        for member in members.iter().filter(|it| it.address != local_address) {
             for shard in ShardRange::owners(first, last, member.shard_count) {
                 self.dial(Target { node: Some(member.node()), address: member.address, shard });
             }
@@ -173,18 +177,18 @@ impl Links {
     fn close_revoked_links(&mut self) {
         let is_revoked = |link: &Link| link.peer.is_some_and(|it| self.revoked.contains(&it));
         let revoked = self.links.iter().filter(|(_, link)| is_revoked(link));
-        self.outdated.extend(revoked.map(|(id, _)| *id));
+        self.to_reconnect.extend(revoked.map(|(id, _)| *id));
     }
 
     /// Closes the links to all peers that are not in `peers`.
     pub(super) fn retain_peers(&mut self, peers: &BTreeSet<MemberId>) {
         let is_other = |link: &Link| link.peer.is_some_and(|it| !peers.contains(&it));
         let others = self.links.iter().filter(|(_, link)| is_other(link));
-        self.outdated.extend(others.map(|(id, _)| *id));
+        self.to_reconnect.extend(others.map(|(id, _)| *id));
     }
 
     /// Replaces the trusted keys. Links to peers that are no longer trusted must reconnect.
-    pub(super) fn trust(&mut self, local: &Arc<Local>) {
+    pub(super) fn set_trust(&mut self, local: &Arc<Credentials>) {
         self.local = Arc::clone(local);
         let Security::Sign(Trust::Keys(keys)) = &local.security else { return };
         self.retain_peers(&keys.iter().map(PublicKey::id).collect());
@@ -194,40 +198,40 @@ impl Links {
     /// the handshake.
     pub(super) fn set_store(&mut self, store: u64) {
         if std::mem::replace(&mut self.hello.store, store) != store {
-            self.outdated.extend(self.links.keys().copied());
+            self.to_reconnect.extend(self.links.keys().copied());
         }
     }
 
     /// Returns true if links use TLS.
     pub(super) const fn is_encrypted(&self) -> bool {
-        self.carrier.tls.is_some()
+        self.transport.tls.is_some()
     }
 
-    pub(super) fn count(&self, metrics: &mut ClusterMetrics) {
+    pub(super) fn add_counters(&self, metrics: &mut ClusterMetrics) {
         metrics.bytes_in += self.bytes_in;
         metrics.bytes_out += self.bytes_out;
         metrics.frames_in += self.frames_in;
         metrics.frames_out += self.frames_out;
-        metrics.refused += self.refused + self.unauthenticated.evicted_count();
-        metrics.evicted += self.unauthenticated.evicted_count();
+        metrics.refused_count += self.refused_count + self.unauthenticated.evicted_count();
+        metrics.evicted_count += self.unauthenticated.evicted_count();
     }
 
     /// Allocates a ring token for a link.
     pub(super) fn next_token(&mut self) -> u32 {
         let token = self.next_id;
-        self.next_id = self.next_id.checked_add(1).unwrap_or(FIRST_LINK);
+        self.next_id = self.next_id.checked_add(1).unwrap_or(FIRST_LINK_TOKEN);
         token
     }
 
-    pub(crate) fn of_connection(&self, connection: ConnectionId) -> Option<LinkId> {
+    pub(crate) fn by_connection(&self, connection: ConnectionId) -> Option<LinkId> {
         let (registered, id) = (*self.by_slot.get(connection.slot())?)?;
         (registered == connection).then_some(id)
     }
 
     /// Queues a link that has TLS output to send.
     pub(super) fn queue_tls_output(&mut self, id: LinkId) {
-        if self.links.get(&id).is_some_and(Link::has_sealed_output) {
-            self.queue.push(id);
+        if self.links.get(&id).is_some_and(Link::has_tls_output) {
+            self.flush_queue.push(id);
         }
     }
 
@@ -239,7 +243,7 @@ impl Links {
         self.links.iter().map(|(id, link)| (*id, link))
     }
 
-    pub(super) fn get(&mut self, id: LinkId) -> Option<&mut Link> {
+    pub(super) fn get_mut(&mut self, id: LinkId) -> Option<&mut Link> {
         self.links.get_mut(&id)
     }
 
@@ -261,45 +265,50 @@ impl Links {
         (unopened, failing)
     }
 
-    pub(super) fn is_known(&self, ip: IpAddr) -> bool {
+    pub(super) fn is_member_ip(&self, ip: IpAddr) -> bool {
         let ip = ip.to_canonical();
         let first = SocketAddr::new(ip, 0);
         let next = self.addresses.range(first..).next();
         next.is_some_and(|address| address.ip() == ip)
     }
 
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let closing = self.closing.iter().map(|(_, at)| *at);
-        let links = self.unopened.iter().filter_map(|id| self.links.get(id)?.due_at());
-        let has_work = !self.obsolete.is_empty() || !self.outdated.is_empty();
+        let links = self.unopened.iter().filter_map(|id| self.links.get(id)?.poll_timeout());
+        let has_work = !self.to_remove.is_empty() || !self.to_reconnect.is_empty();
         let now = has_work.then_some(Instant::ZERO);
-        links.chain(closing).chain(self.unauthenticated.due_at()).chain(now).min()
+        links.chain(closing).chain(self.unauthenticated.poll_timeout()).chain(now).min()
     }
 
     /// Queues a request on the link to a peer's shard. Returns `false` if it will not arrive.
-    pub(super) fn send(&mut self, to: Place, peer_request: PeerRequest, archive: &[u8]) -> bool {
+    pub(super) fn send_request(
+        &mut self,
+        to: PeerShard,
+        request: PeerRequest,
+        archive: &[u8],
+    ) -> bool {
         let id = self.dial(to.into());
         let link = self.links.get_mut(&id).expect("dial creates the link");
         if link.is_failing() || link.is_full() {
             return false;
         }
-        let was_empty = link.waiting_bytes() == 0;
-        let is_queued = link.push_request(peer_request, archive);
+        let was_empty = link.queued_bytes() == 0;
+        let is_queued = link.push_request(request, archive);
         if was_empty && is_queued {
-            self.queue.push(id);
+            self.flush_queue.push(id);
         }
         is_queued
     }
 
     /// Queues a reply on the link that carried the request, if that link still exists.
-    pub(super) fn reply(&mut self, id: LinkId, reply: Reply, record: &[u8]) {
+    pub(super) fn send_reply(&mut self, id: LinkId, reply: Reply, record: &[u8]) {
         let Some(link) = self.links.get_mut(&id) else { return };
         if !link.is_open() || link.is_full() {
             return;
         }
-        let was_empty = link.waiting_bytes() == 0;
+        let was_empty = link.queued_bytes() == 0;
         if link.push_reply(reply, record) && was_empty {
-            self.queue.push(id);
+            self.flush_queue.push(id);
         }
     }
 
@@ -307,31 +316,31 @@ impl Links {
     pub(super) fn refuse_all(&mut self, id: LinkId, body: &[u8]) -> Result<(), DecodeError> {
         let kind = ReplyKind::Refused { epoch: 0, reason: message::Reason::Epoch };
         for message in message::read(body) {
-            if let Message::PeerRequest(PeerRequest { request: request @ 1.., .. }, _) = message? {
-                self.reply(id, Reply::new(request, kind), &[]);
+            if let Message::PeerRequest(PeerRequest { id: request @ 1.., .. }, _) = message? {
+                self.send_reply(id, Reply::new(request, kind), &[]);
             }
         }
         Ok(())
     }
 
     /// Queues a command on the link to a peer's shard. Returns `false` if it will not arrive.
-    pub(super) fn send_command(&mut self, to: Place, entry: &[u8]) -> bool {
+    pub(super) fn send_command(&mut self, to: PeerShard, entry: &[u8]) -> bool {
         let id = self.dial(to.into());
         let link = self.links.get_mut(&id).expect("dial creates the link");
         if link.is_failing() || link.is_full() {
             return false;
         }
         let is_queued = link.push_command(body::REQUEST, entry);
-        self.queue.push(id);
+        self.flush_queue.push(id);
         is_queued
     }
 
     /// Queues the reply to a command on the link that carried it, if that link still exists.
-    pub(super) fn reply_command(&mut self, id: LinkId, entry: &[u8]) {
+    pub(super) fn send_command_reply(&mut self, id: LinkId, entry: &[u8]) {
         let Some(link) = self.links.get_mut(&id) else { return };
         if link.is_open() && !link.is_full() {
             link.push_command(body::REPLY, entry);
-            self.queue.push(id);
+            self.flush_queue.push(id);
         }
     }
 
@@ -341,14 +350,14 @@ impl Links {
     }
 
     /// Queues a frame of any other kind. It is dropped if it is too large or the queue is full.
-    pub(super) fn push(&mut self, id: LinkId, kind: Kind, body: Vec<u8>) {
+    pub(super) fn send_frame(&mut self, id: LinkId, kind: Kind, body: Vec<u8>) {
         let Some(link) = self.links.get_mut(&id) else { return };
         if link.is_full() || body.len() > CONTROL_FRAME_BYTES_MAX {
             return;
         }
-        link.others.push((kind, body));
+        link.other_frames.push((kind, body));
         link.traffic.messages_out += 1;
-        self.queue.push(id);
+        self.flush_queue.push(id);
     }
 
     /// Returns the link to a target, creating it if necessary.
@@ -372,10 +381,10 @@ impl Links {
 }
 
 #[derive(Debug)]
-pub(super) enum Change {
+pub(super) enum LinkChange {
     Opened(LinkId),
     /// Requests sent on the link will get no reply. Has the member if it was a shard link.
-    Lost(Option<NodeId>),
+    Closed(Option<NodeId>),
 }
 
 /// Connection setup, handshakes, failures and sending.
@@ -387,30 +396,31 @@ impl Links {
     }
 
     /// Dials the links that are due and abandons connection attempts that have timed out.
-    pub(super) fn run_timers(&mut self, ring: &mut DataRing, now: Instant) -> Vec<Change> {
+    pub(super) fn on_timeout(&mut self, ring: &mut DataRing, now: Instant) -> Vec<LinkChange> {
         let mut changes = Vec::new();
         self.evict_expired(ring, now);
         for (connection, _) in self.closing.extract_if(.., |(_, at)| *at <= now) {
             ring.close(connection);
         }
-        for id in std::mem::take(&mut self.obsolete) {
+        for id in std::mem::take(&mut self.to_remove) {
             if let Some(link) = self.remove(id) {
                 close(ring, &link, id);
                 // A member that changed its address will not reply to requests sent to the old one.
                 let target = link.target.filter(|target| target.shard != CONTROL);
                 let is_member = |node: &NodeId| self.nodes.values().any(|it| it == node);
                 let node = target.and_then(|target| target.node).filter(is_member);
-                changes.push(Change::Lost(node));
+                changes.push(LinkChange::Closed(node));
             }
         }
-        for id in std::mem::take(&mut self.outdated) {
-            changes.extend(self.lose(ring, id, now));
+        for id in std::mem::take(&mut self.to_reconnect) {
+            changes.extend(self.disconnect(ring, id, now));
         }
-        let is_due =
-            |id: &&LinkId| self.links.get(id).and_then(Link::due_at).is_some_and(|at| at <= now);
+        let is_due = |id: &&LinkId| {
+            self.links.get(id).and_then(Link::poll_timeout).is_some_and(|at| at <= now)
+        };
         let due: Vec<LinkId> = self.unopened.iter().filter(is_due).copied().collect();
         for id in due {
-            if !matches!(self.links[&id].state, LinkState::Waiting(_)) {
+            if !matches!(self.links[&id].state, LinkState::Backoff(_)) {
                 changes.extend(self.fail(ring, id, now, "connection timed out"));
             } else if let Err(error) = self.connect(ring, id, now) {
                 changes.extend(self.fail(ring, id, now, &error.to_string()));
@@ -421,41 +431,41 @@ impl Links {
 
     fn connect(&mut self, ring: &mut DataRing, id: LinkId, now: Instant) -> std::io::Result<()> {
         let link = self.links.get_mut(&id).expect("the link exists");
-        let dialled = self.carrier.streams.dial(link.address)?;
-        ring.watch(Arc::clone(&dialled.socket), dialled.ready, id.0);
-        link.state = LinkState::Connecting(dialled.socket, now + self.carrier.connect_timeout);
+        let dialled = self.transport.streams.dial(link.address)?;
+        ring.watch(Arc::clone(&dialled.socket), dialled.interest, id.0);
+        link.state = LinkState::Connecting(dialled.socket, now + self.transport.connect_timeout);
         Ok(())
     }
 
     /// Called when a connecting socket has connected or failed.
-    pub(super) fn on_ready(
+    pub(super) fn on_connected(
         &mut self,
         ring: &mut DataRing,
         id: LinkId,
         now: Instant,
-    ) -> Option<Change> {
+    ) -> Option<LinkChange> {
         let link = self.links.get_mut(&id)?;
         let LinkState::Connecting(socket, _) = &link.state else { return None };
         let socket = Arc::clone(socket);
         // Drop the link's reference, because `finish_dial` needs the only one.
-        link.state = LinkState::Waiting(now);
+        link.state = LinkState::Backoff(now);
         let target = link.target.expect("only dialled links connect");
         let preamble = Preamble::new(target.shard, self.is_encrypted());
-        let socket = match self.carrier.finish_dial(socket, preamble) {
+        let socket = match self.transport.finish_dial(socket, preamble) {
             Ok(socket) => socket,
             Err(error) => return self.fail(ring, id, now, &error.to_string()),
         };
-        let proven_key = self.carrier.proven_key(&socket);
+        let proven_key = self.transport.peer_key(&socket);
         let connection = ring.adopt(socket);
         let (handshake, first) =
-            Handshake::initiate(&self.local, self.hello, random(), target.shard);
+            Handshake::initiate(&self.local, self.hello, random_bytes(), target.shard);
         let link = self.links.get_mut(&id).expect("the link exists");
-        let deadline = now + self.carrier.connect_timeout;
+        let deadline = now + self.transport.connect_timeout;
         link.state = LinkState::Handshaking(connection, Box::new(handshake), deadline);
-        link.proven_key = proven_key;
-        link.secure = self.carrier.tls.as_ref().map(|tls| Box::new(tls.dial()));
-        link.others.insert(0, (Kind::Handshake, first));
-        self.queue.push(id);
+        link.transport_key = proven_key;
+        link.tls = self.transport.tls.as_ref().map(|tls| Box::new(tls.dial()));
+        link.other_frames.insert(0, (Kind::Handshake, first));
+        self.flush_queue.push(id);
         self.register_connection(connection, id);
         None
     }
@@ -465,7 +475,7 @@ impl Links {
         &mut self,
         id: LinkId,
         bytes: &[u8],
-    ) -> Result<Option<Change>, String> {
+    ) -> Result<Option<LinkChange>, String> {
         let local = Arc::clone(&self.local);
         let Some(link) = self.links.get_mut(&id) else { return Ok(None) };
         let LinkState::Handshaking(connection, handshake, _) = &mut link.state else {
@@ -480,24 +490,24 @@ impl Links {
         let step = match step {
             Ok(step) => step,
             Err(refusal) => {
-                if matches!(refusal, Refusal::Own | Refusal::ByPeer(Reason::Own)) {
-                    self.duplicate_at = link.target.map(|target| target.address);
+                if matches!(refusal, Refusal::SameKey | Refusal::ByPeer(Reason::SameKey)) {
+                    self.duplicate_address = link.target.map(|target| target.address);
                 }
                 if let Some(reason) = refusal.encode() {
-                    link.others.push((Kind::Handshake, reason));
-                    self.queue.push(id);
+                    link.other_frames.push((Kind::Handshake, reason));
+                    self.flush_queue.push(id);
                 }
                 return Err(refusal.to_string());
             }
         };
-        let claimed = handshake.claimed().filter(|it| it.cluster_id != 0);
+        let claimed = handshake.claimed_hello().filter(|it| it.cluster_id != 0);
         if let Some(peer_hello) = claimed.filter(|_| self.hello.cluster_id == 0) {
             self.discovered_cluster = Some((peer_hello.address, Epoch(peer_hello.epoch)));
         }
         match step {
             Step::Send(bytes) => {
-                link.others.push((Kind::Handshake, bytes));
-                self.queue.push(id);
+                link.other_frames.push((Kind::Handshake, bytes));
+                self.flush_queue.push(id);
                 Ok(None)
             }
             Step::Finished { send, peer } => self.open(id, connection, send, &peer).map(Some),
@@ -512,7 +522,7 @@ impl Links {
         connection: ConnectionId,
         send: Option<Vec<u8>>,
         peer: &Peer,
-    ) -> Result<Change, String> {
+    ) -> Result<LinkChange, String> {
         let node = self.nodes.get(&peer.id).copied();
         self.reported_stores.extend(node.map(|node| (node, peer.hello.store)));
         if self.revoked.contains(&peer.id) {
@@ -528,15 +538,17 @@ impl Links {
         {
             return Err("the peer belongs to a different cluster with the same name".to_owned());
         }
-        let is_encrypted = self.carrier.is_encrypted(link, peer)?;
+        let is_encrypted = self.transport.verify_encryption(link, peer)?;
         if let Some(last) = send {
             link.final_handshake_message = Some(last);
-            self.queue.push(id);
+            self.flush_queue.push(id);
         }
         let (send, receive) = match &peer.keys {
-            Some(keys) if !is_encrypted => (Seal::Key(keys.send), Seal::Key(keys.receive)),
+            Some(keys) if !is_encrypted => {
+                (Integrity::Mac(keys.send), Integrity::Mac(keys.receive))
+            }
             // Either authentication is off, or encryption already authenticates the data.
-            _ => (Seal::Checksum, Seal::Checksum),
+            _ => (Integrity::Checksum, Integrity::Checksum),
         };
         link.receive_seal = receive;
         link.seal_after_handshake = Some(send);
@@ -544,16 +556,16 @@ impl Links {
         self.unopened.remove(&id);
         self.unauthenticated.remove(id);
         link.peer = Some(peer.id);
-        link.failures = 0;
+        link.failure_count = 0;
         let address = link.target.map_or(link.address, |target| target.address);
         self.link_log.on_connected(address);
-        self.queue.push(id);
-        Ok(Change::Opened(id))
+        self.flush_queue.push(id);
+        Ok(LinkChange::Opened(id))
     }
 
     /// Returns the seal expected on the peer's frames on a newly opened link.
-    pub(super) fn receive_seal(&self, id: LinkId) -> Seal {
-        self.links.get(&id).map_or(Seal::Checksum, |link| link.receive_seal)
+    pub(super) fn receive_seal(&self, id: LinkId) -> Integrity {
+        self.links.get(&id).map_or(Integrity::Checksum, |link| link.receive_seal)
     }
 
     pub(super) fn remove(&mut self, id: LinkId) -> Option<Link> {
@@ -563,15 +575,20 @@ impl Links {
     }
 
     /// Closes a link whose connection was lost or is no longer usable.
-    pub(super) fn lose(&mut self, ring: &mut DataRing, id: LinkId, now: Instant) -> Option<Change> {
+    pub(super) fn disconnect(
+        &mut self,
+        ring: &mut DataRing,
+        id: LinkId,
+        now: Instant,
+    ) -> Option<LinkChange> {
         let node = self.node_of(id);
         let link = self.links.get_mut(&id)?;
         let node = node.or_else(|| link.target?.node);
-        let last = link.take_rejection();
+        let rejection = link.take_rejection();
         match link.connection() {
-            Some(connection) if !last.is_empty() && !ring.is_sending(connection) => {
+            Some(connection) if !rejection.is_empty() && !ring.is_sending(connection) => {
                 self.by_slot[connection.slot()] = None;
-                ring.send(connection, link.seal(last));
+                ring.send(connection, link.encrypt(rejection));
                 self.closing.push((connection, now + REJECTION_LINGER));
             }
             _ => close(ring, link, id),
@@ -590,14 +607,14 @@ impl Links {
             // Control links are redialled on demand.
             self.remove(id);
             self.by_target.remove(&target);
-            return Some(Change::Lost(None));
+            return Some(LinkChange::Closed(None));
         }
-        Some(Change::Lost(node))
+        Some(LinkChange::Closed(node))
     }
 
     /// Returns the latest problem with a dialled peer.
     pub(super) fn last_problem(&self) -> Option<String> {
-        self.link_log.latest()
+        self.link_log.last_problem()
     }
 
     /// Logs why a peer is unreachable and disconnects it.
@@ -607,9 +624,9 @@ impl Links {
         id: LinkId,
         now: Instant,
         reason: &str,
-    ) -> Option<Change> {
+    ) -> Option<LinkChange> {
         self.link_log.on_failure(self.links.get(&id)?, reason);
-        self.lose(ring, id, now)
+        self.disconnect(ring, id, now)
     }
 
     /// Logs why a handshake failed.
@@ -621,11 +638,11 @@ impl Links {
 
     /// Sends all queued data, with one send per link.
     pub(super) fn flush(&mut self, ring: &mut DataRing, wall: WallTime) {
-        for id in std::mem::take(&mut self.queue) {
+        for id in std::mem::take(&mut self.flush_queue) {
             let Some(link) = self.links.get_mut(&id) else { continue };
             let Some(connection) = link.connection() else { continue };
             if ring.is_sending(connection) {
-                self.queue.push(id);
+                self.flush_queue.push(id);
                 continue;
             }
             let mut out = Vec::new();
@@ -635,7 +652,7 @@ impl Links {
             if is_open {
                 link.write_frames(wall_ms, &mut out, &mut self.frames_out);
             }
-            let out = link.seal(out);
+            let out = link.encrypt(out);
             if !out.is_empty() {
                 self.bytes_out += out.len() as u64;
                 link.traffic.bytes_out += out.len() as u64;
@@ -653,12 +670,12 @@ pub(super) fn close(ring: &mut DataRing, link: &Link, id: LinkId) {
         LinkState::Handshaking(connection, ..) | LinkState::Open(connection) => {
             ring.close(*connection);
         }
-        LinkState::Waiting(_) => {}
+        LinkState::Backoff(_) => {}
     }
 }
 
 /// Returns 32 random bytes from the operating system.
-pub(super) fn random() -> [u8; 32] {
+pub(super) fn random_bytes() -> [u8; 32] {
     let mut bytes = [0; 32];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .expect("getrandom succeeds");

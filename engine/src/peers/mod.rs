@@ -81,7 +81,7 @@ const OP_BYTES_MAX: usize = 256 << 20;
 pub(crate) enum LinkEvent {
     Received(Received),
     /// The peer closed the connection, or it failed.
-    Ended(ConnectionId),
+    Closed(ConnectionId),
     Sent,
 }
 
@@ -95,7 +95,7 @@ pub(crate) struct Cluster {
     /// True if the announcer has received a peer message since it last ran.
     has_announcer_input: bool,
     /// Tokens of the descriptors that the data ring has reported as ready.
-    pub(crate) ready: Vec<u32>,
+    pub(crate) ready_tokens: Vec<u32>,
     pub(crate) events: Vec<LinkEvent>,
 }
 
@@ -107,21 +107,21 @@ impl Cluster {
             control: None,
             announcer,
             has_announcer_input: false,
-            ready: Vec::new(),
+            ready_tokens: Vec::new(),
             events: Vec::new(),
         }
     }
 
     #[inline]
-    pub(crate) fn has_changes(&self, directory: &Directory) -> bool {
+    pub(crate) fn has_announcements(&self, directory: &Directory) -> bool {
         self.announcer
             .as_ref()
             .is_some_and(|it| self.has_announcer_input || it.has_changes(directory))
     }
 
-    pub(crate) fn due_at(&self) -> Option<Instant> {
-        let control = self.control.as_ref().and_then(|control| control.due_at());
-        [self.links.due_at(), control].into_iter().flatten().min()
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let control = self.control.as_ref().and_then(|control| control.poll_timeout());
+        [self.links.poll_timeout(), control].into_iter().flatten().min()
     }
 }
 

@@ -17,7 +17,7 @@ use crate::api::health::ClusterMember;
 use crate::config::Config;
 use crate::runtime::mailbox::{Message, Port};
 use crate::runtime::node::{CONTROL_CORE, Node};
-use crate::runtime::plugin::{Cluster, Pending, ScanStep};
+use crate::runtime::plugin::{BoxFuture, Cluster, ScanStep};
 use crate::runtime::shutdown::is_full;
 use crate::runtime::startup::POLL_INTERVAL;
 use crate::runtime::state::CoreState;
@@ -27,14 +27,14 @@ use crate::runtime::state::CoreState;
 const LEAVE_GRACE: Duration = Duration::from_millis(250);
 
 /// The implementation of `Cluster` for a node that has peers.
-pub(crate) struct Operations;
+pub(crate) struct ClusterOps;
 
-impl Cluster for Operations {
-    fn replication(&self, config: &Config) -> ReplicationSetup {
-        ClusterNode::replication(&config.cluster)
+impl Cluster for ClusterOps {
+    fn replication_setup(&self, config: &Config) -> ReplicationSetup {
+        ClusterNode::replication_setup(&config.cluster)
     }
 
-    fn members<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Vec<ClusterMember>, Error>> {
+    fn members<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<Vec<ClusterMember>, Error>> {
         Box::pin(async {
             let members = Status::collect(handle).await?.members.into_iter();
             let members = members.map(|member| ClusterMember {
@@ -50,7 +50,7 @@ impl Cluster for Operations {
         })
     }
 
-    fn join_problem<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Option<String>, Error>> {
+    fn join_problem<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<Option<String>, Error>> {
         Box::pin(handle.on_core(CONTROL_CORE, non_member_reason))
     }
 
@@ -58,7 +58,7 @@ impl Cluster for Operations {
         &self,
         handle: &'a Handle,
         is_serving: bool,
-    ) -> Pending<'a, Result<Vec<String>, Error>> {
+    ) -> BoxFuture<'a, Result<Vec<String>, Error>> {
         Box::pin(async move {
             let status = Status::collect(handle).await?;
             Ok(if is_serving {
@@ -69,7 +69,7 @@ impl Cluster for Operations {
         })
     }
 
-    fn clear<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<(), Error>> {
+    fn clear<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(calls::clear_cluster(handle))
     }
 
@@ -78,8 +78,8 @@ impl Cluster for Operations {
         handle: &'a Handle,
         from: Token,
         budget: usize,
-    ) -> Pending<'a, Result<ScanStep<Token>, Error>> {
-        Box::pin(scan::step(handle, from, budget, None))
+    ) -> BoxFuture<'a, Result<ScanStep<Token>, Error>> {
+        Box::pin(scan::step_by_token(handle, from, budget, None))
     }
 
     fn scan_by_key<'a>(
@@ -87,8 +87,8 @@ impl Cluster for Operations {
         handle: &'a Handle,
         range: &'a KeyRange,
         budget: usize,
-    ) -> Pending<'a, Result<Option<ScanStep<Vec<u8>>>, Error>> {
-        Box::pin(scan::step_range(handle, range, budget))
+    ) -> BoxFuture<'a, Result<Option<ScanStep<Vec<u8>>>, Error>> {
+        Box::pin(scan::step_by_key(handle, range, budget))
     }
 
     fn start_scheduled_snapshot(
@@ -105,10 +105,10 @@ impl Cluster for Operations {
     /// the node had already exited.
     fn leave(&self, node: &Node, deadline: Instant) {
         let Some(cluster) = node.cluster_node() else { return };
-        let is_accompanied = cluster.is_accompanied();
-        let mut stale_cores: Vec<&Port> = node.ports.iter().filter(|_| is_accompanied).collect();
-        while !stale_cores.is_empty() && Instant::now() < deadline {
-            stale_cores.retain(|port| {
+        let has_live_peers = cluster.has_live_peers();
+        let mut remaining: Vec<&Port> = node.ports.iter().filter(|_| has_live_peers).collect();
+        while !remaining.is_empty() && Instant::now() < deadline {
+            remaining.retain(|port| {
                 let start_draining = |state: &mut CoreState| {
                     if let Some(replication) = &mut state.core.replication {
                         replication.set_draining(true);
@@ -121,7 +121,7 @@ impl Cluster for Operations {
         while !control::try_notify(node, Input::Leave) && Instant::now() < deadline {
             sleep(POLL_INTERVAL);
         }
-        if is_accompanied {
+        if has_live_peers {
             sleep(LEAVE_GRACE);
         }
     }
@@ -139,16 +139,16 @@ impl Cluster for Operations {
 fn degradations(node: &Node, status: &Status) -> Vec<String> {
     let mut problems = unreachable_members(status);
     let quorums = node.config.cluster.quorums();
-    let copies = status.leaders.as_ref().map(|leaders| leaders.copies(quorums));
-    if let Some(counts) = copies.filter(|it| it.least < it.wanted) {
-        let keys = if counts.are_same { "every key has" } else { "some keys have" };
-        problems.push(format!("{keys} {} of {} replicas", counts.least, counts.wanted));
-        if counts.is_last {
+    let replicas = status.leaders.as_ref().map(|leaders| leaders.replica_counts(quorums));
+    if let Some(counts) = replicas.filter(|it| it.min < it.target) {
+        let keys = if counts.is_uniform { "every key has" } else { "some keys have" };
+        problems.push(format!("{keys} {} of {} replicas", counts.min, counts.target));
+        if counts.is_critical {
             problems.push("one more loss stops writes".to_owned());
         }
     }
-    for (name, report) in node.reports().latest() {
-        problems.extend(report.troubles.iter().map(|problem| format!("{name}: {problem}")));
+    for (name, report) in node.reports().unexpired() {
+        problems.extend(report.problems.iter().map(|problem| format!("{name}: {problem}")));
     }
     problems
 }

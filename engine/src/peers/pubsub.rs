@@ -13,28 +13,28 @@ use gridkv_cluster::{NodeId, Now, ShardRange};
 use gridkv_core::machine::Core;
 use gridkv_core::pubsub::PeerMessage;
 use gridkv_core::pubsub::router::Router;
-use gridkv_core::pubsub::streams::Streams;
+use gridkv_core::pubsub::streams::GapDetector;
 use gridkv_core::reply_to::LinkId;
 
 use super::Cluster;
 use super::host::PeerHost;
-use super::link::{Link, Target, WAITING_BYTES_MAX};
+use super::link::{Link, QUEUED_BYTES_MAX, Target};
 use super::links::Links;
 use crate::runtime::state::CoreState;
 
 /// Pub/sub may fill this much of a link's queue. The rest is reserved for replication.
-const LINK_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
+const LINK_BYTES_MAX: usize = QUEUED_BYTES_MAX / 2;
 
 /// Returns the cluster state if this node is a member.
 fn member_state(core: &Core) -> Option<&ClusterState> {
-    core.replication.as_ref()?.state().filter(|state| state.own.is_some())
+    core.replication.as_ref()?.state().filter(|state| state.local.is_some())
 }
 
 /// Returns the link for this core's messages to a member, or `None` if the member cannot receive
 /// them.
 fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
     let topology = &member_state(core).filter(|it| it.topology.version >= VERSION_PUBSUB)?.topology;
-    let (member, (first, _)) = topology.by_node(to).zip(core.shards.ends())?;
+    let (member, (first, _)) = topology.by_node(to).zip(core.shards.token_bounds())?;
     let shard = ShardRange::owner(first, member.shard_count).0;
     Some(links.dial(Target { node: Some(to), address: member.address, shard }))
 }
@@ -42,9 +42,9 @@ fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
 /// Queues a control message or a batch of invalidations. Returns `false` if it will not arrive.
 fn send(links: &mut Links, core: &Core, to: NodeId, message: &PeerMessage) -> bool {
     let has_capacity =
-        |link: &mut Link| !link.is_failing() && link.waiting_bytes() <= LINK_BYTES_MAX;
-    let id = link_to(links, core, to).filter(|id| links.get(*id).is_some_and(has_capacity));
-    id.map(|id| links.push(id, Kind::PubSub, message.encode())).is_some()
+        |link: &mut Link| !link.is_failing() && link.queued_bytes() <= LINK_BYTES_MAX;
+    let id = link_to(links, core, to).filter(|id| links.get_mut(*id).is_some_and(has_capacity));
+    id.map(|id| links.send_frame(id, Kind::PubSub, message.encode())).is_some()
 }
 
 /// Queues a batch of published messages. Returns `false` if some of them may not arrive.
@@ -56,15 +56,15 @@ fn send_messages(
     mut entries: Vec<u8>,
 ) -> bool {
     let Some(id) = link_to(links, core, to) else { return false };
-    let Some(link) = links.get(id) else { return false };
-    let (waiting_bytes, is_failing) = (link.waiting_bytes(), link.is_failing());
-    let is_complete = router.admit_to_link(to, waiting_bytes > LINK_BYTES_MAX, &mut entries);
+    let Some(link) = links.get_mut(id) else { return false };
+    let (queued_bytes, is_failing) = (link.queued_bytes(), link.is_failing());
+    let is_complete = router.admit_to_link(to, queued_bytes > LINK_BYTES_MAX, &mut entries);
     // A failed link keeps its queue until the next attempt, which succeeds if the peer has just
     // restarted.
     if !entries.is_empty() {
-        links.push(id, Kind::PubSub, PeerMessage::Messages(entries).encode());
+        links.send_frame(id, Kind::PubSub, PeerMessage::Messages(entries).encode());
     }
-    is_complete && !is_failing && waiting_bytes <= WAITING_BYTES_MAX
+    is_complete && !is_failing && queued_bytes <= QUEUED_BYTES_MAX
 }
 
 impl PeerHost {
@@ -90,19 +90,19 @@ impl PeerHost {
                 || routing.is_due
                 || announcer.has_changes(directory))
         {
-            let others = |state: &ClusterState| {
-                state.alive.iter().copied().filter(|it| Some(*it) != state.own).collect()
+            let live_peers = |state: &ClusterState| {
+                state.alive.iter().copied().filter(|it| Some(*it) != state.local).collect()
             };
-            let alive: Option<BTreeSet<NodeId>> = member_state(core).map(others);
+            let alive: Option<BTreeSet<NodeId>> = member_state(core).map(live_peers);
             if announcer.run_iteration(now.at, directory, alive.as_ref(), |to, message| {
                 send(links, core, to, message)
             }) {
-                node.ports.iter().for_each(|port| port.bell().ring());
+                node.ports.iter().for_each(|port| port.doorbell().ring());
             }
-            let mut streams = node.change_streams();
-            if !directory.is_tracked_here() {
-                *streams = Streams::default();
-            } else if streams.poll_lapse(now.wall, &alive.unwrap_or_default()) {
+            let mut streams = node.invalidation_streams();
+            if !directory.is_tracked_locally() {
+                *streams = GapDetector::default();
+            } else if streams.poll_gap(now.wall, &alive.unwrap_or_default()) {
                 routing.router.invalidate(None);
             }
         }
@@ -110,14 +110,14 @@ impl PeerHost {
     }
 
     /// Handles a pub/sub message from the member `from`.
-    pub(super) fn on_peer_message(&mut self, now: Now, from: NodeId, message: PeerMessage) {
+    pub(super) fn on_pubsub_message(&mut self, now: Now, from: NodeId, message: PeerMessage) {
         let (CoreState { core, routing, node, .. }, Some(cluster), _) = self.peer_parts() else {
             return;
         };
         match (message, &mut cluster.announcer) {
             (PeerMessage::Messages(entries), _) => routing.router.on_peer_messages(&entries),
             (PeerMessage::Changes(head, entries), _) => {
-                let has_gap = node.change_streams().on_batch(now.wall, from, head);
+                let has_gap = node.invalidation_streams().on_batch(now.wall, from, head);
                 routing.router.invalidate((!has_gap).then_some(&entries));
             }
             (PeerMessage::Interest(position, topics), Some(announcer)) => {
@@ -128,8 +128,8 @@ impl PeerHost {
                 }
                 cluster.has_announcer_input = true;
             }
-            (PeerMessage::Taken(position, is_accepted), Some(announcer)) => {
-                announcer.on_taken(now.at, from, position, is_accepted);
+            (PeerMessage::InterestAck(position, is_accepted), Some(announcer)) => {
+                announcer.on_ack(now.at, from, position, is_accepted);
                 cluster.has_announcer_input = true;
             }
             (_, None) => {}

@@ -28,13 +28,13 @@ use crate::runtime::node::CONTROL_CORE;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaCounts {
     /// The lowest count of any key.
-    pub(crate) least: usize,
+    pub(crate) min: usize,
     /// The replication factor.
-    pub(crate) wanted: usize,
+    pub(crate) target: usize,
     /// True if all keys have the same count.
-    pub(crate) are_same: bool,
+    pub(crate) is_uniform: bool,
     /// True if losing one more member would make some keys unavailable at `quorum`.
-    pub(crate) is_last: bool,
+    pub(crate) is_critical: bool,
 }
 
 /// This node's view of the leader of each slot.
@@ -42,39 +42,39 @@ pub(crate) struct ReplicaCounts {
 pub(crate) struct Leaders {
     topology: Arc<Topology>,
     placement: Arc<Placement>,
-    own: Option<NodeId>,
+    local: Option<NodeId>,
     /// Minimum number of replicas that must acknowledge a write.
-    copies_min: usize,
+    write_replicas_min: usize,
     /// The reachable members, including this one.
-    heard: BTreeSet<NodeId>,
+    reachable: BTreeSet<NodeId>,
 }
 
 impl Leaders {
-    pub(super) fn new(cluster_state: &ClusterState, heard: BTreeSet<NodeId>) -> Self {
+    pub(super) fn new(cluster_state: &ClusterState, reachable: BTreeSet<NodeId>) -> Self {
         let topology = Arc::clone(&cluster_state.topology);
         let placement = Arc::clone(&cluster_state.placement);
-        let copies_min = topology.copies_min();
-        Self { topology, placement, own: cluster_state.own, copies_min, heard }
+        let write_replicas_min = topology.acks_min();
+        Self { topology, placement, local: cluster_state.local, write_replicas_min, reachable }
     }
 
     /// Returns the leader of a token's slot, or `None` if no replica of the slot accepts clients.
     /// If none of those replicas is reachable, returns the first.
-    pub(crate) fn of(&self, token: Token) -> Option<NodeId> {
+    pub(crate) fn leader(&self, token: Token) -> Option<NodeId> {
         let accepts_clients = |node: &&NodeId| {
-            self.topology.by_node(**node).is_some_and(|member| member.clients.is_some())
+            self.topology.by_node(**node).is_some_and(|member| member.client_endpoint.is_some())
         };
         let mut replicas = self.placement.replicas(token).iter().filter(accepts_clients);
         let first = replicas.clone().next();
-        replicas.find(|node| self.heard.contains(node)).or(first).copied()
+        replicas.find(|node| self.reachable.contains(node)).or(first).copied()
     }
 
     /// Returns true if every slot has the same leader in both views.
-    pub(crate) fn are_same(&self, other: &Self) -> bool {
-        if self.topology.epoch == other.topology.epoch && self.heard == other.heard {
+    pub(crate) fn same_as(&self, other: &Self) -> bool {
+        if self.topology.epoch == other.topology.epoch && self.reachable == other.reachable {
             return true;
         }
         // The leader can change only at the start of a run in one of the two views.
-        self.runs().chain(other.runs()).all(|(token, _)| self.of(token) == other.of(token))
+        self.runs().chain(other.runs()).all(|(token, _)| self.leader(token) == other.leader(token))
     }
 
     fn runs(&self) -> impl Iterator<Item = (Token, u16)> {
@@ -82,54 +82,55 @@ impl Leaders {
     }
 
     /// Returns true if this node leads a token's slot.
-    pub(crate) fn is_own(&self, token: Token) -> bool {
-        self.of(token) == self.own
+    pub(crate) fn is_local(&self, token: Token) -> bool {
+        self.leader(token) == self.local
     }
 
     /// Returns the first token at or after `token` in a slot that this node leads.
-    pub(crate) fn next_own(&self, mut token: Token) -> Option<Token> {
-        self.own?;
-        while !self.is_own(token) {
+    pub(crate) fn next_local(&self, mut token: Token) -> Option<Token> {
+        self.local?;
+        while !self.is_local(token) {
             token = self.placement.run_end(token).next()?;
         }
         Some(token)
     }
 
     /// Counts the reachable replicas and checks if one more failure can be tolerated.
-    pub(crate) fn copies(&self, quorums: Quorums) -> ReplicaCounts {
-        let wanted = usize::from(self.topology.replica_count);
-        let (mut least, mut highest, mut is_last) = (usize::MAX, 0, false);
+    pub(crate) fn replica_counts(&self, quorums: Quorums) -> ReplicaCounts {
+        let target = usize::from(self.topology.replica_count);
+        let (mut min, mut max, mut is_critical) = (usize::MAX, 0, false);
         for (from, _) in self.runs() {
-            let heard = self.placement.replicas(from).iter().filter(|it| self.heard.contains(it));
-            let heard: Vec<NodeId> = heard.copied().collect();
-            least = least.min(heard.len());
-            highest = highest.max(heard.len());
-            let set = self.placement.set(from);
-            is_last |= heard.iter().any(|lost| {
-                let survives = |node| node != *lost && self.heard.contains(&node);
-                !quorums.are_met(set, self.copies_min, survives)
+            let reachable =
+                self.placement.replicas(from).iter().filter(|it| self.reachable.contains(it));
+            let reachable: Vec<NodeId> = reachable.copied().collect();
+            min = min.min(reachable.len());
+            max = max.max(reachable.len());
+            let set = self.placement.replica_set(from);
+            is_critical |= reachable.iter().any(|lost| {
+                let survives = |node| node != *lost && self.reachable.contains(&node);
+                !quorums.are_reachable(set, self.write_replicas_min, survives)
             });
         }
-        ReplicaCounts { least, wanted, are_same: least == highest, is_last }
+        ReplicaCounts { min, target, is_uniform: min == max, is_critical }
     }
 
     /// Returns this node's share of a cluster-wide key count. The shares of all leaders add up to
     /// `count`.
-    pub(crate) fn part_of(&self, count: u64) -> u64 {
-        let (mut preceding_slots, mut own) = (0, 0);
+    pub(crate) fn local_share(&self, count: u64) -> u64 {
+        let (mut preceding_slots, mut local_slots) = (0, 0);
         for (token, slot_count) in self.runs() {
-            let leader = self.of(token);
-            if leader.is_none() || leader < self.own {
+            let leader = self.leader(token);
+            if leader.is_none() || leader < self.local {
                 preceding_slots += u64::from(slot_count);
-            } else if leader == self.own {
-                own += u64::from(slot_count);
+            } else if leader == self.local {
+                local_slots += u64::from(slot_count);
             }
         }
         let cumulative_share = |slot_count: u64| {
             let part = u128::from(count) * u128::from(slot_count) / u128::from(SLOT_COUNT);
             u64::try_from(part).expect("the share does not exceed the count")
         };
-        cumulative_share(preceding_slots + own) - cumulative_share(preceding_slots)
+        cumulative_share(preceding_slots + local_slots) - cumulative_share(preceding_slots)
     }
 }
 
@@ -137,15 +138,15 @@ impl Leaders {
 pub(crate) async fn leaders(handle: &Handle) -> Result<Leaders, Error> {
     let find = |host: &mut super::host::PeerHost| {
         let replication = host.replication()?;
-        Some(Leaders::new(replication.state()?, replication.heard()))
+        Some(Leaders::new(replication.state()?, replication.readable_nodes()))
     };
-    let why = gridkv_cluster::quorum::Why::NoCluster;
+    let why = gridkv_cluster::quorum::OpError::NoCluster;
     handle.on_core(CONTROL_CORE, find).await?.ok_or(Error::NotApplied { why })
 }
 
 /// A member that clients can connect to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Node {
+pub(crate) struct RedisNode {
     /// 40 hexadecimal digits, as Redis tools expect.
     pub(crate) id: String,
     pub(crate) endpoint: Endpoint,
@@ -154,12 +155,12 @@ pub(crate) struct Node {
     pub(crate) is_self: bool,
     /// The same as in [`MemberStatus`].
     pub(crate) state: &'static str,
-    pub(crate) is_heard: bool,
+    pub(crate) is_reachable: bool,
 }
 
 /// Consecutive slots with the same replicas. Nodes are identified by index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Run {
+pub(crate) struct SlotRange {
     pub(crate) first: u16,
     pub(crate) last: u16,
     pub(crate) master: usize,
@@ -181,39 +182,40 @@ pub(crate) struct SlotCounts {
 /// The entire cluster as presented to clients.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RedisClusterView {
-    pub(crate) nodes: Vec<Node>,
+    pub(crate) nodes: Vec<RedisNode>,
     /// In slot order, omitting slots that have no master.
-    pub(crate) runs: Vec<Run>,
+    pub(crate) ranges: Vec<SlotRange>,
     pub(crate) counts: SlotCounts,
 }
 
 impl RedisClusterView {
     /// Builds the view from `status`. `local_endpoint` is the address that the client connected to,
     /// which is reported as this node's address.
-    pub(crate) fn new(status: &Status, reached: Option<Endpoint>, quorums: Quorums) -> Self {
-        let mut redis_view = Self::default();
-        let heard =
-            |node: u16| status.leaders.as_ref().is_some_and(|it| it.heard.contains(&NodeId(node)));
+    pub(crate) fn new(status: &Status, local_endpoint: Option<Endpoint>, quorums: Quorums) -> Self {
+        let mut view = Self::default();
+        let reachable = |node: u16| {
+            status.leaders.as_ref().is_some_and(|it| it.reachable.contains(&NodeId(node)))
+        };
         let mut indexes = BTreeMap::new();
         for member in status.members.iter().filter(|it| it.node != 0 || it.is_self) {
-            let own = reached.clone().filter(|_| member.is_self);
-            let Some(endpoint) = own.or_else(|| member.clients.as_ref()?.parse().ok()) else {
+            let local = local_endpoint.clone().filter(|_| member.is_self);
+            let Some(endpoint) = local.or_else(|| member.clients.as_ref()?.parse().ok()) else {
                 continue;
             };
-            indexes.insert(NodeId(member.node), redis_view.nodes.len());
-            redis_view.nodes.push(Node {
+            indexes.insert(NodeId(member.node), view.nodes.len());
+            view.nodes.push(RedisNode {
                 id: redis_node_id(member),
                 endpoint,
                 address: member.address.parse().expect("a member's address is valid"),
                 is_self: member.is_self,
                 state: member.state,
-                is_heard: member.is_self || heard(member.node),
+                is_reachable: member.is_self || reachable(member.node),
             });
         }
-        if let Some(leaders) = status.leaders.as_ref().filter(|it| it.own.is_some()) {
-            redis_view.add_slots(leaders, &indexes, quorums);
+        if let Some(leaders) = status.leaders.as_ref().filter(|it| it.local.is_some()) {
+            view.add_slots(leaders, &indexes, quorums);
         }
-        redis_view
+        view
     }
 
     /// Counts all slots by availability and appends their ranges, merging adjacent ranges with the
@@ -228,26 +230,32 @@ impl RedisClusterView {
             let replicas = leaders.placement.replicas(from);
             let first = from.slot().number();
             let last = first + (slot_count - 1);
-            self.count(slot_count, leaders.placement.set(from), leaders, indexes, quorums);
-            let Some(leader) = leaders.of(from) else { continue };
+            self.count_slots(
+                slot_count,
+                leaders.placement.replica_set(from),
+                leaders,
+                indexes,
+                quorums,
+            );
+            let Some(leader) = leaders.leader(from) else { continue };
             let Some(&master) = indexes.get(&leader) else { continue };
             let others = replicas.iter().filter(|node| **node != leader);
             let replicas = others.filter_map(|node| indexes.get(node).copied()).collect();
-            let run = Run { first, last, master, replicas };
-            match self.runs.last_mut() {
+            let range = SlotRange { first, last, master, replicas };
+            match self.ranges.last_mut() {
                 Some(previous)
-                    if (previous.master, &previous.replicas) == (run.master, &run.replicas)
+                    if (previous.master, &previous.replicas) == (range.master, &range.replicas)
                         && previous.last + 1 == first =>
                 {
                     previous.last = last;
                 }
-                _ => self.runs.push(run),
+                _ => self.ranges.push(range),
             }
         }
     }
 
     /// Adds `slot_count` slots with the replica set `set` to the availability counts.
-    fn count(
+    fn count_slots(
         &mut self,
         slot_count: u16,
         set: &ReplicaSet,
@@ -258,13 +266,13 @@ impl RedisClusterView {
         let is_suspected = |node: NodeId| {
             indexes.get(&node).is_some_and(|index| self.nodes[*index].state == "suspect")
         };
-        let is_heard = |node: NodeId| leaders.heard.contains(&node);
-        let is_healthy = |node: NodeId| is_heard(node) && !is_suspected(node);
+        let is_reachable = |node: NodeId| leaders.reachable.contains(&node);
+        let is_healthy = |node: NodeId| is_reachable(node) && !is_suspected(node);
         let counts = &mut self.counts;
         counts.assigned += slot_count;
-        if quorums.are_met(set, leaders.copies_min, is_healthy) {
+        if quorums.are_reachable(set, leaders.write_replicas_min, is_healthy) {
             counts.ok += slot_count;
-        } else if quorums.are_met(set, leaders.copies_min, is_heard) {
+        } else if quorums.are_reachable(set, leaders.write_replicas_min, is_reachable) {
             counts.suspected += slot_count;
         } else {
             counts.failed += slot_count;
@@ -275,11 +283,11 @@ impl RedisClusterView {
     /// Returns the slot ranges of each master.
     pub(crate) fn masters(&self) -> BTreeMap<usize, Vec<(u16, u16)>> {
         let mut masters: BTreeMap<usize, Vec<(u16, u16)>> = BTreeMap::new();
-        for run in &self.runs {
-            let ranges = masters.entry(run.master).or_default();
+        for range in &self.ranges {
+            let ranges = masters.entry(range.master).or_default();
             match ranges.last_mut() {
-                Some(previous) if previous.1 + 1 == run.first => previous.1 = run.last,
-                _ => ranges.push((run.first, run.last)),
+                Some(previous) if previous.1 + 1 == range.first => previous.1 = range.last,
+                _ => ranges.push((range.first, range.last)),
             }
         }
         masters
@@ -287,10 +295,10 @@ impl RedisClusterView {
 
     /// Returns the nodes that replicate every slot of a master.
     pub(crate) fn replicas_of(&self, master: usize) -> Vec<usize> {
-        let mut runs = self.runs.iter().filter(|run| run.master == master);
+        let mut runs = self.ranges.iter().filter(|range| range.master == master);
         let Some(first) = runs.next() else { return Vec::new() };
         let mut replicas = first.replicas.clone();
-        runs.for_each(|run| replicas.retain(|index| run.replicas.contains(index)));
+        runs.for_each(|range| replicas.retain(|index| range.replicas.contains(index)));
         replicas
     }
 
@@ -299,17 +307,17 @@ impl RedisClusterView {
     ///
     /// Some clients (redis-py) assign each node the first role they see for it. Without this order
     /// they would treat most masters as replicas and send them no requests.
-    pub(crate) fn shown_runs(&self) -> Vec<Run> {
+    pub(crate) fn advertised_ranges(&self) -> Vec<SlotRange> {
         let (mut ordered, mut rest, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
-        for run in &self.runs {
-            let mut run = run.clone();
-            run.replicas.retain(|index| self.nodes[*index].is_heard);
-            if seen.insert(run.master) && !run.replicas.is_empty() {
-                ordered.push(Run { last: run.first, replicas: Vec::new(), ..run });
-                run.first += 1;
+        for range in &self.ranges {
+            let mut range = range.clone();
+            range.replicas.retain(|index| self.nodes[*index].is_reachable);
+            if seen.insert(range.master) && !range.replicas.is_empty() {
+                ordered.push(SlotRange { last: range.first, replicas: Vec::new(), ..range });
+                range.first += 1;
             }
-            if run.first <= run.last {
-                rest.push(run);
+            if range.first <= range.last {
+                rest.push(range);
             }
         }
         ordered.append(&mut rest);
@@ -340,10 +348,10 @@ mod tests {
             key: [0; 32],
             name: number.to_string(),
             address,
-            clients: Some(address.into()),
+            client_endpoint: Some(address.into()),
             zone: String::new(),
             weight: 128,
-            place: 0,
+            ring_seed: 0,
             shard_count: 1,
             store: 1,
             version: VERSION,
@@ -351,36 +359,38 @@ mod tests {
     }
 
     /// Returns the view of `local` in a cluster of `count` members with two replicas per key.
-    fn leaders(count: u16, own: u16, heard: &[u16], silent: &[u16]) -> Leaders {
+    fn leaders(count: u16, local: u16, reachable: &[u16], without_clients: &[u16]) -> Leaders {
         let joining = |number| {
-            let clients = member(number).clients.filter(|_| !silent.contains(&number));
-            Member { clients, ..member(number) }
+            let clients =
+                member(number).client_endpoint.filter(|_| !without_clients.contains(&number));
+            Member { client_endpoint: clients, ..member(number) }
         };
-        let mut topology = Topology::first(7, [7; 16], 2, joining(1));
+        let mut topology = Topology::bootstrap(7, [7; 16], 2, joining(1));
         for number in 2..=count {
             let change = Change::Join(joining(number));
-            topology = topology.after(&change).unwrap().unwrap();
+            topology = topology.apply(&change).unwrap().unwrap();
         }
         let cluster_state = ClusterState {
             is_collecting: false,
             placement: Arc::new(Placement::new(&topology)),
             topology: Arc::new(topology),
-            own: Some(NodeId(own)),
+            local: Some(NodeId(local)),
             alive: BTreeSet::new(),
             suspected: BTreeSet::new(),
             stopping: BTreeSet::new(),
             has_restarted: false,
             replica_state: ReplicaState::Serving,
         };
-        Leaders::new(&cluster_state, heard.iter().copied().map(NodeId).collect())
+        Leaders::new(&cluster_state, reachable.iter().copied().map(NodeId).collect())
     }
 
     #[test]
     fn key_count_shares_add_up() {
-        for (count, heard) in [(1, &[1][..]), (3, &[1, 2, 3]), (5, &[1, 2, 3, 4, 5]), (5, &[2, 5])]
+        for (count, reachable) in
+            [(1, &[1][..]), (3, &[1, 2, 3]), (5, &[1, 2, 3, 4, 5]), (5, &[2, 5])]
         {
             for keys in [0, 1, 2, 16_383, 1_000_003, u64::MAX / 2] {
-                let part = |own| leaders(count, own, heard, &[]).part_of(keys);
+                let part = |own| leaders(count, own, reachable, &[]).local_share(keys);
                 assert_eq!((1..=count).map(part).sum::<u64>(), keys, "{keys} of {count}");
             }
         }
@@ -389,11 +399,12 @@ mod tests {
     #[test]
     fn unreachable_replicas_are_not_counted() {
         // New members do not hold replicas yet.
-        let copies =
-            |count, heard: &[u16]| leaders(count, 1, heard, &[]).copies(Quorums::default());
-        let one = ReplicaCounts { least: 1, wanted: 2, are_same: true, is_last: true };
-        assert_eq!((copies(1, &[1]), copies(3, &[1, 2, 3])), (one, one));
-        assert_eq!(copies(3, &[2, 3]), ReplicaCounts { least: 0, is_last: false, ..one });
+        let counts = |count, reachable: &[u16]| {
+            leaders(count, 1, reachable, &[]).replica_counts(Quorums::default())
+        };
+        let one = ReplicaCounts { min: 1, target: 2, is_uniform: true, is_critical: true };
+        assert_eq!((counts(1, &[1]), counts(3, &[1, 2, 3])), (one, one));
+        assert_eq!(counts(3, &[2, 3]), ReplicaCounts { min: 0, is_critical: false, ..one });
     }
 
     /// A slot's leader is its first replica that is reachable and accepts clients.
@@ -405,20 +416,20 @@ mod tests {
             let eligible: Vec<NodeId> =
                 replicas.iter().copied().filter(|node| node.0 < 3).collect();
             // If no replica that accepts clients is reachable, an unreachable one is returned.
-            let silent = replicas.contains(&NodeId(4)).then_some(NodeId(4));
+            let fallback = replicas.contains(&NodeId(4)).then_some(NodeId(4));
             assert_eq!(
-                leaders.of(slot.first()),
-                eligible.first().copied().or(silent),
+                leaders.leader(slot.first()),
+                eligible.first().copied().or(fallback),
                 "slot {slot}"
             );
         }
         let mut token = Some(Token::MIN);
-        let mut own = BTreeSet::new();
-        while let Some(at) = token.and_then(|token| leaders.next_own(token)) {
-            own.insert(at.slot().number());
+        let mut local_slots = BTreeSet::new();
+        while let Some(at) = token.and_then(|token| leaders.next_local(token)) {
+            local_slots.insert(at.slot().number());
             token = at.slot().last().next();
         }
-        let led = Slot::all().filter(|slot| leaders.of(slot.first()) == Some(NodeId(1)));
-        assert_eq!(own, led.map(Slot::number).collect());
+        let led = Slot::all().filter(|slot| leaders.leader(slot.first()) == Some(NodeId(1)));
+        assert_eq!(local_slots, led.map(Slot::number).collect());
     }
 }

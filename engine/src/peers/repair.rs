@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use gridkv_cluster::anti_entropy::Obstacle;
+use gridkv_cluster::anti_entropy::RepairFailure;
 use gridkv_cluster::wire::VERSION_REPAIR;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::message::Reason;
@@ -26,8 +26,8 @@ pub(crate) struct RepairStatus {
 pub(crate) async fn repair(handle: &Handle, id: u64) -> Result<RepairStatus, Error> {
     let state = handle.cluster_state().await?;
     let mut status = RepairStatus::default();
-    for member in state.topology.present_members() {
-        let is_self = state.own == Some(member.node());
+    for member in state.topology.active_members() {
+        let is_self = state.local == Some(member.node());
         let problems = if !is_self && !state.alive.contains(&member.node()) {
             vec!["is unreachable".to_owned()]
         } else if !is_self && member.version < VERSION_REPAIR {
@@ -46,14 +46,14 @@ pub(crate) async fn repair(handle: &Handle, id: u64) -> Result<RepairStatus, Err
 }
 
 /// Starts or polls this node's part of the repair `id`.
-pub(super) async fn repair_here(handle: &Handle, id: u64) -> Result<CallReply, Error> {
+pub(super) async fn repair_local(handle: &Handle, id: u64) -> Result<CallReply, Error> {
     let topology = handle.cluster_state().await?.topology;
     let repair = move |host: &mut PeerHost| {
         let now = host.state().instant();
         host.parts().0.core.replication.as_mut().map(|it| it.repair(now, id)).unwrap_or_default()
     };
     let cores = handle.on_all_cores(repair).await?;
-    let obstacles = cores.iter().flat_map(|core| &core.obstacles);
+    let obstacles = cores.iter().flat_map(|core| &core.failures);
     let problems: BTreeSet<String> = obstacles
         .filter_map(|(peer, obstacle)| Some(describe(*obstacle, &topology.by_node(*peer)?.name)))
         .collect();
@@ -61,13 +61,13 @@ pub(super) async fn repair_here(handle: &Handle, id: u64) -> Result<CallReply, E
     Ok(CallReply::Repair(pending, problems.into_iter().collect()))
 }
 
-fn describe(obstacle: Obstacle, peer: &str) -> String {
+fn describe(obstacle: RepairFailure, peer: &str) -> String {
     let cause = match obstacle {
-        Obstacle::Unreachable => return format!("cannot reach {peer}"),
-        Obstacle::Refused(Reason::OutOfMemory) => "its memory is full",
-        Obstacle::Refused(Reason::DiskFull) => "its disk is full",
-        Obstacle::Refused(Reason::Drift) => "their versions are too far ahead of its clock",
-        Obstacle::Refused(_) | Obstacle::Failing => {
+        RepairFailure::Unreachable => return format!("cannot reach {peer}"),
+        RepairFailure::Refused(Reason::OutOfMemory) => "its memory is full",
+        RepairFailure::Refused(Reason::DiskFull) => "its disk is full",
+        RepairFailure::Refused(Reason::Drift) => "their versions are too far ahead of its clock",
+        RepairFailure::Refused(_) | RepairFailure::Failing => {
             return format!("cannot complete anti-entropy with {peer}");
         }
     };

@@ -12,7 +12,7 @@ use super::host::PeerHost;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Undelivered {
     /// A request to a replica on this node.
-    To(NodeId),
+    Request(NodeId),
     /// The forwarded command with this ID.
     Command(u64),
 }
@@ -55,28 +55,28 @@ impl PeerHost {
     /// state machine after all outputs.
     ///
     /// Outputs for the control core are dropped if its mailbox is full. They are emitted again.
-    pub(crate) fn perform(&mut self, output: ReplicationOutput) -> Option<Undelivered> {
+    pub(crate) fn execute_output(&mut self, output: ReplicationOutput) -> Option<Undelivered> {
         let cluster = self.cluster_mut();
         match output {
-            ReplicationOutput::PeerRequest { to, ask: request, mutation } => {
-                let is_sent = cluster.links.send(to, request, &mutation);
-                return (!is_sent).then_some(Undelivered::To(to.node));
+            ReplicationOutput::PeerRequest { to, request, mutation } => {
+                let is_sent = cluster.links.send_request(to, request, &mutation);
+                return (!is_sent).then_some(Undelivered::Request(to.node));
             }
-            ReplicationOutput::Command { to, id, entry } => {
+            ReplicationOutput::Command { to, id, encoded: entry } => {
                 let is_sent = cluster.links.send_command(to, &entry);
                 return (!is_sent).then_some(Undelivered::Command(id));
             }
             ReplicationOutput::Response { link, reply, record } => {
-                cluster.links.reply(link, reply, record.as_deref().unwrap_or_default());
+                cluster.links.send_reply(link, reply, record.as_deref().unwrap_or_default());
             }
-            ReplicationOutput::CommandReply { link, entry } => {
-                cluster.links.reply_command(link, &entry);
+            ReplicationOutput::CommandReply { link, encoded: entry } => {
+                cluster.links.send_command_reply(link, &entry);
             }
-            ReplicationOutput::Traced(span) => self.log_span(&span),
-            ReplicationOutput::Filled(filled) => {
-                control::try_notify(&self.state().node, Input::Filled(filled));
+            ReplicationOutput::Span(span) => self.log_span(&span),
+            ReplicationOutput::Backfilled(filled) => {
+                control::try_notify(&self.state().node, Input::Backfilled(filled));
             }
-            ReplicationOutput::Settled(settled) => {
+            ReplicationOutput::GcReport(settled) => {
                 let (core, core_count) = (self.state().id, self.state().node.ports.len());
                 let input = Input::Settled { core, core_count, settled };
                 control::try_notify(&self.state().node, input);
@@ -94,7 +94,7 @@ impl PeerHost {
                     );
                 }
                 let (core, core_count) = (self.state().id, self.state().node.ports.len());
-                control::try_notify(&self.state().node, Input::CaughtUp { core, core_count });
+                control::try_notify(&self.state().node, Input::Recovered { core, core_count });
             }
         }
         None

@@ -1,7 +1,7 @@
 //! Scans and counts of keys that are replicated on several nodes; see [`ReplicatedStep`].
 
 use gridkv_cluster::Token;
-use gridkv_cluster::quorum::Why;
+use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::message::Reason;
@@ -15,23 +15,24 @@ use crate::peers::redis_view::Leaders;
 
 /// Runs one scan step starting at `from`. With `leaders`, scans only the slots that this node
 /// leads.
-pub(crate) async fn step(
+pub(crate) async fn step_by_token(
     handle: &Handle,
     from: Token,
     budget: usize,
     leaders: Option<&Leaders>,
 ) -> Result<ScanStep<Token>, Error> {
     let quorums = handle.node().config.cluster.quorums();
-    let is_led = |token| leaders.is_none_or(|leaders| leaders.is_own(token));
-    let step =
-        run_step(handle, |state| ReplicatedStep::by_token(state, quorums, from, budget, is_led))
-            .await?;
-    let (candidates, next) = step.finish(is_led)?;
+    let is_in_scope = |token| leaders.is_none_or(|leaders| leaders.is_local(token));
+    let step = run_step(handle, |state| {
+        ReplicatedStep::by_token(state, quorums, from, budget, is_in_scope)
+    })
+    .await?;
+    let (candidates, next) = step.finish(is_in_scope)?;
     Ok((filter_existing(handle, candidates).await?, next.map(|(token, _)| token)))
 }
 
 /// Runs one scan step in key order. Returns `None` if a node does not maintain key order.
-pub(super) async fn step_range(
+pub(super) async fn step_by_key(
     handle: &Handle,
     range: &KeyRange,
     budget: usize,
@@ -57,7 +58,7 @@ async fn run_step(
         let mut step = new_step(handle.cluster_state().await?);
         while let Some((node, call)) = step.poll_call() {
             match super::calls::call(handle, node, call).await {
-                Ok(reply) => step.on_answer(node, reply),
+                Ok(reply) => step.on_reply(node, reply),
                 Err(Error::Interrupted) => {}
                 Err(error) => return Err(error),
             }
@@ -66,7 +67,7 @@ async fn run_step(
             return Ok(step);
         }
     }
-    Err(Error::NotApplied { why: Why::Refused(Reason::Epoch) })
+    Err(Error::NotApplied { why: OpError::Refused(Reason::Epoch) })
 }
 
 /// Returns the candidate keys, dropping the doubtful ones that a read shows not to exist.
@@ -75,7 +76,7 @@ async fn filter_existing(
     candidates: Vec<Candidate>,
 ) -> Result<Vec<Vec<u8>>, Error> {
     let mut keys = Vec::new();
-    for Candidate { key, is_doubtful } in candidates {
+    for Candidate { key, needs_read: is_doubtful } in candidates {
         if !is_doubtful || handle.exists(&key).await? {
             keys.push(key);
         }
@@ -98,7 +99,7 @@ pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
         }
     }
     if shares == 0.0 {
-        return Err(Error::NotApplied { why: Why::TooFew { reachable: 0, needed: 1 } });
+        return Err(Error::NotApplied { why: OpError::TooFew { reachable: 0, needed: 1 } });
     }
     Ok((record_count as f64 / shares).round() as u64)
 }
@@ -109,7 +110,7 @@ pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
     let cluster_state = handle.cluster_state().await?;
     // Members are queried sequentially, so a key that is being migrated could be missed.
     let topology = &cluster_state.topology;
-    if cluster_state.alive.len() < topology.members.len() || topology.moving_count() > 0 {
+    if cluster_state.alive.len() < topology.members.len() || topology.migrating_count() > 0 {
         return Ok(false);
     }
     for node in &cluster_state.alive {
@@ -128,11 +129,11 @@ pub(crate) async fn random_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error
     let mut next = Some(start);
     let mut has_wrapped = false;
     while let Some(from) = next {
-        let (keys, after) = step(handle, from, STEP_SLOTS, None).await?;
+        let (keys, resume_at) = step_by_token(handle, from, STEP_SLOTS, None).await?;
         if !keys.is_empty() {
             return Ok(Some(keys[fastrand::usize(..keys.len())].clone()));
         }
-        next = after;
+        next = resume_at;
         if next.is_none() && !has_wrapped {
             next = Some(Token::MIN);
             has_wrapped = true;

@@ -17,8 +17,8 @@ use super::control;
 use crate::runtime::node::Node;
 
 /// Resolution intervals while the node is searching for peers, and after it has found some.
-const INTERVAL_SEEKING: Duration = Duration::from_secs(1);
-const INTERVAL_FOUND: Duration = Duration::from_secs(30);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of addresses tried per name.
 const ADDRESS_COUNT_MAX: usize = 32;
 
@@ -28,14 +28,14 @@ struct Seed {
     addresses: Vec<SocketAddr>,
     /// Wakes the resolver thread, if the seed is a host name.
     resolver: Option<Sender<()>>,
-    is_logged: bool,
+    has_logged_failure: bool,
 }
 
 /// The configured seeds and their resolved addresses.
 pub(super) struct Seeds {
     seeds: Vec<Seed>,
     /// The time of the next resolution, or `None` if there are no host names.
-    due_at: Option<Instant>,
+    resolve_at: Option<Instant>,
 }
 
 impl Seeds {
@@ -44,26 +44,27 @@ impl Seeds {
             endpoint: endpoint.clone(),
             addresses: endpoint.address().into_iter().collect(),
             resolver: None,
-            is_logged: false,
+            has_logged_failure: false,
         });
-        let has_name = endpoints.iter().any(|endpoint| endpoint.address().is_none());
-        Self { seeds: seeds.collect(), due_at: has_name.then_some(Instant::ZERO) }
+        let has_host_name = endpoints.iter().any(|endpoint| endpoint.address().is_none());
+        Self { seeds: seeds.collect(), resolve_at: has_host_name.then_some(Instant::ZERO) }
     }
 
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
         self.seeds.iter().flat_map(|seed| seed.addresses.iter().copied()).collect()
     }
 
-    pub(super) const fn due_at(&self) -> Option<Instant> {
-        self.due_at
+    pub(super) const fn resolve_at(&self) -> Option<Instant> {
+        self.resolve_at
     }
 
     /// Starts resolving the host names if that is due. The results are posted to the control core.
-    pub(super) fn run_iteration(&mut self, now: Instant, node: &Arc<Node>, needs_seeds: bool) {
-        if self.due_at.is_none_or(|due_at| now < due_at) {
+    pub(super) fn tick(&mut self, now: Instant, node: &Arc<Node>, needs_seeds: bool) {
+        if self.resolve_at.is_none_or(|due_at| now < due_at) {
             return;
         }
-        self.due_at = Some(now + if needs_seeds { INTERVAL_SEEKING } else { INTERVAL_FOUND });
+        self.resolve_at =
+            Some(now + if needs_seeds { DISCOVERY_INTERVAL } else { REFRESH_INTERVAL });
         for (index, seed) in self.seeds.iter_mut().enumerate() {
             if seed.endpoint.address().is_some() {
                 continue;
@@ -77,12 +78,12 @@ impl Seeds {
 
     /// Brings the next resolution forward to the interval used while searching for peers.
     pub(super) fn resolve_soon(&mut self, now: Instant) {
-        self.due_at = self.due_at.map(|due_at| due_at.min(now + INTERVAL_SEEKING));
+        self.resolve_at = self.resolve_at.map(|due_at| due_at.min(now + DISCOVERY_INTERVAL));
     }
 
     /// Stores the resolved addresses of a name. If they changed, returns the addresses of all
     /// seeds.
-    pub(super) fn resolved(
+    pub(super) fn on_resolved(
         &mut self,
         index: usize,
         resolution: Result<Vec<SocketAddr>, String>,
@@ -92,14 +93,14 @@ impl Seeds {
             Ok(addresses) if !addresses.is_empty() => addresses,
             resolution => {
                 // Keep using the previous addresses.
-                if !std::mem::replace(&mut seed.is_logged, true) {
+                if !std::mem::replace(&mut seed.has_logged_failure, true) {
                     let why = resolution.err().unwrap_or_else(|| "it has no address".to_owned());
                     tracing::warn!(seed = %seed.endpoint, why, "cannot resolve seed host name");
                 }
                 return None;
             }
         };
-        seed.is_logged = false;
+        seed.has_logged_failure = false;
         // A DNS server may return them in a different order each time.
         addresses.sort_unstable();
         addresses.dedup();
@@ -135,7 +136,7 @@ fn run_resolver(index: usize, endpoint: &Endpoint, node: &Weak<Node>, requests: 
         let resolution = resolve(endpoint).map_err(|error| error.to_string());
         let Some(node) = node.upgrade() else { return };
         // If the mailbox is full, the result is dropped and the name is resolved again later.
-        control::try_post(&node, move |core| core.seed_resolved(index, resolution));
+        control::try_post(&node, move |host| host.on_seed_resolved(index, resolution));
     }
 }
 
@@ -153,21 +154,21 @@ mod tests {
         let endpoints = ["10.0.0.9:7380", "nodes.example:7380"].map(|it| it.parse().unwrap());
         let mut seeds = Seeds::new(&endpoints);
         assert_eq!(seeds.addresses(), addresses(&[9]));
-        assert_eq!(seeds.due_at(), Some(Instant::ZERO));
+        assert_eq!(seeds.resolve_at(), Some(Instant::ZERO));
         let failed = || Err("no such name".to_owned());
-        assert_eq!(seeds.resolved(1, failed()), None);
-        assert_eq!(seeds.resolved(1, Ok(addresses(&[2, 1, 2]))), Some(addresses(&[9, 1, 2])));
+        assert_eq!(seeds.on_resolved(1, failed()), None);
+        assert_eq!(seeds.on_resolved(1, Ok(addresses(&[2, 1, 2]))), Some(addresses(&[9, 1, 2])));
         // The same addresses in a different order are not a change.
-        assert_eq!(seeds.resolved(1, Ok(addresses(&[1, 2]))), None);
-        assert_eq!(seeds.resolved(1, failed()), None);
-        assert_eq!(seeds.resolved(1, Ok(Vec::new())), None);
+        assert_eq!(seeds.on_resolved(1, Ok(addresses(&[1, 2]))), None);
+        assert_eq!(seeds.on_resolved(1, failed()), None);
+        assert_eq!(seeds.on_resolved(1, Ok(Vec::new())), None);
         assert_eq!(seeds.addresses(), addresses(&[9, 1, 2]));
-        assert_eq!(seeds.resolved(1, Ok(addresses(&[3]))), Some(addresses(&[9, 3])));
+        assert_eq!(seeds.on_resolved(1, Ok(addresses(&[3]))), Some(addresses(&[9, 3])));
     }
 
     #[test]
     fn addresses_need_no_resolver() {
         let seeds = Seeds::new(&["10.0.0.9:7380".parse().unwrap()]);
-        assert_eq!(seeds.due_at(), None);
+        assert_eq!(seeds.resolve_at(), None);
     }
 }

@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use gridkv_core::pubsub::streams::Streams;
+use gridkv_core::pubsub::streams::GapDetector;
 
-use super::events::Events;
+use super::events::EventLog;
 use super::reports::Reports;
 use super::start::ClusterNode;
 use crate::runtime::node::Node;
@@ -14,7 +14,7 @@ use crate::runtime::state::CoreState;
 impl Node {
     /// Returns the plugin's state of type `T`.
     pub(crate) fn extension<T: 'static>(&self) -> Option<&T> {
-        self.extensions.iter().find_map(|extension| extension.downcast_ref())
+        self.plugin_state.iter().find_map(|extension| extension.downcast_ref())
     }
 
     /// Returns the node's identity and transport; `None` outside a cluster.
@@ -22,14 +22,14 @@ impl Node {
         self.extension()
     }
 
-    pub(crate) fn events(&self) -> &Events {
+    pub(crate) fn events(&self) -> &EventLog {
         self.extension().expect("the plugin keeps an event log")
     }
 
     /// Locks the positions of the invalidation streams from other members. Any core may receive a
     /// batch of them.
-    pub(super) fn change_streams(&self) -> MutexGuard<'_, Streams> {
-        let streams: &Mutex<Streams> = self.extension().expect("the plugin keeps the streams");
+    pub(super) fn invalidation_streams(&self) -> MutexGuard<'_, GapDetector> {
+        let streams: &Mutex<GapDetector> = self.extension().expect("the plugin keeps the streams");
         streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -38,16 +38,16 @@ impl Node {
         self.extension().expect("the plugin keeps reports")
     }
 
-    pub(crate) fn stop_for_leaving(&self) {
+    pub(crate) fn request_shutdown(&self) {
         self.shutdown_requested.store(true, Ordering::Release);
     }
 
     /// Requests shutdown because another process has this node's identity.
-    pub(crate) fn stop_for_conflict(&self) {
+    pub(crate) fn on_identity_conflict(&self) {
         if let Some(cluster) = self.cluster_node() {
             cluster.set_conflict();
         }
-        self.stop_for_leaving();
+        self.request_shutdown();
     }
 }
 

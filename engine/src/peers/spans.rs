@@ -23,7 +23,7 @@ impl PeerHost {
             member.map_or("a former member", |member| &member.name)
         };
         let links = self.cluster().map(|cluster| &cluster.links);
-        let Span { name, took, end, .. } = span;
+        let Span { name, duration: took, outcome: end, .. } = span;
         let key = span.key.escape_ascii();
         let description = match span.part {
             SpanPart::Operation(_) => format!("{name} {end}"),
@@ -40,9 +40,9 @@ impl PeerHost {
         #[cfg(feature = "otlp")]
         if let Some(collector) = self.state().node.extension::<crate::telemetry::otlp::Collector>()
         {
-            let age = self.state().time().at.saturating_since(span.began);
-            let own = state.and_then(|state| state.own).unwrap_or(NodeId(0));
-            collector.send(span, age, own);
+            let age = self.state().time().at.saturating_since(span.started_at);
+            let local = state.and_then(|state| state.local).unwrap_or(NodeId(0));
+            collector.send(span, age, local);
         }
     }
 }

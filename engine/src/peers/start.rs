@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use gridkv_cluster::identity::{Hello, Identity, Local};
+use gridkv_cluster::identity::{Credentials, Hello, Identity};
 use gridkv_cluster::swim::{self, Swim};
 use gridkv_cluster::topology::Member;
-use gridkv_cluster::topology::consensus::{self, Consensus, Forming, Own};
+use gridkv_cluster::topology::consensus::{self, BootstrapMode, Consensus, LocalConfig};
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
 use gridkv_core::dispatch;
@@ -22,9 +22,9 @@ use gridkv_storage::{Durability, Eviction, Retention};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::control::{Control, ControlSetup};
-use super::links::{Links, random};
+use super::links::{Links, random_bytes};
 use super::seeds::{Seeds, resolve};
-use super::transport::Carrier;
+use super::transport::PeerTransport;
 use super::{Cluster, ban, coordinator_config, identity_files, state_writer, trust};
 use crate::config::{ClusterConfig, Config};
 use crate::error::{OpenError, invalid_option};
@@ -32,10 +32,10 @@ use crate::runtime::node::CONTROL_CORE;
 
 /// This file exists while the node may have acknowledged writes that are not on disk. Finding it at
 /// startup means that the node was killed in that state.
-const UNSETTLED_FILE: &str = "unsettled";
+const DIRTY_MARKER: &str = "unsettled";
 /// The name of the same file at all other times. It is renamed instead of deleted, because a full
 /// disk may have no space to create it again.
-const SETTLED_FILE: &str = "settled";
+const CLEAN_MARKER: &str = "settled";
 
 /// Counts the times the node was found to have lost acknowledged writes. Each loss gives its data a
 /// new store ID.
@@ -46,25 +46,25 @@ const SECTION_SLOTS: u16 = 256;
 
 /// Cluster state shared by all cores of a node.
 pub(crate) struct ClusterNode {
-    local: Arc<Local>,
+    local: Arc<Credentials>,
     /// The transport, held for the cores until they have stopped. It listens for peers on the
     /// member's address.
-    carrier: Mutex<Option<Carrier>>,
+    transport: Mutex<Option<PeerTransport>>,
     /// The token secret to use if this node bootstraps a cluster.
     token_secret: [u8; TokenKey::BYTES],
     hello: Hello,
     member: Member,
-    file: PathBuf,
-    unsettled_file: PathBuf,
+    topology_file: PathBuf,
+    dirty_marker: PathBuf,
     /// The gossip socket, held until the control core takes it.
     datagrams: Mutex<Option<Box<dyn Datagrams>>>,
     /// Set when another process has this node's identity.
-    conflict: AtomicBool,
+    has_conflict: AtomicBool,
     /// True if another member is reachable and must be notified when this node stops.
-    is_accompanied: AtomicBool,
+    has_live_peers: AtomicBool,
     /// The ID of the node's store. It changes with each data loss, and the losses are counted in
     /// the data directory.
-    store: AtomicU64,
+    store_id: AtomicU64,
 }
 
 impl ClusterNode {
@@ -74,7 +74,7 @@ impl ClusterNode {
         transports: &Registry,
         directory: &Directory,
         listen_address: Option<SocketAddr>,
-        started: WallTime,
+        started_at: WallTime,
     ) -> Result<Option<Self>, OpenError> {
         let shard_count = directory.shard_count();
         let options = &config.cluster;
@@ -83,13 +83,13 @@ impl ClusterNode {
             check_standalone(config)?;
             return Ok(None);
         };
-        check(config)?;
+        validate_options(config)?;
         let address = advertised_address(options, bind)?;
         let identity = identity_files::load_or_create(path)
             .map_err(|error| invalid_option("data", &error.to_string()))?;
-        let security = trust::security(config, &identity, path)?;
-        let local = Local { identity, security, cluster: options.name.clone() };
-        local.check().map_err(|error| invalid_option("cluster_name", &error.to_string()))?;
+        let security = trust::load_security(config, &identity, path)?;
+        let local = Credentials { identity, security, cluster: options.name.clone() };
+        local.validate().map_err(|error| invalid_option("cluster_name", &error.to_string()))?;
         // An in-memory store gets a new ID at each start.
         let store = match config.is_on_disk().then(|| losses_at_startup(path)) {
             Some(Ok(losses)) => identity_files::first_store(directory.id()).wrapping_add(losses),
@@ -98,76 +98,75 @@ impl ClusterNode {
             Some(Err(source)) => return Err(data_error(path, source)),
             None => random_u64(),
         };
-        let run = started.as_millis();
-        let hello = Hello { address, store, epoch: 0, run, cluster_id: 0 };
-        let (carrier, datagrams) = Carrier::open(options, transports, bind, &local)?;
-        let mut member = member(options, &local.identity, address, shard_count, store);
-        member.clients = clients(config, listen_address, address);
+        let run = started_at.as_millis();
+        let hello = Hello { address, store, epoch: 0, started_ms: run, cluster_id: 0 };
+        let (transport, datagrams) = PeerTransport::open(options, transports, bind, &local)?;
+        let mut member = local_member(options, &local.identity, address, shard_count, store);
+        member.client_endpoint = client_endpoint(config, listen_address, address);
         tracing::info!(id = %local.identity.id(), name = member.name, %address, "cluster node");
         let node = Self {
             local: Arc::new(local),
-            carrier: Mutex::new(Some(carrier)),
+            transport: Mutex::new(Some(transport)),
             hello,
             member,
             token_secret,
-            unsettled_file: path.join(UNSETTLED_FILE),
-            file: path.join(TOPOLOGY),
+            dirty_marker: path.join(DIRTY_MARKER),
+            topology_file: path.join(TOPOLOGY),
             datagrams: Mutex::new(Some(datagrams)),
-            conflict: AtomicBool::new(false),
-            is_accompanied: AtomicBool::new(false),
-            store: AtomicU64::new(store),
+            has_conflict: AtomicBool::new(false),
+            has_live_peers: AtomicBool::new(false),
+            store_id: AtomicU64::new(store),
         };
         if config.durability != Durability::Commit && config.is_on_disk() {
-            node.record_unsynced_writes()
-                .map_err(|error| data_error(&node.unsettled_file, error))?;
+            node.record_unsynced_writes().map_err(|error| data_error(&node.dirty_marker, error))?;
         }
         Ok(Some(node))
     }
 
     /// Returns the node's identity and its trust configuration as of startup.
-    pub(super) const fn local(&self) -> &Arc<Local> {
+    pub(super) const fn local(&self) -> &Arc<Credentials> {
         &self.local
     }
 
     /// Returns the cluster's token secret, if the node has been a member before.
     pub(crate) fn persisted_token_secret(&self) -> Option<[u8; TokenKey::BYTES]> {
         // An invalid file is reported later, when the consensus state is loaded from it.
-        consensus::persisted_token_secret(&std::fs::read(&self.file).ok()?)
+        consensus::persisted_token_secret(&std::fs::read(&self.topology_file).ok()?)
     }
 
     /// Records that the node acknowledges writes before they are on disk, so that the next start
     /// detects an unclean shutdown.
     pub(crate) fn record_unsynced_writes(&self) -> std::io::Result<()> {
-        if self.unsettled_file.exists() {
+        if self.dirty_marker.exists() {
             return Ok(());
         }
-        let settled_file = self.unsettled_file.with_file_name(SETTLED_FILE);
-        if std::fs::rename(settled_file, &self.unsettled_file).is_err() {
-            File::create(&self.unsettled_file)?.sync_all()?;
+        let clean_marker = self.dirty_marker.with_file_name(CLEAN_MARKER);
+        if std::fs::rename(clean_marker, &self.dirty_marker).is_err() {
+            File::create(&self.dirty_marker)?.sync_all()?;
         }
         File::open(self.directory())?.sync_all()
     }
 
     /// Records that all write-ahead logs are closed and synced.
     pub(crate) fn record_clean_shutdown(&self) {
-        let settled_file = self.unsettled_file.with_file_name(SETTLED_FILE);
-        if let Err(error) = std::fs::rename(&self.unsettled_file, settled_file)
+        let clean_marker = self.dirty_marker.with_file_name(CLEAN_MARKER);
+        if let Err(error) = std::fs::rename(&self.dirty_marker, clean_marker)
             && error.kind() != std::io::ErrorKind::NotFound
         {
             tracing::warn!(%error, "cannot record the clean shutdown; the next start will assume data loss");
         }
     }
 
-    pub(crate) fn store(&self) -> u64 {
-        self.store.load(Ordering::Acquire)
+    pub(crate) fn store_id(&self) -> u64 {
+        self.store_id.load(Ordering::Acquire)
     }
 
     /// Called when the store with the ID `lost` has less data than its peers remember, or is partly
     /// unreadable. Returns the new store ID, which persists across restarts, or `None` if the ID
     /// has already changed.
-    pub(crate) fn lose_store(&self, lost: u64) -> Option<u64> {
+    pub(crate) fn on_data_loss(&self, lost: u64) -> Option<u64> {
         let next = lost.wrapping_add(1);
-        self.store.compare_exchange(lost, next, Ordering::AcqRel, Ordering::Acquire).ok()?;
+        self.store_id.compare_exchange(lost, next, Ordering::AcqRel, Ordering::Acquire).ok()?;
         tracing::error!(
             "this node is missing acknowledged writes; its data directory may be an old copy, or \
              its files may be damaged. It is recovering from the other replicas, and rejoins read \
@@ -181,41 +180,41 @@ impl ClusterNode {
 
     /// Returns the data directory.
     pub(super) fn directory(&self) -> &Path {
-        self.file.parent().unwrap_or_else(|| Path::new("."))
+        self.topology_file.parent().unwrap_or_else(|| Path::new("."))
     }
 
     pub(crate) fn name(&self) -> &str {
         &self.member.name
     }
 
-    pub(crate) fn set_accompanied(&self, is_accompanied: bool) {
-        self.is_accompanied.store(is_accompanied, Ordering::Release);
+    pub(crate) fn set_has_live_peers(&self, value: bool) {
+        self.has_live_peers.store(value, Ordering::Release);
     }
 
-    pub(crate) fn is_accompanied(&self) -> bool {
-        self.is_accompanied.load(Ordering::Acquire)
+    pub(crate) fn has_live_peers(&self) -> bool {
+        self.has_live_peers.load(Ordering::Acquire)
     }
 
     pub(crate) fn set_conflict(&self) {
-        self.conflict.store(true, Ordering::Release);
+        self.has_conflict.store(true, Ordering::Release);
     }
 
     pub(crate) fn has_conflict(&self) -> bool {
-        self.conflict.load(Ordering::Acquire)
+        self.has_conflict.load(Ordering::Acquire)
     }
 
     /// Creates the cluster components of one core. Fails if the persisted state is unreadable.
-    pub(crate) fn core(
+    pub(crate) fn open_core(
         &self,
         config: &Config,
         core: usize,
         ring: &mut DataRing,
     ) -> Result<Cluster, OpenError> {
-        let carrier = self.carrier.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let carrier = carrier.expect("the transport outlives the cores");
-        let peer_waiting = Arc::clone(carrier.streams.peer_waiting());
+        let transport = self.transport.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let transport = transport.expect("the transport outlives the cores");
+        let listener = Arc::clone(transport.streams.accept_fd());
         let mut cluster =
-            Cluster::new(core, Links::new(Arc::clone(&self.local), self.hello, carrier));
+            Cluster::new(core, Links::new(Arc::clone(&self.local), self.hello, transport));
         let revoked = ban::load(self.directory()).map_err(|error| {
             invalid_option("data", &format!("cannot read the revoked keys: {error}"))
         })?;
@@ -223,63 +222,63 @@ impl ClusterNode {
             cluster.links.ban(key);
         }
         if core == CONTROL_CORE {
-            cluster.control = Some(Box::new(self.control(&config.cluster, peer_waiting, ring)?));
+            cluster.control = Some(Box::new(self.open_control(&config.cluster, listener, ring)?));
         }
         Ok(cluster)
     }
 
-    pub(crate) fn replication(options: &ClusterConfig) -> dispatch::ReplicationSetup {
+    pub(crate) fn replication_setup(options: &ClusterConfig) -> dispatch::ReplicationSetup {
         dispatch::ReplicationSetup {
             config: coordinator_config(options),
             sync_log_bytes: options.sync_log_bytes,
             seed: random_u64(),
             repair_interval: options.repair_interval,
             section_slots: SECTION_SLOTS,
-            move_rate: options.move_rate,
+            migration_rate: options.move_rate,
         }
     }
 
     /// Releases the listening address once the cores have stopped. A handle may keep `self` alive
     /// much longer.
     pub(crate) fn stop_listening(&self) {
-        *self.carrier.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.transport.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Creates the control core's state, restoring the consensus state from disk if it exists.
-    fn control(
+    fn open_control(
         &self,
         options: &ClusterConfig,
-        peer_waiting: Arc<OwnedFd>,
+        listener: Arc<OwnedFd>,
         ring: &mut DataRing,
     ) -> Result<Control, OpenError> {
         let address = self.hello.address;
         let datagrams = self.datagrams.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let swim_own = swim::Own {
+        let swim_local = swim::LocalNode {
             id: self.local.identity.id(),
             address,
-            run: self.hello.run,
+            started_ms: self.hello.started_ms,
             cluster: xxh3_64(options.name.as_bytes()),
         };
-        let swim = Swim::new(swim_config(options), swim_own, random_u64(), Instant::ZERO);
+        let swim = Swim::new(swim_config(options), swim_local, random_u64(), Instant::ZERO);
         let seeds = Seeds::new(&options.join);
-        let own = Own {
+        let local = LocalConfig {
             member: self.member.clone(),
             seeds: seeds.addresses(),
-            forming: match (options.bootstrap, options.join.is_empty()) {
-                (true, true) => Forming::Immediately,
-                (true, false) | (false, true) => Forming::AfterListening,
-                (false, false) => Forming::Never,
+            bootstrap: match (options.bootstrap, options.join.is_empty()) {
+                (true, true) => BootstrapMode::Immediately,
+                (true, false) | (false, true) => BootstrapMode::AfterListening,
+                (false, false) => BootstrapMode::Never,
             },
             replica_count: options.replica_count,
-            copies_min: options.copies_min.unwrap_or(0),
+            acks_min: options.copies_min.unwrap_or(0),
             token_secret: self.token_secret,
             replaces: options.replaces.clone(),
             drift_max: options.clock_drift_max,
         };
-        let persisted = match std::fs::read(&self.file) {
+        let persisted = match std::fs::read(&self.topology_file) {
             Ok(bytes) => Some(bytes),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(source) => return Err(data_error(&self.file, source)),
+            Err(source) => return Err(data_error(&self.topology_file, source)),
         };
         if let Some(version_in_use) = persisted.as_deref().and_then(consensus::persisted_version)
             && version_in_use > options.protocol
@@ -291,26 +290,28 @@ impl ClusterNode {
         // 0 means "no cluster" in the handshake.
         let cluster_id = random_u64().max(1);
         let seed = random_u64();
-        let consensus = Consensus::new(own, persisted.as_deref(), cluster_id, seed, Instant::ZERO)
-            .map_err(|_| {
-                let path = self.file.display();
-                let problem =
-                    "is damaged or from another version; restore it, or join as a new node";
-                invalid_option("data", &format!("{path} {problem}"))
-            })?;
+        let consensus =
+            Consensus::new(local, persisted.as_deref(), cluster_id, seed, Instant::ZERO).map_err(
+                |_| {
+                    let path = self.topology_file.display();
+                    let problem =
+                        "is damaged or from another version; restore it, or join as a new node";
+                    invalid_option("data", &format!("{path} {problem}"))
+                },
+            )?;
         let now = Now::new(Instant::ZERO, crate::runtime::clock::wall_time());
         let config = member::Config { evict_after: options.evict_after };
-        let parts = ControlSetup {
+        let setup = ControlSetup {
             member: member::Member::new(now, swim, consensus, config),
             local: Arc::clone(&self.local),
-            run: self.hello.run,
+            run_id: self.hello.started_ms,
             datagrams: datagrams.expect("the control core has the gossip socket"),
-            peer_waiting,
+            listener,
             connect_timeout: options.connect_timeout,
-            file: self.file.clone(),
+            topology_file: self.topology_file.clone(),
             seeds,
         };
-        Ok(Control::new(parts, ring))
+        Ok(Control::new(setup, ring))
     }
 }
 
@@ -337,7 +338,7 @@ fn record_loss(directory: &Path) -> std::io::Result<u64> {
 /// synced.
 fn losses_at_startup(directory: &Path) -> std::io::Result<u64> {
     let recorded = read_losses(directory)?;
-    if !directory.join(UNSETTLED_FILE).exists() {
+    if !directory.join(DIRTY_MARKER).exists() {
         return Ok(recorded);
     }
     tracing::error!(
@@ -345,7 +346,7 @@ fn losses_at_startup(directory: &Path) -> std::io::Result<u64> {
          is recovering from the other replicas, and rejoins read and consensus quorums key by key"
     );
     let losses = record_loss(directory)?;
-    std::fs::rename(directory.join(UNSETTLED_FILE), directory.join(SETTLED_FILE))?;
+    std::fs::rename(directory.join(DIRTY_MARKER), directory.join(CLEAN_MARKER))?;
     Ok(losses)
 }
 
@@ -396,7 +397,11 @@ fn advertised_address(options: &ClusterConfig, bind: SocketAddr) -> Result<Socke
 }
 
 /// Returns the client address advertised for this node, or `None` if it accepts no clients.
-fn clients(config: &Config, listen: Option<SocketAddr>, address: SocketAddr) -> Option<Endpoint> {
+fn client_endpoint(
+    config: &Config,
+    listen: Option<SocketAddr>,
+    address: SocketAddr,
+) -> Option<Endpoint> {
     let listen = listen?;
     let host = if listen.ip().to_canonical().is_unspecified() { address.ip() } else { listen.ip() };
     let reachable = SocketAddr::new(host, listen.port());
@@ -404,7 +409,7 @@ fn clients(config: &Config, listen: Option<SocketAddr>, address: SocketAddr) -> 
 }
 
 /// Validates options that depend on each other.
-fn check(config: &Config) -> Result<(), OpenError> {
+fn validate_options(config: &Config) -> Result<(), OpenError> {
     let options = &config.cluster;
     if options.has_read_leases && options.request_timeout <= options.clock_drift_max {
         let problem = "a write may wait up to `max_clock_drift` for a lease, so `request_timeout` \
@@ -452,7 +457,7 @@ fn check(config: &Config) -> Result<(), OpenError> {
 }
 
 /// Builds this node's topology entry. The node ID and the client address are set later.
-fn member(
+fn local_member(
     options: &ClusterConfig,
     identity: &Identity,
     address: SocketAddr,
@@ -470,10 +475,10 @@ fn member(
         key: identity.public().0,
         name,
         address,
-        clients: None,
+        client_endpoint: None,
         zone: options.zone.clone(),
         weight: options.virtual_nodes,
-        place: identity.id().0,
+        ring_seed: identity.id().0,
         shard_count,
         store,
         version: options.protocol,
@@ -481,5 +486,5 @@ fn member(
 }
 
 fn random_u64() -> u64 {
-    u64::from_le_bytes(*random().first_chunk().expect("32 bytes contain a u64"))
+    u64::from_le_bytes(*random_bytes().first_chunk().expect("32 bytes contain a u64"))
 }

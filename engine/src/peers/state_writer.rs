@@ -44,7 +44,8 @@ impl StateWriter {
         let previous = self.state.swap(BUSY, Ordering::AcqRel);
         assert_eq!(previous, IDLE, "one write is in flight at a time");
         if self.thread.is_none() {
-            self.thread = start(self.file.clone(), Arc::clone(&self.state), Arc::downgrade(node));
+            self.thread =
+                spawn_writer(self.file.clone(), Arc::clone(&self.state), Arc::downgrade(node));
         }
         let Some((sender, _)) = &self.thread else {
             // If the thread could not be started, write synchronously on the core.
@@ -85,20 +86,20 @@ impl Drop for StateWriter {
 }
 
 /// Starts the writer thread. Returns `None` if it cannot be spawned.
-fn start(
+fn spawn_writer(
     file: PathBuf,
     state: Arc<AtomicU8>,
     node: Weak<Node>,
 ) -> Option<(Sender<Vec<u8>>, JoinHandle<()>)> {
     let (sender, receiver) = bounded(1);
-    let run = move || run(&file, &receiver, &state, &node);
+    let run = move || run_writer(&file, &receiver, &state, &node);
     let thread = std::thread::Builder::new().name("gridkv-keeper".to_owned()).spawn(run);
     thread.ok().map(|thread| (sender, thread))
 }
 
 /// Writes each requested version, retrying until it succeeds or the node stops. Retrying is safe
 /// because each attempt writes the whole file and no promise is sent before it is durable.
-fn run(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node>) {
+fn run_writer(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node>) {
     while let Ok(bytes) = requests.recv() {
         let mut has_logged = false;
         while let Err(error) = write_durably(file, &bytes) {
@@ -147,8 +148,8 @@ mod tests {
 
     #[test]
     fn file_has_its_last_version() {
-        let place = tempfile::tempdir().unwrap();
-        let file = place.path().join("topology");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("topology");
         for text in ["first", "second, and longer", "3"] {
             write_durably(&file, text.as_bytes()).unwrap();
             assert_eq!(std::fs::read_to_string(&file).unwrap(), text);

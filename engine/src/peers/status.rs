@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gridkv_cluster::Instant;
-use gridkv_cluster::anti_entropy::Compared;
+use gridkv_cluster::anti_entropy::PeerProgress;
 use gridkv_cluster::model::NodeId;
 use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::state::ClusterState;
@@ -69,11 +69,11 @@ pub(crate) struct LagStatus {
 /// The progress of anti-entropy with one member, in which this node fetches the records it is
 /// missing.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct ComparedStatus {
+pub(crate) struct AntiEntropyStatus {
     pub(crate) id: String,
     /// Number of key ranges that both nodes replicate.
     #[serde(rename = "parts")]
-    pub(crate) parts: usize,
+    pub(crate) ranges: usize,
     /// Ranges compared since this node started or since their replica set changed.
     pub(crate) compared: usize,
     /// Ranges that are due for comparison.
@@ -112,24 +112,24 @@ pub(crate) struct Status {
     /// lost), `joining`, `forming` (it listens for an existing cluster of this name before
     /// bootstrapping one), or `alone` (a standalone node).
     #[serde(rename = "standing")]
-    pub(crate) standing: &'static str,
+    pub(crate) state: &'static str,
     /// The most recent reason why the cluster rejected this node.
     pub(crate) refused: Option<String>,
     pub(crate) members: Vec<MemberStatus>,
     pub(crate) shards: Vec<ShardStatus>,
     pub(crate) lag: Vec<LagStatus>,
     #[serde(rename = "compared")]
-    pub(crate) compared: Vec<ComparedStatus>,
+    pub(crate) anti_entropy: Vec<AntiEntropyStatus>,
     pub(crate) peers: Vec<PeerStatus>,
     /// Number of local key ranges that may be missing writes that this node acknowledged.
     #[serde(rename = "lacking")]
-    pub(crate) lacking: usize,
+    pub(crate) recovering_ranges: usize,
     #[serde(rename = "moving")]
-    pub(crate) moving: u16,
+    pub(crate) migrating_slots: u16,
     /// Seconds since this node saw the migration start, and the number of slots migrating at that
     /// time.
     #[serde(rename = "moving_since")]
-    pub(crate) moving_since: Option<(u64, u16)>,
+    pub(crate) migration_start: Option<(u64, u16)>,
     /// Members that will leave once their data has migrated.
     pub(crate) leaving: Vec<String>,
     #[serde(skip)]
@@ -145,9 +145,9 @@ struct CoreStatus {
     /// For each lagging peer, [`LagStatus::writes`] and [`LagStatus::lost`].
     lags: Vec<(NodeId, u64, u64)>,
     skews: Vec<(NodeId, i64)>,
-    compared: BTreeMap<NodeId, Compared>,
+    anti_entropy: BTreeMap<NodeId, PeerProgress>,
     peers: BTreeMap<NodeId, PeerMetrics>,
-    lacking: usize,
+    recovering_ranges: usize,
     now: Instant,
     metrics: ClusterMetrics,
 }
@@ -159,9 +159,9 @@ struct ControlStatus {
     is_listening: bool,
     members: Vec<swim::Member>,
     /// By member ID.
-    silent: BTreeMap<u64, u64>,
-    moving_since: Option<(u64, u16)>,
-    own: u64,
+    unreachable_seconds: BTreeMap<u64, u64>,
+    migration_start: Option<(u64, u16)>,
+    local_id: u64,
     metrics: ClusterMetrics,
 }
 
@@ -179,14 +179,14 @@ impl Status {
             node: name.to_owned(),
             cluster: node.cluster_node().map(|_| node.config.cluster.name.clone()),
             replicas: 1,
-            standing: "alone",
+            state: "alone",
             shards: cores.iter().flat_map(|core| core.shards.clone()).collect(),
-            lacking: cores.iter().map(|core| core.lacking).sum(),
+            recovering_ranges: cores.iter().map(|core| core.recovering_ranges).sum(),
             metrics,
             ..Self::default()
         };
         let Some(control) = control else { return Ok(status) };
-        status.standing = if control.is_listening { "forming" } else { "joining" };
+        status.state = if control.is_listening { "forming" } else { "joining" };
         status.refused.clone_from(&control.refused);
         status.metrics.merge(&control.metrics);
         let skews = cores.iter().flat_map(|core| &core.skews).copied().collect();
@@ -198,10 +198,10 @@ impl Status {
             status.epoch = topology.epoch;
             status.protocol = topology.version;
             status.replicas = topology.replica_count;
-            status.moving = topology.moving_count();
+            status.migrating_slots = topology.migrating_count();
             let leaving = topology.leaving.iter().filter_map(|it| topology.by_node(NodeId(*it)));
             status.leaving = leaving.map(|member| member.name.clone()).collect();
-            status.moving_since = control.moving_since.filter(|_| status.moving > 0);
+            status.migration_start = control.migration_start.filter(|_| status.migrating_slots > 0);
             for (core, core_status) in cores.iter().enumerate() {
                 for &(node, writes, lost) in &core_status.lags {
                     let member = topology.by_node(node);
@@ -209,7 +209,7 @@ impl Status {
                     status.lag.push(LagStatus { id, core, writes, lost });
                 }
             }
-            status.compared = status.anti_entropy_progress(&cores, cluster_state);
+            status.anti_entropy = status.anti_entropy_progress(&cores, cluster_state);
             status.peers = peer_statuses(&cores, cluster_state);
         }
         Ok(status)
@@ -225,28 +225,28 @@ impl Status {
         let swim_members: BTreeMap<u64, &swim::Member> =
             control.members.iter().map(|member| (member.id.0, member)).collect();
         if let Some(cluster_state) = &control.cluster_state {
-            let standing = match cluster_state.replica_state {
+            let state = match cluster_state.replica_state {
                 ReplicaState::Serving | ReplicaState::Verifying => "serving",
                 ReplicaState::Frozen => "frozen",
                 ReplicaState::Empty => "empty",
                 ReplicaState::Recovering => "behind",
             };
-            self.standing = if cluster_state.own.is_some() { standing } else { "joining" };
+            self.state = if cluster_state.local.is_some() { state } else { "joining" };
             for member in &cluster_state.topology.members {
-                let observed = swim_members.get(&member.id);
-                let silent_seconds = control.silent.get(&member.id).copied();
+                let gossip = swim_members.get(&member.id);
+                let silent_seconds = control.unreachable_seconds.get(&member.id).copied();
                 self.members.push(MemberStatus {
                     id: member.name.clone(),
                     identity: member.id().to_string(),
                     node: member.node,
                     address: member.address.to_string(),
-                    clients: member.clients.as_ref().map(Endpoint::to_string),
+                    clients: member.client_endpoint.as_ref().map(Endpoint::to_string),
                     zone: member.zone.clone(),
                     // A member that has not been seen since startup counts as dead.
-                    state: observed.map_or("dead", |observed| state_name(observed.state)),
-                    incarnation: observed.map_or(0, |observed| observed.incarnation),
+                    state: gossip.map_or("dead", |gossip| state_name(gossip.state)),
+                    incarnation: gossip.map_or(0, |gossip| gossip.incarnation),
                     share: cluster_state.placement.share(member.node()),
-                    is_self: member.id == control.own,
+                    is_self: member.id == control.local_id,
                     clock_skew_ms: skews.get(&member.node()).copied(),
                     silent_seconds,
                     is_overdue: silent_seconds.is_some_and(|seconds| seconds >= absence_max),
@@ -267,7 +267,7 @@ impl Status {
                     state: if is_live { "joining" } else { state_name(member.state) },
                     incarnation: member.incarnation,
                     share: 0.0,
-                    is_self: id == control.own,
+                    is_self: id == control.local_id,
                     clock_skew_ms: None,
                     silent_seconds: None,
                     is_overdue: false,
@@ -281,36 +281,46 @@ impl Status {
         &self,
         cores: &[CoreStatus],
         cluster_state: &ClusterState,
-    ) -> Vec<ComparedStatus> {
-        let others =
-            cluster_state.topology.members.iter().filter(|it| Some(it.node()) != cluster_state.own);
+    ) -> Vec<AntiEntropyStatus> {
+        let peers = cluster_state
+            .topology
+            .members
+            .iter()
+            .filter(|it| Some(it.node()) != cluster_state.local);
         let member_progress = |member: &Member| {
             let core_progress =
-                |core: &CoreStatus| Some((*core.compared.get(&member.node())?, core.now));
-            let observed: Vec<(Compared, Instant)> =
+                |core: &CoreStatus| Some((*core.anti_entropy.get(&member.node())?, core.now));
+            let per_core: Vec<(PeerProgress, Instant)> =
                 cores.iter().filter_map(core_progress).collect();
-            let age = |(progress, now): &(Compared, Instant)| {
-                Some(now.saturating_since(progress.since?).as_secs())
+            let age = |(progress, now): &(PeerProgress, Instant)| {
+                Some(now.saturating_since(progress.oldest_compared_at?).as_secs())
             };
-            let sum = |count: fn(&Compared) -> usize| -> usize {
-                observed.iter().map(|(progress, _)| count(progress)).sum()
+            let sum = |count: fn(&PeerProgress) -> usize| -> usize {
+                per_core.iter().map(|(progress, _)| count(progress)).sum()
             };
-            let parts = sum(|it| it.section_count);
+            let ranges = sum(|it| it.section_count);
             let compared = sum(|it| it.compared_count);
-            let waiting = sum(|it| it.waiting_count);
+            let waiting = sum(|it| it.due_count);
             let is_unreachable = !cluster_state.alive.contains(&member.node());
             let is_catching_up = self.lag.iter().any(|lag| lag.id == member.name && lag.writes > 0);
             let sync = match () {
                 () if is_unreachable => "away",
                 () if is_catching_up => "feeding",
-                () if sum(|it| it.scan_count) > 0 => "scanning",
-                () if waiting > 0 || compared < parts => "comparing",
+                () if sum(|it| it.lagging_count) > 0 => "scanning",
+                () if waiting > 0 || compared < ranges => "comparing",
                 () => "in step",
             };
-            let seconds_ago = observed.iter().filter_map(age).max();
-            ComparedStatus { id: member.name.clone(), parts, compared, waiting, seconds_ago, sync }
+            let seconds_ago = per_core.iter().filter_map(age).max();
+            AntiEntropyStatus {
+                id: member.name.clone(),
+                ranges,
+                compared,
+                waiting,
+                seconds_ago,
+                sync,
+            }
         };
-        others.map(member_progress).collect()
+        peers.map(member_progress).collect()
     }
 }
 
@@ -349,7 +359,7 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
             keys: stats.key_count,
             tombstones: stats.tombstone_count,
             promises: shard.promise_count(),
-            takes_writes: !shard.has_failed() && !shard.is_full() && !shard.is_out_of_memory(),
+            takes_writes: !shard.has_failed() && !shard.is_disk_full() && !shard.is_out_of_memory(),
         }
     });
     let mut status =
@@ -362,19 +372,19 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
     let next = coordinator.next_sequence();
     status.lags = coordinator
         .lags()
-        .map(|(node, missed)| (node, next.saturating_sub(missed.from), missed.lost_count))
+        .map(|(node, missed)| (node, next.saturating_sub(missed.first_missed), missed.lost_count))
         .collect();
-    status.skews = coordinator.skews().collect();
-    status.compared = replication.compared(status.now);
-    let (complete_count, count) = replication.complete_count();
-    status.lacking = if replication.is_recovering() { count - complete_count } else { 0 };
+    status.skews = coordinator.clock_offsets().collect();
+    status.anti_entropy = replication.anti_entropy_progress(status.now);
+    let (complete_count, count) = replication.recovery_progress();
+    status.recovering_ranges = if replication.is_recovering() { count - complete_count } else { 0 };
     let metrics = &mut status.metrics;
     metrics.replication = coordinator.stats();
     metrics.op_count = coordinator.op_count() as u64;
-    metrics.lost_count = coordinator.lost_count();
+    metrics.dropped_hint_count = coordinator.lost_count();
     metrics.forwarded_count = replication.forwarded_count();
-    metrics.comparisons = replication.comparison_stats();
-    cluster.links.count(metrics);
+    metrics.anti_entropy = replication.anti_entropy_stats();
+    cluster.links.add_counters(metrics);
     status.peers = cluster.links.metrics(ring);
     status
 }
@@ -383,25 +393,32 @@ fn control_status(host: &mut PeerHost) -> Option<ControlStatus> {
     let control = host.control()?;
     let datagrams = control.seal.stats();
     let impostors = control.member.swim().stats().impostor_packet_count;
-    let own = control.member.swim().members().next().map_or(0, |local| local.id.0);
+    let local_id = control.member.swim().members().next().map_or(0, |local| local.id.0);
     let cluster_state = control.member.state().cloned();
     let now = host.state().instant();
     let seconds = |since: Instant| now.saturating_since(since).as_secs();
-    let heard = host.replication().map(|replication| replication.heard());
+    let reachable = host.replication().map(|replication| replication.readable_nodes());
     Some(ControlStatus {
-        leaders: cluster_state.as_ref().zip(heard).map(|(state, nodes)| Leaders::new(state, nodes)),
+        leaders: cluster_state
+            .as_ref()
+            .zip(reachable)
+            .map(|(state, nodes)| Leaders::new(state, nodes)),
         cluster_state,
         refused: control.member.refusal().map(|refusal| refusal.to_string()),
         is_listening: control.member.is_listening(),
         members: control.member.swim().members().copied().collect(),
-        silent: control.member.silent().map(|(id, since)| (id.0, seconds(since))).collect(),
-        moving_since: control.moving_since.map(|(since, count)| (seconds(since), count)),
-        own,
+        unreachable_seconds: control
+            .member
+            .unreachable()
+            .map(|(id, since)| (id.0, seconds(since)))
+            .collect(),
+        migration_start: control.migration_start.map(|(since, count)| (seconds(since), count)),
+        local_id,
         metrics: ClusterMetrics {
             swim: *control.member.swim().stats(),
             local_health: control.member.swim().local_health(),
-            refused: control.arrivals.refused_count + control.arrivals.evicted_count(),
-            evicted: control.arrivals.evicted_count(),
+            refused_count: control.acceptor.refused_count + control.acceptor.evicted_count(),
+            evicted_count: control.acceptor.evicted_count(),
             datagrams_refused: datagrams.refused() + impostors,
             ..ClusterMetrics::default()
         },
@@ -417,7 +434,7 @@ pub(crate) fn non_member_reason(host: &mut PeerHost) -> Option<String> {
     if member.is_listening() {
         return Some("listening for an existing cluster before forming one".to_owned());
     }
-    let is_member = member.state().is_some_and(|state| state.own.is_some());
+    let is_member = member.state().is_some_and(|state| state.local.is_some());
     let last_problem = host.cluster().and_then(|cluster| cluster.links.last_problem());
     (!is_member).then(|| match last_problem {
         Some(last_problem) => format!("not a member of the cluster yet: {last_problem}"),
@@ -426,19 +443,20 @@ pub(crate) fn non_member_reason(host: &mut PeerHost) -> Option<String> {
 }
 
 /// One metric: name, kind, help, value.
-pub(crate) type Row = (&'static str, &'static str, &'static str, u64);
+pub(crate) type MetricRow = (&'static str, &'static str, &'static str, u64);
 
 impl Status {
     /// Returns the cluster metrics for Prometheus.
-    pub(crate) fn rows(&self) -> Vec<Row> {
+    pub(crate) fn metric_rows(&self) -> Vec<MetricRow> {
         // Exclude nodes that were replaced or have not joined yet.
         let members = || self.members.iter().filter(|it| it.node != 0);
         let count = |state: &str| members().filter(|it| it.state == state).count() as u64;
         let (metrics, stats) = (&self.metrics, &self.metrics.replication);
         let skew = self.members.iter().filter_map(|it| it.clock_skew_ms).map(i64::unsigned_abs);
         let lag = self.lag.iter().map(|lag| lag.writes);
-        let uncompared = self.compared.iter().filter(|it| it.compared < it.parts).count() as u64;
-        let comparisons = &metrics.comparisons;
+        let uncompared =
+            self.anti_entropy.iter().filter(|it| it.compared < it.ranges).count() as u64;
+        let comparisons = &metrics.anti_entropy;
         vec![
             ("epoch", "gauge", "Topology epoch.", self.epoch),
             ("protocol_version", "gauge", "Peer protocol version in use.", self.protocol.into()),
@@ -449,31 +467,51 @@ impl Status {
             ("promises", "gauge", "Per-key Paxos promises held.", metrics.promise_count),
             ("lag_writes", "gauge", "Largest lag of a peer, in writes.", lag.max().unwrap_or(0)),
             ("uncompared", "gauge", "Members awaiting their first anti-entropy.", uncompared),
-            ("moving_slots", "gauge", "Slots being migrated.", u64::from(self.moving)),
-            ("lacking", "gauge", "Key ranges that may be missing writes.", self.lacking as u64),
+            ("moving_slots", "gauge", "Slots being migrated.", u64::from(self.migrating_slots)),
+            (
+                "lacking",
+                "gauge",
+                "Key ranges that may be missing writes.",
+                self.recovering_ranges as u64,
+            ),
             ("compared_total", "counter", "Anti-entropy comparisons.", comparisons.compared),
             ("fetched_total", "counter", "Records fetched by anti-entropy.", comparisons.records),
             ("fetched_bytes_total", "counter", "Record bytes fetched.", comparisons.record_bytes),
             ("clock_skew_ms", "gauge", "Largest clock skew of a member.", skew.max().unwrap_or(0)),
             ("local_health", "gauge", "SWIM health; 0 is best.", u64::from(metrics.local_health)),
-            ("begun_total", "counter", "Replicated operations started.", stats.begun),
+            ("begun_total", "counter", "Replicated operations started.", stats.started),
             ("not_applied_total", "counter", "Operations rejected.", stats.not_applied),
             ("unknown_total", "counter", "Operations with an unknown outcome.", stats.unknown),
-            ("repairs_total", "counter", "Stale replicas fixed by read repair.", stats.repairs),
-            ("caught_up_total", "counter", "Writes resent to lagging peers.", stats.caught_up),
-            ("lost_writes_total", "counter", "Writes dropped from catch-up.", metrics.lost_count),
+            (
+                "repairs_total",
+                "counter",
+                "Stale replicas fixed by read repair.",
+                stats.read_repairs,
+            ),
+            ("caught_up_total", "counter", "Writes resent to lagging peers.", stats.hints_sent),
+            (
+                "lost_writes_total",
+                "counter",
+                "Writes dropped from catch-up.",
+                metrics.dropped_hint_count,
+            ),
             ("rounds_total", "counter", "Consensus rounds.", stats.rounds),
-            ("changes_total", "counter", "Read-modify-write operations.", stats.changes),
+            ("changes_total", "counter", "Read-modify-write operations.", stats.round_ops),
             ("handed_over_total", "counter", "Commands forwarded.", metrics.forwarded_count),
             ("retries_total", "counter", "Consensus retries.", stats.retries),
             ("lease_reads_total", "counter", "Reads under a lease.", stats.lease_reads),
-            ("long_reads_total", "counter", "Reads that took two rounds.", stats.long_reads),
+            ("long_reads_total", "counter", "Reads that took two rounds.", stats.slow_reads),
             ("link_bytes_in_total", "counter", "Bytes received from peers.", metrics.bytes_in),
             ("link_bytes_out_total", "counter", "Bytes sent to peers.", metrics.bytes_out),
             ("link_frames_in_total", "counter", "Frames from peers.", metrics.frames_in),
             ("link_frames_out_total", "counter", "Frames to peers.", metrics.frames_out),
-            ("links_refused_total", "counter", "Connections refused.", metrics.refused),
-            ("strangers_turned_away_total", "counter", "Evicted before auth.", metrics.evicted),
+            ("links_refused_total", "counter", "Connections refused.", metrics.refused_count),
+            (
+                "strangers_turned_away_total",
+                "counter",
+                "Evicted before auth.",
+                metrics.evicted_count,
+            ),
             ("datagrams_refused_total", "counter", "Datagrams refused.", metrics.datagrams_refused),
             ("probes_total", "counter", "SWIM probes sent.", metrics.swim.probe_count),
             ("probes_failed_total", "counter", "Failed probes.", metrics.swim.failed_probe_count),

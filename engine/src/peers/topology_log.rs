@@ -23,8 +23,8 @@ pub(super) fn describe_changes(before: Option<&Topology>, after: &Topology) -> V
         }
     }
     let is_removed = |member: &&Member| after.member(member.id()).is_none();
-    let gone = before.members.iter().filter(is_removed);
-    changes.extend(gone.map(|member| format!("{} is no longer a member", member.name)));
+    let removed = before.members.iter().filter(is_removed);
+    changes.extend(removed.map(|member| format!("{} is no longer a member", member.name)));
     let was_added_to = |list: fn(&Topology) -> &[u16], member: &Member| {
         list(after).contains(&member.node) && !list(before).contains(&member.node)
     };
@@ -43,7 +43,7 @@ pub(super) fn describe_changes(before: Option<&Topology>, after: &Topology) -> V
         let (new_factor, old_factor) = (after.replica_count, before.replica_count);
         changes.push(format!("replication factor changed from {old_factor} to {new_factor}"));
     }
-    if before.cleared() < after.cleared() {
+    if before.flush_cutoff() < after.flush_cutoff() {
         changes.push("all keys were removed".to_owned());
     }
     changes
@@ -61,12 +61,12 @@ mod tests {
             id: u64::from(number),
             node: 0,
             key: [0; 32],
-            clients: None,
+            client_endpoint: None,
             name: format!("n{number}"),
             address,
             zone: String::new(),
             weight: 16,
-            place: u64::from(number),
+            ring_seed: u64::from(number),
             shard_count: 1,
             store: 1,
             version: gridkv_cluster::wire::VERSION,
@@ -75,23 +75,23 @@ mod tests {
 
     #[test]
     fn only_significant_changes_are_described() {
-        let mut topology = Topology::first(1, [0; 16], 3, member(1));
+        let mut topology = Topology::bootstrap(1, [0; 16], 3, member(1));
         let first = describe_changes(None, &topology);
         assert_eq!(first, ["cluster members: n1; replication factor: 3"]);
-        let mut step = |change: &Change| {
-            let after = topology.after(change).unwrap().unwrap();
+        let mut apply = |change: &Change| {
+            let after = topology.apply(change).unwrap().unwrap();
             let lines = describe_changes(Some(&topology), &after);
             topology = after;
             lines
         };
         let zoned = Member { zone: "b".to_owned(), ..member(2) };
-        assert_eq!(step(&Change::Join(zoned)), ["n2 joins the cluster in zone b"]);
-        assert_eq!(step(&Change::Join(member(3))), ["n3 joins the cluster"]);
-        let again = Member { store: 9, node: 3, ..member(3) };
-        let lines = step(&Change::Join(again));
+        assert_eq!(apply(&Change::Join(zoned)), ["n2 joins the cluster in zone b"]);
+        assert_eq!(apply(&Change::Join(member(3))), ["n3 joins the cluster"]);
+        let rejoined = Member { store: 9, node: 3, ..member(3) };
+        let lines = apply(&Change::Join(rejoined));
         assert_eq!(lines, ["n3 has a new store and is recovering its data"]);
-        assert_eq!(step(&Change::Recovered { id: 3, store: 9 }), [""; 0]);
-        assert_eq!(step(&Change::Replicas(2, 0)), ["replication factor changed from 3 to 2"]);
-        assert_eq!(step(&Change::Clear(77, 1)), ["all keys were removed"]);
+        assert_eq!(apply(&Change::Recovered { id: 3, store: 9 }), [""; 0]);
+        assert_eq!(apply(&Change::SetReplicas(2, 0)), ["replication factor changed from 3 to 2"]);
+        assert_eq!(apply(&Change::Flush(77, 1)), ["all keys were removed"]);
     }
 }

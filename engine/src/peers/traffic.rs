@@ -14,7 +14,7 @@ use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{DataRing, Received};
 
 use super::host::PeerHost;
-use super::links::{Change, Links};
+use super::links::{LinkChange, Links};
 use super::start::ClusterNode;
 use super::{LinkEvent, control};
 
@@ -28,13 +28,13 @@ impl PeerHost {
     /// Handles link events and timers. Returns true if there were any events.
     pub(super) fn poll_links(&mut self, now: Now) -> bool {
         let events = std::mem::take(&mut self.cluster_mut().events);
-        let ready = std::mem::take(&mut self.cluster_mut().ready);
+        let ready = std::mem::take(&mut self.cluster_mut().ready_tokens);
         let has_work = !events.is_empty() || !ready.is_empty();
         for event in events {
             match event {
                 LinkEvent::Received(received) => self.on_link_received(now, received),
-                LinkEvent::Ended(connection) => {
-                    if let Some(id) = self.links().0.of_connection(connection) {
+                LinkEvent::Closed(connection) => {
+                    if let Some(id) = self.links().0.by_connection(connection) {
                         self.fail_link(now, id, "the peer closed the connection");
                     }
                 }
@@ -42,41 +42,44 @@ impl PeerHost {
             }
         }
         // If the mailbox is full, these inputs are dropped and recur at the next connection.
-        if let Some(address) = self.links().0.duplicate_at.take() {
+        if let Some(address) = self.links().0.duplicate_address.take() {
             control::try_notify(&self.state().node, Input::DuplicateIdentity(address));
         }
         if let Some((address, epoch)) = self.links().0.discovered_cluster.take() {
-            control::try_notify(&self.state().node, Input::Heard(address, epoch));
+            control::try_notify(&self.state().node, Input::PeerEpoch(address, epoch));
         }
         for token in &ready {
             let (links, ring) = self.links();
-            let change = links.on_ready(ring, LinkId(*token), now.at);
-            self.on_change(now, change);
+            let change = links.on_connected(ring, LinkId(*token), now.at);
+            self.on_link_change(now, change);
         }
         let is_due = |at: Instant| at <= now.at;
-        if self.control().is_some_and(|it| !ready.is_empty() || it.due_at().is_some_and(is_due)) {
-            self.with_control(|control, context| control.run_iteration(context, &ready));
+        if self
+            .control()
+            .is_some_and(|it| !ready.is_empty() || it.poll_timeout().is_some_and(is_due))
+        {
+            self.with_control(|control, context| control.tick(context, &ready));
         }
         let (links, ring) = self.links();
-        if links.due_at().is_some_and(is_due) {
-            for change in links.run_timers(ring, now.at) {
-                self.on_change(now, Some(change));
+        if links.poll_timeout().is_some_and(is_due) {
+            for change in links.on_timeout(ring, now.at) {
+                self.on_link_change(now, Some(change));
             }
         }
         has_work
     }
 
     /// Reports an opened or lost link to the replication state machine.
-    fn on_change(&mut self, now: Now, change: Option<Change>) {
+    fn on_link_change(&mut self, now: Now, change: Option<LinkChange>) {
         match change {
             None => return,
-            Some(Change::Opened(id)) => {
-                if let Some(link) = self.links().0.get(id) {
+            Some(LinkChange::Opened(id)) => {
+                if let Some(link) = self.links().0.get_mut(id) {
                     tracing::debug!(address = %link.address, "connected to a peer");
                 }
             }
-            Some(Change::Lost(None)) => {}
-            Some(Change::Lost(Some(node))) => {
+            Some(LinkChange::Closed(None)) => {}
+            Some(LinkChange::Closed(Some(node))) => {
                 self.drive_replication(now, |replication, shards| {
                     replication.on_lost(now, shards, node);
                 });
@@ -96,14 +99,14 @@ impl PeerHost {
     fn fail_link(&mut self, now: Now, id: LinkId, reason: &str) {
         let (links, ring) = self.links();
         let change = links.fail(ring, id, now.at, reason);
-        self.on_change(now, change);
+        self.on_link_change(now, change);
     }
 
     /// Decrypts received bytes and handles the complete frames. Closes the link on invalid data.
     fn on_link_received(&mut self, now: Now, received: Received) {
         let (links, ring) = self.links();
-        let id = links.of_connection(received.connection);
-        let link = id.and_then(|id| links.get(id));
+        let id = links.by_connection(received.connection);
+        let link = id.and_then(|id| links.get_mut(id));
         let (Some(id), Some(link)) = (id, link) else { return ring.recycle(received) };
         // Move the reader out, because handling its frames borrows the links.
         let mut reader = std::mem::take(&mut link.reader);
@@ -111,27 +114,27 @@ impl PeerHost {
         let first = bytes.first_chunk::<{ preamble::BYTES }>();
         let preamble = first.and_then(|it| Preamble::decode(it).ok());
         link.traffic.bytes_in += bytes.len() as u64;
-        let unsealed = link.unseal(bytes).map(|plain| reader.push(&plain));
+        let decrypted = link.decrypt(bytes).map(|plain| reader.push(&plain));
         links.bytes_in += bytes.len() as u64;
-        links.unauthenticated.on_heard(id);
+        links.unauthenticated.on_data(id);
         ring.recycle(received);
         links.queue_tls_output(id);
-        let read = unsealed.and_then(|()| self.read_frames(now, id, &mut reader));
+        let result = decrypted.and_then(|()| self.read_frames(now, id, &mut reader));
         let (links, ring) = self.links();
-        if let Err(reason) = read {
-            links.refused += 1;
-            let is_open = links.get(id).is_some_and(|link| link.is_open());
+        if let Err(reason) = result {
+            links.refused_count += 1;
+            let is_open = links.get_mut(id).is_some_and(|link| link.is_open());
             if is_open {
                 return self.fail_link(now, id, &reason);
             }
             // A node with a different protocol version replies with its own preamble, which
             // explains the mismatch.
             let is_encrypted = links.is_encrypted();
-            let reason = preamble.and_then(|it| it.difference(is_encrypted)).unwrap_or(reason);
+            let reason = preamble.and_then(|it| it.incompatibility(is_encrypted)).unwrap_or(reason);
             links.log_refusal(id, &reason);
-            let change = links.lose(ring, id, now.at);
-            self.on_change(now, change);
-        } else if let Some(link) = links.get(id) {
+            let change = links.disconnect(ring, id, now.at);
+            self.on_link_change(now, change);
+        } else if let Some(link) = links.get_mut(id) {
             link.reader = reader;
         }
     }
@@ -146,10 +149,10 @@ impl PeerHost {
         while let Some(frame) = reader.next_frame().map_err(|error| error.to_string())? {
             let (links, _) = self.links();
             links.frames_in += 1;
-            let Some(link) = links.get(id) else { return Ok(()) };
+            let Some(link) = links.get_mut(id) else { return Ok(()) };
             if link.is_open() {
                 let count = self.on_frame(now, id, &frame)?;
-                if let Some(link) = self.links().0.get(id) {
+                if let Some(link) = self.links().0.get_mut(id) {
                     link.traffic.messages_in += count;
                 }
                 continue;
@@ -157,10 +160,10 @@ impl PeerHost {
             let body = body::read(frame.body).filter(|_| frame.kind == Kind::Handshake);
             let body = body.ok_or("the peer has not identified itself")?;
             let change = links.on_handshake(id, body)?;
-            if let Some(Change::Opened(_)) = change {
-                reader.admit(links.receive_seal(id));
+            if let Some(LinkChange::Opened(_)) = change {
+                reader.set_authenticated(links.receive_seal(id));
             }
-            self.on_change(now, change);
+            self.on_link_change(now, change);
         }
         Ok(())
     }
@@ -176,9 +179,9 @@ impl PeerHost {
                     let refused = links.refuse_all(id, frame.body);
                     return refused.map(|()| 0).map_err(|error| error.to_string());
                 };
-                let remote = WallTime::from_millis(frame.wall_ms);
+                let peer_clock = WallTime::from_millis(frame.wall_ms);
                 let read = self.drive_replication(now, |replication, shards| {
-                    replication.on_heard(now, node, remote);
+                    replication.on_peer_clock(now, node, peer_clock);
                     replication.on_messages(now, shards, node, id, frame.body)
                 });
                 read.unwrap_or(Ok(0)).map_err(|error| error.to_string())
@@ -187,7 +190,7 @@ impl PeerHost {
                 let message = PeerMessage::decode(body()?).map_err(|error| error.to_string())?;
                 // This node may not know yet that the peer is a member.
                 if let Some(node) = links.node_of(id) {
-                    self.on_peer_message(now, node, message);
+                    self.on_pubsub_message(now, node, message);
                 }
                 Ok(1)
             }
@@ -218,10 +221,10 @@ impl PeerHost {
     }
 
     /// Takes over a peer connection that targets a shard of this core.
-    pub(crate) fn adopt_peer(&mut self, socket: OwnedFd, address: SocketAddr, target: u16) {
+    pub(crate) fn adopt_peer(&mut self, socket: OwnedFd, address: SocketAddr, shard: u16) {
         let now = self.state().instant();
         if let (_, Some(cluster), ring) = self.peer_parts() {
-            cluster.links.adopt(ring, socket, address, target, now);
+            cluster.links.adopt(ring, socket, address, shard, now);
         }
     }
 
@@ -231,8 +234,8 @@ impl PeerHost {
             return;
         }
         let now = self.state().time();
-        let token_range = self.state().core.shards.ends();
-        if let Some(store) = self.state().node.cluster_node().map(ClusterNode::store) {
+        let token_range = self.state().core.shards.token_bounds();
+        if let Some(store) = self.state().node.cluster_node().map(ClusterNode::store_id) {
             self.links().0.set_store(store);
         }
         self.links().0.set_topology(&cluster_state.topology, token_range);
@@ -255,7 +258,7 @@ impl PeerHost {
                 "the node holds keys from before it joined the cluster; stopping. It will \
                  redistribute them with the cluster's token key at the next start"
             );
-            return self.state().node.stop_for_leaving();
+            return self.state().node.request_shutdown();
         }
         self.state().node.token_keys.join(token_key);
     }

@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::identity::{Local, Peer};
+use gridkv_cluster::identity::{Credentials, Peer};
 use gridkv_cluster::wire::preamble::Preamble;
 use gridkv_net::transport::{
     Datagrams, Encryption, Endpoint, Options, Registry, Streams, send_preamble,
@@ -14,29 +14,29 @@ use gridkv_net::transport::{
 use super::link::Link;
 use crate::config::{ClusterConfig, ClusterSecurity};
 use crate::error::{OpenError, invalid_option};
-use crate::runtime::sockets::listen::{failure, retry_while_in_use};
-use crate::runtime::sockets::pre_auth::Rules;
-use crate::runtime::sockets::tls::{Nodes, nodes};
+use crate::runtime::sockets::listen::{bind_error, retry_while_in_use};
+use crate::runtime::sockets::pre_auth::PreAuthLimits;
+use crate::runtime::sockets::tls::{NodeTls, peer_config};
 
 /// The transport that a node's cores use to reach peers.
 #[derive(Clone)]
-pub(crate) struct Carrier {
+pub(crate) struct PeerTransport {
     pub(super) streams: Arc<dyn Streams>,
     /// The TLS configuration, if the nodes encrypt their connections themselves.
-    pub(super) tls: Option<Nodes>,
+    pub(super) tls: Option<NodeTls>,
     /// True if the transport encrypts and authenticates the keys of both ends.
-    proves_keys: bool,
+    authenticates_peers: bool,
     /// Timeout for connecting, and for the handshake.
     pub(super) connect_timeout: Duration,
 }
 
-impl Carrier {
+impl PeerTransport {
     /// Opens the transport on the address `bind`.
     pub(super) fn open(
         options: &ClusterConfig,
         registry: &Registry,
         bind: SocketAddr,
-        local: &Local,
+        local: &Credentials,
     ) -> Result<(Self, Box<dyn Datagrams>), OpenError> {
         let transport = registry.get(&options.transport);
         let transport =
@@ -50,9 +50,9 @@ impl Carrier {
         let needs_tls = match encryption {
             Encryption::Optional => options.security == ClusterSecurity::Tls,
             Encryption::Tls => true,
-            Encryption::Own => false,
+            Encryption::Native => false,
         };
-        let tls = needs_tls.then(|| nodes(&local.identity)).transpose()?;
+        let tls = needs_tls.then(|| peer_config(&local.identity)).transpose()?;
         let transport_options = Options {
             address: bind,
             identity: local.identity.clone(),
@@ -60,10 +60,10 @@ impl Carrier {
             keepalive: options.keepalive,
         };
         let opened = retry_while_in_use(|| transport.open(&transport_options));
-        let Endpoint { streams, datagrams } = opened.map_err(failure(&bind, "cluster"))?;
-        let proves_keys = encryption == Encryption::Own;
+        let Endpoint { streams, datagrams } = opened.map_err(bind_error(&bind, "cluster"))?;
+        let authenticates_peers = encryption == Encryption::Native;
         let connect_timeout = options.connect_timeout;
-        Ok((Self { streams, tls, proves_keys, connect_timeout }, datagrams))
+        Ok((Self { streams, tls, authenticates_peers, connect_timeout }, datagrams))
     }
 
     /// Completes an outgoing connection and sends the preamble. `socket` must not be shared.
@@ -72,22 +72,22 @@ impl Carrier {
         socket: Arc<OwnedFd>,
         preamble: Preamble,
     ) -> std::io::Result<OwnedFd> {
-        self.streams.finish(&socket)?;
+        self.streams.finish_dial(&socket)?;
         send_preamble(&socket, preamble)?;
         Arc::into_inner(socket).ok_or_else(|| std::io::ErrorKind::ResourceBusy.into())
     }
 
     /// Returns the peer's key as authenticated by the transport.
-    pub(super) fn proven_key(&self, socket: &OwnedFd) -> Option<[u8; 32]> {
-        self.streams.proven_key(socket.as_fd()).filter(|_| self.proves_keys)
+    pub(super) fn peer_key(&self, socket: &OwnedFd) -> Option<[u8; 32]> {
+        self.streams.peer_key(socket.as_fd()).filter(|_| self.authenticates_peers)
     }
 
     /// Returns true if the link is encrypted, either by the node or by the transport. Fails if the
     /// encryption terminates at a node other than `peer`, the one that completed the handshake.
-    pub(super) fn is_encrypted(&self, link: &Link, peer: &Peer) -> Result<bool, String> {
-        let key = match &link.secure {
-            Some(secure) => secure.node_key(),
-            None if self.proves_keys => link.proven_key,
+    pub(super) fn verify_encryption(&self, link: &Link, peer: &Peer) -> Result<bool, String> {
+        let key = match &link.tls {
+            Some(tls) => tls.node_key(),
+            None if self.authenticates_peers => link.transport_key,
             None => return Ok(false),
         };
         if key == Some(peer.key.0) {
@@ -99,8 +99,8 @@ impl Carrier {
 }
 
 /// Returns the limits for unauthenticated peers. The preamble and the handshake each get their own.
-pub(super) const fn pre_auth_limits(auth_timeout: Duration) -> Rules {
-    Rules {
+pub(super) const fn pre_auth_limits(auth_timeout: Duration) -> PreAuthLimits {
+    PreAuthLimits {
         count_max: 256,
         count_per_address: 128,
         // Can be short, because a peer sends its preamble as soon as it has connected.

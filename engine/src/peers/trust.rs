@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::identity::{
-    Certificate, Identity, Local, PublicKey, Security, Trust, cluster_key,
+    Certificate, Credentials, Identity, PublicKey, Security, Trust, cluster_key,
 };
 use gridkv_cluster::model::MemberId;
 
@@ -35,11 +35,11 @@ const FILE_PREFIX: &str = "file:";
 const SECRET_COUNT_MAX: usize = 4;
 
 /// Minimum time that members get to prove knowledge of a currently valid secret.
-const PROOF_TIME_MIN: Duration = Duration::from_secs(5);
+const PROOF_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// Builds the node's authentication settings from its configuration. Fails if clients must
 /// authenticate but the cluster port would be open to other machines.
-pub(super) fn security(
+pub(super) fn load_security(
     config: &Config,
     identity: &Identity,
     directory: &Path,
@@ -55,12 +55,12 @@ pub(super) fn security(
         }
         return Ok(Security::Off);
     }
-    let key = |text: &String| {
+    let parse_key = |text: &String| {
         text.parse::<PublicKey>()
             .map_err(|error| invalid_option("trusted_keys", &error.to_string()))
     };
     if !options.cluster_key.is_empty() {
-        let keys = vec![key(&options.cluster_key)?];
+        let keys = vec![parse_key(&options.cluster_key)?];
         let certificate = identity_files::load_certificate(directory)
             .map_err(|error| invalid_option("cluster_key", &error.to_string()))?;
         let missing = "this node has no certificate; run gridkv keygen DIR --cluster-key FILE";
@@ -68,11 +68,11 @@ pub(super) fn security(
         return Ok(Security::Sign(Trust::ClusterKeys { keys, certificate }));
     }
     if !options.trusted_keys.is_empty() {
-        let keys = options.trusted_keys.iter().map(key).collect::<Result<Vec<_>, _>>()?;
+        let keys = options.trusted_keys.iter().map(parse_key).collect::<Result<Vec<_>, _>>()?;
         return Ok(Security::Sign(Trust::Keys(keys)));
     }
     if !options.secret.is_empty() {
-        let secrets = secrets(&options.secret)
+        let secrets = parse_secrets(&options.secret)
             .map_err(|problem| invalid_option("cluster_secret", &problem))?;
         return Ok(shared_secret_security(&secrets, identity, &options.name));
     }
@@ -102,7 +102,7 @@ pub(super) fn security(
 
 /// Parses the `cluster_secret` option: one or more secrets separated by whitespace, inline or in a
 /// file.
-fn secrets(text: &str) -> Result<Vec<String>, String> {
+fn parse_secrets(text: &str) -> Result<Vec<String>, String> {
     let text = match text.strip_prefix(FILE_PREFIX) {
         Some(path) => identity_files::load_secret(Path::new(path)).map_err(|error| {
             let cause = error.source().map_or_else(String::new, |cause| format!(": {cause}"));
@@ -133,7 +133,7 @@ fn shared_secret_security(secrets: &[String], identity: &Identity, cluster: &str
 pub(crate) async fn reload_trust(
     node: &Arc<Node>,
     options: &ClusterConfig,
-) -> Result<Arc<Local>, String> {
+) -> Result<Arc<Credentials>, String> {
     let (sender, receiver) = oneshot::async_channel();
     let (node, options) = (Arc::clone(node), options.clone());
     let derive = move || {
@@ -149,14 +149,14 @@ pub(crate) async fn reload_trust(
 
 impl ClusterNode {
     /// Returns true if nodes authenticate with the client password.
-    pub(crate) fn shares_password(&self, options: &ClusterConfig) -> bool {
+    pub(crate) fn uses_client_password(&self, options: &ClusterConfig) -> bool {
         let is_certified =
             matches!(self.local().security, Security::Sign(Trust::ClusterKeys { .. }));
         is_certified && options.secret.is_empty() && options.cluster_key.is_empty()
     }
 
     /// Builds new authentication settings. The keys and secrets can change, but not the method.
-    fn reload_trust(&self, options: &ClusterConfig) -> Result<Arc<Local>, String> {
+    fn reload_trust(&self, options: &ClusterConfig) -> Result<Arc<Credentials>, String> {
         let local = self.local();
         let uses_key_list = matches!(local.security, Security::Sign(Trust::Keys(_)));
         let is_certified = !options.cluster_key.is_empty();
@@ -176,29 +176,29 @@ impl ClusterNode {
             }
             Security::Sign(Trust::Keys(keys))
         } else {
-            let secrets = secrets(&options.secret)?;
+            let secrets = parse_secrets(&options.secret)?;
             tracing::info!(count = secrets.len(), "reloaded the cluster secrets");
             shared_secret_security(&secrets, &local.identity, &local.cluster)
         };
-        Ok(Arc::new(Local { security, ..Local::clone(local) }))
+        Ok(Arc::new(Credentials { security, ..Credentials::clone(local) }))
     }
 }
 
 impl PeerHost {
     /// Replaces the trusted keys.
-    pub(crate) fn trust(&mut self, local: &Arc<Local>) {
+    pub(crate) fn set_trust(&mut self, local: &Arc<Credentials>) {
         let now = self.state().instant();
         let probe_interval = self.state().node.config.cluster.probe_interval;
         let Some(cluster) = self.peer_parts().1 else { return };
-        cluster.links.trust(local);
+        cluster.links.set_trust(local);
         let Some(control) = &mut cluster.control else { return };
         let previous = std::mem::replace(&mut control.local, Arc::clone(local));
         if local.security.has_dropped_key_from(&previous.security) {
-            control.seal.request_certificates();
+            control.seal.invalidate_certificates();
             // Allow enough time for each member to probe every other member twice.
             let members = control.member.state().map_or(0, |state| state.topology.members.len());
-            let rounds = probe_interval * u32::try_from(2 * members).expect("members are bounded");
-            control.proof_deadline = Some(now + rounds.max(PROOF_TIME_MIN));
+            let timeout = probe_interval * u32::try_from(2 * members).expect("members are bounded");
+            control.proof_deadline = Some(now + timeout.max(PROOF_TIMEOUT_MIN));
         }
     }
 }

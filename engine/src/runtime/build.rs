@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use gridkv_cluster::ShardRange;
 use gridkv_core::error::Outcome;
-use gridkv_core::machine::{Core, Setup};
+use gridkv_core::machine::{Core, CoreSetup};
 use gridkv_core::pubsub::changed::ChangedKeys;
 use gridkv_core::shard::{Shard, ShardOptions};
 use gridkv_core::views::{RemovalListener, ViewOptions};
@@ -22,8 +22,8 @@ use crate::config::RuntimeKind;
 use crate::error::{OpenError, invalid_option};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::cpus;
-use crate::runtime::data::Data;
-use crate::runtime::node::{Node, RING};
+use crate::runtime::data::DataDir;
+use crate::runtime::node::{Node, RING_CONFIG};
 use crate::runtime::plugin::Driver;
 use crate::runtime::routing::Routing;
 use crate::runtime::state::CoreState;
@@ -37,7 +37,7 @@ pub(super) fn build_core<D: Driver>(
     node: &Arc<Node>,
     listeners: Vec<OwnedFd>,
     registry: &Registry,
-    data: Option<&Data>,
+    data: Option<&DataDir>,
 ) -> Result<D, OpenError> {
     let (mut ring, io) = open_io(id, node)?;
     listeners.into_iter().for_each(|listener| ring.listen(listener));
@@ -55,19 +55,24 @@ pub(super) fn build_core<D: Driver>(
         io,
         settings: node.config.clone(),
         counters: Counters::default(),
-        tasks: Rc::new(Tasks::new(Arc::clone(node.ports[id].bell()), Rc::clone(&recorder.stalls))),
+        tasks: Rc::new(Tasks::new(
+            Arc::clone(node.ports[id].doorbell()),
+            Rc::clone(&recorder.stalls),
+        )),
         recorder,
         now,
-        mail_at: now,
+        last_message_at: now,
     };
     D::new(state, ring)
 }
 
 /// Opens a core's network and disk I/O, falling back to the portable runtime if allowed.
 fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
-    let (bell, configured) = (node.ports[id].bell(), node.config.runtime);
+    let (doorbell, configured) = (node.ports[id].doorbell(), node.config.runtime);
     if configured != Some(RuntimeKind::Portable) {
-        match cpus::check_kernel().and_then(|()| Ok(DataRing::new(&RING, Arc::clone(bell))?)) {
+        match cpus::check_kernel()
+            .and_then(|()| Ok(DataRing::new(&RING_CONFIG, Arc::clone(doorbell))?))
+        {
             Ok(ring) => return Ok((ring, IoPort::new())),
             Err(error) if configured.is_some() => return Err(error),
             // Only the first core to fall back warns.
@@ -78,8 +83,12 @@ fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
         }
     }
     node.is_portable.store(true, Ordering::Relaxed);
-    let open =
-        || Ok((DataRing::portable(&RING, Arc::clone(bell))?, IoPort::with_threads(bell.watch()?)));
+    let open = || {
+        Ok((
+            DataRing::portable(&RING_CONFIG, Arc::clone(doorbell))?,
+            IoPort::with_workers(doorbell.try_clone_fd()?),
+        ))
+    };
     open().map_err(|error: std::io::Error| OpenError::Core { core: id, reason: error.to_string() })
 }
 
@@ -91,16 +100,16 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         durability: config.durability,
         value_bytes_max: config.max_value,
         longest_value: Arc::clone(&node.longest_value),
-        changed: Rc::new(ChangedKeys::new(Arc::clone(&node.pubsub.directory))),
+        changed_keys: Rc::new(ChangedKeys::new(Arc::clone(&node.pubsub.directory))),
     };
-    let mut core = Core::new(Setup {
+    let mut core = Core::new(CoreSetup {
         id,
         layout: node.layout,
         stores,
         shards,
         waiting_bytes_max: config.waiting_limit,
         clock: Rc::new(SystemClock),
-        replication: node.cluster.map(|cluster| cluster.replication(config)),
+        replication: node.cluster.map(|cluster| cluster.replication_setup(config)),
     });
     core.replicate(|replication, _| replication.set_trace_sample(config.cluster.trace_sample));
     for shard in core.shards.iter_mut() {
@@ -109,7 +118,7 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         }
         node.recovered_bytes.fetch_add(shard.stats().memory_bytes, Ordering::Relaxed);
         if let (Some(change_logs), Some(bytes)) = (&node.change_logs, config.change_log) {
-            shard.set_changes(change_logs.open(shard.index(), bytes));
+            shard.set_change_log(change_logs.open(shard.index(), bytes));
         }
     }
     core
@@ -121,7 +130,7 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
     let is_ordered = config.has_ordered_index && config.storage != "lsm";
     if config.shared_reads.is_none()
         && !is_ordered
-        && node.on_removal.is_none()
+        && node.removal_listener.is_none()
         && !node.may_have_tracking_clients()
     {
         return Ok(());
@@ -132,21 +141,21 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
         node.index_readers[usize::from(shard.index())].get_or_init(|| index.reader());
         index
     });
-    let listener = node.on_removal.clone().map(|listener| -> RemovalListener {
+    let listener = node.removal_listener.clone().map(|listener| -> RemovalListener {
         Box::new(move |key, cause| {
-            if let Err(error) = closure::catch(Outcome::NotApplied, || listener(key, cause)) {
+            if let Err(error) = closure::catch_panic(Outcome::NotApplied, || listener(key, cause)) {
                 tracing::error!(%error, "the removal listener panicked");
             }
         })
     });
     let reporting = shard.open_views(ViewOptions { read_index, is_ordered, listener });
-    if reporting == Reporting::Nothing && node.on_removal.is_some() {
+    if reporting == Reporting::Nothing && node.removal_listener.is_some() {
         let problem = "`on_removal` needs a backend with `Records::observe`";
         return Err(invalid_option("storage", problem));
     }
     let loaded: Result<(), Box<dyn std::error::Error>> =
         shard.load_keys(|| Ok(io.drive(io.has_submissions() || io.in_flight() > 0)?));
-    io.stop_driving();
+    io.close_private_ring();
     loaded.map_err(|error| {
         OpenError::Storage(format!(
             "cannot read all keys for `ordered_index` or `on_removal`: {error}"
@@ -159,7 +168,7 @@ fn open_store(
     index: u16,
     node: &Node,
     registry: &Registry,
-    data: Option<&Data>,
+    data: Option<&DataDir>,
     io: &IoPort,
 ) -> Result<Box<dyn Storage>, OpenError> {
     let count = node.layout.shard_count;
@@ -167,18 +176,18 @@ fn open_store(
     let options = Options {
         range: ShardRange::new(index, count),
         token_key: node.token_keys.current().clone(),
-        disk: data.filter(|_| config.is_on_disk()).map(|data| data.options(config, index, io)),
+        disk: data.filter(|_| config.is_on_disk()).map(|data| data.disk_options(config, index, io)),
         memory_bytes_max: config.max_memory.map(|bytes| bytes / u64::from(count)),
         eviction: config.eviction,
         tombstones: if node.is_replicated() { Tombstones::Keep } else { Tombstones::Drop },
-        seed: node.started_wall.as_millis() ^ u64::from(index),
+        seed: node.start_time.as_millis() ^ u64::from(index),
     };
     let backend = registry.get(&config.storage).map_err(|it| OpenError::Storage(it.to_string()))?;
-    backend.open(&options).map_err(|error| OpenError::Storage(describe(&error)))
+    backend.open(&options).map_err(|error| OpenError::Storage(error_chain(&error)))
 }
 
 /// Formats an error and its chain of causes as one line.
-pub(super) fn describe(error: &dyn std::error::Error) -> String {
+pub(super) fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

@@ -46,11 +46,11 @@ pub(crate) struct CpuClaims {
 
 /// Selects one CPU per core from those available to the process. Prefers CPUs with the fewest cores
 /// of other engines, and distinct physical cores.
-pub(crate) fn choose(cores: &Cores) -> Result<CpuClaims, OpenError> {
-    let allowed = allowed();
+pub(crate) fn select(cores: &Cores) -> Result<CpuClaims, OpenError> {
+    let allowed = allowed_cpus();
     let reject = |option, problem| Err(OpenError::Option { option, problem });
     let (candidates, count) = match cores {
-        Cores::All => (allowed.clone(), allowed.len().min(quota())),
+        Cores::All => (allowed.clone(), allowed.len().min(cgroup_quota())),
         Cores::Count(0) => return reject("cores", "0 requested; the minimum is 1".to_owned()),
         Cores::Count(count) if *count > allowed.len() => {
             let available = allowed.len();
@@ -79,14 +79,14 @@ pub(crate) fn choose(cores: &Cores) -> Result<CpuClaims, OpenError> {
 fn claim(
     candidates: &[usize],
     count: usize,
-    take: impl Fn(usize, usize) -> Option<UnixDatagram>,
+    try_claim: impl Fn(usize, usize) -> Option<UnixDatagram>,
 ) -> CpuClaims {
     let (mut chosen, mut claims) = (Vec::with_capacity(count), Vec::with_capacity(count));
     for slot in 0..SLOTS_PER_CPU {
         for cpu in candidates {
             if chosen.len() < count
                 && !chosen.contains(cpu)
-                && let Some(claim) = take(*cpu, slot)
+                && let Some(claim) = try_claim(*cpu, slot)
             {
                 chosen.push(*cpu);
                 claims.push(claim);
@@ -110,7 +110,7 @@ fn claim_slot(cpu: usize, slot: usize) -> Option<UnixDatagram> {
 
 /// Returns the CPUs available to the process: the affinity mask of its main thread, which also
 /// reflects its cpuset.
-fn allowed() -> Vec<usize> {
+fn allowed_cpus() -> Vec<usize> {
     let process = rustix::process::getpid();
     let mask = rustix::thread::sched_getaffinity(Some(process)).unwrap_or_default();
     let cpus = (0..rustix::thread::CpuSet::MAX_CPU).filter(|cpu| mask.is_set(*cpu));
@@ -118,7 +118,7 @@ fn allowed() -> Vec<usize> {
 }
 
 /// Returns the CPU quota of the process's cgroup (v1 or v2), rounded down to whole CPUs.
-fn quota() -> usize {
+fn cgroup_quota() -> usize {
     // `available_parallelism` also considers the calling thread's affinity mask, which may be
     // narrower than that of the process.
     let query_quota = || {
@@ -170,22 +170,22 @@ mod tests {
 
     #[test]
     fn invalid_core_counts_are_refused_by_name() {
-        let refused = |cores| choose(&cores).err().unwrap().to_string();
-        assert!(refused(Cores::Count(100_000)).starts_with("cores: 100000 requested"));
-        assert!(refused(Cores::Count(0)).starts_with("cores: 0 requested"));
-        assert!(refused(Cores::Cpus(vec![65_000])).starts_with("cpus: "));
-        assert!(refused(Cores::Cpus(Vec::new())).starts_with("cpus: none"));
+        let error = |cores| select(&cores).err().unwrap().to_string();
+        assert!(error(Cores::Count(100_000)).starts_with("cores: 100000 requested"));
+        assert!(error(Cores::Count(0)).starts_with("cores: 0 requested"));
+        assert!(error(Cores::Cpus(vec![65_000])).starts_with("cpus: "));
+        assert!(error(Cores::Cpus(Vec::new())).starts_with("cpus: none"));
     }
 
     #[test]
     fn engines_prefer_unclaimed_cpus() {
         let claimed = std::cell::RefCell::new(BTreeSet::from([(0, 0), (2, 0), (2, 1)]));
-        let take = |cpu, slot| {
+        let try_claim = |cpu, slot| {
             claimed.borrow_mut().insert((cpu, slot)).then(|| UnixDatagram::unbound().unwrap())
         };
-        assert_eq!(claim(&[0, 2, 1, 3], 1, take).cpus, [1]);
-        assert_eq!(claim(&[0, 2, 1, 3], 2, take).cpus, [0, 3]);
-        assert_eq!(claim(&[0, 2, 1, 3], 4, take).cpus, [0, 2, 1, 3]);
+        assert_eq!(claim(&[0, 2, 1, 3], 1, try_claim).cpus, [1]);
+        assert_eq!(claim(&[0, 2, 1, 3], 2, try_claim).cpus, [0, 3]);
+        assert_eq!(claim(&[0, 2, 1, 3], 4, try_claim).cpus, [0, 2, 1, 3]);
         assert_eq!(claim(&[0, 2], 2, |_, _| None).cpus, [0, 2], "no slot can be claimed");
     }
 

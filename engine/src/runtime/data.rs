@@ -9,20 +9,21 @@ use crate::config::Config;
 use crate::error::OpenError;
 
 /// A data directory locked by this node, and the properties of its disk.
-pub(crate) struct Data {
+pub(crate) struct DataDir {
     directory: Directory,
-    method: SyncMethod,
+    sync_method: SyncMethod,
     space: SharedSpace,
 }
 
-impl Data {
+impl DataDir {
     /// Opens the configured directory, creating it with `shard_count` shards if missing.
     /// Fails if its shard count conflicts with the `shards` option.
     pub(crate) fn open(config: &Config, shard_count: u16) -> Result<Self, OpenError> {
         let token_secret = random_secret();
-        let new = DirectorySettings { shard_count, segment_bytes: config.segment, token_secret };
+        let settings =
+            DirectorySettings { shard_count, segment_bytes: config.segment, token_secret };
         #[cfg_attr(not(feature = "file"), expect(unused_mut, reason = "only `file` reshards"))]
-        let mut directory = Directory::open_or_create(&config.data, &new)?;
+        let mut directory = Directory::open_or_create(&config.data, &settings)?;
         if let Some(configured) = config.shards
             && configured != directory.shard_count()
         {
@@ -39,13 +40,13 @@ impl Data {
         let method = select_sync_method(config, &directory)?;
         #[cfg(feature = "file")]
         if config.is_resharded && config.storage == "file" && config.cluster.address.is_none() {
-            add_shards(&mut directory, shard_count, method)?;
+            reshard(&mut directory, shard_count, method)?;
         }
         tracing::info!(
             path = %config.data.display(), shards = directory.shard_count(), sync = ?method,
             "data directory"
         );
-        Ok(Self { directory, method, space: SharedSpace::default() })
+        Ok(Self { directory, sync_method: method, space: SharedSpace::default() })
     }
 
     pub(crate) fn shard_count(&self) -> u16 {
@@ -56,14 +57,14 @@ impl Data {
         &self.directory
     }
 
-    pub(crate) fn options(&self, config: &Config, shard: u16, io: &IoPort) -> DiskOptions {
+    pub(crate) fn disk_options(&self, config: &Config, shard: u16, io: &IoPort) -> DiskOptions {
         DiskOptions {
-            directory: self.directory.shard(shard),
+            directory: self.directory.shard_path(shard),
             io: io.clone(),
             cache_bytes_max: config.cache / u64::from(self.shard_count()),
             durability: config.durability,
             segment_bytes: self.directory.segment_bytes(),
-            sync_method: self.method,
+            sync_method: self.sync_method,
             scrub_interval: config.scrub_interval.unwrap_or_default(),
             space: self.space.clone(),
         }
@@ -82,7 +83,7 @@ fn select_sync_method(config: &Config, directory: &Directory) -> Result<SyncMeth
     let path = config.data.display();
     let data_error = |source| OpenError::Data { path: path.to_string(), source };
     let probed = probe(directory.path()).map_err(data_error)?;
-    if probed.took.is_none() {
+    if probed.latency.is_none() {
         tracing::warn!(
             %path,
             "the disk is full; serving only reads and deletions, and skipping the sync benchmark"
@@ -94,25 +95,25 @@ fn select_sync_method(config: &Config, directory: &Directory) -> Result<SyncMeth
 /// Reshards a `file` directory to `count` shards if it has fewer. If the copy fails, the engine
 /// runs with the existing shards.
 #[cfg(feature = "file")]
-fn add_shards(directory: &mut Directory, count: u16, method: SyncMethod) -> Result<(), OpenError> {
-    use gridkv_storage::file::{Window, has_only_logs, restore};
+fn reshard(directory: &mut Directory, count: u16, method: SyncMethod) -> Result<(), OpenError> {
+    use gridkv_storage::file::{RestoreWindow, is_file_backend, restore};
 
     // A cluster member's records use other tokens, and its tombstones are still needed.
     let was_member = directory.path().join(gridkv_storage::directory::TOPOLOGY).exists();
-    if count <= directory.shard_count() || was_member || !has_only_logs(directory) {
+    if count <= directory.shard_count() || was_member || !is_file_backend(directory) {
         return Ok(());
     }
     let from = directory.shard_count();
     tracing::info!(from, to = count, "copying all records into more shards");
-    let fill = |from: &Directory, to: &Directory| -> Result<(), Box<dyn std::error::Error>> {
-        let all = Window::up_to(gridkv_cluster::Version::MAX.timestamp);
-        let restored = restore(std::slice::from_ref(from), all, to, method)?;
+    let copy = |from: &Directory, to: &Directory| -> Result<(), Box<dyn std::error::Error>> {
+        let window = RestoreWindow::up_to(gridkv_cluster::Version::MAX.timestamp);
+        let restored = restore(std::slice::from_ref(from), window, to, method)?;
         if restored.damaged_count + restored.missing_count > 0 {
             return Err("some records cannot be read; see `gridkv check`".into());
         }
         Ok(())
     };
-    if let Err(error) = directory.reshard(count, fill)? {
+    if let Err(error) = directory.reshard(count, copy)? {
         tracing::warn!(%error, "resharding failed; some cores will have no keys");
     }
     Ok(())

@@ -21,7 +21,7 @@ impl CoreState {
 
     /// Submits the stores' disk operations to the ring.
     pub(crate) fn submit_io(&mut self, ring: &mut DataRing) {
-        self.io.run_threads();
+        self.io.dispatch_to_workers();
         while let Some(Submission { entry, token }) = self.io.next_submission() {
             // SAFETY: the port owns the memory that the entry points to until `complete` is called
             // with the token, which happens only for `Event::Completed`. A port that is dropped
@@ -34,12 +34,12 @@ impl CoreState {
     /// Waits until the kernel has completed all disk operations.
     pub(crate) fn finish_io(&mut self, ring: &mut DataRing) {
         loop {
-            self.io.reap_threads();
+            self.io.reap_workers();
             self.submit_io(ring);
             if self.io.in_flight() == 0 {
                 return;
             }
-            if let Err(error) = ring.turn(Wait::AtMost(POLL_TIMEOUT)) {
+            if let Err(error) = ring.tick(Wait::AtMost(POLL_TIMEOUT)) {
                 tracing::error!(
                     %error,
                     "I/O polling failed during shutdown; abandoning in-flight disk operations"

@@ -16,7 +16,7 @@ use futures_lite::FutureExt;
 use gridkv_core::core_forwarding::Mail;
 use gridkv_net::ring::Wait;
 
-use super::executor::{self, Watched};
+use super::executor::{self, AsyncFd};
 use super::host::Host;
 use super::mailbox::{Mailbox, Message};
 use super::node::CONTROL_CORE;
@@ -28,7 +28,7 @@ use crate::runtime::spin::{self, AdaptiveSpin};
 use crate::telemetry::stalls::{Phase, Stopwatch};
 
 /// Interval at which timers are checked.
-const TICK: Duration = Duration::from_millis(100);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of messages handled per iteration, and of requests from other cores in them. The
 /// last message may exceed the request limit.
@@ -43,13 +43,13 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Number of index slots scanned for expired records per tick, and between checks of the time.
-const EXPIRY_BUDGET_TICK: usize = 16 << 10;
-const EXPIRY_BUDGET_CHUNK: usize = 256;
+const EXPIRY_SLOTS_PER_TICK: usize = 16 << 10;
+const EXPIRY_CHUNK_SLOTS: usize = 256;
 /// While a chunk has this many expired records, every iteration scans another one.
-const MANY_EXPIRED: usize = EXPIRY_BUDGET_CHUNK / 16;
+const MANY_EXPIRED: usize = EXPIRY_CHUNK_SLOTS / 16;
 
 /// An iteration that has run this long scans no further chunk.
-const EXPIRY_TIME_ITERATION: Duration = Duration::from_micros(500);
+const EXPIRY_TIME_MAX: Duration = Duration::from_micros(500);
 
 /// The scheduling state of a core's event loop.
 struct EventLoop<'a, D> {
@@ -59,11 +59,11 @@ struct EventLoop<'a, D> {
     /// capacity. Other messages are handled immediately, because replies free capacity and a
     /// blocked core must still respond to status requests.
     deferred: VecDeque<Message>,
-    activity: Box<dyn Watched>,
-    bell: Box<dyn Watched>,
+    ring_fd: Box<dyn AsyncFd>,
+    doorbell_fd: Box<dyn AsyncFd>,
     /// The application thread that hosts the core, if any.
     host: Option<Rc<Host>>,
-    next_tick: Instant,
+    next_tick_at: Instant,
     /// The end of the latest iteration.
     ended_at: Instant,
     idle_since: Option<Instant>,
@@ -78,11 +78,11 @@ struct EventLoop<'a, D> {
 }
 
 /// Descriptors that wake a core sleeping in its executor.
-pub(crate) struct Alarms {
+pub(crate) struct WakeFds {
     /// Readable when the data ring has an event.
-    pub(crate) activity: OwnedFd,
+    pub(crate) ring: OwnedFd,
     /// Readable when the mailbox has a message.
-    pub(crate) bell: OwnedFd,
+    pub(crate) doorbell: OwnedFd,
 }
 
 /// Runs a core until its node quits.
@@ -91,18 +91,18 @@ pub(crate) struct Alarms {
 pub(crate) async fn run(
     driver: &mut impl Driver,
     mailbox: &Mailbox,
-    alarms: Alarms,
+    wake_fds: WakeFds,
     host: Option<Rc<Host>>,
 ) {
-    let next_tick = driver.state().now + TICK;
+    let next_tick = driver.state().now + TICK_INTERVAL;
     let mut event_loop = EventLoop {
         driver,
         mailbox,
         deferred: VecDeque::new(),
-        activity: executor::watch(alarms.activity),
-        bell: executor::watch(alarms.bell),
+        ring_fd: executor::register(wake_fds.ring),
+        doorbell_fd: executor::register(wake_fds.doorbell),
         host,
-        next_tick,
+        next_tick_at: next_tick,
         ended_at: next_tick,
         idle_since: None,
         has_many_expired: false,
@@ -115,7 +115,7 @@ pub(crate) async fn run(
     let mut wait = Wait::No;
     while !event_loop.driver.state().node.quit.load(Ordering::Acquire) {
         let is_busy = event_loop.run_iteration(wait);
-        if event_loop.driver.state().tasks.are_running() || event_loop.host.is_some() {
+        if event_loop.driver.state().tasks.has_running() || event_loop.host.is_some() {
             event_loop.run_tasks(is_busy).await;
             wait = Wait::No;
         } else {
@@ -131,10 +131,10 @@ impl<D: Driver> EventLoop<'_, D> {
     fn run_iteration(&mut self, wait: Wait) -> bool {
         let (state, ring) = self.driver.parts();
         state.submit_io(ring);
-        let polled = ring.turn(wait);
-        state.port().bell().wake_up();
+        let polled = ring.tick(wait);
+        state.port().doorbell().mark_awake();
         polled.expect("the data ring is valid");
-        state.io.reap_threads();
+        state.io.reap_workers();
         state.counters.iteration_count += 1;
         state.now = Instant::now();
         let stalls = Rc::clone(&state.recorder.stalls);
@@ -143,55 +143,59 @@ impl<D: Driver> EventLoop<'_, D> {
             submit_time = state.now.saturating_duration_since(self.ended_at);
             stalls.record(Phase::Kernel, submit_time);
         }
-        let mut watch = Stopwatch::start(state.now);
-        state.read_wall_clock();
-        let has_served = self.driver.serve();
-        watch.lap(&stalls, Phase::Clients, has_served);
+        let mut stopwatch = Stopwatch::start(state.now);
+        state.refresh_wall_time();
+        let served_clients = self.driver.serve();
+        stopwatch.lap(&stalls, Phase::Clients, served_clients);
         let received = self.handle_messages();
-        let has_completed = self.deliver_task_replies();
-        watch.lap(&stalls, Phase::Mailbox, received.count > 0 || has_completed);
+        let completed_tasks = self.deliver_task_replies();
+        stopwatch.lap(&stalls, Phase::Mailbox, received.count > 0 || completed_tasks);
         let has_ticked = self.run_timers();
-        watch.lap(&stalls, Phase::Timers, has_ticked);
+        stopwatch.lap(&stalls, Phase::Timers, has_ticked);
         // The stores run between the two cluster phases, so that peer writes are committed together
         // with client writes, and replies that are durable by then are sent in the same frame.
-        let has_progressed = self.driver.serve_peers();
-        watch.lap(&stalls, Phase::Cluster, has_progressed);
-        let has_run = self.run_stores();
-        watch.lap(&stalls, Phase::Stores, has_run || self.driver.state().core.shards.have_logs());
-        let has_progressed = self.driver.serve_peers() || has_progressed;
-        watch.lap(&stalls, Phase::Cluster, has_progressed);
+        let served_peers = self.driver.serve_peers();
+        stopwatch.lap(&stalls, Phase::Cluster, served_peers);
+        let ran_stores = self.run_stores();
+        stopwatch.lap(
+            &stalls,
+            Phase::Stores,
+            ran_stores || self.driver.state().core.shards.have_logs(),
+        );
+        let served_peers = self.driver.serve_peers() || served_peers;
+        stopwatch.lap(&stalls, Phase::Cluster, served_peers);
         self.start_io();
         self.driver.parts().0.publish_changes();
         let has_unposted = self.send();
         // Clients unblocked during the send may have written, and no further iteration is
         // guaranteed to follow.
         self.driver.parts().0.publish_changes();
-        self.ended_at = watch.end(&stalls, Phase::Replies);
+        self.ended_at = stopwatch.end(&stalls, Phase::Replies);
         let is_drained = self.is_stopping && self.driver.is_drained();
         let (state, _) = self.driver.parts();
         let queues = state.core.queue_lengths();
         state.recorder.end_iteration(self.ended_at, queues, &mut state.counters.waits);
-        if has_served || received.count > 0 || has_completed || has_run || has_progressed {
+        if served_clients || received.count > 0 || completed_tasks || ran_stores || served_peers {
             let busy = submit_time + self.ended_at.saturating_duration_since(state.now);
             state.counters.busy_nanos += u64::try_from(busy.as_nanos()).unwrap_or(0);
         }
         if is_drained
-            && !state.tasks.are_running()
-            && state.core.is_settled()
+            && !state.tasks.has_running()
+            && state.core.is_idle()
             && self.deferred.is_empty()
         {
             state.port().set_drained();
         }
-        has_run
-            || has_progressed
+        ran_stores
+            || served_peers
             || has_unposted
             || state.core.has_work()
             || received.has_more
             || self.expiry_slots_left > 0
             || self.has_many_expired
-            || state.tasks.have_completed()
+            || state.tasks.has_completed()
             || self.driver.has_work()
-            || self.has_more_for_subscribers()
+            || self.has_pubsub_work()
     }
 
     /// Sends batches to other cores and replies to clients. Returns true if a mailbox was full.
@@ -200,7 +204,7 @@ impl<D: Driver> EventLoop<'_, D> {
         self.driver.handle(DriverEvent::BeforePost);
         let (state, _) = self.driver.parts();
         let node = &state.node;
-        let has_unposted = state.core.post(|core, mail| node.ports[core].offer(mail));
+        let has_unposted = state.core.post(|core, mail| node.ports[core].try_post_mail(mail));
         self.driver.handle(DriverEvent::Flush);
         has_unposted
     }
@@ -230,10 +234,10 @@ impl<D: Driver> EventLoop<'_, D> {
 
     /// Returns whether messages or invalidations are waiting to be routed or sent.
     #[inline]
-    fn has_more_for_subscribers(&self) -> bool {
+    fn has_pubsub_work(&self) -> bool {
         self.driver.has_notifications()
             || self.driver.has_announcements()
-            || self.driver.state().has_more_to_route()
+            || self.driver.state().has_routing_work()
     }
 
     /// Shuts the core down cleanly. Messages posted before the node quit are still handled, and are
@@ -242,7 +246,7 @@ impl<D: Driver> EventLoop<'_, D> {
         while self.handle_messages().count > 0 {}
         let deadline = Instant::now() + FINISH_TIMEOUT;
         let is_finished = |event_loop: &Self| {
-            event_loop.driver.state().core.is_settled() && event_loop.deferred.is_empty()
+            event_loop.driver.state().core.is_idle() && event_loop.deferred.is_empty()
         };
         while !is_finished(self) && Instant::now() < deadline {
             self.run_iteration(Wait::AtMost(FINISH_POLL_INTERVAL));
@@ -255,7 +259,7 @@ impl<D: Driver> EventLoop<'_, D> {
         self.driver.parts().0.publish_changes();
         self.driver.handle(DriverEvent::Flush);
         let (_, ring) = self.driver.parts();
-        ring.turn(Wait::No).expect("the data ring is valid");
+        ring.tick(Wait::No).expect("the data ring is valid");
     }
 
     /// Decides how the next iteration waits. If the core may sleep, marks its doorbell as sleeping.
@@ -264,7 +268,7 @@ impl<D: Driver> EventLoop<'_, D> {
             self.idle_since = None;
             return Wait::No;
         }
-        let limit = self.sleep_max();
+        let limit = self.sleep_timeout();
         if self.driver.state().settings.idle == Idle::Auto && self.should_spin() {
             std::hint::spin_loop();
             return Wait::No;
@@ -285,10 +289,10 @@ impl<D: Driver> EventLoop<'_, D> {
             }
             Idle::Auto | Idle::Park | Idle::Batch(_) => {}
         }
-        state.port().bell().fall_asleep();
+        state.port().doorbell().mark_asleep();
         // Check again, because a sender that saw the core awake did not wake it.
         if self.has_mail() {
-            self.driver.state().port().bell().wake_up();
+            self.driver.state().port().doorbell().mark_awake();
             return Wait::No;
         }
         let (state, _) = self.driver.parts();
@@ -299,7 +303,7 @@ impl<D: Driver> EventLoop<'_, D> {
             && !state.io.has_submissions()
             && let Some(count) = self.driver.expected_batch(within)
         {
-            return Wait::Several { count, within, limit };
+            return Wait::Batch { count, window: within, timeout: limit };
         }
         Wait::AtMost(limit)
     }
@@ -315,7 +319,7 @@ impl<D: Driver> EventLoop<'_, D> {
             self.spinning_since = self.caller_spin.should_attempt().then_some(now);
         }
         let Some(since) = self.spinning_since else { return false };
-        if now.saturating_duration_since(since) < spin::SPIN_TIME {
+        if now.saturating_duration_since(since) < spin::SPIN_TIME_MAX {
             return true;
         }
         self.caller_spin.record_failure();
@@ -332,63 +336,64 @@ impl<D: Driver> EventLoop<'_, D> {
     /// Returns true if there are messages to handle or data to send to subscribers.
     fn has_mail(&self) -> bool {
         let can_resume = !self.deferred.is_empty() && !self.driver.state().core.is_full();
-        can_resume
-            || self.has_more_for_subscribers()
-            || (!self.mailbox.is_empty() && self.may_read_mail())
+        can_resume || self.has_pubsub_work() || (!self.mailbox.is_empty() && self.may_read_mail())
     }
 
     /// Returns the maximum time that the core may sleep without an event, measured from the start
     /// of the iteration.
-    fn sleep_max(&self) -> Duration {
+    fn sleep_timeout(&self) -> Duration {
         let state = self.driver.state();
-        let until_tick = self.next_tick.saturating_duration_since(state.now);
+        let until_tick = self.next_tick_at.saturating_duration_since(state.now);
         let due_at = state.core.poll_timeout().into_iter().chain(self.driver.poll_timeout()).min();
         due_at.map_or(until_tick, |at| at.saturating_since(state.instant()).min(until_tick))
     }
 
     /// Yields to tasks, and sleeps in the executor if there is no other work.
     async fn run_tasks(&mut self, is_busy: bool) {
-        let limit = self.sleep_max();
+        let timeout = self.sleep_timeout();
         let (state, ring) = self.driver.parts();
         state.submit_io(ring);
         // Submit this iteration's output before the core sleeps.
-        ring.turn(Wait::No).expect("the data ring is valid");
-        ring.notify(true);
-        state.port().bell().fall_asleep();
+        ring.tick(Wait::No).expect("the data ring is valid");
+        ring.set_notify(true);
+        state.port().doorbell().mark_asleep();
         let has_mail = self.has_mail();
         let (state, ring) = self.driver.parts();
-        let must_stay_awake =
-            is_busy || has_mail || ring.has_work() || state.tasks.have_completed();
+        let must_stay_awake = is_busy || has_mail || ring.has_work() || state.tasks.has_completed();
         let task_idle_max = state.tasks.idle_time_max();
         state.tasks.swap_shards(&mut state.core);
-        let pause = async {
+        let wakeup = async {
             if must_stay_awake {
                 return executor::yield_now().await;
             }
-            self.activity.readable().or(self.bell.readable()).or(executor::pause(limit)).await;
+            self.ring_fd
+                .readable()
+                .or(self.doorbell_fd.readable())
+                .or(executor::sleep(timeout))
+                .await;
         };
         match &self.host {
-            None => pause.await,
+            None => wakeup.await,
             Some(host) => {
                 let idle_max =
-                    if must_stay_awake { Duration::ZERO } else { limit.min(task_idle_max) };
-                host.pause(idle_max, pause).await;
+                    if must_stay_awake { Duration::ZERO } else { timeout.min(task_idle_max) };
+                host.pause(idle_max, wakeup).await;
             }
         }
         let (state, ring) = self.driver.parts();
         state.tasks.swap_shards(&mut state.core);
-        state.port().bell().wake_up();
-        ring.notify(false);
-        self.activity.reset();
+        state.port().doorbell().mark_awake();
+        ring.set_notify(false);
+        self.ring_fd.reset();
     }
 
     /// Handles a bounded number of messages, containing a bounded number of requests.
     fn handle_messages(&mut self) -> MailboxProgress {
         let (mut received, mut requests) = (0, 0);
-        let effort = self.driver.state().core.effort().clone();
-        effort.renew();
+        let budget = self.driver.state().core.budget().clone();
+        budget.reset();
         let is_budget_spent = |received, requests| {
-            received >= MESSAGE_COUNT_MAX || requests >= REQUEST_COUNT_MAX || effort.is_spent()
+            received >= MESSAGE_COUNT_MAX || requests >= REQUEST_COUNT_MAX || budget.is_spent()
         };
         while !is_budget_spent(received, requests)
             && !self.driver.state().core.is_full()
@@ -418,40 +423,40 @@ impl<D: Driver> EventLoop<'_, D> {
     fn handle_message(&mut self, message: Message) {
         let (state, ring) = self.driver.parts();
         if state.settings.cluster.has_read_leases {
-            state.mail_at = Instant::now();
+            state.last_message_at = Instant::now();
         }
         match message {
             Message::Job(job) => {
                 self.has_served_caller = true;
-                state.core.start(job);
+                state.core.start_job(job);
             }
-            Message::Items(call) => {
+            Message::Batch(call) => {
                 self.has_served_caller = true;
                 call(state);
             }
             Message::Call(call) => call(state),
-            Message::Mail(Mail::RequestBatch(mut batch)) => {
-                state.core.serve(&mut batch);
-                if batch.count() > 0 {
+            Message::Mail(Mail::Requests(mut batch)) => {
+                state.core.serve_batch(&mut batch);
+                if batch.remaining() > 0 {
                     // The rest of the batch continues in the next iteration, ahead of later key
                     // operations.
-                    self.deferred.push_front(Message::Mail(Mail::RequestBatch(batch)));
+                    self.deferred.push_front(Message::Mail(Mail::Requests(batch)));
                 }
             }
-            Message::Mail(Mail::ReplyBatch(batch)) => {
+            Message::Mail(Mail::Replies(batch)) => {
                 self.driver.handle(DriverEvent::Replies(batch));
             }
-            Message::Mail(Mail::Steps(steps)) => state.core.take_steps(steps),
-            Message::Stats(call) => {
-                let mut stats = state.snapshot();
-                self.driver.add_stats(&mut stats);
+            Message::Mail(Mail::Transactions(steps)) => state.core.on_transaction_batch(steps),
+            Message::Metrics(call) => {
+                let mut stats = state.metrics();
+                self.driver.add_metrics(&mut stats);
                 call(&mut stats);
             }
             Message::Plugin(message) => self.driver.handle(DriverEvent::Message(message)),
             Message::CoreStopped(core) => {
-                state.core.on_stopped(core);
+                state.core.on_core_stopped(core);
                 // Accept the connections that were waiting for the stopped core.
-                ring.accept_waiting();
+                ring.accept_backlog();
                 self.driver.handle(DriverEvent::SpaceFreed);
             }
             Message::Stop => {
@@ -464,7 +469,7 @@ impl<D: Driver> EventLoop<'_, D> {
 
     /// Delivers the replies of completed tasks. Returns true if there were any.
     fn deliver_task_replies(&mut self) -> bool {
-        let has_completed = self.driver.state().tasks.have_completed();
+        let has_completed = self.driver.state().tasks.has_completed();
         if has_completed {
             self.driver.handle(DriverEvent::TasksDone);
         }
@@ -474,31 +479,31 @@ impl<D: Driver> EventLoop<'_, D> {
     /// Runs the periodic work. Returns true if there was any.
     fn run_timers(&mut self) -> bool {
         let (state, _) = self.driver.parts();
-        if state.now >= self.next_tick {
-            self.next_tick = state.now + TICK;
+        if state.now >= self.next_tick_at {
+            self.next_tick_at = state.now + TICK_INTERVAL;
             state.routing.is_due = true;
             state.recorder.on_timer(state.now, &state.counters);
             if state.id == CONTROL_CORE {
                 state.node.snapshots.start_if_due(&state.node);
             }
             self.driver.handle(DriverEvent::Timer);
-            self.expiry_slots_left = EXPIRY_BUDGET_TICK;
+            self.expiry_slots_left = EXPIRY_SLOTS_PER_TICK;
             true
         } else if self.expiry_slots_left > 0 {
             self.has_many_expired = false;
             // Most slots have nothing to collect, so the whole budget usually fits in one
             // iteration.
             loop {
-                self.expiry_slots_left = self.expiry_slots_left.saturating_sub(EXPIRY_BUDGET_CHUNK);
-                let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_CHUNK);
+                self.expiry_slots_left = self.expiry_slots_left.saturating_sub(EXPIRY_CHUNK_SLOTS);
+                let collected = state.core.collect_expired(state.time(), EXPIRY_CHUNK_SLOTS);
                 self.has_many_expired |= collected >= MANY_EXPIRED;
                 // Even a busy core scans one chunk per iteration, so the scan always completes.
-                if self.expiry_slots_left == 0 || state.now.elapsed() >= EXPIRY_TIME_ITERATION {
+                if self.expiry_slots_left == 0 || state.now.elapsed() >= EXPIRY_TIME_MAX {
                     break true;
                 }
             }
         } else if self.has_many_expired {
-            let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_CHUNK);
+            let collected = state.core.collect_expired(state.time(), EXPIRY_CHUNK_SLOTS);
             self.has_many_expired = collected >= MANY_EXPIRED;
             true
         } else {
@@ -528,7 +533,7 @@ struct MailboxProgress {
 
 fn request_count(message: &Message) -> usize {
     match message {
-        Message::Mail(Mail::RequestBatch(batch)) => batch.count(),
+        Message::Mail(Mail::Requests(batch)) => batch.remaining(),
         _ => 0,
     }
 }
@@ -537,7 +542,7 @@ fn request_count(message: &Message) -> usize {
 fn accesses_keys(message: &Message) -> bool {
     match message {
         Message::Job(job) => job.token().is_some(),
-        Message::Mail(Mail::RequestBatch(_)) | Message::Items(_) => true,
+        Message::Mail(Mail::Requests(_)) | Message::Batch(_) => true,
         _ => false,
     }
 }

@@ -10,9 +10,9 @@ static FORK_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// Identifies the process in which a value was created.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Process(u64);
+pub(crate) struct ForkGeneration(u64);
 
-impl Process {
+impl ForkGeneration {
     pub(crate) fn current() -> Self {
         extern "C" fn in_child() {
             FORK_COUNT.fetch_add(1, Ordering::Relaxed);

@@ -6,7 +6,7 @@
 //!   core                   `-> one iteration ->'   (its shards are lent)
 //! ```
 //!
-//! While the thread blocks on a future ([`Host::drive_with`]), the core runs as if it had its own
+//! While the thread blocks on a future ([`Host::run_until`]), the core runs as if it had its own
 //! thread.
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -22,11 +22,11 @@ use rustix::event::epoll;
 
 use super::executor::{self, Executor, Priority};
 use super::tasks::ShardAccess;
-use crate::runtime::event_loop::Alarms;
+use crate::runtime::event_loop::WakeFds;
 use crate::runtime::node::Node;
 use crate::runtime::plugin::Driver;
 use crate::runtime::spin;
-use crate::runtime::startup::{CoreLaunch, announce_stopped, log_if_panicked};
+use crate::runtime::startup::{CoreLaunch, broadcast_stopped, log_if_panicked};
 
 /// How the host thread lets the core run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,10 +45,10 @@ pub(crate) struct Host {
     /// How long the core may stay idle after its last iteration.
     idle_max: Cell<Option<Duration>>,
     has_stopped: Cell<bool>,
-    core: RefCell<Option<Waker>>,
-    thread: RefCell<Option<Waker>>,
+    core_waker: RefCell<Option<Waker>>,
+    host_waker: RefCell<Option<Waker>>,
     /// Readable when the core has work.
-    alarm: OnceCell<OwnedFd>,
+    epoll_fd: OnceCell<OwnedFd>,
     /// The host thread's access to the shards, until it is taken.
     shard_access: Cell<Option<ShardAccess>>,
 }
@@ -56,13 +56,13 @@ pub(crate) struct Host {
 impl Host {
     /// Called when the core starts. Combines the descriptors that wake the core into one epoll
     /// descriptor.
-    pub(crate) fn start(&self, shard_access: ShardAccess, alarms: &Alarms) -> io::Result<()> {
+    pub(crate) fn start(&self, shard_access: ShardAccess, wake_fds: &WakeFds) -> io::Result<()> {
         self.shard_access.set(Some(shard_access));
         let epoll_fd = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        for alarm in [&alarms.activity, &alarms.bell] {
-            epoll::add(&epoll_fd, alarm, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
+        for fd in [&wake_fds.ring, &wake_fds.doorbell] {
+            epoll::add(&epoll_fd, fd, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
         }
-        assert!(self.alarm.set(epoll_fd).is_ok(), "a core starts once");
+        assert!(self.epoll_fd.set(epoll_fd).is_ok(), "a core starts once");
         Ok(())
     }
 
@@ -70,10 +70,10 @@ impl Host {
     /// continuous mode, when `wakeup` completes.
     pub(crate) async fn pause(&self, idle_max: Duration, wakeup: impl Future<Output = ()>) {
         self.idle_max.set(Some(idle_max));
-        wake(&self.thread);
+        wake(&self.host_waker);
         let mut wakeup = pin!(wakeup);
         std::future::poll_fn(|context| {
-            *self.core.borrow_mut() = Some(context.waker().clone());
+            *self.core_waker.borrow_mut() = Some(context.waker().clone());
             match self.mode.get() {
                 RunMode::Paused => Poll::Pending,
                 RunMode::SingleIteration => {
@@ -91,15 +91,15 @@ impl Host {
     async fn run_iteration(&self) -> Option<Duration> {
         self.idle_max.set(None);
         self.mode.set(RunMode::SingleIteration);
-        wake(&self.core);
+        wake(&self.core_waker);
         self.wait(|| self.idle_max.get()).await
     }
 
     /// Runs the core continuously until the future completes.
-    async fn drive_with<T>(&self, thread: impl Future<Output = T>) -> T {
+    async fn run_until<T>(&self, future: impl Future<Output = T>) -> T {
         self.mode.set(RunMode::Continuous);
-        wake(&self.core);
-        let result = thread.await;
+        wake(&self.core_waker);
+        let result = future.await;
         self.mode.set(RunMode::Paused);
         result
     }
@@ -110,7 +110,7 @@ impl Host {
             if self.has_stopped.get() {
                 return Poll::Ready(None);
             }
-            *self.thread.borrow_mut() = Some(context.waker().clone());
+            *self.host_waker.borrow_mut() = Some(context.waker().clone());
             check().map_or(Poll::Pending, |it| Poll::Ready(Some(it)))
         })
         .await
@@ -118,7 +118,7 @@ impl Host {
 
     fn set_stopped(&self) {
         self.has_stopped.set(true);
-        wake(&self.thread);
+        wake(&self.host_waker);
     }
 }
 
@@ -129,14 +129,14 @@ fn wake(waker: &RefCell<Option<Waker>>) {
 }
 
 /// A core that runs on an application thread.
-pub(crate) struct Hosted {
+pub(crate) struct HostedCore {
     id: usize,
     node: Arc<Node>,
     host: Rc<Host>,
     executor: Executor,
 }
 
-impl Hosted {
+impl HostedCore {
     /// Starts a core on the current thread. Returns `None` after reporting a startup error.
     pub(crate) fn start<D: Driver>(launch: CoreLaunch) -> Option<Self> {
         let (id, node) = (launch.id, Arc::clone(&launch.node));
@@ -144,7 +144,7 @@ impl Hosted {
         spin::set_core(true);
         // Do not pin the thread, because threads that it spawns would inherit the affinity.
         let Some((executor, core)) = launch.build::<D>(None, Some(Rc::clone(&host))) else {
-            announce_stopped(id, &node);
+            broadcast_stopped(id, &node);
             spin::set_core(false);
             return None;
         };
@@ -153,7 +153,7 @@ impl Hosted {
         hosted.executor.run(async {
             let core = async move {
                 log_if_panicked(id, &core.await);
-                announce_stopped(id, &node);
+                broadcast_stopped(id, &node);
                 host.set_stopped();
             };
             executor::spawn(Priority::Client, core);
@@ -175,8 +175,8 @@ impl Hosted {
     }
 
     /// Returns a descriptor that is readable while the core has work.
-    pub(crate) fn alarm(&self) -> BorrowedFd<'_> {
-        self.host.alarm.get().expect("the core has started").as_fd()
+    pub(crate) fn wake_fd(&self) -> BorrowedFd<'_> {
+        self.host.epoll_fd.get().expect("the core has started").as_fd()
     }
 
     /// Runs one event loop iteration. Returns how long the core may stay idle, or `None` if it has
@@ -186,14 +186,14 @@ impl Hosted {
     }
 
     /// Runs a future to completion while driving the core.
-    pub(crate) fn drive_with<T>(&self, future: impl Future<Output = T>) -> T {
-        self.executor.run(self.host.drive_with(future))
+    pub(crate) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.executor.run(self.host.run_until(future))
     }
 
     /// Runs the core until the node has quit.
     pub(crate) fn finish(&self) {
         // Without a value to wait for, the wait ends only when the core stops.
-        self.drive_with(self.host.wait(|| None::<()>));
+        self.block_on(self.host.wait(|| None::<()>));
         spin::set_core(false);
     }
 }

@@ -18,7 +18,7 @@ use gridkv_net::ring::Doorbell;
 use super::state::{CoreMetrics, CoreState};
 
 /// Capacity of a mailbox. A message between cores carries an entire batch.
-const MESSAGE_COUNT_MAX: usize = 1_024;
+const CAPACITY: usize = 1_024;
 
 /// Work for a core, from any thread with a handle.
 pub(crate) type Call<T = CoreState> = Box<dyn FnOnce(&mut T) + Send>;
@@ -37,7 +37,7 @@ impl CallTarget for CoreState {
 
 impl CallTarget for CoreMetrics {
     fn message(call: Call<Self>) -> Message {
-        Message::Stats(call)
+        Message::Metrics(call)
     }
 }
 
@@ -48,11 +48,11 @@ pub(crate) enum Message {
     /// A closure to run.
     Call(Call),
     /// A closure that runs part of an API batch. It accesses keys, so it may be deferred.
-    Items(Call),
+    Batch(Call),
     /// Requests, replies or transaction steps from another core.
     Mail(Mail),
     /// Runs a closure on the core's current statistics.
-    Stats(Call<CoreMetrics>),
+    Metrics(Call<CoreMetrics>),
     /// A message whose type only the plugin knows.
     #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only a plugin uses it"))]
     Plugin(Box<dyn Any + Send>),
@@ -68,7 +68,7 @@ pub(crate) struct Port {
     /// Used to drop messages that will never be received. A bounded channel otherwise keeps them,
     /// and their reply channels, for as long as a sender exists.
     receiver: Receiver<Message>,
-    bell: Arc<Doorbell>,
+    doorbell: Arc<Doorbell>,
     /// Notified when a full mailbox has free capacity again.
     capacity_freed: Event,
     stopped: AtomicBool,
@@ -80,12 +80,12 @@ pub(crate) struct Port {
 pub(crate) type Mailbox = Receiver<Message>;
 
 impl Port {
-    pub(crate) fn new(bell: Arc<Doorbell>) -> (Self, Mailbox) {
-        let (sender, receiver) = crossbeam_channel::bounded(MESSAGE_COUNT_MAX);
+    pub(crate) fn new(doorbell: Arc<Doorbell>) -> (Self, Mailbox) {
+        let (sender, receiver) = crossbeam_channel::bounded(CAPACITY);
         let port = Self {
             sender,
             receiver: receiver.clone(),
-            bell,
+            doorbell,
             capacity_freed: Event::new(),
             stopped: AtomicBool::new(false),
             drained: AtomicBool::new(false),
@@ -94,8 +94,8 @@ impl Port {
         (port, receiver)
     }
 
-    pub(crate) fn bell(&self) -> &Arc<Doorbell> {
-        &self.bell
+    pub(crate) fn doorbell(&self) -> &Arc<Doorbell> {
+        &self.doorbell
     }
 
     /// Posts a message without waiting. Returns it if the mailbox is full or its core has stopped.
@@ -106,7 +106,7 @@ impl Port {
         self.sender.try_send(message)?;
         // Ringing the bell includes a fence between the send above and the check below. See
         // `set_stopped`.
-        self.bell.ring();
+        self.doorbell.ring();
         if self.is_stopped() {
             self.discard_messages();
         }
@@ -116,7 +116,7 @@ impl Port {
     /// Posts a batch from another core, or returns it if the mailbox is full. A batch for a stopped
     /// core is dropped, because all cores are notified of the stop and abandon their requests to
     /// it.
-    pub(crate) fn offer(&self, mail: Mail) -> Option<Mail> {
+    pub(crate) fn try_post_mail(&self, mail: Mail) -> Option<Mail> {
         match self.try_post(Message::Mail(mail)) {
             Err(TrySendError::Full(Message::Mail(mail))) => Some(mail),
             _ => None,

@@ -14,11 +14,11 @@ use gridkv_storage::read_index::IndexReader;
 use crate::api::changes::ChangeLogs;
 use crate::api::closure::OnRemoval;
 use crate::api::keyspaces::Keyspaces;
-use crate::api::loads::Loads;
+use crate::api::loads::SingleFlight;
 use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
 use crate::runtime::cpus::CpuClaims;
-use crate::runtime::fork::Process;
+use crate::runtime::fork::ForkGeneration;
 use crate::runtime::mailbox::Port;
 use crate::runtime::plugin::{Cluster, Plugin};
 use crate::runtime::routing::PubSub;
@@ -26,7 +26,7 @@ use crate::runtime::token_keys::TokenKeys;
 
 /// Each core has 128 receive buffers of 16 KiB. A pipeline of small requests fits in one, and an
 /// idle client holds none.
-pub(super) const RING: RingConfig =
+pub(super) const RING_CONFIG: RingConfig =
     RingConfig { submission_count: 1_024, buffer_count: 128, buffer_bytes: 16 << 10 };
 
 /// The index of the control core, which represents the node in the cluster.
@@ -35,11 +35,11 @@ pub(crate) const CONTROL_CORE: usize = 0;
 /// State shared by all cores of a node and all handles to it.
 pub(crate) struct Node {
     pub(crate) config: Config,
-    pub(crate) process: Process,
+    pub(crate) process: ForkGeneration,
     pub(crate) plugin: Box<dyn Plugin>,
     /// The plugin's state, at most one value per type.
     #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only a plugin uses it"))]
-    pub(crate) extensions: Vec<Arc<dyn Any + Send + Sync>>,
+    pub(crate) plugin_state: Vec<Arc<dyn Any + Send + Sync>>,
     /// Operations that involve other nodes; `None` outside a cluster.
     pub(crate) cluster: Option<&'static dyn Cluster>,
     pub(crate) ports: Vec<Port>,
@@ -53,7 +53,7 @@ pub(crate) struct Node {
     pub(crate) startup_bytes: AtomicU64,
     /// Memory used by the stores right after recovery, in bytes.
     pub(crate) recovered_bytes: AtomicU64,
-    pub(crate) started_wall: WallTime,
+    pub(crate) start_time: WallTime,
     pub(crate) run_id: String,
     /// Length of the longest value written to any shard, but at least the small-value threshold.
     pub(crate) longest_value: Arc<AtomicUsize>,
@@ -63,11 +63,11 @@ pub(crate) struct Node {
     /// Read index readers by shard. Empty without `shared_reads`.
     pub(crate) index_readers: Vec<OnceLock<IndexReader>>,
     pub(crate) pubsub: PubSub,
-    pub(crate) on_removal: Option<OnRemoval>,
-    pub(crate) loads: Loads,
+    pub(crate) removal_listener: Option<OnRemoval>,
+    pub(crate) single_flight: SingleFlight,
     pub(crate) keyspaces: Keyspaces,
     /// Notified when a core stops.
-    pub(crate) core_stops: Event,
+    pub(crate) core_stopped: Event,
     /// Once set, new calls are rejected.
     pub(crate) closed: AtomicBool,
     /// Once set, the cores leave their event loops.
@@ -77,7 +77,7 @@ pub(crate) struct Node {
     /// True while clients are directed to other nodes in preparation for shutdown.
     pub(crate) draining: AtomicBool,
     pub(crate) shutdown_requested: AtomicBool,
-    pub(crate) log: Mutex<String>,
+    pub(crate) log_filter: Mutex<String>,
 }
 
 impl Node {
@@ -88,8 +88,8 @@ impl Node {
     }
 
     /// Wakes the core that announces new subscriptions to other nodes.
-    pub(crate) fn announce_interest(&self) {
-        self.ports[CONTROL_CORE].bell().ring();
+    pub(crate) fn announce_subscriptions(&self) {
+        self.ports[CONTROL_CORE].doorbell().ring();
     }
 
     /// Returns true if a client of this or another node can use client-side caching.
@@ -99,6 +99,6 @@ impl Node {
 }
 
 /// Returns the size of one core's receive buffers, in bytes.
-pub(crate) const fn ring_bytes() -> u64 {
-    RING.buffer_count as u64 * RING.buffer_bytes as u64
+pub(crate) const fn receive_buffer_bytes() -> u64 {
+    RING_CONFIG.buffer_count as u64 * RING_CONFIG.buffer_bytes as u64
 }

@@ -18,7 +18,7 @@ use gridkv_core::error::Error;
 use gridkv_net::ring::DataRing;
 use gridkv_storage::KeyRange;
 
-use super::data::Data;
+use super::data::DataDir;
 use super::node::Node;
 use super::state::{CoreMetrics, CoreState};
 use crate::api::handle::Handle;
@@ -27,7 +27,7 @@ use crate::config::Config;
 use crate::error::OpenError;
 
 /// The result of an asynchronous method of a trait object.
-pub(crate) type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A resource that is released when the value is dropped.
 pub(crate) type Guard = Box<dyn Any + Send + Sync>;
@@ -37,9 +37,9 @@ pub(crate) type ScanStep<P> = (Vec<Vec<u8>>, Option<P>);
 
 /// The resources that [`Plugin::open`] adds to a node.
 #[derive(Default)]
-pub(crate) struct Opened {
+pub(crate) struct Resources {
     /// Node-wide state of the plugin, at most one value per type.
-    pub(crate) extensions: Vec<Arc<dyn Any + Send + Sync>>,
+    pub(crate) state: Vec<Arc<dyn Any + Send + Sync>>,
     /// Listening sockets. Every core accepts connections on all of them.
     pub(crate) listeners: Vec<OwnedFd>,
     /// Released after the last core has stopped listening.
@@ -58,9 +58,9 @@ pub(crate) trait Plugin: Send + Sync {
         &self,
         config: &Config,
         core_count: usize,
-        data: Option<&Data>,
+        data: Option<&DataDir>,
         now: WallTime,
-    ) -> Result<Opened, OpenError>;
+    ) -> Result<Resources, OpenError>;
 
     /// Opens the admin port, after all cores have started. Dropping the guard closes the port.
     fn start_admin(&self, address: SocketAddr, handle: Handle) -> Result<Guard, OpenError>;
@@ -72,7 +72,7 @@ pub(crate) trait Plugin: Send + Sync {
         _handle: &'a Handle,
         _names: &'a [&'static str],
         _settings: &'a Config,
-    ) -> Pending<'a, Result<(), (usize, String)>> {
+    ) -> BoxFuture<'a, Result<(), (usize, String)>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -82,7 +82,7 @@ pub(crate) trait Plugin: Send + Sync {
     }
 
     /// Returns further metrics, in the Prometheus text format.
-    fn metrics<'a>(&self, _handle: &'a Handle) -> Pending<'a, Result<String, Error>> {
+    fn metrics<'a>(&self, _handle: &'a Handle) -> BoxFuture<'a, Result<String, Error>> {
         Box::pin(async { Ok(String::new()) })
     }
 }
@@ -90,13 +90,13 @@ pub(crate) trait Plugin: Send + Sync {
 /// The operations of a cluster member that involve other members.
 pub(crate) trait Cluster: Send + Sync {
     /// Returns the settings for the replication state machine of one core.
-    fn replication(&self, config: &Config) -> ReplicationSetup;
+    fn replication_setup(&self, config: &Config) -> ReplicationSetup;
 
     /// Returns all members, including this node.
-    fn members<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Vec<ClusterMember>, Error>>;
+    fn members<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<Vec<ClusterMember>, Error>>;
 
     /// Returns the reason why this node is not a member yet, if it is not.
-    fn join_problem<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Option<String>, Error>>;
+    fn join_problem<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<Option<String>, Error>>;
 
     /// Describes the unreachable members. If `is_serving`, also describes under-replication and the
     /// problems that other members report.
@@ -104,10 +104,10 @@ pub(crate) trait Cluster: Send + Sync {
         &self,
         handle: &'a Handle,
         is_serving: bool,
-    ) -> Pending<'a, Result<Vec<String>, Error>>;
+    ) -> BoxFuture<'a, Result<Vec<String>, Error>>;
 
     /// Deletes all keys on all members.
-    fn clear<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<(), Error>>;
+    fn clear<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<(), Error>>;
 
     /// Runs one step of a scan in token order, over at most `budget` index slots.
     fn scan_by_token<'a>(
@@ -115,7 +115,7 @@ pub(crate) trait Cluster: Send + Sync {
         handle: &'a Handle,
         from: Token,
         budget: usize,
-    ) -> Pending<'a, Result<ScanStep<Token>, Error>>;
+    ) -> BoxFuture<'a, Result<ScanStep<Token>, Error>>;
 
     /// Runs one step of a scan in key order. Returns `None` if a member keeps no ordered index.
     fn scan_by_key<'a>(
@@ -123,7 +123,7 @@ pub(crate) trait Cluster: Send + Sync {
         handle: &'a Handle,
         range: &'a KeyRange,
         budget: usize,
-    ) -> Pending<'a, Result<Option<ScanStep<Vec<u8>>>, Error>>;
+    ) -> BoxFuture<'a, Result<Option<ScanStep<Vec<u8>>>, Error>>;
 
     /// Starts a scheduled snapshot on all members, unless `should_stop` returns true because
     /// another member has already started it. Blocks the calling thread.
@@ -225,5 +225,5 @@ pub(crate) trait Driver: 'static {
     }
 
     /// Adds the statistics of the clients.
-    fn add_stats(&self, _stats: &mut CoreMetrics) {}
+    fn add_metrics(&self, _stats: &mut CoreMetrics) {}
 }

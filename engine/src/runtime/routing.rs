@@ -23,7 +23,7 @@ pub(crate) struct PubSub {
 
 impl PubSub {
     pub(crate) fn new(core_count: usize, is_replicated: bool) -> Self {
-        let directory = if is_replicated { Directory::of_cluster() } else { Directory::default() };
+        let directory = if is_replicated { Directory::for_cluster() } else { Directory::default() };
         let backlogs = (0..core_count).map(|_| Arc::default()).collect();
         Self { directory: Arc::new(directory), backlogs }
     }
@@ -37,7 +37,7 @@ pub(crate) struct Routing {
     /// Set on every tick.
     pub(crate) is_due: bool,
     /// Completions of embedded API publishers that are held back by congestion.
-    pub(crate) held: Vec<Call>,
+    pub(crate) throttled: Vec<Call>,
     unconfirmed: VecDeque<PendingSubscribe>,
 }
 
@@ -50,12 +50,12 @@ struct PendingSubscribe {
 
 impl Routing {
     pub(crate) fn new(id: usize, core: &Core, shared: &PubSub) -> Self {
-        let (changed, effort) = (Rc::clone(core.shards.changed()), core.effort().clone());
+        let (changed, effort) = (Rc::clone(core.shards.changed_keys()), core.budget().clone());
         Self {
             router: Router::new(id, &shared.backlogs, changed, effort, fastrand::u64(..)),
             wall: WallTime::EPOCH,
             is_due: false,
-            held: Vec::new(),
+            throttled: Vec::new(),
             unconfirmed: VecDeque::new(),
         }
     }
@@ -71,7 +71,7 @@ impl Routing {
 
 impl CoreState {
     #[inline]
-    pub(super) fn has_more_to_route(&self) -> bool {
+    pub(super) fn has_routing_work(&self) -> bool {
         self.routing.router.has_work(self.routing.wall) || self.routing.has_confirmed(self.now)
     }
 
@@ -83,7 +83,7 @@ impl CoreState {
             deadline: self.now + self.settings.cluster.request_timeout,
             completion: C::message(call),
         });
-        self.node.announce_interest();
+        self.node.announce_subscriptions();
     }
 }
 
@@ -91,7 +91,7 @@ impl CoreState {
 #[inline]
 pub(super) fn route(driver: &mut impl Driver) {
     let state = driver.state();
-    if state.routing.is_due || driver.has_announcements() || state.has_more_to_route() {
+    if state.routing.is_due || driver.has_announcements() || state.has_routing_work() {
         route_now(driver);
     }
 }
@@ -99,12 +99,12 @@ pub(super) fn route(driver: &mut impl Driver) {
 fn route_now(driver: &mut impl Driver) {
     let (state, _) = driver.parts();
     let now = state.time();
-    state.routing.router.collect(now);
+    state.routing.router.collect_changes(now);
     driver.handle(DriverEvent::Route(now));
     let (state, _) = driver.parts();
     state.routing.is_due = false;
     if state.routing.router.poll_decongested() {
-        std::mem::take(&mut state.routing.held).into_iter().for_each(|call| call(state));
+        std::mem::take(&mut state.routing.throttled).into_iter().for_each(|call| call(state));
         driver.handle(DriverEvent::SpaceFreed);
     }
     while driver.state().routing.has_confirmed(driver.state().now) {

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::TrySendError;
 
 use crate::runtime::mailbox::{Message, Port};
-use crate::runtime::startup::{POLL_INTERVAL, Threads};
+use crate::runtime::startup::{CoreThreads, POLL_INTERVAL};
 
 /// Time allowed for clients to read their replies at shutdown. It also bounds the delay caused by
 /// an unresponsive core.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Threads {
+impl CoreThreads {
     /// Signals the cores to stop, and waits a bounded time for them to send their outstanding
     /// replies.
     pub(super) fn drain(&self) {

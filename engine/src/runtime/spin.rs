@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use crate::config::Idle;
 
 /// The maximum time to spin.
-pub(crate) const SPIN_TIME: Duration = Duration::from_micros(20);
+pub(crate) const SPIN_TIME_MAX: Duration = Duration::from_micros(20);
 
 /// While spinning is unsuccessful, it is attempted only once in this many waits.
 const RETRY_PERIOD: u8 = 64;
@@ -73,7 +73,7 @@ pub(crate) fn is_core() -> bool {
 
 /// Runs a blocking call, during which the thread does no other work.
 #[inline]
-pub(crate) fn blocked<T>(call: impl FnOnce() -> T) -> T {
+pub(crate) fn with_blocking<T>(call: impl FnOnce() -> T) -> T {
     struct Reset(bool);
     impl Drop for Reset {
         #[inline]
@@ -93,7 +93,7 @@ pub(crate) fn wait_for<F: Future + Unpin>(
     idle: Idle,
     mut reply: F,
 ) -> impl Future<Output = F::Output> {
-    let mut number = None;
+    let mut call_id = None;
     let mut has_spun = matches!(idle, Idle::Park | Idle::Batch(_)) || is_core();
     std::future::poll_fn(move |context| {
         let output = Pin::new(&mut reply).poll(context);
@@ -101,14 +101,14 @@ pub(crate) fn wait_for<F: Future + Unpin>(
             return output;
         }
         let is_blocked = IS_BLOCKED.get();
-        let Some(number) = number.or_else(|| is_blocked.then(|| CALL_COUNT.get())) else {
+        let Some(call_id) = call_id.or_else(|| is_blocked.then(|| CALL_COUNT.get())) else {
             CALL_COUNT.set(CALL_COUNT.get().wrapping_add(1));
-            number = Some(CALL_COUNT.get());
+            call_id = Some(CALL_COUNT.get());
             context.waker().wake_by_ref();
             return Poll::Pending;
         };
         has_spun = true;
-        let is_only_call = CALL_COUNT.get() == number;
+        let is_only_call = CALL_COUNT.get() == call_id;
         match is_only_call.then(|| spin_for(idle, &mut reply)).flatten() {
             Some(output) => Poll::Ready(output),
             // Spinning replaced the waker, so register it again.
@@ -117,7 +117,7 @@ pub(crate) fn wait_for<F: Future + Unpin>(
     })
 }
 
-/// Polls the future for up to `SPIN_TIME`, unless adaptive spinning is backing off.
+/// Polls the future for up to `SPIN_TIME_MAX`, unless adaptive spinning is backing off.
 fn spin_for<F: Future + Unpin>(idle: Idle, reply: &mut F) -> Option<F::Output> {
     let mut spin = SPIN.get();
     let should_attempt = idle != Idle::Auto || spin.should_attempt();
@@ -125,7 +125,7 @@ fn spin_for<F: Future + Unpin>(idle: Idle, reply: &mut F) -> Option<F::Output> {
     if should_attempt {
         let mut context = Context::from_waker(Waker::noop());
         let started_at = Instant::now();
-        while output.is_none() && started_at.elapsed() < SPIN_TIME {
+        while output.is_none() && started_at.elapsed() < SPIN_TIME_MAX {
             match Pin::new(&mut *reply).poll(&mut context) {
                 Poll::Ready(ready) => output = Some(ready),
                 Poll::Pending => std::hint::spin_loop(),
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn useless_spinning_backs_off_until_it_pays() {
+    fn spinning_backs_off_until_it_succeeds() {
         let mut spin = AdaptiveSpin::default();
         for _ in 0..10 {
             assert!(spin.should_attempt());

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use gridkv_cluster::{Now, WallTime};
 use gridkv_net::ring::{DataRing, Event};
 
-use super::data::Data;
-use super::plugin::{Driver, Guard, Opened, Plugin};
+use super::data::DataDir;
+use super::plugin::{Driver, Guard, Plugin, Resources};
 use super::state::CoreState;
 use crate::api::handle::Handle;
 use crate::config::Config;
@@ -23,9 +23,9 @@ impl Plugin for Standalone {
         &self,
         config: &Config,
         _: usize,
-        _: Option<&Data>,
+        _: Option<&DataDir>,
         _: WallTime,
-    ) -> Result<Opened, OpenError> {
+    ) -> Result<Resources, OpenError> {
         let options = [
             ("listen", !config.listen.is_empty()),
             ("tls_listen", config.tls.address.is_some()),
@@ -34,7 +34,7 @@ impl Plugin for Standalone {
         ];
         match options.into_iter().find(|(_, is_set)| *is_set) {
             Some((option, _)) => Err(invalid_option(option, NEEDS_NODE)),
-            None => Ok(Opened::default()),
+            None => Ok(Resources::default()),
         }
     }
 

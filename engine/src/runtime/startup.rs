@@ -19,25 +19,25 @@ use gridkv_core::shards::Layout;
 use gridkv_net::ring::Doorbell;
 use gridkv_storage::{Backend, Registry};
 
-use super::build::{build_core, describe};
+use super::build::{build_core, error_chain};
 use crate::api::changes::ChangeLogs;
 use crate::api::closure::OnRemoval;
 use crate::api::handle::Handle;
-use crate::api::loads::Loads;
+use crate::api::loads::SingleFlight;
 use crate::api::local::{Local, Service};
 use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
 use crate::error::{OpenError, ShutdownError};
 use crate::runtime::clock::wall_time;
 use crate::runtime::cpus;
-use crate::runtime::data::{Data, random_secret};
+use crate::runtime::data::{DataDir, random_secret};
 use crate::runtime::event_loop;
 use crate::runtime::executor::{self, Executor, Priority};
-use crate::runtime::fork::Process;
-use crate::runtime::host::{Host, Hosted};
+use crate::runtime::fork::ForkGeneration;
+use crate::runtime::host::{Host, HostedCore};
 use crate::runtime::mailbox::{Mailbox, Message, Port};
 use crate::runtime::node::Node;
-use crate::runtime::plugin::{Driver, Guard, Opened, Plugin};
+use crate::runtime::plugin::{Driver, Guard, Plugin, Resources};
 use crate::runtime::routing::PubSub;
 use crate::runtime::shutdown::is_full;
 use crate::runtime::spin;
@@ -64,15 +64,15 @@ pub(crate) struct Extensions {
 }
 
 /// The threads of a node's cores. Dropping it stops them.
-pub(crate) struct Threads {
+pub(crate) struct CoreThreads {
     pub(crate) node: Arc<Node>,
     threads: Vec<JoinHandle<()>>,
     /// The core that runs on an application thread, if any.
-    hosted: Option<usize>,
+    hosted_core: Option<usize>,
     /// Removed once no core is listening.
     socket_files: Option<Guard>,
     /// Dropped last, so that the data directory stays locked while a core runs.
-    data: Option<Arc<Data>>,
+    data: Option<Arc<DataDir>>,
 }
 
 /// File descriptors used by a core's rings, doorbell and executor, with a margin.
@@ -88,24 +88,24 @@ fn check_descriptors(core_count: usize) -> Result<(), OpenError> {
     if left < needed { Err(OpenError::Descriptors { needed, left }) } else { Ok(()) }
 }
 
-fn ports(core_count: usize) -> Result<(Vec<Port>, Vec<Mailbox>), OpenError> {
+fn create_mailboxes(core_count: usize) -> Result<(Vec<Port>, Vec<Mailbox>), OpenError> {
     let create = |_| Doorbell::new().map(|doorbell| Port::new(Arc::new(doorbell)));
     (0..core_count).map(create).collect::<Result<_, _>>().map_err(|error| core_error(0, &error))
 }
 
 /// Opens the data directory if the node needs one. Also returns the number of shards.
-fn open_data(config: &Config, core_count: usize) -> Result<(Option<Arc<Data>>, u16), OpenError> {
+fn open_data(config: &Config, core_count: usize) -> Result<(Option<Arc<DataDir>>, u16), OpenError> {
     let shard_count = config
         .shards
         .unwrap_or_else(|| u16::try_from(core_count).expect("the CPU count fits in 16 bits"));
     let needs_data = config.is_on_disk() || config.cluster.address.is_some();
-    let data = needs_data.then(|| Data::open(config, shard_count)).transpose()?;
-    let shard_count = data.as_ref().map_or(shard_count, Data::shard_count);
+    let data = needs_data.then(|| DataDir::open(config, shard_count)).transpose()?;
+    let shard_count = data.as_ref().map_or(shard_count, DataDir::shard_count);
     Ok((data.map(Arc::new), shard_count))
 }
 
 /// Returns the token hash key: the cluster's, else the data directory's, else a random one.
-fn token_key(cluster_secret: Option<[u8; TokenKey::BYTES]>, data: Option<&Data>) -> TokenKey {
+fn token_key(cluster_secret: Option<[u8; TokenKey::BYTES]>, data: Option<&DataDir>) -> TokenKey {
     let cluster_key = cluster_secret.map(TokenKey::new);
     let directory_key = || data.map(|data| data.directory().token_key());
     cluster_key.or_else(directory_key).unwrap_or_else(|| TokenKey::new(random_secret()))
@@ -119,12 +119,12 @@ pub(crate) struct CoreLaunch {
     mailbox: Mailbox,
     listeners: Vec<OwnedFd>,
     registry: Arc<Registry>,
-    data: Option<Arc<Data>>,
+    data: Option<Arc<DataDir>>,
     services: Arc<[Service]>,
-    started: Sender<Result<(), OpenError>>,
+    result_sender: Sender<Result<(), OpenError>>,
 }
 
-impl Threads {
+impl CoreThreads {
     /// Starts a node. All its cores are running when this returns. If `is_host` is true, the last
     /// one runs on the current thread. After an error, nothing is left running.
     pub(crate) fn start<D: Driver>(
@@ -132,22 +132,22 @@ impl Threads {
         plugin: Box<dyn Plugin>,
         extensions: Extensions,
         is_host: bool,
-    ) -> Result<(Self, Option<Hosted>), OpenError> {
+    ) -> Result<(Self, Option<HostedCore>), OpenError> {
         apply_backend_retention(&mut config, &extensions.registry)?;
-        let cpu_claims = cpus::choose(&config.cores)?;
+        let cpu_claims = cpus::select(&config.cores)?;
         let core_count = cpu_claims.cpus.len();
         let (data, shard_count) = open_data(&config, core_count)?;
         check_descriptors(core_count)?;
-        let (ports, mailboxes) = ports(core_count)?;
-        let started_wall = wall_time();
-        let resources = plugin.open(&config, core_count, data.as_deref(), started_wall)?;
-        let Opened { listeners, guard: socket_files, token_secret, cluster, .. } = resources;
+        let (ports, mailboxes) = create_mailboxes(core_count)?;
+        let start_time = wall_time();
+        let resources = plugin.open(&config, core_count, data.as_deref(), start_time)?;
+        let Resources { listeners, guard: socket_files, token_secret, cluster, .. } = resources;
         let Extensions { registry, services, on_removal } = extensions;
         let reader_count = config.shared_reads.map_or(0, |_| shard_count.into());
         let node = Arc::new(Node {
-            process: Process::current(),
+            process: ForkGeneration::current(),
             plugin,
-            extensions: resources.extensions,
+            plugin_state: resources.state,
             cluster,
             change_logs: config.change_log.map(|_| ChangeLogs::new(shard_count, core_count)),
             pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
@@ -158,25 +158,26 @@ impl Threads {
             started_at: Instant::now(),
             startup_bytes: AtomicU64::new(0),
             recovered_bytes: AtomicU64::new(0),
-            started_wall,
+            start_time,
             run_id: run_id(),
             longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
-            snapshots: Snapshots::new(data.as_ref(), started_wall, &config)?,
+            snapshots: Snapshots::new(data.as_ref(), start_time, &config)?,
             index_readers: vec![OnceLock::new(); reader_count],
-            on_removal,
-            loads: Loads::default(),
+            removal_listener: on_removal,
+            single_flight: SingleFlight::default(),
             keyspaces: Default::default(),
-            core_stops: Event::new(),
+            core_stopped: Event::new(),
             closed: AtomicBool::new(false),
             quit: AtomicBool::new(false),
             is_portable: AtomicBool::new(false),
             draining: AtomicBool::new(false),
             shutdown_requested: AtomicBool::new(false),
-            log: Mutex::new(config.log.clone()),
+            log_filter: Mutex::new(config.log.clone()),
             config,
         });
         let hosted = is_host.then_some(core_count - 1);
-        let mut threads = Self { node, threads: Vec::new(), hosted, data, socket_files };
+        let mut threads =
+            Self { node, threads: Vec::new(), hosted_core: hosted, data, socket_files };
         let hosted = threads.start_cores::<D>(mailboxes, &listeners, registry, services)?;
         threads.node.record_startup_memory();
         Ok((threads, hosted))
@@ -189,7 +190,7 @@ impl Threads {
         listeners: &[OwnedFd],
         registry: Registry,
         services: Vec<Service>,
-    ) -> Result<Option<Hosted>, OpenError> {
+    ) -> Result<Option<HostedCore>, OpenError> {
         let registry = Arc::new(registry);
         let services: Arc<[Service]> = services.into();
         let (started, start_results) = crossbeam_channel::unbounded();
@@ -206,9 +207,9 @@ impl Threads {
                 registry: Arc::clone(&registry),
                 data: self.data.clone(),
                 services: Arc::clone(&services),
-                started: started.clone(),
+                result_sender: started.clone(),
             };
-            if self.hosted == Some(id) {
+            if self.hosted_core == Some(id) {
                 hosted_launch = Some(launch);
                 continue;
             }
@@ -219,7 +220,7 @@ impl Threads {
             self.threads.push(thread);
         }
         drop(started);
-        let hosted = hosted_launch.and_then(Hosted::start::<D>);
+        let hosted = hosted_launch.and_then(HostedCore::start::<D>);
         let mut results: Vec<_> = start_results.iter().collect();
         if results.len() < self.node.ports.len() && results.iter().all(Result::is_ok) {
             let reason = "a core panicked".to_owned();
@@ -238,7 +239,7 @@ impl Threads {
     /// Signals the cores to leave their event loops.
     fn quit(&self) {
         self.node.quit.store(true, Ordering::Release);
-        self.node.ports.iter().for_each(|port| port.bell().ring());
+        self.node.ports.iter().for_each(|port| port.doorbell().ring());
     }
 
     /// Stops accepting requests, sends outstanding replies, and stops the cores.
@@ -260,13 +261,13 @@ impl Threads {
         let mut hung = Vec::new();
         let wait_for = |core: usize, has_stopped: &dyn Fn() -> bool| {
             let port = &self.node.ports[core];
-            let limit = || if port.is_closing() { CLOSE_TIMEOUT } else { QUIT_TIMEOUT };
-            while !has_stopped() && quit_at.elapsed() < limit() {
+            let timeout = || if port.is_closing() { CLOSE_TIMEOUT } else { QUIT_TIMEOUT };
+            while !has_stopped() && quit_at.elapsed() < timeout() {
                 std::thread::sleep(POLL_INTERVAL);
             }
             has_stopped()
         };
-        if let Some(core) = self.hosted.take()
+        if let Some(core) = self.hosted_core.take()
             && !wait_for(core, &|| self.node.ports[core].is_stopped())
         {
             tracing::error!(core, "the application thread is not polling its core");
@@ -281,12 +282,12 @@ impl Threads {
             }
         }
         if let Some(change_logs) = &self.node.change_logs {
-            change_logs.end();
+            change_logs.close();
         }
-        self.node.snapshots.finish_uploads();
+        self.node.snapshots.stop_uploads();
         if hung.is_empty() {
             // A snapshot in progress could wait forever for a hung core.
-            self.node.snapshots.finish();
+            self.node.snapshots.join();
         }
         panicked.sort_unstable();
         panicked.dedup();
@@ -298,9 +299,9 @@ impl Threads {
     }
 }
 
-impl Drop for Threads {
+impl Drop for CoreThreads {
     fn drop(&mut self) {
-        if !self.threads.is_empty() || self.hosted.is_some() {
+        if !self.threads.is_empty() || self.hosted_core.is_some() {
             // Errors have already been logged.
             let _ = self.stop();
         }
@@ -315,7 +316,7 @@ fn run_core<D: Driver>(launch: CoreLaunch) {
     if let Some((executor, core)) = launch.build::<D>(cpu, None) {
         log_if_panicked(id, &executor.run(core));
     }
-    announce_stopped(id, &node);
+    broadcast_stopped(id, &node);
 }
 
 pub(crate) fn log_if_panicked(core: usize, outcome: &std::thread::Result<()>) {
@@ -332,7 +333,8 @@ impl CoreLaunch {
         cpu: Option<usize>,
         host: Option<Rc<Host>>,
     ) -> Option<(Executor, impl Future<Output = std::thread::Result<()>> + 'static)> {
-        let Self { id, node, mailbox, listeners, registry, data, services, started, .. } = self;
+        let Self { id, node, mailbox, listeners, registry, data, services, result_sender, .. } =
+            self;
         let core = build_core::<D>(id, &node, listeners, &registry, data.as_deref());
         let built = core.and_then(|mut core| {
             let executor = Executor::new(cpu, !core.parts().1.is_portable());
@@ -342,14 +344,15 @@ impl CoreLaunch {
             Ok((executor, core)) => {
                 let run = async move {
                     let (sender, outcome) = oneshot::async_channel();
-                    let core = Box::pin(drive_core(core, mailbox, host, node, services, started));
+                    let core =
+                        Box::pin(drive_core(core, mailbox, host, node, services, result_sender));
                     executor::spawn(Priority::Client, async { drop(sender.send(core.await)) });
                     outcome.await.unwrap_or_else(|error| Err(Box::new(error)))
                 };
                 Some((executor, run))
             }
             Err(error) => {
-                let _ = started.send(Err(error));
+                let _ = result_sender.send(Err(error));
                 None
             }
         }
@@ -376,28 +379,31 @@ async fn drive_core(
     host: Option<Rc<Host>>,
     node: Arc<Node>,
     services: Arc<[Service]>,
-    started: Sender<Result<(), OpenError>>,
+    result_sender: Sender<Result<(), OpenError>>,
 ) -> std::thread::Result<()> {
     let id = core.state().id;
-    let alarms = core.parts().1.activity().and_then(|activity| {
-        let alarms = event_loop::Alarms { activity, bell: node.ports[id].bell().watch()? };
+    let wake_fds = core.parts().1.activity_fd().and_then(|activity| {
+        let wake_fds = event_loop::WakeFds {
+            ring: activity,
+            doorbell: node.ports[id].doorbell().try_clone_fd()?,
+        };
         if let Some(host) = &host {
-            host.start(core.state().shard_access(), &alarms)?;
+            host.start(core.state().shard_access(), &wake_fds)?;
         }
-        Ok(alarms)
+        Ok(wake_fds)
     });
-    let alarms = match alarms {
-        Ok(alarms) => alarms,
+    let wake_fds = match wake_fds {
+        Ok(wake_fds) => wake_fds,
         Err(error) => {
-            let _ = started.send(Err(core_error(id, &error)));
+            let _ = result_sender.send(Err(core_error(id, &error)));
             return Ok(());
         }
     };
     // The tasks first run when the event loop yields to them.
     start_services(core.state(), &node, &services);
-    let _ = started.send(Ok(()));
-    drop(started);
-    let run = event_loop::run(&mut core, &mailbox, alarms, host);
+    let _ = result_sender.send(Ok(()));
+    drop(result_sender);
+    let run = event_loop::run(&mut core, &mailbox, wake_fds, host);
     let result = AssertUnwindSafe(run).catch_unwind().await;
     // Disconnect the core's clients before other threads learn that it has stopped.
     drop(core);
@@ -405,9 +411,9 @@ async fn drive_core(
 }
 
 /// Announces that a core has stopped. Retries for cores with full mailboxes until the node quits.
-pub(crate) fn announce_stopped(id: usize, node: &Node) {
+pub(crate) fn broadcast_stopped(id: usize, node: &Node) {
     node.ports[id].set_stopped();
-    node.core_stops.notify(usize::MAX);
+    node.core_stopped.notify(usize::MAX);
     let others = node.ports.iter().enumerate().filter(|(other, _)| *other != id);
     let mut unnotified_ports: Vec<&Port> = others.map(|(_, port)| port).collect();
     while !unnotified_ports.is_empty() && !node.quit.load(Ordering::Acquire) {
@@ -421,11 +427,11 @@ pub(crate) fn announce_stopped(id: usize, node: &Node) {
 /// Looks up the configured backend and applies its retention to `config`.
 fn apply_backend_retention(config: &mut Config, registry: &Registry) -> Result<(), OpenError> {
     let retention = registry.get(&config.storage).map(Backend::retention);
-    config.set_retention(retention.map_err(|error| OpenError::Storage(describe(&error)))?)
+    config.set_retention(retention.map_err(|error| OpenError::Storage(error_chain(&error)))?)
 }
 
 fn core_error(core: usize, error: &dyn std::error::Error) -> OpenError {
-    OpenError::Core { core, reason: describe(error) }
+    OpenError::Core { core, reason: error_chain(error) }
 }
 
 impl Node {

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use gridkv_core::dispatch::Lookups;
+use gridkv_core::dispatch::LookupStats;
 use gridkv_core::machine::Core;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
@@ -35,7 +35,7 @@ pub(crate) struct CoreState {
     pub(crate) now: Instant,
     /// The time at which the latest mailbox message was received. Updated only with read leases,
     /// because a lease may expire between the start of the iteration and the message.
-    pub(crate) mail_at: Instant,
+    pub(crate) last_message_at: Instant,
 }
 
 impl CoreState {
@@ -79,7 +79,7 @@ pub(crate) struct CoreMetrics {
 
 impl CoreState {
     /// Collects the metrics of the core and its shards. The driver adds those of the clients.
-    pub(crate) fn snapshot(&self) -> CoreMetrics {
+    pub(crate) fn metrics(&self) -> CoreMetrics {
         let (mut store, mut log) = (Stats::default(), None);
         for shard in self.core.shards.iter() {
             store.add(&shard.stats());
@@ -87,7 +87,8 @@ impl CoreState {
                 log.get_or_insert_with(LogStats::default).add(&stats);
             }
         }
-        let lookups = self.core.replication.as_ref().map_or_else(Lookups::default, |it| it.lookups);
+        let lookups =
+            self.core.replication.as_ref().map_or_else(LookupStats::default, |it| it.lookups);
         store.hit_count += lookups.hit_count;
         store.miss_count += lookups.miss_count;
         CoreMetrics {

@@ -8,7 +8,8 @@ use super::state::CoreState;
 impl CoreState {
     /// Returns the monotonic time of the current iteration, on the stores' clock.
     pub(crate) fn instant(&self) -> Instant {
-        Instant::ZERO + self.now.max(self.mail_at).saturating_duration_since(self.node.started_at)
+        Instant::ZERO
+            + self.now.max(self.last_message_at).saturating_duration_since(self.node.started_at)
     }
 
     /// Returns the time of the current iteration for state machines, with a fresh wall clock
@@ -18,7 +19,7 @@ impl CoreState {
     }
 
     /// Updates the wall clock time of the shards and the router for this iteration.
-    pub(super) fn read_wall_clock(&mut self) {
+    pub(super) fn refresh_wall_time(&mut self) {
         self.routing.wall = wall_time();
         self.core.shards.set_now(self.routing.wall);
     }
@@ -31,8 +32,8 @@ impl CoreState {
             has_published |= shard.publish_changes();
         }
         if has_published {
-            change_logs.announce();
-            change_logs.cores().for_each(|core| self.node.ports[core].bell().ring());
+            change_logs.notify();
+            change_logs.subscribed_cores().for_each(|core| self.node.ports[core].doorbell().ring());
         }
     }
 }

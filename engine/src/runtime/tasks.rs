@@ -23,16 +23,16 @@ use super::executor::{self, Priority};
 use crate::telemetry::stalls::{Phase, Stalls};
 
 /// The reply of a task, as a sequence of buffers.
-pub(crate) type Pieces = Vec<Vec<u8>>;
+pub(crate) type ReplyChunks = Vec<Vec<u8>>;
 
 /// Maximum interval at which a host thread must run the executor while there are tasks.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(5);
 
 /// Task steps that take longer than this are logged.
-const STEP_MAX: Duration = Duration::from_millis(2);
+const SLOW_STEP: Duration = Duration::from_millis(2);
 
 /// A task that polls one call for this long without yielding is considered blocked.
-const BLOCKED_AFTER: Duration = Duration::from_millis(200);
+const YIELD_TIMEOUT: Duration = Duration::from_millis(200);
 
 thread_local! {
     /// Number of application task steps started on this thread.
@@ -51,7 +51,7 @@ pub(crate) fn check_yielding() -> impl Future<Output = Result<(), Error>> {
             return Poll::Ready(Ok(()));
         }
         if std::mem::replace(&mut is_polled, true)
-            && blocked_since.get_or_insert_with(Instant::now).elapsed() > BLOCKED_AFTER
+            && blocked_since.get_or_insert_with(Instant::now).elapsed() > YIELD_TIMEOUT
         {
             return Poll::Ready(Err(Error::OnCore));
         }
@@ -72,7 +72,7 @@ fn timed<T>(
         let polled = task.as_mut().poll(context);
         let took = started_at.elapsed();
         stalls.record(Phase::Tasks, took);
-        if took > STEP_MAX {
+        if took > SLOW_STEP {
             let name = name.unwrap_or("background");
             tracing::warn!(name, ?took, "a task did not yield and delayed all clients of its core");
         }
@@ -85,35 +85,35 @@ fn timed<T>(
 
 /// The tasks of one core, and the replies of those that have completed.
 pub(crate) struct Tasks {
-    running: Cell<usize>,
+    running_count: Cell<usize>,
     panicked: Cell<bool>,
-    completed: RefCell<Vec<(ReplySlot, Pieces)>>,
-    bell: Arc<Doorbell>,
+    completed: RefCell<Vec<(ReplySlot, ReplyChunks)>>,
+    doorbell: Arc<Doorbell>,
     stalls: Rc<Stalls>,
     /// The core's shards, while tasks run.
-    lent: RefCell<LentShards>,
+    shards: RefCell<LentShards>,
     is_stopping: Cell<bool>,
-    wakers: RefCell<Vec<Waker>>,
+    shutdown_wakers: RefCell<Vec<Waker>>,
 }
 
 impl Tasks {
-    pub(crate) fn new(bell: Arc<Doorbell>, stalls: Rc<Stalls>) -> Self {
+    pub(crate) fn new(doorbell: Arc<Doorbell>, stalls: Rc<Stalls>) -> Self {
         Self {
-            running: Cell::new(0),
+            running_count: Cell::new(0),
             panicked: Cell::new(false),
             completed: RefCell::new(Vec::new()),
-            bell,
+            doorbell,
             stalls,
-            lent: RefCell::default(),
+            shards: RefCell::default(),
             is_stopping: Cell::new(false),
-            wakers: RefCell::default(),
+            shutdown_wakers: RefCell::default(),
         }
     }
 
     /// Spawns an application task. The executor runs until the task completes, even if the task
     /// drops its [`ShardAccess`].
     pub(crate) fn spawn_service(self: &Rc<Self>, work: impl Future<Output = ()> + 'static) {
-        let running = Running::new(self);
+        let guard = TaskGuard::new(self);
         let work = async move {
             let mut work = std::pin::pin!(work);
             let step = |context: &mut Context<'_>| {
@@ -124,7 +124,7 @@ impl Tasks {
                 polled
             };
             std::future::poll_fn(step).await;
-            drop(running);
+            drop(guard);
         };
         let work = timed(Rc::clone(&self.stalls), Some("service"), work);
         executor::spawn(Priority::Service, work);
@@ -133,28 +133,28 @@ impl Tasks {
     /// Lends the shards to tasks, or takes them back. No task is borrowing them, because none holds
     /// them across an await.
     pub(crate) fn swap_shards(&self, core: &mut Core) {
-        core.swap_lent(&mut self.lent.borrow_mut());
+        core.swap_lent(&mut self.shards.borrow_mut());
     }
 
     /// Notifies tasks of shutdown.
     pub(crate) fn stop(&self) {
         self.is_stopping.set(true);
-        self.wakers.take().into_iter().for_each(Waker::wake);
+        self.shutdown_wakers.take().into_iter().for_each(Waker::wake);
     }
 
     /// Returns true if any task needs the executor.
-    pub(crate) fn are_running(&self) -> bool {
-        self.running.get() > 0
+    pub(crate) fn has_running(&self) -> bool {
+        self.running_count.get() > 0
     }
 
     /// Returns the maximum time that a host thread may go without running the executor. The host
     /// thread itself counts as one task.
     pub(crate) fn idle_time_max(&self) -> Duration {
-        if self.running.get() > 1 { POLL_INTERVAL_MAX } else { Duration::MAX }
+        if self.running_count.get() > 1 { POLL_INTERVAL_MAX } else { Duration::MAX }
     }
 
     /// Returns true if a completed task has a reply or has panicked.
-    pub(crate) fn have_completed(&self) -> bool {
+    pub(crate) fn has_completed(&self) -> bool {
         !self.completed.borrow().is_empty() || self.panicked.get()
     }
 }
@@ -168,7 +168,7 @@ impl Tasks {
         reply_slot: ReplySlot,
         priority: Priority,
         name: &'static str,
-        command: impl Future<Output = Pieces> + 'static,
+        command: impl Future<Output = ReplyChunks> + 'static,
     ) {
         let tasks = Rc::clone(self);
         let command = timed(Rc::clone(&self.stalls), Some(name), command);
@@ -187,13 +187,13 @@ impl Tasks {
         self.spawn_supervised(priority, timed(Rc::clone(&self.stalls), None, work));
     }
 
-    /// Spawns a task whose panic stops the core. See [`Tasks::take_done`].
+    /// Spawns a task whose panic stops the core. See [`Tasks::take_completed`].
     fn spawn_supervised(
         self: &Rc<Self>,
         priority: Priority,
         work: impl Future<Output = ()> + 'static,
     ) {
-        let guard = Running::new(self);
+        let guard = TaskGuard::new(self);
         let work = futures_lite::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(work));
         executor::spawn(priority, async move {
             if work.await.is_err() {
@@ -206,41 +206,41 @@ impl Tasks {
     /// Takes the replies of completed tasks.
     ///
     /// Panics if a task has panicked, so that the core stops as it would after its own panic.
-    pub(crate) fn take_done(&self) -> Vec<(ReplySlot, Pieces)> {
+    pub(crate) fn take_completed(&self) -> Vec<(ReplySlot, ReplyChunks)> {
         assert!(!self.panicked.get(), "a command panicked");
         self.completed.take()
     }
 }
 
 /// Keeps the executor running while it exists.
-struct Running(Rc<Tasks>);
+struct TaskGuard(Rc<Tasks>);
 
-impl Running {
+impl TaskGuard {
     fn new(tasks: &Rc<Tasks>) -> Self {
-        if tasks.running.replace(tasks.running.get() + 1) == 0 {
+        if tasks.running_count.replace(tasks.running_count.get() + 1) == 0 {
             let tasks = Rc::clone(tasks);
-            executor::on_tasks(move || tasks.are_running());
+            executor::on_first_task(move || tasks.has_running());
         }
         Self(Rc::clone(tasks))
     }
 }
 
-impl Drop for Running {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
-        self.0.running.set(self.0.running.get() - 1);
-        self.0.bell.ring();
+        self.0.running_count.set(self.0.running_count.get() - 1);
+        self.0.doorbell.ring();
     }
 }
 
 /// An application task's access to a core's shards.
 pub(crate) struct ShardAccess {
-    running: Running,
+    guard: TaskGuard,
     core: usize,
 }
 
 impl ShardAccess {
     pub(crate) fn new(tasks: &Rc<Tasks>, core: usize) -> Self {
-        Self { running: Running::new(tasks), core }
+        Self { guard: TaskGuard::new(tasks), core }
     }
 
     pub(crate) const fn core(&self) -> usize {
@@ -248,9 +248,9 @@ impl ShardAccess {
     }
 
     /// Returns true if work on a key of this core need not queue behind other requests.
-    pub(crate) fn is_free(&self, token: Token, access: Access) -> bool {
-        let lent = self.running.0.lent.try_borrow().expect("shard access is not reentrant");
-        lent.is_free(token, access)
+    pub(crate) fn is_uncontended(&self, token: Token, access: Access) -> bool {
+        let shards = self.guard.0.shards.try_borrow().expect("shard access is not reentrant");
+        shards.can_run_now(token, access)
     }
 
     /// Runs `work` with the shard of a token that this core owns.
@@ -261,23 +261,23 @@ impl ShardAccess {
         token: Token,
         work: impl FnOnce(&mut Shard) -> T,
     ) -> Result<T, Error> {
-        let tasks = &self.running.0;
-        let mut lent = tasks.lent.try_borrow_mut().expect("shard access is not reentrant");
-        let shard = ShardGuard(lent.shard_of(token).ok_or(Error::Closed)?);
+        let tasks = &self.guard.0;
+        let mut shards = tasks.shards.try_borrow_mut().expect("shard access is not reentrant");
+        let shard = ShardGuard(shards.shard_of(token).ok_or(Error::Closed)?);
         let result = work(shard.0);
         if shard.0.needs_ticks() {
             // Wake the event loop to write the changes to disk and publish them.
-            tasks.bell.ring();
+            tasks.doorbell.ring();
         }
         Ok(result)
     }
 
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.running.0.spawn_service(task);
+        self.guard.0.spawn_service(task);
     }
 
     pub(crate) fn stopping(&self) -> Stopping {
-        Stopping { tasks: Rc::clone(&self.running.0) }
+        Stopping { tasks: Rc::clone(&self.guard.0) }
     }
 }
 
@@ -287,7 +287,7 @@ struct ShardGuard<'a>(&'a mut Shard);
 impl Drop for ShardGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.abandon();
+            self.0.reset_after_panic();
         }
     }
 }
@@ -311,7 +311,7 @@ impl Future for Stopping {
         if self.tasks.is_stopping.get() {
             return Poll::Ready(());
         }
-        let mut wakers = self.tasks.wakers.borrow_mut();
+        let mut wakers = self.tasks.shutdown_wakers.borrow_mut();
         if !wakers.iter().any(|waker| waker.will_wake(context.waker())) {
             wakers.push(context.waker().clone());
         }

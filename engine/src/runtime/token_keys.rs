@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_changes_once_and_only_for_another() {
+    fn join_switches_to_a_different_key_once() {
         let (one, other) = (TokenKey::new([1; 16]), TokenKey::new([2; 16]));
         let keys = TokenKeys::new(one.clone());
         keys.join(&one);

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 
 use crossbeam_channel::TrySendError;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::acl::DEFAULT;
+use gridkv_core::acl::DEFAULT_USER;
 use gridkv_core::resp::Protocol;
 
 use super::Server;
-use super::commands::scope::{Presence, ScopeCell};
+use super::commands::scope::{Liveness, ScopeCell};
 use super::commands::transactions::Watches;
 use super::session::{Client, ReplyMode, Session};
 use crate::config::{ClientAddress, ClientCertificates};
@@ -17,14 +17,14 @@ use crate::runtime::mailbox::{Message, Port};
 use crate::server::state::ServerState;
 
 /// The reply to remote clients in protected mode.
-const PROTECTED: &[u8] =
+const PROTECTED_MODE_ERROR: &[u8] =
     b"-DENIED this node has no password, so it serves only local clients; set a password \
     (--password, GRIDKV_PASSWORD) or use --protected-mode no\r\n";
 
 /// An accepted connection on its way to the core that will serve it.
 pub(crate) struct ClientSocket {
     pub(crate) socket: OwnedFd,
-    pub(crate) is_secure: bool,
+    pub(crate) is_tls: bool,
     pub(crate) address: ClientAddress,
 }
 
@@ -38,11 +38,11 @@ impl Server {
         listener: usize,
     ) {
         let listener = &state.shared.client_listeners[listener];
-        let is_secure = listener.is_secure;
+        let is_tls = listener.is_tls;
         let reject = |text: &[u8]| {
             // A new socket has buffer space for one line. If the write fails, the client just sees
             // the connection close.
-            let _ = if is_secure { Ok(0) } else { rustix::io::write(&socket, text) };
+            let _ = if is_tls { Ok(0) } else { rustix::io::write(&socket, text) };
         };
         state.base.counters.connections_received += 1;
         let core = core_for_new_client(state);
@@ -53,18 +53,18 @@ impl Server {
         let Some(address) = peer_address(&socket, &listener.address) else { return };
         let is_local = address.ip().to_canonical().is_loopback();
         let has_client_certificate =
-            is_secure && state.settings.tls.client_certificates == ClientCertificates::Required;
+            is_tls && state.settings.tls.client_certificates == ClientCertificates::Required;
         if !is_local
             && !has_client_certificate
             && state.settings.is_protected
-            && state.shared.users.allow_anonymous()
+            && state.shared.users.allows_anonymous()
         {
             state.base.counters.connections_rejected += 1;
-            return reject(PROTECTED);
+            return reject(PROTECTED_MODE_ERROR);
         }
         let loads = &state.shared.loads;
         loads[core].add_client();
-        let client = ClientSocket { socket, is_secure, address };
+        let client = ClientSocket { socket, is_tls, address };
         if core == state.id {
             return self.adopt(state, client);
         }
@@ -79,7 +79,7 @@ impl Server {
 
     /// Starts serving a client that has already been counted.
     pub(crate) fn adopt(&mut self, state: &ServerState, accepted: ClientSocket) {
-        let ClientSocket { socket, is_secure, address } = accepted;
+        let ClientSocket { socket, is_tls, address } = accepted;
         let local_address = match &address {
             ClientAddress::Unix(_) => Some(address.clone()),
             ClientAddress::Tcp(_) => {
@@ -97,8 +97,8 @@ impl Server {
             library_name: Vec::new(),
             library_version: Vec::new(),
             protocol: Protocol::Resp2,
-            is_authenticated: state.shared.users.allow_anonymous(),
-            user: state.shared.users.get(DEFAULT).unwrap_or_default(),
+            is_authenticated: state.shared.users.allows_anonymous(),
+            user: state.shared.users.get(DEFAULT_USER).unwrap_or_default(),
             users_version: state.shared.users.version(),
             wrong_password_count: 0,
             reply_mode: ReplyMode::On,
@@ -108,22 +108,22 @@ impl Server {
             active_at: state.now,
             last_command: "NULL",
             wants_close: false,
-            level: Level::Quorum,
+            consistency: Level::Quorum,
             scope: ScopeCell::default(),
-            certified: None,
-            subscriptions: [0; 3],
+            certificate_user: None,
+            subscription_counts: [0; 3],
             tracking: None,
             multi: None,
             watches: Watches::default(),
-            presence: Presence::default(),
+            liveness: Liveness::default(),
         };
         if id.slot() >= self.sessions.len() {
             self.sessions.resize_with(id.slot() + 1, || None);
         }
         assert!(self.sessions[id.slot()].is_none(), "a ring slot is reused only after it closed");
-        let tls_listener = state.shared.tls_listener.as_ref().filter(|_| is_secure);
-        let seal = tls_listener.map(|tls_listener| tls_listener.seal(state.now));
-        self.put(Box::new(Session::new(client, id, seal, state.now)));
+        let tls_listener = state.shared.tls_listener.as_ref().filter(|_| is_tls);
+        let tls = tls_listener.map(|tls_listener| tls_listener.accept(state.now));
+        self.put_back(Box::new(Session::new(client, id, tls, state.now)));
         self.session_count += 1;
     }
 }

@@ -10,40 +10,40 @@ use std::time::{Duration, Instant};
 const WINDOW: Duration = Duration::from_millis(1);
 
 /// Waiting for fewer requests saves less than the timer costs.
-const COUNT_MIN: u32 = 4;
+const BATCH_SIZE_MIN: u32 = 4;
 
 /// Derives a batch size from the number of recently active clients and their throughput.
-pub(crate) struct Demand {
+pub(crate) struct BatchSizer {
     window_start: Instant,
     /// One bit per active client. With more than 64 clients, bits are shared.
-    clients: u64,
+    active_mask: u64,
     receive_count: u32,
     /// The batch size computed from the previous window.
-    batch_count: u32,
+    batch_size: u32,
 }
 
-impl Demand {
+impl BatchSizer {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { window_start: now, clients: 0, receive_count: 0, batch_count: 0 }
+        Self { window_start: now, active_mask: 0, receive_count: 0, batch_size: 0 }
     }
 
     /// Counts a receive on the connection in `slot`.
     pub(super) const fn record(&mut self, slot: usize) {
-        self.clients |= 1 << (slot % u64::BITS as usize);
+        self.active_mask |= 1 << (slot % u64::BITS as usize);
         self.receive_count = self.receive_count.saturating_add(1);
     }
 
     /// Returns how many receives to wait for within `wait_max`, or `None` to wake on the first.
-    pub(crate) fn batch_count(&mut self, now: Instant, wait_max: Duration) -> Option<u32> {
+    pub(crate) fn batch_size(&mut self, now: Instant, wait_max: Duration) -> Option<u32> {
         let elapsed = now.saturating_duration_since(self.window_start);
         if elapsed >= WINDOW {
             let expected = wait_max.div_duration_f32(elapsed) * self.receive_count as f32;
             // Requests arrive in bursts, so twice the mean is often reached. Wait for at most half
             // of the clients, so the others keep going.
-            let batch_count = ((2.0 * expected) as u32).min(self.clients.count_ones() / 2);
-            *self = Self { batch_count, ..Self::new(now) };
+            let batch_size = ((2.0 * expected) as u32).min(self.active_mask.count_ones() / 2);
+            *self = Self { batch_size, ..Self::new(now) };
         }
-        Some(self.batch_count).filter(|count| *count >= COUNT_MIN)
+        Some(self.batch_size).filter(|count| *count >= BATCH_SIZE_MIN)
     }
 }
 
@@ -64,12 +64,12 @@ mod tests {
             (50, 1_000, 100, None),
         ] {
             let start = Instant::now();
-            let mut demand = Demand::new(start);
-            (0..receive_count).for_each(|number| demand.record(number % client_count));
+            let mut sizer = BatchSizer::new(start);
+            (0..receive_count).for_each(|number| sizer.record(number % client_count));
             let now = start + WINDOW * millis;
-            let actual = demand.batch_count(now, WAIT_MAX);
+            let actual = sizer.batch_size(now, WAIT_MAX);
             assert_eq!(actual, expected, "{client_count}, {receive_count}");
-            assert_eq!(demand.batch_count(now + WINDOW, WAIT_MAX), None, "after a quiet window");
+            assert_eq!(sizer.batch_size(now + WINDOW, WAIT_MAX), None, "after a quiet window");
         }
     }
 }

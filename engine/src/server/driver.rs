@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::{Instant, Now};
-use gridkv_core::account::{ClientMemory, Unread};
-use gridkv_core::dispatch::Lookups;
+use gridkv_core::account::{ClientMemory, UnreadReplies};
+use gridkv_core::dispatch::LookupStats;
 use gridkv_core::machine::CoreOutput;
 use gridkv_core::pubsub::router::Delivery;
 use gridkv_core::scripts::cache::ScriptCache;
@@ -17,7 +17,7 @@ use gridkv_net::ring::DataRing;
 use super::Server;
 use super::accept::{ClientSocket, post_or_return};
 use super::feed::Feed;
-use super::session::ParsedRequests;
+use super::session::RequestBatch;
 use super::state::ServerState;
 use crate::error::OpenError;
 use crate::peers::Cluster;
@@ -55,8 +55,8 @@ impl PeerDriver for ServerCore {
 impl Driver for ServerCore {
     fn new(base: CoreState, mut ring: DataRing) -> Result<Self, OpenError> {
         let node = Arc::clone(&base.node);
-        let shared = node.extensions.iter().find_map(|it| Arc::clone(it).downcast().ok());
-        let cluster = node.cluster_node().map(|it| it.core(&node.config, base.id, &mut ring));
+        let shared = node.plugin_state.iter().find_map(|it| Arc::clone(it).downcast().ok());
+        let cluster = node.cluster_node().map(|it| it.open_core(&node.config, base.id, &mut ring));
         let cluster = match cluster.transpose() {
             Ok(cluster) => cluster.map(Box::new),
             Err(error) => {
@@ -65,18 +65,18 @@ impl Driver for ServerCore {
                 return Err(error);
             }
         };
-        let unread = Unread::default();
+        let unread = UnreadReplies::default();
         let directory = Arc::clone(&node.pubsub.directory);
         let state = ServerState {
             shared: shared.expect("the server plugin has opened the node"),
             client_memory: ClientMemory::default(),
             unread: unread.clone(),
             cluster,
-            paused: None,
-            feed: Feed::new(base.id, directory, base.core.effort().clone()),
+            client_pause: None,
+            feed: Feed::new(base.id, directory, base.core.budget().clone()),
             scripts: ScriptCache::default(),
-            slow_at: None,
-            batch: ParsedRequests::new(),
+            delay_logged_at: None,
+            batch: RequestBatch::new(),
             base,
         };
         Ok(Self { server: Server::new(ring, unread), state })
@@ -96,7 +96,7 @@ impl Driver for ServerCore {
     fn serve(&mut self) -> bool {
         let Self { server, state } = self;
         state.base.recorder.requests.begin_iteration(state.base.now);
-        state.take_samples();
+        state.drain_read_samples();
         let has_served = server.handle_events(state);
         server.serve_ready(state) || has_served
     }
@@ -119,22 +119,22 @@ impl Driver for ServerCore {
                     }
                     CoreOutput::Reply(reply_slot, mut reply) => {
                         reply.truncate(server.publish_attached(state, reply_slot, &reply).len());
-                        server.deliver_pieces(state, reply_slot, vec![reply]);
+                        server.deliver_chunks(state, reply_slot, vec![reply]);
                     }
                     CoreOutput::Declined(reply_slot, reads) => {
                         server.on_declined(state, reply_slot, &reads);
                     }
-                    CoreOutput::Decided(connection) => server.release(connection.into()),
+                    CoreOutput::HoldResolved(connection) => server.on_wal_synced(connection.into()),
                     CoreOutput::Cluster(output) => {
-                        let failed = self.peers().perform(output);
+                        let failed = self.peers().execute_output(output);
                         undelivered.extend(failed.filter(|it| !undelivered.contains(it)));
                     }
                 }
             }
             let Some(message) = undelivered.pop_front() else { return };
             self.state.core.replicate(|replication, shards| match message {
-                Undelivered::To(node) => replication.on_lost(now, shards, node),
-                Undelivered::Command(id) => replication.on_unsent(now, shards, id),
+                Undelivered::Request(node) => replication.on_lost(now, shards, node),
+                Undelivered::Command(id) => replication.on_send_failed(now, shards, id),
             });
         }
     }
@@ -145,15 +145,15 @@ impl Driver for ServerCore {
         let Self { server, state } = self;
         match event {
             DriverEvent::Replies(batch) => {
-                for (reply_slot, part, bytes) in state.core.take_replies(&batch) {
+                for (reply_slot, part, bytes) in state.core.match_replies(&batch) {
                     server.deliver(state, reply_slot, part, bytes);
                 }
                 server.wake_stalled(state);
             }
             DriverEvent::Message(message) => self.on_message(message),
             DriverEvent::TasksDone => {
-                for (reply_slot, reply) in state.tasks.take_done() {
-                    server.deliver_pieces(state, reply_slot, reply);
+                for (reply_slot, reply) in state.tasks.take_completed() {
+                    server.deliver_chunks(state, reply_slot, reply);
                 }
             }
             DriverEvent::SpaceFreed => server.wake_stalled(state),
@@ -180,12 +180,12 @@ impl Driver for ServerCore {
     #[inline]
     fn has_announcements(&self) -> bool {
         let directory = self.state.routing.router.directory();
-        self.state.cluster.as_ref().is_some_and(|cluster| cluster.has_changes(directory))
+        self.state.cluster.as_ref().is_some_and(|cluster| cluster.has_announcements(directory))
     }
 
     #[inline]
     fn has_notifications(&self) -> bool {
-        self.state.feed.has_more()
+        self.state.feed.has_work()
     }
 
     fn is_drained(&mut self) -> bool {
@@ -194,14 +194,14 @@ impl Driver for ServerCore {
 
     #[inline]
     fn poll_timeout(&self) -> Option<Instant> {
-        self.state.cluster.as_ref()?.due_at()
+        self.state.cluster.as_ref()?.poll_timeout()
     }
 
     fn expected_batch(&mut self, window: Duration) -> Option<u32> {
-        self.server.demand.batch_count(self.state.now, window)
+        self.server.batch_sizer.batch_size(self.state.now, window)
     }
 
-    fn add_stats(&self, stats: &mut CoreMetrics) {
+    fn add_metrics(&self, stats: &mut CoreMetrics) {
         let Feed { fanout, trackers, .. } = &self.state.feed;
         let shared_bytes = fanout.shared_bytes();
         stats.subscriber_count = fanout.subscriptions.subscriber_count();
@@ -238,12 +238,12 @@ impl ServerCore {
     fn on_timer(&mut self) {
         let Self { server, state } = self;
         if state.id == 0 {
-            state.shared.users.refusals.tick(state.now);
+            state.shared.users.acl_log.tick(state.now);
         }
-        server.ring.accept_again();
+        server.ring.resume_accepting();
         server.check_timeouts(state);
-        if state.paused.is_some_and(|it| it.until <= state.now) {
-            self.end_pause();
+        if state.client_pause.is_some_and(|it| it.expires_at <= state.now) {
+            self.unpause();
         }
     }
 
@@ -266,7 +266,7 @@ impl ServerCore {
         self.state.counters = Counters::default();
         self.state.base.recorder.reset(self.state.base.now);
         if let Some(replication) = &mut self.state.core.replication {
-            replication.lookups = Lookups::default();
+            replication.lookups = LookupStats::default();
         }
         for shard in self.state.core.shards.iter_mut() {
             shard.reset_stats();

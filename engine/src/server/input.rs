@@ -18,21 +18,21 @@ pub(super) fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
     let len = input.len() + bytes.len();
     if len > input.capacity() && announced_len.max(len) > SLACK_BYTES {
         // The next power of four.
-        let mut reserved = 1 << len.next_power_of_two().ilog2().next_multiple_of(2);
-        if reserved > SIZE_CLASS_BYTES_MAX {
-            reserved = announced_len.max(len) + SLACK_BYTES;
-            while reserved / 4 >= len.max(SIZE_CLASS_BYTES_MAX + 1) {
-                reserved /= 4;
+        let mut capacity = 1 << len.next_power_of_two().ilog2().next_multiple_of(2);
+        if capacity > SIZE_CLASS_BYTES_MAX {
+            capacity = announced_len.max(len) + SLACK_BYTES;
+            while capacity / 4 >= len.max(SIZE_CLASS_BYTES_MAX + 1) {
+                capacity /= 4;
             }
         }
-        input.reserve(reserved - input.len());
+        input.reserve(capacity - input.len());
     }
     input.extend_from_slice(bytes);
 }
 
 /// Returns the bytes from `consumed` on. Does not keep the capacity of a large request for the
 /// start of the next one, because only the length counts towards `input_limit`.
-pub(super) fn rest_of(mut input: Vec<u8>, consumed: usize) -> Vec<u8> {
+pub(super) fn discard_prefix(mut input: Vec<u8>, consumed: usize) -> Vec<u8> {
     let rest = &input[consumed..];
     if consumed > 0 && rest.len() < input.capacity() / 4 {
         return rest.to_vec();
@@ -48,14 +48,14 @@ mod tests {
     const CHUNK: [u8; 16 << 10] = [0; _];
 
     /// Returns the number of bytes copied while `len` bytes arrive.
-    fn copied(len: usize, announced_len: impl Fn(usize) -> usize) -> usize {
+    fn copied_bytes(len: usize, announced_len: impl Fn(usize) -> usize) -> usize {
         let (mut input, mut copied) = (CHUNK.to_vec(), 0);
         while input.len() < len {
             let (previous_len, reserved) = (input.len(), input.capacity());
             append(&mut input, &CHUNK, announced_len(previous_len));
             copied += if input.capacity() == reserved { 0 } else { previous_len };
             assert!(input.capacity() <= 8 * input.len(), "capacity grows with the input");
-            input = rest_of(input, 0);
+            input = discard_prefix(input, 0);
         }
         copied
     }
@@ -63,13 +63,13 @@ mod tests {
     #[test]
     fn long_value_is_mostly_copied_once() {
         for len in [(1 << 20) + 40, 3 << 20, (16 << 20) + 40] {
-            assert!(copied(len, |_| len) < len * 2 / 5, "{len}");
+            assert!(copied_bytes(len, |_| len) < len * 2 / 5, "{len}");
         }
     }
 
     #[test]
     fn many_long_values_cost_linear_time() {
         let end_of_value = |at: usize| (at + 1).next_multiple_of(100_000);
-        assert!(copied(16 << 20, end_of_value) < 32 << 20);
+        assert!(copied_bytes(16 << 20, end_of_value) < 32 << 20);
     }
 }

@@ -17,7 +17,7 @@ use crate::telemetry::requests::{RequestStats, Sizes};
 /// Returns the metrics in the Prometheus text format.
 pub(super) async fn collect(handle: &Handle) -> Result<String, Error> {
     let mut text = String::new();
-    write_access(&mut text, handle);
+    write_security(&mut text, handle);
     write_request_histograms(&mut text, &request_stats(handle).await?);
     if handle.is_replicated()
         && let Ok(status) = Status::collect(handle).await
@@ -29,17 +29,17 @@ pub(super) async fn collect(handle: &Handle) -> Result<String, Error> {
 }
 
 /// Writes the counts of denied requests and the expiry time of the TLS certificate.
-fn write_access(out: &mut String, handle: &Handle) {
-    let refused = |reason| handle.node().server().users.refusals.count(reason);
-    let (help, count) = ("Failed authentication attempts.", refused(Reason::Login));
+fn write_security(out: &mut String, handle: &Handle) {
+    let denied = |reason| handle.node().server().users.acl_log.count(reason);
+    let (help, count) = ("Failed authentication attempts.", denied(Reason::Login));
     metric(out, "logins_denied_total", "counter", help, count);
     let help = "Requests denied for lack of permission.";
-    let count = refused(Reason::Command) + refused(Reason::Key);
+    let count = denied(Reason::Command) + denied(Reason::Key);
     metric(out, "requests_denied_total", "counter", help, count);
     if let Some(tls_listener) = &handle.node().server().tls_listener {
         let help = "Expiry of the certificate on the client port, in Unix seconds.";
         let name = "tls_certificate_end_timestamp_seconds";
-        metric(out, name, "gauge", help, tls_listener.certificate_ends_at());
+        metric(out, name, "gauge", help, tls_listener.certificate_expiry());
     }
 }
 
@@ -47,7 +47,7 @@ fn write_access(out: &mut String, handle: &Handle) {
 fn write_cluster(out: &mut String, status: &Status, is_serving: bool) {
     let help = "1 if all keys are available at quorum.";
     metric(out, "cluster_serving", "gauge", help, u8::from(is_serving));
-    for (name, kind, help, value) in status.rows() {
+    for (name, kind, help, value) in status.metric_rows() {
         metric(out, &format!("cluster_{name}"), kind, help, value);
     }
     write_peers(out, &status.peers);
@@ -101,15 +101,15 @@ fn write_request_histograms(out: &mut String, request_stats: &RequestStats) {
     let name = "gridkv_request_seconds";
     let help = "Time from reading a request to sending its reply.";
     let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} histogram");
-    for (family, times) in request_stats.families() {
+    for (family, latency) in request_stats.families() {
         for micros in BUCKETS_MICROS {
-            let count = times.histogram.count_between(0, u64::from(micros) * 1_000);
+            let count = latency.histogram.count_between(0, u64::from(micros) * 1_000);
             let bound = f64::from(micros) / 1e6;
             let _ = writeln!(out, "{name}_bucket{{family=\"{family}\",le=\"{bound}\"}} {count}");
         }
-        let count = times.histogram.len();
+        let count = latency.histogram.len();
         let _ = writeln!(out, "{name}_bucket{{family=\"{family}\",le=\"+Inf\"}} {count}");
-        let _ = writeln!(out, "{name}_sum{{family=\"{family}\"}} {}", seconds(times.nanos));
+        let _ = writeln!(out, "{name}_sum{{family=\"{family}\"}} {}", seconds(latency.nanos));
         let _ = writeln!(out, "{name}_count{{family=\"{family}\"}} {count}");
     }
     write_sizes(out, "request_bytes", "Sizes of requests.", &request_stats.requests);
@@ -150,20 +150,20 @@ fn read_proc_bytes(file: &str, name: &str) -> u64 {
 }
 
 /// CPU time of the process, in seconds.
-pub(crate) struct CpuSeconds {
+pub(crate) struct CpuTime {
     pub(crate) user: f64,
     pub(crate) system: f64,
 }
 
-pub(crate) fn cpu_seconds() -> CpuSeconds {
+pub(crate) fn cpu_time() -> CpuTime {
     let ticks = |index: usize, stat: &str| {
         let (_, fields) = stat.rsplit_once(')')?;
         fields.split_whitespace().nth(index)?.parse::<f64>().ok()
     };
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let per_second =
+    let ticks_per_second =
         f64::from(u32::try_from(rustix::param::clock_ticks_per_second()).unwrap_or(100));
-    let seconds = |index| ticks(index, &stat).unwrap_or(0.0) / per_second;
+    let seconds = |index| ticks(index, &stat).unwrap_or(0.0) / ticks_per_second;
     // `utime` and `stime` are fields 14 and 15 in proc(5), and the command name is field 2.
-    CpuSeconds { user: seconds(11), system: seconds(12) }
+    CpuTime { user: seconds(11), system: seconds(12) }
 }

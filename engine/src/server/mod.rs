@@ -37,7 +37,7 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
-use gridkv_core::account::Unread;
+use gridkv_core::account::UnreadReplies;
 use gridkv_core::machine::QueueLengths;
 use gridkv_core::reply_to::{ReplyPart, ReplySlot};
 use gridkv_core::resp::peek_key;
@@ -45,41 +45,41 @@ use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
 use smallvec::SmallVec;
 
-use self::demand::Demand;
-use self::input::{append, rest_of};
+use self::demand::BatchSizer;
+use self::input::{append, discard_prefix};
 use self::session::{Pause, Phase, Session};
 use crate::peers::LinkEvent;
-use crate::runtime::sockets::pre_auth::UnidentifiedPeers;
+use crate::runtime::sockets::pre_auth::PreAuth;
 use crate::runtime::state::CoreState;
 use crate::server::state::ServerState;
 use crate::telemetry::requests::HeldRequests;
 
 /// Time for which a closing connection may keep sending before it is cut off.
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of clients accepted per iteration. A full backlog takes several.
 const ACCEPT_COUNT_MAX: usize = 64;
 
 /// Maximum number of receives per iteration whose records are prefetched together.
-const PEEK_COUNT_MAX: usize = 64;
+const PREFETCH_COUNT_MAX: usize = 64;
 
 /// Up to this many connections are written with one system call each. A send through the ring needs
 /// another iteration to complete before the core can sleep, which costs more.
-const DIRECT_COUNT_MAX: usize = 8;
+const DIRECT_SEND_COUNT_MAX: usize = 8;
 
 /// Maximum number and size of the empty output buffers pooled for later replies.
-const POOL_COUNT: usize = 64;
-const POOL_BYTES: usize = 64 << 10;
+const POOL_COUNT_MAX: usize = 64;
+const POOLED_BUFFER_BYTES_MAX: usize = 64 << 10;
 
 /// The clients of one core.
 pub(crate) struct Server {
     pub(crate) ring: DataRing,
-    pub(crate) demand: Demand,
+    pub(crate) batch_sizer: BatchSizer,
     /// Indexed by ring slot. A session is taken out while it is served, and then put back.
     sessions: Vec<Option<Box<Session>>>,
     session_count: usize,
     /// Connections to flush or close at the end of the iteration.
-    queue: Vec<ConnectionId>,
+    flush_queue: Vec<ConnectionId>,
     /// Connections whose input waits for capacity on the links to other cores or in this core.
     stalled: Vec<ConnectionId>,
     /// Connections that have yielded and have more to do.
@@ -91,16 +91,16 @@ pub(crate) struct Server {
     /// Buffered input of all clients.
     input_bytes: usize,
     /// Clients that have yet to authenticate, and their share of `input_bytes`.
-    unauthenticated: UnidentifiedPeers<ConnectionId, Instant>,
+    unauthenticated: PreAuth<ConnectionId, Instant>,
     pre_auth_bytes: usize,
     /// Bytes of unread replies of all clients.
-    unread: Unread,
+    unread: UnreadReplies,
     /// Set if a connection is stalled by too many waiting requests or by unread replies.
-    was_full: bool,
+    awaits_capacity: bool,
     /// Set if a connection is stalled by unread replies.
-    is_crowded: bool,
-    iteration_at: Instant,
-    pool: Vec<Vec<u8>>,
+    awaits_slow_readers: bool,
+    tick_started_at: Instant,
+    buffer_pool: Vec<Vec<u8>>,
     is_stopping: bool,
     /// The version of the user table that has been applied to all clients.
     users_version: u64,
@@ -108,25 +108,25 @@ pub(crate) struct Server {
 
 impl Server {
     /// Creates a server that accounts for unread replies in `unread`.
-    pub(crate) fn new(ring: DataRing, unread: Unread) -> Self {
+    pub(crate) fn new(ring: DataRing, unread: UnreadReplies) -> Self {
         Self {
             ring,
-            demand: Demand::new(Instant::now()),
+            batch_sizer: BatchSizer::new(Instant::now()),
             sessions: Vec::new(),
             session_count: 0,
-            queue: Vec::new(),
+            flush_queue: Vec::new(),
             stalled: Vec::new(),
             ready: Vec::new(),
             accepted: VecDeque::new(),
             handshakes: VecDeque::new(),
             input_bytes: 0,
-            unauthenticated: pre_auth::empty_set(),
+            unauthenticated: pre_auth::new_tracker(),
             pre_auth_bytes: 0,
             unread,
-            was_full: false,
-            is_crowded: false,
-            iteration_at: Instant::now(),
-            pool: Vec::new(),
+            awaits_capacity: false,
+            awaits_slow_readers: false,
+            tick_started_at: Instant::now(),
+            buffer_pool: Vec::new(),
             is_stopping: false,
             users_version: 0,
         }
@@ -147,7 +147,7 @@ impl Server {
     /// Returns true if any connection has work that needs no new event.
     pub(crate) fn has_work(&self) -> bool {
         !self.ready.is_empty()
-            || !self.queue.is_empty()
+            || !self.flush_queue.is_empty()
             || !self.accepted.is_empty()
             || !self.handshakes.is_empty()
             || self.ring.has_events()
@@ -156,10 +156,10 @@ impl Server {
     /// Handles ring events, up to the budget of one iteration. Returns true if there were any.
     pub(crate) fn handle_events(&mut self, state: &mut ServerState) -> bool {
         let mut has_served = !self.accepted.is_empty();
-        state.core.effort().renew();
-        self.iteration_at = state.now;
+        state.core.budget().reset();
+        self.tick_started_at = state.now;
         self.prefetch_received(state);
-        while !state.core.effort().is_spent()
+        while !state.core.budget().is_spent()
             && let Some(event) = self.ring.next_event()
         {
             has_served = true;
@@ -167,10 +167,12 @@ impl Server {
             match event {
                 Event::Received(received) => self.on_received(state, received),
                 Event::Sent(id, buffer) => self.on_sent(state, id, buffer),
-                Event::Ended(id) => self.on_ended(id),
+                Event::Eof(id) => self.on_eof(id),
                 Event::Closed(id) => self.on_closed(state, id),
                 Event::Completed(completed) => state.on_completed(completed),
-                Event::Ready(token) => state.cluster.iter_mut().for_each(|it| it.ready.push(token)),
+                Event::Ready(token) => {
+                    state.cluster.iter_mut().for_each(|it| it.ready_tokens.push(token))
+                }
                 Event::Accepted { socket, listener } => self.accepted.push_back((socket, listener)),
                 Event::AcceptFailed(error) => {
                     tracing::warn!(%error, "cannot accept a client; check the open file limit");
@@ -188,10 +190,10 @@ impl Server {
     /// clients without pipelining overlap.
     fn prefetch_received(&self, state: &ServerState) {
         let shards = &state.core.shards;
-        let mut keys = self.ring.peek_received().take(PEEK_COUNT_MAX).filter_map(peek_key);
+        let mut keys = self.ring.peek_received().take(PREFETCH_COUNT_MAX).filter_map(peek_key);
         let (Some(first), Some(second)) = (keys.next(), keys.next()) else { return };
         let keys = [first, second].into_iter().chain(keys);
-        let tokens: SmallVec<[Token; PEEK_COUNT_MAX]> =
+        let tokens: SmallVec<[Token; PREFETCH_COUNT_MAX]> =
             keys.map(|key| shards.token_key().token(key)).collect();
         shards.prefetch(&tokens);
     }
@@ -201,16 +203,16 @@ impl Server {
         let Some(cluster) = &mut state.cluster else { return Some(event) };
         let connection = match &event {
             Event::Received(received) => received.connection,
-            Event::Sent(id, _) | Event::Ended(id) | Event::Closed(id) => *id,
+            Event::Sent(id, _) | Event::Eof(id) | Event::Closed(id) => *id,
             _ => return Some(event),
         };
-        if cluster.links.of_connection(connection).is_none() {
+        if cluster.links.by_connection(connection).is_none() {
             return Some(event);
         }
         cluster.events.push(match event {
             Event::Received(received) => LinkEvent::Received(received),
             Event::Sent(..) => LinkEvent::Sent,
-            _ => LinkEvent::Ended(connection),
+            _ => LinkEvent::Closed(connection),
         });
         None
     }
@@ -220,8 +222,8 @@ impl Server {
         let has_served = !self.ready.is_empty();
         let mut ready = std::mem::take(&mut self.ready).into_iter();
         // Renew the budget, so that new input cannot starve connections that already waited.
-        state.core.effort().renew();
-        while !state.core.effort().is_spent()
+        state.core.budget().reset();
+        while !state.core.budget().is_spent()
             && let Some(id) = ready.next()
         {
             if let Some(session) = self.session_mut(id) {
@@ -239,17 +241,17 @@ impl Server {
     fn serve(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         if session.is_handshaking() {
-            return self.put(session);
+            return self.put_back(session);
         }
         let input = std::mem::take(&mut session.input);
         self.input_bytes -= input.len();
-        session.replies.lend(&mut self.pool);
+        session.replies.acquire_buffer(&mut self.buffer_pool);
         let (consumed, pause) = session.advance(state, &input);
         if consumed < input.len() {
-            session.input = rest_of(input, consumed);
+            session.input = discard_prefix(input, consumed);
             self.input_bytes += session.input.len();
         }
-        self.settle(session, pause);
+        self.reschedule(session, pause);
     }
 
     fn on_received(&mut self, state: &mut ServerState, received: Received) {
@@ -258,14 +260,14 @@ impl Server {
         let bytes = self.ring.bytes(&received);
         state.counters.input_bytes += bytes.len() as u64;
         session.client.active_at = state.now;
-        self.demand.record(id.slot());
-        session.replies.lend(&mut self.pool);
+        self.batch_sizer.record(id.slot());
+        session.replies.acquire_buffer(&mut self.buffer_pool);
         let previous_len = session.input.len();
         let pause = if session.is_handshaking() {
             session.input.extend_from_slice(bytes);
-            Pause::Input
+            Pause::NeedsInput
         } else {
-            let plaintext = session.unseal(bytes);
+            let plaintext = session.decrypt(bytes);
             serve_input(state, &mut session, &plaintext)
         };
         self.ring.recycle(received);
@@ -276,48 +278,48 @@ impl Server {
     fn finish_receive(&mut self, mut session: Box<Session>, previous_len: usize, pause: Pause) {
         self.input_bytes = self.input_bytes - previous_len + session.input.len();
         self.queue_handshake(&mut session);
-        let (id, has_hung_up) = (session.connection, session.has_hung_up());
-        self.settle(session, pause);
+        let (id, has_hung_up) = (session.connection, session.has_close_notify());
+        self.reschedule(session, pause);
         if has_hung_up {
-            self.on_ended(id);
+            self.on_eof(id);
         }
     }
 
     /// Puts a session back after serving it, and queues its next step according to `pause`.
-    fn settle(&mut self, mut session: Box<Session>, pause: Pause) {
+    fn reschedule(&mut self, mut session: Box<Session>, pause: Pause) {
         let id = session.connection;
-        let is_served = pause == Pause::Input;
-        if is_served && session.input_ended {
+        let needs_input = pause == Pause::NeedsInput;
+        if needs_input && session.is_eof {
             // Drop an incomplete request whose end will never arrive.
             self.input_bytes -= std::mem::take(&mut session.input).len();
         }
         // During the TLS handshake, received data is handled later.
-        if session.is_paused == is_served && !session.is_handshaking() {
-            session.is_paused = !is_served;
-            if is_served { self.ring.resume(id) } else { self.ring.pause(id) }
+        if session.is_paused == needs_input && !session.is_handshaking() {
+            session.is_paused = !needs_input;
+            if needs_input { self.ring.resume(id) } else { self.ring.pause(id) }
         }
         match pause {
-            Pause::Input | Pause::Replies => {}
+            Pause::NeedsInput | Pause::AwaitsReplies => {}
             Pause::Yield => {
                 if !std::mem::replace(&mut session.is_ready, true) {
                     self.ready.push(id);
                 }
             }
-            Pause::Blocked | Pause::Full | Pause::UnreadLimit => {
-                self.was_full |= pause != Pause::Blocked;
-                self.is_crowded |= pause == Pause::UnreadLimit;
+            Pause::Blocked | Pause::CoreFull | Pause::UnreadLimit => {
+                self.awaits_capacity |= pause != Pause::Blocked;
+                self.awaits_slow_readers |= pause == Pause::UnreadLimit;
                 if !std::mem::replace(&mut session.is_stalled, true) {
                     self.stalled.push(id);
                 }
             }
         }
         self.queue_flush(&mut session);
-        self.put(session);
+        self.put_back(session);
     }
 
     fn queue_flush(&mut self, session: &mut Session) {
         if !std::mem::replace(&mut session.is_queued, true) {
-            self.queue.push(session.connection);
+            self.flush_queue.push(session.connection);
         }
     }
 
@@ -334,13 +336,14 @@ impl Server {
         state.counters.pre_auth_disconnects = self.unauthenticated.evicted_count();
         // Connections waiting for a send resume on its ring completion, which starts another
         // iteration.
-        let may_be_direct = self.queue.len() <= DIRECT_COUNT_MAX && self.stalled.is_empty();
-        for id in std::mem::take(&mut self.queue) {
+        let may_be_direct =
+            self.flush_queue.len() <= DIRECT_SEND_COUNT_MAX && self.stalled.is_empty();
+        for id in std::mem::take(&mut self.flush_queue) {
             let Some(mut session) = self.take(id) else { continue };
             session.is_queued = false;
             let output = self.flush_session(state, &mut session);
             let is_direct = may_be_direct && !session.is_paused;
-            self.put(session);
+            self.put_back(session);
             match output {
                 Some(output) if is_direct => {
                     if let Some(buffer) = self.ring.send_now(id, output) {
@@ -359,11 +362,11 @@ impl Server {
         if self.ring.is_sending(id) {
             return None;
         }
-        if let Some(output) = session.sealed_output() {
+        if let Some(output) = session.take_tls_output() {
             return Some(output);
         }
         if !session.replies.has_output() {
-            if session.is_finished() {
+            if session.is_drained() {
                 self.advance_close(state, session);
             }
             return None;
@@ -374,7 +377,7 @@ impl Server {
             return None;
         }
         state.counters.output_bytes += output.len() as u64;
-        session.output_moved_at = state.now;
+        session.output_progress_at = state.now;
         let output = session.encrypt(output);
         if output.is_empty() {
             // The TLS handshake failed, so the client cannot be sent a reason.
@@ -389,19 +392,19 @@ impl Server {
     fn advance_close(&mut self, state: &ServerState, session: &mut Session) {
         let id = session.connection;
         match session.phase {
-            Phase::Serving if session.input_ended && session.input.is_empty() => {
+            Phase::Serving if session.is_eof && session.input.is_empty() => {
                 self.ring.close(id);
             }
             Phase::Serving => {}
-            Phase::Finishing if session.input_ended => self.ring.close(id),
-            Phase::Finishing => {
-                self.ring.finish_sending(id);
-                session.phase = Phase::Lingering(state.now + LINGER);
+            Phase::Closing if session.is_eof => self.ring.close(id),
+            Phase::Closing => {
+                self.ring.shutdown_write(id);
+                session.phase = Phase::Lingering(state.now + LINGER_TIMEOUT);
                 if std::mem::take(&mut session.is_paused) {
                     self.ring.resume(id);
                 }
             }
-            Phase::Lingering(until) if session.input_ended || until <= state.now => {
+            Phase::Lingering(deadline) if session.is_eof || deadline <= state.now => {
                 self.ring.close(id);
             }
             Phase::Lingering(_) => {}
@@ -409,75 +412,75 @@ impl Server {
     }
 
     /// Resumes a connection once the WAL sync that held its output has succeeded or failed.
-    pub(crate) fn release(&mut self, id: ConnectionId) {
+    pub(crate) fn on_wal_synced(&mut self, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
-        session.held_for = None;
+        session.awaited_sync = None;
         self.queue_flush(&mut session);
-        self.put(session);
+        self.put_back(session);
     }
 
     fn on_sent(&mut self, state: &mut ServerState, id: ConnectionId, buffer: Vec<u8>) {
-        if self.pool.len() < POOL_COUNT && buffer.capacity() <= POOL_BYTES {
-            self.pool.push(buffer);
+        if self.buffer_pool.len() < POOL_COUNT_MAX && buffer.capacity() <= POOLED_BUFFER_BYTES_MAX {
+            self.buffer_pool.push(buffer);
         }
         if let Some(mut session) = self.take(id) {
             session.sending_bytes = 0;
-            session.output_moved_at = state.now;
-            self.put(session);
+            session.output_progress_at = state.now;
+            self.put_back(session);
         }
-        self.proceed(state, id);
+        self.resume(state, id);
     }
 
     /// Resumes a connection that may have been waiting for its replies.
-    fn proceed(&mut self, state: &mut ServerState, id: ConnectionId) {
+    fn resume(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         if session.is_paused {
-            self.put(session);
+            self.put_back(session);
             return self.serve(state, id);
         }
-        let has_output = session.replies.has_output() || session.has_sealed_output();
-        if has_output || session.phase != Phase::Serving || session.input_ended {
+        let has_output = session.replies.has_output() || session.has_tls_output();
+        if has_output || session.phase != Phase::Serving || session.is_eof {
             self.queue_flush(&mut session);
         }
-        self.put(session);
+        self.put_back(session);
     }
 
-    fn on_ended(&mut self, id: ConnectionId) {
+    fn on_eof(&mut self, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
-        session.input_ended = true;
-        session.client.presence.mark_half_closed(self.iteration_at);
+        session.is_eof = true;
+        session.client.liveness.mark_half_closed(self.tick_started_at);
         // A session that is waiting for replies or has yielded may still have complete requests.
         if !session.is_paused {
             self.input_bytes -= std::mem::take(&mut session.input).len();
         }
         self.queue_flush(&mut session);
-        self.put(session);
+        self.put_back(session);
     }
 
     fn on_closed(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(session) = self.take(id) else { return };
-        session.client.presence.leave();
+        session.client.liveness.mark_disconnected();
         state.feed.remove(session.client.id);
         self.input_bytes -= session.input.len();
         self.pre_auth_bytes -= session.pre_auth_bytes;
         self.unauthenticated.remove(id);
-        self.unread.replace(session.counted_bytes, 0);
+        self.unread.replace(session.charged_bytes, 0);
         self.session_count -= 1;
         state.shared.loads[state.id].remove_client();
     }
 
     /// Delivers the complete reply of a task.
-    pub(crate) fn deliver_pieces(
+    pub(crate) fn deliver_chunks(
         &mut self,
         state: &mut ServerState,
         reply_slot: ReplySlot,
-        pieces: Vec<Vec<u8>>,
+        chunks: Vec<Vec<u8>>,
     ) {
         let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
-        state.counters.errors.count_reply(pieces.first().map_or(&[], Vec::as_slice));
-        let (request_start, reply_bytes) = session.deliver_pieces(reply_slot.sequence, pieces);
-        state.complete(request_start, reply_bytes, &session.client);
-        self.put_bounded(state, session, reply_bytes);
+        state.counters.errors.count_reply(chunks.first().map_or(&[], Vec::as_slice));
+        let (request_start, reply_bytes) = session.deliver_chunks(reply_slot.sequence, chunks);
+        state.record_completion(request_start, reply_bytes, &session.client);
+        self.put_back_or_close(state, session, reply_bytes);
     }
 
     /// Delivers a chunk of a streamed reply. Returns the number of bytes that the client has not
@@ -486,13 +489,13 @@ impl Server {
         &mut self,
         state: &mut ServerState,
         reply_slot: ReplySlot,
-        piece: Vec<u8>,
+        chunk: Vec<u8>,
     ) -> Option<usize> {
         let mut session = self.take(reply_slot.connection.into())?;
-        session.replies.stream(reply_slot.sequence, piece);
+        session.replies.stream(reply_slot.sequence, chunk);
         let unread_bytes = session.unread_bytes();
-        self.put(session);
-        self.proceed_if_idle(state, reply_slot.connection.into());
+        self.put_back(session);
+        self.resume_if_idle(state, reply_slot.connection.into());
         Some(unread_bytes)
     }
 
@@ -516,13 +519,18 @@ impl Server {
         }
         let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
         if let Some((start, reply_bytes)) = session.deliver(reply_slot.sequence, part, bytes) {
-            state.complete(start, reply_bytes, &session.client);
+            state.record_completion(start, reply_bytes, &session.client);
         }
-        self.put_bounded(state, session, bytes.len());
+        self.put_back_or_close(state, session, bytes.len());
     }
 
     /// Puts back a session that received output, closing it if `bytes` exceeds `output_limit`.
-    fn put_bounded(&mut self, state: &mut ServerState, mut session: Box<Session>, bytes: usize) {
+    fn put_back_or_close(
+        &mut self,
+        state: &mut ServerState,
+        mut session: Box<Session>,
+        bytes: usize,
+    ) {
         let id = session.connection;
         let exceeds_limit = bytes > state.settings.output_limit;
         if exceeds_limit && !matches!(session.phase, Phase::Lingering(_)) {
@@ -532,8 +540,8 @@ impl Server {
             session.abort(state.now);
             self.ring.close(id);
         }
-        self.put(session);
-        self.proceed_if_idle(state, id);
+        self.put_back(session);
+        self.resume_if_idle(state, id);
     }
 
     /// Reruns reads that could not run as one transaction.
@@ -549,16 +557,16 @@ impl Server {
         self.serve(state, id);
     }
 
-    /// Like [`Server::proceed`], unless the completion of a pending send will do it.
-    fn proceed_if_idle(&mut self, state: &mut ServerState, id: ConnectionId) {
+    /// Like [`Server::resume`], unless the completion of a pending send will do it.
+    fn resume_if_idle(&mut self, state: &mut ServerState, id: ConnectionId) {
         if !self.ring.is_sending(id) {
-            return self.proceed(state, id);
+            return self.resume(state, id);
         }
         if let Some(session) = self.session_mut(id)
             && session.is_paused
             && session.can_resume(state)
         {
-            self.proceed(state, id);
+            self.resume(state, id);
         }
     }
 
@@ -572,12 +580,12 @@ impl Server {
 
     /// Closes the client with this ID once its replies are sent. Returns true if it was on this
     /// core.
-    pub(crate) fn finish(&mut self, client_id: u64) -> bool {
+    pub(crate) fn close_after_replies(&mut self, client_id: u64) -> bool {
         let mut sessions = self.sessions.iter_mut().flatten();
         let Some(session) = sessions.find(|session| session.client.id == client_id) else {
             return false;
         };
-        session.finish();
+        session.begin_close();
         true
     }
 
@@ -586,9 +594,9 @@ impl Server {
         self.is_stopping = true;
         self.ring.stop_listening();
         for session in self.sessions.iter_mut().flatten() {
-            session.finish();
+            session.begin_close();
             if !std::mem::replace(&mut session.is_queued, true) {
-                self.queue.push(session.connection);
+                self.flush_queue.push(session.connection);
             }
         }
     }
@@ -597,18 +605,18 @@ impl Server {
     pub(crate) fn is_drained(&mut self) -> bool {
         let Self { sessions, ring, .. } = self;
         let mut remaining = sessions.iter().flatten();
-        remaining.all(|session| session.is_finished() && !ring.is_sending(session.connection))
+        remaining.all(|session| session.is_drained() && !ring.is_sending(session.connection))
     }
 
     /// Puts back a session that was taken, and accounts for its unread replies.
-    fn put(&mut self, mut session: Box<Session>) {
+    fn put_back(&mut self, mut session: Box<Session>) {
         let unread_bytes = session.private_bytes();
-        if session.counted_bytes == 0 && unread_bytes > 0 {
+        if session.charged_bytes == 0 && unread_bytes > 0 {
             // The client had no unread output until now, so its stall timer starts here.
-            session.output_moved_at = self.iteration_at;
+            session.output_progress_at = self.tick_started_at;
         }
-        self.unread.replace(session.counted_bytes, unread_bytes);
-        session.counted_bytes = unread_bytes;
+        self.unread.replace(session.charged_bytes, unread_bytes);
+        session.charged_bytes = unread_bytes;
         self.track_pre_auth(&mut session);
         let slot = session.connection.slot();
         self.sessions[slot] = Some(session);
@@ -635,23 +643,23 @@ fn serve_input(state: &mut ServerState, session: &mut Session, bytes: &[u8]) -> 
     append(&mut input, bytes, session.announced_len());
     let (consumed, pause) = session.advance(state, &input);
     if consumed < input.len() {
-        session.input = rest_of(input, consumed);
+        session.input = discard_prefix(input, consumed);
     }
     pause
 }
 
 /// Takes the output that is ready to send, and logs requests whose replies were held for long.
 fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
-    session.replies.fill_output(|| state.feed.fanout.piece_bytes());
+    session.replies.fill_output(|| state.feed.fanout.chunk_bytes());
     let CoreState { core, counters, now, recorder, .. } = &mut state.base;
     let mut longest = Duration::ZERO;
-    let leave = |held: HeldRequests, count| {
+    let on_release = |held: HeldRequests, count| {
         recorder.requests.release(held, u32::try_from(count).unwrap_or(u32::MAX));
         let waited = now.saturating_duration_since(held.at);
         counters.waits.record(QueueLengths { log: count, ..QueueLengths::default() }, waited);
         longest = longest.max(waited);
     };
-    let output = session.replies.take_output(|hold| core.shards.hold_state(hold), leave);
+    let output = session.replies.take_output(|hold| core.shards.hold_state(hold), on_release);
     state.log_if_delayed(longest, &[b"(writes that waited for the disk)"], &session.client);
     output
 }
@@ -659,10 +667,10 @@ fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
 /// Registers the WAL sync that a connection's output is waiting for.
 fn register_wal_wait(state: &mut ServerState, session: &mut Session) {
     let hold = session.replies.first_hold();
-    if session.held_for != hold
+    if session.awaited_sync != hold
         && let Some(hold) = hold
     {
-        session.held_for = Some(hold);
+        session.awaited_sync = Some(hold);
         state.core.hold_connection(hold, session.connection.into());
     }
 }

@@ -25,10 +25,10 @@ impl Builder {
 
     /// Joins the cluster through one of these seed nodes.
     #[must_use]
-    pub fn join(mut self, nodes: impl IntoIterator<Item = SocketAddr>) -> Self {
+    pub fn join(mut self, seeds: impl IntoIterator<Item = SocketAddr>) -> Self {
         let endpoint =
             |seed: SocketAddr| Endpoint { host: seed.ip().to_string(), port: seed.port() };
-        self.config.cluster.join = nodes.into_iter().map(endpoint).collect();
+        self.config.cluster.join = seeds.into_iter().map(endpoint).collect();
         self
     }
 
@@ -82,7 +82,7 @@ impl Engine {
     /// Returns all non-TLS addresses for Redis clients.
     pub fn listen_addresses(&self) -> impl Iterator<Item = &ClientAddress> {
         let client_listeners = self.threads.node.server().client_listeners.iter();
-        client_listeners.filter(|it| !it.is_secure).map(|it| &it.address)
+        client_listeners.filter(|it| !it.is_tls).map(|it| &it.address)
     }
 
     /// Returns the TLS address for Redis clients, with the assigned port if port 0 was requested.

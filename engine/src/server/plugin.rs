@@ -8,28 +8,28 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use gridkv_cluster::WallTime;
 use gridkv_core::error::Error;
-use gridkv_core::pubsub::streams::Streams;
+use gridkv_core::pubsub::streams::GapDetector;
 use gridkv_core::scripts::cache::ScriptRegistry;
 use gridkv_net::transport::Registry;
 use gridkv_storage::Durability;
 
-use super::admin::Admin;
+use super::admin::AdminServer;
 use super::commands::handlers;
-use super::rewrite::Changed;
+use super::rewrite::ConfigOverrides;
 use super::secure::TlsListener;
 use super::shared::{CoreLoad, ServerNode};
 use crate::api::handle::Handle;
 use crate::config::Config;
 use crate::error::OpenError;
-use crate::peers::events::Events;
+use crate::peers::events::EventLog;
 use crate::peers::host::PeerHost;
-use crate::peers::operations::Operations;
+use crate::peers::operations::ClusterOps;
 use crate::peers::reports::Reports;
 use crate::peers::start::{ClusterNode, check_standalone};
 use crate::peers::trust::reload_trust;
-use crate::runtime::data::Data;
+use crate::runtime::data::DataDir;
 use crate::runtime::node::Node;
-use crate::runtime::plugin::{Guard, Opened, Pending, Plugin};
+use crate::runtime::plugin::{BoxFuture, Guard, Plugin, Resources};
 use crate::runtime::sockets::listen::Listeners;
 
 #[derive(Default)]
@@ -43,12 +43,12 @@ impl Plugin for ServerPlugin {
         &self,
         config: &Config,
         core_count: usize,
-        data: Option<&Data>,
+        data: Option<&DataDir>,
         now: WallTime,
-    ) -> Result<Opened, OpenError> {
-        let (tls_listener, secure) = TlsListener::open(&config.tls)?.unzip();
-        let secure = tls_listener.as_ref().map(|it| it.address).zip(secure);
-        let (client_listeners, Listeners { sockets, files }) = Listeners::open(config, secure)?;
+    ) -> Result<Resources, OpenError> {
+        let (tls_listener, tls_socket) = TlsListener::open(&config.tls)?.unzip();
+        let tls_socket = tls_listener.as_ref().map(|it| it.address).zip(tls_socket);
+        let (client_listeners, Listeners { sockets, files }) = Listeners::open(config, tls_socket)?;
         // The client address advertised by other nodes. Prefer one without TLS.
         let advertised = client_listeners.iter().find_map(|it| it.address.tcp());
         let cluster = match data {
@@ -59,42 +59,46 @@ impl Plugin for ServerPlugin {
         };
         let server = ServerNode {
             loads: std::iter::repeat_with(CoreLoad::default).take(core_count).collect(),
-            changed: Changed::default(),
+            config_overrides: ConfigOverrides::default(),
             client_listeners,
             tls_listener,
             admin_address: OnceLock::new(),
             next_client_id: AtomicU64::new(1),
             handlers: handlers::by_table_index(),
             scripts: ScriptRegistry::default(),
-            users: config.users()?,
+            users: config.load_users()?,
         };
         let extensions: Vec<Arc<dyn Any + Send + Sync>> = vec![
             Arc::new(server),
-            Arc::<Events>::default(),
+            Arc::<EventLog>::default(),
             Arc::<Reports>::default(),
-            Arc::<Mutex<Streams>>::default(),
+            Arc::<Mutex<GapDetector>>::default(),
         ];
         let guard: Guard = Box::new(files);
-        let mut opened =
-            Opened { extensions, listeners: sockets, guard: Some(guard), ..Opened::default() };
+        let mut opened = Resources {
+            state: extensions,
+            listeners: sockets,
+            guard: Some(guard),
+            ..Resources::default()
+        };
         if let Some(cluster) = cluster {
             opened.token_secret = cluster.persisted_token_secret();
-            opened.cluster = Some(&Operations);
+            opened.cluster = Some(&ClusterOps);
             #[cfg(feature = "otlp")]
             if !config.cluster.otlp.is_empty() {
                 let collector =
                     crate::telemetry::otlp::Collector::start(&config.cluster.otlp, cluster.name());
                 let failed = |problem| OpenError::Option { option: "otlp", problem };
-                opened.extensions.push(Arc::new(collector.map_err(failed)?));
+                opened.state.push(Arc::new(collector.map_err(failed)?));
             }
-            opened.extensions.push(Arc::new(cluster));
+            opened.state.push(Arc::new(cluster));
         }
         Ok(opened)
     }
 
     fn start_admin(&self, address: SocketAddr, handle: Handle) -> Result<Guard, OpenError> {
         let node = Arc::clone(handle.node());
-        let admin = Admin::start(address, handle)?;
+        let admin = AdminServer::start(address, handle)?;
         if let Some(address) = admin.address() {
             node.server().admin_address.get_or_init(|| address);
         }
@@ -106,15 +110,15 @@ impl Plugin for ServerPlugin {
         handle: &'a Handle,
         names: &'a [&'static str],
         settings: &'a Config,
-    ) -> Pending<'a, Result<(), (usize, String)>> {
+    ) -> BoxFuture<'a, Result<(), (usize, String)>> {
         Box::pin(reconfigure(handle, names, settings))
     }
 
     fn reload_users(&self, node: &Node) -> Result<(), String> {
-        node.server().users.load()
+        node.server().users.reload()
     }
 
-    fn metrics<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<String, Error>> {
+    fn metrics<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<String, Error>> {
         Box::pin(super::metrics::collect(handle))
     }
 }
@@ -130,11 +134,11 @@ async fn reconfigure(
     let position_of = |option_name: &str| names.iter().position(|name| *name == option_name);
     if let Some(at) = position_of("trusted_keys").or_else(|| position_of("cluster_secret")) {
         let local = reload_trust(node, &settings.cluster).await.map_err(|reason| (at, reason))?;
-        let trust = move |host: &mut PeerHost| host.trust(&local);
-        handle.on_all_cores(trust).await.map_err(|error| (at, error.to_string()))?;
+        let set_trust = move |host: &mut PeerHost| host.set_trust(&local);
+        handle.on_all_cores(set_trust).await.map_err(|error| (at, error.to_string()))?;
     }
     if position_of("password").is_some() {
-        if node.cluster_node().is_some_and(|it| it.shares_password(&settings.cluster)) {
+        if node.cluster_node().is_some_and(|it| it.uses_client_password(&settings.cluster)) {
             tracing::warn!(
                 "cluster nodes authenticate each other with the old password until all have \
                  restarted: set cluster-secret to the new and the old one on all nodes before you \

@@ -19,16 +19,16 @@ use super::Server;
 use super::secure::HANDSHAKE_TIMEOUT;
 use super::session::{Client, Phase, Session};
 use super::shared::CoreLoad;
-use crate::runtime::sockets::pre_auth::{Origin, Rules, UnidentifiedPeers};
+use crate::runtime::sockets::pre_auth::{Origin, PreAuth, PreAuthLimits};
 use crate::server::state::ServerState;
 
 /// Maximum total size of the incomplete requests of all unauthenticated clients of a core.
 const PRE_AUTH_BYTES_MAX: usize = 4 << 20;
 
 /// Creates the empty set of unauthenticated clients for one core.
-pub(super) fn empty_set() -> UnidentifiedPeers<ConnectionId, Instant> {
+pub(super) fn new_tracker() -> PreAuth<ConnectionId, Instant> {
     // The count limits are derived from `max_clients` each time a client connects.
-    UnidentifiedPeers::new(Rules {
+    PreAuth::new(PreAuthLimits {
         count_max: usize::MAX,
         count_per_address: usize::MAX,
         first_bytes_timeout: HANDSHAKE_TIMEOUT,
@@ -54,7 +54,7 @@ impl Server {
         }
         let address = session.client.address.tcp().map(|address| address.ip());
         let origin = Origin { address, is_known: false };
-        for evicted in self.unauthenticated.admit(self.iteration_at, id, origin) {
+        for evicted in self.unauthenticated.admit(self.tick_started_at, id, origin) {
             self.ring.close(evicted);
         }
     }
@@ -64,8 +64,8 @@ impl Server {
     pub(super) fn evict_pre_auth(&mut self, state: &ServerState) {
         let (ports, max_clients) = (&state.node.ports, state.settings.max_clients);
         let count_max = (max_clients / 2 / ports.len()).max(1);
-        self.unauthenticated.rules.count_max = count_max;
-        self.unauthenticated.rules.count_per_address = count_max;
+        self.unauthenticated.limits.count_max = count_max;
+        self.unauthenticated.limits.count_per_address = count_max;
         let count: usize = state.shared.loads.iter().map(CoreLoad::client_count).sum();
         if count > max_clients
             && let Some(evicted) = self.unauthenticated.evict_one()
@@ -79,7 +79,7 @@ impl Server {
         for id in self.unauthenticated.expire(now) {
             self.ring.close(id);
         }
-        if let Some(count) = self.unauthenticated.report(now) {
+        if let Some(count) = self.unauthenticated.poll_report(now) {
             tracing::warn!(count, "disconnected clients that had not authenticated");
         }
     }
@@ -130,7 +130,7 @@ impl Server {
             session.input = Vec::new();
             session.fail_connection(&Failure::text(message));
             self.queue_flush(&mut session);
-            self.put(session);
+            self.put_back(session);
         }
         count
     }

@@ -10,22 +10,22 @@ use toml_edit::{DocumentMut, Value};
 
 /// The options changed since startup, with their values as text.
 #[derive(Debug, Default)]
-pub(crate) struct Changed(Mutex<BTreeMap<&'static str, String>>);
+pub(crate) struct ConfigOverrides(Mutex<BTreeMap<&'static str, String>>);
 
-impl Changed {
-    pub(crate) fn note(&self, changes: &[(&'static str, String)]) {
-        let mut changed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        changed.extend(changes.iter().cloned());
+impl ConfigOverrides {
+    pub(crate) fn record(&self, changes: &[(&'static str, String)]) {
+        let mut overrides = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        overrides.extend(changes.iter().cloned());
     }
 
     /// Writes the changed options to `file`, preserving its comments, order and other options.
     /// The file is replaced atomically, so it is unchanged after an error.
     pub(crate) fn write(&self, file: &Path) -> Result<(), String> {
-        let changed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let overrides = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let error_text = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
         let text = std::fs::read_to_string(file).map_err(|error| error_text(&error))?;
         let mut document: DocumentMut = text.parse().map_err(|error| error_text(&error))?;
-        for (name, value) in &*changed {
+        for (name, value) in &*overrides {
             let item = document.entry(name).or_insert(toml_edit::value(""));
             let old = item.as_value().ok_or_else(|| error_text(&format!("{name} is a table")))?;
             let mut new = Value::from(value);
@@ -55,16 +55,16 @@ mod tests {
         let file = temp_dir.path().join("gridkv.toml");
         let original = "# mine\nmax_clients = 10 # enough\n\nlisten = \"127.0.0.1:7000\"\n";
         std::fs::write(&file, original).unwrap();
-        let changed = Changed::default();
-        changed.write(&file).unwrap();
+        let overrides = ConfigOverrides::default();
+        overrides.write(&file).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), original);
-        changed.note(&[("max_clients", "20".to_owned()), ("slowlog_len", "1".to_owned())]);
-        changed.note(&[("slowlog_len", "7".to_owned())]);
-        changed.write(&file).unwrap();
-        let after = std::fs::read_to_string(&file).unwrap();
-        assert!(after.starts_with("# mine\n") && after.contains("# enough"), "{after}");
+        overrides.record(&[("max_clients", "20".to_owned()), ("slowlog_len", "1".to_owned())]);
+        overrides.record(&[("slowlog_len", "7".to_owned())]);
+        overrides.write(&file).unwrap();
+        let rewritten = std::fs::read_to_string(&file).unwrap();
+        assert!(rewritten.starts_with("# mine\n") && rewritten.contains("# enough"), "{rewritten}");
         let mut config = Config::default();
-        config.set_from_toml(&after, "file").unwrap();
+        config.set_from_toml(&rewritten, "file").unwrap();
         assert_eq!((config.max_clients, config.slowlog_len), (20, 7));
         assert_eq!(config.text("listen").as_deref(), Some("127.0.0.1:7000"));
     }

@@ -12,7 +12,7 @@ use super::Server;
 use super::session::{Phase, Session};
 use crate::config::TlsConfig;
 use crate::error::OpenError;
-use crate::runtime::sockets::tls::{Identity, Secure, identify, names};
+use crate::runtime::sockets::tls::{Identity, TlsConnection, load_identity, user_names};
 use crate::server::state::ServerState;
 
 /// Time allowed for the TLS handshake, and for authenticating.
@@ -27,8 +27,8 @@ pub(crate) struct TlsListener {
 
 impl TlsListener {
     /// Returns the expiry of the node's certificate as a Unix time in seconds.
-    pub(crate) fn certificate_ends_at(&self) -> u64 {
-        let since = self.identity.ends_at().duration_since(SystemTime::UNIX_EPOCH);
+    pub(crate) fn certificate_expiry(&self) -> u64 {
+        let since = self.identity.expires_at().duration_since(SystemTime::UNIX_EPOCH);
         since.unwrap_or_default().as_secs()
     }
 
@@ -37,7 +37,8 @@ impl TlsListener {
     pub(crate) fn open(config: &TlsConfig) -> Result<Option<(Self, OwnedFd)>, OpenError> {
         let Some(address) = config.address else { return Ok(None) };
         let option = "tls_listen";
-        let identity = identify(config).map_err(|problem| OpenError::Option { option, problem })?;
+        let identity =
+            load_identity(config).map_err(|problem| OpenError::Option { option, problem })?;
         let listener = crate::runtime::sockets::listen::listen(address, option)?;
         let listen_error =
             |source| OpenError::Listen { address: address.to_string(), option, source };
@@ -46,7 +47,7 @@ impl TlsListener {
     }
 
     /// Creates the TLS state for a new client.
-    pub(super) fn seal(&self, now: Instant) -> Box<Secure> {
+    pub(super) fn accept(&self, now: Instant) -> Box<TlsConnection> {
         Box::new(self.identity.accept(now))
     }
 }
@@ -56,9 +57,9 @@ impl Server {
     pub(super) fn advance_handshake(&mut self, state: &mut ServerState) -> bool {
         let Some(id) = self.handshakes.pop_front() else { return false };
         let Some(mut session) = self.take(id) else { return true };
-        session.replies.lend(&mut self.pool);
+        session.replies.acquire_buffer(&mut self.buffer_pool);
         let ciphertext = std::mem::take(&mut session.input);
-        let plaintext = session.unseal(&ciphertext);
+        let plaintext = session.decrypt(&ciphertext);
         if !session.is_handshaking() {
             session.authenticate_by_certificate(state);
         }
@@ -90,56 +91,56 @@ impl Session {
     /// Authenticates a client as the user named in its certificate.
     fn authenticate_by_certificate(&mut self, state: &ServerState) {
         let name_field = state.settings.tls.user;
-        let names = self.seal.as_deref().map_or_else(Vec::new, |tls| names(tls, name_field));
-        let user = |name: &String| state.shared.users.get(name).filter(|user| user.is_on);
+        let names = self.tls.as_deref().map_or_else(Vec::new, |tls| user_names(tls, name_field));
+        let user = |name: &String| state.shared.users.get(name).filter(|user| user.is_enabled);
         if let Some(user) = names.iter().find_map(user) {
-            self.client.certified = Some(user.name.clone());
+            self.client.certificate_user = Some(user.name.clone());
             self.client.user = user;
             self.client.is_authenticated = true;
         }
     }
 
     /// Decrypts received bytes, if the client uses TLS.
-    pub(super) fn unseal<'b>(&mut self, bytes: &'b [u8]) -> Cow<'b, [u8]> {
-        let Some(tls) = &mut self.seal else { return Cow::Borrowed(bytes) };
+    pub(super) fn decrypt<'b>(&mut self, bytes: &'b [u8]) -> Cow<'b, [u8]> {
+        let Some(tls) = &mut self.tls else { return Cow::Borrowed(bytes) };
         let mut plaintext = Vec::with_capacity(bytes.len());
         if self.phase == Phase::Serving
-            && let Err(error) = tls.open(bytes, &mut plaintext)
+            && let Err(error) = tls.decrypt(bytes, &mut plaintext)
         {
             tracing::debug!(client = %self.client.address, %error, "TLS failed");
-            self.phase = Phase::Finishing;
+            self.phase = Phase::Closing;
         }
         Cow::Owned(plaintext)
     }
 
     pub(super) fn is_handshaking(&self) -> bool {
-        self.seal.as_ref().is_some_and(|tls| tls.is_handshaking())
+        self.tls.as_ref().is_some_and(|tls| tls.is_handshaking())
     }
 
     /// Returns true if the client has sent a TLS close notification.
-    pub(super) fn has_hung_up(&self) -> bool {
-        self.seal.as_ref().is_some_and(|tls| tls.has_ended())
+    pub(super) fn has_close_notify(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.peer_has_closed())
     }
 
     /// Encrypts replies, if the client uses TLS.
     pub(super) fn encrypt(&mut self, replies: Vec<u8>) -> Vec<u8> {
-        match &mut self.seal {
+        match &mut self.tls {
             None => replies,
-            Some(tls) => tls.seal(&replies),
+            Some(tls) => tls.encrypt(&replies),
         }
     }
 
     /// Returns true if TLS has protocol data of its own to send.
-    pub(super) fn has_sealed_output(&self) -> bool {
-        self.seal.as_ref().is_some_and(|tls| tls.has_output())
+    pub(super) fn has_tls_output(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.has_output())
     }
 
     /// Takes the TLS output that is not part of a reply: handshake messages and the final close
     /// notification, which is sent once.
-    pub(super) fn sealed_output(&mut self) -> Option<Vec<u8>> {
-        let should_close = self.is_finished()
-            && (self.phase != Phase::Serving || (self.input_ended && self.input.is_empty()));
-        let tls = self.seal.as_mut()?;
+    pub(super) fn take_tls_output(&mut self) -> Option<Vec<u8>> {
+        let should_close = self.is_drained()
+            && (self.phase != Phase::Serving || (self.is_eof && self.input.is_empty()));
+        let tls = self.tls.as_mut()?;
         if should_close {
             tls.close();
         }

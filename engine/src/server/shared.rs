@@ -11,12 +11,12 @@ use super::secure::TlsListener;
 use super::users::Users;
 use crate::runtime::node::Node;
 use crate::runtime::sockets::listen::ClientListener;
-use crate::server::rewrite::Changed;
+use crate::server::rewrite::ConfigOverrides;
 
 pub(crate) struct ServerNode {
     /// Indexed by core.
     pub(crate) loads: Vec<CoreLoad>,
-    pub(crate) changed: Changed,
+    pub(crate) config_overrides: ConfigOverrides,
     /// The client listeners, in the same order as on each data ring.
     pub(crate) client_listeners: Vec<ClientListener>,
     pub(crate) tls_listener: Option<TlsListener>,
@@ -34,7 +34,7 @@ pub(crate) struct ServerNode {
 impl ServerNode {
     /// Returns the first non-TLS TCP address for clients, with its assigned port.
     pub(crate) fn tcp_address(&self) -> Option<SocketAddr> {
-        self.client_listeners.iter().filter(|it| !it.is_secure).find_map(|it| it.address.tcp())
+        self.client_listeners.iter().filter(|it| !it.is_tls).find_map(|it| it.address.tcp())
     }
 }
 

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use gridkv_core::account::{ClientMemory, Owner, Unread};
+use gridkv_core::account::{ClientAccounts, ClientMemory, UnreadReplies};
 use gridkv_core::acl::User;
 use gridkv_core::pubsub::published;
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::scripts::cache::ScriptCache;
-use gridkv_core::views::SAMPLED_ONE_IN;
+use gridkv_core::views::SAMPLE_INTERVAL;
 
 use super::feed::Feed;
-use super::session::{Client, ParsedRequests};
+use super::session::{Client, RequestBatch};
 use super::shared::ServerNode;
 use crate::peers::Cluster;
 use crate::runtime::clock::wall_time;
@@ -24,16 +24,16 @@ use crate::telemetry::requests::slowlog::LogKind;
 
 /// The sizes of a request and its reply.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sizes {
+pub(crate) struct RequestSizes {
     pub(crate) request_bytes: usize,
     pub(crate) reply_bytes: usize,
 }
 
 /// An active `CLIENT PAUSE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Paused {
-    pub(crate) until: Instant,
-    pub(crate) all: bool,
+pub(crate) struct ClientPause {
+    pub(crate) expires_at: Instant,
+    pub(crate) includes_reads: bool,
 }
 
 fn micros(time: Duration) -> u64 {
@@ -49,17 +49,17 @@ pub(crate) struct ServerState {
     /// `EXEC`.
     pub(crate) client_memory: ClientMemory,
     /// Bytes of replies that clients have not read.
-    pub(crate) unread: Unread,
+    pub(crate) unread: UnreadReplies,
     /// The core's connections to other nodes.
     pub(crate) cluster: Option<Box<Cluster>>,
-    pub(crate) paused: Option<Paused>,
+    pub(crate) client_pause: Option<ClientPause>,
     /// Clients with subscriptions or client-side caching.
     pub(crate) feed: Feed,
     pub(crate) scripts: ScriptCache,
     /// The start of the latest iteration in which a slow deferred reply was logged.
-    pub(crate) slow_at: Option<Instant>,
+    pub(crate) delay_logged_at: Option<Instant>,
     /// Buffer for the requests that are parsed together.
-    pub(crate) batch: ParsedRequests,
+    pub(crate) batch: RequestBatch,
 }
 
 impl Deref for ServerState {
@@ -80,11 +80,11 @@ impl DerefMut for ServerState {
 
 impl ServerState {
     /// Feeds the sampled reads of other threads to eviction and hot key tracking.
-    pub(crate) fn take_samples(&mut self) {
+    pub(crate) fn drain_read_samples(&mut self) {
         let hot_keys = &mut self.base.recorder.requests.hot_keys;
         for shard in self.base.core.shards.iter_mut() {
             shard.take_samples(|key| {
-                hot_keys.record_sample(key.token, key.bytes, SAMPLED_ONE_IN.into());
+                hot_keys.record_sample(key.token, key.bytes, SAMPLE_INTERVAL.into());
             });
         }
     }
@@ -92,13 +92,13 @@ impl ServerState {
     /// Returns true if the node is configured for a cluster but is not a member yet.
     pub(crate) fn is_joining(&self) -> bool {
         let replication = self.core.replication.as_ref();
-        replication.is_some_and(|it| it.state().is_none_or(|state| state.own.is_none()))
+        replication.is_some_and(|it| it.state().is_none_or(|state| state.local.is_none()))
     }
 
     /// Returns the accounts that are charged for memory a client holds between requests.
-    pub(crate) fn owner(&mut self, user: &User) -> Owner {
-        let name = (!user.is_free()).then_some(&user.name[..]);
-        self.client_memory.owner(name, self.settings.input_limit)
+    pub(crate) fn accounts_for(&mut self, user: &User) -> ClientAccounts {
+        let name = (!user.is_unrestricted()).then_some(&user.name[..]);
+        self.client_memory.accounts(name, self.settings.input_limit)
     }
 
     /// Adds a slow or large request to the slow log.
@@ -119,8 +119,13 @@ impl ServerState {
 
     /// Logs a request if it or its reply is large.
     #[inline]
-    pub(crate) fn log_if_large(&mut self, sizes: Sizes, arguments: &[&[u8]], client: &Client) {
-        let Sizes { request_bytes, reply_bytes } = sizes;
+    pub(crate) fn log_if_large(
+        &mut self,
+        sizes: RequestSizes,
+        arguments: &[&[u8]],
+        client: &Client,
+    ) {
+        let RequestSizes { request_bytes, reply_bytes } = sizes;
         if self.settings.large_request.is_some_and(|limit| request_bytes > limit) {
             let args = redacted_arguments(arguments);
             self.add_to_slowlog(LogKind::LargeRequest, request_bytes as u64, &args, client);
@@ -133,21 +138,26 @@ impl ServerState {
 
     /// Returns true if a request waited too long and is the first such request in this iteration.
     /// One cause often delays many requests, and the first represents them all.
-    fn has_waited_long(&self, elapsed: Duration) -> bool {
-        self.slow_at != Some(self.now)
+    fn should_log_delay(&self, elapsed: Duration) -> bool {
+        self.delay_logged_at != Some(self.now)
             && self.settings.slowlog_threshold.is_some_and(|threshold| elapsed > threshold)
     }
 
     /// Logs a request if it waited too long and is the first such request in this iteration.
     pub(crate) fn log_if_delayed(&mut self, elapsed: Duration, args: &[&[u8]], client: &Client) {
-        if self.has_waited_long(elapsed) {
-            self.slow_at = Some(self.now);
+        if self.should_log_delay(elapsed) {
+            self.delay_logged_at = Some(self.now);
             self.log_if_slow(elapsed, args, client);
         }
     }
 
     /// Updates the statistics and the slow log when a deferred reply is complete.
-    pub(crate) fn complete(&mut self, start: RequestStart, reply_bytes: usize, client: &Client) {
+    pub(crate) fn record_completion(
+        &mut self,
+        start: RequestStart,
+        reply_bytes: usize,
+        client: &Client,
+    ) {
         let Some(command) = start.command else { return };
         if self.recorder.requests.hot_keys.is_large(reply_bytes)
             && let Some(key) = start.full_key().filter(|_| command.keys.first > 0)
@@ -156,14 +166,14 @@ impl ServerState {
         }
         self.recorder.requests.complete(&start, reply_bytes);
         let elapsed = self.now.saturating_duration_since(start.at);
-        let is_slow = self.has_waited_long(elapsed);
+        let is_slow = self.should_log_delay(elapsed);
         let is_large = self.settings.large_reply.is_some_and(|limit| reply_bytes > limit);
         if is_slow || is_large {
             let (name, key) = (command.name.to_ascii_uppercase(), start.key());
             let mut arguments: Vec<&[u8]> = name.split('|').map(str::as_bytes).collect();
             arguments.extend((!key.is_empty()).then_some(&key[..]));
             if is_slow {
-                self.slow_at = Some(self.now);
+                self.delay_logged_at = Some(self.now);
                 self.add_to_slowlog(LogKind::Slow, micros(elapsed), &arguments, client);
             }
             if is_large {
@@ -188,7 +198,7 @@ impl ServerState {
     /// Returns an upper bound on the size of `count` outstanding values, assuming that each is as
     /// long as the longest value so far.
     #[inline]
-    pub(crate) fn bytes_of_values(&self, count: usize) -> usize {
+    pub(crate) fn value_bytes_max(&self, count: usize) -> usize {
         if count == 0 {
             return 0;
         }

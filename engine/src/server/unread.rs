@@ -22,7 +22,7 @@ impl Server {
         &mut self,
         state: &mut ServerState,
         limit: usize,
-        since: Instant,
+        cutoff: Instant,
     ) {
         let is_closing = |it: &Session| matches!(it.phase, Phase::Lingering(_));
         let mut candidates: Vec<_> = self.sessions.iter_mut().flatten().collect();
@@ -30,14 +30,14 @@ impl Server {
         let mut bytes: usize = candidates.iter().map(|it| it.private_bytes()).sum();
         while bytes > limit {
             let average = bytes / candidates.len();
-            let at = (0..candidates.len())
-                .filter(|at| candidates[*at].private_bytes() >= average)
-                .min_by_key(|at| candidates[*at].inactive_since())
+            let index = (0..candidates.len())
+                .filter(|index| candidates[*index].private_bytes() >= average)
+                .min_by_key(|index| candidates[*index].inactive_since())
                 .expect("a client has at least the average");
-            if candidates[at].inactive_since() > since {
+            if candidates[index].inactive_since() > cutoff {
                 return;
             }
-            let session = candidates.swap_remove(at);
+            let session = candidates.swap_remove(index);
             bytes -= session.private_bytes();
             state.counters.output_disconnects += 1;
             let client = &session.client.address;
@@ -50,9 +50,9 @@ impl Server {
     /// Resumes the connections that stalled because the core was at its limit, once there is
     /// capacity again.
     pub(crate) fn wake_if_capacity(&mut self, state: &mut ServerState) {
-        if self.was_full && !state.is_full() && !state.is_unread_limit_reached() {
-            self.was_full = false;
-            self.is_crowded = false;
+        if self.awaits_capacity && !state.is_full() && !state.is_unread_limit_reached() {
+            self.awaits_capacity = false;
+            self.awaits_slow_readers = false;
             self.wake_stalled(state);
         }
     }
@@ -63,23 +63,23 @@ impl Server {
             let Some(session) = self.session_mut(id) else { continue };
             session.is_stalled = !session.can_resume(state);
             if session.is_stalled {
-                self.was_full = true;
+                self.awaits_capacity = true;
                 self.stalled.push(id);
             } else {
-                self.proceed(state, id);
+                self.resume(state, id);
             }
         }
     }
 
     /// Closes clients that have been idle, or have not read their replies, for too long.
     pub(crate) fn check_timeouts(&mut self, state: &mut ServerState) {
-        if self.is_crowded
-            && let Some(since) = state.now.checked_sub(BLOCKING_READER_TIMEOUT)
+        if self.awaits_slow_readers
+            && let Some(cutoff) = state.now.checked_sub(BLOCKING_READER_TIMEOUT)
         {
-            self.disconnect_slow_readers(state, state.settings.waiting_limit, since);
+            self.disconnect_slow_readers(state, state.settings.waiting_limit, cutoff);
         }
         let idle_timeout = state.settings.client_timeout;
-        let unread = state.settings.output_timeout;
+        let output_timeout = state.settings.output_timeout;
         let now = state.now;
         self.expire_pre_auth(now);
         let mut expired = Vec::new();
@@ -89,19 +89,21 @@ impl Server {
             let unsent = self.ring.unsent_bytes(id);
             if unsent != session.unsent_bytes {
                 session.unsent_bytes = unsent;
-                session.output_moved_at = now;
+                session.output_progress_at = now;
             }
             // A client that reads is not idle.
             let inactive_for = now.saturating_duration_since(session.inactive_since());
             let is_idle = !idle_timeout.is_zero()
                 && inactive_for > idle_timeout
                 && !session.client.is_subscribed();
-            let is_stuck = !unread.is_zero() && inactive_for > unread && self.ring.is_sending(id);
-            let is_lingering = matches!(session.phase, Phase::Lingering(end) if end <= now);
+            let is_stuck = !output_timeout.is_zero()
+                && inactive_for > output_timeout
+                && self.ring.is_sending(id);
+            let is_linger_over = matches!(session.phase, Phase::Lingering(end) if end <= now);
             let is_handshake_overdue = session.is_handshaking()
                 && now.saturating_duration_since(session.client.connected_at)
                     > secure::HANDSHAKE_TIMEOUT;
-            if is_idle || is_handshake_overdue || is_lingering || is_stuck {
+            if is_idle || is_handshake_overdue || is_linger_over || is_stuck {
                 expired.push(id);
             }
         }

@@ -50,7 +50,7 @@ impl Totals {
     /// Returns the memory that the node accounts for, in bytes: the startup footprint, records,
     /// index, store fragmentation, clients, waiting requests, and ring and WAL buffers.
     pub(crate) fn used_bytes(&self) -> u64 {
-        let rings = self.cores.len() as u64 * crate::runtime::node::ring_bytes();
+        let rings = self.cores.len() as u64 * crate::runtime::node::receive_buffer_bytes();
         let logs = self.all.log.map_or(0, |log| log.buffer_bytes);
         let clients = self.all.client_bytes + self.all.copied_bytes;
         let stores = self.all.store.memory_bytes + self.all.store.fragmentation_bytes;
@@ -113,7 +113,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     if let Some(log) = &totals.all.log {
         write_log(&mut out, log);
     }
-    write_uploads(&mut out, &handle.node().snapshots.uploads().unwrap_or_default());
+    write_uploads(&mut out, &handle.node().snapshots.upload_metrics().unwrap_or_default());
     write_loop_timings(&mut out, &totals.all);
     if per_core {
         write_per_core(&mut out, totals);
@@ -162,7 +162,9 @@ fn write_sums(out: &mut String, totals: &Totals) {
 
 /// Writes the snapshot upload metrics, which are all 0 if uploads are disabled.
 fn write_uploads(out: &mut String, metrics: &UploadMetrics) {
-    let UploadMetrics { sent_count, sent_bytes, failed_count, waiting_count, .. } = *metrics;
+    let UploadMetrics {
+        sent_count, sent_bytes, failed_count, pending_count: waiting_count, ..
+    } = *metrics;
     let (is_failing, newest) = (metrics.describe_problem().is_some(), metrics.newest_ms / 1_000);
     for (name, kind, help, value) in [
         ("uploads_total", "counter", "Snapshots uploaded and verified.", sent_count),

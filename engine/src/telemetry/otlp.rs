@@ -76,7 +76,7 @@ impl Collector {
             SpanPart::Forwarded(..) => (format!("{} forwarded", span.name), SpanKind::Client),
         };
         let key = KeyValue::new("db.key", span.key.escape_ascii().to_string());
-        let is_success = matches!(span.end, "done" | "answered");
+        let is_success = matches!(span.outcome, "done" | "answered");
         // If the queue is full, the span is dropped.
         let _ = self.0.try_send(SpanData {
             span_context: SpanContext::new(trace, id, flags, false, TraceState::default()),
@@ -85,12 +85,12 @@ impl Collector {
             span_kind,
             name: Cow::Owned(name),
             start_time,
-            end_time: start_time + span.took,
+            end_time: start_time + span.duration,
             attributes: vec![key],
             dropped_attributes_count: 0,
             events: SpanEvents::default(),
             links: SpanLinks::default(),
-            status: if is_success { Status::Unset } else { Status::error(span.end) },
+            status: if is_success { Status::Unset } else { Status::error(span.outcome) },
             instrumentation_scope: InstrumentationScope::builder("gridkv").build(),
         });
     }

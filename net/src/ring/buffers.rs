@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //!
-//! - A buffer is owned either by the kernel or by one [`Lent`], never by both. That
+//! - A buffer is owned either by the kernel or by one [`FilledBuffer`], never by both. That
 //!   handle carries the ID of its ring, and no other ring reads or recycles it.
 //! - The buffers and entries outlive the io_uring with which they are registered, because
 //!   [`DataRing`] drops its io_uring first.
@@ -25,19 +25,19 @@ use io_uring::types::BufRingEntry;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
 /// The only buffer group of a data ring.
-pub(super) const GROUP: u16 = 0;
+pub(super) const BUFFER_GROUP: u16 = 0;
 
 /// The next ring ID, unique in the process.
-static NEXT_OWNER: AtomicU64 = AtomicU64::new(0);
+static NEXT_RING_ID: AtomicU64 = AtomicU64::new(0);
 
 /// A mapping of zeroed pages.
-struct Pages {
+struct Mapping {
     base: NonNull<u8>,
     bytes: usize,
 }
 
-impl Pages {
-    fn map(bytes: usize) -> io::Result<Self> {
+impl Mapping {
+    fn new(bytes: usize) -> io::Result<Self> {
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: an anonymous private mapping at an address chosen by the kernel does not overlap
         // any existing memory.
@@ -48,7 +48,7 @@ impl Pages {
     }
 }
 
-impl Drop for Pages {
+impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: `base` and `bytes` are those of our own mapping, and nothing borrows it any more.
         let unmapped = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) };
@@ -58,23 +58,23 @@ impl Drop for Pages {
 
 /// Ownership of a buffer that the kernel filled, until it is recycled.
 #[derive(Debug)]
-pub(super) struct Lent {
-    owner: u64,
+pub(super) struct FilledBuffer {
+    ring_id: u64,
     id: u16,
     len: u32,
 }
 
 /// The ring of provided buffers.
 pub(super) struct Buffers {
-    entries: Pages,
-    memory: Pages,
+    entries: Mapping,
+    memory: Mapping,
     count: u16,
     buffer_bytes: u32,
     /// The next entry to use, if the kernel does not manage the ring.
     head: u16,
     tail: u16,
-    owner: u64,
-    lent_count: u16,
+    ring_id: u64,
+    filled_count: u16,
 }
 
 impl Buffers {
@@ -87,17 +87,25 @@ impl Buffers {
         buffer_bytes: u32,
     ) -> io::Result<Self> {
         assert!(count.is_power_of_two());
-        let entries = Pages::map(usize::from(count) * size_of::<BufRingEntry>())?;
-        let memory = Pages::map(usize::from(count) * buffer_bytes as usize)?;
+        let entries = Mapping::new(usize::from(count) * size_of::<BufRingEntry>())?;
+        let memory = Mapping::new(usize::from(count) * buffer_bytes as usize)?;
         let address = entries.base.as_ptr().addr() as u64;
         if let Some(submitter) = submitter {
             // SAFETY: the entries are page-aligned, `count` of them are mapped, and they stay
             // mapped until the ring is gone (see the invariants).
-            unsafe { submitter.register_buf_ring_with_flags(address, count, GROUP, 0)? };
+            unsafe { submitter.register_buf_ring_with_flags(address, count, BUFFER_GROUP, 0)? };
         }
-        let owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
-        let mut buffers =
-            Self { entries, memory, count, buffer_bytes, head: 0, tail: 0, owner, lent_count: 0 };
+        let ring_id = NEXT_RING_ID.fetch_add(1, Ordering::Relaxed);
+        let mut buffers = Self {
+            entries,
+            memory,
+            count,
+            buffer_bytes,
+            head: 0,
+            tail: 0,
+            ring_id,
+            filled_count: 0,
+        };
         for id in 0..count {
             buffers.stage(id);
         }
@@ -115,7 +123,7 @@ impl Buffers {
     }
 
     /// Consumes the buffer that `next_free` returned, after it has been filled, and returns its id.
-    pub(super) fn use_next(&mut self) -> u16 {
+    pub(super) fn consume_next(&mut self) -> u16 {
         assert_ne!(self.head, self.tail);
         let id = self.id_at_head();
         self.head = self.head.wrapping_add(1);
@@ -129,25 +137,25 @@ impl Buffers {
     }
 
     /// Takes ownership of buffer `id`, which the kernel has filled with `len` bytes.
-    pub(super) fn take(&mut self, id: u16, len: u32) -> Lent {
+    pub(super) fn take(&mut self, id: u16, len: u32) -> FilledBuffer {
         assert!(id < self.count);
         assert!(len <= self.buffer_bytes);
-        assert!(self.lent_count < self.count, "a buffer is lent once");
-        self.lent_count += 1;
-        Lent { owner: self.owner, id, len }
+        assert!(self.filled_count < self.count, "a buffer is lent once");
+        self.filled_count += 1;
+        FilledBuffer { ring_id: self.ring_id, id, len }
     }
 
     /// Returns the number of buffers that the kernel owns, according to the completions handled so
     /// far.
     pub(super) const fn free_count(&self) -> usize {
-        (self.count - self.lent_count) as usize
+        (self.count - self.filled_count) as usize
     }
 
-    pub(super) fn bytes(&self, lent: &Lent) -> &[u8] {
-        assert_eq!(lent.owner, self.owner, "a buffer is read from the ring that lent it");
+    pub(super) fn bytes(&self, buffer: &FilledBuffer) -> &[u8] {
+        assert_eq!(buffer.ring_id, self.ring_id, "a buffer is read from the ring that lent it");
         // SAFETY: the kernel does not write to a buffer between its completion and `recycle`, which
         // consumes the handle.
-        unsafe { self.filled(lent.id, lent.len) }
+        unsafe { self.filled(buffer.id, buffer.len) }
     }
 
     /// Returns the first `len` bytes of buffer `id`.
@@ -164,10 +172,10 @@ impl Buffers {
 
     /// Returns a buffer to the kernel.
     #[expect(clippy::needless_pass_by_value, reason = "the buffer must not be read after this")]
-    pub(super) fn recycle(&mut self, lent: Lent) {
-        assert_eq!(lent.owner, self.owner, "a buffer goes back to the ring that lent it");
-        self.lent_count -= 1;
-        self.stage(lent.id);
+    pub(super) fn recycle(&mut self, buffer: FilledBuffer) {
+        assert_eq!(buffer.ring_id, self.ring_id, "a buffer goes back to the ring that lent it");
+        self.filled_count -= 1;
+        self.stage(buffer.id);
         self.publish();
     }
 

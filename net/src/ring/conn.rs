@@ -39,7 +39,7 @@ impl From<u64> for ConnectionId {
 
 /// The receive state of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Receiving {
+pub(super) enum ReceiveState {
     /// A multishot receive is armed.
     Armed,
     /// The receive is being cancelled, after which it is paused.
@@ -52,7 +52,7 @@ pub(super) enum Receiving {
     Ended,
 }
 
-pub(super) struct Sending {
+pub(super) struct PendingSend {
     pub(super) bytes: Vec<u8>,
     pub(super) sent: usize,
 }
@@ -61,23 +61,23 @@ pub(super) struct Sending {
 pub(super) struct Connection {
     pub(super) generation: u32,
     pub(super) socket: OwnedFd,
-    pub(super) receiving: Receiving,
+    pub(super) receive_state: ReceiveState,
     pub(super) wants_input: bool,
-    pub(super) sending: Option<Sending>,
+    pub(super) sending: Option<PendingSend>,
     /// The number of submissions whose final completion is outstanding.
-    pub(super) operations: u32,
+    pub(super) in_flight: u32,
     /// True if the owner has closed the connection. It is freed when `in_flight` reaches zero.
-    pub(super) closing: bool,
+    pub(super) is_closing: bool,
 }
 
-enum ConnectionSlot {
+enum Slot {
     Free { generation: u32 },
     Used(Connection),
 }
 
 #[derive(Default)]
 pub(super) struct Connections {
-    slots: Vec<ConnectionSlot>,
+    slots: Vec<Slot>,
     free: Vec<u32>,
 }
 
@@ -87,29 +87,27 @@ pub(super) const GENERATION_MASK: u32 = (1 << 24) - 1;
 impl Connections {
     pub(super) fn insert(&mut self, socket: OwnedFd) -> ConnectionId {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(ConnectionSlot::Free { generation: 0 });
+            self.slots.push(Slot::Free { generation: 0 });
             u32::try_from(self.slots.len() - 1).expect("descriptors run out before slots do")
         });
         let entry = &mut self.slots[slot as usize];
-        let ConnectionSlot::Free { generation } = *entry else {
-            panic!("a slot on the free list is free")
-        };
-        *entry = ConnectionSlot::Used(Connection {
+        let Slot::Free { generation } = *entry else { panic!("a slot on the free list is free") };
+        *entry = Slot::Used(Connection {
             generation,
             socket,
-            receiving: Receiving::Paused,
+            receive_state: ReceiveState::Paused,
             wants_input: true,
             sending: None,
-            operations: 0,
-            closing: false,
+            in_flight: 0,
+            is_closing: false,
         });
         ConnectionId { slot, generation }
     }
 
     /// Returns the connection, or `None` if `id` is stale.
-    pub(super) fn get(&mut self, id: ConnectionId) -> Option<&mut Connection> {
+    pub(super) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Connection> {
         match self.slots.get_mut(id.slot as usize) {
-            Some(ConnectionSlot::Used(connection)) if connection.generation == id.generation => {
+            Some(Slot::Used(connection)) if connection.generation == id.generation => {
                 Some(connection)
             }
             _ => None,
@@ -120,22 +118,20 @@ impl Connections {
     pub(super) fn remove(&mut self, id: ConnectionId) -> Connection {
         let generation = (id.generation + 1) & GENERATION_MASK;
         let slot = &mut self.slots[id.slot as usize];
-        let ConnectionSlot::Used(connection) =
-            std::mem::replace(slot, ConnectionSlot::Free { generation })
-        else {
+        let Slot::Used(connection) = std::mem::replace(slot, Slot::Free { generation }) else {
             panic!("a connection is removed once");
         };
         assert_eq!(connection.generation, id.generation);
-        assert_eq!(connection.operations, 0);
+        assert_eq!(connection.in_flight, 0);
         self.free.push(id.slot);
         connection
     }
 
     /// Returns the ids of all open connections.
     pub(super) fn ids(&self) -> Vec<ConnectionId> {
-        let id = |(slot, entry): (u32, &ConnectionSlot)| match entry {
-            ConnectionSlot::Free { .. } => None,
-            ConnectionSlot::Used(used) => Some(ConnectionId { slot, generation: used.generation }),
+        let id = |(slot, entry): (u32, &Slot)| match entry {
+            Slot::Free { .. } => None,
+            Slot::Used(used) => Some(ConnectionId { slot, generation: used.generation }),
         };
         (0..).zip(&self.slots).filter_map(id).collect()
     }
@@ -156,8 +152,8 @@ mod tests {
         connections.remove(old);
         let new = connections.insert(socket());
         assert_eq!(old.slot(), new.slot());
-        assert!(connections.get(old).is_none());
-        assert!(connections.get(new).is_some());
+        assert!(connections.get_mut(old).is_none());
+        assert!(connections.get_mut(new).is_some());
         assert_eq!(connections.ids(), [new]);
     }
 }

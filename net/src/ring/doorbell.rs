@@ -47,14 +47,14 @@ impl Doorbell {
 
     /// Marks the core as asleep. The core must check for work once more after this call.
     #[inline]
-    pub fn fall_asleep(&self) {
+    pub fn mark_asleep(&self) {
         self.asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
     /// Marks the core as awake.
     #[inline]
-    pub fn wake_up(&self) {
+    pub fn mark_awake(&self) {
         self.asleep.store(false, Ordering::Relaxed);
     }
 
@@ -69,7 +69,7 @@ impl Doorbell {
     /// # Errors
     ///
     /// Fails if the process has run out of file descriptors.
-    pub fn watch(&self) -> io::Result<OwnedFd> {
+    pub fn try_clone_fd(&self) -> io::Result<OwnedFd> {
         self.event.try_clone()
     }
 
@@ -82,7 +82,7 @@ impl Doorbell {
 mod tests {
     use super::*;
 
-    fn rings(bell: &Doorbell) -> bool {
+    fn take_signal(bell: &Doorbell) -> bool {
         let mut count = [0; 8];
         rustix::io::read(&bell.event, &mut count).is_ok()
     }
@@ -91,17 +91,17 @@ mod tests {
     fn core_that_is_awake_costs_no_write() {
         let bell = Doorbell::new().unwrap();
         bell.ring();
-        assert!(!rings(&bell));
+        assert!(!take_signal(&bell));
     }
 
     #[test]
     fn sleeping_core_is_woken_once() {
         let bell = Doorbell::new().unwrap();
-        bell.fall_asleep();
+        bell.mark_asleep();
         bell.ring();
         bell.ring();
-        assert!(rings(&bell));
-        assert!(!rings(&bell));
+        assert!(take_signal(&bell));
+        assert!(!take_signal(&bell));
     }
 
     #[test]
@@ -124,7 +124,7 @@ mod tests {
                 }
             });
             while seen.load(Ordering::Relaxed) < MESSAGES {
-                bell.fall_asleep();
+                bell.mark_asleep();
                 if sent.load(Ordering::Acquire) == seen.load(Ordering::Relaxed) {
                     let mut wait =
                         [rustix::event::PollFd::new(&bell.event, rustix::event::PollFlags::IN)];
@@ -132,8 +132,8 @@ mod tests {
                     let ready = rustix::event::poll(&mut wait, Some(&limit)).unwrap();
                     assert_eq!(ready, 1, "a wake-up was lost");
                 }
-                bell.wake_up();
-                rings(&bell);
+                bell.mark_awake();
+                take_signal(&bell);
                 seen.store(sent.load(Ordering::Acquire), Ordering::Release);
             }
         });

@@ -25,17 +25,17 @@ impl Enter {
 
     /// Submits the queued entries and runs deferred work. Waits for completions if `wait` allows it
     /// and none is ready.
-    pub(super) fn turn(&self, uring: &mut IoUring, wait: Wait) -> io::Result<()> {
+    pub(super) fn tick(&self, uring: &mut IoUring, wait: Wait) -> io::Result<()> {
         let to_submit = u32::try_from(uring.submission().len()).expect("the ring size fits u32");
         let idle = uring.completion().is_empty();
         let result = match wait {
-            Wait::AtMost(limit) | Wait::Several { limit, .. } if idle => {
-                let time = Timespec::from(limit);
-                let (mut args, mut min_complete) = (SubmitArgs::new().timespec(&time), 1);
+            Wait::AtMost(timeout) | Wait::Batch { timeout, .. } if idle => {
+                let timespec = Timespec::from(timeout);
+                let (mut args, mut min_complete) = (SubmitArgs::new().timespec(&timespec), 1);
                 // The kernel treats a minimum wait of zero microseconds as unbounded.
-                if let Wait::Several { count, within, .. } = wait
-                    && let Ok(micros @ 1..) = u32::try_from(within.as_micros())
-                    && within < limit
+                if let Wait::Batch { count, window, .. } = wait
+                    && let Ok(micros @ 1..) = u32::try_from(window.as_micros())
+                    && window < timeout
                     && uring.params().is_feature_min_timeout()
                 {
                     args = args.min_wait_usec(micros);

@@ -32,9 +32,9 @@ const REPEAT_COUNT_MAX: usize = 16;
 pub(super) struct Epoll {
     pub(super) descriptor: OwnedFd,
     /// The pending requests, by descriptor and user data.
-    waiting: BTreeMap<(RawFd, u64), Request>,
+    pending: BTreeMap<(RawFd, u64), Request>,
     /// The descriptors of the pending requests, by user data.
-    targets: BTreeMap<u64, RawFd>,
+    descriptors: BTreeMap<u64, RawFd>,
     /// The completions that the next iteration reports.
     pub(super) completions: VecDeque<Completion>,
 }
@@ -44,8 +44,8 @@ impl Epoll {
         let descriptor = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         Ok(Self {
             descriptor,
-            waiting: BTreeMap::new(),
-            targets: BTreeMap::new(),
+            pending: BTreeMap::new(),
+            descriptors: BTreeMap::new(),
             completions: VecDeque::new(),
         })
     }
@@ -60,17 +60,17 @@ impl Epoll {
         match request {
             Request::Nop => self.complete(user_data, Ok(0)),
             Request::Cancel(target) => {
-                if self.targets.contains_key(&target) {
+                if self.descriptors.contains_key(&target) {
                     self.complete(target, Err(Errno::CANCELED));
                 }
                 self.complete(user_data, Ok(0));
             }
             // Most sockets have buffer space, so try to send immediately.
-            Request::Send(..) if self.attempt(request, user_data, buffers) => {}
+            Request::Send(..) if self.try_execute(request, user_data, buffers) => {}
             Request::Accept(fd)
             | Request::Receive(fd)
             | Request::Send(fd, ..)
-            | Request::ReadCount(fd, _)
+            | Request::ReadEventFd(fd, _)
             | Request::Poll(fd, _) => {
                 if let Err(error) = self.add_pending(fd, request, user_data) {
                     self.complete(user_data, Err(error));
@@ -85,14 +85,14 @@ impl Epoll {
             rustix::io::ioctl_fionbio(borrow(fd), true)?;
         }
         let previous = self.interest(fd);
-        self.waiting.insert((fd, user_data), request);
-        let replaced = self.targets.insert(user_data, fd);
+        self.pending.insert((fd, user_data), request);
+        let replaced = self.descriptors.insert(user_data, fd);
         assert!(replaced.is_none(), "user data identifies a single request");
         self.register(fd, previous)
     }
 
     fn interest(&self, fd: RawFd) -> EventFlags {
-        let requests = self.waiting.range((fd, 0)..=(fd, u64::MAX));
+        let requests = self.pending.range((fd, 0)..=(fd, u64::MAX));
         requests.map(|(_, request)| interest(*request)).collect()
     }
 
@@ -110,9 +110,9 @@ impl Epoll {
 
     /// Removes a request and queues its final completion.
     fn complete(&mut self, user_data: u64, result: Result<i32, Errno>) {
-        if let Some(fd) = self.targets.remove(&user_data) {
+        if let Some(fd) = self.descriptors.remove(&user_data) {
             let previous = self.interest(fd);
-            self.waiting.remove(&(fd, user_data));
+            self.pending.remove(&(fd, user_data));
             // This fails only if the descriptor was never registered.
             let _ = self.register(fd, previous);
         }
@@ -121,9 +121,9 @@ impl Epoll {
     }
 
     /// Waits for readiness as `wait` allows, and attempts the requests of the ready descriptors.
-    pub(super) fn turn(&mut self, wait: Wait, buffers: &mut Buffers) -> io::Result<()> {
+    pub(super) fn tick(&mut self, wait: Wait, buffers: &mut Buffers) -> io::Result<()> {
         let mut limit = Timespec::default();
-        if let Wait::AtMost(time) | Wait::Several { limit: time, .. } = wait
+        if let Wait::AtMost(time) | Wait::Batch { timeout: time, .. } = wait
             && self.completions.is_empty()
         {
             limit = Timespec::try_from(time.min(Duration::from_secs(3_600))).expect("an hour fits");
@@ -140,21 +140,21 @@ impl Epoll {
             other => other?.0,
         };
         for &mut epoll::Event { flags, data, .. } in events {
-            let (fd, mut from) = (data.u64() as RawFd, 0);
+            let (fd, mut cursor) = (data.u64() as RawFd, 0);
             while let Some((&(_, user_data), &request)) =
-                self.waiting.range((fd, from)..=(fd, u64::MAX)).next()
+                self.pending.range((fd, cursor)..=(fd, u64::MAX)).next()
             {
                 if flags.intersects(interest(request) | EventFlags::ERR | EventFlags::HUP) {
-                    self.attempt(request, user_data, buffers);
+                    self.try_execute(request, user_data, buffers);
                 }
-                from = user_data + 1;
+                cursor = user_data + 1;
             }
         }
         Ok(())
     }
 
     /// Executes a request as far as possible without blocking. Returns true if it has completed.
-    fn attempt(&mut self, request: Request, user_data: u64, buffers: &mut Buffers) -> bool {
+    fn try_execute(&mut self, request: Request, user_data: u64, buffers: &mut Buffers) -> bool {
         let mut report = |result, buffer| {
             self.completions.push_back(Completion { user_data, result, buffer, has_more: true });
         };
@@ -173,7 +173,7 @@ impl Epoll {
                 if len == 0 {
                     return Ok(Some(0));
                 }
-                report(len as i32, Some(buffers.use_next()));
+                report(len as i32, Some(buffers.consume_next()));
                 if is_full { Ok(None) } else { Err(Errno::AGAIN) }
             }
             Request::Send(fd, bytes, len) => {
@@ -183,7 +183,7 @@ impl Epoll {
                 let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
                 Ok(Some(rustix::net::send(borrow(fd), bytes, flags)? as i32))
             }
-            Request::ReadCount(fd, _) => {
+            Request::ReadEventFd(fd, _) => {
                 report(rustix::io::read(borrow(fd), &mut [0; 8])? as i32, None);
                 Err(Errno::AGAIN)
             }

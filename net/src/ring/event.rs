@@ -4,10 +4,10 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use super::buffers::Lent;
+use super::buffers::FilledBuffer;
 use super::conn::ConnectionId;
 
-/// How long [`DataRing::turn`](super::DataRing::turn) may wait for an event.
+/// How long [`DataRing::tick`](super::DataRing::turn) may wait for an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// Do not wait.
@@ -17,13 +17,13 @@ pub enum Wait {
     /// Wait at most `timeout`. During the initial `window`, wait for several events, in
     /// addition to the completions of this iteration's submissions. Before Linux 6.12, and with
     /// `epoll`, this is equivalent to [`Wait::AtMost`].
-    Several {
+    Batch {
         /// The number of events that ends the wait immediately.
         count: u32,
         /// The time after which one event is enough.
-        within: Duration,
+        window: Duration,
         /// The maximum wait.
-        limit: Duration,
+        timeout: Duration,
     },
 }
 
@@ -32,7 +32,7 @@ pub enum Wait {
 pub struct Received {
     /// The connection on which they arrived.
     pub connection: ConnectionId,
-    pub(super) lent: Lent,
+    pub(super) buffer: FilledBuffer,
 }
 
 /// An event of a data ring.
@@ -47,7 +47,7 @@ pub enum Event {
         listener: usize,
     },
     /// A client could not be accepted, usually because file descriptors have run out. Accepting
-    /// stops until [`DataRing::accept_again`](super::DataRing::accept_again), so that the owner can
+    /// stops until [`DataRing::resume_accepting`](super::DataRing::accept_again), so that the owner can
     /// back off.
     AcceptFailed(io::Error),
     /// Data has arrived from a client. Recycle its buffer before the next iteration.
@@ -57,7 +57,7 @@ pub enum Event {
     Sent(ConnectionId, Vec<u8>),
     /// The client has closed its end, or the connection has failed. No more data will arrive, and
     /// the owner must call [`DataRing::close`](super::DataRing::close).
-    Ended(ConnectionId),
+    Eof(ConnectionId),
     /// The connection and its socket are closed, because the owner closed it or a send failed.
     Closed(ConnectionId),
     /// An operation passed to [`DataRing::submit`](super::DataRing::submit) has completed.

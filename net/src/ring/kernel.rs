@@ -45,7 +45,7 @@ impl Kernel {
         unsafe {
             match self {
                 Self::Uring(..) => {
-                    self.push_entry(&request.entry().user_data(user_data), completions);
+                    self.push_entry(&request.to_entry().user_data(user_data), completions);
                 }
                 Self::Epoll(epoll) => epoll.push(request, user_data, buffers),
             }
@@ -70,12 +70,12 @@ impl Kernel {
             // Unreaped completions can keep the kernel from accepting submissions.
             completions.extend(uring.completion().map(Completion::from));
             // An error that keeps the kernel from accepting entries is transient, so retry.
-            let _ = enter.turn(uring, Wait::No);
+            let _ = enter.tick(uring, Wait::No);
         }
     }
 
     /// Submits the queued requests, waits as `wait` allows, and collects the completions.
-    pub(super) fn turn(
+    pub(super) fn tick(
         &mut self,
         wait: Wait,
         buffers: &mut Buffers,
@@ -83,11 +83,11 @@ impl Kernel {
     ) -> io::Result<()> {
         match self {
             Self::Uring(uring, enter) => {
-                enter.turn(uring, wait)?;
+                enter.tick(uring, wait)?;
                 completions.extend(uring.completion().map(Completion::from));
             }
             Self::Epoll(epoll) => {
-                epoll.turn(wait, buffers)?;
+                epoll.tick(wait, buffers)?;
                 completions.append(&mut epoll.completions);
             }
         }
@@ -106,7 +106,7 @@ impl Kernel {
     }
 
     /// Returns a descriptor that signals completions.
-    pub(super) fn activity(&mut self) -> io::Result<OwnedFd> {
+    pub(super) fn activity_fd(&mut self) -> io::Result<OwnedFd> {
         match self {
             Self::Uring(uring, _) => {
                 let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;

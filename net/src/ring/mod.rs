@@ -62,7 +62,7 @@ use io_uring::squeue;
 
 use self::buffers::Buffers;
 pub use self::conn::ConnectionId;
-use self::conn::{Connections, GENERATION_MASK, Receiving};
+use self::conn::{Connections, GENERATION_MASK, ReceiveState};
 pub use self::doorbell::Doorbell;
 use self::enter::Enter;
 use self::epoll::Epoll;
@@ -82,9 +82,9 @@ enum Operation {
     Cancel = 3,
     Doorbell = 4,
     /// The cancellation of an operation that has no connection. Its completion needs no action.
-    Other = 5,
+    Ignored = 5,
     /// An operation submitted by the owner. Its token replaces the slot and generation.
-    Foreign = 6,
+    External = 6,
     /// A readiness poll of a descriptor. The owner's token replaces the slot.
     Watch = 7,
 }
@@ -112,8 +112,8 @@ struct Listener {
 }
 
 /// Encodes a listener's index in the slot of a connection id.
-fn listener_id(number: usize) -> ConnectionId {
-    let slot = u32::try_from(number).expect("the listener count fits into u32");
+fn listener_id(index: usize) -> ConnectionId {
+    let slot = u32::try_from(index).expect("the listener count fits into u32");
     ConnectionId { slot, generation: 0 }
 }
 
@@ -133,7 +133,7 @@ pub struct DataRing {
     doorbell_count: Box<u64>,
     completions: VecDeque<Completion>,
     /// The number of the owner's operations in flight.
-    foreign_count: usize,
+    external_count: usize,
     /// Watched descriptors, kept open until the kernel has released them.
     watched: BTreeMap<u32, Arc<OwnedFd>>,
 }
@@ -147,7 +147,8 @@ impl DataRing {
     pub fn new(config: &Config, doorbell: Arc<Doorbell>) -> Result<Self, SetupError> {
         let uring = build(config)?;
         let enter = Enter::new(&uring);
-        Self::on(Kernel::Uring(Box::new(uring), enter), config, doorbell).map_err(SetupError::from)
+        Self::with_kernel(Kernel::Uring(Box::new(uring), enter), config, doorbell)
+            .map_err(SetupError::from)
     }
 
     /// Like [`DataRing::new`], but based on `epoll`. It needs neither io_uring nor locked memory,
@@ -158,7 +159,7 @@ impl DataRing {
     ///
     /// Fails if the process has run out of file descriptors or memory.
     pub fn portable(config: &Config, doorbell: Arc<Doorbell>) -> io::Result<Self> {
-        Self::on(Kernel::Epoll(Epoll::new()?), config, doorbell)
+        Self::with_kernel(Kernel::Epoll(Epoll::new()?), config, doorbell)
     }
 
     /// Returns true if the ring was created by [`DataRing::portable`].
@@ -167,7 +168,11 @@ impl DataRing {
         matches!(self.kernel, Kernel::Epoll(_))
     }
 
-    fn on(mut kernel: Kernel, config: &Config, doorbell: Arc<Doorbell>) -> io::Result<Self> {
+    fn with_kernel(
+        mut kernel: Kernel,
+        config: &Config,
+        doorbell: Arc<Doorbell>,
+    ) -> io::Result<Self> {
         let submitter = kernel.uring().map(|uring| uring.submitter());
         let buffers = Buffers::register(submitter, config.buffer_count, config.buffer_bytes)?;
         Ok(Self {
@@ -181,7 +186,7 @@ impl DataRing {
             doorbell_armed: false,
             doorbell_count: Box::new(0),
             completions: VecDeque::new(),
-            foreign_count: 0,
+            external_count: 0,
             watched: BTreeMap::new(),
         })
     }
@@ -199,7 +204,7 @@ impl DataRing {
     }
 
     /// Accepts clients again after [`Event::AcceptFailed`].
-    pub fn accept_again(&mut self) {
+    pub fn resume_accepting(&mut self) {
         self.accept_failed = false;
     }
 
@@ -207,16 +212,16 @@ impl DataRing {
     ///
     /// The kernel notifies only one ring of a new client. If that ring closes before accepting, no
     /// other ring is notified, and the client waits until the next one connects.
-    pub fn accept_waiting(&mut self) {
+    pub fn accept_backlog(&mut self) {
         // The next iteration rearms the accepts, which checks the backlog.
         self.cancel_accepts();
     }
 
     fn cancel_accepts(&mut self) {
-        for number in 0..self.listeners.len() {
-            if self.listeners[number].is_accepting {
-                let accept = user_data(Operation::Accept, listener_id(number));
-                self.push(Request::Cancel(accept), Operation::Other, NO_CONNECTION);
+        for index in 0..self.listeners.len() {
+            if self.listeners[index].is_accepting {
+                let accept = user_data(Operation::Accept, listener_id(index));
+                self.push(Request::Cancel(accept), Operation::Ignored, NO_CONNECTION);
             }
         }
     }
@@ -224,40 +229,40 @@ impl DataRing {
     /// Takes ownership of a connected socket and reads from it until it is paused or closed.
     pub fn adopt(&mut self, socket: OwnedFd) -> ConnectionId {
         let id = self.connections.insert(socket);
-        self.arm(id);
+        self.arm_receive(id);
         id
     }
 
     /// Returns the socket of an open connection, for reading its statistics.
     #[must_use]
     pub fn socket(&mut self, id: ConnectionId) -> Option<BorrowedFd<'_>> {
-        self.connections.get(id).map(|connection| connection.socket.as_fd())
+        self.connections.get_mut(id).map(|connection| connection.socket.as_fd())
     }
 
     /// Stops reading from a connection. Data that the kernel has already placed in buffers is still
     /// delivered.
     pub fn pause(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get(id) else { return };
+        let Some(connection) = self.connections.get_mut(id) else { return };
         connection.wants_input = false;
-        if connection.receiving == Receiving::Armed {
-            connection.receiving = Receiving::Cancelling;
-            connection.operations += 1;
+        if connection.receive_state == ReceiveState::Armed {
+            connection.receive_state = ReceiveState::Cancelling;
+            connection.in_flight += 1;
             self.push(Request::Cancel(user_data(Operation::Receive, id)), Operation::Cancel, id);
         }
     }
 
     /// Resumes reading from a paused connection.
     pub fn resume(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get(id) else { return };
+        let Some(connection) = self.connections.get_mut(id) else { return };
         connection.wants_input = true;
-        if connection.receiving == Receiving::Paused && !connection.closing {
-            self.arm(id);
+        if connection.receive_state == ReceiveState::Paused && !connection.is_closing {
+            self.arm_receive(id);
         }
     }
 
     /// Shuts down the write side of a connection and keeps reading.
-    pub fn finish_sending(&mut self, id: ConnectionId) {
-        if let Some(connection) = self.connections.get(id) {
+    pub fn shutdown_write(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.connections.get_mut(id) {
             // This fails only if the client has already disconnected, which the receive reports.
             let _ = rustix::net::shutdown(&connection.socket, rustix::net::Shutdown::Write);
         }
@@ -265,16 +270,16 @@ impl DataRing {
 
     /// Closes a connection and ends its pending operations. [`Event::Closed`] follows.
     pub fn close(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get(id) else { return };
-        if connection.closing {
+        let Some(connection) = self.connections.get_mut(id) else { return };
+        if connection.is_closing {
             return;
         }
-        connection.closing = true;
+        connection.is_closing = true;
         // The shutdown ends a pending receive and send, each of which produces a completion.
         let _ = rustix::net::shutdown(&connection.socket, rustix::net::Shutdown::Both);
-        if connection.operations == 0 {
+        if connection.in_flight == 0 {
             // The close is always reported through a completion, so submit a no-op.
-            connection.operations = 1;
+            connection.in_flight = 1;
             self.push(Request::Nop, Operation::Cancel, id);
         }
     }
@@ -295,8 +300,8 @@ impl DataRing {
     #[expect(unsafe_code, reason = "the caller keeps the entry's memory valid")]
     pub unsafe fn submit(&mut self, entry: squeue::Entry, token: u64) {
         assert!(token < TOKEN_END, "a token fits into 56 bits");
-        self.foreign_count += 1;
-        let data = (token << OPERATION_BITS) | Operation::Foreign as u64;
+        self.external_count += 1;
+        let data = (token << OPERATION_BITS) | Operation::External as u64;
         // SAFETY: guaranteed by the caller.
         unsafe { self.kernel.push_entry(&entry.user_data(data), &mut self.completions) };
     }
@@ -318,7 +323,7 @@ impl DataRing {
         if self.watched.contains_key(&token) {
             let id = ConnectionId { slot: token, generation: 0 };
             let cancel = Request::Cancel(user_data(Operation::Watch, id));
-            self.push(cancel, Operation::Other, NO_CONNECTION);
+            self.push(cancel, Operation::Ignored, NO_CONNECTION);
         }
     }
 
@@ -334,7 +339,7 @@ impl DataRing {
     /// # Errors
     ///
     /// Returns only permanent errors, such as an invalid ring or memory address.
-    pub fn turn(&mut self, wait: Wait) -> io::Result<()> {
+    pub fn tick(&mut self, wait: Wait) -> io::Result<()> {
         self.arm_starved();
         // Do not sleep while more starved receives can be rearmed.
         let wait = if self.may_arm_starved() { Wait::No } else { wait };
@@ -344,7 +349,7 @@ impl DataRing {
         if !self.doorbell_armed {
             self.arm_doorbell();
         }
-        self.kernel.turn(wait, &mut self.buffers, &mut self.completions)
+        self.kernel.tick(wait, &mut self.buffers, &mut self.completions)
     }
 
     /// Submits the queued operations immediately, ahead of those queued later in this iteration.
@@ -362,13 +367,13 @@ impl DataRing {
         while buffers_left > 0
             && let Some(id) = self.starved.pop_front()
         {
-            let Some(connection) = self.connections.get(id) else { continue };
-            if connection.receiving != Receiving::Starved {
+            let Some(connection) = self.connections.get_mut(id) else { continue };
+            if connection.receive_state != ReceiveState::Starved {
                 continue;
             }
-            connection.receiving = Receiving::Paused;
-            if connection.wants_input && !connection.closing {
-                self.arm(id);
+            connection.receive_state = ReceiveState::Paused;
+            if connection.wants_input && !connection.is_closing {
+                self.arm_receive(id);
                 buffers_left -= 1;
             }
         }
@@ -392,20 +397,20 @@ impl DataRing {
     }
 
     /// Returns a descriptor that becomes readable when the kernel has completions or work for this
-    /// ring, for an owner that sleeps outside [`DataRing::turn`]. It may stay inactive until
-    /// [`DataRing::notify`] enables it.
+    /// ring, for an owner that sleeps outside [`DataRing::tick`]. It may stay inactive until
+    /// [`DataRing::set_notify`] enables it.
     ///
     /// # Errors
     ///
     /// Fails if the process has run out of file descriptors.
-    pub fn activity(&mut self) -> io::Result<OwnedFd> {
-        self.kernel.activity()
+    pub fn activity_fd(&mut self) -> io::Result<OwnedFd> {
+        self.kernel.activity_fd()
     }
 
     /// Enables or disables the [activity](DataRing::activity) descriptor.
-    pub fn notify(&mut self, on: bool) {
+    pub fn set_notify(&mut self, enabled: bool) {
         match self.kernel.uring() {
-            Some(uring) if on => uring.completion().enable_eventfd(),
+            Some(uring) if enabled => uring.completion().enable_eventfd(),
             Some(uring) => uring.completion().disable_eventfd(),
             None => {}
         }
@@ -418,7 +423,7 @@ impl DataRing {
     /// Panics if the event belongs to another ring.
     #[must_use]
     pub fn bytes(&self, received: &Received) -> &[u8] {
-        self.buffers.bytes(&received.lent)
+        self.buffers.bytes(&received.buffer)
     }
 
     /// Returns the bytes of the [`Event::Received`] events that have not been taken yet, oldest
@@ -438,13 +443,13 @@ impl DataRing {
     ///
     /// Panics if the event belongs to another ring.
     pub fn recycle(&mut self, received: Received) {
-        self.buffers.recycle(received.lent);
+        self.buffers.recycle(received.buffer);
     }
 
     /// Returns the next event, oldest first.
     pub fn next_event(&mut self) -> Option<Event> {
         while let Some(entry) = self.completions.pop_front() {
-            if let Some(event) = self.take(&entry) {
+            if let Some(event) = self.on_completion(&entry) {
                 return Some(event);
             }
         }
@@ -452,7 +457,7 @@ impl DataRing {
     }
 
     /// Translates a completion into an event. Many completions produce none.
-    fn take(&mut self, entry: &Completion) -> Option<Event> {
+    fn on_completion(&mut self, entry: &Completion) -> Option<Event> {
         let data = entry.user_data;
         #[expect(clippy::cast_possible_truncation, reason = "unpacks the bit fields")]
         let id = ConnectionId {
@@ -467,9 +472,9 @@ impl DataRing {
                 self.doorbell_armed = entry.has_more;
                 None
             }
-            operation if operation == Operation::Other as u64 => None,
-            operation if operation == Operation::Foreign as u64 => {
-                self.foreign_count -= 1;
+            operation if operation == Operation::Ignored as u64 => None,
+            operation if operation == Operation::External as u64 => {
+                self.external_count -= 1;
                 let token = data >> OPERATION_BITS;
                 Some(Event::Completed(Completed { token, result: entry.result }))
             }
@@ -504,7 +509,7 @@ impl DataRing {
         let Completion { result, buffer, has_more, .. } = *entry;
         let mut received = buffer.map(|buffer| {
             let len = u32::try_from(result).unwrap_or(0);
-            Received { connection: id, lent: self.buffers.take(buffer, len) }
+            Received { connection: id, buffer: self.buffers.take(buffer, len) }
         });
         if result < 0
             && let Some(unused) = received.take()
@@ -512,19 +517,19 @@ impl DataRing {
             // A buffer that the kernel reports together with an error is empty.
             self.recycle(unused);
         }
-        let connection = self.connections.get(id).expect("a slot outlives its operations");
-        let closing = connection.closing;
+        let connection = self.connections.get_mut(id).expect("a slot outlives its operations");
+        let closing = connection.is_closing;
         if !has_more {
-            connection.operations -= 1;
-            connection.receiving = match -result {
-                libc::ENOBUFS | libc::EINTR | libc::EAGAIN | libc::ENOMEM => Receiving::Starved,
-                errno if errno == libc::ECANCELED || result > 0 => Receiving::Paused,
-                _ => Receiving::Ended,
+            connection.in_flight -= 1;
+            connection.receive_state = match -result {
+                libc::ENOBUFS | libc::EINTR | libc::EAGAIN | libc::ENOMEM => ReceiveState::Starved,
+                errno if errno == libc::ECANCELED || result > 0 => ReceiveState::Paused,
+                _ => ReceiveState::Ended,
             };
-            match connection.receiving {
-                Receiving::Starved => self.starved.push_back(id),
-                Receiving::Paused if connection.wants_input && !closing => self.arm(id),
-                Receiving::Ended if !closing => return Some(Event::Ended(id)),
+            match connection.receive_state {
+                ReceiveState::Starved => self.starved.push_back(id),
+                ReceiveState::Paused if connection.wants_input && !closing => self.arm_receive(id),
+                ReceiveState::Ended if !closing => return Some(Event::Eof(id)),
                 _ => {}
             }
         }
@@ -538,15 +543,15 @@ impl DataRing {
     }
 
     fn on_operation_done(&mut self, id: ConnectionId) -> Option<Event> {
-        let connection = self.connections.get(id).expect("a slot outlives its operations");
-        connection.operations -= 1;
-        if connection.closing { self.free_if_idle(id) } else { None }
+        let connection = self.connections.get_mut(id).expect("a slot outlives its operations");
+        connection.in_flight -= 1;
+        if connection.is_closing { self.free_if_idle(id) } else { None }
     }
 
     /// Frees a closing connection once it has no outstanding operations.
     fn free_if_idle(&mut self, id: ConnectionId) -> Option<Event> {
-        let connection = self.connections.get(id).expect("a slot outlives its operations");
-        if connection.operations > 0 {
+        let connection = self.connections.get_mut(id).expect("a slot outlives its operations");
+        if connection.in_flight > 0 {
             return None;
         }
         drop(self.connections.remove(id));
@@ -554,29 +559,29 @@ impl DataRing {
     }
 
     /// Starts a multishot receive on a paused connection.
-    fn arm(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get(id) else { return };
-        assert_eq!(connection.receiving, Receiving::Paused);
-        connection.receiving = Receiving::Armed;
-        connection.operations += 1;
+    fn arm_receive(&mut self, id: ConnectionId) {
+        let Some(connection) = self.connections.get_mut(id) else { return };
+        assert_eq!(connection.receive_state, ReceiveState::Paused);
+        connection.receive_state = ReceiveState::Armed;
+        connection.in_flight += 1;
         let socket = connection.socket.as_raw_fd();
         self.push(Request::Receive(socket), Operation::Receive, id);
     }
 
     fn arm_accepts(&mut self) {
-        for number in 0..self.listeners.len() {
-            let listener = &mut self.listeners[number];
+        for index in 0..self.listeners.len() {
+            let listener = &mut self.listeners[index];
             let Some(socket) = listener.socket.as_ref().filter(|_| !listener.is_accepting) else {
                 continue;
             };
             let accept = Request::Accept(socket.as_raw_fd());
             listener.is_accepting = true;
-            self.push(accept, Operation::Accept, listener_id(number));
+            self.push(accept, Operation::Accept, listener_id(index));
         }
     }
 
     fn arm_doorbell(&mut self) {
-        let read = Request::ReadCount(self.doorbell.descriptor(), &raw mut *self.doorbell_count);
+        let read = Request::ReadEventFd(self.doorbell.descriptor(), &raw mut *self.doorbell_count);
         self.doorbell_armed = true;
         self.push(read, Operation::Doorbell, NO_CONNECTION);
     }
@@ -602,17 +607,17 @@ impl Drop for DataRing {
         for token in self.watched.keys().copied().collect::<Vec<_>>() {
             self.unwatch(token);
         }
-        let bell = user_data(Operation::Doorbell, NO_CONNECTION);
-        self.push(Request::Cancel(bell), Operation::Other, NO_CONNECTION);
+        let doorbell = user_data(Operation::Doorbell, NO_CONNECTION);
+        self.push(Request::Cancel(doorbell), Operation::Ignored, NO_CONNECTION);
         // The wait is bounded. The kernel ends any remaining operations when the ring is closed.
         let wait = Wait::AtMost(Duration::from_millis(1));
         for _ in 0..DRAIN_TICK_COUNT_MAX {
             let is_idle = self.connections.ids().is_empty()
                 && self.listeners.iter().all(|it| !it.is_accepting)
                 && !self.doorbell_armed
-                && self.foreign_count == 0
+                && self.external_count == 0
                 && self.watched.is_empty();
-            if is_idle || self.kernel.turn(wait, &mut self.buffers, &mut self.completions).is_err()
+            if is_idle || self.kernel.tick(wait, &mut self.buffers, &mut self.completions).is_err()
             {
                 break;
             }

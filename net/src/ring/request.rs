@@ -5,7 +5,7 @@ use std::os::fd::RawFd;
 use io_uring::types::Fd;
 use io_uring::{cqueue, opcode, squeue};
 
-use super::buffers::GROUP;
+use super::buffers::BUFFER_GROUP;
 use super::event::Interest;
 
 /// An I/O operation that either backend can execute.
@@ -17,7 +17,7 @@ pub(super) enum Request {
     Receive(RawFd),
     Send(RawFd, *const u8, u32),
     /// Reads the counter of an eventfd.
-    ReadCount(RawFd, *mut u64),
+    ReadEventFd(RawFd, *mut u64),
     Poll(RawFd, Interest),
     /// Cancels the request with this user data.
     Cancel(u64),
@@ -26,14 +26,14 @@ pub(super) enum Request {
 
 impl Request {
     #[inline]
-    pub(super) fn entry(self) -> squeue::Entry {
+    pub(super) fn to_entry(self) -> squeue::Entry {
         match self {
             Self::Accept(fd) => opcode::AcceptMulti::new(Fd(fd)).flags(libc::SOCK_CLOEXEC).build(),
-            Self::Receive(fd) => opcode::RecvMulti::new(Fd(fd), GROUP).build(),
+            Self::Receive(fd) => opcode::RecvMulti::new(Fd(fd), BUFFER_GROUP).build(),
             Self::Send(fd, bytes, len) => {
                 opcode::Send::new(Fd(fd), bytes, len).flags(libc::MSG_NOSIGNAL).build()
             }
-            Self::ReadCount(fd, count) => opcode::Read::new(Fd(fd), count.cast(), 8).build(),
+            Self::ReadEventFd(fd, count) => opcode::Read::new(Fd(fd), count.cast(), 8).build(),
             Self::Poll(fd, interest) => {
                 let flags =
                     if interest == Interest::Readable { libc::POLLIN } else { libc::POLLOUT };

@@ -4,7 +4,7 @@ use std::os::fd::AsRawFd;
 
 use rustix::net::SendFlags;
 
-use super::conn::{Connection, Sending};
+use super::conn::{Connection, PendingSend};
 use super::request::{Completion, Request};
 use super::{ConnectionId, DataRing, Event, Operation};
 
@@ -15,8 +15,8 @@ impl DataRing {
     ///
     /// Panics if an earlier send of the connection is still in flight, or `bytes` is empty.
     pub fn send(&mut self, id: ConnectionId, bytes: Vec<u8>) {
-        let Some(connection) = self.sender(id, &bytes) else { return };
-        connection.sending = Some(Sending { bytes, sent: 0 });
+        let Some(connection) = self.writable_connection(id, &bytes) else { return };
+        connection.sending = Some(PendingSend { bytes, sent: 0 });
         self.submit_send(id);
     }
 
@@ -28,7 +28,7 @@ impl DataRing {
     /// Panics if an earlier send of the connection is still in flight, or `bytes` is empty.
     #[must_use]
     pub fn send_now(&mut self, id: ConnectionId, mut bytes: Vec<u8>) -> Option<Vec<u8>> {
-        let connection = self.sender(id, &bytes)?;
+        let connection = self.writable_connection(id, &bytes)?;
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         // A persistent error recurs in the queued send, which handles it.
         let sent = rustix::net::send(&connection.socket, &bytes, flags).unwrap_or(0);
@@ -36,15 +36,15 @@ impl DataRing {
             bytes.clear();
             return Some(bytes);
         }
-        connection.sending = Some(Sending { bytes, sent });
+        connection.sending = Some(PendingSend { bytes, sent });
         self.submit_send(id);
         None
     }
 
     /// Returns the connection if it may still send.
-    fn sender(&mut self, id: ConnectionId, bytes: &[u8]) -> Option<&mut Connection> {
+    fn writable_connection(&mut self, id: ConnectionId, bytes: &[u8]) -> Option<&mut Connection> {
         assert!(!bytes.is_empty());
-        let connection = self.connections.get(id).filter(|it| !it.closing)?;
+        let connection = self.connections.get_mut(id).filter(|it| !it.is_closing)?;
         assert!(connection.sending.is_none(), "one send at a time");
         Some(connection)
     }
@@ -52,21 +52,21 @@ impl DataRing {
     /// Returns true if the connection has a send in flight.
     #[must_use]
     pub fn is_sending(&mut self, id: ConnectionId) -> bool {
-        self.connections.get(id).is_some_and(|connection| connection.sending.is_some())
+        self.connections.get_mut(id).is_some_and(|connection| connection.sending.is_some())
     }
 
     /// Returns the number of bytes of the current send that the kernel has not accepted yet.
     #[must_use]
     pub fn unsent_bytes(&mut self, id: ConnectionId) -> usize {
-        let connection = self.connections.get(id);
+        let connection = self.connections.get_mut(id);
         let sending = connection.and_then(|connection| connection.sending.as_ref());
         sending.map_or(0, |sending| sending.bytes.len() - sending.sent)
     }
 
     pub(super) fn on_send(&mut self, id: ConnectionId, entry: &Completion) -> Option<Event> {
-        let connection = self.connections.get(id).expect("a slot outlives its operations");
-        connection.operations -= 1;
-        if connection.closing {
+        let connection = self.connections.get_mut(id).expect("a slot outlives its operations");
+        connection.in_flight -= 1;
+        if connection.is_closing {
             connection.sending = None;
             return self.free_if_idle(id);
         }
@@ -91,8 +91,8 @@ impl DataRing {
     }
 
     fn submit_send(&mut self, id: ConnectionId) {
-        let connection = self.connections.get(id).expect("the connection is open");
-        connection.operations += 1;
+        let connection = self.connections.get_mut(id).expect("the connection is open");
+        connection.in_flight += 1;
         let Connection { socket, sending, .. } = connection;
         let sending = sending.as_ref().expect("the caller has set up the send");
         let rest = &sending.bytes[sending.sent..];

@@ -20,9 +20,9 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 
-pub use self::nodes::Nodes;
+pub use self::nodes::NodeTls;
 #[cfg(feature = "quic")]
-pub(crate) use self::nodes::quic_key;
+pub(crate) use self::nodes::quic_peer_key;
 pub use self::stream::{Stream, connect};
 
 /// Interval at which the files are checked for changes.
@@ -34,7 +34,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// The PEM files of a server's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Files {
+pub struct PemFiles {
     /// The server certificate, followed by the intermediate certificates up to one that clients
     /// trust.
     pub certificate: PathBuf,
@@ -42,7 +42,7 @@ pub struct Files {
     pub key: PathBuf,
     /// The CA certificates for verifying clients, or `None` if client certificates are not
     /// requested.
-    pub clients: Option<PathBuf>,
+    pub client_ca: Option<PathBuf>,
     /// True if a client certificate is required. Otherwise only invalid certificates are rejected.
     pub requires_client_certificate: bool,
 }
@@ -51,38 +51,38 @@ pub struct Files {
 /// connections keep the old identity.
 #[derive(Debug)]
 pub struct Identity {
-    files: Files,
-    current: Mutex<Current>,
+    files: PemFiles,
+    current: Mutex<LoadedIdentity>,
 }
 
 /// The currently loaded certificate and its reload state.
 #[derive(Debug)]
-struct Current {
+struct LoadedIdentity {
     config: Arc<ServerConfig>,
-    changed_at: Vec<Option<SystemTime>>,
+    mtimes: Vec<Option<SystemTime>>,
     checked_at: Instant,
     /// The earliest expiry of the presented certificates.
-    ends_at: SystemTime,
+    expires_at: SystemTime,
     /// When the last expiry warning was logged.
     warned_at: Option<Instant>,
 }
 
-impl Current {
-    fn read(files: &Files, now: Instant) -> Result<Self, String> {
+impl LoadedIdentity {
+    fn load(files: &PemFiles, now: Instant) -> Result<Self, String> {
         // Read first, so that a change during loading triggers another reload.
-        let changed_at = files.changed_at();
-        let config = Arc::new(files.read()?);
-        let presented_chain = certificates(&files.certificate)?;
-        let ends_at = presented_chain.iter().filter_map(|it| ends_at(it)).min();
-        let ends_at = ends_at.ok_or("cannot read the expiry date of the certificate")?;
-        Ok(Self { config, changed_at, checked_at: now, ends_at, warned_at: None })
+        let mtimes = files.mtimes();
+        let config = Arc::new(files.load_config()?);
+        let presented_chain = load_certificates(&files.certificate)?;
+        let expires_at = presented_chain.iter().filter_map(|it| expiry(it)).min();
+        let expires_at = expires_at.ok_or("cannot read the expiry date of the certificate")?;
+        Ok(Self { config, mtimes, checked_at: now, expires_at, warned_at: None })
     }
 
-    fn warn(&mut self, now: Instant) {
-        let remaining = self.ends_at.duration_since(SystemTime::now()).unwrap_or_default();
-        let is_warned =
+    fn warn_if_expiring(&mut self, now: Instant) {
+        let remaining = self.expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+        let warned_recently =
             self.warned_at.is_some_and(|at| now.saturating_duration_since(at) < WARNING_INTERVAL);
-        if remaining < EXPIRY_WARNING_PERIOD && !is_warned {
+        if remaining < EXPIRY_WARNING_PERIOD && !warned_recently {
             self.warned_at = Some(now);
             let days = remaining.as_secs() / 86_400;
             tracing::warn!(days, "the TLS certificate for clients expires soon");
@@ -90,7 +90,7 @@ impl Current {
     }
 }
 
-fn ends_at(certificate: &[u8]) -> Option<SystemTime> {
+fn expiry(certificate: &[u8]) -> Option<SystemTime> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
@@ -120,24 +120,24 @@ fn names(certificate: &[u8], kind: NameKind) -> Vec<String> {
     names.filter_map(uri).collect()
 }
 
-impl Files {
-    fn changed_at(&self) -> Vec<Option<SystemTime>> {
-        let paths = [&self.certificate, &self.key].into_iter().chain(&self.clients);
+impl PemFiles {
+    fn mtimes(&self) -> Vec<Option<SystemTime>> {
+        let paths = [&self.certificate, &self.key].into_iter().chain(&self.client_ca);
         paths.map(|path| path.metadata().ok()?.modified().ok()).collect()
     }
 
-    fn read(&self) -> Result<ServerConfig, String> {
+    fn load_config(&self) -> Result<ServerConfig, String> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let chain = certificates(&self.certificate)?;
+        let chain = load_certificates(&self.certificate)?;
         let key =
             PrivateKeyDer::from_pem_file(&self.key).map_err(|it| file_error(&self.key, it))?;
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;
-        let builder = match &self.clients {
+        let builder = match &self.client_ca {
             Some(clients) => {
                 let mut roots = RootCertStore::empty();
-                for certificate in certificates(clients)? {
+                for certificate in load_certificates(clients)? {
                     roots.add(certificate).map_err(|error| file_error(clients, error))?;
                 }
                 let mut verifier =
@@ -158,7 +158,7 @@ fn file_error(path: &Path, error: impl std::fmt::Display) -> String {
 }
 
 /// Reads all certificates from a PEM file. Fails if it has none.
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let parsed = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     let chain: Vec<_> = parsed.map_err(|error| file_error(path, error))?;
     if chain.is_empty() {
@@ -173,23 +173,23 @@ impl Identity {
     /// # Errors
     ///
     /// Returns a message with the invalid file and the problem.
-    pub fn open(files: Files) -> Result<Self, String> {
-        let mut current = Current::read(&files, Instant::now())?;
-        current.warn(Instant::now());
+    pub fn open(files: PemFiles) -> Result<Self, String> {
+        let mut current = LoadedIdentity::load(&files, Instant::now())?;
+        current.warn_if_expiring(Instant::now());
         Ok(Self { files, current: Mutex::new(current) })
     }
 
     /// Returns the earliest expiry of the presented certificates.
     #[must_use]
-    pub fn ends_at(&self) -> SystemTime {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).ends_at
+    pub fn expires_at(&self) -> SystemTime {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner).expires_at
     }
 
     /// Creates the server end of a new connection. Checks the files for changes at most once per
     /// second, with blocking I/O.
     #[must_use]
-    pub fn accept(&self, now: Instant) -> Secure {
-        Secure::new(self.new_connection(now).into())
+    pub fn accept(&self, now: Instant) -> TlsConnection {
+        TlsConnection::new(self.new_connection(now).into())
     }
 
     /// Creates a server connection, first reloading the files if they have changed.
@@ -197,9 +197,9 @@ impl Identity {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if now.saturating_duration_since(current.checked_at) >= CHECK_INTERVAL {
             current.checked_at = now;
-            let changed_at = self.files.changed_at();
-            if changed_at != current.changed_at {
-                match Current::read(&self.files, now) {
+            let mtimes = self.files.mtimes();
+            if mtimes != current.mtimes {
+                match LoadedIdentity::load(&self.files, now) {
                     Ok(newer) => {
                         tracing::info!("reloaded the TLS certificate");
                         *current = newer;
@@ -210,7 +210,7 @@ impl Identity {
                     }
                 }
             }
-            current.warn(now);
+            current.warn_if_expiring(now);
         }
         let connection = ServerConnection::new(Arc::clone(&current.config));
         connection.expect("the TLS configuration is valid")
@@ -218,30 +218,30 @@ impl Identity {
 }
 
 /// The TLS state of one end of a connection.
-pub struct Secure {
+pub struct TlsConnection {
     connection: Connection,
-    has_closed: bool,
-    has_ended: bool,
+    has_sent_close: bool,
+    peer_has_closed: bool,
 }
 
-impl std::fmt::Debug for Secure {
+impl std::fmt::Debug for TlsConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TlsConnection").field("is_handshaking", &self.is_handshaking()).finish()
     }
 }
 
-impl Secure {
+impl TlsConnection {
     fn new(mut connection: Connection) -> Self {
         // The caller bounds the amount of buffered data.
         connection.set_buffer_limit(None);
-        Self { connection, has_closed: false, has_ended: false }
+        Self { connection, has_sent_close: false, peer_has_closed: false }
     }
 
-    /// Returns the Ed25519 key that the peer has proven to own, if it is a node ([`Nodes`]).
+    /// Returns the Ed25519 key that the peer has proven to own, if it is a node ([`NodeTls`]).
     /// Returns `None` before the handshake has reached that point.
     #[must_use]
     pub fn node_key(&self) -> Option<[u8; 32]> {
-        nodes::key_of(self.connection.peer_certificates()?.first()?)
+        nodes::parse_raw_key(self.connection.peer_certificates()?.first()?)
     }
 
     /// Returns true while the handshake is in progress. A handshake costs as much as thousands of
@@ -253,7 +253,7 @@ impl Secure {
 
     /// Returns the names in the peer's certificate, which are empty if it presented none.
     #[must_use]
-    pub fn names(&self, kind: NameKind) -> Vec<String> {
+    pub fn peer_names(&self, kind: NameKind) -> Vec<String> {
         let presented = self.connection.peer_certificates().and_then(<[_]>::first);
         presented.map_or_else(Vec::new, |it| names(it, kind))
     }
@@ -263,13 +263,13 @@ impl Secure {
     /// # Errors
     ///
     /// Fails if the bytes are not valid TLS. The connection is then unusable, and
-    /// [`Secure::take_output`] returns the alert for the peer.
-    pub fn open(&mut self, mut bytes: &[u8], plaintext: &mut Vec<u8>) -> Result<(), String> {
+    /// [`TlsConnection::take_output`] returns the alert for the peer.
+    pub fn decrypt(&mut self, mut bytes: &[u8], plaintext: &mut Vec<u8>) -> Result<(), String> {
         while !bytes.is_empty() {
             // Reading from memory fails only if more is buffered than a record can hold.
             self.connection.read_tls(&mut bytes).map_err(|error| error.to_string())?;
             let state = self.connection.process_new_packets().map_err(|error| error.to_string())?;
-            self.has_ended |= state.peer_has_closed();
+            self.peer_has_closed |= state.peer_has_closed();
             let start_len = plaintext.len();
             plaintext.resize(start_len + state.plaintext_bytes_to_read(), 0);
             let read = self.connection.reader().read_exact(&mut plaintext[start_len..]);
@@ -281,7 +281,7 @@ impl Secure {
     /// Encrypts `plaintext` and returns all pending output for the socket. Data written during the
     /// handshake is buffered until it completes.
     #[must_use]
-    pub fn seal(&mut self, plaintext: &[u8]) -> Vec<u8> {
+    pub fn encrypt(&mut self, plaintext: &[u8]) -> Vec<u8> {
         self.connection.writer().write_all(plaintext).expect("the TLS buffer is unbounded");
         self.take_output()
     }
@@ -304,13 +304,13 @@ impl Secure {
 
     /// Returns true if the peer has sent `close_notify`.
     #[must_use]
-    pub const fn has_ended(&self) -> bool {
-        self.has_ended
+    pub const fn peer_has_closed(&self) -> bool {
+        self.peer_has_closed
     }
 
     /// Sends `close_notify`, which announces that no more data follows.
     pub fn close(&mut self) {
-        if !std::mem::replace(&mut self.has_closed, true) {
+        if !std::mem::replace(&mut self.has_sent_close, true) {
             self.connection.send_close_notify();
         }
     }

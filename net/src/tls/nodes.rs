@@ -3,7 +3,7 @@
 //!
 //! This layer accepts any key. The nodes verify the keys inside the connection, where a man in the
 //! middle is detected because its key differs from that of the node whose handshake it relays
-//! ([`Secure::node_key`]).
+//! ([`TlsConnection::node_key`]).
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use rustls::{
     ServerConnection, SignatureScheme,
 };
 
-use super::Secure;
+use super::TlsConnection;
 
 /// The DER prefixes of an Ed25519 public key and secret key (RFC 8410).
 const PUBLIC_KEY_PREFIX: [u8; 12] =
@@ -34,12 +34,12 @@ const SECRET_KEY_PREFIX: [u8; 16] = [
 
 /// The configuration for connections between nodes.
 #[derive(Clone, Debug)]
-pub struct Nodes {
+pub struct NodeTls {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
 
-impl Nodes {
+impl NodeTls {
     /// Creates the configuration for the node with this Ed25519 key pair.
     ///
     /// # Panics
@@ -56,11 +56,11 @@ impl Nodes {
         let certified_key = Arc::new(CertifiedKey::new(vec![public], key));
         let server_key = AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&certified_key));
         let client_key = AlwaysResolvesClientRawPublicKeys::new(certified_key);
-        let any = Arc::new(AnyKey(Arc::clone(&provider)));
+        let verifier = Arc::new(AnyKeyVerifier(Arc::clone(&provider)));
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
             .expect("the crypto provider supports TLS 1.3")
-            .with_client_cert_verifier(Arc::clone(&any) as Arc<dyn ClientCertVerifier>)
+            .with_client_cert_verifier(Arc::clone(&verifier) as Arc<dyn ClientCertVerifier>)
             .with_cert_resolver(Arc::new(server_key));
         // Disable resumption, so that every connection proves the keys again.
         server.send_tls13_tickets = 0;
@@ -68,7 +68,7 @@ impl Nodes {
             .with_protocol_versions(&[&TLS13])
             .expect("the crypto provider supports TLS 1.3")
             .dangerous()
-            .with_custom_certificate_verifier(any)
+            .with_custom_certificate_verifier(verifier)
             .with_client_cert_resolver(Arc::new(client_key));
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
@@ -77,25 +77,25 @@ impl Nodes {
 
     /// Creates the accepting end of a connection.
     #[must_use]
-    pub fn accept(&self) -> Secure {
+    pub fn accept(&self) -> TlsConnection {
         let connection = ServerConnection::new(Arc::clone(&self.server));
-        Secure::new(connection.expect("the TLS configuration is valid").into())
+        TlsConnection::new(connection.expect("the TLS configuration is valid").into())
     }
 
     /// Creates the dialling end of a connection.
     #[must_use]
-    pub fn dial(&self) -> Secure {
+    pub fn dial(&self) -> TlsConnection {
         // The name is not sent.
         let name = ServerName::try_from("node").expect("the server name is valid");
         let connection = ClientConnection::new(Arc::clone(&self.client), name);
-        Secure::new(connection.expect("the TLS configuration is valid").into())
+        TlsConnection::new(connection.expect("the TLS configuration is valid").into())
     }
 }
 
 #[cfg(feature = "quic")]
-impl Nodes {
+impl NodeTls {
     /// Returns the server and client configurations for QUIC, which requires an ALPN protocol name.
-    pub(crate) fn quic(&self) -> (ServerConfig, ClientConfig) {
+    pub(crate) fn quic_configs(&self) -> (ServerConfig, ClientConfig) {
         let (mut server, mut client) = ((*self.server).clone(), (*self.client).clone());
         server.alpn_protocols = vec![b"gridkv".to_vec()];
         client.alpn_protocols.clone_from(&server.alpn_protocols);
@@ -105,19 +105,19 @@ impl Nodes {
 
 /// Extracts the peer's key from the identity that it presented on a QUIC connection.
 #[cfg(feature = "quic")]
-pub(crate) fn quic_key(presented: Box<dyn std::any::Any>) -> Option<[u8; 32]> {
-    key_of(presented.downcast::<Vec<CertificateDer<'static>>>().ok()?.first()?)
+pub(crate) fn quic_peer_key(presented: Box<dyn std::any::Any>) -> Option<[u8; 32]> {
+    parse_raw_key(presented.downcast::<Vec<CertificateDer<'static>>>().ok()?.first()?)
 }
 
 /// Accepts any key for which the peer proves possession of the secret.
 #[derive(Debug)]
-struct AnyKey(Arc<CryptoProvider>);
+struct AnyKeyVerifier(Arc<CryptoProvider>);
 
 fn tls12_error() -> Error {
     Error::General("connections between nodes require TLS 1.3".to_owned())
 }
 
-impl ServerCertVerifier for AnyKey {
+impl ServerCertVerifier for AnyKeyVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -158,7 +158,7 @@ impl ServerCertVerifier for AnyKey {
     }
 }
 
-impl ClientCertVerifier for AnyKey {
+impl ClientCertVerifier for AnyKeyVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -200,7 +200,7 @@ impl ClientCertVerifier for AnyKey {
 }
 
 /// Extracts the raw public key that a peer presented instead of a certificate.
-pub(super) fn key_of(presented: &[u8]) -> Option<[u8; 32]> {
+pub(super) fn parse_raw_key(presented: &[u8]) -> Option<[u8; 32]> {
     presented.strip_prefix(&PUBLIC_KEY_PREFIX)?.try_into().ok()
 }
 
@@ -220,42 +220,45 @@ mod tests {
         ),
     ];
 
-    fn bytes(hex: &str) -> [u8; 32] {
+    fn from_hex(hex: &str) -> [u8; 32] {
         std::array::from_fn(|index| u8::from_str_radix(&hex[index * 2..][..2], 16).unwrap())
     }
 
     /// Passes the output of each end to the other, until neither has any.
-    fn pass(one: &mut Secure, other: &mut Secure, received: &mut [Vec<u8>; 2]) {
+    fn exchange(one: &mut TlsConnection, other: &mut TlsConnection, received: &mut [Vec<u8>; 2]) {
         while one.has_output() || other.has_output() {
             let (from_one, from_other) = (one.take_output(), other.take_output());
-            other.open(&from_one, &mut received[1]).unwrap();
-            one.open(&from_other, &mut received[0]).unwrap();
+            other.decrypt(&from_one, &mut received[1]).unwrap();
+            one.decrypt(&from_other, &mut received[0]).unwrap();
         }
     }
 
     #[test]
     fn handshake_exchanges_keys_and_keeps_early_data() {
-        let [one, other] = KEYS.map(|(secret, public)| Nodes::new(&bytes(secret), &bytes(public)));
-        let (mut dialled, mut accepted, mut received) =
+        let [one, other] =
+            KEYS.map(|(secret, public)| NodeTls::new(&from_hex(secret), &from_hex(public)));
+        let (mut client, mut server, mut received) =
             (one.dial(), other.accept(), Default::default());
-        let hello = dialled.seal(b"hello");
-        accepted.open(&hello, &mut Vec::new()).unwrap();
-        pass(&mut dialled, &mut accepted, &mut received);
+        let hello = client.encrypt(b"hello");
+        server.decrypt(&hello, &mut Vec::new()).unwrap();
+        exchange(&mut client, &mut server, &mut received);
         assert_eq!(received, [Vec::new(), b"hello".to_vec()]);
-        assert_eq!(dialled.node_key(), Some(bytes(KEYS[1].1)));
-        assert_eq!(accepted.node_key(), Some(bytes(KEYS[0].1)));
-        let reply = accepted.seal(b"well");
+        assert_eq!(client.node_key(), Some(from_hex(KEYS[1].1)));
+        assert_eq!(server.node_key(), Some(from_hex(KEYS[0].1)));
+        let reply = server.encrypt(b"well");
         assert!(!reply.windows(4).any(|window| window == b"well"));
-        dialled.open(&reply, &mut received[0]).unwrap();
+        client.decrypt(&reply, &mut received[0]).unwrap();
         assert_eq!(received[0], b"well");
     }
 
     #[test]
     fn foreign_protocol_is_refused() {
         let (secret, public) = KEYS[0];
-        let nodes = Nodes::new(&bytes(secret), &bytes(public));
-        for mut end in [nodes.accept(), nodes.dial()] {
-            assert!(end.open(b"GRIDKV and more that is no record", &mut Vec::new()).is_err());
+        let nodes = NodeTls::new(&from_hex(secret), &from_hex(public));
+        for mut connection in [nodes.accept(), nodes.dial()] {
+            assert!(
+                connection.decrypt(b"GRIDKV and more that is no record", &mut Vec::new()).is_err()
+            );
         }
     }
 }

@@ -12,10 +12,10 @@ use super::Identity;
 
 /// A blocking TLS connection. Dropping it sends `close_notify`.
 #[derive(Debug)]
-pub struct Stream(End);
+pub struct Stream(Side);
 
 #[derive(Debug)]
-enum End {
+enum Side {
     Server(Box<StreamOwned<ServerConnection, TcpStream>>),
     Client(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
@@ -23,9 +23,9 @@ enum End {
 impl Identity {
     /// Creates the server end for an accepted socket. The handshake runs on the first read.
     #[must_use]
-    pub fn serve(&self, socket: TcpStream) -> Stream {
+    pub fn accept_blocking(&self, socket: TcpStream) -> Stream {
         let connection = self.new_connection(Instant::now());
-        Stream(End::Server(Box::new(StreamOwned::new(connection, socket))))
+        Stream(Side::Server(Box::new(StreamOwned::new(connection, socket))))
     }
 }
 
@@ -51,14 +51,14 @@ pub fn connect(host: &str, socket: TcpStream) -> Result<Stream, String> {
     let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     let connection =
         ClientConnection::new(Arc::new(config), name).map_err(|error| error.to_string())?;
-    Ok(Stream(End::Client(Box::new(StreamOwned::new(connection, socket)))))
+    Ok(Stream(Side::Client(Box::new(StreamOwned::new(connection, socket)))))
 }
 
 impl Read for Stream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match &mut self.0 {
-            End::Server(stream) => stream.read(buffer),
-            End::Client(stream) => stream.read(buffer),
+            Side::Server(stream) => stream.read(buffer),
+            Side::Client(stream) => stream.read(buffer),
         }
     }
 }
@@ -66,15 +66,15 @@ impl Read for Stream {
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &mut self.0 {
-            End::Server(stream) => stream.write(bytes),
-            End::Client(stream) => stream.write(bytes),
+            Side::Server(stream) => stream.write(bytes),
+            Side::Client(stream) => stream.write(bytes),
         }
     }
 
     fn flush(&mut self) -> io::Result<()> {
         match &mut self.0 {
-            End::Server(stream) => stream.flush(),
-            End::Client(stream) => stream.flush(),
+            Side::Server(stream) => stream.flush(),
+            Side::Client(stream) => stream.flush(),
         }
     }
 }
@@ -82,8 +82,8 @@ impl Write for Stream {
 impl Drop for Stream {
     fn drop(&mut self) {
         match &mut self.0 {
-            End::Server(stream) => stream.conn.send_close_notify(),
-            End::Client(stream) => stream.conn.send_close_notify(),
+            Side::Server(stream) => stream.conn.send_close_notify(),
+            Side::Client(stream) => stream.conn.send_close_notify(),
         }
         // The peer may have disconnected.
         let _ = self.flush();

@@ -9,7 +9,7 @@
 //!
 //! The suite opens two endpoints on free loopback ports. A violation panics with a message that
 //! names the guarantee. The suite waits for events instead of sleeping, and times out only after
-//! [`DEADLINE`].
+//! [`TIMEOUT`].
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
@@ -25,7 +25,7 @@ use crate::free_address;
 use crate::ring::Interest;
 
 /// Time after which a missing event counts as a hang.
-pub const DEADLINE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum bytes of one stream that may be in flight while the receiver does not read.
 pub const UNREAD_BYTES_MAX: usize = 64 << 20;
@@ -46,26 +46,26 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// Panics if the transport violates the contract.
 pub fn check(transport: &Transport) {
-    let ends = [1, 2].map(|number| End::open(transport, number));
-    idle_endpoint_has_nothing_to_accept(&ends);
-    bytes_arrive_once_and_in_order(&ends);
-    backpressure_is_per_stream(&ends);
-    half_closed_stream_still_receives(&ends);
-    data_before_close_is_delivered(&ends);
-    dial_to_closed_port_fails(&ends);
-    datagrams_arrive_intact_or_not_at_all(&ends);
-    if transport.encryption() == Encryption::Own {
-        both_ends_have_proven_their_keys(&ends);
+    let nodes = [1, 2].map(|number| Node::open(transport, number));
+    idle_endpoint_has_nothing_to_accept(&nodes);
+    bytes_arrive_once_and_in_order(&nodes);
+    backpressure_is_per_stream(&nodes);
+    half_closed_stream_still_receives(&nodes);
+    data_before_close_is_delivered(&nodes);
+    dial_to_closed_port_fails(&nodes);
+    datagrams_arrive_intact_or_not_at_all(&nodes);
+    if transport.encryption() == Encryption::Native {
+        peer_keys_are_authenticated(&nodes);
     }
 }
 
 /// An open transport, and its address.
-struct End {
+struct Node {
     endpoint: Endpoint,
     options: Options,
 }
 
-impl End {
+impl Node {
     fn open(transport: &Transport, number: u8) -> Self {
         let options = Options {
             address: free_address(Ipv4Addr::LOCALHOST.into()).expect("a free port"),
@@ -83,7 +83,7 @@ impl End {
             if let Some(accepted) = streams.accept().expect("accept") {
                 return accepted;
             }
-            wait("accept", streams.peer_waiting(), PollFlags::IN);
+            wait("accept", streams.accept_fd(), PollFlags::IN);
         }
     }
 
@@ -91,8 +91,8 @@ impl End {
     fn connect(&self, other: &Self) -> [OwnedFd; 2] {
         let streams = &self.endpoint.streams;
         let dialled = streams.dial(other.options.address).expect("dial");
-        wait("dial", &dialled.socket, flags(dialled.ready));
-        streams.finish(&dialled.socket).expect("dial: the connection attempt failed");
+        wait("dial", &dialled.socket, poll_flags(dialled.interest));
+        streams.finish_dial(&dialled.socket).expect("dial: the connection attempt failed");
         let (accepted, address) = other.accept();
         assert_eq!(address.ip(), self.options.address.ip(), "accept: wrong peer address");
         let dialled = std::sync::Arc::into_inner(dialled.socket);
@@ -100,20 +100,20 @@ impl End {
     }
 }
 
-const fn flags(ready: Interest) -> PollFlags {
-    match ready {
+const fn poll_flags(interest: Interest) -> PollFlags {
+    match interest {
         Interest::Readable => PollFlags::IN,
         Interest::Writable => PollFlags::OUT,
     }
 }
 
 /// Returns true if one of the descriptors becomes ready within `timeout`.
-fn is_ready(waiting: &mut [PollFd<'_>], limit: Duration) -> bool {
-    let deadline = Instant::now() + limit;
+fn is_ready(fds: &mut [PollFd<'_>], timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let left = Timespec::try_from(left).expect("the timeout fits into a timespec");
-        match poll(waiting, Some(&left)) {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let remaining = Timespec::try_from(remaining).expect("the timeout fits into a timespec");
+        match poll(fds, Some(&remaining)) {
             Ok(count) => return count > 0,
             Err(Errno::INTR) => {}
             Err(error) => panic!("poll: {error}"),
@@ -122,8 +122,8 @@ fn is_ready(waiting: &mut [PollFd<'_>], limit: Duration) -> bool {
 }
 
 fn wait(context: &str, descriptor: &impl AsFd, flags: PollFlags) {
-    let is_ready = is_ready(&mut [PollFd::new(descriptor, flags)], DEADLINE);
-    assert!(is_ready, "{context}: timed out after {DEADLINE:?}");
+    let is_ready = is_ready(&mut [PollFd::new(descriptor, flags)], TIMEOUT);
+    assert!(is_ready, "{context}: timed out after {TIMEOUT:?}");
 }
 
 /// Returns the pseudo-random byte at `position` of a test stream, so that no two pieces look alike.
@@ -186,7 +186,7 @@ fn transfer([writer, reader]: [&OwnedFd; 2], mut written: usize, mut verified: u
         if wrote + count == 0 {
             let flags = if written < end { PollFlags::OUT } else { PollFlags::empty() };
             let mut both = [PollFd::new(reader, PollFlags::IN), PollFd::new(writer, flags)];
-            assert!(is_ready(&mut both, DEADLINE), "order: timed out at byte {verified} of {end}");
+            assert!(is_ready(&mut both, TIMEOUT), "order: timed out at byte {verified} of {end}");
         }
     }
 }
@@ -203,14 +203,14 @@ fn read_to_end(context: &str, reader: &OwnedFd, end: usize) {
     assert_eq!(verified, end, "{context}: bytes that arrived before the end");
 }
 
-fn idle_endpoint_has_nothing_to_accept(ends: &[End; 2]) {
-    for Endpoint { streams, datagrams } in ends.iter().map(|it| &it.endpoint) {
+fn idle_endpoint_has_nothing_to_accept(nodes: &[Node; 2]) {
+    for Endpoint { streams, datagrams } in nodes.iter().map(|it| &it.endpoint) {
         assert!(streams.accept().expect("accept").is_none(), "accept: spurious stream");
         assert!(datagrams.receive(&mut [0; 16]).is_none(), "datagrams: spurious datagram");
     }
 }
 
-fn bytes_arrive_once_and_in_order([one, other]: &[End; 2]) {
+fn bytes_arrive_once_and_in_order([one, other]: &[Node; 2]) {
     let [dialled, accepted] = one.connect(other);
     let [second, second_accepted] = other.connect(one);
     transfer([&accepted, &dialled], 0, 0, 1);
@@ -219,7 +219,7 @@ fn bytes_arrive_once_and_in_order([one, other]: &[End; 2]) {
     transfer([&accepted, &dialled], 1, 1, 3 << 20);
 }
 
-fn backpressure_is_per_stream([one, other]: &[End; 2]) {
+fn backpressure_is_per_stream([one, other]: &[Node; 2]) {
     let [writer, reader] = one.connect(other);
     let mut written = 0;
     loop {
@@ -235,7 +235,7 @@ fn backpressure_is_per_stream([one, other]: &[End; 2]) {
     transfer([&writer, &reader], written, 0, written + 100_000);
 }
 
-fn half_closed_stream_still_receives([one, other]: &[End; 2]) {
+fn half_closed_stream_still_receives([one, other]: &[Node; 2]) {
     let [dialled, accepted] = one.connect(other);
     for [first, last] in [[&dialled, &accepted], [&accepted, &dialled]] {
         write_all("half-open", first, SHORT_BYTES);
@@ -244,42 +244,42 @@ fn half_closed_stream_still_receives([one, other]: &[End; 2]) {
     }
 }
 
-fn data_before_close_is_delivered([one, other]: &[End; 2]) {
-    let [closed, left] = one.connect(other);
-    transfer([&left, &closed], 0, 0, 10);
+fn data_before_close_is_delivered([one, other]: &[Node; 2]) {
+    let [closed, open] = one.connect(other);
+    transfer([&open, &closed], 0, 0, 10);
     write_all("close", &closed, SHORT_BYTES);
     drop(closed);
-    read_to_end("close", &left, SHORT_BYTES);
-    let deadline = Instant::now() + DEADLINE;
-    while write(&left, 0, 1_000).is_some() {
+    read_to_end("close", &open, SHORT_BYTES);
+    let deadline = Instant::now() + TIMEOUT;
+    while write(&open, 0, 1_000).is_some() {
         assert!(Instant::now() < deadline, "close: writes to a closed peer keep succeeding");
-        is_ready(&mut [PollFd::new(&left, PollFlags::OUT)], RESEND_INTERVAL);
+        is_ready(&mut [PollFd::new(&open, PollFlags::OUT)], RESEND_INTERVAL);
     }
 }
 
-fn dial_to_closed_port_fails([one, _]: &[End; 2]) {
+fn dial_to_closed_port_fails([one, _]: &[Node; 2]) {
     let closed_address = free_address(Ipv4Addr::LOCALHOST.into()).expect("a free port");
     if let Ok(dialled) = one.endpoint.streams.dial(closed_address) {
-        wait("dial: to a closed port", &dialled.socket, flags(dialled.ready));
-        let result = one.endpoint.streams.finish(&dialled.socket);
+        wait("dial: to a closed port", &dialled.socket, poll_flags(dialled.interest));
+        let result = one.endpoint.streams.finish_dial(&dialled.socket);
         assert!(result.is_err(), "dial: succeeded although the port is closed");
     }
 }
 
-fn datagrams_arrive_intact_or_not_at_all([one, other]: &[End; 2]) {
+fn datagrams_arrive_intact_or_not_at_all([one, other]: &[Node; 2]) {
     let mut address = other.options.address;
     for len in [1, 2, 64, 1_000, DATAGRAM_BYTES_MAX] {
         // The second datagram of each pair is sent to the source address of the first.
         for [from, to] in [[one, other], [other, one]] {
-            let bytes: Vec<u8> = (0..len).map(|at| byte_at(at + len)).collect();
-            address = send_until_it_arrives(from, to, address, &bytes);
+            let bytes: Vec<u8> = (0..len).map(|index| byte_at(index + len)).collect();
+            address = send_until_received(from, to, address, &bytes);
         }
     }
 }
 
 /// Sends a datagram until it has arrived, and returns the sender's address.
-fn send_until_it_arrives(from: &End, to: &End, address: SocketAddr, bytes: &[u8]) -> SocketAddr {
-    let deadline = Instant::now() + DEADLINE;
+fn send_until_received(from: &Node, to: &Node, address: SocketAddr, bytes: &[u8]) -> SocketAddr {
+    let deadline = Instant::now() + TIMEOUT;
     let datagrams = &to.endpoint.datagrams;
     let mut buffer = [0; 2 * DATAGRAM_BYTES_MAX];
     loop {
@@ -291,16 +291,16 @@ fn send_until_it_arrives(from: &End, to: &End, address: SocketAddr, bytes: &[u8]
                 return sender;
             }
             // This must be a late copy of an earlier, shorter datagram.
-            let expected = (0..len).all(|at| buffer[at] == byte_at(at + len));
+            let expected = (0..len).all(|index| buffer[index] == byte_at(index + len));
             assert!(expected && len < bytes.len(), "datagrams: one of {len} bytes was never sent");
         }
     }
 }
 
-fn both_ends_have_proven_their_keys([one, other]: &[End; 2]) {
+fn peer_keys_are_authenticated([one, other]: &[Node; 2]) {
     let sockets = one.connect(other);
     for (socket, (local, peer)) in sockets.iter().zip([(one, other), (other, one)]) {
-        let key = local.endpoint.streams.proven_key(socket.as_fd());
+        let key = local.endpoint.streams.peer_key(socket.as_fd());
         let expected = peer.options.identity.public().0;
         assert_eq!(key, Some(expected), "keys: the proven key is not the peer's");
     }

@@ -45,7 +45,7 @@ use std::time::Duration;
 pub use gridkv_cluster::identity::{DATAGRAM_BYTES_MAX, Identity};
 pub use gridkv_cluster::registry::UnknownName;
 
-pub use self::opening::{First, read_preamble, send_preamble};
+pub use self::opening::{PreambleStatus, read_preamble, send_preamble};
 pub use self::registry::{Encryption, Registry, Transport};
 pub use crate::ring::Interest;
 
@@ -78,12 +78,12 @@ impl std::fmt::Debug for Endpoint {
 
 /// A stream that is being connected.
 #[derive(Clone, Debug)]
-pub struct Dialled {
+pub struct Connecting {
     /// The socket that will carry the stream.
     pub socket: Arc<OwnedFd>,
     /// The readiness that the socket signals when the attempt completes, whether or not it
     /// succeeded.
-    pub ready: Interest,
+    pub interest: Interest,
 }
 
 /// Reliable byte streams between nodes.
@@ -93,7 +93,7 @@ pub trait Streams: Send + Sync {
     /// # Errors
     ///
     /// Returns an error if the attempt fails immediately.
-    fn dial(&self, address: SocketAddr) -> io::Result<Dialled>;
+    fn dial(&self, address: SocketAddr) -> io::Result<Connecting>;
 
     /// Completes a connection attempt. Call it once, when the socket is ready. The socket is a
     /// stream only afterwards.
@@ -101,10 +101,10 @@ pub trait Streams: Send + Sync {
     /// # Errors
     ///
     /// Returns the reason why the connection failed.
-    fn finish(&self, socket: &OwnedFd) -> io::Result<()>;
+    fn finish_dial(&self, socket: &OwnedFd) -> io::Result<()>;
 
     /// Returns a descriptor that is readable while a peer waits to be accepted.
-    fn peer_waiting(&self) -> &Arc<OwnedFd>;
+    fn accept_fd(&self) -> &Arc<OwnedFd>;
 
     /// Accepts the next incoming stream, if any, and returns it with the peer's address.
     ///
@@ -114,14 +114,14 @@ pub trait Streams: Send + Sync {
     fn accept(&self) -> io::Result<Option<(OwnedFd, SocketAddr)>>;
 
     /// Returns the Ed25519 key that the peer of a connected stream has proven to own, or `None` if
-    /// the transport does not authenticate peers. A transport with [`Encryption::Own`] must return
+    /// the transport does not authenticate peers. A transport with [`Encryption::Native`] must return
     /// a key.
-    fn proven_key(&self, _stream: BorrowedFd<'_>) -> Option<[u8; 32]> {
+    fn peer_key(&self, _stream: BorrowedFd<'_>) -> Option<[u8; 32]> {
         None
     }
 
     /// Returns the smoothed round-trip time of a stream, if known.
-    fn round_trip(&self, _stream: BorrowedFd<'_>) -> Option<Duration> {
+    fn rtt(&self, _stream: BorrowedFd<'_>) -> Option<Duration> {
         None
     }
 }

@@ -25,32 +25,34 @@ pub fn send_preamble(socket: &OwnedFd, preamble: Preamble) -> io::Result<()> {
 
 /// The result of reading the preamble of an accepted peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum First {
+pub enum PreambleStatus {
     /// The preamble is not complete yet.
     Incomplete,
     /// The preamble, which has been consumed from the socket.
-    Preamble(Preamble),
+    Complete(Preamble),
     /// The peer has disconnected, the read failed, or the data is not a node's preamble.
-    Nobody,
+    Invalid,
 }
 
 /// Reads the preamble from a socket, if it has arrived.
 #[must_use]
-pub fn read_preamble(socket: &OwnedFd) -> First {
+pub fn read_preamble(socket: &OwnedFd) -> PreambleStatus {
     let mut bytes = [0; preamble::BYTES];
     match rustix::net::recv(socket, &mut bytes, RecvFlags::PEEK | RecvFlags::DONTWAIT) {
-        Ok((0, _)) => return First::Nobody,
+        Ok((0, _)) => return PreambleStatus::Invalid,
         Ok((len, _)) if len < preamble::BYTES => {
             // Reject immediately if the bytes so far cannot be the start of a preamble.
             let is_prefix = MAGIC.starts_with(&bytes[..len.min(MAGIC.len())]);
-            return if is_prefix { First::Incomplete } else { First::Nobody };
+            return if is_prefix { PreambleStatus::Incomplete } else { PreambleStatus::Invalid };
         }
         Ok(_) => {}
-        Err(Errno::AGAIN | Errno::INTR) => return First::Incomplete,
-        Err(_) => return First::Nobody,
+        Err(Errno::AGAIN | Errno::INTR) => return PreambleStatus::Incomplete,
+        Err(_) => return PreambleStatus::Invalid,
     }
     match rustix::net::recv(socket, &mut bytes, RecvFlags::DONTWAIT) {
-        Ok((preamble::BYTES, _)) => Preamble::decode(&bytes).map_or(First::Nobody, First::Preamble),
-        _ => First::Nobody,
+        Ok((preamble::BYTES, _)) => {
+            Preamble::decode(&bytes).map_or(PreambleStatus::Invalid, PreambleStatus::Complete)
+        }
+        _ => PreambleStatus::Invalid,
     }
 }

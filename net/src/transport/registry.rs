@@ -26,17 +26,17 @@ pub enum Encryption {
     /// The nodes always encrypt with TLS.
     Tls,
     /// The transport encrypts, and also authenticates the keys of both ends
-    /// ([`Streams::proven_key`](super::Streams::proven_key)).
-    Own,
+    /// ([`Streams::peer_key`](super::Streams::proven_key)).
+    Native,
 }
 
-type Open = dyn Fn(&Options) -> io::Result<Endpoint> + Send + Sync;
+type OpenFn = dyn Fn(&Options) -> io::Result<Endpoint> + Send + Sync;
 
 /// A factory for the endpoints of one protocol. Cheap to clone.
 #[derive(Clone)]
 pub struct Transport {
     encryption: Encryption,
-    open: Arc<Open>,
+    open: Arc<OpenFn>,
 }
 
 impl fmt::Debug for Transport {
@@ -82,6 +82,6 @@ impl Component for Transport {
         #[cfg(feature = "tls")]
         registry.register("tls", Self::new(Encryption::Tls, tcp::open));
         #[cfg(feature = "quic")]
-        registry.register("quic", Self::new(Encryption::Own, super::quic::open));
+        registry.register("quic", Self::new(Encryption::Native, super::quic::open));
     }
 }

@@ -12,7 +12,7 @@ pub struct KeyRange {
 impl KeyRange {
     /// Returns the range of all keys that start with `prefix`.
     #[must_use]
-    pub fn of_prefix(prefix: Vec<u8>) -> Self {
+    pub fn from_prefix(prefix: Vec<u8>) -> Self {
         // The bound is the prefix with its last byte incremented, ignoring trailing 0xff bytes.
         let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
         let end = last.map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());

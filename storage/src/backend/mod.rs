@@ -11,11 +11,11 @@
 //! # Durability
 //!
 //! [`Records::apply`] appends a mutation to the store's write-ahead log (WAL) at position
-//! [`Log::appended`]. The core calls [`Log::turn`] once per event loop iteration to write the WAL
+//! [`Log::appended`]. The core calls [`Log::tick`] once per event loop iteration to write the WAL
 //! to disk. This is a group commit: one write covers everything appended while the previous write
 //! was in flight. A reply that acknowledges a durable write is held until [`Log::durable`] reaches
 //! the write's position. The same applies to a reply that exposes a record which is not yet durable
-//! ([`Log::unsettled`]). A store without a WAL always reports itself as durable.
+//! ([`Log::pending_position`]). A store without a WAL always reports itself as durable.
 
 mod eviction;
 mod key_range;
@@ -28,7 +28,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ambassador::delegatable_trait;
-use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use crate::disk::{IoPort, SharedSpace, SyncMethod};
@@ -113,7 +113,7 @@ pub enum Accepted<'a> {
     /// A tombstone with this version.
     Deleted(Version),
     /// The version and expiry of an expired record whose value has been freed.
-    Ended(Version, WallTime),
+    Expired(Version, WallTime),
     /// A value of this version on disk; [`Records::load`] reads it.
     OnDisk(Version),
     /// A disk read is needed to determine the state; [`Records::load`] performs it.
@@ -130,7 +130,7 @@ impl Accepted<'_> {
         match self {
             Self::Nothing => Ok(Version::ZERO),
             Self::Value(record) => Ok(record.version),
-            Self::Deleted(version) | Self::Ended(version, _) | Self::OnDisk(version) => {
+            Self::Deleted(version) | Self::Expired(version, _) | Self::OnDisk(version) => {
                 Ok(*version)
             }
             Self::Unknown => Err(OnDisk),
@@ -382,11 +382,11 @@ pub trait Records {
     /// # Errors
     ///
     /// [`ReadError`] if the record cannot be read.
-    fn load_now(&mut self, _token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
+    fn load_blocking(&mut self, _token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
         unreachable!("cannot load {key:?}: a store that returns `OnDisk` must implement loading")
     }
 
-    /// Returns the next ready ticket. Each ticket becomes ready exactly once, in [`Log::turn`].
+    /// Returns the next ready ticket. Each ticket becomes ready exactly once, in [`Log::tick`].
     fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
         None
     }
@@ -396,7 +396,7 @@ pub trait Records {
 
     /// Registers an observer to be notified of every value that expires or is evicted. This lets
     /// other threads read cached copies of records without calling [`Records::get`].
-    fn observe(&mut self, _observer: Observer) -> Reporting {
+    fn set_observer(&mut self, _observer: Observer) -> Reporting {
         Reporting::Nothing
     }
 }
@@ -406,10 +406,10 @@ pub trait Records {
 pub trait Log {
     /// Processes completed disk operations and submits new ones. The core calls this once per event
     /// loop iteration, after executing that iteration's commands.
-    fn turn(&mut self, _now: Instant) {}
+    fn tick(&mut self, _now: Instant) {}
 
-    /// Returns the deadline for the next call of [`Log::turn`] if no other event occurs first.
-    fn turn_due_at(&self) -> Option<Instant> {
+    /// Returns the deadline for the next call of [`Log::tick`] if no other event occurs first.
+    fn next_tick_at(&self) -> Option<Instant> {
         None
     }
 
@@ -425,7 +425,7 @@ pub trait Log {
 
     /// Returns the position that must be durable before the key's record may be exposed to clients,
     /// or `None` if the record is already durable.
-    fn unsettled(&self, _token: Token, _key: &[u8]) -> Option<LogPosition> {
+    fn pending_position(&self, _token: Token, _key: &[u8]) -> Option<LogPosition> {
         None
     }
 
@@ -464,7 +464,7 @@ pub trait Log {
 
     /// Returns the names of the closed segments in the store's directory. Hard links to these files
     /// form a copy of the store. Returns `None` if the store has no such files.
-    fn record_files(&self) -> Option<Vec<String>> {
+    fn closed_segments(&self) -> Option<Vec<String>> {
         None
     }
 
@@ -515,13 +515,13 @@ pub trait Replicable {
         Version::ZERO
     }
 
-    /// Like [`Keyspace::walk`], but visits complete mutations and tombstones, so that another store
+    /// Like [`Keyspace::scan`], but visits complete mutations and tombstones, so that another store
     /// that applies them ends up with the same accepted records. An expired record is visited as it
     /// was accepted or, if its value was freed, as a tombstone with an expiry. Only records
     /// selected by `filter` are read and visited; it may be called more than once per record.
     ///
     /// A corrupt record is first reported through a ticket and then skipped.
-    fn walk_accepted(
+    fn scan_accepted(
         &mut self,
         from: Token,
         budget: usize,
@@ -529,11 +529,11 @@ pub trait Replicable {
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>>;
 
-    /// Like [`Replicable::walk_accepted`], but visits only tokens and versions, from the first to
+    /// Like [`Replicable::scan_accepted`], but visits only tokens and versions, from the first to
     /// the last token of `span`. These are held in memory, so the call never waits.
-    fn walk_versions(
+    fn scan_versions(
         &self,
-        span: Stretch,
+        span: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token>;
@@ -544,7 +544,7 @@ pub trait Replicable {
     /// Once its WAL is durable up to the current end, a disk-backed store does not recover these
     /// records after a restart. While the WAL is out of space, nothing is purged and `first` is
     /// returned; retry later.
-    fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token>;
+    fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token>;
 
     /// Purges tombstones and expired records with versions up to `through`. Call this only when no
     /// older version of their keys can still arrive. Examines about `budget` index slots starting
@@ -552,7 +552,7 @@ pub trait Replicable {
     ///
     /// Applies to stores with [`Tombstones::Keep`]. A disk-backed store may recover some of the
     /// purged entries after a restart.
-    fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token>;
+    fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token>;
 
     /// Changes the hash key used to compute tokens. Returns false, changing nothing, if the store
     /// holds keys or tombstones. A disk-backed store accepts any hash key when it is opened.
@@ -575,7 +575,7 @@ pub trait Keyspace {
     ///
     /// A record that exists from the first to the last call of a scan is visited exactly once,
     /// regardless of concurrent writes. No record is visited twice.
-    fn walk(
+    fn scan(
         &mut self,
         from: Token,
         budget: usize,
@@ -588,8 +588,8 @@ pub trait Keyspace {
     /// guarantees of a token-order scan also apply.
     ///
     /// Returns `None` instead of a step if the store does not maintain key order; use
-    /// [`Keyspace::walk`] in that case.
-    fn walk_range(
+    /// [`Keyspace::scan`] in that case.
+    fn scan_range(
         &mut self,
         range: &KeyRange,
         budget: usize,
@@ -674,7 +674,7 @@ impl<S: Records + Log + Replicable + Keyspace> Storage for S {}
 pub mod parts {
     pub use std::time::Duration;
 
-    pub use gridkv_cluster::anti_entropy::Stretch;
+    pub use gridkv_cluster::anti_entropy::TokenRange;
     pub use gridkv_cluster::{Instant, Mutation, Token, TokenKey, ValueType, Version, WallTime};
 
     pub use super::{

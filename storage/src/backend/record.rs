@@ -19,7 +19,7 @@ impl<'a> Record<'a> {
     /// Returns the record that a mutation produces, or `None` if the mutation has no value.
     #[inline]
     #[must_use]
-    pub fn of(mutation: &Mutation<'a>) -> Option<Self> {
+    pub fn from_mutation(mutation: &Mutation<'a>) -> Option<Self> {
         let Mutation { value_type, version, expires_at, .. } = *mutation;
         Some(Self { value: mutation.value?, value_type, version, expires_at })
     }

@@ -25,8 +25,8 @@ pub type Open<'a> = &'a dyn Fn(&Options) -> Box<dyn Storage>;
 /// Wall-clock time at which the checks start.
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 
-const WON_NEW: Applied = Applied::Won { replaced: false };
-const WON_OVER: Applied = Applied::Won { replaced: true };
+const INSERTED: Applied = Applied::Won { replaced: false };
+const REPLACED: Applied = Applied::Won { replaced: true };
 
 /// Runs all checks.
 pub fn check(open: Open<'_>) {
@@ -146,7 +146,7 @@ fn get<'a>(store: &'a mut dyn Storage, key: &[u8], now: WallTime) -> Lookup<'a> 
 
 /// Reclaims expired records. Waits for all writes to become durable first, because a store may not
 /// track their expiries until then.
-fn collect(store: &mut dyn Storage, budget: usize, now: WallTime) -> usize {
+fn collect_expired(store: &mut dyn Storage, budget: usize, now: WallTime) -> usize {
     wait_until_durable(store);
     store.collect_expired(budget, now)
 }
@@ -154,7 +154,7 @@ fn collect(store: &mut dyn Storage, budget: usize, now: WallTime) -> usize {
 /// Drives the store until the ticket is ready.
 pub fn wait_for(store: &mut dyn Storage, ticket: Ticket) {
     loop {
-        store.turn(Instant::ZERO);
+        store.tick(Instant::ZERO);
         while let Some((ready, result)) = store.poll_ready() {
             result.expect("the read must not fail");
             if ready == ticket {
@@ -171,7 +171,7 @@ pub fn wait_until_durable(store: &mut dyn Storage) {
     while store.durable() < store.appended() {
         assert!(!store.has_failed(), "the WAL must not fail");
         store.request_commit();
-        store.turn(Instant::ZERO);
+        store.tick(Instant::ZERO);
         std::thread::yield_now();
     }
 }
@@ -186,14 +186,14 @@ pub fn value_of(store: &mut dyn Storage, key: &[u8], now: WallTime) -> Option<Ve
 }
 
 /// Runs one step of a scan, waiting for any disk reads.
-pub fn step(
+pub fn scan_step(
     store: &mut dyn Storage,
     from: Token,
     budget: usize,
     now: WallTime,
     visit: &mut dyn FnMut(Entry<'_>),
 ) -> Option<Token> {
-    let next = retry(store, |store| store.walk(from, budget, now, visit));
+    let next = retry(store, |store| store.scan(from, budget, now, visit));
     assert!(next.is_none_or(|next| next > from), "a scan makes progress");
     next
 }
@@ -217,7 +217,7 @@ pub fn scan_all(
     let mut keys = Vec::new();
     let mut from = Some(Token::MIN);
     while let Some(token) = from {
-        from = step(store, token, budget, now, &mut |entry| {
+        from = scan_step(store, token, budget, now, &mut |entry| {
             assert!(entry.token >= token);
             keys.push((entry.token, entry.key.to_vec()));
         });
@@ -260,7 +260,7 @@ fn written_value_is_found_with_its_version(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     for (key, value) in [(&b"a"[..], &b"1"[..]), (b"", b""), (&[0; 500], &[0xff; 100_000])] {
         assert_eq!(get(&mut *store, key, START), Lookup::Absent);
-        assert_eq!(apply(&mut *store, &set(key, value, 7), START), WON_NEW);
+        assert_eq!(apply(&mut *store, &set(key, value, 7), START), INSERTED);
         let record =
             Record { value, version: version(7), expires_at: None, value_type: ValueType::String };
         assert_eq!(store.get(token_of(key), key, START), Lookup::Found(record));
@@ -275,14 +275,14 @@ fn written_value_is_found_with_its_version(open: Open<'_>) {
 fn higher_version_wins(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
-        assert_eq!(apply(&mut *store, &set(b"k", b"second", 2), START), WON_NEW);
+        assert_eq!(apply(&mut *store, &set(b"k", b"second", 2), START), INSERTED);
         assert_eq!(apply(&mut *store, &set(b"k", b"first", 1), START), Applied::Superseded);
         assert_eq!(apply(&mut *store, &set(b"k", b"other", 2), START), Applied::Superseded);
         assert_eq!(apply(&mut *store, &delete(b"k", 2), START), Applied::Superseded);
         assert_eq!(value_of(&mut *store, b"k", START).as_deref(), Some(&b"second"[..]));
         let mut tie = set(b"k", b"larger node", 2);
         tie.version.node = NodeId(2);
-        assert_eq!(apply(&mut *store, &tie, START), WON_OVER);
+        assert_eq!(apply(&mut *store, &tie, START), REPLACED);
         assert_eq!(value_of(&mut *store, b"k", START).as_deref(), Some(&b"larger node"[..]));
     }
 }
@@ -320,17 +320,17 @@ fn deleted_key_stays_absent(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         apply(&mut *store, &set(b"k", b"v", 5), START);
-        assert_eq!(apply(&mut *store, &delete(b"k", 7), START), WON_OVER);
+        assert_eq!(apply(&mut *store, &delete(b"k", 7), START), REPLACED);
         assert_eq!(get(&mut *store, b"k", START), Lookup::Absent);
         assert_eq!(apply(&mut *store, &set(b"k", b"late", 6), START), Applied::Superseded);
         assert_eq!(apply(&mut *store, &delete(b"k", 7), START), Applied::Superseded);
         assert!(scan_all(&mut *store, 100, START).is_empty());
         let stats = store.stats();
-        let kept = u64::from(tombstones == Tombstones::Keep);
-        assert_eq!((stats.key_count, stats.tombstone_count, stats.payload_bytes), (0, kept, 0));
-        assert_eq!(apply(&mut *store, &delete(b"unknown", 8), START), WON_NEW);
+        let count = u64::from(tombstones == Tombstones::Keep);
+        assert_eq!((stats.key_count, stats.tombstone_count, stats.payload_bytes), (0, count, 0));
+        assert_eq!(apply(&mut *store, &delete(b"unknown", 8), START), INSERTED);
         assert_eq!(apply(&mut *store, &set(b"unknown", b"v", 8), START), Applied::Superseded);
-        assert_eq!(apply(&mut *store, &set(b"k", b"new", 9), START), WON_NEW);
+        assert_eq!(apply(&mut *store, &set(b"k", b"new", 9), START), INSERTED);
         assert_eq!(value_of(&mut *store, b"k", START).as_deref(), Some(&b"new"[..]));
     }
 }
@@ -343,7 +343,7 @@ fn dropped_record_is_not_resurrected(open: Open<'_>) {
     assert_eq!(get(&mut *store, b"k", soon), Lookup::Absent);
     assert_eq!(apply(&mut *store, &set(b"k", b"v", 5), soon), Applied::Superseded);
     assert_eq!(apply(&mut *store, &set(b"other", b"v", 4), soon), Applied::Superseded);
-    assert_eq!(apply(&mut *store, &set(b"k", b"v", 6), soon), WON_NEW);
+    assert_eq!(apply(&mut *store, &set(b"k", b"v", 6), soon), INSERTED);
 }
 
 /// Every method treats a record as expired from the exact millisecond of its expiry.
@@ -357,7 +357,7 @@ fn record_is_absent_once_expired(open: Open<'_>) {
         apply(&mut *store, &expiring, START);
         assert_eq!(store.stats().expiring_key_count, 1);
         assert_eq!(store.stats().expiry_sum_ms, u128::from(expires_at.as_millis()));
-        assert_eq!(store.get(token, b"k", before).record(), Ok(Record::of(&expiring)));
+        assert_eq!(store.get(token, b"k", before).record(), Ok(Record::from_mutation(&expiring)));
         assert_eq!(store.peek(token, b"k", expires_at), Lookup::Absent);
         assert!(scan_all(&mut *store, 10, expires_at).is_empty());
         assert!(random_key(&mut *store, expires_at).is_none());
@@ -368,10 +368,10 @@ fn record_is_absent_once_expired(open: Open<'_>) {
         assert_eq!(store.get(token, b"k", expires_at), Lookup::Absent);
         // When tombstones are kept, reading an expired record does not remove it.
         let remaining = usize::from(tombstones == Tombstones::Keep);
-        assert_eq!(collect(&mut *store, 1_000, expires_at), remaining);
+        assert_eq!(collect_expired(&mut *store, 1_000, expires_at), remaining);
         let stats = store.stats();
         assert_eq!((stats.expired_count, stats.key_count, stats.expiring_key_count), (1, 0, 0));
-        assert_eq!(apply(&mut *store, &set(b"k", b"new", 2), expires_at), WON_NEW);
+        assert_eq!(apply(&mut *store, &set(b"k", b"new", 2), expires_at), INSERTED);
     }
 }
 
@@ -409,10 +409,10 @@ fn already_expired_mutation_deletes(open: Open<'_>) {
         let mut store = open(&options(tombstones));
         apply(&mut *store, &set(b"k", b"v", 1), START);
         let expired = Mutation { expires_at: Some(START), ..set(b"k", b"w", 3) };
-        assert_eq!(apply(&mut *store, &expired, START), WON_OVER);
+        assert_eq!(apply(&mut *store, &expired, START), REPLACED);
         assert_eq!(value_of(&mut *store, b"k", START), None);
         assert_eq!(apply(&mut *store, &set(b"k", b"x", 2), START), Applied::Superseded);
-        collect(&mut *store, 1_000, START);
+        collect_expired(&mut *store, 1_000, START);
         assert_eq!(store.stats().key_count, 0);
     }
 }
@@ -444,7 +444,7 @@ fn scan_finds_stable_keys_during_writes(open: Open<'_>) {
     let mut from = Some(Token::MIN);
     let mut number = STABLE_COUNT;
     while let Some(token) = from {
-        from = step(&mut *store, token, 30, START, &mut |entry| {
+        from = scan_step(&mut *store, token, 30, START, &mut |entry| {
             *visits.entry(entry.key.to_vec()).or_default() += 1;
         });
         // Alternate between phases of growth and shrinkage.
@@ -478,9 +478,9 @@ fn shard_scan_stays_in_its_range(open: Open<'_>) {
                 apply(&mut *store, &set(&key, b"v", 1), START);
             }
         }
-        let scan_all = scan_all(&mut *store, 50, START);
-        assert_eq!(scan_all.len() as u64, store.stats().key_count);
-        all.extend(scan_all);
+        let entries = scan_all(&mut *store, 50, START);
+        assert_eq!(entries.len() as u64, store.stats().key_count);
+        all.extend(entries);
     }
     assert_eq!(all.len(), 1_000);
     assert!(all.is_sorted());
@@ -503,16 +503,16 @@ fn clear_removes_only_older_records(open: Open<'_>) {
             assert_eq!(apply(&mut *store, &late, START), Applied::Superseded);
         }
         for _ in 0..1_000 {
-            collect(&mut *store, 100, START);
+            collect_expired(&mut *store, 100, START);
         }
-        let before = store.stats().memory_bytes;
-        let mut empty = open(&options(tombstones));
+        let memory_bytes = store.stats().memory_bytes;
+        let mut fresh = open(&options(tombstones));
         for number in 2_991..=3_000 {
-            apply(&mut *empty, &set(&key(number), b"v", number), START);
+            apply(&mut *fresh, &set(&key(number), b"v", number), START);
         }
         // A cache may have evicted some of the newer records.
-        assert!(before <= empty.stats().memory_bytes);
-        assert_eq!(apply(&mut *store, &set(&key(1), b"v", 4_000), START), WON_NEW);
+        assert!(memory_bytes <= fresh.stats().memory_bytes);
+        assert_eq!(apply(&mut *store, &set(&key(1), b"v", 4_000), START), INSERTED);
     }
 }
 
@@ -531,7 +531,7 @@ fn batch_is_applied_atomically(open: Open<'_>) {
     match admit(&mut *store, &large_batch) {
         // A store that needs no memory per key can accept the batch.
         Ok(()) => {}
-        refused => assert!(matches!(refused, Err(Error::OutOfMemory { .. })), "{refused:?}"),
+        rejected => assert!(matches!(rejected, Err(Error::OutOfMemory { .. })), "{rejected:?}"),
     }
     assert_eq!(store.stats().key_count, 2);
     // The deletion is older than the mutations that follow it, so a store that drops tombstones
@@ -563,7 +563,7 @@ fn write_over_memory_limit_changes_nothing(open: Open<'_>) {
     let options = Options { memory_bytes_max: Some(LIMIT), ..options(Tombstones::Drop) };
     let mut store = open(&options);
     let mut written = 0;
-    let refused = loop {
+    let rejected = loop {
         let key = key(written);
         match try_apply(&mut *store, &set(&key, &[1; 100], 1), START) {
             Ok(_) => written += 1,
@@ -574,8 +574,8 @@ fn write_over_memory_limit_changes_nothing(open: Open<'_>) {
             return;
         }
     };
-    let Error::OutOfMemory { used_bytes, max_bytes, needed_bytes } = refused else {
-        panic!("{refused}");
+    let Error::OutOfMemory { used_bytes, max_bytes, needed_bytes } = rejected else {
+        panic!("{rejected}");
     };
     assert_eq!((used_bytes, max_bytes), (store.stats().memory_bytes, LIMIT));
     assert!(used_bytes + needed_bytes > LIMIT);
@@ -589,20 +589,20 @@ fn write_over_memory_limit_changes_nothing(open: Open<'_>) {
     assert_eq!(value_of(&mut *store, &first, START), Some(vec![1; 100]));
     assert_eq!(store.stats().key_count, written);
     store.set_memory_limit(Some(1), Eviction::Refuse);
-    assert_eq!(store.apply(token, &set(&first, &[3; 100], 3), START), Ok(WON_OVER));
-    assert_eq!(store.apply(token, &delete(&first, 4), START), Ok(WON_OVER));
+    assert_eq!(store.apply(token, &set(&first, &[3; 100], 3), START), Ok(REPLACED));
+    assert_eq!(store.apply(token, &delete(&first, 4), START), Ok(REPLACED));
     store.set_memory_limit(None, Eviction::Refuse);
-    assert_eq!(store.apply(token, &set(&first, &[2; 60_000], 5), START), Ok(WON_NEW));
+    assert_eq!(store.apply(token, &set(&first, &[2; 60_000], 5), START), Ok(INSERTED));
 }
 
 fn oversized_record_is_rejected(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let largest = vec![1; 1 << 16];
-    assert_eq!(apply(&mut *store, &set(&largest, b"v", 1), START), WON_NEW);
+    assert_eq!(apply(&mut *store, &set(&largest, b"v", 1), START), INSERTED);
     assert_eq!(value_of(&mut *store, &largest, START).as_deref(), Some(&b"v"[..]));
     let key = vec![1; largest.len() + 1];
-    let refused = try_apply(&mut *store, &set(&key, b"v", 1), START);
-    assert_eq!(refused, Err(Error::TooLarge { key_bytes: key.len(), value_bytes: 1 }));
+    let rejected = try_apply(&mut *store, &set(&key, b"v", 1), START);
+    assert_eq!(rejected, Err(Error::TooLarge { key_bytes: key.len(), value_bytes: 1 }));
     assert_eq!(store.stats().key_count, 1);
 }
 

@@ -26,7 +26,7 @@ fn scan_range(
         let visited = keys.len();
         let next = retry(store, |store| {
             assert_eq!(keys.len(), visited, "a step that waits visits nothing");
-            match store.walk_range(&range, BUDGET, now, &mut |key| keys.push(key.to_vec())) {
+            match store.scan_range(&range, BUDGET, now, &mut |key| keys.push(key.to_vec())) {
                 Some(Step::Loading(ticket)) => Step::Loading(ticket),
                 Some(Step::Done(next)) => Step::Done(Some(next)),
                 None => Step::Done(None),
@@ -52,15 +52,15 @@ fn range_returns_live_keys_in_order(open: Open<'_>) {
         }
         for number in 0..300 {
             let (key, timestamp) = (key(number), 10 * number + 10);
-            let ends =
+            let expiring =
                 |timestamp| Mutation { expires_at: Some(soon), ..set(&key, b"w", timestamp) };
             apply(&mut *store, &set(&key, b"v", timestamp), START);
             match number % 5 {
                 0 => _ = apply(&mut *store, &delete(&key, timestamp + 1), START),
-                1 => _ = apply(&mut *store, &ends(timestamp + 1), START),
+                1 => _ = apply(&mut *store, &expiring(timestamp + 1), START),
                 2 => {
                     // Set an expiry and then remove it.
-                    apply(&mut *store, &ends(timestamp + 1), START);
+                    apply(&mut *store, &expiring(timestamp + 1), START);
                     apply(&mut *store, &set(&key, b"x", timestamp + 2), START);
                     live.push(key);
                 }
@@ -72,12 +72,12 @@ fn range_returns_live_keys_in_order(open: Open<'_>) {
             |first: &[u8], end: &[u8]| KeyRange { first: first.to_vec(), end: Some(end.to_vec()) };
         let ranges = [
             KeyRange::default(),
-            KeyRange::of_prefix(b"key:1".to_vec()),
-            KeyRange::of_prefix(vec![0xff]),
+            KeyRange::from_prefix(b"key:1".to_vec()),
+            KeyRange::from_prefix(vec![0xff]),
             range(b"key:17", b"key:171"),
             range(b"key:2", b"key:2"),
             range(b"z", b"a"),
-            KeyRange::of_prefix(b"zz".to_vec()),
+            KeyRange::from_prefix(b"zz".to_vec()),
         ];
         for range in ranges {
             let Some(found) = scan_range(&mut *store, &range, soon, |_, _| {}) else { return };

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Mutation, NodeId, Token, Version, WallTime};
 
 use super::{
-    Open, START, WON_NEW, WON_OVER, apply, collect, delete, get, key, options, retry, set,
+    INSERTED, Open, REPLACED, START, apply, collect_expired, delete, get, key, options, retry, set,
     token_of, try_apply, version, wait_for, wait_until_durable,
 };
 use crate::backend::{
@@ -33,7 +33,7 @@ const KEY_COUNT: u64 = 1_000;
 /// The accepted record of a key: version, value and expiry.
 type AcceptedState = Option<(Version, Option<Vec<u8>>, Option<WallTime>)>;
 
-fn accepted_of(store: &mut dyn Storage, key: &[u8]) -> AcceptedState {
+fn read_accepted(store: &mut dyn Storage, key: &[u8]) -> AcceptedState {
     let token = token_of(key);
     let mut on_disk = None;
     retry(store, |store| {
@@ -42,7 +42,7 @@ fn accepted_of(store: &mut dyn Storage, key: &[u8]) -> AcceptedState {
         Step::Done(match accepted {
             Accepted::Nothing => None,
             Accepted::Deleted(version) => Some((version, None, None)),
-            Accepted::Ended(version, expires_at) => Some((version, None, Some(expires_at))),
+            Accepted::Expired(version, expires_at) => Some((version, None, Some(expires_at))),
             Accepted::Value(Record { value, version, expires_at, .. }) => {
                 Some((version, Some(value.to_vec()), expires_at))
             }
@@ -66,7 +66,7 @@ fn scan_accepted(store: &mut dyn Storage, budget: usize, visit: &mut dyn FnMut(&
             last_visited = Some(position);
             visit(mutation);
         };
-        from = retry(store, |it| it.walk_accepted(token, budget, &mut |_, _| true, &mut check));
+        from = retry(store, |it| it.scan_accepted(token, budget, &mut |_, _| true, &mut check));
         assert!(from.is_none_or(|next| next > token), "a scan makes progress");
     }
 }
@@ -100,7 +100,7 @@ fn version_scan_matches_mutation_scan(open: Open<'_>) {
         let (mut versions, mut from) = (Vec::new(), Some(first));
         while let Some(first) = from {
             let mut visit = |token: Token, version: Version| versions.push((token, version));
-            from = store.walk_versions(Stretch { first, last }, budget, &mut visit);
+            from = store.scan_versions(TokenRange { first, last }, budget, &mut visit);
             assert!(from.is_none_or(|next| next > first && next <= last), "a scan makes progress");
         }
         versions
@@ -120,7 +120,7 @@ fn version_scan_matches_mutation_scan(open: Open<'_>) {
             assert!(mutation.version > version(KEY_COUNT));
             visited_count += 1;
         };
-        match store.walk_accepted(token, 100, &mut is_new, &mut check) {
+        match store.scan_accepted(token, 100, &mut is_new, &mut check) {
             Step::Done(next) => from = next,
             Step::Loading(ticket) => wait_for(&mut *store, ticket),
         }
@@ -134,13 +134,13 @@ fn purged_range_leaves_no_trace(open: Open<'_>) {
     let (first, last) = (Token(1 << 62), Token(3 << 62));
     let mut from = Some(first);
     while let Some(at) = from {
-        from = store.forget(at, last, 100);
+        from = store.purge_range(at, last, 100);
         assert!(from.is_none_or(|next| next > at && next <= last), "the scan advances");
     }
     let is_purged = |token: Token| (first..=last).contains(&token);
     let mut remaining = 0;
     for number in 0..KEY_COUNT {
-        let state = accepted_of(&mut *store, &key(number));
+        let state = read_accepted(&mut *store, &key(number));
         assert_eq!(state.is_none(), is_purged(token_of(&key(number))), "key {number}");
         remaining += u64::from(state.is_some());
     }
@@ -166,17 +166,17 @@ fn tombstones_are_purged_up_to_a_version(open: Open<'_>) {
         apply(&mut *store, &delete(&key(number), number + 1_000), START);
     }
     let late = deadline + Duration::from_secs(1);
-    while collect(&mut *store, 1_000, late) > 0 {}
+    while collect_expired(&mut *store, 1_000, late) > 0 {}
     assert_eq!((store.stats().key_count, store.stats().tombstone_count), (150, 250));
     wait_until_durable(&mut *store);
     let mut from = Some(Token::MIN);
     while let Some(at) = from {
-        from = store.forget_dead(at, version(1_350), 64);
+        from = store.purge_tombstones(at, version(1_350), 64);
     }
     for number in 0..400 {
         let is_dead = number % 2 == 0 || number >= 300;
         let is_retained = !is_dead || number > 350;
-        let state = accepted_of(&mut *store, &key(number));
+        let state = read_accepted(&mut *store, &key(number));
         assert_eq!(state.is_some(), is_retained, "key {number}: {state:?}");
     }
     assert_eq!((store.stats().key_count, store.stats().tombstone_count), (150, 49));
@@ -186,29 +186,29 @@ fn tombstones_are_purged_up_to_a_version(open: Open<'_>) {
 fn accepted_records_include_tombstones(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
-    assert_eq!(accepted_of(&mut *store, b"k"), None);
+    assert_eq!(read_accepted(&mut *store, b"k"), None);
     apply(&mut *store, &Mutation { expires_at: Some(expires_at), ..set(b"k", b"v", 1) }, START);
     let expiring = Some((version(1), Some(b"v".to_vec()), Some(expires_at)));
-    assert_eq!(accepted_of(&mut *store, b"k"), expiring);
+    assert_eq!(read_accepted(&mut *store, b"k"), expiring);
     assert_eq!(get(&mut *store, b"k", expires_at), Lookup::Absent);
-    assert_eq!(accepted_of(&mut *store, b"k"), expiring, "a read does not reclaim it");
+    assert_eq!(read_accepted(&mut *store, b"k"), expiring, "a read does not reclaim it");
     let late = Mutation { expires_at: Some(START), ..set(b"late", b"v", 1) };
     apply(&mut *store, &late, expires_at);
     let late = Some((version(1), Some(b"v".to_vec()), Some(START)));
-    assert_eq!(accepted_of(&mut *store, b"late"), late, "stored although expired on arrival");
+    assert_eq!(read_accepted(&mut *store, b"late"), late, "stored although expired on arrival");
     apply(&mut *store, &delete(b"k", 2), START);
     assert_eq!(store.accepted(token_of(b"k"), b"k"), Accepted::Deleted(version(2)));
     apply(&mut *store, &delete(b"never written", 3), START);
-    assert_eq!(accepted_of(&mut *store, b"never written"), Some((version(3), None, None)));
+    assert_eq!(read_accepted(&mut *store, b"never written"), Some((version(3), None, None)));
     apply(&mut *store, &set(b"k", b"", 4), START);
     let empty = Some((version(4), Some(Vec::new()), None));
-    assert_eq!(accepted_of(&mut *store, b"k"), empty);
+    assert_eq!(read_accepted(&mut *store, b"k"), empty);
     let stats = store.stats();
     assert_eq!((stats.hit_count, stats.miss_count, stats.expired_count), (0, 1, 0));
     let mut store = open(&options(Tombstones::Drop));
     apply(&mut *store, &set(b"k", b"v", 1), START);
     apply(&mut *store, &delete(b"k", 2), START);
-    assert_eq!(accepted_of(&mut *store, b"k"), None);
+    assert_eq!(read_accepted(&mut *store, b"k"), None);
     assert_eq!(store.floor(), version(2));
 }
 
@@ -229,7 +229,7 @@ fn freed_value_keeps_version_and_expiry(open: Open<'_>) {
         let value = (!is_collected).then(|| vec![7; 500]);
         for number in 0..KEY_COUNT {
             let expected = Some((version(number + 1), value.clone(), Some(expires_at)));
-            assert_eq!(accepted_of(&mut *store, &key(number)), expected);
+            assert_eq!(read_accepted(&mut *store, &key(number)), expected);
         }
         wait_until_durable(&mut *store);
         let collected: usize = (0..1_000).map(|_| store.collect_expired(100, expires_at)).sum();
@@ -248,23 +248,26 @@ fn freed_value_keeps_version_and_expiry(open: Open<'_>) {
     });
     assert_eq!(other.stats().tombstone_count, KEY_COUNT);
     let expired_state = Some((version(8), None, Some(expires_at)));
-    assert_eq!(accepted_of(&mut *other, &key(7)), expired_state);
-    assert_eq!(apply(&mut *other, &set(&key(7), b"new", 9), expires_at), WON_NEW);
-    assert_eq!(accepted_of(&mut *other, &key(7)), Some((version(9), Some(b"new".to_vec()), None)));
+    assert_eq!(read_accepted(&mut *other, &key(7)), expired_state);
+    assert_eq!(apply(&mut *other, &set(&key(7), b"new", 9), expires_at), INSERTED);
+    assert_eq!(
+        read_accepted(&mut *other, &key(7)),
+        Some((version(9), Some(b"new".to_vec()), None))
+    );
 }
 
 fn duplicate_version_is_superseded(open: Open<'_>) {
     let expires_at = START + Duration::from_secs(1);
     let mut store = with_each_record_kind(open, expires_at);
     for key in [&b"value"[..], b"deleted", b"expired"] {
-        let previous = accepted_of(&mut *store, key);
+        let previous = read_accepted(&mut *store, key);
         for mutation in [set(key, b"other", 5), delete(key, 5), set(key, b"older", 4)] {
             assert_eq!(apply(&mut *store, &mutation, expires_at), Applied::Superseded);
-            assert_eq!(accepted_of(&mut *store, key), previous);
+            assert_eq!(read_accepted(&mut *store, key), previous);
         }
         let tie = Version { node: NodeId(2), ..version(5) };
         apply(&mut *store, &Mutation { version: tie, ..delete(key, 5) }, expires_at);
-        assert_eq!(accepted_of(&mut *store, key), Some((tie, None, None)));
+        assert_eq!(read_accepted(&mut *store, key), Some((tie, None, None)));
     }
 }
 
@@ -272,18 +275,18 @@ fn rejected_write_keeps_accepted_record(open: Open<'_>) {
     let expires_at = START + Duration::from_secs(1);
     let mut store = with_each_record_kind(open, expires_at);
     let keys = [&b"value"[..], b"deleted", b"expired", b"unknown"];
-    let previous = keys.map(|key| accepted_of(&mut *store, key));
+    let previous = keys.map(|key| read_accepted(&mut *store, key));
     store.set_memory_limit(Some(1), Eviction::Refuse);
     let large = vec![1; 1 << 30];
     for (key, previous) in keys.into_iter().zip(previous) {
         let too_large = try_apply(&mut *store, &set(key, &large, 6), expires_at);
         assert!(matches!(too_large, Err(Error::TooLarge { .. })));
-        assert_eq!(accepted_of(&mut *store, key), previous);
+        assert_eq!(read_accepted(&mut *store, key), previous);
     }
     match try_apply(&mut *store, &set(b"unknown", b"v", 6), expires_at) {
-        Err(Error::OutOfMemory { .. }) => assert_eq!(accepted_of(&mut *store, b"unknown"), None),
+        Err(Error::OutOfMemory { .. }) => assert_eq!(read_accepted(&mut *store, b"unknown"), None),
         // The store needs no memory for a key.
-        applied => assert_eq!(applied, Ok(WON_NEW)),
+        applied => assert_eq!(applied, Ok(INSERTED)),
     }
 }
 
@@ -299,18 +302,18 @@ fn clearing_sets_the_floor(open: Open<'_>) {
     store.clear(version(90)).expect("there is free space");
     assert_eq!(store.floor(), version(90));
     for number in 1..=100 {
-        let state = accepted_of(&mut *store, &key(number));
+        let state = read_accepted(&mut *store, &key(number));
         let value = (number % 3 != 0).then(|| b"v".to_vec());
         assert_eq!(state, (number > 90).then(|| (version(number), value, None)), "{number}");
     }
     for late in [set(b"late", b"v", 90), delete(b"late", 90), set(b"late", b"v", 1)] {
         assert_eq!(apply(&mut *store, &late, START), Applied::Superseded);
-        assert_eq!(accepted_of(&mut *store, b"late"), None);
+        assert_eq!(read_accepted(&mut *store, b"late"), None);
     }
     // For a stored key, its own version applies instead of the floor.
     assert_eq!(apply(&mut *store, &set(b"key:93", b"v", 91), START), Applied::Superseded);
-    assert_eq!(apply(&mut *store, &set(b"key:93", b"v", 94), START), WON_NEW);
-    assert_eq!(apply(&mut *store, &set(b"late", b"v", 91), START), WON_NEW);
+    assert_eq!(apply(&mut *store, &set(b"key:93", b"v", 94), START), INSERTED);
+    assert_eq!(apply(&mut *store, &set(b"late", b"v", 91), START), INSERTED);
     store.clear(version(50)).expect("there is free space");
     assert_eq!(store.floor(), version(90));
 }
@@ -327,19 +330,19 @@ fn tombstones_are_counted(open: Open<'_>) {
     }
     assert_eq!(count(&mut *store), (90, 0));
     for number in 10..70 {
-        assert_eq!(apply(&mut *store, &delete(&key(number), 2), START), WON_OVER);
+        assert_eq!(apply(&mut *store, &delete(&key(number), 2), START), REPLACED);
     }
     assert_eq!(count(&mut *store), (30, 60));
     let with_tombstones = store.stats().memory_bytes;
     for number in 10..20 {
-        assert_eq!(apply(&mut *store, &delete(&key(number), 3), START), WON_NEW);
+        assert_eq!(apply(&mut *store, &delete(&key(number), 3), START), INSERTED);
         apply(&mut *store, &set(&key(number + 10), b"w", 3), START);
     }
     assert_eq!(count(&mut *store), (40, 50));
     store.clear(version(2)).expect("there is free space");
     assert_eq!(count(&mut *store), (10, 10));
     for _ in 0..100 {
-        collect(&mut *store, 1_000, START);
+        collect_expired(&mut *store, 1_000, START);
     }
     assert!(store.stats().memory_bytes <= with_tombstones);
 }
@@ -353,7 +356,7 @@ fn promise_never_decreases(open: Open<'_>) {
         assert_eq!(store.promised(), version(promised));
     }
     assert_eq!((store.version_max(), store.floor()), (Version::ZERO, Version::ZERO));
-    assert_eq!(apply(&mut *store, &set(b"k", b"v", 1), START), WON_NEW);
+    assert_eq!(apply(&mut *store, &set(b"k", b"v", 1), START), INSERTED);
     store.clear(version(20)).expect("there is free space");
     assert_eq!(store.promised(), version(9));
 }
@@ -373,7 +376,7 @@ fn scan_output_reproduces_the_store(open: Open<'_>) {
     }
     let now = START + Duration::from_millis(100);
     let all = (0..KEY_COUNT).map(key);
-    let expected: Vec<AcceptedState> = all.map(|key| accepted_of(&mut *store, &key)).collect();
+    let expected: Vec<AcceptedState> = all.map(|key| read_accepted(&mut *store, &key)).collect();
     assert!(expected.iter().flatten().any(|(_, value, _)| value.is_none()));
     for budget in [0, 10, 1_000_000] {
         let mut other = open(&Options { seed: 2, ..options(Tombstones::Keep) });
@@ -381,7 +384,7 @@ fn scan_output_reproduces_the_store(open: Open<'_>) {
             apply(&mut *other, mutation, now);
         });
         for (number, expected) in (0..).zip(&expected) {
-            let found = accepted_of(&mut *other, &key(number));
+            let found = read_accepted(&mut *other, &key(number));
             assert_eq!(found, *expected, "key {number}, budget {budget}");
         }
         assert_eq!(other.stats().key_count + other.stats().tombstone_count, KEY_COUNT);

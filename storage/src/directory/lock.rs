@@ -17,7 +17,7 @@ pub(super) struct Lock(File);
 impl Lock {
     /// Locks an existing directory, and writes the process id into the lock file. Fails with
     /// [`DirectoryError::Locked`] if the lock is held, even by this process.
-    pub(super) fn take(directory: &Path) -> Result<Self, DirectoryError> {
+    pub(super) fn acquire(directory: &Path) -> Result<Self, DirectoryError> {
         let path = directory.join(LOCK);
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
@@ -62,12 +62,12 @@ mod tests {
     #[test]
     fn forked_child_does_not_keep_the_lock() {
         let directory = tempfile::tempdir().unwrap();
-        let lock = Lock::take(directory.path()).unwrap();
+        let lock = Lock::acquire(directory.path()).unwrap();
         // A forked child holds a duplicate descriptor like this one until it calls exec.
         let inherited = lock.0.try_clone().unwrap();
-        assert!(matches!(Lock::take(directory.path()), Err(DirectoryError::Locked { .. })));
+        assert!(matches!(Lock::acquire(directory.path()), Err(DirectoryError::Locked { .. })));
         drop(lock);
-        Lock::take(directory.path()).unwrap();
+        Lock::acquire(directory.path()).unwrap();
         drop(inherited);
     }
 }

@@ -27,7 +27,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{DirectoryError, DirectorySettings, is_segment_size};
+use super::{DirectoryError, DirectorySettings, is_valid_segment_size};
 
 /// The directory format that this version creates and reads.
 pub(super) const FORMAT: u64 = 2;
@@ -61,7 +61,7 @@ pub(super) enum ManifestError {
     /// The manifest has an unsupported format version.
     Format(u64),
     /// The text differs from what was written.
-    Damage(String),
+    Corrupt(String),
 }
 
 /// The one field that every format version has. It is parsed before the rest of the file.
@@ -71,8 +71,8 @@ struct FormatHeader {
 }
 
 impl Manifest {
-    pub(super) fn new(new: &DirectorySettings, id: String, created_ms: u64) -> Self {
-        let DirectorySettings { shard_count, segment_bytes, token_secret } = *new;
+    pub(super) fn new(settings: &DirectorySettings, id: String, created_ms: u64) -> Self {
+        let DirectorySettings { shard_count, segment_bytes, token_secret } = *settings;
         let manifest = Self {
             format: FORMAT,
             shards: shard_count,
@@ -92,12 +92,12 @@ impl Manifest {
 
     /// Serializes the manifest, including its checksum line.
     pub(super) fn to_text(&self) -> String {
-        sealed(self)
+        to_sealed_toml(self)
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         let manifest: Self = unseal(bytes, FORMAT)?;
-        manifest.validate().map_err(|reason| ManifestError::Damage(reason.to_owned()))?;
+        manifest.validate().map_err(|reason| ManifestError::Corrupt(reason.to_owned()))?;
         Ok(manifest)
     }
 
@@ -106,7 +106,7 @@ impl Manifest {
             Err("it has no shards")
         } else if self.shards > ShardRange::COUNT_MAX {
             Err("it has more shards than slots")
-        } else if !is_segment_size(self.segment_bytes as usize) {
+        } else if !is_valid_segment_size(self.segment_bytes as usize) {
             Err("its segment size is invalid")
         } else if self.id.len() != ID_DIGITS || !self.id.bytes().all(|it| it.is_ascii_hexdigit()) {
             Err("its id is invalid")
@@ -123,17 +123,17 @@ pub(super) fn seal(body: &str) -> String {
 
 /// Verifies the checksum and the format version of a file, and then parses it.
 pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, ManifestError> {
-    let damage = |reason: &str| ManifestError::Damage(reason.to_owned());
+    let damage = |reason: &str| ManifestError::Corrupt(reason.to_owned());
     let text = std::str::from_utf8(bytes).map_err(|_| damage("it is not valid UTF-8"))?;
-    let (body, last) =
+    let (body, trailer) =
         text.rsplit_once(CHECKSUM_PREFIX).ok_or_else(|| damage("its checksum line is missing"))?;
-    let checksum = last.strip_suffix('\n').filter(|digits| digits.len() == CHECKSUM_DIGITS);
+    let checksum = trailer.strip_suffix('\n').filter(|digits| digits.len() == CHECKSUM_DIGITS);
     let checksum = checksum.and_then(|digits| u64::from_str_radix(digits, 16).ok());
     let checksum = checksum.ok_or_else(|| damage("its checksum line is truncated"))?;
     if checksum != xxh3_64(body.as_bytes()) {
         return Err(damage("its checksum does not match"));
     }
-    let syntax_error = |error: toml::de::Error| ManifestError::Damage(error.message().to_owned());
+    let syntax_error = |error: toml::de::Error| ManifestError::Corrupt(error.message().to_owned());
     let header: FormatHeader = toml::from_str(body).map_err(syntax_error)?;
     if header.format != format {
         return Err(ManifestError::Format(header.format));
@@ -148,30 +148,30 @@ pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T
 ///
 /// Panics if the value is not representable in TOML.
 #[must_use]
-pub fn sealed(value: &impl Serialize) -> String {
+pub fn to_sealed_toml(value: &impl Serialize) -> String {
     seal(&toml::to_string(value).expect("the value is representable in TOML"))
 }
 
-/// Parses text produced by [`sealed`].
+/// Parses text produced by [`to_sealed_toml`].
 ///
 /// # Errors
 ///
 /// Returns a description of the problem if the bytes are corrupt or have a different format
 /// version.
-pub fn read_sealed<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, String> {
+pub fn from_sealed_toml<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, String> {
     unseal(bytes, format).map_err(|error| match error {
         ManifestError::Format(found) => {
             format!("it has format {found}, but this version reads format {format}")
         }
-        ManifestError::Damage(reason) => reason,
+        ManifestError::Corrupt(reason) => reason,
     })
 }
 
 impl ManifestError {
-    pub(super) fn of(self, directory: &Path, name: &Path) -> DirectoryError {
+    pub(super) fn with_path(self, directory: &Path, file: &Path) -> DirectoryError {
         match self {
             Self::Format(found) => DirectoryError::Format { path: directory.to_owned(), found },
-            Self::Damage(reason) => DirectoryError::Damaged { path: name.to_owned(), reason },
+            Self::Corrupt(reason) => DirectoryError::Damaged { path: file.to_owned(), reason },
         }
     }
 }
@@ -218,14 +218,14 @@ mod tests {
     use super::*;
 
     fn manifest() -> Manifest {
-        let new =
+        let settings =
             DirectorySettings { shard_count: 8, segment_bytes: 64 << 20, token_secret: [0xfe; 16] };
-        Manifest::new(&new, "00112233445566778899aabbccddeeff".to_owned(), 1_795_305_600_000)
+        Manifest::new(&settings, "00112233445566778899aabbccddeeff".to_owned(), 1_795_305_600_000)
     }
 
     fn damage(text: &str) -> String {
         match Manifest::parse(text.as_bytes()) {
-            Err(ManifestError::Damage(reason)) => reason,
+            Err(ManifestError::Corrupt(reason)) => reason,
             other => panic!("expected corruption, got {other:?}"),
         }
     }

@@ -46,9 +46,9 @@ use rustix::io::Errno;
 use crate::disk::BLOCK_BYTES;
 use lock::Lock;
 use manifest::{FORMAT, Manifest};
-pub use manifest::{read_sealed, sealed};
+pub use manifest::{from_sealed_toml, to_sealed_toml};
 use snapshot::SNAPSHOT;
-pub use snapshot::{Contents, NameError, Part, SnapshotInfo, SnapshotName};
+pub use snapshot::{ClusterPart, NameError, SnapshotInfo, SnapshotName, SnapshotSpec};
 pub use snapshot_files::SnapshotFiles;
 
 /// Minimum size of a WAL segment, in bytes.
@@ -58,7 +58,7 @@ pub const SEGMENT_BYTES_MAX: usize = 64 << 20;
 
 /// Returns true if `bytes` is a valid segment size.
 #[must_use]
-pub const fn is_segment_size(bytes: usize) -> bool {
+pub const fn is_valid_segment_size(bytes: usize) -> bool {
     bytes.is_power_of_two() && bytes >= SEGMENT_BYTES_MIN && bytes <= SEGMENT_BYTES_MAX
 }
 
@@ -215,16 +215,19 @@ pub enum DirectoryError {
 impl Directory {
     /// Opens an existing directory, ignoring `settings`, or creates one with them. Recovers from
     /// an interrupted creation, resharding or snapshot.
-    pub fn open_or_create(path: &Path, new: &DirectorySettings) -> Result<Self, DirectoryError> {
-        let lock = prepare(path)?;
-        resharding::finish(path)?;
+    pub fn open_or_create(
+        path: &Path,
+        settings: &DirectorySettings,
+    ) -> Result<Self, DirectoryError> {
+        let lock = create_and_lock(path)?;
+        resharding::commit_or_discard(path)?;
         match read_manifest(path)? {
             Some(manifest) => {
-                let directory = Self::check(path, manifest, Some(lock))?;
+                let directory = Self::from_manifest(path, manifest, Some(lock))?;
                 directory.remove_partial_snapshots();
                 Ok(directory)
             }
-            None => Self::initialize(path, new, random_id(path)?, lock),
+            None => Self::initialize(path, settings, random_id(path)?, lock),
         }
     }
 
@@ -235,28 +238,28 @@ impl Directory {
         // Check the manifest before locking, to avoid creating a lock file in a directory that no
         // node has used.
         read_manifest(path)?.ok_or_else(absent)?;
-        let lock = Lock::take(path)?;
-        resharding::finish(path)?;
+        let lock = Lock::acquire(path)?;
+        resharding::commit_or_discard(path)?;
         let manifest = read_manifest(path)?.ok_or_else(absent)?;
-        Self::check(path, manifest, Some(lock))
+        Self::from_manifest(path, manifest, Some(lock))
     }
 
     /// Creates a data directory at a path that does not exist or is an empty directory.
-    pub fn create(path: &Path, new: &DirectorySettings) -> Result<Self, DirectoryError> {
-        Self::create_as(path, new, random_id(path)?)
+    pub fn create(path: &Path, settings: &DirectorySettings) -> Result<Self, DirectoryError> {
+        Self::create_with_id(path, settings, random_id(path)?)
     }
 
     /// Like [`Directory::create`], with an [id](Directory::id) chosen by the caller.
-    pub fn create_as(
+    pub fn create_with_id(
         path: &Path,
-        new: &DirectorySettings,
+        settings: &DirectorySettings,
         id: u128,
     ) -> Result<Self, DirectoryError> {
-        let lock = prepare(path)?;
+        let lock = create_and_lock(path)?;
         // Never overwrite an existing manifest, even a damaged one.
         match manifest_text(path)? {
             Some(_) => Err(DirectoryError::Present { path: path.to_owned() }),
-            None => Self::initialize(path, new, id, lock),
+            None => Self::initialize(path, settings, id, lock),
         }
     }
 
@@ -293,7 +296,7 @@ impl Directory {
 
     /// Formats a number as a directory [id](Directory::id).
     #[must_use]
-    pub fn id_text(id: u128) -> String {
+    pub fn format_id(id: u128) -> String {
         format!("{id:032x}")
     }
 
@@ -311,21 +314,25 @@ impl Directory {
 
     /// Returns the directory of shard `index`. Panics if the index is out of range.
     #[must_use]
-    pub fn shard(&self, index: u16) -> PathBuf {
+    pub fn shard_path(&self, index: u16) -> PathBuf {
         assert!(index < self.shard_count(), "shard index {index} is out of range");
-        shard(&self.path, index)
+        shard_path(&self.path, index)
     }
 
     /// Returns the path of the snapshots directory.
     #[must_use]
-    pub fn snapshots(&self) -> PathBuf {
+    pub fn snapshots_path(&self) -> PathBuf {
         self.path.join(SNAPSHOTS)
     }
 
     /// Verifies that the directory of every shard exists, and returns the opened directory.
-    fn check(path: &Path, manifest: Manifest, lock: Option<Lock>) -> Result<Self, DirectoryError> {
+    fn from_manifest(
+        path: &Path,
+        manifest: Manifest,
+        lock: Option<Lock>,
+    ) -> Result<Self, DirectoryError> {
         for index in 0..manifest.shards {
-            let path = shard(path, index);
+            let path = shard_path(path, index);
             match path.metadata() {
                 Ok(metadata) if metadata.is_dir() => {}
                 Err(reason) if reason.kind() != ErrorKind::NotFound => {
@@ -341,17 +348,17 @@ impl Directory {
     /// leftovers of an interrupted creation.
     fn initialize(
         path: &Path,
-        new: &DirectorySettings,
+        settings: &DirectorySettings,
         id: u128,
         lock: Lock,
     ) -> Result<Self, DirectoryError> {
-        assert!(new.shard_count > 0, "a directory needs at least one shard");
-        if !is_segment_size(new.segment_bytes as usize) {
-            return Err(DirectoryError::SegmentBytes { bytes: new.segment_bytes });
+        assert!(settings.shard_count > 0, "a directory needs at least one shard");
+        if !is_valid_segment_size(settings.segment_bytes as usize) {
+            return Err(DirectoryError::SegmentBytes { bytes: settings.segment_bytes });
         }
         remove_partial_creation(path)?;
-        for index in 0..new.shard_count {
-            let shard = shard(path, index);
+        for index in 0..settings.shard_count {
+            let shard = shard_path(path, index);
             std::fs::create_dir(&shard).map_err(io("create", &shard))?;
         }
         let snapshots = path.join(SNAPSHOTS);
@@ -360,7 +367,7 @@ impl Directory {
 
         let created_ms = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let created_ms = created_ms.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(0));
-        let manifest = Manifest::new(new, Self::id_text(id), created_ms);
+        let manifest = Manifest::new(settings, Self::format_id(id), created_ms);
         write_durably(&path.join(MANIFEST_TMP), manifest.to_text().as_bytes())?;
         rename(&path.join(MANIFEST_TMP), &path.join(MANIFEST))?;
         sync_directory(path)?;
@@ -369,18 +376,18 @@ impl Directory {
 }
 
 /// Creates the directory if needed, checks that a node can use it, and locks it.
-fn prepare(path: &Path) -> Result<Lock, DirectoryError> {
+fn create_and_lock(path: &Path) -> Result<Lock, DirectoryError> {
     ensure_not_snapshot(path)?;
-    make_directory(path)?;
+    create_directory(path)?;
     // Check before locking, to avoid creating a lock file among foreign files.
     ensure_no_foreign_files(path)?;
-    let lock = Lock::take(path)?;
+    let lock = Lock::acquire(path)?;
     ensure_no_foreign_files(path)?;
     Ok(lock)
 }
 
 /// Creates a directory and its parents with mode 0700, and syncs their directory entries.
-fn make_directory(path: &Path) -> Result<(), DirectoryError> {
+fn create_directory(path: &Path) -> Result<(), DirectoryError> {
     let mut missing = Vec::new();
     let mut parent = path;
     while !parent.try_exists().map_err(io("stat", parent))? {
@@ -416,7 +423,7 @@ fn ensure_not_snapshot(path: &Path) -> Result<(), DirectoryError> {
 /// Fails if the directory has no manifest and contains anything other than the leftovers of an
 /// interrupted creation.
 fn ensure_no_foreign_files(path: &Path) -> Result<(), DirectoryError> {
-    let names = names(path)?;
+    let names = entry_names(path)?;
     if names.iter().any(|it| it == MANIFEST) {
         return Ok(());
     }
@@ -437,7 +444,7 @@ fn ensure_no_foreign_files(path: &Path) -> Result<(), DirectoryError> {
 /// Removes the leftovers of an interrupted creation. This cannot lose data, because `rmdir` fails
 /// on a directory that is not empty.
 fn remove_partial_creation(path: &Path) -> Result<(), DirectoryError> {
-    for name in names(path)? {
+    for name in entry_names(path)? {
         let path = path.join(&name);
         if name == MANIFEST_TMP {
             std::fs::remove_file(&path).map_err(io("remove", &path))?;
@@ -458,7 +465,7 @@ fn is_empty_directory(path: &Path) -> bool {
 }
 
 /// Returns the sorted names of the entries of a directory.
-fn names(path: &Path) -> Result<Vec<String>, DirectoryError> {
+fn entry_names(path: &Path) -> Result<Vec<String>, DirectoryError> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(path).map_err(io("list", path))? {
         let entry = entry.map_err(io("list", path))?;
@@ -471,7 +478,7 @@ fn names(path: &Path) -> Result<Vec<String>, DirectoryError> {
 /// Reads the manifest. Returns `None` if the file does not exist.
 fn read_manifest(directory: &Path) -> Result<Option<Manifest>, DirectoryError> {
     let manifest = manifest_text(directory)?.map(|text| Manifest::parse(&text)).transpose();
-    manifest.map_err(|error| error.of(directory, &directory.join(MANIFEST)))
+    manifest.map_err(|error| error.with_path(directory, &directory.join(MANIFEST)))
 }
 
 /// Reads the manifest file without parsing it. Returns `None` if the file does not exist.
@@ -496,7 +503,7 @@ fn rename(from: &Path, to: &Path) -> Result<(), DirectoryError> {
 }
 
 /// Removes a directory and its contents, if it exists.
-fn remove(path: &Path) -> Result<(), DirectoryError> {
+fn remove_tree(path: &Path) -> Result<(), DirectoryError> {
     match std::fs::remove_dir_all(path) {
         Err(reason) if reason.kind() != ErrorKind::NotFound => Err(io("remove", path)(reason)),
         _ => Ok(()),
@@ -520,7 +527,7 @@ fn random_id(path: &Path) -> Result<u128, DirectoryError> {
     Ok(u128::from_be_bytes(bytes))
 }
 
-fn shard(directory: &Path, index: u16) -> PathBuf {
+fn shard_path(directory: &Path, index: u16) -> PathBuf {
     directory.join(shard_name(index))
 }
 

@@ -9,8 +9,8 @@
 use std::path::Path;
 
 use super::{
-    Directory, DirectoryError, DirectorySettings, MANIFEST, io, read_manifest, remove, rename,
-    shard, sync_directory,
+    Directory, DirectoryError, DirectorySettings, MANIFEST, io, read_manifest, remove_tree, rename,
+    shard_path, sync_directory,
 };
 
 /// Name of the new data directory while it is being filled (step 1).
@@ -46,7 +46,7 @@ impl Directory {
             rename(&staging, &self.path.join(COMPLETE))?;
             sync_directory(&self.path)?;
         }
-        finish(&self.path)?;
+        commit_or_discard(&self.path)?;
         let absent = || DirectoryError::Absent { path: self.path.clone() };
         self.manifest = read_manifest(&self.path)?.ok_or_else(absent)?;
         Ok(copy_result)
@@ -55,13 +55,13 @@ impl Directory {
 
 /// Completes a resharding that has passed step 2, and discards one that has not. The directory must
 /// be locked.
-pub(super) fn finish(path: &Path) -> Result<(), DirectoryError> {
+pub(super) fn commit_or_discard(path: &Path) -> Result<(), DirectoryError> {
     let complete = path.join(COMPLETE);
     if let Some(manifest) = read_manifest(&complete)? {
         for index in 0..manifest.shards {
-            let (new, old) = (shard(&complete, index), shard(path, index));
+            let (new, old) = (shard_path(&complete, index), shard_path(path, index));
             if new.try_exists().map_err(io("stat", &new))? {
-                remove(&old)?;
+                remove_tree(&old)?;
                 rename(&new, &old)?;
             }
         }
@@ -70,27 +70,28 @@ pub(super) fn finish(path: &Path) -> Result<(), DirectoryError> {
         rename(&complete.join(MANIFEST), &path.join(MANIFEST))?;
         sync_directory(path)?;
     }
-    remove(&complete)?;
-    remove(&path.join(IN_PROGRESS))
+    remove_tree(&complete)?;
+    remove_tree(&path.join(IN_PROGRESS))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn new(shard_count: u16) -> DirectorySettings {
+    fn settings(shard_count: u16) -> DirectorySettings {
         DirectorySettings { shard_count, segment_bytes: 1 << 20, token_secret: [1; 16] }
     }
 
     /// Creates a data directory in which each shard has one file containing `text`.
     fn create_with_text(path: &Path, shard_count: u16, text: &str) {
-        let directory = Directory::create(path, &new(shard_count)).unwrap();
+        let directory = Directory::create(path, &settings(shard_count)).unwrap();
         (0..shard_count)
-            .for_each(|it| std::fs::write(directory.shard(it).join("log"), text).unwrap());
+            .for_each(|it| std::fs::write(directory.shard_path(it).join("log"), text).unwrap());
     }
 
     fn texts(directory: &Directory) -> Vec<String> {
-        let read = |index| std::fs::read_to_string(directory.shard(index).join("log")).unwrap();
+        let read =
+            |index| std::fs::read_to_string(directory.shard_path(index).join("log")).unwrap();
         (0..directory.shard_count()).map(read).collect()
     }
 
@@ -103,13 +104,13 @@ mod tests {
             create_with_text(&path.join(IN_PROGRESS), 3, "new");
             let mut steps = vec![(Some(path.join(IN_PROGRESS)), complete.clone())];
             for index in 0..3 {
-                steps.push((None, shard(path, index)));
-                steps.push((Some(shard(&complete, index)), shard(path, index)));
+                steps.push((None, shard_path(path, index)));
+                steps.push((Some(shard_path(&complete, index)), shard_path(path, index)));
             }
             steps.push((Some(complete.join(MANIFEST)), path.join(MANIFEST)));
             steps.push((None, complete.clone()));
             for (from, to) in &steps[..done_count] {
-                from.as_ref().map_or_else(|| remove(to), |from| rename(from, to)).unwrap();
+                from.as_ref().map_or_else(|| remove_tree(to), |from| rename(from, to)).unwrap();
             }
             let expected = if done_count == 0 { &["old"; 2][..] } else { &["new"; 3] };
             assert_eq!(texts(&Directory::open(path).unwrap()), expected, "{done_count}");

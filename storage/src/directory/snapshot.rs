@@ -38,9 +38,9 @@ use gridkv_cluster::{Timestamp, TokenKey, Version};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::manifest::{Hex, Manifest, ManifestError, sealed, unseal};
+use super::manifest::{Hex, Manifest, ManifestError, to_sealed_toml, unseal};
 use super::{
-    Directory, DirectoryError, MANIFEST, io, make_directory, read_manifest, remove, rename,
+    Directory, DirectoryError, MANIFEST, create_directory, io, read_manifest, remove_tree, rename,
     shard_name, sync_directory, write_durably,
 };
 
@@ -48,7 +48,7 @@ use super::{
 pub(super) const SNAPSHOT: &str = "SNAPSHOT";
 
 /// Suffix of a snapshot's name until it is complete.
-const PARTIAL: &str = ".partial";
+const PARTIAL_SUFFIX: &str = ".partial";
 
 const FORMAT: u64 = 1;
 const NAME_BYTES_MAX: usize = 200;
@@ -64,7 +64,7 @@ pub struct SnapshotName(String);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a snapshot name may contain only letters, digits, `-`, `_` and `.`, must not start with `.` \
-     or end with `{PARTIAL}`, and must be at most {NAME_BYTES_MAX} bytes long"
+     or end with `{PARTIAL_SUFFIX}`, and must be at most {NAME_BYTES_MAX} bytes long"
 )]
 pub struct NameError;
 
@@ -76,7 +76,7 @@ impl SnapshotName {
             && text.len() <= NAME_BYTES_MAX
             && text.bytes().all(is_allowed)
             && !text.starts_with('.')
-            && !text.ends_with(PARTIAL);
+            && !text.ends_with(PARTIAL_SUFFIX);
         if is_valid { Ok(Self(text.to_owned())) } else { Err(NameError) }
     }
 
@@ -89,7 +89,7 @@ impl SnapshotName {
 
 /// Describes the snapshot to be taken.
 #[derive(Clone, Debug)]
-pub struct Contents<'a> {
+pub struct SnapshotSpec<'a> {
     /// Name of the snapshot.
     pub name: &'a SnapshotName,
     /// The highest timestamp included in the snapshot.
@@ -102,13 +102,13 @@ pub struct Contents<'a> {
     /// directory's manifest.
     pub token_key: &'a TokenKey,
     /// The subset of a cluster's keys that the node stores.
-    pub part: Option<Part>,
+    pub part: Option<ClusterPart>,
 }
 
 /// The subset of a cluster's keys contained in one member's snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Part {
+pub struct ClusterPart {
     /// Name of the member.
     pub member: String,
     /// Names of all members.
@@ -150,7 +150,7 @@ pub struct SnapshotInfo {
     pub bytes: u64,
     /// The subset of a cluster's keys in the snapshot; `None` for a standalone node, whose snapshot
     /// has all keys.
-    pub part: Option<Part>,
+    pub part: Option<ClusterPart>,
 }
 
 /// The contents of the `SNAPSHOT` file.
@@ -161,7 +161,7 @@ pub(super) struct FileList {
     cut: Hex,
     created_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    part: Option<Part>,
+    part: Option<ClusterPart>,
     shards: Vec<ListedShard>,
 }
 
@@ -190,50 +190,46 @@ impl Directory {
     /// [`DirectoryError`]; the partial snapshot is removed.
     pub fn take_snapshot(
         &self,
-        contents: &Contents<'_>,
+        spec: &SnapshotSpec<'_>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<(PathBuf, SnapshotInfo), DirectoryError> {
-        assert_eq!(
-            contents.files.len(),
-            usize::from(self.shard_count()),
-            "one file list per shard"
-        );
-        let snapshots = self.snapshots();
-        let path = snapshots.join(contents.name.as_str());
+        assert_eq!(spec.files.len(), usize::from(self.shard_count()), "one file list per shard");
+        let snapshots = self.snapshots_path();
+        let path = snapshots.join(spec.name.as_str());
         if path.try_exists().map_err(io("stat", &path))? {
             return Err(DirectoryError::SnapshotPresent { path });
         }
-        let partial = snapshots.join(format!("{}{PARTIAL}", contents.name.as_str()));
-        remove(&partial)?;
-        make_directory(&partial)?;
-        let result = self.fill(&partial, contents, is_cancelled).and_then(|info| {
+        let partial = snapshots.join(format!("{}{PARTIAL_SUFFIX}", spec.name.as_str()));
+        remove_tree(&partial)?;
+        create_directory(&partial)?;
+        let result = self.write_snapshot(&partial, spec, is_cancelled).and_then(|info| {
             rename(&partial, &path)?;
             sync_directory(&snapshots)?;
             Ok((path, info))
         });
         if result.is_err() {
             // Return the original error even if the cleanup fails.
-            let _ = remove(&partial);
+            let _ = remove_tree(&partial);
         }
         result
     }
 
     /// Links the segments into the directory `partial`, writes its metadata files, and syncs it.
-    fn fill(
+    fn write_snapshot(
         &self,
         partial: &Path,
-        contents: &Contents<'_>,
+        spec: &SnapshotSpec<'_>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<SnapshotInfo, DirectoryError> {
         let mut list = FileList {
             format: FORMAT,
-            cut: Hex(contents.cut.0),
-            created_ms: contents.created_ms.min(i64::MAX.unsigned_abs()),
-            part: contents.part.clone(),
+            cut: Hex(spec.cut.0),
+            created_ms: spec.created_ms.min(i64::MAX.unsigned_abs()),
+            part: spec.part.clone(),
             shards: Vec::new(),
         };
-        for (index, names) in (0..self.shard_count()).zip(contents.files) {
-            let (from, to) = (self.shard(index), super::shard(partial, index));
+        for (index, names) in (0..self.shard_count()).zip(spec.files) {
+            let (from, to) = (self.shard_path(index), super::shard_path(partial, index));
             std::fs::create_dir(&to).map_err(io("create", &to))?;
             let mut files = Vec::new();
             for name in names {
@@ -246,9 +242,9 @@ impl Directory {
             sync_directory(&to)?;
             list.shards.push(ListedShard { files });
         }
-        let manifest = self.manifest.with_token_secret(contents.token_key.secret());
+        let manifest = self.manifest.with_token_secret(spec.token_key.secret());
         write_durably(&partial.join(MANIFEST), manifest.to_text().as_bytes())?;
-        write_durably(&partial.join(SNAPSHOT), sealed(&list).as_bytes())?;
+        write_durably(&partial.join(SNAPSHOT), to_sealed_toml(&list).as_bytes())?;
         sync_directory(partial)?;
         Ok(list.info())
     }
@@ -261,14 +257,17 @@ impl Directory {
     pub fn open_snapshot(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
         for (index, shard) in (0..manifest.shards).zip(&list.shards) {
-            shard.files.iter().try_for_each(|file| file.verify_size(&super::shard(path, index)))?;
+            shard
+                .files
+                .iter()
+                .try_for_each(|file| file.verify_size(&super::shard_path(path, index)))?;
         }
-        Ok((Self::check(path, manifest, None)?, list.info()))
+        Ok((Self::from_manifest(path, manifest, None)?, list.info()))
     }
 
     /// Opens a snapshot of which only the [metadata files](super::SnapshotFiles::DESCRIPTION) are
     /// present. The caller must put all files of a shard in place before reading that shard.
-    pub fn open_description(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
+    pub fn open_snapshot_metadata(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
         Ok((Self { path: path.to_owned(), manifest, is_new: false, _lock: None }, list.info()))
     }
@@ -282,8 +281,8 @@ impl Directory {
     /// Returns the names and creation times of the snapshots whose names start with `prefix`,
     /// sorted by name.
     #[must_use]
-    pub fn snapshots_of(&self, prefix: &str) -> Vec<(SnapshotName, SystemTime)> {
-        let entries = std::fs::read_dir(self.snapshots()).into_iter().flatten();
+    pub fn list_snapshots(&self, prefix: &str) -> Vec<(SnapshotName, SystemTime)> {
+        let entries = std::fs::read_dir(self.snapshots_path()).into_iter().flatten();
         let matching = entries.map_while(Result::ok).filter_map(|entry| {
             let name = SnapshotName::new(entry.file_name().to_str()?).ok()?;
             let created_at = entry.path().join(SNAPSHOT).metadata().ok()?.modified().ok()?;
@@ -297,19 +296,19 @@ impl Directory {
     /// Removes a snapshot. It is renamed to a partial snapshot first, so that the next startup
     /// completes an interrupted removal.
     pub fn remove_snapshot(&self, name: &SnapshotName) -> Result<(), DirectoryError> {
-        let path = self.snapshots().join(name.as_str());
-        let partial = self.snapshots().join(format!("{}{PARTIAL}", name.as_str()));
+        let path = self.snapshots_path().join(name.as_str());
+        let partial = self.snapshots_path().join(format!("{}{PARTIAL_SUFFIX}", name.as_str()));
         std::fs::rename(&path, &partial).map_err(io("rename", &path))?;
-        remove(&partial)
+        remove_tree(&partial)
     }
 
     pub(super) fn remove_partial_snapshots(&self) {
-        let Ok(entries) = std::fs::read_dir(self.snapshots()) else { return };
+        let Ok(entries) = std::fs::read_dir(self.snapshots_path()) else { return };
         for entry in entries.map_while(Result::ok) {
-            let is_partial = entry.file_name().to_string_lossy().ends_with(PARTIAL);
+            let is_partial = entry.file_name().to_string_lossy().ends_with(PARTIAL_SUFFIX);
             // A failure is ignored: the leftover only blocks a new snapshot with the same name,
             // which then reports the error.
-            if is_partial && remove(&entry.path()).is_ok() {
+            if is_partial && remove_tree(&entry.path()).is_ok() {
                 tracing::info!(path = %entry.path().display(), "removed an interrupted snapshot");
             }
         }
@@ -327,7 +326,7 @@ impl FileList {
         };
         let mut text = Vec::new();
         file.take(FILE_LIST_BYTES_MAX).read_to_end(&mut text).map_err(io("read", &name))?;
-        let list = Self::parse(&text).map_err(|error| error.of(path, &name))?;
+        let list = Self::parse(&text).map_err(|error| error.with_path(path, &name))?;
         let manifest = read_manifest(path)?.ok_or_else(absent)?;
         if list.shards.len() != usize::from(manifest.shards) {
             let reason = "its shard count differs from the manifest".to_owned();
@@ -352,7 +351,7 @@ impl FileList {
         if list.shards.iter().flat_map(|shard| &shard.files).all(is_safe_name) {
             Ok(list)
         } else {
-            Err(ManifestError::Damage("it lists an invalid file name".to_owned()))
+            Err(ManifestError::Corrupt("it lists an invalid file name".to_owned()))
         }
     }
 

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use super::snapshot::{FileList, SNAPSHOT, SnapshotInfo, SnapshotName};
-use super::{DirectoryError, MANIFEST, io, names, shard_name, write_durably};
+use super::{DirectoryError, MANIFEST, entry_names, io, shard_name, write_durably};
 
 const SENT: &str = "SENT";
 
@@ -22,20 +22,20 @@ pub struct SnapshotFiles {
     /// Metadata of the snapshot.
     pub info: SnapshotInfo,
     /// Paths of the WAL segments relative to the snapshot, with their sizes in bytes.
-    pub logs: Vec<(String, u64)>,
+    pub segments: Vec<(String, u64)>,
 }
 
 impl SnapshotFiles {
     /// The metadata files that a snapshot contains in addition to its segments.
-    pub const DESCRIPTION: [&str; 2] = [MANIFEST, SNAPSHOT];
+    pub const METADATA: [&str; 2] = [MANIFEST, SNAPSHOT];
 
     /// Lists the snapshots in a [snapshots directory](super::Directory::snapshots) that are not
     /// [marked as uploaded](Self::mark_sent), newest first.
-    pub fn unsent(snapshots: &Path) -> Result<Vec<SnapshotName>, DirectoryError> {
+    pub fn pending_uploads(snapshots: &Path) -> Result<Vec<SnapshotName>, DirectoryError> {
         if !snapshots.try_exists().map_err(io("stat", snapshots))? {
             return Ok(Vec::new());
         }
-        let unsent = names(snapshots)?.into_iter().filter_map(|name| {
+        let unsent = entry_names(snapshots)?.into_iter().filter_map(|name| {
             let path = snapshots.join(&name);
             let name = SnapshotName::new(&name).ok()?;
             let created_at = path.join(SNAPSHOT).metadata().ok()?.modified().ok()?;
@@ -50,12 +50,12 @@ impl SnapshotFiles {
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
         let (path, directory_id) = (path.to_owned(), manifest.id);
-        Ok(Self { path, directory_id, info: list.info(), logs: list.files() })
+        Ok(Self { path, directory_id, info: list.info(), segments: list.files() })
     }
 
     /// Returns the path prefix of a shard's files.
     #[must_use]
-    pub fn folder_of(shard: u16) -> String {
+    pub fn shard_prefix(shard: u16) -> String {
         format!("{}/", shard_name(shard))
     }
 
@@ -73,7 +73,7 @@ impl SnapshotFiles {
         let path = self.path.join(file);
         let damaged = |reason: String| DirectoryError::Damaged { path: path.clone(), reason };
         let len = path.metadata().map_err(io("stat", &path))?.len();
-        if let Some((_, listed)) = self.logs.iter().find(|it| it.0 == file && it.1 != len) {
+        if let Some((_, listed)) = self.segments.iter().find(|it| it.0 == file && it.1 != len) {
             return Err(damaged(format!("it has {len} bytes instead of {listed}")));
         }
         let read = || std::fs::read(&path).map_err(io("read", &path));
@@ -88,7 +88,7 @@ impl SnapshotFiles {
 
     /// Marks the snapshot as uploaded. A crash may lose the marker, in which case the snapshot is
     /// uploaded again.
-    pub fn mark_sent(&self) -> Result<(), DirectoryError> {
+    pub fn mark_uploaded(&self) -> Result<(), DirectoryError> {
         write_durably(&self.path.join(SENT), &[])
     }
 }

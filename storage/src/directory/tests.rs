@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-const NEW: DirectorySettings =
+const SETTINGS: DirectorySettings =
     DirectorySettings { shard_count: 3, segment_bytes: 1 << 20, token_secret: [0xfe; 16] };
 
 /// Returns a path at which no directory exists yet.
@@ -19,7 +19,7 @@ fn unused_path() -> (TempDir, PathBuf) {
 
 fn existing_directory() -> (TempDir, PathBuf) {
     let (parent, path) = unused_path();
-    drop(Directory::create(&path, &NEW).unwrap());
+    drop(Directory::create(&path, &SETTINGS).unwrap());
     (parent, path)
 }
 
@@ -32,32 +32,32 @@ fn error_message(result: Result<Directory, DirectoryError>) -> String {
 
 /// Checks that both ways of opening an existing directory fail with this message.
 fn assert_open_fails(path: &Path, expected: &str) {
-    for result in [Directory::open(path), Directory::open_or_create(path, &NEW)] {
+    for result in [Directory::open(path), Directory::open_or_create(path, &SETTINGS)] {
         let message = error_message(result);
         assert!(message.starts_with(expected), "{message}");
     }
 }
 
 fn listing(path: &Path) -> Vec<String> {
-    names(path).unwrap()
+    entry_names(path).unwrap()
 }
 
 #[test]
 fn new_directory_has_the_documented_layout() {
     let (_parent, path) = unused_path();
-    let directory = Directory::open_or_create(&path, &NEW).unwrap();
+    let directory = Directory::open_or_create(&path, &SETTINGS).unwrap();
     let names = ["LOCK", "MANIFEST", "shard-0000", "shard-0001", "shard-0002", "snapshots"];
     assert_eq!(listing(&path), names);
     assert!(directory.is_new());
-    assert_eq!(directory.shard(2), path.join("shard-0002"));
-    assert_eq!(directory.snapshots(), path.join("snapshots"));
+    assert_eq!(directory.shard_path(2), path.join("shard-0002"));
+    assert_eq!(directory.snapshots_path(), path.join("snapshots"));
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o700);
 }
 
 #[test]
 fn directory_keeps_its_initial_settings() {
     let (_parent, path) = unused_path();
-    let id = Directory::open_or_create(&path, &NEW).unwrap().id().to_owned();
+    let id = Directory::open_or_create(&path, &SETTINGS).unwrap().id().to_owned();
     assert_eq!(id.len(), 32);
     let other = DirectorySettings { shard_count: 1, segment_bytes: 2 << 20, token_secret: [1; 16] };
     for attempt in
@@ -71,7 +71,7 @@ fn directory_keeps_its_initial_settings() {
             segment_bytes: directory.segment_bytes(),
             token_secret: directory.token_key().secret(),
         };
-        assert_eq!(stored, NEW);
+        assert_eq!(stored, SETTINGS);
     }
 }
 
@@ -87,14 +87,14 @@ fn directory_ids_are_unique() {
 fn parent_directories_are_created() {
     let (_parent, path) = unused_path();
     let deep = path.join("a/b");
-    assert!(Directory::open_or_create(&deep, &NEW).is_ok());
+    assert!(Directory::open_or_create(&deep, &SETTINGS).is_ok());
     assert!(Directory::open(&deep).is_ok());
 }
 
 #[test]
 fn directory_lock_is_exclusive() {
     let (_parent, path) = unused_path();
-    let directory = Directory::open_or_create(&path, &NEW).unwrap();
+    let directory = Directory::open_or_create(&path, &SETTINGS).unwrap();
     let expected = format!(
         "{} is already open in this process, or in process {} of another container: close it, or \
          use another directory",
@@ -102,8 +102,8 @@ fn directory_lock_is_exclusive() {
         std::process::id()
     );
     assert_eq!(error_message(Directory::open(&path)), expected);
-    assert_eq!(error_message(Directory::open_or_create(&path, &NEW)), expected);
-    assert_eq!(error_message(Directory::create(&path, &NEW)), expected);
+    assert_eq!(error_message(Directory::open_or_create(&path, &SETTINGS)), expected);
+    assert_eq!(error_message(Directory::create(&path, &SETTINGS)), expected);
     drop(directory);
     Directory::open(&path).unwrap();
 }
@@ -118,11 +118,11 @@ fn lock_reports_holder_and_ends_on_exit() {
     let mut other = command.spawn().unwrap();
     let mut line = [0; 1];
     other.stdout.take().unwrap().read_exact(&mut line).unwrap();
-    let message = error_message(Directory::open_or_create(&path, &NEW));
+    let message = error_message(Directory::open_or_create(&path, &SETTINGS));
     assert!(message.contains(&format!("in use by process {}:", other.id())), "{message}");
     other.kill().unwrap();
     other.wait().unwrap();
-    Directory::open_or_create(&path, &NEW).unwrap();
+    Directory::open_or_create(&path, &SETTINGS).unwrap();
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn damaged_manifest_is_refused_and_left_alone() {
     std::fs::write(&file, &damaged).unwrap();
     let expected = format!("{} is damaged (its checksum does not match): ", file.display());
     assert_open_fails(&path, &expected);
-    let message = error_message(Directory::create(&path, &NEW));
+    let message = error_message(Directory::create(&path, &SETTINGS));
     assert!(message.contains("is already a GridKV directory"), "{message}");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), damaged);
 }
@@ -152,7 +152,9 @@ fn foreign_directory_is_left_alone() {
         let (_parent, path) = unused_path();
         std::fs::create_dir(&path).unwrap();
         std::fs::write(path.join(name), "").unwrap();
-        for refused in [Directory::open_or_create(&path, &NEW), Directory::create(&path, &NEW)] {
+        for refused in
+            [Directory::open_or_create(&path, &SETTINGS), Directory::create(&path, &SETTINGS)]
+        {
             let message = error_message(refused);
             assert!(message.contains(&format!("but contains `{name}`; use one")), "{message}");
         }
@@ -166,7 +168,7 @@ fn shard_without_manifest_is_not_recreated() {
     let (_parent, path) = existing_directory();
     std::fs::remove_file(path.join(MANIFEST)).unwrap();
     std::fs::write(path.join("shard-0001/0000000001.log"), "records").unwrap();
-    let message = error_message(Directory::open_or_create(&path, &NEW));
+    let message = error_message(Directory::open_or_create(&path, &SETTINGS));
     assert!(message.contains("but contains `shard-0001`"), "{message}");
 }
 
@@ -184,7 +186,8 @@ fn interrupted_creation_is_restarted() {
             std::fs::remove_file(path.join(MANIFEST)).unwrap();
             undo(&path);
             assert!(error_message(Directory::open(&path)).contains("it has no MANIFEST"));
-            let directory = attempt(&path, &DirectorySettings { shard_count: 2, ..NEW }).unwrap();
+            let directory =
+                attempt(&path, &DirectorySettings { shard_count: 2, ..SETTINGS }).unwrap();
             assert!(directory.is_new());
             let names = ["LOCK", "MANIFEST", "shard-0000", "shard-0001", "snapshots"];
             assert_eq!(listing(&path), names);
@@ -196,7 +199,7 @@ fn interrupted_creation_is_restarted() {
 fn root_of_a_file_system_counts_as_empty() {
     let (_parent, path) = unused_path();
     std::fs::create_dir_all(path.join(LOST_AND_FOUND)).unwrap();
-    assert!(Directory::open_or_create(&path, &NEW).unwrap().is_new());
+    assert!(Directory::open_or_create(&path, &SETTINGS).unwrap().is_new());
     assert!(path.join(LOST_AND_FOUND).is_dir());
 }
 
@@ -205,7 +208,7 @@ fn node_may_have_identity_before_it_has_data() {
     let (_parent, path) = unused_path();
     std::fs::create_dir_all(&path).unwrap();
     std::fs::write(path.join("identity.key"), "secret").unwrap();
-    assert!(Directory::open_or_create(&path, &NEW).unwrap().is_new());
+    assert!(Directory::open_or_create(&path, &SETTINGS).unwrap().is_new());
     assert_eq!(std::fs::read_to_string(path.join("identity.key")).unwrap(), "secret");
 }
 
@@ -223,7 +226,7 @@ fn existing_directory_is_not_recreated() {
     let (_parent, path) = existing_directory();
     let expected =
         format!("{} is already a GridKV directory: use one that is new or empty", path.display());
-    assert_eq!(error_message(Directory::create(&path, &NEW)), expected);
+    assert_eq!(error_message(Directory::create(&path, &SETTINGS)), expected);
     Directory::open(&path).unwrap();
 }
 
@@ -240,7 +243,7 @@ fn system_errors_name_the_path() {
     let (parent, _) = unused_path();
     let file = parent.path().join("file");
     std::fs::write(&file, "").unwrap();
-    let message = error_message(Directory::open_or_create(&file, &NEW));
+    let message = error_message(Directory::open_or_create(&file, &SETTINGS));
     assert!(message.contains(&format!("cannot list {}", file.display())), "{message}");
     assert!(message.ends_with("; use the path of a directory"), "{message}");
 
@@ -260,28 +263,28 @@ fn name(text: &str) -> SnapshotName {
 
 /// Returns a directory with two files in its first shard and one in its second, and the names of
 /// those files.
-fn filled() -> (TempDir, Directory, Vec<Vec<String>>) {
+fn directory_with_segments() -> (TempDir, Directory, Vec<Vec<String>>) {
     let (parent, path) = unused_path();
-    let directory = Directory::create(&path, &NEW).unwrap();
+    let directory = Directory::create(&path, &SETTINGS).unwrap();
     let files = vec![vec!["1.log".to_owned(), "2.log".to_owned()], vec!["3.log".into()], vec![]];
     for (index, names) in (0..).zip(&files) {
         for name in names {
-            std::fs::write(directory.shard(index).join(name), format!("records of {name}"))
+            std::fs::write(directory.shard_path(index).join(name), format!("records of {name}"))
                 .unwrap();
         }
     }
     (parent, directory, files)
 }
 
-fn contents<'a>(name: &'a SnapshotName, files: &'a [Vec<String>]) -> Contents<'a> {
+fn spec<'a>(name: &'a SnapshotName, files: &'a [Vec<String>]) -> SnapshotSpec<'a> {
     static TOKEN_KEY: LazyLock<TokenKey> = LazyLock::new(|| TokenKey::new([5; 16]));
-    Contents {
+    SnapshotSpec {
         name,
         cut: Timestamp((7 << 16) | 0xffff),
         created_ms: 1_795_305_600_000,
         files,
         token_key: &TOKEN_KEY,
-        part: Some(Part {
+        part: Some(ClusterPart {
             cleared: Version { timestamp: Timestamp(u64::MAX), node: NodeId(2) },
             member: "n1".to_owned(),
             members: vec!["n1".to_owned(), "n2".to_owned()],
@@ -292,10 +295,10 @@ fn contents<'a>(name: &'a SnapshotName, files: &'a [Vec<String>]) -> Contents<'a
 
 #[test]
 fn snapshot_is_created_and_opened() {
-    let (_parent, directory, files) = filled();
+    let (_parent, directory, files) = directory_with_segments();
     let snapshot = name("first");
-    let (path, info) = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap();
-    assert_eq!(path, directory.snapshots().join("first"));
+    let (path, info) = directory.take_snapshot(&spec(&snapshot, &files), &|| false).unwrap();
+    assert_eq!(path, directory.snapshots_path().join("first"));
     assert_eq!((info.file_count, info.bytes), (3, 48));
     assert_eq!(listing(&path), ["MANIFEST", "SNAPSHOT", "shard-0000", "shard-0001", "shard-0002"]);
     assert_eq!(std::fs::read_to_string(path.join("shard-0001/3.log")).unwrap(), "records of 3.log");
@@ -306,39 +309,39 @@ fn snapshot_is_created_and_opened() {
     assert_eq!(found.cut, Timestamp((7 << 16) | 0xffff));
     assert_eq!((opened.id(), opened.shard_count()), (directory.id(), 3));
 
-    let again = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap_err();
+    let again = directory.take_snapshot(&spec(&snapshot, &files), &|| false).unwrap_err();
     assert!(again.to_string().contains("choose another name"), "{again}");
-    let refused = error_message(Directory::open_or_create(&path, &NEW));
+    let refused = error_message(Directory::open_or_create(&path, &SETTINGS));
     assert!(refused.contains("is a snapshot: restore it into a new directory"), "{refused}");
     assert_eq!(error_message(Directory::open(&path)), refused);
-    assert_eq!(error_message(Directory::create(&path, &NEW)), refused);
+    assert_eq!(error_message(Directory::create(&path, &SETTINGS)), refused);
     let refused = Directory::open_snapshot(directory.path()).unwrap_err().to_string();
     assert!(refused.contains("is not a snapshot"), "{refused}");
 }
 
 #[test]
 fn snapshot_that_fails_or_is_interrupted_leaves_nothing() {
-    let (_parent, directory, mut files) = filled();
+    let (_parent, directory, mut files) = directory_with_segments();
     let snapshot = name("first");
-    let cancelled = directory.take_snapshot(&contents(&snapshot, &files), &|| true).unwrap_err();
+    let cancelled = directory.take_snapshot(&spec(&snapshot, &files), &|| true).unwrap_err();
     assert!(cancelled.to_string().contains("the node is shutting down"), "{cancelled}");
     files[1].push("gone.log".to_owned());
-    let failed = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap_err();
+    let failed = directory.take_snapshot(&spec(&snapshot, &files), &|| false).unwrap_err();
     assert!(failed.to_string().contains("gone.log"), "{failed}");
-    assert!(listing(&directory.snapshots()).is_empty());
+    assert!(listing(&directory.snapshots_path()).is_empty());
     // A snapshot interrupted by process exit is removed when the directory is next opened.
-    std::fs::create_dir_all(directory.snapshots().join("old.partial/shard-0000")).unwrap();
+    std::fs::create_dir_all(directory.snapshots_path().join("old.partial/shard-0000")).unwrap();
     let path = directory.path().to_owned();
     drop(directory);
-    let directory = Directory::open_or_create(&path, &NEW).unwrap();
-    assert!(listing(&directory.snapshots()).is_empty());
+    let directory = Directory::open_or_create(&path, &SETTINGS).unwrap();
+    assert!(listing(&directory.snapshots_path()).is_empty());
 }
 
 #[test]
 fn incomplete_or_altered_snapshot_is_damaged() {
-    let (_parent, directory, files) = filled();
+    let (_parent, directory, files) = directory_with_segments();
     let snapshot = name("first");
-    let (path, _) = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap();
+    let (path, _) = directory.take_snapshot(&spec(&snapshot, &files), &|| false).unwrap();
     let refused = || Directory::open_snapshot(&path).unwrap_err().to_string();
     let file = path.join("shard-0000/2.log");
     std::fs::remove_file(&file).unwrap();

@@ -37,13 +37,13 @@ impl Wakeup {
     pub fn new(port: &IoPort) -> io::Result<(Self, WakeupSender)> {
         // No NONBLOCK, so that the kernel waits for a signal instead of failing the read.
         let fd = rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?;
-        let sender = match port.bell() {
+        let sender = match port.eventfd() {
             Some(eventfd) => WakeupSender(eventfd),
             None => WakeupSender(Arc::new(fd.try_clone()?)),
         };
         // A thread-backed port has its own eventfd, which wakes the core directly. Submitting a
         // read would block one of the port's threads indefinitely.
-        let is_armed = port.bell().is_some();
+        let is_armed = port.eventfd().is_some();
         let fd = Rc::new(fd);
         Ok((Self { port: port.clone(), inbox: Inbox::default(), fd, is_armed }, sender))
     }

@@ -23,11 +23,11 @@ pub(super) fn wait_all(disk: &mut dyn Disk, ids: &[OpId]) -> BTreeMap<OpId, Comp
 
 /// Runs one operation to completion.
 pub(super) fn run(disk: &mut dyn Disk, op: Op) -> Completion {
-    let id = disk.start(op);
+    let id = disk.submit(op);
     wait_all(disk, &[id]).remove(&id).unwrap()
 }
 
-pub(super) fn done(disk: &mut dyn Disk, op: Op) -> Option<Buffer> {
+pub(super) fn run_ok(disk: &mut dyn Disk, op: Op) -> Option<Buffer> {
     let Completion { result, buffer, .. } = run(disk, op);
     result.unwrap();
     buffer
@@ -48,56 +48,56 @@ pub(super) fn read(block: u64, block_count: usize) -> Op {
     Op::Read { file: FILE, offset: block * BLOCK, buffer }
 }
 
-fn is_missing(completion: &Completion) -> bool {
+fn is_not_found(completion: &Completion) -> bool {
     completion.result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 /// Runs all checks, each on an empty disk.
-pub(super) fn check(mut empty: impl FnMut() -> Box<dyn Disk>) {
-    new_file_is_zeroed(&mut *empty());
-    reads_return_written_data(&mut *empty());
-    operations_overlap(&mut *empty());
-    create_replaces_an_existing_file(&mut *empty());
-    missing_file_or_range_is_rejected(&mut *empty());
-    removed_file_is_gone(&mut *empty());
-    name_is_reusable_while_removed_file_is_read(&mut *empty());
+pub(super) fn check(mut new_disk: impl FnMut() -> Box<dyn Disk>) {
+    new_file_is_zeroed(&mut *new_disk());
+    reads_return_written_data(&mut *new_disk());
+    operations_overlap(&mut *new_disk());
+    create_replaces_an_existing_file(&mut *new_disk());
+    missing_file_or_range_is_rejected(&mut *new_disk());
+    removed_file_is_gone(&mut *new_disk());
+    name_is_reusable_while_removed_file_is_read(&mut *new_disk());
 }
 
 fn new_file_is_zeroed(disk: &mut dyn Disk) {
     assert_eq!(disk.files(), []);
     for write_zeros in [false, true] {
-        assert!(done(disk, create(300, write_zeros)).is_none());
+        assert!(run_ok(disk, create(300, write_zeros)).is_none());
         let mut expected = zeroed(300 * BLOCK_BYTES);
-        assert_eq!(*done(disk, read(0, 300)).unwrap(), *expected);
+        assert_eq!(*run_ok(disk, read(0, 300)).unwrap(), *expected);
         expected.fill(1);
-        disk.read_now(FILE, 0, &mut expected).unwrap();
+        disk.read_blocking(FILE, 0, &mut expected).unwrap();
         assert!(expected.iter().all(|byte| *byte == 0));
     }
 }
 
 fn reads_return_written_data(disk: &mut dyn Disk) {
-    done(disk, create(4, true));
-    let written = done(disk, write(1, 2, 5, true)).unwrap();
+    run_ok(disk, create(4, true));
+    let written = run_ok(disk, write(1, 2, 5, true)).unwrap();
     assert_eq!(written.len(), 2 * BLOCK_BYTES);
     assert!(written.iter().all(|byte| *byte == 5));
-    done(disk, write(2, 1, 6, false));
-    assert!(done(disk, Op::Sync { file: FILE }).is_none());
-    let bytes = done(disk, read(0, 4)).unwrap();
+    run_ok(disk, write(2, 1, 6, false));
+    assert!(run_ok(disk, Op::Sync { file: FILE }).is_none());
+    let bytes = run_ok(disk, read(0, 4)).unwrap();
     let firsts: Vec<u8> = bytes.chunks(BLOCK_BYTES).map(|it| it[0]).collect();
     assert_eq!(firsts, [0, 5, 6, 0]);
     let mut buffer = zeroed(BLOCK_BYTES);
-    disk.read_now(FILE, 2 * BLOCK, &mut buffer).unwrap();
+    disk.read_blocking(FILE, 2 * BLOCK, &mut buffer).unwrap();
     assert!(buffer.iter().all(|byte| *byte == 6));
 }
 
 fn operations_overlap(disk: &mut dyn Disk) {
     const COUNT: u8 = 100;
-    done(disk, create(u64::from(COUNT), false));
+    run_ok(disk, create(u64::from(COUNT), false));
     let ids: Vec<OpId> = (0..COUNT)
-        .map(|index| disk.start(write(u64::from(index), 1, index, index % 3 == 0)))
+        .map(|index| disk.submit(write(u64::from(index), 1, index, index % 3 == 0)))
         .collect();
     assert!(wait_all(disk, &ids).values().all(|it| it.result.is_ok()));
-    let ids: Vec<OpId> = (0..COUNT).map(|index| disk.start(read(u64::from(index), 1))).collect();
+    let ids: Vec<OpId> = (0..COUNT).map(|index| disk.submit(read(u64::from(index), 1))).collect();
     let mut completed = wait_all(disk, &ids);
     for (id, index) in ids.iter().zip(0..) {
         let buffer = completed.remove(id).unwrap().buffer.unwrap();
@@ -106,58 +106,58 @@ fn operations_overlap(disk: &mut dyn Disk) {
 }
 
 fn create_replaces_an_existing_file(disk: &mut dyn Disk) {
-    done(disk, create(2, true));
-    done(disk, write(0, 2, 9, true));
-    done(disk, create(1, false));
-    assert_eq!(done(disk, read(0, 1)).unwrap()[0], 0);
+    run_ok(disk, create(2, true));
+    run_ok(disk, write(0, 2, 9, true));
+    run_ok(disk, create(1, false));
+    assert_eq!(run_ok(disk, read(0, 1)).unwrap()[0], 0);
     let past_new_end = run(disk, read(1, 1)).result.unwrap_err();
     assert_eq!(past_new_end.kind(), io::ErrorKind::UnexpectedEof);
 }
 
 fn missing_file_or_range_is_rejected(disk: &mut dyn Disk) {
-    assert!(is_missing(&run(disk, Op::Sync { file: FILE })));
-    assert!(is_missing(&run(disk, Op::Delete { file: FILE })));
+    assert!(is_not_found(&run(disk, Op::Sync { file: FILE })));
+    assert!(is_not_found(&run(disk, Op::Delete { file: FILE })));
     for op in [read(0, 1), write(0, 1, 1, true)] {
-        let refused = run(disk, op);
-        assert!(is_missing(&refused));
-        assert!(refused.buffer.is_some());
+        let rejected = run(disk, op);
+        assert!(is_not_found(&rejected));
+        assert!(rejected.buffer.is_some());
     }
-    assert!(disk.read_now(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
-    done(disk, create(2, false));
+    assert!(disk.read_blocking(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
+    run_ok(disk, create(2, false));
     for (block, block_count) in [(2, 1), (1, 2), ((1 << 51) - 1, 2)] {
-        let refused = run(disk, read(block, block_count));
-        assert_eq!(refused.result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        let rejected = run(disk, read(block, block_count));
+        assert_eq!(rejected.result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
-    assert!(disk.read_now(FILE, 2 * BLOCK, &mut zeroed(BLOCK_BYTES)).is_err());
+    assert!(disk.read_blocking(FILE, 2 * BLOCK, &mut zeroed(BLOCK_BYTES)).is_err());
     assert!(disk.wait().is_err());
     assert_eq!(disk.name(FILE), "0000000007.log");
 }
 
 fn removed_file_is_gone(disk: &mut dyn Disk) {
-    done(disk, create(64, true));
-    done(disk, write(0, 64, 3, false));
-    let reads: Vec<OpId> = (0..16).map(|_| disk.start(read(0, 64))).collect();
-    let delete = disk.start(Op::Delete { file: FILE });
-    assert!(disk.read_now(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
-    let late = disk.start(read(0, 1));
+    run_ok(disk, create(64, true));
+    run_ok(disk, write(0, 64, 3, false));
+    let reads: Vec<OpId> = (0..16).map(|_| disk.submit(read(0, 64))).collect();
+    let delete = disk.submit(Op::Delete { file: FILE });
+    assert!(disk.read_blocking(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
+    let late = disk.submit(read(0, 1));
     let mut completed = wait_all(disk, &[&reads[..], &[delete, late]].concat());
-    assert!(is_missing(&completed.remove(&late).unwrap()));
+    assert!(is_not_found(&completed.remove(&late).unwrap()));
     completed.remove(&delete).unwrap().result.unwrap();
     // Reads submitted before the file was removed complete normally.
     for completion in completed.into_values() {
         completion.result.unwrap();
         assert!(completion.buffer.unwrap().iter().all(|byte| *byte == 3));
     }
-    assert!(is_missing(&run(disk, read(0, 1))));
-    done(disk, create(1, true));
-    assert_eq!(done(disk, read(0, 1)).unwrap()[0], 0);
+    assert!(is_not_found(&run(disk, read(0, 1))));
+    run_ok(disk, create(1, true));
+    assert_eq!(run_ok(disk, read(0, 1)).unwrap()[0], 0);
 }
 
 fn name_is_reusable_while_removed_file_is_read(disk: &mut dyn Disk) {
-    done(disk, create(64, true));
-    done(disk, write(0, 64, 3, false));
-    let mut pending: BTreeSet<OpId> = (0..16).map(|_| disk.start(read(0, 64))).collect();
-    let delete = disk.start(Op::Delete { file: FILE });
+    run_ok(disk, create(64, true));
+    run_ok(disk, write(0, 64, 3, false));
+    let mut pending: BTreeSet<OpId> = (0..16).map(|_| disk.submit(read(0, 64))).collect();
+    let delete = disk.submit(Op::Delete { file: FILE });
     pending.insert(delete);
     while pending.contains(&delete) {
         disk.wait().unwrap();
@@ -166,10 +166,10 @@ fn name_is_reusable_while_removed_file_is_read(disk: &mut dyn Disk) {
             pending.remove(&completion.id);
         }
     }
-    pending.insert(disk.start(create(1, false)));
+    pending.insert(disk.submit(create(1, false)));
     let pending: Vec<OpId> = pending.into_iter().collect();
     assert!(wait_all(disk, &pending).values().all(|it| it.result.is_ok()));
-    done(disk, write(0, 1, 4, true));
-    assert_eq!(done(disk, read(0, 1)).unwrap()[0], 4);
-    done(disk, Op::Delete { file: FILE });
+    run_ok(disk, write(0, 1, 4, true));
+    assert_eq!(run_ok(disk, read(0, 1)).unwrap()[0], 4);
+    run_ok(disk, Op::Delete { file: FILE });
 }

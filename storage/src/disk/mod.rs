@@ -2,7 +2,7 @@
 //! aligned blocks.
 //!
 //! A [`Disk`] accepts [`Op`]s and reports their completions asynchronously, in any order. Only
-//! [`Disk::wait`] and [`Disk::read_now`] block; they are intended for callers that have no other
+//! [`Disk::wait`] and [`Disk::read_blocking`] block; they are intended for callers that have no other
 //! work.
 //!
 //! | implementation | purpose |
@@ -27,7 +27,7 @@ use rkyv::util::AlignedVec;
 pub use self::bell::{Wakeup, WakeupSender};
 pub use self::direct::DirectDisk;
 #[cfg(feature = "file")]
-pub(crate) use self::direct::file_of;
+pub(crate) use self::direct::parse_file_name;
 pub use self::port::{IoPort, Submission};
 pub use self::probe::{ProbeResult, probe};
 pub use self::simulated::{Counts, Faults, Image, SimulatedDisk};
@@ -153,7 +153,7 @@ pub struct Completion {
 pub trait Disk {
     /// Submits an operation. Operations run concurrently; to order two operations, wait for the
     /// first to complete.
-    fn start(&mut self, op: Op) -> OpId;
+    fn submit(&mut self, op: Op) -> OpId;
 
     /// Returns the next completion, if any.
     fn poll(&mut self) -> Option<Completion>;
@@ -167,14 +167,14 @@ pub trait Disk {
     fn wait(&mut self) -> io::Result<()>;
 
     /// Like [`Op::Read`], but blocks until the buffer is filled.
-    fn read_now(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()>;
+    fn read_blocking(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()>;
 
     /// Returns the files that existed when the directory was opened, with their sizes in bytes.
     fn files(&self) -> Vec<(FileId, u64)>;
 
     /// Returns true if the file is also hard-linked elsewhere, in which case it must not be
     /// overwritten.
-    fn is_shared(&self, _file: FileId) -> bool {
+    fn is_hard_linked(&self, _file: FileId) -> bool {
         false
     }
 
@@ -184,7 +184,7 @@ pub trait Disk {
     /// A file system may issue discards for freed space, and the device may stall other I/O while
     /// it processes them. Freeing 64 MiB at once delayed reads by 30 ms or more, while freeing 1
     /// MiB at a time caused no measurable delay.
-    fn free_some(&mut self, _bytes: u64) -> bool {
+    fn release_space(&mut self, _bytes: u64) -> bool {
         false
     }
 

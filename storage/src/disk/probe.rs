@@ -35,7 +35,7 @@ pub struct ProbeResult {
     pub method: SyncMethod,
     /// Median latency of a durable one-block write with this method; `None` if the disk was too
     /// full to measure it.
-    pub took: Option<Duration>,
+    pub latency: Option<Duration>,
 }
 
 /// Finds the faster [`SyncMethod`] for a directory, using a temporary file. Blocks for about 100
@@ -48,7 +48,7 @@ pub struct ProbeResult {
 pub fn probe(directory: &Path) -> io::Result<ProbeResult> {
     match measure(directory) {
         Err(error) if is_out_of_space(&error) => {
-            Ok(ProbeResult { method: SyncMethod::Fdatasync, took: None })
+            Ok(ProbeResult { method: SyncMethod::Fdatasync, latency: None })
         }
         probed => probed,
     }
@@ -70,8 +70,8 @@ fn measure(directory: &Path) -> io::Result<ProbeResult> {
             Ok(()) => samples.dsync.push(write_started_at.elapsed()),
             Err(error) if is_unsupported(&error) => {
                 rustix::fs::fdatasync(&file)?;
-                let took = Some(write_started_at.elapsed());
-                return Ok(ProbeResult { method: SyncMethod::Fdatasync, took });
+                let latency = Some(write_started_at.elapsed());
+                return Ok(ProbeResult { method: SyncMethod::Fdatasync, latency });
             }
             Err(error) => return Err(error),
         }
@@ -107,9 +107,9 @@ impl Samples {
         let fdatasync = median(&mut self.fdatasync);
         tracing::debug!(?dsync, ?fdatasync, "measured the latency of a durable one-block write");
         if dsync * 3 <= fdatasync * 4 {
-            ProbeResult { method: SyncMethod::Dsync, took: Some(dsync) }
+            ProbeResult { method: SyncMethod::Dsync, latency: Some(dsync) }
         } else {
-            ProbeResult { method: SyncMethod::Fdatasync, took: Some(fdatasync) }
+            ProbeResult { method: SyncMethod::Fdatasync, latency: Some(fdatasync) }
         }
     }
 }
@@ -160,8 +160,8 @@ mod tests {
     #[test]
     fn probe_is_short_and_leaves_nothing() {
         let directory = tempfile::tempdir().unwrap();
-        let ProbeResult { method, took } = probe(directory.path()).unwrap();
-        assert!(took > Some(Duration::ZERO));
+        let ProbeResult { method, latency } = probe(directory.path()).unwrap();
+        assert!(latency > Some(Duration::ZERO));
         assert!([SyncMethod::Dsync, SyncMethod::Fdatasync].contains(&method));
         assert!(std::fs::read_dir(directory.path()).unwrap().next().is_none());
         assert!(probe(&directory.path().join("missing")).is_err());
@@ -172,7 +172,10 @@ mod tests {
         let times = |all: [u64; 3]| all.map(Duration::from_micros).to_vec();
         let faster = Samples { dsync: times([10, 9_000, 12]), fdatasync: times([30, 20, 1]) };
         let twelve = Duration::from_micros(12);
-        assert_eq!(faster.choose(), ProbeResult { method: SyncMethod::Dsync, took: Some(twelve) });
+        assert_eq!(
+            faster.choose(),
+            ProbeResult { method: SyncMethod::Dsync, latency: Some(twelve) }
+        );
         let slower = Samples { dsync: times([50, 60, 1]), fdatasync: times([30, 9_000, 20]) };
         let similar = Samples { dsync: times([35, 35, 1]), fdatasync: times([30, 9_000, 20]) };
         assert_eq!(similar.choose().method, SyncMethod::Dsync);

@@ -19,7 +19,7 @@ struct SharedState {
     /// Number of WALs that can release space.
     releasable_count: AtomicUsize,
     /// Time at which the current request for space expires, in nanoseconds.
-    requested_until: AtomicU64,
+    request_expires_at: AtomicU64,
 }
 
 /// One WAL's handle to the shared state.
@@ -48,14 +48,14 @@ impl SpaceHandle {
 
     /// Requests space. Returns true if any WAL can release some.
     pub(crate) fn request_space(&self, now: Instant) -> bool {
-        let until = now + REQUEST_LIFETIME;
-        self.shared.0.requested_until.fetch_max(until.as_nanos(), Ordering::AcqRel);
+        let expires_at = now + REQUEST_LIFETIME;
+        self.shared.0.request_expires_at.fetch_max(expires_at.as_nanos(), Ordering::AcqRel);
         self.shared.0.releasable_count.load(Ordering::Acquire) > 0
     }
 
     /// Returns true if any WAL currently needs space.
     pub(crate) fn is_space_requested(&self, now: Instant) -> bool {
-        now.as_nanos() < self.shared.0.requested_until.load(Ordering::Acquire)
+        now.as_nanos() < self.shared.0.request_expires_at.load(Ordering::Acquire)
     }
 }
 

@@ -8,14 +8,14 @@
 //! the promise before the record's segment is reclaimed. A snapshot contains only segments with
 //! records, so the promise is appended again before those segments are closed.
 
-use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Mutation, Token, TokenKey, Version};
 
 use super::format::{self, Kind};
-use super::index::{Indexed, KeyId};
-use super::log::Refusal;
-use super::reads::Loaded;
-use super::scan_reads::Content;
+use super::index::{KeyId, RecordMeta};
+use super::log::AppendError;
+use super::reads::LoadedRecord;
+use super::scan_reads::ScanMode;
 use super::{FileStorage, SCAN_LOADS_MAX};
 use crate::backend::{Accepted, Error, Lookup, Replicable, Step, Tombstones};
 use crate::disk::Disk;
@@ -35,30 +35,30 @@ struct Limits {
 }
 
 /// A key found by a scan.
-pub(super) struct Visit {
+pub(super) struct ScanItem {
     pub(super) key_id: KeyId,
-    pub(super) indexed: Indexed,
+    pub(super) meta: RecordMeta,
 }
 
 impl<D: Disk> Replicable for FileStorage<D> {
     fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
         let key_id = self.key_id(token, key);
-        let Some(indexed) = self.index.find(key_id) else { return Accepted::Nothing };
-        if indexed.is_tombstone && self.tombstones == Tombstones::Drop {
+        let Some(meta) = self.index.find(key_id) else { return Accepted::Nothing };
+        if meta.is_tombstone && self.tombstones == Tombstones::Drop {
             return Accepted::Nothing;
         }
-        if indexed.is_tombstone {
-            return match indexed.expires_at {
-                Some(expires_at) => Accepted::Ended(indexed.version, expires_at),
-                None => Accepted::Deleted(indexed.version),
+        if meta.is_tombstone {
+            return match meta.expires_at {
+                Some(expires_at) => Accepted::Expired(meta.version, expires_at),
+                None => Accepted::Deleted(meta.version),
             };
         }
         if let Some(record) = self.cache.find_record(token, key) {
             return Accepted::Value(record);
         }
-        match self.in_memory(key_id, key, &indexed) {
+        match self.lookup_buffered(key_id, key, &meta) {
             Lookup::Found(record) => Accepted::Value(record),
-            Lookup::OnDisk | Lookup::Unknown => Accepted::OnDisk(indexed.version),
+            Lookup::OnDisk | Lookup::Unknown => Accepted::OnDisk(meta.version),
             Lookup::Absent => Accepted::Nothing,
         }
     }
@@ -87,37 +87,37 @@ impl<D: Disk> Replicable for FileStorage<D> {
         self.log.version_max
     }
 
-    fn walk_accepted(
+    fn scan_accepted(
         &mut self,
         from: Token,
         budget: usize,
-        wants: &mut dyn FnMut(Token, Version) -> bool,
+        filter: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
         if !self.range.contains(from) && from > self.range.first() {
             return Step::Done(None);
         }
         let from = self.range.position(from.max(self.range.first()));
-        let (mut visits, next) = self.next_visits(from, budget, STEP_LIMITS, wants);
+        let (mut items, next) = self.select_items(from, budget, STEP_LIMITS, filter);
         let mut next = next.and_then(|position| self.range.token_at(position));
-        if let Some(missing) = visits.iter().position(|it| self.mutation_of(it).is_none()) {
-            let position = |it: &Visit| it.key_id.position;
-            let cut = self.cut_before(Content::Records, from, &visits, missing, position);
+        if let Some(missing) = items.iter().position(|it| self.resident_mutation(it).is_none()) {
+            let position = |it: &ScanItem| it.key_id.position;
+            let cut = self.truncate_step(ScanMode::Records, from, &items, missing, position);
             let Some((count, token)) = cut else {
                 let (ahead, end) =
-                    self.next_visits(from, READ_AHEAD_LIMITS.count, READ_AHEAD_LIMITS, wants);
+                    self.select_items(from, READ_AHEAD_LIMITS.count, READ_AHEAD_LIMITS, filter);
                 return Step::Loading(self.fetch_records(from, end, &ahead));
             };
-            visits.truncate(count);
+            items.truncate(count);
             next = Some(token);
         }
-        visits.iter().filter_map(|it| self.mutation_of(it)).for_each(|it| visit(&it));
+        items.iter().filter_map(|it| self.resident_mutation(it)).for_each(|it| visit(&it));
         Step::Done(next)
     }
 
-    fn walk_versions(
+    fn scan_versions(
         &self,
-        Stretch { first: from, last: to }: Stretch,
+        TokenRange { first: from, last: to }: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
@@ -127,10 +127,10 @@ impl<D: Disk> Replicable for FileStorage<D> {
         }
         let (start, end) =
             (self.range.position(from.max(first)), self.range.position(to.min(last)));
-        let next = self.index.walk(start, end, budget, &mut |key_id, indexed| {
+        let next = self.index.scan(start, end, budget, &mut |key_id, meta| {
             let token = self.range.token_at(key_id.position).filter(|token| *token <= to);
-            if let Some(token) = token.filter(|_| self.is_replicable(&indexed)) {
-                visit(token, indexed.version);
+            if let Some(token) = token.filter(|_| self.is_replicable(&meta)) {
+                visit(token, meta.version);
             }
         });
         next.and_then(|position| self.range.token_at(position))
@@ -138,13 +138,13 @@ impl<D: Disk> Replicable for FileStorage<D> {
 
     /// The records become garbage in their segments, which are compacted and freed as usual. Until
     /// then, a purge record makes recovery skip them.
-    fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
+    fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         let mut found = Vec::new();
         let from = self.range.position(first.max(self.range.first()));
         let to = self.range.position(last.min(self.range.last()));
-        let next = self.index.walk(from, to, budget, &mut |key_id, indexed| {
+        let next = self.index.scan(from, to, budget, &mut |key_id, meta| {
             let token = self.range.token_at(key_id.position).filter(|token| *token <= last);
-            found.extend(token.map(|token| (token, key_id, indexed)));
+            found.extend(token.map(|token| (token, key_id, meta)));
         });
         let next = next.and_then(|position| self.range.token_at(position));
         let next = next.filter(|next| *next <= last);
@@ -152,30 +152,30 @@ impl<D: Disk> Replicable for FileStorage<D> {
         if !found.is_empty() && self.purge_records(first, end).is_err() {
             return Some(first);
         }
-        for (token, key_id, indexed) in found {
+        for (token, key_id, meta) in found {
             while let Some(key) = self.cache.key_of_token(token).map(<[u8]>::to_vec) {
                 self.cache.remove_record(token, &key);
             }
             self.index.remove(key_id);
-            self.mark_dead(&indexed);
+            self.mark_dead(&meta);
         }
         next
     }
 
     /// Removes tombstones from the index. The WAL still prevents older records from being
     /// resurrected; see the documentation of the parent module.
-    fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
+    fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
         let mut found = Vec::new();
         let from = self.range.position(from.max(self.range.first()));
-        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, indexed| {
-            if indexed.is_tombstone && indexed.version <= through {
-                found.push((key_id, indexed));
+        let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {
+            if meta.is_tombstone && meta.version <= through {
+                found.push((key_id, meta));
             }
         });
-        for (key_id, indexed) in found {
+        for (key_id, meta) in found {
             // A tombstone that is not durable yet is kept until the next call.
-            if self.log.unsettled(indexed.location).is_none() {
-                self.unindex_tombstone(key_id, &indexed);
+            if self.log.pending_position(meta.location).is_none() {
+                self.unindex_tombstone(key_id, &meta);
                 self.index.shrink(key_id.position);
             }
         }
@@ -191,7 +191,7 @@ impl<D: Disk> Replicable for FileStorage<D> {
         while !self.purges.is_empty()
             && let Err(error) = self.purge_records(Token::MIN, Token::MAX)
         {
-            if error != Refusal::Busy {
+            if error != AppendError::Busy {
                 return false;
             }
             self.quiesce();
@@ -200,61 +200,61 @@ impl<D: Disk> Replicable for FileStorage<D> {
             return false;
         }
         self.token_key = token_key.clone();
-        self.log.token_key = token_key.id();
+        self.log.token_key_id = token_key.id();
         true
     }
 }
 
 impl<D: Disk> FileStorage<D> {
     /// Returns false for a corrupt record, and for a tombstone that is only waiting to be dropped.
-    fn is_replicable(&self, indexed: &Indexed) -> bool {
-        let is_transient = indexed.is_tombstone && self.tombstones == Tombstones::Drop;
-        !is_transient && !self.damaged_locations.contains(&indexed.location)
+    fn is_replicable(&self, meta: &RecordMeta) -> bool {
+        let is_transient = meta.is_tombstone && self.tombstones == Tombstones::Drop;
+        !is_transient && !self.damaged_locations.contains(&meta.location)
     }
 
     /// Returns the keys for one step of a scan, and the position at which to resume.
-    fn next_visits(
+    fn select_items(
         &self,
         from: u64,
         budget: usize,
         limits: Limits,
-        wants: &mut dyn FnMut(Token, Version) -> bool,
-    ) -> (Vec<Visit>, Option<u64>) {
-        let mut visits: Vec<Visit> = Vec::new();
+        filter: &mut dyn FnMut(Token, Version) -> bool,
+    ) -> (Vec<ScanItem>, Option<u64>) {
+        let mut items: Vec<ScanItem> = Vec::new();
         let mut bytes = 0;
-        let mut cut_at = None;
-        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, indexed| {
+        let mut resume_at = None;
+        let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {
             let token = self.range.token_at(key_id.position);
-            if !token.is_some_and(|token| wants(token, indexed.version)) {
+            if !token.is_some_and(|token| filter(token, meta.version)) {
                 return;
             }
-            bytes += if indexed.is_tombstone { 0 } else { u64::from(indexed.payload_bytes) };
+            bytes += if meta.is_tombstone { 0 } else { u64::from(meta.payload_bytes) };
             // A scan resumes at a position, so keys that share one are visited together.
             let is_new_position =
-                visits.last().is_some_and(|last| last.key_id.position < key_id.position);
-            let is_full = bytes > limits.bytes || visits.len() >= limits.count;
+                items.last().is_some_and(|last| last.key_id.position < key_id.position);
+            let is_full = bytes > limits.bytes || items.len() >= limits.count;
             if is_full && is_new_position {
-                cut_at.get_or_insert(key_id.position);
+                resume_at.get_or_insert(key_id.position);
             }
-            if cut_at.is_none() && self.is_replicable(&indexed) {
-                visits.push(Visit { key_id, indexed });
+            if resume_at.is_none() && self.is_replicable(&meta) {
+                items.push(ScanItem { key_id, meta });
             }
         });
-        (visits, cut_at.or(next))
+        (items, resume_at.or(next))
     }
 
     /// Returns the mutation of a scanned key, if it is in memory.
-    pub(super) fn mutation_of(&self, visit: &Visit) -> Option<Mutation<'_>> {
-        let Visit { key_id, indexed } = visit;
-        let (version, expires_at) = (indexed.version, indexed.expires_at);
-        if indexed.is_tombstone {
-            let key = self.key_of(*key_id, indexed)?;
+    pub(super) fn resident_mutation(&self, item: &ScanItem) -> Option<Mutation<'_>> {
+        let ScanItem { key_id, meta } = item;
+        let (version, expires_at) = (meta.version, meta.expires_at);
+        if meta.is_tombstone {
+            let key = self.resident_key(*key_id, meta)?;
             return Some(Mutation::new(key, None, version).with_expiry(expires_at));
         }
-        let loaded = self.reads.loaded(*key_id, indexed.location).and_then(Loaded::record);
+        let loaded = self.reads.loaded(*key_id, meta.location).and_then(LoadedRecord::record);
         let record = loaded.or_else(|| {
-            let staged = self.log.staged(indexed.location)?;
-            format::read_record(self.log.file(indexed.location.file).id, staged)
+            let staged = self.log.staged(meta.location)?;
+            format::read_record(self.log.file(meta.location.file).id, staged)
         });
         if let Some(record) = record {
             return Some(record.mutation);

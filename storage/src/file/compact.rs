@@ -29,13 +29,13 @@ use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token};
 
 use super::format::{
-    COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Entry, Kind, Record, SegmentId, read_record,
-    record_bytes, record_key,
+    COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Kind, Record, SegmentId, TocEntry, peek_record,
+    read_record, record_bytes,
 };
-use super::index::{Indexed, KeyId, Location};
-use super::log::{Append, File, OldestSegments, Priority, State};
+use super::index::{KeyId, Location, RecordMeta};
+use super::log::{Append, FileMeta, FileState, OldestSegments, Priority};
 use super::purge::Purge;
-use super::{FileStorage, is_past, scan};
+use super::{FileStorage, is_expired, scan};
 use crate::backend::LogPosition;
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
 
@@ -44,43 +44,43 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// Records examined per event loop iteration.
 const RECORDS_PER_TICK: usize = 64;
 /// Interval between searches for a segment to compact.
-const CHOOSE_INTERVAL: Duration = Duration::from_millis(10);
+const PICK_INTERVAL: Duration = Duration::from_millis(10);
 /// Dead bytes, as a percentage of live bytes, above which compaction starts under light write load.
 const DEAD_PERCENT_LIGHT: u64 = 20;
 /// The threshold under heavy write load.
-const DEAD_PERCENT_BUSY: u64 = 60;
+const DEAD_PERCENT_HEAVY: u64 = 60;
 /// The threshold above which compaction does not pause.
 const DEAD_PERCENT_URGENT: u64 = 80;
 /// The threshold above which client writes are throttled.
 const DEAD_PERCENT_MAX: u64 = 120;
 /// Sampling interval for client reads and writes.
-const INTERVAL: Duration = Duration::from_millis(500);
+const LOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// The write load counts as heavy if it would fill a segment within this many intervals.
 const LIGHT_INTERVALS_PER_SEGMENT: u64 = 64;
 /// Minimum compaction read rate of all shards of a node together, in bytes per second. On a 1.1
 /// GB/s disk, background I/O at this rate left a server's p99 latency unchanged. At 125 MB/s the
 /// p99 was 4 times higher, and at 245 MB/s 50 times higher.
-const PACE_BYTES: u64 = 64 << 20;
-/// Minimum bytes read per byte written by clients. At [`DEAD_PERCENT_BUSY`], freeing one byte
+const READ_RATE_MIN: u64 = 64 << 20;
+/// Minimum bytes read per byte written by clients. At [`DEAD_PERCENT_HEAVY`], freeing one byte
 /// requires reading 2.7.
-const PACE_PER_WRITTEN: u64 = 4;
+const READ_WRITE_RATIO: u64 = 4;
 /// Below this many reads and writes per interval, the store counts as idle and disk contention
 /// affects no client.
 const IDLE_REQUESTS_PER_INTERVAL: u64 = 50;
 /// Upper bound on the pause that a slow read causes.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Records whose index entries are prefetched together.
-const BATCH_LEN: usize = 16;
+const PREFETCH_COUNT: usize = 16;
 /// Bytes that clients may write before they are throttled.
 const CREDIT_BYTES: u64 = 1 << 20;
 
 /// The state of a store's compaction.
 #[derive(Default)]
 pub(super) struct Compaction {
-    work: Option<Work>,
+    job: Option<Job>,
     pause_until: Option<Instant>,
     /// Time of the next search for a segment to compact.
-    choose_at: Instant,
+    next_pick_at: Instant,
     /// True after the WAL rejected a record. The WAL signals when it has space again.
     is_stalled: bool,
     /// End of the current sampling interval.
@@ -89,7 +89,7 @@ pub(super) struct Compaction {
     written_bytes: u64,
     request_count: u64,
     /// Client bytes written during the previous interval, and whether the store was idle then.
-    written_previous: u64,
+    last_interval_bytes: u64,
     was_idle: bool,
     /// True if a segment can be compacted as soon as the write load is light.
     awaits_light_load: bool,
@@ -100,9 +100,9 @@ pub(super) struct Compaction {
 }
 
 /// The progress of compacting one segment.
-struct Work {
+struct Job {
     file: FileId,
-    id: SegmentId,
+    segment: SegmentId,
     /// The oldest other segment. A tombstone whose origin is not newer than this shadows no record.
     oldest_other: SegmentId,
     /// Offset of the next commit to read.
@@ -119,17 +119,17 @@ struct Candidate {
     /// Bytes reclaimed by compacting the file.
     gain: u64,
     file: FileId,
-    id: SegmentId,
+    segment: SegmentId,
 }
 
 enum Stage {
-    Next,
+    NeedsRead,
     Reading {
         id: OpId,
         started_at: Instant,
     },
     /// `at` is the offset of the chunk's next record, and `end` the end of that record's commit.
-    Chunk {
+    Copying {
         bytes: Buffer,
         at: usize,
         end: usize,
@@ -141,20 +141,20 @@ enum Stage {
 }
 
 impl Compaction {
-    pub(super) fn is_for(&self, op: OpId) -> bool {
-        matches!(&self.work, Some(Work { stage: Stage::Reading { id, .. }, .. }) if *id == op)
+    pub(super) fn owns_op(&self, op: OpId) -> bool {
+        matches!(&self.job, Some(Job { stage: Stage::Reading { id, .. }, .. }) if *id == op)
     }
 
     pub(super) fn buffer_bytes(&self) -> u64 {
-        let chunk = match &self.work {
-            Some(Work { stage: Stage::Chunk { bytes, .. }, .. }) => bytes.capacity(),
+        let chunk = match &self.job {
+            Some(Job { stage: Stage::Copying { bytes, .. }, .. }) => bytes.capacity(),
             _ => 0,
         };
         (chunk + self.buffer.capacity()) as u64
     }
 
     pub(super) fn is_reading(&self) -> bool {
-        matches!(&self.work, Some(Work { stage: Stage::Reading { .. }, .. }))
+        matches!(&self.job, Some(Job { stage: Stage::Reading { .. }, .. }))
     }
 }
 
@@ -170,14 +170,14 @@ impl<D: Disk> FileStorage<D> {
     /// Returns the deadline of the next compaction step, if no other event occurs first.
     pub(super) fn compaction_due_at(&self) -> Option<Instant> {
         let compaction = &self.compaction;
-        let Some(work) = &compaction.work else {
+        let Some(job) = &compaction.job else {
             let is_due = compaction.awaits_light_load && !self.log.has_failed();
-            return is_due.then(|| compaction.interval_end.max(compaction.choose_at));
+            return is_due.then(|| compaction.interval_end.max(compaction.next_pick_at));
         };
-        let can_continue = matches!(work.stage, Stage::Next | Stage::Chunk { .. });
+        let can_continue = matches!(job.stage, Stage::NeedsRead | Stage::Copying { .. });
         let is_stalled = compaction.is_stalled || self.log.has_backlog();
         let can_continue = can_continue && !self.log.has_failed() && !is_stalled;
-        can_continue.then(|| self.pause_until(work).unwrap_or_else(|| self.log.now()))
+        can_continue.then(|| self.pause_until(job).unwrap_or_else(|| self.log.now()))
     }
 
     /// Performs a bounded amount of compaction work.
@@ -188,12 +188,12 @@ impl<D: Disk> FileStorage<D> {
         self.free_emptied();
         self.log.set_idle(self.is_idle());
         self.compaction.is_stalled = false;
-        while let Some(mut work) = self.compaction.work.take().or_else(|| self.choose()) {
-            let continues = self.step_compaction(&mut work);
-            match work.stage {
-                Stage::Done => self.set_emptied(&work),
+        while let Some(mut job) = self.compaction.job.take().or_else(|| self.next_job()) {
+            let continues = self.step_compaction(&mut job);
+            match job.stage {
+                Stage::Done => self.mark_emptied(&job),
                 Stage::Abandoned => {}
-                _ => self.compaction.work = Some(work),
+                _ => self.compaction.job = Some(job),
             }
             if !continues {
                 break;
@@ -201,43 +201,43 @@ impl<D: Disk> FileStorage<D> {
         }
         let mut emptied = self.compaction.emptied.iter();
         let can_free = emptied.any(|(file, _)| self.log.may_free(*file));
-        let expects_space = self.compaction.work.is_some() || can_free || self.log.is_freeing();
+        let expects_space = self.compaction.job.is_some() || can_free || self.log.is_freeing();
         self.log.set_expects_space(expects_space && !self.compaction.is_stalled);
         self.log.publish_surplus(can_free && self.pin_count == 0);
     }
 
     /// Returns the end of the current pause, or `None` if space is short.
-    fn pause_until(&self, work: &Work) -> Option<Instant> {
-        self.compaction.pause_until.filter(|_| !work.is_urgent && !self.log.is_full())
+    fn pause_until(&self, job: &Job) -> Option<Instant> {
+        self.compaction.pause_until.filter(|_| !job.is_urgent && !self.log.is_full())
     }
 
     /// Returns true if another step may follow in this event loop iteration.
-    fn step_compaction(&mut self, work: &mut Work) -> bool {
-        match work.stage {
-            Stage::Next => {
-                let is_paused = self.pause_until(work).is_some_and(|until| self.log.now() < until);
-                if is_paused || (self.log.has_backlog() && !work.is_urgent) {
+    fn step_compaction(&mut self, job: &mut Job) -> bool {
+        match job.stage {
+            Stage::NeedsRead => {
+                let is_paused = self.pause_until(job).is_some_and(|until| self.log.now() < until);
+                if is_paused || (self.log.has_backlog() && !job.is_urgent) {
                     return false;
                 }
-                self.read_chunk(work, CHUNK_BYTES);
-                matches!(work.stage, Stage::Done)
+                self.read_chunk(job, CHUNK_BYTES);
+                matches!(job.stage, Stage::Done)
             }
-            Stage::Chunk { .. } => {
-                (work.is_urgent || !self.log.has_backlog()) && self.move_records(work)
+            Stage::Copying { .. } => {
+                (job.is_urgent || !self.log.has_backlog()) && self.copy_records(job)
             }
             Stage::Reading { .. } => false,
             Stage::Done | Stage::Abandoned => true,
         }
     }
 
-    fn set_emptied(&mut self, work: &Work) {
-        let file = self.log.file_mut(work.file);
-        if file.state != State::Sealed || file.live_bytes != 0 {
+    fn mark_emptied(&mut self, job: &Job) {
+        let file = self.log.file_mut(job.file);
+        if file.state != FileState::Sealed || file.live_bytes != 0 {
             // Corruption was found in the meantime, so the file is kept unchanged.
             return;
         }
-        file.state = State::Emptied;
-        self.compaction.emptied.push((work.file, self.log.appended()));
+        file.state = FileState::Emptied;
+        self.compaction.emptied.push((job.file, self.log.appended()));
     }
 
     fn free_emptied(&mut self) {
@@ -261,27 +261,27 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Chooses the file with the most dead data, if the amount justifies compaction.
-    fn choose(&mut self) -> Option<Work> {
-        if self.log.now() < self.compaction.choose_at {
+    fn next_job(&mut self) -> Option<Job> {
+        if self.log.now() < self.compaction.next_pick_at {
             return None;
         }
-        let selected = self.choose_file();
+        let selected = self.pick_segment();
         if selected.is_none() {
-            self.compaction.choose_at = self.log.now() + CHOOSE_INTERVAL;
+            self.compaction.next_pick_at = self.log.now() + PICK_INTERVAL;
         }
         selected
     }
 
     /// Returns true if compaction can reclaim space.
     pub(super) fn can_reclaim(&self) -> bool {
-        let is_in_progress = self.compaction.work.is_some()
+        let is_in_progress = self.compaction.job.is_some()
             || !self.compaction.emptied.is_empty()
             || self.log.is_freeing();
         let space = self.log.last_segment_space();
         let oldest_segments = self.log.oldest_segments();
-        let has_gain = |(number, file): (FileId, &File)| {
+        let has_gain = |(number, file): (FileId, &FileMeta)| {
             let retained = retained_bytes(number, file, &oldest_segments);
-            matches!(file.state, State::Sealed | State::Closing)
+            matches!(file.state, FileState::Sealed | FileState::Sealing)
                 && space.is_none_or(|space| retained <= space)
                 && gain(file, retained) > BLOCK_BYTES as u64
         };
@@ -289,11 +289,11 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Makes the next search for a file happen immediately.
-    pub(super) fn hurry_compaction(&mut self) {
-        self.compaction.choose_at = Instant::ZERO;
+    pub(super) fn trigger_compaction(&mut self) {
+        self.compaction.next_pick_at = Instant::ZERO;
     }
 
-    fn choose_file(&mut self) -> Option<Work> {
+    fn pick_segment(&mut self) -> Option<Job> {
         let segment_bytes = self.log.segment_bytes as u64;
         let oldest_segments = self.log.oldest_segments();
         let space = self.log.last_segment_space();
@@ -304,24 +304,24 @@ impl<D: Disk> FileStorage<D> {
         for (number, file) in self.log.numbered_files().filter(|(_, file)| file.has_records()) {
             let retained = retained_bytes(number, file, &oldest_segments);
             retained_sum += retained;
-            tombstones += retained - file.kept_bytes();
-            if file.state != State::Sealed || space.is_some_and(|space| retained > space) {
+            tombstones += retained - file.compacted_bytes();
+            if file.state != FileState::Sealed || space.is_some_and(|space| retained > space) {
                 continue;
             }
             let gain = gain(file, retained);
             dead += gain;
-            let candidate = Candidate { retained, gain, file: number, id: file.id };
+            let candidate = Candidate { retained, gain, file: number, segment: file.id };
             if best.is_none_or(|best| gain > best.gain) {
                 best = Some(candidate);
             }
-            if oldest.is_none_or(|oldest| file.id < oldest.id) {
+            if oldest.is_none_or(|oldest| file.id < oldest.segment) {
                 oldest = Some(candidate);
             }
         }
         let is_load_light = self.is_load_light();
         self.compaction.awaits_light_load =
             !is_load_light && dead * 100 > retained_sum * DEAD_PERCENT_LIGHT;
-        let percent = if is_load_light { DEAD_PERCENT_LIGHT } else { DEAD_PERCENT_BUSY };
+        let percent = if is_load_light { DEAD_PERCENT_LIGHT } else { DEAD_PERCENT_HEAVY };
         let is_over_limit = dead * 100 > retained_sum * percent;
         // If compaction falls behind, clients may write only as much as it has read.
         let is_lagging = dead > retained_sum * DEAD_PERCENT_MAX / 100 + 8 * segment_bytes;
@@ -329,12 +329,13 @@ impl<D: Disk> FileStorage<D> {
         // If many tombstones are retained only because older files exist, compact the oldest file
         // regardless of its dead data. This does not help if an even older file is corrupt, because
         // that file and the tombstones are kept.
-        let is_oldest = oldest.is_some_and(|it| it.id < oldest_segments.oldest_except(it.file));
+        let is_oldest =
+            oldest.is_some_and(|it| it.segment < oldest_segments.oldest_except(it.file));
         let pins_tombstones = is_oldest && tombstones * 8 > retained_sum + segment_bytes;
-        let is_starving = self.log.is_starving();
+        let is_starving = self.log.is_exhausted();
         let selected =
             if pins_tombstones { oldest } else { best.filter(|_| is_over_limit || is_starving) };
-        let Candidate { retained, gain, file, id } = selected?;
+        let Candidate { retained, gain, file, segment: id } = selected?;
         let file_bytes = u64::from(self.log.file(file).bytes);
         let gain_min = if is_starving { BLOCK_BYTES as u64 } else { file_bytes / 20 };
         if !pins_tombstones && gain < gain_min {
@@ -343,9 +344,9 @@ impl<D: Disk> FileStorage<D> {
         let is_urgent =
             is_starving || dead > retained_sum * DEAD_PERCENT_URGENT / 100 + 2 * segment_bytes;
         let is_empty = retained == 0 && self.log.file(file).live_bytes == 0;
-        let stage = if is_empty { Stage::Done } else { Stage::Next };
+        let stage = if is_empty { Stage::Done } else { Stage::NeedsRead };
         let oldest_other = oldest_segments.oldest_except(file);
-        Some(Work { file, id, oldest_other, offset: DATA_START, is_urgent, stage })
+        Some(Job { file, segment: id, oldest_other, offset: DATA_START, is_urgent, stage })
     }
 
     /// Returns the client bytes written in the previous or the current interval, whichever is
@@ -354,18 +355,18 @@ impl<D: Disk> FileStorage<D> {
         let now = self.log.now();
         let written = self.log.counters.record_bytes;
         assert!(written >= self.compaction.written_bytes, "the written byte count never decreases");
-        let since = written - self.compaction.written_bytes;
+        let delta = written - self.compaction.written_bytes;
         if now >= self.compaction.interval_end {
             let was_idle = self.recent_requests() < IDLE_REQUESTS_PER_INTERVAL;
             let request_count = self.request_count();
             let compaction = &mut self.compaction;
-            compaction.written_previous = since;
+            compaction.last_interval_bytes = delta;
             compaction.was_idle = was_idle;
             compaction.request_count = request_count;
             compaction.written_bytes = written;
-            compaction.interval_end = now + INTERVAL;
+            compaction.interval_end = now + LOAD_INTERVAL;
         }
-        self.compaction.written_previous.max(since)
+        self.compaction.last_interval_bytes.max(delta)
     }
 
     fn is_load_light(&mut self) -> bool {
@@ -386,22 +387,22 @@ impl<D: Disk> FileStorage<D> {
         self.counters.hit_count + self.counters.miss_count + self.log.counters.record_count
     }
 
-    fn read_chunk(&mut self, work: &mut Work, bytes: usize) {
-        let remaining = (self.log.file(work.file).data_end as usize).saturating_sub(work.offset);
+    fn read_chunk(&mut self, job: &mut Job, bytes: usize) {
+        let remaining = (self.log.file(job.file).data_end as usize).saturating_sub(job.offset);
         if remaining == 0 {
-            work.stage = Stage::Done;
+            job.stage = Stage::Done;
             return;
         }
         let mut buffer = std::mem::take(&mut self.compaction.buffer);
         buffer.resize(bytes.min(remaining), 0);
-        let offset = work.offset as u64;
-        let id = self.log.disk.start(Op::Read { file: work.file, offset, buffer });
-        work.stage = Stage::Reading { id, started_at: self.log.now() };
+        let offset = job.offset as u64;
+        let id = self.log.disk.submit(Op::Read { file: job.file, offset, buffer });
+        job.stage = Stage::Reading { id, started_at: self.log.now() };
     }
 
     pub(super) fn complete_compaction(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
-        let mut work = self.compaction.work.take().expect("a compaction read is in flight");
-        let Stage::Reading { started_at, .. } = work.stage else {
+        let mut job = self.compaction.job.take().expect("a compaction read is in flight");
+        let Stage::Reading { started_at, .. } = job.stage else {
             unreachable!("a compaction read is in flight");
         };
         let elapsed = self.log.now().saturating_since(started_at).min(PAUSE_MAX);
@@ -409,43 +410,43 @@ impl<D: Disk> FileStorage<D> {
         if let Some(buffer) = buffer.as_ref()
             && !self.is_idle()
         {
-            pause_until = pause_until.max(started_at + self.pace(buffer.len()));
+            pause_until = pause_until.max(started_at + self.min_read_time(buffer.len()));
         }
         self.compaction.pause_until = Some(pause_until);
         let (Ok(()), Some(bytes)) = (result, buffer) else {
             let reason = format!("it cannot be read: {result:?}");
-            return self.quarantine(work.file, work.offset, &reason);
+            return self.quarantine(job.file, job.offset, &reason);
         };
         self.log.add_credit(bytes.len());
-        let Some(header) = CommitHeader::read(work.id, &bytes) else {
-            return self.quarantine(work.file, work.offset, "a commit is damaged");
+        let Some(header) = CommitHeader::read(job.segment, &bytes) else {
+            return self.quarantine(job.file, job.offset, "a commit is damaged");
         };
         let end = header.bytes as usize;
         let padded_len = end.next_multiple_of(BLOCK_BYTES);
         if padded_len > bytes.len() {
-            let remaining = self.log.file(work.file).data_end as usize - work.offset;
+            let remaining = self.log.file(job.file).data_end as usize - job.offset;
             if padded_len > remaining {
-                return self.quarantine(work.file, work.offset, "a commit is damaged");
+                return self.quarantine(job.file, job.offset, "a commit is damaged");
             }
-            self.read_chunk(&mut work, padded_len);
+            self.read_chunk(&mut job, padded_len);
         } else {
-            work.stage = Stage::Chunk { bytes, at: COMMIT_HEADER_BYTES, end };
+            job.stage = Stage::Copying { bytes, at: COMMIT_HEADER_BYTES, end };
         }
-        self.compaction.work = Some(work);
+        self.compaction.job = Some(job);
     }
 
     /// Returns the time over which to spread a read, to leave disk bandwidth for clients.
-    fn pace(&mut self, bytes: usize) -> Duration {
-        let per_second = self.recent_written_bytes() * (1_000 / INTERVAL.as_millis() as u64);
-        let share = PACE_BYTES / u64::from(self.range.shard_count());
-        let rate = share.max(per_second * PACE_PER_WRITTEN);
+    fn min_read_time(&mut self, bytes: usize) -> Duration {
+        let per_second = self.recent_written_bytes() * (1_000 / LOAD_INTERVAL.as_millis() as u64);
+        let share = READ_RATE_MIN / u64::from(self.range.shard_count());
+        let rate = share.max(per_second * READ_WRITE_RATIO);
         Duration::from_nanos(bytes as u64 * 1_000_000_000 / rate)
     }
 
     /// Excludes a corrupt file from compaction. Its readable records remain available.
     pub(super) fn quarantine(&mut self, file: FileId, offset: usize, reason: &str) {
         self.damaged_count += 1;
-        self.log.file_mut(file).state = State::Damaged;
+        self.log.file_mut(file).state = FileState::Damaged;
         let file = self.log.disk.name(file);
         tracing::error!(
             directory = %self.directory, file, offset, reason,
@@ -455,23 +456,23 @@ impl<D: Disk> FileStorage<D> {
 
     /// Copies the live records of the chunk. Returns true if another step may follow in this event
     /// loop iteration.
-    fn move_records(&mut self, work: &mut Work) -> bool {
-        let stage = std::mem::replace(&mut work.stage, Stage::Next);
-        let Stage::Chunk { bytes, mut at, mut end } = stage else {
+    fn copy_records(&mut self, job: &mut Job) -> bool {
+        let stage = std::mem::replace(&mut job.stage, Stage::NeedsRead);
+        let Stage::Copying { bytes, mut at, mut end } = stage else {
             unreachable!("compaction has a chunk");
         };
-        // `at` and `end` are relative to the chunk, which starts at `work.offset` in the file.
+        // `at` and `end` are relative to the chunk, which starts at `job.offset` in the file.
         let mut fetched_to = at;
         for _ in 0..RECORDS_PER_TICK {
             if at >= end {
                 let next = end.next_multiple_of(BLOCK_BYTES);
                 let rest = bytes.get(next..).unwrap_or_default();
-                let header = CommitHeader::read(work.id, rest);
+                let header = CommitHeader::read(job.segment, rest);
                 let fits = header
                     .filter(|it| (it.bytes as usize).next_multiple_of(BLOCK_BYTES) <= rest.len());
                 let Some(header) = fits else {
                     // Read the rest again, starting at this commit.
-                    work.offset += next;
+                    job.offset += next;
                     self.compaction.buffer = bytes;
                     return true;
                 };
@@ -481,28 +482,28 @@ impl<D: Disk> FileStorage<D> {
             if at >= fetched_to {
                 fetched_to = self.prefetch_records(&bytes[..end], at);
             }
-            let Some(record) = read_record(work.id, &bytes[at..end]) else {
-                self.quarantine(work.file, work.offset + at, "a record is damaged");
-                work.stage = Stage::Done;
+            let Some(record) = read_record(job.segment, &bytes[at..end]) else {
+                self.quarantine(job.file, job.offset + at, "a record is damaged");
+                job.stage = Stage::Done;
                 return true;
             };
-            let offset = u32::try_from(work.offset + at).expect("a segment has at most 64 MiB");
-            match self.move_record(work, &record, offset) {
+            let offset = u32::try_from(job.offset + at).expect("a segment has at most 64 MiB");
+            match self.copy_record(job, &record, offset) {
                 CopyOutcome::Done => {}
                 CopyOutcome::Retry => {
-                    work.stage = Stage::Chunk { bytes, at, end };
+                    job.stage = Stage::Copying { bytes, at, end };
                     return false;
                 }
                 CopyOutcome::NoSpace => {
                     // The records copied so far are live at their new locations. The file is kept
                     // for its remaining records and its tombstones.
-                    work.stage = Stage::Abandoned;
+                    job.stage = Stage::Abandoned;
                     return false;
                 }
             }
             at += record.bytes;
         }
-        work.stage = Stage::Chunk { bytes, at, end };
+        job.stage = Stage::Copying { bytes, at, end };
         false
     }
 
@@ -510,33 +511,33 @@ impl<D: Disk> FileStorage<D> {
     fn prefetch_records(&self, commit: &[u8], from: usize) -> usize {
         let mut at = from;
         let next = || {
-            let (key, bytes) = record_key(&commit[at..])?;
+            let (key, bytes) = peek_record(&commit[at..])?;
             at += bytes;
             Some(self.range.position(self.token_key.token(key)))
         };
-        self.index.prefetch(std::iter::from_fn(next).take(BATCH_LEN));
+        self.index.prefetch(std::iter::from_fn(next).take(PREFETCH_COUNT));
         at.max(from + 1)
     }
 
     /// Copies a record if it is live, or a tombstone if it may still shadow an older record.
-    fn move_record(&mut self, work: &Work, record: &Record<'_>, offset: u32) -> CopyOutcome {
+    fn copy_record(&mut self, job: &Job, record: &Record<'_>, offset: u32) -> CopyOutcome {
         let (kind, mutation) = (record.header.kind, &record.mutation);
         if kind == Kind::Promise {
             // The header that frees this file carries the promise, as do all later headers.
             return CopyOutcome::Done;
         }
         if kind == Kind::Purge {
-            let entry = scan::entry_of(record, offset as usize, &self.token_key);
-            return self.move_purge_record(work, &entry);
+            let entry = scan::toc_entry(record, offset as usize, &self.token_key);
+            return self.copy_purge_record(job, &entry);
         }
         let token = self.token_key.token(mutation.key);
-        if kind.has_key() && self.purges.cover(token, (work.id, offset)) {
+        if kind.has_key() && self.purges.is_purged(token, (job.segment, offset)) {
             return CopyOutcome::Done;
         }
-        let location = Location { file: work.file, offset };
+        let location = Location { file: job.file, offset };
         let key_id = self.key_id(token, mutation.key);
-        let indexed = self.index.find(key_id).filter(|_| kind != Kind::Clear);
-        if indexed.is_some_and(|newest| newest.location != location) {
+        let meta = self.index.find(key_id).filter(|_| kind != Kind::Clear);
+        if meta.is_some_and(|newest| newest.location != location) {
             return CopyOutcome::Done;
         }
         let mut append = Append {
@@ -547,64 +548,64 @@ impl<D: Disk> FileStorage<D> {
             fingerprint: key_id.fingerprint,
             priority: Priority::Compaction,
         };
-        let mut buried = Mutation { value: None, expires_at: None, ..*mutation };
-        if let Some(indexed) = indexed {
-            if indexed.is_tombstone {
+        let mut tombstone = Mutation { value: None, expires_at: None, ..*mutation };
+        if let Some(meta) = meta {
+            if meta.is_tombstone {
                 // With `Tombstones::Keep`, an expired value is a tombstone only in the index.
-                buried.expires_at = indexed.expires_at;
-                append.kind = Kind::of_mutation(&buried);
-                append.mutation = &buried;
+                tombstone.expires_at = meta.expires_at;
+                append.kind = Kind::from_mutation(&tombstone);
+                append.mutation = &tombstone;
             }
         } else {
             // Without an index entry, the key was deleted, has expired or has moved to other nodes.
-            let was_value = matches!(kind, Kind::Value | Kind::Ended);
-            let covers = kind != Kind::Value || is_past(mutation.expires_at, self.now);
-            let origin = if was_value { work.id } else { record.header.origin };
-            if !covers || work.oldest_other >= origin {
+            let was_value = matches!(kind, Kind::Value | Kind::Expired);
+            let shadows = kind != Kind::Value || is_expired(mutation.expires_at, self.now);
+            let origin = if was_value { job.segment } else { record.header.origin };
+            if !shadows || job.oldest_other >= origin {
                 return CopyOutcome::Done;
             }
             append.origin = Some(origin);
             if was_value {
                 append.kind = Kind::Tombstone;
-                append.mutation = &buried;
+                append.mutation = &tombstone;
             }
         }
-        let Ok(to) = self.log.append(&append) else { return self.stall() };
+        let Ok(to) = self.log.append(&append) else { return self.on_append_rejected() };
         self.compacted_bytes += record.bytes as u64;
-        if let Some(indexed) = indexed {
-            self.repoint(key_id, indexed, append.mutation, to);
+        if let Some(meta) = meta {
+            self.relocate(key_id, meta, append.mutation, to);
         }
         CopyOutcome::Done
     }
 
-    fn stall(&mut self) -> CopyOutcome {
+    fn on_append_rejected(&mut self) -> CopyOutcome {
         self.compaction.is_stalled = true;
         // Another file may have fewer records to copy.
-        if self.log.is_starving() { CopyOutcome::NoSpace } else { CopyOutcome::Retry }
+        if self.log.is_exhausted() { CopyOutcome::NoSpace } else { CopyOutcome::Retry }
     }
 
     /// Copies a purge record, unless all segments that could contain the purged records are gone.
-    fn move_purge_record(&mut self, work: &Work, entry: &Entry) -> CopyOutcome {
-        if work.oldest_other >= entry.origin {
+    fn copy_purge_record(&mut self, job: &Job, entry: &TocEntry) -> CopyOutcome {
+        if job.oldest_other >= entry.origin {
             return CopyOutcome::Done;
         }
-        match self.append_purge(&Purge::of_entry(entry), Priority::Compaction) {
+        match self.append_purge(&Purge::from_entry(entry), Priority::Compaction) {
             Ok(()) => CopyOutcome::Done,
-            Err(_) => self.stall(),
+            Err(_) => self.on_append_rejected(),
         }
     }
 
     /// Updates a key's index entry to the new location of its record.
-    fn repoint(&mut self, key_id: KeyId, indexed: Indexed, mutation: &Mutation<'_>, to: Location) {
+    fn relocate(&mut self, key_id: KeyId, meta: RecordMeta, mutation: &Mutation<'_>, to: Location) {
         let payload = payload_bytes(mutation);
-        self.mark_dead(&indexed);
-        let moved = Indexed {
+        self.mark_dead(&meta);
+        let moved = RecordMeta {
             location: to,
             payload_bytes: u32::try_from(payload).expect("a record fits a segment"),
-            ..indexed
+            ..meta
         };
-        if moved.payload_bytes == indexed.payload_bytes {
-            self.index.relocate(key_id, indexed.location, to);
+        if moved.payload_bytes == meta.payload_bytes {
+            self.index.relocate(key_id, meta.location, to);
         } else {
             self.index.put(key_id, &moved);
         }
@@ -614,15 +615,15 @@ impl<D: Disk> FileStorage<D> {
 }
 
 /// Returns the bytes of a file that compaction must copy.
-fn retained_bytes(number: FileId, file: &File, oldest_segments: &OldestSegments) -> u64 {
+fn retained_bytes(number: FileId, file: &FileMeta, oldest_segments: &OldestSegments) -> u64 {
     let needs_tombstones = oldest_segments.oldest_except(number) < file.tombstone_origin;
-    file.kept_bytes() + if needs_tombstones { file.tombstone_bytes } else { 0 }
+    file.compacted_bytes() + if needs_tombstones { file.tombstone_bytes } else { 0 }
 }
 
 /// Returns the bytes reclaimed by copying `retained` bytes out of a sealed file. The table of
 /// contents and the slack that was too small for another record are excluded, because the next file
 /// needs them again. Otherwise a WAL with only live records would be compacted forever.
-fn gain(file: &File, retained: u64) -> u64 {
+fn gain(file: &FileMeta, retained: u64) -> u64 {
     let file_bytes = u64::from(file.bytes);
     if retained == 0 {
         return file_bytes;

@@ -7,7 +7,7 @@ use gridkv_cluster::Version;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::format::{
-    ENTRY_BYTES, Entry, Kind, SegmentId, TRAILER_BYTES, Trailer, contents_bytes, encode_trailer,
+    ENTRY_BYTES, Kind, SegmentId, TRAILER_BYTES, TocEntry, Trailer, encode_trailer, toc_bytes,
 };
 use crate::disk::{BLOCK_BYTES, Buffer};
 
@@ -19,7 +19,7 @@ const _: () = assert!(CHUNK_BYTES_MAX.is_multiple_of(BLOCK_BYTES));
 
 /// The entries of a segment's records, in order. An entry may span two chunks.
 #[derive(Default)]
-pub(super) struct Contents {
+pub(super) struct TocBuilder {
     chunks: VecDeque<Buffer>,
     chunk_bytes: usize,
     count: u32,
@@ -29,7 +29,7 @@ pub(super) struct Contents {
     checksum: Box<Xxh3>,
 }
 
-impl Contents {
+impl TocBuilder {
     /// Creates an empty table of contents for a segment of `file_bytes` bytes.
     pub(super) fn new(file_bytes: usize) -> Self {
         let chunk_bytes = (file_bytes / CHUNKS_PER_SEGMENT).next_multiple_of(BLOCK_BYTES);
@@ -37,17 +37,17 @@ impl Contents {
         Self { chunk_bytes, ..Self::default() }
     }
 
-    pub(super) fn push(&mut self, entry: &Entry) {
-        let full_count = self.full_count();
+    pub(super) fn push(&mut self, entry: &TocEntry) {
+        let full_count = self.full_chunk_count();
         self.extend(&entry.encode());
         self.count += 1;
         self.purge_count += u32::from(entry.kind == Kind::Purge);
-        if self.full_count() > full_count {
+        if self.full_chunk_count() > full_count {
             self.checksum.update(&self.chunks[full_count]);
         }
     }
 
-    fn full_count(&self) -> usize {
+    fn full_chunk_count(&self) -> usize {
         let is_last_full = self.chunks.back().is_some_and(|it| it.len() == self.chunk_bytes);
         self.chunks.len().saturating_sub(usize::from(!is_last_full))
     }
@@ -62,10 +62,9 @@ impl Contents {
                 self.chunks.push_back(Buffer::with_capacity(bytes));
             }
             let chunk = self.chunks.back_mut().expect("the last chunk has free capacity");
-            let (portion, remainder) =
-                bytes.split_at(bytes.len().min(self.chunk_bytes - chunk.len()));
-            chunk.extend_from_slice(portion);
-            bytes = remainder;
+            let (head, tail) = bytes.split_at(bytes.len().min(self.chunk_bytes - chunk.len()));
+            chunk.extend_from_slice(head);
+            bytes = tail;
         }
     }
 
@@ -79,19 +78,19 @@ impl Contents {
         Trailer { count, data_end, purge_count, version_max }
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         self.chunks.iter().map(Buffer::capacity).sum()
     }
 
     /// Converts the entries into the final blocks of their segment, as chunks. The last chunk ends
     /// with the trailer.
-    pub(super) fn close(mut self, segment: SegmentId, trailer: &Trailer) -> VecDeque<Buffer> {
+    pub(super) fn finish(mut self, segment: SegmentId, trailer: &Trailer) -> VecDeque<Buffer> {
         assert_eq!(trailer.count, self.count);
-        let full_count = self.full_count();
+        let full_count = self.full_chunk_count();
         self.chunks.iter().skip(full_count).for_each(|chunk| self.checksum.update(chunk));
         let checksum = self.checksum.digest();
         let entries_bytes = self.count as usize * ENTRY_BYTES;
-        let padding = contents_bytes(self.count as usize) - entries_bytes - TRAILER_BYTES;
+        let padding = toc_bytes(self.count as usize) - entries_bytes - TRAILER_BYTES;
         self.extend(&[0; BLOCK_BYTES][..padding]);
         self.extend(&encode_trailer(segment, trailer, checksum));
         assert!(self.chunks.iter().all(|chunk| chunk.len().is_multiple_of(BLOCK_BYTES)));
@@ -103,7 +102,7 @@ impl Contents {
 mod tests {
     use gridkv_cluster::Token;
 
-    use super::super::format::read_contents;
+    use super::super::format::read_toc;
     use super::*;
 
     #[test]
@@ -113,7 +112,7 @@ mod tests {
         let numbers =
             [0, 1, 111, 112, 113, 114, per_chunk - 2, per_chunk - 1, per_chunk, per_chunk + 1];
         for count in numbers.into_iter().chain([3 * per_chunk, 3 * per_chunk + 7]) {
-            let entry = |number: usize| Entry {
+            let entry = |number: usize| TocEntry {
                 token: Token(number as u64),
                 fingerprint: 5,
                 version: Version::ZERO,
@@ -123,17 +122,17 @@ mod tests {
                 offset: 4_096,
                 payload_bytes: 7,
             };
-            let mut contents = Contents::new(file_bytes);
+            let mut contents = TocBuilder::new(file_bytes);
             (0..count).for_each(|number| contents.push(&entry(number)));
             let trailer = contents.trailer(8_192, Version::ZERO);
             assert_eq!(trailer.count as usize, count);
-            let chunks = contents.close(SegmentId(3), &trailer);
+            let chunks = contents.finish(SegmentId(3), &trailer);
             assert!(chunks.iter().all(|chunk| chunk.len().is_multiple_of(BLOCK_BYTES)));
             assert!(chunks.iter().all(|chunk| chunk.len() <= file_bytes / CHUNKS_PER_SEGMENT));
             let mut joined = Buffer::new();
             chunks.iter().for_each(|chunk| joined.extend_from_slice(chunk));
-            assert_eq!(joined.len(), contents_bytes(count));
-            let read = read_contents(SegmentId(3), &joined).unwrap();
+            assert_eq!(joined.len(), toc_bytes(count));
+            let read = read_toc(SegmentId(3), &joined).unwrap();
             assert!(read.eq((0..count).map(entry)));
         }
     }

@@ -6,7 +6,7 @@ use super::format::{FORMAT, FORMAT_MIN, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 
 /// A store could not be opened. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenFailure {
+pub enum RecoveryError {
     /// A read failed with an operating system error.
     #[error("cannot read {file}")]
     Read {
@@ -31,7 +31,7 @@ pub enum OpenFailure {
         "the segment size must be a power of two from {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX} \
          bytes, not {bytes}"
     )]
-    SegmentBytes {
+    InvalidSegmentSize {
         /// The requested size, in bytes.
         bytes: u32,
     },
@@ -40,7 +40,7 @@ pub enum OpenFailure {
         "{file} has {found} bytes instead of {expected}: it was truncated, or belongs to another \
          store"
     )]
-    Size {
+    SizeMismatch {
         /// Name of the file.
         file: String,
         /// The actual length, in bytes.
@@ -50,5 +50,5 @@ pub enum OpenFailure {
     },
     /// The new segment could not be written.
     #[error("cannot start a new WAL segment")]
-    Begin(#[source] io::Error),
+    StartSegment(#[source] io::Error),
 }

@@ -76,7 +76,7 @@ use gridkv_cluster::mutation::{access, encode_into, encoded_bytes, payload_bytes
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, Version, WallTime};
 use xxhash_rust::xxh3::xxh3_64;
 
-pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_segment_size};
+pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid_segment_size};
 use crate::disk::{BLOCK_BYTES, Buffer, zeroed};
 
 /// The format version that this build writes, and the newest that it reads.
@@ -124,27 +124,27 @@ pub(crate) enum Kind {
     /// received the promise.
     Promise = 4,
     /// An expired record whose value was freed.
-    Ended = 5,
+    Expired = 5,
     /// A [purge](super::purge) of all records of a token range that precede a WAL location.
     Purge = 6,
 }
 
 impl Kind {
-    pub(crate) const fn of_mutation(mutation: &Mutation<'_>) -> Self {
+    pub(crate) const fn from_mutation(mutation: &Mutation<'_>) -> Self {
         match (mutation.value, mutation.expires_at) {
             (Some(_), _) => Self::Value,
-            (None, Some(_)) => Self::Ended,
+            (None, Some(_)) => Self::Expired,
             (None, None) => Self::Tombstone,
         }
     }
 
     /// Returns true if the record must be kept while an older record that it shadows may exist.
-    pub(crate) const fn covers(self) -> bool {
+    pub(crate) const fn shadows_older(self) -> bool {
         matches!(self, Self::Tombstone | Self::Clear | Self::Purge)
     }
 
     pub(crate) const fn has_key(self) -> bool {
-        matches!(self, Self::Value | Self::Tombstone | Self::Ended)
+        matches!(self, Self::Value | Self::Tombstone | Self::Expired)
     }
 
     /// Returns true if the record's version field is the version of a write.
@@ -152,13 +152,13 @@ impl Kind {
         !matches!(self, Self::Promise | Self::Purge)
     }
 
-    const fn of(code: u32) -> Option<Self> {
+    const fn from_code(code: u32) -> Option<Self> {
         match code {
             1 => Some(Self::Value),
             2 => Some(Self::Tombstone),
             3 => Some(Self::Clear),
             4 => Some(Self::Promise),
-            5 => Some(Self::Ended),
+            5 => Some(Self::Expired),
             6 => Some(Self::Purge),
             _ => None,
         }
@@ -199,7 +199,7 @@ pub(crate) const fn record_bytes_max(payload_bytes: usize) -> usize {
 }
 
 /// Returns the size of the TOC for `count` records, including the trailer and padding.
-pub(crate) const fn contents_bytes(count: usize) -> usize {
+pub(crate) const fn toc_bytes(count: usize) -> usize {
     (count * ENTRY_BYTES + TRAILER_BYTES).next_multiple_of(BLOCK_BYTES)
 }
 
@@ -215,16 +215,16 @@ pub(crate) struct SegmentHeader {
     /// The highest promise so far.
     pub(crate) promised: Version,
     /// Id of the hash key with which the tokens in the table of contents were computed.
-    pub(crate) token_key: u64,
+    pub(crate) token_key_id: u64,
     pub(crate) file_bytes: u32,
     /// In the first segment of a run, the location at which the preceding WAL ends.
-    pub(crate) before: Option<LogLocation>,
+    pub(crate) prior_end: Option<LogLocation>,
 }
 
 /// The result of parsing a header block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FirstBlock {
-    Header(SegmentHeader),
+pub(crate) enum HeaderBlock {
+    Valid(SegmentHeader),
     /// Zeros: the file was never used.
     Blank,
     /// A header with an unsupported format version.
@@ -243,10 +243,10 @@ impl SegmentHeader {
         write_version(&mut header[24..40], self.version_max);
         write_version(&mut header[40..56], self.floor);
         write_version(&mut header[56..72], self.promised);
-        header[72..80].copy_from_slice(&self.token_key.to_le_bytes());
+        header[72..80].copy_from_slice(&self.token_key_id.to_le_bytes());
         header[80..84].copy_from_slice(&self.file_bytes.to_le_bytes());
         // Segments are numbered from 1, so zero means none.
-        let (segment, offset) = self.before.unwrap_or_default();
+        let (segment, offset) = self.prior_end.unwrap_or_default();
         header[84..88].copy_from_slice(&segment.0.to_le_bytes());
         header[88..92].copy_from_slice(&offset.to_le_bytes());
         let sum = xxh3_64(&header[8..]);
@@ -256,30 +256,30 @@ impl SegmentHeader {
     }
 }
 
-pub(crate) fn first_block(block: &[u8]) -> FirstBlock {
+pub(crate) fn parse_header(block: &[u8]) -> HeaderBlock {
     if block.iter().all(|byte| *byte == 0) {
-        return FirstBlock::Blank;
+        return HeaderBlock::Blank;
     }
     if block.len() < BLOCK_BYTES || u64_at(block, 8) != SEGMENT_MAGIC {
-        return FirstBlock::Damaged;
+        return HeaderBlock::Damaged;
     }
     let format = u32_at(block, 16);
     if !(FORMAT_MIN..=FORMAT).contains(&format) {
-        return FirstBlock::Unknown(format);
+        return HeaderBlock::Unknown(format);
     }
     if u64_at(block, 0) != xxh3_64(&block[8..SEGMENT_HEADER_BYTES]) {
-        return FirstBlock::Damaged;
+        return HeaderBlock::Damaged;
     }
     let segment = u32_at(block, 20);
-    let before = (SegmentId(u32_at(block, 84)), u32_at(block, 88));
-    FirstBlock::Header(SegmentHeader {
+    let prior_end = (SegmentId(u32_at(block, 84)), u32_at(block, 88));
+    HeaderBlock::Valid(SegmentHeader {
         segment: (segment != u32::MAX).then_some(SegmentId(segment)),
         version_max: version_at(block, 24),
         floor: version_at(block, 40),
         promised: version_at(block, 56),
-        token_key: u64_at(block, 72),
+        token_key_id: u64_at(block, 72),
         file_bytes: u32_at(block, 80),
-        before: (before.0 > SegmentId(0)).then_some(before),
+        prior_end: (prior_end.0 > SegmentId(0)).then_some(prior_end),
     })
 }
 
@@ -302,7 +302,7 @@ pub(crate) struct CommitHeader {
     pub(crate) bytes: u32,
     pub(crate) record_count: u32,
     /// Segment and offset up to which the WAL was durable when the commit was written.
-    pub(crate) durable: LogLocation,
+    pub(crate) durable_end: LogLocation,
     /// The highest version in the WAL so far.
     pub(crate) version_max: Version,
     /// All segments before this one were sealed.
@@ -311,7 +311,7 @@ pub(crate) struct CommitHeader {
 
 impl CommitHeader {
     /// Returns the unpadded length of a commit, according to its header.
-    pub(crate) fn bytes_of(commit: &[u8]) -> usize {
+    pub(crate) fn unpadded_len(commit: &[u8]) -> usize {
         u32_at(commit, 16) as usize
     }
 
@@ -322,8 +322,8 @@ impl CommitHeader {
         header[12..16].copy_from_slice(&self.index.to_le_bytes());
         header[16..20].copy_from_slice(&self.bytes.to_le_bytes());
         header[20..24].copy_from_slice(&self.record_count.to_le_bytes());
-        header[24..28].copy_from_slice(&self.durable.0.0.to_le_bytes());
-        header[28..32].copy_from_slice(&self.durable.1.to_le_bytes());
+        header[24..28].copy_from_slice(&self.durable_end.0.0.to_le_bytes());
+        header[28..32].copy_from_slice(&self.durable_end.1.to_le_bytes());
         write_version(&mut header[32..44], self.version_max);
         header[44..48].copy_from_slice(&self.sealed_before.0.to_le_bytes());
         let sum = checksum(&header[8..], segment);
@@ -340,7 +340,7 @@ impl CommitHeader {
             index: u32_at(header, 12),
             bytes: u32_at(header, 16),
             record_count: u32_at(header, 20),
-            durable: (SegmentId(u32_at(header, 24)), u32_at(header, 28)),
+            durable_end: (SegmentId(u32_at(header, 24)), u32_at(header, 28)),
             version_max: version_at(header, 32),
             sealed_before: SegmentId(u32_at(header, 44)),
         })
@@ -391,7 +391,7 @@ pub(crate) fn append_record(
     let archive_bytes = encoded_bytes(payload_bytes(mutation));
     let archive_bytes = u32::try_from(archive_bytes).expect("a record fits into a segment");
     assert!(archive_bytes <= ARCHIVE_MASK);
-    let has_origin = header.kind.covers() && header.origin != segment;
+    let has_origin = header.kind.shadows_older() && header.origin != segment;
     let packed = archive_bytes
         | (header.kind as u32) << ARCHIVE_BITS
         | if has_origin { HAS_ORIGIN } else { 0 };
@@ -448,7 +448,7 @@ pub(crate) fn parse_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_
     let (archive_end, end) = record_ends(header);
     let encoded = bytes.get(..end)?;
     let packed = u32_at(header, 4);
-    let kind = Kind::of(packed >> ARCHIVE_BITS & KIND_MASK)?;
+    let kind = Kind::from_code(packed >> ARCHIVE_BITS & KIND_MASK)?;
     let mutation = access(&encoded[RECORD_HEADER_BYTES..archive_end]).ok()?;
     let is_consistent = mutation.key.len() == u32_at(header, 8) as usize
         && mutation.value.is_some() == (kind == Kind::Value);
@@ -466,7 +466,7 @@ pub(crate) fn read_key(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns the key and the size of a record without verifying it. Used for prefetching.
-pub(crate) fn record_key(bytes: &[u8]) -> Option<(&[u8], usize)> {
+pub(crate) fn peek_record(bytes: &[u8]) -> Option<(&[u8], usize)> {
     let key = read_key(bytes)?;
     let (_, end) = record_ends(bytes);
     (end <= bytes.len()).then(|| (key, end.next_multiple_of(GRANULE_BYTES)))
@@ -474,7 +474,7 @@ pub(crate) fn record_key(bytes: &[u8]) -> Option<(&[u8], usize)> {
 
 /// An entry in a segment's table of contents: what the index needs to know about a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub(crate) struct TocEntry {
     pub(crate) token: Token,
     /// Distinguishes keys with the same token.
     pub(crate) fingerprint: u32,
@@ -503,10 +503,10 @@ const _: () = assert!(SEGMENT_BYTES_MAX <= GRANULE_BYTES << 23);
 const _: () = assert!(SEGMENT_BYTES_MAX <= PAYLOAD_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX <= ARCHIVE_MASK as usize);
 
-impl Entry {
+impl TocEntry {
     pub(crate) fn encode(&self) -> [u8; ENTRY_BYTES] {
         let extra = match self.kind {
-            Kind::Value | Kind::Ended => self.expires_at.map_or(0, WallTime::as_millis),
+            Kind::Value | Kind::Expired => self.expires_at.map_or(0, WallTime::as_millis),
             Kind::Tombstone | Kind::Clear | Kind::Promise | Kind::Purge => u64::from(self.origin.0),
         };
         assert!(self.payload_bytes <= PAYLOAD_MASK);
@@ -525,18 +525,18 @@ impl Entry {
         bytes
     }
 
-    fn read_kind(bytes: &[u8]) -> Option<Kind> {
-        Kind::of(u32_at(bytes, 28) >> PAYLOAD_BITS & KIND_MASK)
+    fn decode_kind(bytes: &[u8]) -> Option<Kind> {
+        Kind::from_code(u32_at(bytes, 28) >> PAYLOAD_BITS & KIND_MASK)
     }
 
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "an origin has 32 bits")]
-    fn read(bytes: &[u8]) -> Option<Self> {
+    fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; ENTRY_BYTES] = bytes.try_into().ok()?;
         let extra = u64_at(bytes, 16) & ((1 << 48) - 1);
         let packed_size = u32_at(bytes, 28);
-        let kind = Self::read_kind(bytes)?;
-        let has_origin = !matches!(kind, Kind::Value | Kind::Ended);
+        let kind = Self::decode_kind(bytes)?;
+        let has_origin = !matches!(kind, Kind::Value | Kind::Expired);
         Some(Self {
             token: Token(u64_at(bytes, 0)),
             fingerprint: u32_at(bytes, 32),
@@ -570,7 +570,7 @@ pub(crate) struct Trailer {
 pub(crate) fn encode_trailer(
     segment: SegmentId,
     trailer: &Trailer,
-    entries_sum: u64,
+    entries_hash: u64,
 ) -> [u8; TRAILER_BYTES] {
     let mut bytes = [0; TRAILER_BYTES];
     bytes[8..16].copy_from_slice(&TRAILER_MAGIC.to_le_bytes());
@@ -579,13 +579,13 @@ pub(crate) fn encode_trailer(
     bytes[24..28].copy_from_slice(&trailer.data_end.to_le_bytes());
     bytes[28..32].copy_from_slice(&trailer.purge_count.to_le_bytes());
     write_version(&mut bytes[32..48], trailer.version_max);
-    let sum = entries_sum ^ salt(segment) ^ xxh3_64(&bytes[8..]);
+    let sum = entries_hash ^ salt(segment) ^ xxh3_64(&bytes[8..]);
     bytes[..8].copy_from_slice(&sum.to_le_bytes());
     bytes
 }
 
 /// Parses the trailer from the last bytes of a file. Returns `None` if the segment is not sealed.
-/// The trailer's checksum covers the table of contents, and is verified by [`read_contents`].
+/// The trailer's checksum covers the table of contents, and is verified by [`read_toc`].
 pub(crate) fn read_trailer(segment: SegmentId, tail: &[u8]) -> Option<Trailer> {
     let bytes = tail.get(tail.len().checked_sub(TRAILER_BYTES)?..)?;
     let is_trailer = u64_at(bytes, 8) == TRAILER_MAGIC && u32_at(bytes, 16) == segment.0;
@@ -597,11 +597,8 @@ pub(crate) fn read_trailer(segment: SegmentId, tail: &[u8]) -> Option<Trailer> {
     })
 }
 
-/// Parses the TOC from the last [`contents_bytes`] of a file. Returns `None` if it is corrupt.
-pub(crate) fn read_contents(
-    segment: SegmentId,
-    tail: &[u8],
-) -> Option<impl Iterator<Item = Entry>> {
+/// Parses the TOC from the last [`toc_bytes`] of a file. Returns `None` if it is corrupt.
+pub(crate) fn read_toc(segment: SegmentId, tail: &[u8]) -> Option<impl Iterator<Item = TocEntry>> {
     let trailer = read_trailer(segment, tail)?;
     let end = trailer.count as usize * ENTRY_BYTES;
     let trailer_at = tail.len() - TRAILER_BYTES;
@@ -613,6 +610,6 @@ pub(crate) fn read_contents(
         return None;
     }
     let entries = || tail[..end].chunks_exact(ENTRY_BYTES);
-    let are_kinds_valid = entries().all(|entry| Entry::read_kind(entry).is_some());
-    are_kinds_valid.then(|| entries().filter_map(Entry::read))
+    let are_kinds_valid = entries().all(|entry| TocEntry::decode_kind(entry).is_some());
+    are_kinds_valid.then(|| entries().filter_map(TocEntry::decode))
 }

@@ -73,17 +73,17 @@ use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use self::compact::Compaction;
-pub use self::failure::OpenFailure;
+pub use self::failure::RecoveryError;
 use self::format::{Kind, record_bytes};
-use self::index::{Index, Indexed, KeyId, Location};
-use self::log::{Append, Log, Priority, Refusal};
+use self::index::{Index, KeyId, Location, RecordMeta};
+use self::log::{Append, AppendError, Priority, Wal};
 pub use self::offline::{
-    OfflineError, Restored, ShardCopy, ShardReport, Window, check_shard, has_damaged_records,
-    has_only_logs, read_copies, restore,
+    OfflineError, RestoreStats, RestoreWindow, ShardCopy, ShardReport, check_shard,
+    has_damaged_records, is_file_backend, read_copies, restore,
 };
 use self::purge::PurgeMap;
 use self::reads::Reads;
-pub use self::recover::{Damage, Recovered};
+pub use self::recover::{Damage, RecoveryReport};
 use self::scan_reads::ScanReads;
 use self::scrub::Scrub;
 use crate::backend::{
@@ -91,7 +91,7 @@ use crate::backend::{
     RemovalCause, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
-pub use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_segment_size};
+pub use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid_segment_size};
 use crate::disk::{DirectDisk, Disk, SharedSpace};
 use crate::memory::MemoryStorage;
 use crate::registry::OpenError;
@@ -112,7 +112,7 @@ const ENTRY_BYTES: u64 = 64;
 
 /// Options specific to the file store.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct FileOptions {
     /// Memory limit of the record cache, in bytes.
     pub cache_bytes_max: u64,
     /// Determines when a write is acknowledged.
@@ -129,7 +129,7 @@ pub struct Setup {
 
 /// A log-structured store on disk.
 pub struct FileStorage<D> {
-    log: Log<D>,
+    log: Wal<D>,
     index: Index,
     cache: MemoryStorage,
     reads: Reads,
@@ -150,7 +150,7 @@ pub struct FileStorage<D> {
     cleared: Version,
     rng: Rng,
     /// Randomly sampled keys whose records are being read or have just been read.
-    draws: VecDeque<KeyId>,
+    pending_samples: VecDeque<KeyId>,
     now: WallTime,
     counters: Counters,
     observer: Option<Observer>,
@@ -167,7 +167,7 @@ pub struct FileStorage<D> {
     transient_tombstones: VecDeque<(LogPosition, KeyId)>,
     /// A key's absence from the index may depend on WAL entries up to this position: a clear, or an
     /// expired record.
-    dropped_at: LogPosition,
+    removal_position: LogPosition,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -190,7 +190,7 @@ pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenEr
     }
     let disk = DirectDisk::open(directory, io.clone(), *sync_method)
         .map_err(|error| fail(&error.to_string()))?;
-    let setup = Setup {
+    let setup = FileOptions {
         cache_bytes_max: disk_options.cache_bytes_max,
         durability: disk_options.durability,
         segment_bytes: disk_options.segment_bytes,
@@ -211,7 +211,7 @@ pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenEr
             "recovered"
         );
     }
-    io.stop_driving();
+    io.close_private_ring();
     Ok(Box::new(store))
 }
 
@@ -221,21 +221,21 @@ impl<D: Disk> FileStorage<D> {
         KeyId { position: self.range.position(token), fingerprint }
     }
 
-    fn find_live(&self, key_id: KeyId, now: WallTime) -> Option<Indexed> {
-        self.index.find(key_id).filter(|indexed| indexed.is_live(now))
+    fn find_live(&self, key_id: KeyId, now: WallTime) -> Option<RecordMeta> {
+        self.index.find(key_id).filter(|meta| meta.is_live(now))
     }
 
     /// Returns the record of an index entry if it is loaded or still in a write buffer. Does not
     /// consult the cache.
-    fn in_memory(&self, key_id: KeyId, key: &[u8], indexed: &Indexed) -> Lookup<'_> {
-        let record = if let Some(loaded) = self.reads.loaded(key_id, indexed.location) {
+    fn lookup_buffered(&self, key_id: KeyId, key: &[u8], meta: &RecordMeta) -> Lookup<'_> {
+        let record = if let Some(loaded) = self.reads.loaded(key_id, meta.location) {
             match loaded.record() {
                 Some(record) => Some(record),
                 // Only the key was read.
                 None => return Lookup::OnDisk,
             }
-        } else if let Some(staged) = self.log.staged(indexed.location) {
-            format::read_record(self.log.file(indexed.location.file).id, staged)
+        } else if let Some(staged) = self.log.staged(meta.location) {
+            format::read_record(self.log.file(meta.location.file).id, staged)
         } else {
             return Lookup::OnDisk;
         };
@@ -243,8 +243,8 @@ impl<D: Disk> FileStorage<D> {
             Some(record) if record.mutation.key == key => Lookup::Found(Record {
                 value: record.mutation.value.unwrap_or_default(),
                 value_type: record.mutation.value_type,
-                version: indexed.version,
-                expires_at: indexed.expires_at,
+                version: meta.version,
+                expires_at: meta.expires_at,
             }),
             // The index entry belongs to another key with the same key id.
             _ => Lookup::Absent,
@@ -260,15 +260,15 @@ impl<D: Disk> FileStorage<D> {
         token: Token,
         now: WallTime,
         priority: Priority,
-    ) -> Result<Option<Indexed>, Error> {
-        let keeps_dead = self.tombstones == Tombstones::Keep;
+    ) -> Result<Option<RecordMeta>, Error> {
+        let keep_tombstones = self.tombstones == Tombstones::Keep;
         let is_dead =
-            mutation.value.is_none() || (is_past(mutation.expires_at, now) && !keeps_dead);
-        let expires_at = mutation.expires_at.filter(|_| keeps_dead);
+            mutation.value.is_none() || (is_expired(mutation.expires_at, now) && !keep_tombstones);
+        let expires_at = mutation.expires_at.filter(|_| keep_tombstones);
         let tombstone = Mutation { value: None, expires_at, ..*mutation };
         let written = if is_dead { &tombstone } else { mutation };
         let location = self.append(&Append {
-            kind: Kind::of_mutation(written),
+            kind: Kind::from_mutation(written),
             origin: None,
             mutation: written,
             token,
@@ -276,7 +276,7 @@ impl<D: Disk> FileStorage<D> {
             priority: if is_dead { Priority::Deletion } else { priority },
         })?;
         let payload = u32::try_from(payload_bytes(written)).expect("a record fits a segment");
-        let indexed = Indexed {
+        let meta = RecordMeta {
             location,
             version: mutation.version,
             expires_at: written.expires_at,
@@ -293,38 +293,38 @@ impl<D: Disk> FileStorage<D> {
             // A reply that exposes the deletion must wait until the deletion is durable.
             self.transient_tombstones.push_back((self.log.appended(), key_id));
         }
-        let previous = self.index.put(key_id, &indexed);
+        let previous = self.index.put(key_id, &meta);
         previous.iter().for_each(|previous| self.mark_dead(previous));
-        self.mark_live(&indexed);
+        self.mark_live(&meta);
         Ok(previous)
     }
 
     /// Removes durable tombstones from the index.
     fn drop_durable_tombstones(&mut self) {
         let durable = self.log.durable();
-        while let Some(&(at, key_id)) = self.transient_tombstones.front()
-            && at <= durable
+        while let Some(&(position, key_id)) = self.transient_tombstones.front()
+            && position <= durable
         {
             self.transient_tombstones.pop_front();
             // A key that was deleted again is handled by its later queue entry.
-            if let Some(indexed) = self.index.find(key_id)
-                && indexed.is_tombstone
-                && self.log.unsettled(indexed.location).is_none()
+            if let Some(meta) = self.index.find(key_id)
+                && meta.is_tombstone
+                && self.log.pending_position(meta.location).is_none()
             {
                 self.index.remove(key_id);
-                self.mark_dead(&indexed);
-                self.log.file_mut(indexed.location.file).tombstone_bytes += indexed.record_bytes();
+                self.mark_dead(&meta);
+                self.log.file_mut(meta.location.file).tombstone_bytes += meta.record_bytes();
             }
         }
     }
 
     /// Removes a tombstone from the index. The WAL retains it while it may shadow older records.
-    fn unindex_tombstone(&mut self, key_id: KeyId, indexed: &Indexed) {
+    fn unindex_tombstone(&mut self, key_id: KeyId, meta: &RecordMeta) {
         self.index.remove(key_id);
-        self.mark_dead(indexed);
-        let file = self.log.file_mut(indexed.location.file);
-        file.tombstone_bytes += indexed.record_bytes();
-        if indexed.expires_at.is_some() {
+        self.mark_dead(meta);
+        let file = self.log.file_mut(meta.location.file);
+        file.tombstone_bytes += meta.record_bytes();
+        if meta.expires_at.is_some() {
             // An expired record has no origin, so use the segment that holds it.
             file.tombstone_origin = file.tombstone_origin.max(file.id);
         }
@@ -354,37 +354,37 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Converts the WAL's rejection of a record into the error for the caller.
-    fn rejection_error(&mut self, refusal: Refusal, priority: Priority) -> Error {
-        match refusal {
-            Refusal::Busy => Error::Busy(self.reads.wait_for_space()),
+    fn rejection_error(&mut self, error: AppendError, priority: Priority) -> Error {
+        match error {
+            AppendError::Busy => Error::Busy(self.reads.wait_for_space()),
             // A deletion waits for compaction, which now also accepts files with a small gain.
-            Refusal::Full if priority == Priority::Deletion && self.can_reclaim() => {
-                self.hurry_compaction();
+            AppendError::Full if priority == Priority::Deletion && self.can_reclaim() => {
+                self.trigger_compaction();
                 Error::Busy(self.reads.wait_for_space())
             }
-            Refusal::Full | Refusal::Unwritable => Error::DiskFull,
-            Refusal::Failed => Error::LogFailed,
+            AppendError::Full | AppendError::Unwritable => Error::DiskFull,
+            AppendError::Failed => Error::LogFailed,
         }
     }
 
     /// Accounts for a record that the index now points to.
-    fn mark_live(&mut self, indexed: &Indexed) {
-        self.count_live(indexed);
-        let file = self.log.file_mut(indexed.location.file);
-        if indexed.is_tombstone && indexed.expires_at.is_none() {
+    fn mark_live(&mut self, meta: &RecordMeta) {
+        self.add_live_bytes(meta);
+        let file = self.log.file_mut(meta.location.file);
+        if meta.is_tombstone && meta.expires_at.is_none() {
             // The tombstone is in the index, so it counts as live and not as a WAL-only tombstone.
-            file.tombstone_bytes = file.tombstone_bytes.saturating_sub(indexed.record_bytes());
+            file.tombstone_bytes = file.tombstone_bytes.saturating_sub(meta.record_bytes());
         }
     }
 
-    fn count_live(&mut self, indexed: &Indexed) {
-        self.log.file_mut(indexed.location.file).live_bytes += indexed.record_bytes();
+    fn add_live_bytes(&mut self, meta: &RecordMeta) {
+        self.log.file_mut(meta.location.file).live_bytes += meta.record_bytes();
     }
 
     /// Subtracts a record from the live bytes of its file.
-    fn mark_dead(&mut self, indexed: &Indexed) {
-        let bytes = indexed.record_bytes();
-        let file = self.log.file_mut(indexed.location.file);
+    fn mark_dead(&mut self, meta: &RecordMeta) {
+        let bytes = meta.record_bytes();
+        let file = self.log.file_mut(meta.location.file);
         assert!(file.live_bytes >= bytes, "live bytes cover the record");
         file.live_bytes -= bytes;
     }
@@ -397,26 +397,26 @@ impl<D: Disk> FileStorage<D> {
         {
             observer(StoreEvent::Removed { token, key: None, cause: RemovalCause::Expired });
         }
-        let Some(indexed) = self.index.find(key_id) else { return };
+        let Some(meta) = self.index.find(key_id) else { return };
         match self.tombstones {
             Tombstones::Drop => {
-                self.floor = self.floor.max(indexed.version);
-                if let Some(position) = self.log.unsettled(indexed.location) {
-                    self.dropped_at = self.dropped_at.max(position);
+                self.floor = self.floor.max(meta.version);
+                if let Some(position) = self.log.pending_position(meta.location) {
+                    self.removal_position = self.removal_position.max(position);
                 }
                 self.index.remove(key_id);
-                self.mark_dead(&indexed);
+                self.mark_dead(&meta);
                 // The record shadows older ones, so compaction will convert it into a tombstone.
-                let file = self.log.file_mut(indexed.location.file);
+                let file = self.log.file_mut(meta.location.file);
                 file.tombstone_bytes += TOMBSTONE_BYTES;
                 file.tombstone_origin = file.tombstone_origin.max(file.id);
             }
             Tombstones::Keep => {
-                let expired = Indexed { is_tombstone: true, ..indexed };
+                let expired = RecordMeta { is_tombstone: true, ..meta };
                 self.index.put(key_id, &expired);
                 // Compaction frees the space of the value.
-                let file = self.log.file_mut(indexed.location.file);
-                file.expired_bytes += indexed.record_bytes().saturating_sub(TOMBSTONE_BYTES);
+                let file = self.log.file_mut(meta.location.file);
+                file.expired_bytes += meta.record_bytes().saturating_sub(TOMBSTONE_BYTES);
             }
         }
     }
@@ -444,9 +444,9 @@ impl<D: Disk> FileStorage<D> {
     /// limit. The work per call is bounded, and later event loop iterations continue it. Returns
     /// true if memory use is, or will be, within the limit.
     fn reclaim_memory(&mut self, added_bytes: u64, now: WallTime) -> bool {
-        self.index.free_some(PARTITIONS_FREED_PER_STEP);
+        self.index.free_retired(PARTITIONS_FREED_PER_STEP);
         let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
-        let index_bytes = self.index.bytes() + added_bytes;
+        let index_bytes = self.index.live_bytes() + added_bytes;
         let has_more = self.cache.trim(max_bytes.saturating_sub(index_bytes), now);
         self.is_reclaiming_memory = has_more || self.index.is_freeing();
         let is_within = self.memory_bytes() + added_bytes <= max_bytes;
@@ -458,28 +458,28 @@ impl<D: Disk> FileStorage<D> {
         self.is_reclaiming_memory.then(|| self.log.now())
     }
 
-    fn sample_live(&mut self, now: WallTime) -> Option<(KeyId, Indexed)> {
-        let is_live = |indexed: &Indexed| indexed.is_live(now);
+    fn sample_live(&mut self, now: WallTime) -> Option<(KeyId, RecordMeta)> {
+        let is_live = |meta: &RecordMeta| meta.is_live(now);
         for _ in 0..SAMPLE_ATTEMPTS_MAX {
-            let drawn = self.index.draw(self.rng.u64(..), self.rng.u64(..));
-            if let Some((key_id, indexed)) = drawn.filter(|(_, indexed)| is_live(indexed)) {
-                return Some((key_id, indexed));
+            let sample = self.index.sample(self.rng.u64(..), self.rng.u64(..));
+            if let Some((key_id, meta)) = sample.filter(|(_, meta)| is_live(meta)) {
+                return Some((key_id, meta));
             }
         }
-        self.index.entry_from(self.rng.u64(..), self.rng.u64(..), RANDOM_SEARCH_BUDGET, is_live)
+        self.index.find_random(self.rng.u64(..), self.rng.u64(..), RANDOM_SEARCH_BUDGET, is_live)
     }
 
     /// Dispatches disk completions to the components that submitted the operations.
-    fn reap(&mut self) {
+    fn poll_completions(&mut self) {
         while let Some(completion) = self.log.disk.poll() {
             let (id, result) = (completion.id, completion.result);
-            if self.compaction.is_for(id) {
+            if self.compaction.owns_op(id) {
                 self.complete_compaction(&result, completion.buffer);
-            } else if self.scrub.is_for(id) {
+            } else if self.scrub.owns_op(id) {
                 self.complete_scrub(&result, completion.buffer);
-            } else if self.scan_reads.is_for(id) {
+            } else if self.scan_reads.owns_op(id) {
                 self.complete_chunk(id, &result, completion.buffer);
-            } else if self.reads.contains(id) {
+            } else if self.reads.owns_op(id) {
                 self.complete_read(id, &result, completion.buffer);
             } else {
                 self.log.complete(id, &result, completion.buffer);
@@ -491,10 +491,10 @@ impl<D: Disk> FileStorage<D> {
     fn quiesce(&mut self) {
         self.log.request_commit();
         loop {
-            self.reap();
+            self.poll_completions();
             self.log.request_commit();
-            self.log.turn(self.log.now());
-            if self.log.is_quiet()
+            self.log.tick(self.log.now());
+            if self.log.is_quiescent()
                 && !self.is_reading()
                 && !self.compaction.is_reading()
                 && !self.scrub.is_reading()
@@ -507,16 +507,16 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    fn has_key(&self, key_id: KeyId, indexed: &Indexed) -> bool {
-        self.key_of(key_id, indexed).is_some()
+    fn is_key_resident(&self, key_id: KeyId, meta: &RecordMeta) -> bool {
+        self.resident_key(key_id, meta).is_some()
     }
 
     /// Returns the record's key if it is in memory.
-    fn key_of(&self, key_id: KeyId, indexed: &Indexed) -> Option<&[u8]> {
-        if let Some(loaded) = self.reads.loaded(key_id, indexed.location) {
+    fn resident_key(&self, key_id: KeyId, meta: &RecordMeta) -> Option<&[u8]> {
+        if let Some(loaded) = self.reads.loaded(key_id, meta.location) {
             return loaded.key();
         }
-        if let Some(staged) = self.log.staged(indexed.location) {
+        if let Some(staged) = self.log.staged(meta.location) {
             return format::read_key(staged);
         }
         let token = self.range.token_at(key_id.position)?;
@@ -525,6 +525,6 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
-fn is_past(expires_at: Option<WallTime>, now: WallTime) -> bool {
+fn is_expired(expires_at: Option<WallTime>, now: WallTime) -> bool {
     expires_at.is_some_and(|at| at <= now)
 }

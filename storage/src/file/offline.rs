@@ -8,24 +8,24 @@ use gridkv_cluster::{
     Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
 };
 
-use super::failure::OpenFailure;
+use super::failure::RecoveryError;
 use super::format::{
-    DATA_START, Entry, FirstBlock, Kind, Record, SegmentId, contents_bytes, first_block,
-    read_contents, read_trailer,
+    DATA_START, HeaderBlock, Kind, Record, SegmentId, TocEntry, parse_header, read_toc,
+    read_trailer, toc_bytes,
 };
 use super::index::Location;
-use super::log::File;
-use super::recover::{Damage, Extent, RECORDS, Recovered};
+use super::log::FileMeta;
+use super::recover::{Damage, RECORDS, RecoveryOptions, RecoveryReport};
 use super::scan::{Scan, scan, scan_records};
 use super::survey::read;
-use super::{FileStorage, Setup};
+use super::{FileOptions, FileStorage};
 use crate::backend::{
     Durability, Error, Eviction, Keyspace as _, Log as _, Options, Records as _, Replicable as _,
     Tombstones,
 };
 use crate::directory::{Directory, SnapshotInfo};
 use crate::disk::{
-    BLOCK_BYTES, Buffer, DirectDisk, Disk, FileId, IoPort, SharedSpace, SyncMethod, file_of,
+    BLOCK_BYTES, Buffer, DirectDisk, Disk, FileId, IoPort, SharedSpace, SyncMethod, parse_file_name,
 };
 
 /// A minimal cache, because an offline store serves no reads.
@@ -58,7 +58,7 @@ pub struct ShardReport {
 
 /// The result of a restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreStats {
     /// Restored keys.
     pub key_count: u64,
     /// Bytes of their keys and values.
@@ -90,7 +90,7 @@ pub enum OfflineError {
         /// Path of the directory.
         directory: String,
         /// The reason why the shard could not be opened.
-        source: OpenFailure,
+        source: RecoveryError,
     },
     /// The files of a shard could not be fetched.
     #[error("{0}")]
@@ -105,8 +105,8 @@ pub enum OfflineError {
     },
 }
 
-fn setup(directory: &Directory, path: &Path) -> Setup {
-    Setup {
+fn file_options(directory: &Directory, path: &Path) -> FileOptions {
+    FileOptions {
         cache_bytes_max: CACHE_BYTES,
         durability: Durability::None,
         segment_bytes: directory.segment_bytes(),
@@ -133,27 +133,33 @@ fn open_disk(path: &Path, method: SyncMethod) -> Result<DirectDisk, OfflineError
         .map_err(|source| OfflineError::Disk { directory: path.display().to_string(), source })
 }
 
-pub(super) fn view(
+pub(super) fn open_read_only(
     directory: &Directory,
     index: u16,
     cut: Timestamp,
-) -> Result<(FileStorage<DirectDisk>, Recovered), OfflineError> {
-    let path = directory.shard(index);
+) -> Result<(FileStorage<DirectDisk>, RecoveryReport), OfflineError> {
+    let path = directory.shard_path(index);
     let range = ShardRange::new(index, directory.shard_count());
-    let extent = Extent { cut, is_offline: true };
+    let extent = RecoveryOptions { cut, is_offline: true };
     let disk = open_disk(&path, SyncMethod::Dsync)?;
-    FileStorage::view(disk, setup(directory, &path), &options(directory, range), extent)
-        .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
+    FileStorage::open_read_only(
+        disk,
+        file_options(directory, &path),
+        &options(directory, range),
+        extent,
+    )
+    .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
 }
 
 /// Returns true if the shards of a directory contain only this backend's files.
 #[must_use]
-pub fn has_only_logs(directory: &Directory) -> bool {
+pub fn is_file_backend(directory: &Directory) -> bool {
     let is_log = |entry: std::io::Result<std::fs::DirEntry>| {
-        entry.is_ok_and(|it| file_of(&it.file_name().to_string_lossy()).is_some())
+        entry.is_ok_and(|it| parse_file_name(&it.file_name().to_string_lossy()).is_some())
     };
-    (0..directory.shard_count())
-        .all(|index| std::fs::read_dir(directory.shard(index)).is_ok_and(|mut it| it.all(is_log)))
+    (0..directory.shard_count()).all(|index| {
+        std::fs::read_dir(directory.shard_path(index)).is_ok_and(|mut it| it.all(is_log))
+    })
 }
 
 /// Verifies all data of one shard, including the values, without modifying anything.
@@ -163,7 +169,7 @@ pub fn has_only_logs(directory: &Directory) -> bool {
 /// [`OfflineError`] if the shard cannot be read at all. Corruption is listed in the report and is
 /// not an error.
 pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, OfflineError> {
-    let (mut store, recovered) = view(directory, index, Timestamp(u64::MAX))?;
+    let (mut store, recovered) = open_read_only(directory, index, Timestamp(u64::MAX))?;
     let totals = store.index.totals();
     let stats = store.log_stats().unwrap_or_default();
     let mut report = ShardReport {
@@ -178,7 +184,7 @@ pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, Off
         disk_bytes: stats.disk_bytes,
         record_count: 0,
     };
-    for number in store.file_numbers() {
+    for number in store.segment_files() {
         store.check_file(number, &mut report).map_err(|source| store.open_error(source))?;
     }
     Ok(report)
@@ -189,8 +195,8 @@ pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, Off
 #[must_use]
 pub fn has_damaged_records(bytes: &[u8]) -> bool {
     let Some(headers) = bytes.get(..DATA_START) else { return true };
-    let segment = headers.chunks(BLOCK_BYTES).find_map(|block| match first_block(block) {
-        FirstBlock::Header(header) => header.segment,
+    let segment = headers.chunks(BLOCK_BYTES).find_map(|block| match parse_header(block) {
+        HeaderBlock::Valid(header) => header.segment,
         _ => None,
     });
     let Some(id) = segment else { return true };
@@ -204,7 +210,7 @@ pub fn has_damaged_records(bytes: &[u8]) -> bool {
 
 impl<D: Disk> FileStorage<D> {
     /// Returns the files that hold records, in WAL order.
-    pub(super) fn file_numbers(&self) -> Vec<FileId> {
+    pub(super) fn segment_files(&self) -> Vec<FileId> {
         let mut files: Vec<_> =
             self.log.numbered_files().filter(|(_, file)| file.has_records()).collect();
         files.sort_by_key(|(_, file)| file.id);
@@ -212,8 +218,8 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Reads a file up to the end of its last commit.
-    fn read_segment(&mut self, file: FileId) -> Result<(SegmentId, Buffer), OpenFailure> {
-        let File { id, data_end, .. } = *self.log.file(file);
+    fn read_segment(&mut self, file: FileId) -> Result<(SegmentId, Buffer), RecoveryError> {
+        let FileMeta { id, data_end, .. } = *self.log.file(file);
         Ok((id, read(&mut self.log.disk, file, 0, (data_end as usize).max(DATA_START))?))
     }
 
@@ -222,7 +228,7 @@ impl<D: Disk> FileStorage<D> {
         &mut self,
         file: FileId,
         report: &mut ShardReport,
-    ) -> Result<(), OpenFailure> {
+    ) -> Result<(), RecoveryError> {
         let (id, bytes) = self.read_segment(file)?;
         let scanned = scan(id, &bytes, &self.token_key);
         report.record_count += scanned.entries.len() as u64;
@@ -235,13 +241,13 @@ impl<D: Disk> FileStorage<D> {
         if scanned.end < bytes.len() {
             holes.push((scanned.end, bytes.len() - scanned.end));
         }
-        if holes.is_empty() && !self.contents_match(file, &bytes, &scanned)? {
+        if holes.is_empty() && !self.toc_matches(file, &bytes, &scanned)? {
             let part = "the table of contents, which does not match the segment's records";
             report.damages.push(damage(self.log.file(file).bytes as usize, 0, part));
         }
         for (offset, bytes) in holes {
             let is_same =
-                |it: &Damage| it.file == name && it.offset == offset as u64 && it.what == RECORDS;
+                |it: &Damage| it.file == name && it.offset == offset as u64 && it.part == RECORDS;
             if !report.damages.iter().any(is_same) {
                 report.damages.push(damage(offset, bytes, RECORDS));
             }
@@ -251,68 +257,68 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns true if a segment's table of contents, which recovery trusts without reading the
     /// records, matches the records. A missing or corrupt table of contents is reported elsewhere.
-    fn contents_match(
+    fn toc_matches(
         &mut self,
         file: FileId,
         bytes: &[u8],
         scanned: &Scan,
-    ) -> Result<bool, OpenFailure> {
-        let File { id, bytes: file_bytes, .. } = *self.log.file(file);
+    ) -> Result<bool, RecoveryError> {
+        let FileMeta { id, bytes: file_bytes, .. } = *self.log.file(file);
         let count = scanned.entries.len();
-        let len = contents_bytes(count).min(file_bytes as usize - DATA_START);
+        let len = toc_bytes(count).min(file_bytes as usize - DATA_START);
         let tail = read(&mut self.log.disk, file, u64::from(file_bytes) - len as u64, len)?;
         let Some(trailer) = read_trailer(id, &tail) else { return Ok(true) };
         if trailer.count as usize != count {
             return Ok(false);
         }
-        let Some(entries) = read_contents(id, &tail) else { return Ok(true) };
-        let entries: Vec<Entry> = entries.collect();
+        let Some(entries) = read_toc(id, &tail) else { return Ok(true) };
+        let entries: Vec<TocEntry> = entries.collect();
         let uses_store_key = matches!(
-            first_block(&bytes[..BLOCK_BYTES]),
-            FirstBlock::Header(header) if header.token_key == self.token_key.id()
+            parse_header(&bytes[..BLOCK_BYTES]),
+            HeaderBlock::Valid(header) if header.token_key_id == self.token_key.id()
         );
         let last = entries.iter().zip(&scanned.entries).rfind(|(entry, _)| entry.kind.has_key());
         let has_tokens =
             uses_store_key && last.is_none_or(|(listed, (_, actual))| listed.token == actual.token);
         // Tokens computed with another key are recomputed when a node opens the segment.
-        let comparable = |entry: &Entry| match entry.kind {
+        let comparable = |entry: &TocEntry| match entry.kind {
             Kind::Purge => *entry,
             kind if kind.has_key() && has_tokens => *entry,
-            _ => Entry { token: Token::MIN, fingerprint: 0, ..*entry },
+            _ => TocEntry { token: Token::MIN, fingerprint: 0, ..*entry },
         };
         let scanned = scanned.entries.iter().map(|(_, entry)| comparable(entry));
         Ok(entries.iter().map(comparable).eq(scanned))
     }
 
-    fn open_error(&self, source: OpenFailure) -> OfflineError {
+    fn open_error(&self, source: RecoveryError) -> OfflineError {
         OfflineError::Open { directory: self.directory.clone(), source }
     }
 
     /// Collects the deletions of wanted keys in a file, up to the timestamp `cut`.
-    fn collect_deleted(
+    fn collect_deletions(
         &mut self,
         file: FileId,
         cut: Timestamp,
         includes: &dyn Fn(&[u8]) -> bool,
-        deleted: &mut Deleted,
+        deleted: &mut Deletions,
     ) -> Result<(), OfflineError> {
         let (id, bytes) = self.read_segment(file).map_err(|source| self.open_error(source))?;
         scan_records(id, &bytes, &self.token_key, &mut |offset, record: &Record<'_>| {
             let Mutation { key, version, .. } = record.mutation;
             let is_purged = || {
                 record.header.kind.has_key()
-                    && self.purges.cover(self.token_key.token(key), (id, offset))
+                    && self.purges.is_purged(self.token_key.token(key), (id, offset))
             };
             if version.timestamp > cut || is_purged() {
                 return;
             }
             match record.header.kind {
-                Kind::Tombstone | Kind::Ended if includes(key) => {
+                Kind::Tombstone | Kind::Expired if includes(key) => {
                     let stored = deleted.keys.entry(key.into()).or_default();
                     *stored = (*stored).max(version);
                 }
                 Kind::Clear => deleted.cleared = deleted.cleared.max(version),
-                Kind::Tombstone | Kind::Ended | Kind::Value | Kind::Promise | Kind::Purge => {}
+                Kind::Tombstone | Kind::Expired | Kind::Value | Kind::Promise | Kind::Purge => {}
             }
         });
         Ok(())
@@ -342,14 +348,14 @@ impl<D: Disk> FileStorage<D> {
 
 /// The range of versions that a restore includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Window {
+pub struct RestoreWindow {
     /// Version of the last flush. Versions up to it are excluded.
     pub cleared: Version,
     /// The highest timestamp included.
     pub cut: Timestamp,
 }
 
-impl Window {
+impl RestoreWindow {
     /// Returns the window of all versions up to the timestamp `cut`.
     #[must_use]
     pub const fn up_to(cut: Timestamp) -> Self {
@@ -368,7 +374,9 @@ impl Window {
     }
 
     /// Returns the window of snapshots that were taken together, or `None` if there are none.
-    pub fn of<'n>(snapshots: impl IntoIterator<Item = &'n SnapshotInfo>) -> Option<Self> {
+    pub fn from_snapshots<'n>(
+        snapshots: impl IntoIterator<Item = &'n SnapshotInfo>,
+    ) -> Option<Self> {
         snapshots.into_iter().fold(None, |window, snapshot| {
             let cleared = snapshot.part.as_ref().map_or(Version::ZERO, |part| part.cleared);
             Some(window.unwrap_or_else(|| Self::up_to(snapshot.cut)).after_flush(cleared))
@@ -385,19 +393,19 @@ impl Window {
 /// [`OfflineError`]; the new directory is then unusable.
 pub fn restore(
     from: &[Directory],
-    window: Window,
+    window: RestoreWindow,
     to: &Directory,
     method: SyncMethod,
-) -> Result<Restored, OfflineError> {
+) -> Result<RestoreStats, OfflineError> {
     let shards = from.iter().flat_map(|dir| (0..dir.shard_count()).map(move |index| (dir, index)));
     let shards: Vec<(&Directory, u16)> = shards.collect();
-    let source = Source {
+    let source = MergeSource {
         shard_count: shards.len(),
         are_replicas: from.len() > 1,
-        view: &|number| view(shards[number].0, shards[number].1, window.cut),
+        open: &|number| open_read_only(shards[number].0, shards[number].1, window.cut),
         includes: &|_, _| true,
     };
-    source.fill(window, to, method)
+    source.restore_into(window, to, method)
 }
 
 /// A copy of a shard's WAL.
@@ -406,7 +414,7 @@ pub struct ShardCopy<D> {
     /// The disk that holds the WAL's files.
     pub disk: D,
     /// Options specific to the file store.
-    pub setup: Setup,
+    pub setup: FileOptions,
     /// General options of the store.
     pub options: Options,
 }
@@ -419,17 +427,18 @@ pub struct ShardCopy<D> {
 /// [`OfflineError`] if a copy cannot be read.
 pub fn read_copies<D: Disk + Clone>(
     copies: &[ShardCopy<D>],
-    window: Window,
+    window: RestoreWindow,
     visit: &mut dyn FnMut(&Mutation<'_>),
-) -> Result<Restored, OfflineError> {
+) -> Result<RestoreStats, OfflineError> {
     let view = |number: usize| {
         let ShardCopy { disk, setup, options } = &copies[number];
-        let extent = Extent { cut: window.cut, is_offline: true };
-        FileStorage::view(disk.clone(), setup.clone(), options, extent)
+        let extent = RecoveryOptions { cut: window.cut, is_offline: true };
+        FileStorage::open_read_only(disk.clone(), setup.clone(), options, extent)
             .map_err(|source| OfflineError::Open { directory: setup.directory.clone(), source })
     };
     let includes = &|_, _: &[u8]| true;
-    let source = Source { shard_count: copies.len(), are_replicas: true, view: &view, includes };
+    let source =
+        MergeSource { shard_count: copies.len(), are_replicas: true, open: &view, includes };
     let (restored, _) = source.visit(window, &mut |mutation| {
         visit(mutation);
         Ok(())
@@ -438,25 +447,25 @@ pub fn read_copies<D: Disk + Clone>(
 }
 
 /// The shards whose records are merged.
-pub(super) struct Source<'a, D> {
+pub(super) struct MergeSource<'a, D> {
     pub(super) shard_count: usize,
     /// True if several shards may be replicas of the same key.
     pub(super) are_replicas: bool,
     /// Opens a shard read-only. The previous shard is closed before the next is opened.
-    pub(super) view: &'a dyn Fn(usize) -> Result<(FileStorage<D>, Recovered), OfflineError>,
+    pub(super) open: &'a dyn Fn(usize) -> Result<(FileStorage<D>, RecoveryReport), OfflineError>,
     /// Returns true if the given shard's records of the given key are included.
     pub(super) includes: &'a dyn Fn(usize, &[u8]) -> bool,
 }
 
-impl<D: Disk> Source<'_, D> {
+impl<D: Disk> MergeSource<'_, D> {
     /// Writes the merged records into a new directory.
-    pub(super) fn fill(
+    pub(super) fn restore_into(
         &self,
-        window: Window,
+        window: RestoreWindow,
         to: &Directory,
         method: SyncMethod,
-    ) -> Result<Restored, OfflineError> {
-        let mut targets = Targets::open(to, method)?;
+    ) -> Result<RestoreStats, OfflineError> {
+        let mut targets = TargetShards::open(to, method)?;
         let (mut restored, promised) =
             self.visit(window, &mut |mutation| targets.write(mutation))?;
         for stats in targets.shards.iter().map(|target| target.store.stats()) {
@@ -471,31 +480,31 @@ impl<D: Disk> Source<'_, D> {
     /// and the highest version that any shard has promised.
     fn visit(
         &self,
-        Window { cleared, cut }: Window,
+        RestoreWindow { cleared, cut }: RestoreWindow,
         visit: &mut dyn FnMut(&Mutation<'_>) -> Result<(), OfflineError>,
-    ) -> Result<(Restored, Version), OfflineError> {
-        let mut restored = Restored::default();
+    ) -> Result<(RestoreStats, Version), OfflineError> {
+        let mut restored = RestoreStats::default();
         let mut promised = Version::ZERO;
-        let mut deleted = Deleted { keys: BTreeMap::new(), cleared };
+        let mut deleted = Deletions { keys: BTreeMap::new(), cleared };
         for number in (0..self.shard_count).filter(|_| self.are_replicas) {
-            let (mut store, _) = (self.view)(number)?;
-            for file in store.file_numbers() {
+            let (mut store, _) = (self.open)(number)?;
+            for file in store.segment_files() {
                 let includes = |key: &[u8]| (self.includes)(number, key);
-                store.collect_deleted(file, cut, &includes, &mut deleted)?;
+                store.collect_deletions(file, cut, &includes, &mut deleted)?;
             }
         }
         for number in 0..self.shard_count {
-            let (mut store, recovered) = (self.view)(number)?;
+            let (mut store, recovered) = (self.open)(number)?;
             restored.damaged_count += recovered.damages.len() as u64;
             promised = promised.max(store.promised());
             let mut missing_count = store.index.totals().key_count;
             restored.read_shard_count += 1;
             restored.read_record_count += missing_count;
-            for file in store.file_numbers() {
+            for file in store.segment_files() {
                 store.visit_live(file, &mut |mutation| {
                     missing_count = missing_count.saturating_sub(1);
                     let should_visit =
-                        (self.includes)(number, mutation.key) && !deleted.covers(mutation);
+                        (self.includes)(number, mutation.key) && !deleted.supersedes(mutation);
                     if should_visit { visit(mutation) } else { Ok(()) }
                 })?;
             }
@@ -512,28 +521,28 @@ impl<D: Disk> Source<'_, D> {
 
 /// Keys deleted in one source, for which another source may still have an older value.
 #[derive(Debug)]
-struct Deleted {
+struct Deletions {
     keys: BTreeMap<Box<[u8]>, Version>,
     /// Version up to which everything was removed.
     cleared: Version,
 }
 
-impl Deleted {
-    fn covers(&self, mutation: &Mutation<'_>) -> bool {
+impl Deletions {
+    fn supersedes(&self, mutation: &Mutation<'_>) -> bool {
         let deleted = self.keys.get(mutation.key).copied().unwrap_or_default();
         mutation.version <= deleted.max(self.cleared)
     }
 }
 
 /// The shards of a directory that is being filled.
-struct Targets {
-    shards: Vec<Target>,
+struct TargetShards {
+    shards: Vec<TargetShard>,
     token_key: TokenKey,
 }
 
-impl Targets {
+impl TargetShards {
     fn open(to: &Directory, method: SyncMethod) -> Result<Self, OfflineError> {
-        let shards = (0..to.shard_count()).map(|index| Target::open(to, index, method));
+        let shards = (0..to.shard_count()).map(|index| TargetShard::open(to, index, method));
         Ok(Self { shards: shards.collect::<Result<_, _>>()?, token_key: to.token_key() })
     }
 
@@ -541,7 +550,7 @@ impl Targets {
         let token = self.token_key.token(mutation.key);
         let count = u16::try_from(self.shards.len()).expect("the shard count fits in u16");
         let shard = &mut self.shards[usize::from(ShardRange::owner(token, count).0)];
-        shard.append(|store| store.apply(token, mutation, WallTime::EPOCH).map(|_| ()))
+        shard.retry(|store| store.apply(token, mutation, WallTime::EPOCH).map(|_| ()))
     }
 
     /// Makes each shard promise the highest version that any source promised, and closes it. Every
@@ -549,22 +558,23 @@ impl Targets {
     fn close(mut self, promised: Version) -> Result<(), OfflineError> {
         self.shards
             .iter_mut()
-            .try_for_each(|shard| shard.append(|store| store.promise(promised)))?;
-        self.shards.iter_mut().try_for_each(Target::close)
+            .try_for_each(|shard| shard.retry(|store| store.promise(promised)))?;
+        self.shards.iter_mut().try_for_each(TargetShard::close)
     }
 }
 
 /// A shard that is being filled.
-struct Target {
+struct TargetShard {
     store: FileStorage<DirectDisk>,
 }
 
-impl Target {
+impl TargetShard {
     fn open(to: &Directory, index: u16, method: SyncMethod) -> Result<Self, OfflineError> {
-        let path = to.shard(index);
+        let path = to.shard_path(index);
         let disk = open_disk(&path, method)?;
         let range = ShardRange::new(index, to.shard_count());
-        match FileStorage::open(disk, setup(to, &path), &options(to, range), WallTime::EPOCH) {
+        match FileStorage::open(disk, file_options(to, &path), &options(to, range), WallTime::EPOCH)
+        {
             Ok((store, _)) => Ok(Self { store }),
             Err(source) => {
                 Err(OfflineError::Open { directory: path.display().to_string(), source })
@@ -577,7 +587,7 @@ impl Target {
     }
 
     /// Calls `write`, waiting and retrying while the store is busy.
-    fn append(
+    fn retry(
         &mut self,
         write: impl Fn(&mut FileStorage<DirectDisk>) -> Result<(), Error>,
     ) -> Result<(), OfflineError> {
@@ -588,15 +598,15 @@ impl Target {
                 Err(source) => return Err(self.write_error(source)),
             }
         }
-        self.store.turn(Instant::ZERO);
+        self.store.tick(Instant::ZERO);
         Ok(())
     }
 
     fn wait(&mut self) {
-        self.store.turn(Instant::ZERO);
+        self.store.tick(Instant::ZERO);
         // Ignore the error: if no operation is in flight, space is already available.
         let _ = self.store.log.disk.wait();
-        self.store.turn(Instant::ZERO);
+        self.store.tick(Instant::ZERO);
         while self.store.poll_ready().is_some() {}
     }
 

@@ -8,20 +8,20 @@ use std::collections::BTreeSet;
 
 use gridkv_cluster::{ShardRange, Slot};
 
-use super::offline::{OfflineError, Restored, Source, Window, view};
+use super::offline::{MergeSource, OfflineError, RestoreStats, RestoreWindow, open_read_only};
 use crate::directory::Directory;
 use crate::disk::SyncMethod;
 
 /// The slots to restore from one snapshot.
 #[derive(Clone, Copy, Debug)]
-pub struct Portion<'a> {
+pub struct SlotSource<'a> {
     /// Directory of the snapshot. The files of a shard need not exist until they are fetched.
     pub snapshot: &'a Directory,
     /// Records of all other slots are skipped.
     pub slots: &'a BTreeSet<Slot>,
 }
 
-impl Portion<'_> {
+impl SlotSource<'_> {
     /// Returns the snapshot's shards that contain any of the slots.
     fn shards(&self) -> BTreeSet<u16> {
         let count = self.snapshot.shard_count();
@@ -37,26 +37,26 @@ impl Portion<'_> {
 /// # Errors
 ///
 /// [`OfflineError`]; the new directory is then unusable.
-pub fn restore_portions(
-    from: &[Portion<'_>],
+pub fn restore_slots(
+    from: &[SlotSource<'_>],
     fetch: &dyn Fn(usize, u16) -> Result<(), String>,
-    window: Window,
+    window: RestoreWindow,
     to: &Directory,
     method: SyncMethod,
-) -> Result<Restored, OfflineError> {
+) -> Result<RestoreStats, OfflineError> {
     let mut shards: Vec<(usize, u16)> = Vec::new();
     for (index, source) in from.iter().enumerate() {
         shards.extend(source.shards().into_iter().map(|shard| (index, shard)));
     }
-    let source = Source {
+    let source = MergeSource {
         shard_count: shards.len(),
         are_replicas: from.len() > 1,
-        view: &|number| {
+        open: &|number| {
             let (index, shard) = shards[number];
             fetch(index, shard).map_err(OfflineError::Fetch)?;
-            view(from[index].snapshot, shard, window.cut)
+            open_read_only(from[index].snapshot, shard, window.cut)
         },
-        includes: &|number, key| from[shards[number].0].slots.contains(&Slot::of(key)),
+        includes: &|number, key| from[shards[number].0].slots.contains(&Slot::for_key(key)),
     };
-    source.fill(window, to, method)
+    source.restore_into(window, to, method)
 }

@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, Version};
 
 use super::FileStorage;
-use super::failure::OpenFailure;
-use super::format::{Entry, Kind, LogLocation, SegmentId, read_contents, u32_at, u64_at};
-use super::log::{Append, Priority, Refusal};
-use super::recover::contents_range;
+use super::failure::RecoveryError;
+use super::format::{Kind, LogLocation, SegmentId, TocEntry, read_toc, u32_at, u64_at};
+use super::log::{Append, AppendError, Priority};
+use super::recover::toc_range;
 use super::scan::scan;
-use super::survey::{SurveyedSegment, read};
+use super::survey::{SegmentInfo, read};
 use crate::disk::Disk;
 
 /// Length of a purge record's key, which encodes the first token and the offset.
@@ -39,7 +39,7 @@ pub(super) struct Purge {
 
 impl Purge {
     /// Decodes the TOC entry of a purge record, which reuses the fields of an ordinary entry.
-    pub(super) const fn of_entry(entry: &Entry) -> Self {
+    pub(super) const fn from_entry(entry: &TocEntry) -> Self {
         let segment = SegmentId(entry.origin.0.saturating_sub(1));
         Self {
             first: entry.token,
@@ -74,7 +74,7 @@ pub(super) struct PurgeMap {
     /// The highest of these locations. Most records come after it.
     location_max: LogLocation,
     /// Size of `steps` at which obsolete entries are pruned next.
-    prune_at: usize,
+    prune_threshold: usize,
 }
 
 impl PurgeMap {
@@ -84,12 +84,12 @@ impl PurgeMap {
 
     /// Returns true if a record with this token at this location is purged.
     #[inline]
-    pub(super) fn cover(&self, token: Token, location: LogLocation) -> bool {
-        location < self.location_max && location < self.location_at(token)
+    pub(super) fn is_purged(&self, token: Token, location: LogLocation) -> bool {
+        location < self.location_max && location < self.purged_before(token)
     }
 
     /// Returns the location before which the records of a token are purged.
-    fn location_at(&self, token: Token) -> LogLocation {
+    fn purged_before(&self, token: Token) -> LogLocation {
         let step = self.steps.range(..=token).next_back();
         step.map(|(_, location)| *location).unwrap_or_default()
     }
@@ -98,10 +98,10 @@ impl PurgeMap {
         let Purge { first, last, before } = *purge;
         self.location_max = self.location_max.max(before);
         if let Some(next) = last.next() {
-            let after = self.location_at(next);
+            let after = self.purged_before(next);
             self.steps.insert(next, after);
         }
-        let at_first = self.location_at(first);
+        let at_first = self.purged_before(first);
         self.steps.insert(first, at_first);
         for (_, location) in self.steps.range_mut(first..=last) {
             *location = before.max(*location);
@@ -109,16 +109,16 @@ impl PurgeMap {
     }
 
     /// Adds a WAL entry if it is a purge record.
-    pub(super) fn take(&mut self, entry: &Entry) {
+    pub(super) fn replay(&mut self, entry: &TocEntry) {
         if entry.kind == Kind::Purge {
-            self.add(&Purge::of_entry(entry));
+            self.add(&Purge::from_entry(entry));
         }
     }
 
     /// Drops the purges that no longer cover any record, given that `oldest` is the oldest segment.
     /// The work is amortized by pruning only when the map has doubled in size.
     pub(super) fn prune(&mut self, oldest: SegmentId) {
-        if self.steps.len() < self.prune_at.max(PRUNE_STEPS_MIN) {
+        if self.steps.len() < self.prune_threshold.max(PRUNE_STEPS_MIN) {
             return;
         }
         let mut last = LogLocation::default();
@@ -128,7 +128,7 @@ impl PurgeMap {
             }
             std::mem::replace(&mut last, *location) != *location
         });
-        self.prune_at = 2 * self.steps.len();
+        self.prune_threshold = 2 * self.steps.len();
     }
 }
 
@@ -136,29 +136,29 @@ impl<D: Disk> FileStorage<D> {
     /// Loads the purge records of sealed segments. Must run before other records are recovered.
     pub(super) fn load_purges<'s>(
         &mut self,
-        segments: impl Iterator<Item = &'s SurveyedSegment>,
-    ) -> Result<(), OpenFailure> {
+        segments: impl Iterator<Item = &'s SegmentInfo>,
+    ) -> Result<(), RecoveryError> {
         for segment in segments {
             if segment.trailer.is_none_or(|trailer| trailer.purge_count == 0) {
                 continue;
             }
-            let (file, offset, len) = contents_range(segment);
+            let (file, offset, len) = toc_range(segment);
             let bytes = read(&mut self.log.disk, file, offset, len)?;
-            if let Some(entries) = read_contents(segment.id, &bytes) {
-                entries.for_each(|entry| self.purges.take(&entry));
+            if let Some(entries) = read_toc(segment.id, &bytes) {
+                entries.for_each(|entry| self.purges.replay(&entry));
                 continue;
             }
             let bytes = read(&mut self.log.disk, file, 0, segment.bytes)?;
             let scanned = scan(segment.id, &bytes, &self.token_key);
-            scanned.entries.iter().for_each(|(_, entry)| self.purges.take(entry));
+            scanned.entries.iter().for_each(|(_, entry)| self.purges.replay(entry));
         }
         Ok(())
     }
 
     /// Appends a purge record. Once the WAL is durable up to its end, recovery ignores the existing
     /// records of these tokens.
-    pub(super) fn purge_records(&mut self, first: Token, last: Token) -> Result<(), Refusal> {
-        let Some(before) = self.log.next_location() else { return Err(Refusal::Failed) };
+    pub(super) fn purge_records(&mut self, first: Token, last: Token) -> Result<(), AppendError> {
+        let Some(before) = self.log.next_location() else { return Err(AppendError::Failed) };
         let purge = Purge { first, last, before };
         self.append_purge(&purge, Priority::Deletion)?;
         self.purges.prune(self.log.oldest_segments().oldest());
@@ -170,7 +170,7 @@ impl<D: Disk> FileStorage<D> {
         &mut self,
         purge: &Purge,
         priority: Priority,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AppendError> {
         let version = Version { timestamp: Timestamp(purge.last.0), node: NodeId(0) };
         let key = purge.key();
         let mutation = Mutation::new(&key, None, version);
@@ -207,14 +207,14 @@ mod tests {
                 all.push(purge);
             }
             let oldest = SegmentId(rng.u32(1..4));
-            purges.prune_at = 0;
+            purges.prune_threshold = 0;
             purges.prune(oldest);
             for (token, segment) in (0..20).flat_map(|token| (0..12).map(move |it| (token, it))) {
                 let (token, location) = (edge(token), (SegmentId(segment), rng.u32(99..101)));
                 let covers =
                     |it: &Purge| (it.first..=it.last).contains(&token) && location < it.before;
                 if location.0 >= oldest {
-                    assert_eq!(purges.cover(token, location), all.iter().any(covers));
+                    assert_eq!(purges.is_purged(token, location), all.iter().any(covers));
                 }
             }
         }

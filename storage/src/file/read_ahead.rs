@@ -8,7 +8,7 @@ use crate::disk::{Buffer, Completion, Disk, FileId, Op, OpId};
 
 /// Approximate number of bytes kept in flight. This is enough to keep a disk busy; more would only
 /// delay the first reads.
-const AHEAD_BYTES: usize = 4 << 20;
+const IN_FLIGHT_BYTES: usize = 4 << 20;
 
 /// A file, an offset and a length. Offset and length are multiples of the block size.
 pub(super) type ByteRange = (FileId, u64, usize);
@@ -17,7 +17,7 @@ pub(super) type ByteRange = (FileId, u64, usize);
 #[derive(Default)]
 pub(super) struct ReadAhead {
     /// Ranges whose reads have not been submitted yet.
-    extents: vec::IntoIter<ByteRange>,
+    ranges: vec::IntoIter<ByteRange>,
     in_flight: VecDeque<(OpId, usize)>,
     /// Reads that completed out of order.
     completed: BTreeMap<OpId, Completion>,
@@ -26,19 +26,19 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    pub(super) fn new(extents: impl Iterator<Item = ByteRange>) -> Self {
-        Self { extents: extents.collect::<Vec<_>>().into_iter(), ..Self::default() }
+    pub(super) fn new(ranges: impl Iterator<Item = ByteRange>) -> Self {
+        Self { ranges: ranges.collect::<Vec<_>>().into_iter(), ..Self::default() }
     }
 
     /// Waits for the next range. Returns `None` if it cannot be read, or after the last range.
     /// Fails if the operating system accepts no more operations.
     pub(super) fn next(&mut self, disk: &mut impl Disk) -> io::Result<Option<Buffer>> {
-        while self.in_flight.iter().skip(1).map(|(_, len)| len).sum::<usize>() < AHEAD_BYTES
-            && let Some((file, offset, len)) = self.extents.next()
+        while self.in_flight.iter().skip(1).map(|(_, len)| len).sum::<usize>() < IN_FLIGHT_BYTES
+            && let Some((file, offset, len)) = self.ranges.next()
         {
             let mut buffer = self.buffers.pop().unwrap_or_default();
             buffer.resize(len, 0);
-            self.in_flight.push_back((disk.start(Op::Read { file, offset, buffer }), len));
+            self.in_flight.push_back((disk.submit(Op::Read { file, offset, buffer }), len));
         }
         let Some((id, _)) = self.in_flight.pop_front() else { return Ok(None) };
         let completion = loop {
@@ -60,8 +60,8 @@ impl ReadAhead {
 
     /// Waits for the in-flight reads and discards their data. Otherwise their completions would be
     /// delivered to the next user of the disk.
-    pub(super) fn stop(mut self, disk: &mut impl Disk) -> io::Result<()> {
-        self.extents = Vec::new().into_iter();
+    pub(super) fn cancel(mut self, disk: &mut impl Disk) -> io::Result<()> {
+        self.ranges = Vec::new().into_iter();
         while !self.in_flight.is_empty() {
             self.next(disk)?;
         }
@@ -81,26 +81,26 @@ mod tests {
     fn read_ahead_delivers_all_extents_in_order() {
         let mut disk = SimulatedDisk::new(5, Faults::NONE);
         let mut run = |op| {
-            disk.start(op);
+            disk.submit(op);
             disk.wait().unwrap();
             disk.poll().unwrap().result.unwrap();
         };
         run(Op::Create { file: FILE, bytes: 16 << 20, write_zeros: true });
-        let stretch = |number: u64| (FILE, number << 20, BLOCK_BYTES << number);
+        let range = |number: u64| (FILE, number << 20, BLOCK_BYTES << number);
         for number in 0..9_u8 {
             let mut buffer = zeroed(BLOCK_BYTES);
             buffer.fill(number);
-            let offset = stretch(number.into()).1;
+            let offset = range(number.into()).1;
             run(Op::Write { file: FILE, offset, buffer, is_durable: false });
         }
-        let mut read_ahead = ReadAhead::new((0..9).map(stretch));
+        let mut read_ahead = ReadAhead::new((0..9).map(range));
         for number in 0..5 {
             let buffer = read_ahead.next(&mut disk).unwrap().unwrap();
             assert_eq!((buffer[0], buffer.len()), (number, BLOCK_BYTES << number));
             read_ahead.recycle(buffer);
         }
         assert!(disk.in_flight_count() > 0 || !read_ahead.completed.is_empty());
-        read_ahead.stop(&mut disk).unwrap();
+        read_ahead.cancel(&mut disk).unwrap();
         assert_eq!(disk.in_flight_count(), 0);
         assert!(disk.poll().is_none());
     }

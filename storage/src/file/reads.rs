@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, VecDeque};
 use super::format::{
     RECORD_HEADER_BYTES, Record, SegmentId, parse_record, read_key, read_record, record_bytes_max,
 };
-use super::index::{Indexed, KeyId, Location};
-use super::log::State;
-use super::{FileStorage, is_past};
+use super::index::{KeyId, Location, RecordMeta};
+use super::log::FileState;
+use super::{FileStorage, is_expired};
 use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
 
@@ -27,14 +27,14 @@ struct ReadBytes {
 }
 
 /// A record that tickets pin in memory.
-pub(super) struct Loaded {
+pub(super) struct LoadedRecord {
     data: ReadBytes,
     location: Location,
     segment: SegmentId,
-    ticket_count: u32,
+    pin_count: u32,
 }
 
-impl Loaded {
+impl LoadedRecord {
     /// Returns the record if it was read in full.
     pub(super) fn record(&self) -> Option<Record<'_>> {
         let bytes = self.data.is_entire.then(|| &self.data.bytes[self.data.start..])?;
@@ -46,9 +46,9 @@ impl Loaded {
     }
 }
 
-struct Reading {
+struct InFlightRead {
     key_id: KeyId,
-    indexed: Indexed,
+    meta: RecordMeta,
     ticket: Ticket,
     start: usize,
     needs_value: bool,
@@ -56,7 +56,7 @@ struct Reading {
 
 /// The state of a ticket, from the start of its reads until it is released.
 #[derive(Default)]
-struct Pending {
+struct TicketState {
     reads_in_flight: usize,
     error: Option<ReadError>,
     key_ids: Vec<KeyId>,
@@ -70,7 +70,7 @@ pub(super) enum Purpose {
     Client,
     /// A scan. The record is not cached.
     #[default]
-    Visit,
+    Scan,
     /// A scrub. Only the record's integrity matters, and the ticket is not reported.
     Scrub,
 }
@@ -81,49 +81,49 @@ const WAKE_COUNT_MAX: usize = 256;
 /// In-flight reads and loaded records.
 #[derive(Default)]
 pub(super) struct Reads {
-    next_ticket: u64,
-    reading: BTreeMap<OpId, Reading>,
-    pending: BTreeMap<Ticket, Pending>,
-    loaded: BTreeMap<KeyId, Loaded>,
+    last_ticket: u64,
+    in_flight: BTreeMap<OpId, InFlightRead>,
+    tickets: BTreeMap<Ticket, TicketState>,
+    loaded: BTreeMap<KeyId, LoadedRecord>,
     ready: VecDeque<(Ticket, Result<(), ReadError>)>,
     /// Tickets waiting for space in the WAL.
-    space: VecDeque<Ticket>,
+    space_waiters: VecDeque<Ticket>,
     pub(super) count: u64,
     pub(super) error_count: u64,
 }
 
 impl Reads {
-    pub(super) fn ticket(&mut self) -> Ticket {
-        self.next_ticket += 1;
-        Ticket(self.next_ticket)
+    pub(super) fn new_ticket(&mut self) -> Ticket {
+        self.last_ticket += 1;
+        Ticket(self.last_ticket)
     }
 
     fn open_ticket(&mut self, purpose: Purpose) -> Ticket {
-        let ticket = self.ticket();
-        self.pending.insert(ticket, Pending { purpose, ..Pending::default() });
+        let ticket = self.new_ticket();
+        self.tickets.insert(ticket, TicketState { purpose, ..TicketState::default() });
         ticket
     }
 
-    fn state_mut(&mut self, ticket: Ticket) -> &mut Pending {
-        self.pending.get_mut(&ticket).expect("the ticket has not been released")
+    fn state_mut(&mut self, ticket: Ticket) -> &mut TicketState {
+        self.tickets.get_mut(&ticket).expect("the ticket has not been released")
     }
 
     /// Returns a ticket that becomes ready when the WAL has space.
     pub(super) fn wait_for_space(&mut self) -> Ticket {
-        let ticket = self.ticket();
-        self.space.push_back(ticket);
+        let ticket = self.new_ticket();
+        self.space_waiters.push_back(ticket);
         ticket
     }
 
     /// Wakes the oldest tickets that are waiting for space. The space may suffice for only a few,
     /// and waking all would cause thousands of futile retries in every event loop iteration.
     pub(super) fn wake_space_waiters(&mut self) {
-        let count = self.space.len().min(WAKE_COUNT_MAX);
-        self.ready.extend(self.space.drain(..count).map(|ticket| (ticket, Ok(()))));
+        let count = self.space_waiters.len().min(WAKE_COUNT_MAX);
+        self.ready.extend(self.space_waiters.drain(..count).map(|ticket| (ticket, Ok(()))));
     }
 
     pub(super) fn has_space_waiters(&self) -> bool {
-        !self.space.is_empty()
+        !self.space_waiters.is_empty()
     }
 
     /// Makes the ticket of a scan ready.
@@ -137,22 +137,22 @@ impl Reads {
 
     /// Returns true if the ticket belongs to a load and has not been released.
     pub(super) fn is_pending(&self, ticket: Ticket) -> bool {
-        self.pending.contains_key(&ticket)
+        self.tickets.contains_key(&ticket)
     }
 
     /// Returns the loaded record if it was read from `location`, the record's current location.
-    pub(super) fn loaded(&self, key_id: KeyId, location: Location) -> Option<&Loaded> {
+    pub(super) fn loaded(&self, key_id: KeyId, location: Location) -> Option<&LoadedRecord> {
         self.loaded.get(&key_id).filter(|loaded| loaded.location == location)
     }
 
-    pub(super) fn contains(&self, id: OpId) -> bool {
-        self.reading.contains_key(&id)
+    pub(super) fn owns_op(&self, id: OpId) -> bool {
+        self.in_flight.contains_key(&id)
     }
 }
 
 pub(super) struct ReadRequest {
     pub(super) key_id: KeyId,
-    pub(super) indexed: Indexed,
+    pub(super) meta: RecordMeta,
     pub(super) needs_value: bool,
 }
 
@@ -160,9 +160,9 @@ impl<D: Disk> FileStorage<D> {
     /// Starts reading records. The ticket becomes ready when all reads have completed.
     pub(super) fn start_loading(&mut self, requests: Vec<ReadRequest>, purpose: Purpose) -> Ticket {
         let ticket = self.reads.open_ticket(purpose);
-        for ReadRequest { key_id, indexed, needs_value } in requests {
-            if !self.load_staged(key_id, &indexed, ticket) {
-                self.start_read(key_id, indexed, needs_value, ticket);
+        for ReadRequest { key_id, meta, needs_value } in requests {
+            if !self.load_staged(key_id, &meta, ticket) {
+                self.start_read(key_id, meta, needs_value, ticket);
             }
         }
         self.finish_if_done(ticket);
@@ -170,28 +170,28 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Loads a record from the WAL's write buffers. Returns false if it is not there.
-    fn load_staged(&mut self, key_id: KeyId, indexed: &Indexed, ticket: Ticket) -> bool {
-        let Some(staged) = self.log.staged(indexed.location) else { return false };
+    fn load_staged(&mut self, key_id: KeyId, meta: &RecordMeta, ticket: Ticket) -> bool {
+        let Some(staged) = self.log.staged(meta.location) else { return false };
         let mut bytes = Buffer::new();
-        let len = record_bytes_max(indexed.payload_bytes as usize).min(staged.len());
+        let len = record_bytes_max(meta.payload_bytes as usize).min(staged.len());
         bytes.extend_from_slice(&staged[..len]);
         let data = ReadBytes { bytes, start: 0, is_entire: true };
-        self.insert_loaded(key_id, indexed.location, data, ticket);
+        self.insert_loaded(key_id, meta.location, data, ticket);
         true
     }
 
-    fn start_read(&mut self, key_id: KeyId, indexed: Indexed, needs_value: bool, ticket: Ticket) {
-        let mut len = record_bytes_max(indexed.payload_bytes as usize);
+    fn start_read(&mut self, key_id: KeyId, meta: RecordMeta, needs_value: bool, ticket: Ticket) {
+        let mut len = record_bytes_max(meta.payload_bytes as usize);
         if !needs_value {
             len = len.min(KEY_READ_BYTES);
         }
-        let (offset, start, buffer) = extent(indexed.location, len);
-        let file = indexed.location.file;
+        let (offset, start, buffer) = aligned_read(meta.location, len);
+        let file = meta.location.file;
         self.log.file_mut(file).reader_count += 1;
-        let id = self.log.disk.start(Op::Read { file, offset, buffer });
+        let id = self.log.disk.submit(Op::Read { file, offset, buffer });
         self.reads.count += 1;
         self.reads.state_mut(ticket).reads_in_flight += 1;
-        self.reads.reading.insert(id, Reading { key_id, indexed, ticket, start, needs_value });
+        self.reads.in_flight.insert(id, InFlightRead { key_id, meta, ticket, start, needs_value });
     }
 
     pub(super) fn complete_read(
@@ -200,60 +200,60 @@ impl<D: Disk> FileStorage<D> {
         result: &std::io::Result<()>,
         buffer: Option<Buffer>,
     ) {
-        let Reading { key_id, indexed, ticket, start, needs_value } =
-            self.reads.reading.remove(&id).expect("the read is in flight");
-        let file = indexed.location.file;
+        let InFlightRead { key_id, meta, ticket, start, needs_value } =
+            self.reads.in_flight.remove(&id).expect("the read is in flight");
+        let file = meta.location.file;
         self.log.file_mut(file).reader_count -= 1;
         let current = self.index.find(key_id);
         let mut reread = None;
         let error = match (result, buffer) {
-            _ if current.is_none_or(|it| it.location != indexed.location) => {
+            _ if current.is_none_or(|it| it.location != meta.location) => {
                 // The record was relocated or overwritten. Read it again if the key still exists.
                 reread = current.filter(|it| !self.load_staged(key_id, it, ticket));
                 None
             }
             (Ok(()), Some(bytes)) => {
-                match self.verify(key_id, &indexed, &bytes[start..], needs_value) {
+                match self.verify(key_id, &meta, &bytes[start..], needs_value) {
                     Verdict::Valid { is_entire } => {
                         let data = ReadBytes { bytes, start, is_entire };
-                        self.insert_loaded(key_id, indexed.location, data, ticket);
+                        self.insert_loaded(key_id, meta.location, data, ticket);
                         None
                     }
                     Verdict::Truncated => {
-                        reread = Some(indexed);
+                        reread = Some(meta);
                         None
                     }
                     Verdict::Corrupt => {
-                        let error = self.damaged(indexed.location);
-                        self.repair_from_cache(key_id, &indexed);
+                        let error = self.report_corruption(meta.location);
+                        self.repair_from_cache(key_id, &meta);
                         Some(error)
                     }
                 }
             }
-            (Err(error), _) => Some(self.unreadable(indexed.location, error)),
+            (Err(error), _) => Some(self.report_read_error(meta.location, error)),
             (Ok(()), None) => unreachable!("a completed read returns its buffer"),
         };
-        if let Some(indexed) = reread {
-            self.start_read(key_id, indexed, true, ticket);
+        if let Some(meta) = reread {
+            self.start_read(key_id, meta, true, ticket);
         }
-        let pending = self.reads.state_mut(ticket);
-        pending.reads_in_flight -= 1;
+        let state = self.reads.state_mut(ticket);
+        state.reads_in_flight -= 1;
         if let Some(error) = error {
-            pending.error.get_or_insert(error);
+            state.error.get_or_insert(error);
         }
         self.finish_if_done(ticket);
     }
 
     /// Verifies that `bytes` hold the record that the index points to.
-    fn verify(&self, key_id: KeyId, indexed: &Indexed, bytes: &[u8], needs_value: bool) -> Verdict {
-        let segment = self.log.file(indexed.location.file).id;
+    fn verify(&self, key_id: KeyId, meta: &RecordMeta, bytes: &[u8], needs_value: bool) -> Verdict {
+        let segment = self.log.file(meta.location.file).id;
         if let Some(record) = read_record(segment, bytes) {
             let key = record.mutation.key;
-            let is_match = record.mutation.version == indexed.version
+            let is_match = record.mutation.version == meta.version
                 && self.key_id(self.token_key.token(key), key) == key_id;
             return if is_match { Verdict::Valid { is_entire: true } } else { Verdict::Corrupt };
         }
-        let is_entire = bytes.len() >= record_bytes_max(indexed.payload_bytes as usize);
+        let is_entire = bytes.len() >= record_bytes_max(meta.payload_bytes as usize);
         if needs_value || is_entire {
             return Verdict::Corrupt;
         }
@@ -267,7 +267,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Records that the record at `location` is corrupt, and returns the error for the reader.
-    pub(super) fn damaged(&mut self, location: Location) -> ReadError {
+    pub(super) fn report_corruption(&mut self, location: Location) -> ReadError {
         let file = self.log.disk.name(location.file);
         let offset = u64::from(location.offset);
         if self.damaged_locations.insert(location) {
@@ -275,14 +275,18 @@ impl<D: Disk> FileStorage<D> {
             tracing::error!(directory = %self.directory, file, offset, "a record is damaged");
         }
         let state = &mut self.log.file_mut(location.file).state;
-        if *state == State::Sealed {
-            *state = State::Damaged;
+        if *state == FileState::Sealed {
+            *state = FileState::Damaged;
         }
         ReadError::Damaged { file, offset }
     }
 
     /// Counts and logs a failed read, and returns the error for the reader.
-    pub(super) fn unreadable(&mut self, location: Location, error: &std::io::Error) -> ReadError {
+    pub(super) fn report_read_error(
+        &mut self,
+        location: Location,
+        error: &std::io::Error,
+    ) -> ReadError {
         let file = self.log.disk.name(location.file);
         let offset = u64::from(location.offset);
         self.reads.error_count += 1;
@@ -299,11 +303,11 @@ impl<D: Disk> FileStorage<D> {
         ticket: Ticket,
     ) {
         let segment = self.log.file(location.file).id;
-        let mut loaded = Loaded { data, location, segment, ticket_count: 1 };
+        let mut loaded = LoadedRecord { data, location, segment, pin_count: 1 };
         match self.reads.loaded.get_mut(&key_id) {
-            Some(old) if old.location == location && old.data.is_entire => old.ticket_count += 1,
+            Some(old) if old.location == location && old.data.is_entire => old.pin_count += 1,
             Some(old) => {
-                loaded.ticket_count += old.ticket_count;
+                loaded.pin_count += old.pin_count;
                 *old = loaded;
             }
             None => _ = self.reads.loaded.insert(key_id, loaded),
@@ -313,75 +317,75 @@ impl<D: Disk> FileStorage<D> {
 
     /// Makes a ticket ready if all its reads have completed.
     fn finish_if_done(&mut self, ticket: Ticket) {
-        let pending = self.reads.state_mut(ticket);
-        if pending.reads_in_flight > 0 {
+        let state = self.reads.state_mut(ticket);
+        if state.reads_in_flight > 0 {
             return;
         }
-        let result = pending.error.take().map_or(Ok(()), Err);
-        if pending.purpose == Purpose::Scrub {
+        let result = state.error.take().map_or(Ok(()), Err);
+        if state.purpose == Purpose::Scrub {
             self.release_loaded(ticket);
             return self.scrub.on_records_checked(ticket);
         }
         self.reads.ready.push_back((ticket, result));
     }
 
-    pub(super) fn read_now(
+    pub(super) fn read_blocking(
         &mut self,
         key_id: KeyId,
-        indexed: &Indexed,
+        meta: &RecordMeta,
     ) -> Result<Ticket, ReadError> {
         let ticket = self.reads.open_ticket(Purpose::Client);
-        if self.load_staged(key_id, indexed, ticket) {
+        if self.load_staged(key_id, meta, ticket) {
             return Ok(ticket);
         }
-        let len = record_bytes_max(indexed.payload_bytes as usize);
-        let (offset, start, mut bytes) = extent(indexed.location, len);
+        let len = record_bytes_max(meta.payload_bytes as usize);
+        let (offset, start, mut bytes) = aligned_read(meta.location, len);
         self.reads.count += 1;
-        let result = match self.log.disk.read_now(indexed.location.file, offset, &mut bytes) {
-            Err(error) => Err(self.unreadable(indexed.location, &error)),
-            Ok(()) => match self.verify(key_id, indexed, &bytes[start..], true) {
+        let result = match self.log.disk.read_blocking(meta.location.file, offset, &mut bytes) {
+            Err(error) => Err(self.report_read_error(meta.location, &error)),
+            Ok(()) => match self.verify(key_id, meta, &bytes[start..], true) {
                 Verdict::Valid { .. } => Ok(()),
-                Verdict::Truncated | Verdict::Corrupt => Err(self.damaged(indexed.location)),
+                Verdict::Truncated | Verdict::Corrupt => Err(self.report_corruption(meta.location)),
             },
         };
         if let Err(error) = result {
-            self.reads.pending.remove(&ticket);
+            self.reads.tickets.remove(&ticket);
             return Err(error);
         }
         let data = ReadBytes { bytes, start, is_entire: true };
-        self.insert_loaded(key_id, indexed.location, data, ticket);
+        self.insert_loaded(key_id, meta.location, data, ticket);
         Ok(ticket)
     }
 
     /// Drops the records loaded for a ticket.
     pub(super) fn release_loaded(&mut self, ticket: Ticket) {
-        let Some(pending) = self.reads.pending.remove(&ticket) else { return };
-        assert_eq!(pending.reads_in_flight, 0, "a ticket must be ready before it is released");
-        for key_id in pending.key_ids {
+        let Some(state) = self.reads.tickets.remove(&ticket) else { return };
+        assert_eq!(state.reads_in_flight, 0, "a ticket must be ready before it is released");
+        for key_id in state.key_ids {
             let loaded = self.reads.loaded.get_mut(&key_id).expect("a held record is loaded");
-            loaded.ticket_count -= 1;
-            if loaded.ticket_count > 0 {
+            loaded.pin_count -= 1;
+            if loaded.pin_count > 0 {
                 continue;
             }
             let loaded = self.reads.loaded.remove(&key_id).expect("a held record is loaded");
             let is_current =
                 self.index.find(key_id).is_some_and(|it| it.location == loaded.location);
-            if pending.purpose == Purpose::Client && is_current {
+            if state.purpose == Purpose::Client && is_current {
                 self.cache_loaded(&loaded);
             }
         }
     }
 
     /// Offers a loaded record to the cache, unless it is a tombstone or has expired.
-    fn cache_loaded(&mut self, loaded: &Loaded) {
+    fn cache_loaded(&mut self, loaded: &LoadedRecord) {
         let Some(Record { mutation, .. }) = loaded.record() else { return };
-        if mutation.value.is_some() && !is_past(mutation.expires_at, self.now) {
+        if mutation.value.is_some() && !is_expired(mutation.expires_at, self.now) {
             self.cache.put_record(self.token_key.token(mutation.key), &mutation, self.now);
         }
     }
 
     pub(super) fn is_reading(&self) -> bool {
-        !self.reads.reading.is_empty() || self.scan_reads.is_reading()
+        !self.reads.in_flight.is_empty() || self.scan_reads.is_reading()
     }
 }
 
@@ -398,7 +402,7 @@ enum Verdict {
 
 /// Returns the blocks that cover `len` bytes at `location`: their file offset, the position of the
 /// bytes within them, and a buffer of their size.
-pub(super) fn extent(location: Location, len: usize) -> (u64, usize, Buffer) {
+pub(super) fn aligned_read(location: Location, len: usize) -> (u64, usize, Buffer) {
     let start = location.offset as usize % BLOCK_BYTES;
     let offset = location.offset as usize - start;
     let buffer = crate::disk::zeroed((start + len).next_multiple_of(BLOCK_BYTES));

@@ -25,21 +25,21 @@ use gridkv_cluster::{Timestamp, TokenKey, Version, WallTime};
 
 use super::checkpoint;
 use super::compact::Compaction;
-use super::failure::OpenFailure;
+use super::failure::RecoveryError;
 use super::format::{
-    DATA_START, Entry, FINGERPRINT_BITS, Kind, LogLocation, SegmentId, contents_bytes,
-    is_segment_size, read_contents, read_key, record_bytes, record_bytes_max,
+    DATA_START, FINGERPRINT_BITS, Kind, LogLocation, SegmentId, TocEntry, is_valid_segment_size,
+    read_key, read_toc, record_bytes, record_bytes_max, toc_bytes,
 };
-use super::index::{Index, Indexed, KeyId, LoadBatch, Location, MergeEvent};
-use super::log::{FoundLog, Log, State};
+use super::index::{Index, KeyId, LoadBatch, Location, MergeEvent, RecordMeta};
+use super::log::{FileState, RecoveredWal, Wal};
 use super::purge::PurgeMap;
 use super::read_ahead::{ByteRange, ReadAhead};
 use super::reads::Reads;
 use super::scan::{Hole, Scan, scan};
 use super::scan_reads::ScanReads;
 use super::scrub::Scrub;
-use super::survey::{Survey, SurveyedSegment, read, survey};
-use super::{Counters, FileStorage, Setup};
+use super::survey::{Inventory, SegmentInfo, read, take_inventory};
+use super::{Counters, FileOptions, FileStorage};
 use crate::backend::{Eviction, Keyspace as _, LogPosition, Options, Tombstones};
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op};
 use crate::memory::MemoryStorage;
@@ -47,7 +47,7 @@ use crate::memory::MemoryStorage;
 /// Maximum records per bulk load. A batched record uses as much memory as an indexed one.
 const BATCH_LEN_MAX: usize = 1 << 23;
 /// Progress is logged if a store has at least this many segments.
-const PROGRESS_FROM: usize = 16;
+const PROGRESS_SEGMENTS_MIN: usize = 16;
 
 /// A corrupt region of a WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,12 +61,12 @@ pub struct Damage {
     /// Length in bytes; 0 if unknown.
     pub bytes: u64,
     /// Description of the damaged part.
-    pub what: &'static str,
+    pub part: &'static str,
 }
 
 pub(super) const RECORDS: &str = "records";
 /// Corruption of the table of contents, which can be rebuilt from the records.
-const CONTENTS: &str = "the table of contents of the segment";
+const TOC: &str = "the table of contents of the segment";
 /// Corruption of one header copy, which the other copy makes up for.
 pub(super) const ONE_HEADER: &str = "one of the two headers of the segment";
 
@@ -79,18 +79,18 @@ impl Damage {
         what: &'static str,
     ) -> Self {
         let segment = segment.map(|id| id.0);
-        Self { file, segment, offset: offset as u64, bytes: bytes as u64, what }
+        Self { file, segment, offset: offset as u64, bytes: bytes as u64, part: what }
     }
 
     /// Returns true if records may have been lost without any other trace.
     fn loses_records(&self) -> bool {
-        ![CONTENTS, ONE_HEADER].contains(&self.what)
+        ![TOC, ONE_HEADER].contains(&self.part)
     }
 }
 
 /// The result of recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoveryReport {
     /// Segments with records.
     pub segment_count: usize,
     /// Segments that were scanned because they had no table of contents.
@@ -105,7 +105,7 @@ pub struct Recovered {
     pub damages: Vec<Damage>,
 }
 
-pub(super) struct Extent {
+pub(super) struct RecoveryOptions {
     /// Records with higher timestamps are ignored.
     pub(super) cut: Timestamp,
     /// Set if no node will run on the store: no checkpoint, stricter table of contents checks.
@@ -117,46 +117,48 @@ impl<D: Disk> FileStorage<D> {
     ///
     /// # Errors
     ///
-    /// [`OpenFailure`]. Corruption within files is reported in [`Recovered`] instead.
+    /// [`RecoveryError`]. Corruption within files is reported in [`RecoveryReport`] instead.
     pub fn open(
         disk: D,
-        setup: Setup,
+        file_options: FileOptions,
         options: &Options,
         now: WallTime,
-    ) -> Result<(Self, Recovered), OpenFailure> {
-        let all = Extent { cut: Timestamp(u64::MAX), is_offline: false };
-        let (mut store, recovered) = Self::view(disk, setup, options, all)?;
+    ) -> Result<(Self, RecoveryReport), RecoveryError> {
+        let all = RecoveryOptions { cut: Timestamp(u64::MAX), is_offline: false };
+        let (mut store, report) = Self::open_read_only(disk, file_options, options, all)?;
         store.now = now;
         store.start_run()?;
-        Ok((store, recovered))
+        Ok((store, report))
     }
 
     /// Rebuilds the index without starting a new segment.
-    pub(super) fn view(
+    pub(super) fn open_read_only(
         mut disk: D,
-        setup: Setup,
+        file_options: FileOptions,
         options: &Options,
-        extent: Extent,
-    ) -> Result<(Self, Recovered), OpenFailure> {
-        let survey = survey(&mut disk, checked_bytes(&setup)?)?;
-        let Survey { mut files, found, version_max, floor, damages, segment_max, .. } = survey;
+        recovery: RecoveryOptions,
+    ) -> Result<(Self, RecoveryReport), RecoveryError> {
+        let inventory = take_inventory(&mut disk, checked_segment_bytes(&file_options)?)?;
+        let Inventory {
+            mut files, segments: found, version_max, floor, damages, segment_max, ..
+        } = inventory;
         let token_key = options.token_key.id();
-        let checkpoint = survey.checkpoint_bytes.filter(|_| !extent.is_offline);
+        let checkpoint = inventory.checkpoint_bytes.filter(|_| !recovery.is_offline);
         let loaded = checkpoint.and_then(|bytes| {
             checkpoint::load(&mut disk, bytes, &mut files, segment_max, token_key)
         });
-        let found_log = FoundLog { files, segment_max, version_max, floor };
-        let segment_bytes = setup.segment_bytes as usize;
-        let mut log = Log::new(disk, segment_bytes, setup.durability, found_log, token_key);
-        log.set_shared_space(setup.space);
+        let found_log = RecoveredWal { files, segment_max, version_max, floor };
+        let segment_bytes = file_options.segment_bytes as usize;
+        let mut log = Wal::new(disk, segment_bytes, file_options.durability, found_log, token_key);
+        log.set_shared_space(file_options.space);
         log.keeps_ballast = options.tombstones == Tombstones::Keep;
-        log.promised = survey.promised;
-        log.half_free = survey.half_free;
+        log.promised = inventory.promised;
+        log.pending_free = inventory.pending_free;
         let mut store = Self {
             log,
             index: Index::new(),
             cache: MemoryStorage::new(&Options {
-                memory_bytes_max: Some(setup.cache_bytes_max),
+                memory_bytes_max: Some(file_options.cache_bytes_max),
                 eviction: Eviction::Lfu,
                 disk: None,
                 tombstones: Tombstones::Drop,
@@ -165,18 +167,18 @@ impl<D: Disk> FileStorage<D> {
             reads: Reads::default(),
             scan_reads: ScanReads::default(),
             compaction: Compaction::default(),
-            scrub: Scrub::new(setup.scrub_interval),
+            scrub: Scrub::new(file_options.scrub_interval),
             range: options.range,
             tombstones: options.tombstones,
             token_key: options.token_key.clone(),
-            directory: setup.directory,
+            directory: file_options.directory,
             memory_bytes_max: None,
-            cache_bytes_max: setup.cache_bytes_max,
+            cache_bytes_max: file_options.cache_bytes_max,
             is_reclaiming_memory: false,
             floor,
             cleared: Version::ZERO,
             rng: Rng::with_seed(options.seed),
-            draws: VecDeque::new(),
+            pending_samples: VecDeque::new(),
             now: WallTime::EPOCH,
             counters: Counters::default(),
             observer: None,
@@ -187,54 +189,58 @@ impl<D: Disk> FileStorage<D> {
             pin_count: 0,
             purges: PurgeMap::default(),
             transient_tombstones: VecDeque::new(),
-            dropped_at: LogPosition(0),
+            removal_position: LogPosition(0),
         };
-        let recovered = Recovered { damages, ..Recovered::default() };
-        let recovered = match loaded {
+        let report = RecoveryReport { damages, ..RecoveryReport::default() };
+        let report = match loaded {
             Some(loaded) => {
                 store.load_purges(found.iter())?;
-                store.load_checkpoint(loaded, recovered)
+                store.load_checkpoint(loaded, report)
             }
-            None => Recovery::new(&mut store, recovered, extent).run(found)?,
+            None => Recovery::new(&mut store, report, recovery).run(found)?,
         };
-        store.damaged_count = recovered.damages.len() as u64;
-        let lossy = recovered.damages.iter().filter(|damage| damage.loses_records());
+        store.damaged_count = report.damages.len() as u64;
+        let lossy = report.damages.iter().filter(|damage| damage.loses_records());
         store.lost_count = lossy.count() as u64;
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
-        Ok((store, recovered))
+        Ok((store, report))
     }
 
-    fn load_checkpoint(&mut self, loaded: checkpoint::Loaded, recovered: Recovered) -> Recovered {
-        let checkpoint::Loaded { index, version_max, floor, promised } = loaded;
+    fn load_checkpoint(
+        &mut self,
+        loaded: checkpoint::Checkpoint,
+        report: RecoveryReport,
+    ) -> RecoveryReport {
+        let checkpoint::Checkpoint { index, version_max, floor, promised } = loaded;
         self.index = index;
         self.log.version_max = self.log.version_max.max(version_max);
         self.floor = self.floor.max(floor);
         self.cleared = self.floor;
         self.log.floor = self.floor;
         self.log.promised = self.log.promised.max(promised);
-        let sealed = self.log.files.iter().flatten().filter(|file| file.state == State::Sealed);
-        self.log.before = sealed.clone().map(|file| (file.id, file.data_end)).max();
+        let sealed = self.log.files.iter().flatten().filter(|file| file.state == FileState::Sealed);
+        self.log.prior_end = sealed.clone().map(|file| (file.id, file.data_end)).max();
         let totals = self.index.totals();
-        Recovered {
+        RecoveryReport {
             segment_count: sealed.count(),
             record_count: totals.key_count + totals.tombstone_count,
             has_checkpoint: true,
-            ..recovered
+            ..report
         }
     }
 
     /// Starts the first segment of this run.
-    fn start_run(&mut self) -> Result<(), OpenFailure> {
+    fn start_run(&mut self) -> Result<(), RecoveryError> {
         for number in 0..self.log.files.len() {
             let file = FileId(u32::try_from(number).expect("fewer files than 2^32"));
             let is_unfinished = self.log.files[number]
-                .is_some_and(|it| it.state == State::Releasing && it.id == SegmentId(0));
-            if is_unfinished && !self.log.half_free.contains(&file) {
-                self.log.discard(file);
+                .is_some_and(|it| it.state == FileState::Releasing && it.id == SegmentId(0));
+            if is_unfinished && !self.log.pending_free.contains(&file) {
+                self.log.delete(file);
             }
         }
-        for file in std::mem::take(&mut self.log.half_free) {
-            self.log.mark_free(file);
+        for file in std::mem::take(&mut self.log.pending_free) {
+            self.log.write_free_header(file);
         }
         self.run_until(|log| log.has_active() || log.is_full())?;
         if !self.log.has_active() {
@@ -242,93 +248,94 @@ impl<D: Disk> FileStorage<D> {
         }
         if self.log.disk.files().iter().any(|(file, _)| *file == FileId::CHECKPOINT) {
             // The checkpoint is now stale.
-            self.log.discard(FileId::CHECKPOINT);
+            self.log.delete(FileId::CHECKPOINT);
         }
         Ok(())
     }
 }
 
-fn checked_bytes(setup: &Setup) -> Result<usize, OpenFailure> {
+fn checked_segment_bytes(setup: &FileOptions) -> Result<usize, RecoveryError> {
     let bytes = setup.segment_bytes;
-    let is_valid = is_segment_size(bytes as usize);
-    if is_valid { Ok(bytes as usize) } else { Err(OpenFailure::SegmentBytes { bytes }) }
+    let is_valid = is_valid_segment_size(bytes as usize);
+    if is_valid { Ok(bytes as usize) } else { Err(RecoveryError::InvalidSegmentSize { bytes }) }
 }
 
 /// Replays the segments of a store that has no usable checkpoint.
 struct Recovery<'a, D> {
     store: &'a mut FileStorage<D>,
-    recovered: Recovered,
+    report: RecoveryReport,
     cleared: Version,
-    extent: Extent,
+    options: RecoveryOptions,
     /// The first segment of each run, with the location at which the preceding WAL ends.
-    ends: Vec<(SegmentId, LogLocation)>,
+    prior_ends: Vec<(SegmentId, LogLocation)>,
     /// Records that are not in the index yet.
     batch: LoadBatch,
 }
 
 impl<'a, D: Disk> Recovery<'a, D> {
-    fn new(store: &'a mut FileStorage<D>, recovered: Recovered, extent: Extent) -> Self {
+    fn new(store: &'a mut FileStorage<D>, report: RecoveryReport, extent: RecoveryOptions) -> Self {
         Self {
             store,
-            recovered,
+            report,
             cleared: Version::ZERO,
-            extent,
-            ends: Vec::new(),
+            options: extent,
+            prior_ends: Vec::new(),
             batch: LoadBatch::with_capacity(0),
         }
     }
 
-    fn run(mut self, segments: Vec<SurveyedSegment>) -> Result<Recovered, OpenFailure> {
-        self.recovered.segment_count = segments.len();
-        self.ends = segments.iter().filter_map(|it| Some((it.id, it.before?))).collect();
+    fn run(mut self, segments: Vec<SegmentInfo>) -> Result<RecoveryReport, RecoveryError> {
+        self.report.segment_count = segments.len();
+        self.prior_ends = segments.iter().filter_map(|it| Some((it.id, it.prior_end?))).collect();
         let mut scans = BTreeMap::new();
         for segment in segments.iter().filter(|it| it.trailer.is_none()) {
             scans.insert(segment.id, self.scan_file(segment)?);
         }
         self.scan_half_sealed(&segments, &mut scans)?;
-        let mut claims: BTreeMap<SegmentId, u32> = BTreeMap::new();
-        for (id, offset) in scans.values().flat_map(|scan| &scan.claims) {
-            let end = claims.entry(*id).or_default();
+        let mut durable_ends: BTreeMap<SegmentId, u32> = BTreeMap::new();
+        for (id, offset) in scans.values().flat_map(|scan| &scan.durable_ends) {
+            let end = durable_ends.entry(*id).or_default();
             *end = (*end).max(*offset);
         }
         let counts = segments.iter().filter_map(|it| Some(it.trailer?.count as usize));
         self.batch = LoadBatch::with_capacity(counts.sum::<usize>().min(BATCH_LEN_MAX));
-        let mut scanned = self.classify_scanned(&segments, scans, &claims);
+        let mut scanned = self.classify_scanned(&segments, scans, &durable_ends);
         let sealed = segments.iter().filter(|it| !scanned.contains_key(&it.id));
         self.store.load_purges(sealed.clone())?;
-        let mut contents = ReadAhead::new(sealed.map(contents_range));
+        let mut tocs = ReadAhead::new(sealed.map(toc_range));
         for (done, segment) in (1..).zip(&segments) {
             if let Some(entries) = scanned.remove(&segment.id) {
-                self.gather(segment, entries.into_iter());
+                self.replay_segment(segment, entries.into_iter());
             } else {
-                let bytes = contents.next(&mut self.store.log.disk).map_err(OpenFailure::Begin)?;
+                let bytes =
+                    tocs.next(&mut self.store.log.disk).map_err(RecoveryError::StartSegment)?;
                 self.load_sealed(segment, bytes.as_deref())?;
-                bytes.into_iter().for_each(|bytes| contents.recycle(bytes));
+                bytes.into_iter().for_each(|bytes| tocs.recycle(bytes));
             }
             self.log_progress(done);
         }
         self.merge_batch();
         self.finish();
-        Ok(self.recovered)
+        Ok(self.report)
     }
 
     fn log_progress(&self, done: usize) {
-        let count = self.recovered.segment_count;
-        if count >= PROGRESS_FROM && (done * 10 / count) != ((done - 1) * 10 / count) {
+        let count = self.report.segment_count;
+        if count >= PROGRESS_SEGMENTS_MIN && (done * 10 / count) != ((done - 1) * 10 / count) {
             tracing::info!(
                 directory = %self.store.directory,
-                segments = done, of = count, records = self.recovered.record_count,
+                segments = done, of = count, records = self.report.record_count,
                 "recovering the write-ahead log"
             );
         }
     }
 
     /// Scans an unsealed segment, and makes its records durable.
-    fn scan_file(&mut self, found: &SurveyedSegment) -> Result<Scan, OpenFailure> {
-        let bytes = read(&mut self.store.log.disk, found.file, 0, found.bytes)?;
-        let scanned = scan(found.id, &bytes, &self.store.token_key);
+    fn scan_file(&mut self, segment: &SegmentInfo) -> Result<Scan, RecoveryError> {
+        let bytes = read(&mut self.store.log.disk, segment.file, 0, segment.bytes)?;
+        let scanned = scan(segment.id, &bytes, &self.store.token_key);
         if scanned.end > DATA_START {
-            self.sync(found.file)?;
+            self.sync(segment.file)?;
         }
         Ok(scanned)
     }
@@ -338,15 +345,15 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// new commits will report its segment as sealed.
     fn scan_half_sealed(
         &mut self,
-        segments: &[SurveyedSegment],
+        segments: &[SegmentInfo],
         scans: &mut BTreeMap<SegmentId, Scan>,
-    ) -> Result<(), OpenFailure> {
+    ) -> Result<(), RecoveryError> {
         let sealed_before = scans.values().map(|scan| scan.sealed_before).max();
         let sealed_before = sealed_before.unwrap_or_default();
         for segment in segments.iter().filter(|it| it.trailer.is_some() && it.id >= sealed_before) {
-            let (file, offset, len) = contents_range(segment);
+            let (file, offset, len) = toc_range(segment);
             let bytes = read(&mut self.store.log.disk, file, offset, len)?;
-            if read_contents(segment.id, &bytes).is_none() {
+            if read_toc(segment.id, &bytes).is_none() {
                 scans.insert(segment.id, self.scan_file(segment)?);
             } else {
                 self.sync(file)?;
@@ -356,40 +363,40 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 
     /// Syncs a file, so that clients never see unsynced data left by a killed process.
-    fn sync(&mut self, file: FileId) -> Result<(), OpenFailure> {
+    fn sync(&mut self, file: FileId) -> Result<(), RecoveryError> {
         let disk = &mut self.store.log.disk;
         checkpoint::run_blocking(disk, Op::Sync { file })
             .map(|_| ())
-            .map_err(|source| OpenFailure::Read { file: disk.name(file), source })
+            .map_err(|source| RecoveryError::Read { file: disk.name(file), source })
     }
 
     /// Loads a sealed segment from its table of contents, or scans it if that is corrupt.
     fn load_sealed(
         &mut self,
-        found: &SurveyedSegment,
-        contents: Option<&[u8]>,
-    ) -> Result<(), OpenFailure> {
-        let trailer = found.trailer.as_ref().expect("the segment is sealed");
+        segment: &SegmentInfo,
+        toc: Option<&[u8]>,
+    ) -> Result<(), RecoveryError> {
+        let trailer = segment.trailer.as_ref().expect("the segment is sealed");
         self.store.log.version_max = self.store.log.version_max.max(trailer.version_max);
-        self.store.log.file_mut(found.file).data_end = trailer.data_end;
-        if found.token_key == self.store.token_key.id() {
-            match contents.and_then(|bytes| read_contents(found.id, bytes)) {
-                Some(entries) if self.extent.is_offline => {
-                    let entries: Vec<Entry> = entries.collect();
-                    if self.are_tokens_current(found, &entries)? {
-                        self.gather(found, entries.into_iter());
+        self.store.log.file_mut(segment.file).data_end = trailer.data_end;
+        if segment.token_key_id == self.store.token_key.id() {
+            match toc.and_then(|bytes| read_toc(segment.id, bytes)) {
+                Some(entries) if self.options.is_offline => {
+                    let entries: Vec<TocEntry> = entries.collect();
+                    if self.are_tokens_current(segment, &entries)? {
+                        self.replay_segment(segment, entries.into_iter());
                         return Ok(());
                     }
                 }
                 Some(entries) => {
-                    self.gather(found, entries);
+                    self.replay_segment(segment, entries);
                     return Ok(());
                 }
-                None => self.damage(found, found.bytes, 0, CONTENTS),
+                None => self.report_damage(segment, segment.bytes, 0, TOC),
             }
         }
-        let entries = self.scan_sealed(found)?;
-        self.gather(found, entries.into_iter());
+        let entries = self.scan_sealed(segment)?;
+        self.replay_segment(segment, entries.into_iter());
         Ok(())
     }
 
@@ -397,57 +404,67 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// node joins a cluster, its first segment and early snapshots still name the old key.
     fn are_tokens_current(
         &mut self,
-        found: &SurveyedSegment,
-        entries: &[Entry],
-    ) -> Result<bool, OpenFailure> {
+        segment: &SegmentInfo,
+        entries: &[TocEntry],
+    ) -> Result<bool, RecoveryError> {
         let Some(last) = entries.iter().rfind(|entry| entry.kind.has_key()) else {
             return Ok(true);
         };
         let at = last.offset as usize;
         let from = at / BLOCK_BYTES * BLOCK_BYTES;
         let to = (at + record_bytes_max(last.payload_bytes as usize)).next_multiple_of(BLOCK_BYTES);
-        let bytes =
-            read(&mut self.store.log.disk, found.file, from as u64, to.min(found.bytes) - from)?;
+        let bytes = read(
+            &mut self.store.log.disk,
+            segment.file,
+            from as u64,
+            to.min(segment.bytes) - from,
+        )?;
         let key = read_key(&bytes[at - from..]);
         Ok(key.is_none_or(|key| self.store.token_key.token(key) == last.token))
     }
 
     /// Scans a sealed segment whose table of contents is corrupt or uses another token key.
-    fn scan_sealed(&mut self, found: &SurveyedSegment) -> Result<Vec<Entry>, OpenFailure> {
-        let trailer = found.trailer.as_ref().expect("the segment is sealed");
-        let len = (trailer.data_end as usize).clamp(DATA_START, found.bytes);
+    fn scan_sealed(&mut self, segment: &SegmentInfo) -> Result<Vec<TocEntry>, RecoveryError> {
+        let trailer = segment.trailer.as_ref().expect("the segment is sealed");
+        let len = (trailer.data_end as usize).clamp(DATA_START, segment.bytes);
         let len = len.next_multiple_of(BLOCK_BYTES);
-        let bytes = read(&mut self.store.log.disk, found.file, 0, len)?;
-        let scanned = scan(found.id, &bytes, &self.store.token_key);
+        let bytes = read(&mut self.store.log.disk, segment.file, 0, len)?;
+        let scanned = scan(segment.id, &bytes, &self.store.token_key);
         for hole in &scanned.holes {
-            self.damage(found, hole.offset, hole.bytes, RECORDS);
+            self.report_damage(segment, hole.offset, hole.bytes, RECORDS);
         }
         Ok(scanned.entries.into_iter().map(|(_, entry)| entry).collect())
     }
 
-    fn damage(&mut self, found: &SurveyedSegment, offset: usize, bytes: usize, what: &'static str) {
+    fn report_damage(
+        &mut self,
+        found: &SegmentInfo,
+        offset: usize,
+        bytes: usize,
+        what: &'static str,
+    ) {
         let file = self.store.log.disk.name(found.file);
         tracing::error!(
             directory = %self.store.directory,
             file, segment = found.id.0, offset, bytes, what, "the write-ahead log is damaged"
         );
-        self.store.log.file_mut(found.file).state = State::Damaged;
-        self.recovered.damages.push(Damage::new(file, Some(found.id), offset, bytes, what));
+        self.store.log.file_mut(found.file).state = FileState::Damaged;
+        self.report.damages.push(Damage::new(file, Some(found.id), offset, bytes, what));
     }
 
     /// Returns the valid entries of each scanned segment, and loads the purges among them.
     fn classify_scanned(
         &mut self,
-        segments: &[SurveyedSegment],
+        segments: &[SegmentInfo],
         mut scans: BTreeMap<SegmentId, Scan>,
-        claims: &BTreeMap<SegmentId, u32>,
-    ) -> BTreeMap<SegmentId, Vec<Entry>> {
-        let mut is_cut = false;
+        durable_ends: &BTreeMap<SegmentId, u32>,
+    ) -> BTreeMap<SegmentId, Vec<TocEntry>> {
+        let mut is_truncated = false;
         let mut classified = BTreeMap::new();
         for segment in segments {
             let Some(scan) = scans.remove(&segment.id) else { continue };
-            let entries = self.load_scanned(segment, scan, claims, &mut is_cut);
-            entries.iter().for_each(|entry| self.store.purges.take(entry));
+            let entries = self.load_scanned(segment, scan, durable_ends, &mut is_truncated);
+            entries.iter().for_each(|entry| self.store.purges.replay(entry));
             classified.insert(segment.id, entries);
         }
         classified
@@ -455,55 +472,55 @@ impl<'a, D: Disk> Recovery<'a, D> {
 
     fn load_scanned(
         &mut self,
-        found: &SurveyedSegment,
+        segment: &SegmentInfo,
         scan: Scan,
-        claims: &BTreeMap<SegmentId, u32>,
-        is_cut: &mut bool,
-    ) -> Vec<Entry> {
-        let is_claimed = claims.contains_key(&found.id);
+        durable_ends: &BTreeMap<SegmentId, u32>,
+        is_truncated: &mut bool,
+    ) -> Vec<TocEntry> {
+        let was_durable = durable_ends.contains_key(&segment.id);
         let is_intact = scan.holes.is_empty() && !scan.has_damaged_tail;
-        if scan.end == DATA_START && is_intact && !is_claimed {
+        if scan.end == DATA_START && is_intact && !was_durable {
             // The segment has no commits.
-            self.store.log.set_free(found.file);
-            self.recovered.segment_count -= 1;
+            self.store.log.push_free(segment.file);
+            self.report.segment_count -= 1;
             return Vec::new();
         }
-        self.recovered.scanned_count += 1;
-        let entries = self.classify(found, scan, claims, is_cut);
-        if self.store.log.file(found.file).state != State::Damaged {
-            self.store.log.close_recovered(found.file, &entries);
+        self.report.scanned_count += 1;
+        let entries = self.classify(segment, scan, durable_ends, is_truncated);
+        if self.store.log.file(segment.file).state != FileState::Damaged {
+            self.store.log.seal_recovered(segment.file, &entries);
         }
         entries
     }
 
     /// Adds the records of a segment to the load batch.
-    fn gather(&mut self, found: &SurveyedSegment, entries: impl Iterator<Item = Entry>) {
+    fn replay_segment(&mut self, segment: &SegmentInfo, entries: impl Iterator<Item = TocEntry>) {
         let mut count = 0;
         for entry in entries {
             count += 1;
-            if let Some((key_id, indexed)) = self.replay_entry(found.file, found.id, &entry) {
-                self.batch.add(key_id, &indexed);
+            if let Some((key_id, meta)) = self.replay_entry(segment.file, segment.id, &entry) {
+                self.batch.add(key_id, &meta);
             }
         }
         if self.batch.len() >= BATCH_LEN_MAX {
             self.merge_batch();
         }
-        self.recovered.record_count += count;
+        self.report.record_count += count;
         if count > 0 {
-            if found.has_blank_copy {
-                let file = self.store.log.disk.name(found.file);
-                let damage = Damage::new(file, Some(found.id), 0, BLOCK_BYTES, ONE_HEADER);
-                self.recovered.damages.push(damage);
+            if segment.has_blank_copy {
+                let file = self.store.log.disk.name(segment.file);
+                let damage = Damage::new(file, Some(segment.id), 0, BLOCK_BYTES, ONE_HEADER);
+                self.report.damages.push(damage);
             }
-            let end = self.store.log.file(found.file).data_end;
-            self.store.log.before = self.store.log.before.max(Some((found.id, end)));
+            let end = self.store.log.file(segment.file).data_end;
+            self.store.log.prior_end = self.store.log.prior_end.max(Some((segment.id, end)));
         }
     }
 
     /// Returns the end of a segment as determined by an earlier recovery, or `usize::MAX` if that
     /// found it complete. Returns `None` in the last run, which no recovery has seen yet.
     fn known_end(&self, id: SegmentId) -> Option<usize> {
-        let &(_, (last, offset)) = self.ends.iter().find(|(first, _)| *first > id)?;
+        let &(_, (last, offset)) = self.prior_ends.iter().find(|(first, _)| *first > id)?;
         Some(match id.cmp(&last) {
             Ordering::Less => usize::MAX,
             Ordering::Equal => offset as usize,
@@ -514,50 +531,51 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// Distinguishes torn writes from corruption, and returns the valid entries.
     fn classify(
         &mut self,
-        found: &SurveyedSegment,
+        segment: &SegmentInfo,
         scan: Scan,
-        claims: &BTreeMap<SegmentId, u32>,
-        is_cut: &mut bool,
-    ) -> Vec<Entry> {
-        let claimed = claims.get(&found.id).map_or(0, |offset| *offset as usize);
-        let is_overtaken = claims.keys().next_back().is_some_and(|last| *last > found.id);
-        let known_end = self.known_end(found.id);
+        durable_ends: &BTreeMap<SegmentId, u32>,
+        is_truncated: &mut bool,
+    ) -> Vec<TocEntry> {
+        let durable_end = durable_ends.get(&segment.id).map_or(0, |offset| *offset as usize);
+        let is_later_durable =
+            durable_ends.keys().next_back().is_some_and(|last| *last > segment.id);
+        let known_end = self.known_end(segment.id);
         let was_durable = |hole: &Hole| match known_end {
             Some(end) => hole.offset < end,
-            None => hole.offset < claimed || (is_overtaken && hole.is_followed),
+            None => hole.offset < durable_end || (is_later_durable && hole.has_successor),
         };
         // A truncation discards the rest of the run.
         let mut end = match known_end {
             Some(end) => scan.end.min(end),
-            None if *is_cut => DATA_START,
+            None if *is_truncated => DATA_START,
             None => scan.end,
         };
-        let claimed = known_end.filter(|end| *end <= found.bytes).unwrap_or(claimed);
+        let durable_end = known_end.filter(|end| *end <= segment.bytes).unwrap_or(durable_end);
         let mut damages = Vec::new();
         for hole in &scan.holes {
             if was_durable(hole) {
                 damages.push((hole.offset, hole.bytes));
             } else if known_end.is_none() {
                 end = end.min(hole.commit_at);
-                *is_cut = true;
+                *is_truncated = true;
             }
         }
-        if scan.end < claimed || (scan.has_damaged_tail && known_end.is_none()) {
-            damages.push((scan.end, claimed.saturating_sub(scan.end)));
+        if scan.end < durable_end || (scan.has_damaged_tail && known_end.is_none()) {
+            damages.push((scan.end, durable_end.saturating_sub(scan.end)));
             end = end.min(scan.end);
         } else if end < scan.end && known_end.is_none() {
-            self.recovered.torn_bytes += (scan.end - end) as u64;
+            self.report.torn_bytes += (scan.end - end) as u64;
             tracing::info!(
                 directory = %self.store.directory,
-                file = self.store.log.disk.name(found.file), offset = end,
+                file = self.store.log.disk.name(segment.file), offset = end,
                 "truncating a torn write that was never acknowledged as durable"
             );
         }
         self.store.log.version_max = self.store.log.version_max.max(scan.version_max);
         for (offset, bytes) in damages {
-            self.damage(found, offset, bytes, RECORDS);
+            self.report_damage(segment, offset, bytes, RECORDS);
         }
-        let file = self.store.log.file_mut(found.file);
+        let file = self.store.log.file_mut(segment.file);
         file.data_end = u32::try_from(end).expect("a segment has at most 64 MiB");
         let valid = scan.entries.into_iter().filter(|(commit_at, _)| *commit_at < end);
         valid.map(|(_, entry)| entry).collect()
@@ -570,8 +588,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         &mut self,
         file: FileId,
         id: SegmentId,
-        entry: &Entry,
-    ) -> Option<(KeyId, Indexed)> {
+        entry: &TocEntry,
+    ) -> Option<(KeyId, RecordMeta)> {
         if entry.kind == Kind::Promise {
             // A promise above the cut also counts, because a higher promise is harmless.
             self.store.log.promised = self.store.log.promised.max(entry.version);
@@ -579,18 +597,18 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
         let store = &mut *self.store;
         if entry.kind.has_version() {
-            if entry.version.timestamp > self.extent.cut {
+            if entry.version.timestamp > self.options.cut {
                 return None;
             }
             store.log.version_max = store.log.version_max.max(entry.version);
-            if entry.kind.has_key() && store.purges.cover(entry.token, (id, entry.offset)) {
+            if entry.kind.has_key() && store.purges.is_purged(entry.token, (id, entry.offset)) {
                 return None;
             }
         }
-        if entry.kind.covers() {
-            let holder = store.log.file_mut(file);
-            holder.tombstone_bytes += record_bytes(entry.payload_bytes as usize) as u64;
-            holder.tombstone_origin = holder.tombstone_origin.max(entry.origin);
+        if entry.kind.shadows_older() {
+            let file_meta = store.log.file_mut(file);
+            file_meta.tombstone_bytes += record_bytes(entry.payload_bytes as usize) as u64;
+            file_meta.tombstone_origin = file_meta.tombstone_origin.max(entry.origin);
         }
         if entry.kind == Kind::Clear {
             self.cleared = self.cleared.max(entry.version);
@@ -603,14 +621,14 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
         let position = store.range.position(entry.token);
         let key_id = KeyId { position, fingerprint: entry.fingerprint };
-        let indexed = Indexed {
+        let meta = RecordMeta {
             location: Location { file, offset: entry.offset },
             version: entry.version,
             expires_at: entry.expires_at,
             payload_bytes: entry.payload_bytes,
-            is_tombstone: matches!(entry.kind, Kind::Tombstone | Kind::Ended),
+            is_tombstone: matches!(entry.kind, Kind::Tombstone | Kind::Expired),
         };
-        Some((key_id, indexed))
+        Some((key_id, meta))
     }
 
     /// Merges the batched records into the index, keeping the newest record of each key.
@@ -618,8 +636,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let store = &mut *self.store;
         let mut index = std::mem::replace(&mut store.index, Index::without_partitions());
         index.merge(&mut self.batch, &mut |merged| match merged {
-            MergeEvent::Added(indexed) => store.mark_live(indexed),
-            MergeEvent::Outdated(indexed) => store.mark_dead(indexed),
+            MergeEvent::Added(meta) => store.mark_live(meta),
+            MergeEvent::Superseded(meta) => store.mark_dead(meta),
         });
         store.index = index;
         assert_eq!(self.batch.len(), 0, "the merge drains the batch");
@@ -630,19 +648,19 @@ impl<'a, D: Disk> Recovery<'a, D> {
         if self.cleared > Version::ZERO {
             store.index.clear(self.cleared);
             let mut live = Vec::new();
-            store.index.walk(0, u64::MAX, usize::MAX, &mut |_, indexed| live.push(indexed));
+            store.index.scan(0, u64::MAX, usize::MAX, &mut |_, meta| live.push(meta));
             store.log.files.iter_mut().flatten().for_each(|file| file.live_bytes = 0);
-            live.iter().for_each(|indexed| store.count_live(indexed));
+            live.iter().for_each(|meta| store.add_live_bytes(meta));
         }
         if store.tombstones == Tombstones::Drop {
             let mut tombstones = Vec::new();
-            store.index.walk(0, u64::MAX, usize::MAX, &mut |key_id, indexed| {
-                if indexed.is_tombstone {
-                    tombstones.push((key_id, indexed));
+            store.index.scan(0, u64::MAX, usize::MAX, &mut |key_id, meta| {
+                if meta.is_tombstone {
+                    tombstones.push((key_id, meta));
                 }
             });
-            for (key_id, indexed) in tombstones {
-                store.unindex_tombstone(key_id, &indexed);
+            for (key_id, meta) in tombstones {
+                store.unindex_tombstone(key_id, &meta);
             }
             store.floor = store.log.version_max;
         }
@@ -654,10 +672,10 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 }
 
-pub(super) fn contents_range(found: &SurveyedSegment) -> ByteRange {
-    let trailer = found.trailer.as_ref().expect("the segment is sealed");
-    let len = contents_bytes(trailer.count as usize).min(found.bytes - DATA_START);
-    (found.file, (found.bytes - len) as u64, len)
+pub(super) fn toc_range(segment: &SegmentInfo) -> ByteRange {
+    let trailer = segment.trailer.as_ref().expect("the segment is sealed");
+    let len = toc_bytes(trailer.count as usize).min(segment.bytes - DATA_START);
+    (segment.file, (segment.bytes - len) as u64, len)
 }
 
 /// Returns the fingerprint of a key, which distinguishes keys with the same token.

@@ -8,8 +8,8 @@ use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Token, TokenKey, Version};
 
 use super::format::{
-    COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Entry, GRANULE_BYTES, Kind, LogLocation,
-    RECORD_HEADER_BYTES, Record, SegmentId, read_record,
+    COMMIT_HEADER_BYTES, CommitHeader, DATA_START, GRANULE_BYTES, Kind, LogLocation,
+    RECORD_HEADER_BYTES, Record, SegmentId, TocEntry, read_record,
 };
 use super::purge::Purge;
 use super::recover::fingerprint;
@@ -24,21 +24,21 @@ pub(super) struct Hole {
     pub(super) offset: usize,
     pub(super) bytes: usize,
     /// True if a valid commit follows in the segment. Set once the scan is complete.
-    pub(super) is_followed: bool,
+    pub(super) has_successor: bool,
 }
 
 /// The result of scanning a segment.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     /// The records in order, each with the start of its commit.
-    pub(super) entries: Vec<(usize, Entry)>,
+    pub(super) entries: Vec<(usize, TocEntry)>,
     pub(super) holes: Vec<Hole>,
     /// End of the last valid commit.
     pub(super) end: usize,
     /// The index that the next commit of the segment would have.
     pub(super) next_commit: u32,
     /// The durable locations recorded in the commit headers.
-    pub(super) claims: Vec<LogLocation>,
+    pub(super) durable_ends: Vec<LogLocation>,
     pub(super) version_max: Version,
     /// All segments before this one were sealed.
     pub(super) sealed_before: SegmentId,
@@ -48,7 +48,7 @@ pub(super) struct Scan {
 
 impl Scan {
     fn add_hole(&mut self, commit_at: usize, offset: usize, end: usize) {
-        self.holes.push(Hole { commit_at, offset, bytes: end - offset, is_followed: false });
+        self.holes.push(Hole { commit_at, offset, bytes: end - offset, has_successor: false });
     }
 }
 
@@ -75,7 +75,7 @@ pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
             scan.add_hole(at, at, at);
         }
         last_index = Some(header.index);
-        scan.claims.push(header.durable);
+        scan.durable_ends.push(header.durable_end);
         scan.version_max = scan.version_max.max(header.version_max);
         scan.sealed_before = scan.sealed_before.max(header.sealed_before);
         last_commit_at = at;
@@ -88,7 +88,7 @@ pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
     let tail = bytes.get(scan.end..).unwrap_or_default();
     scan.has_damaged_tail = CommitHeader::is_corrupt_header(segment, scan.next_commit, tail);
     for hole in &mut scan.holes {
-        hole.is_followed = hole.commit_at < last_commit_at || hole.bytes == 0;
+        hole.has_successor = hole.commit_at < last_commit_at || hole.bytes == 0;
     }
     scan
 }
@@ -129,7 +129,7 @@ fn scan_commit(
         if record.header.kind.has_version() {
             scan.version_max = scan.version_max.max(record.mutation.version);
         }
-        scan.entries.push((commit_at, entry_of(&record, at, token_key)));
+        scan.entries.push((commit_at, toc_entry(&record, at, token_key)));
         at += record.bytes;
     }
     if let Some(offset) = hole {
@@ -138,7 +138,7 @@ fn scan_commit(
 }
 
 /// Builds the table of contents entry of a record.
-pub(super) fn entry_of(record: &Record<'_>, offset: usize, token_key: &TokenKey) -> Entry {
+pub(super) fn toc_entry(record: &Record<'_>, offset: usize, token_key: &TokenKey) -> TocEntry {
     let mutation = &record.mutation;
     let (token, fingerprint) = match record.header.kind {
         Kind::Purge => Purge::read_key(mutation.key).unwrap_or((Token::MAX, 0)),
@@ -147,7 +147,7 @@ pub(super) fn entry_of(record: &Record<'_>, offset: usize, token_key: &TokenKey)
         }
         _ => (Token::MIN, 0),
     };
-    Entry {
+    TocEntry {
         token,
         fingerprint,
         version: mutation.version,
@@ -155,7 +155,7 @@ pub(super) fn entry_of(record: &Record<'_>, offset: usize, token_key: &TokenKey)
         kind: record.header.kind,
         // Entries of values have no space for an origin, and values shadow no other record.
         origin: match record.header.kind {
-            Kind::Value | Kind::Ended => SegmentId(0),
+            Kind::Value | Kind::Expired => SegmentId(0),
             _ => record.header.origin,
         },
         offset: u32::try_from(offset).expect("a segment has at most 64 MiB"),

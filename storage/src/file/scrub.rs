@@ -26,8 +26,8 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, mutation};
 
 use super::format::{COMMIT_HEADER_BYTES, CommitHeader, DATA_START, SegmentId, read_record};
-use super::index::{Indexed, KeyId};
-use super::log::{File, State};
+use super::index::{KeyId, RecordMeta};
+use super::log::{FileMeta, FileState};
 use super::reads::{Purpose, ReadRequest};
 use super::{FileStorage, SCAN_LOADS_MAX};
 use crate::backend::{Records as _, Ticket};
@@ -43,18 +43,18 @@ const IDLE_CHECKS_PER_INTERVAL: u32 = 64;
 pub(super) struct Scrub {
     /// Duration of one pass over all data. Zero disables the scrub.
     interval: Duration,
-    next_at: Instant,
+    next_step_at: Instant,
     /// The most recently scrubbed file. The pass continues with the next higher number.
-    last: Option<FileId>,
-    work: Option<Work>,
-    reading: Option<Reading>,
+    last_file: Option<FileId>,
+    job: Option<Job>,
+    in_flight: Option<InFlightRead>,
     /// Bytes verified as intact.
     pub(super) verified_bytes: u64,
 }
 
 /// The progress of scrubbing one file.
 #[derive(Clone, Copy, Debug)]
-struct Work {
+struct Job {
     file: FileId,
     id: SegmentId,
     next: NextStep,
@@ -69,7 +69,7 @@ enum NextStep {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reading {
+enum InFlightRead {
     Commits(OpId),
     Records(Ticket),
 }
@@ -89,22 +89,22 @@ impl Scrub {
         Self { interval, ..Self::default() }
     }
 
-    pub(super) fn is_for(&self, id: OpId) -> bool {
-        self.reading == Some(Reading::Commits(id))
+    pub(super) fn owns_op(&self, id: OpId) -> bool {
+        self.in_flight == Some(InFlightRead::Commits(id))
     }
 
     pub(super) fn on_records_checked(&mut self, ticket: Ticket) {
-        self.reading.take_if(|it| *it == Reading::Records(ticket));
+        self.in_flight.take_if(|it| *it == InFlightRead::Records(ticket));
     }
 
     pub(super) const fn is_reading(&self) -> bool {
-        self.reading.is_some()
+        self.in_flight.is_some()
     }
 
     /// Returns the deadline of the next step, if no other event occurs first.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let is_waiting = !self.interval.is_zero() && !self.is_reading();
-        is_waiting.then_some(self.next_at)
+        is_waiting.then_some(self.next_step_at)
     }
 }
 
@@ -114,13 +114,14 @@ impl<D: Disk> FileStorage<D> {
         if self.scrub.due_at().is_none_or(|at| at > self.log.now()) {
             return;
         }
-        let work = self.scrub.work.take().or_else(|| self.next_file());
-        let Some(Work { file, id, next }) = work else { return self.postpone_scrub() };
+        let job = self.scrub.job.take().or_else(|| self.next_scrub_job());
+        let Some(Job { file, id, next }) = job else { return self.postpone_scrub() };
         // The file may have been freed and recycled.
-        let found = self.log.files[file.0 as usize].filter(|it| it.id == id && should_scrub(it));
-        let Some(found) = found else { return };
-        match (found.state, next) {
-            (State::Damaged, NextStep::Commits { .. }) => self.check_records(file, id, 0),
+        let file_meta =
+            self.log.files[file.0 as usize].filter(|it| it.id == id && should_scrub(it));
+        let Some(file_meta) = file_meta else { return };
+        match (file_meta.state, next) {
+            (FileState::Damaged, NextStep::Commits { .. }) => self.check_records(file, id, 0),
             (_, NextStep::Records { from }) => self.check_records(file, id, from),
             (_, NextStep::Commits { offset, bytes }) => {
                 let remaining = self.log.written_end(file).saturating_sub(offset);
@@ -128,8 +129,8 @@ impl<D: Disk> FileStorage<D> {
                     let buffer = crate::disk::zeroed(bytes.min(remaining));
                     let op = Op::Read { file, offset: offset as u64, buffer };
                     self.log.file_mut(file).reader_count += 1;
-                    self.scrub.reading = Some(Reading::Commits(self.log.disk.start(op)));
-                    self.scrub.work = Some(Work { file, id, next });
+                    self.scrub.in_flight = Some(InFlightRead::Commits(self.log.disk.submit(op)));
+                    self.scrub.job = Some(Job { file, id, next });
                 } else if offset == DATA_START {
                     self.postpone_scrub();
                 }
@@ -139,27 +140,27 @@ impl<D: Disk> FileStorage<D> {
 
     /// Schedules the next check when nothing is available to read.
     fn postpone_scrub(&mut self) {
-        self.scrub.next_at = self.log.now() + self.scrub.interval / IDLE_CHECKS_PER_INTERVAL;
+        self.scrub.next_step_at = self.log.now() + self.scrub.interval / IDLE_CHECKS_PER_INTERVAL;
     }
 
     /// Selects the next file to scrub, wrapping around at the end.
-    fn next_file(&mut self) -> Option<Work> {
+    fn next_scrub_job(&mut self) -> Option<Job> {
         let count = self.log.files.len();
         let random = || self.rng.usize(..count.max(1));
-        let first = self.scrub.last.map_or_else(random, |last| last.0 as usize + 1);
+        let first = self.scrub.last_file.map_or_else(random, |last| last.0 as usize + 1);
         let mut numbers = (0..count).map(|step| (first + step) % count);
         let number =
             numbers.find(|number| self.log.files[*number].as_ref().is_some_and(should_scrub))?;
         let file = FileId(u32::try_from(number).expect("fewer files than 2^32"));
-        self.scrub.last = Some(file);
+        self.scrub.last_file = Some(file);
         let next = NextStep::Commits { offset: DATA_START, bytes: CHUNK_BYTES };
-        Some(Work { file, id: self.log.file(file).id, next })
+        Some(Job { file, id: self.log.file(file).id, next })
     }
 
     pub(super) fn complete_scrub(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
-        self.scrub.reading = None;
-        let work = self.scrub.work.take().expect("a scrub read is in flight");
-        let Work { file, id, next: NextStep::Commits { offset, .. } } = work else {
+        self.scrub.in_flight = None;
+        let job = self.scrub.job.take().expect("a scrub read is in flight");
+        let Job { file, id, next: NextStep::Commits { offset, .. } } = job else {
             unreachable!("records are read for a ticket")
         };
         self.log.file_mut(file).reader_count -= 1;
@@ -175,14 +176,14 @@ impl<D: Disk> FileStorage<D> {
             Verdict::Incomplete(bytes) if bytes <= remaining => NextStep::Commits { offset, bytes },
             Verdict::Incomplete(_) | Verdict::Corrupt => {
                 // A file that is still being written keeps its state.
-                if self.log.file(file).state == State::Sealed {
+                if self.log.file(file).state == FileState::Sealed {
                     self.quarantine(file, offset, "a commit is damaged");
                 }
                 NextStep::Records { from: 0 }
             }
         };
-        self.scrub.next_at = self.log.now() + self.scrub_time_for(read_bytes);
-        self.scrub.work = Some(Work { next, ..work });
+        self.scrub.next_step_at = self.log.now() + self.scrub_time_for(read_bytes);
+        self.scrub.job = Some(Job { next, ..job });
     }
 
     /// Returns the share of the scrub interval that corresponds to `bytes` bytes.
@@ -194,26 +195,26 @@ impl<D: Disk> FileStorage<D> {
 
     /// Reads the next batch of indexed records in a corrupt file, to find out which are lost.
     fn check_records(&mut self, file: FileId, id: SegmentId, from: u64) {
-        let mut found = Vec::new();
-        let next = self.index.walk(from, u64::MAX, SCAN_LOADS_MAX, &mut |key_id, indexed| {
-            if indexed.location.file == file {
-                found.push(ReadRequest { key_id, indexed, needs_value: true });
+        let mut requests = Vec::new();
+        let next = self.index.scan(from, u64::MAX, SCAN_LOADS_MAX, &mut |key_id, meta| {
+            if meta.location.file == file {
+                requests.push(ReadRequest { key_id, meta, needs_value: true });
             }
         });
-        self.scrub.work = next.map(|from| Work { file, id, next: NextStep::Records { from } });
-        if !found.is_empty() {
-            let ticket = self.start_loading(found, Purpose::Scrub);
+        self.scrub.job = next.map(|from| Job { file, id, next: NextStep::Records { from } });
+        if !requests.is_empty() {
+            let ticket = self.start_loading(requests, Purpose::Scrub);
             let is_reading = self.reads.is_pending(ticket);
-            self.scrub.reading = is_reading.then_some(Reading::Records(ticket));
+            self.scrub.in_flight = is_reading.then_some(InFlightRead::Records(ticket));
         }
     }
 
     /// Rewrites a record that is corrupt on disk, if the cache holds it.
-    pub(super) fn repair_from_cache(&mut self, key_id: KeyId, indexed: &Indexed) {
+    pub(super) fn repair_from_cache(&mut self, key_id: KeyId, meta: &RecordMeta) {
         let Some(token) = self.range.token_at(key_id.position) else { return };
         let key = self.cache.key_of_token(token).filter(|key| self.key_id(token, key) == key_id);
         let Some(key) = key.map(<[u8]>::to_vec) else { return };
-        let record = self.cache.find_record(token, &key).filter(|it| it.version == indexed.version);
+        let record = self.cache.find_record(token, &key).filter(|it| it.version == meta.version);
         let Some(archive) = record.map(|it| mutation::encode(&it.mutation(&key))) else { return };
         let mutation = mutation::access(&archive).expect("a local archive is valid");
         // If the WAL has no space, the next pass retries.
@@ -225,8 +226,11 @@ impl<D: Disk> FileStorage<D> {
 }
 
 /// Returns true if a file may hold live records and is not about to be freed.
-const fn should_scrub(file: &File) -> bool {
-    matches!(file.state, State::Active | State::Closing | State::Sealed | State::Damaged)
+const fn should_scrub(file: &FileMeta) -> bool {
+    matches!(
+        file.state,
+        FileState::Active | FileState::Sealing | FileState::Sealed | FileState::Damaged
+    )
 }
 
 /// Verifies the commits at the beginning of a chunk.

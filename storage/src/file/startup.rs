@@ -5,8 +5,8 @@ use std::io;
 
 use super::FileStorage;
 use super::checkpoint::run_blocking;
-use super::failure::OpenFailure;
-use super::log::{Log, State};
+use super::failure::RecoveryError;
+use super::log::{FileState, Wal};
 use super::scan::scan;
 use super::survey::read;
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, is_out_of_space, zeroed};
@@ -17,14 +17,16 @@ impl<D: Disk> FileStorage<D> {
     /// Drives the WAL, blocking the caller, until `is_done` returns true.
     pub(super) fn run_until(
         &mut self,
-        is_done: impl Fn(&Log<D>) -> bool,
-    ) -> Result<(), OpenFailure> {
+        is_done: impl Fn(&Wal<D>) -> bool,
+    ) -> Result<(), RecoveryError> {
         while !is_done(&self.log) {
-            self.log.turn(self.log.now());
-            self.log.disk.wait().map_err(OpenFailure::Begin)?;
-            self.reap();
+            self.log.tick(self.log.now());
+            self.log.disk.wait().map_err(RecoveryError::StartSegment)?;
+            self.poll_completions();
             if self.log.has_failed() {
-                return Err(OpenFailure::Begin(io::Error::other("a write to the log failed")));
+                return Err(RecoveryError::StartSegment(io::Error::other(
+                    "a write to the log failed",
+                )));
             }
         }
         Ok(())
@@ -34,13 +36,13 @@ impl<D: Disk> FileStorage<D> {
     /// compaction can copy records and deletions can free space. The space after the segment's
     /// records is durably zeroed before anything is appended. All other segments are sealed by
     /// then, so no truncated data remains.
-    pub(super) fn resume_last_segment(&mut self) -> Result<(), OpenFailure> {
+    pub(super) fn resume_last_segment(&mut self) -> Result<(), RecoveryError> {
         self.run_until(|log| log.has_active() || log.is_stuck())?;
         if self.log.has_active() || self.log.is_blocked() {
             // If even overwrites run out of space, the first successful write starts the run.
             return Ok(());
         }
-        let sealed = self.log.numbered_files().filter(|(_, file)| file.state == State::Sealed);
+        let sealed = self.log.numbered_files().filter(|(_, file)| file.state == FileState::Sealed);
         let Some((file, &last)) = sealed.max_by_key(|(_, file)| file.id) else { return Ok(()) };
         let data_end = last.data_end as usize;
         let bytes = read(&mut self.log.disk, file, 0, data_end)?;
@@ -54,7 +56,7 @@ impl<D: Disk> FileStorage<D> {
                 self.log.on_out_of_space(&error);
                 return Ok(());
             }
-            result => result.map_err(OpenFailure::Begin)?,
+            result => result.map_err(RecoveryError::StartSegment)?,
         }
         tracing::warn!(
             directory = %self.directory, file = self.log.disk.name(file),

@@ -5,12 +5,12 @@ use std::time::Duration;
 use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
 
-use super::format::{Kind, contents_bytes, record_bytes, record_bytes_max};
-use super::index::{Indexed, KeyId};
-use super::log::{Priority, State};
+use super::format::{Kind, record_bytes, record_bytes_max, toc_bytes};
+use super::index::{KeyId, RecordMeta};
+use super::log::{FileState, Priority};
 use super::reads::{Purpose, ReadRequest};
-use super::scan_reads::Content;
-use super::{Counters, FileStorage, SCAN_LOADS_MAX, is_past};
+use super::scan_reads::ScanMode;
+use super::{Counters, FileStorage, SCAN_LOADS_MAX, is_expired};
 use crate::backend::{
     Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer,
     ReadError, Records, Reporting, Reserve, Stats, Step, Ticket, Tombstones,
@@ -41,11 +41,12 @@ impl<D: Disk> FileStorage<D> {
         let Some(max_bytes) = self.memory_bytes_max else { return true };
         let Some(reserve) = reserve else {
             let keeps_tombstones = self.tombstones == Tombstones::Keep;
-            let fits = !keeps_tombstones || self.index.bytes() < Reserve::limit(max_bytes);
+            let fits = !keeps_tombstones || self.index.live_bytes() < Reserve::limit(max_bytes);
             return mutation.value.is_none() && fits;
         };
         let totals = self.index.totals();
-        let entry_bytes = self.index.bytes() / (totals.key_count + totals.tombstone_count).max(1);
+        let entry_bytes =
+            self.index.live_bytes() / (totals.key_count + totals.tombstone_count).max(1);
         reserve.admits(mutation.value.map(|_| entry_bytes * totals.key_count), max_bytes)
     }
 
@@ -60,25 +61,25 @@ impl<D: Disk> FileStorage<D> {
         self.now = now;
         self.check_size(mutation)?;
         let key_id = self.key_id(token, mutation.key);
-        let mut indexed = self.index.find(key_id);
+        let mut meta = self.index.find(key_id);
         if self.tombstones == Tombstones::Drop
-            && indexed.is_some_and(|indexed| is_past(indexed.expires_at, now))
+            && meta.is_some_and(|meta| is_expired(meta.expires_at, now))
         {
             self.cache.remove_record(token, mutation.key);
             self.expire(key_id);
-            indexed = self.index.find(key_id);
+            meta = self.index.find(key_id);
         }
-        let newest = indexed.map_or(self.floor, |indexed| indexed.version);
+        let newest = meta.map_or(self.floor, |meta| meta.version);
         // A corrupt record is accepted again with the same version.
         let is_corrupt =
-            || indexed.is_some_and(|indexed| self.damaged_locations.contains(&indexed.location));
+            || meta.is_some_and(|meta| self.damaged_locations.contains(&meta.location));
         if mutation.version < newest || (mutation.version == newest && !is_corrupt()) {
             return Ok(Applied::Superseded);
         }
-        if indexed.is_none() && !self.may_exceed_limit(mutation, reserve) {
+        if meta.is_none() && !self.may_exceed_limit(mutation, reserve) {
             self.reserve_memory(&[key_id], now)?;
         }
-        let priority = if reserve.is_some() { Priority::Repair } else { Priority::Ordinary };
+        let priority = if reserve.is_some() { Priority::Repair } else { Priority::Client };
         let previous = self.apply_newer(key_id, mutation, token, now, priority)?;
         if self.memory_bytes_max.is_some_and(|max| self.memory_bytes() > max) {
             self.reclaim_memory(0, now);
@@ -96,11 +97,11 @@ impl<D: Disk> Records for FileStorage<D> {
             return Lookup::Found(self.cache.record_at(location));
         }
         let key_id = self.key_id(token, key);
-        let Some(indexed) = self.index.find(key_id).filter(|indexed| !indexed.is_tombstone) else {
+        let Some(meta) = self.index.find(key_id).filter(|meta| !meta.is_tombstone) else {
             self.counters.miss_count += 1;
             return Lookup::Absent;
         };
-        if is_past(indexed.expires_at, now) {
+        if is_expired(meta.expires_at, now) {
             self.counters.miss_count += 1;
             self.cache.remove_record(token, key);
             if self.tombstones == Tombstones::Drop {
@@ -108,14 +109,14 @@ impl<D: Disk> Records for FileStorage<D> {
             }
             return Lookup::Absent;
         }
-        match self.in_memory(key_id, key, &indexed) {
+        match self.lookup_buffered(key_id, key, &meta) {
             Lookup::Found(_) => self.counters.hit_count += 1,
             Lookup::Absent => self.counters.miss_count += 1,
             // The lookup is counted when it is retried after the read.
             Lookup::OnDisk | Lookup::Unknown => {}
         }
         // Looked up again because the result borrows `self`, which the counters need mutably.
-        self.in_memory(key_id, key, &indexed)
+        self.lookup_buffered(key_id, key, &meta)
     }
 
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
@@ -125,13 +126,13 @@ impl<D: Disk> Records for FileStorage<D> {
         }
         let key_id = self.key_id(token, key);
         match self.find_live(key_id, now) {
-            Some(indexed) => self.in_memory(key_id, key, &indexed),
+            Some(meta) => self.lookup_buffered(key_id, key, &meta),
             None => Lookup::Absent,
         }
     }
 
     fn expiry_on_disk(&self, token: Token, key: &[u8]) -> Option<Option<WallTime>> {
-        self.index.find(self.key_id(token, key)).map(|indexed| indexed.expires_at)
+        self.index.find(self.key_id(token, key)).map(|meta| meta.expires_at)
     }
 
     fn apply(
@@ -154,23 +155,23 @@ impl<D: Disk> Records for FileStorage<D> {
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
-        let (mut bytes, mut new) = (0, Vec::new());
+        let (mut bytes, mut new_keys) = (0, Vec::new());
         let mut priority = Priority::Deletion;
         for (token, mutation) in mutations {
             self.check_size(mutation)?;
             bytes += record_bytes(payload_bytes(mutation));
             if mutation.value.is_some() {
-                priority = Priority::Ordinary;
+                priority = Priority::Client;
                 let key_id = self.key_id(*token, mutation.key);
-                new.extend(self.index.find(key_id).is_none().then_some(key_id));
+                new_keys.extend(self.index.find(key_id).is_none().then_some(key_id));
             }
         }
-        self.reserve_memory(&new, now)?;
-        if !self.log.fits_segment(bytes + contents_bytes(mutations.len())) {
+        self.reserve_memory(&new_keys, now)?;
+        if !self.log.fits_segment(bytes + toc_bytes(mutations.len())) {
             return Err(Error::TooLarge { key_bytes: 0, value_bytes: bytes });
         }
-        let admitted = self.log.admit_all(bytes, mutations.len(), priority);
-        admitted.map_err(|refusal| self.rejection_error(refusal, priority))
+        let admitted = self.log.admit_batch(bytes, mutations.len(), priority);
+        admitted.map_err(|error| self.rejection_error(error, priority))
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
@@ -196,25 +197,25 @@ impl<D: Disk> Records for FileStorage<D> {
         let (mut requests, mut bytes) = (Vec::new(), 0);
         for (token, key) in keys {
             let key_id = self.key_id(*token, key);
-            let Some(indexed) = self.index.find(key_id) else { continue };
-            bytes += (indexed.payload_bytes as usize).max(BLOCK_BYTES);
+            let Some(meta) = self.index.find(key_id) else { continue };
+            bytes += (meta.payload_bytes as usize).max(BLOCK_BYTES);
             if bytes > LOADED_BYTES_MAX && !requests.is_empty() {
                 break;
             }
-            requests.push(ReadRequest { key_id, indexed, needs_value: true });
+            requests.push(ReadRequest { key_id, meta, needs_value: true });
         }
         self.start_loading(requests, Purpose::Client)
     }
 
-    fn load_now(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
+    fn load_blocking(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
         let key_id = self.key_id(token, key);
         match self.index.find(key_id) {
-            Some(indexed) => self.read_now(key_id, &indexed),
-            None => Ok(self.reads.ticket()),
+            Some(meta) => self.read_blocking(key_id, &meta),
+            None => Ok(self.reads.new_ticket()),
         }
     }
 
-    fn observe(&mut self, observer: Observer) -> Reporting {
+    fn set_observer(&mut self, observer: Observer) -> Reporting {
         self.observer = Some(observer);
         Reporting::Tokens
     }
@@ -231,15 +232,15 @@ impl<D: Disk> Records for FileStorage<D> {
 }
 
 impl<D: Disk> Log for FileStorage<D> {
-    fn turn(&mut self, now: Instant) {
+    fn tick(&mut self, now: Instant) {
         self.log.set_now(now);
-        self.reap();
-        self.log.turn(now);
+        self.poll_completions();
+        self.log.tick(now);
         self.drop_durable_tombstones();
         self.compact();
         self.scrub();
         self.advance_scans();
-        self.cache.turn(now);
+        self.cache.tick(now);
         if self.is_reclaiming_memory {
             self.reclaim_memory(0, self.now);
         }
@@ -248,10 +249,10 @@ impl<D: Disk> Log for FileStorage<D> {
         }
     }
 
-    fn turn_due_at(&self) -> Option<Instant> {
+    fn next_tick_at(&self) -> Option<Instant> {
         let has_space = self.reads.has_space_waiters() && self.log.accepts_writes();
         let space = (has_space || self.scan_reads.is_selecting()).then(|| self.log.now());
-        let cache = self.cache.turn_due_at().map(|_| self.log.now());
+        let cache = self.cache.next_tick_at().map(|_| self.log.now());
         let background =
             [self.compaction_due_at(), self.scrub.due_at(), self.reclaim_due_at(), cache];
         [self.log.due_at(), space].into_iter().chain(background).flatten().min()
@@ -265,13 +266,13 @@ impl<D: Disk> Log for FileStorage<D> {
         self.log.durable()
     }
 
-    fn unsettled(&self, token: Token, key: &[u8]) -> Option<LogPosition> {
+    fn pending_position(&self, token: Token, key: &[u8]) -> Option<LogPosition> {
         if self.log.durable() == self.log.appended() {
             return None;
         }
         match self.index.find(self.key_id(token, key)) {
-            Some(indexed) => self.log.unsettled(indexed.location),
-            None => (self.dropped_at > self.log.durable()).then_some(self.dropped_at),
+            Some(meta) => self.log.pending_position(meta.location),
+            None => (self.removal_position > self.log.durable()).then_some(self.removal_position),
         }
     }
 
@@ -290,7 +291,7 @@ impl<D: Disk> Log for FileStorage<D> {
     fn close(&mut self) {
         self.scan_reads.cancel();
         self.quiesce();
-        self.log.end();
+        self.log.close();
         self.quiesce();
         self.drop_durable_tombstones();
         self.write_checkpoint();
@@ -310,13 +311,13 @@ impl<D: Disk> Log for FileStorage<D> {
             // A snapshot's files must contain the promise, even if older files have been freed.
             self.append_marker(Kind::Promise, self.log.promised)?;
         }
-        self.log.force_roll().map_err(|refusal| self.rejection_error(refusal, Priority::Ordinary))
+        self.log.force_roll().map_err(|error| self.rejection_error(error, Priority::Client))
     }
 
-    fn record_files(&self) -> Option<Vec<String>> {
+    fn closed_segments(&self) -> Option<Vec<String>> {
         // A file that is being released is not needed, and may vanish before it can be linked.
         let closed = self.log.numbered_files().filter(|(_, file)| {
-            file.has_records() && !matches!(file.state, State::Active | State::Releasing)
+            file.has_records() && !matches!(file.state, FileState::Active | FileState::Releasing)
         });
         Some(closed.map(|(number, _)| self.log.disk.name(number)).collect())
     }
@@ -326,7 +327,7 @@ impl<D: Disk> Log for FileStorage<D> {
         let counters = &self.log.counters;
         Some(LogStats {
             disk_bytes: files().map(|file| u64::from(file.bytes)).sum(),
-            live_bytes: files().map(|file| file.kept_bytes()).sum(),
+            live_bytes: files().map(|file| file.compacted_bytes()).sum(),
             segment_count: files().count() as u64,
             record_count: counters.record_count,
             commit_count: counters.commit_count,
@@ -344,7 +345,7 @@ impl<D: Disk> Log for FileStorage<D> {
             cache_bytes: self.cache.bytes(),
             buffer_bytes: self.log.buffer_bytes()
                 + self.compaction.buffer_bytes()
-                + self.scan_reads.bytes() as u64,
+                + self.scan_reads.memory_bytes() as u64,
             failed_count: u64::from(self.log.has_failed()),
             full_count: u64::from(self.log.is_full()),
         })
@@ -352,7 +353,7 @@ impl<D: Disk> Log for FileStorage<D> {
 }
 
 impl<D: Disk> Keyspace for FileStorage<D> {
-    fn walk(
+    fn scan(
         &mut self,
         from: Token,
         budget: usize,
@@ -366,27 +367,27 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         let from = self.range.position(from.max(self.range.first()));
         let budget = budget.min(SCAN_LOADS_MAX);
         let mut found = Vec::new();
-        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, indexed| {
-            if self.is_scannable(&indexed) {
-                found.push((key_id, indexed));
+        let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {
+            if self.is_scannable(&meta) {
+                found.push((key_id, meta));
             }
         });
         let mut next = next.and_then(|position| self.range.token_at(position));
-        let missing = found.iter().position(|(key_id, indexed)| !self.has_key(*key_id, indexed));
+        let missing = found.iter().position(|(key_id, meta)| !self.is_key_resident(*key_id, meta));
         if let Some(missing) = missing {
-            let position = |(key_id, _): &(KeyId, Indexed)| key_id.position;
-            let cut = self.cut_before(Content::Keys, from, &found, missing, position);
+            let position = |(key_id, _): &(KeyId, RecordMeta)| key_id.position;
+            let cut = self.truncate_step(ScanMode::Keys, from, &found, missing, position);
             let Some((count, token)) = cut else {
                 return Step::Loading(self.fetch_keys(from, found[missing].0, budget));
             };
             found.truncate(count);
             next = Some(token);
         }
-        for (key_id, indexed) in &found {
+        for (key_id, meta) in &found {
             if let Some(token) = self.range.token_at(key_id.position)
-                && let Some(key) = self.key_of(*key_id, indexed)
+                && let Some(key) = self.resident_key(*key_id, meta)
             {
-                visit(scan_entry(token, key, indexed));
+                visit(scan_entry(token, key, meta));
             }
         }
         Step::Done(next)
@@ -394,10 +395,10 @@ impl<D: Disk> Keyspace for FileStorage<D> {
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
         self.now = now;
-        self.index.free_some(budget.div_ceil(SLOTS_PER_FREED_PARTITION));
+        self.index.free_retired(budget.div_ceil(SLOTS_PER_FREED_PARTITION));
         self.cache.collect_expired(budget / 2, now);
         let (mut remaining, mut collected) = (budget, 0);
-        while let Some(key_id) = self.index.next_due(&mut remaining, now) {
+        while let Some(key_id) = self.index.next_expired(&mut remaining, now) {
             self.expire(key_id);
             collected += 1;
         }
@@ -407,23 +408,23 @@ impl<D: Disk> Keyspace for FileStorage<D> {
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>> {
         self.now = now;
         // Samples are interchangeable, so use any that has been loaded, whoever requested it.
-        let is_read = |key_id: &KeyId| {
-            self.find_live(*key_id, now).is_some_and(|indexed| self.has_key(*key_id, &indexed))
+        let is_loaded = |key_id: &KeyId| {
+            self.find_live(*key_id, now).is_some_and(|meta| self.is_key_resident(*key_id, &meta))
         };
-        let read = self.draws.iter().position(is_read);
-        let read = read.and_then(|at| self.draws.remove(at));
-        let read = read.and_then(|key_id| Some((key_id, self.find_live(key_id, now)?)));
-        let Some((key_id, indexed)) = read.or_else(|| self.sample_live(now)) else {
+        let sample = self.pending_samples.iter().position(is_loaded);
+        let sample = sample.and_then(|at| self.pending_samples.remove(at));
+        let sample = sample.and_then(|key_id| Some((key_id, self.find_live(key_id, now)?)));
+        let Some((key_id, meta)) = sample.or_else(|| self.sample_live(now)) else {
             return Step::Done(None);
         };
-        if !self.has_key(key_id, &indexed) {
-            self.draws.truncate(PENDING_SAMPLES_MAX);
-            self.draws.push_front(key_id);
-            let requests = vec![ReadRequest { key_id, indexed, needs_value: false }];
-            return Step::Loading(self.start_loading(requests, Purpose::Visit));
+        if !self.is_key_resident(key_id, &meta) {
+            self.pending_samples.truncate(PENDING_SAMPLES_MAX);
+            self.pending_samples.push_front(key_id);
+            let requests = vec![ReadRequest { key_id, meta, needs_value: false }];
+            return Step::Loading(self.start_loading(requests, Purpose::Scan));
         }
         let token = self.range.token_at(key_id.position).unwrap_or(Token::MIN);
-        Step::Done(self.key_of(key_id, &indexed).map(|key| scan_entry(token, key, &indexed)))
+        Step::Done(self.resident_key(key_id, &meta).map(|key| scan_entry(token, key, &meta)))
     }
 
     fn idle_time(&self, token: Token, key: &[u8], now: WallTime) -> Option<Duration> {
@@ -438,14 +439,14 @@ impl<D: Disk> Keyspace for FileStorage<D> {
     }
 
     fn record_bytes(&self, token: Token, key: &[u8], now: WallTime) -> Option<u64> {
-        let indexed = self.find_live(self.key_id(token, key), now)?;
+        let meta = self.find_live(self.key_id(token, key), now)?;
         let cached = self.cache.record_bytes(token, key, now).unwrap_or(0);
         // Report the larger size rather than the sum, because both hold the same record.
-        Some(cached.max(indexed.record_bytes()))
+        Some(cached.max(meta.record_bytes()))
     }
 
     fn clear(&mut self, version: Version) -> Result<(), Error> {
-        if self.floor >= version && !self.index.has_through(version) {
+        if self.floor >= version && !self.index.has_version_up_to(version) {
             // Nothing is left to remove, as after a restart, so no clear record is needed.
             self.cleared = self.cleared.max(version);
             return Ok(());
@@ -455,21 +456,21 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.floor = self.floor.max(version);
         self.cleared = self.cleared.max(version);
         self.log.floor = self.floor;
-        self.dropped_at = self.log.appended();
+        self.removal_position = self.log.appended();
         self.cache.remove_all();
         let remaining = self.index.clear(version);
         self.is_reclaiming_memory = true;
-        let cleared = self.log.file(location.file).id;
+        let clear_segment = self.log.file(location.file).id;
         for file in self.log.files.iter_mut().flatten() {
             file.live_bytes = 0;
-            if file.id < cleared && is_newest {
+            if file.id < clear_segment && is_newest {
                 // The clear record shadows everything that this file's tombstones shadow.
                 file.tombstone_bytes = 0;
             }
         }
-        remaining.iter().for_each(|(_, indexed)| self.count_live(indexed));
+        remaining.iter().for_each(|(_, meta)| self.add_live_bytes(meta));
         // Other shards may need the space.
-        self.hurry_compaction();
+        self.trigger_compaction();
         Ok(())
     }
 
@@ -507,6 +508,6 @@ impl<D: Disk> Keyspace for FileStorage<D> {
     }
 }
 
-fn scan_entry<'a>(token: Token, key: &'a [u8], indexed: &Indexed) -> Entry<'a> {
-    Entry { token, key, version: indexed.version, expires_at: indexed.expires_at }
+fn scan_entry<'a>(token: Token, key: &'a [u8], meta: &RecordMeta) -> Entry<'a> {
+    Entry { token, key, version: meta.version, expires_at: meta.expires_at }
 }

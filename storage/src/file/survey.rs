@@ -2,36 +2,36 @@
 
 use gridkv_cluster::Version;
 
-use super::failure::OpenFailure;
+use super::failure::RecoveryError;
 use super::format::{
-    DATA_START, FirstBlock, HEADER_COUNT, LogLocation, SEGMENT_BYTES_MIN, SegmentHeader, SegmentId,
-    Trailer, first_block, read_trailer,
+    DATA_START, HEADER_COUNT, HeaderBlock, LogLocation, SEGMENT_BYTES_MIN, SegmentHeader,
+    SegmentId, Trailer, parse_header, read_trailer,
 };
-use super::log::{File, State};
+use super::log::{FileMeta, FileState};
 use super::recover::{Damage, ONE_HEADER};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, zeroed};
 
 /// A segment found in a file.
-pub(super) struct SurveyedSegment {
+pub(super) struct SegmentInfo {
     pub(super) file: FileId,
     pub(super) id: SegmentId,
     /// Size of the file, in bytes.
     pub(super) bytes: usize,
     pub(super) trailer: Option<Trailer>,
     /// Id of the hash key used for the tokens in the table of contents.
-    pub(super) token_key: u64,
+    pub(super) token_key_id: u64,
     /// In the first segment of a run, the location at which the preceding WAL ends.
-    pub(super) before: Option<LogLocation>,
+    pub(super) prior_end: Option<LogLocation>,
     /// True if one of the two header copies is blank.
     pub(super) has_blank_copy: bool,
 }
 
 /// The files of a directory.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct Inventory {
     /// Indexed by file number.
-    pub(super) files: Vec<Option<File>>,
-    pub(super) found: Vec<SurveyedSegment>,
+    pub(super) files: Vec<Option<FileMeta>>,
+    pub(super) segments: Vec<SegmentInfo>,
     pub(super) version_max: Version,
     pub(super) floor: Version,
     pub(super) promised: Version,
@@ -41,7 +41,7 @@ pub(super) struct Survey {
     /// Size of the checkpoint file, if one exists.
     pub(super) checkpoint_bytes: Option<u64>,
     /// Files whose header write was interrupted. They hold no needed data.
-    pub(super) half_free: Vec<FileId>,
+    pub(super) pending_free: Vec<FileId>,
 }
 
 enum HeaderState {
@@ -55,26 +55,26 @@ enum HeaderState {
     /// that are needed. Monotonic values are taken from both copies.
     Torn([SegmentHeader; HEADER_COUNT]),
     Blank,
-    Unknown(u32),
+    UnknownFormat(u32),
     Damaged,
 }
 
 impl HeaderState {
-    fn of(blocks: &[u8]) -> Self {
-        match [first_block(&blocks[..BLOCK_BYTES]), first_block(&blocks[BLOCK_BYTES..])] {
-            [FirstBlock::Header(one), FirstBlock::Header(other)] if one == other => {
+    fn parse(blocks: &[u8]) -> Self {
+        match [parse_header(&blocks[..BLOCK_BYTES]), parse_header(&blocks[BLOCK_BYTES..])] {
+            [HeaderBlock::Valid(one), HeaderBlock::Valid(other)] if one == other => {
                 Self::Intact(one)
             }
             // The torn write either freed the file or started a segment in a free file. In both
             // cases the file holds no needed records.
-            [FirstBlock::Header(one), FirstBlock::Header(other)] => Self::Torn([one, other]),
-            [FirstBlock::Blank, FirstBlock::Blank] => Self::Blank,
-            [FirstBlock::Unknown(format), _] | [_, FirstBlock::Unknown(format)] => {
-                Self::Unknown(format)
+            [HeaderBlock::Valid(one), HeaderBlock::Valid(other)] => Self::Torn([one, other]),
+            [HeaderBlock::Blank, HeaderBlock::Blank] => Self::Blank,
+            [HeaderBlock::Unknown(format), _] | [_, HeaderBlock::Unknown(format)] => {
+                Self::UnknownFormat(format)
             }
-            [FirstBlock::Header(header), FirstBlock::Blank]
-            | [FirstBlock::Blank, FirstBlock::Header(header)] => Self::OneBlank(header),
-            [FirstBlock::Header(header), _] | [_, FirstBlock::Header(header)] => {
+            [HeaderBlock::Valid(header), HeaderBlock::Blank]
+            | [HeaderBlock::Blank, HeaderBlock::Valid(header)] => Self::OneBlank(header),
+            [HeaderBlock::Valid(header), _] | [_, HeaderBlock::Valid(header)] => {
                 Self::OneCorrupt(header)
             }
             _ => Self::Damaged,
@@ -83,36 +83,39 @@ impl HeaderState {
 }
 
 /// Reads the header and the trailer of every file. The segments are returned in WAL order.
-pub(super) fn survey<D: Disk>(disk: &mut D, segment_bytes: usize) -> Result<Survey, OpenFailure> {
-    let mut survey = Survey::default();
+pub(super) fn take_inventory<D: Disk>(
+    disk: &mut D,
+    segment_bytes: usize,
+) -> Result<Inventory, RecoveryError> {
+    let mut inventory = Inventory::default();
     for (file, bytes) in disk.files() {
         if file == FileId::CHECKPOINT {
-            survey.checkpoint_bytes = Some(bytes);
+            inventory.checkpoint_bytes = Some(bytes);
             continue;
         }
         let index = file.0 as usize;
-        if survey.files.len() <= index {
-            survey.files.resize(index + 1, None);
+        if inventory.files.len() <= index {
+            inventory.files.resize(index + 1, None);
         }
-        survey.take(disk, file, bytes, segment_bytes)?;
+        inventory.add_file(disk, file, bytes, segment_bytes)?;
     }
-    survey.found.sort_unstable_by_key(|found| (found.id, found.file));
-    survey.exclude_duplicates(disk);
-    Ok(survey)
+    inventory.segments.sort_unstable_by_key(|segment| (segment.id, segment.file));
+    inventory.exclude_duplicates(disk);
+    Ok(inventory)
 }
 
-impl Survey {
-    fn take<D: Disk>(
+impl Inventory {
+    fn add_file<D: Disk>(
         &mut self,
         disk: &mut D,
         file: FileId,
         bytes: u64,
         segment_bytes: usize,
-    ) -> Result<(), OpenFailure> {
+    ) -> Result<(), RecoveryError> {
         let header_state = if bytes < DATA_START as u64 {
             HeaderState::Blank
         } else {
-            HeaderState::of(&read(disk, file, 0, DATA_START)?)
+            HeaderState::parse(&read(disk, file, 0, DATA_START)?)
         };
         let is_valid_size = bytes.is_power_of_two()
             && (SEGMENT_BYTES_MIN as u64..=segment_bytes as u64).contains(&bytes);
@@ -120,48 +123,48 @@ impl Survey {
         let size = u32::try_from(bytes).unwrap_or(u32::MAX);
         let has_blank_copy = matches!(header_state, HeaderState::OneBlank(_));
         let (state, header) = match header_state {
-            HeaderState::Unknown(format) => {
-                return Err(OpenFailure::UnknownFormat { file: name, format });
+            HeaderState::UnknownFormat(format) => {
+                return Err(RecoveryError::UnknownFormat { file: name, format });
             }
             // The creation of the file was interrupted.
-            HeaderState::Blank if !is_valid_size => (State::Releasing, None),
-            HeaderState::Blank => (State::Free, None),
+            HeaderState::Blank if !is_valid_size => (FileState::Releasing, None),
+            HeaderState::Blank => (FileState::Free, None),
             HeaderState::Torn(headers) => {
                 headers.iter().for_each(|header| self.merge_watermarks(header));
-                self.half_free.push(file);
-                (State::Releasing, None)
+                self.pending_free.push(file);
+                (FileState::Releasing, None)
             }
             HeaderState::Damaged => {
                 let part = "the header of the segment";
                 self.damages.push(Damage::new(name.clone(), None, 0, DATA_START, part));
-                (State::Damaged, None)
+                (FileState::Damaged, None)
             }
             HeaderState::OneCorrupt(header) => {
                 let damage = Damage::new(name.clone(), header.segment, 0, BLOCK_BYTES, ONE_HEADER);
                 self.damages.push(damage);
-                (State::Free, Some(header))
+                (FileState::Free, Some(header))
             }
             HeaderState::Intact(header) | HeaderState::OneBlank(header) => {
-                (State::Free, Some(header))
+                (FileState::Free, Some(header))
             }
         };
-        self.files[file.0 as usize] = Some(File::new(state, SegmentId(0), size));
+        self.files[file.0 as usize] = Some(FileMeta::new(state, SegmentId(0), size));
         let Some(header) = header else { return Ok(()) };
         if bytes != u64::from(header.file_bytes) || !is_valid_size {
             let expected = u64::from(header.file_bytes);
-            return Err(OpenFailure::Size { file: name, found: bytes, expected });
+            return Err(RecoveryError::SizeMismatch { file: name, found: bytes, expected });
         }
         self.merge_watermarks(&header);
         let Some(id) = header.segment else { return Ok(()) };
-        self.files[file.0 as usize] = Some(File::new(State::Sealed, id, size));
+        self.files[file.0 as usize] = Some(FileMeta::new(FileState::Sealed, id, size));
         let tail = read(disk, file, bytes - BLOCK_BYTES as u64, BLOCK_BYTES)?;
-        self.found.push(SurveyedSegment {
+        self.segments.push(SegmentInfo {
             file,
             id,
             bytes: size as usize,
             trailer: read_trailer(id, &tail),
-            token_key: header.token_key,
-            before: header.before,
+            token_key_id: header.token_key_id,
+            prior_end: header.prior_end,
             has_blank_copy,
         });
         Ok(())
@@ -179,14 +182,20 @@ impl Survey {
     /// copies, and are reported as damage.
     fn exclude_duplicates<D: Disk>(&mut self, disk: &D) {
         let mut last = None;
-        self.found.retain(|found| {
-            let is_first = last.replace(found.id) != Some(found.id);
+        self.segments.retain(|segment| {
+            let is_first = last.replace(segment.id) != Some(segment.id);
             if !is_first {
                 let duplicate =
-                    self.files[found.file.0 as usize].as_mut().expect("the segment has a file");
-                *duplicate = File::new(State::Damaged, SegmentId(0), duplicate.bytes);
+                    self.files[segment.file.0 as usize].as_mut().expect("the segment has a file");
+                *duplicate = FileMeta::new(FileState::Damaged, SegmentId(0), duplicate.bytes);
                 let part = "the segment number, which another file also has";
-                self.damages.push(Damage::new(disk.name(found.file), Some(found.id), 0, 0, part));
+                self.damages.push(Damage::new(
+                    disk.name(segment.file),
+                    Some(segment.id),
+                    0,
+                    0,
+                    part,
+                ));
             }
             is_first
         });
@@ -199,9 +208,9 @@ pub(super) fn read<D: Disk>(
     file: FileId,
     offset: u64,
     len: usize,
-) -> Result<Buffer, OpenFailure> {
+) -> Result<Buffer, RecoveryError> {
     let mut buffer = zeroed(len);
-    disk.read_now(file, offset, &mut buffer)
-        .map_err(|source| OpenFailure::Read { file: disk.name(file), source })?;
+    disk.read_blocking(file, offset, &mut buffer)
+        .map_err(|source| RecoveryError::Read { file: disk.name(file), source })?;
     Ok(buffer)
 }

@@ -32,37 +32,37 @@ pub(super) struct TicketState {
 #[derive(Debug, Default)]
 pub(super) struct Loads {
     last_ticket: u64,
-    state: BTreeMap<Ticket, TicketState>,
+    tickets: BTreeMap<Ticket, TicketState>,
     /// The tickets waiting for each key that is being read.
-    reading: BTreeMap<LoadKey, SmallVec<[Ticket; 1]>>,
+    waiters: BTreeMap<LoadKey, SmallVec<[Ticket; 1]>>,
     /// Number of outstanding requests to the reader threads.
     request_count: usize,
     ready: VecDeque<(Ticket, Result<(), ReadError>)>,
     /// Tickets of writes that are waiting for free memory.
-    space: Vec<Ticket>,
+    space_waiters: Vec<Ticket>,
 }
 
 impl Loads {
-    fn ticket(&mut self, state: TicketState) -> Ticket {
+    fn new_ticket(&mut self, state: TicketState) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        self.state.insert(ticket, state);
+        self.tickets.insert(ticket, state);
         ticket
     }
 
     /// Creates a ticket that becomes ready when all keys have been read. Also returns the keys
     /// that are not being read already.
-    pub(super) fn wait_for(&mut self, names: Vec<LoadKey>) -> (Ticket, Vec<LoadKey>) {
+    pub(super) fn wait_for_keys(&mut self, keys: Vec<LoadKey>) -> (Ticket, Vec<LoadKey>) {
         let ticket =
-            self.ticket(TicketState { missing_count: names.len(), ..TicketState::default() });
-        if names.is_empty() {
+            self.new_ticket(TicketState { missing_count: keys.len(), ..TicketState::default() });
+        if keys.is_empty() {
             self.ready.push_back((ticket, Ok(())));
         }
         let mut new = Vec::new();
-        for name in names {
-            let tickets = self.reading.entry(name.clone()).or_default();
+        for key in keys {
+            let tickets = self.waiters.entry(key.clone()).or_default();
             if tickets.is_empty() {
-                new.push(name);
+                new.push(key);
             }
             tickets.push(ticket);
         }
@@ -73,12 +73,12 @@ impl Loads {
     /// Creates a ticket for fetching the blocks that start at token `from`.
     pub(super) fn wait_for_blocks(&mut self, from: Token) -> Ticket {
         self.request_count += 1;
-        self.ticket(TicketState { blocks_from: Some(from), ..TicketState::default() })
+        self.new_ticket(TicketState { blocks_from: Some(from), ..TicketState::default() })
     }
 
     /// Marks a ticket as holding blocks that were fetched for another ticket.
     pub(super) fn share_blocks(&mut self, ticket: Ticket, from: Token) {
-        if let Some(state) = self.state.get_mut(&ticket) {
+        if let Some(state) = self.tickets.get_mut(&ticket) {
             state.blocks_from = Some(from);
             state.are_blocks_cached = true;
         }
@@ -86,43 +86,45 @@ impl Loads {
 
     /// Creates a ticket that becomes ready when the tree has absorbed pending writes.
     pub(super) fn wait_for_space(&mut self) -> Ticket {
-        let ticket = self.ticket(TicketState::default());
-        self.space.push(ticket);
+        let ticket = self.new_ticket(TicketState::default());
+        self.space_waiters.push(ticket);
         ticket
     }
 
     /// Creates a ticket that is immediately ready with an error.
-    pub(super) fn fail(&mut self, error: ReadError) -> Ticket {
-        let ticket = self.ticket(TicketState::default());
+    pub(super) fn failed_ticket(&mut self, error: ReadError) -> Ticket {
+        let ticket = self.new_ticket(TicketState::default());
         self.ready.push_back((ticket, Err(error)));
         ticket
     }
 
     /// Creates a ticket for a key that was read synchronously. It is never reported as ready.
-    pub(super) fn pinned_ticket(&mut self, name: LoadKey) -> Ticket {
-        self.ticket(TicketState { pinned: SmallVec::from_buf([name]), ..TicketState::default() })
+    pub(super) fn pinned_ticket(&mut self, key: LoadKey) -> Ticket {
+        self.new_ticket(TicketState { pinned: SmallVec::from_buf([key]), ..TicketState::default() })
     }
 
     pub(super) fn wake_space_waiters(&mut self) {
-        self.ready.extend(self.space.drain(..).map(|ticket| (ticket, Ok(()))));
+        self.ready.extend(self.space_waiters.drain(..).map(|ticket| (ticket, Ok(()))));
     }
 
     /// Returns true if the blocks starting at `from` were fetched for a ticket that is still held.
     pub(super) fn has_blocks(&self, from: Token) -> bool {
-        self.state.values().any(|state| state.are_blocks_cached && state.blocks_from == Some(from))
+        self.tickets
+            .values()
+            .any(|state| state.are_blocks_cached && state.blocks_from == Some(from))
     }
 
     pub(super) fn is_being_read(&self, token: Token, key: &[u8]) -> bool {
-        !self.reading.is_empty() && self.reading.contains_key(&(token, key.into()))
+        !self.waiters.is_empty() && self.waiters.contains_key(&(token, key.into()))
     }
 
     /// Handles the completion of a key's read. Returns the number of tickets that must pin it.
-    pub(super) fn on_read(&mut self, name: &LoadKey, result: &Result<(), ReadError>) -> u32 {
+    pub(super) fn on_read(&mut self, key: &LoadKey, result: &Result<(), ReadError>) -> u32 {
         let mut pin_count = 0;
-        for ticket in self.reading.remove(name).unwrap_or_default() {
-            let Some(state) = self.state.get_mut(&ticket) else { continue };
+        for ticket in self.waiters.remove(key).unwrap_or_default() {
+            let Some(state) = self.tickets.get_mut(&ticket) else { continue };
             if result.is_ok() {
-                state.pinned.push(name.clone());
+                state.pinned.push(key.clone());
                 pin_count += 1;
             }
             if state.missing_count == 0 {
@@ -139,7 +141,7 @@ impl Loads {
 
     /// Handles the completion of a block fetch for a scan.
     pub(super) fn on_cached(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
-        if let Some(state) = self.state.get_mut(&ticket) {
+        if let Some(state) = self.tickets.get_mut(&ticket) {
             state.are_blocks_cached = true;
             self.ready.push_back((ticket, result));
         }
@@ -147,7 +149,7 @@ impl Loads {
 
     /// Creates a ticket for a listing that is requested later. See [`Loads::count_request`].
     pub(super) fn wait_for_listing(&mut self) -> Ticket {
-        self.ticket(TicketState::default())
+        self.new_ticket(TicketState::default())
     }
 
     pub(super) fn on_listed(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
@@ -163,7 +165,7 @@ impl Loads {
     }
 
     pub(super) fn release(&mut self, ticket: Ticket) -> Option<TicketState> {
-        self.state.remove(&ticket)
+        self.tickets.remove(&ticket)
     }
 
     /// Counts a reader request that is not already counted by a ticket.
@@ -177,10 +179,10 @@ impl Loads {
     }
 
     pub(super) fn count_reply(&mut self, completion: &Completion) {
-        let is_being_read = matches!(
+        let is_from_reader = matches!(
             completion,
             Completion::Read { .. } | Completion::Cached { .. } | Completion::Listed { .. }
         );
-        self.request_count -= usize::from(is_being_read);
+        self.request_count -= usize::from(is_from_reader);
     }
 }

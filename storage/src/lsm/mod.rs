@@ -56,8 +56,8 @@ use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use self::loads::Loads;
 use self::names::Listings;
-use self::record::{RecordMeta, StoreState, Stored, expiry_key, tree_key};
-use self::resident::Resident;
+use self::record::{RecordMeta, StoreState, StoredRecord, expiry_key, tree_key};
+use self::resident::ResidentSet;
 use self::scan::ScannedRecord;
 use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, Trees, Writer};
 use crate::backend::{
@@ -71,7 +71,7 @@ use crate::registry::{Backend, OpenError, Retention};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
 /// The record cache gets the cache memory divided by this. The rest caches tree blocks.
-const RECORDS_SHARE: u64 = 4;
+const RECORD_CACHE_DIVISOR: u64 = 4;
 /// Maximum bytes of writes waiting for the tree, unless the memory limit implies less.
 const RESIDENT_BYTES_MAX: u64 = 32 << 20;
 /// Lower bound on the memtable size that a memory limit may impose.
@@ -83,8 +83,8 @@ pub(crate) struct LsmStorage {
     writer: Writer,
     readers: Readers,
     replies: ReplySender,
-    completion: mpsc::Receiver<Completion>,
-    bell: Option<Wakeup>,
+    completions: mpsc::Receiver<Completion>,
+    wakeup: Option<Wakeup>,
     directory: PathBuf,
     range: ShardRange,
     token_key: TokenKey,
@@ -92,7 +92,7 @@ pub(crate) struct LsmStorage {
     durability: Durability,
     cache_bytes_max: u64,
     memory_bytes_max: Option<u64>,
-    resident: Resident,
+    resident: ResidentSet,
     /// Recently used records that are also in the trees.
     cache: MemoryStorage,
     loads: Loads,
@@ -100,11 +100,11 @@ pub(crate) struct LsmStorage {
     state: StoreState,
     /// While records with versions up to `cleared` remain in the trees, the token at which their
     /// removal resumes.
-    clearing_from: Option<Token>,
+    sweep_cursor: Option<Token>,
     /// The version at which the trees were emptied. A read started before that may still complete.
     wiped: Version,
-    cleared_at: LogPosition,
-    pending: Pending,
+    clear_position: LogPosition,
+    pending: PendingBatch,
     appended: LogPosition,
     written: LogPosition,
     durable: LogPosition,
@@ -115,13 +115,13 @@ pub(crate) struct LsmStorage {
     free_bytes: u64,
     has_failed: bool,
     /// The key in `expiries` at which the expiry sweep resumes.
-    expiries_from: Vec<u8>,
+    expiry_cursor: Vec<u8>,
     /// The earliest expiry key in the batch that is being written.
     written_expiry: Option<Vec<u8>>,
     /// Random samples whose blocks are being read or have just been read.
-    draws: VecDeque<Draw>,
+    pending_samples: VecDeque<Sample>,
     /// The most recently sampled record.
-    drawn: Option<ScannedRecord>,
+    last_sample: Option<ScannedRecord>,
     rng: Rng,
     now: WallTime,
     counters: Counters,
@@ -130,20 +130,20 @@ pub(crate) struct LsmStorage {
 
 /// A random sample that is waiting for its blocks to be read.
 #[derive(Clone, Copy, Debug)]
-struct Draw {
+struct Sample {
     from: Token,
     examined: u64,
 }
 
 /// Writes for the next batch.
-struct Pending {
+struct PendingBatch {
     batch: Box<fjall::OwnedWriteBatch>,
     /// A job that must run before the batch.
-    before: Option<Job>,
+    clear_job: Option<Job>,
     write_count: u64,
     bytes: u64,
     /// The earliest expiry key among these writes.
-    expiry: Option<Vec<u8>>,
+    expiry_min: Option<Vec<u8>>,
 }
 
 #[derive(Debug, Default)]
@@ -194,7 +194,7 @@ impl LsmStorage {
             return Err(io::Error::other("its records were written by another backend").into());
         }
         let directory = disk.directory.join(LSM_DIRECTORY);
-        let record_bytes = disk.cache_bytes_max / RECORDS_SHARE;
+        let record_bytes = disk.cache_bytes_max / RECORD_CACHE_DIVISOR;
         // The size of the block cache is fixed when the trees are opened.
         let allowed_bytes = options.memory_bytes_max.map_or(u64::MAX, |limit| limit / 8);
         let trees =
@@ -205,17 +205,17 @@ impl LsmStorage {
         }
         let (completion, receiver) = mpsc::channel();
         // Without a wakeup channel, the core polls for completions in its next iteration.
-        let (bell, wakeup_sender) = Wakeup::new(&disk.io).ok().unzip();
+        let (wakeup, wakeup_sender) = Wakeup::new(&disk.io).ok().unzip();
         let replies = ReplySender { completion, wakeup_sender };
         let mut store = Self {
             writer: Writer::start(trees.clone(), replies.clone())?,
-            pending: Pending::new(&trees),
+            pending: PendingBatch::new(&trees),
             free_bytes: trees.free_bytes(),
             trees,
             readers,
             replies,
-            completion: receiver,
-            bell,
+            completions: receiver,
+            wakeup,
             directory,
             range: options.range,
             token_key: options.token_key.clone(),
@@ -223,7 +223,7 @@ impl LsmStorage {
             durability: disk.durability,
             cache_bytes_max: record_bytes,
             memory_bytes_max: None,
-            resident: Resident::default(),
+            resident: ResidentSet::default(),
             cache: MemoryStorage::new(&Options {
                 memory_bytes_max: Some(record_bytes),
                 eviction: Eviction::Lfu,
@@ -235,18 +235,18 @@ impl LsmStorage {
             listings: Listings::default(),
             state: StoreState { is_clearing: false, ..state },
             wiped: Version::ZERO,
-            clearing_from: state.is_sweeping.then_some(options.range.first()),
-            cleared_at: LogPosition::default(),
+            sweep_cursor: state.is_sweeping.then_some(options.range.first()),
+            clear_position: LogPosition::default(),
             appended: LogPosition::default(),
             written: LogPosition::default(),
             durable: LogPosition::default(),
             is_writing: false,
             must_sync: false,
             has_failed: false,
-            expiries_from: Vec::new(),
+            expiry_cursor: Vec::new(),
             written_expiry: None,
-            draws: VecDeque::new(),
-            drawn: None,
+            pending_samples: VecDeque::new(),
+            last_sample: None,
             now: WallTime::EPOCH,
             rng: Rng::with_seed(options.seed),
             counters: Counters::default(),
@@ -276,46 +276,46 @@ impl LsmStorage {
         &mut self,
         token: Token,
         key: &[u8],
-        before: Option<RecordMeta>,
-        after: Option<&Mutation<'_>>,
+        old: Option<RecordMeta>,
+        new: Option<&Mutation<'_>>,
     ) {
         let tree_key = tree_key(&self.token_key, token, key);
-        let meta = after.map(RecordMeta::of);
+        let meta = new.map(RecordMeta::from_mutation);
         let Trees { records, values, expiries, names, .. } = &self.trees;
         let batch = &mut self.pending.batch;
-        let name = meta.and_then(|meta| meta.name());
+        let name = meta.and_then(|meta| meta.name_entry());
         // The trees do not accept an empty key, so a range scan looks it up separately.
-        if !key.is_empty() && name != before.and_then(|before| before.name()) {
-            let name_key = record::name(&self.token_key, key);
+        if !key.is_empty() && name != old.and_then(|old| old.name_entry()) {
+            let name_key = record::name_key(&self.token_key, key);
             match name {
-                Some(at) => batch.insert(names, &*name_key, record::encode_named(key, at)),
+                Some(at) => batch.insert(names, &*name_key, record::encode_name_value(key, at)),
                 None => batch.remove(names, &*name_key),
             }
         }
-        if let Some(before) = before {
-            self.state.totals.subtract(&before);
-            if before.is_separated() && !meta.is_some_and(|meta| meta.is_separated()) {
+        if let Some(old) = old {
+            self.state.totals.subtract(&old);
+            if old.is_separated() && !meta.is_some_and(|meta| meta.is_separated()) {
                 batch.remove(values, &tree_key[..]);
             }
-            if let Some(at) = before.expires_at.filter(|_| before.is_value()) {
+            if let Some(at) = old.expires_at.filter(|_| old.is_value()) {
                 batch.remove(expiries, expiry_key(at, &tree_key));
             }
         }
-        let stored = after.map(Stored::new);
-        match (&stored, after) {
+        let stored = new.map(StoredRecord::new);
+        match (&stored, new) {
             (Some(stored), Some(mutation)) => {
-                self.state.totals.add(&RecordMeta::of(mutation));
+                self.state.totals.add(&RecordMeta::from_mutation(mutation));
                 self.pending.bytes += stored.bytes() as u64;
                 if let Some(value) = &stored.value {
                     batch.insert(values, &tree_key[..], value.clone());
                 }
                 if let Some(at) = mutation.expires_at.filter(|_| mutation.value.is_some()) {
-                    let outline = Stored::outline(mutation).record;
+                    let stub = StoredRecord::stub(mutation).record;
                     let key = expiry_key(at, &tree_key);
-                    if self.pending.expiry.as_ref().is_none_or(|first| key < *first) {
-                        self.pending.expiry = Some(key.clone());
+                    if self.pending.expiry_min.as_ref().is_none_or(|first| key < *first) {
+                        self.pending.expiry_min = Some(key.clone());
                     }
-                    batch.insert(expiries, key, outline);
+                    batch.insert(expiries, key, stub);
                 }
                 batch.insert(records, tree_key, stored.record.clone());
             }
@@ -359,21 +359,21 @@ impl LsmStorage {
         token: Token,
         mutation: &Mutation<'_>,
         now: WallTime,
-        before: Option<RecordMeta>,
+        old: Option<RecordMeta>,
     ) -> bool {
         let keeps_tombstones = self.tombstones == Tombstones::Keep;
         let is_dead = mutation.expires_at.is_some_and(|at| at <= now) && !keeps_tombstones;
         self.state.version_max = self.state.version_max.max(mutation.version);
         self.counters.record_count += 1;
         if mutation.value.is_some() && !is_dead {
-            self.replace(token, mutation.key, before, Some(mutation));
+            self.replace(token, mutation.key, old, Some(mutation));
         } else if keeps_tombstones {
-            self.replace(token, mutation.key, before, Some(&Mutation { value: None, ..*mutation }));
+            self.replace(token, mutation.key, old, Some(&Mutation { value: None, ..*mutation }));
         } else {
             self.state.floor = self.state.floor.max(mutation.version);
-            self.replace(token, mutation.key, before, None);
+            self.replace(token, mutation.key, old, None);
         }
-        before.is_some_and(|before| before.is_live(now))
+        old.is_some_and(|old| old.is_live(now))
     }
 
     /// Checks that a write can be accepted. It requires `free_bytes_min` bytes of free disk space.
@@ -388,7 +388,7 @@ impl LsmStorage {
         }
         let limit =
             self.memory_bytes_max.map_or(RESIDENT_BYTES_MAX, |it| it / 4).min(RESIDENT_BYTES_MAX);
-        if self.resident.bytes() > limit && self.resident.has_written() {
+        if self.resident.bytes() > limit && self.resident.is_dirty() {
             return Err(Error::Busy(self.loads.wait_for_space()));
         }
         Ok(())
@@ -407,11 +407,11 @@ impl LsmStorage {
             }
             return;
         }
-        let mut pending = std::mem::replace(&mut self.pending, Pending::new(&self.trees));
+        let mut pending = std::mem::replace(&mut self.pending, PendingBatch::new(&self.trees));
         pending.batch.insert(&self.trees.state, record::STATE_KEY, self.state.encode());
         self.counters.commit_count += 1;
         self.counters.written_bytes += pending.bytes;
-        self.written_expiry = pending.expiry;
+        self.written_expiry = pending.expiry_min;
         let sync = match self.durability {
             _ if self.must_sync => SyncPolicy::Now,
             Durability::Commit => SyncPolicy::Now,
@@ -420,8 +420,8 @@ impl LsmStorage {
         };
         self.must_sync = false;
         self.is_writing = true;
-        if let Some(before) = pending.before {
-            self.writer.send(before);
+        if let Some(job) = pending.clear_job {
+            self.writer.send(job);
         }
         let memtable_bytes_max =
             self.memory_bytes_max.map_or(u64::MAX, |bytes| (bytes / 8).max(MEMTABLE_BYTES_MIN));
@@ -433,8 +433,8 @@ impl LsmStorage {
         });
     }
 
-    fn reap(&mut self) {
-        while let Ok(completion) = self.completion.try_recv() {
+    fn poll_completions(&mut self) {
+        while let Ok(completion) = self.completions.try_recv() {
             self.on_completion(completion);
         }
     }
@@ -454,14 +454,14 @@ impl LsmStorage {
             }
             Completion::Read { token, key, result } => self.on_read(token, &key, result),
             Completion::Cached { ticket, result } => {
-                let result = result.map_err(|error| self.read_error(&error));
+                let result = result.map_err(|error| self.report_read_error(&error));
                 if let Some(ticket) = ticket {
                     self.loads.on_cached(ticket, result);
                 }
             }
             Completion::Listed { ticket, result } => {
-                let result = result.map_err(|error| self.read_error(&error));
-                let result = result.map(|listing| self.listings.end(ticket, listing));
+                let result = result.map_err(|error| self.report_read_error(&error));
+                let result = result.map(|listing| self.listings.complete(ticket, listing));
                 self.loads.on_listed(ticket, result);
             }
             Completion::Failed(error) => {
@@ -485,20 +485,20 @@ impl LsmStorage {
         self.written = through;
         if let Some(expiry) = self.written_expiry.take_if(|_| !self.is_writing) {
             // The tree now has this entry, so the expiry sweep must not skip it.
-            self.expiries_from = expiry.min(std::mem::take(&mut self.expiries_from));
+            self.expiry_cursor = expiry.min(std::mem::take(&mut self.expiry_cursor));
         }
         let (loads, cache, now) = (&self.loads, &mut self.cache, self.now);
-        self.resident.settle(
+        self.resident.on_flushed(
             through,
             |token, key| loads.is_being_read(token, key),
-            |token, entry| put_record(cache, token, &entry, now),
+            |token, entry| cache_entry(cache, token, &entry, now),
         );
         self.loads.wake_space_waiters();
         self.send_listings();
     }
 
     /// Counts and logs a failed read, and returns the error for the reader.
-    fn read_error(&mut self, error: &fjall::Error) -> ReadError {
+    fn report_read_error(&mut self, error: &fjall::Error) -> ReadError {
         self.counters.read_error_count += 1;
         tracing::error!(directory = %self.directory.display(), %error, "cannot read a record");
         ReadError::Disk { file: LSM_DIRECTORY.to_owned(), offset: 0, reason: error.to_string() }
@@ -510,7 +510,7 @@ impl LsmStorage {
 }
 
 /// Caches a record that is no longer resident.
-fn put_record(cache: &mut MemoryStorage, token: Token, entry: &resident::Entry, now: WallTime) {
+fn cache_entry(cache: &mut MemoryStorage, token: Token, entry: &resident::Entry, now: WallTime) {
     let mutation = entry.stored.as_ref().and_then(|stored| stored.mutation(&entry.key));
     if let Some(mutation) = mutation.filter(|mutation| mutation.value.is_some()) {
         cache.put_record(token, &mutation, now);
@@ -525,10 +525,10 @@ fn check_size(mutation: &Mutation<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-impl Pending {
+impl PendingBatch {
     fn new(trees: &Trees) -> Self {
         let batch = Box::new(trees.database.batch());
-        Self { batch, before: None, write_count: 0, bytes: 0, expiry: None }
+        Self { batch, clear_job: None, write_count: 0, bytes: 0, expiry_min: None }
     }
 
     const fn is_empty(&self) -> bool {
@@ -539,9 +539,9 @@ impl Pending {
 impl Drop for LsmStorage {
     /// Stops the threads that use the trees, so that the directory can be reopened.
     fn drop(&mut self) {
-        self.writer.end();
+        self.writer.join();
         while self.loads.is_reading()
-            && let Ok(completion) = self.completion.recv()
+            && let Ok(completion) = self.completions.recv()
         {
             self.loads.count_reply(&completion);
         }

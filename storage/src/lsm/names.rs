@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use gridkv_cluster::{TokenKey, Version, WallTime};
 
 use super::record::{self, RecordMeta, tree_key};
-use super::threads::{ReadRequest, Trees, damaged};
+use super::threads::{ReadRequest, Trees, corruption_error};
 use super::{LsmStorage, scan};
 use crate::backend::{KeyRange, LogPosition, Step, Ticket};
 
@@ -34,7 +34,7 @@ pub(super) struct Query {
 /// The result of a query: keys with their expiries, and the key at which to resume.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    pub(super) names: Vec<(Box<[u8]>, Option<WallTime>)>,
+    pub(super) entries: Vec<(Box<[u8]>, Option<WallTime>)>,
     next: Option<Vec<u8>>,
 }
 
@@ -47,13 +47,13 @@ pub(super) struct Listings {
 
 impl Listings {
     /// Stores the result of a query, unless its ticket has been released.
-    pub(super) fn end(&mut self, ticket: Ticket, listing: Listing) {
+    pub(super) fn complete(&mut self, ticket: Ticket, listing: Listing) {
         if let Some((_, reply)) = self.by_ticket.get_mut(&ticket) {
             *reply = Some(listing);
         }
     }
 
-    pub(super) fn forget(&mut self, ticket: Ticket) {
+    pub(super) fn release(&mut self, ticket: Ticket) {
         self.by_ticket.remove(&ticket);
     }
 
@@ -67,7 +67,7 @@ impl Listings {
 
 impl LsmStorage {
     /// Performs one step of `Keyspace::scan_range`.
-    pub(super) fn scan_names(
+    pub(super) fn range_step(
         &mut self,
         range: &KeyRange,
         budget: usize,
@@ -78,9 +78,9 @@ impl LsmStorage {
             return Step::Done(None);
         }
         let Some(listing) = self.listings.find(range) else {
-            return Step::Loading(self.list(range, budget));
+            return Step::Loading(self.queue_query(range, budget));
         };
-        for (key, expires_at) in &listing.names {
+        for (key, expires_at) in &listing.entries {
             let is_live = match self.meta(self.token_key.token(key), key) {
                 Some(meta) => meta.is_some_and(|meta| meta.is_live(now)),
                 None => expires_at.is_none_or(|at| at > now),
@@ -97,14 +97,14 @@ impl LsmStorage {
     }
 
     /// Queues a query for the next keys of a range, and returns its ticket.
-    fn list(&mut self, range: &KeyRange, budget: usize) -> Ticket {
+    fn queue_query(&mut self, range: &KeyRange, budget: usize) -> Ticket {
         let ticket = self.loads.wait_for_listing();
         let query = Query {
             range: range.clone(),
             count: budget.clamp(1, scan::STEP_COUNT_MAX),
             token_key: self.token_key.clone(),
             cleared_through: self.state.cleared,
-            is_sweeping: self.clearing_from.is_some(),
+            is_sweeping: self.sweep_cursor.is_some(),
         };
         self.listings.waiting.push((self.appended, ticket, query));
         self.listings.by_ticket.insert(ticket, (range.clone(), None));
@@ -119,27 +119,27 @@ impl LsmStorage {
         let can_send = |(at, _, _): &mut (LogPosition, _, _)| has_failed || *at <= written;
         for (_, ticket, query) in self.listings.waiting.extract_if(.., can_send) {
             self.loads.count_request();
-            self.readers.send(ReadRequest::Names { query, ticket }, &self.trees, &self.replies);
+            self.readers.send(ReadRequest::Range { query, ticket }, &self.trees, &self.replies);
         }
     }
 }
 
 impl Query {
     /// Lists the keys. Blocks the caller.
-    pub(super) fn read(self, trees: &Trees) -> fjall::Result<Listing> {
+    pub(super) fn execute(self, trees: &Trees) -> fjall::Result<Listing> {
         let listing = Listing::default();
-        let mut list = ListingBuilder { query: &self, trees, listing, examined: 0, bytes: 0 };
+        let mut builder = ListingBuilder { query: &self, trees, listing, examined: 0, bytes: 0 };
         let KeyRange { first, end } = &self.range;
         if first.is_empty()
             && let Some(meta) = self.lookup(trees, &[])?
         {
-            list.listing.names.push((Box::default(), meta.expires_at));
+            builder.listing.entries.push((Box::default(), meta.expires_at));
         }
         // Very long keys with a common prefix are not ordered in the tree, so widen the range to
         // cover all of them.
         let first = &first[..first.len().min(record::LONG_PREFIX_BYTES)];
         let end = end.as_ref().and_then(|end| match end.get(..record::LONG_PREFIX_BYTES) {
-            Some(prefix) => KeyRange::of_prefix(prefix.to_vec()).end,
+            Some(prefix) => KeyRange::from_prefix(prefix.to_vec()).end,
             None => Some(end.clone()),
         });
         let names = match end {
@@ -148,23 +148,24 @@ impl Query {
         };
         let mut group = PrefixGroup::default();
         for guard in names {
-            let (name, named) = guard.into_inner()?;
-            let (key, expires_at) = record::decode_named(&name, &named).map_err(|_| damaged())?;
+            let (name, value) = guard.into_inner()?;
+            let (key, expires_at) =
+                record::decode_name_value(&name, &value).map_err(|_| corruption_error())?;
             if !self.range.contains(&key) {
                 continue;
             }
             let prefix = name.get(..record::LONG_PREFIX_BYTES);
-            if prefix != group.prefix() && list.add_all(&mut group)? {
-                return Ok(list.listing);
+            if prefix != group.prefix() && builder.add_all(&mut group)? {
+                return Ok(builder.listing);
             }
             if prefix.is_some() {
                 group.add(key, expires_at, self.count);
-            } else if list.add(key, expires_at)? {
-                return Ok(list.listing);
+            } else if builder.add(key, expires_at)? {
+                return Ok(builder.listing);
             }
         }
-        list.add_all(&mut group)?;
-        Ok(list.listing)
+        builder.add_all(&mut group)?;
+        Ok(builder.listing)
     }
 
     /// Returns the metadata of a key's record if it has a value and has not been cleared.
@@ -215,7 +216,7 @@ impl ListingBuilder<'_> {
         self.bytes += key.len();
         let is_present = !self.query.is_sweeping || self.query.lookup(self.trees, &key)?.is_some();
         if is_present {
-            self.listing.names.push((key, expires_at));
+            self.listing.entries.push((key, expires_at));
         }
         Ok(false)
     }

@@ -71,7 +71,7 @@ pub(super) fn split_expiry_key(bytes: &[u8]) -> Option<(WallTime, &[u8])> {
 }
 
 /// Returns the key of a record in `names`.
-pub(super) fn name<'a>(token_key: &TokenKey, key: &'a [u8]) -> Cow<'a, [u8]> {
+pub(super) fn name_key<'a>(token_key: &TokenKey, key: &'a [u8]) -> Cow<'a, [u8]> {
     if key.len() <= NAME_BYTES_MAX {
         return Cow::Borrowed(key);
     }
@@ -80,7 +80,7 @@ pub(super) fn name<'a>(token_key: &TokenKey, key: &'a [u8]) -> Cow<'a, [u8]> {
 }
 
 /// Encodes a value of `names`: the expiry and, if the key is longer than its name, the full key.
-pub(super) fn encode_named(key: &[u8], expires_at: Option<WallTime>) -> Vec<u8> {
+pub(super) fn encode_name_value(key: &[u8], expires_at: Option<WallTime>) -> Vec<u8> {
     let millis = expires_at.map_or(NEVER, WallTime::as_millis).to_be_bytes();
     if key.len() > NAME_BYTES_MAX {
         return [&millis, key].concat();
@@ -88,15 +88,15 @@ pub(super) fn encode_named(key: &[u8], expires_at: Option<WallTime>) -> Vec<u8> 
     if expires_at.is_some() { millis.to_vec() } else { Vec::new() }
 }
 
-/// Decodes a record's key and expiry from its name and the output of [`encode_named`].
-pub(super) fn decode_named(
+/// Decodes a record's key and expiry from its name and the output of [`encode_name_value`].
+pub(super) fn decode_name_value(
     name: &[u8],
     bytes: &[u8],
-) -> Result<(Box<[u8]>, Option<WallTime>), Damaged> {
+) -> Result<(Box<[u8]>, Option<WallTime>), DecodeError> {
     if bytes.is_empty() {
         return Ok((name.into(), None));
     }
-    let (millis, key) = bytes.split_first_chunk().ok_or(Damaged)?;
+    let (millis, key) = bytes.split_first_chunk().ok_or(DecodeError)?;
     let millis = u64::from_be_bytes(*millis);
     let key = if key.is_empty() { name } else { key };
     Ok((key.into(), (millis != NEVER).then(|| WallTime::from_millis(millis))))
@@ -113,7 +113,7 @@ pub(super) struct RecordMeta {
 }
 
 impl RecordMeta {
-    pub(super) fn of(mutation: &Mutation<'_>) -> Self {
+    pub(super) fn from_mutation(mutation: &Mutation<'_>) -> Self {
         Self {
             version: mutation.version,
             expires_at: mutation.expires_at,
@@ -127,7 +127,7 @@ impl RecordMeta {
     }
 
     /// Returns the expiry that `names` holds for the record, or `None` if it has no entry there.
-    pub(super) fn name(&self) -> Option<Option<WallTime>> {
+    pub(super) fn name_entry(&self) -> Option<Option<WallTime>> {
         self.is_value().then_some(self.expires_at)
     }
 
@@ -151,7 +151,7 @@ impl RecordMeta {
 
 /// A record in its stored encoding.
 #[derive(Clone, Debug)]
-pub(super) struct Stored {
+pub(super) struct StoredRecord {
     /// The value in `records`.
     pub(super) record: Slice,
     /// The value in `values`, if the record has one there and it has been read.
@@ -160,18 +160,18 @@ pub(super) struct Stored {
 
 /// The bytes in the tree are not a valid record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Damaged;
+pub(super) struct DecodeError;
 
-impl Stored {
+impl StoredRecord {
     pub(super) fn new(mutation: &Mutation<'_>) -> Self {
         match mutation.value.filter(|value| value.len() > INLINE_BYTES_MAX) {
-            Some(value) => Self { value: Some(Slice::from(value)), ..Self::outline(mutation) },
+            Some(value) => Self { value: Some(Slice::from(value)), ..Self::stub(mutation) },
             None => Self { record: encode(INLINE, mutation), value: None },
         }
     }
 
     /// Encodes the record with its value replaced by its length.
-    pub(super) fn outline(mutation: &Mutation<'_>) -> Self {
+    pub(super) fn stub(mutation: &Mutation<'_>) -> Self {
         let length = mutation.value.map_or(0, <[u8]>::len) as u64;
         let length = length.to_be_bytes();
         Self {
@@ -181,13 +181,13 @@ impl Stored {
     }
 
     /// Validates bytes read from the tree. `key` is the part of their tree key after the token.
-    pub(super) fn read(record: Slice, key: &[u8]) -> Result<Self, Damaged> {
+    pub(super) fn decode(record: Slice, key: &[u8]) -> Result<Self, DecodeError> {
         let stored = Self { record, value: None };
-        let (tag, mutation) = stored.parts().ok_or(Damaged)?;
+        let (tag, mutation) = stored.parts().ok_or(DecodeError)?;
         let has_length = mutation.value.is_some_and(|it| it.len() == size_of::<u64>());
         let is_key_valid = mutation.key.is_empty() || key.len() > KEY_BYTES_MAX;
         let is_tag_valid = tag == INLINE || tag == SEPARATED && has_length;
-        if is_tag_valid && is_key_valid { Ok(stored) } else { Err(Damaged) }
+        if is_tag_valid && is_key_valid { Ok(stored) } else { Err(DecodeError) }
     }
 
     fn parts(&self) -> Option<(u8, Mutation<'_>)> {
@@ -207,7 +207,7 @@ impl Stored {
 
     pub(super) fn meta(&self, key_len: usize) -> RecordMeta {
         let (tag, mutation) = self.validated_parts();
-        let mut meta = RecordMeta { key_len, ..RecordMeta::of(&mutation) };
+        let mut meta = RecordMeta { key_len, ..RecordMeta::from_mutation(&mutation) };
         if tag == SEPARATED {
             let length = mutation.value.and_then(|bytes| bytes.try_into().ok());
             let length = length.map_or(0, u64::from_be_bytes);
@@ -303,18 +303,19 @@ impl StoreState {
         fields.chain(totals).flat_map(u64::to_be_bytes).chain(expiry_sum_ms.to_be_bytes()).collect()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Damaged> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (fields, rest) =
-            bytes.split_at_checked(FIELD_COUNT * size_of::<u64>()).ok_or(Damaged)?;
+            bytes.split_at_checked(FIELD_COUNT * size_of::<u64>()).ok_or(DecodeError)?;
         // Stores created before this sum was persisted start it at zero.
-        let sum = if rest.is_empty() { [0; 16] } else { rest.try_into().map_err(|_| Damaged)? };
+        let sum =
+            if rest.is_empty() { [0; 16] } else { rest.try_into().map_err(|_| DecodeError)? };
         let (fields, expiry_sum_ms) = (fields.as_chunks().0, u128::from_be_bytes(sum));
         let fields: Vec<u64> = fields.iter().map(|it| u64::from_be_bytes(*it)).collect();
         if !(FORMAT_MIN..=FORMAT).contains(&fields[0]) {
-            return Err(Damaged);
+            return Err(DecodeError);
         }
         let version = |at: usize| {
-            let node = u16::try_from(fields[at + 1]).map_err(|_| Damaged)?;
+            let node = u16::try_from(fields[at + 1]).map_err(|_| DecodeError)?;
             Ok(Version { timestamp: Timestamp(fields[at]), node: NodeId(node) })
         };
         Ok(Self {

@@ -19,7 +19,7 @@ use std::ops::RangeInclusive;
 use gridkv_cluster::{Token, Version};
 use smallvec::SmallVec;
 
-use super::record::{RecordMeta, Stored};
+use super::record::{RecordMeta, StoredRecord};
 use crate::backend::LogPosition;
 
 /// The state of one key.
@@ -27,7 +27,7 @@ use crate::backend::LogPosition;
 pub(super) struct Entry {
     pub(super) key: Box<[u8]>,
     /// `None` if the key has no record.
-    pub(super) stored: Option<Stored>,
+    pub(super) stored: Option<StoredRecord>,
     /// Position of the key's last write; zero if the entry came from a read.
     pub(super) written_at: LogPosition,
     pin_count: u32,
@@ -35,7 +35,7 @@ pub(super) struct Entry {
 
 impl Entry {
     fn bytes(&self) -> u64 {
-        let stored = self.stored.as_ref().map_or(0, Stored::bytes);
+        let stored = self.stored.as_ref().map_or(0, StoredRecord::bytes);
         (size_of::<Self>() + self.key.len() + stored) as u64
     }
 }
@@ -45,16 +45,16 @@ type Entries = SmallVec<[Entry; 1]>;
 
 /// The resident entries of a store, ordered by token.
 #[derive(Debug, Default)]
-pub(super) struct Resident {
+pub(super) struct ResidentSet {
     by_token: BTreeMap<Token, Entries>,
     /// Tokens of writes that are not in the tree yet, oldest first.
-    written: VecDeque<(LogPosition, Token)>,
+    dirty: VecDeque<(LogPosition, Token)>,
     /// All writes up to this position are in the tree.
-    settled: LogPosition,
+    flushed: LogPosition,
     bytes: u64,
 }
 
-impl Resident {
+impl ResidentSet {
     #[inline]
     pub(super) fn find(&self, token: Token, key: &[u8]) -> Option<&Entry> {
         if self.by_token.is_empty() {
@@ -69,8 +69,8 @@ impl Resident {
     }
 
     /// Returns true if any write is not in the tree yet.
-    pub(super) fn has_written(&self) -> bool {
-        !self.written.is_empty()
+    pub(super) fn is_dirty(&self) -> bool {
+        !self.dirty.is_empty()
     }
 
     pub(super) fn range(
@@ -98,19 +98,25 @@ impl Resident {
         &mut self,
         token: Token,
         key: &[u8],
-        stored: Option<Stored>,
-        at: LogPosition,
+        stored: Option<StoredRecord>,
+        position: LogPosition,
     ) {
         let (entry, bytes) = self.entry(token, key);
         *bytes -= entry.bytes();
-        (entry.stored, entry.written_at) = (stored, at);
+        (entry.stored, entry.written_at) = (stored, position);
         *bytes += entry.bytes();
-        self.written.push_back((at, token));
+        self.dirty.push_back((position, token));
     }
 
     /// Pins a key `count` times. `stored` is the result of reading it, and is ignored if the key is
     /// already resident.
-    pub(super) fn pin(&mut self, token: Token, key: &[u8], stored: Option<Stored>, count: u32) {
+    pub(super) fn pin(
+        &mut self,
+        token: Token,
+        key: &[u8],
+        stored: Option<StoredRecord>,
+        count: u32,
+    ) {
         let is_resident = self.find(token, key).is_some();
         let (entry, bytes) = self.entry(token, key);
         entry.pin_count += count;
@@ -123,10 +129,10 @@ impl Resident {
 
     /// Releases one pin. Removes and returns the entry if it no longer needs to be resident.
     pub(super) fn unpin(&mut self, token: Token, key: &[u8], is_being_read: bool) -> Option<Entry> {
-        let settled = self.settled;
+        let flushed = self.flushed;
         let (entry, _) = self.entry(token, key);
         entry.pin_count = entry.pin_count.checked_sub(1).expect("the key is pinned");
-        let is_releasable = entry.pin_count == 0 && entry.written_at <= settled && !is_being_read;
+        let is_releasable = entry.pin_count == 0 && entry.written_at <= flushed && !is_being_read;
         is_releasable.then(|| self.remove(token, key))
     }
 
@@ -143,17 +149,17 @@ impl Resident {
 
     /// Records that the tree has all writes up to `through`. Removes the entries that no longer
     /// need to be resident and passes them to `on_release`.
-    pub(super) fn settle(
+    pub(super) fn on_flushed(
         &mut self,
         through: LogPosition,
         is_being_read: impl Fn(Token, &[u8]) -> bool,
         mut on_release: impl FnMut(Token, Entry),
     ) {
-        self.settled = through;
-        while let Some(&(position, token)) = self.written.front()
+        self.flushed = through;
+        while let Some(&(position, token)) = self.dirty.front()
             && position <= through
         {
-            self.written.pop_front();
+            self.dirty.pop_front();
             let Some(entries) = self.by_token.get(&token) else { continue };
             let is_releasable = |entry: &&Entry| {
                 entry.pin_count == 0
@@ -169,7 +175,7 @@ impl Resident {
     }
 
     /// Returns the records with versions up to `version`.
-    pub(super) fn up_to(&self, version: Version) -> Vec<(Token, Box<[u8]>, RecordMeta)> {
+    pub(super) fn records_up_to(&self, version: Version) -> Vec<(Token, Box<[u8]>, RecordMeta)> {
         let mut records = Vec::new();
         for (token, entries) in &self.by_token {
             records.extend(entries.iter().filter_map(|entry| {
@@ -182,21 +188,21 @@ impl Resident {
 
     /// Marks all resident keys as deleted by a write at position `at`.
     pub(super) fn clear(&mut self, at: LogPosition) {
-        self.written.clear();
+        self.dirty.clear();
         self.bytes = 0;
         for (token, entries) in &mut self.by_token {
             for entry in entries.iter_mut() {
                 (entry.stored, entry.written_at) = (None, at);
                 self.bytes += entry.bytes();
             }
-            self.written.push_back((at, *token));
+            self.dirty.push_back((at, *token));
         }
     }
 
     /// Removes a key that was resident only because of an in-flight read.
-    pub(super) fn drop_read(&mut self, token: Token, key: &[u8]) {
-        let settled = self.settled;
-        if self.find(token, key).is_some_and(|it| it.pin_count == 0 && it.written_at <= settled) {
+    pub(super) fn remove_if_unused(&mut self, token: Token, key: &[u8]) {
+        let flushed = self.flushed;
+        if self.find(token, key).is_some_and(|it| it.pin_count == 0 && it.written_at <= flushed) {
             self.remove(token, key);
         }
     }

@@ -1,12 +1,12 @@
 //! Scans in token order, which merge the contents of the trees with the newer records in memory.
 
 use fjall::Slice;
-use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Token, WallTime};
 
 use super::loads::LoadKey;
-use super::record::{RecordMeta, Stored, split_expiry_key, split_tree_key};
-use super::threads::{ReadRequest, damaged};
+use super::record::{RecordMeta, StoredRecord, split_expiry_key, split_tree_key};
+use super::threads::{ReadRequest, corruption_error};
 use super::{LsmStorage, Trees};
 use crate::backend::{Step, Ticket};
 
@@ -26,7 +26,7 @@ pub(super) struct ScannedRecord {
     pub(super) token: Token,
     /// The key, or its prefix.
     key: Box<[u8]>,
-    pub(super) stored: Stored,
+    pub(super) stored: StoredRecord,
 }
 
 impl ScannedRecord {
@@ -44,7 +44,7 @@ impl LsmStorage {
     /// examining about `budget` records.
     pub(super) fn scan_visible(
         &self,
-        span: Stretch,
+        span: TokenRange,
         budget: usize,
     ) -> fjall::Result<(Vec<ScannedRecord>, Option<Token>)> {
         let (mut found, next) = self.scan_raw(span, budget)?;
@@ -55,7 +55,7 @@ impl LsmStorage {
     /// Like [`Self::scan_visible`], but includes cleared records.
     pub(super) fn scan_raw(
         &self,
-        Stretch { first, last }: Stretch,
+        TokenRange { first, last }: TokenRange,
         budget: usize,
     ) -> fjall::Result<(Vec<ScannedRecord>, Option<Token>)> {
         let (first, last) = (first.max(self.range.first()), last.min(self.range.last()));
@@ -67,20 +67,20 @@ impl LsmStorage {
         let mut tree_cursor = TreeCursor::new(&self.trees, first, last);
         let mut resident = self.resident.range(first..=last).peekable();
         loop {
-            let in_tree = tree_cursor.fill()?.map(|record| record.token);
+            let in_tree = tree_cursor.peek()?.map(|record| record.token);
             let next = [in_tree, resident.peek().map(|(token, _)| *token)];
             let Some(token) = next.into_iter().flatten().min() else { return Ok((found, None)) };
-            let stop = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
+            let aligned = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
             if (examined >= budget.max(1) || value_bytes >= STEP_BYTES_MAX)
-                && last_seen.is_some_and(|last| stop > last)
+                && last_seen.is_some_and(|last| aligned > last)
             {
-                return Ok((found, Some(stop)));
+                return Ok((found, Some(aligned)));
             }
             last_seen = Some(token);
             let entries = resident.next_if(|(next, _)| *next == token);
             let entries = entries.map_or(&[][..], |(_, entries)| entries);
             let start = found.len();
-            while let Some(record) = tree_cursor.take(token)? {
+            while let Some(record) = tree_cursor.next_with(token)? {
                 examined += 1;
                 let is_superseded = entries.iter().any(|entry| *entry.key == *record.key());
                 if !is_superseded {
@@ -112,11 +112,11 @@ impl LsmStorage {
         if !self.loads.has_blocks(from) {
             return Step::Loading(self.fetch_blocks(from, budget));
         }
-        match self.scan_visible(Stretch { first: from, last: Token::MAX }, budget) {
+        match self.scan_visible(TokenRange { first: from, last: Token::MAX }, budget) {
             Ok(found) => Step::Done(found),
             Err(error) => {
-                let error = self.read_error(&error);
-                Step::Loading(self.loads.fail(error))
+                let error = self.report_read_error(&error);
+                Step::Loading(self.loads.failed_ticket(error))
             }
         }
     }
@@ -130,7 +130,7 @@ impl LsmStorage {
     }
 
     /// Prefetches the blocks that the next step will need.
-    pub(super) fn fetch_ahead(&mut self, from: Option<Token>, count: usize) {
+    pub(super) fn prefetch_blocks(&mut self, from: Option<Token>, count: usize) {
         if let Some(from) = from {
             self.loads.count_request();
             let request = ReadRequest::Blocks { from, count, ticket: None };
@@ -139,38 +139,38 @@ impl LsmStorage {
     }
 
     /// Returns the keys in `found` whose values must still be read.
-    pub(super) fn without_values(found: &[ScannedRecord]) -> Vec<LoadKey> {
+    pub(super) fn missing_values(found: &[ScannedRecord]) -> Vec<LoadKey> {
         let missing = found.iter().filter(|it| it.stored.mutation(it.key()).is_none());
         missing.map(|it| (it.token, it.key().into())).collect()
     }
 
     /// Returns the expired records, earliest first, and the key at which to resume.
-    pub(super) fn expired(
+    pub(super) fn scan_expired(
         &self,
         budget: usize,
         now: WallTime,
     ) -> fjall::Result<(Vec<ScannedRecord>, Vec<u8>)> {
         let mut found = Vec::new();
-        for guard in self.trees.expiries.range(&self.expiries_from[..]..) {
-            let (key, outline) = guard.into_inner()?;
-            let (at, tree_key) = split_expiry_key(&key).ok_or_else(damaged)?;
+        for guard in self.trees.expiries.range(&self.expiry_cursor[..]..) {
+            let (key, stub) = guard.into_inner()?;
+            let (at, tree_key) = split_expiry_key(&key).ok_or_else(corruption_error)?;
             if at > now || found.len() >= budget {
                 return Ok((found, key.to_vec()));
             }
-            found.push(read(tree_key, outline)?);
+            found.push(decode(tree_key, stub)?);
         }
         Ok((found, LAST_EXPIRY.to_vec()))
     }
 
     /// Returns true if any record may have expired.
     pub(super) fn may_expire(&self, now: WallTime) -> bool {
-        split_expiry_key(&self.expiries_from).is_none_or(|(at, _)| at <= now)
+        split_expiry_key(&self.expiry_cursor).is_none_or(|(at, _)| at <= now)
     }
 }
 
-fn read(tree_key: &[u8], record: Slice) -> fjall::Result<ScannedRecord> {
-    let (token, key) = split_tree_key(tree_key).ok_or_else(damaged)?;
-    let stored = Stored::read(record, key).map_err(|_| damaged())?;
+fn decode(tree_key: &[u8], record: Slice) -> fjall::Result<ScannedRecord> {
+    let (token, key) = split_tree_key(tree_key).ok_or_else(corruption_error)?;
+    let stored = StoredRecord::decode(record, key).map_err(|_| corruption_error())?;
     Ok(ScannedRecord { token, key: key.into(), stored })
 }
 
@@ -190,19 +190,19 @@ impl TreeCursor {
         Self { records, next: None }
     }
 
-    fn fill(&mut self) -> fjall::Result<Option<&ScannedRecord>> {
+    fn peek(&mut self) -> fjall::Result<Option<&ScannedRecord>> {
         if self.next.is_none()
             && let Some(guard) = self.records.next()
         {
             let (key, record) = guard.into_inner()?;
-            self.next = Some(read(&key, record)?);
+            self.next = Some(decode(&key, record)?);
         }
         Ok(self.next.as_ref())
     }
 
     /// Returns the next record if it has this token.
-    fn take(&mut self, token: Token) -> fjall::Result<Option<ScannedRecord>> {
-        self.fill()?;
+    fn next_with(&mut self, token: Token) -> fjall::Result<Option<ScannedRecord>> {
+        self.peek()?;
         Ok(self.next.take_if(|found| found.token == token))
     }
 }

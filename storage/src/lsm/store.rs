@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
 use super::loads::LoadKey;
-use super::record::{self, RecordMeta, StoreState, Stored, Totals};
+use super::record::{self, RecordMeta, StoreState, StoredRecord, Totals};
 use super::resident::Entry as ResidentEntry;
 use super::scan::ScannedRecord;
 use super::threads::{DELETION_BYTES_MIN, FREE_BYTES_MIN, Job, ReadRequest};
-use super::{Draw, LsmStorage, Pending, check_size, put_record};
+use super::{LsmStorage, PendingBatch, Sample, cache_entry, check_size};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
     Lookup, Observer, ReadError, Record, Records, Replicable, Reporting, Reserve, Stats, Step,
@@ -23,7 +23,7 @@ const LOADED_COUNT_MAX: usize = 64;
 /// Maximum number of random samples remembered while their blocks are read.
 const PENDING_SAMPLES_MAX: usize = 255;
 /// Number of consecutive records from which a random one is chosen.
-const DRAW_COUNT: usize = 32;
+const SAMPLE_RECORDS: usize = 32;
 /// Records that [`Keyspace::clear`] examines immediately if it cannot simply empty the trees.
 const CLEARED_PER_CALL: usize = 4_096;
 /// Number of records examined in each event loop iteration after that.
@@ -151,15 +151,15 @@ impl Records for LsmStorage {
         self.read_all(keys.map(|(token, key)| (*token, Box::from(*key))).collect())
     }
 
-    fn load_now(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
+    fn load_blocking(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
         let read = self.trees.read(&record::tree_key(&self.token_key, token, key));
-        let stored = read.map_err(|error| self.read_error(&error))?;
+        let stored = read.map_err(|error| self.report_read_error(&error))?;
         self.counters.read_count += 1;
         self.pin(token, key, stored, 1);
         Ok(self.loads.pinned_ticket((token, key.into())))
     }
 
-    fn observe(&mut self, observer: Observer) -> Reporting {
+    fn set_observer(&mut self, observer: Observer) -> Reporting {
         self.observer = Some(observer);
         Reporting::Keys
     }
@@ -169,36 +169,36 @@ impl Records for LsmStorage {
     }
 
     fn release(&mut self, ticket: Ticket) {
-        self.listings.forget(ticket);
+        self.listings.release(ticket);
         for (token, key) in self.loads.release(ticket).into_iter().flat_map(|it| it.pinned) {
             let is_being_read = self.loads.is_being_read(token, &key);
             if let Some(entry) = self.resident.unpin(token, &key, is_being_read) {
-                put_record(&mut self.cache, token, &entry, self.now);
+                cache_entry(&mut self.cache, token, &entry, self.now);
             }
         }
     }
 }
 
 impl Log for LsmStorage {
-    fn turn(&mut self, now: Instant) {
-        self.cache.turn(now);
-        self.reap();
+    fn tick(&mut self, now: Instant) {
+        self.cache.tick(now);
+        self.poll_completions();
         self.continue_clearing(CLEARED_PER_TICK);
         self.send_batch();
-        if let Some(bell) = &mut self.bell
+        if let Some(wakeup) = &mut self.wakeup
             && (self.is_writing || self.loads.is_reading())
         {
             // Arm only while a reply is certain to come, because a core waits for this read before
             // it shuts down.
-            bell.arm();
+            wakeup.arm();
         }
     }
 
-    fn turn_due_at(&self) -> Option<Instant> {
+    fn next_tick_at(&self) -> Option<Instant> {
         let can_write = !self.is_writing && !self.has_failed;
         let has_work = can_write && (self.must_sync || !self.pending.is_empty());
-        let is_due = has_work || self.loads.has_ready() || self.clearing_from.is_some();
-        is_due.then_some(Instant::ZERO).or_else(|| self.cache.turn_due_at())
+        let is_due = has_work || self.loads.has_ready() || self.sweep_cursor.is_some();
+        is_due.then_some(Instant::ZERO).or_else(|| self.cache.next_tick_at())
     }
 
     fn appended(&self) -> LogPosition {
@@ -209,13 +209,13 @@ impl Log for LsmStorage {
         self.durable
     }
 
-    fn unsettled(&self, token: Token, key: &[u8]) -> Option<LogPosition> {
+    fn pending_position(&self, token: Token, key: &[u8]) -> Option<LogPosition> {
         if self.durable == self.appended {
             return None;
         }
         let written_at = self.resident.find(token, key).map(|entry| entry.written_at);
         // A key that is not resident may have been written by the most recent batch.
-        let position = written_at.unwrap_or(self.written).max(self.cleared_at);
+        let position = written_at.unwrap_or(self.written).max(self.clear_position);
         (position > self.durable).then_some(position)
     }
 
@@ -231,7 +231,7 @@ impl Log for LsmStorage {
         while !self.has_failed && (self.is_writing || self.durable < self.appended) {
             self.must_sync = true;
             self.send_batch();
-            match self.completion.recv() {
+            match self.completions.recv() {
                 Ok(completion) => self.on_completion(completion),
                 Err(_) => self.has_failed = true,
             }
@@ -270,9 +270,9 @@ impl Replicable for LsmStorage {
         };
         let Some(stored) = &entry.stored else { return Accepted::Nothing };
         let mutation = stored.mutation(&entry.key).expect("a resident record has its value");
-        match (Record::of(&mutation), mutation.expires_at) {
+        match (Record::from_mutation(&mutation), mutation.expires_at) {
             (Some(record), _) => Accepted::Value(record),
-            (None, Some(expires_at)) => Accepted::Ended(mutation.version, expires_at),
+            (None, Some(expires_at)) => Accepted::Expired(mutation.version, expires_at),
             (None, None) => Accepted::Deleted(mutation.version),
         }
     }
@@ -303,19 +303,19 @@ impl Replicable for LsmStorage {
         self.state.version_max
     }
 
-    fn walk_accepted(
+    fn scan_accepted(
         &mut self,
         from: Token,
         budget: usize,
-        wants: &mut dyn FnMut(Token, Version) -> bool,
+        filter: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
         let (mut found, next) = match self.scan_cached(from, budget) {
             Step::Done(found) => found,
             Step::Loading(ticket) => return Step::Loading(ticket),
         };
-        found.retain(|it| wants(it.token, it.meta().version));
-        let missing = Self::without_values(&found);
+        found.retain(|it| filter(it.token, it.meta().version));
+        let missing = Self::missing_values(&found);
         if !missing.is_empty() {
             let ticket = self.read_all(missing);
             self.loads.share_blocks(ticket, from.max(self.range.first()));
@@ -326,9 +326,9 @@ impl Replicable for LsmStorage {
         Step::Done(next)
     }
 
-    fn walk_versions(
+    fn scan_versions(
         &self,
-        span: Stretch,
+        span: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
@@ -337,22 +337,23 @@ impl Replicable for LsmStorage {
         next
     }
 
-    fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        let (found, next) = self.scan_blocking(Stretch { first, last }, budget);
+    fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
+        let (found, next) = self.scan_blocking(TokenRange { first, last }, budget);
         found.iter().for_each(|it| self.replace(it.token, it.key(), Some(it.meta()), None));
-        self.fetch_ahead(next, budget);
+        self.prefetch_blocks(next, budget);
         next
     }
 
-    fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
-        let (found, next) = self.scan_blocking(Stretch { first: from, last: Token::MAX }, budget);
-        for it in &found {
-            let meta = it.meta();
+    fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
+        let (found, next) =
+            self.scan_blocking(TokenRange { first: from, last: Token::MAX }, budget);
+        for record in &found {
+            let meta = record.meta();
             if !meta.is_value() && meta.version <= through {
-                self.replace(it.token, it.key(), Some(meta), None);
+                self.replace(record.token, record.key(), Some(meta), None);
             }
         }
-        self.fetch_ahead(next, budget);
+        self.prefetch_blocks(next, budget);
         next
     }
 
@@ -367,7 +368,7 @@ impl Replicable for LsmStorage {
 }
 
 impl Keyspace for LsmStorage {
-    fn walk(
+    fn scan(
         &mut self,
         from: Token,
         budget: usize,
@@ -378,18 +379,18 @@ impl Keyspace for LsmStorage {
             Step::Done(found) => found,
             Step::Loading(ticket) => return Step::Loading(ticket),
         };
-        found.iter().filter(|it| it.meta().is_live(now)).for_each(|it| visit(entry(it)));
+        found.iter().filter(|it| it.meta().is_live(now)).for_each(|it| visit(scan_entry(it)));
         Step::Done(next)
     }
 
-    fn walk_range(
+    fn scan_range(
         &mut self,
         range: &KeyRange,
         budget: usize,
         now: WallTime,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Option<Step<Option<Vec<u8>>>> {
-        Some(self.scan_names(range, budget, now, visit))
+        Some(self.range_step(range, budget, now, visit))
     }
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
@@ -398,23 +399,23 @@ impl Keyspace for LsmStorage {
         if !self.may_expire(now) || self.free_bytes < DELETION_BYTES_MIN {
             return 0;
         }
-        let (found, next) = match self.expired(budget, now) {
+        let (found, next) = match self.scan_expired(budget, now) {
             Ok(expired) => expired,
             Err(error) => {
-                self.read_error(&error);
+                self.report_read_error(&error);
                 return 0;
             }
         };
         let mut collected = 0;
-        for it in &found {
+        for record in &found {
             // The in-memory state may be newer than the tree.
-            let meta = self.meta(it.token, it.key()).unwrap_or_else(|| Some(it.meta()));
-            if meta.is_some_and(|meta| meta == it.meta()) {
-                self.expire(it.token, it.key(), it.meta());
+            let meta = self.meta(record.token, record.key()).unwrap_or_else(|| Some(record.meta()));
+            if meta.is_some_and(|meta| meta == record.meta()) {
+                self.expire(record.token, record.key(), record.meta());
                 collected += 1;
             }
         }
-        self.expiries_from = next;
+        self.expiry_cursor = next;
         collected
     }
 
@@ -424,19 +425,20 @@ impl Keyspace for LsmStorage {
             return Step::Done(None);
         }
         // Samples are interchangeable, so use any that has been loaded, whoever requested it.
-        let read = self.draws.iter().position(|draw| self.loads.has_blocks(draw.from));
-        let draw = read.and_then(|at| self.draws.remove(at)).unwrap_or_else(|| {
+        let loaded =
+            self.pending_samples.iter().position(|sample| self.loads.has_blocks(sample.from));
+        let sample = loaded.and_then(|at| self.pending_samples.remove(at)).unwrap_or_else(|| {
             let (first, last) = (self.range.first().0, self.range.last().0);
-            Draw { from: Token(self.rng.u64(first..=last)), examined: 0 }
+            Sample { from: Token(self.rng.u64(first..=last)), examined: 0 }
         });
-        let (mut found, next) = match self.scan_cached(draw.from, DRAW_COUNT) {
+        let (mut found, next) = match self.scan_cached(sample.from, SAMPLE_RECORDS) {
             Step::Done(found) => found,
             Step::Loading(ticket) => {
-                self.remember_draw(draw);
+                self.defer_sample(sample);
                 return Step::Loading(ticket);
             }
         };
-        let examined = draw.examined + found.len() as u64;
+        let examined = sample.examined + found.len() as u64;
         found.retain(|it| it.meta().is_live(now));
         if found.is_empty() {
             if examined > key_count + tombstone_count {
@@ -444,11 +446,11 @@ impl Keyspace for LsmStorage {
             }
             // Wrap around to the start of the range.
             let from = next.unwrap_or_else(|| self.range.first());
-            self.remember_draw(Draw { from, examined: examined.max(draw.examined + 1) });
-            return Step::Loading(self.fetch_blocks(from, DRAW_COUNT));
+            self.defer_sample(Sample { from, examined: examined.max(sample.examined + 1) });
+            return Step::Loading(self.fetch_blocks(from, SAMPLE_RECORDS));
         }
-        let drawn = found.swap_remove(self.rng.usize(..found.len()));
-        Step::Done(Some(entry(self.drawn.insert(drawn))))
+        let record = found.swap_remove(self.rng.usize(..found.len()));
+        Step::Done(Some(scan_entry(self.last_sample.insert(record))))
     }
 
     fn idle_time(&self, token: Token, key: &[u8], now: WallTime) -> Option<Duration> {
@@ -483,26 +485,26 @@ impl Keyspace for LsmStorage {
         self.cache.remove_all();
         if version < state.version_max {
             state.is_sweeping = true;
-            self.clearing_from = Some(self.range.first());
-            self.cleared_at = self.append();
-            for (token, key, meta) in self.resident.up_to(version) {
+            self.sweep_cursor = Some(self.range.first());
+            self.clear_position = self.append();
+            for (token, key, meta) in self.resident.records_up_to(version) {
                 self.replace(token, &key, Some(meta), None);
             }
             self.continue_clearing(CLEARED_PER_CALL);
             return Ok(());
         }
         state.totals = Totals::default();
-        self.clearing_from = None;
+        self.sweep_cursor = None;
         self.wiped = version;
         state.is_sweeping = false;
-        self.pending = Pending::new(&self.trees);
+        self.pending = PendingBatch::new(&self.trees);
         let mut intent = Box::new(self.trees.database.batch());
         let intent_state = StoreState { is_clearing: true, ..self.state };
         intent.insert(&self.trees.state, record::STATE_KEY, intent_state.encode());
-        self.pending.before = Some(Job::Clear { intent });
+        self.pending.clear_job = Some(Job::Clear { intent });
         // The clear gets its own position, whether or not the discarded batch had one.
-        self.cleared_at = self.append();
-        self.resident.clear(self.cleared_at);
+        self.clear_position = self.append();
+        self.resident.clear(self.clear_position);
         Ok(())
     }
 
@@ -538,14 +540,14 @@ impl Keyspace for LsmStorage {
 }
 
 impl LsmStorage {
-    fn remember_draw(&mut self, draw: Draw) {
-        self.draws.truncate(PENDING_SAMPLES_MAX);
-        self.draws.push_front(draw);
+    fn defer_sample(&mut self, sample: Sample) {
+        self.pending_samples.truncate(PENDING_SAMPLES_MAX);
+        self.pending_samples.push_front(sample);
     }
 
     /// Starts reading the keys that are not being read yet, and returns a ticket for all of them.
-    fn read_all(&mut self, names: Vec<LoadKey>) -> Ticket {
-        let (ticket, new) = self.loads.wait_for(names);
+    fn read_all(&mut self, keys: Vec<LoadKey>) -> Ticket {
+        let (ticket, new) = self.loads.wait_for_keys(keys);
         for (token, key) in new {
             let tree_key = record::tree_key(&self.token_key, token, &key);
             let request = ReadRequest::Record { token, key, tree_key };
@@ -559,27 +561,27 @@ impl LsmStorage {
         &mut self,
         token: Token,
         key: &[u8],
-        result: fjall::Result<Option<Stored>>,
+        result: fjall::Result<Option<StoredRecord>>,
     ) {
         self.counters.read_count += 1;
         let (stored, result) = match result {
             Ok(stored) => (stored, Ok(())),
-            Err(error) => (None, Err(self.read_error(&error))),
+            Err(error) => (None, Err(self.report_read_error(&error))),
         };
         let pin_count = self.loads.on_read(&(token, key.into()), &result);
         if pin_count > 0 {
             self.pin(token, key, stored, pin_count);
         } else {
-            self.resident.drop_read(token, key);
+            self.resident.remove_if_unused(token, key);
         }
     }
 
     /// Makes a record that was read resident, with `count` pins. A cleared record counts as absent.
-    fn pin(&mut self, token: Token, key: &[u8], stored: Option<Stored>, count: u32) {
+    fn pin(&mut self, token: Token, key: &[u8], stored: Option<StoredRecord>, count: u32) {
         let meta = stored.as_ref().map(|stored| stored.meta(key.len()));
         let removed = meta.filter(|meta| meta.version <= self.state.cleared);
         if let Some(meta) = removed.filter(|meta| meta.version > self.wiped)
-            && self.clearing_from.is_some()
+            && self.sweep_cursor.is_some()
             && self.resident.find(token, key).is_none()
         {
             // Remove the cleared record now, so that its replacement inherits neither its counts
@@ -591,18 +593,18 @@ impl LsmStorage {
 
     /// Removes cleared records that are still in the trees but are already invisible to lookups.
     fn continue_clearing(&mut self, budget: usize) {
-        let Some(from) = self.clearing_from else { return };
+        let Some(from) = self.sweep_cursor else { return };
         let cleared = self.state.cleared;
-        let scanned = self.scan_raw(Stretch { first: from, last: Token::MAX }, budget);
+        let scanned = self.scan_raw(TokenRange { first: from, last: Token::MAX }, budget);
         let Ok((found, next)) = scanned.inspect_err(|error| self.report_damage(error)) else {
-            self.clearing_from = None;
+            self.sweep_cursor = None;
             return;
         };
-        for it in found.iter().filter(|it| it.meta().version <= cleared) {
-            self.replace(it.token, it.key(), Some(it.meta()), None);
+        for record in found.iter().filter(|record| record.meta().version <= cleared) {
+            self.replace(record.token, record.key(), Some(record.meta()), None);
         }
-        self.clearing_from = next;
-        self.fetch_ahead(next, budget);
+        self.sweep_cursor = next;
+        self.prefetch_blocks(next, budget);
         if next.is_none() {
             self.state.is_sweeping = false;
             self.append();
@@ -611,7 +613,11 @@ impl LsmStorage {
 
     /// Runs a scan step for a caller that cannot wait. An error is counted as damage, because the
     /// scan is then incomplete.
-    fn scan_blocking(&self, span: Stretch, budget: usize) -> (Vec<ScannedRecord>, Option<Token>) {
+    fn scan_blocking(
+        &self,
+        span: TokenRange,
+        budget: usize,
+    ) -> (Vec<ScannedRecord>, Option<Token>) {
         self.scan_visible(span, budget).unwrap_or_else(|error| {
             self.report_damage(&error);
             (Vec::new(), None)
@@ -628,13 +634,13 @@ impl LsmStorage {
 
 fn lookup(entry: &ResidentEntry, now: WallTime) -> Lookup<'_> {
     let mutation = entry.stored.as_ref().and_then(|stored| stored.mutation(&entry.key));
-    let record = mutation.as_ref().and_then(Record::of);
+    let record = mutation.as_ref().and_then(Record::from_mutation);
     record
         .filter(|it| it.expires_at.is_none_or(|at| at > now))
         .map_or(Lookup::Absent, Lookup::Found)
 }
 
-fn entry(found: &ScannedRecord) -> Entry<'_> {
+fn scan_entry(found: &ScannedRecord) -> Entry<'_> {
     let RecordMeta { version, expires_at, .. } = found.meta();
     Entry { token: found.token, key: found.key(), version, expires_at }
 }

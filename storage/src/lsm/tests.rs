@@ -2,7 +2,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Mutation, Token, WallTime};
 use tempfile::TempDir;
 
@@ -115,16 +115,16 @@ fn crash_keeps_durable_records_counts_and_marks() {
     // This write is not durable, and may or may not survive.
     set(&mut *store, b"late", b"v", 303);
     let image = crash(&directory);
-    let mut after = open(&image, Tombstones::Drop);
-    assert_eq!((after.promised(), after.floor()), (version(400), version(302)));
-    assert!(after.version_max() >= version(302));
-    assert_eq!(value_of(&mut *after, b"large", START), Some(large));
-    assert_eq!(value_of(&mut *after, &long_key, START).as_deref(), Some(&b"v"[..]));
-    assert_eq!(value_of(&mut *after, b"key:7", START), None);
-    let is_late = u64::from(value_of(&mut *after, b"late", START).is_some());
-    assert_eq!(after.stats().key_count, 201 + is_late);
-    let scan_all = contract::scan_all(&mut *after, 100, START);
-    assert_eq!(scan_all.len() as u64, after.stats().key_count);
+    let mut reopened = open(&image, Tombstones::Drop);
+    assert_eq!((reopened.promised(), reopened.floor()), (version(400), version(302)));
+    assert!(reopened.version_max() >= version(302));
+    assert_eq!(value_of(&mut *reopened, b"large", START), Some(large));
+    assert_eq!(value_of(&mut *reopened, &long_key, START).as_deref(), Some(&b"v"[..]));
+    assert_eq!(value_of(&mut *reopened, b"key:7", START), None);
+    let is_late = u64::from(value_of(&mut *reopened, b"late", START).is_some());
+    assert_eq!(reopened.stats().key_count, 201 + is_late);
+    let entries = contract::scan_all(&mut *reopened, 100, START);
+    assert_eq!(entries.len() as u64, reopened.stats().key_count);
 }
 
 #[test]
@@ -137,23 +137,23 @@ fn flush_survives_a_crash_at_any_point() {
     wait_until_durable(&mut *store);
     store.clear(version(200)).unwrap();
     set(&mut *store, b"new", b"v", 201);
-    store.turn(gridkv_cluster::Instant::ZERO);
+    store.tick(gridkv_cluster::Instant::ZERO);
     for _ in 0..5 {
         let image = crash(&directory);
-        let mut after = open(&image, Tombstones::Drop);
-        let keys = contract::scan_all(&mut *after, 100, START).len() as u64;
-        assert_eq!(keys, after.stats().key_count);
+        let mut reopened = open(&image, Tombstones::Drop);
+        let keys = contract::scan_all(&mut *reopened, 100, START).len() as u64;
+        assert_eq!(keys, reopened.stats().key_count);
         // The crash may come before the clear started on disk, after it, or after the subsequent
         // write.
         assert!([100, 0, 1].contains(&keys), "{keys} keys");
-        assert_eq!(keys < 100, after.floor() == version(200));
+        assert_eq!(keys < 100, reopened.floor() == version(200));
     }
     wait_until_durable(&mut *store);
     drop(store);
-    let mut after = open(&directory, Tombstones::Drop);
-    assert_eq!(value_of(&mut *after, b"new", START).as_deref(), Some(&b"v"[..]));
-    assert_eq!(value_of(&mut *after, b"key:1", START), None);
-    assert_eq!(after.stats().key_count, 1);
+    let mut reopened = open(&directory, Tombstones::Drop);
+    assert_eq!(value_of(&mut *reopened, b"new", START).as_deref(), Some(&b"v"[..]));
+    assert_eq!(value_of(&mut *reopened, b"key:1", START), None);
+    assert_eq!(reopened.stats().key_count, 1);
 }
 
 /// A read that started before a write does not reinstate the old value.
@@ -168,7 +168,7 @@ fn late_read_revives_no_overwritten_value() {
     let token = token_of(b"k");
     // This read's result is not processed until the write is in the tree.
     let slow = store.load(token, b"k");
-    let quick = store.load_now(token, b"k").unwrap();
+    let quick = store.load_blocking(token, b"k").unwrap();
     assert_eq!(store.accepted(token, b"k").version(), Ok(version(1)));
     set(&mut *store, b"k", b"new", 2);
     store.release(quick);
@@ -193,22 +193,22 @@ fn foreign_bytes_are_an_error() {
     drop(trees);
     let mut store = open(&directory, Tombstones::Drop);
     assert_eq!(store.peek(token_of(b"k"), b"k", START), Lookup::Unknown);
-    assert!(store.load_now(token_of(b"k"), b"k").is_err());
-    let none =
-        store.walk_versions(Stretch { first: Token::MIN, last: Token::MAX }, 10, &mut |_, _| {});
-    assert_eq!((none, store.log_stats().unwrap().damaged_count), (None, 1));
+    assert!(store.load_blocking(token_of(b"k"), b"k").is_err());
+    let next =
+        store.scan_versions(TokenRange { first: Token::MIN, last: Token::MAX }, 10, &mut |_, _| {});
+    assert_eq!((next, store.log_stats().unwrap().damaged_count), (None, 1));
 }
 
 const CLEARED_COUNT: u64 = 6_000;
-const ENDS_AT: WallTime = WallTime::from_millis(1_700_000_001_000);
+const EXPIRES_AT: WallTime = WallTime::from_millis(1_700_000_001_000);
 
 /// Creates a store in which all records but the newest were cleared, so many that most are still in
 /// the trees. Also returns the key that will be removed last.
-fn cleared_in_part(directory: &TempDir, tombstones: Tombstones) -> (Box<dyn Storage>, Vec<u8>) {
+fn partly_cleared(directory: &TempDir, tombstones: Tombstones) -> (Box<dyn Storage>, Vec<u8>) {
     let mut store = open(directory, tombstones);
     let keys: Vec<Vec<u8>> =
         (0..CLEARED_COUNT).map(|number| format!("key:{number}").into_bytes()).collect();
-    let (value, expires_at) = (Some(&b"old"[..]), Some(ENDS_AT));
+    let (value, expires_at) = (Some(&b"old"[..]), Some(EXPIRES_AT));
     let mut mutations = Vec::new();
     for (number, key) in (1..).zip(&keys) {
         let version = version(number);
@@ -232,29 +232,29 @@ fn cleared_in_part(directory: &TempDir, tombstones: Tombstones) -> (Box<dyn Stor
 #[test]
 fn new_record_inherits_no_expiry() {
     let directory = tempfile::tempdir().unwrap();
-    let (mut store, last) = cleared_in_part(&directory, Tombstones::Drop);
-    let ticket = store.load_now(token_of(&last), &last).unwrap();
+    let (mut store, last) = partly_cleared(&directory, Tombstones::Drop);
+    let ticket = store.load_blocking(token_of(&last), &last).unwrap();
     set(&mut *store, &last, b"new", CLEARED_COUNT + 2);
     store.release(ticket);
-    while store.turn_due_at().is_some() || store.durable() < store.appended() {
+    while store.next_tick_at().is_some() || store.durable() < store.appended() {
         store.request_commit();
-        store.turn(gridkv_cluster::Instant::ZERO);
+        store.tick(gridkv_cluster::Instant::ZERO);
     }
     drop(store);
     let mut store = open(&directory, Tombstones::Drop);
-    assert_eq!(store.collect_expired(usize::MAX, ENDS_AT), 0);
-    assert_eq!(value_of(&mut *store, &last, ENDS_AT).as_deref(), Some(&b"new"[..]));
-    assert_eq!(contract::scan_all(&mut *store, 100, ENDS_AT).len(), 2);
+    assert_eq!(store.collect_expired(usize::MAX, EXPIRES_AT), 0);
+    assert_eq!(value_of(&mut *store, &last, EXPIRES_AT).as_deref(), Some(&b"new"[..]));
+    assert_eq!(contract::scan_all(&mut *store, 100, EXPIRES_AT).len(), 2);
     assert_eq!(store.stats().key_count, 2);
 }
 
 #[test]
 fn collected_record_leaves_nothing_below_the_floor() {
     let directory = tempfile::tempdir().unwrap();
-    let (mut store, last) = cleared_in_part(&directory, Tombstones::Keep);
-    assert!(store.collect_expired(usize::MAX, ENDS_AT) > 0);
+    let (mut store, last) = partly_cleared(&directory, Tombstones::Keep);
+    assert!(store.collect_expired(usize::MAX, EXPIRES_AT) > 0);
     let late = Mutation::new(&last, Some(b"late"), version(CLEARED_COUNT));
-    let applied = store.apply(token_of(&last), &late, ENDS_AT);
+    let applied = store.apply(token_of(&last), &late, EXPIRES_AT);
     assert_eq!(applied, Ok(crate::backend::Applied::Superseded));
 }
 
@@ -269,14 +269,14 @@ fn idle_store_has_no_io_in_flight() {
     let disk = options.disk.as_ref().unwrap();
     let mut store = LsmStorage::open(&options, disk, Readers::start().unwrap()).unwrap();
     set(&mut store, b"k", b"v", 1);
-    let until = std::time::Instant::now() + Duration::from_secs(10);
+    let deadline = std::time::Instant::now() + Duration::from_secs(10);
     loop {
-        store.turn(gridkv_cluster::Instant::ZERO);
+        store.tick(gridkv_cluster::Instant::ZERO);
         let is_written = store.written == store.appended;
         if is_written && !io.has_submissions() && io.in_flight() == 0 {
             return;
         }
-        assert!(std::time::Instant::now() < until, "the idle store still has I/O in flight");
+        assert!(std::time::Instant::now() < deadline, "the idle store still has I/O in flight");
         io.drive(false).unwrap();
         std::thread::yield_now();
     }
@@ -295,11 +295,11 @@ fn range_omits_keys_pending_removal() {
     }
     wait_until_durable(&mut store);
     store.clear(version(4_999)).unwrap();
-    let mut list = || store.walk_range(&KeyRange::default(), 100, START, &mut |_| {});
+    let mut list = || store.scan_range(&KeyRange::default(), 100, START, &mut |_| {});
     assert!(matches!(list(), Some(Step::Loading(_))));
     // Query the trees as they are now, before the first removals are written.
     let (_, _, mut query) = store.listings.waiting.pop().unwrap();
     query.count = usize::MAX;
-    let listing = query.read(&store.trees).unwrap();
-    assert_eq!(listing.names, [(Box::<[u8]>::from(&b"key:4999"[..]), None)]);
+    let listing = query.execute(&store.trees).unwrap();
+    assert_eq!(listing.entries, [(Box::<[u8]>::from(&b"key:4999"[..]), None)]);
 }

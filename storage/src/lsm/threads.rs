@@ -26,7 +26,7 @@ use fjall::{
 use gridkv_cluster::Token;
 
 use super::names::{Listing, Query};
-use super::record::{STATE_KEY, StoreState, Stored, split_tree_key};
+use super::record::{STATE_KEY, StoreState, StoredRecord, split_tree_key};
 use crate::backend::{LogPosition, Ticket};
 use crate::disk::WakeupSender;
 
@@ -67,16 +67,16 @@ impl Trees {
     pub(super) fn open(directory: &Path, cache_bytes: u64) -> fjall::Result<Self> {
         let directory = directory.to_owned();
         // fjall's threads inherit the affinity and priority of the thread that opens the database.
-        let opening = thread::Builder::new().name("lsm-open".to_owned()).spawn(move || {
+        let opener = thread::Builder::new().name("lsm-open".to_owned()).spawn(move || {
             reset_affinity();
             // If the priority cannot be changed, they run at normal priority.
             let _ = rustix::process::nice(BACKGROUND_NICE);
-            Self::open_here(&directory, cache_bytes)
+            Self::open_database(&directory, cache_bytes)
         })?;
-        opening.join().unwrap_or_else(|_| Err(io::Error::other("fjall panicked").into()))
+        opener.join().unwrap_or_else(|_| Err(io::Error::other("fjall panicked").into()))
     }
 
-    fn open_here(directory: &Path, cache_bytes: u64) -> fjall::Result<Self> {
+    fn open_database(directory: &Path, cache_bytes: u64) -> fjall::Result<Self> {
         let database =
             Database::builder(directory).cache_size(cache_bytes).worker_threads(2).open()?;
         let options = || {
@@ -165,11 +165,11 @@ impl Trees {
     }
 
     /// Reads the record of a key, including its value.
-    pub(super) fn read(&self, tree_key: &[u8]) -> fjall::Result<Option<Stored>> {
+    pub(super) fn read(&self, tree_key: &[u8]) -> fjall::Result<Option<StoredRecord>> {
         let stored = |record: Option<fjall::Slice>| {
             let Some(record) = record else { return Ok(None) };
-            let (_, key) = split_tree_key(tree_key).ok_or_else(damaged)?;
-            Stored::read(record, key).map(Some).map_err(|_| damaged())
+            let (_, key) = split_tree_key(tree_key).ok_or_else(corruption_error)?;
+            StoredRecord::decode(record, key).map(Some).map_err(|_| corruption_error())
         };
         let found = stored(self.records.get(tree_key)?)?;
         if found.as_ref().is_none_or(|it| !it.meta(0).is_separated()) {
@@ -181,14 +181,14 @@ impl Trees {
             return Ok(None);
         };
         if found.meta(0).is_separated() {
-            found.value = Some(snapshot.get(&self.values, tree_key)?.ok_or_else(damaged)?);
+            found.value = Some(snapshot.get(&self.values, tree_key)?.ok_or_else(corruption_error)?);
         }
         Ok(Some(found))
     }
 }
 
 /// Returns the error for bytes that are not a valid record.
-pub(super) fn damaged() -> fjall::Error {
+pub(super) fn corruption_error() -> fjall::Error {
     io::Error::new(io::ErrorKind::InvalidData, "a record is damaged").into()
 }
 
@@ -246,7 +246,7 @@ pub(super) enum ReadRequest {
         ticket: Option<Ticket>,
     },
     /// Lists keys in lexicographic order.
-    Names {
+    Range {
         query: Query,
         ticket: Ticket,
     },
@@ -266,7 +266,7 @@ pub(super) enum Completion {
     Read {
         token: Token,
         key: Box<[u8]>,
-        result: fjall::Result<Option<Stored>>,
+        result: fjall::Result<Option<StoredRecord>>,
     },
     Cached {
         ticket: Option<Ticket>,
@@ -313,8 +313,8 @@ impl Writer {
                 trees,
                 replies,
                 written,
-                due_at: None,
-                space: None,
+                sync_deadline: None,
+                space_check: None,
                 reclaimed: (written, None),
             }
             .run(&receiver);
@@ -328,7 +328,7 @@ impl Writer {
     }
 
     /// Waits for all submitted jobs to complete, and joins the thread.
-    pub(super) fn end(&mut self) {
+    pub(super) fn join(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
             // A panic has been logged, and the store will see that its last batch was not written.
@@ -342,9 +342,9 @@ struct WriterState {
     replies: ReplySender,
     written: LogPosition,
     /// Deadline by which `written` must be durable; `None` if it already is.
-    due_at: Option<Instant>,
+    sync_deadline: Option<Instant>,
     /// The time of the last free space check, and its result in bytes.
-    space: Option<(Instant, u64)>,
+    space_check: Option<(Instant, u64)>,
     /// The write position and the time at which space was last reclaimed.
     reclaimed: (LogPosition, Option<Instant>),
 }
@@ -352,11 +352,11 @@ struct WriterState {
 impl WriterState {
     fn run(mut self, jobs: &Receiver<Job>) {
         loop {
-            let job = match self.due_at {
+            let job = match self.sync_deadline {
                 None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(at) => jobs.recv_deadline(at),
             };
-            let completion = match job {
+            let result = match job {
                 Ok(job) => catch_panic(|| self.execute(job)),
                 Err(RecvTimeoutError::Timeout) => catch_panic(|| self.sync(false)),
                 Err(RecvTimeoutError::Disconnected) => {
@@ -369,7 +369,7 @@ impl WriterState {
                     return;
                 }
             };
-            if let Err(error) = completion {
+            if let Err(error) = result {
                 tracing::error!(%error, "the LSM writer failed; the store accepts no more writes");
                 return self.replies.send(Completion::Failed(error));
             }
@@ -385,8 +385,10 @@ impl WriterState {
                 batch.durability(Some(mode)).commit()?;
                 self.written = through;
                 match sync {
-                    SyncPolicy::Now => self.due_at = None,
-                    SyncPolicy::Within(time) => _ = self.due_at.get_or_insert(started_at + time),
+                    SyncPolicy::Now => self.sync_deadline = None,
+                    SyncPolicy::Within(time) => {
+                        _ = self.sync_deadline.get_or_insert(started_at + time)
+                    }
                     SyncPolicy::Deferred => {}
                 }
                 self.report_written(is_durable, true, started_at);
@@ -406,7 +408,7 @@ impl WriterState {
     fn sync(&mut self, is_job: bool) -> fjall::Result<()> {
         let started_at = Instant::now();
         self.trees.database.persist(PersistMode::SyncData)?;
-        self.due_at = None;
+        self.sync_deadline = None;
         self.report_written(true, is_job, started_at);
         Ok(())
     }
@@ -414,11 +416,11 @@ impl WriterState {
     fn report_written(&mut self, is_durable: bool, is_job: bool, started_at: Instant) {
         let now = Instant::now();
         let nanos = u64::try_from((now - started_at).as_nanos()).unwrap_or(u64::MAX);
-        let free_bytes = match self.space {
+        let free_bytes = match self.space_check {
             Some((at, free_bytes)) if now - at < SPACE_CHECK_INTERVAL => free_bytes,
             _ => {
                 let free_bytes = self.reclaim_if_low();
-                self.space = Some((Instant::now(), free_bytes));
+                self.space_check = Some((Instant::now(), free_bytes));
                 free_bytes
             }
         };
@@ -460,7 +462,7 @@ impl Readers {
             thread::Builder::new().name("lsm-read".to_owned()).spawn(move || {
                 reset_affinity();
                 while let Ok((request, trees, replies)) = receiver.recv() {
-                    let completion = fetch(&trees, request);
+                    let completion = execute_read(&trees, request);
                     // Drop the trees before replying, because the store may close the database as
                     // soon as it has the reply.
                     drop(trees);
@@ -477,7 +479,7 @@ impl Readers {
     }
 }
 
-fn fetch(trees: &Trees, request: ReadRequest) -> Completion {
+fn execute_read(trees: &Trees, request: ReadRequest) -> Completion {
     match request {
         ReadRequest::Record { token, key, tree_key } => {
             Completion::Read { token, key, result: catch_panic(|| trees.read(&tree_key)) }
@@ -488,8 +490,8 @@ fn fetch(trees: &Trees, request: ReadRequest) -> Completion {
             let result = catch_panic(|| blocks.try_for_each(|record| record.key().map(drop)));
             Completion::Cached { ticket, result }
         }
-        ReadRequest::Names { query, ticket } => {
-            Completion::Listed { ticket, result: catch_panic(|| query.read(trees)) }
+        ReadRequest::Range { query, ticket } => {
+            Completion::Listed { ticket, result: catch_panic(|| query.execute(trees)) }
         }
     }
 }

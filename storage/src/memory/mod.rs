@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use eviction::{Lfu, Waiters};
 use fastrand::Rng;
-use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use crate::backend::{
@@ -34,23 +34,23 @@ use crate::backend::{
 };
 use crate::table::item::{Item, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::table::{
-    Locator, SlotRef, Sweep, Table, Teardown, TokenOf, is_expired, stamp_age, stamp_at,
+    Locator, SlotRef, Sweep, Table, Teardown, TokenFn, is_expired, stamp_age, stamp_at,
 };
 
 /// Number of slots of a cleared table freed per write.
-const RECLAIMED_PER_WRITE: usize = 32;
+const RECLAIM_PER_WRITE: usize = 32;
 /// Cost of one step of [`Table::compact`], measured in freed slots.
 const COMPACTION_COST: usize = 16;
 /// Number of slots of a cleared table freed per event loop iteration.
-const RECLAIMED_PER_TICK: usize = 512;
+const RECLAIM_PER_TICK: usize = 512;
 /// The expiry sweep frees one slot of a cleared table per this many slots of its budget.
-const RECLAIMED_SHARE: usize = 4;
+const RECLAIM_DIVISOR: usize = 4;
 /// Maximum number of records that [`MemoryStorage::trim`] drops per call.
-const TRIMMED_PER_CALL: usize = 256;
+const TRIM_BATCH: usize = 256;
 /// Number of sampling attempts in [`Keyspace::random`] before it falls back to a linear search.
-const DRAW_COUNT_MAX: usize = 64;
+const RANDOM_ATTEMPTS_MAX: usize = 64;
 /// A record cached for another store may use at most the memory limit divided by this.
-const CACHED_SHARE: u64 = 16;
+const CACHED_RECORD_DIVISOR: u64 = 16;
 /// Number of slots that [`Keyspace::random`] searches linearly.
 const RANDOM_SEARCH_SLOTS: usize = 4_096;
 
@@ -85,11 +85,11 @@ impl MemoryStorage {
     #[must_use]
     pub fn new(options: &Options) -> Self {
         let token_key = options.token_key.clone();
-        Self::with_tokens(options, Arc::new(move |key| token_key.token(key)))
+        Self::with_token_fn(options, Arc::new(move |key| token_key.token(key)))
     }
 
     /// Creates an empty store with a custom function from keys to tokens.
-    fn with_tokens(options: &Options, token_of: TokenOf) -> Self {
+    fn with_token_fn(options: &Options, token_of: TokenFn) -> Self {
         let mut store = Self {
             table: Table::new(Locator { range: options.range, token_of }),
             range: options.range,
@@ -151,15 +151,15 @@ impl MemoryStorage {
             if teardown.step(budget) {
                 self.teardowns.pop_front();
             }
-        } else if self.table.is_sparse() {
+        } else if self.table.needs_compaction() {
             self.table.compact(budget / COMPACTION_COST);
         }
     }
 
     /// The background counterpart of [`Self::reclaim`], which may also make a system call.
     fn reclaim_in_background(&mut self) {
-        self.reclaim(RECLAIMED_PER_TICK);
-        if self.table.has_excess() {
+        self.reclaim(RECLAIM_PER_TICK);
+        if self.table.needs_purge() {
             self.table.purge_step();
         }
     }
@@ -214,7 +214,7 @@ impl MemoryStorage {
             return None;
         }
         let [from, to] = [from.max(first), to.min(last)].map(|it| self.range.position(it));
-        self.range.token_at(self.table.walk(from, to, budget, visit)?)
+        self.range.token_at(self.table.scan(from, to, budget, visit)?)
     }
 
     fn entry(&self, slot: SlotRef) -> Entry<'_> {
@@ -223,8 +223,8 @@ impl MemoryStorage {
     }
 
     fn random_slot(&mut self, now: WallTime) -> Option<SlotRef> {
-        for _ in 0..DRAW_COUNT_MAX {
-            if let Some(slot) = self.table.draw(&mut self.rng)
+        for _ in 0..RANDOM_ATTEMPTS_MAX {
+            if let Some(slot) = self.table.sample(&mut self.rng)
                 && is_live(self.table.item(slot), now)
             {
                 return Some(slot);
@@ -270,10 +270,11 @@ impl MemoryStorage {
 
     /// Caches a key's newest record, unless it is too large or does not fit.
     pub(crate) fn put_record(&mut self, token: Token, mutation: &Mutation<'_>, now: WallTime) {
-        self.reclaim(RECLAIMED_PER_WRITE);
+        self.reclaim(RECLAIM_PER_WRITE);
         let slot = self.table.find(token, mutation.key);
-        let share = self.memory_bytes_max.map_or(u64::MAX, |bytes| bytes / CACHED_SHARE);
-        let is_large = Table::item_bytes(mutation) > share;
+        let bytes_max =
+            self.memory_bytes_max.map_or(u64::MAX, |bytes| bytes / CACHED_RECORD_DIVISOR);
+        let is_large = Table::item_bytes(mutation) > bytes_max;
         if is_large || self.apply_value(token, mutation, slot, now).is_err() {
             self.remove_record(token, mutation.key);
         }
@@ -295,13 +296,13 @@ impl MemoryStorage {
     }
 
     /// Frees cleared tables, then evicts records until at most `bytes` are in use, but no more than
-    /// [`TRIMMED_PER_CALL`]. Returns true if another call would free more.
+    /// [`TRIM_BATCH`]. Returns true if another call would free more.
     pub(crate) fn trim(&mut self, bytes: u64, now: WallTime) -> bool {
         self.reclaim_in_background();
         if !self.teardowns.is_empty() {
             return true;
         }
-        for _ in 0..TRIMMED_PER_CALL {
+        for _ in 0..TRIM_BATCH {
             if self.memory_bytes() <= bytes || !self.evict(&[], now) {
                 return false;
             }
@@ -311,7 +312,7 @@ impl MemoryStorage {
 
     /// Returns true if [`Self::reclaim_in_background`] has work to do.
     fn is_reclaiming(&self) -> bool {
-        !self.teardowns.is_empty() || self.table.is_sparse() || self.table.has_excess()
+        !self.teardowns.is_empty() || self.table.needs_compaction() || self.table.needs_purge()
     }
 
     /// Returns the memory used by the store, in bytes.
@@ -367,10 +368,10 @@ impl Records for MemoryStorage {
         now: WallTime,
     ) -> Result<Applied, Error> {
         check_size(mutation)?;
-        self.reclaim(RECLAIMED_PER_WRITE);
+        self.reclaim(RECLAIM_PER_WRITE);
         let mut slot = self.table.find(token, mutation.key);
-        let keeps_dead = self.tombstones == Tombstones::Keep;
-        if !keeps_dead
+        let keeps_tombstones = self.tombstones == Tombstones::Keep;
+        if !keeps_tombstones
             && let Some(expired) = slot.filter(|slot| is_expired(self.table.item(*slot), now))
         {
             self.expire(expired);
@@ -381,9 +382,9 @@ impl Records for MemoryStorage {
             return Ok(Applied::Superseded);
         }
         let replaced = slot.is_some_and(|slot| is_live(self.table.item(slot), now));
-        let is_dead = mutation.expires_at.is_some_and(|expires_at| expires_at <= now);
-        if mutation.value.is_none() || (is_dead && !keeps_dead) {
-            if keeps_dead && slot.is_none() {
+        let has_expired = mutation.expires_at.is_some_and(|expires_at| expires_at <= now);
+        if mutation.value.is_none() || (has_expired && !keeps_tombstones) {
+            if keeps_tombstones && slot.is_none() {
                 self.check_new_tombstone(mutation)?;
             }
             self.apply_deletion(token, mutation, slot);
@@ -436,7 +437,7 @@ impl Records for MemoryStorage {
         for (_, mutation) in mutations {
             check_size(mutation)?;
         }
-        self.reserve_memory_for_all(mutations, now)
+        self.reserve_batch_memory(mutations, now)
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
@@ -457,7 +458,7 @@ impl Records for MemoryStorage {
         self.table.prefetch(tokens);
     }
 
-    fn observe(&mut self, observer: Observer) -> Reporting {
+    fn set_observer(&mut self, observer: Observer) -> Reporting {
         self.observer = Some(observer);
         Reporting::Keys
     }
@@ -468,12 +469,12 @@ impl Records for MemoryStorage {
 }
 
 impl Log for MemoryStorage {
-    fn turn(&mut self, _: Instant) {
+    fn tick(&mut self, _: Instant) {
         self.reclaim_in_background();
         self.evict_for_waiter();
     }
 
-    fn turn_due_at(&self) -> Option<Instant> {
+    fn next_tick_at(&self) -> Option<Instant> {
         (self.is_reclaiming() || !self.waiters.is_empty()).then_some(Instant::ZERO)
     }
 }
@@ -484,7 +485,7 @@ impl Replicable for MemoryStorage {
         let item = self.table.item(slot);
         match (item.is_tombstone(), item.expires_at()) {
             (false, _) => Accepted::Value(record(item)),
-            (true, Some(expires_at)) => Accepted::Ended(item.version(), expires_at),
+            (true, Some(expires_at)) => Accepted::Expired(item.version(), expires_at),
             (true, None) => Accepted::Deleted(item.version()),
         }
     }
@@ -502,34 +503,34 @@ impl Replicable for MemoryStorage {
         self.promised
     }
 
-    fn walk_accepted(
+    fn scan_accepted(
         &mut self,
         from: Token,
         budget: usize,
-        wants: &mut dyn FnMut(Token, Version) -> bool,
+        filter: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
         Step::Done(self.scan_items(from, Token::MAX, budget, &mut |token, item| {
-            if wants(token, item.version()) {
+            if filter(token, item.version()) {
                 visit(&item.mutation());
             }
         }))
     }
 
-    fn walk_versions(
+    fn scan_versions(
         &self,
-        span: Stretch,
+        range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        self.scan_items(span.first, span.last, budget, &mut |token, item| {
-            if token <= span.last {
+        self.scan_items(range.first, range.last, budget, &mut |token, item| {
+            if token <= range.last {
                 visit(token, item.version());
             }
         })
     }
 
-    fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
+    fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         let mut keys: Vec<(Token, Vec<u8>)> = Vec::new();
         let next = self.scan_items(first, last, budget, &mut |token, item| {
             if token <= last {
@@ -542,7 +543,7 @@ impl Replicable for MemoryStorage {
         next.filter(|next| *next <= last)
     }
 
-    fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
+    fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
         let mut keys: Vec<(Token, Vec<u8>)> = Vec::new();
         let next = self.scan_items(from, Token::MAX, budget, &mut |token, item| {
             if item.is_tombstone() && item.version() <= through {
@@ -561,14 +562,14 @@ impl Replicable for MemoryStorage {
             return false;
         }
         let token_key = token_key.clone();
-        let token_of: TokenOf = Arc::new(move |key| token_key.token(key));
+        let token_of: TokenFn = Arc::new(move |key| token_key.token(key));
         self.table = Table::new(Locator { range: self.range, token_of });
         true
     }
 }
 
 impl Keyspace for MemoryStorage {
-    fn walk(
+    fn scan(
         &mut self,
         from: Token,
         budget: usize,
@@ -583,10 +584,10 @@ impl Keyspace for MemoryStorage {
     }
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
-        self.reclaim(budget / RECLAIMED_SHARE);
-        let mut allowance = self.table.allowance(budget);
+        self.reclaim(budget / RECLAIM_DIVISOR);
+        let mut remaining = self.table.sweep_budget(budget);
         let mut collected = 0;
-        while let Some(slot) = self.table.next_expired(&mut self.sweep, &mut allowance, now) {
+        while let Some(slot) = self.table.next_expired(&mut self.sweep, &mut remaining, now) {
             self.expire(slot);
             collected += 1;
         }
@@ -646,8 +647,8 @@ impl Keyspace for MemoryStorage {
     fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, eviction: Eviction) {
         self.memory_bytes_max = memory_bytes_max;
         self.eviction = eviction;
-        let counts_uses = matches!(eviction, Eviction::Lfu | Eviction::VolatileLfu);
-        self.lfu = counts_uses.then(|| Lfu::resized(self.lfu.take(), memory_bytes_max));
+        let is_lfu = matches!(eviction, Eviction::Lfu | Eviction::VolatileLfu);
+        self.lfu = is_lfu.then(|| Lfu::resized(self.lfu.take(), memory_bytes_max));
     }
 }
 

@@ -74,7 +74,7 @@ struct Model {
     tombstones: Tombstones,
     expired_count: u64,
     now: WallTime,
-    next: u64,
+    last_timestamp: u64,
 }
 
 impl Model {
@@ -103,8 +103,8 @@ impl Model {
     }
 
     fn apply(&mut self, mutation: &Mutation<'_>) -> Applied {
-        let keeps_dead = self.tombstones == Tombstones::Keep;
-        if !keeps_dead {
+        let keeps_tombstones = self.tombstones == Tombstones::Keep;
+        if !keeps_tombstones {
             self.expire(mutation.key);
         }
         let state = self.records.get(mutation.key);
@@ -114,7 +114,9 @@ impl Model {
             return Applied::Superseded;
         }
         match mutation.value {
-            Some(value) if keeps_dead || mutation.expires_at.is_none_or(|at| at > self.now) => {
+            Some(value)
+                if keeps_tombstones || mutation.expires_at.is_none_or(|at| at > self.now) =>
+            {
                 let value = Some((value.to_vec(), mutation.expires_at));
                 self.records.insert(mutation.key.to_vec(), (mutation.version, value));
             }
@@ -134,23 +136,24 @@ impl Model {
     }
 }
 
-struct Pair {
+struct Harness {
     store: MemoryStorage,
     model: Model,
     token_of: fn(&[u8]) -> Token,
 }
 
-impl Pair {
+impl Harness {
     fn new(tombstones: Tombstones, token_of: fn(&[u8]) -> Token) -> Self {
-        let store = MemoryStorage::with_tokens(&options(tombstones), Arc::new(token_of));
+        let store = MemoryStorage::with_token_fn(&options(tombstones), Arc::new(token_of));
         let (records, floor) = (BTreeMap::new(), Version::ZERO);
-        let model = Model { records, floor, tombstones, expired_count: 0, now: START, next: 0 };
+        let model =
+            Model { records, floor, tombstones, expired_count: 0, now: START, last_timestamp: 0 };
         Self { store, model, token_of }
     }
 
     fn apply(&mut self, key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>, age: u64) {
-        self.model.next += 1;
-        let version = version(self.model.next.saturating_sub(age).max(1));
+        self.model.last_timestamp += 1;
+        let version = version(self.model.last_timestamp.saturating_sub(age).max(1));
         let mutation = Mutation::new(key, value, version).with_expiry(expires_at);
         let applied = self.store.apply((self.token_of)(key), &mutation, self.model.now);
         assert_eq!(applied, Ok(self.model.apply(&mutation)));
@@ -190,26 +193,27 @@ impl Pair {
                 assert_eq!(collected as u64, self.model.expired_count - before);
             }
             Step::Clear { age } => {
-                let version = version(self.model.next.saturating_sub(age));
+                let version = version(self.model.last_timestamp.saturating_sub(age));
                 self.model.clear(version);
                 self.store.clear(version).unwrap();
             }
-            Step::Scan { budget } => self.walk(budget),
+            Step::Scan { budget } => self.scan(budget),
         }
         self.check();
     }
 
-    fn walk(&mut self, budget: usize) {
+    fn scan(&mut self, budget: usize) {
         let mut seen = BTreeMap::new();
         let mut from = Some(Token::MIN);
         while let Some(token) = from {
             let mut last = token;
-            from = contract::step(&mut self.store, token, budget, self.model.now, &mut |entry| {
-                assert!(entry.token >= last);
-                last = entry.token;
-                let before = seen.insert(entry.key.to_vec(), entry.version);
-                assert_eq!(before, None, "visited twice");
-            });
+            from =
+                contract::scan_step(&mut self.store, token, budget, self.model.now, &mut |entry| {
+                    assert!(entry.token >= last);
+                    last = entry.token;
+                    let before = seen.insert(entry.key.to_vec(), entry.version);
+                    assert_eq!(before, None, "visited twice");
+                });
             assert!(from.is_none_or(|next| next > last));
         }
         let live = self.model.live();
@@ -244,12 +248,12 @@ proptest! {
     ) {
         let tombstones = if keeps { Tombstones::Keep } else { Tombstones::Drop };
         let token_of = [contract::token_of, colliding, mostly_tagged][tokens];
-        let mut pair = Pair::new(tombstones, token_of);
+        let mut pair = Harness::new(tombstones, token_of);
         for step in &steps {
             pair.run(step);
         }
         pair.store.table.assert_invariants();
-        pair.walk(100);
+        pair.scan(100);
         while !pair.store.teardowns.is_empty() {
             pair.store.reclaim(1_000);
         }
@@ -327,9 +331,9 @@ fn skewed_load_beats_the_capacity_share() {
         }
     }
     let stats = store.stats();
-    let hit_share = stats.hit_count as f64 / (stats.hit_count + stats.miss_count) as f64;
+    let hit_rate = stats.hit_count as f64 / (stats.hit_count + stats.miss_count) as f64;
     // About 3,400 records fit; the best possible share is ln(3,400) / ln(50,000) = 75 %.
-    assert!(hit_share > 0.68, "hit share {hit_share}");
+    assert!(hit_rate > 0.68, "hit share {hit_rate}");
 }
 
 #[test]
@@ -375,11 +379,11 @@ fn idle_core_frees_a_cleared_store_incrementally() {
     for number in 0..100_000 {
         write(&mut store, number, 50, 1);
     }
-    assert_eq!(store.turn_due_at(), None);
+    assert_eq!(store.next_tick_at(), None);
     store.clear(Version { timestamp: Timestamp(1), node: NodeId(u16::MAX) }).unwrap();
     let mut ticks = 0;
-    while store.turn_due_at().is_some() {
-        store.turn(Instant::ZERO);
+    while store.next_tick_at().is_some() {
+        store.tick(Instant::ZERO);
         ticks += 1;
     }
     assert!((10..200).contains(&ticks), "{ticks} ticks");
@@ -394,10 +398,10 @@ fn scan_is_clamped_to_the_range() {
     let records: Vec<_> = (0..100).filter(|number| range.contains(named_key(*number).0)).collect();
     records.iter().for_each(|number| assert!(write(&mut store, *number, 5, 1)));
     let mut count = 0;
-    let scan_all = store.walk(Token::MIN, usize::MAX, START, &mut |_| count += 1);
+    let scan_all = store.scan(Token::MIN, usize::MAX, START, &mut |_| count += 1);
     assert_eq!(scan_all, crate::Step::Done(None));
     assert_eq!(count, records.len());
-    let past_end = store.walk(Token::MAX, usize::MAX, START, &mut |_| panic!("out of range"));
+    let past_end = store.scan(Token::MAX, usize::MAX, START, &mut |_| panic!("out of range"));
     assert_eq!(past_end, crate::Step::Done(None));
 }
 

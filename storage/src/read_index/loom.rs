@@ -23,7 +23,7 @@ mod sync {
 
 use gridkv_cluster::{NodeId, Timestamp, Token, ValueType, Version};
 
-use self::ring::{IndexReader, ReadIndex, Shape};
+use self::ring::{Geometry, IndexReader, ReadIndex};
 use self::sync::{Arc, AtomicU64, Ordering};
 use crate::backend::Record;
 
@@ -50,17 +50,17 @@ fn race(write: fn(&mut ReadIndex)) {
     builder.preemption_bound = Some(2);
     builder.check(move || {
         let mut index =
-            ReadIndex::new(Shape { word_count: 8, bucket_count: 1, sample_count: 2 }, 0);
+            ReadIndex::new(Geometry { word_count: 8, bucket_count: 1, sample_count: 2 }, 0);
         publish(&mut index, 1);
         let (reader, acknowledged) = (index.reader(), Arc::new(AtomicU64::new(0)));
         let seen = Arc::clone(&acknowledged);
-        let reading = ::loom::thread::spawn(move || {
+        let thread = ::loom::thread::spawn(move || {
             let is_acknowledged = seen.load(Ordering::Acquire) == 1;
             assert!(read(&reader) != Some(1) || !is_acknowledged, "the read is stale");
         });
         write(&mut index);
         acknowledged.store(1, Ordering::Release);
-        reading.join().unwrap();
+        thread.join().unwrap();
     });
 }
 

@@ -40,5 +40,5 @@ pub fn read_index(bytes: usize) -> ReadIndex {
     let bytes = bytes.max(BYTES_MIN);
     let bucket_count = bytes / BYTES_PER_BUCKET;
     let word_count = bytes / size_of::<u64>() - bucket_count * ring::WAYS;
-    ReadIndex::new(ring::Shape { word_count, bucket_count, sample_count: SAMPLE_COUNT }, 0)
+    ReadIndex::new(ring::Geometry { word_count, bucket_count, sample_count: SAMPLE_COUNT }, 0)
 }

@@ -47,7 +47,7 @@ const STRIDE_WORDS_MAX: usize = 4 << 10;
 
 /// The dimensions of an index: words in the log, buckets, and slots in the sample ring.
 #[derive(Clone, Copy)]
-pub(super) struct Shape {
+pub(super) struct Geometry {
     pub(super) word_count: usize,
     pub(super) bucket_count: usize,
     pub(super) sample_count: usize,
@@ -94,7 +94,7 @@ impl Shared {
     /// Returns the distance of a slot's entry from `oldest`, or `None` if the slot has no live
     /// entry.
     #[inline]
-    fn rank(&self, slot: u64, oldest: u64) -> Option<u64> {
+    fn live_offset(&self, slot: u64, oldest: u64) -> Option<u64> {
         let distance = slot.wrapping_sub(oldest) & POSITION_MASK;
         (slot > POSITION_MASK && slot & POSITION_MASK != POSITION_MASK && distance < self.span)
             .then_some(distance)
@@ -104,7 +104,7 @@ impl Shared {
     #[inline]
     fn is_intact(&self, slot: u64) -> bool {
         fence(Ordering::Acquire);
-        self.rank(slot, load(&self.oldest)).is_some()
+        self.live_offset(slot, load(&self.oldest)).is_some()
     }
 }
 
@@ -117,16 +117,16 @@ pub struct ReadIndex {
     /// True if new entries overwrite live ones.
     is_full: bool,
     /// The bucket whose dead slots were most recently turned into ghosts.
-    swept_bucket: usize,
+    sweep_cursor: usize,
     /// The way at which the search for a victim starts, like a clock hand.
-    hand: usize,
+    clock_hand: usize,
     /// Number of samples that had been reported when the core last collected them.
     collected_count: u64,
 }
 
 impl ReadIndex {
-    pub(super) fn new(geometry: Shape, position: u64) -> Self {
-        let Shape { word_count, bucket_count, sample_count } = geometry;
+    pub(super) fn new(geometry: Geometry, position: u64) -> Self {
+        let Geometry { word_count, bucket_count, sample_count } = geometry;
         assert!(bucket_count <= 1 << 28, "the sweep must complete before positions wrap around");
         let shared = Shared {
             words: zeros(word_count),
@@ -142,8 +142,8 @@ impl ReadIndex {
             position,
             oldest: position,
             is_full: false,
-            swept_bucket: 0,
-            hand: 0,
+            sweep_cursor: 0,
+            clock_hand: 0,
             collected_count: 0,
         }
     }
@@ -178,8 +178,8 @@ impl ReadIndex {
         ];
         let words = self.shared.words_at(position);
         store(words, header.into_iter());
-        store(&words[HEADER_WORDS..], words_of(key));
-        store(&words[HEADER_WORDS + key_words..], words_of(value));
+        store(&words[HEADER_WORDS..], to_words(key));
+        store(&words[HEADER_WORDS + key_words..], to_words(value));
         let (bucket, tag) = self.shared.locate(token);
         bucket[way].store(tag | position & POSITION_MASK, Ordering::Release);
     }
@@ -191,11 +191,12 @@ impl ReadIndex {
         if let Some(way) = bucket.iter().position(|slot| load(slot) & !POSITION_MASK == tag) {
             return Some(way);
         }
-        self.hand = (self.hand + 1) % WAYS;
-        let rank = |way: &usize| self.shared.rank(load(&bucket[*way]), self.oldest);
+        self.clock_hand = (self.clock_hand + 1) % WAYS;
+        let rank = |way: &usize| self.shared.live_offset(load(&bucket[*way]), self.oldest);
         // Fill the first ways first, because readers search them first.
         let empty = bucket.iter().position(|slot| load(slot) == 0);
-        let way = empty.or_else(|| (self.hand..WAYS).chain(0..self.hand).min_by_key(rank))?;
+        let way =
+            empty.or_else(|| (self.clock_hand..WAYS).chain(0..self.clock_hand).min_by_key(rank))?;
         if self.is_full && rank(&way).is_none() {
             bucket[way].store(tag | POSITION_MASK, Ordering::Relaxed);
             return None;
@@ -229,10 +230,10 @@ impl ReadIndex {
         shared.oldest.store(oldest, Ordering::Relaxed);
         fence(Ordering::Release);
         for _ in 0..count {
-            self.swept_bucket = (self.swept_bucket + 1) % shared.bucket_count;
-            for slot in shared.bucket_at(self.swept_bucket) {
+            self.sweep_cursor = (self.sweep_cursor + 1) % shared.bucket_count;
+            for slot in shared.bucket_at(self.sweep_cursor) {
                 let current = load(slot);
-                if current != 0 && shared.rank(current, oldest).is_none() {
+                if current != 0 && shared.live_offset(current, oldest).is_none() {
                     slot.store(current | POSITION_MASK, Ordering::Relaxed);
                 }
             }
@@ -276,7 +277,7 @@ impl ReadIndex {
         for number in (first..end).take(shared.samples.len()) {
             let slot =
                 shared.samples[number as usize % shared.samples.len()].swap(0, Ordering::Relaxed);
-            if shared.rank(slot, self.oldest).is_some() {
+            if shared.live_offset(slot, self.oldest).is_some() {
                 let words = shared.words_at(slot);
                 visit(to_vec(&words[HEADER_WORDS..], (load(&words[0]) & LENGTH_MASK) as usize));
             }
@@ -307,7 +308,7 @@ impl IndexReader {
         let (bucket, tag) = shared.locate(token);
         let mut slots = bucket.iter().map(|slot| slot.load(Ordering::Acquire));
         let slot = slots.find(|slot| slot & !POSITION_MASK == tag)?;
-        shared.rank(slot, load(&shared.oldest))?;
+        shared.live_offset(slot, load(&shared.oldest))?;
         // The value is needed next, so prefetch it together with the key.
         let address = shared.words_at(slot).as_ptr().addr();
         [64, 128].into_iter().for_each(|offset| crate::cpu::prefetch_line(address + offset));
@@ -316,7 +317,7 @@ impl IndexReader {
         let [lengths, timestamp, expiry] = header.each_ref().map(load);
         let (stored_key, value) = rest.split_at_checked(key.len().div_ceil(WORD_BYTES))?;
         let is_match = lengths & LENGTH_MASK == key.len() as u64
-            && words_of(key).eq(stored_key.iter().map(load));
+            && to_words(key).eq(stored_key.iter().map(load));
         let value_len = lengths >> LENGTH_BITS & LENGTH_MASK;
         (is_match && shared.is_intact(slot)).then(|| Hit {
             shared,
@@ -364,8 +365,11 @@ impl Hit<'_> {
     /// overwritten concurrently.
     #[inline]
     #[must_use]
-    pub fn copy_value(&self, into: &mut [[u8; WORD_BYTES]]) -> bool {
-        into.iter_mut().zip(self.value).for_each(|(bytes, word)| *bytes = load(word).to_le_bytes());
+    pub fn copy_value(&self, buffer: &mut [[u8; WORD_BYTES]]) -> bool {
+        buffer
+            .iter_mut()
+            .zip(self.value)
+            .for_each(|(bytes, word)| *bytes = load(word).to_le_bytes());
         self.shared.is_intact(self.slot)
     }
 
@@ -391,7 +395,7 @@ fn store(words: &[AtomicU64], values: impl Iterator<Item = u64>) {
 
 /// Converts bytes to words, padding the last word with zeros.
 #[inline]
-fn words_of(bytes: &[u8]) -> impl Iterator<Item = u64> {
+fn to_words(bytes: &[u8]) -> impl Iterator<Item = u64> {
     let (full_words, rest) = bytes.as_chunks::<WORD_BYTES>();
     let last = rest.iter().rev().map(|byte| u64::from(*byte)).reduce(|word, byte| word << 8 | byte);
     full_words.iter().copied().map(u64::from_le_bytes).chain(last)

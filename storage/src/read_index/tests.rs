@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use gridkv_cluster::{Token, ValueType, Version};
 
-use super::ring::Shape;
+use super::ring::Geometry;
 use super::*;
 use crate::backend::Record;
 
@@ -20,7 +20,7 @@ fn token(number: u64) -> Token {
 fn reader_finds_the_latest_record_or_nothing() {
     for (seed, word_count) in [(1, 64), (2, 200), (3, 1_000)] {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let shape = Shape { word_count, bucket_count: 2, sample_count: 2 };
+        let shape = Geometry { word_count, bucket_count: 2, sample_count: 2 };
         let mut index = ReadIndex::new(shape, (1 << 48) - (8 << 10));
         let (reader, mut model, mut hit_count) = (index.reader(), BTreeMap::new(), 0);
         for _ in 0..50_000 {

@@ -4,9 +4,9 @@
 //! A peer also sees records that are not durable yet. It merges every record that this store has
 //! accepted, acknowledged or not, just as it eventually would if this node kept running.
 
-use gridkv_cluster::anti_entropy::{Stretch, VERSION_COUNT_MAX, Versions, compare};
-use gridkv_cluster::quorum::{Context, Hold, Response, comparable};
-use gridkv_cluster::wire::comparison::{ComparisonReplyWriter, ComparisonRequest, Summary};
+use gridkv_cluster::anti_entropy::{TokenRange, VERSION_COUNT_MAX, Versions, compare};
+use gridkv_cluster::quorum::{Context, Hold, Response, admit_anti_entropy};
+use gridkv_cluster::wire::comparison::{ComparisonRequest, ReplyWriter, Summary};
 use gridkv_cluster::wire::message::{PeerRequest, Reason, Reply, ReplyKind};
 use gridkv_cluster::{Mutation, Token, Version};
 
@@ -16,30 +16,30 @@ use crate::backend::{Step, Storage};
 /// Approximate maximum number of entries examined for one reply.
 const EXAMINED_MAX: usize = 32 << 10;
 /// Number of entries examined per step.
-const STEP_COUNT: usize = 512;
+const SCAN_BUDGET: usize = 512;
 /// A reply is cut off once it reaches this many bytes.
-const REPLY_BYTES: usize = 256 << 10;
+const REPLY_BYTES_MAX: usize = 256 << 10;
 
 /// The versions that a store has accepted.
-struct Accepted<'a>(&'a dyn Storage);
+struct StoreVersions<'a>(&'a dyn Storage);
 
-impl Versions for Accepted<'_> {
-    fn walk_versions(
+impl Versions for StoreVersions<'_> {
+    fn scan_versions(
         &self,
-        span: Stretch,
+        range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        self.0.walk_versions(span, budget, visit)
+        self.0.scan_versions(range, budget, visit)
     }
 
-    fn are_damaged(&self) -> bool {
+    fn is_damaged(&self) -> bool {
         self.0.log_stats().is_some_and(|log| log.damaged_count > 0)
     }
 }
 
 /// Builds the reply to an anti-entropy request. Fails if records must be read from disk first.
-pub(super) fn response(
+pub(super) fn handle(
     store: &mut dyn Storage,
     context: &Context<'_>,
     token: Token,
@@ -47,10 +47,10 @@ pub(super) fn response(
     mutation: &Mutation<'_>,
 ) -> Result<Response, WaitReason> {
     let respond = |kind, record| {
-        let reply = Some(Reply::new(peer_request.request, kind));
+        let reply = Some(Reply::new(peer_request.id, kind));
         Ok(Response { reply, record, hold: Hold::Nothing })
     };
-    let is_complete = match comparable(context, peer_request, token) {
+    let is_complete = match admit_anti_entropy(context, peer_request, token) {
         Ok(is_complete) => is_complete,
         Err(rejection) => return respond(rejection, None),
     };
@@ -58,16 +58,17 @@ pub(super) fn response(
         let epoch = context.view.epoch();
         return respond(ReplyKind::Refused { epoch, reason: Reason::Failed }, None);
     };
-    let response = match &query.own {
+    let response = match &query.summary {
         Summary::Digest(remote) => {
-            let (stretch, newer_than) = (query.stretch, query.newer_than);
-            let response = compare(&Accepted(store), stretch, newer_than, *remote);
-            ComparisonReplyWriter::digests(&response).finish(None)
+            let (range, newer_than) = (query.range, query.newer_than);
+            let response = compare(&StoreVersions(store), range, newer_than, *remote);
+            ReplyWriter::digests(&response).finish(None)
         }
         Summary::Versions(remote) => {
-            let collected = context.view.topology.collection.collected();
-            let deleted = if is_complete { deleted(store, collected, remote) } else { Vec::new() };
-            records(store, &query, remote, &deleted)?
+            let collected = context.view.topology.gc.horizon();
+            let deleted =
+                if is_complete { purged_records(store, collected, remote) } else { Vec::new() };
+            missing_records(store, &query, remote, &deleted)?
         }
     };
     respond(ReplyKind::Compared { is_complete }, Some(response))
@@ -75,20 +76,20 @@ pub(super) fn response(
 
 /// Returns the peer's records that were deleted by tombstones which all replicas have since
 /// garbage-collected. Only a store with complete data can determine this.
-fn deleted(
+fn purged_records(
     store: &dyn Storage,
     collected: Version,
     remote: &[(Token, Version)],
 ) -> Vec<(Token, Version)> {
-    let accepted = Accepted(store);
+    let accepted = StoreVersions(store);
     let is_deleted = |(token, version): &&(Token, Version)| {
         let mut is_present = false;
-        accepted.walk_versions(Stretch { first: *token, last: *token }, 1, &mut |_, _| {
+        accepted.scan_versions(TokenRange { first: *token, last: *token }, 1, &mut |_, _| {
             is_present = true;
         });
         *version <= collected && !is_present
     };
-    if accepted.are_damaged() {
+    if accepted.is_damaged() {
         Vec::new()
     } else {
         // Later anti-entropy rounds find the rest.
@@ -97,36 +98,36 @@ fn deleted(
 }
 
 /// Encodes the records that the peer is missing, and where to resume if they do not all fit.
-fn records(
+fn missing_records(
     store: &mut dyn Storage,
     query: &ComparisonRequest,
     remote: &[(Token, Version)],
     deleted: &[(Token, Version)],
 ) -> Result<rkyv::util::AlignedVec, WaitReason> {
-    let ComparisonRequest { stretch, newer_than, .. } = query;
+    let ComparisonRequest { range, newer_than, .. } = query;
     let mut peer_versions = remote.to_vec();
     peer_versions.sort_unstable();
     let mut is_missing = |token, version: Version| {
-        stretch.contains(token)
+        range.contains(token)
             && version.timestamp > *newer_than
             && peer_versions.binary_search(&(token, version)).is_err()
     };
-    let mut writer = ComparisonReplyWriter::records(deleted);
+    let mut writer = ReplyWriter::records(deleted);
     let empty_len = writer.len();
-    let mut from = stretch.first;
+    let mut from = range.first;
     let mut examined = 0;
     loop {
         let mut push = |record: &Mutation<'_>| writer.push(record);
-        let next = match store.walk_accepted(from, STEP_COUNT, &mut is_missing, &mut push) {
-            Step::Done(next) => next.filter(|next| stretch.contains(*next)),
+        let next = match store.scan_accepted(from, SCAN_BUDGET, &mut is_missing, &mut push) {
+            Step::Done(next) => next.filter(|next| range.contains(*next)),
             // Send the records found so far. The rest will be in memory when the peer asks again.
             Step::Loading(_) if writer.len() > empty_len => return Ok(writer.finish(Some(from))),
             Step::Loading(ticket) => return Err(WaitReason::Ticket(ticket)),
         };
-        examined += STEP_COUNT;
+        examined += SCAN_BUDGET;
         let Some(next) = next else { return Ok(writer.finish(None)) };
         assert!(next > from, "a scan makes progress");
-        if writer.len() >= REPLY_BYTES || examined >= EXAMINED_MAX {
+        if writer.len() >= REPLY_BYTES_MAX || examined >= EXAMINED_MAX {
             return Ok(writer.finish(Some(next)));
         }
         from = next;

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! This is a state machine without I/O. Its inputs are messages, the store's ready tickets, and the
-//! end of each event loop iteration. [`Replicated::poll_reply`] returns the replies that may be
+//! end of each event loop iteration. [`ReplicaStore::poll_reply`] returns the replies that may be
 //! sent. Nodes and the simulator drive the same machine. `S` is the opaque return address of a
 //! reply.
 //!
@@ -36,7 +36,7 @@ use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply,
 use gridkv_cluster::{HybridClock, Mutation, Token, Version, WallTime, mutation};
 use rkyv::util::AlignedVec;
 
-use self::store::{Followers, View, WaitReason};
+use self::store::{Followers, StoreView, WaitReason};
 use crate::backend::{
     Applied, Durability, Error, LogPosition, Observer, Patch, ReadError, Reporting, Reserve,
     Storage, StoreEvent, Ticket,
@@ -46,7 +46,7 @@ use crate::changes::ChangeLog;
 /// A reply to a coordinator.
 #[derive(Debug)]
 pub struct Response<S> {
-    /// The return address, as passed to [`Replicated::ask`].
+    /// The return address, as passed to [`ReplicaStore::on_request`].
     pub source: S,
     /// The token that the request concerned.
     pub token: Token,
@@ -57,29 +57,29 @@ pub struct Response<S> {
 }
 
 /// A request that is waiting for the store.
-struct Message<S> {
+struct QueuedRequest<S> {
     source: S,
-    ask: PeerRequest,
+    request: PeerRequest,
     mutation: AlignedVec,
 }
 
 /// The messages that are waiting for one token.
 struct Queue<S> {
-    messages: VecDeque<Message<S>>,
+    messages: VecDeque<QueuedRequest<S>>,
     /// Tickets held until the first message has been processed. If the message must wait again, for
     /// example for WAL space, it still needs the records that were loaded.
-    tickets_held: Vec<Ticket>,
+    held_tickets: Vec<Ticket>,
 }
 
 /// A store together with its replica state.
-pub struct Replicated<S> {
+pub struct ReplicaStore<S> {
     store: Box<dyn Storage>,
     replica: Replica,
     /// The current durability, which starts as the store's own but can be changed.
     durability: Durability,
     store_durability: Durability,
     /// WAL position of the most recent promise watermark.
-    promise_at: LogPosition,
+    promise_position: LogPosition,
     /// The waiting messages of each token.
     queues: BTreeMap<Token, Queue<S>>,
     /// The token whose queue waits for each ticket.
@@ -92,10 +92,10 @@ pub struct Replicated<S> {
     held_sequence: u64,
     replies: VecDeque<Response<S>>,
     followers: Followers,
-    refused_bytes: Option<u64>,
+    rejected_bytes: Option<u64>,
 }
 
-impl<S> Replicated<S> {
+impl<S> ReplicaStore<S> {
     /// Creates a replica on a store that was just opened with the given durability.
     #[must_use]
     pub fn new(store: Box<dyn Storage>, durability: Durability) -> Self {
@@ -104,7 +104,7 @@ impl<S> Replicated<S> {
             store,
             durability,
             store_durability: durability,
-            promise_at: LogPosition::default(),
+            promise_position: LogPosition::default(),
             queues: BTreeMap::new(),
             tickets: BTreeMap::new(),
             waiting_count: 0,
@@ -113,7 +113,7 @@ impl<S> Replicated<S> {
             held_sequence: 0,
             replies: VecDeque::new(),
             followers: Followers::default(),
-            refused_bytes: None,
+            rejected_bytes: None,
         }
     }
 
@@ -141,29 +141,29 @@ impl<S> Replicated<S> {
     /// # Panics
     ///
     /// Panics if a reply has not been polled yet.
-    pub fn ask(
+    pub fn on_request(
         &mut self,
         clock: &mut HybridClock,
         context: &Context<'_>,
         source: S,
         token: Token,
-        ask: PeerRequest,
+        request: PeerRequest,
         mutation: &Mutation<'_>,
     ) {
         assert!(self.replies.is_empty(), "all replies must be polled before the next message");
         if let Some(queue) = self.queues.get_mut(&token) {
-            let message = Message::new(source, ask, mutation);
+            let message = QueuedRequest::new(source, request, mutation);
             self.waiting_count += 1;
             self.waiting_bytes += message.memory_bytes();
             return queue.messages.push_back(message);
         }
-        match self.response(clock, context, token, ask, mutation) {
+        match self.execute(clock, context, token, request, mutation) {
             Ok((response, durable_at)) => self.queue_reply(source, token, response, durable_at),
             Err(wait_reason) => {
-                let message = Message::new(source, ask, mutation);
+                let message = QueuedRequest::new(source, request, mutation);
                 self.waiting_count += 1;
                 self.waiting_bytes += message.memory_bytes();
-                let queue = Queue { messages: VecDeque::from([message]), tickets_held: Vec::new() };
+                let queue = Queue { messages: VecDeque::from([message]), held_tickets: Vec::new() };
                 self.queues.insert(token, queue);
                 self.wait(token, wait_reason);
             }
@@ -188,13 +188,13 @@ impl<S> Replicated<S> {
         let Some(token) = self.tickets.remove(&ticket) else { return false };
         let mut queue = self.queues.remove(&token).expect("a message waits for the ticket");
         if result.is_err() {
-            let message = self.next(&mut queue).expect("a message is waiting");
+            let message = self.dequeue(&mut queue).expect("a message is waiting");
             self.reject(token, message);
             self.release_tickets(&mut queue);
         }
-        while let Some(message) = self.next(&mut queue) {
+        while let Some(message) = self.dequeue(&mut queue) {
             let mutation = mutation::access(&message.mutation).expect("a local archive is valid");
-            match self.response(clock, context, token, message.ask, &mutation) {
+            match self.execute(clock, context, token, message.request, &mutation) {
                 Ok((response, durable_at)) => {
                     self.queue_reply(message.source, token, response, durable_at);
                 }
@@ -202,7 +202,7 @@ impl<S> Replicated<S> {
                     self.waiting_count += 1;
                     self.waiting_bytes += message.memory_bytes();
                     queue.messages.push_front(message);
-                    queue.tickets_held.push(ticket);
+                    queue.held_tickets.push(ticket);
                     self.queues.insert(token, queue);
                     self.wait(token, wait_reason);
                     self.assert_invariants();
@@ -221,7 +221,7 @@ impl<S> Replicated<S> {
     /// # Panics
     ///
     /// Panics if a reply has not been polled yet.
-    pub fn settle(&mut self) {
+    pub fn release_durable(&mut self) {
         assert!(self.replies.is_empty(), "all replies must be polled before the next event");
         if self.held.is_empty() {
             return;
@@ -244,7 +244,7 @@ impl<S> Replicated<S> {
 
     /// Returns true if no message or reply is waiting.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.queues.is_empty() && self.held.is_empty() && self.replies.is_empty()
     }
 
@@ -275,13 +275,13 @@ impl<S> Replicated<S> {
     /// Returns the bytes needed by the most recent write that was rejected for lack of memory, or
     /// `None` if no write was.
     #[must_use]
-    pub const fn refused_bytes(&self) -> Option<u64> {
-        self.refused_bytes
+    pub const fn rejected_bytes(&self) -> Option<u64> {
+        self.rejected_bytes
     }
 
-    /// Sets [`Replicated::refused_bytes`], for a write that did not come from a coordinator.
-    pub const fn note_refused(&mut self, needed_bytes: u64) {
-        self.refused_bytes = Some(needed_bytes);
+    /// Sets [`ReplicaStore::rejected_bytes`], for a write that did not come from a coordinator.
+    pub const fn set_rejected_bytes(&mut self, needed_bytes: u64) {
+        self.rejected_bytes = Some(needed_bytes);
     }
 
     /// Returns true if the store has neither values nor tombstones.
@@ -293,7 +293,7 @@ impl<S> Replicated<S> {
 
     /// Returns the highest version that the store has ever used, including promises.
     #[must_use]
-    pub fn resume_after(&self) -> Version {
+    pub fn version_watermark(&self) -> Version {
         self.store.version_max().max(self.store.promised()).max(self.store.floor())
     }
 
@@ -352,22 +352,22 @@ impl<S> Replicated<S> {
         mutations.iter().for_each(|(token, mutation)| self.followers.on_applied(*token, mutation));
     }
 
-    /// Purges records like [`Replicable::forget`](crate::Replicable::forget), and notifies the
+    /// Purges records like [`Replicable::purge_range`](crate::Replicable::forget), and notifies the
     /// observer.
-    pub fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
+    pub fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         self.followers.notify(StoreEvent::Cleared);
-        self.store.forget(first, last, budget)
+        self.store.purge_range(first, last, budget)
     }
 
     /// Registers `observer` for all subsequent changes. Expirations and evictions are included only
     /// to the extent that the store reports them.
-    pub fn observe(&mut self, observer: Observer) -> Reporting {
+    pub fn set_observer(&mut self, observer: Observer) -> Reporting {
         self.followers.observer = Some(Observer::clone(&observer));
-        self.store.observe(observer)
+        self.store.set_observer(observer)
     }
 
     /// Sets the change log that followers read.
-    pub fn set_changes(&mut self, changes: ChangeLog) {
+    pub fn set_change_log(&mut self, changes: ChangeLog) {
         self.followers.changes = Some(changes);
     }
 
@@ -377,36 +377,36 @@ impl<S> Replicated<S> {
         let Some(changes) = &mut self.followers.changes else { return false };
         let appended = self.store.appended();
         let is_immediate = self.durability != Durability::Commit;
-        changes.settle(appended, if is_immediate { appended } else { self.store.durable() })
+        changes.publish(appended, if is_immediate { appended } else { self.store.durable() })
     }
 
     /// Returns the replica's reply, and the WAL position that must be durable before it is sent.
-    fn response(
+    fn execute(
         &mut self,
         clock: &mut HybridClock,
         context: &Context<'_>,
         token: Token,
-        ask: PeerRequest,
+        request: PeerRequest,
         mutation: &Mutation<'_>,
     ) -> Result<(quorum::Response, Option<LogPosition>), WaitReason> {
-        if ask.kind == PeerRequestKind::Compare {
-            let response = comparison::response(&mut *self.store, context, token, ask, mutation)?;
+        if request.kind == PeerRequestKind::Compare {
+            let response = comparison::handle(&mut *self.store, context, token, request, mutation)?;
             return Ok((response, None));
         }
         let mut wait_reason = None;
         let is_recovering = context.replica_state == ReplicaState::Recovering;
-        let mut view = View {
+        let mut view = StoreView {
             store: &mut *self.store,
             now: context.wall,
             wait_reason: &mut wait_reason,
-            promise_at: &mut self.promise_at,
+            promise_position: &mut self.promise_position,
             followers: &mut self.followers,
             reserve: if is_recovering { Reserve::Recovery } else { Reserve::Repair },
-            refused_bytes: &mut self.refused_bytes,
+            rejected_bytes: &mut self.rejected_bytes,
         };
-        match self.replica.handle(&mut view, clock, context, ask, token, mutation) {
+        match self.replica.handle(&mut view, clock, context, request, token, mutation) {
             Ok(response) => {
-                let durable_at = self.held_until(response.hold, token, mutation.key);
+                let durable_at = self.hold_position(response.hold, token, mutation.key);
                 Ok((response, durable_at))
             }
             Err(Busy) => Err(wait_reason.expect("a busy store records what it is waiting for")),
@@ -414,15 +414,15 @@ impl<S> Replicated<S> {
     }
 
     /// Returns the WAL position that a reply must wait for, or `None` if it need not wait.
-    fn held_until(&self, hold: Hold, token: Token, key: &[u8]) -> Option<LogPosition> {
+    fn hold_position(&self, hold: Hold, token: Token, key: &[u8]) -> Option<LogPosition> {
         if self.durability != Durability::Commit {
             return None;
         }
-        let record = || self.store.unsettled(token, key);
+        let record = || self.store.pending_position(token, key);
         let position = match hold {
             Hold::Nothing => return None,
             Hold::Record => record()?,
-            Hold::Promise => record().unwrap_or_default().max(self.promise_at),
+            Hold::Promise => record().unwrap_or_default().max(self.promise_position),
             Hold::Appended => self.store.appended(),
         };
         (position > self.store.durable()).then_some(position)
@@ -452,8 +452,8 @@ impl<S> Replicated<S> {
     }
 
     /// Rejects a message whose record cannot be read.
-    fn reject(&mut self, token: Token, message: Message<S>) {
-        let PeerRequest { request, epoch, .. } = message.ask;
+    fn reject(&mut self, token: Token, message: QueuedRequest<S>) {
+        let PeerRequest { id: request, epoch, .. } = message.request;
         // Request id 0 means that the sender expects no reply.
         if request == 0 {
             return;
@@ -473,7 +473,7 @@ impl<S> Replicated<S> {
         assert!(previous.is_none(), "a ticket is issued only once");
     }
 
-    fn next(&mut self, queue: &mut Queue<S>) -> Option<Message<S>> {
+    fn dequeue(&mut self, queue: &mut Queue<S>) -> Option<QueuedRequest<S>> {
         let message = queue.messages.pop_front()?;
         self.waiting_count -= 1;
         self.waiting_bytes -= message.memory_bytes();
@@ -481,7 +481,7 @@ impl<S> Replicated<S> {
     }
 
     fn release_tickets(&mut self, queue: &mut Queue<S>) {
-        queue.tickets_held.drain(..).for_each(|ticket| self.store.release(ticket));
+        queue.held_tickets.drain(..).for_each(|ticket| self.store.release(ticket));
     }
 
     fn assert_invariants(&self) {
@@ -492,9 +492,9 @@ impl<S> Replicated<S> {
     }
 }
 
-impl<S> Message<S> {
-    fn new(source: S, ask: PeerRequest, mutation: &Mutation<'_>) -> Self {
-        Self { source, ask, mutation: mutation::encode(mutation) }
+impl<S> QueuedRequest<S> {
+    fn new(source: S, request: PeerRequest, mutation: &Mutation<'_>) -> Self {
+        Self { source, request, mutation: mutation::encode(mutation) }
     }
 
     fn memory_bytes(&self) -> usize {

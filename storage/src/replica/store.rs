@@ -1,6 +1,6 @@
-//! Adapts a store to the [`Records`] interface of a replica.
+//! Adapts a store to the [`RecordStore`] interface of a replica.
 
-use gridkv_cluster::quorum::{Applied, Records, Unready};
+use gridkv_cluster::quorum::{Applied, RecordError, RecordStore};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
@@ -44,32 +44,32 @@ impl Followers {
 }
 
 /// A view of the store for the duration of one message.
-pub(super) struct View<'a> {
+pub(super) struct StoreView<'a> {
     pub(super) store: &'a mut dyn Storage,
     pub(super) now: WallTime,
     /// Set if the message must wait.
     pub(super) wait_reason: &'a mut Option<WaitReason>,
     /// WAL position of the most recent promise watermark.
-    pub(super) promise_at: &'a mut LogPosition,
+    pub(super) promise_position: &'a mut LogPosition,
     pub(super) followers: &'a mut Followers,
     /// The reserve that a repair may use.
     pub(super) reserve: Reserve,
-    /// See [`Replicated::refused_bytes`](super::Replicated::refused_bytes).
-    pub(super) refused_bytes: &'a mut Option<u64>,
+    /// See [`ReplicaStore::rejected_bytes`](super::Replicated::refused_bytes).
+    pub(super) rejected_bytes: &'a mut Option<u64>,
 }
 
-impl View<'_> {
+impl StoreView<'_> {
     /// Converts a store error for the replica, and records what a busy store is waiting for.
-    fn classify_error(&mut self, error: Error) -> Unready {
-        Unready::Refused(match error {
+    fn classify_error(&mut self, error: Error) -> RecordError {
+        RecordError::Refused(match error {
             Error::Busy(ticket) => {
                 *self.wait_reason = Some(WaitReason::Ticket(ticket));
-                return Unready::Busy;
+                return RecordError::Busy;
             }
             Error::DiskFull => Reason::DiskFull,
             Error::LogFailed | Error::TooLarge { .. } => Reason::Failed,
             Error::OutOfMemory { needed_bytes, .. } => {
-                *self.refused_bytes = Some(needed_bytes);
+                *self.rejected_bytes = Some(needed_bytes);
                 Reason::OutOfMemory
             }
         })
@@ -81,7 +81,7 @@ impl View<'_> {
         token: Token,
         mutation: &Mutation<'_>,
         result: Result<backend::Applied, Error>,
-    ) -> Result<Applied, Unready> {
+    ) -> Result<Applied, RecordError> {
         match result {
             Ok(backend::Applied::Won { replaced }) => {
                 self.followers.on_applied(token, mutation);
@@ -93,54 +93,54 @@ impl View<'_> {
     }
 }
 
-impl Records for View<'_> {
+impl RecordStore for StoreView<'_> {
     fn latest<'a>(
         &'a mut self,
         token: Token,
         key: &'a [u8],
-    ) -> Result<Option<Mutation<'a>>, Unready> {
+    ) -> Result<Option<Mutation<'a>>, RecordError> {
         let (version, expires_at) = match self.store.accepted(token, key) {
             Accepted::Nothing => return Ok(None),
             Accepted::Value(record) => return Ok(Some(record.mutation(key))),
             Accepted::Deleted(version) => (version, None),
-            Accepted::Ended(version, expires_at) => (version, Some(expires_at)),
+            Accepted::Expired(version, expires_at) => (version, Some(expires_at)),
             Accepted::OnDisk(_) | Accepted::Unknown => {
                 *self.wait_reason = Some(WaitReason::Record(token, key.to_vec()));
-                return Err(Unready::Busy);
+                return Err(RecordError::Busy);
             }
         };
         Ok(Some(Mutation::new(key, None, version).with_expiry(expires_at)))
     }
 
-    fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, Unready> {
+    fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, RecordError> {
         self.store.accepted(token, key).version().map_err(|OnDisk| {
             *self.wait_reason = Some(WaitReason::Record(token, key.to_vec()));
-            Unready::Busy
+            RecordError::Busy
         })
     }
 
-    fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
+    fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError> {
         let result = self.store.apply(token, mutation, self.now);
         self.on_result(token, mutation, result)
     }
 
-    fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
+    fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError> {
         let result = self.store.repair(token, mutation, self.now, self.reserve);
         self.on_result(token, mutation, result)
     }
 
-    fn promise(&mut self, through: Version) -> Result<(), Unready> {
+    fn raise_promise_bound(&mut self, through: Version) -> Result<(), RecordError> {
         self.store.promise(through).map_err(|error| self.classify_error(error))?;
         assert!(self.store.promised() >= through);
-        *self.promise_at = self.store.appended();
+        *self.promise_position = self.store.appended();
         Ok(())
     }
 
-    fn promised(&self) -> Version {
+    fn promise_bound(&self) -> Version {
         self.store.promised()
     }
 
-    fn floor(&self) -> Version {
+    fn flush_cutoff(&self) -> Version {
         self.store.floor()
     }
 }

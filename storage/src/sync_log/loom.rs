@@ -43,7 +43,7 @@ fn push(log: &mut SyncLog, word_count: usize) {
 
 /// Reads `count` times, starting at `from`. Every entry must be intact, and every overrun must move
 /// forward.
-fn read_on(reader: &SyncReader, from: u64, count: usize, word_count: usize) -> Sequence {
+fn read_entries(reader: &SyncReader, from: u64, count: usize, word_count: usize) -> Sequence {
     let mut from = Sequence(from);
     let mut bytes = AlignedVec::new();
     for _ in 0..count {
@@ -70,14 +70,14 @@ fn race(word_count: usize, slot_count: usize, entry_words: usize, before: usize,
         (0..before).for_each(|_| push(&mut log, entry_words));
         let reader = log.reader();
         let from = log.oldest().0;
-        let other = thread::spawn(move || {
+        let writer = thread::spawn(move || {
             (0..during).for_each(|_| push(&mut log, entry_words));
             log
         });
-        read_on(&reader, from, 2, entry_words);
-        let log = other.join().unwrap();
+        read_entries(&reader, from, 2, entry_words);
+        let log = writer.join().unwrap();
         // Once the writer has finished, all remaining entries can be read.
-        let end = read_on(&reader, log.oldest().0, word_count + 1, entry_words);
+        let end = read_entries(&reader, log.oldest().0, word_count + 1, entry_words);
         assert_eq!(end, log.next());
     });
 }
@@ -88,13 +88,13 @@ fn published_entry_is_not_torn() {
 }
 
 #[test]
-fn overwritten_words_are_noticed() {
+fn overwritten_words_are_detected() {
     race(8, 16, 2, 4, 2);
     race(4, 16, 1, 4, 3);
 }
 
 #[test]
-fn overwritten_index_slot_is_noticed() {
+fn overwritten_index_slot_is_detected() {
     race(32, 2, 2, 1, 2);
     race(32, 4, 2, 3, 3);
 }
@@ -106,9 +106,9 @@ fn two_readers_do_not_disturb_each_other() {
         (0..4).for_each(|_| push(&mut log, 2));
         let reader = log.reader();
         let other = reader.clone();
-        let reading = thread::spawn(move || read_on(&other, 1, 1, 2));
+        let reading = thread::spawn(move || read_entries(&other, 1, 1, 2));
         let writing = thread::spawn(move || push(&mut log, 2));
-        read_on(&reader, 1, 1, 2);
+        read_entries(&reader, 1, 1, 2);
         reading.join().unwrap();
         writing.join().unwrap();
     });

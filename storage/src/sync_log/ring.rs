@@ -38,9 +38,9 @@ use super::sync::{Arc, AtomicU64, Ordering, fence};
 
 const WORD_BYTES: usize = size_of::<u64>();
 /// Number of bits that encode the count of unused bytes in a word.
-const UNUSED_BITS: u32 = WORD_BYTES.trailing_zeros();
+const PADDING_BITS: u32 = WORD_BYTES.trailing_zeros();
 /// An entry may use at most the size of the ring divided by this.
-const ENTRY_SHARE: usize = 4;
+const ENTRY_DIVISOR: usize = 4;
 /// Number of words copied at a time.
 const CHUNK_WORDS: usize = 32;
 
@@ -96,15 +96,15 @@ impl Shared {
 
     /// Returns `count` words starting at a position, as two slices: up to the end of the ring, and
     /// the wrapped remainder.
-    fn extent(&self, position: u64, count: usize) -> [&[AtomicU64]; 2] {
+    fn slices(&self, position: u64, count: usize) -> [&[AtomicU64]; 2] {
         assert!(count <= self.words.len());
-        let (before, from) = self.words.split_at(position as usize & (self.words.len() - 1));
-        let contiguous = count.min(from.len());
-        [&from[..contiguous], &before[..count - contiguous]]
+        let (head, tail) = self.words.split_at(position as usize & (self.words.len() - 1));
+        let contiguous = count.min(tail.len());
+        [&tail[..contiguous], &head[..count - contiguous]]
     }
 
     const fn entry_words_max(&self) -> usize {
-        self.words.len() / ENTRY_SHARE
+        self.words.len() / ENTRY_DIVISOR
     }
 }
 
@@ -121,7 +121,7 @@ impl SyncLog {
     /// Creates an empty log. Both counts must be powers of two.
     pub(super) fn new(word_count: usize, slot_count: usize) -> Self {
         assert!(word_count.is_power_of_two());
-        assert!(word_count >= ENTRY_SHARE);
+        assert!(word_count >= ENTRY_DIVISOR);
         assert!(slot_count.is_power_of_two());
         assert!(slot_count >= 2, "an entry ends where the next begins");
         let zeros = |count| std::iter::repeat_with(|| AtomicU64::new(0)).take(count).collect();
@@ -148,9 +148,9 @@ impl SyncLog {
         let end = self.position + word_count as u64;
         self.retire_until(end);
         let mut rest = entry;
-        for words in self.shared.extent(self.position, word_count) {
-            let (portion, remainder) = rest.split_at(rest.len().min(words.len() * WORD_BYTES));
-            let (full_words, last) = portion.as_chunks::<WORD_BYTES>();
+        for words in self.shared.slices(self.position, word_count) {
+            let (chunk, remainder) = rest.split_at(rest.len().min(words.len() * WORD_BYTES));
+            let (full_words, last) = chunk.as_chunks::<WORD_BYTES>();
             for (word, bytes) in words.iter().zip(full_words) {
                 word.store(u64::from_ne_bytes(*bytes), Ordering::Relaxed);
             }
@@ -163,8 +163,8 @@ impl SyncLog {
         }
         self.next += 1;
         self.position = end;
-        let unused = word_count * WORD_BYTES - entry.len();
-        self.shared.start(self.next).store(pack(end, unused), Ordering::Relaxed);
+        let padding = word_count * WORD_BYTES - entry.len();
+        self.shared.start(self.next).store(pack(end, padding), Ordering::Relaxed);
         self.shared.next.store(self.next, Ordering::Release);
         Sequence(sequence)
     }
@@ -172,7 +172,7 @@ impl SyncLog {
     /// Advances `oldest` past every entry that a new entry ending at `end` will overwrite.
     fn retire_until(&mut self, end: u64) {
         let shared = &*self.shared;
-        let before = self.oldest;
+        let previous_oldest = self.oldest;
         // The end of the new entry is the start of the next one, which needs a slot.
         let slot_count = shared.starts.len() as u64;
         self.oldest = self.oldest.max((self.next + 2).saturating_sub(slot_count));
@@ -181,7 +181,7 @@ impl SyncLog {
             self.oldest += 1;
         }
         assert!(self.oldest <= self.next);
-        if self.oldest > before {
+        if self.oldest > previous_oldest {
             shared.oldest.store(self.oldest, Ordering::Relaxed);
             fence(Ordering::Release);
         }
@@ -215,22 +215,22 @@ pub struct SyncReader {
 impl SyncReader {
     /// Reads the entry at `from` into a buffer, replacing the buffer's contents. The contents are
     /// meaningful only if the result is [`Read::Entry`].
-    pub fn read(&self, from: Sequence, into: &mut AlignedVec) -> Read {
+    pub fn read(&self, from: Sequence, buffer: &mut AlignedVec) -> Read {
         let shared = &*self.shared;
-        into.clear();
+        buffer.clear();
         if from.0 >= shared.next.load(Ordering::Acquire) {
             return Read::End;
         }
         let (start, _) = unpack(shared.start(from.0).load(Ordering::Relaxed));
-        let (end, unused) = unpack(shared.start(from.next().0).load(Ordering::Relaxed));
+        let (end, padding) = unpack(shared.start(from.next().0).load(Ordering::Relaxed));
         let word_count = usize::try_from(end.wrapping_sub(start)).unwrap_or(usize::MAX);
         let is_plausible = word_count <= shared.entry_words_max();
         if is_plausible {
-            into.reserve(word_count * WORD_BYTES);
-            for words in shared.extent(start, word_count) {
-                copy(words, into);
+            buffer.reserve(word_count * WORD_BYTES);
+            for words in shared.slices(start, word_count) {
+                append_words(words, buffer);
             }
-            into.resize(into.len().saturating_sub(unused), 0);
+            buffer.resize(buffer.len().saturating_sub(padding), 0);
         }
         fence(Ordering::Acquire);
         let oldest = Sequence(shared.oldest.load(Ordering::Relaxed));
@@ -252,21 +252,21 @@ impl SyncReader {
 }
 
 /// Packs the start of an entry and the unused byte count of the previous entry into one word.
-const fn pack(position: u64, unused: usize) -> u64 {
-    assert!(unused < WORD_BYTES);
-    position << UNUSED_BITS | unused as u64
+const fn pack(position: u64, padding: usize) -> u64 {
+    assert!(padding < WORD_BYTES);
+    position << PADDING_BITS | padding as u64
 }
 
 const fn unpack(start: u64) -> (u64, usize) {
-    (start >> UNUSED_BITS, (start & (WORD_BYTES as u64 - 1)) as usize)
+    (start >> PADDING_BITS, (start & (WORD_BYTES as u64 - 1)) as usize)
 }
 
-fn copy(words: &[AtomicU64], into: &mut AlignedVec) {
+fn append_words(words: &[AtomicU64], buffer: &mut AlignedVec) {
     let mut chunk = [0; CHUNK_WORDS * WORD_BYTES];
     for words in words.chunks(CHUNK_WORDS) {
         for (bytes, word) in chunk.chunks_exact_mut(WORD_BYTES).zip(words) {
             bytes.copy_from_slice(&word.load(Ordering::Relaxed).to_ne_bytes());
         }
-        into.extend_from_slice(&chunk[..words.len() * WORD_BYTES]);
+        buffer.extend_from_slice(&chunk[..words.len() * WORD_BYTES]);
     }
 }

@@ -54,12 +54,12 @@ struct Chunk {
     unit_count: usize,
     /// One bit per unit that was allocated since it was last purged.
     resident: Vec<u64>,
-    resident_count: usize,
+    resident_units: usize,
     has_huge_pages: bool,
 }
 
 /// Returns the words of a bitmap that cover `units`, each with the mask of those units.
-fn words(units: Range<usize>) -> impl DoubleEndedIterator<Item = (usize, u64)> {
+fn bitmap_words(units: Range<usize>) -> impl DoubleEndedIterator<Item = (usize, u64)> {
     (units.start / 64..units.end.div_ceil(64)).map(move |word| {
         let below = |unit: usize| !u64::MAX.unbounded_shl(unit.saturating_sub(word * 64) as u32);
         (word, below(units.end) & !below(units.start))
@@ -79,7 +79,7 @@ impl Chunk {
             address: base.expose_provenance(),
             unit_count,
             resident: vec![0; unit_count.div_ceil(64)],
-            resident_count: 0,
+            resident_units: 0,
             has_huge_pages: true,
         };
         chunk.advise(0..unit_count, Advice::LinuxHugepage);
@@ -104,11 +104,11 @@ impl Chunk {
     /// Enables or disables huge pages. They save TLB misses, but the kernel would refill purged
     /// units to form them, so neither a chunk with gaps nor the small first chunk uses them.
     fn adjust_huge_pages(&mut self) {
-        let gap_count = self.unit_count - self.resident_count;
+        let gap_count = self.unit_count - self.resident_units;
         // The two thresholds add hysteresis, so that the advice does not flap.
         let gap_count_max = self.unit_count / if self.has_huge_pages { 32 } else { 64 };
         let should_enable = self.unit_count >= CHUNK_UNITS
-            && (self.resident_count == 0 || gap_count <= gap_count_max);
+            && (self.resident_units == 0 || gap_count <= gap_count_max);
         if std::mem::replace(&mut self.has_huge_pages, should_enable) != should_enable {
             let advice =
                 if should_enable { Advice::LinuxHugepage } else { Advice::LinuxNoHugepage };
@@ -118,7 +118,7 @@ impl Chunk {
 
     /// Returns the highest resident unit within `units`.
     fn last_resident(&self, units: Range<usize>) -> Option<usize> {
-        words(units).rev().find_map(|(word, mask)| {
+        bitmap_words(units).rev().find_map(|(word, mask)| {
             Some(word * 64 + (self.resident[word] & mask).checked_ilog2()? as usize)
         })
     }
@@ -126,11 +126,11 @@ impl Chunk {
     /// Marks units as resident, and returns how many of them were not resident before.
     fn populate(&mut self, units: Range<usize>) -> usize {
         let mut count = 0;
-        for (word, mask) in words(units.clone()) {
+        for (word, mask) in bitmap_words(units.clone()) {
             count += (!self.resident[word] & mask).count_ones() as usize;
             self.resident[word] |= mask;
         }
-        self.resident_count += count;
+        self.resident_units += count;
         if count > 0 && !self.has_huge_pages {
             if count >= POPULATE_UNITS_MIN {
                 self.advise(units, Advice::LinuxPopulateWrite);
@@ -143,11 +143,11 @@ impl Chunk {
     /// Releases unused units to the kernel, and returns how many of them were resident.
     fn purge(&mut self, units: Range<usize>) -> usize {
         let mut count = 0;
-        for (word, mask) in words(units.clone()) {
+        for (word, mask) in bitmap_words(units.clone()) {
             count += (self.resident[word] & mask).count_ones() as usize;
             self.resident[word] &= !mask;
         }
-        self.resident_count -= count;
+        self.resident_units -= count;
         self.adjust_huge_pages();
         self.advise(units, Advice::LinuxDontNeed);
         count
@@ -175,8 +175,8 @@ pub(super) struct Arena {
     /// (cold).
     warm: BTreeSet<(usize, Position)>,
     cold: BTreeSet<(usize, Position)>,
-    used_count: usize,
-    resident_count: usize,
+    used_units: usize,
+    resident_units: usize,
 }
 
 impl Arena {
@@ -187,21 +187,21 @@ impl Arena {
         let count = bytes / UNIT_BYTES;
         let minimum = (count, Position { chunk: 0, unit: 0 });
         let fit = self.warm.range(minimum..).next().or_else(|| self.cold.range(minimum..).next());
-        let at = fit.map(|(_, at)| *at).unwrap_or_else(|| self.add_chunk(count));
-        let len = self.take_free(at);
+        let start = fit.map(|(_, start)| *start).unwrap_or_else(|| self.add_chunk(count));
+        let len = self.take_free(start);
         if len > count {
-            self.add_free(Position { unit: at.unit + count, ..at }, len - count);
+            self.add_free(Position { unit: start.unit + count, ..start }, len - count);
         }
-        let added = self.chunks[at.chunk].populate(at.unit..at.unit + count);
-        self.used_count += count;
-        self.resident_count += added;
+        let added = self.chunks[start.chunk].populate(start.unit..start.unit + count);
+        self.used_units += count;
+        self.resident_units += added;
         // Purging as much as was added keeps the resident set from growing, at a cost proportional
         // to the request.
-        let target = self.resident_count - added;
-        while self.resident_count > target && self.has_excess() {
+        let target = self.resident_units - added;
+        while self.resident_units > target && self.needs_purge() {
             self.purge_step();
         }
-        self.chunks[at.chunk].address + at.unit * UNIT_BYTES
+        self.chunks[start.chunk].address + start.unit * UNIT_BYTES
     }
 
     /// Frees an extent.
@@ -213,20 +213,20 @@ impl Arena {
     pub(super) unsafe fn deallocate(&mut self, address: usize, bytes: usize) {
         let (base, &chunk) =
             self.by_address.range(..=address).next_back().expect("an extent lies in a chunk");
-        let mut at = Position { chunk, unit: (address - base) / UNIT_BYTES };
+        let mut start = Position { chunk, unit: (address - base) / UNIT_BYTES };
         let mut len = bytes / UNIT_BYTES;
-        self.used_count -= len;
-        let next = Position { unit: at.unit + len, ..at };
+        self.used_units -= len;
+        let next = Position { unit: start.unit + len, ..start };
         if self.free.contains_key(&next) {
             len += self.take_free(next);
         }
-        if let Some((&previous, &previous_len)) = self.free.range(..at).next_back()
-            && (previous.chunk, previous.unit + previous_len) == (at.chunk, at.unit)
+        if let Some((&previous, &previous_len)) = self.free.range(..start).next_back()
+            && (previous.chunk, previous.unit + previous_len) == (start.chunk, start.unit)
         {
             len += self.take_free(previous);
-            at = previous;
+            start = previous;
         }
-        self.add_free(at, len);
+        self.add_free(start, len);
     }
 
     /// Maps a chunk of at least `count` units, and returns its only extent, which is free.
@@ -235,55 +235,57 @@ impl Arena {
         let unit_count =
             if count <= minimum { minimum } else { count.next_power_of_two().max(CHUNK_UNITS) };
         let chunk = Chunk::map(unit_count);
-        let at = Position { chunk: self.chunks.len(), unit: 0 };
-        self.by_address.insert(chunk.address, at.chunk);
+        let start = Position { chunk: self.chunks.len(), unit: 0 };
+        self.by_address.insert(chunk.address, start.chunk);
         self.chunks.push(chunk);
-        self.add_free(at, unit_count);
-        at
+        self.add_free(start, unit_count);
+        start
     }
 
-    fn add_free(&mut self, at: Position, len: usize) {
-        let is_warm = self.chunks[at.chunk].last_resident(at.unit..at.unit + len).is_some();
+    fn add_free(&mut self, start: Position, len: usize) {
+        let is_warm =
+            self.chunks[start.chunk].last_resident(start.unit..start.unit + len).is_some();
         let by_len = if is_warm { &mut self.warm } else { &mut self.cold };
-        by_len.insert((len, at));
-        self.free.insert(at, len);
+        by_len.insert((len, start));
+        self.free.insert(start, len);
     }
 
     /// Removes a free extent from all indexes, and returns its length.
-    fn take_free(&mut self, at: Position) -> usize {
-        let len = self.free.remove(&at).expect("the extent is free");
-        assert!(self.warm.remove(&(len, at)) || self.cold.remove(&(len, at)));
+    fn take_free(&mut self, start: Position) -> usize {
+        let len = self.free.remove(&start).expect("the extent is free");
+        assert!(self.warm.remove(&(len, start)) || self.cold.remove(&(len, start)));
         len
     }
 
     /// Returns the physical memory in bytes: the used extents, and the free ones that have not been
     /// purged.
     pub(super) const fn resident_bytes(&self) -> usize {
-        self.resident_count * UNIT_BYTES
+        self.resident_units * UNIT_BYTES
     }
 
     /// Returns the number of resident units beyond the budget.
-    const fn excess_count(&self) -> usize {
-        let budget = self.used_count + self.used_count / SPARE_DIVISOR + SPARE_UNITS;
-        self.resident_count.saturating_sub(budget)
+    const fn excess_units(&self) -> usize {
+        let budget = self.used_units + self.used_units / SPARE_DIVISOR + SPARE_UNITS;
+        self.resident_units.saturating_sub(budget)
     }
 
     /// Returns true if [`Arena::purge_step`] has work to do.
     #[inline]
-    pub(super) const fn has_excess(&self) -> bool {
-        self.excess_count() > 0
+    pub(super) const fn needs_purge(&self) -> bool {
+        self.excess_units() > 0
     }
 
     /// Purges at most 2 MiB with one system call. It takes the shortest extent, which is the least
     /// likely to be reused.
     pub(super) fn purge_step(&mut self) {
-        let Some(&(len, at)) = self.warm.first() else { return };
-        let count = self.excess_count().clamp(PURGE_UNITS_MIN, HUGE_PAGE_UNITS);
-        let chunk = &mut self.chunks[at.chunk];
-        let end = 1 + chunk.last_resident(at.unit..at.unit + len).expect("the extent is warm");
-        self.resident_count -= chunk.purge(end.saturating_sub(count).max(at.unit)..end);
-        self.take_free(at);
-        self.add_free(at, len);
+        let Some(&(len, start)) = self.warm.first() else { return };
+        let count = self.excess_units().clamp(PURGE_UNITS_MIN, HUGE_PAGE_UNITS);
+        let chunk = &mut self.chunks[start.chunk];
+        let end =
+            1 + chunk.last_resident(start.unit..start.unit + len).expect("the extent is warm");
+        self.resident_units -= chunk.purge(end.saturating_sub(count).max(start.unit)..end);
+        self.take_free(start);
+        self.add_free(start, len);
     }
 
     /// Releases the last huge page's worth of memory, used or not, if at most `bytes_max` of it is
@@ -293,7 +295,7 @@ impl Arena {
     ///
     /// No extent may be used afterwards, and no method may be called but this one and
     /// [`Arena::resident_bytes`].
-    pub(super) unsafe fn dismantle(&mut self, bytes_max: usize) -> Option<usize> {
+    pub(super) unsafe fn teardown_step(&mut self, bytes_max: usize) -> Option<usize> {
         loop {
             let chunk = self.chunks.last_mut()?;
             let Some(last) = chunk.last_resident(0..chunk.unit_count) else {
@@ -301,11 +303,11 @@ impl Arena {
                 continue;
             };
             let units = last / HUGE_PAGE_UNITS * HUGE_PAGE_UNITS..last + 1;
-            if units.len().min(chunk.resident_count) * UNIT_BYTES > bytes_max {
+            if units.len().min(chunk.resident_units) * UNIT_BYTES > bytes_max {
                 return Some(0);
             }
             let count = chunk.purge(units.start..units.start + HUGE_PAGE_UNITS);
-            self.resident_count -= count;
+            self.resident_units -= count;
             return Some(count * UNIT_BYTES);
         }
     }
@@ -340,18 +342,18 @@ mod tests {
                     unsafe { arena.deallocate(address, bytes) };
                 }
                 if count > 0 {
-                    let previous = arena.resident_count;
+                    let previous = arena.resident_units;
                     let address = arena.allocate(count * UNIT_BYTES);
-                    prop_assert!(arena.resident_count <= previous || !arena.has_excess());
+                    prop_assert!(arena.resident_units <= previous || !arena.needs_purge());
                     // SAFETY: the extent was just allocated.
                     marks(address, count * UNIT_BYTES).for_each(|mark| unsafe { mark.write(name + 1) });
                     extents.insert(name, (address, count * UNIT_BYTES));
                 }
             }
-            while arena.has_excess() {
+            while arena.needs_purge() {
                 arena.purge_step();
             }
-            prop_assert!(arena.resident_count <= SPARE_UNITS);
+            prop_assert!(arena.resident_units <= SPARE_UNITS);
             prop_assert_eq!(arena.free.len(), arena.chunks.len(), "free extents coalesce");
         }
     }

@@ -19,11 +19,11 @@ use crate::cpu::{equal_bytes, prefetch_line};
 pub(super) const SLOT_COUNT: usize = 9;
 
 const BYTES: usize = 64;
-const OVERFLOW_COUNT_AT: usize = SLOT_COUNT;
+const OVERFLOW_OFFSET: usize = SLOT_COUNT;
 const OVERFLOW_SATURATED: u8 = u8::MAX;
 const ALL_SLOTS: u32 = (1 << SLOT_COUNT) - 1;
 
-const _: () = assert!(OVERFLOW_COUNT_AT + 1 + SLOT_COUNT * HeapSlot::BYTES == BYTES);
+const _: () = assert!(OVERFLOW_OFFSET + 1 + SLOT_COUNT * HeapSlot::BYTES == BYTES);
 
 /// One byte of a key's token, used to filter candidates quickly. 0 marks an empty slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(super) struct Tag(u8);
 impl Tag {
     /// Returns the tag of a token: its low byte, which is least correlated with its position.
     #[inline]
-    pub(super) const fn of(token: u64) -> Self {
+    pub(super) const fn from_token(token: u64) -> Self {
         let low = token as u8;
         Self(if low == 0 { 1 } else { low })
     }
@@ -40,9 +40,9 @@ impl Tag {
 
 /// An iterator over slot indices, in ascending order.
 #[derive(Clone, Copy)]
-pub(super) struct Slots(u32);
+pub(super) struct SlotMask(u32);
 
-impl Iterator for Slots {
+impl Iterator for SlotMask {
     type Item = usize;
 
     #[inline]
@@ -66,20 +66,20 @@ impl Bucket {
     }
 
     #[inline]
-    fn slots_with_tag(&self, byte: u8) -> Slots {
+    fn slots_with_tag(&self, byte: u8) -> SlotMask {
         let prefix = self.0.first_chunk().expect("a bucket has at least 16 bytes");
-        Slots(equal_bytes(prefix, byte) & ALL_SLOTS)
+        SlotMask(equal_bytes(prefix, byte) & ALL_SLOTS)
     }
 
     /// Returns the slots that may hold a key with this tag.
     #[inline]
-    pub(super) fn candidates(&self, tag: Tag) -> Slots {
+    pub(super) fn candidates(&self, tag: Tag) -> SlotMask {
         self.slots_with_tag(tag.0)
     }
 
     #[inline]
-    pub(super) fn occupied(&self) -> Slots {
-        Slots(self.slots_with_tag(0).0 ^ ALL_SLOTS)
+    pub(super) fn occupied(&self) -> SlotMask {
+        SlotMask(self.slots_with_tag(0).0 ^ ALL_SLOTS)
     }
 
     #[inline]
@@ -96,22 +96,23 @@ impl Bucket {
 
     /// Returns the offset of the 8-byte word whose last six bytes are the slot.
     #[inline]
-    const fn word_at(index: usize) -> usize {
-        OVERFLOW_COUNT_AT + 1 + index * HeapSlot::BYTES - (size_of::<u64>() - HeapSlot::BYTES)
+    const fn word_offset(index: usize) -> usize {
+        OVERFLOW_OFFSET + 1 + index * HeapSlot::BYTES - (size_of::<u64>() - HeapSlot::BYTES)
     }
 
     /// Returns the contents of an occupied slot.
     #[inline]
     pub(super) fn slot(&self, index: usize) -> HeapSlot {
-        let word =
-            self.0[Self::word_at(index)..].first_chunk().expect("the word lies within the bucket");
+        let word = self.0[Self::word_offset(index)..]
+            .first_chunk()
+            .expect("the word lies within the bucket");
         HeapSlot::from_bits(u64::from_le_bytes(*word) >> 16)
     }
 
     /// Changes an occupied slot.
     #[inline]
     pub(super) fn set_slot(&mut self, index: usize, slot: HeapSlot) {
-        let at = Self::word_at(index) + 2;
+        let at = Self::word_offset(index) + 2;
         self.0[at..at + HeapSlot::BYTES]
             .copy_from_slice(&slot.bits().to_le_bytes()[..HeapSlot::BYTES]);
     }
@@ -132,18 +133,18 @@ impl Bucket {
     /// Returns the number of items that have overflowed past this bucket.
     #[inline]
     pub(super) const fn overflow_count(&self) -> u8 {
-        self.0[OVERFLOW_COUNT_AT]
+        self.0[OVERFLOW_OFFSET]
     }
 
     pub(super) const fn increment_overflow(&mut self) {
-        self.0[OVERFLOW_COUNT_AT] = self.overflow_count().saturating_add(1);
+        self.0[OVERFLOW_OFFSET] = self.overflow_count().saturating_add(1);
     }
 
     /// Decrements the overflow count, unless it is saturated.
     pub(super) const fn decrement_overflow(&mut self) {
         assert!(self.overflow_count() != 0);
         if self.overflow_count() != OVERFLOW_SATURATED {
-            self.0[OVERFLOW_COUNT_AT] -= 1;
+            self.0[OVERFLOW_OFFSET] -= 1;
         }
     }
 

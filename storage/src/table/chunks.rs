@@ -9,12 +9,12 @@ use super::heap::allocation_bytes;
 pub(crate) type Elements<T> = std::iter::Flatten<std::vec::IntoIter<Vec<T>>>;
 
 /// An append-only vector, allocated in chunks of `LEN` elements.
-pub(crate) struct Chunks<T, const LEN: usize> {
+pub(crate) struct ChunkedVec<T, const LEN: usize> {
     chunks: Vec<Vec<T>>,
     len: usize,
 }
 
-impl<T, const LEN: usize> Chunks<T, LEN> {
+impl<T, const LEN: usize> ChunkedVec<T, LEN> {
     /// Creates an empty list without allocating.
     pub(crate) const fn new() -> Self {
         Self { chunks: Vec::new(), len: 0 }
@@ -29,22 +29,22 @@ impl<T, const LEN: usize> Chunks<T, LEN> {
         if self.len.is_multiple_of(LEN) {
             self.chunks.push(Vec::with_capacity(LEN));
         }
-        let number = u32::try_from(self.len).expect("an index fits in a u32");
+        let index = u32::try_from(self.len).expect("an index fits in a u32");
         self.chunks.last_mut().expect("a chunk was added").push(element);
         self.len += 1;
-        number
+        index
     }
 
     #[inline]
-    pub(crate) fn at(&self, number: u32) -> &T {
-        let number = number as usize;
-        &self.chunks[number / LEN][number % LEN]
+    pub(crate) fn get(&self, index: u32) -> &T {
+        let index = index as usize;
+        &self.chunks[index / LEN][index % LEN]
     }
 
     #[inline]
-    pub(crate) fn at_mut(&mut self, number: u32) -> &mut T {
-        let number = number as usize;
-        &mut self.chunks[number / LEN][number % LEN]
+    pub(crate) fn get_mut(&mut self, index: u32) -> &mut T {
+        let index = index as usize;
+        &mut self.chunks[index / LEN][index % LEN]
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
@@ -58,8 +58,7 @@ impl<T, const LEN: usize> Chunks<T, LEN> {
 
     /// Returns the memory used by the list in bytes, excluding memory owned by the elements.
     pub(crate) const fn bytes(&self) -> u64 {
-        list_bytes::<Vec<T>>(self.chunks.capacity())
-            + self.chunks.len() as u64 * list_bytes::<T>(LEN)
+        vec_bytes::<Vec<T>>(self.chunks.capacity()) + self.chunks.len() as u64 * vec_bytes::<T>(LEN)
     }
 
     /// Returns the maximum number of bytes that `count` more elements can add.
@@ -69,14 +68,14 @@ impl<T, const LEN: usize> Chunks<T, LEN> {
             return 0;
         }
         // The list of chunks at most doubles, and `Vec` starts at a capacity of 4.
-        let list = list_bytes::<Vec<T>>((self.chunks.capacity() + 4) * 2);
-        list + chunk_count as u64 * list_bytes::<T>(LEN)
+        let list = vec_bytes::<Vec<T>>((self.chunks.capacity() + 4) * 2);
+        list + chunk_count as u64 * vec_bytes::<T>(LEN)
     }
 }
 
 /// Returns the memory used by a vector's buffer in bytes, including any padding that the allocator
 /// needs for alignment.
-pub(super) const fn list_bytes<T>(capacity: usize) -> u64 {
+pub(super) const fn vec_bytes<T>(capacity: usize) -> u64 {
     if capacity == 0 {
         return 0;
     }
@@ -89,15 +88,15 @@ mod tests {
 
     #[test]
     fn elements_keep_their_numbers_during_bounded_growth() {
-        let mut chunks: Chunks<u64, 8> = Chunks::new();
+        let mut chunks: ChunkedVec<u64, 8> = ChunkedVec::new();
         assert_eq!((chunks.len(), chunks.bytes()), (0, 0));
         for count in 0..1_000_u32 {
             let bound = chunks.bytes() + chunks.growth_bytes_max(1);
             assert_eq!(chunks.push(u64::from(count)), count);
             assert!(chunks.bytes() <= bound);
         }
-        *chunks.at_mut(500) += 1;
-        assert_eq!(*chunks.at(500), 501);
+        *chunks.get_mut(500) += 1;
+        assert_eq!(*chunks.get(500), 501);
         assert_eq!(chunks.iter().sum::<u64>(), 999 * 500 + 1);
         assert_eq!(chunks.into_elements().sum::<u64>(), 999 * 500 + 1);
     }

@@ -5,12 +5,12 @@
 //! intermediate prefix gets a segment with its own few items. A prefix shared by millions of keys
 //! therefore has a one-time cost of a few small segments.
 //!
-//! A split descends at most [`JUMP_MAX`] bits, which bounds the memory that one insertion can add;
+//! A split descends at most [`SPLIT_BITS_MAX`] bits, which bounds the memory that one insertion can add;
 //! the segment's next split continues from there. Items that share [`DEPTH_MAX`] bits stay in one
 //! segment, which grows instead. Tokens are keyed hashes, so only a few keys share that many bits
 //! by chance.
 
-use super::chunks::{Chunks, Elements};
+use super::chunks::{ChunkedVec, Elements};
 use super::segment::{Items, Segment, Split};
 use super::trie::Trie;
 
@@ -19,7 +19,7 @@ const CHUNK_LEN: usize = 64;
 /// Maximum prefix length of a segment, in bits.
 pub(super) const DEPTH_MAX: u8 = 48;
 /// Maximum number of bits that one split adds to a prefix: slightly more than those of a hash tag.
-pub(super) const JUMP_MAX: u8 = 16;
+pub(super) const SPLIT_BITS_MAX: u8 = 16;
 
 const _: () = assert!(DEPTH_MAX + 16 <= 64, "enough bits must remain to select a home bucket");
 const _: () = assert!(size_of::<Segment>() <= 48);
@@ -27,13 +27,13 @@ const _: () = assert!(size_of::<Segment>() <= 48);
 /// The segments of a table.
 pub(super) struct Directory {
     trie: Trie,
-    segments: Chunks<Segment, CHUNK_LEN>,
+    segments: ChunkedVec<Segment, CHUNK_LEN>,
 }
 
 impl Directory {
     /// Creates a directory with one empty segment.
     pub(super) fn new() -> Self {
-        let mut segments = Chunks::new();
+        let mut segments = ChunkedVec::new();
         segments.push(Segment::new(0));
         Self { trie: Trie::new(), segments }
     }
@@ -46,12 +46,12 @@ impl Directory {
 
     #[inline]
     pub(super) fn segment(&self, index: u32) -> &Segment {
-        self.segments.at(index)
+        self.segments.get(index)
     }
 
     #[inline]
     pub(super) fn segment_mut(&mut self, index: u32) -> &mut Segment {
-        self.segments.at_mut(index)
+        self.segments.get_mut(index)
     }
 
     pub(super) const fn segment_count(&self) -> u32 {
@@ -66,14 +66,15 @@ impl Directory {
     pub(super) fn split(&mut self, index: u32, items: &Items) -> u64 {
         let depth = self.segment(index).depth();
         assert!(depth < DEPTH_MAX);
-        let Split { path, new_segments } = self.segment_mut(index).split(depth_max(depth), items);
+        let Split { path, new_segments } =
+            self.segment_mut(index).split(split_depth_max(depth), items);
         let added_bytes = new_segments.iter().map(Segment::array_bytes).sum();
         // Add the longest prefix first, so that each trie node is allocated at its final size.
         for segment in new_segments.into_iter().rev() {
             let depth = segment.depth();
-            let other = path ^ 1 << (64 - depth);
+            let sibling = path ^ 1 << (64 - depth);
             let index = self.segments.push(segment);
-            self.trie.set(other, depth, index);
+            self.trie.set(sibling, depth, index);
         }
         added_bytes
     }
@@ -86,15 +87,15 @@ impl Directory {
     /// Returns the maximum number of bytes that splitting the segment for `position` can add to the
     /// directory itself.
     pub(super) fn growth_bytes_max(&self, position: u64) -> u64 {
-        let depth = depth_max(self.segment(self.index_of(position)).depth());
+        let depth = split_depth_max(self.segment(self.index_of(position)).depth());
         self.trie.growth_bytes_max(position, depth)
-            + self.segments.growth_bytes_max(usize::from(JUMP_MAX))
+            + self.segments.growth_bytes_max(usize::from(SPLIT_BITS_MAX))
     }
 }
 
 /// Returns the maximum depth that one split of a segment of depth `depth` can reach.
-const fn depth_max(depth: u8) -> u8 {
-    if depth + JUMP_MAX < DEPTH_MAX { depth + JUMP_MAX } else { DEPTH_MAX }
+const fn split_depth_max(depth: u8) -> u8 {
+    if depth + SPLIT_BITS_MAX < DEPTH_MAX { depth + SPLIT_BITS_MAX } else { DEPTH_MAX }
 }
 
 #[cfg(test)]

@@ -67,12 +67,12 @@ const _: () = assert!(size_of::<Option<Item<'_>>>() <= 16);
 #[derive(Clone, Copy)]
 struct Header {
     word: u64,
-    lens: u32,
+    lengths: u32,
 }
 
 impl Header {
     #[inline]
-    fn of(mutation: &Mutation<'_>) -> Self {
+    fn from_mutation(mutation: &Mutation<'_>) -> Self {
         let expiry = if mutation.expires_at.is_some() { HAS_EXPIRY } else { 0 };
         let flags = IS_ITEM | expiry | u64::from(mutation.type_number()) << TYPE_SHIFT;
         Self::new(flags, mutation.key.len(), mutation.value.map(<[u8]>::len), mutation.version)
@@ -85,13 +85,14 @@ impl Header {
         let is_short = fits_short(key_len, value_len.unwrap_or(0), version);
         let (value_len, node) = (value_len.map(|len| len as u32), version.node.0);
         if is_short {
-            let lens = (key_len as u32) << SHORT_VALUE_BITS | value_len.unwrap_or(SHORT_TOMBSTONE);
+            let lengths =
+                (key_len as u32) << SHORT_VALUE_BITS | value_len.unwrap_or(SHORT_TOMBSTONE);
             let word = version.timestamp.0 << FLAG_BITS | flags;
-            Self { word, lens: u32::from(node) << SHORT_NODE_SHIFT | lens }
+            Self { word, lengths: u32::from(node) << SHORT_NODE_SHIFT | lengths }
         } else {
             let word = u64::from(node) << LONG_NODE_SHIFT | (key_len as u64) << FLAG_BITS;
-            let lens = value_len.unwrap_or(LONG_TOMBSTONE);
-            Self { word: word | flags | IS_LONG, lens }
+            let lengths = value_len.unwrap_or(LONG_TOMBSTONE);
+            Self { word: word | flags | IS_LONG, lengths }
         }
     }
 
@@ -105,7 +106,7 @@ impl Header {
         // SAFETY: guaranteed by the caller.
         unsafe {
             base.cast::<u64>().write_unaligned(self.word);
-            base.add(8).cast::<u32>().write_unaligned(self.lens);
+            base.add(8).cast::<u32>().write_unaligned(self.lengths);
             if self.is_long() {
                 base.add(SHORT_BYTES).cast::<u64>().write_unaligned(version.timestamp.0);
             }
@@ -128,7 +129,7 @@ impl Header {
     }
 
     #[inline]
-    const fn key_at(self) -> usize {
+    const fn key_offset(self) -> usize {
         self.bytes() + if self.has_expiry() { EXPIRY_BYTES } else { 0 }
     }
 
@@ -137,19 +138,19 @@ impl Header {
         if self.is_long() {
             (self.word >> FLAG_BITS) as usize & ((1 << LONG_KEY_BITS) - 1)
         } else {
-            (self.lens >> SHORT_VALUE_BITS) as usize & ((1 << SHORT_KEY_BITS) - 1)
+            (self.lengths >> SHORT_VALUE_BITS) as usize & ((1 << SHORT_KEY_BITS) - 1)
         }
     }
 
     #[inline]
-    const fn value_at(self) -> usize {
-        value_at(self.key_at() + self.key_len(), self.is_long())
+    const fn value_offset(self) -> usize {
+        value_offset(self.key_offset() + self.key_len(), self.is_long())
     }
 
     #[inline]
     const fn is_tombstone(self) -> bool {
         let tombstone = if self.is_long() { LONG_TOMBSTONE } else { SHORT_TOMBSTONE };
-        self.lens & tombstone == tombstone
+        self.lengths & tombstone == tombstone
     }
 
     /// Returns the length of the value, or 0 for a tombstone.
@@ -158,15 +159,15 @@ impl Header {
         if self.is_tombstone() {
             0
         } else if self.is_long() {
-            self.lens as usize
+            self.lengths as usize
         } else {
-            (self.lens & SHORT_TOMBSTONE) as usize
+            (self.lengths & SHORT_TOMBSTONE) as usize
         }
     }
 }
 
 #[inline]
-const fn value_at(key_end: usize, is_long: bool) -> usize {
+const fn value_offset(key_end: usize, is_long: bool) -> usize {
     if is_long { key_end.next_multiple_of(VALUE_ALIGNMENT) } else { key_end }
 }
 
@@ -178,7 +179,7 @@ const fn fits_short(key_len: usize, value_len: usize, version: Version) -> bool 
 
 /// Returns the size of the item of `mutation`, in bytes.
 #[must_use]
-pub(super) const fn used_bytes(mutation: &Mutation<'_>) -> usize {
+pub(super) const fn encoded_len(mutation: &Mutation<'_>) -> usize {
     let expiry = if mutation.expires_at.is_some() { EXPIRY_BYTES } else { 0 };
     let value_len = match mutation.value {
         Some(value) => value.len(),
@@ -186,17 +187,17 @@ pub(super) const fn used_bytes(mutation: &Mutation<'_>) -> usize {
     };
     let is_long = !fits_short(mutation.key.len(), value_len, mutation.version);
     let header = if is_long { LONG_BYTES } else { SHORT_BYTES };
-    value_at(header + expiry + mutation.key.len(), is_long) + value_len
+    value_offset(header + expiry + mutation.key.len(), is_long) + value_len
 }
 
 /// Writes the item of `mutation`.
 ///
 /// # Safety
 ///
-/// `base` must be valid for writes of [`used_bytes`] of `mutation`, and overlap nothing that
+/// `base` must be valid for writes of [`encoded_len`] of `mutation`, and overlap nothing that
 /// `mutation` borrows.
 pub(super) unsafe fn write_item(base: *mut u8, mutation: &Mutation<'_>) {
-    let header = Header::of(mutation);
+    let header = Header::from_mutation(mutation);
     // SAFETY: the caller guarantees that `base` is valid for the header, the optional expiry, the
     // key and the value, in this order, and that it overlaps neither the source key nor the source
     // value.
@@ -206,10 +207,10 @@ pub(super) unsafe fn write_item(base: *mut u8, mutation: &Mutation<'_>) {
             let millis = expires_at.as_millis().to_le_bytes();
             copy_nonoverlapping(millis.as_ptr(), base.add(header.bytes()), EXPIRY_BYTES);
         }
-        let key_at = base.add(header.key_at());
-        copy_nonoverlapping(mutation.key.as_ptr(), key_at, mutation.key.len());
+        let key_ptr = base.add(header.key_offset());
+        copy_nonoverlapping(mutation.key.as_ptr(), key_ptr, mutation.key.len());
         if let Some(value) = mutation.value {
-            copy_nonoverlapping(value.as_ptr(), base.add(header.value_at()), value.len());
+            copy_nonoverlapping(value.as_ptr(), base.add(header.value_offset()), value.len());
         }
     }
 }
@@ -227,10 +228,10 @@ pub(super) unsafe fn patch_item(
     fits: impl FnOnce(usize) -> bool,
 ) -> bool {
     // SAFETY: guaranteed by the caller. The header is copied before anything is written.
-    let old = unsafe { Item::at(address) }.header();
+    let old = unsafe { Item::from_address(address) }.header();
     let flags = old.word & FLAG_MASK & !IS_LONG;
     let new = Header::new(flags, old.key_len(), Some(patch.value_len), patch.version);
-    if new.is_long() != old.is_long() || !fits(new.value_at() + patch.value_len) {
+    if new.is_long() != old.is_long() || !fits(new.value_offset() + patch.value_len) {
         return false;
     }
     let base = with_exposed_provenance_mut::<u8>(address);
@@ -238,7 +239,7 @@ pub(super) unsafe fn patch_item(
     // SAFETY: the value starts at the same offset, and both the old and the new value lie within
     // the cell. The bytes after the old value are initialized before they are borrowed.
     unsafe {
-        let value = base.add(old.value_at());
+        let value = base.add(old.value_offset());
         value.add(old.value_len()).write_bytes(0, len - old.value_len());
         (patch.apply)(slice::from_raw_parts_mut(value, len));
         new.write(base, patch.version);
@@ -260,7 +261,7 @@ impl<'a> Item<'a> {
     ///
     /// [`write_item`] must have written an item there, and it must not change for `'a`.
     #[inline]
-    pub(super) const unsafe fn at(address: usize) -> Self {
+    pub(super) const unsafe fn from_address(address: usize) -> Self {
         Self { address, heap: PhantomData }
     }
 
@@ -270,28 +271,30 @@ impl<'a> Item<'a> {
         // SAFETY: an item has at least the 12 bytes of a short header, and lives for `'a`.
         unsafe {
             let word = base.cast::<u64>().read_unaligned();
-            Header { word, lens: base.add(8).cast::<u32>().read_unaligned() }
+            Header { word, lengths: base.add(8).cast::<u32>().read_unaligned() }
         }
     }
 
     #[inline]
-    fn bytes(self, at: usize, len: usize) -> &'a [u8] {
+    fn bytes(self, offset: usize, len: usize) -> &'a [u8] {
         // SAFETY: the item lives and is unchanged for `'a`. The range comes from its header, so
         // the bytes are within the item and initialized.
-        unsafe { slice::from_raw_parts(with_exposed_provenance::<u8>(self.address).add(at), len) }
+        unsafe {
+            slice::from_raw_parts(with_exposed_provenance::<u8>(self.address).add(offset), len)
+        }
     }
 
     #[inline]
     pub(crate) fn key(self) -> &'a [u8] {
         let header = self.header();
-        self.bytes(header.key_at(), header.key_len())
+        self.bytes(header.key_offset(), header.key_len())
     }
 
     /// Returns the value, or `None` for a tombstone.
     #[inline]
     pub(crate) fn value(self) -> Option<&'a [u8]> {
         let header = self.header();
-        (!header.is_tombstone()).then(|| self.bytes(header.value_at(), header.value_len()))
+        (!header.is_tombstone()).then(|| self.bytes(header.value_offset(), header.value_len()))
     }
 
     #[inline]
@@ -308,7 +311,7 @@ impl<'a> Item<'a> {
             let node = NodeId((header.word >> LONG_NODE_SHIFT) as u16);
             return Version { timestamp: Timestamp(timestamp), node };
         }
-        let node = NodeId((header.lens >> SHORT_NODE_SHIFT) as u16);
+        let node = NodeId((header.lengths >> SHORT_NODE_SHIFT) as u16);
         Version { timestamp: Timestamp(header.word >> FLAG_BITS), node }
     }
 
@@ -328,7 +331,7 @@ impl<'a> Item<'a> {
     pub(crate) fn key_expiry(self) -> Option<WallTime> {
         let expires_at = self.expires_at()?;
         match receipts::split(self.value_type(), self.value()?) {
-            (ValueType::Hash, value, _) => Fields::of(value).key_expiry(Some(expires_at)),
+            (ValueType::Hash, value, _) => Fields::new(value).key_expiry(Some(expires_at)),
             _ => Some(expires_at),
         }
     }

@@ -41,10 +41,10 @@ use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 use crate::backend::Patch;
 use bucket::{SLOT_COUNT, Tag};
 use directory::{DEPTH_MAX, Directory};
-use heap::{Heap, HeapSlot, HeapStep, item_bytes};
+use heap::{CompactionStep, Heap, HeapSlot, item_bytes};
 use item::Item;
-use segment::{Cell, Items, SPLIT_BUCKET_COUNT, Segment};
-pub(crate) use segment::{Locator, STAMP_AGE_MAX, TokenOf, stamp_age, stamp_at};
+use segment::{Items, Location, SPLIT_BUCKET_COUNT, Segment};
+pub(crate) use segment::{Locator, STAMP_AGE_MAX, TokenFn, stamp_age, stamp_at};
 pub(crate) use sweep::{Sweep, Teardown};
 
 /// Number of tokens that [`Table::prefetch`] handles per batch.
@@ -52,8 +52,8 @@ const PREFETCH_BATCH: usize = 32;
 /// Number of buckets that a prefetch probes per token. Few items are farther from their home
 /// bucket.
 const PROBE_COUNT_MAX: usize = 4;
-/// Number of slots that [`Table::draw`] samples.
-const DRAW_COUNT: usize = 16;
+/// Number of slots that [`Table::sample`] samples.
+const SAMPLE_ATTEMPTS: usize = 16;
 
 /// Compaction steps per removal, enough to fill holes faster than removals create them.
 const STEPS_PER_REMOVAL: usize = 2;
@@ -65,24 +65,24 @@ const STEPS_PER_REMOVAL: usize = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SlotRef {
     /// The segment number in the upper half, and the location within it in the lower half.
-    at: NonZeroU64,
+    packed: NonZeroU64,
     slot: HeapSlot,
 }
 
 impl SlotRef {
     #[inline]
-    fn new(segment: u32, cell: Cell, slot: HeapSlot) -> Self {
-        Self { at: NonZeroU64::from(cell.0) | u64::from(segment) << u32::BITS, slot }
+    fn new(segment: u32, location: Location, slot: HeapSlot) -> Self {
+        Self { packed: NonZeroU64::from(location.0) | u64::from(segment) << u32::BITS, slot }
     }
 
     #[inline]
     const fn segment(self) -> u32 {
-        (self.at.get() >> u32::BITS) as u32
+        (self.packed.get() >> u32::BITS) as u32
     }
 
     #[inline]
-    fn cell(self) -> Cell {
-        Cell(NonZeroU32::new(self.at.get() as u32).expect("a location is never zero"))
+    fn location(self) -> Location {
+        Location(NonZeroU32::new(self.packed.get() as u32).expect("a location is never zero"))
     }
 }
 
@@ -104,7 +104,7 @@ pub(crate) struct Totals {
 
 impl Totals {
     #[inline]
-    fn of(slot: HeapSlot, heap: &Heap) -> Self {
+    fn for_item(slot: HeapSlot, heap: &Heap) -> Self {
         let item = heap.item(slot);
         let is_tombstone = item.is_tombstone();
         let expires_at = item.expires_at().filter(|_| !is_tombstone);
@@ -166,8 +166,9 @@ impl Table {
         let position = self.items.locator.range.position(token);
         let index = self.directory.index_of(position);
         let segment = self.directory.segment(index);
-        let (cell, slot) = segment.find(position, Tag::of(token.0), key, &self.items.heap)?;
-        Some(SlotRef::new(index, cell, slot))
+        let (location, slot) =
+            segment.find(position, Tag::from_token(token.0), key, &self.items.heap)?;
+        Some(SlotRef::new(index, location, slot))
     }
 
     /// Looks up an item by its token alone.
@@ -181,12 +182,12 @@ impl Table {
         let index = self.directory.index_of(position);
         let segment = self.directory.segment(index);
         let home = segment.home(position);
-        for (distance, bucket) in segment.chain(home).enumerate() {
-            for slot in bucket.candidates(Tag::of(token.0)) {
+        for (distance, bucket) in segment.probe_sequence(home).enumerate() {
+            for slot in bucket.candidates(Tag::from_token(token.0)) {
                 let found = bucket.slot(slot);
                 if accept(found) {
                     let bucket = (home + distance) % segment.bucket_count();
-                    return Some(SlotRef::new(index, Cell::new(bucket, slot), found));
+                    return Some(SlotRef::new(index, Location::new(bucket, slot), found));
                 }
             }
         }
@@ -217,7 +218,7 @@ impl Table {
     }
 
     fn set_slot(&mut self, slot_ref: SlotRef, slot: HeapSlot) {
-        self.directory.segment_mut(slot_ref.segment()).set_slot(slot_ref.cell(), slot);
+        self.directory.segment_mut(slot_ref.segment()).set_slot(slot_ref.location(), slot);
     }
 
     /// Adds an item for a key that is not in the table.
@@ -226,10 +227,10 @@ impl Table {
         self.ensure_capacity(position);
         let heap = &mut self.items.heap;
         let slot = heap.insert(mutation).with_stamp(stamp);
-        self.totals.add(Totals::of(slot, heap));
+        self.totals.add(Totals::for_item(slot, heap));
         self.timestamp_max = self.timestamp_max.max(mutation.version.timestamp);
         let segment = self.directory.segment_mut(self.directory.index_of(position));
-        segment.insert(position, Tag::of(token.0), slot, heap);
+        segment.insert(position, Tag::from_token(token.0), slot, heap);
     }
 
     /// Splits or grows the segment for `position`, so that it has space for another item.
@@ -263,10 +264,10 @@ impl Table {
 
     /// Replaces a record with another of the same key, and returns the updated reference.
     pub(crate) fn overwrite(&mut self, slot_ref: SlotRef, mutation: &Mutation<'_>) -> SlotRef {
-        let previous = Totals::of(slot_ref.slot, &self.items.heap);
+        let previous = Totals::for_item(slot_ref.slot, &self.items.heap);
         self.timestamp_max = self.timestamp_max.max(mutation.version.timestamp);
         let segment = self.directory.segment_mut(slot_ref.segment());
-        let slot = segment.overwrite(slot_ref.cell(), mutation, &mut self.items.heap);
+        let slot = segment.overwrite(slot_ref.location(), mutation, &mut self.items.heap);
         // A large item that is reallocated may keep its number, so compare the sizes as well.
         if let Some(value) = mutation.value
             && slot == slot_ref.slot
@@ -281,18 +282,18 @@ impl Table {
             return slot_ref;
         }
         self.totals.subtract(previous);
-        self.totals.add(Totals::of(slot, &self.items.heap));
+        self.totals.add(Totals::for_item(slot, &self.items.heap));
         SlotRef { slot, ..slot_ref }
     }
 
     /// Modifies a value in place. Returns false if the new value needs a different cell.
     pub(crate) fn patch(&mut self, slot_ref: SlotRef, patch: Patch<'_>) -> bool {
-        let previous = Totals::of(slot_ref.slot, &self.items.heap);
+        let previous = Totals::for_item(slot_ref.slot, &self.items.heap);
         if !self.items.heap.patch(slot_ref.slot, patch) {
             return false;
         }
         self.totals.subtract(previous);
-        self.totals.add(Totals::of(slot_ref.slot, &self.items.heap));
+        self.totals.add(Totals::for_item(slot_ref.slot, &self.items.heap));
         self.timestamp_max = self.timestamp_max.max(patch.version.timestamp);
         self.directory.segment_mut(slot_ref.segment()).record_timestamp(patch.version.timestamp);
         true
@@ -311,8 +312,8 @@ impl Table {
     pub(crate) fn remove(&mut self, slot_ref: SlotRef) {
         let segment = self.directory.segment_mut(slot_ref.segment());
         self.array_bytes -= segment.array_bytes();
-        let slot = segment.remove(slot_ref.cell(), &self.items);
-        self.totals.subtract(Totals::of(slot, &self.items.heap));
+        let slot = segment.remove(slot_ref.location(), &self.items);
+        self.totals.subtract(Totals::for_item(slot, &self.items.heap));
         self.items.heap.free(slot);
         segment.shrink(&self.items);
         self.array_bytes += segment.array_bytes();
@@ -323,22 +324,22 @@ impl Table {
     /// moves at most one item.
     pub(crate) fn compact(&mut self, step_count: usize) {
         for _ in 0..step_count {
-            match self.items.heap.next_step() {
-                HeapStep::Done => return,
-                HeapStep::Again => {}
-                HeapStep::Move(cell) => self.move_item(cell),
+            match self.items.heap.compaction_step() {
+                CompactionStep::Done => return,
+                CompactionStep::Continue => {}
+                CompactionStep::Move(cell) => self.move_item(cell),
             }
         }
     }
 
     /// Returns true if [`Table::compact`] has work to do.
-    pub(crate) const fn is_sparse(&self) -> bool {
-        self.items.heap.is_sparse()
+    pub(crate) const fn needs_compaction(&self) -> bool {
+        self.items.heap.needs_compaction()
     }
 
     /// Returns true if [`Table::purge_step`] has work to do.
-    pub(crate) const fn has_excess(&self) -> bool {
-        self.items.heap.has_excess()
+    pub(crate) const fn needs_purge(&self) -> bool {
+        self.items.heap.needs_purge()
     }
 
     /// Releases up to 2 MiB of free memory to the kernel, with one system call.
@@ -354,7 +355,7 @@ impl Table {
     /// Moves the item in `cell` into a hole, and updates its index slot.
     fn move_item(&mut self, cell: u32) {
         let token = self.token_of(self.items.heap.item_to_move(cell));
-        let slot_ref = self.find_where(token, |slot| Heap::is_in(slot, cell));
+        let slot_ref = self.find_where(token, |slot| Heap::refers_to(slot, cell));
         let slot_ref = slot_ref.expect("every item is indexed");
         let slot = self.items.heap.relocate(slot_ref.slot);
         self.set_slot(slot_ref, slot);
@@ -372,8 +373,9 @@ impl Table {
             for _ in 0..PROBE_COUNT_MAX {
                 let mut is_done = true;
                 for (token, probe) in tokens.iter().zip(&mut probes) {
-                    *probe =
-                        probe.and_then(|probe| probe.advance(Tag::of(token.0), &self.items.heap));
+                    *probe = probe.and_then(|probe| {
+                        probe.advance(Tag::from_token(token.0), &self.items.heap)
+                    });
                     is_done &= probe.is_none();
                 }
                 if is_done {
@@ -383,25 +385,25 @@ impl Table {
         }
     }
 
-    /// Samples [`DRAW_COUNT`] random slots and returns the first item found. This is rejection
+    /// Samples [`SAMPLE_ATTEMPTS`] random slots and returns the first item found. This is rejection
     /// sampling: every segment is chosen equally often and a small one usually yields nothing, so
     /// all slots are equally likely however the positions cluster.
-    pub(crate) fn draw(&self, rng: &mut Rng) -> Option<SlotRef> {
-        (0..DRAW_COUNT).find_map(|_| self.draw_slot(rng.u64(..), rng.usize(..)))
+    pub(crate) fn sample(&self, rng: &mut Rng) -> Option<SlotRef> {
+        (0..SAMPLE_ATTEMPTS).find_map(|_| self.sample_slot(rng.u64(..), rng.usize(..)))
     }
 
-    fn draw_slot(&self, segment_choice: u64, choice: usize) -> Option<SlotRef> {
-        let (index, bucket) = self.draw_bucket(segment_choice, choice / SLOT_COUNT);
+    fn sample_slot(&self, segment_choice: u64, choice: usize) -> Option<SlotRef> {
+        let (index, bucket) = self.pick_bucket(segment_choice, choice / SLOT_COUNT);
         let segment = self.directory.segment(index);
-        let cell = Cell::new(bucket, choice % SLOT_COUNT);
-        let is_occupied = segment.bucket(bucket)?.is_occupied(cell.slot());
-        is_occupied.then(|| SlotRef::new(index, cell, segment.slot(cell)))
+        let location = Location::new(bucket, choice % SLOT_COUNT);
+        let is_occupied = segment.bucket(bucket)?.is_occupied(location.slot());
+        is_occupied.then(|| SlotRef::new(index, location, segment.slot(location)))
     }
 
     /// Returns a random segment and a bucket number, which may be beyond the end of a small
     /// segment.
-    fn draw_bucket(&self, segment_choice: u64, choice: usize) -> (u32, usize) {
-        let index = self.segment_at_random(segment_choice);
+    fn pick_bucket(&self, segment_choice: u64, choice: usize) -> (u32, usize) {
+        let index = self.pick_segment(segment_choice);
         let is_single = self.directory.segment_count() == 1;
         let bucket_count_min = if is_single { 1 } else { SPLIT_BUCKET_COUNT };
         (index, choice % self.directory.segment(index).bucket_count().max(bucket_count_min))
@@ -409,11 +411,11 @@ impl Table {
 
     /// Returns the items of a random bucket, if any, starting at a random slot. Several items cost
     /// little more than one, because they are prefetched together.
-    pub(crate) fn draw_neighbours<'t>(
+    pub(crate) fn sample_bucket<'t>(
         &'t self,
         rng: &mut Rng,
     ) -> impl Iterator<Item = SlotRef> + use<'t> {
-        let (index, number) = self.draw_bucket(rng.u64(..), rng.usize(..));
+        let (index, number) = self.pick_bucket(rng.u64(..), rng.usize(..));
         let first = rng.usize(..SLOT_COUNT);
         let bucket = self.directory.segment(index).bucket(number);
         if let Some(bucket) = bucket {
@@ -421,12 +423,12 @@ impl Table {
         }
         (first..SLOT_COUNT).chain(0..first).filter_map(move |slot| {
             let bucket = bucket.filter(|it| it.is_occupied(slot))?;
-            Some(SlotRef::new(index, Cell::new(number, slot), bucket.slot(slot)))
+            Some(SlotRef::new(index, Location::new(number, slot), bucket.slot(slot)))
         })
     }
 
     /// Returns the number of a uniformly random segment.
-    fn segment_at_random(&self, choice: u64) -> u32 {
+    fn pick_segment(&self, choice: u64) -> u32 {
         let product = u128::from(choice) * u128::from(self.directory.segment_count());
         u32::try_from(product >> 64).expect("the scaled value is below the segment count")
     }

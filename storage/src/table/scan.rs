@@ -19,7 +19,7 @@ impl Table {
     /// Visits the items at positions `from` to `to` in token order, and possibly some beyond `to`,
     /// until about `budget` slots have been checked. Returns the position to resume at, or `None`
     /// at the end.
-    pub(crate) fn walk(
+    pub(crate) fn scan(
         &self,
         from: u64,
         to: u64,
@@ -35,7 +35,7 @@ impl Table {
             if let Some(ahead) = segment.bucket(home + PREFETCH_AHEAD) {
                 ahead.prefetch_items(&self.items.heap);
             }
-            examined += 1 + self.collect(segment, home, position, &mut found);
+            examined += 1 + self.collect_home(segment, home, position, &mut found);
             found.sort_unstable_by_key(|(token, _)| *token);
             for (token, item) in found.drain(..) {
                 visit(token, item);
@@ -52,7 +52,7 @@ impl Table {
 
     /// Collects the items with home bucket `home` and a position of at least `from`. Returns the
     /// number of slots checked.
-    fn collect<'a>(
+    fn collect_home<'a>(
         &'a self,
         segment: &Segment,
         home: usize,
@@ -60,7 +60,7 @@ impl Table {
         found: &mut Vec<(Token, Item<'a>)>,
     ) -> usize {
         let mut slot_count = 0;
-        for bucket in segment.chain(home) {
+        for bucket in segment.probe_sequence(home) {
             slot_count += SLOT_COUNT;
             for slot in bucket.occupied() {
                 let item = self.items.heap.item(bucket.slot(slot));
@@ -84,16 +84,16 @@ impl Table {
         budget: usize,
         mut accept: impl FnMut(Item<'_>) -> bool,
     ) -> Option<SlotRef> {
-        let first = self.segment_at_random(segment_choice);
+        let first = self.pick_segment(segment_choice);
         let count = self.directory.segment_count();
         let mut examined = 0;
         for index in (first..count).chain(0..first) {
             let segment = self.directory.segment(index);
-            for cell in segment.cells_from(choice) {
+            for location in segment.locations_from(choice) {
                 examined += 1;
-                let slot = segment.slot(cell);
+                let slot = segment.slot(location);
                 if accept(self.items.heap.item(slot)) {
-                    return Some(SlotRef::new(index, cell, slot));
+                    return Some(SlotRef::new(index, location, slot));
                 }
             }
             if examined >= budget {

@@ -5,7 +5,7 @@ use gridkv_cluster::{Version, WallTime};
 use super::bucket::SLOT_COUNT;
 use super::chunks::Elements;
 use super::heap::RetiredHeap;
-use super::segment::{Cell, Segment};
+use super::segment::{Location, Segment};
 use super::trie::Trie;
 use super::{SlotRef, Table};
 
@@ -14,19 +14,19 @@ use super::{SlotRef, Table};
 const EXPIRED_ITEM_COST: usize = 4;
 
 /// Cost of freeing a heap page or a bucket array, in slots.
-const FREED_COST: usize = 32;
+const FREE_COST: usize = 32;
 
 /// The cursor of the expiry sweep, which cycles through all segments indefinitely.
 #[derive(Debug, Default)]
 pub(crate) struct Sweep {
     segment: u32,
     /// Progress within the segment, or `None` until the sweep enters it.
-    search: Option<Search>,
+    cursor: Option<SegmentCursor>,
 }
 
 /// The progress of the expiry sweep within one segment.
 #[derive(Clone, Copy, Debug)]
-struct Search {
+struct SegmentCursor {
     bucket: usize,
     /// The bucket count when the sweep entered. A different count means the segment was rehashed.
     bucket_count: usize,
@@ -34,12 +34,12 @@ struct Search {
 
 /// The remaining work budget of one call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Allowance {
+pub(crate) struct SweepBudget {
     slot_count: usize,
     segment_count: u32,
 }
 
-impl Allowance {
+impl SweepBudget {
     fn spend(&mut self, slot_count: usize) {
         self.slot_count = self.slot_count.saturating_sub(slot_count);
     }
@@ -52,8 +52,8 @@ impl Allowance {
 impl Table {
     /// Returns a budget of about `budget` slots and at most one pass over the table. Each expired
     /// item costs [`EXPIRED_ITEM_COST`] slots.
-    pub(crate) const fn allowance(&self, budget: usize) -> Allowance {
-        Allowance { slot_count: budget, segment_count: self.directory.segment_count() }
+    pub(crate) const fn sweep_budget(&self, budget: usize) -> SweepBudget {
+        SweepBudget { slot_count: budget, segment_count: self.directory.segment_count() }
     }
 
     /// Returns the next expired item, or `None` once the budget is spent. The caller must remove
@@ -61,32 +61,32 @@ impl Table {
     pub(crate) fn next_expired(
         &mut self,
         sweep: &mut Sweep,
-        allowance: &mut Allowance,
+        budget: &mut SweepBudget,
         now: WallTime,
     ) -> Option<SlotRef> {
-        while !allowance.is_spent() {
+        while !budget.is_spent() {
             if sweep.segment >= self.directory.segment_count() {
                 *sweep = Sweep::default();
             }
             let segment = self.directory.segment_mut(sweep.segment);
-            match sweep.search {
-                Some(search) if search.bucket_count != segment.bucket_count() => {
-                    sweep.search = None;
+            match sweep.cursor {
+                Some(cursor) if cursor.bucket_count != segment.bucket_count() => {
+                    sweep.cursor = None;
                 }
-                Some(search) if search.bucket == search.bucket_count => {
-                    *sweep = Sweep { segment: sweep.segment + 1, search: None };
-                    allowance.segment_count -= 1;
+                Some(cursor) if cursor.bucket == cursor.bucket_count => {
+                    *sweep = Sweep { segment: sweep.segment + 1, cursor: None };
+                    budget.segment_count -= 1;
                 }
-                Some(Search { bucket, bucket_count }) => {
+                Some(SegmentCursor { bucket, bucket_count }) => {
                     if let Some(slot) = segment.next_expired(bucket, now, &self.items.heap) {
-                        let cell = Cell::new(bucket, slot);
-                        allowance.spend(EXPIRED_ITEM_COST);
-                        return Some(SlotRef::new(sweep.segment, cell, segment.slot(cell)));
+                        let location = Location::new(bucket, slot);
+                        budget.spend(EXPIRED_ITEM_COST);
+                        return Some(SlotRef::new(sweep.segment, location, segment.slot(location)));
                     }
-                    sweep.search = Some(Search { bucket: bucket + 1, bucket_count });
-                    allowance.spend(SLOT_COUNT);
+                    sweep.cursor = Some(SegmentCursor { bucket: bucket + 1, bucket_count });
+                    budget.spend(SLOT_COUNT);
                 }
-                None => sweep.enter(segment, allowance, now),
+                None => sweep.enter(segment, budget, now),
             }
         }
         None
@@ -107,12 +107,12 @@ impl Table {
                 }
             }
         }
-        Teardown::of(old)
+        Teardown::new(old)
     }
 
     /// Copies the items newer than `version` from a segment of another table.
     fn copy_newer(&mut self, old: &Self, segment: &Segment, version: Version) {
-        for slot in segment.cells().map(|cell| segment.slot(cell)) {
+        for slot in segment.locations().map(|location| segment.slot(location)) {
             let item = old.items.heap.item(slot);
             if item.version() > version {
                 self.insert(self.token_of(item), &item.mutation(), slot.stamp());
@@ -123,19 +123,19 @@ impl Table {
 
 impl Sweep {
     /// Starts the sweep of a segment, first clamping its access stamps if that is due.
-    fn enter(&mut self, segment: &mut Segment, allowance: &mut Allowance, now: WallTime) {
-        allowance.spend(1);
+    fn enter(&mut self, segment: &mut Segment, budget: &mut SweepBudget, now: WallTime) {
+        budget.spend(1);
         if segment.sweep_stamps(now) {
-            allowance.spend(segment.slot_count());
+            budget.spend(segment.slot_count());
         }
         let bucket_count = segment.bucket_count();
         // Skip to the end of a segment that has no expired items.
         let mut bucket = bucket_count;
-        if segment.is_due(now) {
-            segment.start_search();
+        if segment.may_have_expired(now) {
+            segment.start_sweep();
             bucket = 0;
         }
-        self.search = Some(Search { bucket, bucket_count });
+        self.cursor = Some(SegmentCursor { bucket, bucket_count });
     }
 }
 
@@ -151,7 +151,7 @@ pub(crate) struct Teardown {
 }
 
 impl Teardown {
-    fn of(table: Table) -> Self {
+    fn new(table: Table) -> Self {
         let Table { items, directory, totals, array_bytes, .. } = table;
         let (trie, segments) = directory.into_parts();
         let heap = items.heap.retire();
@@ -178,7 +178,7 @@ impl Teardown {
     pub(crate) fn step(&mut self, budget: usize) -> bool {
         let mut spent = 0;
         while spent < budget {
-            spent += FREED_COST;
+            spent += FREE_COST;
             if let Some(bytes) = self.heap.step() {
                 // Saturates because the page size includes unused slots.
                 self.item_bytes = self.item_bytes.saturating_sub(bytes as u64);

@@ -18,9 +18,9 @@ impl Table {
             let segment = self.directory.segment(index);
             segment.assert_invariants(&self.items);
             array_bytes += segment.array_bytes();
-            for cell in segment.cells() {
-                let item = self.items.heap.item(segment.slot(cell));
-                totals.add(Totals::of(segment.slot(cell), &self.items.heap));
+            for location in segment.locations() {
+                let item = self.items.heap.item(segment.slot(location));
+                totals.add(Totals::for_item(segment.slot(location), &self.items.heap));
                 let position = self.items.locator.range.position(self.token_of(item));
                 assert_eq!(self.directory.index_of(position), index);
             }
@@ -37,7 +37,7 @@ fn leading_bytes(key: &[u8]) -> Token {
     Token(u64::from_be_bytes(key[..8].try_into().unwrap()))
 }
 
-fn same(_: &[u8]) -> Token {
+fn constant_token(_: &[u8]) -> Token {
     Token(0x1234_5678_9abc_def0)
 }
 
@@ -88,7 +88,7 @@ fn scan_all(table: &Table, budget: usize) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
     let mut from = Some(0);
     while let Some(position) = from {
-        from = table.walk(position, u64::MAX, budget, &mut |_, item: Item<'_>| {
+        from = table.scan(position, u64::MAX, budget, &mut |_, item: Item<'_>| {
             keys.push(item.key().to_vec());
         });
     }
@@ -143,7 +143,7 @@ fn heap_is_compacted_after_mass_removal() {
         table.remove(slot_ref);
     }
     table.compact(1_000);
-    assert!(!table.is_sparse(), "compaction keeps up with removals");
+    assert!(!table.needs_compaction(), "compaction keeps up with removals");
     table.assert_invariants();
     let kept: BTreeSet<_> =
         (0..COUNT).filter(is_kept).map(|it| it.to_be_bytes().to_vec()).collect();
@@ -191,16 +191,16 @@ fn neighbouring_tokens_do_not_blow_up_the_directory() {
 
 #[test]
 fn keys_with_colliding_tokens_are_found() {
-    let mut table = table(same);
+    let mut table = table(constant_token);
     let count = fill(&mut table, 0..1_500);
     table.assert_invariants();
     assert_eq!(scan_all(&table, 1).len() as u64, count);
     for number in (0..1_500_u64).rev() {
         let key = number.to_be_bytes();
-        let slot_ref = table.find(same(&key), &key).unwrap();
+        let slot_ref = table.find(constant_token(&key), &key).unwrap();
         assert_eq!(table.item(slot_ref).key(), key);
         table.remove(slot_ref);
-        assert!(table.find(same(&key), &key).is_none());
+        assert!(table.find(constant_token(&key), &key).is_none());
     }
     assert_eq!(table.totals(), &Totals::default());
 }
@@ -272,14 +272,14 @@ fn clustered_insertion_respects_the_growth_bound() {
 }
 
 /// Returns how often each of `tokens` is sampled, relative to a uniform share.
-fn drawn_shares(tokens: impl Iterator<Item = u64>, count: usize) -> Vec<f64> {
+fn sample_shares(tokens: impl Iterator<Item = u64>, count: usize) -> Vec<f64> {
     const DRAWS_PER_KEY: usize = 40;
     let table = filled(count, tokens);
     let mut rng = Rng::with_seed(6);
     let mut drawn = BTreeMap::new();
     let (mut hit_count, mut miss_count) = (0, 0);
     while hit_count < count * DRAWS_PER_KEY {
-        if let Some(slot_ref) = table.draw(&mut rng) {
+        if let Some(slot_ref) = table.sample(&mut rng) {
             *drawn.entry(table.item(slot_ref).key().to_vec()).or_insert(0_u32) += 1;
             hit_count += 1;
         } else {
@@ -295,9 +295,9 @@ fn drawn_shares(tokens: impl Iterator<Item = u64>, count: usize) -> Vec<f64> {
 fn sampling_is_uniform_in_clustered_segments() {
     for count in [5, 300, 1_000, 5_000] {
         let mixed = uniform_tokens(7).take(count / 10).chain(clustered_tokens(8));
-        let uniform = drawn_shares(uniform_tokens(7), count);
-        let clustered = drawn_shares(clustered_tokens(8), count);
-        for shares in [uniform, clustered, drawn_shares(mixed, count)] {
+        let uniform = sample_shares(uniform_tokens(7), count);
+        let clustered = sample_shares(clustered_tokens(8), count);
+        for shares in [uniform, clustered, sample_shares(mixed, count)] {
             let is_fair = |share: &f64| (0.25..2.5).contains(share);
             assert!(shares.iter().all(is_fair), "{shares:?} of {count} keys");
         }
@@ -309,11 +309,11 @@ fn distance_mean(table: &Table) -> f64 {
     let mut distance_sum = 0;
     for index in 0..table.directory.segment_count() {
         let segment = table.directory.segment(index);
-        for cell in segment.cells() {
-            let item = table.items.heap.item(segment.slot(cell));
+        for location in segment.locations() {
+            let item = table.items.heap.item(segment.slot(location));
             let home = segment.home(table.items.locator.range.position(table.token_of(item)));
             let count = segment.bucket_count();
-            distance_sum += (cell.bucket() + count - home) % count;
+            distance_sum += (location.bucket() + count - home) % count;
         }
     }
     distance_sum as f64 / table.totals().key_count as f64

@@ -10,7 +10,7 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Timestamp, Version, WallTime};
 use gridkv_storage::backend::LogPosition;
 use gridkv_storage::disk::{Disk, Faults, SimulatedDisk};
-use gridkv_storage::file::{ShardCopy, Window, read_copies};
+use gridkv_storage::file::{RestoreWindow, ShardCopy, read_copies};
 
 use super::event::Event;
 use super::store;
@@ -28,7 +28,7 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Default)]
 pub(super) struct Backups {
     in_progress: Option<Backup>,
-    pub(super) done: Vec<Backup>,
+    pub(super) completed: Vec<Backup>,
 }
 
 /// A backup of all nodes.
@@ -37,10 +37,10 @@ pub(super) struct Backup {
     pub(super) completed_at: Instant,
     /// Highest write timestamp that the backup includes.
     pub(super) cut: Timestamp,
-    window: Window,
+    window: RestoreWindow,
     /// The run number of each node's process.
     runs: Vec<u64>,
-    parts: Vec<NodeProgress>,
+    progress: Vec<NodeProgress>,
     copies: Vec<ShardCopy<SimulatedDisk>>,
 }
 
@@ -81,7 +81,7 @@ impl World {
     /// Starts a backup of all nodes. Returns `false` if a backup is not currently possible.
     pub(super) fn start_backup(&mut self) -> bool {
         let are_all_healthy = self.nodes.iter().all(|node| {
-            let is_member = node.process.as_ref().is_some_and(|it| it.own().is_some());
+            let is_member = node.process.as_ref().is_some_and(|it| it.node_id().is_some());
             is_member && !node.is_paused && !node.has_failed_wal && !node.is_corrupted
         });
         // A backup waits for every clock to reach the fastest one, which large jumps prevent.
@@ -100,18 +100,19 @@ impl World {
             let process = node.process.as_mut().expect("all nodes are running");
             process.stores_mut().into_iter().for_each(|(_, store)| store.pin());
         }
-        let flushes = self.running().filter_map(|(_, process)| Some(process.topology()?.cleared()));
-        let window = flushes.fold(Window::up_to(cut), Window::after_flush);
+        let flushes =
+            self.running().filter_map(|(_, process)| Some(process.topology()?.flush_cutoff()));
+        let window = flushes.fold(RestoreWindow::up_to(cut), RestoreWindow::after_flush);
         self.backups.in_progress = Some(Backup {
             window,
             started_at: self.now,
             completed_at: self.now,
             cut,
             runs: self.nodes.iter().map(|it| it.run).collect(),
-            parts: self.nodes.iter().map(|_| NodeProgress::Started { rolled: 0 }).collect(),
+            progress: self.nodes.iter().map(|_| NodeProgress::Started { rolled: 0 }).collect(),
             copies: Vec::new(),
         });
-        self.after(STEP_INTERVAL, Event::Backup);
+        self.schedule(STEP_INTERVAL, Event::Backup);
         true
     }
 
@@ -120,10 +121,10 @@ impl World {
         // First wait for any backup that started during the fault phase.
         let is_idle = |world: &Self| world.backups.in_progress.is_none();
         assert!(self.run_until(BACKUP_TIMEOUT, is_idle), "the backup timed out");
-        let previous_count = self.backups.done.len();
+        let previous_count = self.backups.completed.len();
         if self.start_backup() {
             assert!(self.run_until(BACKUP_TIMEOUT, is_idle), "the backup timed out");
-            assert!(self.backups.done.len() > previous_count, "the backup was abandoned");
+            assert!(self.backups.completed.len() > previous_count, "the backup was abandoned");
         }
     }
 
@@ -139,7 +140,7 @@ impl World {
             let is_same_process = self.nodes[node].run == backup.runs[node];
             if !is_cluster_unchanged
                 && is_same_process
-                && !matches!(backup.parts[node], NodeProgress::Copied)
+                && !matches!(backup.progress[node], NodeProgress::Copied)
             {
                 let stores = self.nodes[node].process.as_mut().map(|it| it.stores_mut());
                 stores.into_iter().flatten().for_each(|(_, store)| store.unpin());
@@ -150,13 +151,13 @@ impl World {
         }
         if !is_cluster_unchanged {
             self.report.count("abandoned backups");
-        } else if backup.parts.iter().all(|it| matches!(it, NodeProgress::Copied)) {
+        } else if backup.progress.iter().all(|it| matches!(it, NodeProgress::Copied)) {
             backup.completed_at = self.now;
             self.report.count("backups");
-            self.backups.done.push(backup);
+            self.backups.completed.push(backup);
         } else {
             self.backups.in_progress = Some(backup);
-            self.after(STEP_INTERVAL, Event::Backup);
+            self.schedule(STEP_INTERVAL, Event::Backup);
         }
     }
 
@@ -166,12 +167,12 @@ impl World {
         let host = &mut self.nodes[node];
         // Running another node may have triggered a cluster-wide power failure.
         let Some(process) = &mut host.process else { return };
-        match &mut backup.parts[node] {
+        match &mut backup.progress[node] {
             NodeProgress::Started { rolled } => {
                 if now.wall <= backup.cut.wall() + self.options.drift_max {
                     return;
                 }
-                process.pass(backup.cut);
+                process.advance_clock_past(backup.cut);
                 let mut stores = process.stores_mut();
                 for (_, store) in stores.iter_mut().skip(*rolled) {
                     if store.roll().is_err() {
@@ -183,7 +184,7 @@ impl World {
                     store.request_commit();
                     store.appended()
                 });
-                backup.parts[node] = NodeProgress::Rolled(positions.collect());
+                backup.progress[node] = NodeProgress::Rolled(positions.collect());
             }
             NodeProgress::Rolled(positions) => {
                 let mut stores = process.stores_mut();
@@ -194,13 +195,13 @@ impl World {
                 // Snapshots of earlier releases record the token key from before the node joined.
                 let has_own_key = self.options.has_upgrades && !self.options.has_epilogue;
                 for (shard, store) in &mut stores {
-                    let names = store.record_files().expect("the store is file-backed");
+                    let names = store.closed_segments().expect("the store is file-backed");
                     let disk = copy_files(&host.disks[usize::from(*shard)], &names);
-                    let shard = store::Shard { index: *shard, count, has_own_key };
-                    backup.copies.push(store::copy(shard, disk));
+                    let shard = store::Shard { index: *shard, count, has_local_key: has_own_key };
+                    backup.copies.push(store::shard_copy(shard, disk));
                     store.unpin();
                 }
-                backup.parts[node] = NodeProgress::Copied;
+                backup.progress[node] = NodeProgress::Copied;
             }
             NodeProgress::Copied => {}
         }

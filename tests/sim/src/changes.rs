@@ -21,17 +21,17 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(700);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DepartureKind {
     /// The member leaves gracefully and transfers its data.
-    Leaves,
+    Leave,
     /// The member leaves, but the operator may cancel the departure.
-    MayStay,
+    CancellableLeave,
     /// The operator has cancelled the departure.
-    Stays,
+    Cancelled,
     /// The member is dead, and is removed.
-    IsRemoved,
+    Remove,
     /// The member is dead, and a new one replaces it.
-    IsReplaced,
+    Replace,
     /// The member is partitioned away together with another one, and is removed.
-    IsCutOff,
+    RemoveIsolated,
     /// No member leaves: the replication factor is temporarily raised by one.
     MoreReplicas,
     /// The replication factor returns to its original value.
@@ -43,10 +43,10 @@ pub(super) enum DepartureKind {
 pub(super) struct Departure {
     pub(super) node: usize,
     id: MemberId,
-    own: Option<NodeId>,
+    node_id: Option<NodeId>,
     kind: DepartureKind,
     /// The highest epoch seen on any node. That node may have died before persisting it.
-    seen: u64,
+    epoch_max: u64,
     /// A second member whose removal the operator requested by mistake.
     mistaken: Option<MistakenRemoval>,
     /// The other node on the minority side of the partition.
@@ -61,12 +61,12 @@ pub(super) struct Departure {
 struct MistakenRemoval {
     node: usize,
     id: MemberId,
-    own: Option<NodeId>,
+    node_id: Option<NodeId>,
 }
 
 impl Departure {
-    const fn new(node: usize, id: MemberId, own: Option<NodeId>, kind: DepartureKind) -> Self {
-        Self { node, id, own, kind, seen: 0, mistaken: None, partner: None, lost: None }
+    const fn new(node: usize, id: MemberId, node_id: Option<NodeId>, kind: DepartureKind) -> Self {
+        Self { node, id, node_id, kind, epoch_max: 0, mistaken: None, partner: None, lost: None }
     }
 
     /// Returns the nodes that may lose their membership at any time.
@@ -76,15 +76,15 @@ impl Departure {
 
     /// Returns `true` if the node is healthy but is being removed without transferring its data.
     pub(super) fn is_removed_alive(&self, node: usize) -> bool {
-        self.kind == DepartureKind::IsCutOff && self.node == node
+        self.kind == DepartureKind::RemoveIsolated && self.node == node
     }
 }
 
 impl World {
     /// Starts a membership change unless one is in progress. Returns `true` if it started one.
-    pub(super) fn change_members(&mut self, node: usize) -> bool {
+    pub(super) fn start_membership_change(&mut self, node: usize) -> bool {
         let are_all_members = self.running().count() == self.options.node_count
-            && self.running().all(|(_, process)| process.own().is_some());
+            && self.running().all(|(_, process)| process.node_id().is_some());
         // A former member that is still rejoining cannot leave yet.
         let newest = self.newest_topology();
         let is_member = newest.is_some_and(|it| it.member(self.member_id(node)).is_some());
@@ -104,42 +104,42 @@ impl World {
                 self.report.count("changes: Weight");
                 return true;
             }
-            1 => DepartureKind::MayStay,
-            2 | 3 if can_die && self.may_lose_data(node) => DepartureKind::IsRemoved,
+            1 => DepartureKind::CancellableLeave,
+            2 | 3 if can_die && self.may_lose_data(node) => DepartureKind::Remove,
             // If losses exceed the guaranteed tolerance, the member has to be removed first.
             4 if can_die && self.may_lose_data(node) && self.options.is_within_tolerance => {
-                DepartureKind::IsReplaced
+                DepartureKind::Replace
             }
             7 if self.options.node_count > 4
                 && self.may_lose_data(node)
                 && self.options.is_within_tolerance =>
             {
-                DepartureKind::IsCutOff
+                DepartureKind::RemoveIsolated
             }
             5 if usize::from(self.options.replica_count) < self.options.node_count => {
                 DepartureKind::MoreReplicas
             }
-            _ => DepartureKind::Leaves,
+            _ => DepartureKind::Leave,
         };
         self.report.count(&format!("changes: {kind:?}"));
-        let own = self.nodes[node].process.as_ref().and_then(Process::own);
-        let mut departure = Departure::new(node, self.member_id(node), own, kind);
-        if kind == DepartureKind::IsCutOff {
+        let node_id = self.nodes[node].process.as_ref().and_then(Process::node_id);
+        let mut departure = Departure::new(node, self.member_id(node), node_id, kind);
+        if kind == DepartureKind::RemoveIsolated {
             let other = (node + self.injector.rng.usize(1..self.options.node_count))
                 % self.options.node_count;
             departure.partner = Some(other);
             // The other members do not wait for its data.
-            self.loss_tracker.lose(self.now, node, own);
-            self.cut_off([node, other]);
+            self.loss_tracker.record_loss(self.now, node, node_id);
+            self.isolate_pair([node, other]);
         }
         self.trace.log(self.now, || format!("{departure:?}"));
         self.departure = Some(departure);
-        if matches!(kind, DepartureKind::IsRemoved | DepartureKind::IsReplaced) {
+        if matches!(kind, DepartureKind::Remove | DepartureKind::Replace) {
             self.crash_machine(node);
-            self.loss_tracker.lose(self.now, node, own);
+            self.loss_tracker.record_loss(self.now, node, node_id);
             let replaces =
-                if kind == DepartureKind::IsReplaced { format!("n{node}") } else { String::new() };
-            self.renew(node, &replaces);
+                if kind == DepartureKind::Replace { format!("n{node}") } else { String::new() };
+            self.replace_node(node, &replaces);
         }
         self.advance_departure();
         true
@@ -148,7 +148,7 @@ impl World {
     /// Performs the next step of the current departure.
     pub(super) fn advance_departure(&mut self) {
         let Some(departure) = self.departure else { return };
-        let Departure { node, id, kind, seen, .. } = departure;
+        let Departure { node, id, kind, epoch_max, .. } = departure;
         if matches!(kind, DepartureKind::MoreReplicas | DepartureKind::FewerReplicas) {
             return self.advance_replication_change(kind == DepartureKind::MoreReplicas);
         }
@@ -156,7 +156,7 @@ impl World {
         // or is still a member.
         let trusted = self
             .running()
-            .filter(|(at, process)| *at != node || process.has_left || process.own().is_some());
+            .filter(|(at, process)| *at != node || process.has_left || process.node_id().is_some());
         let topologies = trusted.filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
         let member = newest.and_then(|it| it.member(id)).map(|it| it.node);
@@ -172,28 +172,32 @@ impl World {
             return self.on_member_gone(departure, epoch);
         }
         // An earlier request may still make the member leave.
-        let is_settled = !is_leaving && !self.running().any(|(_, process)| process.has_orders());
-        if kind == DepartureKind::Stays && epoch.is_some_and(|epoch| epoch >= seen) && is_settled {
+        let is_settled = !is_leaving && !self.running().any(|(_, process)| process.has_proposals());
+        if kind == DepartureKind::Cancelled
+            && epoch.is_some_and(|epoch| epoch >= epoch_max)
+            && is_settled
+        {
             return self.complete_departure(departure);
         }
-        let seen = epoch.map_or(seen, |epoch| epoch.max(seen));
-        self.departure = Some(Departure { seen, ..departure });
-        self.after(CHECK_INTERVAL, Event::Operator);
+        let epoch_max = epoch.map_or(epoch_max, |epoch| epoch.max(epoch_max));
+        self.departure = Some(Departure { epoch_max, ..departure });
+        self.schedule(CHECK_INTERVAL, Event::Operator);
         let change = match kind {
-            DepartureKind::MayStay if is_leaving && self.injector.rng.bool() => {
-                self.departure = Some(Departure { kind: DepartureKind::Stays, seen, ..departure });
-                Change::Stay(id.0)
+            DepartureKind::CancellableLeave if is_leaving && self.injector.rng.bool() => {
+                self.departure =
+                    Some(Departure { kind: DepartureKind::Cancelled, epoch_max, ..departure });
+                Change::CancelLeave(id.0)
             }
-            DepartureKind::Stays if is_leaving => Change::Stay(id.0),
+            DepartureKind::Cancelled if is_leaving => Change::CancelLeave(id.0),
             // Completes any change that was accepted but not reported.
-            DepartureKind::Stays => Change::Nothing,
-            DepartureKind::Leaves | DepartureKind::MayStay if !is_leaving => {
+            DepartureKind::Cancelled => Change::Noop,
+            DepartureKind::Leave | DepartureKind::CancellableLeave if !is_leaving => {
                 Change::Leave { id: id.0, is_forced: true }
             }
-            DepartureKind::IsRemoved | DepartureKind::IsCutOff if !is_removed => {
+            DepartureKind::Remove | DepartureKind::RemoveIsolated if !is_removed => {
                 Change::Remove(id.0)
             }
-            DepartureKind::IsRemoved | DepartureKind::IsCutOff | DepartureKind::IsReplaced
+            DepartureKind::Remove | DepartureKind::RemoveIsolated | DepartureKind::Replace
                 if is_removed =>
             {
                 return self.remove_another_by_mistake(node);
@@ -205,34 +209,34 @@ impl World {
 
     /// Continues a departure whose member is absent from the topology of `epoch`.
     fn on_member_gone(&mut self, departure: Departure, epoch: Option<u64>) {
-        let Departure { node, own, kind, seen, .. } = departure;
-        if let Some(MistakenRemoval { node: other, id, own: victim }) = departure.mistaken {
+        let Departure { node, node_id, kind, epoch_max, .. } = departure;
+        if let Some(MistakenRemoval { node: other, id, node_id: victim }) = departure.mistaken {
             // Votes for the removal expire with the next epoch.
-            let seen = epoch.map_or(seen, |epoch| epoch + 1);
-            let next = Departure::new(other, id, victim, DepartureKind::Stays);
-            self.departure = Some(Departure { seen, lost: Some((node, own)), ..next });
-            if kind == DepartureKind::IsCutOff {
+            let epoch_max = epoch.map_or(epoch_max, |epoch| epoch + 1);
+            let next = Departure::new(other, id, victim, DepartureKind::Cancelled);
+            self.departure = Some(Departure { epoch_max, lost: Some((node, node_id)), ..next });
+            if kind == DepartureKind::RemoveIsolated {
                 self.kill_process(node);
-                self.renew(node, "");
+                self.replace_node(node, "");
             }
-            return self.after(CHECK_INTERVAL, Event::Operator);
+            return self.schedule(CHECK_INTERVAL, Event::Operator);
         }
         self.complete_departure(departure);
         // Other members now hold its data.
-        self.loss_tracker.heal(self.now, node, own);
+        self.loss_tracker.record_recovery(self.now, node, node_id);
         // A dead member's machine was already reused when the departure started.
-        if !matches!(kind, DepartureKind::IsRemoved | DepartureKind::IsReplaced) {
-            self.retire_member(node, own);
+        if !matches!(kind, DepartureKind::Remove | DepartureKind::Replace) {
+            self.retire_member(node, node_id);
         }
     }
 
     /// Restarts a replacement node as an ordinary joining node. The member is being removed instead
     /// of replaced, and the cluster rejects the replacement of an unknown member (seed 0x7e562).
     pub(super) fn abandon_replacement(&mut self, id: MemberId) {
-        let is_replaced = |it: &Departure| it.id == id && it.kind == DepartureKind::IsReplaced;
+        let is_replaced = |it: &Departure| it.id == id && it.kind == DepartureKind::Replace;
         let Some(Departure { node, .. }) = self.departure.filter(is_replaced) else { return };
         self.nodes[node].replaces.clear();
-        if self.nodes[node].process.as_ref().is_some_and(|it| it.own().is_none()) {
+        if self.nodes[node].process.as_ref().is_some_and(|it| it.node_id().is_none()) {
             self.kill_process(node);
             self.schedule_start(node, 500);
         }
@@ -240,8 +244,8 @@ impl World {
 
     fn complete_departure(&mut self, departure: Departure) {
         self.departure = None;
-        if let Some((node, own)) = departure.lost {
-            self.loss_tracker.heal(self.now, node, own);
+        if let Some((node, node_id)) = departure.lost {
+            self.loss_tracker.record_recovery(self.now, node, node_id);
         }
     }
 
@@ -253,15 +257,15 @@ impl World {
         let any = self.injector.rng.usize(..self.options.node_count);
         let is_skipped = departure.partner.is_none() && self.injector.rng.bool();
         let other = departure.partner.unwrap_or(any);
-        let own = self.nodes[other].process.as_ref().and_then(Process::own);
-        if !self.options.is_within_tolerance || other == node || own.is_none() || is_skipped {
+        let node_id = self.nodes[other].process.as_ref().and_then(Process::node_id);
+        if !self.options.is_within_tolerance || other == node || node_id.is_none() || is_skipped {
             return;
         }
         // The nodes of the majority under test must remain members (seed 0x861d4).
         if self.majority.contains(&other) {
             return;
         }
-        let mistaken = MistakenRemoval { node: other, id: self.member_id(other), own };
+        let mistaken = MistakenRemoval { node: other, id: self.member_id(other), node_id };
         self.departure = Some(Departure { mistaken: Some(mistaken), ..departure });
         self.report.count("changes: a mistake");
         self.trace.log(self.now, || format!("operator removes n{other} by mistake"));
@@ -272,7 +276,7 @@ impl World {
     pub(super) fn request_change(&mut self, change: Change, except: Option<MemberId>) {
         let is_candidate = |(at, process): &(usize, &Process)| {
             let is_other = Some(self.member_id(*at)) != except;
-            process.own().is_some() && !self.nodes[*at].is_paused && is_other
+            process.node_id().is_some() && !self.nodes[*at].is_paused && is_other
         };
         let candidates: Vec<usize> =
             self.running().filter(is_candidate).map(|(at, _)| at).collect();
@@ -282,7 +286,7 @@ impl World {
         let at = candidates[self.injector.rng.usize(..candidates.len())];
         let now = self.node_now(at);
         let accepts_loss = !self.options.is_within_tolerance;
-        self.process_mut(at).order(now, change, accepts_loss);
+        self.process_mut(at).propose(now, change, accepts_loss);
         self.run_iteration(at);
     }
 
@@ -292,27 +296,27 @@ impl World {
         let original = self.options.replica_count;
         let newest = self.newest_topology();
         let current = newest.map_or(original, |it| it.replica_count);
-        let is_rebalanced = newest.is_some_and(|it| it.moving_count() == 0);
+        let is_rebalanced = newest.is_some_and(|it| it.migrating_count() == 0);
         if !is_raising && current == original {
             self.departure = None;
             return;
         }
-        self.after(CHECK_INTERVAL, Event::Operator);
+        self.schedule(CHECK_INTERVAL, Event::Operator);
         if is_raising && current == original {
-            self.request_change(Change::Replicas(original + 1, 0), None);
+            self.request_change(Change::SetReplicas(original + 1, 0), None);
         } else if !is_raising || is_rebalanced || self.injector.rng.u8(..8) == 0 {
             if let Some(departure) = &mut self.departure {
                 departure.kind = DepartureKind::FewerReplicas;
             }
-            self.request_change(Change::Replicas(original, original / 2 + 1), None);
+            self.request_change(Change::SetReplicas(original, original / 2 + 1), None);
         }
     }
 
     /// Stops the process of a member that has left. No data is lost, because other members hold all
     /// of it.
-    fn retire_member(&mut self, node: usize, own: Option<NodeId>) {
+    fn retire_member(&mut self, node: usize, node_id: Option<NodeId>) {
         self.kill_process(node);
-        self.loss_tracker.heal(self.now, node, own);
-        self.renew(node, "");
+        self.loss_tracker.record_recovery(self.now, node, node_id);
+        self.replace_node(node, "");
     }
 }

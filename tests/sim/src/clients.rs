@@ -9,7 +9,7 @@ use gridkv_cluster::{Instant, Token, WallTime};
 
 use crate::driver::Call;
 use crate::event::Event;
-use crate::history::{Class, Kind, OpOutcome, Operation, Value};
+use crate::history::{KeyClass, OpKind, OpOutcome, Operation, Value};
 use crate::options::Options;
 use crate::stream::stream;
 use crate::world::{WALL_START, World};
@@ -23,13 +23,13 @@ struct Client {
     node: usize,
     is_busy: bool,
     /// The last value that the client observed for each key.
-    seen: BTreeMap<usize, Value>,
+    last_seen: BTreeMap<usize, Value>,
 }
 
 pub(super) struct Clients {
     rng: Rng,
     list: Vec<Client>,
-    pub(super) classes: Vec<Class>,
+    pub(super) classes: Vec<KeyClass>,
     think_max: Duration,
     value_bytes_max: usize,
     has_expiry: bool,
@@ -37,20 +37,20 @@ pub(super) struct Clients {
     write_percent: u8,
     weak_percent: u8,
     next_value: u64,
-    pub(super) is_on: bool,
+    pub(super) is_enabled: bool,
 }
 
-pub(super) fn key_of(number: usize) -> Vec<u8> {
+pub(super) fn key_name(number: usize) -> Vec<u8> {
     format!("key-{number}").into_bytes()
 }
 
 /// Returns the index of a key, or `None` if the bytes are not a client key.
-pub(super) fn number_of(key: &[u8]) -> Option<usize> {
+pub(super) fn key_index(key: &[u8]) -> Option<usize> {
     std::str::from_utf8(key.strip_prefix(b"key-")?).ok()?.parse().ok()
 }
 
 pub(super) fn token_of_key(number: usize) -> Token {
-    crate::token_of(&key_of(number))
+    crate::token_of(&key_name(number))
 }
 
 impl Clients {
@@ -58,33 +58,33 @@ impl Clients {
         let mut rng = stream(options.seed, "clients");
         let mixed_tenths = if options.is_targeted { 2 } else { 4 };
         let class = |rng: &mut Rng| match rng.u8(..10) {
-            number if number < mixed_tenths => Class::Mixed,
-            ..8 => Class::Register,
-            _ => Class::Counter,
+            number if number < mixed_tenths => KeyClass::Mixed,
+            ..8 => KeyClass::Register,
+            _ => KeyClass::Counter,
         };
         let classes = (0..options.key_count).map(|_| class(&mut rng)).collect();
         let client = |rng: &mut Rng| Client {
             node: rng.usize(..options.node_count),
             is_busy: false,
-            seen: BTreeMap::new(),
+            last_seen: BTreeMap::new(),
         };
         let list = (0..options.client_count).map(|_| client(&mut rng)).collect();
         Self {
             rng,
             list,
             classes,
-            think_max: options.think_max,
+            think_max: options.think_time_max,
             value_bytes_max: options.value_bytes_max,
             has_expiry: options.has_expiry,
             is_targeted: options.is_targeted,
             write_percent: options.write_percent,
             weak_percent: options.weak_percent,
             next_value: 1,
-            is_on: false,
+            is_enabled: false,
         }
     }
 
-    pub(super) fn think(&mut self) -> Duration {
+    pub(super) fn think_time(&mut self) -> Duration {
         self.think_max * self.rng.u32(0..=1_000) / 1_000
     }
 
@@ -96,7 +96,7 @@ impl Clients {
     }
 
     /// Returns a unique value that ends with a comma.
-    fn value(&mut self, is_padded: bool) -> Vec<u8> {
+    fn unique_value(&mut self, is_padded: bool) -> Vec<u8> {
         let number = self.next_value;
         self.next_value += 1;
         let mut value = number.to_string().into_bytes();
@@ -109,42 +109,42 @@ impl Clients {
     }
 
     /// Draws the kind of the next operation on a key of this class.
-    fn kind(&mut self, class: Class) -> Kind {
+    fn draw_kind(&mut self, class: KeyClass) -> OpKind {
         let percent = self.rng.u8(..100);
         match class {
-            Class::Counter if percent < 70 => Kind::Increment,
-            Class::Counter => Kind::Read,
-            Class::Register if self.is_targeted && percent >= self.write_percent => Kind::Read,
-            Class::Register if self.is_targeted => match self.rng.u8(..100) {
-                0..70 => Kind::Append,
-                70..77 => Kind::Write,
-                77..82 => Kind::Delete,
-                82..90 => Kind::SetIfAbsent,
-                _ => Kind::CompareAndSet,
+            KeyClass::Counter if percent < 70 => OpKind::Increment,
+            KeyClass::Counter => OpKind::Read,
+            KeyClass::Register if self.is_targeted && percent >= self.write_percent => OpKind::Read,
+            KeyClass::Register if self.is_targeted => match self.rng.u8(..100) {
+                0..70 => OpKind::Append,
+                70..77 => OpKind::Write,
+                77..82 => OpKind::Delete,
+                82..90 => OpKind::SetIfAbsent,
+                _ => OpKind::CompareAndSet,
             },
-            Class::Register => match percent {
-                0..35 => Kind::Read,
-                35..50 => Kind::Write,
-                50..57 => Kind::Delete,
-                57..70 => Kind::Append,
-                70..82 => Kind::SetIfAbsent,
-                _ => Kind::CompareAndSet,
+            KeyClass::Register => match percent {
+                0..35 => OpKind::Read,
+                35..50 => OpKind::Write,
+                50..57 => OpKind::Delete,
+                57..70 => OpKind::Append,
+                70..82 => OpKind::SetIfAbsent,
+                _ => OpKind::CompareAndSet,
             },
-            Class::Mixed => match percent {
-                0..40 => Kind::Read,
-                40..80 => Kind::Write,
-                80..90 => Kind::Delete,
-                90..94 => Kind::Append,
-                94..97 => Kind::SetIfAbsent,
-                _ => Kind::CompareAndSet,
+            KeyClass::Mixed => match percent {
+                0..40 => OpKind::Read,
+                40..80 => OpKind::Write,
+                80..90 => OpKind::Delete,
+                90..94 => OpKind::Append,
+                94..97 => OpKind::SetIfAbsent,
+                _ => OpKind::CompareAndSet,
             },
         }
     }
 
     /// Draws the consistency level of an operation.
-    fn level(&mut self, class: Class, kind: Kind, replica_count: u8) -> Level {
-        let is_weak =
-            class == Class::Mixed || (kind == Kind::Read && self.rng.u8(..100) < self.weak_percent);
+    fn draw_level(&mut self, class: KeyClass, kind: OpKind, replica_count: u8) -> Level {
+        let is_weak = class == KeyClass::Mixed
+            || (kind == OpKind::Read && self.rng.u8(..100) < self.weak_percent);
         if !is_weak || kind.is_read_modify_write() {
             return Level::Linearizable;
         }
@@ -158,21 +158,22 @@ impl Clients {
     }
 
     /// Draws a client's next operation. Keys with low indices are chosen more often.
-    fn draw(&mut self, client: usize, options: &Options, wall: WallTime) -> Operation {
+    fn draw_operation(&mut self, client: usize, options: &Options, wall: WallTime) -> Operation {
         let count = self.classes.len();
         let key = self.rng.usize(..count).min(self.rng.usize(..count));
         let class = self.classes[key];
-        let kind = self.kind(class);
-        let level = self.level(class, kind, options.replica_count);
-        let expires = class != Class::Counter && self.has_expiry && self.rng.u8(..3) == 0;
-        let seen = &self.list[client].seen;
+        let kind = self.draw_kind(class);
+        let level = self.draw_level(class, kind, options.replica_count);
+        let expires = class != KeyClass::Counter && self.has_expiry && self.rng.u8(..3) == 0;
+        let seen = &self.list[client].last_seen;
         let expected = seen.get(&key).cloned().unwrap_or_default();
         let value = match kind {
-            Kind::Write | Kind::SetIfAbsent | Kind::CompareAndSet => self.value(true),
-            Kind::Append => self.value(false),
-            Kind::Read | Kind::Delete | Kind::Increment | Kind::Flush => Vec::new(),
+            OpKind::Write | OpKind::SetIfAbsent | OpKind::CompareAndSet => self.unique_value(true),
+            OpKind::Append => self.unique_value(false),
+            OpKind::Read | OpKind::Delete | OpKind::Increment | OpKind::Flush => Vec::new(),
         };
-        let sets_value = matches!(kind, Kind::Write | Kind::SetIfAbsent | Kind::CompareAndSet);
+        let sets_value =
+            matches!(kind, OpKind::Write | OpKind::SetIfAbsent | OpKind::CompareAndSet);
         let lifetime_max_ms = if self.rng.bool() { 1_000 } else { 8_000 };
         let expires_at = (expires && sets_value)
             .then(|| wall + Duration::from_millis(self.rng.u64(100..lifetime_max_ms)));
@@ -183,30 +184,34 @@ impl Clients {
             kind,
             level,
             // A delete is a read-modify-write at every consistency level.
-            needed: options.needed(if kind == Kind::Delete { Level::Linearizable } else { level }),
+            quorum: options.quorum_size(if kind == OpKind::Delete {
+                Level::Linearizable
+            } else {
+                level
+            }),
             value,
             expected,
             expires_at,
-            invoked: Instant::ZERO,
-            completed: None,
-            before: None,
-            outcome: OpOutcome::None,
+            invoked_at: Instant::ZERO,
+            completed_at: None,
+            old_value: None,
+            outcome: OpOutcome::Pending,
         }
     }
 }
 
 impl World {
     fn accepts_operations(&self) -> bool {
-        self.clients.is_on && self.history.operations.len() < OPERATION_COUNT_MAX
+        self.clients.is_enabled && self.history.operations.len() < OPERATION_COUNT_MAX
     }
 
     /// Starts all clients and the background scan.
     pub(super) fn start_clients(&mut self) {
-        self.clients.is_on = true;
-        self.after(Duration::ZERO, Event::Scan);
+        self.clients.is_enabled = true;
+        self.schedule(Duration::ZERO, Event::Scan);
         for client in 0..self.options.client_count {
-            let pause = self.clients.think();
-            self.after(pause, Event::Client(client));
+            let pause = self.clients.think_time();
+            self.schedule(pause, Event::Client(client));
         }
     }
 
@@ -224,15 +229,15 @@ impl World {
         }
         let node = self.clients.list[client].node;
         if !self.nodes[node].is_available() {
-            let pause = self.clients.think() + Duration::from_millis(20);
-            return self.after(pause, Event::Client(client));
+            let pause = self.clients.think_time() + Duration::from_millis(20);
+            return self.schedule(pause, Event::Client(client));
         }
         let wall = self.node_now(node).wall;
-        let operation = self.clients.draw(client, &self.options, wall);
+        let operation = self.clients.draw_operation(client, &self.options, wall);
         self.clients.list[client].is_busy = true;
         let (key, kind, level) = (operation.key, operation.kind, operation.level);
         self.start_operation(operation);
-        if kind == Kind::Write
+        if kind == OpKind::Write
             && level != Level::Linearizable
             && self.options.faults.power_cut.is_some()
         {
@@ -245,8 +250,8 @@ impl World {
     pub(super) fn write_concurrently(&mut self, key: usize, level: Level) {
         let node = self.clients.rng.usize(..self.options.node_count);
         if self.nodes[node].is_available() {
-            let write = self.probe_operation(node, key, Kind::Write, level);
-            let value = self.clients.value(true);
+            let write = self.probe_operation(node, key, OpKind::Write, level);
+            let value = self.clients.unique_value(true);
             self.start_operation(Operation { value, ..write });
         }
     }
@@ -257,8 +262,8 @@ impl World {
         // The first three extra keys are written while the cluster is healthy.
         for key in self.options.key_count + 3..self.options.key_count + 6 {
             if self.nodes[node].process.is_some() {
-                let write = self.probe_operation(node, key, Kind::Write, Level::One);
-                let value = self.clients.value(true);
+                let write = self.probe_operation(node, key, OpKind::Write, Level::One);
+                let value = self.clients.unique_value(true);
                 self.start_operation(Operation { value, ..write });
             }
         }
@@ -267,17 +272,17 @@ impl World {
     /// Starts an operation at its node, which must be running.
     pub(super) fn start_operation(&mut self, mut operation: Operation) -> usize {
         let node = operation.node;
-        operation.invoked = self.now;
+        operation.invoked_at = self.now;
         let now = self.node_now(node);
-        let key = key_of(operation.key);
+        let key = key_name(operation.key);
         let index = self.history.operations.len();
         let (tag, level) = (index as u64, operation.level);
         let call = match operation.kind {
-            Kind::Read => Some(Call::Get),
-            Kind::Write => {
+            OpKind::Read => Some(Call::Get),
+            OpKind::Write => {
                 Some(Call::Set { value: operation.value.clone(), expires_at: operation.expires_at })
             }
-            Kind::Delete => Some(Call::Delete),
+            OpKind::Delete => Some(Call::Delete),
             _ => None,
         };
         let is_started = if let Some(call) = call {
@@ -300,7 +305,7 @@ impl World {
             self.history.operations.push(operation);
             self.run_iteration(node);
         } else {
-            operation.completed = Some(self.now);
+            operation.completed_at = Some(self.now);
             operation.outcome = OpOutcome::NotApplied;
             self.history.operations.push(operation);
             self.on_completed(index);
@@ -324,7 +329,7 @@ impl World {
         let first = Instant::ZERO + after_start.saturating_sub(spread);
         for _ in 0..EXPIRY_READ_COUNT {
             let delay = spread * 2 * self.clients.rng.u32(0..=1_000) / 1_000;
-            self.at(first + delay, Event::ReadAtExpiry(key));
+            self.schedule_at(first + delay, Event::ReadAtExpiry(key));
         }
     }
 
@@ -336,13 +341,13 @@ impl World {
     /// Reads a key on every node that considers itself the key's first replica, right after a
     /// client has changed or read it. A regular client of a partitioned node would block in its
     /// first request and never observe a stale value.
-    pub(super) fn read_at_holders(&mut self, key: usize) {
+    pub(super) fn read_at_lease_holders(&mut self, key: usize) {
         let token = token_of_key(key);
         for node in 0..self.nodes.len() {
             let host = &self.nodes[node];
             let placement = host.process.as_ref().and_then(|process| process.placement());
             if placement
-                .is_some_and(|placement| placement.replicas(token).first() == host.own.as_ref())
+                .is_some_and(|placement| placement.replicas(token).first() == host.node_id.as_ref())
             {
                 self.read_concurrently(node, key);
             }
@@ -352,7 +357,7 @@ impl World {
     /// Reads a key at `linearizable`, concurrently with the clients.
     fn read_concurrently(&mut self, node: usize, key: usize) {
         if self.accepts_operations() && self.nodes[node].is_available() {
-            let read = self.probe_operation(node, key, Kind::Read, Level::Linearizable);
+            let read = self.probe_operation(node, key, OpKind::Read, Level::Linearizable);
             self.start_operation(read);
         }
     }
@@ -369,7 +374,7 @@ impl World {
             OpOutcome::Found(_) => "found",
             OpOutcome::Acknowledged(_) => "acknowledged",
             OpOutcome::NotApplied => "not applied",
-            OpOutcome::Unknown | OpOutcome::None => "unknown",
+            OpOutcome::Unknown | OpOutcome::Pending => "unknown",
         };
         let level = match operation.level {
             Level::Count(_) => "Count".to_owned(),
@@ -379,7 +384,7 @@ impl World {
         let seen = match &operation.outcome {
             OpOutcome::Found(found) => Some(found.as_ref().and_then(|(_, value)| value.clone())),
             OpOutcome::Acknowledged(_) => {
-                let before = operation.before.as_ref().and_then(|it| it.exactly().cloned());
+                let before = operation.old_value.as_ref().and_then(|it| it.exactly().cloned());
                 before.map(|before| operation.apply(&before).unwrap_or(before))
             }
             _ => None,
@@ -388,15 +393,15 @@ impl World {
             return;
         }
         if self.options.has_read_leases && matches!(outcome, "found" | "acknowledged") {
-            self.after(Duration::from_micros(1), Event::ReadAtHolders(key));
+            self.schedule(Duration::from_micros(1), Event::ReadAtLeaseHolders(key));
         }
         if let Some(seen) = seen {
-            self.clients.list[client].seen.insert(key, seen);
+            self.clients.list[client].last_seen.insert(key, seen);
         }
         self.clients.release(client);
         let is_refused = self.history.operations[index].outcome == OpOutcome::NotApplied;
         let backoff = Duration::from_millis(if is_refused { 100 } else { 0 });
-        let pause = self.clients.think() + backoff;
-        self.after(pause, Event::Client(client));
+        let pause = self.clients.think_time() + backoff;
+        self.schedule(pause, Event::Client(client));
     }
 }

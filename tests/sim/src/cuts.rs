@@ -6,13 +6,13 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::Change;
 use gridkv_storage::Eviction;
 
-use super::history::{Kind, OpOutcome, Operation, wall_at};
+use super::history::{OpKind, OpOutcome, Operation, wall_at};
 use super::network::USER_TIMEOUT;
 use super::options::{Backend, Options};
 use super::world::World;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(20);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 fn formed_cluster(node_count: usize, backend: Backend) -> World {
     let options = Options {
@@ -29,7 +29,7 @@ fn formed_cluster(node_count: usize, backend: Backend) -> World {
 }
 
 /// Runs an operation on each key and returns the keys for which it succeeded.
-fn run_on_keys(world: &mut World, node: usize, kind: Kind, keys: &[usize]) -> Vec<usize> {
+fn run_on_keys(world: &mut World, node: usize, kind: OpKind, keys: &[usize]) -> Vec<usize> {
     let start_operation = |key: &usize| {
         let operation = world.probe_operation(node, *key, kind, Level::Quorum);
         (*key, world.start_operation(Operation { value: b"value".to_vec(), ..operation }))
@@ -54,15 +54,16 @@ fn commands_avoid_an_unreachable_proposer() {
             if world.now > cut_at + USER_TIMEOUT * 3 {
                 break;
             }
-            let increment = world.probe_operation(0, key, Kind::Increment, Level::Linearizable);
+            let increment = world.probe_operation(0, key, OpKind::Increment, Level::Linearizable);
             world.start_operation(increment);
-            world.run_for(PAUSE);
+            world.run_for(REQUEST_INTERVAL);
         }
         world.run_for(REQUEST_TIMEOUT * 2);
         let is_done = |it: &&Operation| matches!(it.outcome, OpOutcome::Acknowledged(_));
         let operations = &world.history.operations;
         let failed = operations.iter().filter(|it| !is_done(it));
-        let last = failed.map(|it| it.invoked).max().expect("the third node proposes some of them");
+        let last =
+            failed.map(|it| it.invoked_at).max().expect("the third node proposes some of them");
         let outage = last.saturating_since(cut_at);
         let outage_max = REQUEST_TIMEOUT + Duration::from_millis(200);
         assert!(outage < outage_max, "n{from} to n{to}: {outage:?}");
@@ -76,27 +77,27 @@ fn second_removal_loses_nothing_unless_accepted() {
     for accepts_loss in [false, true] {
         let mut world = formed_cluster(5, Backend::Memory);
         world.options.is_within_tolerance = !accepts_loss;
-        world.cut_off([3, 4]);
+        world.isolate_pair([3, 4]);
         let keys: Vec<usize> = (0..100).collect();
-        let written = run_on_keys(&mut world, 3, Kind::Write, &keys);
+        let written = run_on_keys(&mut world, 3, OpKind::Write, &keys);
         assert!(written.len() > 10, "{written:?}");
         for node in [3, 4] {
             let (now, id) = (world.node_now(0), world.member_id(node));
-            world.process_mut(0).order(now, Change::Remove(id.0), accepts_loss);
+            world.process_mut(0).propose(now, Change::Remove(id.0), accepts_loss);
             world.run_iteration(0);
             world.run_for(Duration::from_secs(10));
         }
-        world.network.set_calm(true);
+        world.network.set_reliable(true);
         world.resume_delivery();
         world.run_for(Duration::from_secs(30));
-        let readable = run_on_keys(&mut world, 0, Kind::Read, &written);
+        let readable = run_on_keys(&mut world, 0, OpKind::Read, &written);
         assert_eq!(readable.len() == written.len(), !accepts_loss, "{readable:?} of {written:?}");
     }
 }
 
 /// The memory limits differ, so the replicas fill up at different keys. Nearly all keys expire.
 #[test]
-fn full_cluster_takes_writes_again() {
+fn full_cluster_accepts_writes_after_expiry() {
     for (node_count, backend) in [(3, Backend::Memory), (5, Backend::Memory), (3, Backend::File)] {
         let mut world = formed_cluster(node_count, backend);
         for (node, kibibytes) in world.nodes.iter_mut().zip([96, 128, 160, 112, 144]) {
@@ -110,7 +111,7 @@ fn full_cluster_takes_writes_again() {
             let soon = wall_at(world.now) + Duration::from_millis(200);
             for key in keys.by_ref().take(200) {
                 let write =
-                    world.probe_operation(key % node_count, key, Kind::Write, Level::Quorum);
+                    world.probe_operation(key % node_count, key, OpKind::Write, Level::Quorum);
                 let expires_at = (key % 20 != 0).then_some(soon);
                 world.start_operation(Operation { value: b"v".to_vec(), expires_at, ..write });
             }
@@ -120,6 +121,6 @@ fn full_cluster_takes_writes_again() {
         let is_collected = |world: &World| world.running().all(|(_, it)| it.tombstone_count() == 0);
         assert!(world.run_until(Duration::from_secs(60), is_collected), "{node_count} {backend:?}");
         let keys: Vec<usize> = keys.take(100).collect();
-        assert_eq!(run_on_keys(&mut world, 0, Kind::Write, &keys), keys);
+        assert_eq!(run_on_keys(&mut world, 0, OpKind::Write, &keys), keys);
     }
 }

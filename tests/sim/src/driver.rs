@@ -10,10 +10,10 @@ use gridkv_cluster::quorum::{Config, Level, Quorums};
 use gridkv_cluster::state::{ClusterState, Survey};
 use gridkv_cluster::{Instant, NodeId, Now, Timestamp, Token, Version, WallTime};
 use gridkv_core::clock::ManualClock;
-use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::table::resolve;
 use gridkv_core::core_forwarding::Mail;
 use gridkv_core::dispatch::{Replication, ReplicationOutput, ReplicationSetup};
-use gridkv_core::equivalent::{self, Words};
+use gridkv_core::equivalent::{self, OwnedArgs};
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Job};
 use gridkv_core::machine::{self, CoreOutput};
@@ -43,7 +43,7 @@ pub(crate) enum Call {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Called {
+pub(crate) enum CallResult {
     /// The version of the value or tombstone, and the value if it exists.
     Found(Version, Option<Vec<u8>>),
     /// The write succeeded with this version.
@@ -60,17 +60,17 @@ pub(crate) enum Effect {
         tag: u64,
         reply: Result<Vec<u8>, String>,
     },
-    Called {
+    CallCompleted {
         tag: u64,
-        result: Result<Called, Error>,
+        result: Result<CallResult, Error>,
     },
 }
 
 /// Results of completed calls.
-type Completions = Arc<Mutex<VecDeque<(u64, Result<Called, Error>)>>>;
+type Completions = Arc<Mutex<VecDeque<(u64, Result<CallResult, Error>)>>>;
 
 pub(crate) struct Core {
-    core: machine::Core,
+    machine: machine::Core,
     shared_reads: SharedReads,
     completions: Completions,
     effects: VecDeque<Effect>,
@@ -93,7 +93,7 @@ impl Core {
             },
             value_bytes_max: VALUE_BYTES_MAX,
             longest_value: Arc::default(),
-            changed: Rc::default(),
+            changed_keys: Rc::default(),
         };
         let replication = Some(ReplicationSetup {
             config: Config {
@@ -108,10 +108,10 @@ impl Core {
             seed,
             repair_interval: options.repair_interval,
             section_slots: options.section_slots,
-            move_rate: None,
+            migration_rate: None,
         });
         let clock = Rc::new(ManualClock::default());
-        let setup = machine::Setup {
+        let setup = machine::CoreSetup {
             id,
             layout,
             stores,
@@ -122,15 +122,20 @@ impl Core {
         };
         let mut core = machine::Core::new(setup);
         let shared_reads = SharedReads::open(&mut core, false);
-        Self { core, shared_reads, completions: Completions::default(), effects: VecDeque::new() }
+        Self {
+            machine: core,
+            shared_reads,
+            completions: Completions::default(),
+            effects: VecDeque::new(),
+        }
     }
 
     pub(crate) fn replication(&self) -> &Replication {
-        self.core.replication.as_ref().expect("a simulated node is in a cluster")
+        self.machine.replication.as_ref().expect("a simulated node is in a cluster")
     }
 
     fn with_replication<T>(&mut self, event: impl FnOnce(&mut Replication, &mut Shards) -> T) -> T {
-        self.core.replicate(event).expect("a simulated node is in a cluster")
+        self.machine.replicate(event).expect("a simulated node is in a cluster")
     }
 
     pub(crate) fn state(&self) -> Option<&ClusterState> {
@@ -138,66 +143,66 @@ impl Core {
     }
 
     /// Starts a full anti-entropy round with all peers.
-    pub(crate) fn compare_all(&mut self, now: Instant) {
+    pub(crate) fn start_anti_entropy(&mut self, now: Instant) {
         self.with_replication(|it, _| drop(it.repair(now, now.as_nanos())));
     }
 
     /// Returns `true` if no requests or replies are pending.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.core.is_settled()
+    pub(crate) fn is_idle(&self) -> bool {
+        self.machine.is_idle()
     }
 
     /// Returns the number of per-key promises that this core's replicas hold.
     pub(crate) fn promise_count(&self) -> usize {
-        self.core.shards.iter().map(Shard::promise_count).sum()
+        self.machine.shards.iter().map(Shard::promise_count).sum()
     }
 
     /// Returns the number of messages waiting for a store and of replies waiting for a WAL.
     pub(crate) fn held_counts(&self) -> (usize, usize) {
-        let counts = self.core.shards.iter().map(Shard::held_counts);
+        let counts = self.machine.shards.iter().map(Shard::pending_counts);
         counts.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1))
     }
 
-    pub(crate) fn latest(&self) -> impl Iterator<Item = (u16, Version)> {
-        self.core.shards.iter().map(|shard| (shard.index(), shard.resume_after()))
+    pub(crate) fn latest_versions(&self) -> impl Iterator<Item = (u16, Version)> {
+        self.machine.shards.iter().map(|shard| (shard.index(), shard.highest_version()))
     }
 
     /// Returns `true` if any shard's WAL has failed.
     pub(crate) fn has_failed(&self) -> bool {
-        self.core.shards.iter().any(Shard::has_failed)
+        self.machine.shards.iter().any(Shard::has_failed)
     }
 
     /// Returns the store for a token that this core owns.
     pub(crate) fn store_mut(&mut self, token: Token) -> &mut dyn Storage {
-        self.core.shards.of(token).store_mut()
+        self.machine.shards.by_token(token).store_mut()
     }
 
     /// Returns each shard's index and store.
     pub(crate) fn stores_mut(&mut self) -> impl Iterator<Item = (u16, &mut dyn Storage)> {
-        self.core.shards.iter_mut().map(|shard| (shard.index(), shard.store_mut()))
+        self.machine.shards.iter_mut().map(|shard| (shard.index(), shard.store_mut()))
     }
 
     /// Makes all later writes newer than `cut`, as for a backup.
-    pub(crate) fn pass(&mut self, cut: Timestamp) {
-        self.core.pass(cut);
+    pub(crate) fn advance_clock_past(&mut self, cut: Timestamp) {
+        self.machine.advance_clocks(cut);
     }
 
     pub(crate) fn owns(&self, token: Token) -> bool {
-        self.core.shards.owns(token)
+        self.machine.shards.owns(token)
     }
 
     /// Returns a new version for a write that the node itself originates.
-    pub(crate) fn tick(&mut self, now: Now) -> Version {
-        self.with_replication(|it, _| it.tick(now))
+    pub(crate) fn next_version(&mut self, now: Now) -> Version {
+        self.with_replication(|it, _| it.next_version(now))
     }
 
     /// Starts a single-key request from a client of this core. The key may belong to another core.
     /// Returns `false` if there is no capacity for the request.
     #[must_use]
     pub(crate) fn request(&mut self, tag: u64, args: &[&[u8]], level: Level) -> bool {
-        let command = command_of(args[0], || Some(args[1])).expect("the command is known");
+        let command = resolve(args[0], || Some(args[1])).expect("the command is known");
         assert!(command.can_be_forwarded(args.len()), "the command must have a single key");
-        let token = self.core.shards.token_key().token(args[command.key_of_part()]);
+        let token = self.machine.shards.token_key().token(args[command.part_key_index()]);
         let reply_slot = ReplySlot { connection: 0, sequence: tag };
         let header = RequestHeader {
             command,
@@ -205,11 +210,12 @@ impl Core {
             token,
             level,
             client: 0,
-            writer: 0,
+            noloop_client: 0,
         };
-        let has_capacity = self.core.has_capacity_for(self.core.shards.core_of(token));
+        let has_capacity = self.machine.has_capacity_for(self.machine.shards.core_of(token));
         if has_capacity {
-            let inline = self.core.run(header, args, ReplyTo::Client(reply_slot), &mut Vec::new());
+            let inline =
+                self.machine.run(header, args, ReplyTo::Client(reply_slot), &mut Vec::new());
             assert!(inline.is_none(), "a replicated request never completes inline");
         }
         has_capacity
@@ -217,7 +223,7 @@ impl Core {
 
     /// Starts an API call for a key that this core owns.
     pub(crate) fn call(&mut self, tag: u64, key: &[u8], call: Call, level: Level) {
-        let token = self.core.shards.token_key().token(key);
+        let token = self.machine.shards.token_key().token(key);
         self.shared_reads.watch(token, key);
         let call = SimulatedCall {
             tag,
@@ -225,33 +231,33 @@ impl Core {
             token,
             call,
             level,
-            found: None,
+            result: None,
             version: Version::ZERO,
             completions: Arc::clone(&self.completions),
         };
-        self.core.start(Box::new(call));
+        self.machine.start_job(Box::new(call));
     }
 
     /// Posts messages to other cores. `post` hands a message back if the mailbox is full. Returns
     /// `true` if that happened.
     pub(crate) fn post(&mut self, post: impl FnMut(usize, Mail) -> Option<Mail>) -> bool {
-        self.core.post(post)
+        self.machine.post(post)
     }
 
     /// Handles a message from another core.
-    pub(crate) fn take(&mut self, now: Now, mail: Mail) {
+    pub(crate) fn on_mail(&mut self, now: Now, mail: Mail) {
         match mail {
-            Mail::RequestBatch(mut batch) => {
-                while batch.count() > 0 {
-                    self.core.serve(&mut batch);
+            Mail::Requests(mut batch) => {
+                while batch.remaining() > 0 {
+                    self.machine.serve_batch(&mut batch);
                 }
             }
-            Mail::ReplyBatch(batch) => {
-                for (reply_slot, part, bytes) in self.core.take_replies(&batch) {
+            Mail::Replies(batch) => {
+                for (reply_slot, part, bytes) in self.machine.match_replies(&batch) {
                     self.effects.push_back(replied(reply_slot, part, bytes.to_vec()));
                 }
             }
-            Mail::Steps(steps) => self.core.take_steps(steps),
+            Mail::Transactions(steps) => self.machine.on_transaction_batch(steps),
         }
         self.run_machine_iteration(now);
     }
@@ -268,14 +274,14 @@ impl Core {
     }
 
     /// Notifies the core that a peer will not reply to its outstanding messages.
-    pub(crate) fn on_lost(&mut self, now: Now, node: NodeId) {
+    pub(crate) fn on_peer_lost(&mut self, now: Now, node: NodeId) {
         self.with_replication(|it, shards| it.on_lost(now, shards, node));
         self.drain();
     }
 
     /// Notifies the core that a command could not be sent.
     pub(crate) fn on_unsent(&mut self, now: Now, id: u64) {
-        self.with_replication(|it, shards| it.on_unsent(now, shards, id));
+        self.with_replication(|it, shards| it.on_send_failed(now, shards, id));
         self.drain();
     }
 
@@ -288,7 +294,7 @@ impl Core {
         remote: WallTime,
         body: &[u8],
     ) {
-        self.with_replication(|it, _| it.on_heard(now, from, remote));
+        self.with_replication(|it, _| it.on_peer_clock(now, from, remote));
         self.with_replication(|it, shards| it.on_messages(now, shards, from, link, body))
             .expect("delivered messages are intact");
         self.drain();
@@ -309,7 +315,7 @@ impl Core {
 
     /// Returns the number of tombstones in the stores, including expired records.
     pub(crate) fn tombstone_count(&self) -> u64 {
-        self.core.shards.iter().map(|shard| shard.stats().tombstone_count).sum()
+        self.machine.shards.iter().map(|shard| shard.stats().tombstone_count).sum()
     }
 
     /// Blocks writes until the next cluster state arrives. Returns whether any records exist, and
@@ -320,22 +326,22 @@ impl Core {
 
     /// Runs one event loop iteration, including the stores' work. Call it after all other events.
     pub(crate) fn run_iteration(&mut self, now: Now) {
-        self.core.shards.set_now(now.wall);
+        self.machine.shards.set_now(now.wall);
         self.run_machine_iteration(now);
-        self.core.collect_expired(now, EXPIRY_BUDGET);
-        self.core.run_iteration(now);
+        self.machine.collect_expired(now, EXPIRY_BUDGET);
+        self.machine.run_iteration(now);
         self.run_machine_iteration(now);
     }
 
     /// Sets the shards' current time for events that precede the next iteration.
     pub(crate) fn set_now(&mut self, now: Now) {
-        self.core.shards.set_now(now.wall);
+        self.machine.shards.set_now(now.wall);
     }
 
     /// Returns when to call [`Core::run_iteration`] if no event arrives first. Disk deadlines are
     /// not included.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.core.poll_timeout()
+        self.machine.poll_timeout()
     }
 
     pub(crate) fn poll_effect(&mut self) -> Option<Effect> {
@@ -343,7 +349,7 @@ impl Core {
     }
 
     fn run_machine_iteration(&mut self, now: Now) {
-        self.shared_reads.step(&mut self.core);
+        self.shared_reads.check_next_key(&mut self.machine);
         while self.with_replication(|it, shards| it.run_iteration(now, shards)) {
             self.drain();
         }
@@ -351,7 +357,7 @@ impl Core {
     }
 
     fn drain(&mut self) {
-        while let Some(output) = self.core.poll_output() {
+        while let Some(output) = self.machine.poll_output() {
             self.effects.push_back(match output {
                 CoreOutput::Cluster(output) => Effect::Replication(output),
                 CoreOutput::ReplyPart(reply_slot, part, bytes) => replied(reply_slot, part, bytes),
@@ -359,7 +365,8 @@ impl Core {
             });
         }
         let mut completions = self.completions.lock().unwrap_or_else(PoisonError::into_inner);
-        let completions = completions.drain(..).map(|(tag, result)| Effect::Called { tag, result });
+        let completions =
+            completions.drain(..).map(|(tag, result)| Effect::CallCompleted { tag, result });
         self.effects.extend(completions);
     }
 }
@@ -382,7 +389,7 @@ struct SimulatedCall {
     token: Token,
     call: Call,
     level: Level,
-    found: Option<Result<Option<Vec<u8>>, Error>>,
+    result: Option<Result<Option<Vec<u8>>, Error>>,
     version: Version,
     completions: Completions,
 }
@@ -407,13 +414,13 @@ impl Job for SimulatedCall {
         Some(self.token)
     }
 
-    fn can_wait(&self) -> bool {
+    fn is_retryable(&self) -> bool {
         true
     }
 
     fn run(&mut self, shards: &mut Shards) {
-        let shard = shards.of(self.token);
-        self.found = Some(match &self.call {
+        let shard = shards.by_token(self.token);
+        self.result = Some(match &self.call {
             Call::Get => {
                 let found = shard.read_any(shard.key(&self.key));
                 found.map(|record| record.map(|it| logical_value(it.value_type, it.value)))
@@ -431,23 +438,23 @@ impl Job for SimulatedCall {
         self.version = version;
     }
 
-    fn command(&self) -> Option<Words> {
+    fn command(&self) -> Option<OwnedArgs> {
         matches!(self.call, Call::Delete).then(|| equivalent::delete(&self.key))
     }
 
-    fn replied(&mut self, reply: Value) -> bool {
-        let found = equivalent::flag(reply);
-        self.found = found.map(|existed| Ok(existed.then(Vec::new)));
+    fn on_reply(&mut self, reply: Value) -> bool {
+        let found = equivalent::to_bool(reply);
+        self.result = found.map(|existed| Ok(existed.then(Vec::new)));
         found.is_some()
     }
 
-    fn finish(self: Box<Self>, end: Result<(), Error>) {
-        let Self { tag, call, found, version, completions, .. } = *self;
-        let found = end.and_then(|()| found.expect("a successful job has run"));
+    fn finish(self: Box<Self>, outcome: Result<(), Error>) {
+        let Self { tag, call, result: found, version, completions, .. } = *self;
+        let found = outcome.and_then(|()| found.expect("a successful job has run"));
         let result = found.map(|found| match call {
-            Call::Get => Called::Found(version, found),
-            Call::Set { .. } => Called::Written(version),
-            Call::Delete => Called::Deleted(version, found.is_some()),
+            Call::Get => CallResult::Found(version, found),
+            Call::Set { .. } => CallResult::Written(version),
+            Call::Delete => CallResult::Deleted(version, found.is_some()),
         });
         completions.lock().unwrap_or_else(PoisonError::into_inner).push_back((tag, result));
     }

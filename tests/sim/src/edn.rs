@@ -24,7 +24,7 @@
 
 use gridkv_cluster::quorum::Level;
 
-use super::history::{Class, Kind, OldValue, OpOutcome, Operation, number};
+use super::history::{KeyClass, OldValue, OpKind, OpOutcome, Operation, parse_counter};
 use super::properties;
 use super::world::World;
 
@@ -34,25 +34,29 @@ impl World {
         let operations = &self.history.operations;
         let is_register = |key: &usize| {
             let mut on_key = operations.iter().filter(|it| it.key == *key);
-            self.clients.classes[*key] != Class::Mixed && on_key.all(|it| it.expires_at.is_none())
+            self.clients.classes[*key] != KeyClass::Mixed
+                && on_key.all(|it| it.expires_at.is_none())
         };
         let keys = (0..self.options.key_count).filter(is_register);
         let history_of = |key| {
             let flushes = properties::flushes(self, key);
             let operations = operations.iter().filter(|it| it.key == key);
             let linearizable = operations.filter(|it| it.level == Level::Linearizable);
-            (format!("key-{key}"), text(&linearizable.chain(&flushes).collect::<Vec<_>>()))
+            (
+                format!("key-{key}"),
+                format_history(&linearizable.chain(&flushes).collect::<Vec<_>>()),
+            )
         };
         keys.map(history_of).collect()
     }
 }
 
-fn text(operations: &[&Operation]) -> String {
+fn format_history(operations: &[&Operation]) -> String {
     let mut lines = Vec::new();
     // An operation that never returns blocks its process forever, so each operation gets its own
     // process.
     for (process, operation) in operations.iter().enumerate() {
-        let name = name_of(operation.kind);
+        let name = function_name(operation.kind);
         let mut line = |at: u64, event_type, value: &str| {
             let order = (at, event_type != ":invoke", process);
             let text = format!(
@@ -60,30 +64,30 @@ fn text(operations: &[&Operation]) -> String {
             );
             lines.push((order, text));
         };
-        line(operation.invoked.as_nanos(), ":invoke", &argument(operation));
-        let returned = operation.completed.unwrap_or(operation.invoked).as_nanos();
+        line(operation.invoked_at.as_nanos(), ":invoke", &argument(operation));
+        let returned = operation.completed_at.unwrap_or(operation.invoked_at).as_nanos();
         match &operation.outcome {
             OpOutcome::Found(_) | OpOutcome::Acknowledged(_) => {
                 line(returned, ":ok", &result(operation));
             }
             OpOutcome::NotApplied => line(returned, ":fail", "nil"),
-            OpOutcome::None | OpOutcome::Unknown => line(returned, ":info", "nil"),
+            OpOutcome::Pending | OpOutcome::Unknown => line(returned, ":info", "nil"),
         }
     }
     lines.sort();
     lines.into_iter().map(|(_, line)| line + "\n").collect()
 }
 
-const fn name_of(kind: Kind) -> &'static str {
+const fn function_name(kind: OpKind) -> &'static str {
     match kind {
-        Kind::Read => ":read",
-        Kind::Write => ":write",
-        Kind::Delete => ":delete",
-        Kind::Increment => ":incr",
-        Kind::Append => ":append",
-        Kind::SetIfAbsent => ":set-if-absent",
-        Kind::CompareAndSet => ":cas",
-        Kind::Flush => ":flush",
+        OpKind::Read => ":read",
+        OpKind::Write => ":write",
+        OpKind::Delete => ":delete",
+        OpKind::Increment => ":incr",
+        OpKind::Append => ":append",
+        OpKind::SetIfAbsent => ":set-if-absent",
+        OpKind::CompareAndSet => ":cas",
+        OpKind::Flush => ":flush",
     }
 }
 
@@ -95,9 +99,9 @@ fn quoted(value: Option<&[u8]>) -> String {
 fn argument(operation: &Operation) -> String {
     let new = quoted(Some(&operation.value));
     match operation.kind {
-        Kind::Read | Kind::Delete | Kind::Increment | Kind::Flush => "nil".to_owned(),
-        Kind::CompareAndSet => format!("[{} {new}]", quoted(operation.expected.as_deref())),
-        Kind::Write | Kind::Append | Kind::SetIfAbsent => new,
+        OpKind::Read | OpKind::Delete | OpKind::Increment | OpKind::Flush => "nil".to_owned(),
+        OpKind::CompareAndSet => format!("[{} {new}]", quoted(operation.expected.as_deref())),
+        OpKind::Write | OpKind::Append | OpKind::SetIfAbsent => new,
     }
 }
 
@@ -106,14 +110,14 @@ fn result(operation: &Operation) -> String {
     if let OpOutcome::Found(found) = &operation.outcome {
         return quoted(found.as_ref().and_then(|it| it.1.as_deref()));
     }
-    match (operation.kind, &operation.before) {
-        (Kind::Increment, Some(OldValue::Exactly(before))) => {
-            (before.as_deref().map_or(0, number) + 1).to_string()
+    match (operation.kind, &operation.old_value) {
+        (OpKind::Increment, Some(OldValue::Exactly(before))) => {
+            (before.as_deref().map_or(0, parse_counter) + 1).to_string()
         }
-        (Kind::Append, Some(OldValue::Bytes(before))) => {
+        (OpKind::Append, Some(OldValue::Length(before))) => {
             (before + operation.value.len()).to_string()
         }
-        (Kind::SetIfAbsent | Kind::CompareAndSet, Some(OldValue::Exactly(before))) => {
+        (OpKind::SetIfAbsent | OpKind::CompareAndSet, Some(OldValue::Exactly(before))) => {
             quoted(before.as_deref())
         }
         _ => "nil".to_owned(),

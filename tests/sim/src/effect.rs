@@ -7,14 +7,14 @@ use gridkv_cluster::topology::{Epoch, Topology};
 use gridkv_cluster::{MemberId, Version};
 use gridkv_core::error::Error;
 
-use crate::driver::Called;
-use crate::process::Port;
+use crate::driver::CallResult;
+use crate::process::Endpoint;
 
 /// The connection between a coordinator's core and a replica, at the time of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Route {
     /// The coordinator's node and core.
-    pub(super) initiator: Port,
+    pub(super) initiator: Endpoint,
     /// The replica's shard.
     pub(super) shard: usize,
     /// Distinguishes successive connections between the same endpoints.
@@ -65,14 +65,14 @@ pub(super) enum Effect {
     /// A client's operation completed.
     Completed {
         tag: u64,
-        end: End,
+        end: Completion,
         /// The core's topology epoch at completion, or 0 if it had no topology.
         epoch: u64,
     },
     /// This topology was installed.
     Installed(Topology),
     /// This node requests the removal of all data up to this version.
-    Flushing(Version),
+    FlushRequested(Version),
     /// The request to remove all data up to `version` completed.
     Flushed {
         version: Version,
@@ -96,7 +96,7 @@ impl Effect {
 
 /// The result of an operation.
 #[derive(Clone, Debug)]
-pub(super) enum End {
-    Called(Result<Called, Error>),
-    Replied(Result<Vec<u8>, String>),
+pub(super) enum Completion {
+    Call(Result<CallResult, Error>),
+    Command(Result<Vec<u8>, String>),
 }

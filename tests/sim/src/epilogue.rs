@@ -11,7 +11,7 @@ use std::time::Duration;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::Change;
 
-use super::history::{Class, Kind};
+use super::history::{KeyClass, OpKind};
 use super::properties;
 use super::world::World;
 
@@ -30,50 +30,55 @@ impl World {
         self.report.count("epilogues");
         let original = self.options.replica_count;
         let node = self.injector.rng.usize(..self.options.node_count);
-        let copy = self.copy_of(node).filter(|_| self.may_lose_data(node));
+        let image = self.capture_image(node).filter(|_| self.may_lose_data(node));
         // Wait first, because peers do not track a node's most recent writes.
         self.run_for(Duration::from_secs(2));
         let members: Vec<usize> = self.running().map(|(node, _)| node).collect();
-        let can_be_deleted = |key: &usize| self.clients.classes[*key] != Class::Counter;
+        let can_be_deleted = |key: &usize| self.clients.classes[*key] != KeyClass::Counter;
         let keys = (0..self.options.key_count).step_by(2).filter(can_be_deleted);
         for key in keys.collect::<Vec<_>>() {
             let uses_consensus = self.clients.classes[key].uses_consensus();
             let level = if uses_consensus { Level::Linearizable } else { Level::Quorum };
-            self.attempt(&members, ATTEMPT_COUNT_MAX, key, Kind::Delete, level);
+            self.retry_until_ok(&members, ATTEMPT_COUNT_MAX, key, OpKind::Delete, level);
         }
         properties::tombstones_are_collected(self);
         let can_add_replica = usize::from(original) < self.options.node_count;
-        if let Some(copy) = copy.filter(|_| can_add_replica) {
+        if let Some(image) = image.filter(|_| can_add_replica) {
             // Other nodes backfill slots while this one holds its data from before the deletions.
-            self.restore_disks(copy);
+            self.restore_image(image);
             self.run_for(Duration::from_millis(500));
             self.change_replication_factor(original + 1);
-            self.heal();
+            self.wait_until_healthy();
         }
         if original > 1 {
             self.change_replication_factor(original - 1);
         }
         self.change_replication_factor(original);
-        self.heal();
+        self.wait_until_healthy();
         self.back_up();
         for node in 0..self.options.node_count {
             self.crash_machine(node);
             self.schedule_start(node, 500);
         }
-        self.heal();
+        self.wait_until_healthy();
     }
 
     /// Changes the replication factor and waits for rebalancing to complete.
     fn change_replication_factor(&mut self, count: u8) {
         let is_done = |world: &Self| {
             let mut topologies = world.running().map(|(_, process)| process.topology());
-            topologies
-                .all(|it| it.is_some_and(|it| it.replica_count == count && it.moving_count() == 0))
+            topologies.all(|it| {
+                it.is_some_and(|it| it.replica_count == count && it.migrating_count() == 0)
+            })
         };
-        let end = self.now + MIGRATION_TIMEOUT;
+        let deadline = self.now + MIGRATION_TIMEOUT;
         while !is_done(self) {
-            assert!(self.now < end, "migration to {count} replicas timed out: {:?}", self.epochs());
-            self.request_change(Change::Replicas(count, 0), None);
+            assert!(
+                self.now < deadline,
+                "migration to {count} replicas timed out: {:?}",
+                self.epochs()
+            );
+            self.request_change(Change::SetReplicas(count, 0), None);
             self.run_until(Duration::from_secs(2), is_done);
         }
         self.run_for(CLEANUP_TIME);

@@ -27,18 +27,18 @@ pub(super) enum Event {
         control: Control,
     },
     /// Delivers the frames that have arrived on a lane of a connection.
-    Lane {
+    Deliver {
         conn: ConnectionId,
         lane: usize,
         generation: u64,
     },
     /// A node detects that its connection is broken.
-    Lost {
+    Disconnected {
         conn: ConnectionId,
         generation: u64,
     },
     /// A node tries to reconnect.
-    Connect {
+    Reconnect {
         conn: ConnectionId,
         generation: u64,
     },
@@ -54,7 +54,7 @@ pub(super) enum Event {
     /// A key is read through a random node at about its expiry time.
     ReadAtExpiry(usize),
     /// A key is read on the nodes that may hold a lease for it.
-    ReadAtHolders(usize),
+    ReadAtLeaseHolders(usize),
     /// The cluster-wide backup takes its next step.
     Backup,
     /// The scan of all keys takes its next step.
@@ -77,10 +77,12 @@ impl Event {
                 Some(node)
             }
             Self::Datagram { to, .. } | Self::Control { to, .. } => Some(to),
-            Self::Lane { conn, lane, .. } => Some(conn.direction(lane).1),
-            Self::Lost { conn, .. } | Self::Connect { conn, .. } => Some(conn.initiator.node),
+            Self::Deliver { conn, lane, .. } => Some(conn.direction(lane).1),
+            Self::Disconnected { conn, .. } | Self::Reconnect { conn, .. } => {
+                Some(conn.initiator.node)
+            }
             Self::Client(_) | Self::Start(_) | Self::Resume(_) | Self::ReadAtExpiry(_) => None,
-            Self::ReadAtHolders(_) => None,
+            Self::ReadAtLeaseHolders(_) => None,
             Self::Fault(_) | Self::Heal(_) | Self::Operator | Self::Backup | Self::Scan => None,
         }
     }

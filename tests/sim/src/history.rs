@@ -8,8 +8,8 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, ValueType, Version, WallTime};
 use gridkv_core::error::Outcome;
 
-use crate::driver::Called;
-use crate::effect::End;
+use crate::driver::CallResult;
+use crate::effect::Completion;
 use crate::world::WALL_START;
 
 /// Length of a hash field name. Once a hash has three such fields, its changes are replicated as
@@ -18,7 +18,7 @@ const FIELD_BYTES: usize = 1_400;
 
 /// The kinds of operations that clients run on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Class {
+pub(super) enum KeyClass {
     /// Any operations at any level.
     Mixed,
     /// Writes at level linearizable, and reads at any level.
@@ -27,7 +27,7 @@ pub(super) enum Class {
     Counter,
 }
 
-impl Class {
+impl KeyClass {
     /// Returns `true` if all writes to the key go through consensus.
     pub(super) const fn uses_consensus(self) -> bool {
         matches!(self, Self::Register | Self::Counter)
@@ -35,7 +35,7 @@ impl Class {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum OpKind {
     Read,
     Write,
     Delete,
@@ -47,7 +47,7 @@ pub(super) enum Kind {
     Flush,
 }
 
-impl Kind {
+impl OpKind {
     /// Returns `true` for a read-modify-write, whose new value depends on the old one.
     pub(super) const fn is_read_modify_write(self) -> bool {
         matches!(self, Self::Increment | Self::Append | Self::SetIfAbsent | Self::CompareAndSet)
@@ -68,7 +68,7 @@ pub(super) struct KeyState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum OpOutcome {
     /// No result yet. There will never be one if the node has died.
-    None,
+    Pending,
     Found(Option<(Version, Value)>),
     /// Acknowledged, with the version if the reply includes it. Forwarded commands do not return a
     /// version.
@@ -82,7 +82,7 @@ pub(super) enum OpOutcome {
 pub(super) enum OldValue {
     Exactly(Value),
     /// The length of the old value. 0 may also mean that the key did not exist.
-    Bytes(usize),
+    Length(usize),
     /// Some value, which may be empty.
     AnyValue,
 }
@@ -92,7 +92,7 @@ impl OldValue {
     pub(super) fn is_consistent(&self, value: &Value) -> bool {
         match self {
             Self::Exactly(before) => before == value,
-            Self::Bytes(count) => value.as_ref().map_or(0, Vec::len) == *count,
+            Self::Length(count) => value.as_ref().map_or(0, Vec::len) == *count,
             Self::AnyValue => value.is_some(),
         }
     }
@@ -101,7 +101,7 @@ impl OldValue {
     pub(super) fn exactly(&self) -> Option<&Value> {
         match self {
             Self::Exactly(before) => Some(before),
-            Self::Bytes(_) | Self::AnyValue => None,
+            Self::Length(_) | Self::AnyValue => None,
         }
     }
 }
@@ -111,28 +111,40 @@ pub(super) fn wall_at(time: Instant) -> WallTime {
     WallTime::from_millis(WALL_START) + time.saturating_since(Instant::ZERO)
 }
 
-pub(super) fn text(value: &[u8]) -> String {
+pub(super) fn abbreviate_value(value: &[u8]) -> String {
     String::from_utf8_lossy(&value[..value.len().min(40)]).replace("xxxx", "")
 }
 
 impl fmt::Debug for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let micros = |at: Instant| at.as_nanos() / 1_000 % 1_000_000_000;
-        let Self { client, node, key, kind, level, invoked, completed, before, outcome, .. } = self;
+        let Self {
+            client,
+            node,
+            key,
+            kind,
+            level,
+            invoked_at: invoked,
+            completed_at: completed,
+            old_value: before,
+            outcome,
+            ..
+        } = self;
         let completed = completed.map(micros);
-        let value = text(&self.value);
+        let value = abbreviate_value(&self.value);
         write!(f, "client {client} at n{node}, key-{key} {kind:?} {level:?} {value}")?;
         if let Some(expires_at) = self.expires_at {
             write!(f, ", expires {expires_at}")?;
         }
         write!(f, ", from {} us to {completed:?}", micros(*invoked))?;
         if let Some(before) = before {
-            let exactly = before.exactly().map(|it| it.as_deref().map(text));
+            let exactly = before.exactly().map(|it| it.as_deref().map(abbreviate_value));
             write!(f, ", old value {exactly:?} {:?}", exactly.is_none().then_some(before))?;
         }
         match outcome {
             OpOutcome::Found(Some((version, value))) => {
-                let (version, value) = (version.timestamp.0, value.as_deref().map(text));
+                let (version, value) =
+                    (version.timestamp.0, value.as_deref().map(abbreviate_value));
                 write!(f, ": found {version} {value:?}")
             }
             outcome => write!(f, ": {outcome:?}"),
@@ -146,19 +158,19 @@ pub(super) struct Operation {
     pub(super) client: usize,
     pub(super) node: usize,
     pub(super) key: usize,
-    pub(super) kind: Kind,
+    pub(super) kind: OpKind,
     pub(super) level: Level,
     /// Number of replicas that the operation waits for.
-    pub(super) needed: usize,
+    pub(super) quorum: usize,
     /// The value to write, append or set.
     pub(super) value: Vec<u8>,
     /// The expected value of a compare-and-set.
     pub(super) expected: Value,
     pub(super) expires_at: Option<WallTime>,
-    pub(super) invoked: Instant,
-    pub(super) completed: Option<Instant>,
+    pub(super) invoked_at: Instant,
+    pub(super) completed_at: Option<Instant>,
     /// The old value, as far as the reply to a read-modify-write reveals it.
-    pub(super) before: Option<OldValue>,
+    pub(super) old_value: Option<OldValue>,
     pub(super) outcome: OpOutcome,
 }
 
@@ -166,20 +178,20 @@ impl Operation {
     /// Returns the value after the operation, or `None` if the operation changes nothing.
     pub(super) fn apply(&self, before: &Value) -> Option<Value> {
         match self.kind {
-            Kind::Read => None,
-            Kind::Write => Some(Some(self.value.clone())),
-            Kind::Delete | Kind::Flush => Some(None),
-            Kind::Increment => {
-                let number = before.as_deref().map_or(0, number);
+            OpKind::Read => None,
+            OpKind::Write => Some(Some(self.value.clone())),
+            OpKind::Delete | OpKind::Flush => Some(None),
+            OpKind::Increment => {
+                let number = before.as_deref().map_or(0, parse_counter);
                 Some(Some((number + 1).to_string().into_bytes()))
             }
-            Kind::Append => {
+            OpKind::Append => {
                 let mut after = before.clone().unwrap_or_default();
                 after.extend_from_slice(&self.value);
                 Some(Some(after))
             }
-            Kind::SetIfAbsent => before.is_none().then(|| Some(self.value.clone())),
-            Kind::CompareAndSet => (*before == self.expected).then(|| Some(self.value.clone())),
+            OpKind::SetIfAbsent => before.is_none().then(|| Some(self.value.clone())),
+            OpKind::CompareAndSet => (*before == self.expected).then(|| Some(self.value.clone())),
         }
     }
 
@@ -187,7 +199,7 @@ impl Operation {
     pub(super) fn apply_to(&self, before: &KeyState) -> Option<KeyState> {
         let value = self.apply(&before.value)?;
         // Appends and increments keep the expiry; other writes set their own.
-        let keeps_expiry = matches!(self.kind, Kind::Append | Kind::Increment);
+        let keeps_expiry = matches!(self.kind, OpKind::Append | OpKind::Increment);
         let expires_at = if keeps_expiry { before.expires_at } else { self.expires_at };
         let expires_at = expires_at.filter(|_| value.is_some());
         Some(KeyState { value, expires_at })
@@ -200,18 +212,18 @@ impl Operation {
 
     /// Returns `true` if the operation may have modified the key.
     pub(super) fn may_have_written(&self) -> bool {
-        self.kind != Kind::Read && self.outcome != OpOutcome::NotApplied
+        self.kind != OpKind::Read && self.outcome != OpOutcome::NotApplied
     }
 
     /// Returns the version of an acknowledged operation that modified the key.
-    pub(super) fn written(&self) -> Option<Version> {
+    pub(super) fn written_version(&self) -> Option<Version> {
         let OpOutcome::Acknowledged(version) = self.outcome else { return None };
         version.filter(|_| self.has_changed())
     }
 
     /// Returns `true` if the operation modified the key, assuming that it was acknowledged.
     fn has_changed(&self) -> bool {
-        let before = self.before.as_ref().and_then(OldValue::exactly);
+        let before = self.old_value.as_ref().and_then(OldValue::exactly);
         before.is_none_or(|before| self.apply(before).is_some())
     }
 
@@ -222,20 +234,20 @@ impl Operation {
 
     /// Returns `true` if the operation read a value that its reply does not contain.
     pub(super) fn has_partial_observation(&self) -> bool {
-        self.before.as_ref().is_some_and(|before| before.exactly().is_none())
+        self.old_value.as_ref().is_some_and(|before| before.exactly().is_none())
     }
 
     /// Returns the command arguments for a read-modify-write.
     pub(super) fn args(&self, key: &[u8]) -> Vec<Vec<u8>> {
         let field = vec![b'a' + (self.client % 8) as u8; FIELD_BYTES];
         let args: Vec<&[u8]> = match (self.kind, &self.expected) {
-            (Kind::Increment, _) if self.is_on_hash() => vec![b"HINCRBY", key, &field, b"1"],
-            (Kind::Increment, _) => vec![b"INCR", key],
-            (Kind::Append, _) => vec![b"APPEND", key, &self.value],
-            (Kind::CompareAndSet, Some(expected)) => {
+            (OpKind::Increment, _) if self.is_on_hash() => vec![b"HINCRBY", key, &field, b"1"],
+            (OpKind::Increment, _) => vec![b"INCR", key],
+            (OpKind::Append, _) => vec![b"APPEND", key, &self.value],
+            (OpKind::CompareAndSet, Some(expected)) => {
                 vec![b"SET", key, &self.value, b"IFEQ", expected, b"GET"]
             }
-            (Kind::SetIfAbsent | Kind::CompareAndSet, _) => {
+            (OpKind::SetIfAbsent | OpKind::CompareAndSet, _) => {
                 vec![b"SET", key, &self.value, b"NX", b"GET"]
             }
             (kind, _) => unreachable!("{kind:?} is not a read-modify-write"),
@@ -264,12 +276,12 @@ impl Operation {
             }
             return;
         }
-        self.before = Some(match self.kind {
-            Kind::Increment => match number() - 1 {
+        self.old_value = Some(match self.kind {
+            OpKind::Increment => match number() - 1 {
                 0 => OldValue::Exactly(None),
                 before => OldValue::Exactly(Some(before.to_string().into_bytes())),
             },
-            Kind::Append => OldValue::Bytes(number() - self.value.len()),
+            OpKind::Append => OldValue::Length(number() - self.value.len()),
             _ if reply == b"_\r\n" => OldValue::Exactly(None),
             _ => {
                 let end = reply.windows(2).position(|it| it == b"\r\n").expect("a bulk string");
@@ -279,12 +291,12 @@ impl Operation {
     }
 
     const fn is_on_hash(&self) -> bool {
-        matches!(self.kind, Kind::Increment) && self.key % 2 == 1
+        matches!(self.kind, OpKind::Increment) && self.key % 2 == 1
     }
 
     /// Returns `true` for a write whose outcome is unknown.
     pub(super) fn is_uncertain(&self) -> bool {
-        self.kind != Kind::Read && matches!(self.outcome, OpOutcome::None | OpOutcome::Unknown)
+        self.kind != OpKind::Read && matches!(self.outcome, OpOutcome::Pending | OpOutcome::Unknown)
     }
 }
 
@@ -296,12 +308,12 @@ pub(super) fn logical_value(value_type: ValueType, value: &[u8]) -> Vec<u8> {
     if value_type == ValueType::String {
         return value.to_vec();
     }
-    let sum: u64 = Fields::of(value).live(WallTime::EPOCH).map(|it| number(it.value)).sum();
+    let sum: u64 = Fields::new(value).live(WallTime::EPOCH).map(|it| parse_counter(it.value)).sum();
     sum.to_string().into_bytes()
 }
 
 /// Parses a counter. Garbage becomes a value that no run can reach, so that the checks fail.
-pub(super) fn number(text: &[u8]) -> u64 {
+pub(super) fn parse_counter(text: &[u8]) -> u64 {
     std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or(u64::MAX / 2)
 }
 
@@ -317,40 +329,45 @@ pub(super) struct History {
 
 impl History {
     /// Completes an operation. Returns its index if a client is waiting for it.
-    pub(super) fn end(&mut self, tag: u64, at: Instant, end: End) -> Option<usize> {
+    pub(super) fn complete(
+        &mut self,
+        tag: u64,
+        at: Instant,
+        completion: Completion,
+    ) -> Option<usize> {
         let index = usize::try_from(tag).expect("an index");
         if !self.pending.remove(&index) {
             return None;
         }
         let operation = &mut self.operations[index];
-        assert_eq!(operation.outcome, OpOutcome::None, "an operation completes only once");
-        operation.completed = Some(at);
-        match end {
-            End::Called(Ok(Called::Found(version, value))) => {
+        assert_eq!(operation.outcome, OpOutcome::Pending, "an operation completes only once");
+        operation.completed_at = Some(at);
+        match completion {
+            Completion::Call(Ok(CallResult::Found(version, value))) => {
                 let found = (version > Version::ZERO).then_some((version, value));
                 operation.outcome = OpOutcome::Found(found);
             }
-            End::Called(Ok(Called::Written(version))) => {
+            Completion::Call(Ok(CallResult::Written(version))) => {
                 // A zero version means that the value expired before there was anything to replace.
                 let version = Some(version).filter(|it| *it > Version::ZERO);
                 operation.outcome = OpOutcome::Acknowledged(version);
             }
-            End::Called(Ok(Called::Deleted(version, existed))) => {
+            Completion::Call(Ok(CallResult::Deleted(version, existed))) => {
                 let nothing = OldValue::Exactly(None);
-                operation.before = Some(if existed { OldValue::AnyValue } else { nothing });
+                operation.old_value = Some(if existed { OldValue::AnyValue } else { nothing });
                 operation.outcome = OpOutcome::Acknowledged(Some(version).filter(|_| existed));
             }
-            End::Called(Err(error)) => {
+            Completion::Call(Err(error)) => {
                 operation.outcome = match error.outcome() {
                     Outcome::NotApplied => OpOutcome::NotApplied,
                     Outcome::Unknown => OpOutcome::Unknown,
                 };
             }
-            End::Replied(Ok(reply)) => operation.on_reply(&reply),
-            End::Replied(Err(text)) if text.starts_with("UNKNOWN") => {
+            Completion::Command(Ok(reply)) => operation.on_reply(&reply),
+            Completion::Command(Err(text)) if text.starts_with("UNKNOWN") => {
                 operation.outcome = OpOutcome::Unknown
             }
-            End::Replied(Err(_)) => operation.outcome = OpOutcome::NotApplied,
+            Completion::Command(Err(_)) => operation.outcome = OpOutcome::NotApplied,
         }
         Some(index)
     }

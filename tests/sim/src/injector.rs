@@ -10,7 +10,7 @@ use super::event::Event;
 use super::network::ConnectionId;
 use super::options::{Faults, MeanInterval, Options};
 use super::process::Process;
-use super::roll_back::Copy;
+use super::roll_back::NodeImage;
 use super::stream::stream;
 use super::world::World;
 
@@ -79,16 +79,16 @@ impl Fault {
             Self::HalfOpen => faults.half_open,
             Self::Stall => faults.stall,
             Self::Deaf => faults.deaf,
-            Self::Jump => faults.jump,
+            Self::Jump => faults.clock_jump,
             Self::WildJump => faults.wild_jump,
             Self::Disk => faults.disk,
             Self::SlowDisk => faults.slow_disk,
             Self::Flush => faults.flush,
-            Self::Change => faults.change,
-            Self::RollBack => faults.roll_back,
+            Self::Change => faults.membership_change,
+            Self::RollBack => faults.rollback,
             Self::Outage => faults.outage,
             Self::PowerCut => faults.power_cut,
-            Self::Missed => faults.missed,
+            Self::Missed => faults.missed_writes,
             Self::Backup => faults.backup,
         }
     }
@@ -97,7 +97,7 @@ impl Fault {
 /// The end of a fault.
 #[derive(Debug)]
 pub(super) enum Heal {
-    Cuts(Vec<(usize, usize)>),
+    Partition(Vec<(usize, usize)>),
     /// Data on a connection went unacknowledged for so long that the kernel drops the connection.
     UserTimeout(ConnectionId, u64),
     /// Both ends of a connection detect that one direction was dead.
@@ -109,9 +109,9 @@ pub(super) enum Heal {
     /// A node whose WAL has failed is restarted.
     FailedWal(usize, u64),
     /// A node is rolled back to an older copy of its disks.
-    RollBack(Copy),
+    RollBack(NodeImage),
     /// A partitioned peer has missed writes, and the node now loses its store.
-    Missed {
+    MissedWrites {
         node: usize,
         peer: usize,
         cuts: Vec<(usize, usize)>,
@@ -125,7 +125,7 @@ pub(super) struct FaultInjector {
     rngs: Vec<Rng>,
     /// The random stream for membership state writes.
     persist_rng: Rng,
-    is_on: bool,
+    is_enabled: bool,
     /// No new fault starts before this time.
     suspended_until: Instant,
     /// The node whose machine loses power after its next reply.
@@ -140,7 +140,7 @@ impl FaultInjector {
             rng: stream(options.seed, "trouble"),
             rngs,
             persist_rng: stream(options.seed, "trouble: keeps"),
-            is_on: false,
+            is_enabled: false,
             suspended_until: Instant::ZERO,
             fails_after_reply: None,
         }
@@ -148,11 +148,11 @@ impl FaultInjector {
 
     /// Randomly decides whether a membership state write fails.
     pub(super) fn persist_fails(&mut self, percent: u8) -> bool {
-        self.is_on && self.persist_rng.u8(..100) < percent
+        self.is_enabled && self.persist_rng.u8(..100) < percent
     }
 
-    pub(super) const fn is_on(&self) -> bool {
-        self.is_on
+    pub(super) const fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 
     pub(super) const fn suspend_until(&mut self, at: Instant) {
@@ -161,16 +161,16 @@ impl FaultInjector {
 
     /// Returns `true` if no new fault may start.
     pub(super) fn is_suspended(&self, now: Instant) -> bool {
-        !self.is_on || now < self.suspended_until
+        !self.is_enabled || now < self.suspended_until
     }
 
     /// Permanently stops fault injection.
-    pub(super) fn end(&mut self) {
-        self.is_on = false;
+    pub(super) fn disable(&mut self) {
+        self.is_enabled = false;
         self.fails_after_reply = None;
     }
 
-    pub(super) fn up_to(&mut self, max_ms: u64) -> Duration {
+    pub(super) fn random_delay(&mut self, max_ms: u64) -> Duration {
         // Skew the distribution towards short durations.
         let bound = self.rng.u64(1..=max_ms);
         Duration::from_millis(self.rng.u64(1..=bound))
@@ -179,26 +179,26 @@ impl FaultInjector {
 
 impl World {
     pub(super) fn start_faults(&mut self) {
-        self.injector.is_on = true;
-        self.network.set_calm(false);
+        self.injector.is_enabled = true;
+        self.network.set_reliable(false);
         for fault in Fault::ALL {
-            self.schedule(fault);
+            self.schedule_fault(fault);
         }
     }
 
-    fn schedule(&mut self, fault: Fault) {
+    fn schedule_fault(&mut self, fault: Fault) {
         if let Some(interval) = fault.interval(&self.options.faults) {
             let rng = &mut self.injector.rngs[fault as usize];
             let delay = interval * rng.u32(0..2_000) / 1_000;
-            self.after(delay, Event::Fault(fault));
+            self.schedule(delay, Event::Fault(fault));
         }
     }
 
     pub(super) fn on_fault(&mut self, fault: Fault) {
-        if !self.injector.is_on {
+        if !self.injector.is_enabled {
             return;
         }
-        self.schedule(fault);
+        self.schedule_fault(fault);
         if self.injector.is_suspended(self.now) {
             return;
         }
@@ -228,25 +228,25 @@ impl World {
                 self.schedule_start(node, 60);
             }
             Fault::Pause if is_up && !self.nodes[node].is_paused => {
-                let time = self.injector.up_to(40_000);
+                let delay = self.injector.random_delay(40_000);
                 self.nodes[node].is_paused = true;
-                self.after(time, Event::Resume(node));
+                self.schedule(delay, Event::Resume(node));
             }
             Fault::Partition if self.options.node_count > 1 => self.partition(),
-            Fault::Reset if self.options.node_count > 1 => self.reset(node),
+            Fault::Reset if self.options.node_count > 1 => self.reset_connections(node),
             Fault::HalfOpen if self.options.node_count > 1 => return self.make_half_open(node),
             Fault::Stall => {
-                self.network.stalls[node] = self.injector.up_to(3_000);
-                let time = self.injector.up_to(8_000);
-                self.after(time, Event::Heal(Heal::Stall(node)));
+                self.network.stalls[node] = self.injector.random_delay(3_000);
+                let delay = self.injector.random_delay(8_000);
+                self.schedule(delay, Event::Heal(Heal::Stall(node)));
             }
             Fault::Deaf => {
-                self.network.deaf[node] += 1;
-                let time = self.injector.up_to(3_000);
-                self.after(time, Event::Heal(Heal::Deaf(node)));
+                self.network.control_blocks[node] += 1;
+                let delay = self.injector.random_delay(3_000);
+                self.schedule(delay, Event::Heal(Heal::Deaf(node)));
             }
-            Fault::Jump => self.jump(node),
-            Fault::WildJump => return self.jump_far(node),
+            Fault::Jump => self.jump_clock(node),
+            Fault::WildJump => return self.jump_clock_far(node),
             Fault::Disk if is_up && self.may_stop(node) => self.fail_disk(node, fault),
             Fault::SlowDisk if is_up => self.fail_disk(node, fault),
             Fault::Flush if is_up && !self.nodes[node].is_paused => {
@@ -255,12 +255,12 @@ impl World {
                 self.process_mut(node).flush(now);
                 self.run_iteration(node);
             }
-            Fault::Change => return self.change_members(node),
-            Fault::RollBack => return self.copy_disks(node),
+            Fault::Change => return self.start_membership_change(node),
+            Fault::RollBack => return self.schedule_rollback(node),
             Fault::Outage => return self.stop_all(),
             Fault::PowerCut if is_up => self.injector.fails_after_reply = Some(node),
             Fault::Missed if is_up && self.options.node_count > 1 && self.may_lose_data(node) => {
-                self.cut_off_before_loss(node);
+                self.isolate_peer_before_loss(node);
             }
             Fault::Backup => return self.start_backup(),
             _ => return false,
@@ -273,9 +273,9 @@ impl World {
     fn delay_flush_on_peer(&mut self, node: usize) {
         let other = self.injector.rng.usize(..self.options.node_count);
         if other != node && self.injector.rng.bool() {
-            self.network.deaf[other] += 1;
-            let time = Duration::from_millis(300) + self.injector.up_to(2_000);
-            self.after(time, Event::Heal(Heal::Deaf(other)));
+            self.network.control_blocks[other] += 1;
+            let delay = Duration::from_millis(300) + self.injector.random_delay(2_000);
+            self.schedule(delay, Event::Heal(Heal::Deaf(other)));
             self.report.count("flushes delayed on one node");
         }
     }
@@ -308,7 +308,7 @@ impl World {
     pub(super) fn draw_persist_time(&mut self) -> Duration {
         let rng = &mut self.injector.persist_rng;
         let quick = Duration::from_micros(rng.u64(50..3_000));
-        if !self.injector.is_on || rng.u8(..100) >= self.options.persist_slow_percent {
+        if !self.injector.is_enabled || rng.u8(..100) >= self.options.persist_slow_percent {
             return quick;
         }
         self.report.count("slow membership writes");
@@ -317,15 +317,15 @@ impl World {
 
     /// Sometimes starts a node with a wrong clock, which is corrected later.
     pub(super) fn set_clock_wrong_at_boot(&mut self, node: usize) {
-        let has_wild_jumps = self.injector.is_on && self.options.faults.wild_jump.is_some();
-        if has_wild_jumps && self.injector.rng.u8(..4) == 0 && self.jump_far(node) {
+        let has_wild_jumps = self.injector.is_enabled && self.options.faults.wild_jump.is_some();
+        if has_wild_jumps && self.injector.rng.u8(..4) == 0 && self.jump_clock_far(node) {
             self.report.count("clocks wrong at boot");
         }
     }
 
     pub(super) fn schedule_start(&mut self, node: usize, max_ms: u64) {
-        let time = self.injector.up_to(max_ms);
-        self.after(time, Event::Start(node));
+        let delay = self.injector.random_delay(max_ms);
+        self.schedule(delay, Event::Start(node));
     }
 
     /// Starts a random partition: symmetric, one-way, or of arbitrary directions between nodes.
@@ -356,8 +356,8 @@ impl World {
             }
         }
         self.trace.log(self.now, || format!("cut: {cuts:?}"));
-        let time = self.injector.up_to(20_000);
-        self.after(time, Event::Heal(Heal::Cuts(cuts)));
+        let delay = self.injector.random_delay(20_000);
+        self.schedule(delay, Event::Heal(Heal::Partition(cuts)));
     }
 
     /// Partitions the given nodes from all others. Returns the blocked directions.
@@ -372,20 +372,20 @@ impl World {
     }
 
     /// Partitions two nodes from all others for a few seconds.
-    pub(super) fn cut_off(&mut self, pair: [usize; 2]) {
+    pub(super) fn isolate_pair(&mut self, pair: [usize; 2]) {
         let cuts = self.isolate(&pair);
-        let time = Duration::from_secs(1) + self.injector.up_to(8_000);
-        self.after(time, Event::Heal(Heal::Cuts(cuts)));
+        let delay = Duration::from_secs(1) + self.injector.random_delay(8_000);
+        self.schedule(delay, Event::Heal(Heal::Partition(cuts)));
     }
 
-    pub(super) fn repair_cuts(&mut self, cuts: &[(usize, usize)]) {
+    pub(super) fn heal_partition(&mut self, cuts: &[(usize, usize)]) {
         for (from, to) in cuts {
-            self.network.repair(*from, *to);
+            self.network.heal(*from, *to);
         }
         self.resume_delivery();
     }
 
-    fn reset(&mut self, node: usize) {
+    fn reset_connections(&mut self, node: usize) {
         let other = self.injector.rng.usize(..self.options.node_count);
         if other != node {
             self.break_links(node, other, Duration::from_millis(200));
@@ -404,8 +404,8 @@ impl World {
         link.lanes[lane].is_muted = true;
         let generation = link.generation;
         // The fault lasts at most as long as the kernel waits for an acknowledgement.
-        let time = self.injector.up_to(3_000);
-        self.after(time, Event::Heal(Heal::HalfOpen(conn, generation)));
+        let delay = self.injector.random_delay(3_000);
+        self.schedule(delay, Event::Heal(Heal::HalfOpen(conn, generation)));
         true
     }
 
@@ -417,7 +417,8 @@ impl World {
         }
         let lags = self.running().flat_map(|(_, process)| process.lags());
         let lagging: Vec<_> = lags.map(|(peer, _)| peer).collect();
-        let is_lagging = |process: &Process| process.own().is_some_and(|id| lagging.contains(&id));
+        let is_lagging =
+            |process: &Process| process.node_id().is_some_and(|id| lagging.contains(&id));
         let found = self.running().find(|(_, process)| is_lagging(process)).map(|(node, _)| node);
         if found.is_some() {
             self.report.count("restarts during catch-up");
@@ -439,25 +440,26 @@ impl World {
         self.options.drift_max.as_millis() as i64 / 3
     }
 
-    fn jump(&mut self, node: usize) {
+    fn jump_clock(&mut self, node: usize) {
         let max = self.clock_offset_max_ms();
-        self.nodes[node].clock_ms = self.injector.rng.i64(-max..=max);
+        self.nodes[node].clock_offset_ms = self.injector.rng.i64(-max..=max);
     }
 
     /// Offsets a clock by up to an hour for a few seconds. Returns `false` if too many clocks are
     /// already wrong: if two clocks that a majority needs are wrong in succession, no node can
     /// determine which clocks are right, and the later of two writes may lose (seed 0x7a5fd3).
-    fn jump_far(&mut self, node: usize) -> bool {
+    fn jump_clock_far(&mut self, node: usize) -> bool {
         let drift_max = self.options.drift_max.as_millis();
-        let is_wrong = |it: &usize| u128::from(self.nodes[*it].clock_ms.unsigned_abs()) > drift_max;
+        let is_wrong =
+            |it: &usize| u128::from(self.nodes[*it].clock_offset_ms.unsigned_abs()) > drift_max;
         let others = (0..self.nodes.len()).filter(|it| *it != node).filter(is_wrong).count();
         if self.options.is_within_tolerance && others >= self.tolerated_losses().max(1) {
             return false;
         }
         let ms = self.injector.rng.i64(-3_600_000..3_600_000);
-        self.nodes[node].clock_ms += ms;
-        let time = self.injector.up_to(10_000);
-        self.after(time, Event::Heal(Heal::Clock(node)));
+        self.nodes[node].clock_offset_ms += ms;
+        let delay = self.injector.random_delay(10_000);
+        self.schedule(delay, Event::Heal(Heal::Clock(node)));
         true
     }
 
@@ -476,27 +478,27 @@ impl World {
         }
         // All shards of a node share one physical disk, so they get the same faults.
         self.nodes[node].disks.iter().for_each(|disk| disk.set_faults(faults));
-        let time = self.injector.up_to(12_000);
-        self.after(time, Event::Heal(Heal::Disk(node)));
+        let delay = self.injector.random_delay(12_000);
+        self.schedule(delay, Event::Heal(Heal::Disk(node)));
     }
 
     /// Schedules a machine restart for a node whose WAL has failed.
     pub(super) fn on_wal_failure(&mut self, node: usize) {
         self.report.count("WAL failures");
-        let time = self.injector.up_to(4_000);
+        let delay = self.injector.random_delay(4_000);
         let run = self.nodes[node].run;
         self.nodes[node].has_failed_wal = true;
         self.nodes[node].wal_failed_at = self.now;
-        self.after(time, Event::Heal(Heal::FailedWal(node, run)));
+        self.schedule(delay, Event::Heal(Heal::FailedWal(node, run)));
     }
 
-    pub(super) fn on_heal(&mut self, repair: Heal) {
-        match repair {
+    pub(super) fn on_heal(&mut self, heal: Heal) {
+        match heal {
             // All partitions were already healed when fault injection stopped.
-            Heal::Cuts(_) | Heal::Missed { .. } if !self.injector.is_on => {}
+            Heal::Partition(_) | Heal::MissedWrites { .. } if !self.injector.is_enabled => {}
             Heal::UserTimeout(conn, generation) => self.time_out_link(conn, generation),
-            Heal::Cuts(cuts) => self.repair_cuts(&cuts),
-            Heal::Missed { node, peer, cuts } => {
+            Heal::Partition(cuts) => self.heal_partition(&cuts),
+            Heal::MissedWrites { node, peer, cuts } => {
                 self.lose_store_after_missed_writes(node, peer, &cuts);
             }
             Heal::HalfOpen(conn, generation) => {
@@ -506,11 +508,11 @@ impl World {
             }
             Heal::Stall(node) => self.network.stalls[node] = Duration::ZERO,
             Heal::Deaf(node) => {
-                let deaf = &mut self.network.deaf[node];
+                let deaf = &mut self.network.control_blocks[node];
                 *deaf = deaf.saturating_sub(1);
             }
             // Clocks were already corrected if fault injection has stopped.
-            Heal::Clock(node) if self.injector.is_on => self.jump(node),
+            Heal::Clock(node) if self.injector.is_enabled => self.jump_clock(node),
             Heal::Clock(..) => {}
             Heal::RollBack(copy) => self.roll_back(copy),
             Heal::Disk(node) => self.nodes[node].clear_disk_faults(),
@@ -523,8 +525,8 @@ impl World {
                 let is_forced = is_overdue && self.departure.is_some();
                 self.options.is_within_tolerance &= !is_forced || self.may_stop(node);
                 if !is_forced && !self.may_stop(node) {
-                    let time = Duration::from_millis(500);
-                    self.after(time, Event::Heal(Heal::FailedWal(node, run)));
+                    let delay = Duration::from_millis(500);
+                    self.schedule(delay, Event::Heal(Heal::FailedWal(node, run)));
                 } else if self.nodes[node].process.is_some() {
                     self.nodes[node].clear_disk_faults();
                     self.crash_machine(node);
@@ -535,25 +537,25 @@ impl World {
     }
 
     /// Stops fault injection and repairs all of its effects.
-    pub(super) fn calm(&mut self) {
-        self.injector.end();
-        self.network.set_calm(true);
+    pub(super) fn stop_faults(&mut self) {
+        self.injector.disable();
+        self.network.set_reliable(true);
         self.resume_delivery();
-        (0..self.options.node_count).for_each(|node| self.repair(node));
+        (0..self.options.node_count).for_each(|node| self.repair_node(node));
         self.trace.log(self.now, || "faults stop".to_owned());
     }
 
     /// Corrects a node's clock, clears its disk faults, and ensures that it is running or about to
     /// start.
-    pub(super) fn repair(&mut self, node: usize) {
+    pub(super) fn repair_node(&mut self, node: usize) {
         let max = self.clock_offset_max_ms();
         let host = &mut self.nodes[node];
         host.clock_ppm = 0;
-        host.clock_ms = host.clock_ms.clamp(-max, max);
+        host.clock_offset_ms = host.clock_offset_ms.clamp(-max, max);
         host.clear_disk_faults();
         if host.process.is_none() {
-            let time = self.injector.up_to(500);
-            self.after(time, Event::Start(node));
+            let delay = self.injector.random_delay(500);
+            self.schedule(delay, Event::Start(node));
         }
         self.dispatch(Event::Resume(node));
     }

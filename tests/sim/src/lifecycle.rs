@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use gridkv_cluster::member::{self, Member};
 use gridkv_cluster::swim::{self, Swim};
-use gridkv_cluster::topology::consensus::{Consensus, Forming, Own};
+use gridkv_cluster::topology::consensus::{BootstrapMode, Consensus, LocalConfig};
 use gridkv_cluster::{Now, WallTime};
 use gridkv_storage::disk::{Faults as DiskFaults, SimulatedDisk};
-use gridkv_storage::file::{FileStorage, OpenFailure};
+use gridkv_storage::file::{FileStorage, RecoveryError};
 use gridkv_storage::{Durability, MemoryStorage, Storage};
 
 use super::event::Event;
-use super::network::{first_address, member_of};
+use super::network::{first_address, new_member};
 use super::options::{Backend, Options};
 use super::process::Process;
 use super::properties::replicas_keep_acknowledged_writes;
 use super::store;
-use super::stream::{seed_of, stream};
+use super::stream::{derive_seed, stream};
 use super::world::{Node, World};
 
 impl World {
@@ -34,7 +34,7 @@ impl World {
         host.has_failed_wal = false;
         host.wake_at = None;
         let (run, options) = (host.run, &self.options);
-        let seed = |name: &str| seed_of(options.seed, name, (node as u64) << 32 | run);
+        let seed = |name: &str| derive_seed(options.seed, name, (node as u64) << 32 | run);
         if run > 1 && seed("upgrades").is_multiple_of(2) && host.upgrade() {
             self.report.count("upgrades");
         }
@@ -53,11 +53,11 @@ impl World {
         let has_lost = |store: &dyn Storage| store.log_stats().is_some_and(|it| it.lost_count > 0);
         if stores.iter().any(|store| has_lost(&**store)) {
             host.is_rolled_back = true;
-            self.loss_tracker.lose(self.now, node, host.own);
+            self.loss_tracker.record_loss(self.now, node, host.node_id);
         }
         let seed = seed("coordinator");
         replicas_keep_acknowledged_writes(self, node, &mut stores);
-        let member = self.membership(node, now);
+        let member = self.new_membership(node, now);
         let core_count = self.options.layouts[node].cores;
         let host = &mut self.nodes[node];
         host.process = Some(Process::new(&self.options, host, core_count, member, stores, seed));
@@ -66,7 +66,7 @@ impl World {
         self.report.count("starts");
         for (conn, link) in &mut self.network.links {
             if conn.initiator.node == node {
-                link.cut_off();
+                link.reset();
                 link.is_up = true;
             }
         }
@@ -80,7 +80,7 @@ impl World {
         if host.run == 0 || !self.options.has_address_changes {
             return;
         }
-        let seed = seed_of(self.options.seed, "addresses", (node as u64) << 32 | host.run);
+        let seed = derive_seed(self.options.seed, "addresses", (node as u64) << 32 | host.run);
         let rng = &mut stream(seed, "draw");
         // Nodes that have never run must find their initial address unused.
         let used = self.nodes.iter().filter(|other| other.run > 0);
@@ -107,14 +107,15 @@ impl World {
     }
 
     /// Creates the membership state machine for a starting process.
-    fn membership(&self, node: usize, now: Now) -> Member {
+    fn new_membership(&self, node: usize, now: Now) -> Member {
         let (host, options) = (&self.nodes[node], &self.options);
-        let seed = |name: &str| seed_of(options.seed, name, (node as u64) << 32 | host.run);
+        let seed = |name: &str| derive_seed(options.seed, name, (node as u64) << 32 | host.run);
         let id = host.id(node);
         let address = host.address;
-        let own = swim::Own { id, address, run: now.wall.as_millis(), cluster: 1 };
-        let swim = Swim::new(swim::Config::lan(), own, seed("swim"), self.now);
-        let mut member = member_of(node, (id, address), host.store, options.layouts[node].shards);
+        let local = swim::LocalNode { id, address, started_ms: now.wall.as_millis(), cluster: 1 };
+        let swim = Swim::new(swim::Config::lan(), local, seed("swim"), self.now);
+        let mut member =
+            new_member(node, (id, address), host.store_id, options.layouts[node].shards);
         (member.weight, member.version) = (host.weight, host.version);
         if options.has_zones {
             member.zone = format!("zone-{}", node % 3);
@@ -124,19 +125,19 @@ impl World {
         let seed_count = if options.has_address_changes { self.nodes.len() } else { 2 };
         let seeds = self.nodes.iter().take(seed_count).map(|other| other.address);
         let is_alone = is_first && (host.run == 1 || !options.has_address_changes);
-        let own = Own {
+        let local = LocalConfig {
             member,
             seeds: if is_alone { Vec::new() } else { seeds.collect() },
-            forming: if is_first { Forming::AfterListening } else { Forming::Never },
+            bootstrap: if is_first { BootstrapMode::AfterListening } else { BootstrapMode::Never },
             replica_count: options.replica_count,
-            copies_min: 0,
+            acks_min: 0,
             token_secret: super::TOKEN_SECRET,
             replaces: host.replaces.clone(),
             drift_max: options.drift_max,
         };
         let durable_state = host.durable_state.as_deref();
         let consensus =
-            Consensus::new(own, durable_state, seed("cluster"), seed("agreement"), self.now)
+            Consensus::new(local, durable_state, seed("cluster"), seed("agreement"), self.now)
                 .expect("the persisted state is valid");
         Member::new(now, swim, consensus, member::Config::default())
     }
@@ -155,8 +156,8 @@ impl World {
     pub(super) fn stop(&mut self, node: usize, with_machine: bool) {
         let host = &mut self.nodes[node];
         let Some(process) = host.process.take() else { return };
-        host.own = process.own().or(host.own);
-        self.report.raise("most operations", process.peak.ops as u64);
+        host.node_id = process.node_id().or(host.node_id);
+        self.report.record_max("most operations", process.peak.ops as u64);
         self.monitor.record_peak(&process.peak);
         self.report.add("commands forwarded", process.forwarded_count());
         self.trace.record(self.now, [10, node as u64, u64::from(with_machine)]);
@@ -169,15 +170,15 @@ impl World {
         if host.disks.is_empty() || self.options.durability != Durability::Commit {
             // The node loses data that was not yet durable, and is aware of the loss.
             host.change_store_id();
-            self.loss_tracker.lose(self.now, node, host.own);
+            self.loss_tracker.record_loss(self.now, node, host.node_id);
         }
         // Drop the process only after its disks are detached, so that it cannot write any more.
         drop(process);
         for client in self.history.abandon(node) {
             self.report.count("operations cut off");
             self.clients.release(client);
-            let pause = self.clients.think();
-            self.after(pause, Event::Client(client));
+            let pause = self.clients.think_time();
+            self.schedule(pause, Event::Client(client));
         }
         // A crashed machine does not reset its connections, so peers detect the failure late.
         let detection_max = Duration::from_millis(if with_machine { 4_000 } else { 50 });
@@ -185,7 +186,7 @@ impl World {
             if conn.acceptor.node == node {
                 self.break_link(conn, detection_max);
             } else if conn.initiator.node == node {
-                self.network.links.get_mut(&conn).expect("the link exists").cut_off();
+                self.network.links.get_mut(&conn).expect("the link exists").reset();
             }
         }
     }
@@ -197,21 +198,21 @@ impl World {
         if !host.disks.is_empty() {
             host.change_store_id();
             (host.is_rolled_back, host.is_corrupted) = (false, false);
-            host.disks = new_disks(&self.options, node, host.store);
-            self.loss_tracker.lose(self.now, node, host.own);
+            host.disks = new_disks(&self.options, node, host.store_id);
+            self.loss_tracker.record_loss(self.now, node, host.node_id);
         }
     }
 
     /// Replaces a node with a new one that has no cluster state and no data.
-    pub(super) fn renew(&mut self, node: usize, replaces: &str) {
+    pub(super) fn replace_node(&mut self, node: usize, replaces: &str) {
         let host = &mut self.nodes[node];
         assert!(host.process.is_none());
         host.change_store_id();
         host.identity += 1;
         (host.is_rolled_back, host.is_corrupted) = (false, false);
-        (host.durable_state, host.own) = (None, None);
+        (host.durable_state, host.node_id) = (None, None);
         host.replaces = replaces.to_owned();
-        host.disks = new_disks(&self.options, node, host.store);
+        host.disks = new_disks(&self.options, node, host.store_id);
         self.schedule_start(node, 4_000);
     }
 }
@@ -221,11 +222,11 @@ fn open_stores(
     node: &Node,
     count: u16,
     now: WallTime,
-) -> Result<Vec<Box<dyn Storage>>, OpenFailure> {
-    let open = |index: u16| -> Result<Box<dyn Storage>, OpenFailure> {
+) -> Result<Vec<Box<dyn Storage>>, RecoveryError> {
+    let open = |index: u16| -> Result<Box<dyn Storage>, RecoveryError> {
         let part = u64::from(index) << 32 | node.run;
-        let shard = store::Shard { index, count, has_own_key: node.durable_state.is_none() };
-        let store_options = store::options(shard, seed_of(options.seed, "store", part));
+        let shard = store::Shard { index, count, has_local_key: node.durable_state.is_none() };
+        let store_options = store::options(shard, derive_seed(options.seed, "store", part));
         let Some(disk) = node.disks.get(usize::from(index)) else {
             return Ok(Box::new(MemoryStorage::new(&store_options)));
         };
@@ -241,7 +242,7 @@ fn open_stores(
 /// Returns one empty disk for each shard of a node, or none for the memory backend.
 pub(super) fn new_disks(options: &Options, node: usize, store: u64) -> Vec<SimulatedDisk> {
     let disk = |shard: u16| {
-        let seed = seed_of(options.seed, "disk", store ^ u64::from(shard) << 48);
+        let seed = derive_seed(options.seed, "disk", store ^ u64::from(shard) << 48);
         SimulatedDisk::new(seed, DiskFaults::NONE)
     };
     match options.backend {

@@ -17,12 +17,12 @@ use super::world::World;
 /// The loss of a node's store, or of the tail of its WAL.
 #[derive(Clone, Copy, Debug)]
 struct Loss {
-    at: Instant,
+    lost_at: Instant,
     node: usize,
     /// The member's node ID at the time of the loss.
-    own: NodeId,
+    node_id: NodeId,
     /// Time at which the node, or other nodes, held the acknowledged data again.
-    healed_at: Option<Instant>,
+    recovered_at: Option<Instant>,
 }
 
 /// The losses of a run.
@@ -34,30 +34,32 @@ pub(super) struct LossTracker {
 impl LossTracker {
     /// Records that a member lost data. Non-members are ignored, because they have acknowledged
     /// nothing.
-    pub(super) fn lose(&mut self, at: Instant, node: usize, own: Option<NodeId>) {
-        let Some(own) = own else { return };
-        let is_same = |it: &Loss| it.node == node && it.own == own && it.healed_at.is_none();
+    pub(super) fn record_loss(&mut self, at: Instant, node: usize, node_id: Option<NodeId>) {
+        let Some(node_id) = node_id else { return };
+        let is_same =
+            |it: &Loss| it.node == node && it.node_id == node_id && it.recovered_at.is_none();
         if !self.losses.iter().any(is_same) {
-            self.losses.push(Loss { at, node, own, healed_at: None });
+            self.losses.push(Loss { lost_at: at, node, node_id, recovered_at: None });
         }
     }
 
     /// Records that a member's data is complete again.
-    pub(super) fn heal(&mut self, at: Instant, node: usize, own: Option<NodeId>) {
-        let is_for_member = |it: &&mut Loss| it.node == node && Some(it.own) == own;
-        let open = self.losses.iter_mut().filter(is_for_member).filter(|it| it.healed_at.is_none());
-        open.for_each(|it| it.healed_at = Some(at));
+    pub(super) fn record_recovery(&mut self, at: Instant, node: usize, node_id: Option<NodeId>) {
+        let is_for_member = |it: &&mut Loss| it.node == node && Some(it.node_id) == node_id;
+        let open =
+            self.losses.iter_mut().filter(is_for_member).filter(|it| it.recovered_at.is_none());
+        open.for_each(|it| it.recovered_at = Some(at));
     }
 
     /// Returns `true` if the node has an unrecovered loss.
-    pub(super) fn is_open(&self, node: usize) -> bool {
-        self.open().any(|(it, _)| it == node)
+    pub(super) fn has_loss(&self, node: usize) -> bool {
+        self.unrecovered().any(|(it, _)| it == node)
     }
 
     /// Returns the members with unrecovered losses, and their nodes. A node that replaces a lost
     /// member may have a loss of its own.
-    pub(super) fn open(&self) -> impl Iterator<Item = (usize, NodeId)> {
-        self.losses.iter().filter(|it| it.healed_at.is_none()).map(|it| (it.node, it.own))
+    pub(super) fn unrecovered(&self) -> impl Iterator<Item = (usize, NodeId)> {
+        self.losses.iter().filter(|it| it.recovered_at.is_none()).map(|it| (it.node, it.node_id))
     }
 
     pub(super) fn count(&self) -> usize {
@@ -72,14 +74,15 @@ impl LossTracker {
         since: Instant,
         is_selected: impl Fn(NodeId) -> bool,
     ) -> usize {
-        let is_healed = |it: &Loss| it.healed_at.is_some_and(|at| at <= since);
-        let relevant = |it: &&Loss| !is_healed(it) && is_selected(it.own);
+        let is_healed = |it: &Loss| it.recovered_at.is_some_and(|at| at <= since);
+        let relevant = |it: &&Loss| !is_healed(it) && is_selected(it.node_id);
         let relevant: Vec<&Loss> = self.losses.iter().filter(relevant).collect();
         let open_at = |at: Instant| {
-            let is_open = |it: &&&Loss| it.at <= at && it.healed_at.is_none_or(|end| end > at);
+            let is_open =
+                |it: &&&Loss| it.lost_at <= at && it.recovered_at.is_none_or(|end| end > at);
             relevant.iter().filter(is_open).map(|it| it.node).collect::<BTreeSet<_>>().len()
         };
-        relevant.iter().map(|it| open_at(it.at.max(since))).max().unwrap_or(0)
+        relevant.iter().map(|it| open_at(it.lost_at.max(since))).max().unwrap_or(0)
     }
 }
 
@@ -92,7 +95,7 @@ impl World {
     /// Like `tolerated_losses`, but accounts for slots that do not yet have all of their replicas.
     fn current_tolerated_losses(&self) -> usize {
         let Some(topology) = self.newest_topology() else { return 0 };
-        let replicas_min = topology.slots.iter().map(|run| run.present.len()).min().unwrap_or(0);
+        let replicas_min = topology.slots.iter().map(|run| run.current.len()).min().unwrap_or(0);
         (replicas_min.saturating_sub(1) / 2).min(self.tolerated_losses())
     }
 
@@ -104,11 +107,11 @@ impl World {
     /// Returns `true` if a fault may destroy the node's data now.
     pub(super) fn may_lose_data(&self, node: usize) -> bool {
         let host = &self.nodes[node];
-        let own = host.process.as_ref().and_then(|process| process.own()).or(host.own);
-        let is_other = |(at, lost): &(usize, NodeId)| *at != node && Some(*lost) != own;
-        let others =
-            self.loss_tracker.open().filter(is_other).count() + self.other_failed_wal_count(node);
-        let is_sole_replica = own.is_some_and(|own| self.is_only_replica(own));
+        let node_id = host.process.as_ref().and_then(|process| process.node_id()).or(host.node_id);
+        let is_other = |(at, lost): &(usize, NodeId)| *at != node && Some(*lost) != node_id;
+        let others = self.loss_tracker.unrecovered().filter(is_other).count()
+            + self.other_failed_wal_count(node);
+        let is_sole_replica = node_id.is_some_and(|node_id| self.is_only_replica(node_id));
         !is_sole_replica
             && (!self.options.is_within_tolerance || others < self.current_tolerated_losses())
     }
@@ -133,9 +136,9 @@ impl World {
     /// second of two members has left and while another joins. Always `false` with a replication
     /// factor of 1, where every node has such slots and no write is guaranteed to survive a loss
     /// (seed 0x557506).
-    fn is_only_replica(&self, own: NodeId) -> bool {
+    fn is_only_replica(&self, node_id: NodeId) -> bool {
         let newest = self.newest_topology().filter(|it| it.replica_count > 1);
-        newest.is_some_and(|it| it.slots.iter().any(|run| run.present[..] == [own.0]))
+        newest.is_some_and(|it| it.slots.iter().any(|run| run.current[..] == [node_id.0]))
     }
 
     /// Returns `true` if a fault may stop the node's process now.
@@ -150,10 +153,12 @@ impl World {
         }
         let host = &self.nodes[node];
         let Some(process) = host.process.as_ref().filter(|_| !host.is_corrupted) else { return };
-        let Some(own) = process.own().filter(|_| self.loss_tracker.is_open(node)) else { return };
-        let is_recovering = process.topology().is_none_or(|it| it.recovering.contains(&own.0));
+        let Some(node_id) = process.node_id().filter(|_| self.loss_tracker.has_loss(node)) else {
+            return;
+        };
+        let is_recovering = process.topology().is_none_or(|it| it.recovering.contains(&node_id.0));
         if process.replica_state() == ReplicaState::Serving && !is_recovering {
-            self.loss_tracker.heal(self.now, node, Some(own));
+            self.loss_tracker.record_recovery(self.now, node, Some(node_id));
         }
     }
 }
@@ -168,18 +173,18 @@ mod tests {
     fn losses_count_together_only_while_both_are_open() {
         let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
         let mut loss_tracker = LossTracker::default();
-        loss_tracker.lose(at(1), 0, Some(NodeId(1)));
-        loss_tracker.lose(at(2), 0, Some(NodeId(1)));
+        loss_tracker.record_loss(at(1), 0, Some(NodeId(1)));
+        loss_tracker.record_loss(at(2), 0, Some(NodeId(1)));
         assert_eq!(loss_tracker.max_simultaneous(at(0), |_| true), 1);
-        loss_tracker.heal(at(3), 0, Some(NodeId(1)));
-        loss_tracker.lose(at(4), 1, Some(NodeId(2)));
+        loss_tracker.record_recovery(at(3), 0, Some(NodeId(1)));
+        loss_tracker.record_loss(at(4), 1, Some(NodeId(2)));
         assert_eq!(loss_tracker.max_simultaneous(at(0), |_| true), 1);
-        assert_eq!(loss_tracker.max_simultaneous(at(0), |own| own == NodeId(3)), 0);
-        loss_tracker.lose(at(5), 2, Some(NodeId(3)));
-        loss_tracker.lose(at(5), 3, None);
+        assert_eq!(loss_tracker.max_simultaneous(at(0), |node_id| node_id == NodeId(3)), 0);
+        loss_tracker.record_loss(at(5), 2, Some(NodeId(3)));
+        loss_tracker.record_loss(at(5), 3, None);
         assert_eq!(loss_tracker.max_simultaneous(at(0), |_| true), 2);
-        loss_tracker.heal(at(6), 1, Some(NodeId(2)));
+        loss_tracker.record_recovery(at(6), 1, Some(NodeId(2)));
         assert_eq!(loss_tracker.max_simultaneous(at(6), |_| true), 1);
-        assert_eq!(loss_tracker.open().collect::<Vec<_>>(), [(2, NodeId(3))]);
+        assert_eq!(loss_tracker.unrecovered().collect::<Vec<_>>(), [(2, NodeId(3))]);
     }
 }

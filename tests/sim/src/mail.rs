@@ -7,9 +7,9 @@ use fastrand::Rng;
 use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::state::{ClusterState, Survey};
-use gridkv_cluster::topology::collection::Settled;
+use gridkv_cluster::topology::collection::GcReport;
 use gridkv_cluster::topology::consensus::ReplyTo;
-use gridkv_cluster::topology::slots::Filled;
+use gridkv_cluster::topology::slots::Backfill;
 use gridkv_core::core_forwarding::Mail;
 
 use crate::driver::Call;
@@ -23,14 +23,14 @@ pub struct Options {
     pub capacity: usize,
 }
 
-pub(super) enum Item {
+pub(super) enum Envelope {
     Mail(Mail),
     /// The current cluster state.
     State(Box<ClusterState>),
     /// Stop accepting writes and report whether the core has data. Carries the survey's ID.
     Survey(usize),
     /// All cores have replied to a survey. Sent to the core that runs the membership protocol.
-    Surveyed(ReplyTo, Survey),
+    SurveyResult(ReplyTo, Survey),
     /// An update from a core. Sent to the core that runs the membership protocol.
     MemberUpdate(MemberUpdate),
     /// A call from another thread.
@@ -47,9 +47,9 @@ pub(super) enum MemberUpdate {
     /// The core has caught up with its peers.
     CaughtUp { core: usize },
     /// The core has backfilled slots.
-    Filled(Vec<Filled>),
+    Backfilled(Vec<Backfill>),
     /// The core has completed anti-entropy for a round of tombstone garbage collection.
-    Settled { core: usize, settled: Settled },
+    Settled { core: usize, settled: GcReport },
 }
 
 /// The inboxes of all cores of a node.
@@ -58,7 +58,7 @@ pub(super) struct Inboxes {
     rng: Rng,
     /// FIFO queues, indexed by receiver and sender. The last sender index is for items that do not
     /// come from a core.
-    queues: Vec<Vec<VecDeque<(Instant, Item)>>>,
+    queues: Vec<Vec<VecDeque<(Instant, Envelope)>>>,
 }
 
 impl Inboxes {
@@ -69,14 +69,14 @@ impl Inboxes {
     }
 
     /// Posts an item regardless of the inbox's capacity.
-    pub(super) fn post(&mut self, now: Instant, from: usize, to: usize, item: Item) {
+    pub(super) fn post(&mut self, now: Instant, from: usize, to: usize, item: Envelope) {
         let delay = self.options.delay_max * self.rng.u32(0..=1_000) / 1_000;
         let queue = &mut self.queues[to][from];
         let latest = queue.back().map_or(Instant::ZERO, |(at, _)| *at);
         queue.push_back((latest.max(now + delay), item));
     }
 
-    pub(super) fn post_from_outside(&mut self, now: Instant, to: usize, item: Item) {
+    pub(super) fn post_from_outside(&mut self, now: Instant, to: usize, item: Envelope) {
         self.post(now, self.queues.len(), to, item);
     }
 
@@ -92,14 +92,14 @@ impl Inboxes {
         if waiting >= self.options.capacity {
             return Some(mail);
         }
-        self.post(now, from, to, Item::Mail(mail));
+        self.post(now, from, to, Envelope::Mail(mail));
         None
     }
 
     /// Returns the next item that has arrived, and its receiver.
-    pub(super) fn take(&mut self, now: Instant) -> Option<(usize, Item)> {
+    pub(super) fn poll(&mut self, now: Instant) -> Option<(usize, Envelope)> {
         let fronts = self.queues.iter().enumerate().flat_map(|(to, inbox)| {
-            let front = move |(from, queue): (usize, &VecDeque<(Instant, Item)>)| {
+            let front = move |(from, queue): (usize, &VecDeque<(Instant, Envelope)>)| {
                 Some((queue.front()?.0, to, from))
             };
             inbox.iter().enumerate().filter_map(front)

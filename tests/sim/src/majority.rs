@@ -9,7 +9,7 @@ use std::time::Duration;
 use gridkv_cluster::quorum::{Level, ReplicaState};
 
 use super::changes::Departure;
-use super::history::Kind;
+use super::history::OpKind;
 use super::world::World;
 
 /// Maximum number of attempts for each operation.
@@ -26,47 +26,56 @@ impl World {
     pub(super) fn test_majority(&mut self) {
         let Some(excluded) = self.choose_excluded() else { return };
         self.trace.log(self.now, || format!("all but {excluded:?} are repaired"));
-        self.injector.end();
-        self.network.set_calm(true);
+        self.injector.disable();
+        self.network.set_reliable(true);
         for node in &excluded {
             self.exclude(*node);
         }
         let count = self.options.node_count;
-        let chosen: Vec<usize> = (0..count).filter(|node| !excluded.contains(node)).collect();
-        self.majority.clone_from(&chosen);
-        chosen.iter().for_each(|node| self.repair(*node));
+        let majority: Vec<usize> = (0..count).filter(|node| !excluded.contains(node)).collect();
+        self.majority.clone_from(&majority);
+        majority.iter().for_each(|node| self.repair_node(*node));
         self.resume_delivery();
         // Nodes that started while partitioned look for their peers only periodically. Real nodes
         // also discover peers through their connections.
         let sees_all = |world: &Self, node: usize| {
             let process = world.nodes[node].process.as_ref();
-            let sees = |other: &usize| process.is_some_and(|it| it.sees(world.member_id(*other)));
-            chosen.iter().all(sees)
+            let sees = |other: &usize| {
+                process.is_some_and(|it| it.considers_alive(world.member_id(*other)))
+            };
+            majority.iter().all(sees)
         };
-        let all_connected = |world: &Self| chosen.iter().all(|node| sees_all(world, *node));
-        assert!(self.run_until(DISCOVERY_TIMEOUT, all_connected), "not connected: {chosen:?}");
+        let all_connected = |world: &Self| majority.iter().all(|node| sees_all(world, *node));
+        assert!(self.run_until(DISCOVERY_TIMEOUT, all_connected), "not connected: {majority:?}");
         let started = self.now;
         let serves = |world: &Self, node: usize| {
             let process = world.nodes[node].process.as_ref();
-            process
-                .is_some_and(|it| it.own().is_some() && it.replica_state() == ReplicaState::Serving)
+            process.is_some_and(|it| {
+                it.node_id().is_some() && it.replica_state() == ReplicaState::Serving
+            })
         };
-        let all_serving = |world: &Self| chosen.iter().all(|node| serves(world, *node));
-        assert!(self.run_until(MAJORITY_TIMEOUT, all_serving), "not serving: {chosen:?}");
+        let all_serving = |world: &Self| majority.iter().all(|node| serves(world, *node));
+        assert!(self.run_until(MAJORITY_TIMEOUT, all_serving), "not serving: {majority:?}");
         let keys = self.options.key_count.min(KEY_COUNT_MAX);
         for key in 0..keys {
             let is_linearizable = self.clients.classes[key].uses_consensus();
             let level = if is_linearizable { Level::Linearizable } else { Level::Quorum };
-            self.attempt(&chosen, ATTEMPT_COUNT_MAX, key, Kind::Read, level);
+            self.retry_until_ok(&majority, ATTEMPT_COUNT_MAX, key, OpKind::Read, level);
         }
         for key in self.options.key_count..self.options.key_count + 3 {
-            self.attempt(&chosen, ATTEMPT_COUNT_MAX, key, Kind::Write, Level::Quorum);
-            self.attempt(&chosen, ATTEMPT_COUNT_MAX, key, Kind::Append, Level::Linearizable);
+            self.retry_until_ok(&majority, ATTEMPT_COUNT_MAX, key, OpKind::Write, Level::Quorum);
+            self.retry_until_ok(
+                &majority,
+                ATTEMPT_COUNT_MAX,
+                key,
+                OpKind::Append,
+                Level::Linearizable,
+            );
         }
         self.majority.clear();
         let elapsed = self.now.saturating_since(started);
         self.report.count("majority tests");
-        self.report.raise("most ms for a majority test", elapsed.as_millis() as u64);
+        self.report.record_max("most ms for a majority test", elapsed.as_millis() as u64);
     }
 
     /// Chooses the nodes to exclude, at most as many as every slot can tolerate: those that have
@@ -75,14 +84,14 @@ impl World {
     fn choose_excluded(&mut self) -> Option<BTreeSet<usize>> {
         let options = &self.options;
         let has_wild_jumps = options.faults.wild_jump.is_some();
-        let spare = self.tolerated_losses();
-        if !options.is_within_tolerance || has_wild_jumps || spare == 0 {
+        let tolerated = self.tolerated_losses();
+        if !options.is_within_tolerance || has_wild_jumps || tolerated == 0 {
             return None;
         }
         let newest = self.newest_topology()?;
         let is_member = |node: &usize| newest.member(self.member_id(*node)).is_some();
         let mut excluded: BTreeSet<usize> =
-            self.loss_tracker.open().map(|(node, _)| node).collect();
+            self.loss_tracker.unrecovered().map(|(node, _)| node).collect();
         excluded.extend((0..options.node_count).filter(|node| !is_member(node)));
         // A node whose WAL has failed accepts no writes until it restarts.
         excluded.extend((0..options.node_count).filter(|node| self.nodes[*node].has_failed_wal));
@@ -90,17 +99,17 @@ impl World {
         // node.
         excluded.extend(self.departure.iter().flat_map(Departure::nodes));
         // Replica sets that are still growing tolerate fewer failures.
-        let can_spare = |set: &[u16]| set.is_empty() || (set.len() - 1) / 2 >= spare;
+        let can_spare = |set: &[u16]| set.is_empty() || (set.len() - 1) / 2 >= tolerated;
         let is_growing =
-            newest.slots.iter().any(|run| !can_spare(&run.present) || !can_spare(&run.next));
-        let lost_count = self.loss_tracker.open().count();
-        if excluded.len().max(lost_count) > spare
+            newest.slots.iter().any(|run| !can_spare(&run.current) || !can_spare(&run.next));
+        let lost_count = self.loss_tracker.unrecovered().count();
+        if excluded.len().max(lost_count) > tolerated
             || is_growing
             || newest.members.len() < options.node_count
         {
             return None;
         }
-        while excluded.len() < spare {
+        while excluded.len() < tolerated {
             excluded.insert(self.injector.rng.usize(..self.options.node_count));
         }
         Some(excluded)

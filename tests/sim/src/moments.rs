@@ -19,7 +19,7 @@ const TARGETED_CUTS_MAX: u64 = 3;
 impl World {
     /// Schedules a power failure after the node's next reply. The node is receiving a write that is
     /// superseded by another write, which may not be durable yet.
-    pub(super) fn aim_power_cut(&mut self, node: usize) {
+    pub(super) fn arm_power_cut(&mut self, node: usize) {
         let counter = "targeted power cuts";
         if self.nodes[node].has_disk_io()
             && self.options.faults.power_cut.is_some()
@@ -66,12 +66,12 @@ impl World {
     }
 
     /// Partitions one peer away, and schedules the loss of the node's store.
-    pub(super) fn cut_off_before_loss(&mut self, node: usize) {
+    pub(super) fn isolate_peer_before_loss(&mut self, node: usize) {
         let count = self.options.node_count;
         let peer = (node + self.injector.rng.usize(1..count)) % count;
         let cuts = self.isolate(&[peer]);
-        let time = Duration::from_millis(20) + self.injector.up_to(1_000);
-        self.after(time, Event::Heal(Heal::Missed { node, peer, cuts }));
+        let time = Duration::from_millis(20) + self.injector.random_delay(1_000);
+        self.schedule(time, Event::Heal(Heal::MissedWrites { node, peer, cuts }));
         // Use an otherwise unused key. The node acknowledges the write, which then waits for the
         // peer.
         self.write_concurrently(self.options.key_count + 6, Level::All);
@@ -93,14 +93,14 @@ impl World {
             if self.injector.rng.u8(..3) == 0 {
                 // Writes that the lost store acknowledged keep waiting for the peer until the new
                 // store is known.
-                let time = Duration::from_millis(100) + self.injector.up_to(1_000);
-                return self.after(time, Event::Heal(Heal::Cuts(cuts.to_vec())));
+                let time = Duration::from_millis(100) + self.injector.random_delay(1_000);
+                return self.schedule(time, Event::Heal(Heal::Partition(cuts.to_vec())));
             }
             // Otherwise the peer would immediately receive the writes queued in its connections.
             for from in (0..self.options.node_count).filter(|it| *it != peer) {
                 self.break_links(from, peer, Duration::from_millis(200));
             }
         }
-        self.repair_cuts(cuts);
+        self.heal_partition(cuts);
     }
 }

@@ -12,7 +12,7 @@ use gridkv_cluster::{Instant, MemberId, WallTime};
 
 use super::effect::Frame;
 use super::options::Network as Options;
-use super::process::Port;
+use super::process::Endpoint;
 
 /// The lane of a [`Link`] from its initiator to its acceptor.
 pub(super) const REQUESTS: usize = 0;
@@ -21,8 +21,8 @@ pub(super) const REPLIES: usize = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConnectionId {
-    pub(super) initiator: Port,
-    pub(super) acceptor: Port,
+    pub(super) initiator: Endpoint,
+    pub(super) acceptor: Endpoint,
 }
 
 impl ConnectionId {
@@ -33,8 +33,8 @@ impl ConnectionId {
     }
 }
 
-pub(super) struct Sent {
-    pub(super) arrives: Instant,
+pub(super) struct InFlightFrame {
+    pub(super) arrives_at: Instant,
     /// The sender's wall clock time when the frame was sent.
     pub(super) wall: WallTime,
     pub(super) frame: Frame,
@@ -43,8 +43,8 @@ pub(super) struct Sent {
 /// One direction of a connection.
 #[derive(Default)]
 pub(super) struct Lane {
-    pub(super) frames: VecDeque<Sent>,
-    latest: Instant,
+    pub(super) frames: VecDeque<InFlightFrame>,
+    last_arrival: Instant,
     /// If set, frames in this direction are dropped.
     pub(super) is_muted: bool,
     /// Set while a delivery event is scheduled for this lane.
@@ -66,7 +66,7 @@ impl Default for Link {
 
 impl Link {
     /// Drops all frames in flight.
-    pub(super) fn cut_off(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.generation += 1;
         self.lanes = [Lane::default(), Lane::default()];
     }
@@ -89,10 +89,10 @@ pub(super) struct Network {
     /// Time until which each node's requests are delayed.
     requests_held_until: Vec<Instant>,
     /// Number of active faults that block each node's incoming and outgoing topology messages.
-    pub(super) deaf: Vec<u32>,
+    pub(super) control_blocks: Vec<u32>,
     pub(super) links: BTreeMap<ConnectionId, Link>,
     last_control_at: BTreeMap<(usize, usize), Instant>,
-    pub(super) is_calm: bool,
+    pub(super) is_reliable: bool,
 }
 
 impl Network {
@@ -104,10 +104,10 @@ impl Network {
             cut_at: vec![vec![Instant::ZERO; node_count]; node_count],
             stalls: vec![Duration::ZERO; node_count],
             requests_held_until: vec![Instant::ZERO; node_count],
-            deaf: vec![0; node_count],
+            control_blocks: vec![0; node_count],
             links: BTreeMap::new(),
             last_control_at: BTreeMap::new(),
-            is_calm: true,
+            is_reliable: true,
         }
     }
 
@@ -121,11 +121,11 @@ impl Network {
     }
 
     /// Disables or re-enables message loss and corruption. Disabling also heals all partitions.
-    pub(super) fn set_calm(&mut self, is_calm: bool) {
-        self.is_calm = is_calm;
-        if is_calm {
+    pub(super) fn set_reliable(&mut self, is_reliable: bool) {
+        self.is_reliable = is_reliable;
+        if is_reliable {
             self.stalls.fill(Duration::ZERO);
-            self.deaf.fill(0);
+            self.control_blocks.fill(0);
             self.cuts.iter_mut().for_each(|row| row.fill(0));
         }
     }
@@ -139,7 +139,7 @@ impl Network {
     }
 
     /// Removes one fault added by `cut`.
-    pub(super) fn repair(&mut self, from: usize, to: usize) {
+    pub(super) fn heal(&mut self, from: usize, to: usize) {
         self.cuts[from][to] = self.cuts[from][to].saturating_sub(1);
     }
 
@@ -153,7 +153,7 @@ impl Network {
         self.is_cut(to, from) && now.saturating_since(self.cut_at[to][from]) > USER_TIMEOUT
     }
 
-    pub(super) fn is_open(&self, one: usize, other: usize) -> bool {
+    pub(super) fn can_connect(&self, one: usize, other: usize) -> bool {
         !self.is_cut(one, other) && !self.is_cut(other, one)
     }
 
@@ -167,13 +167,13 @@ impl Network {
     /// Returns the time until which a frame is delayed. A reply is delayed on its own; a request is
     /// delayed together with all other requests of its node.
     fn held_until(&mut self, now: Instant, initiator: usize, lane: usize) -> Instant {
-        let permille = if self.is_calm { 0 } else { self.options.delayed_permille };
+        let permille = if self.is_reliable { 0 } else { self.options.delayed_permille };
         let is_request = lane == REQUESTS;
         let is_free = !is_request || self.requests_held_until[initiator] <= now;
         let mut until =
             if is_request { self.requests_held_until[initiator] } else { Instant::ZERO };
         if permille > 0 && is_free && self.rng.u32(0..1_000) < permille {
-            until = now + self.up_to(self.options.extra_delay_max);
+            until = now + self.random_delay(self.options.extra_delay_max);
         }
         if is_request {
             self.requests_held_until[initiator] = until;
@@ -182,9 +182,14 @@ impl Network {
     }
 
     /// Returns the arrival times of a datagram: none if it is lost, two if it is duplicated.
-    pub(super) fn datagram(&mut self, now: Instant, from: usize, to: usize) -> Vec<Instant> {
-        let loss = if self.is_calm { 0 } else { self.options.loss_permille };
-        let duplicate = if self.is_calm { 0 } else { self.options.duplicate_permille };
+    pub(super) fn datagram_arrivals(
+        &mut self,
+        now: Instant,
+        from: usize,
+        to: usize,
+    ) -> Vec<Instant> {
+        let loss = if self.is_reliable { 0 } else { self.options.loss_permille };
+        let duplicate = if self.is_reliable { 0 } else { self.options.duplicate_permille };
         if self.rng.u32(0..1_000) < loss || self.is_cut(from, to) {
             return Vec::new();
         }
@@ -193,7 +198,7 @@ impl Network {
     }
 
     /// Returns the arrival time of a message on an ordered connection.
-    pub(super) fn control(&mut self, now: Instant, from: usize, to: usize) -> Instant {
+    pub(super) fn control_arrival(&mut self, now: Instant, from: usize, to: usize) -> Instant {
         let at = now + self.delay(from, to);
         let latest = self.last_control_at.entry((from, to)).or_default();
         *latest = at.max(*latest + Duration::from_nanos(1));
@@ -202,7 +207,7 @@ impl Network {
 
     /// Queues a frame on a lane of a connection. Returns its arrival time if the caller must
     /// schedule a delivery event.
-    pub(super) fn put(
+    pub(super) fn send(
         &mut self,
         now: Instant,
         conn: ConnectionId,
@@ -210,29 +215,30 @@ impl Network {
         wall: WallTime,
         frame: Frame,
     ) -> Option<Instant> {
-        let arrives = now + self.delay(conn.initiator.node, conn.acceptor.node);
-        let arrives = arrives.max(self.held_until(now, conn.initiator.node, lane));
+        let arrives_at = now + self.delay(conn.initiator.node, conn.acceptor.node);
+        let arrives_at = arrives_at.max(self.held_until(now, conn.initiator.node, lane));
         let link = self.links.entry(conn).or_default();
         assert!(link.is_up);
         let lane = &mut link.lanes[lane];
         if lane.is_muted {
             return None;
         }
-        lane.latest = arrives.max(lane.latest);
-        lane.frames.push_back(Sent { arrives: lane.latest, wall, frame });
+        lane.last_arrival = arrives_at.max(lane.last_arrival);
+        lane.frames.push_back(InFlightFrame { arrives_at: lane.last_arrival, wall, frame });
         if lane.is_scheduled {
             return None;
         }
         lane.is_scheduled = true;
-        lane.frames.front().map(|sent| sent.arrives)
+        lane.frames.front().map(|sent| sent.arrives_at)
     }
 
     /// Randomly decides whether a frame is corrupted in transit.
-    pub(super) fn is_damaged(&mut self) -> bool {
-        self.rng.u32(0..100_000) < if self.is_calm { 0 } else { self.options.damage_per_100k }
+    pub(super) fn corrupts_frame(&mut self) -> bool {
+        self.rng.u32(0..100_000)
+            < if self.is_reliable { 0 } else { self.options.corruption_per_100k }
     }
 
-    pub(super) fn up_to(&mut self, max: Duration) -> Duration {
+    pub(super) fn random_delay(&mut self, max: Duration) -> Duration {
         max * self.rng.u32(0..=1_000) / 1_000
     }
 }
@@ -244,7 +250,7 @@ pub(super) fn first_address(node: usize) -> SocketAddr {
 }
 
 /// Returns a node's entry for the cluster's member list.
-pub(super) fn member_of(
+pub(super) fn new_member(
     node: usize,
     (id, address): (MemberId, SocketAddr),
     store: u64,
@@ -254,12 +260,12 @@ pub(super) fn member_of(
         id: id.0,
         node: 0,
         key: [0; 32],
-        clients: None,
+        client_endpoint: None,
         name: format!("n{node}"),
         address,
         zone: String::new(),
         weight: 16,
-        place: id.0,
+        ring_seed: id.0,
         shard_count,
         store,
         version: VERSION,

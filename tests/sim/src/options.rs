@@ -45,7 +45,7 @@ pub struct Faults {
     /// A node receives no topology messages.
     pub deaf: MeanInterval,
     /// A clock jumps within the allowed drift.
-    pub jump: MeanInterval,
+    pub clock_jump: MeanInterval,
     /// A clock jumps far beyond the allowed drift.
     pub wild_jump: MeanInterval,
     /// A disk returns errors for a while.
@@ -55,15 +55,15 @@ pub struct Faults {
     /// All data is removed (a flush).
     pub flush: MeanInterval,
     /// A member leaves or dies permanently, and another one joins.
-    pub change: MeanInterval,
+    pub membership_change: MeanInterval,
     /// The disks of a node are replaced by older copies of themselves.
-    pub roll_back: MeanInterval,
+    pub rollback: MeanInterval,
     /// All nodes crash simultaneously.
     pub outage: MeanInterval,
     /// One machine, or all machines, lose power just after a reply.
     pub power_cut: MeanInterval,
     /// A node loses its disk while a peer has missed the latest writes.
-    pub missed: MeanInterval,
+    pub missed_writes: MeanInterval,
     /// A cluster-wide backup starts.
     pub backup: MeanInterval,
 }
@@ -87,7 +87,7 @@ pub struct Network {
     /// Maximum pause before a node reconnects.
     pub reconnect_delay_max: Duration,
     /// Corrupted frames per 100,000. Each one breaks its connection.
-    pub damage_per_100k: u32,
+    pub corruption_per_100k: u32,
 }
 
 /// The shard and core layout of a node.
@@ -145,7 +145,7 @@ pub struct Options {
     /// Number of keys.
     pub key_count: usize,
     /// Maximum think time of a client between two operations.
-    pub think_max: Duration,
+    pub think_time_max: Duration,
     /// Maximum value size, in bytes.
     pub value_bytes_max: usize,
     /// Percentage of register operations that are writes, if `is_targeted` is set.
@@ -188,7 +188,7 @@ pub struct Options {
 impl Options {
     /// Derives the options from a seed.
     #[must_use]
-    pub fn draw(seed: u64) -> Self {
+    pub fn from_seed(seed: u64) -> Self {
         let rng = &mut stream(seed, "options");
         let node_count = [1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7][rng.usize(..12)];
         let replica_count = match (rng.u8(..10), node_count) {
@@ -233,7 +233,7 @@ impl Options {
             key_count,
             write_percent: 50,
             weak_percent: 20,
-            think_max: Duration::from_millis([20, 100, 300, 1_000][rng.usize(..4)]),
+            think_time_max: Duration::from_millis([20, 100, 300, 1_000][rng.usize(..4)]),
             value_bytes_max: [40, 200, 3_000][rng.usize(..3)],
             has_expiry: rng.u8(..4) == 0,
             drift_max,
@@ -271,7 +271,7 @@ impl Options {
             drift_ppm: 0,
             persist_failure_percent: 0,
             persist_slow_percent: 0,
-            ..Self::draw(seed)
+            ..Self::from_seed(seed)
         }
     }
 
@@ -283,7 +283,7 @@ impl Options {
     fn draw_dependent(&mut self) {
         self.draw_changes();
         self.draw_timed_faults();
-        self.draw_roll_backs();
+        self.draw_rollbacks();
         self.draw_epilogue();
         self.draw_address_changes();
         self.draw_leases();
@@ -313,7 +313,7 @@ impl Options {
     fn draw_changes(&mut self) {
         let rng = &mut stream(self.seed, "changes");
         let interval = Duration::from_millis(rng.u64(500..6_000));
-        self.faults.change = (rng.u8(..3) == 0).then_some(interval);
+        self.faults.membership_change = (rng.u8(..3) == 0).then_some(interval);
         let is_alone_at_first = self.has_early_clients || self.has_early_faults;
         if self.node_count > 1 && (self.replica_count == 1 || is_alone_at_first) {
             // A version from a clock that was far ahead has only one replica until the other clocks
@@ -343,19 +343,19 @@ impl Options {
             (rng.u8(..8) < eighths && has_durable_wal).then_some(interval)
         };
         self.faults.power_cut = interval(3, 50, 3_000);
-        self.faults.missed = interval(2, 300, 3_000).filter(|_| self.replica_count > 2);
+        self.faults.missed_writes = interval(2, 300, 3_000).filter(|_| self.replica_count > 2);
         self.faults.backup = interval(2, 300, 3_000);
     }
 
     /// Enables disk rollbacks in some of the runs with durable commits. These runs exclude the
     /// faults that would prevent peers from notifying the node of its rollback.
-    fn draw_roll_backs(&mut self) {
+    fn draw_rollbacks(&mut self) {
         let rng = &mut stream(self.seed, "set back");
         if rng.u8(..8) > 0 || !self.has_durable_wal() || self.node_count < 3 {
             return;
         }
         self.faults = Faults {
-            roll_back: Some(Duration::from_millis(rng.u64(300..3_000))),
+            rollback: Some(Duration::from_millis(rng.u64(300..3_000))),
             pause: None,
             partition: None,
             half_open: None,
@@ -364,11 +364,11 @@ impl Options {
             wild_jump: None,
             disk: None,
             power_cut: None,
-            missed: None,
+            missed_writes: None,
             ..self.faults
         };
         self.persist_failure_percent = 0;
-        self.network.damage_per_100k = 0;
+        self.network.corruption_per_100k = 0;
         self.is_within_tolerance = true;
     }
 
@@ -386,11 +386,12 @@ impl Options {
     }
 
     /// Returns the minimum number of replicas that an operation waits for.
-    pub(super) fn needed(&self, level: Level) -> usize {
+    pub(super) fn quorum_size(&self, level: Level) -> usize {
         let majority = self.replica_count / 2 + 1;
         // Some replicas may be missing while members join and leave.
-        let may_lack_replicas =
-            self.has_early_clients || self.has_early_faults || self.faults.change.is_some();
+        let may_lack_replicas = self.has_early_clients
+            || self.has_early_faults
+            || self.faults.membership_change.is_some();
         usize::from(match level {
             Level::One => 1,
             Level::Quorum | Level::Linearizable => majority,
@@ -413,7 +414,7 @@ impl Options {
         self.layouts = draw_layouts(self.seed, self.node_count);
         self.key_count = rng.usize(1..=3);
         self.client_count = rng.usize(4..=10);
-        self.think_max = Duration::from_millis([5, 20, 60][rng.usize(..3)]);
+        self.think_time_max = Duration::from_millis([5, 20, 60][rng.usize(..3)]);
         self.network.delay_max =
             self.network.delay_min + Duration::from_micros([500, 3_000, 20_000][rng.usize(..3)]);
         self.value_bytes_max = 40;
@@ -432,7 +433,7 @@ impl Options {
             reset: interval(2, 400),
             half_open: interval(1, 1_000),
             partition: interval(1, 2_000),
-            jump: interval(1, 2_000),
+            clock_jump: interval(1, 2_000),
             flush: interval(1, 2_000),
             deaf: interval(2, 2_000),
             slow_disk: interval(1, 2_000),
@@ -446,7 +447,7 @@ impl Options {
     /// Returns `true` if all clocks are accurate throughout the run.
     #[must_use]
     pub fn has_accurate_clocks(&self) -> bool {
-        let Faults { jump, wild_jump, .. } = self.faults;
+        let Faults { clock_jump: jump, wild_jump, .. } = self.faults;
         self.clock_spread.is_zero() && self.drift_ppm == 0 && jump.is_none() && wild_jump.is_none()
     }
 }
@@ -488,15 +489,15 @@ fn draw_network(rng: &mut Rng, delay_min: Duration) -> Network {
         delayed_permille: 0,
         extra_delay_max: Duration::ZERO,
         reconnect_delay_max: Duration::from_millis(500),
-        damage_per_100k: if rng.u8(..4) == 0 { rng.u32(1..100) } else { 0 },
+        corruption_per_100k: if rng.u8(..4) == 0 { rng.u32(1..100) } else { 0 },
     }
 }
 
 /// Draws the fault intervals. Each kind of fault is enabled in at most half of the runs.
 fn draw_faults(rng: &mut Rng, backend: Backend, speedup: u32) -> Faults {
-    let is_calm = rng.u8(..20) == 0;
+    let is_fault_free = rng.u8(..20) == 0;
     let mut draw = |eighths: u8, seconds: u64| {
-        let is_enabled = rng.u8(..8) < eighths && !is_calm;
+        let is_enabled = rng.u8(..8) < eighths && !is_fault_free;
         let interval = Duration::from_millis(rng.u64(seconds * 200..seconds * 2_000));
         is_enabled.then_some(interval / speedup)
     };
@@ -511,7 +512,7 @@ fn draw_faults(rng: &mut Rng, backend: Backend, speedup: u32) -> Faults {
         reset: draw(3, 4),
         half_open: draw(2, 8),
         stall: draw(3, 10),
-        jump: draw(2, 10),
+        clock_jump: draw(2, 10),
         wild_jump: draw(1, 30),
         disk: disk(draw(2, 15)),
         slow_disk: disk(draw(2, 10)),

@@ -7,9 +7,9 @@ use gridkv_cluster::quorum::{Level, ReplicaState};
 use gridkv_cluster::topology::Change;
 use gridkv_cluster::topology::placement::Placement;
 
-use super::clients::key_of;
+use super::clients::key_name;
 use super::event::Event;
-use super::history::{Kind, OpOutcome, Operation};
+use super::history::{OpKind, OpOutcome, Operation};
 use super::process::Process;
 use super::properties;
 use super::world::World;
@@ -30,8 +30,8 @@ impl World {
     /// Runs all phases of the simulation, and panics if a property is violated.
     pub(super) fn run(&mut self) {
         for node in 0..self.options.node_count {
-            let delay = self.network.up_to(Duration::from_secs(2));
-            self.after(delay, Event::Start(node));
+            let delay = self.network.random_delay(Duration::from_secs(2));
+            self.schedule(delay, Event::Start(node));
         }
         if self.options.has_early_faults {
             self.start_faults();
@@ -51,13 +51,13 @@ impl World {
         if self.options.tests_majority {
             self.test_majority();
         }
-        self.calm();
+        self.stop_faults();
         self.run_for(Duration::from_secs(3));
-        self.clients.is_on = false;
-        self.heal();
+        self.clients.is_enabled = false;
+        self.wait_until_healthy();
         self.run_epilogue();
         self.back_up();
-        self.rot();
+        self.inject_bit_rot();
         self.run_anti_entropy();
         properties::replicas_match_before_reads(self);
         self.read_all_keys();
@@ -71,12 +71,12 @@ impl World {
         self.running().count() == self.options.node_count
             && self.running().all(|(_, process)| {
                 process.topology().is_some_and(|it| {
-                    it.members.len() == self.options.node_count && it.moving_count() == 0
+                    it.members.len() == self.options.node_count && it.migrating_count() == 0
                 })
             })
     }
 
-    pub(super) fn heal(&mut self) {
+    pub(super) fn wait_until_healthy(&mut self) {
         let started = self.now;
         let is_healthy = |world: &Self| properties::check_health(world).is_ok();
         if !self.run_until(RECOVERY_TIMEOUT / 4, is_healthy) {
@@ -84,7 +84,7 @@ impl World {
         }
         self.run_until(RECOVERY_TIMEOUT, is_healthy);
         let elapsed = self.now.saturating_since(started);
-        self.report.raise("most ms to recover", elapsed.as_millis() as u64);
+        self.report.record_max("most ms to recover", elapsed.as_millis() as u64);
         if let Err(reason) = properties::check_health(self) {
             panic!("unhealthy {RECOVERY_TIMEOUT:?} after the last fault: {reason}");
         }
@@ -94,24 +94,24 @@ impl World {
     /// removed member may have been readmitted just before its machine was reused (seeds 0x44d1a0,
     /// 0x45024c).
     fn remove_orphaned_members(&mut self) {
-        let own: Vec<_> = (0..self.nodes.len()).map(|node| self.member_id(node)).collect();
-        let members = self.running().filter(|(_, process)| process.own().is_some());
+        let live_ids: Vec<_> = (0..self.nodes.len()).map(|node| self.member_id(node)).collect();
+        let members = self.running().filter(|(_, process)| process.node_id().is_some());
         let topologies = members.filter_map(|(node, it)| Some((node, it.topology()?)));
-        let Some((at, newest)) = topologies.max_by_key(|(_, it)| it.epoch) else { return };
+        let Some((via, newest)) = topologies.max_by_key(|(_, it)| it.epoch) else { return };
         let orphans = newest.members.iter().map(|member| member.id());
-        let orphans: Vec<_> = orphans.filter(|id| !own.contains(id)).collect();
+        let orphans: Vec<_> = orphans.filter(|id| !live_ids.contains(id)).collect();
         // A delayed request from an earlier process can mark a member as recovering although it
         // lost nothing (seed 0x4c12c). The other members cannot detect this and reject the removal.
         // All acknowledged writes must still survive the forced removal.
         let is_falsely_recovering =
-            |node: &u16| self.loss_tracker.open().all(|(_, lost)| lost.0 != *node);
+            |node: &u16| self.loss_tracker.unrecovered().all(|(_, lost)| lost.0 != *node);
         let accepts_loss = !self.options.is_within_tolerance
             || newest.recovering.iter().any(is_falsely_recovering);
         for id in orphans {
             self.trace.log(self.now, || format!("operator removes {id:?}, whose machine is gone"));
-            let now = self.node_now(at);
-            self.process_mut(at).order(now, Change::Remove(id.0), accepts_loss);
-            self.run_iteration(at);
+            let now = self.node_now(via);
+            self.process_mut(via).propose(now, Change::Remove(id.0), accepts_loss);
+            self.run_iteration(via);
             self.abandon_replacement(id);
         }
     }
@@ -121,7 +121,7 @@ impl World {
         let now: Vec<_> = (0..self.nodes.len()).map(|node| self.node_now(node)).collect();
         for (node, now) in self.nodes.iter_mut().zip(now) {
             if let Some(process) = &mut node.process {
-                process.compare_all(now);
+                process.start_anti_entropy(now);
             }
         }
         for node in 0..self.nodes.len() {
@@ -132,17 +132,17 @@ impl World {
             |world: &Self| world.running().all(|(_, process)| process.has_compared_since(started));
         assert!(self.run_until(RECOVERY_TIMEOUT, has_compared), "anti-entropy did not complete");
         for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
-            let stats = process.comparison_stats();
+            let stats = process.anti_entropy_stats();
             self.report.add("records fetched by comparisons", stats.records);
             self.report.add("comparisons", stats.compared);
         }
     }
 
-    pub(super) fn serving(&self, key: usize) -> usize {
+    pub(super) fn serving_replica_count(&self, key: usize) -> usize {
         let Some(placement) = self.placement() else { return 0 };
-        let replicas = placement.replicas(crate::token_of(&key_of(key)));
+        let replicas = placement.replicas(crate::token_of(&key_name(key)));
         let serves = |(_, process): &(usize, &Process)| {
-            process.own().is_some_and(|own| replicas.contains(&own))
+            process.node_id().is_some_and(|own| replicas.contains(&own))
                 && process.replica_state() == ReplicaState::Serving
         };
         self.running().filter(serves).count()
@@ -157,14 +157,14 @@ impl World {
     /// Reads each key twice at the highest available consistency level. The first read repairs
     /// stale replicas, and the second observes the result.
     fn read_all_keys(&mut self) {
-        let members = self.running().filter(|(_, process)| process.own().is_some());
+        let members = self.running().filter(|(_, process)| process.node_id().is_some());
         let members: Vec<usize> = members.map(|(node, _)| node).collect();
         if members.is_empty() {
             return;
         }
         for round in 0..2 {
             for key in 0..self.options.key_count {
-                let serving = self.serving(key);
+                let serving = self.serving_replica_count(key);
                 let replica_count = usize::from(self.options.replica_count);
                 let level = if serving == replica_count && round == 0 {
                     Level::All
@@ -177,7 +177,7 @@ impl World {
                     self.report.count("keys without a quorum at the end");
                     continue;
                 };
-                self.attempt(&members, ATTEMPT_COUNT_MAX, key, Kind::Read, level);
+                self.retry_until_ok(&members, ATTEMPT_COUNT_MAX, key, OpKind::Read, level);
             }
             self.run_for(Duration::from_millis(500));
         }
@@ -189,7 +189,7 @@ impl World {
         &self,
         node: usize,
         key: usize,
-        kind: Kind,
+        kind: OpKind,
         level: Level,
     ) -> Operation {
         Operation {
@@ -198,28 +198,28 @@ impl World {
             key,
             kind,
             level,
-            needed: self.options.needed(level),
+            quorum: self.options.quorum_size(level),
             value: Vec::new(),
             expected: None,
             expires_at: None,
-            invoked: self.now,
-            completed: None,
-            before: None,
-            outcome: OpOutcome::None,
+            invoked_at: self.now,
+            completed_at: None,
+            old_value: None,
+            outcome: OpOutcome::Pending,
         }
     }
 
     /// Retries an operation through `members` until it succeeds. Panics after `try_count` failed
     /// attempts, unless a large clock jump or a corrupted sole replica explains the failure.
-    pub(super) fn attempt(
+    pub(super) fn retry_until_ok(
         &mut self,
         members: &[usize],
         try_count: usize,
         key: usize,
-        kind: Kind,
+        kind: OpKind,
         level: Level,
     ) {
-        let mut last = OpOutcome::None;
+        let mut last = OpOutcome::Pending;
         for attempt in 0..try_count {
             let node = members[(key + attempt) % members.len()];
             if self.nodes[node].process.is_none() {
@@ -236,7 +236,7 @@ impl World {
                 return;
             }
             let has_completed = !self.history.pending.contains(&index);
-            assert!(has_completed || last != OpOutcome::None, "an operation never completed");
+            assert!(has_completed || last != OpOutcome::Pending, "an operation never completed");
             self.run_for(Duration::from_millis(300));
         }
         if self.options.faults.wild_jump.is_some() {
@@ -244,14 +244,14 @@ impl World {
             // up.
             return self.report.count("operations failed by a large clock jump");
         }
-        if self.is_only_replica_damaged() {
+        if self.is_sole_replica_corrupt() {
             return self.report.count("operations failed by a corrupt sole replica");
         }
-        let describe_view: Vec<String> =
+        let views: Vec<String> =
             self.running().map(|(node, it)| format!("n{node}: {}", it.describe_view())).collect();
         panic!(
             "key-{key} cannot be used at {level:?} on the healthy nodes: {kind:?} {last:?}; {}",
-            describe_view.join(", ")
+            views.join(", ")
         );
     }
 
@@ -259,11 +259,17 @@ impl World {
     fn write_new_keys(&mut self, members: &[usize]) {
         for number in 0..3 {
             let key = self.options.key_count + number;
-            if self.serving(key) * 2 <= usize::from(self.options.replica_count) {
+            if self.serving_replica_count(key) * 2 <= usize::from(self.options.replica_count) {
                 continue;
             }
-            self.attempt(members, ATTEMPT_COUNT_MAX, key, Kind::Write, Level::Quorum);
-            self.attempt(members, ATTEMPT_COUNT_MAX, key, Kind::Append, Level::Linearizable);
+            self.retry_until_ok(members, ATTEMPT_COUNT_MAX, key, OpKind::Write, Level::Quorum);
+            self.retry_until_ok(
+                members,
+                ATTEMPT_COUNT_MAX,
+                key,
+                OpKind::Append,
+                Level::Linearizable,
+            );
             self.report.count("writes after recovery");
         }
     }

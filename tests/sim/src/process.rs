@@ -14,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use gridkv_cluster::anti_entropy::{Compared, Stats};
+use gridkv_cluster::anti_entropy::{PeerProgress, Stats};
 use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member::{self, Member, MemberOutput};
-use gridkv_cluster::quorum::{Level, Missed, ReplicaState};
+use gridkv_cluster::quorum::{Level, PeerLag, ReplicaState};
 use gridkv_cluster::state::{ClusterState, Survey};
 use gridkv_cluster::topology::consensus::{ReplyTo, Request, Tag};
 use gridkv_cluster::topology::placement::Placement;
@@ -26,15 +26,15 @@ use gridkv_cluster::wire::message;
 use gridkv_cluster::{
     Instant, MemberId, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime,
 };
-use gridkv_core::dispatch::{Place, Replication, ReplicationOutput};
+use gridkv_core::dispatch::{PeerShard, Replication, ReplicationOutput};
 use gridkv_core::reply_to::LinkId;
 use gridkv_core::shards::Layout;
 use gridkv_storage::Storage;
 use rkyv::util::AlignedVec;
 
 use crate::driver::{Call, Core, Effect as CoreEffect};
-use crate::effect::{Effect, End, Frame, Route};
-use crate::mail::{Inboxes, Item, MemberUpdate};
+use crate::effect::{Completion, Effect, Frame, Route};
+use crate::mail::{Envelope, Inboxes, MemberUpdate};
 use crate::options::Options;
 use crate::rest::IdleState;
 use crate::world::Node;
@@ -44,7 +44,7 @@ pub(super) const OP_COUNT_MAX: usize = 4_096;
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Port {
+pub(super) struct Endpoint {
     pub(super) node: usize,
     /// The core of an initiator, or the shard of an acceptor.
     pub(super) index: usize,
@@ -62,13 +62,13 @@ pub(super) struct Usage {
 /// A message or command that could not be sent.
 #[derive(Debug, PartialEq, Eq)]
 enum Unsent {
-    To(NodeId),
+    Message(NodeId),
     Command(u64),
 }
 
 /// A survey of all cores. The same request may start another survey while this one is in progress.
-struct Surveyed {
-    via: ReplyTo,
+struct PendingSurvey {
+    reply_to: ReplyTo,
     pending: usize,
     survey: Survey,
 }
@@ -87,13 +87,13 @@ pub(super) struct Process {
     replies: BTreeMap<Route, Frame>,
     /// The connections on which requests have arrived, indexed by link ID.
     routes: Vec<Route>,
-    vias: BTreeMap<ReplyTo, usize>,
-    via_count: u64,
-    surveys: Vec<Surveyed>,
+    requesters: BTreeMap<ReplyTo, usize>,
+    request_count: u64,
+    surveys: Vec<PendingSurvey>,
     flushes: BTreeMap<Tag, Version>,
     /// Pending topology changes that this node requested, other than flushes.
-    orders: BTreeSet<Tag>,
-    order_count: u64,
+    proposals: BTreeSet<Tag>,
+    proposal_count: u64,
     effects: Vec<Effect>,
     updates: VecDeque<MemberUpdate>,
     pub(super) peak: Usage,
@@ -134,12 +134,12 @@ impl Process {
             requests: BTreeMap::new(),
             replies: BTreeMap::new(),
             routes: Vec::new(),
-            vias: BTreeMap::new(),
-            via_count: 0,
+            requesters: BTreeMap::new(),
+            request_count: 0,
             surveys: Vec::new(),
             flushes: BTreeMap::new(),
-            orders: BTreeSet::new(),
-            order_count: 0,
+            proposals: BTreeSet::new(),
+            proposal_count: 0,
             effects: Vec::new(),
             updates: VecDeque::new(),
             peak: Usage::default(),
@@ -162,15 +162,15 @@ impl Process {
     }
 
     /// Returns `true` if a change that this node requested is still pending.
-    pub(super) fn has_orders(&self) -> bool {
-        !self.orders.is_empty()
+    pub(super) fn has_proposals(&self) -> bool {
+        !self.proposals.is_empty()
     }
 
-    pub(super) fn own(&self) -> Option<NodeId> {
-        self.member.state()?.own
+    pub(super) fn node_id(&self) -> Option<NodeId> {
+        self.member.state()?.local
     }
 
-    pub(super) fn sees(&self, id: MemberId) -> bool {
+    pub(super) fn considers_alive(&self, id: MemberId) -> bool {
         let Some(state) = self.member.state() else { return false };
         state.topology.member(id).is_some_and(|member| state.alive.contains(&member.node()))
     }
@@ -200,7 +200,7 @@ impl Process {
         ShardRange::new(ShardRange::owner(token, shard_count).0, shard_count)
     }
 
-    pub(super) fn has_failed(&self) -> bool {
+    pub(super) fn has_failed_wal(&self) -> bool {
         self.cores.iter().any(Core::has_failed)
     }
 
@@ -212,44 +212,45 @@ impl Process {
 
     /// Returns the index and store of every shard.
     pub(super) fn stores_mut(&mut self) -> Vec<(u16, &mut dyn Storage)> {
-        self.idle.iter_mut().for_each(|rest| rest.is_dirty = true);
+        self.idle.iter_mut().for_each(|idle| idle.is_dirty = true);
         self.cores.iter_mut().flat_map(Core::stores_mut).collect()
     }
 
     /// Makes all later writes newer than `cut`.
-    pub(super) fn pass(&mut self, cut: Timestamp) {
-        self.cores.iter_mut().for_each(|core| core.pass(cut));
+    pub(super) fn advance_clock_past(&mut self, cut: Timestamp) {
+        self.cores.iter_mut().for_each(|core| core.advance_clock_past(cut));
     }
 
-    pub(super) fn latest(&self) -> BTreeMap<u16, Version> {
-        self.cores.iter().flat_map(Core::latest).collect()
+    pub(super) fn latest_versions(&self) -> BTreeMap<u16, Version> {
+        self.cores.iter().flat_map(Core::latest_versions).collect()
     }
 
     /// Returns the versions that a peer has reported for its shards.
-    pub(super) fn marks_of(&self, peer: NodeId) -> BTreeMap<u16, Version> {
-        self.replications().flat_map(|it| it.marks_of(peer)).collect()
+    pub(super) fn durable_versions_of(&self, peer: NodeId) -> BTreeMap<u16, Version> {
+        self.replications().flat_map(|it| it.peer_watermarks(peer)).collect()
     }
 
     /// Returns the writes that each peer has missed, according to each core.
-    pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
+    pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, PeerLag)> {
         self.replications().flat_map(|it| it.coordinator().lags())
     }
 
     /// Returns `true` if anti-entropy has covered all data with all peers since `at`.
     pub(super) fn has_compared_since(&self, at: Instant) -> bool {
-        let is_since = |it: Compared| {
-            it.compared_count == it.section_count && it.since.is_none_or(|since| since >= at)
+        let is_since = |it: PeerProgress| {
+            it.compared_count == it.section_count
+                && it.oldest_compared_at.is_none_or(|since| since >= at)
         };
-        self.replications().flat_map(|it| it.compared(at).into_values()).all(is_since)
+        self.replications().flat_map(|it| it.anti_entropy_progress(at).into_values()).all(is_since)
     }
 
-    pub(super) fn compare_all(&mut self, now: Now) {
-        (0..self.cores.len()).for_each(|core| self.core_mut(core).compare_all(now.at));
+    pub(super) fn start_anti_entropy(&mut self, now: Now) {
+        (0..self.cores.len()).for_each(|core| self.core_mut(core).start_anti_entropy(now.at));
     }
 
-    pub(super) fn comparison_stats(&self) -> Stats {
+    pub(super) fn anti_entropy_stats(&self) -> Stats {
         let mut stats = Stats::default();
-        self.replications().for_each(|it| stats.add(&it.comparison_stats()));
+        self.replications().for_each(|it| stats.add(&it.anti_entropy_stats()));
         stats
     }
 
@@ -285,31 +286,28 @@ impl Process {
     pub(super) fn call(&mut self, now: Now, tag: u64, key: Vec<u8>, call: Call, level: Level) {
         let token = crate::token_of(&key);
         let core = self.cores.iter().position(|it| it.owns(token)).expect("a core owns the token");
-        self.inboxes.post_from_outside(now.at, core, Item::Call { tag, key, call, level });
+        self.inboxes.post_from_outside(now.at, core, Envelope::Call { tag, key, call, level });
     }
 
     /// Proposes to remove all data.
     pub(super) fn flush(&mut self, now: Now) {
-        let version = self.core_mut(0).tick(now);
-        let change = Change::Clear(version.timestamp.0, version.node.0);
+        let version = self.core_mut(0).next_version(now);
+        let change = Change::Flush(version.timestamp.0, version.node.0);
         // The version is unique among this process's flushes, so it can serve as the tag.
         let tag = Tag(version.timestamp.0);
         self.flushes.insert(tag, version);
-        self.effects.push(Effect::Flushing(version));
+        self.effects.push(Effect::FlushRequested(version));
         self.on_member(now, member::Input::ChangeRequest(tag, change));
     }
 
     /// Proposes a membership change. Unless `accepts_loss` is set, the change is rejected if it
     /// would lose acknowledged writes.
-    pub(super) fn order(&mut self, now: Now, change: Change, accepts_loss: bool) {
-        self.order_count += 1;
-        let tag = Tag(u64::MAX - self.order_count);
-        self.orders.insert(tag);
-        let change_request = if accepts_loss {
-            member::Input::ChangeRequestWithLoss
-        } else {
-            member::Input::ChangeRequest
-        };
+    pub(super) fn propose(&mut self, now: Now, change: Change, accepts_loss: bool) {
+        self.proposal_count += 1;
+        let tag = Tag(u64::MAX - self.proposal_count);
+        self.proposals.insert(tag);
+        let change_request =
+            if accepts_loss { member::Input::ForcedChange } else { member::Input::ChangeRequest };
         self.on_member(now, change_request(tag, change));
     }
 
@@ -330,23 +328,27 @@ impl Process {
                 MemberOutput::PeerRequest(to, request) => {
                     Effect::Request { to, bytes: request.encode() }
                 }
-                MemberOutput::Response(via, response) => {
-                    let to = self.vias.remove(&via).expect("a request has one response");
+                MemberOutput::Response(reply_to, response) => {
+                    let to = self.requesters.remove(&reply_to).expect("a request has one response");
                     Effect::Response { to, bytes: response.encode() }
                 }
-                MemberOutput::Survey(via) => {
+                MemberOutput::Survey(reply_to) => {
                     let number = self.surveys.len();
                     let survey = Survey { is_empty: true, latest: 0 };
-                    self.surveys.push(Surveyed { via, pending: self.cores.len(), survey });
-                    self.post_to_all(now, &|| Item::Survey(number));
+                    self.surveys.push(PendingSurvey {
+                        reply_to,
+                        pending: self.cores.len(),
+                        survey,
+                    });
+                    self.post_to_all(now, &|| Envelope::Survey(number));
                     continue;
                 }
                 MemberOutput::State(state) => {
-                    self.post_to_all(now, &|| Item::State(Box::new(state.clone())));
+                    self.post_to_all(now, &|| Envelope::State(Box::new(state.clone())));
                     continue;
                 }
                 MemberOutput::Installed(topology) => Effect::Installed((*topology).clone()),
-                MemberOutput::Done(tag, _) if self.orders.remove(&tag) => continue,
+                MemberOutput::Done(tag, _) if self.proposals.remove(&tag) => continue,
                 MemberOutput::Done(tag, result) => {
                     let version = self.flushes.remove(&tag).expect("a flush completes only once");
                     Effect::Flushed { version, result }
@@ -358,7 +360,7 @@ impl Process {
                 }
                 MemberOutput::Changed(_)
                 | MemberOutput::Forgotten(_)
-                | MemberOutput::Lost
+                | MemberOutput::DataLost
                 | MemberOutput::Conflict(_)
                 | MemberOutput::Rejected(..) => continue,
             };
@@ -366,18 +368,18 @@ impl Process {
         }
     }
 
-    fn post_to_all(&mut self, now: Now, item: &dyn Fn() -> Item) {
+    fn post_to_all(&mut self, now: Now, item: &dyn Fn() -> Envelope) {
         for core in 0..self.cores.len() {
             self.inboxes.post(now.at, 0, core, item());
         }
     }
 
     pub(super) fn on_request(&mut self, now: Now, from: usize, request: Request) {
-        self.via_count += 1;
-        let via = ReplyTo(self.via_count);
-        self.vias.insert(via, from);
+        self.request_count += 1;
+        let reply_to = ReplyTo(self.request_count);
+        self.requesters.insert(reply_to, from);
         // Simulated nodes have no signing keys with which a joining node could prove its identity.
-        self.on_member(now, member::Input::Request(via, Sender::Unproven, request));
+        self.on_member(now, member::Input::Request(reply_to, Sender::Unverified, request));
     }
 
     /// Handles a frame from the coordinator of another node.
@@ -398,7 +400,7 @@ impl Process {
             return;
         }
         let core = self.layout.core_of_shard(shard);
-        self.take_frame(now, core, link, remote, &frame.messages);
+        self.on_messages(now, core, link, remote, &frame.messages);
         self.core_mut(core).on_commands(now, link, &frame.commands);
         self.drain_core(core);
     }
@@ -411,13 +413,13 @@ impl Process {
         remote: (MemberId, WallTime),
         frame: &Frame,
     ) {
-        self.take_frame(now, core, LinkId(0), remote, &frame.messages);
+        self.on_messages(now, core, LinkId(0), remote, &frame.messages);
         let Some(node) = self.node_id_of(core, remote.0) else { return };
         self.core_mut(core).on_command_replies(now, node, &frame.commands);
         self.drain_core(core);
     }
 
-    fn take_frame(
+    fn on_messages(
         &mut self,
         now: Now,
         core: usize,
@@ -447,7 +449,7 @@ impl Process {
     }
 
     /// Returns `true` unless the core has a different address for the member.
-    pub(super) fn finds(&self, core: usize, id: MemberId, address: SocketAddr) -> bool {
+    pub(super) fn has_address(&self, core: usize, id: MemberId, address: SocketAddr) -> bool {
         let member = self.cores[core].state().and_then(|state| state.topology.member(id));
         member.is_none_or(|member| member.address == address)
     }
@@ -465,7 +467,7 @@ impl Process {
         } else {
             self.broken[core].insert((peer, shard));
             if let Some(node) = self.node_id_of(core, peer) {
-                self.core_mut(core).on_lost(now, node);
+                self.core_mut(core).on_peer_lost(now, node);
                 self.drain_core(core);
             }
         }
@@ -488,7 +490,7 @@ impl Process {
         }
         loop {
             let mut has_worked = false;
-            while let Some((core, item)) = self.inboxes.take(now.at) {
+            while let Some((core, item)) = self.inboxes.poll(now.at) {
                 has_worked = true;
                 self.on_item(now, core, item);
             }
@@ -498,13 +500,13 @@ impl Process {
             while let Some((core, unsent)) = self.unsent.pop_front() {
                 has_worked = true;
                 match unsent {
-                    Unsent::To(node) => self.core_mut(core).on_lost(now, node),
+                    Unsent::Message(node) => self.core_mut(core).on_peer_lost(now, node),
                     Unsent::Command(id) => self.core_mut(core).on_unsent(now, id),
                 }
                 self.drain_core(core);
             }
             while let Some(update) = self.updates.pop_front() {
-                self.inboxes.post(now.at, 0, 0, Item::MemberUpdate(update));
+                self.inboxes.post(now.at, 0, 0, Envelope::MemberUpdate(update));
             }
             if !has_worked {
                 break;
@@ -519,10 +521,10 @@ impl Process {
         std::mem::take(&mut self.effects)
     }
 
-    fn on_item(&mut self, now: Now, core: usize, item: Item) {
+    fn on_item(&mut self, now: Now, core: usize, item: Envelope) {
         match item {
-            Item::Mail(mail) => self.core_mut(core).take(now, mail),
-            Item::State(state) => {
+            Envelope::Mail(mail) => self.core_mut(core).on_mail(now, mail),
+            Envelope::State(state) => {
                 if self.is_joining && self.cores[core].state().is_none() {
                     for (_, store) in self.cores[core].stores_mut() {
                         assert!(store.rekey(state.placement.token_key()), "joined with data");
@@ -532,33 +534,35 @@ impl Process {
                 self.drain_core(core);
                 return self.report_failing_links(now, core);
             }
-            Item::Call { tag, key, call, level } => {
+            Envelope::Call { tag, key, call, level } => {
                 self.core_mut(core).call(tag, &key, call, level);
             }
-            Item::Survey(number) => {
-                let own = self.core_mut(core).survey();
-                let Surveyed { via, pending, survey } = &mut self.surveys[number];
+            Envelope::Survey(number) => {
+                let local = self.core_mut(core).survey();
+                let PendingSurvey { reply_to, pending, survey } = &mut self.surveys[number];
                 *pending -= 1;
-                survey.is_empty &= own.is_empty;
-                survey.latest = survey.latest.max(own.latest);
+                survey.is_empty &= local.is_empty;
+                survey.latest = survey.latest.max(local.latest);
                 if *pending == 0 {
-                    let surveyed = Item::Surveyed(*via, *survey);
+                    let surveyed = Envelope::SurveyResult(*reply_to, *survey);
                     self.inboxes.post(now.at, core, 0, surveyed);
                 }
             }
-            Item::MemberUpdate(update) => {
+            Envelope::MemberUpdate(update) => {
                 let core_count = self.cores.len();
                 let input = match update {
-                    MemberUpdate::Filled(filled) => member::Input::Filled(filled),
-                    MemberUpdate::CaughtUp { core } => member::Input::CaughtUp { core, core_count },
+                    MemberUpdate::Backfilled(filled) => member::Input::Backfilled(filled),
+                    MemberUpdate::CaughtUp { core } => {
+                        member::Input::Recovered { core, core_count }
+                    }
                     MemberUpdate::Settled { core, settled } => {
                         member::Input::Settled { core, core_count, settled }
                     }
                 };
                 return self.on_member(now, input);
             }
-            Item::Surveyed(via, survey) => {
-                return self.on_member(now, member::Input::Surveyed(via, survey));
+            Envelope::SurveyResult(reply_to, survey) => {
+                return self.on_member(now, member::Input::Surveyed(reply_to, survey));
             }
         }
         self.drain_core(core);
@@ -589,57 +593,63 @@ impl Process {
         while let Some(effect) = self.cores[core].poll_effect() {
             match effect {
                 CoreEffect::Replication(output) => self.on_replication_output(core, output),
-                CoreEffect::Replied { tag, reply } => self.end(core, tag, End::Replied(reply)),
-                CoreEffect::Called { tag, result } => self.end(core, tag, End::Called(result)),
+                CoreEffect::Replied { tag, reply } => {
+                    self.complete(core, tag, Completion::Command(reply))
+                }
+                CoreEffect::CallCompleted { tag, result } => {
+                    self.complete(core, tag, Completion::Call(result))
+                }
             }
         }
     }
 
     fn on_replication_output(&mut self, core: usize, output: ReplicationOutput) {
         match output {
-            ReplicationOutput::PeerRequest { to, ask, mutation } => {
-                let unsent = (core, Unsent::To(to.node));
+            ReplicationOutput::PeerRequest { to, request: ask, mutation } => {
+                let unsent = (core, Unsent::Message(to.node));
                 if let Some(frame) = self.request_frame(core, to) {
                     message::push_request(ask, &mutation, &mut frame.messages);
                 } else if !self.unsent.contains(&unsent) {
                     self.unsent.push_back(unsent);
                 }
             }
-            ReplicationOutput::Command { to, id, entry } => match self.request_frame(core, to) {
-                Some(frame) => frame.commands.extend_from_slice(&entry),
-                None => self.unsent.push_back((core, Unsent::Command(id))),
-            },
+            ReplicationOutput::Command { to, id, encoded: entry } => {
+                match self.request_frame(core, to) {
+                    Some(frame) => frame.commands.extend_from_slice(&entry),
+                    None => self.unsent.push_back((core, Unsent::Command(id))),
+                }
+            }
             ReplicationOutput::Response { link, reply, record } => {
                 let record = record.as_deref().unwrap_or_default();
                 message::push_reply(reply, record, &mut self.reply_frame(link).messages);
             }
-            ReplicationOutput::CommandReply { link, entry } => {
+            ReplicationOutput::CommandReply { link, encoded: entry } => {
                 self.reply_frame(link).commands.extend_from_slice(&entry);
             }
             ReplicationOutput::CaughtUp { .. } => {
                 self.updates.push_back(MemberUpdate::CaughtUp { core });
             }
-            ReplicationOutput::Filled(filled) => {
-                self.updates.push_back(MemberUpdate::Filled(filled));
+            ReplicationOutput::Backfilled(filled) => {
+                self.updates.push_back(MemberUpdate::Backfilled(filled));
             }
-            ReplicationOutput::Settled(settled) => {
+            ReplicationOutput::GcReport(settled) => {
                 self.updates.push_back(MemberUpdate::Settled { core, settled });
             }
             ReplicationOutput::DataLossSuspected(store) => {
                 self.effects.push(Effect::DataLossSuspected(store));
             }
-            ReplicationOutput::Traced(_) => {}
+            ReplicationOutput::Span(_) => {}
         }
     }
 
-    fn end(&mut self, core: usize, tag: u64, end: End) {
+    fn complete(&mut self, core: usize, tag: u64, end: Completion) {
         let view = self.cores[core].replication().coordinator().view();
         let epoch = view.map_or(0, |it| it.topology.epoch);
         self.effects.push(Effect::Completed { tag, end, epoch });
     }
 
     /// Returns the outgoing frame for a peer's shard, or `None` if the connection is broken.
-    fn request_frame(&mut self, core: usize, to: Place) -> Option<&mut Frame> {
+    fn request_frame(&mut self, core: usize, to: PeerShard) -> Option<&mut Frame> {
         let (peer, shard) = (self.member_id_of(core, to.node), usize::from(to.shard));
         if self.broken[core].contains(&(peer, shard)) {
             return None;
@@ -663,13 +673,13 @@ impl Process {
 
     /// Returns when work is next due if no event arrives first. Disk work is not included.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        let cores = self.idle.iter().filter_map(|rest| rest.due_at);
+        let cores = self.idle.iter().filter_map(|idle| idle.due_at);
         let others = [self.member.poll_timeout(), self.inboxes.due_at()];
         cores.chain(others.into_iter().flatten()).min()
     }
 
     /// Returns `true` if no operation or message is pending in this process.
-    pub(super) fn is_settled(&self) -> bool {
-        self.inboxes.is_empty() && self.cores.iter().all(Core::is_settled)
+    pub(super) fn is_idle(&self) -> bool {
+        self.inboxes.is_empty() && self.cores.iter().all(Core::is_idle)
     }
 }

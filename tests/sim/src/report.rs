@@ -25,7 +25,7 @@ impl Report {
     }
 
     /// Sets a counter to the maximum of its value and `amount`.
-    pub(super) fn raise(&mut self, counter: &str, amount: u64) {
+    pub(super) fn record_max(&mut self, counter: &str, amount: u64) {
         let count = self.counts.entry(counter.to_owned()).or_default();
         *count = amount.max(*count);
     }
@@ -47,7 +47,7 @@ impl Report {
     pub fn merge(&mut self, other: &Self) {
         for (name, amount) in &other.counts {
             if name.starts_with("most ") {
-                self.raise(name, *amount);
+                self.record_max(name, *amount);
             } else {
                 self.add(name, *amount);
             }

@@ -4,12 +4,12 @@
 //! effect twice, or that returns anything other than the result of its single execution.
 
 use gridkv_core::acl::User;
-use gridkv_core::commands::key_transaction::words_of;
-use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::key_transaction::encode;
+use gridkv_core::commands::table::resolve;
 use gridkv_core::transaction::Transaction;
 
-use crate::clients::key_of;
-use crate::history::{Kind, OpOutcome, Operation};
+use crate::clients::key_name;
+use crate::history::{OpKind, OpOutcome, Operation};
 use crate::world::World;
 
 /// Maximum number of retries of one operation.
@@ -25,32 +25,32 @@ impl World {
             && !options.has_upgrades
             && options.faults.flush.is_none()
             && options.faults.wild_jump.is_none();
-        keeps_replies && operation.kind == Kind::Increment && !index.is_multiple_of(3)
+        keeps_replies && operation.kind == OpKind::Increment && !index.is_multiple_of(3)
     }
 
     /// Returns the command arguments for a read-modify-write. Some commands are wrapped in a script
     /// or in `MULTI`/`EXEC`, which must not change the result.
     pub(super) fn command_args(&self, index: usize, operation: &Operation) -> Vec<Vec<u8>> {
-        let key = key_of(operation.key);
+        let key = key_name(operation.key);
         let plain = operation.args(&key);
         let args: Vec<&[u8]> = plain.iter().map(Vec::as_slice).collect();
-        let command = |name| command_of(name, || None).expect("a known command");
+        let command = |name| resolve(name, || None).expect("a known command");
         let id = operation.client.to_le_bytes();
         let request_id = self.is_idempotent(index, operation).then_some((&id[..], index as u64));
         let transaction = match index % 8 {
             0 if request_id.is_none() => {
-                let mut multi = Transaction::of_multi();
+                let mut multi = Transaction::multi();
                 multi.push(command(args[0]), command(args[0]), &args);
                 multi
             }
             1 => {
                 let eval: [&[u8]; 4] = [b"EVAL", b"return redis.call(unpack(ARGV))", b"1", &key];
-                Transaction::of(command(b"EVAL"), &[&eval, &args[..]].concat())
+                Transaction::single(command(b"EVAL"), &[&eval, &args[..]].concat())
             }
-            _ if request_id.is_some() => Transaction::of(command(args[0]), &args),
+            _ if request_id.is_some() => Transaction::single(command(args[0]), &args),
             _ => return plain,
         };
-        words_of(&transaction, &key, &User::first(None), request_id)
+        encode(&transaction, &key, &User::default_user(None), request_id)
     }
 
     /// Retries a completed operation through the next node if its outcome is unknown or its reply
@@ -70,15 +70,15 @@ impl World {
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let node = (operation.node + 1) % self.options.node_count;
         let may_retry =
-            self.clients.is_on && count < RETRY_COUNT_MAX && !self.nodes[node].is_paused;
+            self.clients.is_enabled && count < RETRY_COUNT_MAX && !self.nodes[node].is_paused;
         let process = self.nodes[node].process.as_mut().filter(|_| may_retry);
         let is_started = process.is_some_and(|it| it.request(0, index as u64, &args, level));
         let operation = &mut self.history.operations[index];
         if is_started {
             operation.node = node;
-            operation.outcome = OpOutcome::None;
-            operation.completed = None;
-            operation.before = None;
+            operation.outcome = OpOutcome::Pending;
+            operation.completed_at = None;
+            operation.old_value = None;
             self.history.retries.insert(index, count + 1);
             self.history.pending.insert(index);
             self.report.count("operations: idempotent retries");

@@ -16,6 +16,6 @@ pub(super) struct IdleState {
 impl IdleState {
     pub(super) fn has_work(&self, now: Instant) -> bool {
         let is_due = self.due_at.is_some_and(|at| at <= now);
-        self.is_dirty || is_due || !self.disks.iter().all(SimulatedDisk::is_quiet)
+        self.is_dirty || is_due || !self.disks.iter().all(SimulatedDisk::is_idle)
     }
 }

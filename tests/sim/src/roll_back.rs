@@ -15,7 +15,7 @@ use gridkv_storage::disk::{Faults, Image, SimulatedDisk};
 use super::event::Event;
 use super::injector::Heal;
 use super::process::Process;
-use super::stream::seed_of;
+use super::stream::derive_seed;
 use super::world::World;
 
 /// Time allowed for the node and its peers to detect the rollback.
@@ -25,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A copy of a node's disks.
 #[derive(Debug)]
-pub(super) struct Copy {
+pub(super) struct NodeImage {
     node: usize,
     store: u64,
     /// The run number of each node when the copy was taken.
@@ -39,7 +39,7 @@ pub(super) struct Copy {
 }
 
 impl World {
-    pub(super) fn copy_of(&self, node: usize) -> Option<Copy> {
+    pub(super) fn capture_image(&self, node: usize) -> Option<NodeImage> {
         let host = &self.nodes[node];
         // A node that was alone when the copy was taken has no peer to query (seed 0x5a0b99).
         let knows_others = |process: &&Process| {
@@ -47,69 +47,69 @@ impl World {
         };
         let process =
             host.process.as_ref().filter(|_| !host.disks.is_empty()).filter(knows_others)?;
-        Some(Copy {
+        Some(NodeImage {
             node,
-            store: host.store,
+            store: host.store_id,
             runs: self.nodes.iter().map(|it| it.run).collect(),
             durable_state: host.durable_state.clone(),
             images: host.disks.iter().map(SimulatedDisk::snapshot_image).collect(),
-            latest: process.latest(),
+            latest: process.latest_versions(),
             deadline: self.now + Duration::from_secs(8),
         })
     }
 
     /// Copies a node's disks and schedules a rollback to that copy.
-    pub(super) fn copy_disks(&mut self, node: usize) -> bool {
-        let Some(copy) = self.copy_of(node) else { return false };
-        let time = self.injector.up_to(4_000);
-        self.after(time, Event::Heal(Heal::RollBack(copy)));
+    pub(super) fn schedule_rollback(&mut self, node: usize) -> bool {
+        let Some(copy) = self.capture_image(node) else { return false };
+        let time = self.injector.random_delay(4_000);
+        self.schedule(time, Event::Heal(Heal::RollBack(copy)));
         true
     }
 
     /// Rolls a node back, provided that its peers can detect the rollback by now.
-    pub(super) fn roll_back(&mut self, copy: Copy) {
+    pub(super) fn roll_back(&mut self, copy: NodeImage) {
         let node = copy.node;
-        let is_unchanged = self.nodes[node].store == copy.store
+        let is_unchanged = self.nodes[node].store_id == copy.store
             && self.nodes.iter().map(|it| it.run).eq(copy.runs.iter().copied())
             && self.nodes.iter().all(|it| it.process.is_some() && !it.has_failed_wal);
-        if !self.injector.is_on() || !is_unchanged || self.now >= copy.deadline {
+        if !self.injector.is_enabled() || !is_unchanged || self.now >= copy.deadline {
             return;
         }
         if !self.may_lose_data(node)
-            || self.loss_tracker.open().count() > 0
+            || self.loss_tracker.unrecovered().count() > 0
             || !self.is_detectable(&copy)
         {
-            return self.after(CHECK_INTERVAL, Event::Heal(Heal::RollBack(copy)));
+            return self.schedule(CHECK_INTERVAL, Event::Heal(Heal::RollBack(copy)));
         }
         self.injector.suspend_until(self.now + DETECTION_TIME);
-        self.restore_disks(copy);
+        self.restore_image(copy);
     }
 
     /// Restarts a node with an older copy of its disks.
-    pub(super) fn restore_disks(&mut self, copy: Copy) {
+    pub(super) fn restore_image(&mut self, copy: NodeImage) {
         let node = copy.node;
         self.report.count("rollbacks");
         self.kill_process(node);
         let host = &mut self.nodes[node];
         let disk = |(shard, image): (usize, &Image)| {
-            let seed = seed_of(host.run, "disk set back", (node as u64) << 32 | shard as u64);
+            let seed = derive_seed(host.run, "disk set back", (node as u64) << 32 | shard as u64);
             SimulatedDisk::from_image(seed, Faults::NONE, image)
         };
         host.disks = copy.images.iter().enumerate().map(disk).collect();
         host.durable_state = copy.durable_state;
         host.is_rolled_back = true;
-        self.loss_tracker.lose(self.now, node, host.own);
+        self.loss_tracker.record_loss(self.now, node, host.node_id);
         self.schedule_start(node, 60);
     }
 
     /// Returns `true` if some shards were written since the copy, and other nodes know about each
     /// of them.
-    fn is_detectable(&self, copy: &Copy) -> bool {
+    fn is_detectable(&self, copy: &NodeImage) -> bool {
         let Some(process) = &self.nodes[copy.node].process else { return false };
-        let Some(own) = process.own() else { return false };
+        let Some(own) = process.node_id() else { return false };
         let others = self.running().filter(|(node, _)| *node != copy.node);
-        let marks: Vec<_> = others.map(|(_, it)| it.marks_of(own)).collect();
-        let latest = process.latest();
+        let marks: Vec<_> = others.map(|(_, it)| it.durable_versions_of(own)).collect();
+        let latest = process.latest_versions();
         let written = latest.iter().filter(|(shard, latest)| **latest > copy.latest[*shard]);
         let mut written = written.map(|(shard, _)| shard).peekable();
         let is_known = |shard: &u16| {
@@ -121,13 +121,13 @@ impl World {
     /// Handles a node's discovery that its store has lost data.
     pub(super) fn on_data_loss_suspected(&mut self, node: usize, store: u64) {
         let host = &mut self.nodes[node];
-        if host.store != store {
+        if host.store_id != store {
             // Another core has already reported the loss.
             return;
         }
         assert!(std::mem::take(&mut host.is_rolled_back), "n{node} falsely suspects data loss");
         host.change_store_id();
-        let input = member::Input::DataLossSuspected(host.store);
+        let input = member::Input::DataLossSuspected(host.store_id);
         let now = self.node_now(node);
         self.report.count("rollbacks detected");
         self.process_mut(node).on_member(now, input);

@@ -3,9 +3,9 @@
 
 use gridkv_storage::disk::{FileId, SimulatedDisk};
 
-use super::clients::key_of;
+use super::clients::key_name;
 use super::store::SCRUB_INTERVAL;
-use super::stream::{seed_of, stream};
+use super::stream::{derive_seed, stream};
 use super::world::World;
 
 /// Maximum number of keys whose records are corrupted.
@@ -16,7 +16,7 @@ const FILES_MAX: u32 = 64;
 impl World {
     /// In some runs, corrupts one node's files while the cluster is healthy. The node's scrub or
     /// its next start detects the corruption, and anti-entropy must repair it.
-    pub(super) fn rot(&mut self) {
+    pub(super) fn inject_bit_rot(&mut self) {
         let mut rng = stream(self.options.seed, "rot");
         let node = self.corrupted_node().unwrap_or_else(|| rng.usize(..self.nodes.len()));
         let host = &self.nodes[node];
@@ -29,7 +29,7 @@ impl World {
                 self.kill_process(node);
                 self.corrupt_at_rest(node, &mut rng);
                 self.start(node);
-                self.heal();
+                self.wait_until_healthy();
             } else {
                 self.corrupt_records(node, "records corrupted online", &mut rng);
             }
@@ -42,7 +42,7 @@ impl World {
 
     /// Returns `true` if corruption hit records that have no other replica, so that reads of them
     /// fail permanently (seed 0x4db50).
-    pub(super) fn is_only_replica_damaged(&self) -> bool {
+    pub(super) fn is_sole_replica_corrupt(&self) -> bool {
         self.options.replica_count == 1 && self.corrupted_node().is_some()
     }
 
@@ -54,7 +54,8 @@ impl World {
     /// did.
     pub(super) fn corrupt_instead_of_erase(&mut self, node: usize) -> bool {
         let number = (node as u64) << 32 | self.nodes[node].run;
-        let mut rng = fastrand::Rng::with_seed(seed_of(self.options.seed, "rot at rest", number));
+        let mut rng =
+            fastrand::Rng::with_seed(derive_seed(self.options.seed, "rot at rest", number));
         let is_only_victim = self.corrupted_node().is_none_or(|it| it == node);
         let has_disks = !self.nodes[node].disks.is_empty();
         let should_corrupt = is_only_victim && has_disks && !self.has_wild_jumps() && rng.bool();
@@ -68,13 +69,13 @@ impl World {
         self.corrupt_records(node, "records corrupted at rest", rng);
         let host = &mut self.nodes[node];
         host.is_corrupted = true;
-        self.loss_tracker.lose(self.now, node, host.own);
+        self.loss_tracker.record_loss(self.now, node, host.node_id);
     }
 
     /// Corrupts the latest records of some keys.
     fn corrupt_records(&mut self, node: usize, counter: &'static str, rng: &mut fastrand::Rng) {
         for _ in 0..rng.usize(1..=KEYS_MAX) {
-            let key = key_of(rng.usize(..self.options.key_count));
+            let key = key_name(rng.usize(..self.options.key_count));
             let disks = &self.nodes[node].disks;
             let count = disks.iter().map(|disk| corrupt_record(disk, &key)).sum();
             self.report.add(counter, count);
@@ -90,7 +91,7 @@ impl World {
 
     /// Returns `true` if every slot has at least two replicas.
     fn has_other_replicas(&self) -> bool {
-        self.newest_topology().is_some_and(|it| it.slots.iter().all(|run| run.present.len() > 1))
+        self.newest_topology().is_some_and(|it| it.slots.iter().all(|run| run.current.len() > 1))
     }
 }
 

@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use gridkv_cluster::NodeId;
-use gridkv_cluster::topology::slots::Filled;
+use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::topology::{Change, Member, Topology, consensus};
 
 use super::event::Event;
-use super::network::member_of;
+use super::network::new_member;
 use super::options::{Backend, Options};
 use super::world::World;
 
@@ -54,23 +54,23 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
     };
     let mut world = World::new(options, None);
     let topology = balanced_topology(&world, count);
-    let durable_state = consensus::durable_state_of(&topology);
+    let durable_state = consensus::encode_durable_state(&topology);
     for node in &mut world.nodes[..count] {
         node.durable_state = Some(durable_state.clone());
     }
     world.assume_committed(topology);
-    let starts = step(&mut world, count, |world| {
+    let starts = measure_step(&mut world, count, |world| {
         for node in 0..count {
-            let delay = world.network.up_to(Duration::from_secs(1));
-            world.after(delay, Event::Start(node));
+            let delay = world.network.random_delay(Duration::from_secs(1));
+            world.schedule(delay, Event::Start(node));
         }
     });
-    let idle = step(&mut world, count, |world| world.run_for(IDLE_TIME));
-    let joins = step(&mut world, count + 1, |world| world.start(count));
-    let leaves = step(&mut world, count, |world| {
+    let idle = measure_step(&mut world, count, |world| world.run_for(IDLE_TIME));
+    let joins = measure_step(&mut world, count + 1, |world| world.start(count));
+    let leaves = measure_step(&mut world, count, |world| {
         let (now, id) = (world.node_now(0), world.member_id(count / 2));
         let process = world.nodes[0].process.as_mut().expect("the node is running");
-        process.order(now, Change::Leave { id: id.0, is_forced: false }, false);
+        process.propose(now, Change::Leave { id: id.0, is_forced: false }, false);
         world.run_iteration(0);
     });
     [starts, idle, joins, leaves]
@@ -82,37 +82,37 @@ fn balanced_topology(world: &World, count: usize) -> Topology {
         let host = &world.nodes[node];
         Member {
             weight: host.weight,
-            ..member_of(node, (host.id(node), host.address), host.store, 1)
+            ..new_member(node, (host.id(node), host.address), host.store_id, 1)
         }
     };
-    let mut topology = Topology::first(7, super::TOKEN_SECRET, 3, member(0));
+    let mut topology = Topology::bootstrap(7, super::TOKEN_SECRET, 3, member(0));
     let mut apply = |change: Change| {
-        if let Ok(Some(next)) = topology.after(&change) {
+        if let Ok(Some(next)) = topology.apply(&change) {
             topology = next;
         }
         topology.clone()
     };
     let mut latest = (1..count).map(|node| apply(Change::Join(member(node)))).last();
-    while let Some(moving) = latest.take().filter(|it| it.moving_count() > 0) {
+    while let Some(moving) = latest.take().filter(|it| it.migrating_count() > 0) {
         let mut first = 0;
         let mut filled = Vec::new();
         for run in &moving.slots {
             let first = std::mem::replace(&mut first, run.last + 1);
-            let range = Filled { first, last: run.last, since: run.since };
+            let range = Backfill { first, last: run.last, epoch: run.epoch };
             let next = run.next.iter().filter_map(|node| moving.by_node(NodeId(*node)));
             filled.extend(next.map(|member| (member.id, range)));
         }
-        latest = Some(apply(Change::Fill(filled)));
+        latest = Some(apply(Change::Backfilled(filled)));
     }
     topology
 }
 
 /// Runs `trigger`, and waits until there are `count` members.
-fn step(world: &mut World, count: usize, trigger: impl FnOnce(&mut World)) -> Cost {
+fn measure_step(world: &mut World, count: usize, trigger: impl FnOnce(&mut World)) -> Cost {
     let epoch = |world: &World| world.epochs().into_values().max().unwrap_or(0);
     let kinds = ["datagrams", "control messages", "frames", "bytes sent"];
     let sent = |world: &World| kinds.map(|it| world.report.sum(it));
-    let (started, before, first) = (world.now, sent(world), epoch(world));
+    let (started, before, first_epoch) = (world.now, sent(world), epoch(world));
     trigger(world);
     let is_done = |world: &World| {
         let newest = epoch(world);
@@ -121,7 +121,7 @@ fn step(world: &mut World, count: usize, trigger: impl FnOnce(&mut World)) -> Co
             && world.running().all(|(_, process)| {
                 process.member.swim().members().filter(|it| it.state.is_live()).count() >= count
                     && process.topology().is_some_and(|it| {
-                        it.epoch == newest && it.members.len() == count && it.moving_count() == 0
+                        it.epoch == newest && it.members.len() == count && it.migrating_count() == 0
                     })
             })
     };
@@ -133,7 +133,7 @@ fn step(world: &mut World, count: usize, trigger: impl FnOnce(&mut World)) -> Co
         message_count: (0..3).map(difference).sum(),
         byte_count: difference(3),
         // Epochs of earlier steps do not count.
-        epoch_count: if first == 0 { 0 } else { epoch(world) - first },
+        epoch_count: if first_epoch == 0 { 0 } else { epoch(world) - first_epoch },
     }
 }
 

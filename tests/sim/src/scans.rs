@@ -29,7 +29,7 @@ pub(super) struct Scan {
 /// The state of the scanning client.
 pub(super) struct Scans {
     rng: Rng,
-    pub(super) done: Vec<Scan>,
+    pub(super) completed: Vec<Scan>,
     /// The scan in progress, and the token at which its next step starts.
     in_progress: Option<(Scan, Token)>,
     /// The step in progress, and the node that coordinates it.
@@ -38,7 +38,7 @@ pub(super) struct Scans {
 
 impl Scans {
     pub(super) fn new(seed: u64) -> Self {
-        Self { rng: stream(seed, "walks"), done: Vec::new(), in_progress: None, step: None }
+        Self { rng: stream(seed, "walks"), completed: Vec::new(), in_progress: None, step: None }
     }
 }
 
@@ -46,34 +46,32 @@ impl World {
     /// Starts a step, makes one of its calls, or completes it. A failed step is retried, as a real
     /// client would.
     pub(super) fn advance_scan(&mut self) {
-        if !self.clients.is_on {
+        if !self.clients.is_enabled {
             return;
         }
         // Occasionally model a call that waits for a timeout.
-        let millis_max = if self.key_scans.rng.u8(..16) == 0 { 1_000 } else { 30 };
-        let pause = Duration::from_millis(self.key_scans.rng.u64(1..millis_max));
-        self.after(pause, Event::Scan);
+        let millis_max = if self.scans.rng.u8(..16) == 0 { 1_000 } else { 30 };
+        let pause = Duration::from_millis(self.scans.rng.u64(1..millis_max));
+        self.schedule(pause, Event::Scan);
         let empty = Scan { started_at: self.now, completed_at: self.now, returned: Vec::new() };
-        let (mut current, mut from) =
-            self.key_scans.in_progress.take().unwrap_or((empty, Token::MIN));
-        if let Some((node, mut step)) = self.key_scans.step.take().or_else(|| self.start_step(from))
-        {
+        let (mut current, mut from) = self.scans.in_progress.take().unwrap_or((empty, Token::MIN));
+        if let Some((node, mut step)) = self.scans.step.take().or_else(|| self.start_step(from)) {
             if let Some((member, call)) = step.poll_call() {
                 if let Some(reply) = self.serve_scan_call(node, member, &call) {
-                    step.on_answer(member, reply);
+                    step.on_reply(member, reply);
                 }
-                self.key_scans.step = Some((node, step));
+                self.scans.step = Some((node, step));
             } else if self.cluster_state(node).is_some_and(|state| !step.is_outdated(state))
                 && let Ok((returned, next)) = step.finish(|_| true)
             {
                 current.returned.extend(returned);
                 let Some((next, _)) = next else {
-                    return self.key_scans.done.push(Scan { completed_at: self.now, ..current });
+                    return self.scans.completed.push(Scan { completed_at: self.now, ..current });
                 };
                 from = next;
             }
         }
-        self.key_scans.in_progress = Some((current, from));
+        self.scans.in_progress = Some((current, from));
     }
 
     /// Returns a node's view of the cluster state, or `None` if the node is stopped or paused.
@@ -82,10 +80,10 @@ impl World {
     }
 
     fn start_step(&mut self, from: Token) -> Option<(usize, ReplicatedStep)> {
-        let node = self.key_scans.rng.usize(..self.nodes.len());
+        let node = self.scans.rng.usize(..self.nodes.len());
         let state = self.cluster_state(node)?.clone();
         let quorums = Quorums { write: None, read: None };
-        let budget = self.key_scans.rng.usize(16..512);
+        let budget = self.scans.rng.usize(16..512);
         Some((node, ReplicatedStep::by_token(state, quorums, from, budget, |_| true)))
     }
 
@@ -98,7 +96,7 @@ impl World {
         call: &Call,
     ) -> Option<CallReply> {
         let &Call::Scan { from, to, budget } = call else { unreachable!("scans use tokens") };
-        let (node, _) = self.running().find(|(_, process)| process.own() == Some(member))?;
+        let (node, _) = self.running().find(|(_, process)| process.node_id() == Some(member))?;
         if self.nodes[node].is_paused || self.network.is_cut(coordinator, node) {
             return None;
         }
@@ -110,7 +108,7 @@ impl World {
         let (from, mut keys) = (Token(from), Vec::new());
         let after_shard = process.shard_range(from).last().next();
         let store = process.store_mut(from);
-        match store.walk(from, budget as usize, wall, &mut |entry| keys.push(entry.key.to_vec())) {
+        match store.scan(from, budget as usize, wall, &mut |entry| keys.push(entry.key.to_vec())) {
             Step::Done(next) => {
                 keys.retain(|key| crate::token_of(key).0 <= to);
                 let next = next.or(after_shard).map(|it| it.0).filter(|next| *next <= to);

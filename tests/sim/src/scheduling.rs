@@ -9,7 +9,7 @@ use super::event::Event;
 use super::world::World;
 
 /// Maximum number of consecutive iterations after which work may still be due.
-const LATE_COUNT_MAX: u32 = 200;
+const OVERDUE_TICKS_MAX: u32 = 200;
 
 impl World {
     /// Advances a node that is waiting only for its disks, provided that no disk operation
@@ -20,14 +20,15 @@ impl World {
         let is_due = host.due_at.is_some_and(|at| at <= self.now);
         let is_busy = host.has_disk_io();
         let is_running = host.process.is_some();
-        if !is_running || is_due || !is_busy || host.disks.iter().any(SimulatedDisk::is_ending) {
+        if !is_running || is_due || !is_busy || host.disks.iter().any(SimulatedDisk::has_completion)
+        {
             return false;
         }
-        host.disks.iter().for_each(SimulatedDisk::pass);
+        host.disks.iter().for_each(SimulatedDisk::tick);
         let step = self.now + self.options.disk_step;
         let at = host.due_at.map_or(step, |due| due.min(step));
         host.wake_at = Some(at);
-        self.at(at, Event::Wake { node });
+        self.schedule_at(at, Event::Wake { node });
         true
     }
 
@@ -38,7 +39,7 @@ impl World {
         let mut has_replied = false;
         for effect in process.run_iteration(now) {
             has_replied |= effect.is_reply();
-            self.perform(node, now, effect);
+            self.execute(node, now, effect);
         }
         if has_replied {
             self.fail_after_reply(node);
@@ -48,19 +49,22 @@ impl World {
         if process.member.state().is_some_and(|state| state.replica_state != ReplicaState::Frozen) {
             host.served_at = self.now;
         }
-        let is_failed = process.has_failed();
+        let is_failed = process.has_failed_wal();
         let step = host.has_disk_io().then(|| self.now + self.options.disk_step);
         let due = process.due_at().map(|at| host.true_time(at));
         host.due_at = due;
         let is_late = due.is_some_and(|at| at <= self.now);
-        host.late_count = if is_late { host.late_count + 1 } else { 0 };
-        assert!(host.late_count < LATE_COUNT_MAX, "n{node} is busy-looping on an expired deadline");
+        host.overdue_ticks = if is_late { host.overdue_ticks + 1 } else { 0 };
+        assert!(
+            host.overdue_ticks < OVERDUE_TICKS_MAX,
+            "n{node} is busy-looping on an expired deadline"
+        );
         let due = [due, step].into_iter().flatten().min();
         if let Some(at) = due.map(|at| at.max(self.now + Duration::from_micros(1)))
             && host.wake_at.is_none_or(|set| at < set)
         {
             host.wake_at = Some(at);
-            self.at(at, Event::Wake { node });
+            self.schedule_at(at, Event::Wake { node });
         }
         self.check_recovery(node);
         if is_failed && !self.nodes[node].has_failed_wal {

@@ -44,9 +44,9 @@ fn run_all(
                 return;
             };
             match run(seed) {
-                Ok(done) => {
+                Ok(summary) => {
                     let mut totals = totals.lock().unwrap();
-                    totals.0.merge(&done.report);
+                    totals.0.merge(&summary.report);
                     totals.1 += 1;
                 }
                 Err(failure) => *failed.lock().unwrap() = Some(failure),
@@ -79,16 +79,16 @@ fn commit_number() -> u64 {
 #[test]
 fn guarantees_hold_under_all_faults() {
     if let Some(seed) = replay_seed() {
-        let done = run(seed).unwrap_or_else(|failure| panic!("{}", failure.reason));
-        eprint_line(&format!("{}", done.report));
+        let summary = run(seed).unwrap_or_else(|failure| panic!("{}", failure.reason));
+        eprint_line(&format!("{}", summary.report));
         return;
     }
     let regressions = REGRESSION_SEEDS.iter().map(|(seed, _)| *seed);
     let (mut report, mut count) = run_all(run, regressions.chain(0..FIXED_COUNT));
     let seconds = std::env::var("SIM_SECONDS").ok().and_then(|it| it.parse().ok()).unwrap_or(0);
-    let end = Instant::now() + Duration::from_secs(seconds);
+    let deadline = Instant::now() + Duration::from_secs(seconds);
     let first = commit_number() << 4;
-    let fresh = (first..).take_while(move |_| Instant::now() < end);
+    let fresh = (first..).take_while(move |_| Instant::now() < deadline);
     let (fresh_report, fresh_count) = run_all(run, fresh);
     report.merge(&fresh_report);
     count += fresh_count;

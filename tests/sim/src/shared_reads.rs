@@ -48,7 +48,7 @@ impl SharedReads {
 
     /// Checks what a reader thread finds for the next key. On a miss, the core publishes the key,
     /// as it would after a read.
-    pub(crate) fn step(&mut self, core: &mut Core) {
+    pub(crate) fn check_next_key(&mut self, core: &mut Core) {
         self.step_count += 1;
         let Some(index) = self.step_count.checked_rem(self.keys.len()) else { return };
         let (token, ref key) = self.keys[index];
@@ -61,9 +61,9 @@ impl SharedReads {
             let is_serving =
                 matches!(replication.replica_state(), ReplicaState::Serving | ReplicaState::Frozen);
             assert!(is_replica && is_serving, "shared read from a non-serving replica");
-            assert!(replication.serves_alone(token), "shared read that the core would not serve");
+            assert!(replication.serves_locally(token), "shared read that the core would not serve");
         }
-        let store = core.shards.of(token).store_mut();
+        let store = core.shards.by_token(token).store_mut();
         let is_same = match hit.value().expect("there is no concurrent writer") {
             // A value that has expired may still be stored.
             None => store.peek(token, key, WallTime::MAX) == Lookup::Absent,

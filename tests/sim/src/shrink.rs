@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::options::{Layout, Mail, Options};
 
 /// Maximum number of reruns of a failing seed.
-const TRY_COUNT_MAX: usize = 80;
+const RERUN_COUNT_MAX: usize = 80;
 
 type Disable = fn(&mut Options);
 
@@ -25,7 +25,7 @@ const FEATURES: &[(&str, Disable)] = &[
     ("halfopen", |it| it.faults.half_open = None),
     ("stall", |it| it.faults.stall = None),
     ("deaf", |it| it.faults.deaf = None),
-    ("jump", |it| it.faults.jump = None),
+    ("jump", |it| it.faults.clock_jump = None),
     ("wildjump", |it| it.faults.wild_jump = None),
     ("disk", |it| it.faults.disk = None),
     ("slowdisk", |it| it.faults.slow_disk = None),
@@ -33,7 +33,7 @@ const FEATURES: &[(&str, Disable)] = &[
     ("expiry", |it| it.has_expiry = false),
     ("held", |it| it.network.delayed_permille = 0),
     ("loss", |it| (it.network.loss_permille, it.network.duplicate_permille) = (0, 0)),
-    ("damage", |it| it.network.damage_per_100k = 0),
+    ("damage", |it| it.network.corruption_per_100k = 0),
     ("weak", |it| it.weak_percent = 0),
     ("early", |it| it.has_early_faults = false),
     ("hasty", |it| it.has_early_clients = false),
@@ -42,12 +42,12 @@ const FEATURES: &[(&str, Disable)] = &[
     ("mail", |it| it.mail = Mail { delay_max: Duration::ZERO, capacity: 1_024 }),
     ("keeps", |it| (it.persist_failure_percent, it.persist_slow_percent) = (0, 0)),
     ("majority", |it| it.tests_majority = false),
-    ("change", |it| it.faults.change = None),
-    ("rollback", |it| it.faults.roll_back = None),
+    ("change", |it| it.faults.membership_change = None),
+    ("rollback", |it| it.faults.rollback = None),
     ("outage", |it| it.faults.outage = None),
     ("moves", |it| it.has_address_changes = false),
     ("powercut", |it| it.faults.power_cut = None),
-    ("missed", |it| it.faults.missed = None),
+    ("missed", |it| it.faults.missed_writes = None),
     ("backup", |it| it.faults.backup = None),
     ("zones", |it| it.has_zones = false),
 ];
@@ -58,7 +58,7 @@ pub struct Reduction {
     /// Names of the disabled features.
     pub without: BTreeSet<&'static str>,
     /// Duration of the fault phase, in milliseconds.
-    pub trouble_ms: Option<u64>,
+    pub fault_duration_ms: Option<u64>,
     /// Number of keys.
     pub key_count: Option<usize>,
     /// Number of clients.
@@ -69,12 +69,12 @@ impl Reduction {
     /// Returns the options for a seed with this reduction applied.
     #[must_use]
     pub fn options(&self, seed: u64) -> Options {
-        let mut options = Options::draw(seed);
+        let mut options = Options::from_seed(seed);
         for (_, disable) in FEATURES.iter().filter(|(name, _)| self.without.contains(name)) {
             disable(&mut options);
         }
         options.fault_duration =
-            self.trouble_ms.map_or(options.fault_duration, Duration::from_millis);
+            self.fault_duration_ms.map_or(options.fault_duration, Duration::from_millis);
         options.key_count = self.key_count.unwrap_or(options.key_count);
         options.client_count = self.client_count.unwrap_or(options.client_count);
         options
@@ -101,7 +101,7 @@ impl fmt::Display for Reduction {
             write!(f, " --without {}", names.join(","))?;
         }
         let counts = [
-            ("trouble-ms", self.trouble_ms),
+            ("trouble-ms", self.fault_duration_ms),
             ("keys", self.key_count.map(|it| it as u64)),
             ("clients", self.client_count.map(|it| it as u64)),
         ];
@@ -116,7 +116,7 @@ impl fmt::Display for Reduction {
 
 /// Returns the kind of a failure: the start of its message, with digits removed.
 #[must_use]
-pub fn kind_of(reason: &str) -> String {
+pub fn failure_kind(reason: &str) -> String {
     let prefix = reason.split([':', '\n']).next().unwrap_or_default();
     prefix.chars().filter(|it| !it.is_ascii_digit()).collect()
 }
@@ -130,11 +130,12 @@ pub(super) fn shrink(
     run: impl Fn(&Reduction) -> Option<String>,
 ) -> Reduction {
     let mut minimal = from.clone();
-    let kind = kind_of(reason);
+    let kind = failure_kind(reason);
     let mut tries = 0;
     let mut fails = |candidate: &Reduction| {
         tries += 1;
-        tries <= TRY_COUNT_MAX && run(candidate).is_some_and(|reason| kind_of(&reason) == kind)
+        tries <= RERUN_COUNT_MAX
+            && run(candidate).is_some_and(|reason| failure_kind(&reason) == kind)
     };
     for &(feature, _) in FEATURES {
         let mut candidate = minimal.clone();
@@ -155,7 +156,7 @@ pub(super) fn shrink(
                 .into_iter()
                 .filter(move |it| (1..count).contains(it))
         };
-        let with_duration = |ms| Reduction { trouble_ms: Some(ms), ..minimal.clone() };
+        let with_duration = |ms| Reduction { fault_duration_ms: Some(ms), ..minimal.clone() };
         let with_keys = |count| Reduction { key_count: Some(count), ..minimal.clone() };
         let with_clients = |count| Reduction { client_count: Some(count), ..minimal.clone() };
         let next = durations
@@ -193,7 +194,7 @@ mod tests {
     #[test]
     fn reduction_formats_as_command_line() {
         let without = Reduction::parse_features("flush,weak").unwrap();
-        let reduction = Reduction { without, trouble_ms: Some(70), ..Reduction::default() };
+        let reduction = Reduction { without, fault_duration_ms: Some(70), ..Reduction::default() };
         assert_eq!(reduction.to_string(), " --without flush,weak --trouble-ms 70");
         assert!(Reduction::parse_features("rain").is_err());
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gridkv_cluster::{ShardRange, TokenKey};
 use gridkv_storage::disk::{SharedSpace, SimulatedDisk};
-use gridkv_storage::file::{Setup, ShardCopy};
+use gridkv_storage::file::{FileOptions, ShardCopy};
 use gridkv_storage::{Durability, Eviction, Options, Tombstones};
 
 /// A shard of a node.
@@ -14,7 +14,7 @@ pub(super) struct Shard {
     /// Number of shards of its node.
     pub(super) count: u16,
     /// If set, the store uses the token key of a node that has not joined a cluster yet.
-    pub(super) has_own_key: bool,
+    pub(super) has_local_key: bool,
 }
 
 /// Size of a WAL segment, in bytes.
@@ -23,12 +23,12 @@ const SEGMENT_BYTES: u32 = 1 << 17;
 pub(super) const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Wraps a copy of a shard's WAL so that it can be restored.
-pub(super) fn copy(shard: Shard, disk: SimulatedDisk) -> ShardCopy<SimulatedDisk> {
+pub(super) fn shard_copy(shard: Shard, disk: SimulatedDisk) -> ShardCopy<SimulatedDisk> {
     ShardCopy { disk, setup: setup(1 << 20, Durability::None), options: options(shard, 0) }
 }
 
-pub(super) fn setup(cache_bytes_max: u64, durability: Durability) -> Setup {
-    Setup {
+pub(super) fn setup(cache_bytes_max: u64, durability: Durability) -> FileOptions {
+    FileOptions {
         cache_bytes_max,
         durability,
         segment_bytes: SEGMENT_BYTES,
@@ -38,7 +38,10 @@ pub(super) fn setup(cache_bytes_max: u64, durability: Durability) -> Setup {
     }
 }
 
-pub(super) fn options(Shard { index, count, has_own_key }: Shard, seed: u64) -> Options {
+pub(super) fn options(
+    Shard { index, count, has_local_key: has_own_key }: Shard,
+    seed: u64,
+) -> Options {
     Options {
         token_key: if has_own_key {
             TokenKey::new([8; TokenKey::BYTES])

@@ -47,7 +47,7 @@ impl Trace {
         let _ = file.write_all(line.as_bytes());
     }
 
-    pub(super) const fn is_on(&self) -> bool {
+    pub(super) const fn is_logging(&self) -> bool {
         self.file.is_some()
     }
 

@@ -33,9 +33,11 @@ use super::history::History;
 use super::injector::{FaultInjector, Heal};
 use super::lifecycle::new_disks;
 use super::loss_tracker::LossTracker;
-use super::network::{ConnectionId, Network, REPLIES, REQUESTS, Sent, USER_TIMEOUT, first_address};
+use super::network::{
+    ConnectionId, InFlightFrame, Network, REPLIES, REQUESTS, USER_TIMEOUT, first_address,
+};
 use super::options::Options;
-use super::process::{Port, Process};
+use super::process::{Endpoint, Process};
 use super::properties::monitor::Monitor;
 use super::properties::quorums_count_only_valid_replies;
 use super::report::Report;
@@ -59,7 +61,7 @@ pub(super) struct Node {
     /// Distinguishes the successive nodes that have used this machine.
     pub(super) identity: u64,
     /// The node ID that it had when its last process stopped.
-    pub(super) own: Option<NodeId>,
+    pub(super) node_id: Option<NodeId>,
     pub(super) weight: u16,
     /// The highest protocol version that its release supports.
     pub(super) version: u16,
@@ -69,9 +71,9 @@ pub(super) struct Node {
     /// One disk per shard. Empty for the memory backend.
     pub(super) disks: Vec<SimulatedDisk>,
     /// The ID of its current store.
-    pub(super) store: u64,
+    pub(super) store_id: u64,
     /// Offset of its wall clock from true time, in milliseconds. Positive means ahead.
-    pub(super) clock_ms: i64,
+    pub(super) clock_offset_ms: i64,
     /// Error of its clock's rate, in parts per million.
     pub(super) clock_ppm: i64,
     /// Rate at which its monotonic clock runs fast, in parts per million.
@@ -84,7 +86,7 @@ pub(super) struct Node {
     /// Time of the last iteration in which it accepted writes.
     pub(super) served_at: Instant,
     /// Number of consecutive iterations after which work was still due.
-    pub(super) late_count: u32,
+    pub(super) overdue_ticks: u32,
     /// Set if its WAL has failed and its restart is scheduled.
     pub(super) has_failed_wal: bool,
     pub(super) wal_failed_at: Instant,
@@ -115,7 +117,7 @@ impl Node {
 
     /// Assigns a new store ID after data loss. The low bits keep the IDs of nodes distinct.
     pub(super) const fn change_store_id(&mut self) {
-        self.store += 1 << 20;
+        self.store_id += 1 << 20;
     }
 
     /// Returns the earliest true time at which the node's monotonic clock shows `at`.
@@ -143,7 +145,7 @@ pub(super) struct World {
     pub(super) history: History,
     pub(super) injector: FaultInjector,
     pub(super) backups: Backups,
-    pub(super) key_scans: Scans,
+    pub(super) scans: Scans,
     /// The departure in progress.
     pub(super) departure: Option<Departure>,
     /// The nodes of the majority that is currently being tested on its own.
@@ -171,7 +173,7 @@ impl World {
             history: History::default(),
             injector: FaultInjector::new(&options),
             backups: Backups::default(),
-            key_scans: Scans::new(options.seed),
+            scans: Scans::new(options.seed),
             departure: None,
             majority: Vec::new(),
             loss_tracker: LossTracker::default(),
@@ -184,11 +186,11 @@ impl World {
         }
     }
 
-    pub(super) fn after(&mut self, delay: Duration, event: Event) {
-        self.at(self.now + delay, event);
+    pub(super) fn schedule(&mut self, delay: Duration, event: Event) {
+        self.schedule_at(self.now + delay, event);
     }
 
-    pub(super) fn at(&mut self, at: Instant, event: Event) {
+    pub(super) fn schedule_at(&mut self, at: Instant, event: Event) {
         self.event_count += 1;
         self.queue.insert((at.max(self.now), self.event_count), event);
     }
@@ -197,29 +199,34 @@ impl World {
     pub(super) fn node_now(&self, node: usize) -> Now {
         let host = &self.nodes[node];
         let millis = (self.now.as_nanos() / 1_000_000) as i64;
-        let wall = WALL_START as i64 + millis + millis * host.clock_ppm / 1_000_000 + host.clock_ms;
+        let wall =
+            WALL_START as i64 + millis + millis * host.clock_ppm / 1_000_000 + host.clock_offset_ms;
         let at = scaled(self.now, MILLION + host.monotonic_ppm, MILLION);
         let fraction = Duration::from_nanos(self.now.as_nanos() % 1_000_000);
         Now::precise(at, Duration::from_millis(wall.unsigned_abs()) + fraction)
     }
 
-    pub(super) fn run_for(&mut self, time: Duration) {
-        let end = self.now + time;
+    pub(super) fn run_for(&mut self, duration: Duration) {
+        let deadline = self.now + duration;
         while let Some(next) = self.queue.first_entry()
-            && next.key().0 <= end
+            && next.key().0 <= deadline
         {
             let ((at, _), event) = next.remove_entry();
             self.now = at;
             self.dispatch(event);
         }
-        self.now = end;
+        self.now = deadline;
     }
 
     /// Runs until `condition` holds. Returns `false` on timeout.
-    pub(super) fn run_until(&mut self, max: Duration, condition: impl Fn(&Self) -> bool) -> bool {
-        let end = self.now + max;
+    pub(super) fn run_until(
+        &mut self,
+        timeout: Duration,
+        condition: impl Fn(&Self) -> bool,
+    ) -> bool {
+        let deadline = self.now + timeout;
         while !condition(self) {
-            if self.now >= end {
+            if self.now >= deadline {
                 return false;
             }
             self.run_for(Duration::from_millis(50));
@@ -249,27 +256,29 @@ impl World {
             }
             Event::Datagram { from, to, bytes } => self.on_datagram(from, to, &bytes),
             Event::Control { from, to, control } => self.on_control(from, to, &control),
-            Event::Lane { conn, lane, generation } => self.on_lane(conn, lane, generation),
-            Event::Lost { conn, generation } => self.on_lost(conn, generation),
-            Event::Connect { conn, generation } => self.on_connect(conn, generation),
+            Event::Deliver { conn, lane, generation } => {
+                self.deliver_due_frames(conn, lane, generation)
+            }
+            Event::Disconnected { conn, generation } => self.on_disconnected(conn, generation),
+            Event::Reconnect { conn, generation } => self.on_reconnect(conn, generation),
             Event::Persisted { node, run, bytes } => self.on_persisted(node, run, bytes),
             Event::Client(client) => self.on_client(client),
             Event::WriteLate(node) => self.write_late(node),
             Event::ReadAtExpiry(key) => self.read_at_expiry(key),
-            Event::ReadAtHolders(key) => self.read_at_holders(key),
+            Event::ReadAtLeaseHolders(key) => self.read_at_lease_holders(key),
             Event::Backup => self.advance_backup(),
             Event::Scan => self.advance_scan(),
             Event::Start(node) => self.start(node),
             Event::Resume(node) => self.resume(node),
             Event::Fault(fault) => self.on_fault(fault),
-            Event::Heal(repair) => self.on_heal(repair),
+            Event::Heal(heal) => self.on_heal(heal),
             Event::Operator => self.advance_departure(),
         }
     }
 
     fn on_datagram(&mut self, from: usize, to: usize, bytes: &[u8]) {
         let now = self.node_now(to);
-        let (sender, source) = (Sender::Proven(self.member_id(from)), self.nodes[from].address);
+        let (sender, source) = (Sender::Verified(self.member_id(from)), self.nodes[from].address);
         let Some(process) = &mut self.nodes[to].process else { return };
         self.trace.record(self.now, [1, to as u64, xxh3_64(bytes)]);
         process.on_member(now, member::Input::Datagram { from: source, sender, bytes });
@@ -278,12 +287,12 @@ impl World {
 
     fn on_control(&mut self, from: usize, to: usize, control: &Control) {
         let now = self.node_now(to);
-        let is_deaf = self.network.deaf[from] + self.network.deaf[to] > 0;
+        let is_deaf = self.network.control_blocks[from] + self.network.control_blocks[to] > 0;
         let has_timed_out = self.network.has_timed_out(self.now, from, to);
         if self.network.is_cut(from, to) || has_timed_out || is_deaf {
             return;
         }
-        let (sender, source) = (Sender::Proven(self.member_id(from)), self.nodes[from].address);
+        let (sender, source) = (Sender::Verified(self.member_id(from)), self.nodes[from].address);
         let Some(process) = &mut self.nodes[to].process else { return };
         match control {
             Control::Exchange(bytes) => {
@@ -311,7 +320,7 @@ impl World {
     }
 
     /// Delivers the frames that have arrived on one lane of a connection.
-    fn on_lane(&mut self, conn: ConnectionId, lane: usize, generation: u64) {
+    fn deliver_due_frames(&mut self, conn: ConnectionId, lane: usize, generation: u64) {
         let (from, to) = conn.direction(lane);
         loop {
             let is_cut = self.network.is_cut(from, to);
@@ -324,16 +333,16 @@ impl World {
                 // Frames blocked by a partition are retransmitted if it heals soon enough.
                 frames.is_scheduled = false;
                 if is_cut && !frames.frames.is_empty() {
-                    self.after(USER_TIMEOUT, Event::Heal(Heal::UserTimeout(conn, generation)));
+                    self.schedule(USER_TIMEOUT, Event::Heal(Heal::UserTimeout(conn, generation)));
                 }
                 return;
             }
-            let arrives = frames.frames[0].arrives;
+            let arrives = frames.frames[0].arrives_at;
             if arrives > self.now {
-                return self.at(arrives, Event::Lane { conn, lane, generation });
+                return self.schedule_at(arrives, Event::Deliver { conn, lane, generation });
             }
             let sent = frames.frames.pop_front().expect("the lane has a frame");
-            if self.nodes[to].process.is_none() || self.network.is_damaged() {
+            if self.nodes[to].process.is_none() || self.network.corrupts_frame() {
                 self.report.count("connections broken");
                 return self.break_link(conn, Duration::from_millis(100));
             }
@@ -358,18 +367,18 @@ impl World {
         conn: ConnectionId,
         lane: usize,
         generation: u64,
-        sent: &Sent,
+        sent: &InFlightFrame,
     ) {
         let (from, to) = conn.direction(lane);
-        let Sent { frame, wall, .. } = sent;
+        let InFlightFrame { frame, wall, .. } = sent;
         let hash = xxh3_64(&frame.messages) ^ xxh3_64(&frame.commands);
         self.trace.record(self.now, [5 + lane as u64, to as u64, hash]);
         self.report.count("frames");
-        if self.trace.is_on() {
+        if self.trace.is_logging() {
             for message in message::read(&frame.messages).flatten() {
                 let text = match message {
-                    Message::PeerRequest(ask, mutation) => {
-                        format!("{ask:?} {}", abbreviate(Some(&mutation)))
+                    Message::PeerRequest(request, mutation) => {
+                        format!("{request:?} {}", abbreviate(Some(&mutation)))
                     }
                     Message::Reply(reply, record) => {
                         format!("{reply:?} {}", abbreviate(record.as_ref()))
@@ -394,20 +403,20 @@ impl World {
 
     /// Breaks a connection. The initiator detects that within `detection_max`.
     pub(super) fn break_link(&mut self, conn: ConnectionId, detection_max: Duration) {
-        let delay = self.network.up_to(detection_max);
+        let delay = self.network.random_delay(detection_max);
         let link = self.network.links.entry(conn).or_default();
-        link.cut_off();
+        link.reset();
         if std::mem::replace(&mut link.is_up, false) {
             let generation = link.generation;
             self.trace.log(self.now, || format!("{conn:?} breaks"));
-            self.after(delay, Event::Lost { conn, generation });
+            self.schedule(delay, Event::Disconnected { conn, generation });
         } else {
             // The connection was already down, so keep its scheduled events valid.
             link.generation -= 1;
         }
     }
 
-    fn on_lost(&mut self, conn: ConnectionId, generation: u64) {
+    fn on_disconnected(&mut self, conn: ConnectionId, generation: u64) {
         let ConnectionId { initiator, acceptor } = conn;
         if self.network.links[&conn].generation != generation {
             return;
@@ -419,23 +428,23 @@ impl World {
         self.trace.log(self.now, || format!("{conn:?} is detected as broken"));
         process.on_link(now, initiator.index, (peer, acceptor.index), false);
         self.run_iteration(initiator.node);
-        let pause = self.network.up_to(self.options.network.reconnect_delay_max);
-        self.after(pause, Event::Connect { conn, generation });
+        let pause = self.network.random_delay(self.options.network.reconnect_delay_max);
+        self.schedule(pause, Event::Reconnect { conn, generation });
     }
 
-    fn on_connect(&mut self, conn: ConnectionId, generation: u64) {
+    fn on_reconnect(&mut self, conn: ConnectionId, generation: u64) {
         let ConnectionId { initiator, acceptor } = conn;
         if self.network.links[&conn].generation != generation {
             return;
         }
-        let is_reachable = self.network.is_open(initiator.node, acceptor.node)
+        let is_reachable = self.network.can_connect(initiator.node, acceptor.node)
             && self.nodes[acceptor.node].is_available();
         let now = self.node_now(initiator.node);
         let (peer, address) = (self.member_id(acceptor.node), self.nodes[acceptor.node].address);
         let Some(process) = &mut self.nodes[initiator.node].process else { return };
-        if !is_reachable || !process.finds(initiator.index, peer, address) {
+        if !is_reachable || !process.has_address(initiator.index, peer, address) {
             let pause = self.options.network.reconnect_delay_max * 2 / 5;
-            return self.after(pause, Event::Connect { conn, generation });
+            return self.schedule(pause, Event::Reconnect { conn, generation });
         }
         self.trace.record(self.now, [8, initiator.node as u64, acceptor.node as u64]);
         self.network.links.get_mut(&conn).expect("the link exists").is_up = true;
@@ -450,13 +459,13 @@ impl World {
             for (index, lane) in link.lanes.iter_mut().enumerate() {
                 if !lane.is_scheduled && !lane.frames.is_empty() {
                     lane.is_scheduled = true;
-                    events.push(Event::Lane { conn, lane: index, generation: link.generation });
+                    events.push(Event::Deliver { conn, lane: index, generation: link.generation });
                 }
             }
         }
         for event in events {
-            let delay = self.network.up_to(Duration::from_millis(300));
-            self.after(delay, event);
+            let delay = self.network.random_delay(Duration::from_millis(300));
+            self.schedule(delay, event);
         }
     }
 
@@ -464,7 +473,7 @@ impl World {
     fn persist(&mut self, node: usize, bytes: Vec<u8>) {
         let run = self.nodes[node].run;
         let time = self.draw_persist_time();
-        self.after(time, Event::Persisted { node, run, bytes });
+        self.schedule(time, Event::Persisted { node, run, bytes });
     }
 
     fn on_persisted(&mut self, node: usize, run: u64, bytes: Vec<u8>) {
@@ -485,14 +494,14 @@ impl World {
     }
 
     /// Executes an effect that a node's process has requested.
-    pub(super) fn perform(&mut self, node: usize, now: Now, effect: Effect) {
+    pub(super) fn execute(&mut self, node: usize, now: Now, effect: Effect) {
         match effect {
             Effect::Datagram { to, bytes } => {
                 let Some(to) = self.node_at(to) else { return };
                 self.report.count("datagrams");
                 self.report.add("bytes sent", bytes.len() as u64);
-                for at in self.network.datagram(self.now, node, to) {
-                    self.at(at, Event::Datagram { from: node, to, bytes: bytes.clone() });
+                for at in self.network.datagram_arrivals(self.now, node, to) {
+                    self.schedule_at(at, Event::Datagram { from: node, to, bytes: bytes.clone() });
                 }
             }
             Effect::Exchange { to, bytes } => {
@@ -506,13 +515,14 @@ impl World {
             Effect::Response { to, bytes } => self.send_control(node, to, Control::Response(bytes)),
             Effect::PeerRequest { core, to, address, shard, frame } => {
                 let to = node_of(to);
-                let initiator = Port { node, index: core };
-                let conn = ConnectionId { initiator, acceptor: Port { node: to, index: shard } };
+                let initiator = Endpoint { node, index: core };
+                let conn =
+                    ConnectionId { initiator, acceptor: Endpoint { node: to, index: shard } };
                 if !self.network.links.entry(conn).or_default().is_up {
                     return;
                 }
                 if self.nodes[to].address == address {
-                    self.put(conn, REQUESTS, now, frame);
+                    self.send_frame(conn, REQUESTS, now, frame);
                 } else {
                     // The handshake at that address reaches a different node, or none.
                     self.report.count("connections to stale addresses");
@@ -520,22 +530,22 @@ impl World {
                 }
             }
             Effect::Reply { route, frame } => {
-                let acceptor = Port { node, index: route.shard };
+                let acceptor = Endpoint { node, index: route.shard };
                 let conn = ConnectionId { initiator: route.initiator, acceptor };
                 let link = self.network.links.entry(conn).or_default();
                 if link.is_up && link.generation == route.generation {
-                    self.put(conn, REPLIES, now, frame);
+                    self.send_frame(conn, REPLIES, now, frame);
                 }
             }
             Effect::Completed { tag, end, epoch } => {
                 self.trace.log(self.now, || format!("n{node} completes {tag} {end:?}"));
-                if let Some(index) = self.history.end(tag, self.now, end) {
+                if let Some(index) = self.history.complete(tag, self.now, end) {
                     quorums_count_only_valid_replies(self, index, epoch);
                     self.on_completed(index);
                 }
             }
             Effect::Installed(topology) => self.on_installed(node, &topology),
-            Effect::Flushing(version) => self.on_flushing(node, version),
+            Effect::FlushRequested(version) => self.on_flush_requested(node, version),
             Effect::Flushed { version, result } => self.on_flushed(node, version, result),
             Effect::Persist(bytes) => self.persist(node, bytes),
             Effect::DataLossSuspected(store) => self.on_data_loss_suspected(node, store),
@@ -548,11 +558,11 @@ impl World {
         }
     }
 
-    fn put(&mut self, conn: ConnectionId, lane: usize, now: Now, frame: Frame) {
+    fn send_frame(&mut self, conn: ConnectionId, lane: usize, now: Now, frame: Frame) {
         self.report.add("bytes sent", (frame.messages.len() + frame.commands.len()) as u64);
-        if let Some(at) = self.network.put(self.now, conn, lane, now.wall, frame) {
+        if let Some(at) = self.network.send(self.now, conn, lane, now.wall, frame) {
             let generation = self.network.links[&conn].generation;
-            self.at(at, Event::Lane { conn, lane, generation });
+            self.schedule_at(at, Event::Deliver { conn, lane, generation });
         }
     }
 
@@ -561,8 +571,8 @@ impl World {
         let (Control::Exchange(bytes) | Control::Request(bytes) | Control::Response(bytes)) =
             &control;
         self.report.add("bytes sent", bytes.len() as u64);
-        let at = self.network.control(self.now, from, to);
-        self.at(at, Event::Control { from, to, control });
+        let at = self.network.control_arrival(self.now, from, to);
+        self.schedule_at(at, Event::Control { from, to, control });
     }
 
     fn resume(&mut self, node: usize) {
@@ -608,7 +618,7 @@ impl World {
 fn abbreviate(mutation: Option<&Mutation<'_>>) -> String {
     let Some(mutation) = mutation else { return "-".to_owned() };
     let Mutation { key, value, version, .. } = mutation;
-    let value = value.map(super::history::text);
+    let value = value.map(super::history::abbreviate_value);
     let key = String::from_utf8_lossy(key);
     format!("{key} {}.{} {value:?}", version.timestamp.0, version.node.0)
 }
@@ -622,14 +632,14 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         run: 0,
         address: first_address(node),
         identity: 0,
-        own: None,
+        node_id: None,
         weight: options.weight,
         version: if options.has_upgrades { VERSION_MIN } else { VERSION },
         replaces: String::new(),
         durable_state: None,
         disks: new_disks(options, node, store),
-        store,
-        clock_ms: clocks.i64(-spread..=spread),
+        store_id: store,
+        clock_offset_ms: clocks.i64(-spread..=spread),
         clock_ppm: clocks.i64(-ppm..=ppm),
         monotonic_ppm: stream(options.seed ^ node as u64, "monotonic")
             .u64(..=options.monotonic_ppm),
@@ -638,7 +648,7 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         wake_at: None,
         due_at: None,
         served_at: Instant::ZERO,
-        late_count: 0,
+        overdue_ticks: 0,
         has_failed_wal: false,
         wal_failed_at: Instant::ZERO,
         is_rolled_back: false,

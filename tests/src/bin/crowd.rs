@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use clap::{Arg, Command, value_parser};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
-use gridkv_tests::crowd::Crowd;
+use gridkv_tests::crowd::Flood;
 
 fn main() {
     let port = |name: &'static str, help| {
@@ -27,16 +27,16 @@ fn main() {
         .get_matches();
     let count = *matches.get_one("count").expect("the flag has a default");
     let preamble = Preamble::new(CONTROL, false).encode();
-    let beginnings: [(&str, &[u8]); 3] = [
+    let prefixes: [(&str, &[u8]); 3] = [
         ("clients", b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000\r\n"),
         ("cluster", &preamble),
         ("admin", b"GET /metrics HTTP/1.1\r\nHost: gridkv"),
     ];
-    let gather = |(name, beginning): (&str, &[u8])| {
-        matches.get_one(name).map(|address| Crowd::gather(*address, count, beginning))
+    let start = |(name, prefix): (&str, &[u8])| {
+        matches.get_one(name).map(|address| Flood::start(*address, count, prefix))
     };
-    let crowds: Vec<Crowd> = beginnings.into_iter().filter_map(gather).collect();
-    while !crowds.is_empty() {
+    let floods: Vec<Flood> = prefixes.into_iter().filter_map(start).collect();
+    while !floods.is_empty() {
         std::thread::park();
     }
 }

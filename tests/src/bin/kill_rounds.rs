@@ -8,25 +8,25 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use gridkv_tests::durability::rounds::{Options, Summary, arguments, directory, run};
-use gridkv_tests::process::{print_line, say};
+use gridkv_tests::process::{eprint_line, print_line};
 
 fn main() -> ExitCode {
     let matches = command().get_matches();
-    let is_ours = !matches.contains_id("data");
+    let is_temporary = !matches.contains_id("data");
     let options = options(&matches);
     print_line(&format!("seed {}, data in {}", options.seed, options.data.display()));
     match run(&options, &mut print_line) {
         Ok(summary) => {
-            print_line(&text(&summary));
-            if is_ours {
+            print_line(&format_summary(&summary));
+            if is_temporary {
                 // A leftover directory is harmless.
                 let _ = std::fs::remove_dir_all(&options.data);
             }
             ExitCode::SUCCESS
         }
         Err(failure) => {
-            say(&format!("FAILED: {failure}\nseed {}", options.seed));
-            say(&format!("the directory is kept: {}", options.data.display()));
+            eprint_line(&format!("FAILED: {failure}\nseed {}", options.seed));
+            eprint_line(&format!("the directory is kept: {}", options.data.display()));
             ExitCode::FAILURE
         }
     }
@@ -73,11 +73,11 @@ fn options(matches: &ArgMatches) -> Options {
     }
 }
 
-fn text(summary: &Summary) -> String {
+fn format_summary(summary: &Summary) -> String {
     let Summary { round_count, kill_count, acknowledged_count, verified, recovery_max } = summary;
     format!(
         "{round_count} rounds, {kill_count} kills: {acknowledged_count} writes acknowledged, none \
          lost; {} unacknowledged ({} kept), none torn; {} keys verified; longest start {recovery_max:.1?}",
-        verified.unanswered_count, verified.kept_count, verified.key_count,
+        verified.pending_count, verified.applied_count, verified.key_count,
     )
 }

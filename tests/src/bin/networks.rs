@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Arg, Command, value_parser};
 use gridkv_tests::network::costs::{Options, run};
-use gridkv_tests::process::{interruption, print_line, say};
+use gridkv_tests::process::{eprint_line, interrupt_flag, print_line};
 
 fn main() -> ExitCode {
     let matches = command().get_matches();
@@ -20,10 +20,10 @@ fn main() -> ExitCode {
         only: text("only"),
     };
     print_line(&format!("{}: {options:?}\n", gridkv_tests::program::path().display()));
-    match run(&options, &interruption(), print_line) {
+    match run(&options, &interrupt_flag(), print_line) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            say(&format!("FAILED: {failure}"));
+            eprint_line(&format!("FAILED: {failure}"));
             ExitCode::FAILURE
         }
     }

@@ -8,24 +8,24 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use gridkv_tests::process::{interruption, print_line, say};
+use gridkv_tests::process::{eprint_line, interrupt_flag, print_line};
 use gridkv_tests::soak::{Options, fault_names, run};
 
 fn main() -> ExitCode {
     let matches = command().get_matches();
-    let given = matches.get_one::<PathBuf>("out").cloned();
-    let own = std::env::temp_dir().join(format!("gridkv-soak-{}", std::process::id()));
-    let options = options(&matches, given.unwrap_or_else(|| own.clone()));
+    let out_dir = matches.get_one::<PathBuf>("out").cloned();
+    let temp_dir = std::env::temp_dir().join(format!("gridkv-soak-{}", std::process::id()));
+    let options = options(&matches, out_dir.unwrap_or_else(|| temp_dir.clone()));
     let (seed, out) = (options.seed, options.out.display());
     let program = gridkv_tests::program::path().display();
     print_line(&format!("{program}, seed {seed}; logs and samples in {out}"));
-    let made = std::fs::create_dir_all(&options.out).map_err(|error| format!("{out}: {error}"));
-    if let Err(failure) = made.and_then(|()| run(&options, interruption(), print_line)) {
-        say(&format!("FAILED: {failure}\nseed {seed}; logs and samples in {out}"));
+    let created = std::fs::create_dir_all(&options.out).map_err(|error| format!("{out}: {error}"));
+    if let Err(failure) = created.and_then(|()| run(&options, interrupt_flag(), print_line)) {
+        eprint_line(&format!("FAILED: {failure}\nseed {seed}; logs and samples in {out}"));
         return ExitCode::FAILURE;
     }
     // The directory does not exist if `--out` was given.
-    let _ = std::fs::remove_dir_all(own);
+    let _ = std::fs::remove_dir_all(temp_dir);
     ExitCode::SUCCESS
 }
 
@@ -48,23 +48,23 @@ fn command() -> Command {
     Command::new("soak")
         .about("Runs three nodes under load and faults, checks all replies, and watches for leaks.")
         .after_help("Some faults need root, iproute2, e2fsprogs or libfaketime. Unavailable faults are reported as skipped.")
-        .arg(hours.value_parser(positive))
-        .arg(minutes.value_parser(positive))
+        .arg(hours.value_parser(parse_positive))
+        .arg(minutes.value_parser(parse_positive))
         .arg(time("fault-every", "time between faults", "1min"))
         .arg(time("check-every", "time between full checks; there is one at the end", "1h"))
         .arg(time("pause", "pause of each writer between requests", "10ms"))
         .arg(seed.value_parser(value_parser!(u64)))
         .arg(faults.value_parser(fault_names()))
-        .arg(node.allow_hyphen_values(true).value_parser(pairs))
+        .arg(node.allow_hyphen_values(true).value_parser(parse_pairs))
         .arg(out.value_parser(value_parser!(PathBuf)))
         .arg(histories.help("record client histories in DIR, for tests/by_hand/judge.sh"))
 }
 
-fn positive(text: &str) -> Result<f64, &'static str> {
+fn parse_positive(text: &str) -> Result<f64, &'static str> {
     text.parse().ok().filter(|it| *it > 0.0 && *it < 1e6).ok_or("expected a positive number")
 }
 
-fn pairs(text: &str) -> Result<Vec<(String, String)>, &'static str> {
+fn parse_pairs(text: &str) -> Result<Vec<(String, String)>, &'static str> {
     let words: Vec<&str> = text.split_whitespace().collect();
     let pair = |words: &[&str]| match words {
         [option, value] => Ok(((*option).to_owned(), (*value).to_owned())),

@@ -40,14 +40,14 @@ pub enum CallOutcome {
 
 /// A client that fails over between several nodes and has at most one open connection.
 #[derive(Debug)]
-pub struct Caller {
+pub struct FailoverClient {
     endpoints: Vec<Endpoint>,
     level: Option<&'static str>,
     failover_count: usize,
     connection: Option<Client>,
 }
 
-impl Caller {
+impl FailoverClient {
     /// Creates a client that starts with the first node and uses the given consistency level, or
     /// the default.
     #[must_use]
@@ -68,13 +68,13 @@ impl Caller {
     }
 
     /// Sends one request.
-    pub fn ask<T: AsRef<[u8]>>(&mut self, args: &[T]) -> CallOutcome {
-        self.ask_all(&encode(args), 1)
+    pub fn call<T: AsRef<[u8]>>(&mut self, args: &[T]) -> CallOutcome {
+        self.pipeline(&encode(args), 1)
     }
 
     /// Sends `count` pipelined requests, such as a `MULTI`/`EXEC` transaction. Returns the last
     /// reply or the first error.
-    pub fn ask_all(&mut self, requests: &[u8], count: usize) -> CallOutcome {
+    pub fn pipeline(&mut self, requests: &[u8], count: usize) -> CallOutcome {
         let outcome = match self.connection() {
             None => CallOutcome::Refused(NO_CONNECTION.to_owned()),
             Some(connection) => exchange(connection, requests, count),
@@ -128,7 +128,7 @@ fn exchange(connection: &mut Client, requests: &[u8], count: usize) -> CallOutco
 fn classify_error(text: &str) -> CallOutcome {
     let text = text.trim_start_matches("EXECABORT Transaction discarded because of: ");
     if REFUSALS.iter().any(|code| text.starts_with(code))
-        || TIMEOUT_ERRORS.iter().any(|end| text.contains(end))
+        || TIMEOUT_ERRORS.iter().any(|fragment| text.contains(fragment))
     {
         CallOutcome::Refused(text.to_owned())
     } else {

@@ -15,13 +15,13 @@
 
 use gridkv_core::resp::Value;
 
-use crate::durability::mark::Mark;
+use crate::durability::mark::WriteId;
 
 /// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteOutcome {
     /// The write was applied.
-    Done,
+    Applied,
     /// The write was not applied and never will be.
     Refused,
     /// The write may or may not have been applied.
@@ -53,7 +53,7 @@ pub struct KeyModel {
     sequence: u64,
     keys: Vec<KeyState>,
     /// Number of applied writes.
-    pub done_count: u64,
+    pub applied_count: u64,
     /// Number of writes with an unknown outcome.
     pub unknown_count: u64,
     /// Number of rejected writes.
@@ -64,9 +64,9 @@ impl KeyModel {
     /// Creates the model of a client that has written nothing yet.
     #[must_use]
     pub fn new(client: u16, key_count: usize) -> Self {
-        let nothing = Write { sequence: 0, is_deletion: true };
-        let keys = vec![KeyState { settled: nothing, uncertain: Vec::new() }; key_count];
-        Self { client, sequence: 0, keys, done_count: 0, unknown_count: 0, refused_count: 0 }
+        let absent = Write { sequence: 0, is_deletion: true };
+        let keys = vec![KeyState { settled: absent, uncertain: Vec::new() }; key_count];
+        Self { client, sequence: 0, keys, applied_count: 0, unknown_count: 0, refused_count: 0 }
     }
 
     /// Returns the number of keys.
@@ -82,20 +82,24 @@ impl KeyModel {
     }
 
     /// Starts a write. Returns the write and its value, which is `None` for a deletion.
-    pub fn begin(&mut self, is_deletion: bool, filler_len: usize) -> (Write, Option<Vec<u8>>) {
+    pub fn start_write(
+        &mut self,
+        is_deletion: bool,
+        filler_len: usize,
+    ) -> (Write, Option<Vec<u8>>) {
         self.sequence += 1;
-        let mark = Mark { client: self.client, sequence: self.sequence, filler_len };
+        let mark = WriteId { client: self.client, sequence: self.sequence, filler_len };
         let value = (!is_deletion).then(|| mark.value());
         (Write { sequence: self.sequence, is_deletion }, value)
     }
 
     /// Records the outcome of a write.
-    pub fn end(&mut self, key: usize, write: Write, write_outcome: WriteOutcome) {
+    pub fn finish_write(&mut self, key: usize, write: Write, outcome: WriteOutcome) {
         let state = &mut self.keys[key];
-        match write_outcome {
-            WriteOutcome::Done => {
+        match outcome {
+            WriteOutcome::Applied => {
                 *state = KeyState { settled: write, uncertain: Vec::new() };
-                self.done_count += 1;
+                self.applied_count += 1;
             }
             WriteOutcome::Refused => self.refused_count += 1,
             WriteOutcome::Unknown => {
@@ -120,7 +124,7 @@ impl KeyModel {
     /// Returns a description of the mismatch if the key cannot have this value.
     pub fn check(&mut self, key: usize, value: Option<&[u8]>, settles: bool) -> Result<(), String> {
         let name = self.key_name(key);
-        let mark = value.map(Mark::read).transpose();
+        let mark = value.map(WriteId::parse).transpose();
         let mark = mark.map_err(|error| format!("{name} holds {error}"))?;
         let state = &mut self.keys[key];
         let is_match = |write: &Write| match mark {
@@ -163,42 +167,39 @@ mod tests {
     use super::*;
 
     fn value(sequence: u64) -> Vec<u8> {
-        Mark { client: 7, sequence, filler_len: 3 }.value()
+        WriteId { client: 7, sequence, filler_len: 3 }.value()
     }
 
     #[test]
     fn model_requires_applied_and_allows_unknown_writes() {
-        let mut key_model = KeyModel::new(7, 1);
-        key_model.check(0, None, true).unwrap();
-        let (first, bytes) = key_model.begin(false, 3);
+        let mut model = KeyModel::new(7, 1);
+        model.check(0, None, true).unwrap();
+        let (first, bytes) = model.start_write(false, 3);
         assert_eq!(bytes, Some(value(1)));
-        key_model.end(0, first, WriteOutcome::Done);
-        let (second, _) = key_model.begin(false, 3);
-        key_model.end(0, second, WriteOutcome::Refused);
-        let (third, _) = key_model.begin(false, 3);
-        key_model.end(0, third, WriteOutcome::Unknown);
-        key_model.check(0, Some(&value(1)), true).unwrap();
-        key_model.check(0, None, true).unwrap_err();
-        key_model.check(0, Some(&value(2)), true).unwrap_err();
-        key_model.check(0, Some(&value(3)), false).unwrap();
-        key_model.check(0, Some(&value(1)), false).unwrap();
-        key_model.check(0, Some(&value(3)), true).unwrap();
-        key_model.check(0, Some(&value(1)), true).unwrap_err();
-        assert_eq!(
-            (key_model.done_count, key_model.unknown_count, key_model.refused_count),
-            (1, 1, 1)
-        );
+        model.finish_write(0, first, WriteOutcome::Applied);
+        let (second, _) = model.start_write(false, 3);
+        model.finish_write(0, second, WriteOutcome::Refused);
+        let (third, _) = model.start_write(false, 3);
+        model.finish_write(0, third, WriteOutcome::Unknown);
+        model.check(0, Some(&value(1)), true).unwrap();
+        model.check(0, None, true).unwrap_err();
+        model.check(0, Some(&value(2)), true).unwrap_err();
+        model.check(0, Some(&value(3)), false).unwrap();
+        model.check(0, Some(&value(1)), false).unwrap();
+        model.check(0, Some(&value(3)), true).unwrap();
+        model.check(0, Some(&value(1)), true).unwrap_err();
+        assert_eq!((model.applied_count, model.unknown_count, model.refused_count), (1, 1, 1));
     }
 
     #[test]
     fn applied_deletion_settles_unknown_writes() {
-        let mut key_model = KeyModel::new(7, 1);
-        let (first, _) = key_model.begin(false, 3);
-        key_model.end(0, first, WriteOutcome::Unknown);
-        let (second, bytes) = key_model.begin(true, 3);
+        let mut model = KeyModel::new(7, 1);
+        let (first, _) = model.start_write(false, 3);
+        model.finish_write(0, first, WriteOutcome::Unknown);
+        let (second, bytes) = model.start_write(true, 3);
         assert_eq!(bytes, None);
-        key_model.end(0, second, WriteOutcome::Done);
-        key_model.check(0, None, true).unwrap();
-        key_model.check(0, Some(&value(1)), false).unwrap_err();
+        model.finish_write(0, second, WriteOutcome::Applied);
+        model.check(0, None, true).unwrap();
+        model.check(0, Some(&value(1)), false).unwrap_err();
     }
 }

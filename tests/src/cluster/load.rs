@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use gridkv_core::resp::Value;
 
-use super::caller::{CallOutcome, Caller};
+use super::caller::{CallOutcome, FailoverClient};
 use super::key_model::{KeyModel, WriteOutcome};
 use super::member::Endpoint;
 use crate::client::{Client, ok};
 
 /// Pause after a failed request.
-const PAUSE: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The options of a load.
 #[derive(Clone, Debug)]
@@ -35,14 +35,14 @@ pub struct Options {
 struct Progress {
     /// Number of consecutive successful requests.
     streak: AtomicU64,
-    done: AtomicU64,
+    acked_count: AtomicU64,
     /// The text of the latest error.
-    refusal: Mutex<String>,
+    last_error: Mutex<String>,
 }
 
 /// One client's keys, counter and outages.
 #[derive(Debug)]
-pub struct Account {
+pub struct ClientState {
     /// The model of its keys.
     pub key_model: KeyModel,
     /// Its counter.
@@ -54,7 +54,7 @@ pub struct Account {
 /// A counter that only one client increments.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counter {
-    done: u64,
+    acked: u64,
     unknown: u64,
     /// The largest value that was read.
     last: u64,
@@ -71,12 +71,12 @@ impl Counter {
     /// # Errors
     ///
     /// Returns a description of the mismatch if the counter cannot have this value.
-    pub fn see(&mut self, number: i64, is_increment: bool) -> Result<(), String> {
+    pub fn observe(&mut self, number: i64, is_increment: bool) -> Result<(), String> {
         let found = u64::try_from(number).map_err(|_| format!("negative count {number}"))?;
         if is_increment {
-            self.done += 1;
+            self.acked += 1;
         }
-        let range = self.done..=self.done + self.unknown;
+        let range = self.acked..=self.acked + self.unknown;
         let has_regressed = found < self.last || is_increment && found == self.last;
         if has_regressed || !range.contains(&found) {
             return Err(format!("impossible count {found} (increment: {is_increment}): {self:?}"));
@@ -89,49 +89,49 @@ impl Counter {
 /// A running load. Dropping it stops the clients.
 #[derive(Debug)]
 pub struct Load {
-    progresses: Vec<Arc<Progress>>,
+    clients: Vec<Arc<Progress>>,
     should_stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<Result<Account, String>>>,
+    threads: Vec<JoinHandle<Result<ClientState, String>>>,
 }
 
 impl Load {
     /// Starts clients that have written nothing yet.
     #[must_use]
     pub fn start(options: &Options) -> Self {
-        let account = |(client, _)| Account {
+        let state = |(client, _)| ClientState {
             key_model: KeyModel::new(client, options.key_count),
             counter: Counter::default(),
             outages: Vec::new(),
         };
-        Self::go_on((0_u16..).zip(&options.endpoints).map(account).collect(), options)
+        Self::resume((0_u16..).zip(&options.endpoints).map(state).collect(), options)
     }
 
     /// Starts clients that continue from the state of an earlier load.
     #[must_use]
-    pub fn go_on(accounts: Vec<Account>, options: &Options) -> Self {
+    pub fn resume(states: Vec<ClientState>, options: &Options) -> Self {
         let mut rng = Rng::with_seed(options.seed);
         let should_stop = Arc::new(AtomicBool::new(false));
-        let (mut progresses, mut threads) = (Vec::new(), Vec::new());
-        for (account, endpoints) in accounts.into_iter().zip(&options.endpoints) {
+        let (mut clients, mut threads) = (Vec::new(), Vec::new());
+        for (state, endpoints) in states.into_iter().zip(&options.endpoints) {
             let progress = Arc::new(Progress::default());
             let mut client = LoadClient {
-                account,
-                caller: Caller::new(endpoints.clone(), None),
+                state,
+                caller: FailoverClient::new(endpoints.clone(), None),
                 rng: rng.fork(),
                 progress: Arc::clone(&progress),
                 failing_since: None,
             };
             let should_stop = Arc::clone(&should_stop);
-            progresses.push(progress);
+            clients.push(progress);
             threads.push(std::thread::spawn(move || {
                 while !should_stop.load(Ordering::Acquire) {
                     client.step()?;
                 }
                 client.record_success();
-                Ok(client.account)
+                Ok(client.state)
             }));
         }
-        Self { progresses, should_stop, threads }
+        Self { clients, should_stop, threads }
     }
 
     /// Waits until every client has made `count` consecutive successful requests, counting from
@@ -141,14 +141,14 @@ impl Load {
     ///
     /// Panics on a timeout, or if a client detects a wrong reply.
     pub fn wait_for_streak(&self, description: &str, count: u64) {
-        for progress in &self.progresses {
+        for progress in &self.clients {
             progress.streak.store(0, Ordering::Release);
         }
         let deadline = Instant::now() + crate::DEADLINE;
-        while self.progresses.iter().any(|it| it.streak.load(Ordering::Acquire) < count) {
+        while self.clients.iter().any(|it| it.streak.load(Ordering::Acquire) < count) {
             assert!(!self.has_failed(), "a client received a wrong reply");
-            assert!(Instant::now() < deadline, "{description}: timed out: {}", self.refusals());
-            std::thread::sleep(PAUSE);
+            assert!(Instant::now() < deadline, "{description}: timed out: {}", self.last_errors());
+            std::thread::sleep(RETRY_DELAY);
         }
     }
 
@@ -160,15 +160,15 @@ impl Load {
 
     /// Returns the number of writes acknowledged so far.
     #[must_use]
-    pub fn done_count(&self) -> u64 {
-        self.progresses.iter().map(|progress| progress.done.load(Ordering::Acquire)).sum()
+    pub fn acked_count(&self) -> u64 {
+        self.clients.iter().map(|progress| progress.acked_count.load(Ordering::Acquire)).sum()
     }
 
-    fn refusals(&self) -> String {
+    fn last_errors(&self) -> String {
         let text = |progress: &Arc<Progress>| {
-            progress.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
+            progress.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
         };
-        self.progresses.iter().map(text).collect::<Vec<_>>().join("; ")
+        self.clients.iter().map(text).collect::<Vec<_>>().join("; ")
     }
 
     /// Stops the load and returns the state of each client.
@@ -176,7 +176,7 @@ impl Load {
     /// # Errors
     ///
     /// Returns the first wrong reply.
-    pub fn stop(mut self) -> Result<Vec<Account>, String> {
+    pub fn stop(mut self) -> Result<Vec<ClientState>, String> {
         self.should_stop.store(true, Ordering::Release);
         let threads = std::mem::take(&mut self.threads);
         let panicked = |_| Err("a client panicked; see the output above".to_owned());
@@ -189,15 +189,15 @@ impl Drop for Load {
         self.should_stop.store(true, Ordering::Release);
         for thread in std::mem::take(&mut self.threads) {
             if let Ok(Err(error)) = thread.join() {
-                crate::process::say(&error);
+                crate::process::eprint_line(&error);
             }
         }
     }
 }
 
 struct LoadClient {
-    account: Account,
-    caller: Caller,
+    state: ClientState,
+    caller: FailoverClient,
     rng: Rng,
     progress: Arc<Progress>,
     failing_since: Option<Instant>,
@@ -205,69 +205,73 @@ struct LoadClient {
 
 impl LoadClient {
     fn step(&mut self) -> Result<(), String> {
-        let key = self.rng.usize(..self.account.key_model.key_count());
+        let key = self.rng.usize(..self.state.key_model.key_count());
         match self.rng.u8(..100) {
             0..25 => self.read(key),
-            25..40 => self.count(),
+            25..40 => self.increment(),
             kind => self.write(key, kind < 50),
         }
     }
 
     fn write(&mut self, key: usize, is_deletion: bool) -> Result<(), String> {
-        let name = self.account.key_model.key_name(key);
-        let (write, bytes) = self.account.key_model.begin(is_deletion, self.rng.usize(..200));
+        let name = self.state.key_model.key_name(key);
+        let (write, bytes) = self.state.key_model.start_write(is_deletion, self.rng.usize(..200));
         let outcome = match &bytes {
-            Some(bytes) => self.ask(&[b"SET", name.as_bytes(), bytes]),
-            None => self.ask(&[b"DEL", name.as_bytes()]),
+            Some(bytes) => self.call(&[b"SET", name.as_bytes(), bytes]),
+            None => self.call(&[b"DEL", name.as_bytes()]),
         };
         let write_outcome = match outcome {
             CallOutcome::Value(reply)
                 if reply == ok() || matches!(reply, Value::Integer(0 | 1)) =>
             {
-                self.progress.done.fetch_add(1, Ordering::Release);
-                WriteOutcome::Done
+                self.progress.acked_count.fetch_add(1, Ordering::Release);
+                WriteOutcome::Applied
             }
             CallOutcome::Value(other) => return Err(format!("{name}: returned {other:?}")),
             CallOutcome::Refused(_) => WriteOutcome::Refused,
             CallOutcome::Unknown(_) => WriteOutcome::Unknown,
         };
-        self.account.key_model.end(key, write, write_outcome);
+        self.state.key_model.finish_write(key, write, write_outcome);
         Ok(())
     }
 
     fn read(&mut self, key: usize) -> Result<(), String> {
-        let name = self.account.key_model.key_name(key);
-        match self.ask(&[b"GET", name.as_bytes()]) {
-            CallOutcome::Value(reply) => self.account.key_model.check_get(key, &reply, false),
+        let name = self.state.key_model.key_name(key);
+        match self.call(&[b"GET", name.as_bytes()]) {
+            CallOutcome::Value(reply) => self.state.key_model.check_get(key, &reply, false),
             CallOutcome::Refused(_) | CallOutcome::Unknown(_) => Ok(()),
         }
     }
 
-    fn count(&mut self) -> Result<(), String> {
-        let name = self.account.counter_name();
-        match self.ask(&[b"INCR", name.as_bytes()]) {
+    fn increment(&mut self) -> Result<(), String> {
+        let name = self.state.counter_name();
+        match self.call(&[b"INCR", name.as_bytes()]) {
             CallOutcome::Value(Value::Integer(number)) => {
-                self.progress.done.fetch_add(1, Ordering::Release);
-                let seen = self.account.counter.see(number, true);
+                self.progress.acked_count.fetch_add(1, Ordering::Release);
+                let seen = self.state.counter.observe(number, true);
                 seen.map_err(|error| format!("{name}: {error}"))
             }
             CallOutcome::Value(other) => Err(format!("{name}: INCR returned {other:?}")),
             CallOutcome::Unknown(_) => {
-                self.account.counter.record_unknown();
+                self.state.counter.record_unknown();
                 Ok(())
             }
             CallOutcome::Refused(_) => Ok(()),
         }
     }
 
-    fn ask(&mut self, args: &[&[u8]]) -> CallOutcome {
+    fn call(&mut self, args: &[&[u8]]) -> CallOutcome {
         let sent_at = Instant::now();
-        let outcome = self.caller.ask(args);
+        let outcome = self.caller.call(args);
         if let CallOutcome::Refused(reason) | CallOutcome::Unknown(reason) = &outcome {
-            self.progress.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone_from(reason);
+            self.progress
+                .last_error
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .clone_from(reason);
             self.progress.streak.store(0, Ordering::Release);
             self.failing_since.get_or_insert(sent_at);
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
         } else {
             self.record_success();
         }
@@ -277,16 +281,16 @@ impl LoadClient {
     fn record_success(&mut self) {
         self.progress.streak.fetch_add(1, Ordering::AcqRel);
         if let Some(since) = self.failing_since.take() {
-            self.account.outages.push((since, Instant::now()));
+            self.state.outages.push((since, Instant::now()));
         }
     }
 }
 
-impl Account {
+impl ClientState {
     /// Returns the number of applied writes.
     #[must_use]
-    pub fn done_count(&self) -> u64 {
-        self.key_model.done_count + self.counter.done
+    pub fn acked_count(&self) -> u64 {
+        self.key_model.applied_count + self.counter.acked
     }
 
     /// Returns the key name of the counter.
@@ -303,17 +307,17 @@ impl Account {
     pub fn verify(&mut self, connection: &mut Client, settles: bool) -> Result<(), String> {
         let reads = (0..self.key_model.key_count())
             .map(|key| format!("GET {}", self.key_model.key_name(key)));
-        for (key, reply) in connection.ask_all(reads).into_iter().enumerate() {
+        for (key, reply) in connection.pipeline(reads).into_iter().enumerate() {
             self.key_model.check_get(key, &reply, settles)?;
         }
         let name = self.counter_name();
-        let number = match connection.ask(&format!("GET {name}")) {
+        let number = match connection.cmd(&format!("GET {name}")) {
             Value::Null => 0,
             Value::Bulk(text) => String::from_utf8_lossy(&text).parse().unwrap_or(-1),
             other => return Err(format!("GET returned {other:?}")),
         };
         let mut counter = self.counter;
-        counter.see(number, false).map_err(|error| format!("{name}: {error}"))?;
+        counter.observe(number, false).map_err(|error| format!("{name}: {error}"))?;
         if settles {
             self.counter = counter;
         }

@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 use super::{Spec, free_address};
 use crate::client::Client;
 use crate::program::{self, Program};
-use crate::{holds_in_time, until};
+use crate::{eventually, wait_for};
 
 /// The client address of a node, or `None` while the node is down.
 #[derive(Clone, Debug, Default)]
@@ -53,7 +53,7 @@ pub struct Member {
 impl Member {
     /// Configures a node without starting it.
     #[must_use]
-    pub fn planned(name: &str, seed: Option<SocketAddr>, data: PathBuf, spec: &Spec) -> Self {
+    pub fn new(name: &str, seed: Option<SocketAddr>, data: PathBuf, spec: &Spec) -> Self {
         let address = free_address();
         let mut arguments = spec.arguments.clone();
         if !arguments.iter().any(|it| it == "--request-timeout") {
@@ -78,13 +78,13 @@ impl Member {
     /// Sets an option, such as `--cores`. It takes effect at the next start.
     pub fn set(&mut self, option: &str, value: &str) {
         match self.arguments.iter().position(|it| it == option) {
-            Some(at) => value.clone_into(&mut self.arguments[at + 1]),
+            Some(index) => value.clone_into(&mut self.arguments[index + 1]),
             None => self.arguments.extend([option, value].map(str::to_owned)),
         }
     }
 
     /// Changes the cluster address. It takes effect at the next start.
-    pub fn move_to(&mut self, address: SocketAddr) {
+    pub fn set_address(&mut self, address: SocketAddr) {
         self.address = address;
         self.set("--cluster", &address.to_string());
     }
@@ -149,11 +149,11 @@ impl Member {
 
     /// Waits for the node to exit.
     pub fn wait(&mut self) -> ExitStatus {
-        self.wait_for_end().0
+        self.wait_with_log().0
     }
 
     /// Waits for the node to exit on its own. Returns its exit status and complete log.
-    pub fn wait_for_end(&mut self) -> (ExitStatus, String) {
+    pub fn wait_with_log(&mut self) -> (ExitStatus, String) {
         let status = self.program().wait();
         let output = self.program().lines.join("\n");
         self.endpoint.set(None);
@@ -185,13 +185,13 @@ impl Member {
     /// Opens a new connection with the given consistency level.
     pub fn connect_at(&mut self, level: &str) -> Client {
         let mut client = self.program().connect();
-        assert_eq!(client.ask(&format!("GRIDKV CONSISTENCY {level}")), crate::client::ok());
+        assert_eq!(client.cmd(&format!("GRIDKV CONSISTENCY {level}")), crate::client::ok());
         client
     }
 
     /// Returns the node's cluster status.
     pub fn status(&mut self) -> Json {
-        let (code, body) = self.program().page("/status");
+        let (code, body) = self.program().http_get("/status");
         assert_eq!(code, 200, "{body}");
         serde_json::from_str(&body).expect("the status is JSON")
     }
@@ -207,11 +207,11 @@ impl Member {
         mut condition: impl FnMut(&Json) -> bool,
     ) -> Json {
         let mut status = Json::Null;
-        let has_happened = holds_in_time(|| {
+        let is_met = eventually(|| {
             status = self.status();
             condition(&status)
         });
-        if !has_happened {
+        if !is_met {
             let program = self.program();
             program.read_log();
             let log = program.lines.join("\n");
@@ -222,7 +222,7 @@ impl Member {
 
     /// Returns the value of a metric, given its full name.
     pub fn metric(&mut self, name: &str) -> u64 {
-        let (_, page) = self.program().page("/metrics");
+        let (_, page) = self.program().http_get("/metrics");
         let prefix = format!("{name} ");
         let line = page.lines().find_map(|line| line.strip_prefix(&prefix));
         let value = line.and_then(|text| text.trim().parse::<f64>().ok());
@@ -235,7 +235,7 @@ impl Member {
     /// Waits for a new log line that contains all `texts`, and returns it.
     pub fn wait_for_log(&mut self, texts: &[&str]) -> String {
         let mut found = None;
-        until(&format!("{texts:?} in the log of {}", self.name), || {
+        wait_for(&format!("{texts:?} in the log of {}", self.name), || {
             found = self.find_in_log(texts);
             found.is_some()
         });
@@ -274,6 +274,6 @@ pub fn keygen(data: &Path) -> String {
     let data = data.to_str().expect("the path is UTF-8");
     let finished = program::run(program::command(&["keygen", data]));
     assert!(finished.status.success(), "{finished:?}");
-    let key = finished.out.lines().find_map(|line| line.strip_prefix("public key "));
-    key.unwrap_or_else(|| panic!("no public key in {}", finished.out)).to_owned()
+    let key = finished.stdout.lines().find_map(|line| line.strip_prefix("public key "));
+    key.unwrap_or_else(|| panic!("no public key in {}", finished.stdout)).to_owned()
 }

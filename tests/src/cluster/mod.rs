@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde_json::Value as Json;
 
 pub use self::member::{Endpoint, Member};
-use crate::until;
+use crate::wait_for;
 
 /// The options shared by all nodes of a cluster.
 #[derive(Clone, Debug, Default)]
@@ -66,19 +66,19 @@ pub struct Cluster {
     pub members: Vec<Member>,
     directory: tempfile::TempDir,
     spec: Spec,
-    planned_count: usize,
+    created_count: usize,
 }
 
 impl Cluster {
     /// Configures `count` nodes without starting them.
     #[must_use]
-    pub fn planned(count: usize, spec: &Spec) -> Self {
+    pub fn new(count: usize, spec: &Spec) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let mut cluster =
-            Self { members: Vec::new(), directory, spec: spec.clone(), planned_count: 0 };
+            Self { members: Vec::new(), directory, spec: spec.clone(), created_count: 0 };
         for _ in 0..count {
             let seed = cluster.members.first().map(|seed| seed.address);
-            cluster.plan(seed);
+            cluster.add_node(seed);
         }
         cluster
     }
@@ -86,17 +86,17 @@ impl Cluster {
     /// Starts `count` nodes and waits until they have formed a cluster.
     #[must_use]
     pub fn start(count: usize, spec: &Spec) -> Self {
-        let mut cluster = Self::planned(count, spec);
+        let mut cluster = Self::new(count, spec);
         cluster.start_all();
         cluster
     }
 
     /// Configures an additional node that joins through `seed`. Returns its index.
-    pub fn plan(&mut self, seed: Option<SocketAddr>) -> usize {
+    pub fn add_node(&mut self, seed: Option<SocketAddr>) -> usize {
         let index = self.members.len();
-        self.planned_count += 1;
-        let name = format!("n{}", self.planned_count);
-        let member = Member::planned(&name, seed, self.directory.path().join(&name), &self.spec);
+        self.created_count += 1;
+        let name = format!("n{}", self.created_count);
+        let member = Member::new(&name, seed, self.directory.path().join(&name), &self.spec);
         self.members.push(member);
         index
     }
@@ -126,22 +126,22 @@ impl Cluster {
         // The epoch keeps increasing during tombstone garbage collection.
         let epoch = |member: &mut Member| member.status()["epoch"].as_u64();
         let newest = self.members.iter_mut().map(epoch).max().flatten();
-        until("the latest epoch", || self.members.iter_mut().all(|it| epoch(it) >= newest));
+        wait_for("the latest epoch", || self.members.iter_mut().all(|it| epoch(it) >= newest));
     }
 
     /// Waits until every node can serve a request at `quorum`. After a restart, a node's peer links
     /// come up last.
     pub fn wait_until_ready(&mut self) {
         for member in &mut self.members {
-            until("readiness", || member.program().page("/readyz").0 == 200);
+            wait_for("readiness", || member.program().http_get("/readyz").0 == 200);
         }
     }
 
     /// Waits until node `observer` sees node `other` in the given state.
-    pub fn wait_for_state(&mut self, at: usize, other: usize, state: &str) {
+    pub fn wait_for_state(&mut self, observer: usize, other: usize, state: &str) {
         let name = self.members[other].name.clone();
-        self.members[at].wait_for_status(&format!("{name} is {state}"), |status| {
-            state_of(status, &name) == Some(state)
+        self.members[observer].wait_for_status(&format!("{name} is {state}"), |status| {
+            member_state(status, &name) == Some(state)
         });
     }
 
@@ -164,7 +164,7 @@ impl Cluster {
 
 /// Returns the state of the named member in a status document.
 #[must_use]
-pub fn state_of<'a>(status: &'a Json, name: &str) -> Option<&'a str> {
+pub fn member_state<'a>(status: &'a Json, name: &str) -> Option<&'a str> {
     let mut members = status["members"].as_array()?.iter();
     members.find(|member| member["id"] == name)?["state"].as_str()
 }

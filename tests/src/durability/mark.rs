@@ -12,7 +12,7 @@ use fastrand::Rng;
 
 /// The identity of a write, which is embedded in its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct WriteId {
     /// The client's ID.
     pub client: u16,
     /// The write's sequence number within its client.
@@ -21,7 +21,7 @@ pub struct Mark {
     pub filler_len: usize,
 }
 
-impl Mark {
+impl WriteId {
     /// Returns the value for this write.
     #[must_use]
     pub fn value(&self) -> Vec<u8> {
@@ -38,30 +38,30 @@ impl Mark {
     /// # Errors
     ///
     /// Returns a description of the problem if the value is incomplete or invalid.
-    pub fn read(value: &[u8]) -> Result<Self, String> {
-        let start = value[..value.len().min(40)].escape_ascii();
+    pub fn parse(value: &[u8]) -> Result<Self, String> {
+        let prefix = value[..value.len().min(40)].escape_ascii();
         let mut parts = value.splitn(4, |&byte| byte == b':');
         let mut number = || std::str::from_utf8(parts.next()?).ok()?.parse::<u64>().ok();
-        let mark = (|| {
+        let id = (|| {
             let (client, sequence, filler_len) = (number()?, number()?, number()?);
             let client = u16::try_from(client).ok()?;
             Some(Self { client, sequence, filler_len: usize::try_from(filler_len).ok()? })
         })();
-        let Some(mark) = mark.filter(|it| it.filler_len <= value.len()) else {
-            return Err(format!("{} bytes that no client wrote: {start}", value.len()));
+        let Some(id) = id.filter(|it| it.filler_len <= value.len()) else {
+            return Err(format!("{} bytes that no client wrote: {prefix}", value.len()));
         };
-        let expected = mark.value();
+        let expected = id.value();
         if expected.len() != value.len() {
-            return Err(format!("{} of the {} bytes of {mark}", value.len(), expected.len()));
+            return Err(format!("{} of the {} bytes of {id}", value.len(), expected.len()));
         }
         match value.iter().zip(&expected).position(|(found, written)| found != written) {
-            Some(at) => Err(format!("{mark}, wrong from byte {at} of {} on", expected.len())),
-            None => Ok(mark),
+            Some(at) => Err(format!("{id}, wrong from byte {at} of {} on", expected.len())),
+            None => Ok(id),
         }
     }
 }
 
-impl std::fmt::Display for Mark {
+impl std::fmt::Display for WriteId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { client, sequence, filler_len } = self;
         write!(f, "write {sequence} of client {client} ({filler_len} bytes)")
@@ -75,30 +75,30 @@ mod tests {
     #[test]
     fn value_identifies_its_write() {
         for filler_len in [0, 1, 4_096, 100_000] {
-            let mark = Mark { client: 3, sequence: 812, filler_len };
-            assert_eq!(Mark::read(&mark.value()), Ok(mark));
+            let id = WriteId { client: 3, sequence: 812, filler_len };
+            assert_eq!(WriteId::parse(&id.value()), Ok(id));
         }
-        let other = |sequence| Mark { client: 3, sequence, filler_len: 32 }.value();
+        let other = |sequence| WriteId { client: 3, sequence, filler_len: 32 }.value();
         assert_ne!(other(1)[8..], other(2)[8..]);
     }
 
     #[test]
     fn damaged_value_is_reported() {
-        let mark = Mark { client: 3, sequence: 812, filler_len: 4_000 };
-        let expected = mark.value();
+        let id = WriteId { client: 3, sequence: 812, filler_len: 4_000 };
+        let expected = id.value();
         let mut torn = expected.clone();
         torn[2_000..].fill(0);
-        let message = Mark::read(&torn).unwrap_err();
+        let message = WriteId::parse(&torn).unwrap_err();
         assert!(
             message.starts_with("write 812 of client 3 (4000 bytes), wrong from byte 20"),
             "{message}"
         );
         let longer = [expected.as_slice(), b"x"].concat();
-        assert!(Mark::read(&longer).unwrap_err().starts_with("4012 of the 4011 bytes"));
+        assert!(WriteId::parse(&longer).unwrap_err().starts_with("4012 of the 4011 bytes"));
         for value in
             [&expected[..2_000], &expected[..4], b"", b"x", b"1:2:99999999999:", b"70000:1:0:"]
         {
-            let message = Mark::read(value).unwrap_err();
+            let message = WriteId::parse(value).unwrap_err();
             assert!(message.contains("that no client wrote"), "{message}");
         }
     }

@@ -9,15 +9,15 @@ use fastrand::Rng;
 use gridkv_core::resp::Value;
 use rustix::process::Signal;
 
-use super::ledger::{Ledger, Span, Verified};
-use super::write_op::{Keys, key_name};
-use super::writer::{Load, Written, write_until_cut};
+use super::ledger::{CheckReport, Ledger, Span};
+use super::write_op::{KeyLayout, key_name};
+use super::writer::{Load, WriterReport, run_writer};
 use crate::DEADLINE;
 use crate::client::{self, Client, encode};
 use crate::program::{Program, command};
 
 /// The keys of each client.
-const KEYS: Keys = Keys { text_count: 400, number_count: 40 };
+const KEYS: KeyLayout = KeyLayout { text_count: 400, counter_count: 40 };
 /// Time from the start of a load until the node is killed, in milliseconds.
 const LOAD_MILLIS: std::ops::Range<u64> = 20..800;
 /// Number of keys read per `MGET`.
@@ -63,7 +63,7 @@ pub struct Summary {
     /// Number of acknowledged writes.
     pub acknowledged_count: usize,
     /// The results of checking all keys.
-    pub verified: Verified,
+    pub verified: CheckReport,
     /// The longest time from a start to the first reply.
     pub recovery_max: Duration,
 }
@@ -74,18 +74,18 @@ pub struct Summary {
 ///
 /// Returns the first lost or torn write, or any other failure of the node. The data directory is
 /// left unchanged for inspection.
-pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<Summary, String> {
+pub fn run(options: &Options, report: &mut dyn FnMut(&str)) -> Result<Summary, String> {
     assert!(options.client_count > 0, "there is at least one writer");
     if std::fs::read_dir(&options.data).is_ok_and(|mut it| it.next().is_some()) {
         let data = options.data.display();
         return Err(format!("{data} is not empty; use a new or empty directory"));
     }
-    let mut run = Run {
+    let mut run = Runner {
         options,
         rng: Rng::with_seed(options.seed),
         started_at: Instant::now(),
         ledgers: (0..options.client_count).map(|client| Ledger::new(client, KEYS)).collect(),
-        recovery: Duration::ZERO,
+        recovery_time: Duration::ZERO,
         summary: Summary::default(),
     };
     let (mut program, _) = run.start()?;
@@ -93,7 +93,7 @@ pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<Summary, Stri
         let with_round = |text: String| format!("round {round}: {text}");
         let line =
             run.round(&mut program).map_err(|text| with_round(with_log(&mut program, &text)))?;
-        say(&with_round(line));
+        report(&with_round(line));
     }
     program.signal(Signal::TERM);
     let status = program.wait();
@@ -104,25 +104,25 @@ pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<Summary, Stri
     Ok(run.summary)
 }
 
-struct Run<'a> {
+struct Runner<'a> {
     options: &'a Options,
     rng: Rng,
     started_at: Instant,
     ledgers: Vec<Ledger>,
     /// The duration of the last recovery.
-    recovery: Duration,
+    recovery_time: Duration,
     summary: Summary,
 }
 
-impl Run<'_> {
+impl Runner<'_> {
     /// Starts the node and waits until it replies. Returns the process and its key count.
     fn start(&mut self) -> Result<(Program, u64), String> {
         let started = Instant::now();
         let mut program = self.launch();
         program.wait_until_ready()?;
         let key_count = self.await_key_count(&program).map_err(|it| with_log(&mut program, &it))?;
-        self.recovery = started.elapsed();
-        self.summary.recovery_max = self.summary.recovery_max.max(self.recovery);
+        self.recovery_time = started.elapsed();
+        self.summary.recovery_max = self.summary.recovery_max.max(self.recovery_time);
         Ok((program, key_count))
     }
 
@@ -140,10 +140,10 @@ impl Run<'_> {
     fn await_key_count(&self, program: &Program) -> Result<u64, String> {
         let deadline = Instant::now() + DEADLINE;
         loop {
-            let answer = Client::try_connect(program.address)
+            let reply = Client::try_connect(program.address)
                 .map_err(|error| error.to_string())
                 .and_then(|mut it| request(&mut it, &[b"DBSIZE".to_vec()]));
-            match answer {
+            match reply {
                 Ok(Value::Integer(count)) if count >= 0 => return Ok(count.unsigned_abs()),
                 other if Instant::now() > deadline => return Err(format!("no answer: {other:?}")),
                 _ => std::thread::sleep(Duration::from_millis(1)),
@@ -166,7 +166,7 @@ impl Run<'_> {
         }
         if stop_mode == StopMode::KillTwice {
             let mut second = self.launch();
-            let recovery_nanos = u64::try_from(self.recovery.as_nanos()).unwrap_or(u64::MAX);
+            let recovery_nanos = u64::try_from(self.recovery_time.as_nanos()).unwrap_or(u64::MAX);
             std::thread::sleep(Duration::from_nanos(self.rng.u64(..=recovery_nanos)));
             second.signal(Signal::KILL);
             second.wait();
@@ -186,7 +186,7 @@ impl Run<'_> {
         Ok(format!(
             "{stop_mode} after {load_time:.0?}: {acknowledged_count} writes acknowledged, {} not \
              ({} kept); answered {:.1?} after its start; {} keys verified",
-            verified.unanswered_count, verified.kept_count, self.recovery, verified.key_count,
+            verified.pending_count, verified.applied_count, self.recovery_time, verified.key_count,
         ))
     }
 
@@ -205,13 +205,13 @@ impl Run<'_> {
             is_stopping: AtomicBool::new(false),
         };
         let rng = &mut self.rng;
-        let outcomes: Vec<Result<Written, String>> = std::thread::scope(|scope| {
+        let outcomes: Vec<Result<WriterReport, String>> = std::thread::scope(|scope| {
             let threads: Vec<_> = self
                 .ledgers
                 .iter_mut()
                 .map(|ledger| {
                     let (load, rng) = (&load, rng.fork());
-                    scope.spawn(move || write_until_cut(load, ledger, rng))
+                    scope.spawn(move || run_writer(load, ledger, rng))
                 })
                 .collect();
             std::thread::sleep(load_time);
@@ -224,18 +224,22 @@ impl Run<'_> {
         let now = self.started_at.elapsed();
         let mut acknowledged_count = 0;
         for outcome in outcomes {
-            let written = outcome?;
-            acknowledged_count += written.acknowledged_count;
-            for seen in written.seen {
-                self.ledgers[usize::from(seen.mark.client)].see(seen.key, seen.mark.sequence, now);
+            let report = outcome?;
+            acknowledged_count += report.acknowledged_count;
+            for seen in report.observations {
+                self.ledgers[usize::from(seen.write.client)].on_observed(
+                    seen.key,
+                    seen.write.sequence,
+                    now,
+                );
             }
         }
         Ok(acknowledged_count)
     }
 
     /// Verifies every key of every client.
-    fn verify(&mut self, program: &Program) -> Result<Verified, String> {
-        let mut verified = Verified::default();
+    fn verify(&mut self, program: &Program) -> Result<CheckReport, String> {
+        let mut verified = CheckReport::default();
         let connection = Client::try_connect(program.address);
         let mut connection = connection.map_err(|error| format!("cannot connect: {error}"))?;
         for ledger in &mut self.ledgers {
@@ -292,8 +296,8 @@ fn request(connection: &mut Client, args: &[Vec<u8>]) -> Result<Value, String> {
 
 /// Checks the node's key count. The count was taken before the keys were read, so keys may have
 /// expired in between. Expired keys are counted until they are collected.
-fn check_count(reported_count: u64, verified: &Verified) -> Result<(), String> {
-    let (min, max) = (verified.lasting_count as u64, verified.counted_max as u64);
+fn check_count(reported_count: u64, verified: &CheckReport) -> Result<(), String> {
+    let (min, max) = (verified.persistent_count as u64, verified.db_size_max as u64);
     if (min..=max).contains(&reported_count) {
         return Ok(());
     }
@@ -302,7 +306,8 @@ fn check_count(reported_count: u64, verified: &Verified) -> Result<(), String> {
 
 /// Appends the tail of the node's log to an error message.
 fn with_log(program: &mut Program, text: &str) -> String {
-    let ended = program.ended().map_or_else(String::new, |status| format!(" (exited: {status})"));
+    let ended =
+        program.try_wait().map_or_else(String::new, |status| format!(" (exited: {status})"));
     program.read_log();
     let first_line = program.lines.len().saturating_sub(LOG_LINES_SHOWN);
     let lines = program.lines[first_line..].join("\n    ");

@@ -6,23 +6,23 @@ use fastrand::Rng;
 
 /// The keys of a client, by index. Text keys come first, followed by counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keys {
+pub struct KeyLayout {
     /// Number of text keys.
     pub text_count: usize,
     /// Number of counter keys.
-    pub number_count: usize,
+    pub counter_count: usize,
 }
 
-impl Keys {
+impl KeyLayout {
     /// Returns the total number of keys.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.text_count + self.number_count
+        self.text_count + self.counter_count
     }
 
     /// Returns `true` if the key is a counter.
     #[must_use]
-    pub fn is_number(&self, key: usize) -> bool {
+    pub fn is_counter(&self, key: usize) -> bool {
         assert!(key < self.count());
         key >= self.text_count
     }
@@ -51,19 +51,19 @@ pub enum WriteOp {
 }
 
 /// Returns a random key and a random write to it.
-pub fn draw(rng: &mut Rng, keys: Keys) -> (usize, WriteOp) {
+pub fn random_write(rng: &mut Rng, keys: KeyLayout) -> (usize, WriteOp) {
     let key = rng.usize(..keys.count());
     let write_op = match rng.u8(..100) {
         0..15 => WriteOp::Delete,
-        _ if keys.is_number(key) => WriteOp::Increment,
-        kind => WriteOp::Set { filler_len: filler_len(rng), ttl: ttl(rng, kind) },
+        _ if keys.is_counter(key) => WriteOp::Increment,
+        kind => WriteOp::Set { filler_len: random_filler_len(rng), ttl: random_ttl(rng, kind) },
     };
     (key, write_op)
 }
 
 /// Returns a random time to live. Some values expire before they are read, some while they are
 /// being read, and some outlast the run.
-fn ttl(rng: &mut Rng, kind: u8) -> Option<Duration> {
+fn random_ttl(rng: &mut Rng, kind: u8) -> Option<Duration> {
     let millis = match kind {
         15..20 => rng.u64(1..100),
         20..25 => rng.u64(500..3_000),
@@ -73,7 +73,7 @@ fn ttl(rng: &mut Rng, kind: u8) -> Option<Duration> {
     Some(Duration::from_millis(millis))
 }
 
-fn filler_len(rng: &mut Rng) -> usize {
+fn random_filler_len(rng: &mut Rng) -> usize {
     match rng.u8(..100) {
         0..50 => rng.usize(..100),
         50..85 => rng.usize(100..2_000),
@@ -88,22 +88,22 @@ mod tests {
 
     /// Every kind of write is generated, and only counters are incremented.
     #[test]
-    fn draw_covers_every_kind_of_write() {
-        let keys = Keys { text_count: 20, number_count: 5 };
+    fn every_kind_of_write_occurs() {
+        let keys = KeyLayout { text_count: 20, counter_count: 5 };
         let mut rng = Rng::with_seed(1);
-        let drawn: Vec<_> = std::iter::repeat_with(|| draw(&mut rng, keys)).take(5_000).collect();
-        for (key, write_op) in &drawn {
+        let writes: Vec<_> =
+            std::iter::repeat_with(|| random_write(&mut rng, keys)).take(5_000).collect();
+        for (key, write_op) in &writes {
             match write_op {
-                WriteOp::Set { .. } => assert!(!keys.is_number(*key)),
-                WriteOp::Increment => assert!(keys.is_number(*key)),
+                WriteOp::Set { .. } => assert!(!keys.is_counter(*key)),
+                WriteOp::Increment => assert!(keys.is_counter(*key)),
                 WriteOp::Delete => {}
             }
         }
-        let is_drawn =
-            |kind: fn(&WriteOp) -> bool| drawn.iter().any(|(_, write_op)| kind(write_op));
-        assert!(is_drawn(|it| *it == WriteOp::Increment));
-        assert!(is_drawn(|it| *it == WriteOp::Delete));
-        assert!(is_drawn(|it| matches!(it, WriteOp::Set { ttl: Some(_), .. })));
-        assert!(is_drawn(|it| matches!(it, WriteOp::Set { filler_len: 100_000.., .. })));
+        let occurs = |kind: fn(&WriteOp) -> bool| writes.iter().any(|(_, write_op)| kind(write_op));
+        assert!(occurs(|it| *it == WriteOp::Increment));
+        assert!(occurs(|it| *it == WriteOp::Delete));
+        assert!(occurs(|it| matches!(it, WriteOp::Set { ttl: Some(_), .. })));
+        assert!(occurs(|it| matches!(it, WriteOp::Set { filler_len: 100_000.., .. })));
     }
 }

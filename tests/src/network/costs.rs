@@ -14,7 +14,7 @@ use gridkv_core::resp::Value;
 
 use super::{Conditions, Network};
 use crate::client::{ok, text};
-use crate::cluster::caller::{CallOutcome, Caller};
+use crate::cluster::caller::{CallOutcome, FailoverClient};
 use crate::cluster::key_model::{KeyModel, WriteOutcome};
 use crate::cluster::load::Counter;
 use crate::cluster::{Cluster, Endpoint, Spec};
@@ -23,7 +23,7 @@ const LEVELS: [&str; 4] = ["one", "quorum", "all", "linearizable"];
 const COMMANDS: [&str; 3] = ["GET", "SET", "INCR"];
 const CLIENTS_PER_LEVEL: usize = 4;
 /// Minimum time between the starts of two requests of one client.
-const PACE: Duration = Duration::from_millis(50);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of counters per client. It is large enough that every node leads some of them.
 const COUNTER_COUNT: usize = 16;
 const VALUE_LEN: usize = 1_000;
@@ -75,7 +75,7 @@ fn distant_node(from: usize, to: usize) -> Conditions {
 }
 
 fn cut_if(is_cut: bool) -> Conditions {
-    if is_cut { Conditions::cut() } else { Conditions::default() }
+    if is_cut { Conditions::partitioned() } else { Conditions::default() }
 }
 
 /// Measures all network profiles and prints a Markdown table line by line.
@@ -93,9 +93,9 @@ pub fn run(
     let mut network = Network::build(3, rng.u64(..))?;
     // Use the server's default timeout, which the table assumes.
     let spec = Spec::memory().with("--request-timeout 1s --pinned false --transport");
-    let mut cluster = Cluster::planned(3, &spec.with(&options.transport));
+    let mut cluster = Cluster::new(3, &spec.with(&options.transport));
     for (place, member) in cluster.members.iter_mut().enumerate() {
-        network.place(member, place)?;
+        network.attach(member, place)?;
     }
     let first = cluster.members[A].address.to_string();
     cluster.members[1..].iter_mut().for_each(|member| member.set("--join", &first));
@@ -110,28 +110,28 @@ pub fn run(
         cluster.wait_until_ready();
         let endpoint = cluster.members[*target].endpoint();
         let levels = LEVELS.iter().flat_map(|level| [level; CLIENTS_PER_LEVEL]);
-        let measurer =
+        let client =
             |(level, number)| MeasuringClient::new(&endpoint, level, number, options, rng.fork());
-        let mut measurers: Vec<MeasuringClient> =
-            levels.copied().zip(&mut numbers).map(measurer).collect();
+        let mut clients: Vec<MeasuringClient> =
+            levels.copied().zip(&mut numbers).map(client).collect();
         network.set_all(conditions);
-        let ends_at = Instant::now() + options.duration;
-        let should_stop = || Instant::now() > ends_at || interrupted.load(Ordering::Relaxed);
-        run_concurrently(&mut measurers, |measurer| measurer.work(&should_stop))
+        let deadline = Instant::now() + options.duration;
+        let should_stop = || Instant::now() > deadline || interrupted.load(Ordering::Relaxed);
+        run_concurrently(&mut clients, |client| client.run(&should_stop))
             .map_err(|it| format!("{name}: {it}"))?;
         if interrupted.load(Ordering::Relaxed) {
             return Err("interrupted".to_owned());
         }
         network.heal();
         let other = cluster.members[1].endpoint();
-        run_concurrently(&mut measurers, |measurer| measurer.verify(&other))
+        run_concurrently(&mut clients, |client| client.verify(&other))
             .map_err(|it| format!("{name}: {it}"))?;
-        done_count += measurers.iter().map(MeasuringClient::written_count).sum::<usize>();
+        done_count += clients.iter().map(MeasuringClient::written_count).sum::<usize>();
         for (index, command) in COMMANDS.iter().enumerate() {
-            let cells = measurers.chunks(CLIENTS_PER_LEVEL).map(|it| Cell::of(it, index));
+            let cells = clients.chunks(CLIENTS_PER_LEVEL).map(|it| Cell::merge(it, index));
             let cells: Vec<Cell> = cells.collect();
             samples_min = cells.iter().map(Cell::count).fold(samples_min, usize::min);
-            let cells: Vec<String> = cells.iter().map(Cell::text).collect();
+            let cells: Vec<String> = cells.iter().map(Cell::format).collect();
             let name = if index == 0 { name } else { "" };
             print_line(&format!("| {name} | `{command}` | {} |", cells.join(" | ")));
         }
@@ -149,11 +149,11 @@ pub fn run(
 
 /// Runs `work` for all clients concurrently.
 fn run_concurrently(
-    measurers: &mut [MeasuringClient],
+    clients: &mut [MeasuringClient],
     work: impl Fn(&mut MeasuringClient) -> Result<(), String> + Sync,
 ) -> Result<(), String> {
     std::thread::scope(|scope| {
-        let threads: Vec<_> = measurers.iter_mut().map(|it| scope.spawn(|| work(it))).collect();
+        let threads: Vec<_> = clients.iter_mut().map(|it| scope.spawn(|| work(it))).collect();
         threads.into_iter().try_for_each(|it| it.join().expect("a client does not panic"))
     })
 }
@@ -162,28 +162,28 @@ fn run_concurrently(
 #[derive(Clone, Debug, Default)]
 struct Cell {
     /// Latencies of the successful requests. Failed requests are only counted.
-    times: Vec<Duration>,
+    latencies: Vec<Duration>,
     failed_count: usize,
 }
 
 impl Cell {
-    fn of(measurers: &[MeasuringClient], command: usize) -> Self {
-        let cells = || measurers.iter().map(|measurer| &measurer.cells[command]);
-        let mut times: Vec<_> = cells().flat_map(|cell| &cell.times).copied().collect();
-        times.sort_unstable();
-        Self { times, failed_count: cells().map(|cell| cell.failed_count).sum() }
+    fn merge(clients: &[MeasuringClient], command: usize) -> Self {
+        let cells = || clients.iter().map(|client| &client.cells[command]);
+        let mut latencies: Vec<_> = cells().flat_map(|cell| &cell.latencies).copied().collect();
+        latencies.sort_unstable();
+        Self { latencies, failed_count: cells().map(|cell| cell.failed_count).sum() }
     }
 
     fn count(&self) -> usize {
-        self.times.len() + self.failed_count
+        self.latencies.len() + self.failed_count
     }
 
-    fn text(&self) -> String {
-        if self.times.is_empty() {
+    fn format(&self) -> String {
+        if self.latencies.is_empty() {
             return "all fail".to_owned();
         }
         let [median, tail] = [50, 99].map(|percent| {
-            let time = self.times[self.times.len() * percent / 100].as_secs_f64() * 1e3;
+            let time = self.latencies[self.latencies.len() * percent / 100].as_secs_f64() * 1e3;
             format!("{time:.*}", usize::from(time < 9.95))
         });
         match 100.0 * self.failed_count as f64 / self.count() as f64 {
@@ -195,7 +195,7 @@ impl Cell {
 
 /// A client, with its writes and measurements.
 struct MeasuringClient {
-    caller: Caller,
+    caller: FailoverClient,
     level: &'static str,
     rng: Rng,
     key_model: KeyModel,
@@ -207,9 +207,9 @@ struct MeasuringClient {
 
 impl MeasuringClient {
     fn new(to: &Endpoint, level: &'static str, number: u16, options: &Options, rng: Rng) -> Self {
-        let key_count_max = options.duration.div_duration_f64(PACE) as usize + 1;
+        let key_count_max = options.duration.div_duration_f64(REQUEST_INTERVAL) as usize + 1;
         Self {
-            caller: Caller::new(vec![to.clone()], Some(level)),
+            caller: FailoverClient::new(vec![to.clone()], Some(level)),
             level,
             rng,
             key_model: KeyModel::new(number, key_count_max),
@@ -220,17 +220,18 @@ impl MeasuringClient {
     }
 
     fn written_count(&self) -> usize {
-        self.cells[1..].iter().map(|cell| cell.times.len()).sum()
+        self.cells[1..].iter().map(|cell| cell.latencies.len()).sum()
     }
 
     fn counter_name(&self, index: usize) -> String {
         format!("{}:count", self.key_model.key_name(index))
     }
 
-    fn work(&mut self, should_stop: &(impl Fn() -> bool + Sync)) -> Result<(), String> {
+    fn run(&mut self, should_stop: &(impl Fn() -> bool + Sync)) -> Result<(), String> {
         for step in [Self::set, Self::get, Self::increment].iter().cycle() {
             // Add jitter, or all clients would send their requests at the same moments.
-            let next_at = Instant::now() + PACE + PACE.mul_f64(self.rng.f64() / 2.0);
+            let next_at =
+                Instant::now() + REQUEST_INTERVAL + REQUEST_INTERVAL.mul_f64(self.rng.f64() / 2.0);
             if should_stop() {
                 break;
             }
@@ -240,13 +241,13 @@ impl MeasuringClient {
         Ok(())
     }
 
-    fn timed(&mut self, args: &[&[u8]]) -> CallOutcome {
+    fn timed_call(&mut self, args: &[&[u8]]) -> CallOutcome {
         let command = COMMANDS.iter().position(|it| it.as_bytes() == args[0]);
         let cell = &mut self.cells[command.expect("the table has the command")];
         let sent_at = Instant::now();
-        let outcome = self.caller.ask(args);
+        let outcome = self.caller.call(args);
         match outcome {
-            CallOutcome::Value(_) => cell.times.push(sent_at.elapsed()),
+            CallOutcome::Value(_) => cell.latencies.push(sent_at.elapsed()),
             CallOutcome::Refused(_) | CallOutcome::Unknown(_) => cell.failed_count += 1,
         }
         outcome
@@ -255,24 +256,24 @@ impl MeasuringClient {
     fn set(&mut self) -> Result<(), String> {
         let key = self.key_count;
         let name = self.key_model.key_name(key);
-        let (write, value) = self.key_model.begin(false, VALUE_LEN);
+        let (write, value) = self.key_model.start_write(false, VALUE_LEN);
         let value = value.expect("a SET has a value");
-        let write_outcome = match self.timed(&[b"SET", name.as_bytes(), &value]) {
-            CallOutcome::Value(reply) if reply == ok() => WriteOutcome::Done,
+        let write_outcome = match self.timed_call(&[b"SET", name.as_bytes(), &value]) {
+            CallOutcome::Value(reply) if reply == ok() => WriteOutcome::Applied,
             CallOutcome::Value(other) => {
                 return Err(format!("{name}: SET returned {other:?}"));
             }
             CallOutcome::Refused(_) => WriteOutcome::Refused,
             CallOutcome::Unknown(_) => WriteOutcome::Unknown,
         };
-        self.key_model.end(key, write, write_outcome);
+        self.key_model.finish_write(key, write, write_outcome);
         self.key_count += 1;
         Ok(())
     }
 
     fn get(&mut self) -> Result<(), String> {
         let key = self.rng.usize(..self.key_count);
-        match self.timed(&[b"GET", self.key_model.key_name(key).as_bytes()]) {
+        match self.timed_call(&[b"GET", self.key_model.key_name(key).as_bytes()]) {
             // Every level except `one` is guaranteed to see the write.
             CallOutcome::Value(reply) if self.level != "one" => {
                 self.key_model.check_get(key, &reply, false)
@@ -283,9 +284,9 @@ impl MeasuringClient {
 
     fn increment(&mut self) -> Result<(), String> {
         let index = self.rng.usize(..COUNTER_COUNT);
-        match self.timed(&[b"INCR", self.counter_name(index).as_bytes()]) {
+        match self.timed_call(&[b"INCR", self.counter_name(index).as_bytes()]) {
             CallOutcome::Value(Value::Integer(number)) => {
-                return self.counters[index].see(number, true);
+                return self.counters[index].observe(number, true);
             }
             CallOutcome::Value(other) => return Err(format!("INCR returned {other:?}")),
             CallOutcome::Unknown(_) => self.counters[index].record_unknown(),
@@ -297,27 +298,27 @@ impl MeasuringClient {
     /// Reads all written keys at level `all`, because a write at `one` may exist on only one
     /// replica.
     fn verify(&mut self, endpoint: &Endpoint) -> Result<(), String> {
-        let mut caller = Caller::new(vec![endpoint.clone()], Some("all"));
+        let mut caller = FailoverClient::new(vec![endpoint.clone()], Some("all"));
         for key in 0..self.key_count {
-            let reply = read(&mut caller, &self.key_model.key_name(key))?;
+            let reply = read_with_retry(&mut caller, &self.key_model.key_name(key))?;
             self.key_model.check_get(key, &reply, false)?;
         }
         for index in 0..COUNTER_COUNT {
             let name = self.counter_name(index);
-            let number = text(&read(&mut caller, &name)?).parse().unwrap_or(0);
-            self.counters[index].see(number, false).map_err(|it| format!("{name}: {it}"))?;
+            let number = text(&read_with_retry(&mut caller, &name)?).parse().unwrap_or(0);
+            self.counters[index].observe(number, false).map_err(|it| format!("{name}: {it}"))?;
         }
         Ok(())
     }
 }
 
 /// Reads a key, retrying until the links have recovered.
-fn read(caller: &mut Caller, name: &str) -> Result<Value, String> {
+fn read_with_retry(caller: &mut FailoverClient, name: &str) -> Result<Value, String> {
     let started_at = Instant::now();
     loop {
-        match caller.ask(&["GET", name]) {
+        match caller.call(&["GET", name]) {
             CallOutcome::Value(reply) => return Ok(reply),
-            _ if started_at.elapsed() < RECOVERY_TIMEOUT => std::thread::sleep(PACE),
+            _ if started_at.elapsed() < RECOVERY_TIMEOUT => std::thread::sleep(REQUEST_INTERVAL),
             failure => return Err(format!("{name} cannot be read: {failure:?}")),
         }
     }

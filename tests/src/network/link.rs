@@ -14,7 +14,7 @@ use fastrand::Rng;
 
 /// Packets that would queue longer than this for the bandwidth limit are dropped, as by a router
 /// with a full buffer.
-const QUEUE_MAX: Duration = Duration::from_millis(100);
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Extra delay of a packet that is held back.
 const REORDER_DELAY: Duration = Duration::from_millis(5);
 
@@ -36,7 +36,7 @@ pub struct Conditions {
 impl Conditions {
     /// Returns conditions that drop every packet.
     #[must_use]
-    pub fn cut() -> Self {
+    pub fn partitioned() -> Self {
         Self { loss: 1.0, ..Self::default() }
     }
 
@@ -65,14 +65,14 @@ impl Link {
     }
 
     /// Returns a packet's arrival time, or `None` if it is lost.
-    pub(super) fn pass(&mut self, now: Duration, len: usize) -> Option<Duration> {
+    pub(super) fn transmit(&mut self, now: Duration, len: usize) -> Option<Duration> {
         let Conditions { loss, delay, jitter, reordering, bits_per_second } = self.conditions;
         if self.rng.f64() < loss {
             return None;
         }
         let mut sent_at = now;
         if let Some(rate) = bits_per_second {
-            if self.free_at > now + QUEUE_MAX {
+            if self.free_at > now + QUEUE_DELAY_MAX {
                 return None;
             }
             sent_at = self.free_at.max(now) + Duration::from_secs(8 * len as u64) / rate;
@@ -96,7 +96,7 @@ mod tests {
     /// Returns the arrival times of 10,000 packets of 1,000 bytes, sent one per millisecond.
     fn arrivals(conditions: Conditions, seed: u64) -> Vec<Duration> {
         let mut link = Link { conditions, ..Link::new(Rng::with_seed(seed)) };
-        (0..10_000).filter_map(|number| link.pass(MS * number, 1_000)).collect()
+        (0..10_000).filter_map(|number| link.transmit(MS * number, 1_000)).collect()
     }
 
     #[test]
@@ -105,30 +105,30 @@ mod tests {
         assert!((9_400..9_600).contains(&arrivals(lossy, 1).len()));
         assert_eq!(arrivals(lossy, 1), arrivals(lossy, 1));
         assert_ne!(arrivals(lossy, 1), arrivals(lossy, 2));
-        assert!(arrivals(Conditions::cut(), 1).is_empty());
+        assert!(arrivals(Conditions::partitioned(), 1).is_empty());
     }
 
     #[test]
     fn jitter_delays_and_keeps_the_order() {
-        let found = arrivals(Conditions { jitter: 10 * MS, ..Conditions::delayed(40) }, 1);
-        let delays: Vec<_> = found.iter().zip(0..).map(|(at, number)| *at - MS * number).collect();
-        assert!(found.is_sorted());
+        let times = arrivals(Conditions { jitter: 10 * MS, ..Conditions::delayed(40) }, 1);
+        let delays: Vec<_> = times.iter().zip(0..).map(|(at, number)| *at - MS * number).collect();
+        assert!(times.is_sorted());
         assert!(delays.iter().all(|it| (40 * MS..=50 * MS).contains(it)));
         assert!(delays.iter().any(|it| *it > 49 * MS));
     }
 
     #[test]
     fn held_packets_are_overtaken() {
-        let found = arrivals(Conditions { reordering: 0.1, ..Conditions::default() }, 1);
-        let overtaken_count = found.windows(2).filter(|pair| pair[0] > pair[1]).count();
+        let times = arrivals(Conditions { reordering: 0.1, ..Conditions::default() }, 1);
+        let overtaken_count = times.windows(2).filter(|pair| pair[0] > pair[1]).count();
         assert!((800..1_000).contains(&overtaken_count), "{overtaken_count}");
     }
 
     #[test]
     fn narrow_link_queues_and_then_drops() {
         let narrow = Conditions { bits_per_second: Some(4_000_000), ..Conditions::default() };
-        let found = arrivals(narrow, 1);
-        assert!(found.windows(2).all(|pair| pair[1] - pair[0] == 2 * MS));
-        assert_eq!(found.len(), 5_050, "half of them, and a full queue");
+        let times = arrivals(narrow, 1);
+        assert!(times.windows(2).all(|pair| pair[1] - pair[0] == 2 * MS));
+        assert_eq!(times.len(), 5_050, "half of them, and a full queue");
     }
 }

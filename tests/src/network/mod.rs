@@ -26,7 +26,7 @@ use tun_tap::{Iface, Mode};
 pub use self::link::Conditions;
 use self::relay::Relay;
 use crate::cluster::Member;
-use crate::process::tool;
+use crate::process::run_tool;
 
 /// The nodes' namespaces and the links between them. Dropping the value removes all of them.
 #[derive(Debug)]
@@ -50,21 +50,21 @@ impl Network {
     /// # Errors
     ///
     /// Returns the reason if this machine or user cannot create the network.
-    pub fn build(place_count: u8, seed: u64) -> Result<Self, String> {
+    pub fn build(host_count: u8, seed: u64) -> Result<Self, String> {
         let subnet = free_subnet()?;
         let mut namespaces = Namespaces(Vec::new());
         let mut devices = Vec::new();
-        for place in 0..place_count {
-            let name = format!("gkv{}p{place}", std::process::id());
+        for host in 0..host_count {
+            let name = format!("gkv{}p{host}", std::process::id());
             ip(&format!("netns add {name}"))?;
             namespaces.0.push(name.clone());
             let device = Iface::without_packet_info(&name, Mode::Tun);
             devices.push(device.map_err(|error| format!("/dev/net/tun: {error}"))?);
             ip(&format!("link set {name} netns {name}"))?;
             ip(&format!("link add {name}c type veth peer name clients netns {name}"))?;
-            ip(&format!("addr add 10.213.{subnet}.{}/30 dev {name}c", 4 * place + 1))?;
+            ip(&format!("addr add 10.213.{subnet}.{}/30 dev {name}c", 4 * host + 1))?;
             ip(&format!("link set {name}c up"))?;
-            ip(&format!("-n {name} addr add 10.213.{subnet}.{}/30 dev clients", 4 * place + 2))?;
+            ip(&format!("-n {name} addr add 10.213.{subnet}.{}/30 dev clients", 4 * host + 2))?;
             for device in ["lo", "clients", &name] {
                 ip(&format!("-n {name} link set {device} up"))?;
             }
@@ -78,14 +78,14 @@ impl Network {
     /// # Errors
     ///
     /// Returns an error if `ip` fails.
-    pub fn place(&mut self, member: &mut Member, place: usize) -> Result<(), String> {
-        let prefix = ["ip", "netns", "exec", &self.namespaces.0[place]];
+    pub fn attach(&mut self, member: &mut Member, host: usize) -> Result<(), String> {
+        let prefix = ["ip", "netns", "exec", &self.namespaces.0[host]];
         member.wrapper.splice(..0, prefix.map(str::to_owned));
-        let last = u8::try_from(4 * place + 2).expect("at most 64 hosts fit a subnet");
+        let last = u8::try_from(4 * host + 2).expect("at most 64 hosts fit a subnet");
         member.host = Ipv4Addr::new(10, 213, self.subnet, last).into();
         // From the node's point of view, its clients are on another machine.
         member.set("--protected-mode", "no");
-        member.move_to(self.new_address(place)?);
+        member.set_address(self.new_address(host)?);
         Ok(())
     }
 
@@ -94,13 +94,13 @@ impl Network {
     /// # Errors
     ///
     /// Returns an error if `ip` fails.
-    pub fn new_address(&mut self, place: usize) -> Result<SocketAddr, String> {
+    pub fn new_address(&mut self, host: usize) -> Result<SocketAddr, String> {
         self.address_count = self.address_count % 60_000 + 1;
-        let ([high, low], name) = (self.address_count.to_be_bytes(), &self.namespaces.0[place]);
+        let ([high, low], name) = (self.address_count.to_be_bytes(), &self.namespaces.0[host]);
         let address = Ipv4Addr::new(10, 214, high, low);
         ip(&format!("-n {name} addr flush dev {name}"))?;
         ip(&format!("-n {name} addr add {address}/16 dev {name}"))?;
-        self.relay.route(address, place);
+        self.relay.set_address(address, host);
         Ok((address, 7380).into())
     }
 
@@ -112,9 +112,9 @@ impl Network {
 
     /// Sets the conditions of all links, as a function of the sender's and receiver's hosts.
     pub fn set_all(&self, conditions: impl Fn(usize, usize) -> Conditions) {
-        let places = 0..self.namespaces.0.len();
-        for from in places.clone() {
-            places.clone().for_each(|to| self.set(from, to, conditions(from, to)));
+        let hosts = 0..self.namespaces.0.len();
+        for from in hosts.clone() {
+            hosts.clone().for_each(|to| self.set(from, to, conditions(from, to)));
         }
     }
 
@@ -152,5 +152,5 @@ fn free_subnet() -> Result<u8, String> {
 }
 
 fn ip(arguments: &str) -> Result<String, String> {
-    tool(&["ip"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>())
+    run_tool(&["ip"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>())
 }

@@ -45,9 +45,9 @@ impl Relay {
         let relay =
             Arc::new(Self { devices, started_at: Instant::now(), state: Mutex::new(state) });
         let (sender, receiver) = channel();
-        for place in 0..count {
+        for host in 0..count {
             let (relay, sender) = (Arc::clone(&relay), sender.clone());
-            std::thread::spawn(move || relay.read(place, &sender));
+            std::thread::spawn(move || relay.forward_from(host, &sender));
         }
         let delayer = Arc::clone(&relay);
         std::thread::spawn(move || delayer.run_delay_queue(&receiver));
@@ -58,8 +58,8 @@ impl Relay {
         self.state().links[from][to].conditions = conditions;
     }
 
-    pub(super) fn route(&self, address: Ipv4Addr, place: usize) {
-        self.state().addresses[place] = Some(address);
+    pub(super) fn set_address(&self, address: Ipv4Addr, host: usize) {
+        self.state().addresses[host] = Some(address);
     }
 
     pub(super) fn lost_count(&self) -> u64 {
@@ -70,11 +70,11 @@ impl Relay {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn read(&self, from: usize, delayer: &Sender<Packet>) {
+    fn forward_from(&self, from: usize, delayer: &Sender<Packet>) {
         let mut buffer = [0; 2_048];
         while let Ok(len) = self.devices[from].recv(&mut buffer) {
             let (bytes, now) = (&buffer[..len], self.started_at.elapsed());
-            let Some((to, due_at)) = self.state().pass(from, bytes, now) else { continue };
+            let Some((to, due_at)) = self.state().route(from, bytes, now) else { continue };
             if due_at <= now {
                 self.deliver(to, bytes);
             } else if delayer.send(Packet { due_at, to, bytes: bytes.to_vec() }).is_err() {
@@ -86,7 +86,7 @@ impl Relay {
     fn run_delay_queue(&self, packets: &Receiver<Packet>) {
         // The sequence number preserves the order of packets that are due at the same time.
         let mut delayed = BTreeMap::<(Duration, u64), Packet>::new();
-        for number in 0.. {
+        for sequence in 0.. {
             let now = self.started_at.elapsed();
             while let Some(first) = delayed.first_entry().filter(|it| it.get().due_at <= now) {
                 let packet = first.remove();
@@ -94,7 +94,7 @@ impl Relay {
             }
             let next_at = delayed.values().next().map_or(Duration::MAX, |it| it.due_at);
             match packets.recv_timeout(next_at.saturating_sub(self.started_at.elapsed())) {
-                Ok(packet) => drop(delayed.insert((packet.due_at, number), packet)),
+                Ok(packet) => drop(delayed.insert((packet.due_at, sequence), packet)),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
@@ -109,12 +109,12 @@ impl Relay {
 
 impl State {
     /// Returns a packet's destination host and arrival time, or `None` if the packet is dropped.
-    fn pass(&mut self, from: usize, bytes: &[u8], now: Duration) -> Option<(usize, Duration)> {
-        let is_version_4 = bytes.first()? >> 4 == 4;
+    fn route(&mut self, from: usize, bytes: &[u8], now: Duration) -> Option<(usize, Duration)> {
+        let is_ipv4 = bytes.first()? >> 4 == 4;
         // The destination address in the IPv4 header.
-        let address = <[u8; 4]>::try_from(bytes.get(16..20).filter(|_| is_version_4)?).ok()?;
+        let address = <[u8; 4]>::try_from(bytes.get(16..20).filter(|_| is_ipv4)?).ok()?;
         let to = self.addresses.iter().position(|it| *it == Some(address.into()))?;
-        let due_at = self.links[from][to].pass(now, bytes.len());
+        let due_at = self.links[from][to].transmit(now, bytes.len());
         self.lost_count += u64::from(due_at.is_none());
         Some((to, due_at?))
     }

@@ -10,33 +10,33 @@ use hdrhistogram::Histogram;
 
 use super::model::SharedCounter;
 use crate::client::encode;
-use crate::cluster::caller::{CallOutcome, Caller, NO_CONNECTION, NO_REPLY};
+use crate::cluster::caller::{CallOutcome, FailoverClient, NO_CONNECTION, NO_REPLY};
 
 /// Time after which an expected event is considered never to happen. Even a slow machine needs far
 /// less.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug)]
-pub(super) struct Board {
-    notes: Mutex<Notes>,
+pub(super) struct Monitor {
+    state: Mutex<State>,
     interrupted: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
-pub(super) struct Notes {
+pub(super) struct State {
     /// Number of faults from which the cluster has recovered.
     pub(super) round: u64,
     /// Set when the clients should stop.
-    pub(super) is_closing: bool,
+    pub(super) is_stopping: bool,
     /// Set while a disk has failed. Its node then rejects writes, and may stop a core.
     pub(super) has_failed_disk: bool,
     pub(super) failure: Option<String>,
     /// Incremented at the start and at the end of each membership change. It is odd while a node
     /// may not replicate every key.
-    pub(super) moves: u64,
+    pub(super) membership_seq: u64,
     pub(super) counters: [SharedCounter; 3],
     /// Numbers of successful requests and received messages, by command family.
-    pub(super) done: BTreeMap<&'static str, u64>,
+    pub(super) succeeded: BTreeMap<&'static str, u64>,
     /// Numbers of failed requests, by error code.
     pub(super) failed: BTreeMap<String, u64>,
     /// Latencies of the successful requests since the last sample, in microseconds.
@@ -47,86 +47,88 @@ pub(super) struct Notes {
     pub(super) served_at: BTreeMap<u16, Instant>,
     /// For each listener, the time up to which it has received all expected notifications, and what
     /// it is waiting for.
-    pub(super) owed: BTreeMap<u16, (Instant, String)>,
+    pub(super) pending: BTreeMap<u16, (Instant, String)>,
 }
 
-impl Board {
+impl Monitor {
     pub(super) fn new(interrupted: Arc<AtomicBool>) -> Self {
-        let notes = Notes {
+        let state = State {
             round: 0,
-            is_closing: false,
+            is_stopping: false,
             has_failed_disk: false,
             failure: None,
-            moves: 0,
+            membership_seq: 0,
             counters: Default::default(),
-            done: BTreeMap::new(),
+            succeeded: BTreeMap::new(),
             failed: BTreeMap::new(),
             latencies: Histogram::new(2).expect("the precision is valid"),
             outage: Duration::ZERO,
             served_at: BTreeMap::new(),
-            owed: BTreeMap::new(),
+            pending: BTreeMap::new(),
         };
-        Self { notes: Mutex::new(notes), interrupted }
+        Self { state: Mutex::new(state), interrupted }
     }
 
-    pub(super) fn notes(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn round(&self) -> u64 {
-        self.notes().round
+        self.state().round
     }
 
     pub(super) fn count(&self, family: &'static str) {
-        *self.notes().done.entry(family).or_default() += 1;
+        *self.state().succeeded.entry(family).or_default() += 1;
     }
 
     /// Sends commands and counts their outcome. Returns an error for any error reply that no fault
     /// can explain.
-    pub(super) fn ask<T: AsRef<[u8]>>(
+    pub(super) fn request<T: AsRef<[u8]>>(
         &self,
-        caller: &mut Caller,
+        caller: &mut FailoverClient,
         family: &'static str,
         commands: &[Vec<T>],
     ) -> Result<CallOutcome, String> {
-        let bytes: Vec<u8> = commands.iter().flat_map(|words| encode(words)).collect();
-        let asked_at = Instant::now();
-        let outcome = match caller.ask_all(&bytes, commands.len()) {
-            CallOutcome::Unknown(why) if self.is_disk_failure(&why) => CallOutcome::Refused(why),
+        let bytes: Vec<u8> = commands.iter().flat_map(|args| encode(args)).collect();
+        let sent_at = Instant::now();
+        let outcome = match caller.pipeline(&bytes, commands.len()) {
+            CallOutcome::Unknown(error) if self.is_disk_failure(&error) => {
+                CallOutcome::Refused(error)
+            }
             outcome => outcome,
         };
         let code = match &outcome {
             CallOutcome::Value(_) => {
-                let micros = u64::try_from(asked_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-                self.notes().latencies.record(micros).expect("the histogram grows");
+                let micros = u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+                self.state().latencies.record(micros).expect("the histogram grows");
                 self.count(family);
                 return Ok(outcome);
             }
             // Nothing was sent. Clients also try the unused node position, so this says nothing
             // about the nodes.
-            CallOutcome::Refused(why) if why == NO_CONNECTION => return Ok(outcome),
-            CallOutcome::Unknown(why) if why == NO_REPLY => why,
-            CallOutcome::Unknown(why) if !why.starts_with("UNKNOWN") => {
-                return Err(format!("a {family} request failed with `{why}`"));
+            CallOutcome::Refused(error) if error == NO_CONNECTION => return Ok(outcome),
+            CallOutcome::Unknown(error) if error == NO_REPLY => error,
+            CallOutcome::Unknown(error) if !error.starts_with("UNKNOWN") => {
+                return Err(format!("a {family} request failed with `{error}`"));
             }
-            CallOutcome::Refused(why) | CallOutcome::Unknown(why) => {
-                why.split(' ').next().unwrap_or(why)
+            CallOutcome::Refused(error) | CallOutcome::Unknown(error) => {
+                error.split(' ').next().unwrap_or(error)
             }
         };
-        *self.notes().failed.entry(code.to_owned()).or_default() += 1;
+        *self.state().failed.entry(code.to_owned()).or_default() += 1;
         Ok(outcome)
     }
 
     /// Returns true if a failed disk explains this error. Such a request must have had no effect.
     fn is_disk_failure(&self, error: &str) -> bool {
-        self.notes().has_failed_disk && ["MISCONF", "ERR"].iter().any(|it| error.starts_with(it))
+        self.state().has_failed_disk && ["MISCONF", "ERR"].iter().any(|it| error.starts_with(it))
     }
 
     /// Records that a writer received a successful reply.
-    pub(super) fn served(&self, writer: u16) {
-        let mut notes = self.notes();
-        if let Some(before) = notes.served_at.insert(writer, Instant::now()) {
-            notes.outage = notes.outage.max(before.elapsed());
+    pub(super) fn record_served(&self, writer: u16) {
+        let mut state = self.state();
+        if let Some(previous) = state.served_at.insert(writer, Instant::now()) {
+            state.outage = state.outage.max(previous.elapsed());
         }
     }
 
@@ -135,35 +137,35 @@ impl Board {
         if self.interrupted.load(Ordering::Relaxed) {
             return Err("interrupted".to_owned());
         }
-        self.notes().failure.clone().map_or(Ok(()), Err)
+        self.state().failure.clone().map_or(Ok(()), Err)
     }
 
     /// Sleeps for `duration`, returning early with an error if the run has to stop.
-    pub(super) fn pass(&self, duration: Duration) -> Result<(), String> {
-        let ends_at = Instant::now() + duration;
-        while let Some(left) = ends_at.checked_duration_since(Instant::now()) {
+    pub(super) fn sleep(&self, duration: Duration) -> Result<(), String> {
+        let deadline = Instant::now() + duration;
+        while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
             self.check()?;
-            std::thread::sleep(left.min(Duration::from_millis(100)));
+            std::thread::sleep(remaining.min(Duration::from_millis(100)));
         }
         Ok(())
     }
 
     /// Retries an attempt until it succeeds. Fails with the last error after [`LIVENESS_TIMEOUT`].
-    pub(super) fn until<T>(
+    pub(super) fn wait_for<T>(
         &self,
         what: &str,
         mut attempt: impl FnMut() -> Result<T, String>,
     ) -> Result<T, String> {
-        let began_at = Instant::now();
+        let started_at = Instant::now();
         loop {
             match attempt() {
-                Ok(found) => return Ok(found),
-                Err(_) if began_at.elapsed() < LIVENESS_TIMEOUT => {
-                    self.pass(Duration::from_millis(200))?;
+                Ok(value) => return Ok(value),
+                Err(_) if started_at.elapsed() < LIVENESS_TIMEOUT => {
+                    self.sleep(Duration::from_millis(200))?;
                 }
-                Err(why) => {
+                Err(error) => {
                     return Err(format!(
-                        "timed out after {LIVENESS_TIMEOUT:?} waiting for {what}: {why}"
+                        "timed out after {LIVENESS_TIMEOUT:?} waiting for {what}: {error}"
                     ));
                 }
             }

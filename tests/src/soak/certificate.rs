@@ -16,14 +16,14 @@ const HOST: &str = "gridkv";
 
 /// Writes a new `node.pem` and `node.key` into a directory.
 pub(super) fn renew(directory: &Path) -> Result<CertificateDer<'static>> {
-    let made = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
-    std::fs::write(directory.join("node.key"), made.signing_key.serialize_pem())?;
-    std::fs::write(directory.join("node.pem"), made.cert.pem())?;
-    Ok(made.cert.der().clone())
+    let generated = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
+    std::fs::write(directory.join("node.key"), generated.signing_key.serialize_pem())?;
+    std::fs::write(directory.join("node.pem"), generated.cert.pem())?;
+    Ok(generated.cert.der().clone())
 }
 
 /// Succeeds if a client that trusts only this certificate gets a reply.
-pub(super) fn is_shown(address: SocketAddr, certificate: &CertificateDer<'static>) -> Result<()> {
+pub(super) fn verify(address: SocketAddr, certificate: &CertificateDer<'static>) -> Result<()> {
     let mut roots = RootCertStore::empty();
     roots.add(certificate.clone())?;
     let config =

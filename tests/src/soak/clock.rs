@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 /// Directories in which distributions install the library.
-const PLACES: [&str; 5] = [
+const LIBRARY_DIRS: [&str; 5] = [
     "/usr/lib/x86_64-linux-gnu/faketime",
     "/usr/lib/aarch64-linux-gnu/faketime",
     "/usr/lib64/faketime",
@@ -14,15 +14,15 @@ const PLACES: [&str; 5] = [
 
 /// The file from which a node reads its clock offset once per second.
 #[derive(Debug)]
-pub(super) struct Clock {
+pub(super) struct FakeClock {
     file: PathBuf,
     library: PathBuf,
 }
 
-impl Clock {
+impl FakeClock {
     /// Creates a clock with no offset.
     pub(super) fn new(file: PathBuf) -> Result<Self, String> {
-        let mut libraries = PLACES.iter().map(|it| Path::new(it).join("libfaketimeMT.so.1"));
+        let mut libraries = LIBRARY_DIRS.iter().map(|it| Path::new(it).join("libfaketimeMT.so.1"));
         let library = libraries.find(|it| it.exists()).ok_or("libfaketime is not installed")?;
         let clock = Self { file, library };
         clock.set(0).map(|()| clock)
@@ -43,17 +43,17 @@ impl Clock {
     /// Sets the offset from true time, which may be negative.
     pub(super) fn set(&self, offset_ms: i32) -> Result<(), String> {
         // Use a rename so that the node never reads a partially written file.
-        let next = self.file.with_extension("next");
-        let written = std::fs::write(&next, format!("{:+.3}\n", f64::from(offset_ms) / 1e3));
-        written.and_then(|()| std::fs::rename(next, &self.file)).map_err(|it| it.to_string())
+        let temp_path = self.file.with_extension("next");
+        let written = std::fs::write(&temp_path, format!("{:+.3}\n", f64::from(offset_ms) / 1e3));
+        written.and_then(|()| std::fs::rename(temp_path, &self.file)).map_err(|it| it.to_string())
     }
 
     /// Removes the files that the library leaves behind when its process is killed. They would
     /// block a later process with the same ID.
-    pub(super) fn clean_up_after(process: u32) {
+    pub(super) fn clean_up_after(pid: u32) {
         for name in ["faketime_shm", "sem.faketime_sem"] {
             // The file does not exist after a clean exit.
-            let _ = std::fs::remove_file(format!("/dev/shm/{name}_{process}"));
+            let _ = std::fs::remove_file(format!("/dev/shm/{name}_{pid}"));
         }
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-use crate::process::tool;
+use crate::process::run_tool;
 
 /// Size of the sparse image. It is large because `--storage lsm` treats a disk with a few hundred
 /// MiB free as full.
@@ -19,7 +19,7 @@ pub(super) struct Disk(PathBuf);
 /// Blocks writes to the disk until it is dropped. Even `kill -9` cannot stop a process that is
 /// blocked in the meantime.
 #[derive(Debug)]
-pub(super) struct Frozen<'a>(&'a Disk);
+pub(super) struct FreezeGuard<'a>(&'a Disk);
 
 impl Disk {
     /// Mounts a new file system on a directory.
@@ -27,20 +27,20 @@ impl Disk {
         let image = directory.with_extension("image");
         let sized = File::create(&image).and_then(|file| file.set_len(IMAGE_BYTES));
         sized.map_err(|error| format!("{}: {error}", image.display()))?;
-        tool(&["mkfs.ext4", "-q", "-m", "0", &image.to_string_lossy()])?;
+        run_tool(&["mkfs.ext4", "-q", "-m", "0", &image.to_string_lossy()])?;
         mount_image(directory)?;
         Ok(Self(directory.to_owned()))
     }
 
     /// Consumes all free space except `spare_bytes`. Call it again to consume space that the node
     /// has freed since.
-    pub(super) fn fill(&self, spared_bytes: u64) -> Result<(), String> {
+    pub(super) fn fill(&self, spare_bytes: u64) -> Result<(), String> {
         let file = File::options().create(true).append(true).open(self.0.join("filler"));
         let file = file.map_err(|error| format!("the filler: {error}"))?;
         for len in [256 << 20, 4 << 20, 64 << 10] {
             let end = || file.metadata().map_or(0, |it| it.len());
             let free_bytes = || statvfs(&self.0).map_or(0, |it| it.f_bavail * it.f_frsize);
-            while free_bytes() >= spared_bytes + len
+            while free_bytes() >= spare_bytes + len
                 && fallocate(&file, FallocateFlags::empty(), end(), len).is_ok()
             {}
         }
@@ -48,7 +48,7 @@ impl Disk {
     }
 
     /// Releases the space consumed by `fill`.
-    pub(super) fn empty(&self) -> Result<(), String> {
+    pub(super) fn release(&self) -> Result<(), String> {
         std::fs::remove_file(self.0.join("filler")).map_err(|error| format!("the filler: {error}"))
     }
 
@@ -57,39 +57,40 @@ impl Disk {
         // `EXT4_IOC_SHUTDOWN` without a journal flush. This crate forbids unsafe code, so Perl
         // makes the call.
         let script = "open(D, '<', shift) && ioctl(D, 0x8004587D, $f = pack('L', 2)) or die $!";
-        tool(&["perl", "-e", script, &self.0.to_string_lossy()]).map(drop)
+        run_tool(&["perl", "-e", script, &self.0.to_string_lossy()]).map(drop)
     }
 
     /// Unmounts the file system, also in the mount namespaces of the other nodes.
     pub(super) fn unmount(&self) -> Result<(), String> {
-        tool(&["umount", "--lazy", &self.0.to_string_lossy()])?;
+        run_tool(&["umount", "--lazy", &self.0.to_string_lossy()])?;
         // Removing a mount point detaches it in all namespaces.
-        let renewed = std::fs::remove_dir(&self.0).and_then(|()| std::fs::create_dir(&self.0));
-        renewed.map_err(|error| format!("{}: {error}", self.0.display()))
+        let recreated = std::fs::remove_dir(&self.0).and_then(|()| std::fs::create_dir(&self.0));
+        recreated.map_err(|error| format!("{}: {error}", self.0.display()))
     }
 
     /// Mounts the image again, which replays its journal. Fails until the kernel has released the
     /// previous mount.
     pub(super) fn remount(&self) -> Result<(), String> {
         let image = self.0.with_extension("image");
-        let devices = tool(&["losetup", "--associated", &image.to_string_lossy()])?;
+        let devices = run_tool(&["losetup", "--associated", &image.to_string_lossy()])?;
         if devices.is_empty() { mount_image(&self.0) } else { Err(devices) }
     }
 
-    pub(super) fn freeze(&self) -> Result<Frozen<'_>, String> {
-        tool(&["fsfreeze", "--freeze", &self.0.to_string_lossy()]).map(|_| Frozen(self))
+    pub(super) fn freeze(&self) -> Result<FreezeGuard<'_>, String> {
+        run_tool(&["fsfreeze", "--freeze", &self.0.to_string_lossy()]).map(|_| FreezeGuard(self))
     }
 }
 
 fn mount_image(directory: &Path) -> Result<(), String> {
     let image = directory.with_extension("image");
-    tool(&["mount", "-o", "loop", &image.to_string_lossy(), &directory.to_string_lossy()]).map(drop)
+    run_tool(&["mount", "-o", "loop", &image.to_string_lossy(), &directory.to_string_lossy()])
+        .map(drop)
 }
 
-impl Drop for Frozen<'_> {
+impl Drop for FreezeGuard<'_> {
     fn drop(&mut self) {
-        if let Err(error) = tool(&["fsfreeze", "--unfreeze", &self.0.0.to_string_lossy()]) {
-            crate::process::say(&error);
+        if let Err(error) = run_tool(&["fsfreeze", "--unfreeze", &self.0.0.to_string_lossy()]) {
+            crate::process::eprint_line(&error);
         }
     }
 }
@@ -97,8 +98,8 @@ impl Drop for Frozen<'_> {
 impl Drop for Disk {
     fn drop(&mut self) {
         // Unmount lazily, because a killed node's io_uring keeps its files open for a moment.
-        if let Err(error) = tool(&["umount", "--lazy", &self.0.to_string_lossy()]) {
-            crate::process::say(&error);
+        if let Err(error) = run_tool(&["umount", "--lazy", &self.0.to_string_lossy()]) {
+            crate::process::eprint_line(&error);
         }
     }
 }

@@ -19,8 +19,8 @@ use std::time::Duration;
 pub(super) const DURATION_MIN: Duration = Duration::from_secs(15 * 60);
 const WINDOW_COUNT: usize = 10;
 const WINDOW_SAMPLES_MIN: usize = 3;
-/// Growth by this fraction of a metric is tolerated, in addition to [`Rule::noise`].
-const TOLERATED_SHARE: f64 = 0.03;
+/// Growth by this fraction of a metric is tolerated, in addition to [`Allowance::noise`].
+const RELATIVE_TOLERANCE: f64 = 0.03;
 
 /// One sample of a metric.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +33,7 @@ pub(super) struct Point {
 
 /// The growth allowed for a metric.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rule {
+pub(super) struct Allowance {
     /// Growth that is treated as noise, in the metric's unit.
     pub(super) noise: f64,
     /// Growth expected per byte of data.
@@ -42,7 +42,7 @@ pub(super) struct Rule {
 
 /// The line fitted to a metric.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Fit {
+pub(super) struct Trend {
     /// The rise over the evaluated part of the run.
     pub(super) growth: f64,
     pub(super) per_hour: f64,
@@ -61,33 +61,35 @@ pub(super) enum Verdict {
 
 /// Fits a line to chronologically ordered samples. Returns `None` if there are too few or they span
 /// too little time.
-pub(super) fn fit(points: &[Point], rule: Rule) -> Option<Fit> {
+pub(super) fn fit(points: &[Point], allowance: Allowance) -> Option<Trend> {
     let (first, last) = (points.first()?.seconds, points.last()?.seconds);
-    let judged = &points[points.partition_point(|it| it.seconds < first + (last - first) / 3.0)..];
-    if last < DURATION_MIN.as_secs_f64() || judged.len() < WINDOW_COUNT * WINDOW_SAMPLES_MIN {
+    let evaluated =
+        &points[points.partition_point(|it| it.seconds < first + (last - first) / 3.0)..];
+    if last < DURATION_MIN.as_secs_f64() || evaluated.len() < WINDOW_COUNT * WINDOW_SAMPLES_MIN {
         return None;
     }
-    let rest = |it: &Point| it.value - rule.per_data_byte * (it.data_bytes - judged[0].data_bytes);
+    let residual =
+        |it: &Point| it.value - allowance.per_data_byte * (it.data_bytes - evaluated[0].data_bytes);
     let floor = |index: usize| {
-        let [from, to] = [index, index + 1].map(|it| it * judged.len() / WINDOW_COUNT);
-        let lowest = judged[from..to].iter().map(rest).fold(f64::INFINITY, f64::min);
-        (judged[from].seconds, lowest)
+        let [from, to] = [index, index + 1].map(|it| it * evaluated.len() / WINDOW_COUNT);
+        let lowest = evaluated[from..to].iter().map(residual).fold(f64::INFINITY, f64::min);
+        (evaluated[from].seconds, lowest)
     };
     let floors: Vec<(f64, f64)> = (0..WINDOW_COUNT).map(floor).collect();
-    let span = last - judged[0].seconds;
-    let tolerance = rule.noise + TOLERATED_SHARE * floors[0].1.abs();
+    let span = last - evaluated[0].seconds;
+    let tolerance = allowance.noise + RELATIVE_TOLERANCE * floors[0].1.abs();
     let (early, late) = floors.split_at(WINDOW_COUNT / 2);
-    let growth = slope(&floors) * span;
-    let goes_on = [early, late].iter().all(|half| slope(half) * span > tolerance / 2.0);
-    let verdict = match (growth > tolerance, goes_on) {
+    let growth = median_slope(&floors) * span;
+    let is_sustained = [early, late].iter().all(|half| median_slope(half) * span > tolerance / 2.0);
+    let verdict = match (growth > tolerance, is_sustained) {
         (false, _) => Verdict::Steady,
         (true, false) => Verdict::Unclear,
         (true, true) => Verdict::Leak,
     };
-    Some(Fit { growth, per_hour: growth / span * 3_600.0, tolerance, verdict })
+    Some(Trend { growth, per_hour: growth / span * 3_600.0, tolerance, verdict })
 }
 
-fn slope(points: &[(f64, f64)]) -> f64 {
+fn median_slope(points: &[(f64, f64)]) -> f64 {
     let mut slopes = Vec::new();
     for (index, (from, low)) in points.iter().enumerate() {
         slopes.extend(points[index + 1..].iter().map(|(to, high)| (high - low) / (to - from)));
@@ -101,30 +103,30 @@ mod tests {
     use super::*;
 
     const MB: f64 = 1e6;
-    const RULE: Rule = Rule { noise: 2.0 * MB, per_data_byte: 3.0 };
+    const ALLOWANCE: Allowance = Allowance { noise: 2.0 * MB, per_data_byte: 3.0 };
 
     /// Returns two hours of samples: 100 MB plus a 30 MB sawtooth and noise. `extra` maps the time
     /// in hours to an additional value and the data size.
-    fn samples(more: impl Fn(f64) -> (f64, f64)) -> Vec<Point> {
+    fn samples(extra: impl Fn(f64) -> (f64, f64)) -> Vec<Point> {
         let mut rng = fastrand::Rng::with_seed(1);
         let point = |number: u32| {
             let seconds = f64::from(number * 10);
-            let (value, data_bytes) = more(seconds / 3_600.0);
-            let usual = 100.0 + seconds % 150.0 / 5.0 + rng.f64() * 2.0;
-            Point { seconds, value: usual * MB + value, data_bytes }
+            let (value, data_bytes) = extra(seconds / 3_600.0);
+            let baseline = 100.0 + seconds % 150.0 / 5.0 + rng.f64() * 2.0;
+            Point { seconds, value: baseline * MB + value, data_bytes }
         };
         (0..720).map(point).collect()
     }
 
-    fn is_leak(more: impl Fn(f64) -> (f64, f64)) -> bool {
-        fit(&samples(more), RULE).unwrap().verdict == Verdict::Leak
+    fn is_leak(extra: impl Fn(f64) -> (f64, f64)) -> bool {
+        fit(&samples(extra), ALLOWANCE).unwrap().verdict == Verdict::Leak
     }
 
     #[test]
     fn leak_below_the_sawtooth_is_detected() {
-        let found = fit(&samples(|hours| (8.0 * MB * hours, 0.0)), RULE).unwrap();
-        assert_eq!(found.verdict, Verdict::Leak);
-        assert!((7.0 * MB..9.0 * MB).contains(&found.per_hour), "{found:?}");
+        let trend = fit(&samples(|hours| (8.0 * MB * hours, 0.0)), ALLOWANCE).unwrap();
+        assert_eq!(trend.verdict, Verdict::Leak);
+        assert!((7.0 * MB..9.0 * MB).contains(&trend.per_hour), "{trend:?}");
     }
 
     #[test]
@@ -138,8 +140,8 @@ mod tests {
 
     #[test]
     fn growth_in_one_half_is_unclear() {
-        let found = fit(&samples(|hours| (50.0 * MB * hours.min(1.3), 0.0)), RULE).unwrap();
-        assert_eq!(found.verdict, Verdict::Unclear);
+        let trend = fit(&samples(|hours| (50.0 * MB * hours.min(1.3), 0.0)), ALLOWANCE).unwrap();
+        assert_eq!(trend.verdict, Verdict::Unclear);
     }
 
     #[test]
@@ -151,7 +153,7 @@ mod tests {
     #[test]
     fn short_or_sparse_runs_are_not_evaluated() {
         let all = samples(|hours| (1_000.0 * MB * hours, 0.0));
-        assert_eq!(fit(&all[..80], RULE), None);
-        assert_eq!(fit(&all.into_iter().step_by(20).collect::<Vec<_>>(), RULE), None);
+        assert_eq!(fit(&all[..80], ALLOWANCE), None);
+        assert_eq!(fit(&all.into_iter().step_by(20).collect::<Vec<_>>(), ALLOWANCE), None);
     }
 }

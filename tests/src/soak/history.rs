@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use gridkv_core::resp::Value;
 
-use super::board::Board;
+use super::board::Monitor;
 use crate::client::text;
-use crate::cluster::caller::{CallOutcome, Caller};
+use crate::cluster::caller::{CallOutcome, FailoverClient};
 
 /// The checker's cost is exponential in the worst case, so the clients regularly move to a new key.
 const OPERATIONS_PER_KEY: u64 = 200;
@@ -19,21 +19,25 @@ const OPERATIONS_PER_KEY: u64 = 200;
 #[derive(Debug)]
 pub(super) struct Histories {
     directory: PathBuf,
-    began_at: Instant,
+    started_at: Instant,
     operation_count: AtomicU64,
 }
 
 impl Histories {
     pub(super) fn new(directory: PathBuf) -> Self {
-        Self { directory, began_at: Instant::now(), operation_count: AtomicU64::new(0) }
+        Self { directory, started_at: Instant::now(), operation_count: AtomicU64::new(0) }
     }
 
     /// Sends one operation. Each has its own process number, because some never complete.
-    pub(super) fn step(&self, board: &Board, caller: &mut Caller) -> Result<(), String> {
+    pub(super) fn step(
+        &self,
+        monitor: &Monitor,
+        caller: &mut FailoverClient,
+    ) -> Result<(), String> {
         let process = self.operation_count.fetch_add(1, Ordering::Relaxed);
         let key = format!("shared:history:{}", process / OPERATIONS_PER_KEY);
         let value = format!("{process},");
-        let (function, words): (_, Vec<&str>) = match process % 7 {
+        let (function, args): (_, Vec<&str>) = match process % 7 {
             0 | 3 => ("read", vec!["GET", &key]),
             1 | 5 => ("append", vec!["APPEND", &key, &value]),
             2 => ("write", vec!["SET", &key, &value]),
@@ -41,9 +45,9 @@ impl Histories {
             _ => ("set-if-absent", vec!["SET", &key, &value, "NX", "GET"]),
         };
         let nil = || "nil".to_owned();
-        let argument = words.get(2).map_or_else(nil, |it| format!("{it:?}"));
+        let argument = args.get(2).map_or_else(nil, |it| format!("{it:?}"));
         self.record(process, "invoke", function, &argument)?;
-        let (kind, result) = match board.ask(caller, "histories", &[words])? {
+        let (kind, result) = match monitor.request(caller, "histories", &[args])? {
             CallOutcome::Value(reply) => match (function, reply) {
                 ("write" | "delete", _) | (_, Value::Null) => ("ok", nil()),
                 (_, Value::Integer(len)) => ("ok", len.to_string()),
@@ -58,7 +62,7 @@ impl Histories {
     /// Appends an event with a single write, so that the lines of a file are in real-time order.
     fn record(&self, process: u64, kind: &str, function: &str, value: &str) -> Result<(), String> {
         let path = self.directory.join(format!("key-{}.edn", process / OPERATIONS_PER_KEY));
-        let time = self.began_at.elapsed().as_nanos();
+        let time = self.started_at.elapsed().as_nanos();
         let line = format!(
             "{{:process {process}, :type :{kind}, :f :{function}, :value {value}, :time {time}}}\n"
         );

@@ -16,10 +16,10 @@ use std::time::Instant;
 use fastrand::Rng;
 use gridkv_core::resp::Value;
 
-use super::board::Board;
-use crate::client::{Client, encode, ok, sentence, value};
+use super::board::Monitor;
+use crate::client::{Client, encode, flatten, ok, value};
 use crate::cluster::Endpoint;
-use crate::cluster::caller::{CallOutcome, Caller, connect};
+use crate::cluster::caller::{CallOutcome, FailoverClient, connect};
 
 /// Large enough that a key is only rewritten after any clock difference has elapsed.
 const KEY_COUNT: u64 = 200;
@@ -29,7 +29,7 @@ pub(super) struct Listener {
     number: u16,
     rng: Rng,
     endpoints: Vec<Endpoint>,
-    caller: Caller,
+    caller: FailoverClient,
     subscription: Option<Subscription>,
     serial: u64,
 }
@@ -39,56 +39,59 @@ pub(super) struct Listener {
 struct Subscription {
     listener: u16,
     connection: Client,
-    debts: BTreeMap<(Owed, String), Debt>,
+    pending: BTreeMap<(Notification, String), Expectation>,
     /// The latest message's serial number, by publisher and connection.
     latest: BTreeMap<(u64, u64), u64>,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Owed {
+enum Notification {
     Invalidation,
     Event,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Debt {
+struct Expectation {
     since: Instant,
-    moves: u64,
+    membership_seq: u64,
 }
 
 impl Listener {
     pub(super) fn new(number: u16, endpoints: Vec<Endpoint>, rng: Rng) -> Self {
-        let caller = Caller::new(endpoints.clone(), None);
+        let caller = FailoverClient::new(endpoints.clone(), None);
         Self { number, rng, endpoints, caller, subscription: None, serial: 0 }
     }
 
     /// Reads a key and then modifies it.
-    pub(super) fn step(&mut self, board: &Board) -> Result<(), String> {
-        let Some(mut subscription) = self.subscription.take().or_else(|| self.open(board)) else {
+    pub(super) fn step(&mut self, monitor: &Monitor) -> Result<(), String> {
+        let Some(mut subscription) = self.subscription.take().or_else(|| self.subscribe(monitor))
+        else {
             return Ok(());
         };
         self.serial += 1;
         let name = format!("told:{}:{}", self.number, self.serial % KEY_COUNT);
-        let found = subscription.ask(board, &["GET", &name]);
-        subscription.check(board)?;
-        if found.is_none() || subscription.debts.is_empty() && self.rng.u16(..500) == 0 {
+        let reply = subscription.request(monitor, &["GET", &name]);
+        subscription.check(monitor)?;
+        if reply.is_none() || subscription.pending.is_empty() && self.rng.u16(..500) == 0 {
             self.caller.fail_over();
             return Ok(());
         }
         // The notifications of a second write would pass for those of the first.
-        let is_owed = subscription.debts.keys().any(|(_, key)| *key == name);
-        if !is_owed && !matches!(found, Some(Value::Error(_))) {
-            let (moves, serial) = (board.notes().moves, self.serial.to_string());
-            let words =
+        let is_pending = subscription.pending.keys().any(|(_, key)| *key == name);
+        if !is_pending && !matches!(reply, Some(Value::Error(_))) {
+            let (membership_seq, serial) =
+                (monitor.state().membership_seq, self.serial.to_string());
+            let args =
                 if self.rng.bool() { vec!["INCR", &name] } else { vec!["SET", &name, &serial] };
             if let CallOutcome::Value(_) =
-                board.ask(&mut self.caller, "client-side caches", &[words])?
+                monitor.request(&mut self.caller, "client-side caches", &[args])?
             {
-                let debt = Debt { since: Instant::now(), moves };
-                subscription
-                    .debts
-                    .extend([Owed::Invalidation, Owed::Event].map(|it| ((it, name.clone()), debt)));
+                let expected = Expectation { since: Instant::now(), membership_seq };
+                subscription.pending.extend(
+                    [Notification::Invalidation, Notification::Event]
+                        .map(|it| ((it, name.clone()), expected)),
+                );
             }
         }
         self.subscription = Some(subscription);
@@ -96,62 +99,69 @@ impl Listener {
     }
 
     /// Waits until no notification is pending and a published message is received.
-    pub(super) fn settle(&mut self, board: &Board) -> Result<(), String> {
-        board.until("pending notifications", || {
-            let mut subscription =
-                self.subscription.take().or_else(|| self.open(board)).ok_or("no connection")?;
+    pub(super) fn drain(&mut self, monitor: &Monitor) -> Result<(), String> {
+        monitor.wait_for("pending notifications", || {
+            let mut subscription = self
+                .subscription
+                .take()
+                .or_else(|| self.subscribe(monitor))
+                .ok_or("no connection")?;
             self.serial += 1;
             let sender = (self.number.into(), self.caller.connection_number() as u64);
             let message = format!("{} {} {}", sender.0, sender.1, self.serial);
-            self.caller.ask(&["PUBLISH", "news", &message]);
-            subscription.ask(board, &["PING"]).ok_or("the connection has ended")?;
-            let verdict = subscription.check(board);
-            let owed = format!("{:?}, or a message", subscription.debts.keys().next());
+            self.caller.call(&["PUBLISH", "news", &message]);
+            subscription.request(monitor, &["PING"]).ok_or("the connection has ended")?;
+            let verdict = subscription.check(monitor);
+            let missing = format!("{:?}, or a message", subscription.pending.keys().next());
             if verdict.is_err()
-                || subscription.debts.is_empty() && subscription.latest.contains_key(&sender)
+                || subscription.pending.is_empty() && subscription.latest.contains_key(&sender)
             {
                 return Ok(verdict);
             }
             self.subscription = Some(subscription);
-            Err(owed)
+            Err(missing)
         })?
     }
 
-    fn open(&mut self, board: &Board) -> Option<Subscription> {
+    fn subscribe(&mut self, monitor: &Monitor) -> Option<Subscription> {
         let connection = connect(&self.endpoints[self.rng.usize(..self.endpoints.len())])?;
         let mut subscription = Subscription {
             listener: self.number,
             connection,
-            debts: BTreeMap::new(),
+            pending: BTreeMap::new(),
             latest: BTreeMap::new(),
-            wrong: None,
+            violation: None,
         };
         // Subscribe to a channel that is never used again, which nodes must eventually forget.
-        let own = format!("once:{}:{}", self.number, self.serial);
+        let unique_channel = format!("once:{}:{}", self.number, self.serial);
         let changes = format!("__keyspace@0__:told:{}:*", self.number);
-        subscription.ask(board, &["HELLO", "3"])?;
-        subscription.ask(board, &["CLIENT", "TRACKING", "ON"]).filter(|reply| *reply == ok())?;
-        subscription.send(&["SUBSCRIBE", "news", &own])?;
+        subscription.request(monitor, &["HELLO", "3"])?;
+        subscription
+            .request(monitor, &["CLIENT", "TRACKING", "ON"])
+            .filter(|reply| *reply == ok())?;
+        subscription.send(&["SUBSCRIBE", "news", &unique_channel])?;
         subscription.send(&["PSUBSCRIBE", &changes])?;
         // Subscriptions are confirmed by push messages, so the first reply belongs to `PING` unless
         // a subscription was rejected.
-        subscription.ask(board, &["PING"]).filter(|reply| !matches!(reply, Value::Error(_)))?;
+        subscription
+            .request(monitor, &["PING"])
+            .filter(|reply| !matches!(reply, Value::Error(_)))?;
         Some(subscription)
     }
 }
 
 impl Subscription {
-    fn send(&self, words: &[&str]) -> Option<()> {
-        self.connection.stream().write_all(&encode(words)).ok()
+    fn send(&self, args: &[&str]) -> Option<()> {
+        self.connection.stream().write_all(&encode(args)).ok()
     }
 
     /// Sends a request and handles all push messages that precede its reply. Returns `None` if the
     /// connection closes or times out.
-    fn ask(&mut self, board: &Board, words: &[&str]) -> Option<Value> {
-        self.send(words)?;
+    fn request(&mut self, monitor: &Monitor, args: &[&str]) -> Option<Value> {
+        self.send(args)?;
         loop {
             match value(&self.connection.try_reply_bytes().ok()?) {
-                push @ Value::Push(_) => self.on_push(board, &sentence(&push)),
+                push @ Value::Push(_) => self.on_push(monitor, &flatten(&push)),
                 // This is not a reply: the node is explaining why it closes the connection.
                 Value::Error(text) if String::from_utf8_lossy(&text).contains("were missed") => {
                     return None;
@@ -161,44 +171,54 @@ impl Subscription {
         }
     }
 
-    fn on_push(&mut self, board: &Board, push: &str) {
+    fn on_push(&mut self, monitor: &Monitor, push: &str) {
         match push.split(' ').collect::<Vec<_>>()[..] {
-            ["invalidate", "-"] => self.debts.retain(|(owed, _), _| *owed != Owed::Invalidation),
+            ["invalidate", "-"] => {
+                self.pending.retain(|(kind, _), _| *kind != Notification::Invalidation)
+            }
             ["invalidate", ref names @ ..] => {
-                board.count("invalidations");
+                monitor.count("invalidations");
                 for name in names {
-                    self.debts.remove(&(Owed::Invalidation, (*name).to_owned()));
+                    self.pending.remove(&(Notification::Invalidation, (*name).to_owned()));
                 }
             }
             ["pmessage", _, channel, "set"] => {
-                board.count("keyspace events");
+                monitor.count("keyspace events");
                 let name = channel.trim_start_matches("__keyspace@0__:");
-                self.debts.remove(&(Owed::Event, name.to_owned()));
+                self.pending.remove(&(Notification::Event, name.to_owned()));
             }
             ["message", "news", publisher, connection, serial] => {
-                board.count("messages");
+                monitor.count("messages");
                 let [publisher, connection, serial] =
                     [publisher, connection, serial].map(|it| it.parse().unwrap_or(0));
-                let before = self.latest.insert((publisher, connection), serial).unwrap_or(0);
-                if before >= serial {
-                    self.wrong = Some(format!("`{push}` comes after number {before}"));
+                let previous = self.latest.insert((publisher, connection), serial).unwrap_or(0);
+                if previous >= serial {
+                    self.violation = Some(format!("`{push}` comes after number {previous}"));
                 }
             }
             ["subscribe" | "psubscribe", ..] => {}
-            _ => self.wrong = Some(format!("a listener received the unexpected message `{push}`")),
+            _ => {
+                self.violation =
+                    Some(format!("a listener received the unexpected message `{push}`"))
+            }
         }
     }
 
-    fn check(&mut self, board: &Board) -> Result<(), String> {
+    fn check(&mut self, monitor: &Monitor) -> Result<(), String> {
         // A node only reports changes to keys that it replicates, and with four members it does not
         // replicate all of them.
-        let moves = board.notes().moves;
-        let had_copy = |debt: &Debt| debt.moves == moves && moves.is_multiple_of(2);
-        self.debts.retain(|(owed, _), debt| *owed == Owed::Invalidation || had_copy(debt));
-        let oldest = self.debts.iter().min_by_key(|(_, debt)| debt.since);
-        let oldest = oldest.map(|((owed, name), debt)| (debt.since, format!("{owed:?} of {name}")));
+        let membership_seq = monitor.state().membership_seq;
+        let was_replica = |expected: &Expectation| {
+            expected.membership_seq == membership_seq && membership_seq.is_multiple_of(2)
+        };
+        self.pending.retain(|(kind, _), expected| {
+            *kind == Notification::Invalidation || was_replica(expected)
+        });
+        let oldest = self.pending.iter().min_by_key(|(_, expected)| expected.since);
+        let oldest =
+            oldest.map(|((kind, name), expected)| (expected.since, format!("{kind:?} of {name}")));
         let nothing = || (Instant::now(), "a reply".to_owned());
-        board.notes().owed.insert(self.listener, oldest.unwrap_or_else(nothing));
-        self.wrong.take().map_or(Ok(()), Err)
+        monitor.state().pending.insert(self.listener, oldest.unwrap_or_else(nothing));
+        self.violation.take().map_or(Ok(()), Err)
     }
 }

@@ -42,16 +42,16 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use rustix::process::Signal;
 
-use self::board::Board;
-use self::faults::{FAULTS, Fault, Injection};
+use self::board::Monitor;
+use self::faults::{FAULTS, Fault, Injector};
 use self::history::Histories;
 use self::listener::Listener;
 use self::samples::Samples;
-use self::stage::Stage;
+use self::stage::Testbed;
 use self::writer::{Reader, Writer, scan_all};
 use crate::client::text;
 use crate::cluster::Endpoint;
-use crate::cluster::caller::{CallOutcome, Caller};
+use crate::cluster::caller::{CallOutcome, FailoverClient};
 
 const NODE_COUNT: usize = 3;
 const WRITER_COUNT: u16 = 4;
@@ -99,48 +99,49 @@ pub fn run(
     interrupted: Arc<AtomicBool>,
     print_line: fn(&str),
 ) -> Result<(), String> {
-    let board = Board::new(interrupted);
+    let monitor = Monitor::new(interrupted);
     let mut rng = Rng::with_seed(options.seed);
     let samples = Samples::new(&options.out.join("samples.tsv")).map_err(|it| it.to_string())?;
-    let mut stage = Stage::build(options)?;
-    let (mut possible, mut skipped) = (Vec::new(), Vec::new());
+    let mut testbed = Testbed::build(options)?;
+    let (mut faults, mut skipped) = (Vec::new(), Vec::new());
     let is_selected = |name: &str| options.faults.iter().any(|it| it == name);
     for (fault, name) in FAULTS.into_iter().filter(|(_, name)| is_selected(name)) {
-        if let Some(why) = fault.obstacle(&stage) {
-            print_line(&format!("SKIPPED {name}: {why}"));
+        if let Some(reason) = fault.skip_reason(&testbed) {
+            print_line(&format!("SKIPPED {name}: {reason}"));
             skipped.push(name);
         } else {
-            possible.push((fault, name));
+            faults.push((fault, name));
         }
     }
-    if possible.is_empty() {
+    if faults.is_empty() {
         return Err("none of the selected faults can be injected on this machine".to_owned());
     }
     for _ in 0..NODE_COUNT {
-        stage.add(&board)?;
+        testbed.add_node(&monitor)?;
     }
-    stage.recover(&board)?;
-    let writer = |number: u16| Writer::new(number, stage.endpoints(number.into()), rng.fork());
+    testbed.wait_healthy(&monitor)?;
+    let writer = |number: u16| Writer::new(number, testbed.endpoints(number.into()), rng.fork());
     let mut writers: Vec<Writer> = (0..WRITER_COUNT).map(writer).collect();
-    let listener = |number: u16| Listener::new(number, stage.endpoints(number.into()), rng.fork());
+    let listener =
+        |number: u16| Listener::new(number, testbed.endpoints(number.into()), rng.fork());
     let numbers = WRITER_COUNT..WRITER_COUNT + LISTENER_COUNT;
     let mut listeners: Vec<Listener> = numbers.map(listener).collect();
-    let began_at = Instant::now();
+    let started_at = Instant::now();
     let mut soak = Soak {
         options,
-        board: &board,
+        monitor: &monitor,
         print_line,
-        stage,
+        testbed,
         rng,
         samples,
-        began_at,
-        possible,
-        deck: Vec::new(),
+        started_at,
+        faults,
+        queue: Vec::new(),
         outages: BTreeMap::new(),
     };
     let histories = options.has_histories.then(|| Histories::new(options.out.clone()));
-    while began_at.elapsed() < options.duration {
-        soak.period(&mut writers, &mut listeners, histories.as_ref())?;
+    while started_at.elapsed() < options.duration {
+        soak.run_period(&mut writers, &mut listeners, histories.as_ref())?;
         soak.check_all(&mut writers)?;
     }
     soak.kill_all()?;
@@ -150,139 +151,144 @@ pub fn run(
 
 struct Soak<'a> {
     options: &'a Options,
-    board: &'a Board,
+    monitor: &'a Monitor,
     print_line: fn(&str),
-    stage: Stage,
+    testbed: Testbed,
     rng: Rng,
     samples: Samples,
-    began_at: Instant,
-    possible: Vec<(Fault, &'static str)>,
+    started_at: Instant,
+    faults: Vec<(Fault, &'static str)>,
     /// The faults still to be injected before any is repeated.
-    deck: Vec<(Fault, &'static str)>,
+    queue: Vec<(Fault, &'static str)>,
     /// For each injection of each fault, the longest time that a writer went without a successful
     /// reply.
     outages: BTreeMap<&'static str, Vec<Duration>>,
 }
 
 impl Soak<'_> {
-    fn say(&self, line: &str) {
-        let seconds = self.began_at.elapsed().as_secs();
+    fn log(&self, line: &str) {
+        let seconds = self.started_at.elapsed().as_secs();
         let (hours, minutes, seconds) = (seconds / 3_600, seconds / 60 % 60, seconds % 60);
         (self.print_line)(&format!("{hours}:{minutes:02}:{seconds:02} {line}"));
     }
 
     /// Runs clients and rounds until the next full check is due.
-    fn period(
+    fn run_period(
         &mut self,
         writers: &mut [Writer],
         listeners: &mut [Listener],
         histories: Option<&Histories>,
     ) -> Result<(), String> {
-        let (board, options) = (self.board, self.options);
-        let ends_at =
-            (Instant::now() + options.check_interval).min(self.began_at + options.duration);
-        board.notes().is_closing = false;
-        board.notes().served_at.clear();
+        let (monitor, options) = (self.monitor, self.options);
+        let deadline =
+            (Instant::now() + options.check_interval).min(self.started_at + options.duration);
+        monitor.state().is_stopping = false;
+        monitor.state().served_at.clear();
         let repeat = |pause: Duration, step: &mut dyn FnMut() -> Result<(), String>| {
-            while !board.notes().is_closing {
+            while !monitor.state().is_stopping {
                 step()?;
-                board.pass(pause)?;
+                monitor.sleep(pause)?;
             }
             Ok(())
         };
         std::thread::scope(|scope| {
             for writer in writers {
                 scope.spawn(move || {
-                    guarded(board, || repeat(options.pause, &mut || writer.step(board)));
+                    supervise(monitor, || repeat(options.pause, &mut || writer.step(monitor)));
                 });
             }
             for listener in listeners {
                 scope.spawn(move || {
-                    guarded(board, || {
-                        repeat(LISTENER_PAUSE, &mut || listener.step(board))?;
-                        listener.settle(board)
+                    supervise(monitor, || {
+                        repeat(LISTENER_PAUSE, &mut || listener.step(monitor))?;
+                        listener.drain(monitor)
                     });
                 });
             }
             for (number, histories) in
                 histories.iter().cycle().take(HISTORY_CLIENT_COUNT).enumerate()
             {
-                let mut caller = Caller::new(self.stage.endpoints(number), Some("linearizable"));
+                let mut caller =
+                    FailoverClient::new(self.testbed.endpoints(number), Some("linearizable"));
                 scope.spawn(move || {
-                    guarded(board, || {
-                        repeat(options.pause, &mut || histories.step(board, &mut caller))
+                    supervise(monitor, || {
+                        repeat(options.pause, &mut || histories.step(monitor, &mut caller))
                     });
                 });
             }
-            guarded(board, || self.rounds(ends_at));
-            board.notes().is_closing = true;
+            supervise(monitor, || self.run_rounds(deadline));
+            monitor.state().is_stopping = true;
         });
-        board.check()
+        monitor.check()
     }
 
-    fn rounds(&mut self, ends_at: Instant) -> Result<(), String> {
+    fn run_rounds(&mut self, deadline: Instant) -> Result<(), String> {
         let mut due_at = Instant::now() + self.options.fault_interval / 2;
         loop {
             loop {
-                let left = due_at.min(ends_at).saturating_duration_since(Instant::now());
-                self.board.pass(left.min(SAMPLE_INTERVAL))?;
-                self.stage.check_nodes()?;
-                self.samples.take(self.began_at.elapsed(), &mut self.stage, self.board)?;
-                if left <= SAMPLE_INTERVAL {
+                let remaining = due_at.min(deadline).saturating_duration_since(Instant::now());
+                self.monitor.sleep(remaining.min(SAMPLE_INTERVAL))?;
+                self.testbed.check_nodes()?;
+                self.samples.record(self.started_at.elapsed(), &mut self.testbed, self.monitor)?;
+                if remaining <= SAMPLE_INTERVAL {
                     break;
                 }
             }
-            if Instant::now() >= ends_at {
+            if Instant::now() >= deadline {
                 return Ok(());
             }
             due_at = Instant::now() + self.options.fault_interval;
-            self.round()?;
+            self.run_round()?;
         }
     }
 
-    fn round(&mut self) -> Result<(), String> {
-        if self.deck.is_empty() {
-            self.deck.clone_from(&self.possible);
-            self.rng.shuffle(&mut self.deck);
+    fn run_round(&mut self) -> Result<(), String> {
+        if self.queue.is_empty() {
+            self.queue.clone_from(&self.faults);
+            self.rng.shuffle(&mut self.queue);
         }
-        let (fault, name) = self.deck.pop().expect("a fault is possible");
+        let (fault, name) = self.queue.pop().expect("a fault is possible");
         // Some faults end before the other nodes notice. Most last until the node has been declared
         // dead.
         let longest = (self.options.fault_interval / 3).max(Duration::from_secs(6));
-        let lasts = longest.mul_f64(0.05 + 0.95 * self.rng.f64());
-        let board = self.board;
-        let failed = |why| format!("{name}: {why}");
+        let duration = longest.mul_f64(0.05 + 0.95 * self.rng.f64());
+        let monitor = self.monitor;
+        let with_name = |reason| format!("{name}: {reason}");
         let due_at = Instant::now();
-        board.until("pending notifications", || {
-            let notes = board.notes();
-            let unpaid = notes.owed.values().find(|(since, _)| *since < due_at);
-            unpaid.map_or(Ok(()), |(_, what)| Err(what.clone()))
+        monitor.wait_for("pending notifications", || {
+            let state = monitor.state();
+            let overdue = state.pending.values().find(|(since, _)| *since < due_at);
+            overdue.map_or(Ok(()), |(_, what)| Err(what.clone()))
         })?;
-        board.notes().outage = Duration::ZERO;
-        self.say(&format!("{name} ..."));
-        let mut injection = Injection { stage: &mut self.stage, board, rng: &mut self.rng, lasts };
-        let made = injection.make(fault).map_err(failed)?;
+        monitor.state().outage = Duration::ZERO;
+        self.log(&format!("{name} ..."));
+        let mut injection =
+            Injector { testbed: &mut self.testbed, monitor, rng: &mut self.rng, duration };
+        let description = injection.inject(fault).map_err(with_name)?;
         let healed_at = Instant::now();
-        self.stage.recover(board).map_err(failed)?;
-        self.write_to_all_replicas().map_err(failed)?;
+        self.testbed.wait_healthy(monitor).map_err(with_name)?;
+        self.write_to_all_replicas().map_err(with_name)?;
         let healthy_at = Instant::now();
-        board.until("all writers to be served", || {
-            let count = board.notes().served_at.values().filter(|at| **at > healthy_at).count();
+        monitor.wait_for("all writers to be served", || {
+            let count = monitor.state().served_at.values().filter(|at| **at > healthy_at).count();
             (count == usize::from(WRITER_COUNT)).then_some(()).ok_or_else(|| format!("{count} are"))
         })?;
-        board.notes().round += 1;
-        let (outage, took) = (board.notes().outage, healthy_at - healed_at);
+        monitor.state().round += 1;
+        let (outage, recovery) = (monitor.state().outage, healthy_at - healed_at);
         self.outages.entry(name).or_default().push(outage);
-        self.say(&format!("{name} {made}; healthy after {took:.1?}; longest wait {outage:.1?}"));
+        self.log(&format!(
+            "{name} {description}; healthy after {recovery:.1?}; longest wait {outage:.1?}"
+        ));
         Ok(())
     }
 
     /// Waits until a write at `all` succeeds through each node, which needs every link to be up.
     fn write_to_all_replicas(&mut self) -> Result<(), String> {
-        for place in self.stage.running() {
-            let mut caller = Caller::new(vec![self.stage.member(place).endpoint()], Some("all"));
-            self.board.until("a write at `all`", || {
-                match caller.ask(&["SET", "shared:all", ""]) {
+        for site in self.testbed.running() {
+            let mut caller =
+                FailoverClient::new(vec![self.testbed.member(site).endpoint()], Some("all"));
+            self.monitor.wait_for("a write at `all`", || {
+                match caller.call(&["SET", "shared:all", ""]) {
                     CallOutcome::Value(_) => Ok(()),
                     failure => Err(format!("{failure:?}")),
                 }
@@ -293,20 +299,22 @@ impl Soak<'_> {
 
     /// Verifies every key on every node against the clients' models.
     fn check_all(&mut self, writers: &mut [Writer]) -> Result<(), String> {
-        let board = self.board;
+        let monitor = self.monitor;
         let mut key_count = 0;
-        for place in self.stage.running() {
-            let member = self.stage.member(place);
+        for site in self.testbed.running() {
+            let member = self.testbed.member(site);
             let (node, name) = (&member.endpoint(), &member.name);
             let counts: Result<usize, String> = std::thread::scope(|scope| {
-                let check = writers.iter_mut().map(|it| scope.spawn(|| it.check_all(board, node)));
+                let check =
+                    writers.iter_mut().map(|it| scope.spawn(|| it.check_all(monitor, node)));
                 let threads: Vec<_> = check.collect();
                 threads.into_iter().map(|it| it.join().expect("a check does not panic")).sum()
             });
-            let checked = counts.and_then(|count| check_rest(board, node, writers).map(|()| count));
-            key_count = checked.map_err(|wrong| format!("full check of {name}: {wrong}"))?;
+            let checked = counts
+                .and_then(|count| check_counters_and_scan(monitor, node, writers).map(|()| count));
+            key_count = checked.map_err(|error| format!("full check of {name}: {error}"))?;
         }
-        self.say(&format!(
+        self.log(&format!(
             "full check: {key_count} keys verified on each node at three consistency levels"
         ));
         Ok(())
@@ -315,37 +323,39 @@ impl Soak<'_> {
     /// Kills and restarts all nodes. Earlier checks may have read from memory, so this reveals what
     /// is on disk.
     fn kill_all(&mut self) -> Result<(), String> {
-        self.stage.check_nodes()?;
-        let running = self.stage.running();
-        running.iter().for_each(|it| self.stage.member(*it).pause());
-        running.iter().try_for_each(|it| self.stage.end(self.board, *it, Some(Signal::KILL)))?;
-        running.iter().try_for_each(|it| self.stage.start(self.board, *it))?;
-        self.stage.recover(self.board)?;
-        self.say("all nodes were killed simultaneously and have recovered");
+        self.testbed.check_nodes()?;
+        let running = self.testbed.running();
+        running.iter().for_each(|it| self.testbed.member(*it).pause());
+        running
+            .iter()
+            .try_for_each(|it| self.testbed.stop(self.monitor, *it, Some(Signal::KILL)))?;
+        running.iter().try_for_each(|it| self.testbed.start(self.monitor, *it))?;
+        self.testbed.wait_healthy(self.monitor)?;
+        self.log("all nodes were killed simultaneously and have recovered");
         Ok(())
     }
 
     fn report(&mut self, skipped: &[&str]) -> Result<(), String> {
-        let (print_line, notes) = (self.print_line, self.board.notes());
-        print_line(&format!("\nsucceeded or arrived: {:?}", notes.done));
-        print_line(&format!("failed: {:?}\n", notes.failed));
+        let (print_line, state) = (self.print_line, self.monitor.state());
+        print_line(&format!("\nsucceeded or arrived: {:?}", state.succeeded));
+        print_line(&format!("failed: {:?}\n", state.failed));
         for (name, outages) in &mut self.outages {
             outages.sort_unstable();
             let count = outages.len();
-            let (median, most) = (outages[count / 2], outages[count - 1]);
+            let (median, max) = (outages[count / 2], outages[count - 1]);
             print_line(&format!(
-                "{name:<16}{count:>4} times; longest wait {median:.1?} at the median, {most:.1?} \
+                "{name:<16}{count:>4} times; longest wait {median:.1?} at the median, {max:.1?} \
                  at most"
             ));
         }
         print_line("");
-        let growth = self.samples.judge(print_line)?;
-        let names = self.possible.iter().map(|(_, name)| *name);
-        let unmet: Vec<&str> = names.filter(|it| !self.outages.contains_key(it)).collect();
-        let mut verdict = format!("\nPASSED: {} faults, no wrong reply, {growth}", notes.round);
-        for (why, names) in [("SKIPPED", skipped), ("no time for", &unmet)] {
+        let growth = self.samples.report(print_line)?;
+        let names = self.faults.iter().map(|(_, name)| *name);
+        let not_run: Vec<&str> = names.filter(|it| !self.outages.contains_key(it)).collect();
+        let mut verdict = format!("\nPASSED: {} faults, no wrong reply, {growth}", state.round);
+        for (reason, names) in [("SKIPPED", skipped), ("no time for", &not_run)] {
             if !names.is_empty() {
-                verdict += &format!("; {why}: {}", names.join(", "));
+                verdict += &format!("; {reason}: {}", names.join(", "));
             }
         }
         print_line(&verdict);
@@ -354,27 +364,32 @@ impl Soak<'_> {
 }
 
 /// Checks the shared counters, and that a scan returns exactly the keys that exist.
-fn check_rest(board: &Board, node: &Endpoint, writers: &[Writer]) -> Result<(), String> {
-    let counters = board.notes().counters.clone();
-    let mut reader = Reader::new(board, node, "linearizable");
+fn check_counters_and_scan(
+    monitor: &Monitor,
+    node: &Endpoint,
+    writers: &[Writer],
+) -> Result<(), String> {
+    let counters = monitor.state().counters.clone();
+    let mut reader = Reader::new(monitor, node, "linearizable");
     for (index, counter) in counters.iter().enumerate() {
         let name = format!("shared:{index}");
         reader.check(&["GET", &name], |it| counter.check(text(it).parse().unwrap_or(0)))?;
     }
-    let mut caller = Caller::new(vec![node.clone()], None);
+    let mut caller = FailoverClient::new(vec![node.clone()], None);
     // Retry until the short-lived keys have expired.
-    board.until("a scan with the expected keys", || {
-        let mut shown = scan_all("*", |words| Ok(caller.ask(words)))?.ok_or("SCAN fails")?;
-        writers.iter().try_for_each(|writer| writer.check_shown(&mut shown))?;
-        let stray = shown.iter().find(|it| !it.starts_with("told:") && !it.starts_with("shared:"));
+    monitor.wait_for("a scan with the expected keys", || {
+        let mut scanned = scan_all("*", |args| Ok(caller.call(args)))?.ok_or("SCAN fails")?;
+        writers.iter().try_for_each(|writer| writer.check_scanned(&mut scanned))?;
+        let stray =
+            scanned.iter().find(|it| !it.starts_with("told:") && !it.starts_with("shared:"));
         stray.map_or(Ok(()), |name| Err(format!("SCAN shows {name}")))
     })
 }
 
 /// Runs a thread's work. An error or a panic stops all other threads.
-fn guarded(board: &Board, work: impl FnOnce() -> Result<(), String>) {
+fn supervise(monitor: &Monitor, work: impl FnOnce() -> Result<(), String>) {
     let panicked = |_| Err("a thread panicked; see the output above".to_owned());
     if let Err(failure) = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked) {
-        board.notes().failure.get_or_insert(failure);
+        monitor.state().failure.get_or_insert(failure);
     }
 }

@@ -11,32 +11,32 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use super::board::Board;
-use super::growth::{DURATION_MIN, Fit, Point, Rule, Verdict, fit};
-use super::stage::{ELDER, Stage};
+use super::board::Monitor;
+use super::growth::{Allowance, DURATION_MIN, Point, Trend, Verdict, fit};
+use super::stage::{ANCHOR, Testbed};
 use crate::cluster::Member;
 
 const MIB: f64 = 1_048_576.0;
-const MEMORY: Rule = Rule { noise: 2.0, per_data_byte: 3.0 / MIB };
-const DISK: Rule = Rule { noise: 4.0, per_data_byte: 3.0 / MIB };
+const MEMORY: Allowance = Allowance { noise: 2.0, per_data_byte: 3.0 / MIB };
+const DISK: Allowance = Allowance { noise: 4.0, per_data_byte: 3.0 / MIB };
 /// The tombstone count follows throughput, which rises when a shared machine becomes idle. A real
 /// leak exceeds this limit within minutes.
-const TOMBSTONES: Option<Rule> = count(2_000.0);
+const TOMBSTONES: Option<Allowance> = counter_allowance(2_000.0);
 
-const fn count(noise: f64) -> Option<Rule> {
-    Some(Rule { noise, per_data_byte: 0.0 })
+const fn counter_allowance(noise: f64) -> Option<Allowance> {
+    Some(Allowance { noise, per_data_byte: 0.0 })
 }
 
 /// The columns of a sample. Those without a rule are not checked for leaks.
-const METRICS: [(&str, Option<Rule>); 13] = [
+const METRICS: [(&str, Option<Allowance>); 13] = [
     ("data, MiB", None),
     ("resident memory, MiB", Some(MEMORY)),
     ("accounted memory, MiB", Some(MEMORY)),
-    ("descriptors", count(4.0)),
-    ("threads", count(3.0)),
+    ("descriptors", counter_allowance(4.0)),
+    ("threads", counter_allowance(3.0)),
     ("disk, MiB", Some(DISK)),
     ("tombstones", TOMBSTONES),
-    ("promises", count(500.0)),
+    ("promises", counter_allowance(500.0)),
     ("disk of the others, MiB", Some(DISK)),
     ("tombstones of the others", TOMBSTONES),
     ("latency p50, ms", None),
@@ -58,48 +58,48 @@ impl Samples {
         Ok(Self { rows: Vec::new(), file })
     }
 
-    pub(super) fn take(
+    pub(super) fn record(
         &mut self,
-        at: Duration,
-        stage: &mut Stage,
-        board: &Board,
+        elapsed: Duration,
+        testbed: &mut Testbed,
+        monitor: &Monitor,
     ) -> Result<(), String> {
         let (mut others_disk, mut others_tombstones) = (0.0_f64, 0.0_f64);
-        for place in stage.running().into_iter().filter(|it| *it != ELDER) {
-            let member = stage.member(place);
+        for site in testbed.running().into_iter().filter(|it| *it != ANCHOR) {
+            let member = testbed.member(site);
             others_disk = others_disk.max(disk_bytes(&member.data) as f64);
             others_tombstones = others_tombstones.max(member.metric("gridkv_tombstones") as f64);
         }
         let [median, tail] = {
-            let latencies = &mut board.notes().latencies;
-            let found = [0.5, 0.99].map(|it| latencies.value_at_quantile(it) as f64 / 1e3);
+            let latencies = &mut monitor.state().latencies;
+            let quantiles = [0.5, 0.99].map(|it| latencies.value_at_quantile(it) as f64 / 1e3);
             latencies.reset();
-            found
+            quantiles
         };
-        let elder = stage.member(ELDER);
-        let (_, page) = elder.program().page("/metrics");
+        let anchor = testbed.member(ANCHOR);
+        let (_, page) = anchor.program().http_get("/metrics");
         let row = [
-            largest(&page, "gridkv_payload_bytes ")? / MIB,
-            elder.program().resident_bytes() as f64 / MIB,
-            largest(&page, "gridkv_used_memory_bytes ")? / MIB,
-            entry_count(elder, "fd")?,
-            entry_count(elder, "task")?,
-            disk_bytes(&elder.data) as f64 / MIB,
-            largest(&page, "gridkv_tombstones ")?,
-            largest(&page, "gridkv_cluster_promises ")?,
+            max_metric(&page, "gridkv_payload_bytes ")? / MIB,
+            anchor.program().resident_bytes() as f64 / MIB,
+            max_metric(&page, "gridkv_used_memory_bytes ")? / MIB,
+            proc_entry_count(anchor, "fd")?,
+            proc_entry_count(anchor, "task")?,
+            disk_bytes(&anchor.data) as f64 / MIB,
+            max_metric(&page, "gridkv_tombstones ")?,
+            max_metric(&page, "gridkv_cluster_promises ")?,
             others_disk / MIB,
             others_tombstones,
             median,
             tail,
-            largest(&page, "gridkv_turn_seconds_max{")? * 1e3,
+            max_metric(&page, "gridkv_turn_seconds_max{")? * 1e3,
         ];
-        self.rows.push((at.as_secs_f64(), row));
+        self.rows.push((elapsed.as_secs_f64(), row));
         let line = row.map(|value| format!("{value:.2}")).join("\t");
-        writeln!(self.file, "{}\t{line}", at.as_secs()).map_err(|error| error.to_string())
+        writeln!(self.file, "{}\t{line}", elapsed.as_secs()).map_err(|error| error.to_string())
     }
 
     /// Prints the table of metrics and returns a short verdict. Fails if a metric leaks.
-    pub(super) fn judge(&self, print_line: fn(&str)) -> Result<String, String> {
+    pub(super) fn report(&self, print_line: fn(&str)) -> Result<String, String> {
         print_line(&format!(
             "{:<26}{:>10}{:>10}{:>10}{:>10}",
             "", "min", "median", "max", "per hour"
@@ -114,15 +114,15 @@ impl Samples {
             let points: Vec<Point> = self.rows.iter().map(point).collect();
             let mut values: Vec<f64> = points.iter().map(|it| it.value).collect();
             values.sort_unstable_by(f64::total_cmp);
-            let [least, median, most] = [0, 1, 2].map(|half| values[(values.len() - 1) * half / 2]);
-            let found = fit(&points, rule.unwrap_or(Rule { noise: 0.0, per_data_byte: 0.0 }));
+            let [min, median, max] = [0, 1, 2].map(|half| values[(values.len() - 1) * half / 2]);
+            let trend = fit(&points, rule.unwrap_or(Allowance { noise: 0.0, per_data_byte: 0.0 }));
             let verdict =
-                found.map_or_else(String::new, |Fit { growth, per_hour, tolerance, verdict }| {
-                    let judged = format!("  {verdict:?}: {growth:+.1}, tolerated {tolerance:.1}");
-                    format!("{per_hour:>+10.1}{}", if rule.is_some() { &judged } else { "" })
+                trend.map_or_else(String::new, |Trend { growth, per_hour, tolerance, verdict }| {
+                    let detail = format!("  {verdict:?}: {growth:+.1}, tolerated {tolerance:.1}");
+                    format!("{per_hour:>+10.1}{}", if rule.is_some() { &detail } else { "" })
                 });
-            print_line(&format!("{name:<26}{least:>10.1}{median:>10.1}{most:>10.1}{verdict}"));
-            verdicts.extend(rule.and(found).map(|it| (it.verdict, name)));
+            print_line(&format!("{name:<26}{min:>10.1}{median:>10.1}{max:>10.1}{verdict}"));
+            verdicts.extend(rule.and(trend).map(|it| (it.verdict, name)));
         }
         if verdicts.is_empty() {
             let (count, minutes) = (self.rows.len(), DURATION_MIN.as_secs() / 60);
@@ -145,13 +145,13 @@ impl Samples {
 }
 
 /// Returns the largest value among the metrics that start with `prefix`.
-fn largest(page: &str, prefix: &str) -> Result<f64, String> {
+fn max_metric(page: &str, prefix: &str) -> Result<f64, String> {
     let lines = page.lines().filter(|line| line.starts_with(prefix));
     let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok());
     values.reduce(f64::max).ok_or_else(|| format!("the metrics have no {prefix}"))
 }
 
-fn entry_count(member: &mut Member, directory: &str) -> Result<f64, String> {
+fn proc_entry_count(member: &mut Member, directory: &str) -> Result<f64, String> {
     let entries = std::fs::read_dir(format!("/proc/{}/{directory}", member.program().id()));
     entries.map(|it| it.count() as f64).map_err(|error| format!("{}: {error}", member.name))
 }
@@ -161,8 +161,8 @@ fn entry_count(member: &mut Member, directory: &str) -> Result<f64, String> {
 fn disk_bytes(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let bytes = entries.map(|entry| match entry.metadata() {
-        Ok(about) if about.is_dir() => disk_bytes(&entry.path()),
-        about => about.map_or(0, |it| it.blocks() * 512),
+        Ok(metadata) if metadata.is_dir() => disk_bytes(&entry.path()),
+        metadata => metadata.map_or(0, |it| it.blocks() * 512),
     });
     bytes.sum()
 }

@@ -8,9 +8,9 @@ use std::time::Instant;
 use gridkv_tests::client::text;
 use gridkv_tests::cluster::load::{Load, Options};
 use gridkv_tests::cluster::{Cluster, Member, Spec, free_address};
-use gridkv_tests::process::say;
+use gridkv_tests::process::eprint_line;
 use gridkv_tests::seed;
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 use rustix::process::Signal;
 
 use crate::util::unset;
@@ -20,7 +20,7 @@ fn reconfigure(member: &mut Member, address: SocketAddr, all: &[SocketAddr]) {
     unset(member, "--bootstrap");
     let all: Vec<String> = all.iter().map(ToString::to_string).collect();
     member.set("--join", &all.join(","));
-    member.move_to(address);
+    member.set_address(address);
 }
 
 /// Kills all nodes and restarts them at these addresses.
@@ -42,7 +42,7 @@ fn reported_addresses(member: &mut Member) -> [BTreeSet<String>; 2] {
     let members = status["members"].as_array().expect("members").iter();
     let addresses =
         members.map(|it| it["address"].as_str().expect("a string").to_owned()).collect();
-    let nodes = text(&member.connect().ask("CLUSTER NODES"));
+    let nodes = text(&member.connect().cmd("CLUSTER NODES"));
     let client = |line: &str| {
         let (address, _) = line.split_once('@').expect("a port for nodes");
         address.rsplit_once(' ').expect("an identity").1.to_owned()
@@ -50,25 +50,25 @@ fn reported_addresses(member: &mut Member) -> [BTreeSet<String>; 2] {
     [addresses, nodes.lines().map(client).collect()]
 }
 
-fn survives_moves(spec: &Spec, seed: u64) {
+fn check_address_changes(spec: &Spec, seed: u64) {
     let mut cluster = Cluster::start(3, spec);
     let options = Options { endpoints: vec![cluster.endpoints(); 4], key_count: 60, seed };
     let load = Load::start(&options);
     load.wait_for_streak("the load runs", 100);
-    let elsewhere: Vec<SocketAddr> = (0..3).map(|_| free_address()).collect();
-    let turned = [elsewhere[1], elsewhere[2], elsewhere[0]];
-    for addresses in [&elsewhere[..], &turned[..]] {
+    let fresh: Vec<SocketAddr> = (0..3).map(|_| free_address()).collect();
+    let rotated = [fresh[1], fresh[2], fresh[0]];
+    for addresses in [&fresh[..], &rotated[..]] {
         restart_at(&mut cluster, addresses);
         let started = Instant::now();
         load.wait_for_streak("service at the new addresses", 30);
-        say(&format!("{:.2?} after their start all clients are served", started.elapsed()));
+        eprint_line(&format!("{:.2?} after their start all clients are served", started.elapsed()));
         cluster.wait_until_healthy();
         let clients = cluster.members.iter_mut().map(|it| it.program().address.to_string());
         let clients: BTreeSet<String> = clients.collect();
         for member in &mut cluster.members {
             let expected = addresses.iter().map(ToString::to_string).collect();
             let expected = [expected, clients.clone()];
-            until("all addresses are known", || reported_addresses(member) == expected);
+            wait_for("all addresses are known", || reported_addresses(member) == expected);
         }
     }
     let mut accounts = load.stop().expect("no write is lost");
@@ -82,10 +82,10 @@ fn survives_moves(spec: &Spec, seed: u64) {
 
 #[test]
 fn cluster_restarts_at_new_addresses() {
-    survives_moves(&Spec::file(), seed(0xad));
+    check_address_changes(&Spec::file(), seed(0xad));
 }
 
 #[test]
 fn cluster_with_secret_restarts_at_new_addresses() {
-    survives_moves(&Spec::file().with("--cluster-secret correct-horse"), seed(0xae));
+    check_address_changes(&Spec::file().with("--cluster-secret correct-horse"), seed(0xae));
 }

@@ -5,7 +5,7 @@ use gridkv_tests::program::{command, run};
 
 #[test]
 fn members_are_found_by_host_names() {
-    let mut cluster = Cluster::planned(3, &Spec::memory());
+    let mut cluster = Cluster::new(3, &Spec::memory());
     let seed = format!("nobody.invalid:7380,localhost:{}", cluster.members[0].address.port());
     for member in &mut cluster.members {
         let port = member.address.port();
@@ -35,7 +35,7 @@ fn members_are_found_by_host_names() {
 #[test]
 fn unreachable_address_is_not_announced() {
     let such_as = "such as 10.0.0.1:7379 or node-1.example:7379";
-    for (arguments, option, why) in [
+    for (arguments, option, reason) in [
         ("--cluster 0.0.0.0:1", "cluster", "cluster_announce"),
         ("--cluster [::]:1", "cluster", "cluster_announce"),
         ("--announce node-1:7379", "announce", "needs `cluster`"),
@@ -50,13 +50,13 @@ fn unreachable_address_is_not_announced() {
         ("--cluster 127.0.0.1:1 --cluster-announce [::]:1", "cluster-announce", such_as),
         ("--cluster 127.0.0.1:1 --join node-1", "join", such_as),
     ] {
-        let place = tempfile::tempdir().expect("a directory");
-        let data = place.path().to_str().expect("a string");
-        let mut words = vec!["--data", data, "--admin", "off"];
-        words.extend(arguments.split(' '));
-        let ended = run(command(&words));
-        let said = ended.err.lines().last().unwrap_or_default();
-        assert!(!ended.status.success() && said.contains(option), "{arguments}: {ended:?}");
-        assert!(said.contains(why), "{arguments}: {said}");
+        let dir = tempfile::tempdir().expect("a directory");
+        let data = dir.path().to_str().expect("a string");
+        let mut args = vec!["--data", data, "--admin", "off"];
+        args.extend(arguments.split(' '));
+        let output = run(command(&args));
+        let logged = output.stderr.lines().last().unwrap_or_default();
+        assert!(!output.status.success() && logged.contains(option), "{arguments}: {output:?}");
+        assert!(logged.contains(reason), "{arguments}: {logged}");
     }
 }

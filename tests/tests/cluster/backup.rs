@@ -4,16 +4,16 @@ use gridkv::storage::directory::Directory;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::program::{Ended, Program, command, run};
-use gridkv_tests::until;
+use gridkv_tests::program::{Finished, Program, command, run};
+use gridkv_tests::wait_for;
 
 use crate::util::{run_admin, set_keys};
 
-pub(crate) fn snapshot(cluster: &mut Cluster, name: &str) -> Ended {
+pub(crate) fn snapshot(cluster: &mut Cluster, name: &str) -> Finished {
     run_admin(cluster, 1, &["snapshot", name, "--cluster"])
 }
 
-fn restore_into(data: &str, from: &[&String], options: &[&str]) -> Ended {
+fn restore_into(data: &str, from: &[&String], options: &[&str]) -> Finished {
     let mut args = vec!["restore", "--data", data];
     args.extend(options);
     args.extend(from.iter().flat_map(|path| ["--from", path.as_str()]));
@@ -24,7 +24,7 @@ fn restore_into(data: &str, from: &[&String], options: &[&str]) -> Ended {
 #[test]
 fn members_without_files_refuse_snapshots() {
     let mut cluster = Cluster::start(1, &Spec::memory());
-    let refused = text(&cluster.members[0].connect().ask("GRIDKV SNAPSHOT"));
+    let refused = text(&cluster.members[0].connect().cmd("GRIDKV SNAPSHOT"));
     assert!(refused.starts_with("ERR snapshots require on-disk storage"), "{refused}");
 }
 
@@ -38,26 +38,29 @@ fn cluster_snapshot_restores_into_one_node() {
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
     for key in 0..100 {
-        assert_eq!(client.ask(&format!("DEL key:{key}")), Value::Integer(1));
-        assert_eq!(client.ask(&format!("SET key:{} new", key + 100)), ok());
+        assert_eq!(client.cmd(&format!("DEL key:{key}")), Value::Integer(1));
+        assert_eq!(client.cmd(&format!("SET key:{} new", key + 100)), ok());
     }
     let refused = snapshot(&mut cluster, "early");
-    assert!(!refused.status.success() && refused.err.contains("n3 is unreachable"), "{refused:?}");
+    assert!(
+        !refused.status.success() && refused.stderr.contains("n3 is unreachable"),
+        "{refused:?}"
+    );
     cluster.members[2].start();
     cluster.wait_until_healthy();
     cluster.wait_until_ready();
-    let whole = paths_of(&snapshot(&mut cluster, "whole"));
-    assert_eq!(client.ask("SET later value"), ok());
-    let second = paths_of(&snapshot(&mut cluster, "second"));
+    let whole = snapshot_paths(&snapshot(&mut cluster, "whole"));
+    assert_eq!(client.cmd("SET later value"), ok());
+    let second = snapshot_paths(&snapshot(&mut cluster, "second"));
     assert_eq!((whole.len(), second.len()), (3, 3));
 
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("restored").display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("restored").display().to_string();
     let mixed = restore_into(&data, &[&whole[0], &second[1]], &[]);
-    assert!(mixed.err.contains("were not taken together"), "{mixed:?}");
+    assert!(mixed.stderr.contains("were not taken together"), "{mixed:?}");
     let restored = restore_into(&data, &whole.iter().collect::<Vec<_>>(), &[]);
     assert!(restored.status.success(), "{restored:?}");
-    assert!(restored.out.contains("restored 200 keys"), "{restored:?}");
+    assert!(restored.stdout.contains("restored 200 keys"), "{restored:?}");
     let node = Program::start(&["--cores", "1", "--storage", "file", "--data", &data]);
     let mut client = node.connect();
     for key in 0..300 {
@@ -66,46 +69,46 @@ fn cluster_snapshot_restores_into_one_node() {
             100..200 => bulk("new"),
             _ => bulk("old"),
         };
-        assert_eq!(client.ask(&format!("GET key:{key}")), expected, "{key}");
+        assert_eq!(client.cmd(&format!("GET key:{key}")), expected, "{key}");
     }
-    assert_eq!(client.ask("GET later"), Value::Null);
+    assert_eq!(client.cmd("GET later"), Value::Null);
 }
 
-pub(crate) fn paths_of(taken: &Ended) -> Vec<String> {
-    assert!(taken.status.success(), "{}", taken.err);
-    let lines = taken.out.lines();
+pub(crate) fn snapshot_paths(taken: &Finished) -> Vec<String> {
+    assert!(taken.status.success(), "{}", taken.stderr);
+    let lines = taken.stdout.lines();
     lines.map(|line| line.split_once(' ').expect("a name and a path").1.to_owned()).collect()
 }
 
 /// The members have not restarted since they joined, so their first segment predates the join.
 #[test]
 fn member_snapshot_contains_all_its_replicas() {
-    let place = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut restored_count = 0;
     let mut restore = |from: &[&String], options: &[&str]| {
         restored_count += 1;
-        let data = place.path().join(restored_count.to_string()).display().to_string();
+        let data = dir.path().join(restored_count.to_string()).display().to_string();
         restore_into(&data, from, options)
     };
     for (member_count, key_count) in [(3, 300), (5, 2_000)] {
         let mut cluster = Cluster::start(member_count, &Spec::file().with("--shards 3"));
         let mut client = cluster.members[0].connect();
         client.fill(key_count);
-        assert_eq!(client.ask("SET gone value"), ok());
-        assert_eq!(client.ask("DEL gone"), Value::Integer(1));
+        assert_eq!(client.cmd("SET gone value"), ok());
+        assert_eq!(client.cmd("DEL gone"), Value::Integer(1));
         cluster.wait_until_healthy();
-        let paths = paths_of(&snapshot(&mut cluster, "all"));
+        let paths = snapshot_paths(&snapshot(&mut cluster, "all"));
         let all = restore(&paths.iter().collect::<Vec<_>>(), &[]);
-        assert!(all.out.contains(&format!("restored {key_count} keys")), "{all:?}");
+        assert!(all.stdout.contains(&format!("restored {key_count} keys")), "{all:?}");
         for path in &paths {
             let checked = run(command(&["check", "--data", path]));
             assert!(checked.status.success(), "{checked:?}");
             let alone = restore(&[path], &[]);
             if member_count == 3 {
-                assert!(alone.out.contains("restored 300 keys"), "{alone:?}");
-                assert!(alone.out.contains("without the snapshots of"), "{alone:?}");
+                assert!(alone.stdout.contains("restored 300 keys"), "{alone:?}");
+                assert!(alone.stdout.contains("without the snapshots of"), "{alone:?}");
             } else {
-                assert!(alone.err.contains("slots are in no snapshot"), "{alone:?}");
+                assert!(alone.stderr.contains("slots are in no snapshot"), "{alone:?}");
                 assert!(restore(&[path], &["--partial"]).status.success());
             }
         }
@@ -117,14 +120,14 @@ fn member_snapshot_contains_all_its_replicas() {
 fn member_snapshot_records_the_last_flush() {
     let mut cluster = Cluster::start(2, &Spec::file());
     let cleared = |cluster: &mut Cluster, name| {
-        let paths = paths_of(&snapshot(cluster, name));
-        let (_, note) = Directory::open_snapshot(paths[1].as_ref()).unwrap();
-        note.part.expect("a member's snapshot").cleared
+        let paths = snapshot_paths(&snapshot(cluster, name));
+        let (_, manifest) = Directory::open_snapshot(paths[1].as_ref()).unwrap();
+        manifest.part.expect("a member's snapshot").cleared
     };
     let before = cleared(&mut cluster, "before");
     let mut client = cluster.members[1].connect();
-    assert_eq!(client.ask("SET key value"), ok());
-    assert_eq!(client.ask("FLUSHALL"), ok());
+    assert_eq!(client.cmd("SET key value"), ok());
+    assert_eq!(client.cmd("FLUSHALL"), ok());
     assert!(cleared(&mut cluster, "after") > before);
 }
 
@@ -135,41 +138,41 @@ fn member_snapshot_records_a_concurrent_flush() {
     let mut cluster = Cluster::start(2, &Spec::file());
     let mut client = cluster.members[1].connect();
     // A flush of an empty cluster is skipped, so write a key first.
-    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.cmd("SET key value"), ok());
     let (taken, flushed_at) = std::thread::scope(|scope| {
         let taker = scope.spawn(|| snapshot(&mut cluster, "all"));
-        let mut is_begun =
-            || text(&client.ask("INFO persistence")).contains("bgsave_in_progress:1");
-        until("the snapshot starts", || taker.is_finished() || is_begun());
-        assert_eq!(client.ask("FLUSHALL"), ok());
+        let mut has_started =
+            || text(&client.cmd("INFO persistence")).contains("bgsave_in_progress:1");
+        wait_for("the snapshot starts", || taker.is_finished() || has_started());
+        assert_eq!(client.cmd("FLUSHALL"), ok());
         let flushed_at = std::time::UNIX_EPOCH.elapsed().unwrap();
         (taker.join().unwrap(), flushed_at)
     });
-    let (_, note) = Directory::open_snapshot(paths_of(&taken)[1].as_ref()).unwrap();
+    let (_, manifest) = Directory::open_snapshot(snapshot_paths(&taken)[1].as_ref()).unwrap();
     // On a busy machine, the flush may occur after the cut.
-    if flushed_at.as_millis() < note.cut.wall().as_millis().into() {
-        assert!(note.part.expect("a member's snapshot").cleared > gridkv::Version::ZERO);
+    if flushed_at.as_millis() < manifest.cut.wall().as_millis().into() {
+        assert!(manifest.part.expect("a member's snapshot").cleared > gridkv::Version::ZERO);
     }
 }
 
 /// Flushes and promises are both stored as records without a key.
 #[test]
 fn flush_record_is_not_reported_as_damage() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data").display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data").display().to_string();
     let node =
         Program::start(&["--cores", "1", "--shards", "2", "--storage", "file", "--data", &data]);
     let mut client = node.connect();
     for round in 0..2 {
         for key in 0..100 {
-            assert_eq!(client.ask(&format!("SET key:{round}:{key} value")), ok());
+            assert_eq!(client.cmd(&format!("SET key:{round}:{key} value")), ok());
         }
-        assert_eq!(client.ask("FLUSHALL"), ok());
+        assert_eq!(client.cmd("FLUSHALL"), ok());
     }
-    assert_eq!(client.ask("SET last value"), ok());
-    let path = text(&client.ask("GRIDKV SNAPSHOT flushed"));
+    assert_eq!(client.cmd("SET last value"), ok());
+    let path = text(&client.cmd("GRIDKV SNAPSHOT flushed"));
     let checked = run(command(&["check", "--data", &path]));
-    assert!(checked.status.success() && checked.out.contains("intact: 1 keys"), "{checked:?}");
+    assert!(checked.status.success() && checked.stdout.contains("intact: 1 keys"), "{checked:?}");
 }
 
 /// Here a member's part fails because its name is already taken. It also fails during slot

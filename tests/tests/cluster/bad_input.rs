@@ -5,13 +5,13 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::SystemTime;
 
 use gridkv_cluster::WallTime;
-use gridkv_cluster::identity::{DatagramSeal, Identity, Local, Security, Trust};
+use gridkv_cluster::identity::{Credentials, DatagramAuth, Identity, Security, Trust};
 use gridkv_cluster::wire::frame::{FrameWriter, Kind};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::ok;
 use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::{DEADLINE, until};
+use gridkv_tests::{DEADLINE, wait_for};
 
 use crate::util::set_keys;
 
@@ -26,7 +26,7 @@ fn noise(len: usize) -> Vec<u8> {
 }
 
 /// Sends bytes on a new connection and waits until the node closes it.
-fn is_closed_on(address: SocketAddr, bytes: &[u8]) {
+fn assert_closed_after(address: SocketAddr, bytes: &[u8]) {
     let mut stream = TcpStream::connect(address).expect("the port is open");
     stream.set_read_timeout(Some(DEADLINE)).expect("the timeout is not zero");
     // The node may close the connection before everything is written.
@@ -41,15 +41,15 @@ fn garbage_on_cluster_port_is_harmless() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let address = cluster.members[0].address;
     let mut client = cluster.members[0].connect();
-    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.cmd("SET key value"), ok());
     let refused = cluster.members[0].metric(REFUSED);
     let preamble = Preamble::new(CONTROL, false).encode();
     let with_preamble = |bytes: &[u8]| [&preamble[..], bytes].concat();
     // A well-formed frame header that announces a 4 GB body.
-    let mut giant = vec![0; 48];
-    FrameWriter::default().write(Kind::Handshake, 0, &[0; 8], &mut giant);
-    let mut giant = giant.split_off(48);
-    giant[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
+    let mut oversized = vec![0; 48];
+    FrameWriter::default().write(Kind::Handshake, 0, &[0; 8], &mut oversized);
+    let mut oversized = oversized.split_off(48);
+    oversized[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
     let other_shard = Preamble::new(999, false).encode();
     let inputs: [Vec<u8>; 7] = [
         noise(16),
@@ -59,18 +59,18 @@ fn garbage_on_cluster_port_is_harmless() {
         with_preamble(
             b"GET / HTTP/1.1\r\nHost: gridkv\r\nAccept: everything that there is\r\n\r\n",
         ),
-        with_preamble(&giant),
+        with_preamble(&oversized),
         other_shard.to_vec(),
     ];
     for input in &inputs {
-        is_closed_on(address, input);
+        assert_closed_after(address, input);
     }
-    until("each was counted", || {
+    wait_for("each was counted", || {
         cluster.members[0].metric(REFUSED) >= refused + inputs.len() as u64
     });
     // After a partial preamble, the node waits only briefly for the rest.
-    is_closed_on(address, &preamble[..7]);
-    assert_eq!(client.ask("GET key"), Value::Bulk(b"value".to_vec()));
+    assert_closed_after(address, &preamble[..7]);
+    assert_eq!(client.cmd("GET key"), Value::Bulk(b"value".to_vec()));
     cluster.wait_until_healthy();
 }
 
@@ -80,12 +80,12 @@ fn idle_connection_flood_uses_bounded_memory() {
     let address = cluster.members[0].address;
     let mut client = cluster.members[0].connect();
     let before = cluster.members[0].program().resident_bytes();
-    let silent: Vec<TcpStream> = (0..2_000).map(|_| TcpStream::connect(address).unwrap()).collect();
+    let idle: Vec<TcpStream> = (0..2_000).map(|_| TcpStream::connect(address).unwrap()).collect();
     set_keys(&mut client, 100, "value");
-    until("most connections are refused", || cluster.members[0].metric(REFUSED) >= 1_500);
+    wait_for("most connections are refused", || cluster.members[0].metric(REFUSED) >= 1_500);
     let grown = cluster.members[0].program().resident_bytes().saturating_sub(before);
     assert!(grown < 32 << 20, "{grown} bytes for unauthenticated connections");
-    drop(silent);
+    drop(idle);
     cluster.wait_until_healthy();
 }
 
@@ -100,24 +100,24 @@ fn invalid_datagrams_are_counted_and_dropped() {
     for input in &inputs {
         socket.send_to(input, address).unwrap();
     }
-    until("each was counted", || {
+    wait_for("each was counted", || {
         cluster.members[0].metric(DATAGRAMS_REFUSED) >= before + inputs.len() as u64
     });
     cluster.wait_until_healthy();
-    assert_eq!(cluster.members[1].connect().ask("SET key value"), ok());
+    assert_eq!(cluster.members[1].connect().cmd("SET key value"), ok());
 }
 
 /// A datagram from a trusted sender is accepted once. Modified datagrams and those from untrusted
 /// senders are never accepted.
 #[test]
 fn replayed_or_altered_datagrams_are_dropped() {
-    let sender = |number: u8| Local {
+    let sender = |number: u8| Credentials {
         identity: Identity::from_secret([number; 32]),
         security: Security::Sign(Trust::Keys(Vec::new())),
         cluster: "gridkv".to_owned(),
     };
     let (trusted, untrusted) = (sender(1), sender(2));
-    let mut cluster = Cluster::planned(3, &Spec::memory().with("--cluster-security sign"));
+    let mut cluster = Cluster::new(3, &Spec::memory().with("--cluster-security sign"));
     let mut keys: Vec<String> = cluster.members.iter().map(Member::keygen).collect();
     keys.push(trusted.identity.public().to_string());
     for member in &mut cluster.members {
@@ -129,21 +129,22 @@ fn replayed_or_altered_datagrams_are_dropped() {
     let (socket, target) = (UdpSocket::bind("127.0.0.1:0").unwrap(), cluster.members[0].address);
     let millis = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis();
     let wall = WallTime::from_millis(u64::try_from(millis).unwrap());
-    let seal = |local: &Local| DatagramSeal::new(wall.as_millis()).seal(local, wall, &noise(64));
-    let mut caught = seal(&trusted);
+    let seal =
+        |local: &Credentials| DatagramAuth::new(wall.as_millis()).seal(local, wall, &noise(64));
+    let mut captured = seal(&trusted);
     let send = |bytes: &[u8]| socket.send_to(bytes, target).unwrap();
     for _ in 0..5 {
-        send(&caught);
+        send(&captured);
     }
-    for at in [10, 20, 50, 60, 80, caught.len() - 1] {
-        caught[at] ^= 1;
-        send(&caught);
-        caught[at] ^= 1;
+    for at in [10, 20, 50, 60, 80, captured.len() - 1] {
+        captured[at] ^= 1;
+        send(&captured);
+        captured[at] ^= 1;
     }
     send(&seal(&untrusted));
     // Four replays, six altered datagrams and one from an untrusted sender.
     let refused = 4 + 6 + 1;
-    until("all but one are refused", || {
+    wait_for("all but one are refused", || {
         cluster.members[0].metric(DATAGRAMS_REFUSED) >= before + refused
     });
     let after = cluster.members[0].status();
@@ -154,5 +155,5 @@ fn replayed_or_altered_datagrams_are_dropped() {
     assert_eq!(members(&after), members(&status));
     assert_eq!(after["epoch"], status["epoch"]);
     assert_eq!(cluster.members[0].metric(DATAGRAMS_REFUSED), before + refused);
-    assert_eq!(cluster.members[2].connect().ask("SET key value"), ok());
+    assert_eq!(cluster.members[2].connect().cmd("SET key value"), ok());
 }

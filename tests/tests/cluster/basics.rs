@@ -4,24 +4,24 @@
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::process::say;
-use gridkv_tests::until;
+use gridkv_tests::process::eprint_line;
+use gridkv_tests::wait_for;
 
 use crate::util::{run_admin, scan};
 
 /// Returns the output of `gridkv status --json`.
 fn status_of(cluster: &mut Cluster, index: usize) -> serde_json::Value {
-    let ended = run_admin(cluster, index, &["status", "--json"]);
-    assert!(ended.status.success(), "{ended:?}");
-    serde_json::from_str(&ended.out).expect("it is JSON")
+    let output = run_admin(cluster, index, &["status", "--json"]);
+    assert!(output.status.success(), "{output:?}");
+    serde_json::from_str(&output.stdout).expect("it is JSON")
 }
 
 #[test]
 fn nodes_wait_for_a_late_seed() {
-    let mut cluster = Cluster::planned(3, &Spec::memory());
+    let mut cluster = Cluster::new(3, &Spec::memory());
     for joiner in [2, 1] {
         cluster.members[joiner].start();
-        let error = cluster.members[joiner].connect().ask_error("SET key value");
+        let error = cluster.members[joiner].connect().cmd_error("SET key value");
         assert!(error.starts_with("LOADING "), "{error}");
     }
     cluster.start_all();
@@ -36,9 +36,9 @@ fn nodes_wait_for_a_late_seed() {
         })
         .collect();
     assert_eq!(epochs, [epochs[0]; 3]);
-    let ended = run_admin(&mut cluster, 0, &["status"]);
-    assert!(ended.status.success() && ended.out.contains("n3"), "{ended:?}");
-    assert_eq!(cluster.members[1].connect().ask("SET key value"), Value::Simple(b"OK".to_vec()));
+    let output = run_admin(&mut cluster, 0, &["status"]);
+    assert!(output.status.success() && output.stdout.contains("n3"), "{output:?}");
+    assert_eq!(cluster.members[1].connect().cmd("SET key value"), Value::Simple(b"OK".to_vec()));
 }
 
 /// Requests and their expected replies. Each request goes to a different node than the previous
@@ -109,11 +109,11 @@ const SCRIPT: [(&str, &str); 62] = [
 ];
 
 /// Formats a reply as text. For `KEYS`, returns only the number of keys.
-fn words(request: &str, reply: &Value) -> String {
+fn format_reply(request: &str, reply: &Value) -> String {
     match reply {
         Value::Array(items) if request.starts_with("KEYS") => items.len().to_string(),
         Value::Array(items) => {
-            items.iter().map(|it| words(request, it)).collect::<Vec<_>>().join(" ")
+            items.iter().map(|it| format_reply(request, it)).collect::<Vec<_>>().join(" ")
         }
         Value::Integer(number) => number.to_string(),
         Value::Null => "-".to_owned(),
@@ -138,21 +138,25 @@ pub(crate) fn check_cross_node_reads(cluster: &mut Cluster) {
         let mut clients: Vec<Client> =
             cluster.members.iter_mut().map(|member| member.connect_at(level)).collect();
         for (index, (request, expected)) in SCRIPT.iter().enumerate() {
-            let reply = words(request, &clients[index % 3].ask(request));
-            let is_time = request.starts_with("TTL") && reply == "999" && *expected == "1000";
-            assert!(reply == *expected || is_time, "{level}: {request}: {reply}, not {expected}");
+            let reply = format_reply(request, &clients[index % 3].cmd(request));
+            let is_ttl_rounded =
+                request.starts_with("TTL") && reply == "999" && *expected == "1000";
+            assert!(
+                reply == *expected || is_ttl_rounded,
+                "{level}: {request}: {reply}, not {expected}"
+            );
         }
     }
     // A value that all replicas have can be read from any one of them.
     for writer in 0..3 {
         let (mut all, key) = (cluster.members[writer].connect_at("all"), format!("by:{writer}"));
         for number in 0..20 {
-            assert_eq!(all.ask(&format!("SET {key}:{number} {number}")), ok());
+            assert_eq!(all.cmd(&format!("SET {key}:{number} {number}")), ok());
         }
         for reader in 0..3 {
             let mut one = cluster.members[reader].connect_at("one");
             for number in 0..20 {
-                assert_eq!(one.ask(&format!("GET {key}:{number}")), bulk(number.to_string()));
+                assert_eq!(one.cmd(&format!("GET {key}:{number}")), bulk(number.to_string()));
             }
         }
     }
@@ -160,8 +164,8 @@ pub(crate) fn check_cross_node_reads(cluster: &mut Cluster) {
     let (mut one, mut all) =
         (cluster.members[1].connect_at("one"), cluster.members[2].connect_at("all"));
     for number in 0..50 {
-        assert_eq!(one.ask(&format!("SET few:{number} {number}")), ok());
-        assert_eq!(all.ask(&format!("GET few:{number}")), bulk(number.to_string()));
+        assert_eq!(one.cmd(&format!("SET few:{number} {number}")), ok());
+        assert_eq!(all.cmd(&format!("GET few:{number}")), bulk(number.to_string()));
     }
     scan_all(cluster);
 }
@@ -177,8 +181,8 @@ fn scan_all(cluster: &mut Cluster) {
         expected.extend((0..3).flat_map(|by| (0..20).map(move |it| format!("by:{by}:{it}"))));
         expected.sort_unstable();
         assert_eq!(keys, expected);
-        assert!(expected.contains(&text(&client.ask("RANDOMKEY"))));
-        assert_eq!(client.ask("DBSIZE"), Value::Integer(110));
+        assert!(expected.contains(&text(&client.cmd("RANDOMKEY"))));
+        assert_eq!(client.cmd("DBSIZE"), Value::Integer(110));
     }
 }
 
@@ -205,7 +209,7 @@ fn writes_follow_reads() {
             assert_eq!(replies[4], bulk(&value), "{replicas} replicas: {replies:?}");
             // Another client reads the value and then overwrites it.
             let client = &mut clients[(number + 1) % 3];
-            assert_eq!(client.ask(&format!("GET {key}")), bulk(format!("{value}+")));
+            assert_eq!(client.cmd(&format!("GET {key}")), bulk(format!("{value}+")));
             client.send_raw(&[encode(&["SET", &key, "last"]), encode(&["GET", &key])].concat());
             assert_eq!((client.reply(), client.reply()), (ok(), bulk("last")));
         }
@@ -227,7 +231,7 @@ fn increments_from_all_nodes_add_up() {
                     // Half of the increments go to the key that all clients share.
                     let key =
                         if number % 2 == 0 { 0 } else { usize::try_from(number % 6).unwrap() };
-                    match client.ask(&format!("INCR count:{key}")) {
+                    match client.cmd(&format!("INCR count:{key}")) {
                         Value::Integer(found) => {
                             known[key] += 1;
                             seen.push((key, found));
@@ -251,7 +255,7 @@ fn increments_from_all_nodes_add_up() {
         }
         seen.extend(more_seen);
     }
-    say(&format!("{known:?} counted, {unknown:?} of unknown outcome"));
+    eprint_line(&format!("{known:?} counted, {unknown:?} of unknown outcome"));
     let seen_count = seen.len();
     seen.sort_unstable();
     seen.dedup();
@@ -259,7 +263,7 @@ fn increments_from_all_nodes_add_up() {
     for member in &mut cluster.members {
         let mut client = member.connect();
         for key in 0..6 {
-            let found = text(&client.ask(&format!("GET count:{key}")));
+            let found = text(&client.cmd(&format!("GET count:{key}")));
             let found: i64 = if found.is_empty() { 0 } else { found.parse().unwrap() };
             assert!((known[key]..=known[key] + unknown[key]).contains(&found), "{key}: {found}");
         }
@@ -293,8 +297,8 @@ fn long_pipeline_is_fully_replicated() {
     let all: Vec<u8> = (0..COUNT).flat_map(|it| encode(&["GET", &key(it)])).collect();
     client.send_raw(&all);
     (0..COUNT).for_each(|_| assert_eq!(client.reply(), bulk("value")));
-    let begun = cluster.members[1].metric("gridkv_cluster_begun_total") - before;
-    assert_eq!(begun, COUNT as u64);
+    let started = cluster.members[1].metric("gridkv_cluster_begun_total") - before;
+    assert_eq!(started, COUNT as u64);
 }
 
 /// When clients claim a job by deleting its key, exactly one of them must succeed.
@@ -325,21 +329,21 @@ fn key_expires_once_for_all_nodes() {
     let mut clients: Vec<Client> =
         cluster.members.iter_mut().map(|it| it.connect_at("linearizable")).collect();
     for round in 0..5 {
-        assert_eq!(clients[0].ask("SET counter 100 PX 150"), ok());
+        assert_eq!(clients[0].cmd("SET counter 100 PX 150"), ok());
         // A read-modify-write preserves the expiry time, whichever node executes it.
-        if clients[1].ask("INCR counter") == Value::Integer(1) {
+        if clients[1].cmd("INCR counter") == Value::Integer(1) {
             // On a slow machine, the key had already expired.
-            clients[1].ask("DEL counter");
+            clients[1].cmd("DEL counter");
         }
-        let mut asked = 0;
-        until("the key expires", || {
-            asked += 1;
-            clients[asked % 3].ask("GET counter") == Value::Null
+        let mut attempts = 0;
+        wait_for("the key expires", || {
+            attempts += 1;
+            clients[attempts % 3].cmd("GET counter") == Value::Null
         });
         for client in &mut clients {
-            assert_eq!(client.ask("GET counter"), Value::Null, "round {round}, after {asked}");
-            assert_eq!(client.ask("EXISTS counter"), Value::Integer(0));
-            assert_eq!(client.ask("PTTL counter"), Value::Integer(-2));
+            assert_eq!(client.cmd("GET counter"), Value::Null, "round {round}, after {attempts}");
+            assert_eq!(client.cmd("EXISTS counter"), Value::Integer(0));
+            assert_eq!(client.cmd("PTTL counter"), Value::Integer(-2));
         }
     }
 }
@@ -349,7 +353,7 @@ fn key_expires_once_for_all_nodes() {
 fn hits_and_misses_count_in_a_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
-    assert_eq!(client.ask("SET there value"), ok());
+    assert_eq!(client.cmd("SET there value"), ok());
     for key in ["there", "there", "there", "absent", "absent"] {
         client.call(&["GET", key]);
     }

@@ -2,11 +2,11 @@
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
-use gridkv_tests::cluster::load::{Account, Load, Options};
+use gridkv_tests::cluster::load::{ClientState, Load, Options};
 use gridkv_tests::cluster::{Cluster, Spec, alive_count};
-use gridkv_tests::process::say;
-use gridkv_tests::program::{Ended, Program};
-use gridkv_tests::{seed, until};
+use gridkv_tests::process::eprint_line;
+use gridkv_tests::program::{Finished, Program};
+use gridkv_tests::{seed, wait_for};
 
 use crate::util::run_admin;
 
@@ -15,13 +15,18 @@ const OLD_KEY_COUNT: usize = 500;
 
 /// Clients that write and read during membership changes, and the models of their earlier writes.
 struct Clients {
-    accounts: Vec<Account>,
+    accounts: Vec<ClientState>,
     seed: u64,
 }
 
 impl Clients {
     /// Runs four clients on all running nodes during `change`, then checks all keys.
-    fn go_on(&mut self, cluster: &mut Cluster, what: &str, change: impl FnOnce(&mut Cluster)) {
+    fn run_during(
+        &mut self,
+        cluster: &mut Cluster,
+        label: &str,
+        change: impl FnOnce(&mut Cluster),
+    ) {
         let all = cluster.endpoints();
         let from = |client: usize| {
             let mut endpoints = all.clone();
@@ -34,21 +39,22 @@ impl Clients {
         let load = if self.accounts.is_empty() {
             Load::start(&options)
         } else {
-            Load::go_on(std::mem::take(&mut self.accounts), &options)
+            Load::resume(std::mem::take(&mut self.accounts), &options)
         };
         load.wait_for_streak("the load runs", 30);
         change(cluster);
         load.wait_for_streak("the load continues", 50);
-        self.accounts = load.stop().unwrap_or_else(|wrong| panic!("{what}: {wrong}"));
-        let outage = self.accounts.iter().map(Account::longest_outage).max().unwrap_or_default();
-        say(&format!("{what}: longest without a good answer up to here {outage:.2?}"));
+        self.accounts = load.stop().unwrap_or_else(|error| panic!("{label}: {error}"));
+        let outage =
+            self.accounts.iter().map(ClientState::longest_outage).max().unwrap_or_default();
+        eprint_line(&format!("{label}: longest without a good answer up to here {outage:.2?}"));
         for (level, settles) in [("quorum", false), ("linearizable", true)] {
             for member in &mut cluster.members {
                 let mut connection = member.connect_at(level);
                 for account in &mut self.accounts {
                     let verified = account.verify(&mut connection, settles);
-                    verified.unwrap_or_else(|wrong| {
-                        panic!("{what}: {} at {level}: {wrong}", member.name)
+                    verified.unwrap_or_else(|error| {
+                        panic!("{label}: {} at {level}: {error}", member.name)
                     });
                 }
             }
@@ -57,7 +63,7 @@ impl Clients {
 }
 
 /// Waits until all running nodes form a cluster and rebalancing has completed.
-fn wait_until_settled(cluster: &mut Cluster) {
+fn wait_until_rebalanced(cluster: &mut Cluster) {
     let count = cluster.members.len();
     for member in &mut cluster.members {
         member.wait_for_status("migrated replicas", |status| {
@@ -69,27 +75,31 @@ fn wait_until_settled(cluster: &mut Cluster) {
     cluster.wait_until_healthy();
 }
 
-fn done(ended: &Ended) {
-    assert!(ended.status.success(), "{}{}", ended.out, ended.err);
+fn assert_success(output: &Finished) {
+    assert!(output.status.success(), "{}{}", output.stdout, output.stderr);
 }
 
-fn refused(ended: &Ended, why: &str) {
-    assert!(!ended.status.success(), "{}", ended.out);
-    assert!(ended.err.contains(why) && ended.err.trim_end().lines().count() == 1, "{}", ended.err);
+fn assert_refused(output: &Finished, reason: &str) {
+    assert!(!output.status.success(), "{}", output.stdout);
+    assert!(
+        output.stderr.contains(reason) && output.stderr.trim_end().lines().count() == 1,
+        "{}",
+        output.stderr
+    );
 }
 
 /// Starts a new node that joins the cluster with the given extra arguments.
 fn join(cluster: &mut Cluster, arguments: &[&str]) {
     let seed = cluster.members[0].address;
-    let joiner = cluster.plan(Some(seed));
+    let joiner = cluster.add_node(Some(seed));
     let arguments = arguments.iter().map(|it| (*it).to_owned());
     cluster.members[joiner].arguments.extend(arguments);
     cluster.members[joiner].start();
 }
 
-fn old_keys_are_there(cluster: &mut Cluster) {
+fn assert_old_keys(cluster: &mut Cluster) {
     for member in &mut cluster.members {
-        let found = member.connect().ask_all((0..OLD_KEY_COUNT).map(|it| format!("GET old:{it}")));
+        let found = member.connect().pipeline((0..OLD_KEY_COUNT).map(|it| format!("GET old:{it}")));
         for (key, found) in found.into_iter().enumerate() {
             assert_eq!(found, bulk(format!("value:{key}")));
         }
@@ -101,70 +111,73 @@ fn old_keys_are_there(cluster: &mut Cluster) {
 #[test]
 fn standalone_node_grows_into_a_changing_cluster() {
     let seed = seed(0xd1);
-    say(&format!("SEED={seed:#x}"));
+    eprint_line(&format!("SEED={seed:#x}"));
     let mut clients = Clients { accounts: Vec::new(), seed };
-    let mut cluster = Cluster::planned(1, &Spec::file().with("--min-copies 1"));
+    let mut cluster = Cluster::new(1, &Spec::file().with("--min-copies 1"));
     let data = cluster.members[0].data.display().to_string();
     let mut alone = Program::start(&["--cores", "1", "--storage", "file", "--data", &data]);
     let writes = (0..OLD_KEY_COUNT).map(|key| format!("SET old:{key} value:{key}"));
-    assert_eq!(alone.connect().ask_all(writes), vec![ok(); OLD_KEY_COUNT]);
+    assert_eq!(alone.connect().pipeline(writes), vec![ok(); OLD_KEY_COUNT]);
     assert!(alone.terminate().success());
 
     cluster.members[0].start();
-    clients.go_on(&mut cluster, "three", |cluster| {
+    clients.run_during(&mut cluster, "three", |cluster| {
         join(cluster, &[]);
         join(cluster, &[]);
-        wait_until_settled(cluster);
+        wait_until_rebalanced(cluster);
     });
-    clients.go_on(&mut cluster, "a fourth joins", |cluster| {
+    clients.run_during(&mut cluster, "a fourth joins", |cluster| {
         join(cluster, &[]);
-        wait_until_settled(cluster);
+        wait_until_rebalanced(cluster);
     });
-    clients.go_on(&mut cluster, "the first leaves", |cluster| {
-        done(&run_admin(cluster, 0, &["leave"]));
-        let (status, said) = cluster.members[0].wait_for_end();
-        assert!(status.success(), "{said}");
+    clients.run_during(&mut cluster, "the first leaves", |cluster| {
+        assert_success(&run_admin(cluster, 0, &["leave"]));
+        let (status, logged) = cluster.members[0].wait_with_log();
+        assert!(status.success(), "{logged}");
         cluster.members.remove(0);
-        wait_until_settled(cluster);
+        wait_until_rebalanced(cluster);
     });
-    old_keys_are_there(&mut cluster);
-    clients.go_on(&mut cluster, "one dies and is removed", |cluster| {
+    assert_old_keys(&mut cluster);
+    clients.run_during(&mut cluster, "one dies and is removed", |cluster| {
         join(cluster, &[]);
-        wait_until_settled(cluster);
+        wait_until_rebalanced(cluster);
         cluster.members[1].kill();
         cluster.wait_for_state(0, 1, "dead");
         let name = cluster.members[1].name.clone();
-        done(&run_admin(cluster, 0, &["remove", &name]));
+        assert_success(&run_admin(cluster, 0, &["remove", &name]));
         cluster.members.remove(1);
-        wait_until_settled(cluster);
+        wait_until_rebalanced(cluster);
     });
-    clients.go_on(&mut cluster, "one dies and is replaced", |cluster| {
+    clients.run_during(&mut cluster, "one dies and is replaced", |cluster| {
         cluster.members[1].kill();
         cluster.wait_for_state(0, 1, "dead");
         let name = cluster.members.remove(1).name;
         join(cluster, &["--replace", &name]);
-        wait_until_settled(cluster);
+        wait_until_rebalanced(cluster);
     });
-    old_keys_are_there(&mut cluster);
+    assert_old_keys(&mut cluster);
 }
 
 #[test]
 fn impossible_change_is_refused_in_one_line() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
+    assert_eq!(cluster.members[0].connect().cmd("SET key value"), ok());
     let epoch = cluster.members[0].status()["epoch"].clone();
-    refused(
+    assert_refused(
         &run_admin(&mut cluster, 0, &["remove", "n2"]),
         "n2 is alive: run `gridkv leave` on it",
     );
-    refused(&run_admin(&mut cluster, 0, &["remove", "n9"]), "no member is named \"n9\"");
-    refused(&run_admin(&mut cluster, 0, &["leave"]), "add a member first, lower `gridkv replicas`");
-    refused(&run_admin(&mut cluster, 0, &["replicas", "17"]), "must be between 1 and 16");
-    refused(&run_admin(&mut cluster, 0, &["replicas", "many"]), "expected count=N");
+    assert_refused(&run_admin(&mut cluster, 0, &["remove", "n9"]), "no member is named \"n9\"");
+    assert_refused(
+        &run_admin(&mut cluster, 0, &["leave"]),
+        "add a member first, lower `gridkv replicas`",
+    );
+    assert_refused(&run_admin(&mut cluster, 0, &["replicas", "17"]), "must be between 1 and 16");
+    assert_refused(&run_admin(&mut cluster, 0, &["replicas", "many"]), "expected count=N");
     assert_eq!(cluster.members[0].status()["epoch"], epoch, "nothing has changed");
 
     // Join with a name that is already in use.
-    let joiner = cluster.plan(Some(cluster.members[0].address));
+    let joiner = cluster.add_node(Some(cluster.members[0].address));
     let arguments = cluster.members[joiner].arguments.iter_mut();
     arguments.filter(|it| *it == "n4").for_each(|name| *name = "n2".to_owned());
     cluster.members[joiner].start();
@@ -178,19 +191,19 @@ fn last_replica_is_not_removed_by_mistake() {
     let mut cluster = Cluster::start(5, &Spec::file());
     let mut client = cluster.members[0].connect();
     let writes = (0..200).map(|key| format!("SET key:{key} value:{key}"));
-    assert_eq!(client.ask_all(writes), vec![ok(); 200]);
+    assert_eq!(client.pipeline(writes), vec![ok(); 200]);
     for at in [1, 2] {
         cluster.members[at].kill();
     }
     for at in [1, 2] {
         cluster.wait_for_state(0, at, "dead");
     }
-    done(&run_admin(&mut cluster, 0, &["remove", "n2"]));
-    let why = "slots would lose a majority of their replicas";
-    refused(&run_admin(&mut cluster, 0, &["remove", "n3"]), why);
+    assert_success(&run_admin(&mut cluster, 0, &["remove", "n2"]));
+    let reason = "slots would lose a majority of their replicas";
+    assert_refused(&run_admin(&mut cluster, 0, &["remove", "n3"]), reason);
     // If a node has not learned of the first removal yet, consensus rejects the request instead,
     // with a different message.
-    refused(&run_admin(&mut cluster, 3, &["remove", "n3", "--force"]), "a majority of the");
+    assert_refused(&run_admin(&mut cluster, 3, &["remove", "n3", "--force"]), "a majority of the");
     join(&mut cluster, &["--replace", "n3"]);
     cluster.members[5]
         .wait_for_log(&["not admitted to the cluster", "a majority of the replicas of some keys"]);
@@ -198,9 +211,9 @@ fn last_replica_is_not_removed_by_mistake() {
 
     cluster.members[2].start();
     cluster.members.remove(1);
-    wait_until_settled(&mut cluster);
+    wait_until_rebalanced(&mut cluster);
     for member in &mut cluster.members {
-        let found = member.connect().ask_all((0..200).map(|key| format!("GET key:{key}")));
+        let found = member.connect().pipeline((0..200).map(|key| format!("GET key:{key}")));
         for (key, found) in found.into_iter().enumerate() {
             assert_eq!(found, bulk(format!("value:{key}")));
         }
@@ -213,10 +226,10 @@ fn accepted_loss_removes_a_sole_replica() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
-    refused(&run_admin(&mut cluster, 0, &["remove", "n3"]), "--accept-loss");
-    done(&run_admin(&mut cluster, 0, &["remove", "n3", "--accept-loss"]));
+    assert_refused(&run_admin(&mut cluster, 0, &["remove", "n3"]), "--accept-loss");
+    assert_success(&run_admin(&mut cluster, 0, &["remove", "n3", "--accept-loss"]));
     cluster.members.remove(2);
-    wait_until_settled(&mut cluster);
+    wait_until_rebalanced(&mut cluster);
 }
 
 /// Raises and lowers the replication factor, and cancels a departure.
@@ -224,33 +237,35 @@ fn accepted_loss_removes_a_sole_replica() {
 fn replication_factor_changes_while_clients_write() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd2) };
     let mut cluster = Cluster::start(4, &Spec::memory().with("--replicas 2"));
-    clients.go_on(&mut cluster, "four replicas", |cluster| {
-        done(&run_admin(cluster, 0, &["replicas", "4"]));
-        wait_until_settled(cluster);
+    clients.run_during(&mut cluster, "four replicas", |cluster| {
+        assert_success(&run_admin(cluster, 0, &["replicas", "4"]));
+        wait_until_rebalanced(cluster);
     });
-    let held = |cluster: &mut Cluster| -> Vec<u64> {
+    let key_counts = |cluster: &mut Cluster| -> Vec<u64> {
         cluster.members.iter_mut().map(|it| it.metric("gridkv_keys")).collect()
     };
-    until("every node has every key", || {
-        let held = held(&mut cluster);
-        held[0] > 0 && held.iter().all(|it| *it == held[0])
+    wait_for("every node has every key", || {
+        let key_counts = key_counts(&mut cluster);
+        key_counts[0] > 0 && key_counts.iter().all(|it| *it == key_counts[0])
     });
-    let all: u64 = held(&mut cluster).iter().sum();
-    clients.go_on(&mut cluster, "one copy", |cluster| {
-        done(&run_admin(cluster, 0, &["replicas", "1"]));
-        wait_until_settled(cluster);
+    let all: u64 = key_counts(&mut cluster).iter().sum();
+    clients.run_during(&mut cluster, "one copy", |cluster| {
+        assert_success(&run_admin(cluster, 0, &["replicas", "1"]));
+        wait_until_rebalanced(cluster);
     });
-    until("surplus replicas are dropped", || held(&mut cluster).iter().sum::<u64>() < all / 2);
-    clients.go_on(&mut cluster, "a cancelled departure", |cluster| {
-        done(&run_admin(cluster, 1, &["leave", "--force", "--no-wait"]));
+    wait_for("surplus replicas are dropped", || {
+        key_counts(&mut cluster).iter().sum::<u64>() < all / 2
+    });
+    clients.run_during(&mut cluster, "a cancelled departure", |cluster| {
+        assert_success(&run_admin(cluster, 1, &["leave", "--force", "--no-wait"]));
         let name = cluster.members[1].name.clone();
         // The node may already have left. No data is lost either way.
-        let ended = run_admin(cluster, 0, &["cancel", &name]);
-        if !ended.status.success() {
-            cluster.members[1].wait_for_end();
+        let output = run_admin(cluster, 0, &["cancel", &name]);
+        if !output.status.success() {
+            cluster.members[1].wait_with_log();
             cluster.members.remove(1);
         }
-        wait_until_settled(cluster);
+        wait_until_rebalanced(cluster);
     });
 }
 
@@ -259,12 +274,13 @@ fn replication_factor_changes_while_clients_write() {
 #[test]
 fn tombstones_are_collected_once_all_know_them() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--repair-interval 1s"));
-    let kept = |cluster: &mut Cluster, at: usize| cluster.members[at].metric("gridkv_tombstones");
+    let tombstones =
+        |cluster: &mut Cluster, at: usize| cluster.members[at].metric("gridkv_tombstones");
     let mut client = cluster.members[0].connect();
     // Once this tombstone is collected, collection rounds have started and one more is enough.
-    assert_eq!(client.ask("SET first value"), ok());
-    assert_eq!(client.ask("DEL first"), Value::Integer(1));
-    until("the first tombstone is collected", || kept(&mut cluster, 0) == 0);
+    assert_eq!(client.cmd("SET first value"), ok());
+    assert_eq!(client.cmd("DEL first"), Value::Integer(1));
+    wait_for("the first tombstone is collected", || tombstones(&mut cluster, 0) == 0);
     for key in 0..300 {
         client.send(&["SET", &format!("key:{key}"), "value"]);
         client.send(&["SET", &format!("session:{key}"), "value", "PX", "300"]);
@@ -272,24 +288,24 @@ fn tombstones_are_collected_once_all_know_them() {
     (0..600).for_each(|_| assert_eq!(client.reply(), ok()));
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
-    let deleted = client.ask_all((0..300).map(|key| format!("DEL key:{key}")));
+    let deleted = client.pipeline((0..300).map(|key| format!("DEL key:{key}")));
     assert_eq!(deleted, vec![Value::Integer(1); 300]);
-    until("expired keys become tombstones", || kept(&mut cluster, 0) == 600);
+    wait_for("expired keys become tombstones", || tombstones(&mut cluster, 0) == 600);
     let status = run_admin(&mut cluster, 0, &["status"]);
-    assert!(status.out.contains("gridkv remove n3"), "{}", status.out);
+    assert!(status.stdout.contains("gridkv remove n3"), "{}", status.stdout);
     let round = cluster.members[0].metric("gridkv_cluster_compared_total");
-    until("a few more anti-entropy passes have run", || {
+    wait_for("a few more anti-entropy passes have run", || {
         cluster.members[0].metric("gridkv_cluster_compared_total") > round + 10 * 64
     });
-    assert_eq!(kept(&mut cluster, 0), 600, "one may have the old values");
+    assert_eq!(tombstones(&mut cluster, 0), 600, "one may have the old values");
 
     cluster.members[2].start();
     cluster.wait_until_healthy();
-    until("nothing is left", || (0..3).all(|at| kept(&mut cluster, at) == 0));
+    wait_for("nothing is left", || (0..3).all(|at| tombstones(&mut cluster, at) == 0));
     cluster.members.iter_mut().for_each(gridkv_tests::cluster::Member::kill);
     cluster.start_all();
     for member in &mut cluster.members {
         let reads = (0..300).flat_map(|it| [format!("GET key:{it}"), format!("GET session:{it}")]);
-        assert_eq!(member.connect_at("one").ask_all(reads), vec![Value::Null; 600]);
+        assert_eq!(member.connect_at("one").pipeline(reads), vec![Value::Null; 600]);
     }
 }

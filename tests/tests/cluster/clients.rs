@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::node::{Node, SHAPES, builder};
-use gridkv_tests::process::say;
+use gridkv_tests::process::eprint_line;
 
 /// Returns the build directory for a language's test program.
 fn build_directory(language: &str) -> PathBuf {
@@ -24,23 +24,26 @@ fn sources(language: &str) -> PathBuf {
 }
 
 /// Runs an installation step. Returns `true` on success; otherwise prints the reason.
-fn has_worked(language: &str, command: &mut Command) -> bool {
-    let why = match command.output() {
+fn try_setup(language: &str, command: &mut Command) -> bool {
+    let reason = match command.output() {
         Ok(output) if output.status.success() => return true,
         Ok(output) => {
             String::from_utf8_lossy(&output.stderr).lines().last().unwrap_or("").to_owned()
         }
         Err(error) => error.to_string(),
     };
-    say(&format!("the clients in {language} are NOT tried: {:?}: {why}", command.get_program()));
+    eprint_line(&format!(
+        "the clients in {language} are NOT tried: {:?}: {reason}",
+        command.get_program()
+    ));
     false
 }
 
 fn run(command: &mut Command, node: Node) {
     let output = command.arg(node.address.port().to_string()).output().expect("the program starts");
-    let (said, errors) =
+    let (logged, errors) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success() && said.ends_with("well\n"), "{said}\n{errors}");
+    assert!(output.status.success() && logged.ends_with("well\n"), "{logged}\n{errors}");
     node.stop();
 }
 
@@ -77,15 +80,15 @@ fn node() -> Node {
 fn programs_in_python_work_unchanged() {
     let build_directory = build_directory("python");
     let python = build_directory.join("bin/python");
-    let wanted = sources("python").join("requirements.txt");
+    let requirements = sources("python").join("requirements.txt");
     if !python.exists()
-        && !has_worked("python", Command::new("python3").args(["-m", "venv"]).arg(&build_directory))
+        && !try_setup("python", Command::new("python3").args(["-m", "venv"]).arg(&build_directory))
     {
         return;
     }
     let install =
         ["-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check", "-r"];
-    if has_worked("python", Command::new(&python).args(install).arg(wanted)) {
+    if try_setup("python", Command::new(&python).args(install).arg(requirements)) {
         run(Command::new(&python).arg(sources("python").join("uses.py")), node());
         run_on_cluster(Command::new(&python).arg(sources("python").join("cluster.py")));
         run_on_cluster(Command::new(&python).arg(sources("python").join("near_caches.py")));
@@ -99,7 +102,7 @@ fn programs_in_javascript_work_unchanged() {
         std::fs::copy(sources("node").join(file), build_directory.join(file)).unwrap();
     }
     let install = ["install", "--silent", "--no-audit", "--no-fund"];
-    if has_worked("node", Command::new("npm").args(install).current_dir(&build_directory)) {
+    if try_setup("node", Command::new("npm").args(install).current_dir(&build_directory)) {
         run(Command::new("node").arg(build_directory.join("uses.mjs")), node());
         run_on_cluster(Command::new("node").arg(build_directory.join("cluster.mjs")));
     }
@@ -117,8 +120,8 @@ const DEBIAN_CLIENTS: [(&str, &[&str], &[&str]); 4] = [
 
 #[test]
 fn php_ruby_go_and_shell_clients_work() {
-    for (language, is_there, program) in DEBIAN_CLIENTS {
-        if has_worked(language, Command::new(is_there[0]).args(&is_there[1..])) {
+    for (language, probe, program) in DEBIAN_CLIENTS {
+        if try_setup(language, Command::new(probe[0]).args(&probe[1..])) {
             let mut command = Command::new(program[0]);
             command.args(&program[1..]).current_dir(sources("debian"));
             command.env("GO111MODULE", "off").env("GOPATH", "/usr/share/gocode");

@@ -13,7 +13,7 @@ use gridkv::{
 };
 use gridkv_tests::cluster::free_address;
 use gridkv_tests::node::with;
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 /// Returns a builder for a cluster node that joins through `seed`.
 fn node(directory: &std::path::Path, address: SocketAddr, seed: Option<SocketAddr>) -> Builder {
@@ -35,7 +35,7 @@ fn linearizable(engine: &Engine) -> Handle {
 }
 
 /// Checks that calls return the same results as on a standalone node, whichever node executes them.
-fn use_both(one: &Handle, other: &Handle, key: &str) {
+fn check_calls(one: &Handle, other: &Handle, key: &str) {
     let (first, second) = (one.blocking(), other.blocking());
     let hashes = [one, other].map(|it| it.hash(format!("{key}:hash")));
     assert_eq!(first.wait(hashes[0].set("a", "1")), Ok(true));
@@ -57,8 +57,8 @@ fn use_both(one: &Handle, other: &Handle, key: &str) {
         assert_eq!(store.time_to_live(key), Ok(Some(None)));
     }
 
-    let kept = SetOptions::default().with_condition(Condition::Equals(b"1xyz".to_vec()));
-    let written = second.set_with(key, "a", kept);
+    let if_equal = SetOptions::default().with_condition(Condition::Equals(b"1xyz".to_vec()));
+    let written = second.set_with(key, "a", if_equal);
     let version = first.get_versioned(key).expect("it is open").expect("it is there").version;
     assert_eq!(written, Ok(SetOutcome::Written(version)));
     assert_eq!((second.take(key), first.take(key)), (Ok(Some(b"a".to_vec())), Ok(None)));
@@ -75,14 +75,16 @@ fn use_both(one: &Handle, other: &Handle, key: &str) {
 #[test]
 fn range_has_the_same_keys_on_every_node() {
     for storages in [["lsm", "lsm"], ["lsm", "memory"]] {
-        let place = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let seed = free_address();
-        let one = node(&place.path().join("n1"), seed, None).storage(storages[0]);
-        let other = node(&place.path().join("n2"), free_address(), Some(seed)).storage(storages[1]);
+        let one = node(&dir.path().join("n1"), seed, None).storage(storages[0]);
+        let other = node(&dir.path().join("n2"), free_address(), Some(seed)).storage(storages[1]);
         let engines = [one.open().unwrap(), other.open().unwrap()];
         let stores = engines.each_ref().map(|engine| linearizable(engine).blocking());
         assert!(stores.iter().all(|store| store.wait_ready() == Ok(())));
-        until("both serve", || stores[0].set("key", "0") == Ok(()) && stores[1].get("key").is_ok());
+        wait_for("both serve", || {
+            stores[0].set("key", "0") == Ok(()) && stores[1].get("key").is_ok()
+        });
         let key = |number: u32| format!("key:{number:04}").into_bytes();
         for number in 0..1_000 {
             stores[number as usize % 2].set(key(number), "v").unwrap();
@@ -107,15 +109,15 @@ fn range_has_the_same_keys_on_every_node() {
 
 #[test]
 fn two_engines_of_one_cluster_serve_same_keys() {
-    let place = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let seed = free_address();
-    let one = open(&place.path().join("n1"), seed, None);
-    let other = open(&place.path().join("n2"), free_address(), Some(seed));
+    let one = open(&dir.path().join("n1"), seed, None);
+    let other = open(&dir.path().join("n2"), free_address(), Some(seed));
     let first = linearizable(&one).blocking();
     let second = linearizable(&other).blocking();
     // The first node listens for other nodes before it bootstraps a cluster.
     assert_eq!((first.wait_ready(), second.wait_ready()), (Ok(()), Ok(())));
-    until("both serve", || first.set("key", "0") == Ok(()) && second.get("key").is_ok());
+    wait_for("both serve", || first.set("key", "0") == Ok(()) && second.get("key").is_ok());
 
     // Both nodes hold replicas, and each reports the changes to its own.
     for engine in [&one, &other] {
@@ -162,19 +164,19 @@ fn two_engines_of_one_cluster_serve_same_keys() {
     assert!(done > 0);
 
     // The same holds for a closure, which may run several times before its result is accepted.
-    let longer = |store: &Blocking| {
+    let append = |store: &Blocking| {
         store.update("long", |old| (Some([old.unwrap_or(b""), b"x"].concat()), ()))
     };
     std::thread::scope(|scope| {
-        let others = scope.spawn(|| (0..20).filter(|_| longer(&second).is_ok()).count());
-        let done = (0..20).filter(|_| longer(&first).is_ok()).count() + others.join().unwrap();
+        let others = scope.spawn(|| (0..20).filter(|_| append(&second).is_ok()).count());
+        let done = (0..20).filter(|_| append(&first).is_ok()).count() + others.join().unwrap();
         let length = first.get("long").unwrap().map_or(0, |value| value.len());
         assert!(done > 0 && (done..=40).contains(&length), "{length}: {done} were acknowledged");
     });
 
     // With this many keys, each node is the preferred proposer for some of them.
     for key in 0..12 {
-        use_both(&linearizable(&one), &linearizable(&other), &format!("both:{key}"));
+        check_calls(&linearizable(&one), &linearizable(&other), &format!("both:{key}"));
     }
 
     assert_eq!(first.run_on("key", |_| ()), Err(Error::Replicated));
@@ -184,28 +186,28 @@ fn two_engines_of_one_cluster_serve_same_keys() {
 
 #[test]
 fn nodes_use_a_custom_transport() {
-    let place = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let opened = Arc::new(AtomicUsize::new(0));
     let open = |name: &str, address, seed| {
         let (opened, registry) = (Arc::clone(&opened), Registry::new());
         let tcp = registry.get("tcp").unwrap().clone();
-        let own = Transport::new(Encryption::Optional, move |options| {
+        let custom = Transport::new(Encryption::Optional, move |options| {
             opened.fetch_add(1, Ordering::Relaxed);
             tcp.open(options)
         });
-        let builder = node(&place.path().join(name), address, seed).register_transport("own", own);
+        let builder = node(&dir.path().join(name), address, seed).register_transport("own", custom);
         with(builder, "transport", "own").open().unwrap()
     };
     let seed = free_address();
     let (one, other) = (open("n1", seed, None), open("n2", free_address(), Some(seed)));
     let (first, second) = (linearizable(&one).blocking(), linearizable(&other).blocking());
     assert_eq!((first.wait_ready(), second.wait_ready()), (Ok(()), Ok(())));
-    until("both serve", || first.set("key", "0") == Ok(()) && second.get("key").is_ok());
+    wait_for("both serve", || first.set("key", "0") == Ok(()) && second.get("key").is_ok());
     assert_eq!(opened.load(Ordering::Relaxed), 2);
 
     // A handle that outlives its engine does not keep the address bound.
     one.shutdown().unwrap();
-    until("its address is free", || TcpListener::bind(seed).is_ok());
+    wait_for("its address is free", || TcpListener::bind(seed).is_ok());
     assert!(first.get("key").is_err());
 }
 
@@ -216,12 +218,14 @@ fn level_one_reads_in_the_callers_thread() {
     let other = open(&directory.path().join("other"), free_address(), Some(seed));
     let writer = one.handle().with_consistency(Consistency::All).blocking();
     let reader = other.handle().with_consistency(Consistency::One).blocking();
-    let shares = |reader: &Blocking| {
+    let reads_directly = |reader: &Blocking| {
         let before = reader.stats().unwrap().shared_read_count;
         (0..200).all(|_| reader.get("key").is_ok())
             && reader.stats().unwrap().shared_read_count > before
     };
-    until("the replica serves reads", || shares(&reader) && writer.set("key", "").is_ok());
+    wait_for("the replica serves reads", || {
+        reads_directly(&reader) && writer.set("key", "").is_ok()
+    });
     for number in 0..50 {
         writer.set("key", [number]).unwrap();
         assert_eq!(reader.get("key"), Ok(Some(vec![number])));
@@ -230,7 +234,7 @@ fn level_one_reads_in_the_callers_thread() {
         writer.update("key", |_| panic!("on purpose")).map_err(|it| it.outcome()),
         Err::<(), _>(gridkv::Outcome::NotApplied)
     );
-    assert!(!shares(&other.handle().blocking()), "a quorum is asked each time");
+    assert!(!reads_directly(&other.handle().blocking()), "a quorum is asked each time");
     writer.clear().unwrap();
     assert_eq!(reader.get("key"), Ok(None));
 }

@@ -1,15 +1,15 @@
 //! Nodes that are killed, paused and restarted while clients write.
 
 use gridkv_tests::client::{bulk, ok};
-use gridkv_tests::cluster::load::{Account, Load, Options};
+use gridkv_tests::cluster::load::{ClientState, Load, Options};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::process::say;
+use gridkv_tests::process::eprint_line;
 use gridkv_tests::seed;
 
 /// Starts four clients, two on each of the given nodes. After an error, a client fails over to the
 /// other node.
 fn start_load(cluster: &Cluster, [a, b]: [usize; 2], seed: u64) -> Load {
-    say(&format!("SEED={seed:#x}"));
+    eprint_line(&format!("SEED={seed:#x}"));
     let all = cluster.endpoints();
     let orders = [[a, b], [b, a], [a, b], [b, a]];
     let endpoints = orders.map(|order| order.map(|node| all[node].clone()).to_vec()).to_vec();
@@ -17,7 +17,7 @@ fn start_load(cluster: &Cluster, [a, b]: [usize; 2], seed: u64) -> Load {
 }
 
 /// Checks that every node has all acknowledged writes.
-fn verify(cluster: &mut Cluster, accounts: &mut [Account], level: &str, nodes: &[usize]) {
+fn verify(cluster: &mut Cluster, accounts: &mut [ClientState], level: &str, nodes: &[usize]) {
     for node in nodes {
         let mut connection = cluster.members[*node].connect_at(level);
         for account in &mut *accounts {
@@ -37,12 +37,12 @@ fn verify_catch_up(cluster: &mut Cluster, load: Load) {
     verify(cluster, &mut accounts, "linearizable", &[2, 0]);
 }
 
-fn print_summary(accounts: &[Account]) {
-    let sum = |count_of: fn(&Account) -> u64| accounts.iter().map(count_of).sum::<u64>();
-    let outage = accounts.iter().map(Account::longest_outage).max().unwrap_or_default();
-    say(&format!(
+fn print_summary(accounts: &[ClientState]) {
+    let sum = |count_of: fn(&ClientState) -> u64| accounts.iter().map(count_of).sum::<u64>();
+    let outage = accounts.iter().map(ClientState::longest_outage).max().unwrap_or_default();
+    eprint_line(&format!(
         "{} writes done, {} refused, {} unknown; longest without a good answer {outage:.2?}",
-        sum(|it| it.key_model.done_count),
+        sum(|it| it.key_model.applied_count),
         sum(|it| it.key_model.refused_count),
         sum(|it| it.key_model.unknown_count),
     ));
@@ -115,23 +115,23 @@ fn acknowledged_writes_outlive_all_three_nodes() {
 #[test]
 fn minority_refuses_until_a_peer_returns() {
     let mut cluster = Cluster::start(3, &Spec::file());
-    assert_eq!(cluster.members[0].connect_at("all").ask("SET key value"), ok());
+    assert_eq!(cluster.members[0].connect_at("all").cmd("SET key value"), ok());
     cluster.members[1].kill();
     cluster.members[2].kill();
     cluster.wait_for_state(0, 1, "dead");
     cluster.wait_for_state(0, 2, "dead");
     let mut client = cluster.members[0].connect();
     for request in ["SET key other", "GET key", "DEL key", "INCR count", "SET key other NX"] {
-        let error = client.ask_error(request);
+        let error = client.cmd_error(request);
         assert!(error.starts_with("NOQUORUM "), "{request}: {error}");
     }
     let mut one = cluster.members[0].connect_at("one");
-    assert_eq!(one.ask("GET key"), bulk("value"));
+    assert_eq!(one.cmd("GET key"), bulk("value"));
     cluster.members[2].start();
     cluster.wait_for_state(0, 2, "alive");
-    gridkv_tests::until("two of three serve", || client.ask("SET key other") == ok());
-    assert_eq!(client.ask("GET key"), bulk("other"));
-    assert_eq!(cluster.members[2].connect().ask("GET key"), bulk("other"));
+    gridkv_tests::wait_for("two of three serve", || client.cmd("SET key other") == ok());
+    assert_eq!(client.cmd("GET key"), bulk("other"));
+    assert_eq!(cluster.members[2].connect().cmd("GET key"), bulk("other"));
 }
 
 /// An in-memory node that has lost its data reports the loss and is refilled.

@@ -4,13 +4,13 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::Instant;
 
-use gridkv_cluster::identity::{Handshake, Hello, Identity, Local, Security};
+use gridkv_cluster::identity::{Credentials, Handshake, Hello, Identity, Security};
 use gridkv_cluster::wire::frame::{FrameWriter, Kind};
 use gridkv_cluster::wire::preamble::Preamble;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
-use gridkv_tests::process::say;
+use gridkv_tests::process::eprint_line;
 use gridkv_tests::program::{command, run};
 
 use crate::util::{set_keys, unset};
@@ -27,27 +27,27 @@ fn without(arguments: &[String], options: &[&str]) -> Vec<String> {
 fn node_with_own_keys_is_not_admitted() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let epoch = cluster.members[0].status()["epoch"].clone();
-    let joiner = cluster.plan(Some(cluster.members[0].address));
+    let joiner = cluster.add_node(Some(cluster.members[0].address));
     let joining = cluster.members[joiner].arguments.clone();
-    let alone = without(&joining, &["--cluster", "--join"]);
-    cluster.members[joiner].arguments.clone_from(&alone);
+    let standalone = without(&joining, &["--cluster", "--join"]);
+    cluster.members[joiner].arguments.clone_from(&standalone);
     cluster.members[joiner].start();
-    assert_eq!(cluster.members[joiner].connect().ask("SET own value"), ok());
+    assert_eq!(cluster.members[joiner].connect().cmd("SET own value"), ok());
     assert!(cluster.members[joiner].terminate().success());
 
     cluster.members[joiner].arguments = joining;
     cluster.members[joiner].start();
-    let why = "the joining node holds keys of its own";
-    cluster.members[joiner].wait_for_log(&["this node was not admitted to the cluster", why]);
+    let reason = "the joining node holds keys of its own";
+    cluster.members[joiner].wait_for_log(&["this node was not admitted to the cluster", reason]);
     cluster.members[joiner].wait_for_status("the refusal", |status| {
-        status["refused"].as_str().is_some_and(|text| text.contains(why))
+        status["refused"].as_str().is_some_and(|text| text.contains(reason))
     });
     // The node keeps asking to join, which does not disturb the cluster.
     set_keys(&mut cluster.members[1].connect(), 300, "value");
-    let error = cluster.members[joiner].connect().ask_error("GET own");
+    let error = cluster.members[joiner].connect().cmd_error("GET own");
     assert!(error.starts_with("LOADING "), "{error}");
     for (member, line) in [(joiner, "\nloading:1"), (1, "\nloading:0")] {
-        let info = cluster.members[member].connect().ask("INFO persistence");
+        let info = cluster.members[member].connect().cmd("INFO persistence");
         assert!(gridkv_tests::client::text(&info).contains(line), "{info:?}");
     }
     let status = cluster.members[joiner].status();
@@ -55,19 +55,19 @@ fn node_with_own_keys_is_not_admitted() {
     assert_eq!(cluster.members[0].status()["epoch"], epoch);
     assert!(cluster.members[joiner].terminate().success());
 
-    cluster.members[joiner].arguments = alone;
+    cluster.members[joiner].arguments = standalone;
     cluster.members[joiner].start();
-    assert_eq!(cluster.members[joiner].connect().ask("GET own"), bulk("value"));
+    assert_eq!(cluster.members[joiner].connect().cmd("GET own"), bulk("value"));
 }
 
 /// A node restarts with the same command line on an empty disk. From its command line alone this
 /// looks like a first start, but the other nodes, which keep dialling and probing their member's
 /// address, reveal that a cluster exists.
-fn loses_its_directory(spec: &Spec, is_declared_dead: bool) {
-    let mut cluster = Cluster::planned(3, spec);
+fn check_erased_first_node(spec: &Spec, is_declared_dead: bool) {
+    let mut cluster = Cluster::new(3, spec);
     unset(&mut cluster.members[0], "--bootstrap");
     cluster.start_all();
-    assert_eq!(cluster.members[1].connect_at("all").ask("SET key value"), ok());
+    assert_eq!(cluster.members[1].connect_at("all").cmd("SET key value"), ok());
     cluster.members[0].kill();
     if is_declared_dead {
         cluster.wait_for_state(1, 0, "dead");
@@ -78,34 +78,34 @@ fn loses_its_directory(spec: &Spec, is_declared_dead: bool) {
     cluster.members[0]
         .wait_for_log(&["not admitted to the cluster", "it will not create a second one"]);
     cluster.members[0].wait_for_status("the refusal", |status| {
-        let why = status["refused"].as_str().unwrap_or_default();
-        why.contains("another member already has this address")
+        let reason = status["refused"].as_str().unwrap_or_default();
+        reason.contains("another member already has this address")
     });
-    let (code, why) = cluster.members[0].program().page("/readyz");
-    assert_eq!((code, why.starts_with("not admitted to the cluster")), (503, true), "{why}");
+    let (code, reason) = cluster.members[0].program().http_get("/readyz");
+    assert_eq!((code, reason.starts_with("not admitted to the cluster")), (503, true), "{reason}");
     for level in ["one", "quorum", "linearizable"] {
         let mut client = cluster.members[0].connect_at(level);
         for request in ["SET key other", "GET key", "INCR count"] {
-            client.ask_error(request);
+            client.cmd_error(request);
         }
     }
     assert_eq!(cluster.members[0].status()["standing"], "joining");
     for member in [1, 2] {
         let mut client = cluster.members[member].connect();
-        assert_eq!(client.ask("GET key"), bulk("value"));
-        assert_eq!(client.ask("SET key value"), ok());
-        assert_eq!(client.ask("EXISTS count"), Value::Integer(0));
+        assert_eq!(client.cmd("GET key"), bulk("value"));
+        assert_eq!(client.cmd("SET key value"), ok());
+        assert_eq!(client.cmd("EXISTS count"), Value::Integer(0));
     }
 }
 
 #[test]
 fn erased_first_node_acknowledges_nothing() {
-    loses_its_directory(&Spec::file(), false);
+    check_erased_first_node(&Spec::file(), false);
 }
 
 #[test]
 fn erased_first_node_declared_dead_acknowledges_nothing() {
-    loses_its_directory(&Spec::memory(), true);
+    check_erased_first_node(&Spec::memory(), true);
 }
 
 /// If all nodes list each other as seeds, the one configured to bootstrap joins an existing cluster
@@ -113,7 +113,7 @@ fn erased_first_node_declared_dead_acknowledges_nothing() {
 #[test]
 fn bootstrap_node_joins_an_existing_cluster() {
     let mut cluster = Cluster::start(2, &Spec::memory().with("--replicas 2"));
-    let third = cluster.plan(Some(cluster.members[0].address));
+    let third = cluster.add_node(Some(cluster.members[0].address));
     let arguments = &mut cluster.members[third].arguments;
     // The flag without a value means `true`.
     arguments.push("--bootstrap".to_owned());
@@ -125,9 +125,9 @@ fn bootstrap_node_joins_an_existing_cluster() {
 
 #[test]
 fn bootstrap_requires_a_cluster_address() {
-    let ended = run(command(&["--bootstrap", "--listen", "off", "--admin", "off"]));
-    assert!(!ended.status.success());
-    assert!(ended.err.contains("bootstrap: needs `cluster`"), "{}", ended.err);
+    let output = run(command(&["--bootstrap", "--listen", "off", "--admin", "off"]));
+    assert!(!output.status.success());
+    assert!(output.stderr.contains("bootstrap: needs `cluster`"), "{}", output.stderr);
 }
 
 /// Runs the three commands that a new user would copy, with different addresses and directories.
@@ -137,16 +137,16 @@ fn three_commands_of_the_readme_form_a_cluster() {
     let readme = std::fs::read_to_string(readme).unwrap();
     let lines = readme.lines().filter(|line| line.contains("--release -- --node-id"));
     let lines: Vec<&str> = lines.collect();
-    let mut cluster = Cluster::planned(lines.len(), &Spec::memory());
+    let mut cluster = Cluster::new(lines.len(), &Spec::memory());
     let seed = cluster.members[0].address.to_string();
     assert_eq!(lines.len(), 3);
     for (line, member) in lines.iter().zip(&mut cluster.members) {
         let (_, options) = line.split_once(" -- ").unwrap();
-        let words: Vec<String> = options.split(' ').map(str::to_owned).collect();
+        let args: Vec<String> = options.split(' ').map(str::to_owned).collect();
         // The harness chooses the client addresses.
-        let mut words = without(&words, &["--listen", "--admin"]);
-        for at in (0..words.len()).step_by(2) {
-            words[at + 1] = match words[at].as_str() {
+        let mut args = without(&args, &["--listen", "--admin"]);
+        for at in (0..args.len()).step_by(2) {
+            args[at + 1] = match args[at].as_str() {
                 "--node-id" => member.name.clone(),
                 "--data" => member.data.display().to_string(),
                 "--cluster" => member.address.to_string(),
@@ -154,29 +154,29 @@ fn three_commands_of_the_readme_form_a_cluster() {
                 other => panic!("{other} in {line}"),
             };
         }
-        member.arguments = words;
+        member.arguments = args;
     }
     let started = Instant::now();
     cluster.start_all();
-    say(&format!("a whole cluster after {:?}", started.elapsed()));
-    assert_eq!(cluster.members[0].connect().ask("SET greeting hello"), ok());
-    assert_eq!(cluster.members[2].connect().ask("GET greeting"), bulk("hello"));
+    eprint_line(&format!("a whole cluster after {:?}", started.elapsed()));
+    assert_eq!(cluster.members[0].connect().cmd("SET greeting hello"), ok());
+    assert_eq!(cluster.members[2].connect().cmd("GET greeting"), bulk("hello"));
 }
 
 /// A member that finds an unexpected node at a peer's address sends only one message, because it
 /// closes the connection as soon as it learns that node's identity.
 #[test]
 fn member_handshake_prevents_a_second_cluster() {
-    let mut cluster = Cluster::planned(1, &Spec::memory());
+    let mut cluster = Cluster::new(1, &Spec::memory());
     let node = &mut cluster.members[0];
     unset(node, "--bootstrap");
     node.start();
-    let local = Local {
+    let local = Credentials {
         identity: Identity::from_secret([7; 32]),
         security: Security::Off,
         cluster: "gridkv".to_owned(),
     };
-    let hello = Hello { address: free_address(), store: 1, epoch: 3, run: 1, cluster_id: 5 };
+    let hello = Hello { address: free_address(), store: 1, epoch: 3, started_ms: 1, cluster_id: 5 };
     let (_, introduction) = Handshake::initiate(&local, hello, [7; 32], 0);
     let len = u32::try_from(introduction.len()).unwrap();
     let mut body = [&len.to_le_bytes()[..], &introduction].concat();
@@ -188,5 +188,5 @@ fn member_handshake_prevents_a_second_cluster() {
     node.wait_for_log(&["not admitted to the cluster", "it will not create a second one"]);
     let status = node.status();
     assert_eq!((&status["standing"], &status["epoch"]), (&"joining".into(), &0.into()));
-    assert!(node.connect().ask_error("SET key value").starts_with("LOADING "));
+    assert!(node.connect().cmd_error("SET key value").starts_with("LOADING "));
 }

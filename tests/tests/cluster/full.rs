@@ -2,8 +2,8 @@
 
 use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::program::Ended;
-use gridkv_tests::until;
+use gridkv_tests::program::Finished;
+use gridkv_tests::wait_for;
 use serde_json::Value;
 
 use crate::util::run_admin;
@@ -12,11 +12,11 @@ use crate::util::run_admin;
 fn fill(client: &mut Client) -> String {
     let value = "v".repeat(1_000);
     let mut keys = (0..10_000).map(|number| format!("key{number}"));
-    let is_refused = |key: &String| client.say(&format!("SET {key} {value}")).contains("OOM ");
+    let is_refused = |key: &String| client.cmd_text(&format!("SET {key} {value}")).contains("OOM ");
     keys.find(is_refused).expect("the memory becomes full")
 }
 
-fn repair(cluster: &mut Cluster, at: usize) -> Ended {
+fn repair(cluster: &mut Cluster, at: usize) -> Finished {
     run_admin(cluster, at, &["repair"])
 }
 
@@ -25,8 +25,8 @@ fn full_cluster_reports_it_and_restarts() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--max-memory 2MiB"));
     let refused = fill(&mut cluster.members[0].connect());
     for member in &mut cluster.members {
-        assert_eq!(member.program().page("/readyz/writes").0, 503);
-        assert_eq!(member.program().page("/readyz").0, 200);
+        assert_eq!(member.program().http_get("/readyz/writes").0, 503);
+        assert_eq!(member.program().http_get("/readyz").0, 200);
         assert_eq!(member.status()["verdict"], "degraded");
         member.wait_for_log(&["the memory is full"]);
     }
@@ -35,27 +35,27 @@ fn full_cluster_reports_it_and_restarts() {
     cluster.members[2].set("--max-memory", "1MiB");
     cluster.members[2].start();
     cluster.wait_until_ready();
-    cluster.members[2].connect().ask("CONFIG SET maxmemory 2097152");
+    cluster.members[2].connect().cmd("CONFIG SET maxmemory 2097152");
 
     let mut client = cluster.members[1].connect_at("all");
-    client.ask_all((0..400).map(|number| format!("DEL key{number}")));
-    until("there is free space again", || {
-        cluster.members[0].program().page("/readyz/writes").0 == 200
+    client.pipeline((0..400).map(|number| format!("DEL key{number}")));
+    wait_for("there is free space again", || {
+        cluster.members[0].program().http_get("/readyz/writes").0 == 200
     });
     assert!(repair(&mut cluster, 0).status.success());
-    assert_eq!(client.say(&format!("EXISTS {refused}")), client.say("EXISTS absent"));
-    assert_eq!(client.ask("SET new value"), ok());
+    assert_eq!(client.cmd_text(&format!("EXISTS {refused}")), client.cmd_text("EXISTS absent"));
+    assert_eq!(client.cmd("SET new value"), ok());
 }
 
 /// Collection must not wait for the repair interval, which is ten minutes by default.
 #[test]
 fn expired_keys_are_collected_without_periodic_repair() {
-    let mut cluster = Cluster::planned(3, &Spec::memory());
+    let mut cluster = Cluster::new(3, &Spec::memory());
     cluster.members.iter_mut().for_each(|member| member.set("--cores", "2"));
     cluster.start_all();
     let mut client = cluster.members[0].connect_at("all");
     // All keys share one hash tag, so the other core of each node has nothing to collect.
-    client.ask_all((0..100).map(|number| format!("SET {{tag}}{number} value PX 50")));
+    client.pipeline((0..100).map(|number| format!("SET {{tag}}{number} value PX 50")));
     let is_empty = |status: &Value| {
         let mut shards = status["shards"].as_array().unwrap().iter();
         shards.all(|shard| shard["keys"] == 0 && shard["tombstones"] == 0)
@@ -76,17 +76,21 @@ fn expired_keys_are_collected_without_periodic_repair() {
 #[test]
 fn repair_fails_while_replicas_differ() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    assert_eq!(cluster.members[2].connect().ask("CONFIG SET maxmemory 1048576"), ok());
+    assert_eq!(cluster.members[2].connect().cmd("CONFIG SET maxmemory 1048576"), ok());
     let mut client = cluster.members[0].connect();
     let value = "v".repeat(10_000);
-    for reply in client.ask_all((0..200).map(|number| format!("SET key{number} {value}"))) {
+    for reply in client.pipeline((0..200).map(|number| format!("SET key{number} {value}"))) {
         assert_eq!(text(&reply), "OK");
     }
     // The node that runs the repair is not missing anything itself.
-    let ended = repair(&mut cluster, 0);
-    assert!(!ended.status.success() && ended.err.contains("its memory is full"), "{}", ended.err);
+    let output = repair(&mut cluster, 0);
+    assert!(
+        !output.status.success() && output.stderr.contains("its memory is full"),
+        "{}",
+        output.stderr
+    );
 
-    assert_eq!(cluster.members[2].connect().ask("CONFIG SET maxmemory 0"), ok());
+    assert_eq!(cluster.members[2].connect().cmd("CONFIG SET maxmemory 0"), ok());
     assert!(repair(&mut cluster, 0).status.success());
     let shards = cluster.members[2].status()["shards"].as_array().unwrap().clone();
     assert_eq!(shards.iter().map(|shard| shard["keys"].as_u64().unwrap()).sum::<u64>(), 200);

@@ -2,7 +2,7 @@
 
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{command, run};
-use gridkv_tests::{despite_stalls, until};
+use gridkv_tests::{retry_on_stall, wait_for};
 
 /// Reads the key on all nodes until one of them serves it under a lease. Returns that node.
 fn holder(cluster: &mut Cluster, value: &str) -> usize {
@@ -11,10 +11,10 @@ fn holder(cluster: &mut Cluster, value: &str) -> usize {
     };
     let before = [0, 1, 2].map(|node| count_at(cluster, node));
     let mut found = None;
-    until("a node holds a lease", || {
+    wait_for("a node holds a lease", || {
         found = (0..3).find(|node| {
             let mut client = cluster.members[*node].connect_at("linearizable");
-            assert_eq!([client.say("GET k"), client.say("GET k")], [value, value]);
+            assert_eq!([client.cmd_text("GET k"), client.cmd_text("GET k")], [value, value]);
             count_at(cluster, *node) > before[*node]
         });
         found.is_some()
@@ -24,16 +24,16 @@ fn holder(cluster: &mut Cluster, value: &str) -> usize {
 
 #[test]
 fn holder_sees_each_write_of_other_nodes() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         let mut cluster = Cluster::start(3, &Spec::memory().with("--read-leases true"));
         cluster.wait_until_ready();
-        assert_eq!(cluster.members[0].connect().say("SET k 0"), "OK");
+        assert_eq!(cluster.members[0].connect().cmd_text("SET k 0"), "OK");
         let holder = holder(&mut cluster, "0");
         let mut reader = cluster.members[holder].connect_at("linearizable");
         let mut writer = cluster.members[(holder + 1) % 3].connect();
         for number in (1..300).map(|it| it.to_string()) {
-            assert_eq!(writer.say(&format!("SET k {number}")), "OK");
-            assert_eq!([reader.say("GET k"), reader.say("GET k")], [&*number, &*number]);
+            assert_eq!(writer.cmd_text(&format!("SET k {number}")), "OK");
+            assert_eq!([reader.cmd_text("GET k"), reader.cmd_text("GET k")], [&*number, &*number]);
         }
     });
 }
@@ -42,28 +42,28 @@ fn holder_sees_each_write_of_other_nodes() {
 /// acknowledged.
 #[test]
 fn paused_holder_returns_no_stale_value() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         let mut cluster = Cluster::start(3, &Spec::memory().with("--read-leases true"));
         cluster.wait_until_ready();
-        assert_eq!(cluster.members[0].connect().say("SET k old"), "OK");
+        assert_eq!(cluster.members[0].connect().cmd_text("SET k old"), "OK");
         let holder = holder(&mut cluster, "old");
         let mut reader = cluster.members[holder].connect_at("linearizable");
-        assert_eq!(reader.say("GET k"), "old");
+        assert_eq!(reader.cmd_text("GET k"), "old");
         cluster.members[holder].pause();
-        assert_eq!(cluster.members[(holder + 1) % 3].connect().say("SET k new"), "OK");
+        assert_eq!(cluster.members[(holder + 1) % 3].connect().cmd_text("SET k new"), "OK");
         reader.send(&["GET", "k"]);
         cluster.members[holder].resume();
-        assert_eq!(reader.heard(), "new");
+        assert_eq!(reader.reply_text(), "new");
     });
 }
 
 #[test]
 fn lease_longer_than_a_request_is_refused() {
-    let place = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let options =
         "--cluster 127.0.0.1:1 --admin off --read-leases true --max-clock-drift 1s --data";
     let mut program = command(&options.split(' ').collect::<Vec<_>>());
-    program.arg(place.path());
-    let ended = run(program);
-    assert!(!ended.status.success() && ended.err.contains("request_timeout"), "{ended:?}");
+    program.arg(dir.path());
+    let output = run(program);
+    assert!(!output.status.success() && output.stderr.contains("request_timeout"), "{output:?}");
 }

@@ -2,30 +2,30 @@
 
 use gridkv_tests::client::{Client, ok};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::{despite_stalls, until};
+use gridkv_tests::{retry_on_stall, wait_for};
 
 const BYTES_IN: &str = "gridkv_cluster_link_bytes_in_total";
 
 #[test]
 fn messages_travel_only_to_nodes_with_subscribers() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         let mut cluster = Cluster::start(3, &Spec::memory());
         let mut publisher = cluster.members[0].connect();
         let mut subscriber = cluster.members[1].connect();
         // A confirmed subscription misses no messages.
         for number in 0..30 {
-            subscriber.ask(&format!("SUBSCRIBE c{number}"));
+            subscriber.cmd(&format!("SUBSCRIBE c{number}"));
             // The reply counts only the subscribers on the publisher's node.
-            assert_eq!(publisher.say(&format!("PUBLISH c{number} m")), "0");
-            assert_eq!(subscriber.heard(), format!("message c{number} m"));
+            assert_eq!(publisher.cmd_text(&format!("PUBLISH c{number} m")), "0");
+            assert_eq!(subscriber.reply_text(), format!("message c{number} m"));
         }
         let before = cluster.members[2].metric(BYTES_IN);
         let payload = "m".repeat(100_000);
         (0..50)
             .for_each(|number| publisher.send(&["PUBLISH", "c0", &format!("{number}{payload}")]));
         for number in 0..50 {
-            assert!(subscriber.heard() == format!("message c0 {number}{payload}"));
-            assert_eq!(publisher.heard(), "0");
+            assert!(subscriber.reply_text() == format!("message c0 {number}{payload}"));
+            assert_eq!(publisher.reply_text(), "0");
         }
         assert!(cluster.members[2].metric(BYTES_IN) - before < 1_000_000);
         // Publish from a single-key transaction, which may execute on any node, and from a
@@ -38,7 +38,7 @@ fn messages_travel_only_to_nodes_with_subscribers() {
                 .exec(&[&["GET", key], &["GET", "other"], &["PUBLISH", "c1", "steps"]])
                 .unwrap();
             for expected in [key, "2", "steps"] {
-                assert_eq!(subscriber.heard(), format!("message c1 {expected}"));
+                assert_eq!(subscriber.reply_text(), format!("message c1 {expected}"));
             }
         }
     });
@@ -48,44 +48,48 @@ fn messages_travel_only_to_nodes_with_subscribers() {
 fn restarted_node_learns_of_subscriptions() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let mut subscriber = cluster.members[1].connect();
-    subscriber.ask("PSUBSCRIBE c*");
+    subscriber.cmd("PSUBSCRIBE c*");
     cluster.members[2].kill();
-    assert_eq!(subscriber.say("SSUBSCRIBE s"), "ssubscribe s 1", "a dead node holds nothing up");
+    assert_eq!(
+        subscriber.cmd_text("SSUBSCRIBE s"),
+        "ssubscribe s 1",
+        "a dead node holds nothing up"
+    );
     cluster.members[2].start();
     let mut publisher = cluster.members[2].connect();
-    until("a message arrives", || {
-        publisher.say("PUBLISH c1 m") == "0" && !subscriber.has_no_input()
+    wait_for("a message arrives", || {
+        publisher.cmd_text("PUBLISH c1 m") == "0" && !subscriber.has_no_input()
     });
 }
 
 #[test]
 fn messages_right_after_a_restart_arrive() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         let mut cluster = Cluster::start(3, &Spec::file());
         for _ in 0..3 {
             let mut subscriber = cluster.members[1].connect();
-            subscriber.ask("SUBSCRIBE c");
+            subscriber.cmd("SUBSCRIBE c");
             cluster.members[2].kill();
             cluster.members[2].start();
             let mut publisher = cluster.members[2].connect();
-            publisher.ask("PUBLISH c plain");
+            publisher.cmd("PUBLISH c plain");
             publisher.call(&["EVAL", "redis.call('PUBLISH', 'c', 'script')", "0"]);
             publisher.exec(&[&["PUBLISH", "c", "transaction"]]);
             // If the first messages were lost, this one arrives in their place.
-            until("a message arrives", || {
-                publisher.say("PUBLISH c last") == "0" && !subscriber.has_no_input()
+            wait_for("a message arrives", || {
+                publisher.cmd_text("PUBLISH c last") == "0" && !subscriber.has_no_input()
             });
             for expected in ["plain", "script", "transaction"] {
-                assert_eq!(subscriber.heard(), format!("message c {expected}"));
+                assert_eq!(subscriber.reply_text(), format!("message c {expected}"));
             }
         }
     });
 }
 
 /// Reads a key and returns its value, skipping any invalidations that arrive first.
-fn cached(cache: &mut Client, key: &str) -> String {
+fn read_tracked(cache: &mut Client, key: &str) -> String {
     cache.send(&["GET", key]);
-    std::iter::repeat_with(|| cache.heard())
+    std::iter::repeat_with(|| cache.reply_text())
         .find(|it| !it.starts_with("invalidate"))
         .expect("the iterator is infinite")
 }
@@ -94,20 +98,20 @@ fn cached(cache: &mut Client, key: &str) -> String {
 fn tracking_invalidates_on_remote_writes_and_failures() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
     let (mut cache, mut writer) = (cluster.members[0].connect(), cluster.members[1].connect());
-    cache.ask("HELLO 3");
-    assert_eq!(cache.ask("CLIENT TRACKING ON"), ok());
+    cache.cmd("HELLO 3");
+    assert_eq!(cache.cmd("CLIENT TRACKING ON"), ok());
     // Most of these keys have no replica on the caching client's node.
     let mut named_count = 0;
     for key in (0..40).map(|number| format!("k{number}")) {
-        assert_eq!(cached(&mut cache, &key), "-");
+        assert_eq!(read_tracked(&mut cache, &key), "-");
         assert_eq!(writer.call(&["SET", &key, "v"]), ok());
-        let heard = cache.heard();
-        assert!(heard == format!("invalidate {key}") || heard == "invalidate -", "{heard}");
-        named_count += usize::from(heard.ends_with(&key));
+        let push = cache.reply_text();
+        assert!(push == format!("invalidate {key}") || push == "invalidate -", "{push}");
+        named_count += usize::from(push.ends_with(&key));
     }
     assert!(named_count > 20, "too many full invalidations");
-    cached(&mut cache, "k0");
+    read_tracked(&mut cache, "k0");
     cluster.members[2].pause();
-    assert_eq!(cache.heard(), "invalidate -", "what a silent node has changed is unknown");
+    assert_eq!(cache.reply_text(), "invalidate -", "what a silent node has changed is unknown");
     cluster.members[2].resume();
 }

@@ -1,13 +1,13 @@
 //! Idempotent requests (`GRIDKV ONCE`) in a cluster.
 
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::despite_stalls;
+use gridkv_tests::retry_on_stall;
 
 #[test]
 fn stored_reply_survives_crashes_on_all_nodes() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         let mut cluster = Cluster::start(3, &Spec::file());
-        let mut say = |node: usize, line: &str| cluster.members[node].connect().say(line);
+        let mut say = |node: usize, line: &str| cluster.members[node].connect().cmd_text(line);
         assert_eq!(say(0, "GRIDKV ONCE a INCRBY n 5"), "5");
         assert_eq!(say(1, "INCR n"), "6");
         assert_eq!(say(2, "GRIDKV ONCE a INCRBY n 5"), "5");
@@ -20,7 +20,7 @@ fn stored_reply_survives_crashes_on_all_nodes() {
             let mut client = member.connect();
             let lines =
                 ["GRIDKV ONCE a INCRBY n 5", "GRIDKV ONCE b SET lock me NX EX 1000", "GET n"];
-            assert_eq!(lines.map(|line| client.say(line)), ["5", "OK", "6"]);
+            assert_eq!(lines.map(|line| client.cmd_text(line)), ["5", "OK", "6"]);
         }
     });
 }
@@ -33,7 +33,7 @@ fn oversized_key_within_a_command_is_refused() {
     for front in
         ["GRIDKV ONCE a INCR", "GRIDKV WITH one GET", "EVAL return(redis.call('get',KEYS[1])) 1"]
     {
-        let refusal = client.ask_error(&format!("{front} {key}"));
+        let refusal = client.cmd_error(&format!("{front} {key}"));
         assert!(refusal.contains("longer than the 65536 allowed"), "{front}: {refusal}");
     }
 }

@@ -11,9 +11,9 @@ fn later_write_through_another_node_wins() {
     let mut clients: Vec<Client> = cluster.members.iter_mut().map(|it| it.connect()).collect();
     for number in 0..500 {
         let (first, second) = (number % 5, (number + 1 + number / 5 % 4) % 5);
-        assert_eq!(clients[first].ask(&format!("SET key{number} old")), ok());
-        assert_eq!(clients[second].ask(&format!("SET key{number} new")), ok());
-        assert_eq!(clients[first].ask(&format!("GET key{number}")), bulk("new"));
+        assert_eq!(clients[first].cmd(&format!("SET key{number} old")), ok());
+        assert_eq!(clients[second].cmd(&format!("SET key{number} new")), ok());
+        assert_eq!(clients[first].cmd(&format!("GET key{number}")), bulk("new"));
     }
 }
 
@@ -24,7 +24,7 @@ fn deletion_wins_over_a_write_on_one_replica() {
     cluster.members[2].kill();
     let mut client = cluster.members[0].connect_at("one");
     for key in ["a", "b", "c", "d", "e", "kept"] {
-        assert_eq!(client.ask(&format!("SET {key} token")), ok());
+        assert_eq!(client.cmd(&format!("SET {key} token")), ok());
     }
     cluster.members[0].kill();
     cluster.members[1].launch();
@@ -36,20 +36,20 @@ fn deletion_wins_over_a_write_on_one_replica() {
     for request in
         [&["DEL", "a"][..], &["UNLINK", "b"], &["GETDEL", "c"], &script, &["EXPIRE", "e", "0"]]
     {
-        gridkv_tests::until("two replicas serve", || {
+        gridkv_tests::wait_for("two replicas serve", || {
             client.send(request);
             !client.reply_bytes().starts_with(b"-")
         });
     }
     // A command that is not meant to delete must not supersede the write.
-    client.ask("EXPIRE kept 1000");
+    client.cmd("EXPIRE kept 1000");
 
     cluster.members[0].start();
     cluster.wait_until_ready();
-    gridkv_tests::until("repair", || run_admin(&mut cluster, 1, &["repair"]).status.success());
+    gridkv_tests::wait_for("repair", || run_admin(&mut cluster, 1, &["repair"]).status.success());
     let mut client = cluster.members[0].connect_at("all");
-    assert_eq!(client.say("EXISTS a b c d e"), client.say("EXISTS absent"));
-    assert_eq!(client.ask("GET kept"), bulk("token"));
+    assert_eq!(client.cmd_text("EXISTS a b c d e"), client.cmd_text("EXISTS absent"));
+    assert_eq!(client.cmd("GET kept"), bulk("token"));
 }
 
 /// Read repair by the other clients carries a write to a replica ahead of its own connection.
@@ -58,20 +58,17 @@ fn pipelined_read_never_sees_a_later_write() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut clients: Vec<Client> = (0..6).map(|at| cluster.members[at % 3].connect()).collect();
     for _ in 0..60 {
-        for (own, client) in clients.iter_mut().enumerate() {
+        for (id, client) in clients.iter_mut().enumerate() {
             let pair =
-                |step| [encode(&["SET", "k", &format!("{own}:{step:02}")]), encode(&["GET", "k"])];
+                |step| [encode(&["SET", "k", &format!("{id}:{step:02}")]), encode(&["GET", "k"])];
             client.send_raw(&(0..20).flat_map(pair).collect::<Vec<_>>().concat());
         }
-        for (own, client) in clients.iter_mut().enumerate() {
+        for (id, client) in clients.iter_mut().enumerate() {
             for step in 0..20 {
                 assert_eq!(client.reply(), ok());
                 let found = text(&client.reply());
-                let is_own = found.starts_with(&format!("{own}:"));
-                assert!(
-                    !is_own || found == format!("{own}:{step:02}"),
-                    "{found} after step {step}"
-                );
+                let is_own = found.starts_with(&format!("{id}:"));
+                assert!(!is_own || found == format!("{id}:{step:02}"), "{found} after step {step}");
             }
         }
     }

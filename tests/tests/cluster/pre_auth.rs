@@ -6,14 +6,14 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use gridkv_cluster::WallTime;
-use gridkv_cluster::identity::{DatagramSeal, Identity, Local, Security, Trust};
+use gridkv_cluster::identity::{Credentials, DatagramAuth, Identity, Security, Trust};
 use gridkv_cluster::swim::{self, Input, Swim, SwimOutput};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_tests::DEADLINE;
 use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::cluster::Member;
-use gridkv_tests::crowd::Crowd;
-use gridkv_tests::program::page;
+use gridkv_tests::crowd::Flood;
+use gridkv_tests::program::http_get;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::security::with_trusted_keys;
@@ -21,7 +21,7 @@ use crate::security::with_trusted_keys;
 const PASSWORD: &str = "secret";
 
 /// Number of unauthenticated connections to each port of a node.
-const FLOOD_CONNECTION_COUNT: usize = 2_000;
+const FLOOD_SIZE: usize = 2_000;
 
 fn wall() -> WallTime {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
@@ -29,20 +29,20 @@ fn wall() -> WallTime {
 }
 
 /// Returns a member's local identity, including its secret key.
-fn local(member: &Member) -> Local {
+fn identity_of(member: &Member) -> Credentials {
     let text = std::fs::read_to_string(member.data.join("identity.key")).expect("it has a key");
     let digit = |at: usize| u8::from_str_radix(&text[2 * at..2 * at + 2], 16).expect("digits");
     let identity = Identity::from_secret(std::array::from_fn(digit));
     let security = Security::Sign(Trust::Keys(vec![identity.public()]));
-    Local { identity, security, cluster: "gridkv".to_owned() }
+    Credentials { identity, security, cluster: "gridkv".to_owned() }
 }
 
 /// Checks that a client can authenticate, write and read.
-fn is_served(member: &mut Member, round: usize) {
+fn assert_serves(member: &mut Member, round: usize) {
     let mut client: Client = member.connect();
-    assert_eq!(client.ask(&format!("AUTH {PASSWORD}")), ok());
-    assert_eq!(client.ask(&format!("SET key {round}")), ok());
-    assert_eq!(client.ask("GET key"), bulk(round.to_string()));
+    assert_eq!(client.cmd(&format!("AUTH {PASSWORD}")), ok());
+    assert_eq!(client.cmd(&format!("SET key {round}")), ok());
+    assert_eq!(client.cmd("GET key"), bulk(round.to_string()));
 }
 
 /// Idle, slow and partial unauthenticated connections flood all ports of two members while the
@@ -62,28 +62,20 @@ fn unauthenticated_flood_does_not_disturb_the_cluster() {
     let mut crowds = Vec::new();
     for member in &mut cluster.members[..2] {
         let (clients, admin) = (member.program().address, member.program().admin);
-        crowds.push(Crowd::gather(
-            clients,
-            FLOOD_CONNECTION_COUNT,
-            b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000\r\n",
-        ));
-        crowds.push(Crowd::gather(member.address, FLOOD_CONNECTION_COUNT, &preamble));
-        crowds.push(Crowd::gather(
-            admin,
-            FLOOD_CONNECTION_COUNT,
-            b"GET /metrics HTTP/1.1\r\nHost: gridkv",
-        ));
+        crowds.push(Flood::start(clients, FLOOD_SIZE, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000\r\n"));
+        crowds.push(Flood::start(member.address, FLOOD_SIZE, &preamble));
+        crowds.push(Flood::start(admin, FLOOD_SIZE, b"GET /metrics HTTP/1.1\r\nHost: gridkv"));
     }
     let deadline = Instant::now() + 3 * DEADLINE;
     let (mut round, mut is_restarted) = (0, false);
-    while !is_restarted || crowds.iter().any(|it| it.connected_count() < FLOOD_CONNECTION_COUNT) {
+    while !is_restarted || crowds.iter().any(|it| it.connected_count() < FLOOD_SIZE) {
         assert!(Instant::now() < deadline, "the flood connects and the member returns");
         round += 1;
         for member in &mut cluster.members[..2] {
-            is_served(member, round);
+            assert_serves(member, round);
             let admin = member.program().admin;
-            assert_eq!(page(admin, "/healthz"), (200, "ok\n".to_owned()));
-            assert_eq!(page(admin, "/readyz"), (200, "ready\n".to_owned()));
+            assert_eq!(http_get(admin, "/healthz"), (200, "ok\n".to_owned()));
+            assert_eq!(http_get(admin, "/readyz"), (200, "ready\n".to_owned()));
         }
         if round == 20 {
             cluster.members[2].kill();
@@ -92,49 +84,49 @@ fn unauthenticated_flood_does_not_disturb_the_cluster() {
             // connection to the admin port.
             cluster.wait_for_state(2, 0, "alive");
             let mut client = cluster.members[2].connect();
-            assert_eq!(client.ask(&format!("AUTH {PASSWORD}")), ok());
-            gridkv_tests::until("the member is back", || client.ask("SET key 20") == ok());
+            assert_eq!(client.cmd(&format!("AUTH {PASSWORD}")), ok());
+            gridkv_tests::wait_for("the member is back", || client.cmd("SET key 20") == ok());
             is_restarted = true;
         }
     }
     drop(crowds);
-    let turned_away = "gridkv_cluster_strangers_turned_away_total";
-    assert!(cluster.members[0].metric(turned_away) > 0);
+    let rejected = "gridkv_cluster_strangers_turned_away_total";
+    assert!(cluster.members[0].metric(rejected) > 0);
 }
 
 /// An attacker with one member's key claims to be another member that was started earlier.
 #[test]
 fn impersonation_does_not_stop_another_member() {
     let mut cluster = with_trusted_keys("sign");
-    let (liar, victim) = (local(&cluster.members[2]), cluster.members[0].address);
+    let (attacker, victim) = (identity_of(&cluster.members[2]), cluster.members[0].address);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
-    let own = swim::Own {
-        id: local(&cluster.members[0]).identity.id(),
+    let claimed = swim::LocalNode {
+        id: identity_of(&cluster.members[0]).identity.id(),
         address: socket.local_addr().unwrap(),
-        run: 1,
+        started_ms: 1,
         cluster: xxh3_64(b"gridkv"),
     };
     let now = gridkv_cluster::Instant::ZERO;
-    let mut swim = Swim::new(swim::Config::lan(), own, 1, now);
-    let mut seal = DatagramSeal::new(wall().as_millis());
+    let mut swim = Swim::new(swim::Config::lan(), claimed, 1, now);
+    let mut seal = DatagramAuth::new(wall().as_millis());
     let refused = "gridkv_cluster_datagrams_refused_total";
     let before = cluster.members[0].metric(refused);
     for _ in 0..10 {
         swim.handle(now, Input::DuplicateIdentity(victim));
         while let Some(output) = swim.poll_output() {
             if let SwimOutput::Datagram { to, bytes } = output {
-                socket.send_to(&seal.seal(&liar, wall(), &bytes), to).unwrap();
+                socket.send_to(&seal.seal(&attacker, wall(), &bytes), to).unwrap();
             }
         }
-        swim = Swim::new(swim::Config::lan(), own, 1, now);
+        swim = Swim::new(swim::Config::lan(), claimed, 1, now);
     }
-    gridkv_tests::until("the forged datagrams are refused", || {
+    gridkv_tests::wait_for("the forged datagrams are refused", || {
         cluster.members[0].metric(refused) >= before + 10
     });
     // No node sends a follow-up query, so the attacker has no chance to confirm the claim.
     assert!(socket.recv_from(&mut [0; 2_048]).is_err());
-    assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
+    assert_eq!(cluster.members[0].connect().cmd("SET key value"), ok());
 }
 
 /// A third party sends forged datagrams in the names of all members. Within 50 ms, it sends more
@@ -144,18 +136,18 @@ fn forged_datagrams_cause_no_false_deaths() {
     let mut cluster = with_trusted_keys("sign");
     let forge = |member: &Member| {
         let run = wall().as_millis();
-        let mut forged = DatagramSeal::new(run).seal(&local(member), wall(), b"lies");
+        let mut forged = DatagramAuth::new(run).seal(&identity_of(member), wall(), b"lies");
         *forged.last_mut().unwrap() ^= 1;
         forged
     };
     let forged: Vec<Vec<u8>> = cluster.members.iter().map(forge).collect();
     let addresses: Vec<_> = cluster.members.iter().map(|member| member.address).collect();
-    let is_over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-            let begun_at = Instant::now();
-            while !is_over.load(Ordering::Acquire) && begun_at.elapsed() < DEADLINE {
+            let started_at = Instant::now();
+            while !stop.load(Ordering::Acquire) && started_at.elapsed() < DEADLINE {
                 for forged in forged.iter().cycle().take(30) {
                     for address in &addresses {
                         // A full socket drops some datagrams, as a network would.
@@ -167,10 +159,10 @@ fn forged_datagrams_cause_no_false_deaths() {
         });
         let refused = "gridkv_cluster_datagrams_refused_total";
         let is_flooded = |member: &mut Member| member.metric(refused) > 30_000;
-        gridkv_tests::until("a flood of forged datagrams", || {
+        gridkv_tests::wait_for("a flood of forged datagrams", || {
             cluster.members.iter_mut().all(is_flooded)
         });
-        is_over.store(true, Ordering::Release);
+        stop.store(true, Ordering::Release);
     });
     for member in &mut cluster.members {
         assert_eq!(member.count_in_log(&["is unreachable: dead"]), 0);

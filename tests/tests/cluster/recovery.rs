@@ -7,15 +7,15 @@ use std::process::Command;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::data::log_files;
+use gridkv_tests::data::wal_files;
 use gridkv_tests::program::{command, run};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::util::set_keys;
 
 const KEY_COUNT: usize = 200;
 
-fn file(durability: &str) -> Spec {
+fn file_spec(durability: &str) -> Spec {
     let arguments = "--storage file --segment 1MiB --cache 1MiB --durability";
     Spec::default().with(&format!("{arguments} {durability}"))
 }
@@ -25,33 +25,33 @@ fn write_keys(cluster: &mut Cluster) {
 }
 
 fn is_ready(cluster: &mut Cluster, member: usize) -> bool {
-    cluster.members[member].program().page("/readyz").0 == 200
+    cluster.members[member].program().http_get("/readyz").0 == 200
 }
 
 /// Checks that all keys are readable on all nodes at all consistency levels.
-fn assert_all_there(cluster: &mut Cluster) {
+fn assert_all_keys(cluster: &mut Cluster) {
     for member in &mut cluster.members {
         for level in ["one", "quorum", "all", "linearizable"] {
             let mut client = member.connect_at(level);
             for number in (0..KEY_COUNT).step_by(7) {
-                assert_eq!(client.ask(&format!("GET key:{number}")), bulk("value"), "{level}");
+                assert_eq!(client.cmd(&format!("GET key:{number}")), bulk("value"), "{level}");
             }
-            assert_eq!(client.ask("DBSIZE"), Value::Integer(KEY_COUNT as i64), "{level}");
+            assert_eq!(client.cmd("DBSIZE"), Value::Integer(KEY_COUNT as i64), "{level}");
         }
     }
 }
 
 /// Performs a rolling restart, waiting for `/readyz` after each node as an orchestrator would.
-fn rolling_restart(spec: &Spec, end: impl Fn(&mut Cluster, usize)) {
+fn rolling_restart(spec: &Spec, stop: impl Fn(&mut Cluster, usize)) {
     let mut cluster = Cluster::start(3, spec);
     write_keys(&mut cluster);
     for member in 0..3 {
-        end(&mut cluster, member);
+        stop(&mut cluster, member);
         cluster.members[member].start();
-        until("the node has recovered", || is_ready(&mut cluster, member));
+        wait_for("the node has recovered", || is_ready(&mut cluster, member));
         cluster.wait_until_healthy();
     }
-    assert_all_there(&mut cluster);
+    assert_all_keys(&mut cluster);
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn rolling_restart_in_memory_loses_nothing() {
 
 #[test]
 fn rolling_kill_before_log_sync_loses_nothing() {
-    rolling_restart(&file("none"), |cluster, member| cluster.members[member].kill());
+    rolling_restart(&file_spec("none"), |cluster, member| cluster.members[member].kill());
 }
 
 #[test]
@@ -82,12 +82,12 @@ fn erased_node_counts_only_after_catching_up() {
     cluster.members[2].kill();
     cluster.members[2].start();
     cluster.members[2].wait_for_status("behind", |status| status["standing"] == "behind");
-    until("it says why it is not ready", || {
-        let (code, text) = cluster.members[2].program().page("/readyz");
+    wait_for("it says why it is not ready", || {
+        let (code, text) = cluster.members[2].program().http_get("/readyz");
         code == 503 && text.contains("may have lost acknowledged writes")
     });
     for level in ["one", "quorum", "linearizable"] {
-        match cluster.members[2].connect_at(level).ask("GET key:1") {
+        match cluster.members[2].connect_at(level).cmd("GET key:1") {
             Value::Error(error) => assert!(error.starts_with(b"NOQUORUM"), "{level}"),
             found => assert_eq!(found, bulk("value"), "{level}"),
         }
@@ -95,41 +95,41 @@ fn erased_node_counts_only_after_catching_up() {
     cluster.members[1].start();
     cluster.wait_until_ready();
     cluster.wait_until_healthy();
-    assert_all_there(&mut cluster);
+    assert_all_keys(&mut cluster);
 }
 
 #[test]
 fn cleanly_stopped_node_needs_no_recovery() {
-    let mut cluster = Cluster::start(3, &file("interval:1s"));
+    let mut cluster = Cluster::start(3, &file_spec("interval:1s"));
     let mut client = cluster.members[0].connect_at("all");
-    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.cmd("SET key value"), ok());
     cluster.members[2].terminate();
     cluster.members[2].start();
     cluster.wait_until_healthy();
     assert_eq!(cluster.members[2].metric("gridkv_cluster_fetched_total"), 0, "it had everything");
     let mut client = cluster.members[2].connect_at("one");
-    assert_eq!(client.ask("GET key"), bulk("value"));
+    assert_eq!(client.cmd("GET key"), bulk("value"));
 }
 
 /// Writes that reached no disk are lost. The rest survive, and the cluster recovers without
 /// intervention.
 #[test]
 fn cluster_returns_after_killing_all_nodes() {
-    for spec in [file("none"), Spec::memory()] {
+    for spec in [file_spec("none"), Spec::memory()] {
         let mut cluster = Cluster::start(3, &spec);
         write_keys(&mut cluster);
         cluster.members.iter_mut().for_each(|member| member.kill());
         cluster.members.iter_mut().for_each(|member| member.start());
         cluster.wait_until_ready();
         cluster.wait_until_healthy();
-        let found = cluster.members[0].connect_at("all").ask("DBSIZE");
+        let found = cluster.members[0].connect_at("all").cmd("DBSIZE");
         for member in &mut cluster.members {
             for level in ["one", "quorum", "linearizable"] {
                 let mut client = member.connect_at(level);
-                assert_eq!(client.ask("DBSIZE"), found, "all nodes agree");
-                assert_eq!(client.ask("SET new value"), ok());
-                assert_eq!(client.ask("GET new"), bulk("value"));
-                assert_eq!(client.ask("DEL new"), Value::Integer(1));
+                assert_eq!(client.cmd("DBSIZE"), found, "all nodes agree");
+                assert_eq!(client.cmd("SET new value"), ok());
+                assert_eq!(client.cmd("GET new"), bulk("value"));
+                assert_eq!(client.cmd("DEL new"), Value::Integer(1));
             }
         }
     }
@@ -138,17 +138,17 @@ fn cluster_returns_after_killing_all_nodes() {
 /// No other node has this node's data, so it has nothing to wait for.
 #[test]
 fn killed_sole_replica_serves_after_restart() {
-    let mut cluster = Cluster::start(1, &file("none").with("--replicas 1"));
+    let mut cluster = Cluster::start(1, &file_spec("none").with("--replicas 1"));
     let mut client = cluster.members[0].connect();
-    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.cmd("SET key value"), ok());
     cluster.members[0].kill();
     cluster.members[0].start();
-    until("it serves", || is_ready(&mut cluster, 0));
+    wait_for("it serves", || is_ready(&mut cluster, 0));
     let mut client = cluster.members[0].connect();
     for level in ["one", "quorum", "linearizable"] {
-        assert_eq!(client.ask(&format!("GRIDKV CONSISTENCY {level}")), ok());
-        assert_eq!(client.ask("SET key other"), ok(), "{level}");
-        assert_eq!(client.ask("GET key"), bulk("other"), "{level}");
+        assert_eq!(client.cmd(&format!("GRIDKV CONSISTENCY {level}")), ok());
+        assert_eq!(client.cmd("SET key other"), ok(), "{level}");
+        assert_eq!(client.cmd("GET key"), bulk("other"), "{level}");
     }
 }
 
@@ -162,7 +162,7 @@ fn copy(from: &Path, to: &Path) {
 /// newer values, so its replicas must not count towards a quorum even briefly.
 #[test]
 fn rolled_back_directory_is_noticed_before_counting() {
-    let mut cluster = Cluster::start(3, &file("commit").with("--log info,gridkv=debug"));
+    let mut cluster = Cluster::start(3, &file_spec("commit").with("--log info,gridkv=debug"));
     write_keys(&mut cluster);
     cluster.members[1].terminate();
     let data = cluster.members[1].data.clone();
@@ -173,7 +173,7 @@ fn rolled_back_directory_is_noticed_before_counting() {
     cluster.members[2].terminate();
     let mut client = cluster.members[0].connect_at("quorum");
     // Peers may be reported alive before the links to them have been reopened.
-    until("two of three serve", || client.ask("SET key:0 newer") == ok());
+    wait_for("two of three serve", || client.cmd("SET key:0 newer") == ok());
     set_keys(&mut client, KEY_COUNT, "newer");
     // The first report only contains the version that the store was opened with.
     for _ in 0..2 {
@@ -185,7 +185,7 @@ fn rolled_back_directory_is_noticed_before_counting() {
     cluster.members[1].start();
     let mut client = cluster.members[1].connect_at("quorum");
     for number in 0..KEY_COUNT {
-        match client.ask(&format!("GET key:{number}")) {
+        match client.cmd(&format!("GET key:{number}")) {
             Value::Error(_) => {}
             found => assert_eq!(found, bulk("newer")),
         }
@@ -193,7 +193,7 @@ fn rolled_back_directory_is_noticed_before_counting() {
     cluster.members[1].wait_for_log(&["this node is missing acknowledged writes"]);
     cluster.wait_until_ready();
     cluster.wait_until_healthy();
-    assert_eq!(cluster.members[1].connect_at("one").ask("GET key:7"), bulk("newer"));
+    assert_eq!(cluster.members[1].connect_at("one").cmd("GET key:7"), bulk("newer"));
     cluster.members[1].terminate();
     cluster.members[1].start();
     cluster.wait_until_healthy();
@@ -203,7 +203,7 @@ fn rolled_back_directory_is_noticed_before_counting() {
 /// Flips a bit in the last record of a key, in every WAL file that contains one.
 fn damage(data: &Path, key: &str) {
     let mut count = 0;
-    for path in log_files(data) {
+    for path in wal_files(data) {
         let mut bytes = std::fs::read(&path).expect("it can be read");
         if let Some(offset) = bytes.windows(key.len()).rposition(|it| it == key.as_bytes()) {
             bytes[offset] ^= 1;
@@ -218,7 +218,7 @@ fn damage(data: &Path, key: &str) {
 /// remaining replicas do not form a majority, whatever the third node holds.
 #[test]
 fn damaged_node_counts_only_after_repair() {
-    let mut cluster = Cluster::start(3, &file("commit"));
+    let mut cluster = Cluster::start(3, &file_spec("commit"));
     write_keys(&mut cluster);
     cluster.members[2].terminate();
     let mut client = cluster.members[0].connect_at("quorum");
@@ -231,42 +231,42 @@ fn damaged_node_counts_only_after_repair() {
     cluster.members[2].start();
     cluster.members[1].start();
     cluster.members[1].wait_for_log(&["this node is missing acknowledged writes"]);
-    let answer = cluster.members[2].connect_at("quorum").ask("GET key:7");
-    assert!(matches!(answer, Value::Error(_)), "{answer:?}");
+    let reply = cluster.members[2].connect_at("quorum").cmd("GET key:7");
+    assert!(matches!(reply, Value::Error(_)), "{reply:?}");
     cluster.members[0].start();
     cluster.wait_until_healthy();
-    until("the node has recovered", || is_ready(&mut cluster, 1));
-    assert_eq!(cluster.members[1].connect_at("one").ask("GET key:7"), bulk("newer"));
+    wait_for("the node has recovered", || is_ready(&mut cluster, 1));
+    assert_eq!(cluster.members[1].connect_at("one").cmd("GET key:7"), bulk("newer"));
 }
 
 /// Otherwise its snapshot would look like a complete snapshot of an empty store.
 #[test]
 fn snapshot_of_recovering_node_claims_no_slots() {
-    let mut cluster = Cluster::start(3, &file("none"));
+    let mut cluster = Cluster::start(3, &file_spec("none"));
     write_keys(&mut cluster);
     cluster.members[1].kill();
     cluster.members[2].kill();
     cluster.members[2].start();
     cluster.members[2].wait_for_status("behind", |status| status["standing"] == "behind");
-    let path = text(&cluster.members[2].connect().ask("GRIDKV SNAPSHOT lacking"));
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("restored").display().to_string();
+    let path = text(&cluster.members[2].connect().cmd("GRIDKV SNAPSHOT lacking"));
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("restored").display().to_string();
     let refused = run(command(&["restore", "--from", &path, "--data", &data]));
-    assert!(refused.err.contains("16384 of 16384 slots are in no snapshot"), "{refused:?}");
+    assert!(refused.stderr.contains("16384 of 16384 slots are in no snapshot"), "{refused:?}");
 }
 
 /// A flush that finds no keys is skipped, so the deletions that it relies on must be durable by
 /// then.
 #[test]
 fn flush_of_empty_store_survives_a_crash() {
-    let mut cluster = Cluster::start(1, &file("interval:1h").with("--replicas 1"));
+    let mut cluster = Cluster::start(1, &file_spec("interval:1h").with("--replicas 1"));
     let mut client = cluster.members[0].connect();
-    assert_eq!(client.ask("SET key value"), ok());
-    assert_eq!(client.ask("SAVE"), ok());
-    assert_eq!(client.ask("DEL key"), Value::Integer(1));
-    assert_eq!(client.ask("FLUSHALL"), ok());
+    assert_eq!(client.cmd("SET key value"), ok());
+    assert_eq!(client.cmd("SAVE"), ok());
+    assert_eq!(client.cmd("DEL key"), Value::Integer(1));
+    assert_eq!(client.cmd("FLUSHALL"), ok());
     cluster.members[0].kill();
     cluster.members[0].start();
-    until("it is ready", || is_ready(&mut cluster, 0));
-    assert_eq!(cluster.members[0].connect().ask("GET key"), Value::Null);
+    wait_for("it is ready", || is_ready(&mut cluster, 0));
+    assert_eq!(cluster.members[0].connect().cmd("GET key"), Value::Null);
 }

@@ -8,7 +8,7 @@ use gridkv_cluster::Slot;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::util::{items, scan};
 
@@ -22,7 +22,7 @@ fn number<T: TryFrom<i64>>(value: &Value) -> T {
 
 fn slots(client: &mut Client) -> Slots {
     let mut slots = Slots::new();
-    for run in items(&client.ask("CLUSTER SLOTS")) {
+    for run in items(&client.cmd("CLUSTER SLOTS")) {
         let [first, last, nodes @ ..] = items(run) else { panic!("a run, not {run:?}") };
         let node = |node| (text(&items(node)[0]), number(&items(node)[1]));
         let nodes: Vec<_> = nodes.iter().map(node).collect();
@@ -35,7 +35,7 @@ fn slots(client: &mut Client) -> Slots {
 
 /// Returns the fields of each line of `CLUSTER NODES`, keyed by the node's address.
 fn nodes(client: &mut Client) -> BTreeMap<(String, u16), Vec<String>> {
-    let lines = text(&client.ask("CLUSTER NODES"));
+    let lines = text(&client.cmd("CLUSTER NODES"));
     let node = |line: &str| {
         let fields: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let (address, _) = fields[1].split_once('@').expect("a port for nodes");
@@ -56,7 +56,7 @@ fn slots_of(fields: &[String]) -> BTreeSet<u16> {
 
 /// Returns each master in `CLUSTER SHARDS` with its slots and the number of nodes in its shard.
 fn shards(client: &mut Client) -> BTreeMap<(String, u16), (BTreeSet<u16>, usize)> {
-    let reply = client.ask("CLUSTER SHARDS");
+    let reply = client.cmd("CLUSTER SHARDS");
     let shard = |shard: &Value| {
         let [_, ranges, _, nodes] = items(shard) else { panic!("a shard, not {shard:?}") };
         let ranges = items(ranges).chunks(2);
@@ -76,7 +76,7 @@ fn shards(client: &mut Client) -> BTreeMap<(String, u16), (BTreeSet<u16>, usize)
 }
 
 fn info(client: &mut Client, line: &str) -> BTreeMap<String, String> {
-    let text = text(&client.ask(line));
+    let text = text(&client.cmd(line));
     let pairs = text.lines().filter_map(|line| line.split_once(':'));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
@@ -88,14 +88,14 @@ fn even_ranges_are_shown_after_joins() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--virtual-nodes 1"));
     cluster.members[0].connect().fill(300);
     for _ in 0..2 {
-        cluster.plan(Some(cluster.members[0].address));
+        cluster.add_node(Some(cluster.members[0].address));
     }
     cluster.start_all();
     let reads = (0..300).map(|key| format!("GET key:{key}"));
     let mut client = cluster.members[4].connect();
-    assert_eq!(client.ask_all(reads), vec![Value::Bulk(b"value".to_vec()); 300]);
+    assert_eq!(client.pipeline(reads), vec![Value::Bulk(b"value".to_vec()); 300]);
     // One slot of each master is listed as a separate range.
-    assert_eq!(items(&client.ask("CLUSTER SLOTS")).len(), 2 * 5);
+    assert_eq!(items(&client.cmd("CLUSTER SLOTS")).len(), 2 * 5);
     for fields in nodes(&mut client).values() {
         assert_eq!((fields[8..].len(), slots_of(fields).len() / 10), (1, 327), "{fields:?}");
     }
@@ -114,7 +114,7 @@ fn every_node_reports_the_actual_slot_placement() {
     // One slot of each master is listed without replicas, before any replica is named.
     assert_eq!(placed.values().filter(|nodes| nodes.len() == 1).count(), 5);
     let mut named = BTreeSet::new();
-    for run in items(&clients[1].ask("CLUSTER SLOTS")) {
+    for run in items(&clients[1].cmd("CLUSTER SLOTS")) {
         let master = number::<u16>(&items(&items(run)[2])[1]);
         assert!(named.len() == 5 || items(run).len() == 3);
         named.insert(master);
@@ -123,13 +123,13 @@ fn every_node_reports_the_actual_slot_placement() {
         cluster.members.iter_mut().map(|it| (it.program().address.port(), it.connect())).collect();
     // Exactly the listed nodes hold the keys.
     for number in 0..300 {
-        let slot = Slot::of(format!("key:{number}").as_bytes()).number();
+        let slot = Slot::for_key(format!("key:{number}").as_bytes()).number();
         if placed[&slot].len() == 1 {
             continue;
         }
         let named: BTreeSet<u16> = placed[&slot].iter().map(|(_, port)| *port).collect();
         for (port, client) in &mut by_port {
-            let count = client.ask(&format!("CLUSTER COUNTKEYSINSLOT {slot}"));
+            let count = client.cmd(&format!("CLUSTER COUNTKEYSINSLOT {slot}"));
             assert_eq!(count != Value::Integer(0), named.contains(port), "slot {slot} at {port}");
         }
     }
@@ -137,9 +137,9 @@ fn every_node_reports_the_actual_slot_placement() {
         let reported = slots(client);
         assert_eq!(reported, placed);
         let (nodes, shards) = (nodes(client), shards(client));
-        let id = text(&client.ask("CLUSTER MYID"));
-        let own: Vec<_> = nodes.values().filter(|it| it[2].starts_with("myself")).collect();
-        assert!(own.len() == 1 && own[0][0] == id, "{own:?}");
+        let id = text(&client.cmd("CLUSTER MYID"));
+        let myself: Vec<_> = nodes.values().filter(|it| it[2].starts_with("myself")).collect();
+        assert!(myself.len() == 1 && myself[0][0] == id, "{myself:?}");
         for (address, fields) in &nodes {
             assert_eq!(fields[2].trim_start_matches("myself,"), "master");
             let led = reported.iter().filter(|(_, nodes)| nodes[0] == *address);
@@ -149,7 +149,7 @@ fn every_node_reports_the_actual_slot_placement() {
         }
         assert_eq!(info(client, "INFO cluster")["cluster_enabled"], "1");
         assert_eq!(info(client, "INFO server")["redis_mode"], "cluster");
-        let enabled = client.ask("CONFIG GET cluster-enabled");
+        let enabled = client.cmd("CONFIG GET cluster-enabled");
         assert_eq!(text(&items(&enabled)[1]), "yes");
         let state = info(client, "CLUSTER INFO");
         for (name, expected) in [
@@ -173,27 +173,27 @@ fn replicas_lead_a_dead_nodes_slots() {
     let all = shards(&mut client);
     assert!(all.values().all(|(_, count)| *count == 3), "all have replicas of all slots: {all:?}");
     let before = slots(&mut client);
-    let gone = cluster.members[2].program().address.port();
+    let dead_port = cluster.members[2].program().address.port();
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
     let after = slots(&mut client);
     assert_eq!(after.len(), 16_384);
     for (slot, nodes) in &after {
-        assert!(nodes.iter().all(|(_, port)| *port != gone), "slot {slot} at {nodes:?}");
-        let was = &before[slot];
-        if was[0].1 != gone {
-            assert_eq!(nodes[0], was[0], "live masters keep their slots");
+        assert!(nodes.iter().all(|(_, port)| *port != dead_port), "slot {slot} at {nodes:?}");
+        let previous = &before[slot];
+        if previous[0].1 != dead_port {
+            assert_eq!(nodes[0], previous[0], "live masters keep their slots");
         }
     }
     let state = info(&mut client, "CLUSTER INFO");
     assert_eq!((&*state["cluster_state"], &*state["cluster_size"]), ("ok", "2"));
-    let fields: Vec<_> = nodes(&mut client).into_iter().filter(|it| it.0.1 == gone).collect();
+    let fields: Vec<_> = nodes(&mut client).into_iter().filter(|it| it.0.1 == dead_port).collect();
     assert_eq!((&*fields[0].1[2], fields[0].1.len()), ("master,fail", 8));
     // One of three replicas is not a quorum, either for requests or for the readiness check.
     cluster.members[1].kill();
-    until("the cluster fails", || info(&mut client, "CLUSTER INFO")["cluster_state"] == "fail");
+    wait_for("the cluster fails", || info(&mut client, "CLUSTER INFO")["cluster_state"] == "fail");
     assert_eq!(info(&mut client, "CLUSTER INFO")["cluster_slots_fail"], "16384");
-    assert_eq!(cluster.members[0].program().page("/readyz").0, 503);
+    assert_eq!(cluster.members[0].program().http_get("/readyz").0, 503);
 }
 
 /// Returns all addresses in `CLUSTER SLOTS`, `CLUSTER SHARDS` and `CLUSTER NODES`.
@@ -207,7 +207,7 @@ fn hosts(client: &mut Client) -> BTreeSet<(String, u16)> {
 /// other nodes.
 #[test]
 fn clients_see_reached_and_announced_addresses() {
-    let mut cluster = Cluster::planned(3, &Spec::memory());
+    let mut cluster = Cluster::new(3, &Spec::memory());
     for member in &mut cluster.members {
         member.host = [0, 0, 0, 0].into();
     }
@@ -216,7 +216,8 @@ fn clients_see_reached_and_announced_addresses() {
     cluster.start_all();
     let ports: Vec<u16> =
         cluster.members.iter_mut().map(|it| it.program().address.port()).collect();
-    let reached = |host: [u8; 4], at: usize| Client::connect(SocketAddr::from((host, ports[at])));
+    let connect_via =
+        |host: [u8; 4], at: usize| Client::connect(SocketAddr::from((host, ports[at])));
     let set = |nodes: [(&str, u16); 3]| {
         nodes.map(|(host, port)| (host.to_owned(), port)).into_iter().collect::<BTreeSet<_>>()
     };
@@ -226,13 +227,13 @@ fn clients_see_reached_and_announced_addresses() {
     let (first, third) = ((&*ips[0], ports[0]), (&*ips[2], ports[2]));
     for host in [[127, 0, 0, 1], [127, 0, 0, 7]] {
         let name = std::net::Ipv4Addr::from(host).to_string();
-        let own = (&*name, ports[0]);
-        assert_eq!(hosts(&mut reached(host, 0)), set([own, announced, third]));
+        let myself = (&*name, ports[0]);
+        assert_eq!(hosts(&mut connect_via(host, 0)), set([myself, announced, third]));
         // A node that announces a host name is reported with that name, however the client reached
         // it.
-        assert_eq!(hosts(&mut reached(host, 1)), set([first, announced, third]));
+        assert_eq!(hosts(&mut connect_via(host, 1)), set([first, announced, third]));
     }
-    let line = text(&reached([127, 0, 0, 1], 0).ask("CLUSTER NODES"));
+    let line = text(&connect_via([127, 0, 0, 1], 0).cmd("CLUSTER NODES"));
     let hostname =
         format!("node-2.example:1234@{},node-2.example ", cluster.members[1].address.port());
     assert!(line.contains(&hostname), "{line}");
@@ -253,8 +254,8 @@ fn assert_each_once(clients: &mut [Client], count: usize) {
     }
     let (mut sum, mut keys) = (0, BTreeSet::new());
     for client in clients {
-        let listed = client.ask("KEYS *");
-        let part = number::<usize>(&client.ask("DBSIZE"));
+        let listed = client.cmd("KEYS *");
+        let part = number::<usize>(&client.cmd("DBSIZE"));
         assert_eq!(items(&listed).len(), part);
         assert!(part > 0 && part < count, "a part of all keys: {part}");
         sum += part;
@@ -265,8 +266,8 @@ fn assert_each_once(clients: &mut [Client], count: usize) {
 
 fn assert_all(client: &mut Client, count: usize) {
     assert_eq!(scan(client, "COUNT 50").len(), count);
-    assert_eq!(items(&client.ask("KEYS *")).len(), count);
-    assert_eq!(client.ask("DBSIZE"), Value::Integer(count as i64));
+    assert_eq!(items(&client.cmd("KEYS *")).len(), count);
+    assert_eq!(client.cmd("DBSIZE"), Value::Integer(count as i64));
 }
 
 /// A connection sees only its node's share of the keys if it has itself indicated that its client
@@ -284,23 +285,23 @@ fn scan_is_partitioned_for_cluster_aware_connections() {
     aware.iter_mut().for_each(|client| assert_eq!(slots(client).len(), 16_384));
     assert_each_once(&mut aware, COUNT);
     let mut readers = connect_all(&mut cluster);
-    readers.iter_mut().for_each(|client| assert_eq!(client.ask("READONLY"), ok()));
+    readers.iter_mut().for_each(|client| assert_eq!(client.cmd("READONLY"), ok()));
     assert_each_once(&mut readers, COUNT);
     // Other connections see all keys, regardless of their library and even after reading the node
     // list.
     for client in &mut connect_all(&mut cluster) {
-        assert_eq!(client.ask("CLIENT SETINFO LIB-NAME library"), ok());
+        assert_eq!(client.cmd("CLIENT SETINFO LIB-NAME library"), ok());
         assert_all(client, COUNT);
         nodes(client);
         assert_all(client, COUNT);
     }
     // An explicit scope overrides the detection.
     for client in &mut aware {
-        assert_eq!(client.ask("GRIDKV SCOPE"), Value::Bulk(b"node".to_vec()));
-        assert_eq!(client.ask("GRIDKV SCOPE cluster"), ok());
+        assert_eq!(client.cmd("GRIDKV SCOPE"), Value::Bulk(b"node".to_vec()));
+        assert_eq!(client.cmd("GRIDKV SCOPE cluster"), ok());
         assert_eq!(slots(client).len(), 16_384);
         assert_all(client, COUNT);
-        assert_eq!(client.ask("GRIDKV SCOPE node"), ok());
+        assert_eq!(client.cmd("GRIDKV SCOPE node"), ok());
     }
     assert_each_once(&mut aware, COUNT);
 }
@@ -318,7 +319,7 @@ fn scan_misses_no_key_after_leaders_change() {
     assert!(scan(&mut client, "COUNT 50").len() < COUNT);
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
-    until("another node leads its slots", || slots(&mut cluster.members[1].connect()) != before);
+    wait_for("another node leads its slots", || slots(&mut cluster.members[1].connect()) != before);
     assert_all(&mut client, COUNT);
     assert_ne!(slots(&mut client), before);
     assert!(scan(&mut client, "COUNT 50").len() < COUNT, "it knows the new masters");
@@ -333,25 +334,25 @@ fn flush_sent_to_all_masters_runs_once() {
         info(client, "CLUSTER INFO")["cluster_current_epoch"].parse().expect("a number")
     };
     for round in 0..2 {
-        (0..50).for_each(|it| assert_eq!(clients[0].ask(&format!("SET key:{it} value")), ok()));
+        (0..50).for_each(|it| assert_eq!(clients[0].cmd(&format!("SET key:{it} value")), ok()));
         let before = epoch(&mut clients[0]);
         for client in &mut clients {
-            assert_eq!(client.ask("FLUSHALL"), ok());
+            assert_eq!(client.cmd("FLUSHALL"), ok());
         }
         assert_eq!(epoch(&mut clients[0]), before + 1, "round {round}");
         for client in &mut clients {
-            assert_eq!(client.ask("DBSIZE"), Value::Integer(0));
-            assert_eq!(client.ask("GET key:7"), Value::Null);
+            assert_eq!(client.cmd("DBSIZE"), Value::Integer(0));
+            assert_eq!(client.cmd("GET key:7"), Value::Null);
         }
     }
     // Send the flushes concurrently, and then with another client's write in between.
-    assert_eq!(clients[0].ask("SET key value"), ok());
+    assert_eq!(clients[0].cmd("SET key value"), ok());
     clients.iter_mut().for_each(|client| client.send(&["FLUSHALL"]));
     clients.iter_mut().for_each(|client| assert_eq!(client.reply(), ok()));
-    assert_eq!(clients[1].ask("DBSIZE"), Value::Integer(0));
-    assert_eq!(clients[0].ask("SET key value"), ok());
-    assert_eq!(clients[1].ask("FLUSHALL"), ok());
-    assert_eq!(clients[2].ask("GET key"), Value::Null);
+    assert_eq!(clients[1].cmd("DBSIZE"), Value::Integer(0));
+    assert_eq!(clients[0].cmd("SET key value"), ok());
+    assert_eq!(clients[1].cmd("FLUSHALL"), ok());
+    assert_eq!(clients[2].cmd("GET key"), Value::Null);
 }
 
 /// Each call goes to a different node, on a connection that is marked as cluster-aware.
@@ -360,13 +361,13 @@ fn clusterscan_shows_each_key_once() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));
     let mut clients: Vec<Client> =
         cluster.members.iter_mut().map(|it| it.connect_at("all")).collect();
-    clients.iter_mut().for_each(|client| assert_eq!(client.ask("READONLY"), ok()));
+    clients.iter_mut().for_each(|client| assert_eq!(client.cmd("READONLY"), ok()));
     let keys: Vec<String> = (0..300).map(|it| format!("{{{:02}}}:{it:03}", it / 20)).collect();
     keys.iter().for_each(|key| assert_eq!(clients[0].call(&["SET", key, "v"]), ok()));
     let mut scan = |options: &str| {
         let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
         for at in (0..3).cycle() {
-            let reply = clients[at].ask(&format!("CLUSTERSCAN {cursor} {options}"));
+            let reply = clients[at].cmd(&format!("CLUSTERSCAN {cursor} {options}"));
             cursor = text(&items(&reply)[0]);
             found.extend(items(&items(&reply)[1]).iter().map(text));
             if cursor == "0" {
@@ -378,7 +379,7 @@ fn clusterscan_shows_each_key_once() {
     };
     assert_eq!(scan("COUNT 7"), keys);
     assert_eq!(scan("MATCH {01}*"), keys[20..40]);
-    assert_eq!(scan(&format!("SLOT {} COUNT 3", Slot::of(b"02").number())), keys[40..60]);
-    assert_eq!(clients[0].ask_error("CLUSTERSCAN 12"), "ERR Invalid cursor");
-    assert_eq!(clients[0].ask_error("SCAN 0 SLOT 1"), "ERR syntax error");
+    assert_eq!(scan(&format!("SLOT {} COUNT 3", Slot::for_key(b"02").number())), keys[40..60]);
+    assert_eq!(clients[0].cmd_error("CLUSTERSCAN 12"), "ERR Invalid cursor");
+    assert_eq!(clients[0].cmd_error("SCAN 0 SLOT 1"), "ERR syntax error");
 }

@@ -83,17 +83,17 @@ fn reference_has_all_options_commands_and_metrics() {
     options(&mut text);
     text.push_str("\n## Commands\n");
     let mut found = Vec::new();
-    commands(&member.connect().ask("COMMAND DOCS"), &mut found);
+    commands(&member.connect().cmd("COMMAND DOCS"), &mut found);
     found.sort_unstable();
     let mut group = String::new();
-    for (its_group, name, summary) in found {
-        if its_group != group {
-            table(&mut text, &format!("### {its_group}"), &["command", ""]);
-            group = its_group;
+    for (command_group, name, summary) in found {
+        if command_group != group {
+            table(&mut text, &format!("### {command_group}"), &["command", ""]);
+            group = command_group;
         }
         row(&mut text, &[&format!("`{name}`"), &summary]);
     }
-    metrics(&mut text, &member.program().page("/metrics").1);
+    metrics(&mut text, &member.program().http_get("/metrics").1);
     // Collapse the double space in empty cells.
     let text = text.replace("|  |", "| |");
 

@@ -7,26 +7,26 @@ use gridkv_cluster::wire::preamble::Preamble;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::program::{command, run};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 #[test]
 fn node_without_cluster_address_cannot_join() {
     let data = tempfile::tempdir().unwrap();
     let data = data.path().to_str().unwrap();
     let args = ["--data", data, "--join", "127.0.0.1:9", "--listen", "off", "--admin", "off"];
-    let ended = run(command(&args));
-    assert!(!ended.status.success());
-    assert!(ended.err.contains("join: needs `cluster`"), "{}", ended.err);
+    let output = run(command(&args));
+    assert!(!output.status.success());
+    assert!(output.stderr.contains("join: needs `cluster`"), "{}", output.stderr);
 }
 
 #[test]
 fn node_of_another_cluster_name_is_refused() {
     let mut cluster = Cluster::start(1, &Spec::memory());
-    let other = cluster.plan(Some(cluster.members[0].address));
+    let other = cluster.add_node(Some(cluster.members[0].address));
     cluster.members[other].set("--cluster-name", "other");
     cluster.members[other].start();
     cluster.members[other].wait_for_log(&["it belongs to a cluster with a different name"]);
-    assert!(cluster.members[other].connect().ask_error("GET key").starts_with("LOADING "));
+    assert!(cluster.members[other].connect().cmd_error("GET key").starts_with("LOADING "));
     assert_eq!(cluster.members[0].status()["members"].as_array().map(Vec::len), Some(1));
 }
 
@@ -36,44 +36,44 @@ fn node_of_another_cluster_name_is_refused() {
 fn flush_without_a_majority_never_happens() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let mut client = cluster.members[0].connect_at("all");
-    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.cmd("SET key value"), ok());
     cluster.members[1].kill();
     cluster.members[2].kill();
-    let error = client.ask_error("FLUSHALL");
+    let error = client.cmd_error("FLUSHALL");
     assert!(error.starts_with("NOQUORUM "), "{error}");
     cluster.start_all();
     let mut client = cluster.members[2].connect_at("all");
-    until("all links are up, and the key is there", || client.ask("GET key") == bulk("value"));
+    wait_for("all links are up, and the key is there", || client.cmd("GET key") == bulk("value"));
 }
 
 /// Writes are rejected until enough nodes have joined for the replication factor.
 #[test]
 fn writes_are_rejected_until_enough_nodes_join() {
-    let mut cluster = Cluster::planned(3, &Spec::memory());
+    let mut cluster = Cluster::new(3, &Spec::memory());
     cluster.members[0].start();
     let mut client = cluster.members[0].connect();
-    until("it forms a cluster", || !client.ask_error("SET key value").starts_with("LOADING "));
-    let error = client.ask_error("SET key value");
+    wait_for("it forms a cluster", || !client.cmd_error("SET key value").starts_with("LOADING "));
+    let error = client.cmd_error("SET key value");
     assert!(error.starts_with("NOQUORUM "), "{error}");
     cluster.start_all();
-    assert_eq!(client.ask("SET key value"), ok());
-    assert_eq!(cluster.members[2].connect_at("all").ask("GET key"), bulk("value"));
+    assert_eq!(client.cmd("SET key value"), ok());
+    assert_eq!(cluster.members[2].connect_at("all").cmd("GET key"), bulk("value"));
 }
 
 #[test]
 fn unreachable_seed_is_retried() {
-    let mut cluster = Cluster::planned(2, &Spec::memory().with("--replicas 2"));
+    let mut cluster = Cluster::new(2, &Spec::memory().with("--replicas 2"));
     cluster.members[1].start();
     let address = cluster.members[0].address.to_string();
     cluster.members[1].wait_for_log(&["peer is unreachable", &address]);
     let mut client = cluster.members[1].connect();
     for request in ["SET key value", "GET key", "MGET a b", "MSET a 1 b 2", "DEL a b", "DBSIZE"] {
-        let error = client.ask_error(request);
+        let error = client.cmd_error(request);
         assert!(error.starts_with("LOADING "), "{request}: {error}");
     }
     assert_eq!(cluster.members[1].status()["standing"], "joining");
     cluster.start_all();
-    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.cmd("SET key value"), ok());
 }
 
 #[test]
@@ -82,10 +82,10 @@ fn incompatible_protocol_version_is_reported() {
     let theirs = Preamble { version: 77, version_min: 76, ..Preamble::new(0, false) }.encode();
     let mut stream = TcpStream::connect(cluster.members[0].address).unwrap();
     stream.write_all(&theirs).unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    let answer = Preamble::decode(answer[..].try_into().unwrap());
-    assert_eq!(answer.map(|it| it.version), Ok(gridkv_cluster::wire::VERSION));
+    let mut reply = Vec::new();
+    stream.read_to_end(&mut reply).unwrap();
+    let reply = Preamble::decode(reply[..].try_into().unwrap());
+    assert_eq!(reply.map(|it| it.version), Ok(gridkv_cluster::wire::VERSION));
     cluster.members[0].wait_for_log(&["rejected a peer connection", "version 77"]);
 
     // Now the reverse: the seed has the newer version.
@@ -96,7 +96,7 @@ fn incompatible_protocol_version_is_reported() {
         stream.read_exact(&mut [0; 16]).unwrap();
         stream.write_all(&theirs).unwrap();
     });
-    let joiner = cluster.plan(Some(seed));
+    let joiner = cluster.add_node(Some(seed));
     cluster.members[joiner].start();
     newer.join().unwrap();
     cluster.members[joiner].wait_for_log(&["protocol version 77", &seed.to_string()]);
@@ -107,27 +107,27 @@ fn incompatible_protocol_version_is_reported() {
 #[test]
 fn later_duplicate_identity_exits() {
     let mut cluster = Cluster::start(3, &Spec::file());
-    assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
+    assert_eq!(cluster.members[0].connect().cmd("SET key value"), ok());
     assert!(cluster.members[2].terminate().success());
-    let copy = cluster.plan(Some(cluster.members[0].address));
+    let copy = cluster.add_node(Some(cluster.members[0].address));
     let (from, to) = (cluster.members[2].data.clone(), cluster.members[copy].data.clone());
     let copied = std::process::Command::new("cp").arg("-r").arg(from).arg(to).status().unwrap();
     assert!(copied.success());
     cluster.members[2].start();
     cluster.wait_for_state(0, 2, "alive");
     cluster.members[copy].launch();
-    let (status, said) = cluster.members[copy].wait_for_end();
-    assert!(!status.success(), "{said}");
-    assert!(said.contains("another process with this node's identity is running"), "{said}");
+    let (status, logged) = cluster.members[copy].wait_with_log();
+    assert!(!status.success(), "{logged}");
+    assert!(logged.contains("another process with this node's identity is running"), "{logged}");
     cluster.members.truncate(3);
     cluster.wait_until_healthy();
-    assert_eq!(cluster.members[2].connect().ask("GET key"), bulk("value"));
+    assert_eq!(cluster.members[2].connect().cmd("GET key"), bulk("value"));
     assert_eq!(cluster.members[0].status()["members"].as_array().map(Vec::len), Some(3));
 }
 
 #[test]
 fn member_rejects_an_eviction_policy() {
     let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1"));
-    let error = cluster.members[0].connect().ask_error("CONFIG SET maxmemory-policy allkeys-lfu");
+    let error = cluster.members[0].connect().cmd_error("CONFIG SET maxmemory-policy allkeys-lfu");
     assert!(error.contains("standalone node"), "{error}");
 }

@@ -12,8 +12,8 @@ use std::process::Command;
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::despite_stalls;
 use gridkv_tests::program::{Program, command, run};
+use gridkv_tests::retry_on_stall;
 
 use crate::util::utf8;
 
@@ -54,7 +54,7 @@ fn samples() -> String {
         .expect("the samples are in the repository")
 }
 
-fn tool(name: &str, arguments: &[&str]) {
+fn run_tool(name: &str, arguments: &[&str]) {
     let status = Command::new(name).args(arguments).status().expect("the tool is installed");
     assert!(status.success(), "{name} {arguments:?}");
 }
@@ -66,28 +66,28 @@ fn start(backend: &str, data: &Path) -> Program {
 
 fn write(client: &mut Client) {
     for line in WRITES {
-        let reply = client.ask(line);
+        let reply = client.cmd(line);
         assert!(!matches!(reply, gridkv_core::resp::Value::Error(_)), "{line}: {reply:?}");
     }
 }
 
 fn read(client: &mut Client, what: &str) {
     for (line, reply) in READS {
-        assert_eq!(client.say(line), reply, "{line} in {what}");
+        assert_eq!(client.cmd_text(line), reply, "{line} in {what}");
     }
-    assert_eq!(client.say("GRIDKV ONCE id INCRBY counter 5"), "5", "{what}");
-    assert_eq!(client.say("APPEND string !"), "7", "{what}");
+    assert_eq!(client.cmd_text("GRIDKV ONCE id INCRBY counter 5"), "5", "{what}");
+    assert_eq!(client.cmd_text("APPEND string !"), "7", "{what}");
 }
 
 fn write_archive(archive: &Path) {
-    let place = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a directory");
     for backend in ["file", "lsm"] {
-        let mut program = start(backend, &place.path().join(backend));
+        let mut program = start(backend, &dir.path().join(backend));
         write(&mut program.connect());
         if backend == "file" {
             let address = program.address.to_string();
-            let ended = run(command(&["snapshot", "kept", "--node", &address]));
-            assert!(ended.status.success(), "{ended:?}");
+            let output = run(command(&["snapshot", "kept", "--node", &address]));
+            assert!(output.status.success(), "{output:?}");
         }
         assert!(program.terminate().success());
     }
@@ -95,24 +95,24 @@ fn write_archive(archive: &Path) {
     write(&mut cluster.members[0].connect_at("all"));
     for member in &mut cluster.members {
         assert!(member.terminate().success());
-        tool("cp", &["-a", utf8(&member.data), utf8(place.path())]);
+        run_tool("cp", &["-a", utf8(&member.data), utf8(dir.path())]);
     }
-    std::fs::write(place.path().join("samples.txt"), samples()).expect("it can be written");
-    std::fs::write(place.path().join("protocol"), VERSION.to_string()).expect("it can be written");
+    std::fs::write(dir.path().join("samples.txt"), samples()).expect("it can be written");
+    std::fs::write(dir.path().join("protocol"), VERSION.to_string()).expect("it can be written");
     let anonymous = ["--owner=0", "--group=0", "--numeric-owner", "--sort=name"];
-    let what = ["-czf", utf8(archive), "-C", utf8(place.path()), "."];
-    tool("tar", &[&anonymous[..], &what].concat());
+    let what = ["-czf", utf8(archive), "-C", utf8(dir.path()), "."];
+    run_tool("tar", &[&anonymous[..], &what].concat());
 }
 
-fn read_directories(place: &Path, release: &str) {
+fn read_directories(dir: &Path, release: &str) {
     let [file, lsm, snapshot, restored] =
-        ["file", "lsm", "file/snapshots/kept", "restored"].map(|name| place.join(name));
-    for words in [
+        ["file", "lsm", "file/snapshots/kept", "restored"].map(|name| dir.join(name));
+    for args in [
         &["check", "--data", utf8(&file)][..],
         &["restore", "--from", utf8(&snapshot), "--data", utf8(&restored)],
     ] {
-        let ended = run(command(words));
-        assert!(ended.status.success(), "{release}: {ended:?}");
+        let output = run(command(args));
+        assert!(output.status.success(), "{release}: {output:?}");
     }
     for (backend, data) in [("file", file), ("file", restored), ("lsm", lsm)] {
         let program = start(backend, &data);
@@ -122,10 +122,10 @@ fn read_directories(place: &Path, release: &str) {
 
 /// Starts the archived cluster, whose members must find each other at new addresses, and reads its
 /// data.
-fn read_cluster(place: &Path, release: &str) {
-    let mut cluster = Cluster::planned(3, &Spec::file());
+fn read_cluster(dir: &Path, release: &str) {
+    let mut cluster = Cluster::new(3, &Spec::file());
     for member in &cluster.members {
-        tool("cp", &["-a", utf8(&place.join(&member.name)), utf8(&member.data)]);
+        run_tool("cp", &["-a", utf8(&dir.join(&member.name)), utf8(&member.data)]);
     }
     cluster.start_all();
     cluster.wait_until_ready();
@@ -140,17 +140,17 @@ fn data_of_all_releases_is_readable() {
     let archives = std::fs::read_dir(releases()).unwrap().map(|entry| entry.unwrap().path());
     let archives: Vec<PathBuf> = archives.collect();
     assert!(!archives.is_empty());
-    let present = samples();
-    let present: BTreeSet<&str> = present.lines().map(bytes_of).collect();
+    let current = samples();
+    let current: BTreeSet<&str> = current.lines().map(bytes_of).collect();
     for archive in &archives {
-        let (place, release) = (tempfile::tempdir().unwrap(), utf8(archive));
-        tool("tar", &["--no-same-owner", "-xzf", release, "-C", utf8(place.path())]);
-        read_directories(place.path(), release);
-        despite_stalls(|| read_cluster(place.path(), release));
-        let file = |name| std::fs::read_to_string(place.path().join(name)).unwrap();
+        let (dir, release) = (tempfile::tempdir().unwrap(), utf8(archive));
+        run_tool("tar", &["--no-same-owner", "-xzf", release, "-C", utf8(dir.path())]);
+        read_directories(dir.path(), release);
+        retry_on_stall(|| read_cluster(dir.path(), release));
+        let file = |name| std::fs::read_to_string(dir.path().join(name)).unwrap();
         assert!(file("protocol").parse::<u16>().unwrap() >= VERSION_MIN, "{release}");
         for sample in file("samples.txt").lines() {
-            assert!(present.contains(bytes_of(sample)), "nodes of {release} send {sample}");
+            assert!(current.contains(bytes_of(sample)), "nodes of {release} send {sample}");
         }
     }
 }

@@ -6,34 +6,34 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::member::keygen;
 use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::program::{Ended, Program, command, run};
+use gridkv_tests::program::{Finished, Program, command, run};
 
-use crate::backup::{paths_of, snapshot};
+use crate::backup::{snapshot, snapshot_paths};
 use crate::util::unset;
 
-fn shown(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.display().to_string()
 }
 
 /// Returns the directory that holds a member's key until the member has been restored.
-fn identity_of(member: &Member) -> PathBuf {
+fn identity_dir(member: &Member) -> PathBuf {
     member.data.with_extension("identity")
 }
 
 /// Returns nodes that are not started and have no seeds, and the path of the file that lists them.
 pub(crate) fn new_members(count: usize) -> (Cluster, String) {
-    let (mut cluster, mut lines) = (Cluster::planned(0, &Spec::file()), String::new());
+    let (mut cluster, mut lines) = (Cluster::new(0, &Spec::file()), String::new());
     for index in 0..count {
-        cluster.plan(None);
+        cluster.add_node(None);
         let member = &mut cluster.members[index];
         unset(member, "--bootstrap");
-        let key = keygen(&identity_of(member));
+        let key = keygen(&identity_dir(member));
         let shards = index % 2 + 1;
         lines.push_str(&format!("{} {} {key} shards={shards}\n", member.name, member.address));
     }
     let file = cluster.members[0].data.with_file_name("members");
     std::fs::write(&file, lines).expect("the file is written");
-    (cluster, shown(&file))
+    (cluster, path_string(&file))
 }
 
 /// Creates a restore plan next to the members file and returns its path.
@@ -44,18 +44,18 @@ pub(crate) fn plan(members: &str, name: &str, options: &[&str]) -> String {
     out
 }
 
-pub(crate) fn restore(member: &Member, plan: &str, options: &[&str]) -> Ended {
-    let (identity, data) = (shown(&identity_of(member)), shown(&member.data));
+pub(crate) fn restore(member: &Member, plan: &str, options: &[&str]) -> Finished {
+    let (identity, data) = (path_string(&identity_dir(member)), path_string(&member.data));
     let words = ["restore", "--plan", plan, "--identity", &identity, "--data", &data];
     run(command(&[&words, options].concat()))
 }
 
-fn from(paths: &[String]) -> Vec<&str> {
+fn from_args(paths: &[String]) -> Vec<&str> {
     paths.iter().flat_map(|path| ["--from", path]).collect()
 }
 
-fn assert_refused(ended: &Ended, why: &str) {
-    assert!(!ended.status.success() && ended.err.contains(why), "{ended:?}");
+fn assert_refused(output: &Finished, reason: &str) {
+    assert!(!output.status.success() && output.stderr.contains(reason), "{output:?}");
 }
 
 /// A four-member cluster is restored as five members. Each has exactly its own replicas before it
@@ -64,20 +64,20 @@ fn assert_refused(ended: &Ended, why: &str) {
 fn planned_members_restore_their_own_slots() {
     let mut old = Cluster::start(4, &Spec::file().with("--shards 3"));
     let mut client = old.members[0].connect();
-    assert_eq!((client.ask("SET flushed value"), client.ask("FLUSHALL")), (ok(), ok()));
+    assert_eq!((client.cmd("SET flushed value"), client.cmd("FLUSHALL")), (ok(), ok()));
     for key in 0..90 {
-        assert_eq!(client.ask(&format!("SET key:{key} {key}")), ok());
+        assert_eq!(client.cmd(&format!("SET key:{key} {key}")), ok());
     }
     for key in 0..30 {
-        assert_eq!(client.ask(&format!("DEL key:{key}")), Value::Integer(1));
+        assert_eq!(client.cmd(&format!("DEL key:{key}")), Value::Integer(1));
     }
-    let paths = paths_of(&snapshot(&mut old, "all"));
-    assert_eq!(client.ask("SET later value"), ok());
-    let other = text(&client.ask("GRIDKV SNAPSHOT other"));
+    let paths = snapshot_paths(&snapshot(&mut old, "all"));
+    assert_eq!(client.cmd("SET later value"), ok());
+    let other = text(&client.cmd("GRIDKV SNAPSHOT other"));
     old.members.iter_mut().for_each(Member::kill);
 
     let (mut new, members) = new_members(5);
-    let (planned, all) = (plan(&members, "plan", &from(&paths)), from(&paths));
+    let (planned, all) = (plan(&members, "plan", &from_args(&paths)), from_args(&paths));
     let first = &new.members[0];
     assert_refused(&restore(first, &planned, &all[..2]), "are missing");
     assert_refused(&restore(first, &planned, &["--from", &other]), "the plan was created from");
@@ -87,13 +87,13 @@ fn planned_members_restore_their_own_slots() {
     assert_refused(&restore(&new_members(1).0.members[0], &planned, &all), "no member of the plan");
     assert!(!first.data.exists());
 
-    let mut copy_count = 0;
+    let mut replica_count = 0;
     for member in &new.members {
         let restored = restore(member, &planned, &all);
-        let count = restored.out.strip_prefix("restored ").and_then(|it| it.split(' ').next());
-        copy_count += count.unwrap_or_else(|| panic!("{restored:?}")).parse::<u32>().unwrap();
+        let count = restored.stdout.strip_prefix("restored ").and_then(|it| it.split(' ').next());
+        replica_count += count.unwrap_or_else(|| panic!("{restored:?}")).parse::<u32>().unwrap();
     }
-    assert_eq!(copy_count, 3 * 60);
+    assert_eq!(replica_count, 3 * 60);
     new.start_all();
     new.wait_until_ready();
     for member in &mut new.members {
@@ -103,11 +103,11 @@ fn planned_members_restore_their_own_slots() {
         let mut client = member.connect_at("one");
         for key in 0..90 {
             let expected = if key < 30 { Value::Null } else { bulk(key.to_string()) };
-            assert_eq!(client.ask(&format!("GET key:{key}")), expected, "{key}");
+            assert_eq!(client.cmd(&format!("GET key:{key}")), expected, "{key}");
         }
-        assert_eq!(client.ask("EXISTS flushed later"), Value::Integer(0));
+        assert_eq!(client.cmd("EXISTS flushed later"), Value::Integer(0));
     }
-    assert_eq!(new.members[4].connect().ask("INCR key:89"), Value::Integer(90));
+    assert_eq!(new.members[4].connect().cmd("INCR key:89"), Value::Integer(90));
 
     new.members[0].kill();
     std::fs::remove_dir_all(&new.members[0].data).unwrap();
@@ -118,13 +118,13 @@ fn planned_members_restore_their_own_slots() {
 /// do not exist.
 #[test]
 fn member_without_the_plan_is_not_admitted() {
-    let place = tempfile::tempdir().unwrap();
-    let data = shown(&place.path().join("old"));
+    let dir = tempfile::tempdir().unwrap();
+    let data = path_string(&dir.path().join("old"));
     let args = ["--cores", "1", "--storage", "file", "--segment", "1MiB", "--data", &data];
     let old = Program::start(&args);
     let mut client = old.connect();
     client.fill(100);
-    let path = text(&client.ask("GRIDKV SNAPSHOT all"));
+    let path = text(&client.cmd("GRIDKV SNAPSHOT all"));
 
     let (mut new, members) = new_members(3);
     let options = ["--from", &path, "--replicas", "1"];
@@ -137,7 +137,7 @@ fn member_without_the_plan_is_not_admitted() {
     new.members.iter_mut().for_each(Member::start);
     new.members[0].wait_for_log(&["restored from different plans"]);
     new.members[2].wait_for_log(&["another member already has this"]);
-    let (code, reasons) = new.members[0].program().page("/readyz");
+    let (code, reasons) = new.members[0].program().http_get("/readyz");
     assert_eq!(code, 503, "{reasons}");
     let mut client = new.members[0].connect();
     (0..100).for_each(|key| client.send(&["GET", &format!("key:{key}")]));

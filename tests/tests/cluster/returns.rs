@@ -3,7 +3,7 @@
 
 use gridkv_tests::client::bulk;
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::util::set_keys;
 
@@ -23,7 +23,7 @@ fn missed_writes_are_fetched_after_coordinator_restart() {
     }
     cluster.members[2].start();
     cluster.wait_until_healthy();
-    until("anti-entropy has completed", || {
+    wait_for("anti-entropy has completed", || {
         let status = cluster.members[2].status();
         let compared = status["compared"].as_array().expect("a list");
         compared.len() == 2 && compared.iter().all(|it| it["compared"] == it["parts"])
@@ -31,6 +31,6 @@ fn missed_writes_are_fetched_after_coordinator_restart() {
     assert_eq!(cluster.members[2].metric("gridkv_cluster_uncompared"), 0);
     let mut client = cluster.members[2].connect_at("one");
     for number in 0..KEY_COUNT {
-        assert_eq!(client.ask(&format!("GET key:{number}")), bulk("new"), "its own copy");
+        assert_eq!(client.cmd(&format!("GET key:{number}")), bulk("new"), "its own copy");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use gridkv_cluster::identity::Identity;
 use gridkv_cluster::wire::preamble::{self, Preamble};
-use gridkv_net::tls::Nodes;
+use gridkv_net::tls::NodeTls;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::member::keygen;
 use gridkv_tests::cluster::{Cluster, Member, Spec};
@@ -18,18 +18,18 @@ use crate::util::{run_admin, utf8};
 /// Runs `gridkv keygen` with these arguments and returns the text that follows `name` in its
 /// output.
 fn keygen_line(arguments: &[&str], name: &str) -> String {
-    let mut words = vec!["keygen"];
-    words.extend(arguments);
-    let ended = run(command(&words));
-    assert!(ended.status.success(), "{ended:?}");
-    let line = ended.out.lines().find_map(|line| line.strip_prefix(name));
-    line.unwrap_or_else(|| panic!("{name} in {}", ended.out)).trim().to_owned()
+    let mut args = vec!["keygen"];
+    args.extend(arguments);
+    let output = run(command(&args));
+    assert!(output.status.success(), "{output:?}");
+    let line = output.stdout.lines().find_map(|line| line.strip_prefix(name));
+    line.unwrap_or_else(|| panic!("{name} in {}", output.stdout)).trim().to_owned()
 }
 
 /// Starts three nodes that trust each other's keys.
 pub(crate) fn with_trusted_keys(security: &str) -> Cluster {
     let spec = Spec::memory().with("--cluster-security").with(security);
-    let mut cluster = Cluster::planned(3, &spec);
+    let mut cluster = Cluster::new(3, &spec);
     let keys: Vec<String> = cluster.members.iter().map(|member| member.keygen()).collect();
     for member in &mut cluster.members {
         member.set("--trusted-keys", &keys.join(","));
@@ -45,12 +45,12 @@ fn keys(cluster: &Cluster) -> Vec<String> {
 
 /// Makes a node try to join, waits until it logs the reason for the rejection, and checks that the
 /// members' state is unchanged.
-fn is_refused(cluster: &mut Cluster, index: usize, why: &[&str]) {
+fn assert_join_refused(cluster: &mut Cluster, index: usize, reason: &[&str]) {
     let before = cluster.members[0].status();
     cluster.members[index].start();
-    let line = cluster.members[index].wait_for_log(why);
+    let line = cluster.members[index].wait_for_log(reason);
     assert!(line.contains("WARN"), "{line}");
-    let error = cluster.members[index].connect().ask_error("SET key value");
+    let error = cluster.members[index].connect().cmd_error("SET key value");
     assert!(error.starts_with("LOADING "), "{error}");
     assert_eq!(cluster.members[index].status()["standing"], "joining");
     for member in 0..3 {
@@ -58,9 +58,9 @@ fn is_refused(cluster: &mut Cluster, index: usize, why: &[&str]) {
         assert_eq!(after["epoch"], before["epoch"]);
         assert_eq!(after["members"].as_array().map(Vec::len), Some(3), "{after:#}");
     }
-    assert_eq!(cluster.members[0].connect().ask("SET after refusal"), ok());
-    assert_eq!(cluster.members[1].connect().ask("GET after"), bulk("refusal"));
-    assert_eq!(cluster.members[index].count_in_log(why), 1, "one clear line");
+    assert_eq!(cluster.members[0].connect().cmd("SET after refusal"), ok());
+    assert_eq!(cluster.members[1].connect().cmd("GET after"), bulk("refusal"));
+    assert_eq!(cluster.members[index].count_in_log(reason), 1, "one clear line");
     cluster.members[index].kill();
     cluster.members.truncate(3);
 }
@@ -68,39 +68,39 @@ fn is_refused(cluster: &mut Cluster, index: usize, why: &[&str]) {
 #[test]
 fn trusted_key_list_controls_admission() {
     let mut cluster = with_trusted_keys("sign");
-    assert_eq!(cluster.members[2].connect().ask("SET key value"), ok());
-    assert_eq!(cluster.members[1].connect().ask("GET key"), bulk("value"));
+    assert_eq!(cluster.members[2].connect().cmd("SET key value"), ok());
+    assert_eq!(cluster.members[1].connect().cmd("GET key"), bulk("value"));
     let keys = keys(&cluster);
 
     let seed = Some(cluster.members[0].address);
-    let untrusted = cluster.plan(seed);
-    let own = cluster.members[untrusted].keygen();
-    let trusted = format!("{},{own}", keys.join(","));
+    let untrusted = cluster.add_node(seed);
+    let key = cluster.members[untrusted].keygen();
+    let trusted = format!("{},{key}", keys.join(","));
     cluster.members[untrusted].set("--trusted-keys", &trusted);
-    is_refused(&mut cluster, untrusted, &["does not trust this node's key"]);
+    assert_join_refused(&mut cluster, untrusted, &["does not trust this node's key"]);
 
-    let unsigned = cluster.plan(seed);
+    let unsigned = cluster.add_node(seed);
     cluster.members[unsigned].set("--cluster-security", "off");
-    is_refused(&mut cluster, unsigned, &["only one of the two nodes signs"]);
+    assert_join_refused(&mut cluster, unsigned, &["only one of the two nodes signs"]);
 }
 
 #[test]
 fn nodes_encrypt_when_configured_to() {
     let mut cluster = with_trusted_keys("tls");
     let long = "value".repeat(1 << 20);
-    assert_eq!(cluster.members[2].connect().ask(&format!("SET key {long}")), ok());
-    assert_eq!(cluster.members[1].connect_at("all").ask("GET key"), bulk(&long));
+    assert_eq!(cluster.members[2].connect().cmd(&format!("SET key {long}")), ok());
+    assert_eq!(cluster.members[1].connect_at("all").cmd("GET key"), bulk(&long));
     let keys = keys(&cluster);
 
     let seed = Some(cluster.members[0].address);
-    let unencrypted = cluster.plan(seed);
+    let unencrypted = cluster.add_node(seed);
     cluster.members[unencrypted].set("--cluster-security", "sign");
     cluster.members[unencrypted].set("--trusted-keys", &keys.join(","));
-    is_refused(&mut cluster, unencrypted, &["the peer encrypts cluster traffic"]);
+    assert_join_refused(&mut cluster, unencrypted, &["the peer encrypts cluster traffic"]);
 
     // The first bytes that a node sends to any listener are the preamble and a TLS record.
     let eavesdropper = TcpListener::bind("127.0.0.1:0").unwrap();
-    let joiner = cluster.plan(Some(eavesdropper.local_addr().unwrap()));
+    let joiner = cluster.add_node(Some(eavesdropper.local_addr().unwrap()));
     cluster.members[joiner].set("--trusted-keys", &keys.join(","));
     cluster.members[joiner].launch();
     let (mut socket, _) = eavesdropper.accept().unwrap();
@@ -115,7 +115,7 @@ fn nodes_encrypt_when_configured_to() {
 #[test]
 fn revoked_key_is_banned_everywhere() {
     let mut cluster = with_trusted_keys("sign");
-    assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
+    assert_eq!(cluster.members[0].connect().cmd("SET key value"), ok());
     let admin = cluster.members[0].program().admin.to_string();
     let name = cluster.members[2].name.clone();
     let revoke = |who: &str| run(command(&["revoke", who, "--admin", &admin]));
@@ -131,9 +131,12 @@ fn revoked_key_is_banned_everywhere() {
     std::fs::remove_dir_all(cluster.members[2].data.join("shards")).ok();
     cluster.members[2].launch();
     cluster.members[2].wait_for_log(&["revoked"]);
-    assert_eq!(cluster.members[1].connect().ask("GET key"), bulk("value"));
+    assert_eq!(cluster.members[1].connect().cmd("GET key"), bulk("value"));
     let refused = revoke("nobody");
-    assert!(!refused.status.success() && refused.err.contains("no member is named"), "{refused:?}");
+    assert!(
+        !refused.status.success() && refused.stderr.contains("no member is named"),
+        "{refused:?}"
+    );
 }
 
 /// With one of three members down, a majority of the remaining members is not reachable.
@@ -141,13 +144,13 @@ fn revoked_key_is_banned_everywhere() {
 fn revocation_works_while_a_member_is_down() {
     let mut cluster = with_trusted_keys("sign");
     cluster.members[1].kill();
-    let thief = cluster.members[2].name.clone();
-    let revoked = run_admin(&mut cluster, 0, &["revoke", &thief]);
+    let compromised = cluster.members[2].name.clone();
+    let revoked = run_admin(&mut cluster, 0, &["revoke", &compromised]);
     assert!(revoked.status.success(), "{revoked:?}");
-    assert!(revoked.out.contains("is now banned on this node"), "{revoked:?}");
+    assert!(revoked.stdout.contains("is now banned on this node"), "{revoked:?}");
     cluster.members[2].wait_for_log(&["revoked"]);
     cluster.wait_for_state(0, 2, "dead");
-    let error = cluster.members[2].connect().ask_error("GET key");
+    let error = cluster.members[2].connect().cmd_error("GET key");
     assert!(error.starts_with("NOQUORUM"), "{error}");
     // The pending revocation survives a restart of the node, which then proposes it.
     cluster.members[0].kill();
@@ -162,36 +165,36 @@ fn revocation_works_while_a_member_is_down() {
 #[test]
 fn node_joins_once_its_key_is_trusted() {
     let mut cluster = with_trusted_keys("tls");
-    let joiner = cluster.plan(Some(cluster.members[0].address));
-    let own = cluster.members[joiner].keygen();
-    let trusted = [&keys(&cluster)[..3], &[own]].concat().join(",");
+    let joiner = cluster.add_node(Some(cluster.members[0].address));
+    let key = cluster.members[joiner].keygen();
+    let trusted = [&keys(&cluster)[..3], &[key]].concat().join(",");
     cluster.members[joiner].set("--trusted-keys", &trusted);
     cluster.members[joiner].start();
     cluster.members[joiner].wait_for_log(&["does not trust this node's key"]);
     for member in &mut cluster.members[..3] {
-        assert_eq!(member.connect().ask(&format!("CONFIG SET trusted-keys {trusted}")), ok());
+        assert_eq!(member.connect().cmd(&format!("CONFIG SET trusted-keys {trusted}")), ok());
     }
     cluster.wait_until_healthy();
-    let error = cluster.members[0].connect().ask_error("CONFIG SET trusted-keys nonsense");
+    let error = cluster.members[0].connect().cmd_error("CONFIG SET trusted-keys nonsense");
     assert!(error.contains("trusted-keys"), "{error}");
 }
 
 /// Acts as a man in the middle: relays data between a dialling node and its target, with a separate
 /// TLS session to each, so that it can read the data.
-fn man_in_the_middle(dialled: TcpStream, wanted: SocketAddr) -> std::io::Result<()> {
+fn man_in_the_middle(dialled: TcpStream, target: SocketAddr) -> std::io::Result<()> {
     let secret = Identity::from_secret([7; 32]);
-    let nodes = Nodes::new(secret.secret(), &secret.public().0);
-    let mut ends = [(dialled, nodes.accept()), (TcpStream::connect(wanted)?, nodes.dial())];
+    let nodes = NodeTls::new(secret.secret(), &secret.public().0);
+    let mut sides = [(dialled, nodes.accept()), (TcpStream::connect(target)?, nodes.dial())];
     let mut preamble = [0; preamble::BYTES];
-    ends[0].0.read_exact(&mut preamble)?;
-    ends[1].0.write_all(&preamble)?;
-    for (socket, _) in &ends {
+    sides[0].0.read_exact(&mut preamble)?;
+    sides[1].0.write_all(&preamble)?;
+    for (socket, _) in &sides {
         socket.set_read_timeout(Some(Duration::from_millis(2)))?;
     }
     let mut buffer = [0; 4_096];
     loop {
         for at in [0, 1] {
-            let (socket, secure) = &mut ends[at];
+            let (socket, session) = &mut sides[at];
             let len = match socket.read(&mut buffer) {
                 Ok(0) => return Ok(()),
                 Ok(len) => len,
@@ -199,30 +202,30 @@ fn man_in_the_middle(dialled: TcpStream, wanted: SocketAddr) -> std::io::Result<
                 Err(error) => return Err(error),
             };
             let mut plaintext = Vec::new();
-            secure.open(&buffer[..len], &mut plaintext).map_err(std::io::Error::other)?;
-            let answer = secure.take_output();
-            socket.write_all(&answer)?;
-            let (other, secure) = &mut ends[1 - at];
-            other.write_all(&secure.seal(&plaintext))?;
+            session.decrypt(&buffer[..len], &mut plaintext).map_err(std::io::Error::other)?;
+            let reply = session.take_output();
+            socket.write_all(&reply)?;
+            let (other, session) = &mut sides[1 - at];
+            other.write_all(&session.encrypt(&plaintext))?;
         }
     }
 }
 
 #[test]
 fn encrypted_links_admit_no_middleman() {
-    let mut cluster = Cluster::planned(1, &Spec::memory().with("--cluster-security tls"));
-    let between = TcpListener::bind("127.0.0.1:0").unwrap();
-    cluster.plan(Some(between.local_addr().unwrap()));
+    let mut cluster = Cluster::new(1, &Spec::memory().with("--cluster-security tls"));
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    cluster.add_node(Some(proxy.local_addr().unwrap()));
     let trusted: Vec<String> = cluster.members.iter().map(|member| member.keygen()).collect();
     for member in &mut cluster.members {
         member.set("--trusted-keys", &trusted.join(","));
         member.launch();
     }
-    let wanted = cluster.members[0].address;
+    let target = cluster.members[0].address;
     std::thread::spawn(move || {
-        for dialled in between.incoming().flatten() {
+        for dialled in proxy.incoming().flatten() {
             // Either node closes the connection.
-            let _ = man_in_the_middle(dialled, wanted);
+            let _ = man_in_the_middle(dialled, target);
         }
     });
     cluster.members[1].wait_for_log(&["possible man-in-the-middle"]);
@@ -230,8 +233,8 @@ fn encrypted_links_admit_no_middleman() {
 
 #[test]
 fn cluster_key_controls_admission() {
-    let place = tempfile::tempdir().unwrap();
-    let (ours, other) = (place.path().join("ours.key"), place.path().join("other.key"));
+    let dir = tempfile::tempdir().unwrap();
+    let (ours, other) = (dir.path().join("ours.key"), dir.path().join("other.key"));
     let key = keygen_line(&["--new-cluster-key", utf8(&ours)], "cluster key");
     let other_key = keygen_line(&["--new-cluster-key", utf8(&other)], "cluster key");
     let certify = |data: &Path, file: &Path| {
@@ -239,25 +242,25 @@ fn cluster_key_controls_admission() {
         keygen_line(&arguments, "certificate")
     };
     let spec = Spec::memory().with(&format!("--cluster-security sign --cluster-key {key}"));
-    let mut cluster = Cluster::planned(3, &spec);
+    let mut cluster = Cluster::new(3, &spec);
     for member in &cluster.members {
         certify(&member.data, &ours);
     }
     cluster.start_all();
-    assert_eq!(cluster.members[2].connect().ask("SET key value"), ok());
-    assert_eq!(cluster.members[1].connect().ask("GET key"), bulk("value"));
+    assert_eq!(cluster.members[2].connect().cmd("SET key value"), ok());
+    assert_eq!(cluster.members[1].connect().cmd("GET key"), bulk("value"));
 
     // This node's key is certified by another cluster's key, which it trusts.
-    let untrusted = cluster.plan(Some(cluster.members[0].address));
+    let untrusted = cluster.add_node(Some(cluster.members[0].address));
     certify(&cluster.members[untrusted].data, &other);
     cluster.members[untrusted].set("--cluster-key", &other_key);
-    is_refused(&mut cluster, untrusted, &["certificate"]);
+    assert_join_refused(&mut cluster, untrusted, &["certificate"]);
 
     // Errors that a node can detect on its own are reported at startup.
-    let uncertified = cluster.plan(Some(cluster.members[0].address));
+    let uncertified = cluster.add_node(Some(cluster.members[0].address));
     let _key = keygen(&cluster.members[uncertified].data);
     cluster.members[uncertified].launch();
-    let (status, said) = cluster.members[uncertified].wait_for_end();
+    let (status, logged) = cluster.members[uncertified].wait_with_log();
     assert!(!status.success());
-    assert!(said.contains("this node has no certificate"), "{said}");
+    assert!(logged.contains("this node has no certificate"), "{logged}");
 }

@@ -59,26 +59,26 @@ fn spans_of_all_nodes_share_one_trace() {
     let spec = Spec::memory().with("--trace-sample 1").with(&collector);
     let mut cluster = Cluster::start(3, &spec);
     let mut client = cluster.members[0].connect();
-    client.ask("GRIDKV WITH all SET key value");
+    client.cmd("GRIDKV WITH all SET key value");
 
     // Two remote replicas serve the write for the first node, which may also be a replica.
     let mut traces: BTreeMap<String, Vec<Span>> = BTreeMap::new();
-    let whole = loop {
+    let trace = loop {
         for span in collect(&listener) {
             traces.entry(span.trace.clone()).or_default().push(span);
         }
-        let is_whole = |spans: &&Vec<Span>| {
+        let is_complete = |spans: &&Vec<Span>| {
             let count = |name: &str| spans.iter().filter(|span| span.name == name).count();
             count("set") == 1 && count("write at a replica") == 3 && count("write served") == 2
         };
-        if let Some(spans) = traces.values().find(is_whole) {
+        if let Some(spans) = traces.values().find(is_complete) {
             break spans.clone();
         }
     };
-    let root = whole.iter().find(|span| span.name == "set").unwrap();
+    let root = trace.iter().find(|span| span.name == "set").unwrap();
     assert_eq!((root.node.as_str(), root.parent.as_str()), ("n1", ""));
-    for span in &whole {
-        let parent = whole.iter().find(|it| it.id == span.parent).map(|it| it.name.as_str());
+    for span in &trace {
+        let parent = trace.iter().find(|it| it.id == span.parent).map(|it| it.name.as_str());
         match span.name.as_str() {
             "write at a replica" => assert_eq!((parent, &*span.node), (Some("set"), "n1")),
             "write served" => assert_eq!(parent, Some("write at a replica")),

@@ -10,26 +10,26 @@ const COUNT: i64 = 60;
 /// The numbers of successful operations and of operations with an unknown outcome.
 #[derive(Clone, Copy, Default)]
 struct Tally {
-    done: i64,
+    applied: i64,
     unknown: i64,
 }
 
 impl Tally {
     /// Repeats an operation and tallies the outcomes. `send` returns `None` if the operation had no
     /// effect. Every reply other than an error must satisfy `is_done`.
-    fn of(mut ask: impl FnMut() -> Option<Value>, is_done: impl Fn(&Value) -> bool) -> Self {
+    fn collect(mut send: impl FnMut() -> Option<Value>, is_done: impl Fn(&Value) -> bool) -> Self {
         let mut tally = Self::default();
         for attempt in 0..100 * COUNT {
             // Races are not fair, so a client that has lost all of them keeps trying.
-            if attempt >= COUNT && tally.done > 0 {
+            if attempt >= COUNT && tally.applied > 0 {
                 break;
             }
-            let Some(reply) = ask() else { continue };
+            let Some(reply) = send() else { continue };
             match reply {
                 Value::Error(error) => tally.unknown += i64::from(is_unknown(&error)),
                 reply => {
                     assert!(is_done(&reply), "{reply:?}");
-                    tally.done += 1;
+                    tally.applied += 1;
                 }
             }
         }
@@ -45,23 +45,23 @@ fn run_concurrently(cluster: &mut Cluster, work: impl Fn(&mut Client) -> Tally +
         let threads: Vec<_> =
             clients.into_iter().map(|mut client| scope.spawn(move || work(&mut client))).collect();
         threads.into_iter().fold(Tally::default(), |sum, thread| {
-            let its = thread.join().expect("the thread succeeds");
-            assert!(its.done > 0, "every client makes progress");
-            Tally { done: sum.done + its.done, unknown: sum.unknown + its.unknown }
+            let tally = thread.join().expect("the thread succeeds");
+            assert!(tally.applied > 0, "every client makes progress");
+            Tally { applied: sum.applied + tally.applied, unknown: sum.unknown + tally.unknown }
         })
     })
 }
 
 /// Checks on every node that `key` reflects all successful changes, plus at most those with an
 /// unknown outcome.
-fn check(cluster: &mut Cluster, key: &str, each: i64, tally: Tally) {
-    assert!(tally.done > 0);
+fn check(cluster: &mut Cluster, key: &str, step: i64, tally: Tally) {
+    assert!(tally.applied > 0);
     for member in &mut cluster.members {
-        let found = text(&member.connect_at("linearizable").ask(&format!("GET {key}")));
+        let found = text(&member.connect_at("linearizable").cmd(&format!("GET {key}")));
         let found: i64 = found.parse().expect("a number");
-        assert_eq!(found % each, 0, "{key}: a partial transaction");
-        let expected = tally.done..=tally.done + tally.unknown;
-        assert!(expected.contains(&(found / each)), "{key}: {found}, {expected:?}");
+        assert_eq!(found % step, 0, "{key}: a partial transaction");
+        let expected = tally.applied..=tally.applied + tally.unknown;
+        assert!(expected.contains(&(found / step)), "{key}: {found}, {expected:?}");
     }
 }
 
@@ -78,22 +78,22 @@ fn is_unknown(error: &[u8]) -> bool {
 fn single_key_transactions_are_atomic_across_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let tally = run_concurrently(&mut cluster, |client| {
-        let block: [&[&str]; 3] = [&["INCR", "n"], &["INCRBY", "n", "2"], &["GET", "n"]];
-        let is_one = |reply: &Value| {
+        let transaction: [&[&str]; 3] = [&["INCR", "n"], &["INCRBY", "n", "2"], &["GET", "n"]];
+        let is_atomic = |reply: &Value| {
             let Value::Array(replies) = reply else { return false };
             let [Value::Integer(first), Value::Integer(second), last] = &replies[..] else {
                 return false;
             };
             first + 2 == *second && *last == bulk(second.to_string())
         };
-        Tally::of(|| Some(client.try_exec(&block)), is_one)
+        Tally::collect(|| Some(client.try_exec(&transaction)), is_atomic)
     });
     check(&mut cluster, "n", 3, tally);
 
     let script = "redis.call('INCR', KEYS[1]) return redis.call('INCRBY', KEYS[1], ARGV[1])";
     let tally = run_concurrently(&mut cluster, |client| {
-        let ask = || Some(client.call(&["EVAL", script, "1", "scripted", "4"]));
-        Tally::of(ask, |reply| matches!(reply, Value::Integer(_)))
+        let send = || Some(client.call(&["EVAL", script, "1", "scripted", "4"]));
+        Tally::collect(send, |reply| matches!(reply, Value::Integer(_)))
     });
     check(&mut cluster, "scripted", 5, tally);
 }
@@ -102,11 +102,11 @@ fn single_key_transactions_are_atomic_across_nodes() {
 fn watch_holds_in_a_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let tally = run_concurrently(&mut cluster, |client| {
-        let ask = || {
-            if client.ask("WATCH n") != ok() {
+        let send = || {
+            if client.cmd("WATCH n") != ok() {
                 return None;
             }
-            let found: i64 = match client.ask("GET n") {
+            let found: i64 = match client.cmd("GET n") {
                 Value::Error(_) => return None,
                 found => text(&found).parse().unwrap_or(0),
             };
@@ -114,7 +114,7 @@ fn watch_holds_in_a_cluster() {
             // Another client was faster.
             Some(reply).filter(|reply| *reply != Value::Null)
         };
-        Tally::of(ask, |reply| *reply == Value::Array(vec![ok()]))
+        Tally::collect(send, |reply| *reply == Value::Array(vec![ok()]))
     });
     check(&mut cluster, "n", 1, tally);
 }
@@ -123,17 +123,17 @@ fn watch_holds_in_a_cluster() {
 fn multi_key_changes_are_stepwise_or_refused() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[1].connect();
-    let block: [&[&str]; 3] = [&["SET", "a", "1"], &["INCR", "b"], &["MGET", "a", "b"]];
-    let replies = client.exec(&block).expect("nothing is watched");
+    let transaction: [&[&str]; 3] = [&["SET", "a", "1"], &["INCR", "b"], &["MGET", "a", "b"]];
+    let replies = client.exec(&transaction).expect("nothing is watched");
     let both = Value::Array(vec![bulk("1"), bulk("1")]);
     assert_eq!(replies, [ok(), Value::Integer(1), both]);
     assert_eq!(cluster.members[1].metric("gridkv_multi_unisolated_total"), 1);
-    assert_eq!(client.ask("GET a"), bulk("1"), "what follows is answered after it");
+    assert_eq!(client.cmd("GET a"), bulk("1"), "what follows is answered after it");
 
-    assert_eq!(client.ask("MSETEX 2 a 6 b 3 EX 100"), Value::Integer(1));
-    assert_eq!(client.ask("MSETNX c 1 a 2"), Value::Integer(0));
-    assert_eq!(client.ask("BITOP OR c a b"), Value::Integer(1));
-    assert_eq!(cluster.members[2].connect().ask("MGET a b c"), {
+    assert_eq!(client.cmd("MSETEX 2 a 6 b 3 EX 100"), Value::Integer(1));
+    assert_eq!(client.cmd("MSETNX c 1 a 2"), Value::Integer(0));
+    assert_eq!(client.cmd("BITOP OR c a b"), Value::Integer(1));
+    assert_eq!(cluster.members[2].connect().cmd("MGET a b c"), {
         Value::Array(vec![bulk("6"), bulk("3"), bulk("7")])
     });
     assert_eq!(client.call(&["EVAL", "return 7", "0"]), Value::Integer(7));
@@ -141,13 +141,13 @@ fn multi_key_changes_are_stepwise_or_refused() {
     let script = "return redis.call('GET', KEYS[1])";
     let Value::Error(error) = client.call(&["EVAL", script, "2", "a", "b"]) else { panic!() };
     assert_eq!(String::from_utf8_lossy(&error), "ERR in a cluster a script may use only one key");
-    assert_eq!(client.ask("WATCH a"), ok());
-    let Value::Error(error) = client.try_exec(&block) else { panic!("it is refused") };
+    assert_eq!(client.cmd("WATCH a"), ok());
+    let Value::Error(error) = client.try_exec(&transaction) else { panic!("it is refused") };
     assert!(error.starts_with(b"EXECABORT "), "{error:?}");
 
     for level in ["one", "quorum", "all", "linearizable"] {
-        assert_eq!(client.ask(&format!("GRIDKV WITH {level} SET leveled {level}")), ok());
-        assert_eq!(client.ask("GRIDKV WITH linearizable GET leveled"), bulk(level));
+        assert_eq!(client.cmd(&format!("GRIDKV WITH {level} SET leveled {level}")), ok());
+        assert_eq!(client.cmd("GRIDKV WITH linearizable GET leveled"), bulk(level));
     }
 }
 
@@ -159,7 +159,7 @@ fn strict_node_rejects_multi_key_transactions() {
         panic!("it is refused")
     };
     assert!(error.starts_with(b"EXECABORT "), "{error:?}");
-    assert_eq!(client.ask("EXISTS a b"), Value::Integer(0));
+    assert_eq!(client.cmd("EXISTS a b"), Value::Integer(0));
     assert_eq!(client.exec(&[&["SET", "a", "1"], &["INCR", "a"]]).map(|it| it.len()), Some(2));
 }
 
@@ -169,8 +169,8 @@ fn script_permissions_hold_on_other_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let member = &mut cluster.members[0];
     let mut client = member.connect();
-    assert_eq!(client.ask("ACL SETUSER t on nopass ~t* +@all -set -@dangerous"), ok());
-    assert_eq!(client.ask("AUTH t x"), ok());
+    assert_eq!(client.cmd("ACL SETUSER t on nopass ~t* +@all -set -@dangerous"), ok());
+    assert_eq!(client.cmd("AUTH t x"), ok());
     let script = "return redis.call(ARGV[1], KEYS[1], 'v')";
     for key in (0..30).map(|number| format!("t{number}")) {
         let mut run = |eval: &str, command: &str| client.call(&[eval, script, "1", &key, command]);
@@ -182,13 +182,13 @@ fn script_permissions_hold_on_other_nodes() {
         let Value::Error(error) = run("EVAL_RO", "APPEND") else { panic!("{key} was changed") };
         assert!(error.starts_with(b"ERR Write commands are not allowed"));
         // The internal command that nodes send each other must not bypass permissions.
-        let block = ["GRIDKV", "BLOCK", &key, "any", "one", "3", "SET", &key, "x"];
-        for begin in [&[][..], &["GRIDKV", "WITH", "one"]] {
-            let Value::Error(error) = client.call(&[begin, &block].concat()) else {
+        let transaction = ["GRIDKV", "BLOCK", &key, "any", "one", "3", "SET", &key, "x"];
+        for prefix in [&[][..], &["GRIDKV", "WITH", "one"]] {
+            let Value::Error(error) = client.call(&[prefix, &transaction].concat()) else {
                 panic!("{key} was set")
             };
             assert!(error.starts_with(b"ERR unknown command"), "{}", error.escape_ascii());
         }
-        assert_eq!(client.ask(&format!("GET {key}")), bulk("v"));
+        assert_eq!(client.cmd(&format!("GET {key}")), bulk("v"));
     }
 }

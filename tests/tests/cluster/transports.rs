@@ -15,7 +15,7 @@ use super::basics::check_cross_node_reads;
 use super::security::with_trusted_keys;
 
 /// Runs a scenario that passes over TCP, and checks the nodes' link counters.
-fn serve(mut cluster: Cluster) {
+fn check_replication(mut cluster: Cluster) {
     check_cross_node_reads(&mut cluster);
     let member = &mut cluster.members[0];
     let status = member.status();
@@ -27,18 +27,18 @@ fn serve(mut cluster: Cluster) {
         }
         assert!(peer["round_trip_us"].as_u64().is_some(), "{peer:#}");
     }
-    let (_, page) = member.program().page("/metrics");
+    let (_, page) = member.program().http_get("/metrics");
     assert!(page.contains("gridkv_cluster_peer_messages_in_total{peer=\"n2\"} "), "{page}");
 }
 
 #[test]
 fn cluster_replicates_over_tls() {
-    serve(with_trusted_keys("sign --transport tls"));
+    check_replication(with_trusted_keys("sign --transport tls"));
 }
 
 #[test]
 fn cluster_replicates_over_quic() {
-    serve(with_trusted_keys("sign --transport quic"));
+    check_replication(with_trusted_keys("sign --transport quic"));
 }
 
 /// QUIC also works without trusted keys, because each node has its own key.
@@ -46,16 +46,16 @@ fn cluster_replicates_over_quic() {
 fn killed_node_reconnects_over_quic() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--transport quic"));
     let long = "value".repeat(100_000);
-    assert_eq!(cluster.members[2].connect_at("all").ask(&format!("SET key {long}")), ok());
+    assert_eq!(cluster.members[2].connect_at("all").cmd(&format!("SET key {long}")), ok());
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
-    assert_eq!(cluster.members[0].connect().ask("SET missed value"), ok());
+    assert_eq!(cluster.members[0].connect().cmd("SET missed value"), ok());
     cluster.members[2].start();
     cluster.wait_until_healthy();
     cluster.wait_until_caught_up();
     let mut client = cluster.members[2].connect_at("one");
-    assert_eq!(client.ask("GET key"), bulk(&long));
-    assert_eq!(client.ask("GET missed"), bulk("value"));
+    assert_eq!(client.cmd("GET key"), bulk(&long));
+    assert_eq!(client.cmd("GET missed"), bulk("value"));
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn transport_mismatch_is_reported() {
         ["tcp", "quic", "a node with QUIC is refused"],
     ] {
         let mut cluster = Cluster::start(1, &Spec::memory().with("--transport").with(members));
-        let other = cluster.plan(Some(cluster.members[0].address));
+        let other = cluster.add_node(Some(cluster.members[0].address));
         cluster.members[other].set("--transport", joiner);
         cluster.members[other].launch();
         let logged = cluster.members[0].wait_for_log(&[line, "`transport` must be the same"]);
@@ -80,19 +80,22 @@ fn invalid_transport_lists_the_valid_ones() {
         ("--transport pigeon", "expected one of quic, tcp, tls"),
         ("--transport tls", "`cluster_secret`"),
     ] {
-        let place = tempfile::tempdir().unwrap();
-        let mut words = vec!["--cluster", &address, "--data", place.path().to_str().unwrap()];
-        words.extend(options.split(' '));
-        let ended = run(command(&words));
-        assert!(!ended.status.success());
-        assert!(ended.err.contains("transport") && ended.err.contains(expected), "{ended:?}");
+        let dir = tempfile::tempdir().unwrap();
+        let mut args = vec!["--cluster", &address, "--data", dir.path().to_str().unwrap()];
+        args.extend(options.split(' '));
+        let output = run(command(&args));
+        assert!(!output.status.success());
+        assert!(
+            output.stderr.contains("transport") && output.stderr.contains(expected),
+            "{output:?}"
+        );
     }
 }
 
 /// Acts as a man in the middle: relays data between two nodes over a separate connection to each.
-fn man_in_the_middle(own: SocketAddr, wanted: SocketAddr) {
+fn man_in_the_middle(listen: SocketAddr, target: SocketAddr) {
     let options = Options {
-        address: own,
+        address: listen,
         identity: Identity::from_secret([7; 32]),
         peer_timeout: Duration::from_secs(10),
         keepalive: Duration::from_secs(1),
@@ -106,19 +109,19 @@ fn man_in_the_middle(own: SocketAddr, wanted: SocketAddr) {
         if let Some((socket, _)) = streams.accept().expect("a descriptor") {
             return socket;
         }
-        wait(streams.peer_waiting());
+        wait(streams.accept_fd());
     };
     loop {
         let dialled = accept(&*quic.streams);
-        let far = quic.streams.dial(wanted).expect("the dial starts");
-        assert_eq!(far.ready, Interest::Readable);
-        wait(&far.socket);
-        quic.streams.finish(&far.socket).expect("the node listens");
+        let upstream = quic.streams.dial(target).expect("the dial starts");
+        assert_eq!(upstream.interest, Interest::Readable);
+        wait(&upstream.socket);
+        quic.streams.finish_dial(&upstream.socket).expect("the node listens");
         let mut buffer = [0; 4_096];
         'relay: loop {
-            let mut both = [&dialled, &*far.socket].map(|it| PollFd::new(it, PollFlags::IN));
+            let mut both = [&dialled, &*upstream.socket].map(|it| PollFd::new(it, PollFlags::IN));
             poll(&mut both, None).expect("poll succeeds");
-            for [from, to] in [[&dialled, &*far.socket], [&*far.socket, &dialled]] {
+            for [from, to] in [[&dialled, &*upstream.socket], [&*upstream.socket, &dialled]] {
                 match rustix::io::read(from, &mut buffer) {
                     Ok(0) => break 'relay,
                     Ok(len) if rustix::io::write(to, &buffer[..len]) != Ok(len) => break 'relay,
@@ -132,11 +135,11 @@ fn man_in_the_middle(own: SocketAddr, wanted: SocketAddr) {
 
 #[test]
 fn quic_links_admit_no_middleman() {
-    let mut cluster = Cluster::planned(1, &Spec::memory().with("--transport quic"));
-    let between = free_address();
-    cluster.plan(Some(between));
-    let wanted = cluster.members[0].address;
-    std::thread::spawn(move || man_in_the_middle(between, wanted));
+    let mut cluster = Cluster::new(1, &Spec::memory().with("--transport quic"));
+    let proxy = free_address();
+    cluster.add_node(Some(proxy));
+    let target = cluster.members[0].address;
+    std::thread::spawn(move || man_in_the_middle(proxy, target));
     cluster.members.iter_mut().for_each(gridkv_tests::cluster::Member::launch);
     cluster.members[1].wait_for_log(&["possible man-in-the-middle"]);
 }

@@ -8,9 +8,9 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::member::Endpoint;
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::process::say;
+use gridkv_tests::process::eprint_line;
 use gridkv_tests::program::{command, run};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 const MEMBER_COUNT: usize = 3;
 const CLIENT_COUNT: usize = 4;
@@ -19,11 +19,11 @@ const NONE: usize = usize::MAX;
 
 /// Increments a private and a shared counter on a node that accepts clients, until `stop` is
 /// set. Returns the number of increments.
-fn count(
+fn run_client(
     client: usize,
     endpoints: &[Endpoint],
-    closed: &AtomicUsize,
-    is_over: &AtomicBool,
+    draining: &AtomicUsize,
+    stop: &AtomicBool,
     total: &AtomicUsize,
 ) -> i64 {
     let (mut at, mut done) = (client % MEMBER_COUNT, 0);
@@ -37,25 +37,25 @@ fn count(
         Value::Error(text) => panic!("client {client} at {at}: {}", String::from_utf8_lossy(&text)),
         other => panic!("client {client} at {at}: {other:?}"),
     };
-    while !is_over.load(Ordering::Acquire) {
-        if closed.load(Ordering::Acquire) == at {
+    while !stop.load(Ordering::Acquire) {
+        if draining.load(Ordering::Acquire) == at {
             at = (at + 1) % MEMBER_COUNT;
             connection = None;
         }
         let connection = connection.get_or_insert_with(|| connect(at));
-        let own = integer(connection.ask(&format!("INCR own:{client}")), at);
+        let private = integer(connection.cmd(&format!("INCR own:{client}")), at);
         done += 1;
-        assert_eq!(own, done, "client {client} at {at}");
-        integer(connection.ask("INCR all"), at);
+        assert_eq!(private, done, "client {client} at {at}");
+        integer(connection.cmd("INCR all"), at);
         total.fetch_add(1, Ordering::AcqRel);
     }
     done
 }
 
 /// Stops the clients when dropped.
-struct End<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Release);
     }
@@ -69,54 +69,59 @@ fn rolling_upgrade_fails_no_request() {
     // Do not stop any node until all of them are ready.
     cluster.wait_until_ready();
     let endpoints = cluster.endpoints();
-    let closed = &AtomicUsize::new(NONE);
-    let is_over = &AtomicBool::new(false);
+    let draining = &AtomicUsize::new(NONE);
+    let stop = &AtomicBool::new(false);
     let total = &AtomicUsize::new(0);
     thread::scope(|scope| {
         let endpoints = &endpoints[..];
         // Also stop the clients if this test fails.
-        let _end = End(is_over);
+        let _end = StopOnDrop(stop);
         let clients: Vec<_> = (0..CLIENT_COUNT)
-            .map(|client| scope.spawn(move || count(client, endpoints, closed, is_over, total)))
+            .map(|client| scope.spawn(move || run_client(client, endpoints, draining, stop, total)))
             .collect();
         for at in 0..MEMBER_COUNT {
             let before = total.load(Ordering::Acquire);
-            until("clients make progress", || total.load(Ordering::Acquire) > before + 50);
+            wait_for("clients make progress", || total.load(Ordering::Acquire) > before + 50);
             let version = cluster.members[at].metric("gridkv_cluster_protocol_version");
             assert_eq!(version, u64::from(VERSION_MIN));
             let admin = cluster.members[at].program().admin.to_string();
-            say(&format!("node {at} is drained"));
+            eprint_line(&format!("node {at} is drained"));
             let drain = |wait| run(command(&["drain", "--wait", wait, "--admin", &admin]));
             assert!(drain("0s").status.success());
-            until("the node reports draining", || {
-                let (code, why) = cluster.members[at].program().page("/readyz");
-                code == 503 && why.contains("draining")
+            wait_for("the node reports draining", || {
+                let (code, reason) = cluster.members[at].program().http_get("/readyz");
+                code == 503 && reason.contains("draining")
             });
-            closed.store(at, Ordering::Release);
-            let ended = drain("30s");
-            assert!(ended.out.contains("no clients remain"), "{}{}", ended.out, ended.err);
-            say(&format!("node {at} stops"));
+            draining.store(at, Ordering::Release);
+            let output = drain("30s");
+            assert!(
+                output.stdout.contains("no clients remain"),
+                "{}{}",
+                output.stdout,
+                output.stderr
+            );
+            eprint_line(&format!("node {at} stops"));
             assert!(cluster.members[at].terminate().success());
-            say(&format!("node {at} starts"));
+            eprint_line(&format!("node {at} starts"));
             cluster.members[at].arguments.retain(|it| !old.contains(it));
             cluster.members[at].start();
-            until("readiness", || cluster.members[at].program().page("/readyz").0 == 200);
-            closed.store(NONE, Ordering::Release);
+            wait_for("readiness", || cluster.members[at].program().http_get("/readyz").0 == 200);
+            draining.store(NONE, Ordering::Release);
         }
-        is_over.store(true, Ordering::Release);
+        stop.store(true, Ordering::Release);
         clients
             .into_iter()
             .for_each(|client| assert!(client.join().expect("the thread succeeds") > 0));
     });
-    let counted = cluster.members[0].connect().ask("GET all");
+    let counted = cluster.members[0].connect().cmd("GET all");
     assert_eq!(counted, Value::Bulk(total.load(Ordering::Relaxed).to_string().into_bytes()));
 
-    let mut speaks = |at: usize| cluster.members[at].metric("gridkv_cluster_protocol_version");
-    until("the upgrade", || (0..MEMBER_COUNT).all(|at| speaks(at) == u64::from(VERSION)));
+    let mut version_of = |at: usize| cluster.members[at].metric("gridkv_cluster_protocol_version");
+    wait_for("the upgrade", || (0..MEMBER_COUNT).all(|at| version_of(at) == u64::from(VERSION)));
     let member = &mut cluster.members[0];
     assert!(member.terminate().success());
     member.arguments.extend(old);
     member.launch();
-    let (status, said) = member.wait_for_end();
-    assert!(!status.success() && said.contains("cannot downgrade"), "{said}");
+    let (status, logged) = member.wait_with_log();
+    assert!(!status.success() && logged.contains("cannot downgrade"), "{logged}");
 }

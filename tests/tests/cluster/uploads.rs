@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::program::{Ended, Program, command, run};
-use gridkv_tests::until;
+use gridkv_tests::program::{Finished, Program, command, run};
+use gridkv_tests::wait_for;
 
 use crate::restores::{new_members, plan, restore};
 
@@ -16,25 +16,25 @@ const SECRET: &str = "open-sesame";
 /// A remote store: a directory behind the script that ships in the packages. If the file `fault`
 /// exists, it is executed before each call.
 struct Remote {
-    place: tempfile::TempDir,
+    dir: tempfile::TempDir,
     target: String,
 }
 
 impl Remote {
     fn new() -> Self {
-        let place = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a directory");
         let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/dist/to-directory.sh");
-        let (home, shipped) = (place.path().display(), shipped.display());
+        let (home, shipped) = (dir.path().display(), shipped.display());
         let script = format!(
             "cd {home}; to() {{ {shipped} store \"$@\"; }}\neval \"$(cat fault 2>/dev/null)\"\nto \"$2\" \"$3\"\n"
         );
-        std::fs::write(place.path().join("script"), script).expect("the file is writable");
-        std::fs::create_dir(place.path().join("store")).expect("the directory is created");
-        Self { target: format!("command:sh {home}/script {SECRET}"), place }
+        std::fs::write(dir.path().join("script"), script).expect("the file is writable");
+        std::fs::create_dir(dir.path().join("store")).expect("the directory is created");
+        Self { target: format!("command:sh {home}/script {SECRET}"), dir }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.place.path().join(name)
+        self.dir.path().join(name)
     }
 
     fn set_fault(&self, line: &str) {
@@ -43,38 +43,38 @@ impl Remote {
     }
 
     /// Returns the output lines of `gridkv snapshots`.
-    fn listed(&self) -> Vec<String> {
+    fn list(&self) -> Vec<String> {
         let listed = run(command(&["snapshots", "--at", &self.target]));
         assert!(listed.status.success(), "{listed:?}");
-        listed.out.lines().map(str::to_owned).collect()
+        listed.stdout.lines().map(str::to_owned).collect()
     }
 
     /// Returns the names of the uploaded snapshots.
     fn names(&self) -> Vec<String> {
-        self.listed().iter().map(|it| it.split('.').next().unwrap_or_default().to_owned()).collect()
+        self.list().iter().map(|it| it.split('.').next().unwrap_or_default().to_owned()).collect()
     }
 
     /// Starts a standalone node that uploads its snapshots to this store.
-    fn node(&self) -> Program {
+    fn start_node(&self) -> Program {
         let data = self.path("data").display().to_string();
         let options = "--cores 1 --shards 2 --storage file --segment 1MiB --snapshot-to-keep 1";
         let options: Vec<&str> = options.split(' ').collect();
         Program::start(&[&options[..], &["--data", &data, "--snapshot-to", &self.target]].concat())
     }
 
-    fn restore(&self, name: &str, into: &str, options: &[&str]) -> Ended {
+    fn restore(&self, name: &str, into: &str, options: &[&str]) -> Finished {
         let data = self.path(into).display().to_string();
-        let words = ["restore", "--at", &self.target, "--from", name, "--data", &data];
-        run(command(&[&words, options].concat()))
+        let args = ["restore", "--at", &self.target, "--from", name, "--data", &data];
+        run(command(&[&args, options].concat()))
     }
 }
 
 fn has_metric(node: &Program, line: &str) -> bool {
-    node.page("/metrics").1.lines().any(|it| it.strip_prefix("gridkv_snapshot_") == Some(line))
+    node.http_get("/metrics").1.lines().any(|it| it.strip_prefix("gridkv_snapshot_") == Some(line))
 }
 
 fn health(node: &Program) -> String {
-    run(command(&["status", "--admin", &node.admin.to_string()])).out
+    run(command(&["status", "--admin", &node.admin.to_string()])).stdout
 }
 
 /// Corrupts the first byte of a value in the files under a directory. Returns `true` if the value
@@ -99,36 +99,36 @@ fn corrupt(directory: &Path, value: &[u8]) -> bool {
 #[test]
 fn damaged_upload_is_reported_and_removes_nothing() {
     let remote = Remote::new();
-    let node = remote.node();
+    let node = remote.start_node();
     let mut client = node.connect();
-    assert_eq!(client.ask("SET key first"), ok());
-    client.ask("GRIDKV SNAPSHOT auto-1");
-    until("the upload completes", || has_metric(&node, "uploads_total 1"));
+    assert_eq!(client.cmd("SET key first"), ok());
+    client.cmd("GRIDKV SNAPSHOT auto-1");
+    wait_for("the upload completes", || has_metric(&node, "uploads_total 1"));
 
     remote.set_fault("case $2$3 in put*.log) tr s S | to put \"$3\"; exit; esac");
-    assert_eq!(client.ask("SET key second"), ok());
-    client.ask("GRIDKV SNAPSHOT auto-2");
-    until("the failure shows", || has_metric(&node, "upload_failing 1"));
+    assert_eq!(client.cmd("SET key second"), ok());
+    client.cmd("GRIDKV SNAPSHOT auto-2");
+    wait_for("the failure shows", || has_metric(&node, "upload_failing 1"));
     assert!(health(&node).starts_with("DEGRADED: cannot upload snapshot auto-2"));
     assert_eq!(remote.names(), ["auto-1"]);
-    assert!(remote.restore("latest", "first", &[]).out.starts_with("restored 1 keys"));
+    assert!(remote.restore("latest", "first", &[]).stdout.starts_with("restored 1 keys"));
 
     // After a restart, the node resumes the pending upload.
     drop(node);
     remote.set_fault("");
-    let node = remote.node();
-    until("the older snapshot is pruned", || remote.names() == ["auto-2"]);
+    let node = remote.start_node();
+    wait_for("the older snapshot is pruned", || remote.names() == ["auto-2"]);
     assert!(health(&node).starts_with("OK") && has_metric(&node, "uploads_total 1"));
 
-    let kept = remote.restore("auto-2", "kept", &[]);
-    assert!(kept.status.success(), "{kept:?}");
+    let intact = remote.restore("auto-2", "kept", &[]);
+    assert!(intact.status.success(), "{intact:?}");
     let data = remote.path("kept").display().to_string();
     let restored = Program::start(&["--cores", "1", "--storage", "file", "--data", &data]);
-    assert_eq!(restored.connect().ask("GET key"), bulk("second"));
+    assert_eq!(restored.connect().cmd("GET key"), bulk("second"));
 
     assert!(corrupt(&remote.path("store"), b"second"));
-    let rotten = remote.restore("auto-2", "rotten", &[]);
-    assert!(rotten.err.contains("has changed since the upload"), "{rotten:?}");
+    let corrupted = remote.restore("auto-2", "rotten", &[]);
+    assert!(corrupted.stderr.contains("has changed since the upload"), "{corrupted:?}");
     let names = ["rotten", "rotten.restoring", "rotten.fetching", "kept.fetching"];
     assert!(names.iter().all(|name| !remote.path(name).exists()));
 }
@@ -137,23 +137,23 @@ fn damaged_upload_is_reported_and_removes_nothing() {
 #[test]
 fn corrupt_snapshot_does_not_replace_intact_one() {
     let remote = Remote::new();
-    let node = remote.node();
+    let node = remote.start_node();
     let mut client = node.connect();
-    assert_eq!(client.ask("SET key precious"), ok());
-    client.ask("GRIDKV SNAPSHOT auto-1");
-    until("the upload completes", || has_metric(&node, "uploads_total 1"));
+    assert_eq!(client.cmd("SET key precious"), ok());
+    client.cmd("GRIDKV SNAPSHOT auto-1");
+    wait_for("the upload completes", || has_metric(&node, "uploads_total 1"));
     remote.set_fault("exit 1");
-    assert_eq!(client.ask("SET key fragile"), ok());
-    let path = text(&client.ask("GRIDKV SNAPSHOT auto-2"));
+    assert_eq!(client.cmd("SET key fragile"), ok());
+    let path = text(&client.cmd("GRIDKV SNAPSHOT auto-2"));
     assert!(corrupt(path.as_ref(), b"fragile"));
     remote.set_fault("");
     let reported = "DEGRADED: snapshot auto-2 was uploaded with damaged records";
-    until("the upload completes", || {
+    wait_for("the upload completes", || {
         health(&node).starts_with(reported) && has_metric(&node, "uploads_waiting 0")
     });
     assert_eq!(remote.names(), ["auto-1", "auto-2"]);
     let restored = remote.restore("latest", "new", &[]);
-    assert!(restored.out.contains("skipping") && restored.out.contains("restored 1 keys"));
+    assert!(restored.stdout.contains("skipping") && restored.stdout.contains("restored 1 keys"));
 }
 
 /// Clients can neither set the upload command nor see its arguments. A hanging command blocks
@@ -162,28 +162,28 @@ fn corrupt_snapshot_does_not_replace_intact_one() {
 fn upload_command_is_hidden_from_clients() {
     let remote = Remote::new();
     remote.set_fault("echo \"no entry for $1, $GRIDKV_STORAGE.\" >&2; exit 1");
-    let mut node = remote.node();
+    let mut node = remote.start_node();
     let mut client = node.connect();
     for name in ["snapshot-to", "snapshot_to"] {
-        assert!(matches!(client.ask(&format!("CONFIG SET {name} command:id")), Value::Error(_)));
+        assert!(matches!(client.cmd(&format!("CONFIG SET {name} command:id")), Value::Error(_)));
     }
-    client.ask("GRIDKV SNAPSHOT one");
+    client.cmd("GRIDKV SNAPSHOT one");
     let line = node.wait_for_line("cannot upload snapshot one");
     assert!(line.to_string().contains("no entry for ***, ."), "{line}");
-    let config = run(command(&["config", "--snapshot-to", &remote.target])).out;
-    let cmdline = format!("{:?}", client.ask("CONFIG GET *"));
+    let config = run(command(&["config", "--snapshot-to", &remote.target])).stdout;
+    let cmdline = format!("{:?}", client.cmd("CONFIG GET *"));
     let reported = [node.lines.join("\n"), health(&node), config, cmdline];
     assert!(reported.iter().all(|it| !it.is_empty() && !it.contains(SECRET)), "{reported:?}");
 
     remote.set_fault("touch hangs; sleep 9999");
-    until("it is tried again", || remote.path("hangs").exists());
-    assert_eq!(client.ask("SET key value"), ok());
+    wait_for("it is tried again", || remote.path("hangs").exists());
+    assert_eq!(client.cmd("SET key value"), ok());
     node.signal(rustix::process::Signal::TERM);
     assert!(node.wait().success());
 
     let refused =
         run(command(&["--listen", "off", "--admin", "off", "--snapshot-to", "command:x"]));
-    assert!(refused.err.contains("snapshots require on-disk storage"), "{refused:?}");
+    assert!(refused.stderr.contains("snapshots require on-disk storage"), "{refused:?}");
 }
 
 /// The schedule takes cluster-wide snapshots, and a new cluster restores one from the remote store.
@@ -199,7 +199,7 @@ fn scheduled_snapshot_of_cluster_restores_from_store() {
         member.arguments.extend(options.map(str::to_owned));
     }
     old.start_all();
-    until("a full upload", || remote.listed().iter().any(|it| it.ends_with("3 parts  complete")));
+    wait_for("a full upload", || remote.list().iter().any(|it| it.ends_with("3 parts  complete")));
     // The schedule continues while a member is down, and `latest` skips the incomplete snapshots.
     old.members[2].kill();
     old.members[0]
@@ -218,5 +218,5 @@ fn scheduled_snapshot_of_cluster_restores_from_store() {
     new.start_all();
     new.wait_until_ready();
     let mut client = new.members[1].connect();
-    (0..100).for_each(|key| assert_eq!(client.ask(&format!("GET key:{key}")), bulk("value")));
+    (0..100).for_each(|key| assert_eq!(client.cmd(&format!("GET key:{key}")), bulk("value")));
 }

@@ -5,10 +5,10 @@ use std::path::Path;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::cluster::{Cluster, Member};
-use gridkv_tests::program::{Ended, command, run};
+use gridkv_tests::program::{Finished, command, run};
 
 /// Runs a `gridkv` subcommand against a member's admin port.
-pub(crate) fn run_admin(cluster: &mut Cluster, member: usize, args: &[&str]) -> Ended {
+pub(crate) fn run_admin(cluster: &mut Cluster, member: usize, args: &[&str]) -> Finished {
     let admin = cluster.members[member].program().admin.to_string();
     run(command(&[args, &["--admin", &admin]].concat()))
 }
@@ -23,7 +23,7 @@ pub(crate) fn unset(member: &mut Member, option: &str) {
 /// Sets `key:0` to `key:{count - 1}`, one request at a time.
 pub(crate) fn set_keys(client: &mut Client, count: usize, value: &str) {
     for number in 0..count {
-        assert_eq!(client.ask(&format!("SET key:{number} {value}")), ok());
+        assert_eq!(client.cmd(&format!("SET key:{number} {value}")), ok());
     }
 }
 
@@ -31,7 +31,7 @@ pub(crate) fn set_keys(client: &mut Client, count: usize, value: &str) {
 pub(crate) fn scan(client: &mut Client, options: &str) -> Vec<String> {
     let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
     loop {
-        let reply = client.ask(&format!("SCAN {cursor} {options}"));
+        let reply = client.cmd(&format!("SCAN {cursor} {options}"));
         let [next, found] = items(&reply) else { panic!("expected a cursor and keys: {reply:?}") };
         keys.extend(items(found).iter().map(text));
         cursor = text(next);

@@ -5,7 +5,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::gated::Gate;
 use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::wait_for_replies;
 
@@ -28,20 +28,20 @@ fn probes() -> Vec<(&'static [&'static str], Value)> {
     ]
 }
 
-struct Rig {
+struct GatedNode {
     node: Node,
     gate: Gate,
     _data: tempfile::TempDir,
 }
 
-impl Drop for Rig {
+impl Drop for GatedNode {
     /// A node waits for its disk during shutdown, so the gate must be open.
     fn drop(&mut self) {
         self.gate.open();
     }
 }
 
-impl Rig {
+impl GatedNode {
     fn start(shape: Shape) -> Self {
         let data = tempfile::tempdir().expect("a temporary directory");
         let gate = Gate::default();
@@ -55,12 +55,12 @@ impl Rig {
         let (mut writer, mut other) = (self.node.connect(), self.node.connect());
         assert_eq!(other.call(&["SET", "k", "value"]), ok());
         assert_eq!(other.call(&["SET", "untouched", "value"]), ok());
-        self.gate.shut();
+        self.gate.close();
         writer.send(deletion);
         // Replies about the key count do not wait for durability.
-        let left = Value::Integer(i64::from(deletion[0] != "FLUSHALL"));
-        until("the deletion is applied", || other.ask("DBSIZE") == left);
-        let mut asked: Vec<_> = probes()
+        let remaining = Value::Integer(i64::from(deletion[0] != "FLUSHALL"));
+        wait_for("the deletion is applied", || other.cmd("DBSIZE") == remaining);
+        let mut pending: Vec<_> = probes()
             .into_iter()
             .map(|(probe, reply)| {
                 let mut client = self.node.connect();
@@ -70,7 +70,7 @@ impl Rig {
             .collect();
         wait_for_replies(&self.node);
         assert!(writer.has_no_input());
-        for (probe, client, _) in &mut asked {
+        for (probe, client, _) in &mut pending {
             assert!(client.has_no_input(), "{probe:?} is answered too early");
         }
         if deletion[0] == "DEL" {
@@ -79,7 +79,7 @@ impl Rig {
         }
         self.gate.open();
         assert_eq!(writer.reply(), *reply);
-        for (probe, mut client, reply) in asked {
+        for (probe, mut client, reply) in pending {
             assert_eq!(client.reply(), reply, "{probe:?}");
         }
     }
@@ -88,9 +88,9 @@ impl Rig {
 #[test]
 fn absence_is_shown_when_the_deletion_is_durable() {
     for shape in SHAPES {
-        let rig = Rig::start(shape);
-        rig.check(&["DEL", "k"], &Value::Integer(1));
-        rig.check(&["GETDEL", "k"], &bulk("value"));
-        rig.check(&["FLUSHALL"], &ok());
+        let node = GatedNode::start(shape);
+        node.check(&["DEL", "k"], &Value::Integer(1));
+        node.check(&["GETDEL", "k"], &bulk("value"));
+        node.check(&["FLUSHALL"], &ok());
     }
 }

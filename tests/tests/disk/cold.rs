@@ -6,14 +6,14 @@ use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::data::{on_disk, reopened};
 use gridkv_tests::node::{Node, SHAPES, Shape};
 use gridkv_tests::slow::Control;
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::start_slow;
 
 /// Creates keys in each shard of one core, with their values on disk.
 fn cold_keys(node: &Node, control: &Control, shape: Shape) -> Vec<String> {
     let shard_count = if shape.shards > 2 { 2 } else { 1 };
-    let keys = (0..shard_count).flat_map(|shard| node.keys_of(shard, 20));
+    let keys = (0..shard_count).flat_map(|shard| node.shard_keys(shard, 20));
     let keys: Vec<String> = keys.collect();
     let mut client = node.connect();
     for key in &keys {
@@ -34,8 +34,8 @@ fn concurrent_keys_commands_complete_on_cold_store() {
     let mut client = node.connect();
     for first in (0..COUNT).step_by(1_000) {
         let pairs = (first..first + 1_000).flat_map(|it| [format!("user:{it}"), "x".to_owned()]);
-        let words: Vec<String> = std::iter::once("MSET".to_owned()).chain(pairs).collect();
-        assert_eq!(client.call(&words), ok());
+        let args: Vec<String> = std::iter::once("MSET".to_owned()).chain(pairs).collect();
+        assert_eq!(client.call(&args), ok());
     }
     node.stop();
 
@@ -57,17 +57,17 @@ fn concurrent_keys_commands_complete_on_cold_store() {
 fn scan_stops_when_its_client_disconnects() {
     let (node, control) = start_slow(SHAPES[0]);
     let keys = cold_keys(&node, &control, SHAPES[0]);
-    let (mut gone, mut other) = (node.connect(), node.connect());
-    let Value::Integer(id) = gone.ask("CLIENT ID") else { panic!("a number") };
-    gone.send(&["KEYS", "*"]);
-    until("a read starts", || !control.reads().is_empty());
+    let (mut victim, mut other) = (node.connect(), node.connect());
+    let Value::Integer(id) = victim.cmd("CLIENT ID") else { panic!("a number") };
+    victim.send(&["KEYS", "*"]);
+    wait_for("a read starts", || !control.reads().is_empty());
     assert_eq!(other.call(&["CLIENT", "KILL", "ID", &id.to_string()]), Value::Integer(1));
     let store = node.engine.handle().blocking();
     let mut scan = store.keys().unwrap();
-    let ended = std::thread::spawn(move || drop(scan.next()));
-    keys.iter().for_each(|key| control.read(key));
-    ended.join().unwrap();
-    assert_eq!(other.ask("PING"), Value::Simple(b"PONG".to_vec()));
+    let scanner = std::thread::spawn(move || drop(scan.next()));
+    keys.iter().for_each(|key| control.complete_read(key));
+    scanner.join().unwrap();
+    assert_eq!(other.cmd("PING"), Value::Simple(b"PONG".to_vec()));
     node.stop();
 }
 
@@ -77,13 +77,13 @@ fn transaction_loads_its_records_concurrently() {
         let (node, control) = start_slow(shape);
         let keys = cold_keys(&node, &control, shape);
         let mut client = node.connect();
-        assert_eq!(client.ask("MULTI"), ok());
+        assert_eq!(client.cmd("MULTI"), ok());
         for key in &keys {
             assert_eq!(client.call(&["GET", key]), Value::Simple(b"QUEUED".to_vec()));
         }
         client.send(&["EXEC"]);
-        until("all reads start", || control.reads().len() == keys.len());
-        keys.iter().for_each(|key| control.read(key));
+        wait_for("all reads start", || control.reads().len() == keys.len());
+        keys.iter().for_each(|key| control.complete_read(key));
         assert_eq!(client.reply(), Value::Array(keys.iter().map(bulk).collect()));
         assert_eq!(control.reads().len(), keys.len(), "each is read once");
         node.stop();
@@ -100,10 +100,10 @@ fn script_loads_its_keys_concurrently() {
                       for i, key in ipairs(KEYS) do all[i] = redis.call('GET', key) end \
                       return all";
         let count = keys.len().to_string();
-        let words = ["EVAL", script, &count].map(str::to_owned);
-        client.send(&[&words[..], &keys].concat());
-        until("all reads start", || control.reads().len() == keys.len());
-        keys.iter().for_each(|key| control.read(key));
+        let args = ["EVAL", script, &count].map(str::to_owned);
+        client.send(&[&args[..], &keys].concat());
+        wait_for("all reads start", || control.reads().len() == keys.len());
+        keys.iter().for_each(|key| control.complete_read(key));
         assert_eq!(client.reply(), Value::Array(keys.iter().map(bulk).collect()));
         node.stop();
     }
@@ -117,19 +117,19 @@ fn exec_does_not_read_watched_keys() {
         let (node, control) = start_slow(shape);
         let keys = cold_keys(&node, &control, shape);
         let (mut client, mut other) = (node.connect(), node.connect());
-        control.read_at_once();
+        control.complete_all_reads();
         for is_changed in [false, true] {
-            let words = [&["WATCH".to_owned()][..], &keys].concat();
-            assert_eq!(client.call(&words), ok());
+            let args = [&["WATCH".to_owned()][..], &keys].concat();
+            assert_eq!(client.call(&args), ok());
             keys.iter().for_each(|key| control.put_on_disk(key));
             let read_count = control.reads().len();
-            assert_eq!(client.ask("MULTI"), ok());
+            assert_eq!(client.cmd("MULTI"), ok());
             assert_eq!(client.call(&["SET", &keys[0], "1"]), Value::Simple(b"QUEUED".to_vec()));
             if is_changed {
                 assert_eq!(other.call(&["SET", &keys[1], "2"]), ok());
             }
             let expected = if is_changed { Value::Null } else { Value::Array(vec![ok()]) };
-            assert_eq!(client.ask("EXEC"), expected);
+            assert_eq!(client.cmd("EXEC"), expected);
             assert_eq!(control.reads().len(), read_count);
         }
         node.stop();
@@ -142,9 +142,9 @@ fn exists_reads_no_value_while_tracking() {
     let root = tempfile::tempdir().unwrap();
     let node = Node::open(on_disk(SHAPES[0], root.path()));
     let (mut client, mut cache, value) = (node.connect(), node.connect(), "v".repeat(100_000));
-    (0..200).for_each(|number| drop(client.ask(&format!("SET k{number} {value} EX 1000"))));
-    cache.ask("HELLO 3");
-    cache.ask("CLIENT TRACKING ON");
+    (0..200).for_each(|number| drop(client.cmd(&format!("SET k{number} {value} EX 1000"))));
+    cache.cmd("HELLO 3");
+    cache.cmd("CLIENT TRACKING ON");
     let read_count = || {
         let handle = node.engine.handle();
         let all = handle.run_on_all(|shard| shard.log_stats().unwrap().read_count);
@@ -152,11 +152,11 @@ fn exists_reads_no_value_while_tracking() {
     };
     let before = read_count();
     for number in 0..200 {
-        assert_eq!(client.say(&format!("EXISTS k{number}")), "1");
-        assert_eq!(cache.say(&format!("EXISTS k{number} k{number}")), "2");
+        assert_eq!(client.cmd_text(&format!("EXISTS k{number}")), "1");
+        assert_eq!(cache.cmd_text(&format!("EXISTS k{number} k{number}")), "2");
     }
     assert_eq!(read_count(), before);
-    client.ask("GET k0");
+    client.cmd("GET k0");
     assert!(read_count() > before, "the values are on disk");
     node.stop();
 }

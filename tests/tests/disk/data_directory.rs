@@ -10,14 +10,14 @@ use gridkv_tests::node::{Node, Shape};
 use gridkv_tests::program::Program;
 
 /// Returns the error message of a node that fails to open, and checks that it is a single line.
-fn refusal(opened: Result<Engine, OpenError>) -> String {
+fn open_error(opened: Result<Engine, OpenError>) -> String {
     let message = opened.expect_err("opening fails").to_string();
     assert!(!message.contains('\n'), "{message}");
     message
 }
 
 fn key_count(node: &Node) -> Value {
-    node.connect().ask("DBSIZE")
+    node.connect().cmd("DBSIZE")
 }
 
 #[test]
@@ -27,15 +27,15 @@ fn restart_with_other_core_counts_keeps_everything() {
     let node = Node::open(on_disk(Shape { cores: 2, shards: 3 }, &data));
     let mut client = node.connect();
     for number in 0..300 {
-        assert_eq!(client.ask(&format!("SET key:{number} value-{number}")), ok());
+        assert_eq!(client.cmd(&format!("SET key:{number} value-{number}")), ok());
     }
     for number in 0..100 {
-        assert_eq!(client.ask(&format!("DEL key:{number}")), Value::Integer(1));
+        assert_eq!(client.cmd(&format!("DEL key:{number}")), Value::Integer(1));
     }
-    assert_eq!(client.ask("INCRBY counter 41"), Value::Integer(41));
-    assert_eq!(client.ask("SET session open EX 1000"), ok());
-    assert_eq!(client.ask("SET brief x PX 1"), ok());
-    let expires_at = client.ask("PEXPIRETIME session");
+    assert_eq!(client.cmd("INCRBY counter 41"), Value::Integer(41));
+    assert_eq!(client.cmd("SET session open EX 1000"), ok());
+    assert_eq!(client.cmd("SET brief x PX 1"), ok());
+    let expires_at = client.cmd("PEXPIRETIME session");
     node.stop();
 
     // With more cores than shards, some cores own no shard and forward their clients' requests.
@@ -44,19 +44,19 @@ fn restart_with_other_core_counts_keeps_everything() {
         assert_eq!(node.engine.handle().shard_count(), 3);
         let mut clients: Vec<_> = (0..node.engine.core_count()).map(|_| node.connect()).collect();
         for (number, client) in (0..300).zip((0..clients.len()).cycle()) {
-            let value = clients[client].ask(&format!("GET key:{number}"));
+            let value = clients[client].cmd(&format!("GET key:{number}"));
             let expected = if number < 100 { Value::Null } else { bulk(format!("value-{number}")) };
             assert_eq!(value, expected, "{cores} cores, key {number}");
         }
         for client in &mut clients {
-            assert_eq!(client.ask("PEXPIRETIME session"), expires_at);
-            assert_eq!(client.ask("GET brief"), Value::Null);
+            assert_eq!(client.cmd("PEXPIRETIME session"), expires_at);
+            assert_eq!(client.cmd("GET brief"), Value::Null);
             let pairs = "MSET key:100 value-100 key:101 value-101 key:102 value-102";
-            assert_eq!(client.ask(pairs), ok());
-            assert!(text(&client.ask("INFO persistence")).contains("aof_last_write_status:ok"));
+            assert_eq!(client.cmd(pairs), ok());
+            assert!(text(&client.cmd("INFO persistence")).contains("aof_last_write_status:ok"));
         }
-        assert_eq!(clients[0].ask("INCR counter"), Value::Integer(42));
-        assert_eq!(clients[0].ask("DECR counter"), Value::Integer(41));
+        assert_eq!(clients[0].cmd("INCR counter"), Value::Integer(42));
+        assert_eq!(clients[0].cmd("DECR counter"), Value::Integer(41));
         assert_eq!(key_count(&node), Value::Integer(202));
         node.stop();
     }
@@ -69,14 +69,14 @@ fn flush_survives_a_restart() {
     let node = Node::open(on_disk(Shape { cores: 1, shards: 2 }, &data));
     let mut client = node.connect();
     for number in 0..100 {
-        assert_eq!(client.ask(&format!("SET key:{number} before")), ok());
+        assert_eq!(client.cmd(&format!("SET key:{number} before")), ok());
     }
-    assert_eq!(client.ask("FLUSHALL"), ok());
-    assert_eq!(client.ask("SET key:1 after"), ok());
+    assert_eq!(client.cmd("FLUSHALL"), ok());
+    assert_eq!(client.cmd("SET key:1 after"), ok());
     node.stop();
     let node = Node::open(reopened(1, &data));
     assert_eq!(key_count(&node), Value::Integer(1));
-    assert_eq!(node.connect().ask("GET key:1"), bulk("after"));
+    assert_eq!(node.connect().cmd("GET key:1"), bulk("after"));
     node.stop();
 }
 
@@ -88,16 +88,16 @@ fn unusable_directory_is_refused_with_advice() {
     let shape = Shape { cores: 1, shards: 2 };
     let node = Node::open(on_disk(shape, &data));
     node.engine.handle().blocking().snapshot(Some("first")).unwrap();
-    let error = refusal(on_disk(shape, &data).open());
+    let error = open_error(on_disk(shape, &data).open());
     let holder = format!("already open in this process, or in process {}", std::process::id());
     assert!(error.contains(&holder) && error.contains("close it, or use another"), "{error}");
     node.stop();
 
-    let error = refusal(on_disk(Shape { cores: 1, shards: 3 }, &data).open());
+    let error = open_error(on_disk(Shape { cores: 1, shards: 3 }, &data).open());
     assert!(error.contains("was created with 2 shards") && error.contains("restore"), "{error}");
-    let error = refusal(reopened(1, &data.join("snapshots/first")).open());
+    let error = open_error(reopened(1, &data.join("snapshots/first")).open());
     assert!(error.contains("is a snapshot: restore it into a new directory"), "{error}");
-    let error = refusal(reopened(1, root.path()).open());
+    let error = open_error(reopened(1, root.path()).open());
     assert!(
         error.contains("is not a GridKV directory") && error.contains("new or empty"),
         "{error}"
@@ -105,14 +105,14 @@ fn unusable_directory_is_refused_with_advice() {
 
     let shard = data.join("shard-0001");
     std::fs::rename(&shard, root.path().join("elsewhere")).unwrap();
-    let error = refusal(reopened(1, &data).open());
+    let error = open_error(reopened(1, &data).open());
     assert!(error.contains("shard-0001 is missing: put it back"), "{error}");
     std::fs::rename(root.path().join("elsewhere"), &shard).unwrap();
 
     let manifest = data.join("MANIFEST");
     let text = std::fs::read_to_string(&manifest).unwrap();
     std::fs::write(&manifest, text.replace("shards = 2", "shards = 1")).unwrap();
-    let error = refusal(reopened(1, &data).open());
+    let error = open_error(reopened(1, &data).open());
     assert!(error.contains("MANIFEST is damaged"), "{error}");
     std::fs::write(&manifest, &text).unwrap();
     Node::open(reopened(1, &data)).stop();
@@ -149,14 +149,14 @@ fn lsm_starts_on_a_full_disk() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("disk");
     let Some(disk) = SmallDisk::mount(&path) else {
-        gridkv_tests::process::say("SKIPPED: no file system can be mounted here");
+        gridkv_tests::process::eprint_line("SKIPPED: no file system can be mounted here");
         return;
     };
     let open =
         || Node::open(on_disk(Shape { cores: 1, shards: 1 }, &path.join("data")).storage("lsm"));
     disk.resize("1g");
     let node = open();
-    assert_eq!(node.connect().ask("SET kept 1"), ok());
+    assert_eq!(node.connect().cmd("SET kept 1"), ok());
     node.stop();
     disk.resize("8m");
     assert!(std::fs::write(path.join("filler"), vec![0; 8 << 20]).is_err());
@@ -164,12 +164,12 @@ fn lsm_starts_on_a_full_disk() {
     let node = open();
     let mut client = node.connect();
     for request in ["SET new 1", "DEL kept"] {
-        let reply = text(&client.ask(request));
+        let reply = text(&client.cmd(request));
         assert!(reply.starts_with("DISKFULL "), "{request}: {reply}");
     }
-    assert_eq!(text(&client.ask("GET kept")), "1");
+    assert_eq!(text(&client.cmd("GET kept")), "1");
     disk.resize("1g");
-    gridkv_tests::until("writes are accepted again", || client.ask("SET new 1") == ok());
+    gridkv_tests::wait_for("writes are accepted again", || client.cmd("SET new 1") == ok());
     node.stop();
 }
 
@@ -178,7 +178,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("disk");
     let Some(_disk) = SmallDisk::mount(&path) else {
-        gridkv_tests::process::say("SKIPPED: no file system can be mounted here");
+        gridkv_tests::process::eprint_line("SKIPPED: no file system can be mounted here");
         return;
     };
     let data = path.join("data");
@@ -195,7 +195,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     };
     assert!(text(&refused).starts_with("DISKFULL the disk is full"), "{refused:?}");
     assert!(written > 20, "{written}");
-    let report = text(&client.ask("INFO persistence"));
+    let report = text(&client.cmd("INFO persistence"));
     assert!(report.contains("gridkv_log_full_shards:1"), "{report}");
     assert!(report.contains("aof_last_write_status:err"), "{report}");
     assert_eq!(client.call(&["GET", "key:0"]), bulk(&value));
@@ -203,20 +203,20 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     for number in 0..written - 2 {
         // A delete may be rejected briefly while files of dead records are being freed.
         let delete = format!("DEL key:{number}");
-        gridkv_tests::until("the deletion is accepted", || {
-            client.ask(&delete) == Value::Integer(1)
+        gridkv_tests::wait_for("the deletion is accepted", || {
+            client.cmd(&delete) == Value::Integer(1)
         });
     }
-    let again = || client.call(&["SET", "another", &value]) == ok();
-    gridkv_tests::until("writes are accepted again", again);
-    let kept = written - 1;
-    assert_eq!(client.ask(&format!("GET key:{kept}")), bulk(&value));
+    let is_accepted = || client.call(&["SET", "another", &value]) == ok();
+    gridkv_tests::wait_for("writes are accepted again", is_accepted);
+    let last = written - 1;
+    assert_eq!(client.cmd(&format!("GET key:{last}")), bulk(&value));
     node.stop();
     let node = Node::open(reopened(1, &data));
     let mut client = node.connect();
-    assert_eq!(client.ask("GET another"), bulk(&value));
-    assert_eq!(client.ask(&format!("GET key:{kept}")), bulk(&value));
-    assert_eq!(client.ask("GET key:0"), Value::Null);
+    assert_eq!(client.cmd("GET another"), bulk(&value));
+    assert_eq!(client.cmd(&format!("GET key:{last}")), bulk(&value));
+    assert_eq!(client.cmd("GET key:0"), Value::Null);
     node.stop();
 }
 
@@ -228,14 +228,14 @@ fn orderly_exit_keeps_all_data() {
     let data = data.to_str().unwrap();
     let arguments =
         ["--storage", "file", "--data", data, "--segment", "1MiB", "--durability", "none"];
-    for (round, ends_by_command) in [(0, true), (1, false), (2, true)] {
+    for (round, uses_command) in [(0, true), (1, false), (2, true)] {
         let mut program = Program::start(&arguments);
         let mut client = program.connect();
-        assert_eq!(client.ask("DBSIZE"), Value::Integer(round * 200));
+        assert_eq!(client.cmd("DBSIZE"), Value::Integer(round * 200));
         for number in 0..200 {
-            assert_eq!(client.ask(&format!("SET key:{round}:{number} {number}")), ok());
+            assert_eq!(client.cmd(&format!("SET key:{round}:{number} {number}")), ok());
         }
-        if ends_by_command {
+        if uses_command {
             client.send(&["SHUTDOWN"]);
             assert_eq!(program.wait().code(), Some(0));
         } else {

@@ -20,28 +20,28 @@ const FILE: FileId = FileId(1);
 #[derive(Delegate)]
 #[delegate(Replicable, target = "memory")]
 #[delegate(Keyspace, target = "memory")]
-struct Blocks {
+struct OneBlockStore {
     memory: MemoryStorage,
     disk: DirectDisk,
     is_ready: bool,
     /// The WAL position that the write in flight will make durable.
-    writing: Option<u64>,
+    in_flight: Option<u64>,
     appended: u64,
     durable: u64,
     write_count: Arc<AtomicUsize>,
 }
 
-impl Blocks {
+impl OneBlockStore {
     fn new(options: &Options, write_count: &Arc<AtomicUsize>) -> Self {
-        let place = options.disk.as_ref().expect("a disk backend gets disk options");
-        let opened = DirectDisk::open(&place.directory, place.io.clone(), place.sync_method);
+        let config = options.disk.as_ref().expect("a disk backend gets disk options");
+        let opened = DirectDisk::open(&config.directory, config.io.clone(), config.sync_method);
         let mut disk = opened.expect("the directory exists");
-        disk.start(Op::Create { file: FILE, bytes: 4_096, write_zeros: true });
+        disk.submit(Op::Create { file: FILE, bytes: 4_096, write_zeros: true });
         Self {
             memory: MemoryStorage::new(options),
             disk,
             is_ready: false,
-            writing: None,
+            in_flight: None,
             appended: 0,
             durable: 0,
             write_count: Arc::clone(write_count),
@@ -49,7 +49,7 @@ impl Blocks {
     }
 }
 
-impl Records for Blocks {
+impl Records for OneBlockStore {
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         self.memory.get(token, key, now)
     }
@@ -77,17 +77,17 @@ impl Records for Blocks {
     }
 }
 
-impl Log for Blocks {
-    fn turn(&mut self, _: Instant) {
-        while let Some(ended) = self.disk.poll() {
-            ended.result.expect("the disk operation succeeds");
+impl Log for OneBlockStore {
+    fn tick(&mut self, _: Instant) {
+        while let Some(completion) = self.disk.poll() {
+            completion.result.expect("the disk operation succeeds");
             self.is_ready = true;
-            self.durable = self.writing.take().unwrap_or(0);
+            self.durable = self.in_flight.take().unwrap_or(0);
         }
-        if self.is_ready && self.writing.is_none() && self.durable < self.appended {
-            self.writing = Some(self.appended);
+        if self.is_ready && self.in_flight.is_none() && self.durable < self.appended {
+            self.in_flight = Some(self.appended);
             let buffer = zeroed(4_096);
-            self.disk.start(Op::Write { file: FILE, offset: 0, buffer, is_durable: true });
+            self.disk.submit(Op::Write { file: FILE, offset: 0, buffer, is_durable: true });
             self.write_count.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -105,26 +105,26 @@ impl Log for Blocks {
     }
 
     fn close(&mut self) {
-        assert_eq!(self.writing, None, "no I/O is in flight when a store is closed");
+        assert_eq!(self.in_flight, None, "no I/O is in flight when a store is closed");
         assert_eq!(self.durable, self.appended, "all writes are durable");
     }
 }
 
 fn install(builder: Builder, data: &std::path::Path, write_count: &Arc<AtomicUsize>) -> Builder {
     let count = Arc::clone(write_count);
-    let open = move |options: &Options| Ok(Box::new(Blocks::new(options, &count)) as _);
+    let open = move |options: &Options| Ok(Box::new(OneBlockStore::new(options, &count)) as _);
     let builder =
         builder.register_backend("file", Backend::new(Retention::Disk, open)).storage("file");
     with(with(builder, "data", data.to_str().expect("the path is UTF-8")), "sync", "fdatasync")
 }
 
 #[test]
-fn writes_are_answered_after_the_rings_completion() {
+fn writes_are_acknowledged_after_ring_completion() {
     for shape in SHAPES {
         let temp_dir = tempfile::tempdir().unwrap();
         let write_count = Arc::new(AtomicUsize::new(0));
         let node = Node::open(install(builder(shape), temp_dir.path(), &write_count));
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         let mut clients = [(); 4].map(|()| node.connect());
         for round in 0..50 {
             for client in &mut clients {
@@ -160,6 +160,6 @@ fn directory_has_one_user_and_shard_count() {
     assert_eq!(engine.shutdown(), Ok(()));
     let refused = open(SHAPES[0]).unwrap_err();
     assert!(refused.to_string().contains("was created with 5 shards"), "{refused}");
-    let again = open(SHAPES[2]).unwrap();
-    assert_eq!(again.shutdown(), Ok(()));
+    let reopened = open(SHAPES[2]).unwrap();
+    assert_eq!(reopened.shutdown(), Ok(()));
 }

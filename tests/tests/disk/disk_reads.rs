@@ -6,7 +6,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::slow::Control;
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::start_slow;
 
@@ -17,8 +17,8 @@ fn wait_for_cores(node: &Node) {
     }
 }
 
-fn until_read(control: &Control, key: &str) {
-    until("the read starts", || control.reads().iter().any(|it| it == key));
+fn wait_for_read(control: &Control, key: &str) {
+    wait_for("the read starts", || control.reads().iter().any(|it| it == key));
 }
 
 /// Commands on a key keep their order while the first one waits for the disk.
@@ -26,12 +26,12 @@ fn until_read(control: &Control, key: &str) {
 fn commands_keep_order_behind_a_disk_read() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        for key in node.key_of_each_shard() {
+        for key in node.key_per_shard() {
             let (mut first, mut second) = (node.connect(), node.connect());
             assert_eq!(first.call(&["SET", &key, "1"]), ok());
             control.put_on_disk(&key);
             first.send(&["INCR", &key]);
-            until_read(&control, &key);
+            wait_for_read(&control, &key);
             first.send(&["SET", &key, "5"]);
             first.send(&["INCR", &key]);
             first.send(&["PING"]);
@@ -41,7 +41,7 @@ fn commands_keep_order_behind_a_disk_read() {
             wait_for_cores(&node);
             assert!(first.has_no_input());
             assert!(second.has_no_input());
-            control.read(&key);
+            control.complete_read(&key);
             let replies = [Value::Integer(2), ok(), Value::Integer(6)];
             replies.into_iter().for_each(|reply| assert_eq!(first.reply(), reply));
             assert_eq!(first.reply(), Value::Simple(b"PONG".to_vec()));
@@ -61,13 +61,13 @@ fn commands_keep_order_behind_a_disk_read() {
 fn other_keys_are_served_while_one_waits() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        let (slow, quick) = (&node.keys_of(0, 2)[0], &node.keys_of(0, 2)[1]);
+        let (slow, quick) = (&node.shard_keys(0, 2)[0], &node.shard_keys(0, 2)[1]);
         let (mut waiting, mut other) = (node.connect(), node.connect());
         assert_eq!(waiting.call(&["MSET", slow, "slow", quick, "quick"]), ok());
         control.put_on_disk(slow);
         waiting.send(&["GET", slow]);
         waiting.send(&["GET", quick]);
-        until_read(&control, slow);
+        wait_for_read(&control, slow);
         assert_eq!(other.call(&["GET", quick]), bulk("quick"));
         assert_eq!(other.call(&["SET", quick, "quicker"]), ok());
         let store = node.engine.handle().blocking();
@@ -77,7 +77,7 @@ fn other_keys_are_served_while_one_waits() {
         control.put_on_disk("fresh");
         assert_eq!(store.exists("fresh"), Ok(true));
         assert!(waiting.has_no_input());
-        control.read(slow);
+        control.complete_read(slow);
         assert_eq!(waiting.reply(), bulk("slow"));
         assert!(["quick", "quicker"].map(bulk).contains(&waiting.reply()));
         node.stop();
@@ -86,9 +86,9 @@ fn other_keys_are_served_while_one_waits() {
 
 /// Replies from another core arrive in the order in which they become ready.
 #[test]
-fn forwarded_answers_arrive_as_they_become_ready() {
+fn forwarded_replies_survive_out_of_order_reads() {
     let (node, control) = start_slow(SHAPES[1]);
-    let keys = [node.keys_of(0, 20), node.keys_of(1, 20)].concat();
+    let keys = [node.shard_keys(0, 20), node.shard_keys(1, 20)].concat();
     let mut clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
     for key in &keys {
         assert_eq!(clients[0].call(&["SET", key, key]), ok());
@@ -101,7 +101,7 @@ fn forwarded_answers_arrive_as_they_become_ready() {
     }
     // Complete the reads in reverse, so that all but one finish out of order.
     for key in keys.iter().step_by(3).rev() {
-        control.read(key);
+        control.complete_read(key);
     }
     for client in &mut clients {
         keys.iter().for_each(|key| assert_eq!(client.reply(), bulk(key)));
@@ -118,14 +118,14 @@ fn multi_key_commands_wait_for_the_disk() {
         let pairs: Vec<String> =
             keys.iter().flat_map(|key| [key.clone(), format!("{key}!")]).collect();
         assert_eq!(client.call(&[vec!["MSET".to_owned()], pairs].concat()), ok());
-        let words = |name: &str| [vec![name.to_owned()], keys.clone()].concat();
-        control.read_at_once();
+        let command = |name: &str| [vec![name.to_owned()], keys.clone()].concat();
+        control.complete_all_reads();
         keys.iter().step_by(2).for_each(|key| control.put_on_disk(key));
         let values = keys.iter().map(|key| bulk(format!("{key}!"))).collect();
-        assert_eq!(client.call(&words("MGET")), Value::Array(values));
-        assert_eq!(client.call(&words("EXISTS")), Value::Integer(600));
-        assert_eq!(client.call(&words("DEL")), Value::Integer(600));
-        assert_eq!(client.call(&words("DEL")), Value::Integer(0));
+        assert_eq!(client.call(&command("MGET")), Value::Array(values));
+        assert_eq!(client.call(&command("EXISTS")), Value::Integer(600));
+        assert_eq!(client.call(&command("DEL")), Value::Integer(600));
+        assert_eq!(client.call(&command("DEL")), Value::Integer(0));
         assert_eq!(control.reads().len(), 300, "only values that are asked for are read");
         assert_eq!(control.released_count(), usize::from(shape.shards), "each shard is asked once");
         node.stop();
@@ -142,7 +142,7 @@ fn scan_over_keys_on_disk_is_complete() {
             assert_eq!(client.call(&["SET", key, "value"]), ok());
             control.put_on_disk(key);
         }
-        control.read_at_once();
+        control.complete_all_reads();
         let (mut found, mut cursor) = (Vec::new(), "0".to_owned());
         loop {
             let Value::Array(reply) = client.call(&["SCAN", &cursor, "COUNT", "100"]) else {
@@ -158,12 +158,12 @@ fn scan_over_keys_on_disk_is_complete() {
         found.sort_unstable();
         keys.sort_unstable();
         assert_eq!(found, keys);
-        let Value::Array(all) = client.ask("KEYS *") else { panic!("an array") };
+        let Value::Array(all) = client.cmd("KEYS *") else { panic!("an array") };
         assert_eq!(all.len(), 500);
-        assert_eq!(client.ask("FLUSHALL"), ok());
+        assert_eq!(client.cmd("FLUSHALL"), ok());
         assert_eq!(client.call(&["SET", "only", "value"]), ok());
         control.put_on_disk("only");
-        assert_eq!(client.ask("RANDOMKEY"), bulk("only"));
+        assert_eq!(client.cmd("RANDOMKEY"), bulk("only"));
         node.stop();
     }
 }
@@ -173,13 +173,13 @@ fn scan_over_keys_on_disk_is_complete() {
 fn failed_read_fails_one_command() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        for key in node.key_of_each_shard() {
+        for key in node.key_per_shard() {
             let mut client = node.connect();
             assert_eq!(client.call(&["SET", &key, "value"]), ok());
             control.put_on_disk(&key);
             let (get, set) = (encode(&["GET", &key]), encode(&["SET", &key, "new"]));
             client.send_raw(&[get.clone(), set, get, encode(&["PING"])].concat());
-            until_read(&control, &key);
+            wait_for_read(&control, &key);
             control.fail_read(&key);
             let error = "ERR the record in 0000000001.log at offset 4096 is damaged";
             assert_eq!(client.reply(), Value::Error(error.as_bytes().to_vec()));
@@ -200,16 +200,16 @@ fn failed_read_fails_one_command() {
 fn writes_wait_for_wal_space() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        let keys = node.key_of_each_shard();
-        let (here, there) = (&keys[0], &keys[keys.len() - 1]);
+        let keys = node.key_per_shard();
+        let (first, last) = (&keys[0], &keys[keys.len() - 1]);
         let mut client = node.connect();
-        assert_eq!(client.call(&["SET", here, "old"]), ok());
+        assert_eq!(client.call(&["SET", first, "old"]), ok());
         control.fill_log();
-        client.send(&["SET", here, "1"]);
-        client.send(&["MSET", here, "2", there, "3", "other", "4"]);
-        client.send(&["DEL", here, "absent"]);
-        client.send(&["GET", there]);
-        until("a write waits for capacity", || control.capacity_waiter_count() > 0);
+        client.send(&["SET", first, "1"]);
+        client.send(&["MSET", first, "2", last, "3", "other", "4"]);
+        client.send(&["DEL", first, "absent"]);
+        client.send(&["GET", last]);
+        wait_for("a write waits for capacity", || control.capacity_waiter_count() > 0);
         wait_for_cores(&node);
         assert!(client.has_no_input());
         assert_eq!(node.connect().call(&["GET", "absent"]), Value::Null);
@@ -217,7 +217,7 @@ fn writes_wait_for_wal_space() {
         assert_eq!(client.reply(), ok());
         assert_eq!(client.reply(), ok());
         assert_eq!(client.reply(), Value::Integer(1));
-        let value = if here == there { Value::Null } else { bulk("3") };
+        let value = if first == last { Value::Null } else { bulk("3") };
         assert_eq!(client.reply(), value);
         node.stop();
     }
@@ -228,18 +228,18 @@ fn writes_wait_for_wal_space() {
 fn multi_write_commands_run_once_under_backpressure() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        let keys = node.keys_of(0, 4);
+        let keys = node.shard_keys(0, 4);
         let mut client = node.connect();
         assert_eq!(client.call(&["SET", &keys[0], "value"]), ok());
         control.fill_log();
         client.send(&["RENAMENX", &keys[0], &keys[1]]);
-        until("the write waits for capacity", || control.capacity_waiter_count() > 0);
+        wait_for("the write waits for capacity", || control.capacity_waiter_count() > 0);
         control.free_capacity();
         assert_eq!(client.reply(), Value::Integer(1));
         let before = control.capacity_waiter_count();
         control.fill_log();
         client.send(&["MSETNX", &keys[2], "1", &keys[3], "2", &keys[2], "3"]);
-        until("the write waits for capacity", || control.capacity_waiter_count() > before);
+        wait_for("the write waits for capacity", || control.capacity_waiter_count() > before);
         control.free_capacity();
         assert_eq!(client.reply(), Value::Integer(1));
         let expected = [Value::Null, bulk("value"), bulk("3"), bulk("2")].to_vec();
@@ -255,14 +255,14 @@ fn api_calls_wait_for_the_disk() {
         let (node, control) = start_slow(shape);
         let handle = node.engine.handle();
         let store = handle.blocking();
-        for key in node.key_of_each_shard() {
+        for key in node.key_per_shard() {
             store.set(&key, "1").unwrap();
             control.put_on_disk(&key);
             let calls = std::thread::scope(|scope| {
                 let waiting = scope.spawn(|| store.increment(&key, 1));
-                until_read(&control, &key);
+                wait_for_read(&control, &key);
                 assert!(!waiting.is_finished());
-                control.read(&key);
+                control.complete_read(&key);
                 waiting.join().unwrap()
             });
             assert_eq!(calls, Ok(2));
@@ -289,7 +289,7 @@ fn batch_waits_for_its_keys_together() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
         let handle = node.engine.handle();
-        let keys = [node.keys_of(0, 5), node.key_of_each_shard()].concat();
+        let keys = [node.shard_keys(0, 5), node.key_per_shard()].concat();
         for key in &keys {
             handle.blocking().set(key.as_str(), "1").unwrap();
             control.put_on_disk(key);
@@ -302,9 +302,9 @@ fn batch_waits_for_its_keys_together() {
         let mut distinct = keys.clone();
         distinct.sort_unstable();
         distinct.dedup();
-        until("all reads start", || control.reads().len() == distinct.len());
+        wait_for("all reads start", || control.reads().len() == distinct.len());
         assert!(!running.is_finished());
-        keys.iter().for_each(|key| control.read(key));
+        keys.iter().for_each(|key| control.complete_read(key));
         let results = running.join().unwrap();
         assert_eq!(results.last(), Some(&Ok(BatchResult::Done)));
         assert!(matches!(results[0], Ok(BatchResult::Sum(2))), "{results:?}");
@@ -319,20 +319,20 @@ fn batch_waits_for_its_keys_together() {
 fn shutdown_answers_requests_waiting_for_disk() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         let mut client = node.connect();
         keys.iter().for_each(|key| assert_eq!(client.call(&["SET", key, "value"]), ok()));
         for key in &keys {
             control.put_on_disk(key);
             client.send(&["GET", key]);
-            until_read(&control, key);
+            wait_for_read(&control, key);
         }
         let shards = keys.len();
         let handle = node.engine.handle().blocking();
         let stopping = std::thread::spawn(move || node.engine.shutdown());
-        until("the engine rejects calls", || handle.exists("x") == Err(Error::Closed));
+        wait_for("the engine rejects calls", || handle.exists("x") == Err(Error::Closed));
         assert!(client.has_no_input());
-        keys.iter().for_each(|key| control.read(key));
+        keys.iter().for_each(|key| control.complete_read(key));
         keys.iter().for_each(|_| assert_eq!(client.reply(), bulk("value")));
         assert_eq!(stopping.join().unwrap(), Ok(()));
         assert_eq!(control.closed_count(), shards);

@@ -6,18 +6,19 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::slow::Control;
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::{open_slow, start_slow, wait_for_replies};
 
-const LOST: &str = "UNKNOWN the write-ahead log could not be made durable: the write may be lost";
+const NOT_DURABLE: &str =
+    "UNKNOWN the write-ahead log could not be made durable: the write may be lost";
 
 fn error(text: &str) -> Value {
     Value::Error(text.as_bytes().to_vec())
 }
 
-fn until_applied(control: &Control, count: usize) {
-    until("the writes are applied", || control.applied_count() >= count);
+fn wait_for_applied(control: &Control, count: usize) {
+    wait_for("the writes are applied", || control.applied_count() >= count);
 }
 
 #[test]
@@ -26,15 +27,15 @@ fn set_is_answered_when_it_is_durable() {
         let (node, control) = start_slow(shape);
         control.hold_commits();
         // Cover keys on the client's own core and on another one.
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         let mut clients: Vec<Client> = (0..2).map(|_| node.connect()).collect();
         for client in &mut clients {
             keys.iter().for_each(|key| client.send(&["SET", key, "value"]));
         }
-        until_applied(&control, 2 * keys.len());
+        wait_for_applied(&control, 2 * keys.len());
         wait_for_replies(&node);
         assert!(clients.iter_mut().all(Client::has_no_input));
-        control.commit();
+        control.resume_commits();
         for client in &mut clients {
             keys.iter().for_each(|_| assert_eq!(client.reply(), ok()));
         }
@@ -47,23 +48,23 @@ fn set_is_answered_when_it_is_durable() {
 fn multi_key_replies_wait_for_all_logs() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         let mut client = node.connect();
         control.hold_commits();
         let pairs: Vec<String> = keys.iter().flat_map(|key| [key.clone(), "1".into()]).collect();
         client.send(&[vec!["MSET".to_owned()], pairs].concat());
-        until_applied(&control, keys.len());
+        wait_for_applied(&control, keys.len());
         wait_for_replies(&node);
         assert!(client.has_no_input());
-        control.commit();
+        control.resume_commits();
         assert_eq!(client.reply(), ok());
         control.hold_commits();
         let before = control.applied_count();
         client.send(&[vec!["DEL".to_owned()], keys.clone()].concat());
-        until_applied(&control, before + keys.len());
+        wait_for_applied(&control, before + keys.len());
         wait_for_replies(&node);
         assert!(client.has_no_input());
-        control.commit();
+        control.resume_commits();
         assert_eq!(client.reply(), Value::Integer(i64::try_from(keys.len()).unwrap()));
         node.stop();
     }
@@ -74,32 +75,33 @@ fn api_calls_return_once_durable() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
         let handle = node.engine.handle();
-        for key in node.key_of_each_shard() {
+        for key in node.key_per_shard() {
             control.hold_commits();
             let before = control.applied_count();
-            let (one, key) = (handle.clone(), key.clone());
+            let (caller, key) = (handle.clone(), key.clone());
             let calls = [
                 std::thread::spawn({
-                    let (one, key) = (one.clone(), key.clone());
-                    move || one.blocking().set(key, "value")
+                    let (caller, key) = (caller.clone(), key.clone());
+                    move || caller.blocking().set(key, "value")
                 }),
                 std::thread::spawn({
-                    let (one, key) = (one.clone(), key.clone());
+                    let (caller, key) = (caller.clone(), key.clone());
                     move || {
-                        let results = one.batch().set(key.clone(), "value").get(key).run_blocking();
+                        let results =
+                            caller.batch().set(key.clone(), "value").get(key).run_blocking();
                         results.into_iter().find_map(Result::err).map_or(Ok(()), Err)
                     }
                 }),
                 std::thread::spawn(move || {
                     let bytes = key.clone().into_bytes();
                     let set = move |shard: &mut gridkv::Shard| shard.set(&bytes, b"value");
-                    one.blocking().run_on(key, set)?
+                    caller.blocking().run_on(key, set)?
                 }),
             ];
-            until_applied(&control, before + 3);
+            wait_for_applied(&control, before + 3);
             wait_for_replies(&node);
             assert!(calls.iter().all(|call| !call.is_finished()));
-            control.commit();
+            control.resume_commits();
             for call in calls {
                 assert_eq!(call.join().unwrap(), Ok(()));
             }
@@ -113,31 +115,31 @@ fn api_calls_return_once_durable() {
 fn value_is_shown_only_when_durable() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        let keys = node.keys_of(0, 2);
-        let (fresh, settled) = (&keys[0], &keys[1]);
+        let keys = node.shard_keys(0, 2);
+        let (fresh, durable) = (&keys[0], &keys[1]);
         let [mut writer, mut reader, mut other] = [(); 3].map(|()| node.connect());
-        assert_eq!(other.call(&["SET", settled, "old"]), ok());
+        assert_eq!(other.call(&["SET", durable, "old"]), ok());
         control.hold_commits();
         let before = control.applied_count();
         writer.send(&["SET", fresh, "new"]);
-        until_applied(&control, before + 1);
+        wait_for_applied(&control, before + 1);
         reader.send(&["GET", fresh]);
-        assert_eq!(other.call(&["GET", settled]), bulk("old"));
-        assert_eq!(other.call(&["SET", settled, "x", "NX"]), Value::Null);
+        assert_eq!(other.call(&["GET", durable]), bulk("old"));
+        assert_eq!(other.call(&["SET", durable, "x", "NX"]), Value::Null);
         wait_for_replies(&node);
         assert!(reader.has_no_input());
         assert!(writer.has_no_input());
-        control.commit();
+        control.resume_commits();
         assert_eq!(reader.reply(), bulk("new"));
         assert_eq!(writer.reply(), ok());
         // The same holds for a deletion.
         control.hold_commits();
         writer.send(&["DEL", fresh]);
-        until_applied(&control, before + 2);
+        wait_for_applied(&control, before + 2);
         reader.send(&["GET", fresh]);
         wait_for_replies(&node);
         assert!(reader.has_no_input());
-        control.commit();
+        control.resume_commits();
         assert_eq!(reader.reply(), Value::Null);
         assert_eq!(writer.reply(), Value::Integer(1));
         node.stop();
@@ -149,7 +151,7 @@ fn value_is_shown_only_when_durable() {
 fn held_reply_delays_only_its_connection() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         let (mut client, mut other) = (node.connect(), node.connect());
         control.hold_commits();
         let mut pipeline = encode(&["PING", "first"]);
@@ -159,12 +161,12 @@ fn held_reply_delays_only_its_connection() {
             pipeline.extend(encode(&["GET", "absent"]));
         }
         client.send_raw(&pipeline);
-        until_applied(&control, keys.len());
+        wait_for_applied(&control, keys.len());
         assert_eq!(client.reply(), bulk("first"));
         wait_for_replies(&node);
         assert!(client.has_no_input());
         assert_eq!(other.call(&["GET", "absent"]), Value::Null);
-        control.commit();
+        control.resume_commits();
         for key in &keys {
             assert_eq!(client.reply(), ok());
             assert_eq!(client.reply(), bulk(key));
@@ -184,15 +186,15 @@ fn long_pipelines_of_writes_are_answered_in_full() {
         let mut sender = client.sender();
         let sending = std::thread::spawn(move || {
             for chunk in 0..COUNT / 1_000 {
-                let one = |number: usize| encode(&["INCR", &format!("key:{}", number % 64)]);
+                let request = |number: usize| encode(&["INCR", &format!("key:{}", number % 64)]);
                 let bytes: Vec<u8> =
-                    (0..1_000).flat_map(|number| one(chunk * 1_000 + number)).collect();
+                    (0..1_000).flat_map(|number| request(chunk * 1_000 + number)).collect();
                 sender(&bytes);
             }
         });
-        until_applied(&control, 10);
+        wait_for_applied(&control, 10);
         assert!(client.has_no_input());
-        control.commit();
+        control.resume_commits();
         for number in 0..COUNT {
             let expected = i64::try_from(number / 64 + 1).unwrap();
             assert_eq!(client.reply(), Value::Integer(expected), "{number}");
@@ -207,11 +209,11 @@ fn long_pipelines_of_writes_are_answered_in_full() {
 fn failed_log_makes_held_writes_unknown() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        let keys = node.keys_of(0, 3);
-        let (settled, lost, fresh) = (&keys[0], &keys[1], &keys[2]);
+        let keys = node.shard_keys(0, 3);
+        let (durable, lost, fresh) = (&keys[0], &keys[1], &keys[2]);
         let store = node.engine.handle().blocking();
         let [mut near, mut far] = [(); 2].map(|()| node.connect());
-        assert_eq!(near.call(&["SET", settled, "old"]), ok());
+        assert_eq!(near.call(&["SET", durable, "old"]), ok());
         control.hold_commits();
         let before = control.applied_count();
         for client in [&mut near, &mut far] {
@@ -220,18 +222,18 @@ fn failed_log_makes_held_writes_unknown() {
             client.send(&["SET", lost, "2"]);
             client.send(&["MSET", lost, "3"]);
             client.send(&["GET", lost]);
-            client.send(&["GET", settled]);
+            client.send(&["GET", durable]);
         }
         let call = std::thread::spawn({
             let (store, lost) = (store.clone(), lost.clone());
             move || store.set(lost, "3")
         });
-        until_applied(&control, before + 7);
+        wait_for_applied(&control, before + 7);
         wait_for_replies(&node);
         control.fail_log();
         for client in [&mut near, &mut far] {
             assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
-            (0..4).for_each(|_| assert_eq!(client.reply(), error(LOST)));
+            (0..4).for_each(|_| assert_eq!(client.reply(), error(NOT_DURABLE)));
             assert_eq!(client.reply(), bulk("old"));
         }
         assert_eq!(call.join().unwrap(), Err(Error::NotDurable));
@@ -239,11 +241,11 @@ fn failed_log_makes_held_writes_unknown() {
         for client in [&mut near, &mut far] {
             let reply = text(&client.call(&["SET", fresh, "value"]));
             assert!(reply.starts_with("MISCONF the write-ahead log has failed"), "{reply}");
-            assert_eq!(client.call(&["GET", settled]), bulk("old"));
-            assert_eq!(client.call(&["GET", lost]), error(LOST));
+            assert_eq!(client.call(&["GET", durable]), bulk("old"));
+            assert_eq!(client.call(&["GET", lost]), error(NOT_DURABLE));
         }
         assert_eq!(store.set(fresh, "value"), Err(Error::LogFailed));
-        assert_eq!(store.get(settled), Ok(Some(b"old".to_vec())));
+        assert_eq!(store.get(durable), Ok(Some(b"old".to_vec())));
         node.stop();
     }
 }
@@ -252,11 +254,11 @@ fn failed_log_makes_held_writes_unknown() {
 fn full_disk_serves_reads_and_deletions_only() {
     let (node, control) = start_slow(SHAPES[1]);
     let mut client = node.connect();
-    for key in node.key_of_each_shard() {
+    for key in node.key_per_shard() {
         assert_eq!(client.call(&["SET", &key, "value"]), ok());
     }
     control.fill_disk();
-    for key in node.key_of_each_shard() {
+    for key in node.key_per_shard() {
         let refused = client.call(&["SET", &key, "other"]);
         assert!(text(&refused).starts_with("DISKFULL the disk is full"), "{refused:?}");
         assert_eq!(client.call(&["GET", &key]), bulk("value"));
@@ -274,7 +276,7 @@ fn flush_waits_for_every_log() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
         let mut client = node.connect();
-        let mut keys = node.key_of_each_shard();
+        let mut keys = node.key_per_shard();
         for key in &keys {
             assert_eq!(client.call(&["SET", key, "value"]), ok());
         }
@@ -282,23 +284,23 @@ fn flush_waits_for_every_log() {
         // that core has two shards), is slow to commit.
         let last_of_first_core = (shape.shards - 1) / u16::try_from(shape.cores).unwrap();
         let full = keys.remove(last_of_first_core.into());
-        control.fill_log_of(last_of_first_core);
-        control.hold_commits_of(last_of_first_core.saturating_sub(2));
+        control.fill_shard_log(last_of_first_core);
+        control.hold_shard_commits(last_of_first_core.saturating_sub(2));
         client.send(&["FLUSHALL"]);
-        until("a shard is at capacity", || control.capacity_waiter_count() == 1);
+        wait_for("a shard is at capacity", || control.capacity_waiter_count() == 1);
         wait_for_replies(&node);
         assert!(client.has_no_input());
         // The other shards are already empty. Later writes to them are not affected by the flush.
-        let (mut other, mut looking) = (node.connect(), node.connect());
+        let (mut other, mut reader) = (node.connect(), node.connect());
         for key in &keys {
-            until("it is cleared", || looking.call(&["EXISTS", key]) == Value::Integer(0));
+            wait_for("it is cleared", || reader.call(&["EXISTS", key]) == Value::Integer(0));
             other.send(&["SET", key, "later"]);
         }
-        assert_eq!(looking.call(&["EXISTS", &full]), Value::Integer(1));
+        assert_eq!(reader.call(&["EXISTS", &full]), Value::Integer(1));
         control.free_capacity();
         wait_for_replies(&node);
         assert!(client.has_no_input(), "it is not durable yet");
-        control.commit();
+        control.resume_commits();
         assert_eq!(client.reply(), ok());
         keys.iter().for_each(|_| assert_eq!(other.reply(), ok()));
         for key in &keys {
@@ -320,27 +322,27 @@ fn write_may_choose_its_own_durability() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
         control.hold_commits();
-        for key in node.key_of_each_shard() {
-            let answered = set(&node, &key, Durability::None).join().unwrap();
-            assert!(matches!(answered, Ok(SetOutcome::Written(_))), "{answered:?}");
+        for key in node.key_per_shard() {
+            let outcome = set(&node, &key, Durability::None).join().unwrap();
+            assert!(matches!(outcome, Ok(SetOutcome::Written(_))), "{outcome:?}");
         }
         assert_eq!(control.commit_requests(), 0);
-        control.commit();
+        control.resume_commits();
         node.stop();
 
         let (node, control) = open_slow(with(builder(shape), "durability", "interval:1h"));
         control.hold_commits();
         let mut client = node.connect();
-        for key in node.key_of_each_shard() {
+        for key in node.key_per_shard() {
             assert_eq!(client.call(&["SET", &key, "value"]), ok());
             assert_eq!(client.call(&["GET", &key]), bulk("value"));
             let (applied, requests) = (control.applied_count(), control.commit_requests());
             let waiting = set(&node, &key, Durability::Commit);
-            until_applied(&control, applied + 1);
+            wait_for_applied(&control, applied + 1);
             wait_for_replies(&node);
             assert!(!waiting.is_finished());
             assert_eq!(control.commit_requests(), requests + 1);
-            control.commit();
+            control.resume_commits();
             assert!(waiting.join().unwrap().is_ok());
             control.hold_commits();
         }
@@ -353,24 +355,24 @@ fn write_may_choose_its_own_durability() {
 fn durability_changes_within_the_stores_limits() {
     let (node, control) = open_slow(with(builder(SHAPES[1]), "durability", "interval:2s"));
     let mut client = node.connect();
-    let appendfsync = |client: &mut Client| match client.ask("CONFIG GET appendfsync") {
+    let appendfsync = |client: &mut Client| match client.cmd("CONFIG GET appendfsync") {
         Value::Array(pair) => text(&pair[1]),
         other => panic!("an array, not {other:?}"),
     };
     assert_eq!(appendfsync(&mut client), "everysec");
-    let refused = client.ask("CONFIG SET appendfsync everysec");
+    let refused = client.cmd("CONFIG SET appendfsync everysec");
     assert!(text(&refused).contains("durability = interval:2s"), "{refused:?}");
-    assert_eq!(client.ask("CONFIG SET appendfsync always"), ok());
+    assert_eq!(client.cmd("CONFIG SET appendfsync always"), ok());
     assert_eq!(appendfsync(&mut client), "always");
     control.hold_commits();
     client.send(&["SET", "key", "value"]);
-    until_applied(&control, 1);
+    wait_for_applied(&control, 1);
     wait_for_replies(&node);
     assert!(client.has_no_input());
     assert_eq!(control.commit_requests(), 1);
-    control.commit();
+    control.resume_commits();
     assert_eq!(client.reply(), ok());
-    assert_eq!(client.ask("CONFIG SET appendfsync no"), ok());
+    assert_eq!(client.cmd("CONFIG SET appendfsync no"), ok());
     control.hold_commits();
     assert_eq!(client.call(&["SET", "key", "other"]), ok());
     node.stop();
@@ -380,16 +382,16 @@ fn durability_changes_within_the_stores_limits() {
 fn held_replies_are_sent_before_shutdown() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         let mut client = node.connect();
         control.hold_commits();
         keys.iter().for_each(|key| client.send(&["SET", key, "value"]));
-        until_applied(&control, keys.len());
+        wait_for_applied(&control, keys.len());
         let handle = node.engine.handle().blocking();
         let stopping = std::thread::spawn(move || node.engine.shutdown());
-        until("the engine rejects calls", || handle.exists("x") == Err(Error::Closed));
+        wait_for("the engine rejects calls", || handle.exists("x") == Err(Error::Closed));
         assert!(client.has_no_input());
-        control.commit();
+        control.resume_commits();
         keys.iter().for_each(|_| assert_eq!(client.reply(), ok()));
         assert_eq!(stopping.join().unwrap(), Ok(()));
         assert_eq!(control.closed_count(), keys.len());
@@ -403,7 +405,7 @@ fn new_writes_supersede_recovered_versions() {
     let before = Version { timestamp: Timestamp(u64::MAX >> 1), node: NodeId(0) };
     control.set_version_max(before);
     let node = Node::open(control.install(builder(SHAPES[1])));
-    for key in node.key_of_each_shard() {
+    for key in node.key_per_shard() {
         let handle = node.engine.handle();
         block_on(handle.set(&key, "value")).unwrap();
         let written = block_on(handle.get_versioned(&key)).unwrap().unwrap();

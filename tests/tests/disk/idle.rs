@@ -10,23 +10,23 @@ use std::time::{Duration, Instant};
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::ok;
-use gridkv_tests::process::{cpu_ticks, say};
+use gridkv_tests::process::{cpu_ticks, eprint_line};
 use gridkv_tests::program::Program;
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 /// Duration of the idle measurement.
-const MEASURED: Duration = Duration::from_secs(3);
+const MEASURE_TIME: Duration = Duration::from_secs(3);
 
 /// 10 % of that time, in hundredths of a second of CPU time.
 const TICKS_MAX: u64 = 30;
 
 /// Time within which a store finishes its background work. With durability `none`, it writes after
 /// one second.
-const STILL: Duration = Duration::from_millis(1_500);
+const QUIET_PERIOD: Duration = Duration::from_millis(1_500);
 
 /// Returns the WAL metrics that change whenever a node does any work.
 fn wal_metrics(program: &Program) -> Vec<String> {
-    let (_, metrics) = program.page("/metrics");
+    let (_, metrics) = program.http_get("/metrics");
     let names = ["commits_total", "syncs_total", "written_bytes_total", "disk_bytes", "segments"];
     let is_wanted =
         |line: &&str| names.iter().any(|name| line.starts_with(&format!("gridkv_log_{name} ")));
@@ -36,15 +36,15 @@ fn wal_metrics(program: &Program) -> Vec<String> {
 }
 
 /// Waits until the WAL metrics of all nodes have been stable for a while.
-fn wait_until_still(programs: &[&Program]) {
+fn wait_until_quiet(programs: &[&Program]) {
     let all = || programs.iter().flat_map(|program| wal_metrics(program)).collect::<Vec<_>>();
     let (mut seen, mut since) = (all(), Instant::now());
-    until("nothing is written any more", || {
+    wait_for("nothing is written any more", || {
         let found = all();
         if found != seen {
             (seen, since) = (found, Instant::now());
         }
-        since.elapsed() > STILL
+        since.elapsed() > QUIET_PERIOD
     });
 }
 
@@ -62,23 +62,25 @@ fn idle_node_uses_no_cpu() {
             let program = Program::start(&arguments);
             let mut client = program.connect();
             for number in 0..100 {
-                assert_eq!(client.ask(&format!("SET key:{number} value")), ok());
+                assert_eq!(client.cmd(&format!("SET key:{number} value")), ok());
             }
-            assert_eq!(client.ask("DEL key:0"), Value::Integer(1));
+            assert_eq!(client.cmd("DEL key:0"), Value::Integer(1));
             programs.push((durability, idle, program, client));
         }
     }
-    wait_until_still(&programs.iter().map(|(_, _, program, _)| program).collect::<Vec<_>>());
+    wait_until_quiet(&programs.iter().map(|(_, _, program, _)| program).collect::<Vec<_>>());
     let used = || -> Vec<u64> {
         programs.iter().map(|(_, _, program, _)| cpu_ticks(program.id())).collect()
     };
     let before = used();
-    std::thread::sleep(MEASURED);
+    std::thread::sleep(MEASURE_TIME);
     let after = used();
     let mut busy = Vec::new();
     for (index, (durability, idle, _, _)) in programs.iter().enumerate() {
         let ticks = after[index] - before[index];
-        say(&format!("{durability}, {idle}: {ticks} hundredths of a second in {MEASURED:?}"));
+        eprint_line(&format!(
+            "{durability}, {idle}: {ticks} hundredths of a second in {MEASURE_TIME:?}"
+        ));
         if ticks > TICKS_MAX {
             busy.push(format!("{durability}, {idle}: {ticks} ticks"));
         }

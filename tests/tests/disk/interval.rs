@@ -14,17 +14,17 @@ use std::time::{Duration, Instant};
 
 use gridkv_tests::DEADLINE;
 use gridkv_tests::client::{Client, encode};
-use gridkv_tests::process::say;
+use gridkv_tests::process::eprint_line;
 use gridkv_tests::program::Program;
 
 /// The reply to a write.
 const OK: &[u8] = b"+OK\r\n";
 
 /// Minimum time for which pairs are counted.
-const LOADED: Duration = Duration::from_secs(3);
+const LOAD_TIME: Duration = Duration::from_secs(3);
 
 fn metric(program: &Program, name: &str) -> u64 {
-    let (_, metrics) = program.page("/metrics");
+    let (_, metrics) = program.http_get("/metrics");
     let value = metrics.lines().find_map(|line| line.strip_prefix(&format!("{name} ")));
     value.and_then(|it| it.parse().ok()).unwrap_or_else(|| panic!("{name} is not in {metrics}"))
 }
@@ -42,7 +42,7 @@ struct Load {
     /// The node's sync interval.
     interval: Duration,
     /// Number of writes per batch.
-    batch: usize,
+    batch_len: usize,
     /// Time between two batches, regardless of replies.
     pause: Duration,
     /// Maximum number of batches in flight.
@@ -50,39 +50,39 @@ struct Load {
 }
 
 /// Reads `count` `OK` replies without parsing each one, which would slow down the sender.
-fn read(client: &mut Client, count: usize) {
-    let mut left = count * OK.len();
+fn read_replies(client: &mut Client, count: usize) {
+    let mut remaining = count * OK.len();
     let mut buffer = [0; 16 << 10];
-    while left > 0 {
-        let len = left.min(buffer.len());
+    while remaining > 0 {
+        let len = remaining.min(buffer.len());
         let read = client.stream().read(&mut buffer[..len]).expect("the node answers");
         assert!(read > 0, "the node has closed the connection");
         assert!(!buffer[..read].contains(&b'-'), "{}", buffer[..read].escape_ascii());
-        left -= read;
+        remaining -= read;
     }
 }
 
 impl Load {
-    /// Returns the number of pairs that fit into [`LOADED`].
-    fn pairs(&self) -> u64 {
-        u64::try_from(LOADED.as_millis() / (self.interval * 2).as_millis()).expect("fits in u64")
+    /// Returns the number of pairs that fit into [`LOAD_TIME`].
+    fn pair_count(&self) -> u64 {
+        u64::try_from(LOAD_TIME.as_millis() / (self.interval * 2).as_millis()).expect("fits in u64")
     }
 }
 
 /// Writes until this or another writer has enough pairs. Returns the number of pairs.
-fn write(client: &mut Client, load: Load, is_over: &AtomicBool) -> u64 {
+fn run_writer(client: &mut Client, load: Load, stop: &AtomicBool) -> u64 {
     let value = "v".repeat(100);
     let set = |number| encode(&["SET", &format!("key:{number}"), &value]);
-    let request: Vec<u8> = (0..load.batch).flat_map(set).collect();
-    let begun_at = Instant::now();
-    let (mut in_flight, mut answered_at, mut pair_count) = (VecDeque::new(), None, 0);
+    let request: Vec<u8> = (0..load.batch_len).flat_map(set).collect();
+    let started_at = Instant::now();
+    let (mut in_flight, mut acked_at, mut pair_count) = (VecDeque::new(), None, 0);
     for round in 0.. {
-        if pair_count == load.pairs() || is_over.load(Ordering::Relaxed) {
+        if pair_count == load.pair_count() || stop.load(Ordering::Relaxed) {
             break;
         }
-        let waited = answered_at.unwrap_or(begun_at).elapsed();
+        let waited = acked_at.unwrap_or(started_at).elapsed();
         assert!(waited < DEADLINE, "no pair after the first {pair_count}");
-        let due_at = begun_at + load.pause * round;
+        let due_at = started_at + load.pause * round;
         std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
         in_flight.push_back(Instant::now());
         client.send_raw(&request);
@@ -90,16 +90,16 @@ fn write(client: &mut Client, load: Load, is_over: &AtomicBool) -> u64 {
             continue;
         }
         let sent_at = in_flight.pop_front().expect("the window is full");
-        read(client, load.batch);
-        let first = *answered_at.get_or_insert_with(Instant::now);
+        read_replies(client, load.batch_len);
+        let first = *acked_at.get_or_insert_with(Instant::now);
         if sent_at > first + load.interval * 2 {
             pair_count += 1;
-            answered_at = Some(Instant::now());
+            acked_at = Some(Instant::now());
         }
     }
-    is_over.store(true, Ordering::Relaxed);
-    read(client, in_flight.len() * load.batch);
-    assert!(client.is_quiet());
+    stop.store(true, Ordering::Relaxed);
+    read_replies(client, in_flight.len() * load.batch_len);
+    assert!(client.is_drained());
     pair_count
 }
 
@@ -109,25 +109,25 @@ fn assert_syncs(load: Load) {
     let program = start(&root.path().join("data"), load.interval);
     let (syncs, records) = ("gridkv_log_syncs_total", "gridkv_log_records_total");
     let before = (metric(&program, syncs), metric(&program, records));
-    let is_over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let clients = [program.connect(), program.connect()];
     let pair_count = std::thread::scope(|scope| {
-        let is_over = &is_over;
+        let stop = &stop;
         let writers =
-            clients.map(|mut client| scope.spawn(move || write(&mut client, load, is_over)));
+            clients.map(|mut client| scope.spawn(move || run_writer(&mut client, load, stop)));
         writers.map(|writer| writer.join().expect("no panic")).into_iter().max()
     });
     let sync_count = metric(&program, syncs) - before.0;
     let record_count = metric(&program, records) - before.1;
-    say(&format!("{record_count} writes, {sync_count} syncs"));
-    assert_eq!(pair_count, Some(load.pairs()));
-    assert!(sync_count >= load.pairs(), "{sync_count} syncs for {} pairs", load.pairs());
+    eprint_line(&format!("{record_count} writes, {sync_count} syncs"));
+    assert_eq!(pair_count, Some(load.pair_count()));
+    assert!(sync_count >= load.pair_count(), "{sync_count} syncs for {} pairs", load.pair_count());
 }
 
 #[test]
 fn light_load_is_synced_each_interval() {
     let (interval, pause) = (Duration::from_millis(200), Duration::from_millis(4));
-    assert_syncs(Load { interval, batch: 1, pause, window: 1 });
+    assert_syncs(Load { interval, batch_len: 1, pause, window: 1 });
 }
 
 /// Back-to-back writes are synced at least once per interval.
@@ -135,5 +135,5 @@ fn light_load_is_synced_each_interval() {
 fn steady_writes_are_synced_each_interval() {
     // Use a shorter interval, because a full segment is also synced and these writes fill several.
     let (interval, pause) = (Duration::from_millis(50), Duration::ZERO);
-    assert_syncs(Load { interval, batch: 100, pause, window: 16 });
+    assert_syncs(Load { interval, batch_len: 100, pause, window: 16 });
 }

@@ -1,13 +1,13 @@
 //! Kills the server while clients write. `kill_rounds --rounds 50` runs a longer version.
 
 use gridkv_tests::durability::rounds::{Options, Summary, arguments, run};
-use gridkv_tests::process::say;
+use gridkv_tests::process::eprint_line;
 use gridkv_tests::seed;
 
 /// Runs three kill rounds with these server arguments.
 fn three_rounds(arguments: Vec<String>) -> Result<Summary, String> {
     let seed = seed(0x7177);
-    say(&format!("SEED={seed:#x}"));
+    eprint_line(&format!("SEED={seed:#x}"));
     let parent = tempfile::tempdir().expect("a temporary directory");
     let options = Options {
         round_count: 3,
@@ -17,7 +17,7 @@ fn three_rounds(arguments: Vec<String>) -> Result<Summary, String> {
         data: parent.path().join("data"),
         client_count: 4,
     };
-    let result = run(&options, &mut say);
+    let result = run(&options, &mut eprint_line);
     if result.is_err() {
         let _kept = parent.keep();
     }

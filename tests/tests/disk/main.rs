@@ -36,7 +36,7 @@ fn wait_for_replies(node: &Node) {
     let mut clients = [(); 4].map(|()| node.connect());
     for _ in 0..3 {
         for client in &mut clients {
-            assert_eq!(client.ask("PING"), Value::Simple(b"PONG".to_vec()));
+            assert_eq!(client.cmd("PING"), Value::Simple(b"PONG".to_vec()));
         }
     }
 }

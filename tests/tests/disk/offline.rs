@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use gridkv_tests::client::{bulk, ok};
-use gridkv_tests::data::log_files;
-use gridkv_tests::program::{Ended, Program, command, run};
+use gridkv_tests::data::wal_files;
+use gridkv_tests::program::{Finished, Program, command, run};
 
 /// Starts a disk-backed node in `data`.
 fn start(data: &Path, arguments: &[&str]) -> Program {
@@ -19,20 +19,20 @@ fn fill(data: &Path) {
     let mut program = start(data, &["--shards", "3"]);
     let mut client = program.connect();
     for number in 0..100 {
-        assert_eq!(client.ask(&format!("SET key:{number} value-{number}")), ok());
+        assert_eq!(client.cmd(&format!("SET key:{number} value-{number}")), ok());
     }
     assert_eq!(program.terminate().code(), Some(0));
 }
 
-fn check(data: &Path, arguments: &[&str]) -> Ended {
+fn check(data: &Path, arguments: &[&str]) -> Finished {
     let mut check = command(&["check", "--data", data.to_str().expect("the path is UTF-8")]);
     check.args(arguments);
     run(check)
 }
 
 /// Flips a bit in the record of `key`, in the first file that contains it.
-fn damage(data: &Path, key: &str) {
-    for path in log_files(data) {
+fn corrupt(data: &Path, key: &str) {
+    for path in wal_files(data) {
         let mut bytes = std::fs::read(&path).expect("the file is readable");
         let found = bytes.windows(key.len()).position(|window| window == key.as_bytes());
         if let Some(at) = found {
@@ -48,25 +48,29 @@ fn check_distinguishes_intact_and_damaged_directories() {
     let root = tempfile::tempdir().unwrap();
     let data = root.path().join("data");
     fill(&data);
-    let sound = check(&data, &[]);
-    assert_eq!(sound.status.code(), Some(0), "{sound:?}");
-    assert_eq!(sound.out.lines().filter(|it| it.contains(": intact; ")).count(), 3, "{sound:?}");
-    assert!(sound.out.contains("intact: 100 keys in 3 shards"), "{sound:?}");
-    let json: serde_json::Value = serde_json::from_str(&check(&data, &["--json"]).out).unwrap();
+    let intact = check(&data, &[]);
+    assert_eq!(intact.status.code(), Some(0), "{intact:?}");
+    assert_eq!(
+        intact.stdout.lines().filter(|it| it.contains(": intact; ")).count(),
+        3,
+        "{intact:?}"
+    );
+    assert!(intact.stdout.contains("intact: 100 keys in 3 shards"), "{intact:?}");
+    let json: serde_json::Value = serde_json::from_str(&check(&data, &["--json"]).stdout).unwrap();
     assert_eq!(json["sound"], true);
     let keys = |shard: &serde_json::Value| shard["keys"].as_u64().unwrap();
     assert_eq!(json["shards"].as_array().unwrap().iter().map(keys).sum::<u64>(), 100);
 
-    damage(&data, "value-42");
+    corrupt(&data, "value-42");
     let damaged = check(&data, &[]);
     assert_eq!(damaged.status.code(), Some(1), "{damaged:?}");
-    let mut places = damaged.out.lines().filter(|it| it.contains("damage in "));
-    let line = places.next().unwrap();
+    let mut reports = damaged.stdout.lines().filter(|it| it.contains("damage in "));
+    let line = reports.next().unwrap();
     assert!(["segment ", "offset ", ".log"].iter().all(|part| line.contains(part)), "{line}");
-    assert!(damaged.out.contains("DAMAGED: 1 locations"), "{damaged:?}");
+    assert!(damaged.stdout.contains("DAMAGED: 1 locations"), "{damaged:?}");
     let json = check(&data, &["--json"]);
     assert_eq!(json.status.code(), Some(1));
-    let json: serde_json::Value = serde_json::from_str(&json.out).unwrap();
+    let json: serde_json::Value = serde_json::from_str(&json.stdout).unwrap();
     assert_eq!(json["sound"], false);
 }
 
@@ -75,10 +79,10 @@ fn check_explains_an_unreadable_directory() {
     let root = tempfile::tempdir().unwrap();
     let data = root.path().join("data");
     let refused = |data: &Path| {
-        let ended = check(data, &[]);
-        assert_eq!(ended.status.code(), Some(2), "{ended:?}");
-        assert_eq!(ended.err.lines().count(), 1, "{ended:?}");
-        ended.err
+        let output = check(data, &[]);
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
+        output.stderr
     };
     assert!(refused(&data).contains("is not a GridKV directory"));
     let program = start(&data, &[]);
@@ -87,7 +91,7 @@ fn check_explains_an_unreadable_directory() {
 
     let other = root.path().join("lsm");
     let mut program = Program::start(&["--storage", "lsm", "--data", other.to_str().unwrap()]);
-    assert_eq!(program.connect().ask("SET key value"), ok());
+    assert_eq!(program.connect().cmd("SET key value"), ok());
     assert!(program.terminate().success());
     assert!(refused(&other).contains("a backend other than"));
 }
@@ -99,23 +103,26 @@ fn live_snapshot_is_checked_and_restored() {
     let data = root.path().join("data");
     let mut program = start(&data, &["--shards", "3", "--password", "secret"]);
     let mut client = program.connect();
-    assert_eq!(client.ask("AUTH secret"), ok());
+    assert_eq!(client.cmd("AUTH secret"), ok());
     for number in 0..100 {
-        assert_eq!(client.ask(&format!("SET key:{number} value-{number}")), ok());
+        assert_eq!(client.cmd(&format!("SET key:{number} value-{number}")), ok());
     }
     let address = program.address.to_string();
     let refused = run(command(&["snapshot", "--admin", &program.admin.to_string(), "first"]));
-    assert!(refused.err.contains("--cluster"), "it would ask the default address: {refused:?}");
+    assert!(refused.stderr.contains("--cluster"), "it would ask the default address: {refused:?}");
     let refused = run(command(&["snapshot", "--listen", &address, "first"]));
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    assert!(refused.err.starts_with("gridkv: the node refused the request: NOAUTH"), "{refused:?}");
+    assert!(
+        refused.stderr.starts_with("gridkv: the node refused the request: NOAUTH"),
+        "{refused:?}"
+    );
     let mut snapshot = command(&["snapshot", "--listen", &address, "first"]);
     snapshot.env("GRIDKV_PASSWORD", "secret");
     let taken = run(snapshot);
     assert_eq!(taken.status.code(), Some(0), "{taken:?}");
     let path = data.join("snapshots").join("first");
-    assert_eq!(taken.out.trim(), path.to_str().unwrap());
-    assert_eq!(client.ask("FLUSHALL"), ok());
+    assert_eq!(taken.stdout.trim(), path.to_str().unwrap());
+    assert_eq!(client.cmd("FLUSHALL"), ok());
 
     // The snapshot can be checked while the node is running.
     assert_eq!(check(&path, &[]).status.code(), Some(0));
@@ -126,16 +133,16 @@ fn live_snapshot_is_checked_and_restored() {
     };
     let restored = restore();
     assert_eq!(restored.status.code(), Some(0), "{restored:?}");
-    assert!(restored.out.contains("restored 100 keys"), "{restored:?}");
+    assert!(restored.stdout.contains("restored 100 keys"), "{restored:?}");
     let again = restore();
     assert_eq!(again.status.code(), Some(1), "{again:?}");
-    assert!(again.err.contains("not empty; restore into a new directory"), "{again:?}");
+    assert!(again.stderr.contains("not empty; restore into a new directory"), "{again:?}");
     assert_eq!(program.terminate().code(), Some(0));
 
     let mut program = start(&to, &[]);
     let mut client = program.connect();
     for number in 0..100 {
-        let value = client.ask(&format!("GET key:{number}"));
+        let value = client.cmd(&format!("GET key:{number}"));
         assert_eq!(value, bulk(format!("value-{number}")));
     }
     assert_eq!(program.terminate().code(), Some(0));
@@ -149,56 +156,59 @@ fn restore_that_fails_leaves_no_directory() {
     let restore = |from: &Path, more: &[&str]| {
         let mut restore = command(&["restore", "--from", from.to_str().unwrap()]);
         restore.args(["--data", to.to_str().unwrap()]).args(more);
-        let ended = run(restore);
-        assert_eq!(ended.status.code(), Some(1), "{ended:?}");
-        assert_eq!(ended.err.lines().count(), 1, "{ended:?}");
+        let output = run(restore);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
         assert!(!to.exists());
-        ended.err
+        output.stderr
     };
     assert!(restore(&from, &[]).contains("is not a snapshot"));
     let data = root.path().join("data");
     let mut program = start(&data, &[]);
-    assert_eq!(program.connect().ask("SET key value"), ok());
-    assert_eq!(program.connect().ask("SAVE"), ok());
+    assert_eq!(program.connect().cmd("SET key value"), ok());
+    assert_eq!(program.connect().cmd("SAVE"), ok());
     assert_eq!(program.terminate().code(), Some(0));
     let entry = std::fs::read_dir(data.join("snapshots")).unwrap().next().unwrap().unwrap();
     let snapshot = entry.path();
     assert!(restore(&snapshot, &["--shards", "none"]).contains("--shards"));
-    std::fs::remove_file(&log_files(&snapshot)[0]).unwrap();
+    std::fs::remove_file(&wal_files(&snapshot)[0]).unwrap();
     assert!(restore(&snapshot, &[]).contains("it is missing"));
     // A node cannot run on a snapshot directory either.
     let mut node = command(&["--storage", "file", "--data", snapshot.to_str().unwrap()]);
     node.args(["--listen", "127.0.0.1:0", "--admin", "off"]);
     let refused = run(node);
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    assert!(refused.err.contains("is a snapshot: restore it into a new directory"), "{refused:?}");
+    assert!(
+        refused.stderr.contains("is a snapshot: restore it into a new directory"),
+        "{refused:?}"
+    );
 }
 
 #[test]
-fn identity_is_made_once_shown_and_certified() {
+fn keygen_creates_shows_and_certifies_an_identity() {
     let root = tempfile::tempdir().unwrap();
     let (data, cluster_key) = (root.path().join("data"), root.path().join("cluster.key"));
     let (data, cluster_key) = (data.to_str().unwrap(), cluster_key.to_str().unwrap());
     let keygen = |arguments: &[&str], status: i32| {
         let mut keygen = command(&["keygen"]);
         keygen.args(arguments);
-        let ended = run(keygen);
-        assert_eq!(ended.status.code(), Some(status), "{ended:?}");
-        ended
+        let output = run(keygen);
+        assert_eq!(output.status.code(), Some(status), "{output:?}");
+        output
     };
-    let made = keygen(&[data], 0).out;
-    assert!(made.starts_with("public key "), "{made}");
-    assert_eq!(keygen(&[data, "--show"], 0).out, made);
-    assert!(keygen(&[data], 1).err.contains("a key is never overwritten"));
-    assert!(keygen(&["--new-cluster-key", cluster_key], 0).out.starts_with("cluster key "));
+    let created = keygen(&[data], 0).stdout;
+    assert!(created.starts_with("public key "), "{created}");
+    assert_eq!(keygen(&[data, "--show"], 0).stdout, created);
+    assert!(keygen(&[data], 1).stderr.contains("a key is never overwritten"));
+    assert!(keygen(&["--new-cluster-key", cluster_key], 0).stdout.starts_with("cluster key "));
     let certify = ["--cluster-key", cluster_key, "--cluster-name", "blue"];
-    let certified = keygen(&[&[data], &certify[..]].concat(), 0).out;
-    assert!(certified.starts_with(&made), "{certified}");
+    let certified = keygen(&[&[data], &certify[..]].concat(), 0).stdout;
+    assert!(certified.starts_with(&created), "{certified}");
     assert!(certified.contains("identity.cert"), "{certified}");
-    assert_eq!(keygen(&[], 1).err.lines().count(), 1);
+    assert_eq!(keygen(&[], 1).stderr.lines().count(), 1);
 
     // A node can start in a directory that already has an identity.
     let mut program = start(Path::new(data), &[]);
     assert_eq!(program.terminate().code(), Some(0));
-    assert_eq!(keygen(&[data, "--show"], 0).out.lines().next(), made.lines().next());
+    assert_eq!(keygen(&[data, "--show"], 0).stdout.lines().next(), created.lines().next());
 }

@@ -2,8 +2,8 @@
 
 use gridkv_tests::client::{ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::program::page;
-use gridkv_tests::until;
+use gridkv_tests::program::http_get;
+use gridkv_tests::wait_for;
 
 use crate::open_slow;
 
@@ -20,16 +20,16 @@ fn metric(report: &str, name: &str) -> f64 {
 fn failed_log_makes_the_node_unready() {
     let (node, control) = open_slow(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     let admin = node.engine.admin_address().unwrap();
-    assert_eq!(page(admin, "/readyz"), (200, "ready\n".to_owned()));
+    assert_eq!(http_get(admin, "/readyz"), (200, "ready\n".to_owned()));
     control.hold_commits();
     let mut client = node.connect();
     client.send(&["SET", "key", "value"]);
-    until("the write is applied", || control.applied_count() > 0);
+    wait_for("the write is applied", || control.applied_count() > 0);
     control.fail_log();
-    until("the node is unready", || page(admin, "/readyz").0 == 503);
-    let (_, body) = page(admin, "/readyz");
+    wait_for("the node is unready", || http_get(admin, "/readyz").0 == 503);
+    let (_, body) = http_get(admin, "/readyz");
     assert!(body.contains("has failed") && body.contains("reject writes"), "{body}");
-    assert_eq!(page(admin, "/healthz").0, 200, "it serves reads");
+    assert_eq!(http_get(admin, "/healthz").0, 200, "it serves reads");
     assert_eq!(node.engine.shutdown(), Ok(()));
 }
 
@@ -39,11 +39,11 @@ fn failed_log_makes_the_node_unready() {
 fn node_with_full_disk_is_ready_for_reads() {
     let (node, control) = open_slow(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     let admin = node.engine.admin_address().unwrap();
-    assert_eq!(page(admin, "/readyz/writes"), (200, "ready\n".to_owned()));
+    assert_eq!(http_get(admin, "/readyz/writes"), (200, "ready\n".to_owned()));
     control.fill_disk();
-    let (code, text) = page(admin, "/readyz");
+    let (code, text) = http_get(admin, "/readyz");
     assert!(code == 200 && text.contains("writes are refused"), "{code} {text}");
-    let (code, text) = page(admin, "/readyz/writes");
+    let (code, text) = http_get(admin, "/readyz/writes");
     assert!(code == 503 && text.contains("the disk is full"), "{code} {text}");
     node.stop();
 }
@@ -56,9 +56,9 @@ fn wal_metrics_are_in_info_and_prometheus() {
     let node = Node::open(on_disk.storage("file"));
     let mut client = node.connect();
     for number in 0..100 {
-        assert_eq!(client.ask(&format!("SET key:{number} value")), ok());
+        assert_eq!(client.cmd(&format!("SET key:{number} value")), ok());
     }
-    let report = client.ask("INFO persistence");
+    let report = client.cmd("INFO persistence");
     let report = text(&report);
     assert_eq!(metric(&report, "aof_enabled"), 1.0);
     assert_eq!(metric(&report, "rdb_changes_since_last_save"), 100.0);
@@ -69,7 +69,7 @@ fn wal_metrics_are_in_info_and_prometheus() {
     let disk = metric(&report, "gridkv_log_disk_bytes");
     assert!(disk >= f64::from(5 << 20), "{disk}");
 
-    let (_, metrics) = page(node.engine.admin_address().unwrap(), "/metrics");
+    let (_, metrics) = http_get(node.engine.admin_address().unwrap(), "/metrics");
     assert_eq!(metric(&metrics, "gridkv_log_records_total"), 100.0);
     assert_eq!(metric(&metrics, "gridkv_log_failed_shards"), 0.0);
     assert_eq!(metric(&metrics, "gridkv_log_full_shards"), 0.0);

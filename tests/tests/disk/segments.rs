@@ -5,8 +5,8 @@ use gridkv_tests::client::{ok, text};
 use gridkv_tests::node::{Node, SHAPES, any_port, builder};
 use gridkv_tests::program::{Program, command, run};
 
-const REFUSED: [&str; 5] = ["128MiB", "256MiB", "4GiB", "512KiB", "3MiB"];
-const ALLOWED: &str = "expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB";
+const INVALID_SIZES: [&str; 5] = ["128MiB", "256MiB", "4GiB", "512KiB", "3MiB"];
+const SIZE_ERROR: &str = "expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB";
 
 /// The server rejects segment sizes that the format cannot represent.
 #[test]
@@ -14,16 +14,16 @@ fn server_rejects_oversized_segments() {
     let root = tempfile::tempdir().unwrap();
     let data = root.path().join("data");
     let to = data.to_str().unwrap();
-    for size in REFUSED {
+    for size in INVALID_SIZES {
         let arguments = ["--storage", "file", "--data", to, "--segment", size];
-        let ended = run(command(&arguments));
-        assert_ne!(ended.status.code(), Some(0), "{ended:?}");
-        let error: Vec<&str> = ended.err.lines().collect();
-        assert_eq!(error.len(), 1, "{ended:?}");
-        assert!(error[0].contains(size) && error[0].contains(ALLOWED), "{ended:?}");
+        let output = run(command(&arguments));
+        assert_ne!(output.status.code(), Some(0), "{output:?}");
+        let error: Vec<&str> = output.stderr.lines().collect();
+        assert_eq!(error.len(), 1, "{output:?}");
+        assert!(error[0].contains(size) && error[0].contains(SIZE_ERROR), "{output:?}");
         assert!(!data.exists(), "nothing is left behind");
     }
-    let help = run(command(&["--help"])).out;
+    let help = run(command(&["--help"])).stdout;
     assert!(help.contains("a power of two, 1MiB to 64MiB"), "{help}");
 }
 
@@ -34,32 +34,32 @@ fn restore_refuses_oversized_segments() {
     let (data, to) = (root.path().join("data"), root.path().join("restored"));
     let (data, to) = (data.to_str().unwrap(), to.to_str().unwrap());
     let mut program = Program::start(&["--storage", "file", "--data", data, "--segment", "1MiB"]);
-    assert_eq!(program.connect().ask("SET key value"), ok());
-    let taken = text(&program.connect().ask("GRIDKV SNAPSHOT one"));
+    assert_eq!(program.connect().cmd("SET key value"), ok());
+    let taken = text(&program.connect().cmd("GRIDKV SNAPSHOT one"));
     assert!(taken.ends_with("one"), "{taken}");
     assert_eq!(program.terminate().code(), Some(0));
     let from = format!("{data}/snapshots/one");
     let restore =
         |size| run(command(&["restore", "--from", &from, "--data", to, "--segment", size]));
-    for size in REFUSED {
-        let ended = restore(size);
-        assert_eq!(ended.status.code(), Some(1), "{ended:?}");
-        assert_eq!(ended.err.lines().count(), 1, "{ended:?}");
-        assert!(ended.err.contains(size) && ended.err.contains(ALLOWED), "{ended:?}");
+    for size in INVALID_SIZES {
+        let output = restore(size);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
+        assert!(output.stderr.contains(size) && output.stderr.contains(SIZE_ERROR), "{output:?}");
         assert!(!std::path::Path::new(to).exists(), "nothing is left behind");
     }
-    let ended = restore("64MiB");
-    assert_eq!(ended.status.code(), Some(0), "{ended:?}");
-    assert!(ended.out.contains("restored 1 keys"), "{ended:?}");
+    let output = restore("64MiB");
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    assert!(output.stdout.contains("restored 1 keys"), "{output:?}");
 }
 
 #[test]
 fn library_rejects_invalid_segment_sizes() {
-    for size in REFUSED {
+    for size in INVALID_SIZES {
         let refused = builder(SHAPES[0]).set("segment", size).unwrap_err();
         assert!(matches!(refused, ConfigError::Invalid { .. }), "{refused}");
         let error = refused.to_string();
-        assert!(error.contains(size) && error.contains(ALLOWED) && error.lines().count() == 1);
+        assert!(error.contains(size) && error.contains(SIZE_ERROR) && error.lines().count() == 1);
     }
     let root = tempfile::tempdir().unwrap();
     for bytes in [128 << 20, 256 << 20, u32::MAX, 0] {
@@ -81,6 +81,6 @@ fn library_rejects_invalid_segment_sizes() {
     let data = root.path().join("largest");
     let opened = builder(SHAPES[0]).set("segment", "64MiB").unwrap().storage("file").data(data);
     let node = Node::open(opened);
-    assert_eq!(node.connect().ask("SET key value"), ok());
+    assert_eq!(node.connect().cmd("SET key value"), ok());
     node.stop();
 }

@@ -10,7 +10,7 @@ use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::data::{on_disk, reopened, restore};
 use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::program::{command, run};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 /// Number of keys that each writer thread increments round-robin.
 const COUNTER_COUNT: usize = 40;
@@ -20,8 +20,8 @@ fn counter(writer: usize, index: usize) -> String {
 }
 
 /// Increments the counters until stopped. Each write waits for the previous acknowledgement.
-fn count_up(store: &Blocking, writer: usize, is_over: &AtomicBool) {
-    while !is_over.load(Ordering::Relaxed) {
+fn increment_counters(store: &Blocking, writer: usize, stop: &AtomicBool) {
+    while !stop.load(Ordering::Relaxed) {
         for index in 0..COUNTER_COUNT {
             store.increment(counter(writer, index), 1).expect("the increment succeeds");
         }
@@ -47,20 +47,20 @@ fn snapshot_during_writes_is_point_in_time() {
             store.set(format!("gone:{number}"), "x").unwrap();
             store.delete(format!("gone:{number}")).unwrap();
         }
-        let is_over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         let (info, before) = std::thread::scope(|scope| {
             for writer in 0..2 {
-                let (store, is_over) = (&store, &is_over);
-                scope.spawn(move || count_up(store, writer, is_over));
+                let (store, stop) = (&store, &stop);
+                scope.spawn(move || increment_counters(store, writer, stop));
             }
-            until("the counters have begun", || counters(&store, 1)[COUNTER_COUNT - 1] > 1);
+            wait_for("the counters have begun", || counters(&store, 1)[COUNTER_COUNT - 1] > 1);
             let before = [counters(&store, 0), counters(&store, 1)];
             let info = store.snapshot(Some("moment"));
             // Updates, new keys and deletions after the snapshot are not included.
             store.set("steady:0", "changed").unwrap();
             store.delete("steady:1").unwrap();
             store.set("late", "x").unwrap();
-            is_over.store(true, Ordering::Relaxed);
+            stop.store(true, Ordering::Relaxed);
             (info.unwrap(), before)
         });
         let after = [counters(&store, 0), counters(&store, 1)];
@@ -105,7 +105,7 @@ fn snapshot_is_unchanged_by_compaction() {
     let info = store.snapshot(Some("old")).unwrap();
     let compacted = || store.log_stats().unwrap().unwrap().compacted_bytes;
     let value = vec![b'v'; 100 << 10];
-    until("the log is compacted", || {
+    wait_for("the log is compacted", || {
         for number in 0..100 {
             store.set(format!("key:{number}"), value.clone()).unwrap();
         }
@@ -125,7 +125,7 @@ fn snapshot_is_unchanged_by_compaction() {
 
 /// Returns a field of `INFO persistence`.
 fn info(client: &mut gridkv_tests::client::Client, name: &str) -> String {
-    let report = client.ask("INFO persistence");
+    let report = client.cmd("INFO persistence");
     let report = text(&report);
     let found = report.lines().find_map(|line| line.strip_prefix(&format!("{name}:")));
     found.unwrap_or_else(|| panic!("{name} is not in {report}")).to_owned()
@@ -138,41 +138,41 @@ fn bgsave_save_lastsave_and_info_report_snapshots() {
     let node = Node::open(on_disk(SHAPES[2], &data));
     let mut client = node.connect();
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    let last_save = |client: &mut gridkv_tests::client::Client| match client.ask("LASTSAVE") {
+    let last_save = |client: &mut gridkv_tests::client::Client| match client.cmd("LASTSAVE") {
         Value::Integer(time) => u64::try_from(time).unwrap(),
         other => panic!("a time, not {other:?}"),
     };
     let started_at = last_save(&mut client);
     assert!(started_at <= now() && started_at + 60 > now());
-    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.cmd("SET key value"), ok());
     assert_eq!(info(&mut client, "rdb_changes_since_last_save"), "1");
     assert_eq!(info(&mut client, "rdb_saves"), "0");
 
-    assert_eq!(client.ask("BGSAVE"), Value::Simple(b"Background saving started".to_vec()));
-    until("the snapshot completes", || info(&mut client, "rdb_bgsave_in_progress") == "0");
+    assert_eq!(client.cmd("BGSAVE"), Value::Simple(b"Background saving started".to_vec()));
+    wait_for("the snapshot completes", || info(&mut client, "rdb_bgsave_in_progress") == "0");
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "ok");
     assert_eq!(info(&mut client, "rdb_changes_since_last_save"), "0");
     assert_eq!(info(&mut client, "rdb_saves"), "1");
     assert!(last_save(&mut client) >= started_at);
-    assert_eq!(client.ask("SAVE"), ok());
+    assert_eq!(client.cmd("SAVE"), ok());
     assert_eq!(std::fs::read_dir(data.join("snapshots")).unwrap().count(), 2);
 
-    until("a second one is refused while one is in progress", || {
+    wait_for("a second one is refused while one is in progress", || {
         client.send(&["BGSAVE"]);
         client.send(&["BGSAVE"]);
         let _ = client.reply();
         text(&client.reply()) == "ERR Background save already in progress"
     });
-    until("the snapshot completes", || info(&mut client, "rdb_bgsave_in_progress") == "0");
+    wait_for("the snapshot completes", || info(&mut client, "rdb_bgsave_in_progress") == "0");
 
     let path = data.join("snapshots").join("by-name");
-    assert_eq!(client.ask("GRIDKV SNAPSHOT by-name"), bulk(path.to_str().unwrap()));
-    let refused = client.ask("GRIDKV SNAPSHOT by-name");
+    assert_eq!(client.cmd("GRIDKV SNAPSHOT by-name"), bulk(path.to_str().unwrap()));
+    let refused = client.cmd("GRIDKV SNAPSHOT by-name");
     assert!(text(&refused).contains("already exists: choose another name"), "{refused:?}");
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "err");
-    let reply = text(&client.ask("GRIDKV SNAPSHOT ../elsewhere"));
+    let reply = text(&client.cmd("GRIDKV SNAPSHOT ../elsewhere"));
     assert!(reply.starts_with("ERR a snapshot name may contain only letters"), "{reply}");
-    assert_eq!(client.ask("SAVE"), ok());
+    assert_eq!(client.cmd("SAVE"), ok());
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "ok");
     node.stop();
 }
@@ -182,7 +182,7 @@ fn memory_store_rejects_snapshots_with_a_reason() {
     let node = Node::on_one_core();
     let mut client = node.connect();
     for command in ["BGSAVE", "SAVE", "GRIDKV SNAPSHOT"] {
-        let refused = client.ask(command);
+        let refused = client.cmd(command);
         let error = text(&refused);
         assert!(error.starts_with("ERR snapshots require on-disk storage"), "{error}");
     }
@@ -198,19 +198,19 @@ fn memory_store_rejects_snapshots_with_a_reason() {
 /// filler.
 const OVERWRITTEN: usize = 100;
 
-fn overwritten(index: usize) -> String {
+fn overwritten_key(index: usize) -> String {
     format!("overwritten:{index}")
 }
 
 /// Overwrites all keys in rounds, and counts the acknowledged writes to each.
-fn overwrite(store: &Blocking, acknowledged: &[AtomicU64], is_over: &AtomicBool) {
+fn overwrite(store: &Blocking, acknowledged: &[AtomicU64], stop: &AtomicBool) {
     let filler = "x".repeat(20_000);
     for round in 1_u64.. {
         for (index, rounds) in acknowledged.iter().enumerate() {
-            if is_over.load(Ordering::Relaxed) {
+            if stop.load(Ordering::Relaxed) {
                 return;
             }
-            store.set(overwritten(index), format!("{round} {filler}")).expect("write succeeds");
+            store.set(overwritten_key(index), format!("{round} {filler}")).expect("write succeeds");
             rounds.store(round, Ordering::SeqCst);
         }
     }
@@ -223,11 +223,11 @@ fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
     let (from, to) = (text(snapshot), text(data));
     let restored = run(command(&["restore", "--from", &from, "--data", &to]));
     assert_eq!(restored.status.code(), Some(0), "{restored:?}");
-    assert!(restored.out.contains(&format!("restored {OVERWRITTEN} keys")), "{restored:?}");
+    assert!(restored.stdout.contains(&format!("restored {OVERWRITTEN} keys")), "{restored:?}");
     let node = Node::open(reopened(2, data));
     let store = node.engine.handle().blocking();
     for (index, rounds) in acknowledged.iter().enumerate() {
-        let value = store.get(overwritten(index)).expect("the read succeeds");
+        let value = store.get(overwritten_key(index)).expect("the read succeeds");
         let value = String::from_utf8(value.expect("it was acknowledged")).expect("a text");
         let round = value.split(' ').next().and_then(|round| round.parse::<u64>().ok());
         let found = round.expect("a round");
@@ -245,23 +245,23 @@ fn snapshots_during_segment_removal_keep_acknowledged_writes() {
     let node = Node::open(on_disk(SHAPES[2], &root.path().join("data")));
     let store = node.engine.handle().blocking();
     let acknowledged: Vec<AtomicU64> = (0..OVERWRITTEN).map(|_| AtomicU64::new(0)).collect();
-    let is_over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let written = || store.log_stats().unwrap().unwrap().written_bytes;
     let taken: Vec<_> = std::thread::scope(|scope| {
         let writer = node.engine.handle().blocking();
-        let (rounds, is_over) = (&acknowledged, &is_over);
-        scope.spawn(move || overwrite(&writer, rounds, is_over));
+        let (rounds, stop) = (&acknowledged, &stop);
+        scope.spawn(move || overwrite(&writer, rounds, stop));
         let take = |number: u64| {
             // Vary the delay, to hit different points of a segment's life cycle.
             let before = written();
             for step in 1..=number {
-                until("files are emptied", || written() > before + (step << 19));
+                wait_for("files are emptied", || written() > before + (step << 19));
             }
-            let known: Vec<u64> = rounds.iter().map(|it| it.load(Ordering::SeqCst)).collect();
-            (store.snapshot(Some(&format!("number-{number}"))), known)
+            let acked: Vec<u64> = rounds.iter().map(|it| it.load(Ordering::SeqCst)).collect();
+            (store.snapshot(Some(&format!("number-{number}"))), acked)
         };
         let taken = (0..SNAPSHOTS).map(take).collect();
-        is_over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         taken
     });
     node.stop();
@@ -269,9 +269,9 @@ fn snapshots_during_segment_removal_keep_acknowledged_writes() {
         assert!(taken.is_ok(), "snapshot {number}: {taken:?}");
     }
     for number in [SNAPSHOTS / 2, SNAPSHOTS - 1] {
-        let (taken, known) = &taken[number as usize];
+        let (taken, acked) = &taken[number as usize];
         let path = &taken.as_ref().unwrap().path;
-        assert_restored(path, &root.path().join(format!("restored-{number}")), known);
+        assert_restored(path, &root.path().join(format!("restored-{number}")), acked);
     }
 }
 
@@ -289,14 +289,14 @@ fn scheduled_snapshots_are_taken_and_pruned() {
         names.sort_unstable();
         names
     };
-    until("no other is in progress", || {
+    wait_for("no other is in progress", || {
         node.engine.handle().blocking().snapshot(Some("mine")).is_ok()
     });
-    until("a scheduled snapshot exists", || names().len() > 1);
+    wait_for("a scheduled snapshot exists", || names().len() > 1);
     let first = names()[0].clone();
     assert!(first.starts_with("auto-"), "{first}");
-    until("the first snapshot is removed", || !names().contains(&first));
-    until("the retention limit is reached", || names().len() == 4);
+    wait_for("the first snapshot is removed", || !names().contains(&first));
+    wait_for("the retention limit is reached", || names().len() == 4);
     assert!(names().contains(&"mine".to_owned()));
     node.stop();
 }

@@ -28,8 +28,8 @@ fn one_caller_loads_while_others_wait() {
     let both = block_on(zip(call(Ok("loaded")), call(Err(Error::Overflow))));
     assert_eq!(both, (Ok(b"loaded".to_vec()), Ok(b"loaded".to_vec())));
     let store = store.blocking();
-    let overtaken = || store.set("other", "newer").map(|()| b"older".to_vec());
-    let value = store.get_or_try_insert_with("other", Expiry::Never, overtaken);
+    let racing_load = || store.set("other", "newer").map(|()| b"older".to_vec());
+    let value = store.get_or_try_insert_with("other", Expiry::Never, racing_load);
     assert_eq!(value, Ok(b"newer".to_vec()));
     node.stop();
 }
@@ -44,13 +44,13 @@ fn listener_is_notified_of_each_eviction() {
     let node =
         Node::open(builder(SHAPES[0]).max_memory(1 << 20, Eviction::Random).on_removal(listener));
     let store = node.engine.handle().blocking();
-    let mut gone = BTreeSet::new();
+    let mut evicted = BTreeSet::new();
     for number in 0..3_000 {
         store.set(number.to_string(), [7; 1_000]).unwrap();
-        gone.extend(removals.try_iter().inspect(|key| assert_eq!(store.get(key), Ok(None))));
+        evicted.extend(removals.try_iter().inspect(|key| assert_eq!(store.get(key), Ok(None))));
     }
-    assert_eq!(gone.len() as u64 + store.stats().unwrap().key_count, 3_000);
-    assert!(gone.len() > 1_000);
+    assert_eq!(evicted.len() as u64 + store.stats().unwrap().key_count, 3_000);
+    assert!(evicted.len() > 1_000);
     node.stop();
 }
 
@@ -75,8 +75,8 @@ fn listener_is_notified_of_expiry_after_restart() {
             node.stop();
             node = open();
         }
-        let heard = removals.recv_timeout(Duration::from_secs(60));
-        assert_eq!(heard, Ok((b"session".to_vec(), RemovalCause::Expired)), "{storage}");
+        let removal = removals.recv_timeout(Duration::from_secs(60));
+        assert_eq!(removal, Ok((b"session".to_vec(), RemovalCause::Expired)), "{storage}");
         node.stop();
     }
 }

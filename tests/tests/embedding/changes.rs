@@ -14,7 +14,7 @@ use gridkv_tests::node::{Node, SHAPES, builder};
 struct Mirror(BTreeMap<Vec<u8>, Vec<u8>>);
 
 impl Mirror {
-    fn take(&mut self, change: Change) {
+    fn apply(&mut self, change: Change) {
         match change {
             Change::Set { key, value, .. } => drop(self.0.insert(key, value)),
             Change::Deleted { key, .. } => drop(self.0.remove(&key)),
@@ -34,7 +34,7 @@ fn follower_mirrors_the_store() {
         let follower = std::thread::spawn(move || {
             let mut mirror = Mirror::default();
             while let Some(change) = block_on(changes.next()) {
-                mirror.take(change);
+                mirror.apply(change);
             }
             mirror
         });
@@ -79,30 +79,30 @@ fn follower_resumes_and_learns_of_gaps() {
     let mut changes = store.changes().unwrap();
     ["a", "b", "other:c", "d"].iter().for_each(|key| set(key));
     assert_eq!(key_of(changes.next()), "a");
-    let place: ChangeCursor = changes.cursor().to_string().parse().unwrap();
+    let cursor: ChangeCursor = changes.cursor().to_string().parse().unwrap();
     assert_eq!(key_of(changes.next()), "b");
-    let mut again = store.changes_since(&place).unwrap();
-    assert_eq!([key_of(again.next()), key_of(again.next())], ["b", "other:c"]);
-    let mut some = store.changes_since(&place).unwrap().prefix("other:");
-    assert_eq!((key_of(some.next()), some.try_next()), ("other:c".to_owned(), None));
+    let mut resumed = store.changes_since(&cursor).unwrap();
+    assert_eq!([key_of(resumed.next()), key_of(resumed.next())], ["b", "other:c"]);
+    let mut filtered = store.changes_since(&cursor).unwrap().prefix("other:");
+    assert_eq!((key_of(filtered.next()), filtered.try_next()), ("other:c".to_owned(), None));
 
     store.clear().unwrap();
-    assert_eq!(some.next(), Some(Change::Cleared { shard: 0 }));
+    assert_eq!(filtered.next(), Some(Change::Cleared { shard: 0 }));
     // Write more changes than the change log retains.
     (0..5_000).for_each(|number| set(&format!("other:{number}")));
-    assert_eq!(some.next(), Some(Change::Lagged { shard: 0 }));
-    let mut rest = vec![key_of(some.next())];
+    assert_eq!(filtered.next(), Some(Change::Lagged { shard: 0 }));
+    let mut rest = vec![key_of(filtered.next())];
     while rest.last().is_some_and(|key| key != "other:4999") {
-        rest.push(key_of(some.next()));
+        rest.push(key_of(filtered.next()));
     }
-    let kept = 5_000 - rest.len()..5_000;
-    assert!(kept.start > 0 && rest.len() > 100, "{kept:?}");
-    assert!(rest.iter().eq(&kept.map(|number| format!("other:{number}")).collect::<Vec<_>>()));
+    let retained = 5_000 - rest.len()..5_000;
+    assert!(retained.start > 0 && rest.len() > 100, "{retained:?}");
+    assert!(rest.iter().eq(&retained.map(|number| format!("other:{number}")).collect::<Vec<_>>()));
     engine.shutdown().unwrap();
 
     // A new engine instance has no record of the changes in between.
     let engine = Engine::builder().storage("memory").cores(1).change_log(64 << 10).open().unwrap();
-    let mut changes = engine.handle().blocking().changes_since(&place).unwrap();
+    let mut changes = engine.handle().blocking().changes_since(&cursor).unwrap();
     assert_eq!((changes.next(), changes.try_next()), (Some(Change::Lagged { shard: 0 }), None));
     engine.shutdown().unwrap();
     assert_eq!(changes.next(), None, "the stream ends at shutdown");
@@ -111,8 +111,8 @@ fn follower_resumes_and_learns_of_gaps() {
 #[test]
 fn durable_changes_are_shown_at_any_durability() {
     for durability in ["commit", "interval:10ms", "none"] {
-        let place = tempfile::tempdir().unwrap();
-        let builder = Engine::builder().data(place.path()).cores(1).change_log(1 << 20);
+        let directory = tempfile::tempdir().unwrap();
+        let builder = Engine::builder().data(directory.path()).cores(1).change_log(1 << 20);
         let engine = builder.set("durability", durability).unwrap().open().unwrap();
         let store = engine.handle().blocking();
         let mut changes = store.changes().unwrap();
@@ -141,8 +141,8 @@ fn running_tasks_writes_reach_followers() {
         Ok::<_, Error>(())
     });
     drop(block_on(task));
-    let seen = block_on(StreamExt::next(&mut changes));
-    assert!(matches!(seen, Some(Change::Set { .. })));
+    let change = block_on(StreamExt::next(&mut changes));
+    assert!(matches!(change, Some(Change::Set { .. })));
     engine.shutdown().unwrap();
 }
 

@@ -119,9 +119,9 @@ fn forked_child_fails_and_spares_the_parent() {
     let child = unsafe { libc::fork() };
     if child == 0 {
         let errors = [store.get("key").err(), store.delete("key").err()];
-        let is_right = errors == [const { Some(Error::Forked) }; 2] && engine.shutdown().is_ok();
+        let is_expected = errors == [const { Some(Error::Forked) }; 2] && engine.shutdown().is_ok();
         // SAFETY: `_exit` terminates the child without running the parent's exit handlers.
-        unsafe { libc::_exit(i32::from(!is_right)) };
+        unsafe { libc::_exit(i32::from(!is_expected)) };
     }
     let mut status = -1;
     // SAFETY: `status` outlives the call.

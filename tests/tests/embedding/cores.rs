@@ -11,15 +11,15 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::clients_per_core;
 
 /// Connects clients sequentially, so that each core gets the same number.
-fn evenly_spread(node: &Node, count: usize) -> Vec<Client> {
+fn connect_evenly(node: &Node, count: usize) -> Vec<Client> {
     let connect = |_| {
         let mut client = node.connect();
-        assert_eq!(client.ask("ECHO here"), bulk("here"));
+        assert_eq!(client.cmd("ECHO here"), bulk("here"));
         client
     };
     (0..count).map(connect).collect()
@@ -31,26 +31,26 @@ fn commands_on_many_keys_reach_all_cores() {
         let node = Node::start(shape);
         let mut client = node.connect();
         let keys: Vec<String> = (0..1_000).map(|number| format!("key:{number}")).collect();
-        let words = |name: &str| -> Vec<String> {
+        let args = |name: &str| -> Vec<String> {
             std::iter::once(name.to_owned()).chain(keys.iter().cloned()).collect()
         };
         let pairs: Vec<String> =
             keys.iter().flat_map(|key| [key.clone(), format!("{key}!")]).collect();
         let set = [vec!["MSET".to_owned()], pairs.clone()].concat();
         assert_eq!(client.call(&set), ok());
-        assert_eq!(client.call(&words("EXISTS")), Value::Integer(1_000));
+        assert_eq!(client.call(&args("EXISTS")), Value::Integer(1_000));
         let values = keys.iter().map(|key| bulk(format!("{key}!"))).collect();
-        assert_eq!(client.call(&words("MGET")), Value::Array(values));
+        assert_eq!(client.call(&args("MGET")), Value::Array(values));
         let set_new =
             [vec!["MSETNX".to_owned(), "fresh".to_owned(), "1".to_owned()], pairs].concat();
         assert_eq!(client.call(&set_new), Value::Integer(0));
-        assert_eq!(client.ask("EXISTS fresh"), Value::Integer(0));
-        assert_eq!(client.call(&words("TOUCH")), Value::Integer(1_000));
-        assert_eq!(client.ask("DBSIZE"), Value::Integer(1_000));
-        assert_eq!(client.call(&words("DEL")), Value::Integer(1_000));
-        assert_eq!(client.call(&words("UNLINK")), Value::Integer(0));
+        assert_eq!(client.cmd("EXISTS fresh"), Value::Integer(0));
+        assert_eq!(client.call(&args("TOUCH")), Value::Integer(1_000));
+        assert_eq!(client.cmd("DBSIZE"), Value::Integer(1_000));
+        assert_eq!(client.call(&args("DEL")), Value::Integer(1_000));
+        assert_eq!(client.call(&args("UNLINK")), Value::Integer(0));
         assert_eq!(client.call(&set_new), Value::Integer(1));
-        assert_eq!(client.ask("DBSIZE"), Value::Integer(1_001));
+        assert_eq!(client.cmd("DBSIZE"), Value::Integer(1_001));
         node.stop();
     }
 }
@@ -63,10 +63,10 @@ fn very_wide_command_needs_no_more_input() {
     for shard in [0, 1] {
         // Use more keys than a connection's initial window of 16 outstanding requests, but fewer
         // than a long command has.
-        let mut words = vec!["MGET".to_owned()];
-        words.extend(node.keys_of(shard, 100));
+        let mut args = vec!["MGET".to_owned()];
+        args.extend(node.shard_keys(shard, 100));
         // Use a new connection each time, because an old connection's window has grown.
-        assert_eq!(node.connect().call(&words), Value::Array(vec![Value::Null; 100]));
+        assert_eq!(node.connect().call(&args), Value::Array(vec![Value::Null; 100]));
     }
     node.stop();
 }
@@ -74,8 +74,8 @@ fn very_wide_command_needs_no_more_input() {
 #[test]
 fn rename_across_cores_keeps_value_and_expiry() {
     let node = Node::on_two_cores();
-    let (here, there) = (&node.keys_of(0, 1)[0], &node.keys_of(1, 1)[0]);
-    for (from, to) in [(here, there), (there, here)] {
+    let (first, second) = (&node.shard_keys(0, 1)[0], &node.shard_keys(1, 1)[0]);
+    for (from, to) in [(first, second), (second, first)] {
         let mut client = node.connect();
         assert_eq!(client.call(&["SET", from, "value", "PXAT", "9999999999999"]), ok());
         assert_eq!(client.call(&["COPY", from, to]), Value::Integer(1));
@@ -105,18 +105,18 @@ fn rename_across_cores_keeps_value_and_expiry() {
 fn msetnx_sets_all_keys_or_none() {
     const WRITERS: usize = 4;
     let node = Node::on_two_cores();
-    let keys = [node.keys_of(0, 3), node.keys_of(1, 3)].concat();
+    let keys = [node.shard_keys(0, 3), node.shard_keys(1, 3)].concat();
     let mut reader = node.connect();
     let mut win_count = 0;
     let mut clients: Vec<Client> = (0..WRITERS).map(|_| node.connect()).collect();
     for round in 0..400 {
         for (writer, client) in clients.iter_mut().enumerate() {
             let value = format!("{round}:{writer}");
-            let mut words = vec!["MSETNX".to_owned()];
+            let mut args = vec!["MSETNX".to_owned()];
             for offset in 0..keys.len() {
-                words.extend([keys[(offset + writer) % keys.len()].clone(), value.clone()]);
+                args.extend([keys[(offset + writer) % keys.len()].clone(), value.clone()]);
             }
-            client.send(&words);
+            client.send(&args);
         }
         let wins: Vec<bool> =
             clients.iter_mut().map(|it| it.reply() == Value::Integer(1)).collect();
@@ -138,7 +138,7 @@ fn counters_on_all_cores_lose_no_increment() {
     const CLIENTS: usize = 6;
     const INCREMENTS: usize = 300;
     let node = Node::start(SHAPES[2]);
-    let keys = node.key_of_each_shard();
+    let keys = node.key_per_shard();
     std::thread::scope(|scope| {
         for _ in 0..CLIENTS {
             let (mut client, keys) = (node.connect(), &keys);
@@ -163,13 +163,13 @@ fn clients_are_spread_over_the_cores_evenly() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     let clients: Vec<Client> = (0..100).map(|_| node.connect()).collect();
     let counts = || clients_per_core(&node);
-    until("all clients are served", || counts().iter().sum::<usize>() == 100);
+    wait_for("all clients are served", || counts().iter().sum::<usize>() == 100);
     let core_count = node.engine.core_count();
     for count in counts() {
         assert!(count.abs_diff(100 / core_count) <= 2, "{:?}", counts());
     }
     drop(clients);
-    until("no client is left", || counts().iter().sum::<usize>() == 0);
+    wait_for("no client is left", || counts().iter().sum::<usize>() == 0);
     node.stop();
 }
 
@@ -177,7 +177,7 @@ fn clients_are_spread_over_the_cores_evenly() {
 fn panic_on(node: &Node, key: &str) {
     assert_eq!(node.engine.handle().blocking().set(key, POISON), Err(Error::Interrupted));
     assert_eq!(Error::Interrupted.outcome(), Outcome::Unknown);
-    until("the core has stopped", || !node.engine.handle().stopped_cores().is_empty());
+    wait_for("the core has stopped", || !node.engine.handle().stopped_cores().is_empty());
 }
 
 #[test]
@@ -186,8 +186,8 @@ fn panic_stops_only_its_own_core() {
     if node.engine.core_count() < 2 {
         return;
     }
-    let (dead, alive) = (&node.keys_of(1, 1)[0], &node.keys_of(0, 1)[0]);
-    let mut clients = evenly_spread(&node, 8);
+    let (dead, alive) = (&node.shard_keys(1, 1)[0], &node.shard_keys(0, 1)[0]);
+    let mut clients = connect_evenly(&node, 8);
     for client in &mut clients {
         assert_eq!(client.call(&["SET", alive, "value"]), ok());
     }
@@ -212,19 +212,19 @@ fn panic_stops_only_its_own_core() {
         "RANDOMKEY".to_owned(),
         "CLIENT LIST".to_owned(),
     ] {
-        let reply = client.ask(&line);
-        let shown = format!("{reply:?}");
+        let reply = client.cmd(&line);
+        let debug = format!("{reply:?}");
         let text = match &reply {
             Value::Array(parts) => text(&parts[1]),
             other => text(other),
         };
-        assert!(text.contains("stopped"), "{line}: {shown}");
+        assert!(text.contains("stopped"), "{line}: {debug}");
     }
     let store = node.engine.handle().blocking();
     assert_eq!(store.get(dead), Err(Error::CoreStopped { core: 1 }));
     assert_eq!(store.set(alive, "again"), Ok(()));
     let (status, page) =
-        gridkv_tests::program::page(node.engine.admin_address().unwrap(), "/healthz");
+        gridkv_tests::program::http_get(node.engine.admin_address().unwrap(), "/healthz");
     assert_eq!((status, page.as_str()), (503, "stopped cores: [1]\n"));
     assert!(node.engine.shutdown().is_err(), "shutdown reports the panic");
 }
@@ -236,8 +236,8 @@ fn dead_cores_clients_free_the_limit() {
     if node.engine.core_count() < 2 {
         return;
     }
-    let (dead, alive) = (&node.keys_of(1, 1)[0], &node.keys_of(0, 1)[0]);
-    let mut clients = evenly_spread(&node, 4);
+    let (dead, alive) = (&node.shard_keys(1, 1)[0], &node.shard_keys(0, 1)[0]);
+    let mut clients = connect_evenly(&node, 4);
     clients.iter_mut().for_each(|client| assert_eq!(client.call(&["SET", alive, "value"]), ok()));
     panic_on(&node, dead);
     // Two of the four clients are gone, so two new ones can connect.
@@ -257,17 +257,17 @@ fn requests_to_a_stopping_core_are_answered() {
         if node.engine.core_count() < 2 {
             return;
         }
-        let dead = node.keys_of(1, 1)[0].clone();
-        let is_over = Arc::new(AtomicBool::new(false));
+        let dead = node.shard_keys(1, 1)[0].clone();
+        let is_done = Arc::new(AtomicBool::new(false));
         let failed_count = Arc::new(AtomicUsize::new(0));
         let callers: Vec<_> = (0..8)
             .map(|caller| {
-                let (is_over, failed_count) = (Arc::clone(&is_over), Arc::clone(&failed_count));
+                let (is_done, failed_count) = (Arc::clone(&is_done), Arc::clone(&failed_count));
                 let handle = node.engine.handle();
                 let dead = dead.clone();
                 std::thread::spawn(move || {
                     // Issue far more concurrent calls than the mailbox holds.
-                    while !is_over.load(Ordering::Acquire) {
+                    while !is_done.load(Ordering::Acquire) {
                         let calls = (0..400).map(|_| handle.set(&dead, format!("{caller}")));
                         let results = futures_lite::future::block_on(join_all(calls));
                         if results.iter().any(Result::is_err) {
@@ -278,14 +278,14 @@ fn requests_to_a_stopping_core_are_answered() {
                 })
             })
             .collect();
-        let alive = node.keys_of(0, 1)[0].clone();
-        let block = ["MULTI", &format!("SET {alive} v"), &format!("SET {dead} v"), "EXEC"];
-        let block: Vec<u8> =
-            block.iter().flat_map(|it| encode(&it.split(' ').collect::<Vec<_>>())).collect();
-        let mut in_blocks: Vec<Client> = (0..4).map(|_| node.connect()).collect();
-        in_blocks.iter_mut().for_each(|client| client.send_raw(&block.repeat(100)));
+        let alive = node.shard_keys(0, 1)[0].clone();
+        let transaction = ["MULTI", &format!("SET {alive} v"), &format!("SET {dead} v"), "EXEC"];
+        let transaction: Vec<u8> =
+            transaction.iter().flat_map(|it| encode(&it.split(' ').collect::<Vec<_>>())).collect();
+        let mut transaction_clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
+        transaction_clients.iter_mut().for_each(|client| client.send_raw(&transaction.repeat(100)));
         // These clients must also be served while the target core's mailbox is full.
-        let mut clients = evenly_spread(&node, 4);
+        let mut clients = connect_evenly(&node, 4);
         for client in &mut clients {
             let incr = encode(&["INCR", "counter"]).repeat(200);
             client.send_raw(&[incr, encode(&["GET", &dead]).repeat(200)].concat());
@@ -294,18 +294,18 @@ fn requests_to_a_stopping_core_are_answered() {
         for client in &mut clients {
             // Each request gets a reply, unless its connection belonged to the stopped core and is
             // closed.
-            let all = (0..400).map_while(|_| client.try_reply_bytes().ok()).count();
-            let is_closed = all < 400;
-            assert!(is_closed || all == 400);
+            let reply_count = (0..400).map_while(|_| client.try_reply_bytes().ok()).count();
+            let is_closed = reply_count < 400;
+            assert!(is_closed || reply_count == 400);
         }
-        for client in &mut in_blocks {
-            let all = (0..400).map_while(|_| client.try_reply_bytes().ok()).count();
-            assert!(all <= 400);
+        for client in &mut transaction_clients {
+            let reply_count = (0..400).map_while(|_| client.try_reply_bytes().ok()).count();
+            assert!(reply_count <= 400);
         }
         // Transactions that were lost with the stopped core must not leave locks on the other core.
         assert_eq!(node.connect().call(&["SET", &alive, "after"]), ok());
-        until("every caller has failed", || failed_count.load(Ordering::Acquire) == 8);
-        is_over.store(true, Ordering::Release);
+        wait_for("every caller has failed", || failed_count.load(Ordering::Acquire) == 8);
+        is_done.store(true, Ordering::Release);
         callers.into_iter().for_each(|thread| thread.join().unwrap());
         assert!(node.engine.shutdown().is_err(), "round {round}");
     }
@@ -335,15 +335,15 @@ fn slow_core_delays_only_its_callers() {
         return;
     }
     let store = node.engine.handle().blocking();
-    let (near, far) = (&node.keys_of(0, 1)[0], &node.keys_of(1, 1)[0]);
-    store.set(near, "value").unwrap();
-    let mut clients = evenly_spread(&node, 4);
+    let (fast_key, slow_key) = (&node.shard_keys(0, 1)[0], &node.shard_keys(1, 1)[0]);
+    store.set(fast_key, "value").unwrap();
+    let mut clients = connect_evenly(&node, 4);
     for client in &mut clients {
-        assert_eq!(client.call(&["GET", near]), bulk("value"));
+        assert_eq!(client.call(&["GET", fast_key]), bulk("value"));
     }
     let (release, released) = channel::<()>();
     let (blocked, is_blocked) = channel();
-    let key = far.clone();
+    let key = slow_key.clone();
     let blocker = std::thread::spawn(move || {
         store.run_on(key, move |_| (blocked.send(()), released.recv())).map(drop)
     });
@@ -351,7 +351,7 @@ fn slow_core_delays_only_its_callers() {
     // Only the clients of the unblocked core get replies.
     clients.iter_mut().for_each(|client| client.send(&["PING"]));
     let mut served = Vec::new();
-    until("two clients have a reply", || {
+    wait_for("two clients have a reply", || {
         served.extend(clients.extract_if(.., |client| !client.has_no_input()));
         served.len() == 2
     });
@@ -362,10 +362,10 @@ fn slow_core_delays_only_its_callers() {
     // Send more bytes than may be outstanding to one core.
     let value = "v".repeat(8 << 20);
     let mut send = greedy.sender();
-    let requests = encode(&["SET", far, &value]).repeat(6);
+    let requests = encode(&["SET", slow_key, &value]).repeat(6);
     let sending = std::thread::spawn(move || send(&requests));
     for _ in 0..5_000 {
-        assert_eq!(other.call(&["GET", near]), bulk("value"));
+        assert_eq!(other.call(&["GET", fast_key]), bulk("value"));
     }
     release.send(()).unwrap();
     (0..6).for_each(|_| assert_eq!(greedy.reply(), ok()));

@@ -10,7 +10,7 @@ use gridkv::{
     Outcome, SetOptions, SetOutcome, Shard,
 };
 use gridkv_tests::fragile::{POISON, fragile};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 /// Returns a builder for an engine that creates no files.
 fn memory() -> Builder {
@@ -22,7 +22,7 @@ fn open() -> Engine {
 }
 
 /// Exercises the calls that combine two operations atomically.
-async fn use_together(store: &Handle, key: &str) {
+async fn check_compound_calls(store: &Handle, key: &str) {
     assert_eq!(store.append(key, "one").await, Ok(3));
     assert_eq!(store.append(key, " more").await, Ok(8));
     let found = store.get_versioned(key).await.ok().flatten().expect("the key exists");
@@ -44,7 +44,7 @@ async fn use_together(store: &Handle, key: &str) {
 }
 
 /// Exercises the whole API. It runs on any executor.
-async fn use_all(store: Handle, prefix: &'static str) {
+async fn check_api(store: Handle, prefix: &'static str) {
     let key = |name: &str| format!("{prefix}:{name}");
     assert_eq!(store.get(key("a")).await, Ok(None));
     assert_eq!(store.set(key("a"), "1").await, Ok(()));
@@ -53,8 +53,8 @@ async fn use_all(store: Handle, prefix: &'static str) {
     assert_eq!(store.exists(key("a")).await, Ok(true));
     assert_eq!(store.time_to_live(key("a")).await, Ok(Some(None)));
     assert_eq!(store.expire(key("a"), Expiry::After(Duration::from_secs(100))).await, Ok(true));
-    let left = store.time_to_live(key("a")).await.expect("the engine is open");
-    assert!(left.flatten().is_some_and(|left| left <= Duration::from_secs(100)));
+    let ttl = store.time_to_live(key("a")).await.expect("the engine is open");
+    assert!(ttl.flatten().is_some_and(|ttl| ttl <= Duration::from_secs(100)));
 
     let found = store.get_versioned(key("a")).await.ok().flatten().expect("the key exists");
     let swapped = store.compare_and_set(key("a"), found.version, "swapped").await;
@@ -80,7 +80,7 @@ async fn use_all(store: Handle, prefix: &'static str) {
     assert_eq!(store.delete(key("a")).await, Ok(true));
     assert_eq!(store.delete(key("a")).await, Ok(false));
 
-    use_together(&store, &key("a")).await;
+    check_compound_calls(&store, &key("a")).await;
 
     let batch = store.batch().set(key("b"), "5").increment(key("b"), 2).get(key("b")).get(key("c"));
     let results = batch.delete(key("b")).increment(key("max"), 1).run().await;
@@ -109,18 +109,18 @@ fn any_executor_and_plain_threads_use_one_engine() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
     let tokio_store = engine.handle();
     let in_tokio = std::thread::spawn(move || {
-        runtime.block_on(async { tokio::spawn(use_all(tokio_store, "tokio")).await.unwrap() });
+        runtime.block_on(async { tokio::spawn(check_api(tokio_store, "tokio")).await.unwrap() });
     });
     let smol_store = engine.handle();
     let in_smol =
-        std::thread::spawn(move || smol::block_on(smol::spawn(use_all(smol_store, "smol"))));
+        std::thread::spawn(move || smol::block_on(smol::spawn(check_api(smol_store, "smol"))));
     let store = engine.handle().blocking();
     for number in 0..500 {
         let key = format!("thread:{number}");
         assert_eq!(store.set(&key, "value"), Ok(()));
         assert_eq!(store.get(&key), Ok(Some(b"value".to_vec())));
     }
-    block_on(use_all(engine.handle(), "here"));
+    block_on(check_api(engine.handle(), "here"));
     in_tokio.join().unwrap();
     in_smol.join().unwrap();
     // Each of the three prefixes leaves two keys: `n` and `max`.
@@ -134,7 +134,8 @@ fn scan_returns_each_stable_key_once() {
     let engine = open();
     let store = engine.handle();
     let blocking = store.blocking();
-    let names = |of: &str| (0..20_000).map(|it| format!("{of}:{it}")).collect::<BTreeSet<_>>();
+    let names =
+        |prefix: &str| (0..20_000).map(|it| format!("{prefix}:{it}")).collect::<BTreeSet<_>>();
     names("stays").iter().for_each(|key| blocking.set(key, "value").unwrap());
     let writer = std::thread::spawn({
         let blocking = blocking.clone();
@@ -147,11 +148,11 @@ fn scan_returns_each_stable_key_once() {
     writer.join().unwrap();
 
     // Repeat the scan page by page, round-tripping the cursor through text.
-    let (mut place, mut found) = (Some(Cursor::START), Vec::new());
-    while let Some(from) = place {
+    let (mut cursor, mut found) = (Some(Cursor::START), Vec::new());
+    while let Some(from) = cursor {
         let page = block_on(store.scan(from, "new:")).unwrap();
         found.extend(page.keys);
-        place = page.next.map(|it| it.to_string().parse().unwrap());
+        cursor = page.next.map(|it| it.to_string().parse().unwrap());
     }
     assert_eq!(found.len(), 20_000);
     assert_eq!(found.into_iter().map(text).collect::<BTreeSet<_>>(), names("new"));
@@ -170,14 +171,14 @@ fn engine_reports_its_health() {
         let store = store.clone();
         move || block_on(store.core_stopped())
     });
-    let panics = store.blocking().set("key", POISON);
-    assert_eq!((panics, stopped.join().unwrap()), (Err(Error::Interrupted), 0));
+    let result = store.blocking().set("key", POISON);
+    assert_eq!((result, stopped.join().unwrap()), (Err(Error::Interrupted), 0));
     assert_eq!(store.blocking().get("key"), Err(Error::CoreStopped { core: 0 }));
     let health = store.blocking().health().unwrap();
     assert_eq!((health.is_ready(), health.stopped_cores), (false, vec![0]));
     assert_eq!(store.blocking().wait_ready(), Err(Error::CoreStopped { core: 0 }));
-    let ended = block_on(engine.shutdown_async()).unwrap_err();
-    assert_eq!(ended.panicked, [0]);
+    let error = block_on(engine.shutdown_async()).unwrap_err();
+    assert_eq!(error.panicked, [0]);
     assert_eq!(store.blocking().health().map(|_| ()), Err(Error::Closed));
 }
 
@@ -223,23 +224,23 @@ fn cancelled_call_is_harmless() {
 fn call_respects_its_timeout() {
     let engine = memory().cores(1).open().expect("an engine opens");
     let store = engine.handle().blocking();
-    let hurried = store.with_timeout(Duration::from_millis(20));
+    let timed = store.with_timeout(Duration::from_millis(20));
     assert_eq!(store.set("key", "first"), Ok(()));
 
     let (release, released) = std::sync::mpsc::channel::<()>();
-    let (began, begun) = std::sync::mpsc::channel();
+    let (blocked, is_blocked) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
-        let hold = move |_: &mut Shard| {
-            began.send(()).unwrap();
+        let block = move |_: &mut Shard| {
+            blocked.send(()).unwrap();
             released.recv()
         };
-        let held = scope.spawn(|| store.run_on("key", hold));
-        begun.recv().unwrap();
-        let (read, write) = (hurried.get("never read"), hurried.set("key", "second"));
+        let blocker = scope.spawn(|| store.run_on("key", block));
+        is_blocked.recv().unwrap();
+        let (read, write) = (timed.get("never read"), timed.set("key", "second"));
         assert_eq!(read, Err(Error::TimedOut { outcome: Outcome::NotApplied }));
         assert_eq!(write, Err(Error::TimedOut { outcome: Outcome::Unknown }));
         release.send(()).unwrap();
-        assert_eq!(held.join().unwrap(), Ok(Ok(())));
+        assert_eq!(blocker.join().unwrap(), Ok(Ok(())));
     });
     // The core executes the timed-out write before any later operation.
     assert_eq!(store.take("key"), Ok(Some(b"second".to_vec())));
@@ -276,7 +277,7 @@ fn shutdown_leaves_no_call_waiting() {
             })
             .collect();
         let store = engine.handle().blocking();
-        until("the callers have begun", || store.stats().unwrap().key_count == 6);
+        wait_for("the callers have begun", || store.stats().unwrap().key_count == 6);
         assert_eq!(engine.shutdown(), Ok(()));
         for caller in callers {
             let error = caller.join().unwrap().expect("the calls continue until an error");
@@ -294,7 +295,7 @@ fn two_engines_in_one_process_are_independent() {
     assert_eq!(first.get("key"), Ok(Some(b"first".to_vec())));
     assert_eq!(second.get("key"), Ok(Some(b"second".to_vec())));
     assert_eq!(second.set("key", POISON), Err(Error::Interrupted));
-    until("the second engine has stopped", || !other.handle().stopped_cores().is_empty());
+    wait_for("the second engine has stopped", || !other.handle().stopped_cores().is_empty());
     assert_eq!(first.set("key", "still"), Ok(()));
     assert!(other.shutdown().is_err());
     assert_eq!(first.get("key"), Ok(Some(b"still".to_vec())));
@@ -311,8 +312,8 @@ fn values_expire_and_are_collected_untouched() {
         store.set_with(format!("key:{number}"), "value", options).unwrap();
     }
     store.set("stays", "value").unwrap();
-    until("all have expired", || store.get("key:999") == Ok(None));
-    until("all are collected", || store.stats().unwrap().key_count == 1);
+    wait_for("all have expired", || store.get("key:999") == Ok(None));
+    wait_for("all are collected", || store.stats().unwrap().key_count == 1);
     let memory = store.stats().unwrap().memory_bytes;
     assert!(memory < 256 << 10, "{memory} bytes for one key");
     assert_eq!(engine.shutdown(), Ok(()));
@@ -324,9 +325,9 @@ fn full_store_refuses_or_evicts_as_configured() {
     let value = vec![b'x'; 1_000];
     let engine = full(Eviction::Refuse);
     let store = engine.handle().blocking();
-    let refused = (0..5_000).find_map(|it| store.set(format!("key:{it}"), value.clone()).err());
-    assert!(matches!(refused, Some(Error::OutOfMemory { .. })), "{refused:?}");
-    assert_eq!(refused.unwrap().outcome(), Outcome::NotApplied);
+    let error = (0..5_000).find_map(|it| store.set(format!("key:{it}"), value.clone()).err());
+    assert!(matches!(error, Some(Error::OutOfMemory { .. })), "{error:?}");
+    assert_eq!(error.unwrap().outcome(), Outcome::NotApplied);
     assert_eq!(store.get("key:0"), Ok(Some(value.clone())));
     // Deletions free memory.
     (0..100).for_each(|it| assert_eq!(store.delete(format!("key:{it}")), Ok(true)));
@@ -350,7 +351,7 @@ fn failed_open_explains_and_leaves_nothing() {
     let address = taken.local_addr().unwrap();
     let error = memory().listen(address).open().unwrap_err();
     assert!(matches!(error, OpenError::AddressInUse { option: "listen", .. }), "{error}");
-    until("the admin threads have exited", || {
+    wait_for("the admin threads have exited", || {
         let tasks = std::fs::read_dir("/proc/self/task").unwrap();
         let names =
             tasks.filter_map(|it| std::fs::read_to_string(it.ok()?.path().join("comm")).ok());

@@ -13,7 +13,7 @@ fn hashes_are_shared_with_clients_and_followers() {
     let (hash, mut changes) = (node.engine.handle().hash("h"), store.changes().unwrap());
     assert_eq!(store.wait(hash.set_all([("a", "1"), ("b", "x")])), Ok(2));
     assert_eq!((store.get("h"), store.exists("h")), (Err(Error::WrongType), Ok(true)));
-    assert_eq!(client.say("HINCRBY h a 1"), "2");
+    assert_eq!(client.cmd_text("HINCRBY h a 1"), "2");
     assert_eq!(store.wait(hash.increment("b", 1)), Err(Error::NotAnInteger));
     let expected = FieldMap::from([("a".into(), "2".into()), ("b".into(), "x".into())]);
     assert_eq!(store.wait(hash.all()).as_ref(), Ok(&expected));
@@ -32,15 +32,15 @@ fn messages_pass_between_api_and_clients() {
     let (mut client, mut subscriber) = (node.connect(), node.connect());
     let store = handle.blocking();
     let mut news = store.wait(handle.subscribe_matching("news.*")).unwrap();
-    subscriber.ask("SUBSCRIBE news.a");
+    subscriber.cmd("SUBSCRIBE news.a");
     assert_eq!(store.wait(handle.publish("news.a", "1")), Ok(2));
     assert_eq!(store.wait(handle.publish("x", "2")), Ok(0));
-    assert_eq!(subscriber.heard(), "message news.a 1");
-    assert_eq!(client.say("PUBLISH news.b 3"), "1");
+    assert_eq!(subscriber.reply_text(), "message news.a 1");
+    assert_eq!(client.cmd_text("PUBLISH news.b 3"), "1");
     let payloads = [(); 2].map(|()| news.next_within(DEADLINE).unwrap().payload);
     assert_eq!(payloads, [b"1", b"3"]);
     drop(store.wait(handle.subscribe("gone")));
-    assert_eq!(client.say("PUBLISH gone 4"), "0");
+    assert_eq!(client.cmd_text("PUBLISH gone 4"), "0");
     std::thread::scope(|scope| {
         scope.spawn(|| assert_eq!(futures_lite::future::block_on(news.next()), None));
         node.stop();

@@ -1,7 +1,7 @@
 //! Keyspaces: isolation, listing, and instant drop.
 
 use gridkv::{Engine, Error, Eviction, Handle, Keyspace};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 fn fill(store: &Handle, keyspace: &Keyspace, count: usize) {
     let prefix = store.blocking().wait(keyspace.prefix()).expect("the keyspace is created");
@@ -28,7 +28,7 @@ fn dropped_keyspace_is_empty_immediately() {
     assert_eq!(store.wait(handle.drop_keyspace("old")), Ok(false));
     // The sweep of its former keys is still in progress.
     assert_eq!(store.wait(old.increment("7", 2)), Ok(2));
-    until("the dropped keys are freed", || store.stats().unwrap().key_count == 1_002);
+    wait_for("the dropped keys are freed", || store.stats().unwrap().key_count == 1_002);
     let mut entries = store.wait(old.entries("")).unwrap();
     assert_eq!(store.wait(entries.next()), Ok(Some((b"7".to_vec(), b"2".to_vec()))));
     assert_eq!(store.wait(entries.next()), Ok(None));
@@ -37,8 +37,8 @@ fn dropped_keyspace_is_empty_immediately() {
 
 #[test]
 fn sweep_resumes_after_a_restart() {
-    let place = tempfile::tempdir().unwrap();
-    let open = || Engine::builder().data(place.path().join("data")).open().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Engine::builder().data(directory.path().join("data")).open().unwrap();
     let engine = open();
     let (handle, store) = (engine.handle(), engine.handle().blocking());
     fill(&handle, &handle.keyspace("old").unwrap(), 10_000);
@@ -49,7 +49,7 @@ fn sweep_resumes_after_a_restart() {
     let engine = open();
     let (handle, store) = (engine.handle(), engine.handle().blocking());
     assert_eq!(store.wait(handle.keyspaces()).unwrap(), ["kept"]);
-    until("the dropped keys are freed", || store.stats().unwrap().key_count == 11);
+    wait_for("the dropped keys are freed", || store.stats().unwrap().key_count == 11);
 }
 
 /// Neither eviction nor a flush may cause later writes to use a keyspace ID that is no longer in
@@ -78,24 +78,26 @@ fn keyspace_names_are_checked() {
 
 #[test]
 fn drop_on_one_node_holds_on_another() {
-    let places = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let addresses = [(); 2].map(|()| gridkv_net::free_address([127, 0, 0, 1].into()).unwrap());
-    let engines = [0, 1].map(|at| {
-        let builder = Engine::builder().storage("memory").data(places[at].path());
+    let engines = [0, 1].map(|index| {
+        let builder = Engine::builder().storage("memory").data(directories[index].path());
         let builder = builder.set("request_timeout", "15s").unwrap();
-        builder.cluster(addresses[at]).join(addresses[..at].to_vec()).open().unwrap()
+        builder.cluster(addresses[index]).join(addresses[..index].to_vec()).open().unwrap()
     });
     let [one, other] = engines.each_ref().map(Engine::handle);
     let store = one.blocking();
     for handle in [&one, &other] {
         store.wait(handle.wait_ready()).unwrap();
     }
-    let [here, there] = [&one, &other].map(|it| it.keyspace("shared").unwrap());
-    until("both nodes take writes", || store.wait(here.set("key", "v")).is_ok());
-    until("the other node reads it", || store.wait(there.get("key")) == Ok(Some(b"v".to_vec())));
-    until("it is dropped", || store.wait(other.drop_keyspace("shared")).is_ok());
-    until("it is empty", || {
-        store.wait(here.get("key")).inspect(|it| assert!(it.is_none())).is_ok()
+    let [local, remote] = [&one, &other].map(|it| it.keyspace("shared").unwrap());
+    wait_for("both nodes take writes", || store.wait(local.set("key", "v")).is_ok());
+    wait_for("the other node reads it", || {
+        store.wait(remote.get("key")) == Ok(Some(b"v".to_vec()))
     });
-    until("its key is freed", || store.stats().unwrap().key_count == 1);
+    wait_for("it is dropped", || store.wait(other.drop_keyspace("shared")).is_ok());
+    wait_for("it is empty", || {
+        store.wait(local.get("key")).inspect(|it| assert!(it.is_none())).is_ok()
+    });
+    wait_for("its key is freed", || store.stats().unwrap().key_count == 1);
 }

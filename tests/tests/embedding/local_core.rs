@@ -10,17 +10,18 @@ use gridkv_tests::node::{SHAPES, builder, with};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// Returns `true` if the core asks to be polled within `timeout`.
-fn wants_poll(core: &LocalCore, limit: Duration) -> bool {
-    let limit = Timespec::try_from(limit).expect("the timeout fits in a timespec");
-    poll(&mut [PollFd::new(core, PollFlags::IN)], Some(&limit)).expect("the descriptor is open") > 0
+fn wants_poll(core: &LocalCore, timeout: Duration) -> bool {
+    let timeout = Timespec::try_from(timeout).expect("the timeout fits in a timespec");
+    poll(&mut [PollFd::new(core, PollFlags::IN)], Some(&timeout)).expect("the descriptor is open")
+        > 0
 }
 
-fn own_key(core: &LocalCore) -> String {
+fn local_key(core: &LocalCore) -> String {
     let mut keys = (0..).map(|number: usize| format!("key:{number}"));
     keys.find(|key| core.local().owns(key)).expect("the core owns some key")
 }
 
-fn length(shard: &mut Shard, key: &str) -> Result<Option<usize>, Error> {
+fn value_len(shard: &mut Shard, key: &str) -> Result<Option<usize>, Error> {
     shard.get(key.as_bytes()).map(|value| value.map(<[u8]>::len))
 }
 
@@ -31,7 +32,7 @@ fn local_core_shares_keys_with_other_threads() {
         let mut core = builder(shape).open_local().unwrap();
         let address = core.engine().listen_address().unwrap();
         let store = core.engine().handle().blocking();
-        let (local, key) = (core.local().clone(), own_key(&core));
+        let (local, key) = (core.local().clone(), local_key(&core));
         assert_eq!(local.with(&key, |shard| shard.set(key.as_bytes(), b"12")), Ok(Ok(())));
         std::thread::scope(|scope| {
             let other = scope.spawn(|| {
@@ -39,13 +40,13 @@ fn local_core_shares_keys_with_other_threads() {
                 for client in &mut clients {
                     assert_eq!(client.call(&["GET", &key]), bulk("12"));
                     assert_eq!(client.call(&["SET", &key, "12"]), ok());
-                    assert_eq!(client.ask("SET elsewhere 1"), ok());
+                    assert_eq!(client.cmd("SET elsewhere 1"), ok());
                 }
                 assert_eq!(store.append(&key, "345"), Ok(5));
             });
-            while local.with(&key, |shard| length(shard, &key)) != Ok(Ok(Some(5))) {
-                let must_go_on = core.poll().unwrap().is_zero();
-                assert!(must_go_on || wants_poll(&core, Duration::from_secs(20)), "missed wakeup");
+            while local.with(&key, |shard| value_len(shard, &key)) != Ok(Ok(Some(5))) {
+                let has_work = core.poll().unwrap().is_zero();
+                assert!(has_work || wants_poll(&core, Duration::from_secs(20)), "missed wakeup");
             }
             other.join().unwrap();
         });
@@ -63,16 +64,16 @@ fn local_cores_writes_survive_reopening() {
         with(builder, "cache", "1MiB")
     };
     let mut core = open().open_local().unwrap();
-    let key = own_key(&core);
+    let key = local_key(&core);
     let local = core.local().clone();
     let written = core.block_on(async {
         for number in 0..2_000 {
             // Most of these end up only on disk.
             local.set(format!("{{{key}}}:{number}"), [7; 4_000]).await?;
         }
-        let sum = (0..2_000).map(|number| format!("{{{key}}}:{number}"));
+        let keys = (0..2_000).map(|number| format!("{{{key}}}:{number}"));
         let mut found = 0;
-        for key in sum {
+        for key in keys {
             found += usize::from(local.exists(&key).await? && local.get(&key).await?.is_some());
         }
         Ok::<_, Error>(found)
@@ -103,8 +104,8 @@ fn local_core_runs_the_services_tasks() {
     let local = core.local().clone();
     let count = || local.with("runs", |shard| shard.increment(b"runs", 0)).unwrap().unwrap();
     while count() < 10 {
-        let rest = core.poll().unwrap();
-        wants_poll(&core, rest);
+        let timeout = core.poll().unwrap();
+        wants_poll(&core, timeout);
     }
     drop(local);
     assert_eq!(core.shutdown(), Ok(()));
@@ -113,22 +114,22 @@ fn local_core_runs_the_services_tasks() {
 #[test]
 fn local_cores_panic_spares_the_others() {
     let mut core = fragile(builder(SHAPES[1])).open_local().unwrap();
-    let (store, key) = (core.engine().handle(), own_key(&core));
+    let (store, key) = (core.engine().handle(), local_key(&core));
     let other = store.clone();
-    let asks = std::thread::spawn(move || block_on(other.set(key, POISON)));
+    let caller = std::thread::spawn(move || block_on(other.set(key, POISON)));
     let stopped = loop {
         if let Err(error) = core.poll() {
             break error;
         }
     };
     assert!(matches!(stopped, Error::CoreStopped { .. }));
-    assert_eq!(asks.join().unwrap(), Err(Error::Interrupted));
+    assert_eq!(caller.join().unwrap(), Err(Error::Interrupted));
     assert_eq!(core.engine().handle().stopped_cores().len(), 1);
     if core.engine().core_count() > 1 {
         let mut keys = (0..).map(|number: usize| format!("key:{number}"));
-        let elsewhere = keys.find(|key| !core.local().owns(key)).unwrap();
-        assert_eq!(store.blocking().set(&elsewhere, "goes on"), Err(Error::OnCore));
-        let set = std::thread::spawn(move || store.blocking().set(elsewhere, "goes on"));
+        let remote_key = keys.find(|key| !core.local().owns(key)).unwrap();
+        assert_eq!(store.blocking().set(&remote_key, "goes on"), Err(Error::OnCore));
+        let set = std::thread::spawn(move || store.blocking().set(remote_key, "goes on"));
         assert_eq!(set.join().unwrap(), Ok(()));
     }
     assert!(core.shutdown().is_err());
@@ -139,8 +140,8 @@ fn thread_can_retry_after_a_failed_start() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let admin = taken.local_addr().unwrap().to_string();
     for option in ["listen", "admin"] {
-        let refused = with(builder(SHAPES[1]), option, &admin).open_local();
-        assert!(matches!(refused, Err(OpenError::AddressInUse { .. })));
+        let result = with(builder(SHAPES[1]), option, &admin).open_local();
+        assert!(matches!(result, Err(OpenError::AddressInUse { .. })));
         let core = Engine::builder().cores(1).storage("memory").open_local().unwrap();
         assert_eq!(core.shutdown(), Ok(()));
     }

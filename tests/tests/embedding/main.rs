@@ -20,7 +20,7 @@ use std::sync::mpsc::{Sender, channel};
 
 use gridkv::Handle;
 use gridkv_tests::node::Node;
-use gridkv_tests::program::page;
+use gridkv_tests::program::http_get;
 
 /// Blocks the core of `key` with a closure until the returned sender sends or is dropped.
 fn block_core(handle: &Handle, key: &str) -> Sender<()> {
@@ -34,7 +34,7 @@ fn block_core(handle: &Handle, key: &str) -> Sender<()> {
 
 fn clients_per_core(node: &Node) -> Vec<usize> {
     let admin = node.engine.admin_address().expect("the node has an admin port");
-    let (_, metrics) = page(admin, "/metrics?per_core=1");
+    let (_, metrics) = http_get(admin, "/metrics?per_core=1");
     let lines = metrics.lines().filter(|line| line.starts_with("gridkv_core_clients{"));
     lines.filter_map(|line| line.split(' ').nth(1)?.parse().ok()).collect()
 }

@@ -10,7 +10,7 @@ use gridkv::{Engine, Error, Outcome, SetOptions, SetOutcome, Shard};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 #[test]
 fn tasks_and_clients_see_each_others_writes() {
@@ -18,7 +18,7 @@ fn tasks_and_clients_see_each_others_writes() {
         let node = Node::start(shape);
         let mut client = node.connect();
         let store = node.engine.handle();
-        for key in node.key_of_each_shard() {
+        for key in node.key_per_shard() {
             assert_eq!(client.call(&["SET", &key, "1"]), ok());
             let name = key.clone();
             let task = store.spawn_on(key.clone(), |local| async move {
@@ -35,7 +35,7 @@ fn tasks_and_clients_see_each_others_writes() {
             });
             assert_eq!(block_on(async { task.await?.await? }), Ok(Some(3)));
             assert_eq!(client.call(&["GET", &key]), bulk("100"));
-            assert_eq!(client.ask("GET elsewhere"), bulk("too"));
+            assert_eq!(client.cmd("GET elsewhere"), bulk("too"));
         }
         node.stop();
     }
@@ -45,15 +45,15 @@ fn tasks_and_clients_see_each_others_writes() {
 #[test]
 fn waiting_task_neither_blocks_nor_crosses_cores() {
     let node = Node::on_two_cores();
-    let keys = node.key_of_each_shard();
-    let (here, there) = (keys[0].clone(), keys[1].clone());
+    let keys = node.key_per_shard();
+    let (local_key, remote_key) = (keys[0].clone(), keys[1].clone());
     let handle = node.engine.handle();
-    let task = handle.spawn_on(here.clone(), |local| async move {
-        let refused = local.with(&there, |_| ());
-        while local.get(&here).await? != Some(b"go".to_vec()) {
+    let task = handle.spawn_on(local_key.clone(), |local| async move {
+        let result = local.with(&remote_key, |_| ());
+        while local.get(&local_key).await? != Some(b"go".to_vec()) {
             local.sleep(Duration::from_millis(1)).await;
         }
-        refused
+        result
     });
     let task = block_on(task).unwrap();
     let mut client = node.connect();
@@ -77,7 +77,7 @@ fn task_panics_alone_and_survives_dropped_handle() {
     );
     drop(block_on(store.spawn_on("key", |local| async move { local.set("key", "value").await })));
     let mut client = node.connect();
-    until("it is written", || client.ask("GET key") == bulk("value"));
+    wait_for("it is written", || client.cmd("GET key") == bulk("value"));
     assert!(node.engine.handle().stopped_cores().is_empty());
     node.stop();
 }
@@ -131,8 +131,8 @@ fn tasks_writes_are_durable_when_reported() {
 #[test]
 fn service_runs_on_each_core_until_engine_stops() {
     let directory = tempfile::tempdir().unwrap();
-    let ended = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&ended);
+    let stopped_count = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&stopped_count);
     let builder = builder(SHAPES[1]).storage("file").data(directory.path());
     let engine = builder.service(move |local| {
         let count = Arc::clone(&count);
@@ -149,9 +149,9 @@ fn service_runs_on_each_core_until_engine_stops() {
     let store = engine.handle().blocking();
     let core_count = engine.core_count();
     let names = || (0..core_count).map(|core| format!("core {core}"));
-    until("they run", || names().all(|name| store.get(name) == Ok(Some(b"runs".to_vec()))));
+    wait_for("they run", || names().all(|name| store.get(name) == Ok(Some(b"runs".to_vec()))));
     engine.shutdown().unwrap();
-    assert_eq!(ended.load(Ordering::Acquire), core_count);
+    assert_eq!(stopped_count.load(Ordering::Acquire), core_count);
     let engine = Engine::builder().cores(1).data(directory.path()).open().unwrap();
     let store = engine.handle().blocking();
     assert!(names().all(|name| store.get(name) == Ok(Some(b"has ended".to_vec()))));
@@ -176,8 +176,8 @@ fn panicking_task_leaves_the_shard_unchanged() {
         Err(Error::Panicked { message: "on purpose".into(), outcome: Outcome::Unknown })
     );
     let mut client = node.connect();
-    assert_eq!(client.ask("GET key"), Value::Null);
-    assert_eq!(client.ask("SET key whole"), ok());
+    assert_eq!(client.cmd("GET key"), Value::Null);
+    assert_eq!(client.cmd("SET key whole"), ok());
     let store = store.blocking();
     assert_eq!(store.run_on("key", |shard| shard.get(b"key").map(|it| it.is_some())), Ok(Ok(true)));
     node.stop();

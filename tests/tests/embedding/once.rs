@@ -8,8 +8,8 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 #[test]
 fn calls_are_done_once_across_a_restart() {
     for storage in ["file", "lsm"] {
-        let place = tempfile::tempdir().unwrap();
-        for builder in [on_disk(SHAPES[1], place.path()), reopened(2, place.path())] {
+        let directory = tempfile::tempdir().unwrap();
+        for builder in [on_disk(SHAPES[1], directory.path()), reopened(2, directory.path())] {
             let engine = builder.storage(storage).open().unwrap();
             let (store, once) = (engine.handle().blocking(), engine.handle().once("id"));
             // After the restart, this is the shard's first access to a key with a stored reply.
@@ -62,25 +62,25 @@ fn followers_see_values_without_stored_replies() {
 #[test]
 fn id_grants_no_permissions_and_publishes_once() {
     let node = Node::on_two_cores();
-    let (mut client, mut listener) = (node.connect(), node.connect());
-    listener.ask("SUBSCRIBE c");
+    let (mut client, mut subscriber) = (node.connect(), node.connect());
+    subscriber.cmd("SUBSCRIBE c");
     let script = "redis.call('publish', 'c', KEYS[1]) return redis.call('incr', KEYS[1])";
-    for key in node.key_of_each_shard() {
+    for key in node.key_per_shard() {
         for _ in 0..2 {
             client.call(&["GRIDKV", "ONCE", "id", "EVAL", script, "1", &key]);
         }
-        assert_eq!(listener.heard(), format!("message c {key}"));
+        assert_eq!(subscriber.reply_text(), format!("message c {key}"));
     }
-    client.ask("PUBLISH c end");
-    assert_eq!(listener.heard(), "message c end");
-    assert_eq!(client.ask("ACL SETUSER it on >secret ~own +@all -append"), ok());
-    assert_eq!(client.ask("AUTH it secret"), ok());
-    assert_eq!(client.say("GRIDKV ONCE id INCR own"), "1");
+    client.cmd("PUBLISH c end");
+    assert_eq!(subscriber.reply_text(), "message c end");
+    assert_eq!(client.cmd("ACL SETUSER it on >secret ~own +@all -append"), ok());
+    assert_eq!(client.cmd("AUTH it secret"), ok());
+    assert_eq!(client.cmd_text("GRIDKV ONCE id INCR own"), "1");
     for request in ["GRIDKV ONCE id INCR other", "GRIDKV ONCE new APPEND own x"] {
-        assert!(client.ask_error(request).starts_with("NOPERM"), "{request}");
+        assert!(client.cmd_error(request).starts_with("NOPERM"), "{request}");
     }
     let script = "return redis.call('append', KEYS[1], 'x')";
     client.call(&["GRIDKV", "ONCE", "new", "EVAL", script, "1", "own"]);
-    assert_eq!(client.say("GET own"), "1");
+    assert_eq!(client.cmd_text("GET own"), "1");
     node.stop();
 }

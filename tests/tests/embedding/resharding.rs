@@ -6,8 +6,8 @@ use gridkv::{Engine, Expiry, SetOptions};
 
 #[test]
 fn directory_gets_a_shard_for_each_core() {
-    let place = tempfile::tempdir().unwrap();
-    let open = |cores| Engine::builder().cores(cores).data(place.path()).open().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let open = |cores| Engine::builder().cores(cores).data(directory.path()).open().unwrap();
     let keys = || (0..2_000).map(|number| format!("key-{number}"));
     let engine = open(1);
     let store = engine.handle().blocking();
@@ -36,8 +36,8 @@ fn directory_gets_a_shard_for_each_core() {
 /// so forever.
 #[test]
 fn prefix_scan_completes_after_a_restart() {
-    let place = tempfile::tempdir().unwrap();
-    let open = || Engine::builder().cache(1 << 20).data(place.path()).open().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Engine::builder().cache(1 << 20).data(directory.path()).open().unwrap();
     let engine = open();
     let keys = (0..100_000).map(|number| format!("session:{number:09}"));
     let batch = keys.fold(engine.handle().batch(), |batch, key| batch.set(key, [7; 100]));
@@ -51,8 +51,8 @@ fn prefix_scan_completes_after_a_restart() {
 /// Resharding with the `file` backend would find no records to copy.
 #[test]
 fn directory_of_another_backend_keeps_its_shards() {
-    let place = tempfile::tempdir().unwrap();
-    let builder = |storage| Engine::builder().storage(storage).data(place.path());
+    let directory = tempfile::tempdir().unwrap();
+    let builder = |storage| Engine::builder().storage(storage).data(directory.path());
     let engine = builder("lsm").open().unwrap();
     engine.handle().blocking().set("key", "value").unwrap();
     engine.shutdown().unwrap();

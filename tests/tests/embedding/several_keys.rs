@@ -5,17 +5,17 @@ use gridkv::{Engine, Error, Shard};
 use gridkv_tests::node::{SHAPES, builder, with};
 
 const ACCOUNT_COUNT: usize = 400;
-const OPENING_SUM: i64 = 100;
+const INITIAL_BALANCE: i64 = 100;
 /// Padding before an account's balance, so that most accounts are only on disk.
-const NOTE: [u8; 8_000] = [b'.'; 8_000];
+const PADDING: [u8; 8_000] = [b'.'; 8_000];
 
 #[derive(Debug, PartialEq)]
-enum Refused {
-    Poor,
+enum TransferError {
+    Overdrawn,
     Store(Error),
 }
 
-impl From<Error> for Refused {
+impl From<Error> for TransferError {
     fn from(error: Error) -> Self {
         Self::Store(error)
     }
@@ -23,23 +23,25 @@ impl From<Error> for Refused {
 
 fn add(shard: &mut Shard, account: usize, amount: i64) -> Result<i64, Error> {
     shard.update(format!("{{bank}}:{account}").as_bytes(), |value| {
-        let sum = value.map_or(OPENING_SUM, |value| {
-            let digits = std::str::from_utf8(&value[NOTE.len()..]).expect("digits");
+        let balance = value.map_or(INITIAL_BALANCE, |value| {
+            let digits = std::str::from_utf8(&value[PADDING.len()..]).expect("digits");
             digits.parse().expect("a number")
         });
-        let new = [&NOTE, (sum + amount).to_string().as_bytes()].concat();
-        (Some(new), sum + amount)
+        let new = [&PADDING, (balance + amount).to_string().as_bytes()].concat();
+        (Some(new), balance + amount)
     })
 }
 
 /// Transfers money unless the sender would be overdrawn. The receiver is credited before that
 /// check.
-fn pay(rng: &mut fastrand::Rng) -> impl FnMut(&mut Shard) -> Result<(), Refused> + Send + use<> {
+fn transfer(
+    rng: &mut fastrand::Rng,
+) -> impl FnMut(&mut Shard) -> Result<(), TransferError> + Send + use<> {
     let (from, to) = (rng.usize(..ACCOUNT_COUNT), rng.usize(..ACCOUNT_COUNT));
     let amount = rng.i64(1..60);
     move |shard| {
         add(shard, to, amount)?;
-        if add(shard, from, -amount)? < 0 { Err(Refused::Poor) } else { Ok(()) }
+        if add(shard, from, -amount)? < 0 { Err(TransferError::Overdrawn) } else { Ok(()) }
     }
 }
 
@@ -50,7 +52,7 @@ fn total(shard: &mut Shard) -> Result<i64, Error> {
 #[test]
 fn transfers_conserve_the_total() {
     const TRANSFER_COUNT: usize = 500;
-    const TOTAL: i64 = OPENING_SUM * ACCOUNT_COUNT as i64;
+    const TOTAL: i64 = INITIAL_BALANCE * ACCOUNT_COUNT as i64;
     let directory = tempfile::tempdir().unwrap();
     let open = || -> Engine {
         let builder = builder(SHAPES[1]).storage("file").data(directory.path());
@@ -60,24 +62,28 @@ fn transfers_conserve_the_total() {
     let store = engine.handle();
     let blocking = store.blocking();
     assert_eq!(blocking.transaction("{bank}", total), Ok(TOTAL));
-    let mut poor_count = 0;
+    let mut overdrawn_count = 0;
     std::thread::scope(|scope| {
-        let movers = (0..2).map(|seed| {
+        let threads = (0..2).map(|seed| {
             let blocking = blocking.clone();
             scope.spawn(move || {
                 let mut rng = fastrand::Rng::with_seed(seed);
-                let ends =
-                    (0..TRANSFER_COUNT).map(|_| blocking.transaction("{bank}", pay(&mut rng)));
-                ends.filter(|end| end.as_ref().is_err_and(|it| *it == Refused::Poor)).count()
+                let results =
+                    (0..TRANSFER_COUNT).map(|_| blocking.transaction("{bank}", transfer(&mut rng)));
+                results
+                    .filter(|result| {
+                        result.as_ref().is_err_and(|it| *it == TransferError::Overdrawn)
+                    })
+                    .count()
             })
         });
-        let movers: Vec<_> = movers.collect();
+        let threads: Vec<_> = threads.collect();
         let task = store.spawn_on("{bank}", |local| async move {
             let mut rng = fastrand::Rng::with_seed(7);
             for _ in 0..TRANSFER_COUNT {
-                match local.transaction("{bank}", pay(&mut rng)).await {
-                    Ok(()) | Err(Refused::Poor) => {}
-                    Err(Refused::Store(error)) => return Err(error),
+                match local.transaction("{bank}", transfer(&mut rng)).await {
+                    Ok(()) | Err(TransferError::Overdrawn) => {}
+                    Err(TransferError::Store(error)) => return Err(error),
                 }
             }
             local.transaction("{bank}", total).await
@@ -86,9 +92,9 @@ fn transfers_conserve_the_total() {
             assert_eq!(blocking.transaction("{bank}", total), Ok(TOTAL));
         }
         assert_eq!(block_on(async { task.await?.await? }), Ok(TOTAL));
-        poor_count = movers.into_iter().map(|mover| mover.join().unwrap()).sum();
+        overdrawn_count = threads.into_iter().map(|thread| thread.join().unwrap()).sum();
     });
-    assert!((1..2 * TRANSFER_COUNT).contains(&poor_count), "{poor_count} were refused");
+    assert!((1..2 * TRANSFER_COUNT).contains(&overdrawn_count), "{overdrawn_count} were refused");
     engine.shutdown().unwrap();
     let engine = open();
     assert_eq!(engine.handle().blocking().transaction("{bank}", total), Ok(TOTAL));

@@ -7,7 +7,7 @@ use futures_lite::future::{block_on, poll_once};
 use gridkv::{BatchResult, Error, Eviction, Expiry, SetOptions};
 use gridkv_core::resp::Value;
 use gridkv_tests::node::{Node, SHAPES, builder};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::block_core;
 
@@ -47,7 +47,7 @@ fn reader_checks_the_expiry_itself() {
     let options = SetOptions::default().with_expiry(Expiry::After(Duration::from_millis(100)));
     store.blocking().set_with("key", "value", options).unwrap();
     let release = block_core(&store, "");
-    until("the key has expired", || poll_now(store.exists("key")) != Some(true));
+    wait_for("the key has expired", || poll_now(store.exists("key")) != Some(true));
     drop(release);
     node.stop();
 }
@@ -68,7 +68,7 @@ fn every_command_invalidates_the_keys_it_changes() {
             KEYS.iter().filter(|_| has_values).for_each(|key| store.set(key, "1").unwrap());
             let before = KEYS.map(|key| store.get_versioned(key));
             let lines = if is_multi { &["MULTI", request, "EXEC"][..] } else { &[request] };
-            lines.iter().for_each(|line| drop(client.ask(line)));
+            lines.iter().for_each(|line| drop(client.cmd(line)));
             let stored =
                 KEYS.map(|key| store.run_on(key, |shard| shard.get_versioned(key.as_bytes()))?);
             assert_eq!(KEYS.map(|key| store.get_versioned(key)), stored, "{request}");
@@ -84,9 +84,9 @@ fn eviction_counts_samples_as_uses() {
     let node = Node::open(builder(SHAPES[0]).max_memory(1 << 20, Eviction::Lfu));
     let (store, mut client) = (node.engine.handle().blocking(), node.connect());
     store.set("hot", "value").unwrap();
-    assert_eq!(client.ask("OBJECT FREQ hot"), Value::Integer(1));
+    assert_eq!(client.cmd("OBJECT FREQ hot"), Value::Integer(1));
     assert!((0..200_000).all(|_| store.exists("hot") == Ok(true)));
-    assert!(matches!(client.ask("OBJECT FREQ hot"), Value::Integer(7..)));
+    assert!(matches!(client.cmd("OBJECT FREQ hot"), Value::Integer(7..)));
     assert!((150_000..250_000).contains(&store.stats().unwrap().shared_read_count));
     node.stop();
 }
@@ -95,9 +95,9 @@ fn eviction_counts_samples_as_uses() {
 #[derive(Default)]
 struct Register {
     /// The latest state whose write has started.
-    begun: AtomicU64,
+    started: AtomicU64,
     /// The latest state that was acknowledged or read.
-    seen: AtomicU64,
+    observed: AtomicU64,
 }
 
 fn value_of(state: u64) -> Vec<u8> {
@@ -113,10 +113,10 @@ fn check_registers(node: Node, evicts: bool) {
     let store = node.engine.handle().blocking();
     let registers: [Register; 16] = Default::default();
     let read = |key: u8| {
-        let Register { begun, seen } = &registers[usize::from(key)];
-        let least = seen.load(Ordering::SeqCst);
+        let Register { started, observed } = &registers[usize::from(key)];
+        let min = observed.load(Ordering::SeqCst);
         let state = store.get([key]).unwrap().map_or_else(
-            || least.next_multiple_of(2),
+            || min.next_multiple_of(2),
             |value| {
                 let state = u64::from_le_bytes(value[..8].try_into().unwrap());
                 assert_eq!(value, value_of(state));
@@ -124,9 +124,9 @@ fn check_registers(node: Node, evicts: bool) {
             },
         );
         // An eviction removes a value just as the next state would.
-        let most = begun.load(Ordering::SeqCst).next_multiple_of(if evicts { 2 } else { 1 });
-        assert!((least..=most).contains(&state), "{state} after {least}");
-        seen.fetch_max(state, Ordering::SeqCst);
+        let max = started.load(Ordering::SeqCst).next_multiple_of(if evicts { 2 } else { 1 });
+        assert!((min..=max).contains(&state), "{state} after {min}");
+        observed.fetch_max(state, Ordering::SeqCst);
     };
     std::thread::scope(|scope| {
         let readers = [(); 3]
@@ -141,10 +141,10 @@ fn check_registers(node: Node, evicts: bool) {
             let written =
                 if kind == 0 { &registers[..] } else { &registers[usize::from(key)..][..1] };
             let mut state = 0;
-            for Register { begun, .. } in written {
+            for Register { started, .. } in written {
                 state =
-                    (begun.load(Ordering::SeqCst) + 1).next_multiple_of(2) + u64::from(kind > 8);
-                begun.store(state, Ordering::SeqCst);
+                    (started.load(Ordering::SeqCst) + 1).next_multiple_of(2) + u64::from(kind > 8);
+                started.store(state, Ordering::SeqCst);
             }
             match kind {
                 0 => store.clear().unwrap(),
@@ -154,9 +154,9 @@ fn check_registers(node: Node, evicts: bool) {
                 }
                 _ => store.set([key], value_of(state)).unwrap(),
             }
-            written
-                .iter()
-                .for_each(|it| it.seen.store(it.begun.load(Ordering::SeqCst), Ordering::SeqCst));
+            written.iter().for_each(|it| {
+                it.observed.store(it.started.load(Ordering::SeqCst), Ordering::SeqCst)
+            });
         }
     });
     let stats = store.stats().unwrap();

@@ -5,14 +5,14 @@ use gridkv::{Error, ShutdownError};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{encode, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::{block_core, clients_per_core};
 
 /// Returns the core that serves the only client.
 fn core_of_client(node: &Node) -> u16 {
     let mut core = None;
-    until("the client is served", || {
+    wait_for("the client is served", || {
         core = clients_per_core(node).iter().position(|count| *count == 1);
         core.is_some()
     });
@@ -27,8 +27,8 @@ fn shutdown_names_a_hung_core_and_ends() {
         return;
     }
     let store = node.engine.handle();
-    let (hung, well) = (node.keys_of(0, 1).remove(0), node.keys_of(1, 1).remove(0));
-    block_on(store.set(&well, "value")).unwrap();
+    let (hung, healthy) = (node.shard_keys(0, 1).remove(0), node.shard_keys(1, 1).remove(0));
+    block_on(store.set(&healthy, "value")).unwrap();
     let release = block_core(&store, &hung);
     // Fill the core's mailbox, so that even the stop request cannot be delivered.
     let mut calls: Vec<_> = (0..2_000).map(|_| Box::pin(store.get(&hung))).collect();
@@ -54,10 +54,10 @@ fn shutdown_completes_multi_step_commands() {
         return;
     }
     let mut client = node.connect();
-    let here = core_of_client(&node);
-    let (from, to) = (node.keys_of(here, 1).remove(0), node.keys_of(1 - here, 1).remove(0));
+    let core = core_of_client(&node);
+    let (from, to) = (node.shard_keys(core, 1).remove(0), node.shard_keys(1 - core, 1).remove(0));
     // Use another key for probing, because requests for a key that is being renamed must wait.
-    let other = node.keys_of(here, 2).remove(1);
+    let other = node.shard_keys(core, 2).remove(1);
     assert_eq!(client.call(&["SET", &from, "value"]), ok());
 
     // The other core is blocked until it is released.
@@ -67,7 +67,7 @@ fn shutdown_completes_multi_step_commands() {
     assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
 
     let stopping = std::thread::spawn(move || node.engine.shutdown());
-    until("the engine takes no calls", || store.blocking().get(&other) == Err(Error::Closed));
+    wait_for("the engine takes no calls", || store.blocking().get(&other) == Err(Error::Closed));
     release.send(()).unwrap();
     assert_eq!(client.reply(), ok());
     assert_eq!(stopping.join().unwrap(), Ok(()));
@@ -80,17 +80,18 @@ fn shutdown_completes_a_multi_step_transaction() {
         return;
     }
     let mut client = node.connect();
-    let here = core_of_client(&node);
-    let (near, far) = (node.keys_of(here, 1).remove(0), node.keys_of(1 - here, 1).remove(0));
-    for line in ["MULTI", &format!("INCR {near}"), "DBSIZE", &format!("INCR {near}")] {
-        client.ask(line);
+    let core = core_of_client(&node);
+    let (local_key, remote_key) =
+        (node.shard_keys(core, 1).remove(0), node.shard_keys(1 - core, 1).remove(0));
+    for line in ["MULTI", &format!("INCR {local_key}"), "DBSIZE", &format!("INCR {local_key}")] {
+        client.cmd(line);
     }
     let store = node.engine.handle().blocking();
-    let release = block_core(&node.engine.handle(), &far);
+    let release = block_core(&node.engine.handle(), &remote_key);
     client.send(&["EXEC"]);
-    until("the first step has run", || store.get(&near).unwrap().is_some());
+    wait_for("the first step has run", || store.get(&local_key).unwrap().is_some());
     let stopping = std::thread::spawn(move || node.engine.shutdown());
-    until("the engine takes no calls", || store.get(&near) == Err(Error::Closed));
+    wait_for("the engine takes no calls", || store.get(&local_key) == Err(Error::Closed));
     release.send(()).unwrap();
     assert_eq!(client.reply(), Value::Array([1, 1, 2].map(Value::Integer).into()));
     assert_eq!(stopping.join().unwrap(), Ok(()));

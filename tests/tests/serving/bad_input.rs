@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, End, bulk, encode, ok};
+use gridkv_tests::client::{Client, ReadEnd, bulk, encode, ok};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::Program;
 use gridkv_tests::seed;
@@ -16,10 +16,10 @@ use gridkv_tests::seed;
 use crate::support::{pong, start_node};
 
 /// Sends bytes and returns everything that the node replies before it closes the connection.
-fn refusal(mut client: Client, bytes: &[u8]) -> String {
+fn reply_before_close(mut client: Client, bytes: &[u8]) -> String {
     client.send_raw(bytes);
-    let (reply, end) = client.rest();
-    assert_eq!(end, End::Closed, "after {}", reply.escape_ascii());
+    let (reply, end) = client.read_to_end();
+    assert_eq!(end, ReadEnd::Closed, "after {}", reply.escape_ascii());
     String::from_utf8_lossy(&reply).into_owned()
 }
 
@@ -47,14 +47,14 @@ fn malformed_request_gets_an_error_and_close() {
         (format!("*1\r\n${}", "1".repeat(70_000)).into_bytes(), "too big bulk count string"),
     ];
     for (bytes, error) in cases {
-        let shown = bytes[..bytes.len().min(60)].escape_ascii().to_string();
-        let reply = refusal(node.connect(), &bytes);
-        assert_eq!(reply, format!("-ERR Protocol error: {error}\r\n"), "{shown}");
+        let label = bytes[..bytes.len().min(60)].escape_ascii().to_string();
+        let reply = reply_before_close(node.connect(), &bytes);
+        assert_eq!(reply, format!("-ERR Protocol error: {error}\r\n"), "{label}");
         // Earlier requests still get their replies. Later ones are not parsed.
-        let more = [b"PING\r\n", &bytes[..], b"\r\nPING\r\n"].concat();
-        let reply = refusal(node.connect(), &more);
-        assert!(reply.starts_with("+PONG\r\n-ERR Protocol error: "), "{shown}: {reply}");
-        assert_eq!(reply.matches("PONG").count(), 1, "{shown}");
+        let pipeline = [b"PING\r\n", &bytes[..], b"\r\nPING\r\n"].concat();
+        let reply = reply_before_close(node.connect(), &pipeline);
+        assert!(reply.starts_with("+PONG\r\n-ERR Protocol error: "), "{label}: {reply}");
+        assert_eq!(reply.matches("PONG").count(), 1, "{label}");
     }
     // These are empty requests, not errors.
     let mut client = node.connect();
@@ -68,38 +68,41 @@ fn malformed_request_gets_an_error_and_close() {
 fn http_request_is_closed_before_its_body() {
     let node = Node::on_one_core();
     for head in ["POST / HTTP/1.1", "post / HTTP/1.1", "GET / HTTP/1.1\r\nhost: node"] {
-        let said = refusal(node.connect(), format!("{head}\r\n\r\nSET key value\r\n").as_bytes());
-        assert!(said.ends_with("not HTTP\r\n"), "{said}");
+        let reply = reply_before_close(
+            node.connect(),
+            format!("{head}\r\n\r\nSET key value\r\n").as_bytes(),
+        );
+        assert!(reply.ends_with("not HTTP\r\n"), "{reply}");
     }
-    assert_eq!(node.connect().ask("EXISTS key"), Value::Integer(0));
+    assert_eq!(node.connect().cmd("EXISTS key"), Value::Integer(0));
     node.stop();
 }
 
 #[test]
 fn noise_never_stops_the_node() {
     let seed = seed(0xbad);
-    gridkv_tests::process::say(&format!("SEED={seed:#x}"));
+    gridkv_tests::process::eprint_line(&format!("SEED={seed:#x}"));
     let mut rng = Rng::with_seed(seed);
     let node = Node::on_two_cores();
-    let pieces = "*3\r\n|$3\r\n|SET\r\n|$1\r\n|k\r\n|\r\n|GET k|*1\r\n$4\r\nPING\r\n|*-1\r\n|\
+    let fragments = "*3\r\n|$3\r\n|SET\r\n|$1\r\n|k\r\n|\r\n|GET k|*1\r\n$4\r\nPING\r\n|*-1\r\n|\
                   $0\r\n\r\n|\"|'|*|\0";
-    let pieces: Vec<&[u8]> = pieces.split('|').map(str::as_bytes).collect();
+    let fragments: Vec<&[u8]> = fragments.split('|').map(str::as_bytes).collect();
     for _ in 0..400 {
         let mut client = node.connect();
         let mut bytes = Vec::new();
         for _ in 0..rng.usize(1..60) {
             if rng.bool() {
-                bytes.extend_from_slice(pieces[rng.usize(..pieces.len())]);
+                bytes.extend_from_slice(fragments[rng.usize(..fragments.len())]);
             } else {
                 bytes.extend(std::iter::repeat_with(|| rng.u8(..)).take(4));
             }
         }
         client.send_raw(&bytes);
-        client.finish_sending();
-        let (_, end) = client.rest();
-        assert_ne!(end, End::Silent);
+        client.shutdown_write();
+        let (_, end) = client.read_to_end();
+        assert_ne!(end, ReadEnd::TimedOut);
     }
-    assert_eq!(node.connect().ask("PING"), pong());
+    assert_eq!(node.connect().cmd("PING"), pong());
     node.stop();
 }
 
@@ -116,11 +119,11 @@ fn oversized_argument_is_refused_by_its_header() {
         "*5\r\n$4\r\nMSET\r\n$1\r\na\r\n$1\r\nb\r\n$65537\r\n",
     ] {
         // Only the header is sent, so the reply cannot have waited for the rest.
-        assert_eq!(refusal(node.connect(), header.as_bytes()), key_error, "{header:?}");
+        assert_eq!(reply_before_close(node.connect(), header.as_bytes()), key_error, "{header:?}");
     }
     let value = "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1048577\r\n";
     let value_error = "-ERR Protocol error: invalid bulk length\r\n";
-    assert_eq!(refusal(node.connect(), value.as_bytes()), value_error);
+    assert_eq!(reply_before_close(node.connect(), value.as_bytes()), value_error);
 
     // The longest allowed key is accepted.
     let mut client = node.connect();
@@ -140,20 +143,20 @@ fn oversized_argument_is_refused_by_its_header() {
 fn unauthenticated_client_has_tight_request_limits() {
     let node = start_node(SHAPES[1], &[("password", "secret")]);
     let mut client = node.connect();
-    assert_eq!(client.ask_error("GET k"), "NOAUTH Authentication required.");
-    assert_eq!(client.ask_error("DBSIZE"), "NOAUTH Authentication required.");
-    assert!(client.ask_error("HELLO 3").starts_with("NOAUTH HELLO must be called"));
+    assert_eq!(client.cmd_error("GET k"), "NOAUTH Authentication required.");
+    assert_eq!(client.cmd_error("DBSIZE"), "NOAUTH Authentication required.");
+    assert!(client.cmd_error("HELLO 3").starts_with("NOAUTH HELLO must be called"));
     assert_eq!(
-        client.ask_error("AUTH wrong"),
+        client.cmd_error("AUTH wrong"),
         "WRONGPASS invalid username-password pair or user is disabled."
     );
-    assert!(client.ask_error("AUTH other secret").starts_with("WRONGPASS"));
+    assert!(client.cmd_error("AUTH other secret").starts_with("WRONGPASS"));
     assert_eq!(
-        refusal(node.connect(), b"*11\r\n"),
+        reply_before_close(node.connect(), b"*11\r\n"),
         "-ERR Protocol error: unauthenticated multibulk length\r\n"
     );
     assert_eq!(
-        refusal(node.connect(), b"*2\r\n$4\r\nAUTH\r\n$16385\r\n"),
+        reply_before_close(node.connect(), b"*2\r\n$4\r\nAUTH\r\n$16385\r\n"),
         "-ERR Protocol error: unauthenticated bulk length\r\n"
     );
     // Send both in one packet: the request after `AUTH` must be parsed with the wider limits.
@@ -161,10 +164,10 @@ fn unauthenticated_client_has_tight_request_limits() {
     client.send_raw(&[encode(&["AUTH", "secret"]), encode(&["SET", "k", &value])].concat());
     assert_eq!(client.reply(), ok());
     assert_eq!(client.reply(), ok());
-    assert_eq!(client.ask("RESET"), Value::Simple(b"RESET".to_vec()));
-    assert_eq!(client.ask_error("GET k"), "NOAUTH Authentication required.");
-    assert!(matches!(client.ask("HELLO 2 AUTH default secret"), Value::Array(_)));
-    assert_eq!(client.ask("GET k"), bulk(&value));
+    assert_eq!(client.cmd("RESET"), Value::Simple(b"RESET".to_vec()));
+    assert_eq!(client.cmd_error("GET k"), "NOAUTH Authentication required.");
+    assert!(matches!(client.cmd("HELLO 2 AUTH default secret"), Value::Array(_)));
+    assert_eq!(client.cmd("GET k"), bulk(&value));
     node.stop();
 }
 
@@ -172,7 +175,7 @@ fn unauthenticated_client_has_tight_request_limits() {
 fn memory_follows_arrived_not_announced_bytes() {
     let program = Program::start(&["--max-value", "512MiB"]);
     let mut first = program.connect();
-    assert_eq!(first.ask("PING"), pong());
+    assert_eq!(first.cmd("PING"), pong());
     let before = program.resident_bytes();
     let mut clients = Vec::new();
     for number in 0..300 {
@@ -187,9 +190,9 @@ fn memory_follows_arrived_not_announced_bytes() {
         clients.push(client);
     }
     // A reply on a later connection shows that the earlier bytes have been read.
-    assert_eq!(program.connect().ask("DBSIZE"), Value::Integer(0));
-    let grown = program.resident_bytes().saturating_sub(before);
-    assert!(grown < 32 << 20, "{grown} bytes for 300 headers");
+    assert_eq!(program.connect().cmd("DBSIZE"), Value::Integer(0));
+    let growth = program.resident_bytes().saturating_sub(before);
+    assert!(growth < 32 << 20, "{growth} bytes for 300 headers");
 }
 
 #[test]
@@ -197,43 +200,43 @@ fn many_partial_requests_block_no_client() {
     // Each connection also uses a descriptor in this process, so the count depends on its limit.
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let count = usize::try_from(limit.unwrap_or(u64::MAX) / 3).unwrap_or(usize::MAX).min(2_000);
-    gridkv_tests::process::say(&format!("{count} half-written requests"));
+    gridkv_tests::process::eprint_line(&format!("{count} half-written requests"));
     let program = Program::start(&[]);
     let before = program.resident_bytes();
-    let mut halves: Vec<Client> = (0..count).map(|_| program.connect()).collect();
+    let mut partial_clients: Vec<Client> = (0..count).map(|_| program.connect()).collect();
     let request = |number: usize| encode(&["SET", &format!("key:{number}"), "value"]);
-    for (number, client) in halves.iter_mut().enumerate() {
+    for (number, client) in partial_clients.iter_mut().enumerate() {
         client.send_raw(&request(number)[..20]);
     }
     let mut client = program.connect();
     for number in 0..200 {
         assert_eq!(client.call(&["SET", "other", &number.to_string()]), ok());
     }
-    let grown = program.resident_bytes().saturating_sub(before);
-    assert!(grown < (count as u64) * (16 << 10), "{grown} bytes for {count} connections");
+    let growth = program.resident_bytes().saturating_sub(before);
+    assert!(growth < (count as u64) * (16 << 10), "{growth} bytes for {count} connections");
     // Each request can still be completed.
-    for (number, client) in halves.iter_mut().enumerate() {
+    for (number, client) in partial_clients.iter_mut().enumerate() {
         client.send_raw(&request(number)[20..]);
     }
-    for client in &mut halves {
+    for client in &mut partial_clients {
         assert_eq!(client.reply(), ok());
     }
-    assert_eq!(client.ask("DBSIZE"), Value::Integer(i64::try_from(count).unwrap() + 1));
+    assert_eq!(client.cmd("DBSIZE"), Value::Integer(i64::try_from(count).unwrap() + 1));
 }
 
 #[test]
 fn total_size_of_partial_requests_is_bounded() {
     let node = start_node(SHAPES[0], &[("input_limit", "4MiB")]);
-    let piece = vec![b'x'; 1 << 20];
+    let chunk = vec![b'x'; 1 << 20];
     let (sender, refusals) = mpsc::channel();
     thread::scope(|scope| {
         for _ in 0..8 {
             let mut client = node.connect();
             let sender = sender.clone();
             client.send_raw(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3000000\r\n");
-            client.send_raw(&piece);
+            client.send_raw(&chunk);
             scope.spawn(move || {
-                let (reply, _) = client.rest();
+                let (reply, _) = client.read_to_end();
                 sender.send(String::from_utf8_lossy(&reply).contains("input_limit")).unwrap();
             });
         }
@@ -241,7 +244,7 @@ fn total_size_of_partial_requests_is_bounded() {
         for _ in 0..5 {
             assert!(refusals.recv_timeout(Duration::from_secs(20)).unwrap());
         }
-        assert_eq!(node.connect().ask("PING"), pong());
+        assert_eq!(node.connect().cmd("PING"), pong());
         node.stop();
         assert!((0..3).all(|_| !refusals.recv().unwrap()));
     });
@@ -259,6 +262,6 @@ fn long_requests_leave_no_memory_behind() {
         client.send_raw(&[&request[..], b"*"].concat());
         assert_eq!(client.reply(), ok());
     }
-    let held = program.resident_bytes();
-    assert!(held < 200 << 20, "{held} bytes are held for 40 clients");
+    let resident = program.resident_bytes();
+    assert!(resident < 200 << 20, "{resident} bytes are held for 40 clients");
 }

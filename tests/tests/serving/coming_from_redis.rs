@@ -5,31 +5,33 @@ use std::path::{Path, PathBuf};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, encode, ok};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::{Ended, command, run};
+use gridkv_tests::program::{Finished, command, run};
 use gridkv_tests::redis::Redis;
 
 use crate::support::start_node;
 
 const VALKEY_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/valkey-9.1.rdb");
 
-fn import(node: &Node, file: &Path) -> Ended {
+fn import(node: &Node, file: &Path) -> Finished {
     let file = file.to_str().expect("the path is UTF-8");
     run(command(&["import", file, "--to", &node.address.to_string()]))
 }
 
-fn data(name: &str) -> PathBuf {
+fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/serving/data").join(name)
 }
 
 /// Encodes commands as an append-only file.
-fn log(commands: &str) -> Vec<u8> {
+fn encode_aof(commands: &str) -> Vec<u8> {
     commands.split("; ").flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>())).collect()
 }
 
 /// Returns the keys that an import reported as skipped, sorted.
-fn skipped_keys(ended: &Ended) -> String {
-    let names =
-        ended.err.lines().filter_map(|line| line.strip_prefix("skipped key \"")?.split('"').next());
+fn skipped_keys(output: &Finished) -> String {
+    let names = output
+        .stderr
+        .lines()
+        .filter_map(|line| line.strip_prefix("skipped key \"")?.split('"').next());
     let mut names: Vec<&str> = names.collect();
     names.sort_unstable();
     names.join(" ")
@@ -41,13 +43,13 @@ fn import_reports_skipped_keys() {
     let node = Node::on_two_cores();
     let address = node.address.to_string();
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/redis-7.0.rdb");
-    let ended = run(command(&["import", file, "--to", &address]));
-    assert_eq!(ended.status.code(), Some(1), "{ended:?}");
-    let said = "6 keys were written; skipped: database 3 (1), list (1), set (2), sorted set (1), stream (1)\n";
-    assert_eq!(ended.out, said);
-    assert_eq!(skipped_keys(&ended).split(' ').count(), 6, "{ended:?}");
+    let output = run(command(&["import", file, "--to", &address]));
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let expected = "6 keys were written; skipped: database 3 (1), list (1), set (2), sorted set (1), stream (1)\n";
+    assert_eq!(output.stdout, expected);
+    assert_eq!(skipped_keys(&output).split(' ').count(), 6, "{output:?}");
     let partial = run(command(&["import", file, "--to", &address, "--partial"]));
-    assert!(partial.status.success() && partial.out == said, "{partial:?}");
+    assert!(partial.status.success() && partial.stdout == expected, "{partial:?}");
     let mut client = node.connect();
     let packed = "abc".repeat(50);
     for (key, value) in [
@@ -59,12 +61,12 @@ fn import_reports_skipped_keys() {
     ] {
         assert_eq!(client.call(&["GET", key]), bulk(value));
     }
-    assert_eq!(client.ask("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
-    assert_eq!(client.ask("DBSIZE"), Value::Integer(6));
-    let ended = run(command(&["import", file, "--to", &address, "--database", "3"]));
-    assert!(ended.status.success() && ended.out == "1 keys were written\n", "{ended:?}");
-    let ended = run(command(&["import", "/dev/null", "--to", &address]));
-    assert_eq!(ended.status.code(), Some(1), "{ended:?}");
+    assert_eq!(client.cmd("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
+    assert_eq!(client.cmd("DBSIZE"), Value::Integer(6));
+    let output = run(command(&["import", file, "--to", &address, "--database", "3"]));
+    assert!(output.status.success() && output.stdout == "1 keys were written\n", "{output:?}");
+    let output = run(command(&["import", "/dev/null", "--to", &address]));
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
     node.stop();
 }
 
@@ -73,14 +75,14 @@ fn dump_is_restored_on_another_core() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let mut client = node.connect();
-        for key in node.key_of_each_shard() {
-            assert_eq!(client.ask("SET from value"), ok());
-            let Value::Bulk(dumped) = client.ask("DUMP from") else { panic!("it has a value") };
-            let words: [&[u8]; 4] = [b"RESTORE", key.as_bytes(), b"5000000", &dumped];
-            assert_eq!(client.call(&words), ok());
+        for key in node.key_per_shard() {
+            assert_eq!(client.cmd("SET from value"), ok());
+            let Value::Bulk(dumped) = client.cmd("DUMP from") else { panic!("it has a value") };
+            let args: [&[u8]; 4] = [b"RESTORE", key.as_bytes(), b"5000000", &dumped];
+            assert_eq!(client.call(&args), ok());
             assert_eq!(client.call(&["GET", &key]), bulk("value"));
             assert!(matches!(client.call(&["PTTL", &key]), Value::Integer(4_000_000..=5_000_000)));
-            client.send(&words);
+            client.send(&args);
             assert!(matches!(client.reply(), Value::Error(text) if text.starts_with(b"BUSYKEY ")));
         }
         node.stop();
@@ -90,12 +92,12 @@ fn dump_is_restored_on_another_core() {
 #[test]
 fn file_of_valkey_9_is_imported() {
     let node = Node::on_two_cores();
-    let ended = import(&node, Path::new(VALKEY_FILE));
-    let said = "5 keys were written; skipped: database 3 (1), function library (1), list (1)\n";
-    assert_eq!(ended.out, said, "{ended:?}");
+    let output = import(&node, Path::new(VALKEY_FILE));
+    let expected = "5 keys were written; skipped: database 3 (1), function library (1), list (1)\n";
+    assert_eq!(output.stdout, expected, "{output:?}");
     let mut client = node.connect();
-    assert_eq!(client.ask("GET greeting"), bulk("hello"));
-    assert_eq!(client.ask("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
+    assert_eq!(client.cmd("GET greeting"), bulk("hello"));
+    assert_eq!(client.cmd("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
     node.stop();
 }
 
@@ -104,10 +106,10 @@ fn file_of_valkey_9_is_imported() {
 #[test]
 fn dump_of_redis_8_8_is_imported() {
     let node = Node::on_one_core();
-    let ended = import(&node, &data("redis-8.8.rdb"));
-    assert_eq!(skipped_keys(&ended), "array set stream vectors", "{ended:?}");
+    let output = import(&node, &fixture("redis-8.8.rdb"));
+    assert_eq!(skipped_keys(&output), "array set stream vectors", "{output:?}");
     let mut client = node.connect();
-    assert_eq!([client.say("DBSIZE"), client.say("HLEN large")], ["6", "3"]);
+    assert_eq!([client.cmd_text("DBSIZE"), client.cmd_text("HLEN large")], ["6", "3"]);
     // The output of `DUMP small` on that server.
     let payload = b"\x19\x00\xd8\xc3,\xbb\x03\x00\x00\x17\x17\x00\x00\x00\x03\x00\x81f\x02\x81v\x02\xf4\x00\xd8\xc3,\xbb\x03\x00\x00\t\xff\x0e\x00\x80\x03\xc5\x0c\xfd\x83\xe5S";
     assert_eq!(client.call(&[&b"RESTORE"[..], b"restored", b"0", payload]), ok());
@@ -128,25 +130,28 @@ fn appendonlydir_is_imported_exactly() {
         ("redis-8.8-appendonlydir", "array moved replaced set stream vectors visitors"),
         ("valkey-9.1-appendonlydir", "moved replaced set stream visitors"),
     ] {
-        let (node, directory) = (Node::on_two_cores(), data(directory));
+        let (node, directory) = (Node::on_two_cores(), fixture(directory));
         let mut client = node.connect();
         for part in ["appendonly.aof.2.incr.aof", "appendonly.aof.2.base.rdb"] {
-            let ended = import(&node, &directory.join(part));
-            assert!(!ended.status.success() && ended.err.contains("only a part"), "{ended:?}");
+            let output = import(&node, &directory.join(part));
+            assert!(
+                !output.status.success() && output.stderr.contains("only a part"),
+                "{output:?}"
+            );
         }
-        assert_eq!(client.say("DBSIZE"), "0");
+        assert_eq!(client.cmd_text("DBSIZE"), "0");
         // The second import must not apply an increment twice.
         for path in [directory.clone(), directory.join("appendonly.aof.manifest")] {
-            let ended = import(&node, &path);
-            assert_eq!(ended.status.code(), Some(1), "{ended:?}");
-            assert_eq!(skipped_keys(&ended), skipped, "{ended:?}");
+            let output = import(&node, &path);
+            assert_eq!(output.status.code(), Some(1), "{output:?}");
+            assert_eq!(skipped_keys(&output), skipped, "{output:?}");
             let strings = Value::Array(["101", "410", "1", "xy", "v"].map(bulk).into());
-            assert_eq!(client.ask("MGET counter n m scripted untouched"), strings);
-            assert_eq!(client.ask("HGET restored a"), bulk("2"));
-            assert_eq!(client.ask("HPEXPIRETIME session FIELDS 1 f"), far_expiry());
-            assert_eq!(client.ask("HPEXPIRETIME restored FIELDS 1 b"), far_expiry());
-            assert_eq!(client.say("EXISTS deleted replaced moved"), "0");
-            assert_eq!(client.say("DBSIZE"), "9");
+            assert_eq!(client.cmd("MGET counter n m scripted untouched"), strings);
+            assert_eq!(client.cmd("HGET restored a"), bulk("2"));
+            assert_eq!(client.cmd("HPEXPIRETIME session FIELDS 1 f"), far_expiry());
+            assert_eq!(client.cmd("HPEXPIRETIME restored FIELDS 1 b"), far_expiry());
+            assert_eq!(client.cmd_text("EXISTS deleted replaced moved"), "0");
+            assert_eq!(client.cmd_text("DBSIZE"), "9");
         }
         node.stop();
     }
@@ -155,43 +160,44 @@ fn appendonlydir_is_imported_exactly() {
 #[test]
 fn incomplete_appendonlydir_imports_nothing() {
     let node = Node::on_one_core();
-    let place = tempfile::tempdir().unwrap();
-    let write = |name: &str, bytes: &[u8]| std::fs::write(place.path().join(name), bytes).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let write =
+        |name: &str, bytes: &[u8]| std::fs::write(temp_dir.path().join(name), bytes).unwrap();
     let fails_with = |problem: &str| {
-        let ended = import(&node, place.path());
-        assert!(!ended.status.success() && ended.err.contains(problem), "{ended:?}");
+        let output = import(&node, temp_dir.path());
+        assert!(!output.status.success() && output.stderr.contains(problem), "{output:?}");
     };
     fails_with("no *.manifest file");
     write(
         "log.manifest",
         b"file gone seq 1 type h\nfile one seq 2 type i\nfile two seq 3 type i\n",
     );
-    write("one", &log("SET a 1; MULTI; SET b 1"));
+    write("one", &encode_aof("SET a 1; MULTI; SET b 1"));
     fails_with("two: No such file");
-    write("two", &log("INCR a"));
+    write("two", &encode_aof("INCR a"));
     fails_with("one: truncated");
     let mut client = node.connect();
-    assert_eq!(client.say("DBSIZE"), "0");
-    write("one", &log("SET a 1; SELECT 1"));
-    assert!(import(&node, place.path()).status.success());
-    assert_eq!(client.ask("GET a"), bulk("2"));
+    assert_eq!(client.cmd_text("DBSIZE"), "0");
+    write("one", &encode_aof("SET a 1; SELECT 1"));
+    assert!(import(&node, temp_dir.path()).status.success());
+    assert_eq!(client.cmd("GET a"), bulk("2"));
     node.stop();
 }
 
 #[test]
 fn damaged_file_imports_nothing() {
     let node = Node::on_one_core();
-    let place = tempfile::tempdir().unwrap();
-    let (path, sound) = (place.path().join("dump.rdb"), std::fs::read(VALKEY_FILE).unwrap());
-    let mut changed = sound.clone();
-    let at = sound.windows(5).position(|it| it == b"hello").expect("it has this value");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (path, intact) = (temp_dir.path().join("dump.rdb"), std::fs::read(VALKEY_FILE).unwrap());
+    let mut changed = intact.clone();
+    let at = intact.windows(5).position(|it| it == b"hello").expect("it has this value");
     changed[at] = b'j';
-    for damaged in [&changed[..], &sound[..sound.len() - 8], &sound[..sound.len() / 2]] {
+    for damaged in [&changed[..], &intact[..intact.len() - 8], &intact[..intact.len() / 2]] {
         std::fs::write(&path, damaged).unwrap();
-        let ended = import(&node, &path);
-        assert_eq!(ended.status.code(), Some(1), "{ended:?}");
+        let output = import(&node, &path);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
     }
-    assert_eq!(node.connect().ask("DBSIZE"), Value::Integer(0));
+    assert_eq!(node.connect().cmd("DBSIZE"), Value::Integer(0));
     node.stop();
 }
 
@@ -201,40 +207,42 @@ fn damaged_file_imports_nothing() {
 fn commands_after_rdb_preamble_are_imported() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
-    assert_eq!(client.ask("SET own value"), ok());
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("appendonly.aof");
-    let tail =
-        log("SELECT 0; INCR number; DEL greeting; SELECT 3; SET x y; SELECT 0; MULTI; INCR number");
+    assert_eq!(client.cmd("SET own value"), ok());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("appendonly.aof");
+    let tail = encode_aof(
+        "SELECT 0; INCR number; DEL greeting; SELECT 3; SET x y; SELECT 0; MULTI; INCR number",
+    );
     let dump = std::fs::read(VALKEY_FILE).unwrap();
     for cut in [&b""[..], b"*2\r\n$3\r\nDE"] {
         std::fs::write(&path, [&dump[..], &tail, cut].concat()).unwrap();
-        let said = "4 keys were written after replaying 6 commands; \
+        let expected = "4 keys were written after replaying 6 commands; \
                     skipped: database 3 (2), function library (1), list (1), truncated tail (1)\n";
-        assert_eq!(import(&node, &path).out, said);
-        assert_eq!(client.ask("GET number"), bulk("12346"));
-        assert_eq!(client.ask("EXISTS greeting own"), Value::Integer(1));
+        assert_eq!(import(&node, &path).stdout, expected);
+        assert_eq!(client.cmd("GET number"), bulk("12346"));
+        assert_eq!(client.cmd("EXISTS greeting own"), Value::Integer(1));
     }
     // A file without an RDB preamble, and with a flush.
-    std::fs::write(&path, log("SELECT 0; SET early 1; FLUSHALL; SELECT 0; SET late 2")).unwrap();
-    let ended = import(&node, &path);
-    assert!(ended.status.success(), "{ended:?}");
-    assert_eq!(client.ask("EXISTS early late own"), Value::Integer(2));
+    std::fs::write(&path, encode_aof("SELECT 0; SET early 1; FLUSHALL; SELECT 0; SET late 2"))
+        .unwrap();
+    let output = import(&node, &path);
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(client.cmd("EXISTS early late own"), Value::Integer(2));
     // Two sessions whose first expiry time has passed. One of them was extended in time.
-    let [over, kept] =
+    let [expired, extended] =
         ["over", "kept"].map(|key| format!("HSET {key} a 1; PEXPIREAT {key} 9; HSET {key} b 2"));
     let rest = "PEXPIREAT kept 4102444800000 GT; SET n 0 PXAT 9; INCR n";
-    std::fs::write(&path, log(&format!("{over}; {kept}; {rest}"))).unwrap();
+    std::fs::write(&path, encode_aof(&format!("{expired}; {extended}; {rest}"))).unwrap();
     assert!(import(&node, &path).status.success());
-    assert_eq!([client.say("EXISTS over n"), client.say("HLEN kept")], ["0", "2"]);
+    assert_eq!([client.cmd_text("EXISTS over n"), client.cmd_text("HLEN kept")], ["0", "2"]);
     node.stop();
 }
 
 #[test]
 fn oversized_values_are_named_and_skipped() {
     let node = start_node(SHAPES[1], &[("max_value", "100KiB")]);
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("dump.rdb");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("dump.rdb");
     let (mut writer, mut file) = (gridkv_core::rdb::Writer::default(), Vec::new());
     writer.begin(&mut file);
     for number in 0..2_000 {
@@ -243,15 +251,15 @@ fn oversized_values_are_named_and_skipped() {
         let key = format!("key:{number}");
         writer.entry(&mut file, key.as_bytes(), &record, gridkv::WallTime::EPOCH);
     }
-    writer.end(&mut file);
+    writer.finish(&mut file);
     std::fs::write(&path, file).unwrap();
-    let ended = import(&node, &path);
-    assert_eq!(ended.out, "1998 keys were written; skipped: too large (2)\n", "{ended:?}");
+    let output = import(&node, &path);
+    assert_eq!(output.stdout, "1998 keys were written; skipped: too large (2)\n", "{output:?}");
     // If the user may not query the size limit, the import still discovers it.
     let mut client = node.connect();
-    assert_eq!(client.ask("ACL SETUSER default -config"), ok());
-    for ended in [ended, import(&node, &path)] {
-        assert_eq!((ended.status.code(), &skipped_keys(&ended)[..]), (Some(1), "key:1007 key:7"));
+    assert_eq!(client.cmd("ACL SETUSER default -config"), ok());
+    for output in [output, import(&node, &path)] {
+        assert_eq!((output.status.code(), &skipped_keys(&output)[..]), (Some(1), "key:1007 key:7"));
     }
     node.stop();
 }
@@ -268,20 +276,20 @@ fn exported_file_has_all_keys() {
         (0..5_000).for_each(|_| assert_eq!(client.reply(), ok()));
         let large = "v".repeat(10 << 20);
         assert_eq!(client.call(&["SET", "large", &large, "PXAT", "4102444800000"]), ok());
-        let place = tempfile::tempdir().unwrap();
-        let path = place.path().join("dump.rdb");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("dump.rdb");
         let file = path.to_str().expect("the path is UTF-8");
-        let ended = run(command(&["export", file, "--from", &node.address.to_string()]));
-        assert!(ended.out.starts_with("5001 keys were written to "), "{ended:?}");
-        assert_eq!(client.ask("FLUSHALL"), ok());
-        assert_eq!(import(&node, &path).out, "5001 keys were written\n");
-        assert_eq!(client.ask("GET key:4999"), bulk("4999"));
-        assert!(client.ask("GET large") == bulk(&large));
-        assert_eq!(client.ask("PEXPIRETIME large"), Value::Integer(4_102_444_800_000));
+        let output = run(command(&["export", file, "--from", &node.address.to_string()]));
+        assert!(output.stdout.starts_with("5001 keys were written to "), "{output:?}");
+        assert_eq!(client.cmd("FLUSHALL"), ok());
+        assert_eq!(import(&node, &path).stdout, "5001 keys were written\n");
+        assert_eq!(client.cmd("GET key:4999"), bulk("4999"));
+        assert!(client.cmd("GET large") == bulk(&large));
+        assert_eq!(client.cmd("PEXPIRETIME large"), Value::Integer(4_102_444_800_000));
         if let Some(redis) = Redis::load(&path) {
-            let mut theirs = gridkv_tests::client::Client::connect(redis.address);
-            assert_eq!(theirs.ask("DBSIZE"), Value::Integer(5_001));
-            assert_eq!(theirs.ask("PEXPIRETIME large"), Value::Integer(4_102_444_800_000));
+            let mut redis_client = gridkv_tests::client::Client::connect(redis.address);
+            assert_eq!(redis_client.cmd("DBSIZE"), Value::Integer(5_001));
+            assert_eq!(redis_client.cmd("PEXPIRETIME large"), Value::Integer(4_102_444_800_000));
         }
         node.stop();
     }
@@ -293,9 +301,9 @@ fn import_into_an_evicting_node_fails() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("log.aof");
     let commands: Vec<String> = (0..500).map(|key| format!("SETRANGE {key} 9999 x")).collect();
-    std::fs::write(&file, log(&commands.join("; "))).unwrap();
-    let ended = import(&node, &file);
-    assert_eq!(ended.status.code(), Some(1), "{ended:?}");
-    assert!(ended.out.contains("evicted by the node"), "{ended:?}");
+    std::fs::write(&file, encode_aof(&commands.join("; "))).unwrap();
+    let output = import(&node, &file);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(output.stdout.contains("evicted by the node"), "{output:?}");
     node.stop();
 }

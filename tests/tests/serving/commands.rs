@@ -7,8 +7,8 @@ use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, Shape, with};
 use gridkv_tests::redis::Redis;
-use gridkv_tests::script::{Mark, Scenario, Step, parse, render};
-use gridkv_tests::until;
+use gridkv_tests::script::{MatchKind, Scenario, Step, parse, render};
+use gridkv_tests::wait_for;
 
 use crate::support::start_node;
 
@@ -30,16 +30,16 @@ fn start(shape: Shape) -> Node {
 }
 
 /// Returns a new connection to an empty store, once it is the only connection.
-fn fresh(address: SocketAddr) -> Client {
+fn connect_and_flush(address: SocketAddr) -> Client {
     let mut client = Client::connect(address);
-    until("earlier clients are gone", || text(&client.ask("CLIENT LIST")).lines().count() == 1);
-    assert_eq!(client.ask("FLUSHALL"), ok());
+    wait_for("earlier clients are gone", || text(&client.cmd("CLIENT LIST")).lines().count() == 1);
+    assert_eq!(client.cmd("FLUSHALL"), ok());
     client
 }
 
 /// Returns the replies to one step. A missing reply is replaced by how the connection ended.
-fn replies(client: &mut Client, step: &Step) -> Vec<String> {
-    client.send(&step.words);
+fn run_step(client: &mut Client, step: &Step) -> Vec<String> {
+    client.send(&step.args);
     let reply = |client: &mut Client| match client.try_reply_bytes() {
         Ok(bytes) => render(&bytes),
         Err(end) => format!("{end:?}"),
@@ -50,53 +50,53 @@ fn replies(client: &mut Client, step: &Step) -> Vec<String> {
 /// Reruns a scenario if its differences may be due to elapsed time, since a second boundary can
 /// fall between any two requests.
 fn retry_on_timing(mut differences: impl FnMut() -> Vec<String>) -> Vec<String> {
-    let is_of_time = |it: &String| it.contains("TTL") || it.contains("IDLETIME");
-    let timeless = (0..3).map(|_| differences()).find(|found| !found.iter().any(is_of_time));
-    timeless.unwrap_or_else(differences)
+    let is_time_dependent = |it: &String| it.contains("TTL") || it.contains("IDLETIME");
+    let stable = (0..3).map(|_| differences()).find(|diffs| !diffs.iter().any(is_time_dependent));
+    stable.unwrap_or_else(differences)
 }
 
 /// Formats a step's location and arguments for a failure message.
-fn place(file: &str, step: &Step) -> String {
-    let words: Vec<_> = step.words.iter().map(|word| word.escape_ascii().to_string()).collect();
+fn describe_step(file: &str, step: &Step) -> String {
+    let words: Vec<_> = step.args.iter().map(|word| word.escape_ascii().to_string()).collect();
     format!("{file}:{}: {}", step.line, words.join(" "))
 }
 
 /// Runs a scenario and returns its differences from the table, one paragraph each.
-fn differences(file: &str, scenario: &Scenario, address: SocketAddr) -> Vec<String> {
-    let mut client = fresh(address);
-    let mut found = Vec::new();
+fn diff_with_table(file: &str, scenario: &Scenario, address: SocketAddr) -> Vec<String> {
+    let mut client = connect_and_flush(address);
+    let mut diffs = Vec::new();
     for step in &scenario.steps {
-        for (expected, reply) in step.replies.iter().zip(replies(&mut client, step)) {
-            if !expected.is_met_by(&reply) {
-                let (place, text) = (place(file, step), &expected.text);
-                found.push(format!("{place}\n  expected {text}\n       got {reply}"));
+        for (expected, reply) in step.replies.iter().zip(run_step(&mut client, step)) {
+            if !expected.matches(&reply) {
+                let (location, text) = (describe_step(file, step), &expected.text);
+                diffs.push(format!("{location}\n  expected {text}\n       got {reply}"));
             }
             if ["Closed", "Reset", "Silent"].contains(&reply.as_str()) {
-                return found;
+                return diffs;
             }
         }
     }
-    found
+    diffs
 }
 
 /// Runs `diff` on every scenario of every table and returns all differences.
 fn diff_all(diff: impl Fn(&str, &Scenario) -> Vec<String>) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut diffs = Vec::new();
     for (file, table) in TABLES {
         for scenario in parse(table) {
-            found.extend(retry_on_timing(|| diff(file, &scenario)));
+            diffs.extend(retry_on_timing(|| diff(file, &scenario)));
         }
     }
-    found
+    diffs
 }
 
 #[test]
 fn every_command_matches_the_tables() {
     for shape in SHAPES {
         let node = start(shape);
-        let found = diff_all(|file, scenario| differences(file, scenario, node.address));
+        let diffs = diff_all(|file, scenario| diff_with_table(file, scenario, node.address));
         node.stop();
-        assert!(found.is_empty(), "{shape:?}:\n{}", found.join("\n"));
+        assert!(diffs.is_empty(), "{shape:?}:\n{}", diffs.join("\n"));
     }
 }
 
@@ -108,34 +108,39 @@ const IN_MEMORY_ONLY: [&str; 2] = ["OBJECT FREQ s", "CONFIG GET appendonly"];
 #[test]
 fn every_command_matches_the_tables_on_disk() {
     for shape in [Shape { cores: 2, shards: 1 }, SHAPES[2]] {
-        let place = tempfile::tempdir().unwrap();
-        let on_disk = on_disk(shape, &place.path().join("data"));
+        let temp_dir = tempfile::tempdir().unwrap();
+        let on_disk = on_disk(shape, &temp_dir.path().join("data"));
         let node = Node::open(with(on_disk, "debug_commands", "true"));
-        let mut found = diff_all(|file, scenario| differences(file, scenario, node.address));
+        let mut diffs = diff_all(|file, scenario| diff_with_table(file, scenario, node.address));
         node.stop();
-        found.retain(|diff| {
+        diffs.retain(|diff| {
             !IN_MEMORY_ONLY.iter().any(|line| diff.contains(&format!(": {line}\n")))
         });
-        assert!(found.is_empty(), "{shape:?}:\n{}", found.join("\n"));
+        assert!(diffs.is_empty(), "{shape:?}:\n{}", diffs.join("\n"));
     }
 }
 
 /// Returns the differences between GridKV's replies and Redis's, one paragraph each.
-fn disagreements(file: &str, scenario: &Scenario, addresses: [SocketAddr; 2]) -> Vec<String> {
-    let [mut ours, mut theirs] = addresses.map(fresh);
-    let mut found = Vec::new();
+fn diff_with_redis(file: &str, scenario: &Scenario, addresses: [SocketAddr; 2]) -> Vec<String> {
+    let [mut ours, mut theirs] = addresses.map(connect_and_flush);
+    let mut diffs = Vec::new();
     for step in &scenario.steps {
-        if step.replies.iter().any(|reply| reply.mark == Mark::Closed) {
+        if step.replies.iter().any(|reply| reply.kind == MatchKind::Closed) {
             continue;
         }
-        let (here, there) = (replies(&mut ours, step), replies(&mut theirs, step));
-        for (expected, (our, their)) in step.replies.iter().zip(here.iter().zip(&there)) {
-            if !expected.are_same(our, their) {
-                found.push(format!("{}\n   ours {our}\n  theirs {their}", place(file, step)));
+        let (our_replies, their_replies) = (run_step(&mut ours, step), run_step(&mut theirs, step));
+        for (expected, (our, their)) in
+            step.replies.iter().zip(our_replies.iter().zip(&their_replies))
+        {
+            if !expected.are_equivalent(our, their) {
+                diffs.push(format!(
+                    "{}\n   ours {our}\n  theirs {their}",
+                    describe_step(file, step)
+                ));
             }
         }
     }
-    found
+    diffs
 }
 
 #[test]
@@ -143,9 +148,9 @@ fn redis_gives_the_same_replies() {
     let Some(redis) = Redis::start() else { return };
     let node = start(SHAPES[1]);
     let addresses = [node.address, redis.address];
-    let found = diff_all(|file, scenario| disagreements(file, scenario, addresses));
+    let diffs = diff_all(|file, scenario| diff_with_redis(file, scenario, addresses));
     node.stop();
-    assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
+    assert!(diffs.is_empty(), "{} differences:\n{}", diffs.len(), diffs.join("\n"));
 }
 
 #[test]
@@ -153,8 +158,8 @@ fn info_follows_config_set() {
     let node = start(SHAPES[1]);
     let mut client = node.connect();
     let changes = "CONFIG SET maxmemory 100mb maxmemory-policy allkeys-lfu maxclients 77";
-    assert_eq!(client.ask(changes), ok());
-    let report = text(&client.ask("INFO"));
+    assert_eq!(client.cmd(changes), ok());
+    let report = text(&client.cmd("INFO"));
     for line in ["maxmemory:104857600", "maxmemory_policy:allkeys-lfu", "maxclients:77"] {
         assert!(report.lines().any(|it| it == line), "{line} is not in {report}");
     }

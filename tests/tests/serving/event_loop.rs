@@ -5,44 +5,47 @@ use std::time::Duration;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{ok, text};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::page;
-use gridkv_tests::{despite_stalls, until};
+use gridkv_tests::program::http_get;
+use gridkv_tests::{retry_on_stall, wait_for};
 
 use crate::support::start_node;
 
 fn metric(node: &Node, series: &str) -> f64 {
-    let (_, metrics) = page(node.engine.admin_address().expect("the admin port is on"), "/metrics");
+    let (_, metrics) =
+        http_get(node.engine.admin_address().expect("the admin port is on"), "/metrics");
     let value = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
     value.and_then(|value| value.parse().ok()).expect("the series exists")
 }
 
 /// Returns the longest event loop iteration for a cause, in seconds, as reported by the metrics.
-fn longest(node: &Node, cause: &str) -> f64 {
+fn longest_tick(node: &Node, cause: &str) -> f64 {
     metric(node, &format!("gridkv_turn_seconds_max{{cause=\"{cause}\"}}"))
 }
 
 /// A long iteration is reported with its cause, and reading the metric does not reset it.
 #[test]
 fn long_iteration_is_reported_with_its_cause() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         for shape in SHAPES {
             let node = start_node(shape, &[("admin", "127.0.0.1:0")]);
             let store = node.engine.handle().blocking();
-            let long = Duration::from_millis(200);
-            store.run_on("key", move |_| std::thread::sleep(long)).unwrap();
+            let stall = Duration::from_millis(200);
+            store.run_on("key", move |_| std::thread::sleep(stall)).unwrap();
             // The closure's result is returned during the iteration, which is recorded only when it
             // ends.
-            until("the iteration has ended", || longest(&node, "turn") >= long.as_secs_f64());
+            wait_for("the iteration has ended", || {
+                longest_tick(&node, "turn") >= stall.as_secs_f64()
+            });
             for _ in 0..3 {
-                assert!(longest(&node, "mailbox") >= long.as_secs_f64());
-                assert!(longest(&node, "turn") >= long.as_secs_f64());
+                assert!(longest_tick(&node, "mailbox") >= stall.as_secs_f64());
+                assert!(longest_tick(&node, "turn") >= stall.as_secs_f64());
             }
-            let report = text(&node.connect().ask("INFO turns"));
+            let report = text(&node.connect().cmd("INFO turns"));
             let line =
                 report.lines().find_map(|it| it.strip_prefix("gridkv_turn_usec_max_mailbox:"));
-            assert!(line.expect("the field exists").parse::<u128>().unwrap() >= long.as_micros());
+            assert!(line.expect("the field exists").parse::<u128>().unwrap() >= stall.as_micros());
             // The iteration is not attributed to unrelated causes.
-            assert!(longest(&node, "timers") < long.as_secs_f64());
+            assert!(longest_tick(&node, "timers") < stall.as_secs_f64());
             node.stop();
         }
     });
@@ -51,8 +54,8 @@ fn long_iteration_is_reported_with_its_cause() {
 #[test]
 fn multi_step_commands_are_timed() {
     let node = start_node(SHAPES[0], &[("admin", "127.0.0.1:0")]);
-    assert_eq!(node.connect().ask("KEYS *"), Value::Array(Vec::new()));
-    assert!(longest(&node, "tasks") > 0.0);
+    assert_eq!(node.connect().cmd("KEYS *"), Value::Array(Vec::new()));
+    assert!(longest_tick(&node, "tasks") > 0.0);
     node.stop();
 }
 
@@ -66,12 +69,12 @@ fn request_wait_time_is_reported_by_reason() {
         |reason: &str| metric(&node, &format!("gridkv_wait_seconds_total{{for=\"{reason}\"}}"));
     assert_eq!(["core", "disk", "log", "nodes"].map(waited), [0.0; 4]);
     let mut client = node.connect();
-    for key in node.key_of_each_shard() {
+    for key in node.key_per_shard() {
         assert_eq!(client.call(&["SET", &key, "value"]), ok());
     }
     // With two cores, one of the keys belongs to the client's core and one to the other core.
-    until("a write has waited for its log", || waited("log") > 0.0);
-    until("a request has waited for a core", || {
+    wait_for("a write has waited for its log", || waited("log") > 0.0);
+    wait_for("a request has waited for a core", || {
         node.engine.core_count() == 1 || waited("core") > 0.0
     });
     assert_eq!(waited("nodes"), 0.0);

@@ -16,11 +16,11 @@ use gridkv_tests::program::Program;
 use crate::support::start_node;
 
 /// Commands that stop the node, block it, or wait for a caller-specified time.
-const LEFT_OUT: [&str; 7] =
+const EXCLUDED: [&str; 7] =
     ["shutdown", "debug|panic", "debug|sleep", "wait", "waitaof", "client|pause", "monitor"];
 
 /// The arguments to draw from, separated by `|`.
-const WORDS: &[u8] = b"k|{t}a|{t}b|key:1|key:2|key:3|other||\
+const ARGUMENTS: &[u8] = b"k|{t}a|{t}b|key:1|key:2|key:3|other||\
     0|1|2|-1|7|100|1000|65536|9223372036854775807|-9223372036854775808|9223372036854775808|\
     1e400|-inf|nan|0.1|1.5e3|\xff\x00\r\n|*|k*|[a-|\
     EX|PX|EXAT|PXAT|NX|XX|GT|LT|GET|SET|KEEPTTL|PERSIST|IFEQ|IFNE|IFDEQ|IFDNE|\
@@ -31,59 +31,57 @@ const WORDS: &[u8] = b"k|{t}a|{t}b|key:1|key:2|key:3|other||\
 
 /// A command's name, split into command and subcommand, and its arity. A negative arity is a
 /// minimum.
-type Known = (Vec<String>, i64);
+type CommandSpec = (Vec<String>, i64);
 
 /// Collects the commands that a node lists.
-fn known(commands: &Value, found: &mut Vec<Known>) {
+fn collect_commands(commands: &Value, specs: &mut Vec<CommandSpec>) {
     let Value::Array(commands) = commands else { panic!("a list of commands, not {commands:?}") };
     for command in commands {
         let Value::Array(fields) = command else { panic!("a command, not {command:?}") };
         let (name, Value::Integer(arity)) = (text(&fields[0]), &fields[1]) else {
             panic!("an arity, not {:?}", fields[1])
         };
-        if !LEFT_OUT.contains(&name.as_str()) {
-            found.push((name.split('|').map(str::to_owned).collect(), *arity));
+        if !EXCLUDED.contains(&name.as_str()) {
+            specs.push((name.split('|').map(str::to_owned).collect(), *arity));
         }
-        known(&fields[9], found);
+        collect_commands(&fields[9], specs);
     }
 }
 
-fn request(rng: &mut Rng, known: &[Known]) -> Vec<Vec<u8>> {
-    let (name, arity) = rng.choice(known).expect("the list is not empty");
-    let mut words: Vec<Vec<u8>> = name.iter().map(|word| word.as_bytes().to_vec()).collect();
-    let least = usize::try_from(arity.unsigned_abs()).expect("the arity is small");
-    let more = if *arity < 0 || rng.u8(..20) == 0 { rng.usize(..5) } else { 0 };
-    let pool: Vec<&[u8]> = WORDS.split(|byte| *byte == b'|').collect();
-    while words.len() < least + more {
-        let word = rng.choice(&pool).expect("the list is not empty");
+fn random_request(rng: &mut Rng, commands: &[CommandSpec]) -> Vec<Vec<u8>> {
+    let (name, arity) = rng.choice(commands).expect("the list is not empty");
+    let mut args: Vec<Vec<u8>> = name.iter().map(|arg| arg.as_bytes().to_vec()).collect();
+    let count_min = usize::try_from(arity.unsigned_abs()).expect("the arity is small");
+    let extra_count = if *arity < 0 || rng.u8(..20) == 0 { rng.usize(..5) } else { 0 };
+    let pool: Vec<&[u8]> = ARGUMENTS.split(|byte| *byte == b'|').collect();
+    while args.len() < count_min + extra_count {
+        let arg = rng.choice(&pool).expect("the list is not empty");
         // Occasionally use a very long argument.
-        words.push(if rng.u8(..200) == 0 { word.repeat(10_000) } else { word.to_vec() });
+        args.push(if rng.u8(..200) == 0 { arg.repeat(10_000) } else { arg.to_vec() });
     }
-    words
+    args
 }
 
 /// Sends random requests on one connection and waits until it closes.
-fn ask(node: &Node, rng: &mut Rng, known: &[Known]) -> Result<(), String> {
-    let requests: Vec<_> = (0..rng.usize(1..60)).map(|_| request(rng, known)).collect();
-    let asked: Vec<u8> = requests.iter().flat_map(|words| encode(words)).collect();
+fn fuzz_connection(node: &Node, rng: &mut Rng, commands: &[CommandSpec]) -> Result<(), String> {
+    let requests: Vec<_> = (0..rng.usize(1..60)).map(|_| random_request(rng, commands)).collect();
+    let input: Vec<u8> = requests.iter().flat_map(|args| encode(args)).collect();
     let connection = Client::connect(node.address);
-    let (mut socket, mut said) = (connection.stream(), Vec::new());
+    let (mut socket, mut output) = (connection.stream(), Vec::new());
     // The connection may close before everything is sent, because `QUIT` is among the commands.
-    let _ = socket.write_all(&asked).and_then(|()| socket.shutdown(Shutdown::Write));
-    let ended = socket.read_to_end(&mut said);
-    let is_silent = ended.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
+    let _ = socket.write_all(&input).and_then(|()| socket.shutdown(Shutdown::Write));
+    let result = socket.read_to_end(&mut output);
+    let is_silent = result.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
     if !is_silent && node.engine.handle().blocking().stats().is_ok() {
         return Ok(());
     }
-    let preview =
-        |word: &Vec<u8>| String::from_utf8_lossy(&word[..word.len().min(40)]).into_owned();
-    let shown =
-        requests.iter().map(|words| words.iter().map(preview).collect::<Vec<_>>().join(" "));
-    Err(shown.collect::<Vec<_>>().join("\n"))
+    let preview = |arg: &Vec<u8>| String::from_utf8_lossy(&arg[..arg.len().min(40)]).into_owned();
+    let lines = requests.iter().map(|args| args.iter().map(preview).collect::<Vec<_>>().join(" "));
+    Err(lines.collect::<Vec<_>>().join("\n"))
 }
 
 /// Valid and invalid fragments of admin port requests.
-const PIECES: [&str; 20] = [
+const HTTP_FRAGMENTS: [&str; 20] = [
     "GET ",
     "POST ",
     "PUT ",
@@ -111,31 +109,31 @@ fn fuzz_admin_port_keeps_serving() {
     let program = Program::start(&["--admin-auth", "true"]);
     let mut rng = Rng::with_seed(7);
     for _ in 0..400 {
-        let pieces =
-            (0..rng.usize(1..12)).map(|_| rng.choice(PIECES).expect("the list is not empty"));
+        let fragments = (0..rng.usize(1..12))
+            .map(|_| rng.choice(HTTP_FRAGMENTS).expect("the list is not empty"));
         let mut socket = TcpStream::connect(program.admin).expect("the node is listening");
         // The request may be rejected before it is complete.
-        let _ = socket.write_all(pieces.collect::<String>().as_bytes());
+        let _ = socket.write_all(fragments.collect::<String>().as_bytes());
         let _ = socket.shutdown(Shutdown::Write);
         let _ = socket.read_to_end(&mut Vec::new());
     }
-    assert_eq!(program.page("/healthz").0, 200);
-    assert_eq!(program.page("/metrics").0, 200);
+    assert_eq!(program.http_get("/healthz").0, 200);
+    assert_eq!(program.http_get("/metrics").0, 200);
 }
 
 #[test]
 fn fuzz_each_client_request_is_answered() {
-    let times: u64 = std::env::var("FUZZ").map_or(1, |times| times.parse().expect("a number"));
-    let first = if times == 1 { 0 } else { fastrand::u64(..) };
-    for round in first..first.saturating_add(8 * times) {
+    let scale: u64 = std::env::var("FUZZ").map_or(1, |scale| scale.parse().expect("a number"));
+    let first = if scale == 1 { 0 } else { fastrand::u64(..) };
+    for round in first..first.saturating_add(8 * scale) {
         let mut rng = Rng::with_seed(round);
         let shape = SHAPES[rng.usize(..SHAPES.len())];
         let node = start_node(shape, &[("max_value", "1MiB"), ("max_memory", "256MiB")]);
         let mut commands = Vec::new();
-        known(&node.connect().ask("COMMAND"), &mut commands);
+        collect_commands(&node.connect().cmd("COMMAND"), &mut commands);
         for connection in 0..60 {
-            if let Err(asked) = ask(&node, &mut rng, &commands) {
-                panic!("round {round}, connection {connection}: hang or crash after\n{asked}");
+            if let Err(input) = fuzz_connection(&node, &mut rng, &commands) {
+                panic!("round {round}, connection {connection}: hang or crash after\n{input}");
             }
         }
         node.stop();

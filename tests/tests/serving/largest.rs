@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, encode, ok};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::{despite_stalls, until};
+use gridkv_tests::{retry_on_stall, wait_for};
 
 use crate::support::{pong, start_node};
 
@@ -18,53 +18,53 @@ const KEY_COUNT: usize = 257;
 const SOURCE_COUNT: usize = 80;
 
 /// Sends each variadic command with `KEY_COUNT` keys.
-fn ask_all(client: &mut Client) {
+fn check_variadic_commands(client: &mut Client) {
     let keys: Vec<String> = (0..KEY_COUNT).map(|number| format!("key:{number}")).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     let pairs: Vec<&str> = keys.iter().flat_map(|key| [key, "1"]).collect();
     let count = KEY_COUNT.to_string();
     let all = Value::Integer(KEY_COUNT as i64);
-    let of = |first: &[&str], rest: &[&str]| encode(&[first, rest].concat());
+    let command = |first: &[&str], rest: &[&str]| encode(&[first, rest].concat());
     for (request, expected) in [
-        (of(&["MSETNX"], &pairs), Value::Integer(1)),
-        (of(&["UNLINK"], &keys), all.clone()),
-        (of(&["MSETEX", &count], &[&pairs[..], &["XX"]].concat()), Value::Integer(0)),
-        (of(&["MSETEX", &count], &pairs), Value::Integer(1)),
-        (of(&["EXISTS"], &keys), all.clone()),
-        (of(&["TOUCH"], &keys), all.clone()),
-        (of(&["MSET"], &pairs), ok()),
-        (of(&["WATCH"], &keys), ok()),
-        (of(&["UNWATCH"], &[]), ok()),
-        (of(&["BITOP", "OR", "to"], &keys), Value::Integer(1)),
-        (of(&["EVAL", "return #KEYS", &count], &keys), all.clone()),
-        (of(&["DEL"], &keys), all.clone()),
-        (of(&["EXISTS"], &keys), Value::Integer(0)),
+        (command(&["MSETNX"], &pairs), Value::Integer(1)),
+        (command(&["UNLINK"], &keys), all.clone()),
+        (command(&["MSETEX", &count], &[&pairs[..], &["XX"]].concat()), Value::Integer(0)),
+        (command(&["MSETEX", &count], &pairs), Value::Integer(1)),
+        (command(&["EXISTS"], &keys), all.clone()),
+        (command(&["TOUCH"], &keys), all.clone()),
+        (command(&["MSET"], &pairs), ok()),
+        (command(&["WATCH"], &keys), ok()),
+        (command(&["UNWATCH"], &[]), ok()),
+        (command(&["BITOP", "OR", "to"], &keys), Value::Integer(1)),
+        (command(&["EVAL", "return #KEYS", &count], &keys), all.clone()),
+        (command(&["DEL"], &keys), all.clone()),
+        (command(&["EXISTS"], &keys), Value::Integer(0)),
     ] {
         client.send_raw(&request);
-        let shown = request[..40.min(request.len())].escape_ascii().to_string();
-        let reply = client.try_reply_bytes().unwrap_or_else(|end| panic!("{shown}: {end:?}"));
-        assert_eq!(gridkv_tests::client::value(&reply), expected, "{shown}");
+        let label = request[..40.min(request.len())].escape_ascii().to_string();
+        let reply = client.try_reply_bytes().unwrap_or_else(|end| panic!("{label}: {end:?}"));
+        assert_eq!(gridkv_tests::client::value(&reply), expected, "{label}");
     }
     client.send(&[&["MGET"][..], &keys].concat());
     assert_eq!(client.reply(), Value::Array(vec![Value::Null; KEY_COUNT]));
     // Repeat within a transaction.
-    let block = [&["MSET"][..], &pairs].concat();
-    let replies = client.exec(&[&block, &[&["DEL"][..], &keys].concat()]);
+    let queued = [&["MSET"][..], &pairs].concat();
+    let replies = client.exec(&[&queued, &[&["DEL"][..], &keys].concat()]);
     assert_eq!(replies, Some(vec![ok(), all]));
 }
 
 #[test]
 fn many_keys_are_answered_at_lowest_bounds() {
-    let bounds = [("output_limit", "64KiB"), ("waiting_limit", "1MiB"), ("input_limit", "1MiB")];
+    let limits = [("output_limit", "64KiB"), ("waiting_limit", "1MiB"), ("input_limit", "1MiB")];
     for shape in SHAPES {
-        for (name, lowest) in bounds {
+        for (name, lowest) in limits {
             let node = start_node(shape, &[(name, lowest)]);
             let mut client = node.connect();
             // A limit must not keep accounting for a large value, or for one that was rejected.
             let large = "v".repeat(700_000);
             assert_eq!(client.call(&["SET", "large", &large]), ok());
-            assert_eq!(client.ask("DEL large"), Value::Integer(1));
-            ask_all(&mut client);
+            assert_eq!(client.cmd("DEL large"), Value::Integer(1));
+            check_variadic_commands(&mut client);
             node.stop();
         }
     }
@@ -77,14 +77,14 @@ fn served_during(node: &Node, work: impl FnOnce()) -> usize {
         scope.spawn(|| {
             let mut other = node.connect();
             while !is_done.load(Ordering::Relaxed) {
-                assert_eq!(other.ask("GET none"), Value::Null);
+                assert_eq!(other.cmd("GET none"), Value::Null);
                 count.fetch_add(1, Ordering::Relaxed);
             }
         });
-        until("the other client is served", || count.swap(0, Ordering::Relaxed) > 0);
-        let done = catch_unwind(AssertUnwindSafe(work));
+        wait_for("the other client is served", || count.swap(0, Ordering::Relaxed) > 0);
+        let result = catch_unwind(AssertUnwindSafe(work));
         is_done.store(true, Ordering::Relaxed);
-        done.unwrap_or_else(|panic| resume_unwind(panic));
+        result.unwrap_or_else(|panic| resume_unwind(panic));
     });
     count.into_inner()
 }
@@ -93,28 +93,28 @@ fn served_during(node: &Node, work: impl FnOnce()) -> usize {
 /// and no client sees a partial result.
 #[test]
 fn others_are_served_during_long_transactions() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         for shape in SHAPES {
             let node = Node::start(shape);
             let mut client = node.connect();
             let value = "v".repeat(4 << 20);
             let keys: Vec<String> = (0..node.engine.handle().shard_count())
-                .flat_map(|shard| node.keys_of(shard, 2))
+                .flat_map(|shard| node.shard_keys(shard, 2))
                 .collect();
             for key in &keys {
                 assert_eq!(client.call(&["SET", key, &value]), ok());
             }
             let sources: Vec<&str> =
                 (0..SOURCE_COUNT).map(|at| keys[at % keys.len()].as_str()).collect();
-            let combine = [&["BITOP", "OR", "to"][..], &sources].concat();
+            let bitop = [&["BITOP", "OR", "to"][..], &sources].concat();
             let len = Value::Integer(4 << 20);
-            let served = served_during(&node, || assert_eq!(client.call(&combine), len));
+            let served = served_during(&node, || assert_eq!(client.call(&bitop), len));
             assert!(served >= 8, "{shape:?}: {served} served concurrently with BITOP");
             let counts: Vec<[&str; 2]> = sources.iter().map(|key| ["STRLEN", key]).collect();
-            let mut block: Vec<&[&str]> = counts.iter().map(|words| &words[..]).collect();
-            block.extend([&["SET", "a", "1"][..], &combine, &["INCR", "a"]]);
+            let mut queued: Vec<&[&str]> = counts.iter().map(|args| &args[..]).collect();
+            queued.extend([&["SET", "a", "1"][..], &bitop, &["INCR", "a"]]);
             let served = served_during(&node, || {
-                let replies = client.exec(&block).expect("nothing is watched");
+                let replies = client.exec(&queued).expect("nothing is watched");
                 assert_eq!(replies[..SOURCE_COUNT], vec![len.clone(); SOURCE_COUNT]);
                 assert_eq!(replies[SOURCE_COUNT..], [ok(), len.clone(), Value::Integer(2)]);
             });
@@ -128,11 +128,11 @@ fn others_are_served_during_long_transactions() {
 fn atomic_commands_have_an_argument_limit() {
     let node = Node::start(SHAPES[0]);
     let mut client = node.connect();
-    let mut ask = |first: &[&str], count| client.call(&[first, &vec!["k"; count]].concat());
-    assert_eq!(ask(&["BITOP", "OR"], 32_766), Value::Integer(0));
-    let refusal = Value::Error(b"ERR an atomic command has at most 32768 arguments".to_vec());
-    assert_eq!(ask(&["BITOP", "OR"], 32_767), refusal);
-    assert_eq!(ask(&["DEL"], 40_000), Value::Integer(0));
+    let mut call = |first: &[&str], count| client.call(&[first, &vec!["k"; count]].concat());
+    assert_eq!(call(&["BITOP", "OR"], 32_766), Value::Integer(0));
+    let error = Value::Error(b"ERR an atomic command has at most 32768 arguments".to_vec());
+    assert_eq!(call(&["BITOP", "OR"], 32_767), error);
+    assert_eq!(call(&["DEL"], 40_000), Value::Integer(0));
     node.stop();
 }
 
@@ -143,16 +143,16 @@ fn hash_commands_take_many_fields() {
     let names: Vec<String> = (0..131_071).map(|number| number.to_string()).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let pairs: Vec<&str> = names.iter().flat_map(|name| [name, "v"]).collect();
-    let mut ask = |first: &[&str], rest: &[&str]| client.call(&[first, rest].concat());
-    assert_eq!(ask(&["HSET", "h"], &pairs), Value::Integer(131_071));
+    let mut call = |first: &[&str], rest: &[&str]| client.call(&[first, rest].concat());
+    assert_eq!(call(&["HSET", "h"], &pairs), Value::Integer(131_071));
     assert_eq!(
-        ask(&["HMGET", "h"], &names),
+        call(&["HMGET", "h"], &names),
         Value::Array(vec![Value::Bulk(b"v".to_vec()); 131_071])
     );
-    assert_eq!(ask(&["GRIDKV", "ONCE", "id", "HDEL", "h"], &names[1..]), Value::Integer(131_070));
-    let refusal = Value::Error(b"ERR a hash command has at most 262144 arguments".to_vec());
-    assert_eq!(ask(&["HSET", "h", "f", "v"], &pairs), refusal);
-    assert_eq!(ask(&["GRIDKV", "ONCE", "id2", "HSET", "h", "f", "v"], &pairs), refusal);
+    assert_eq!(call(&["GRIDKV", "ONCE", "id", "HDEL", "h"], &names[1..]), Value::Integer(131_070));
+    let error = Value::Error(b"ERR a hash command has at most 262144 arguments".to_vec());
+    assert_eq!(call(&["HSET", "h", "f", "v"], &pairs), error);
+    assert_eq!(call(&["GRIDKV", "ONCE", "id2", "HSET", "h", "f", "v"], &pairs), error);
     node.stop();
 }
 
@@ -163,12 +163,12 @@ fn transactions_have_a_bound_on_keys() {
     let many = [&["DEL"][..], &vec!["k"; 99_999]].concat();
     let replies = client.exec(&[&many, &["INCR", "count"]]);
     assert_eq!(replies, Some(vec![Value::Integer(0), Value::Integer(1)]));
-    assert_eq!(client.ask("MULTI"), ok());
+    assert_eq!(client.cmd("MULTI"), ok());
     client.call(&many);
-    client.ask("INCR count");
-    assert_eq!(client.ask_error("PING"), "ERR a transaction has at most 100000 requests or keys");
-    assert!(client.ask_error("EXEC").starts_with("EXECABORT "));
-    assert_eq!(client.ask("INCR count"), Value::Integer(2));
+    client.cmd("INCR count");
+    assert_eq!(client.cmd_error("PING"), "ERR a transaction has at most 100000 requests or keys");
+    assert!(client.cmd_error("EXEC").starts_with("EXECABORT "));
+    assert_eq!(client.cmd("INCR count"), Value::Integer(2));
     node.stop();
 }
 

@@ -1,20 +1,20 @@
 //! A node at its memory limit, and a node after a flush.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ok, sentence};
+use gridkv_tests::client::{Client, flatten, ok};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::program::Program;
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::support::start_node;
 
 /// Writes batches of 1,000 keys.
-fn fill(client: &mut Client, thousands: usize, value: &str) {
-    for thousand in 0..thousands {
-        let pairs = (0..1_000).flat_map(|it| [format!("{thousand}:{it}"), value.to_owned()]);
-        let words: Vec<String> = ["MSET".to_owned()].into_iter().chain(pairs).collect();
-        assert_eq!(client.call(&words), ok());
+fn fill(client: &mut Client, batch_count: usize, value: &str) {
+    for batch in 0..batch_count {
+        let pairs = (0..1_000).flat_map(|it| [format!("{batch}:{it}"), value.to_owned()]);
+        let args: Vec<String> = ["MSET".to_owned()].into_iter().chain(pairs).collect();
+        assert_eq!(client.call(&args), ok());
     }
 }
 
@@ -28,9 +28,9 @@ fn full_cache_accepts_large_values_and_transactions() {
         assert_eq!(client.call(&["APPEND", "a", &large]), Value::Integer(300_000));
         let replies = client.exec(&[&["SET", "b", &large], &["INCR", "n"], &["SET", "c", &large]]);
         assert_eq!(replies, Some(vec![ok(), Value::Integer(1), ok()]));
-        let count = client.ask("DBSIZE");
-        assert!(client.ask_error("SETRANGE d 5000000 v").starts_with("OOM "));
-        assert_eq!(client.ask("DBSIZE"), count);
+        let count = client.cmd("DBSIZE");
+        assert!(client.cmd_error("SETRANGE d 5000000 v").starts_with("OOM "));
+        assert_eq!(client.cmd("DBSIZE"), count);
         node.stop();
     }
 }
@@ -41,8 +41,8 @@ fn idle_node_releases_flushed_memory() {
     let mut client = program.connect();
     fill(&mut client, 150, &"v".repeat(1_000));
     let full = program.resident_bytes();
-    assert_eq!(client.ask("FLUSHALL"), ok());
-    until("the memory is released", || program.resident_bytes() + (100 << 20) < full);
+    assert_eq!(client.cmd("FLUSHALL"), ok());
+    wait_for("the memory is released", || program.resident_bytes() + (100 << 20) < full);
 }
 
 #[test]
@@ -59,12 +59,12 @@ fn transaction_evicts_none_of_its_keys() {
     let program = Program::start(&["--cores", "1", "--max-memory", "2MiB", "--eviction", "lru"]);
     let mut client = program.connect();
     fill(&mut client, 14, &"v".repeat(150));
-    assert_eq!(client.ask("SETRANGE a 1149999 v"), Value::Integer(1_150_000));
-    assert_eq!(client.ask("RENAME a b"), ok());
-    let count = client.ask("DBSIZE");
-    let refused = client.try_exec(&[&["SETRANGE", "b", "2200000", "v"]]);
-    assert!(matches!(refused, Value::Error(_)), "{refused:?}");
-    assert_eq!((client.ask("STRLEN b"), client.ask("DBSIZE")), (Value::Integer(1_150_000), count));
+    assert_eq!(client.cmd("SETRANGE a 1149999 v"), Value::Integer(1_150_000));
+    assert_eq!(client.cmd("RENAME a b"), ok());
+    let count = client.cmd("DBSIZE");
+    let reply = client.try_exec(&[&["SETRANGE", "b", "2200000", "v"]]);
+    assert!(matches!(reply, Value::Error(_)), "{reply:?}");
+    assert_eq!((client.cmd("STRLEN b"), client.cmd("DBSIZE")), (Value::Integer(1_150_000), count));
 }
 
 /// Only an expiry on the key itself makes it an eviction candidate. Field expiries do not.
@@ -74,19 +74,19 @@ fn volatile_eviction_spares_hashes_without_a_ttl() {
         let node = start_node(SHAPES[0], &[("max_memory", "1MiB"), ("eviction", policy)]);
         let (mut client, value) = (node.connect(), "v".repeat(4_000));
         for number in 0..20 {
-            client.ask(&format!("HSETEX keep{number} EX 500 FIELDS 1 f {value}"));
+            client.cmd(&format!("HSETEX keep{number} EX 500 FIELDS 1 f {value}"));
         }
-        client.ask(&format!("GRIDKV ONCE id HSETEX keep20 EX 500 FIELDS 1 f {value}"));
-        client.ask(&format!("HSETEX volatile EX 500 FIELDS 1 f {value}"));
-        client.ask("EXPIRE volatile 600");
+        client.cmd(&format!("GRIDKV ONCE id HSETEX keep20 EX 500 FIELDS 1 f {value}"));
+        client.cmd(&format!("HSETEX volatile EX 500 FIELDS 1 f {value}"));
+        client.cmd("EXPIRE volatile 600");
         for number in 0..500 {
-            assert_eq!(client.ask(&format!("SET s{number} {value} EX 1000")), ok());
+            assert_eq!(client.cmd(&format!("SET s{number} {value} EX 1000")), ok());
         }
         // Once no candidate is left, a write must be rejected instead of waiting for one.
-        let refused = (0..500).map(|it| client.say(&format!("SET p{it} {value}"))).last();
-        assert!(refused.is_some_and(|it| it.starts_with("OOM ")), "{policy}");
-        assert!((0..=20).all(|it| client.say(&format!("TTL keep{it}")) == "-1"), "{policy}");
-        assert_eq!(client.say("EXISTS volatile"), "0", "{policy}");
+        let reply = (0..500).map(|it| client.cmd_text(&format!("SET p{it} {value}"))).last();
+        assert!(reply.is_some_and(|it| it.starts_with("OOM ")), "{policy}");
+        assert!((0..=20).all(|it| client.cmd_text(&format!("TTL keep{it}")) == "-1"), "{policy}");
+        assert_eq!(client.cmd_text("EXISTS volatile"), "0", "{policy}");
         node.stop();
     }
 }
@@ -101,7 +101,7 @@ fn transaction_memory_is_bounded() {
             &[("max_memory", "32MiB"), ("eviction", "lru"), ("max_value", "1MiB")],
         );
         let mut client = node.connect();
-        client.ask("SETRANGE source 999999 x");
+        client.cmd("SETRANGE source 999999 x");
         let keys: Vec<String> = (0..20).map(|number| format!("k{number}")).collect();
         let script = "return redis.pcall('SETRANGE', KEYS[1], 999999, 'x')";
         for template in [
@@ -116,11 +116,11 @@ fn transaction_memory_is_bounded() {
                 |key| template.iter().map(|it| if *it == "KEY" { key } else { *it }).collect();
             let requests: Vec<Vec<&str>> = keys.iter().map(|key| request(key.as_str())).collect();
             let requests: Vec<&[&str]> = requests.iter().map(Vec::as_slice).collect();
-            let refusal = sentence(&client.try_exec(&requests));
-            assert!(refusal.contains("OOM the transaction needs more"), "{template:?}: {refusal}");
-            assert_eq!(client.ask("DBSIZE"), Value::Integer(1));
+            let error = flatten(&client.try_exec(&requests));
+            assert!(error.contains("OOM the transaction needs more"), "{template:?}: {error}");
+            assert_eq!(client.cmd("DBSIZE"), Value::Integer(1));
             assert!(client.exec(&requests[..3]).is_some());
-            client.ask("DEL k0 k1 k2");
+            client.cmd("DEL k0 k1 k2");
         }
         node.stop();
     }
@@ -131,16 +131,13 @@ fn transaction_reply_is_bounded() {
     for shape in SHAPES {
         let node = start_node(shape, &[("max_memory", "16MiB"), ("max_value", "1MiB")]);
         let mut client = node.connect();
-        client.ask("SETRANGE source 999999 x");
+        client.cmd("SETRANGE source 999999 x");
         for read in [&["GET", "source"][..], &["EVAL", "return ('x'):rep(1e6)", "1", "source"]] {
             let mut requests = vec![read; 24];
             requests.push(&["SET", "{source}written", "1"]);
-            let refusal = sentence(&client.try_exec(&requests));
-            assert!(
-                refusal.contains("OOM the reply of the transaction"),
-                "{read:?}: {refusal:.80}"
-            );
-            assert_eq!(client.ask("DBSIZE"), Value::Integer(1));
+            let error = flatten(&client.try_exec(&requests));
+            assert!(error.contains("OOM the reply of the transaction"), "{read:?}: {error:.80}");
+            assert_eq!(client.cmd("DBSIZE"), Value::Integer(1));
             assert!(client.exec(&requests[..8]).is_some());
         }
         node.stop();
@@ -159,16 +156,16 @@ fn rewritten_values_count_once() {
     let failing = format!("{rewrite} error('stop')");
     let append: &[&str] = &["EVAL", "return redis.call('APPEND', KEYS[1], 'b')", "1", "k"];
     client.exec(&[&["SET", "k", "a"], append, &["EVAL", &failing, "1", "k"]]);
-    assert_eq!(client.say("GET k"), "ab");
+    assert_eq!(client.cmd_text("GET k"), "ab");
     node.stop();
 }
 
 #[test]
 fn transaction_above_a_segment_names_the_limit() {
-    let place = tempfile::tempdir().unwrap();
-    let node = Node::open(with(on_disk(SHAPES[0], place.path()), "segment", "1MiB"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = Node::open(with(on_disk(SHAPES[0], temp_dir.path()), "segment", "1MiB"));
     let requests = ["{t}a", "{t}b", "{t}c"].map(|key| ["SETRANGE", key, "400000", "x"]);
-    let refusal = node.connect().try_exec(&requests.each_ref().map(|it| &it[..]));
-    assert!(sentence(&refusal).contains("log segment"), "{refusal:?}");
+    let error = node.connect().try_exec(&requests.each_ref().map(|it| &it[..]));
+    assert!(flatten(&error).contains("log segment"), "{error:?}");
     node.stop();
 }

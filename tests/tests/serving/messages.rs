@@ -1,9 +1,9 @@
 //! Pub/sub on a single node.
 
-use gridkv_tests::client::{End, encode, ok, text};
+use gridkv_tests::client::{ReadEnd, encode, ok, text};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::support::{info, start_node};
 
@@ -12,22 +12,24 @@ fn messages_reach_all_cores_in_order() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let mut subscribers = [(); 4].map(|()| node.connect());
-        subscribers[1].ask("HELLO 3");
+        subscribers[1].cmd("HELLO 3");
         for subscriber in &mut subscribers {
-            assert_eq!(subscriber.say("SUBSCRIBE a b"), "subscribe a 1");
-            assert_eq!(subscriber.heard(), "subscribe b 2");
+            assert_eq!(subscriber.cmd_text("SUBSCRIBE a b"), "subscribe a 1");
+            assert_eq!(subscriber.reply_text(), "subscribe b 2");
         }
         let mut publisher = node.connect();
         let channel = |number: usize| ["a", "a", "b"][number % 3];
         let requests = (0..500).flat_map(|it| encode(&["PUBLISH", channel(it), &it.to_string()]));
         publisher.send_raw(&requests.collect::<Vec<_>>());
         for number in 0..500 {
-            assert_eq!(publisher.heard(), "4");
+            assert_eq!(publisher.reply_text(), "4");
             let expected = format!("message {} {number}", channel(number));
-            subscribers.iter_mut().for_each(|it| assert_eq!(it.heard(), expected));
+            subscribers.iter_mut().for_each(|it| assert_eq!(it.reply_text(), expected));
         }
         drop(subscribers);
-        until("the subscriptions are removed", || publisher.say("PUBSUB CHANNELS").is_empty());
+        wait_for("the subscriptions are removed", || {
+            publisher.cmd_text("PUBSUB CHANNELS").is_empty()
+        });
         node.stop();
     }
 }
@@ -36,9 +38,9 @@ fn messages_reach_all_cores_in_order() {
 fn channels_patterns_and_shard_channels_are_separate() {
     let node = Node::on_two_cores();
     let (mut subscriber, mut client) = (node.connect(), node.connect());
-    assert_eq!(subscriber.say("SUBSCRIBE news"), "subscribe news 1");
-    assert_eq!(subscriber.say("PSUBSCRIBE n*"), "psubscribe n* 2");
-    assert_eq!(subscriber.say("SSUBSCRIBE news"), "ssubscribe news 1");
+    assert_eq!(subscriber.cmd_text("SUBSCRIBE news"), "subscribe news 1");
+    assert_eq!(subscriber.cmd_text("PSUBSCRIBE n*"), "psubscribe n* 2");
+    assert_eq!(subscriber.cmd_text("SSUBSCRIBE news"), "ssubscribe news 1");
     for (request, reply) in [
         ("PUBLISH news 1", "2"),
         ("SPUBLISH news 2", "1"),
@@ -50,14 +52,14 @@ fn channels_patterns_and_shard_channels_are_separate() {
         ("PUBSUB CHANNELS x*", ""),
         ("PUBSUB NUMPAT", "1"),
     ] {
-        assert_eq!(client.say(request), reply, "{request}");
+        assert_eq!(client.cmd_text(request), reply, "{request}");
     }
     let expected =
         ["message news 1", "pmessage n* news 1", "smessage news 2", "pmessage n* nothing 4"];
-    assert_eq!([(); 4].map(|()| subscriber.heard()), expected);
-    let error = client.ask_error(&format!("PUBLISH {} x", "c".repeat(70_000)));
+    assert_eq!([(); 4].map(|()| subscriber.reply_text()), expected);
+    let error = client.cmd_error(&format!("PUBLISH {} x", "c".repeat(70_000)));
     assert!(error.contains("exceeds the limit"));
-    assert_eq!(client.say("CLIENT KILL TYPE pubsub"), "1");
+    assert_eq!(client.cmd_text("CLIENT KILL TYPE pubsub"), "1");
     node.stop();
 }
 
@@ -65,24 +67,27 @@ fn channels_patterns_and_shard_channels_are_separate() {
 /// exactly once, after the writes.
 #[test]
 fn transactions_and_scripts_publish_once() {
-    let place = tempfile::tempdir().unwrap();
-    for node in [Node::on_two_cores(), Node::open(on_disk(SHAPES[1], place.path()))] {
+    let temp_dir = tempfile::tempdir().unwrap();
+    for node in [Node::on_two_cores(), Node::open(on_disk(SHAPES[1], temp_dir.path()))] {
         let (mut subscriber, mut client) = (node.connect(), node.connect());
-        subscriber.ask("SUBSCRIBE c");
-        let keys = node.key_of_each_shard();
+        subscriber.cmd("SUBSCRIBE c");
+        let keys = node.key_per_shard();
         let script = "redis.call('PUBLISH', 'c', redis.call('INCR', KEYS[1])) return redis.call('GET', KEYS[2])";
         for (first, second) in [(&keys[0], &keys[0]), (&keys[1], &keys[1]), (&keys[0], &keys[1])] {
             let replies =
                 client.exec(&[&["PUBLISH", "c", "m"], &["SET", first, "0"], &["SET", second, "0"]]);
             assert_eq!(replies.unwrap()[1..], [ok(), ok()]);
             client.call(&["EVAL", script, "2", first, second]);
-            assert_eq!([subscriber.heard(), subscriber.heard()], ["message c m", "message c 1"]);
+            assert_eq!(
+                [subscriber.reply_text(), subscriber.reply_text()],
+                ["message c m", "message c 1"]
+            );
         }
-        client.ask("WATCH k");
-        client.ask("SET k v");
+        client.cmd("WATCH k");
+        client.cmd("SET k v");
         assert_eq!(client.exec(&[&["PUBLISH", "c", "never"]]), None);
-        assert_eq!(client.say("PUBLISH c last"), "1");
-        assert_eq!(subscriber.heard(), "message c last");
+        assert_eq!(client.cmd_text("PUBLISH c last"), "1");
+        assert_eq!(subscriber.reply_text(), "message c last");
         node.stop();
     }
 }
@@ -90,31 +95,33 @@ fn transactions_and_scripts_publish_once() {
 #[test]
 fn message_never_splits_a_long_reply() {
     let node = Node::on_two_cores();
-    let (mut both, mut publisher) = (node.connect(), node.connect());
-    both.ask("HELLO 3");
-    both.ask("SUBSCRIBE c");
+    let (mut subscriber, mut publisher) = (node.connect(), node.connect());
+    subscriber.cmd("HELLO 3");
+    subscriber.cmd("SUBSCRIBE c");
     let keys = (0..40_000).map(|number| number.to_string());
-    let long = encode(&["MGET".to_owned()].into_iter().chain(keys).collect::<Vec<_>>());
-    let mut send = both.sender();
+    let mget = encode(&["MGET".to_owned()].into_iter().chain(keys).collect::<Vec<_>>());
+    let mut send = subscriber.sender();
     std::thread::scope(|scope| {
-        scope.spawn(move || (0..3).for_each(|_| send(&long)));
-        (0..300).for_each(|_| drop(publisher.ask("PUBLISH c m")));
+        scope.spawn(move || (0..3).for_each(|_| send(&mget)));
+        (0..300).for_each(|_| drop(publisher.cmd("PUBLISH c m")));
     });
     let absent = ["-"; 40_000].join(" ");
-    (0..303).map(|_| both.heard()).for_each(|it| assert!(it == "message c m" || it == absent));
+    (0..303)
+        .map(|_| subscriber.reply_text())
+        .for_each(|it| assert!(it == "message c m" || it == absent));
     node.stop();
 }
 
 #[test]
 fn slow_subscriber_is_cut_off_alone() {
     let node = start_node(SHAPES[1], &[("output_limit", "1MiB")]);
-    let (mut slow, mut quick, mut publisher) = (node.connect(), node.connect(), node.connect());
-    slow.ask("SUBSCRIBE c");
-    quick.ask("SUBSCRIBE c");
+    let (mut slow, mut fast, mut publisher) = (node.connect(), node.connect(), node.connect());
+    slow.cmd("SUBSCRIBE c");
+    fast.cmd("SUBSCRIBE c");
     let publish = format!("PUBLISH c {}", "m".repeat(100_000));
-    until("the slow subscriber is disconnected", || {
-        let count = publisher.say(&publish);
-        assert_eq!(quick.heard().len(), publish.len());
+    wait_for("the slow subscriber is disconnected", || {
+        let count = publisher.cmd_text(&publish);
+        assert_eq!(fast.reply_text().len(), publish.len());
         count == "1"
     });
     assert_eq!(info(&mut publisher, "client_output_buffer_limit_disconnections"), 1);
@@ -125,24 +132,24 @@ fn slow_subscriber_is_cut_off_alone() {
 fn users_have_only_their_channels() {
     let node = Node::on_two_cores();
     let (mut admin, mut app, mut subscriber) = (node.connect(), node.connect(), node.connect());
-    assert_eq!(admin.ask("ACL SETUSER app on nopass ~* +@all &app:*"), ok());
-    assert_eq!([app.ask("AUTH app x"), subscriber.ask("AUTH app x")], [ok(), ok()]);
+    assert_eq!(admin.cmd("ACL SETUSER app on nopass ~* +@all &app:*"), ok());
+    assert_eq!([app.cmd("AUTH app x"), subscriber.cmd("AUTH app x")], [ok(), ok()]);
     for request in
         ["PUBLISH other m", "SPUBLISH other m", "SUBSCRIBE app:1 other", "PSUBSCRIBE app:1*"]
     {
-        let error = app.ask_error(request);
+        let error = app.cmd_error(request);
         assert_eq!(error, "NOPERM No permissions to access a channel", "{request}");
     }
     let reply = app.call(&["EVAL", "return redis.call('PUBLISH', 'other', 'm')", "0"]);
     assert!(text(&reply).contains("a channel"));
-    assert_eq!(subscriber.say("PSUBSCRIBE app:*"), "psubscribe app:* 1");
-    assert_eq!(app.say("PUBLISH app:1 m"), "1");
-    assert_eq!(subscriber.heard(), "pmessage app:* app:1 m");
-    app.ask("MULTI");
-    app.ask("PUBLISH app:1 m");
-    assert_eq!(admin.ask("ACL SETUSER app resetchannels"), ok());
-    assert!(app.say("EXEC").starts_with("NOPERM"));
-    assert_eq!(subscriber.rest().1, End::Closed);
+    assert_eq!(subscriber.cmd_text("PSUBSCRIBE app:*"), "psubscribe app:* 1");
+    assert_eq!(app.cmd_text("PUBLISH app:1 m"), "1");
+    assert_eq!(subscriber.reply_text(), "pmessage app:* app:1 m");
+    app.cmd("MULTI");
+    app.cmd("PUBLISH app:1 m");
+    assert_eq!(admin.cmd("ACL SETUSER app resetchannels"), ok());
+    assert!(app.cmd_text("EXEC").starts_with("NOPERM"));
+    assert_eq!(subscriber.read_to_end().1, ReadEnd::Closed);
     node.stop();
 }
 
@@ -155,23 +162,23 @@ fn slow_subscribers_delay_no_other_channel() {
     {
         let node = start_node(SHAPES[0], &[("waiting_limit", "8MiB")]);
         let mut slow = [(); 4].map(|()| node.connect());
-        slow.iter_mut().for_each(|it| drop(it.ask(subscribe)));
+        slow.iter_mut().for_each(|it| drop(it.cmd(subscribe)));
         let (mut other, mut publisher) = (node.connect(), node.connect());
-        other.ask("SUBSCRIBE b");
+        other.cmd("SUBSCRIBE b");
         let payload =
             |number: usize| format!("{number}{}", "m".repeat([100_000, 2_000][number % 2]));
         for number in 0..600 {
-            assert_eq!(publisher.say(&format!("{publish} a {}", payload(number))), "4");
-            assert_eq!(publisher.say("PUBLISH b m"), "1");
-            assert_eq!(other.heard(), "message b m");
+            assert_eq!(publisher.cmd_text(&format!("{publish} a {}", payload(number))), "4");
+            assert_eq!(publisher.cmd_text("PUBLISH b m"), "1");
+            assert_eq!(other.reply_text(), "message b m");
         }
         assert!(info(&mut publisher, "used_memory_clients") < 45 << 20);
         for subscriber in &mut slow {
             subscriber.send(&["PING"]);
             (0..600).for_each(|it| {
-                assert!(subscriber.heard().ends_with(&format!(" a {}", payload(it))));
+                assert!(subscriber.reply_text().ends_with(&format!(" a {}", payload(it))));
             });
-            assert!(subscriber.heard().starts_with("pong"));
+            assert!(subscriber.reply_text().starts_with("pong"));
         }
         node.stop();
     }
@@ -181,16 +188,16 @@ fn slow_subscribers_delay_no_other_channel() {
 #[test]
 fn shared_backlog_limit_cuts_off_its_holders() {
     let node = start_node(SHAPES[0], &[("waiting_limit", "32MiB"), ("max_value", "1MiB")]);
-    let (mut quick, mut publisher) = (node.connect(), node.connect());
-    quick.ask("PSUBSCRIBE *");
+    let (mut fast, mut publisher) = (node.connect(), node.connect());
+    fast.cmd("PSUBSCRIBE *");
     let mut holders = Vec::new();
     for channel in 0..4 {
         let mut holder = node.connect();
-        holder.ask(&format!("SUBSCRIBE {channel}"));
+        holder.cmd(&format!("SUBSCRIBE {channel}"));
         let publish = format!("PUBLISH {channel} {}", "m".repeat(1_000_000));
         for _ in 0..28 {
-            publisher.ask(&publish);
-            assert!(quick.heard().starts_with("pmessage"));
+            publisher.cmd(&publish);
+            assert!(fast.reply_text().starts_with("pmessage"));
         }
         holder.send(&["UNSUBSCRIBE"]);
         holders.push(holder);
@@ -205,15 +212,15 @@ fn shared_backlog_limit_cuts_off_its_holders() {
 fn publishing_scripts_disconnect_no_bystander() {
     let node = Node::start(SHAPES[0]);
     let (mut idle, mut publisher) = (node.connect(), node.connect());
-    idle.ask("SUBSCRIBE quiet");
+    idle.cmd("SUBSCRIBE quiet");
     let mut busy = [(); 10].map(|()| node.connect());
-    busy.iter_mut().for_each(|it| drop(it.ask("SUBSCRIBE busy")));
+    busy.iter_mut().for_each(|it| drop(it.cmd("SUBSCRIBE busy")));
     let script = "return redis.call('PUBLISH', 'busy', string.rep('x', 1000000))";
     publisher.send_raw(&encode(&["EVAL", script, "0"]).repeat(150));
     (0..150).for_each(|_| drop(publisher.reply()));
-    assert_eq!(publisher.say("PUBLISH quiet m"), "1");
-    assert_eq!(idle.heard(), "message quiet m");
-    assert_eq!(publisher.say("PUBSUB NUMSUB busy"), "busy 10");
+    assert_eq!(publisher.cmd_text("PUBLISH quiet m"), "1");
+    assert_eq!(idle.reply_text(), "message quiet m");
+    assert_eq!(publisher.cmd_text("PUBSUB NUMSUB busy"), "busy 10");
     drop(busy);
     node.stop();
 }

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok, sentence, text};
+use gridkv_tests::client::{bulk, flatten, ok, text};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::{command, page, run};
-use gridkv_tests::until;
+use gridkv_tests::program::{command, http_get, run};
+use gridkv_tests::wait_for;
 
 use crate::support::start_node;
 
@@ -17,8 +17,8 @@ use crate::support::start_node;
 fn rows(value: &Value) -> Vec<Vec<String>> {
     let Value::Array(rows) = value else { panic!("rows are expected, not {value:?}") };
     let row = |row: &Value| match row {
-        Value::Array(cells) => cells.iter().map(sentence).collect(),
-        other => vec![sentence(other)],
+        Value::Array(cells) => cells.iter().map(flatten).collect(),
+        other => vec![flatten(other)],
     };
     rows.iter().map(row).collect()
 }
@@ -28,7 +28,7 @@ fn requests_are_counted_once_across_cores() {
     for shape in SHAPES {
         let node = start_node(shape, &[("admin", "127.0.0.1:0")]);
         let mut client = node.connect();
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         for _ in 0..10 {
             for key in &keys {
                 assert_eq!(client.call(&["SET", key, "value"]), ok());
@@ -39,23 +39,23 @@ fn requests_are_counted_once_across_cores() {
             assert!(matches!(client.call(&all), Value::Array(_)));
         }
         // A request that is rejected before it starts is not counted.
-        assert!(client.ask_error("GET").contains("wrong number"));
+        assert!(client.cmd_error("GET").contains("wrong number"));
         let expected = 10 * keys.len();
         for (name, calls) in [("set", expected), ("get", expected), ("mget", 10)] {
             let line = format!("cmdstat_{name}:calls={calls},");
-            until(&line, || text(&client.ask("INFO commandstats")).contains(&line));
+            wait_for(&line, || text(&client.cmd("INFO commandstats")).contains(&line));
         }
-        let latencies = text(&client.ask("INFO latencystats"));
+        let latencies = text(&client.cmd("INFO latencystats"));
         assert!(latencies.contains("latency_percentiles_usec_get:p50="), "{latencies}");
-        assert!(!text(&client.ask("INFO")).contains("cmdstat_"), "not a default section");
-        let histogram = client.say("LATENCY HISTOGRAM mget");
+        assert!(!text(&client.cmd("INFO")).contains("cmdstat_"), "not a default section");
+        let histogram = client.cmd_text("LATENCY HISTOGRAM mget");
         assert!(histogram.starts_with("mget calls 10 histogram_usec "), "{histogram}");
         assert!(histogram.ends_with(" 10"), "the last bucket has all: {histogram}");
-        let (_, metrics) = page(node.engine.admin_address().unwrap(), "/metrics");
+        let (_, metrics) = http_get(node.engine.admin_address().unwrap(), "/metrics");
         let line = format!("gridkv_request_seconds_count{{family=\"write\"}} {expected}\n");
         assert!(metrics.contains(&line), "{metrics}");
-        assert_eq!(client.ask("CONFIG RESETSTAT"), ok());
-        assert!(!text(&client.ask("INFO commandstats")).contains("cmdstat_set"));
+        assert_eq!(client.cmd("CONFIG RESETSTAT"), ok());
+        assert!(!text(&client.cmd("INFO commandstats")).contains("cmdstat_set"));
         node.stop();
     }
 }
@@ -66,15 +66,15 @@ fn slow_log_shows_waits_for_stalled_core() {
     if node.engine.core_count() < 2 {
         return;
     }
-    let (long, keys) = (Duration::from_millis(100), node.key_of_each_shard());
+    let (stall, keys) = (Duration::from_millis(100), node.key_per_shard());
     // A node assigns each new client to the core with the fewest clients, so every core gets some
     // of these. They are reused for all keys, because a core keeps counting closed connections for
     // a while and three new ones might all go to the other core.
     let mut clients = [node.connect(), node.connect(), node.connect()];
     for key in &keys {
-        assert_eq!(clients[0].ask("SLOWLOG RESET"), ok());
+        assert_eq!(clients[0].cmd("SLOWLOG RESET"), ok());
         let is_done = AtomicBool::new(false);
-        let mut found = None;
+        let mut entry = None;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let store = node.engine.handle().blocking();
@@ -83,34 +83,34 @@ fn slow_log_shows_waits_for_stalled_core() {
                 let deadline = std::time::Instant::now() + 2 * gridkv_tests::DEADLINE;
                 while !is_done.load(Ordering::Relaxed) && std::time::Instant::now() < deadline {
                     store
-                        .run_on(key, move |_| std::thread::sleep(long))
+                        .run_on(key, move |_| std::thread::sleep(stall))
                         .expect("the core is running");
                 }
             });
-            until("a wait was recorded", || {
+            wait_for("a wait was recorded", || {
                 for client in &mut clients {
                     assert_eq!(client.call(&["GET", key]), Value::Null);
                 }
-                let mut entries = rows(&clients[0].ask("SLOWLOG GET -1")).into_iter();
-                found = entries.find(|row| row[3] == format!("GET {key}"));
-                found.is_some()
+                let mut entries = rows(&clients[0].cmd("SLOWLOG GET -1")).into_iter();
+                entry = entries.find(|row| row[3] == format!("GET {key}"));
+                entry.is_some()
             });
             is_done.store(true, Ordering::Relaxed);
         });
-        let found = found.expect("the entry was found");
-        assert!(found[2].parse::<u128>().unwrap() > 10_000, "{found:?}");
-        assert!(found[4].starts_with("127.0.0.1:"), "{found:?}");
-        assert_eq!(clients[0].ask("SLOWLOG RESET"), ok());
+        let entry = entry.expect("the entry was found");
+        assert!(entry[2].parse::<u128>().unwrap() > 10_000, "{entry:?}");
+        assert!(entry[4].starts_with("127.0.0.1:"), "{entry:?}");
+        assert_eq!(clients[0].cmd("SLOWLOG RESET"), ok());
     }
     let mut client = node.connect();
-    let spikes = rows(&client.ask("LATENCY LATEST"));
+    let spikes = rows(&client.cmd("LATENCY LATEST"));
     let mailbox = spikes.iter().find(|row| row[0] == "mailbox").expect("the closures were long");
-    assert!(mailbox[3].parse::<u128>().unwrap() >= long.as_millis(), "{mailbox:?}");
-    assert!(!rows(&client.ask("LATENCY HISTORY mailbox")).is_empty());
-    assert!(text(&client.ask("LATENCY DOCTOR")).contains("mailbox: "));
-    assert_eq!(client.ask("CONFIG SET latency-monitor-threshold 0"), ok(), "no more are added");
-    assert!(matches!(client.ask("LATENCY RESET mailbox"), Value::Integer(1)));
-    assert!(rows(&client.ask("LATENCY HISTORY mailbox")).is_empty());
+    assert!(mailbox[3].parse::<u128>().unwrap() >= stall.as_millis(), "{mailbox:?}");
+    assert!(!rows(&client.cmd("LATENCY HISTORY mailbox")).is_empty());
+    assert!(text(&client.cmd("LATENCY DOCTOR")).contains("mailbox: "));
+    assert_eq!(client.cmd("CONFIG SET latency-monitor-threshold 0"), ok(), "no more are added");
+    assert!(matches!(client.cmd("LATENCY RESET mailbox"), Value::Integer(1)));
+    assert!(rows(&client.cmd("LATENCY HISTORY mailbox")).is_empty());
     node.stop();
 }
 
@@ -120,22 +120,22 @@ fn large_requests_and_replies_are_remembered() {
     let mut client = node.connect();
     let settings =
         "CONFIG SET commandlog-request-larger-than 1000 commandlog-reply-larger-than 1000";
-    assert_eq!(client.ask(settings), ok());
+    assert_eq!(client.cmd(settings), ok());
     let value = "v".repeat(2_000);
-    for key in &node.key_of_each_shard() {
+    for key in &node.key_per_shard() {
         assert_eq!(client.call(&["SET", key, &value]), ok());
         assert_eq!(client.call(&["GET", key]), bulk(&value));
         assert_eq!(client.call(&["GET", "absent"]), Value::Null);
         for (kind, name) in [("large-request", "SET"), ("large-reply", "GET")] {
-            let entries = rows(&client.ask(&format!("COMMANDLOG GET -1 {kind}")));
+            let entries = rows(&client.cmd(&format!("COMMANDLOG GET -1 {kind}")));
             assert_eq!(entries.len(), 1, "{entries:?}");
             assert!(entries[0][3].starts_with(&format!("{name} {key}")), "{entries:?}");
             assert!(entries[0][2].parse::<usize>().unwrap() > value.len(), "{entries:?}");
-            assert_eq!(client.ask(&format!("COMMANDLOG RESET {kind}")), ok());
-            assert_eq!(client.ask(&format!("COMMANDLOG LEN {kind}")), Value::Integer(0));
+            assert_eq!(client.cmd(&format!("COMMANDLOG RESET {kind}")), ok());
+            assert_eq!(client.cmd(&format!("COMMANDLOG LEN {kind}")), Value::Integer(0));
         }
     }
-    let error = client.ask_error("COMMANDLOG GET 1 quick");
+    let error = client.cmd_error("COMMANDLOG GET 1 quick");
     assert!(error.starts_with("ERR type should be"), "{error}");
     node.stop();
 }
@@ -150,17 +150,17 @@ fn hot_and_large_keys_are_named() {
             client.send(&["GET", &key]);
         }
         (0..4_000).for_each(|_| assert_eq!(client.reply(), Value::Null));
-        let hot = rows(&client.ask("GRIDKV HOTKEYS COUNT 3"));
+        let hot = rows(&client.cmd("GRIDKV HOTKEYS COUNT 3"));
         assert_eq!(hot.first().map(|row| row[0].as_str()), Some("hot"), "{hot:?}");
         let value = "v".repeat(5_000);
-        for key in &node.key_of_each_shard() {
+        for key in &node.key_per_shard() {
             assert_eq!(client.call(&["SET", key, &value]), ok());
         }
-        let large = rows(&client.ask("GRIDKV BIGKEYS"));
-        assert_eq!(large.len(), node.key_of_each_shard().len(), "{large:?}");
+        let large = rows(&client.cmd("GRIDKV BIGKEYS"));
+        assert_eq!(large.len(), node.key_per_shard().len(), "{large:?}");
         assert!(large.iter().all(|row| row[1].parse::<usize>().unwrap() >= 5_000));
-        assert_eq!(client.ask("FLUSHALL"), ok());
-        assert!(rows(&client.ask("GRIDKV BIGKEYS")).is_empty(), "all are removed");
+        assert_eq!(client.cmd("FLUSHALL"), ok());
+        assert!(rows(&client.cmd("GRIDKV BIGKEYS")).is_empty(), "all are removed");
         node.stop();
     }
 }
@@ -177,28 +177,30 @@ fn next_event(lines: &mut impl Iterator<Item = std::io::Result<String>>) -> serd
 fn status_page_is_self_contained_and_live() {
     let node = start_node(SHAPES[1], &[("admin", "127.0.0.1:0")]);
     let admin = node.engine.admin_address().unwrap();
-    let (status, text) = page(admin, "/");
+    let (status, text) = http_get(admin, "/");
     assert_eq!(status, 200);
     assert!(text.starts_with("<!doctype html>") && text.contains("new EventSource(\"live\")"));
-    for foreign in ["src=", "@import", "url(", "/* style */", "/* script */"] {
-        assert!(!text.contains(foreign), "{foreign}");
+    for external in ["src=", "@import", "url(", "/* style */", "/* script */"] {
+        assert!(!text.contains(external), "{external}");
     }
     let mut stream = TcpStream::connect(admin).unwrap();
     stream.write_all(b"GET /live HTTP/1.1\r\nHost: node\r\n\r\n").unwrap();
     let mut lines = BufReader::new(stream).lines();
     let mut client = node.connect();
-    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.cmd("SET key value"), ok());
     let event = next_event(&mut lines);
     assert_eq!(event["overview"]["verdict"], "ok", "{event:#}");
     assert!(event["config"].as_str().unwrap().contains("slowlog_len"));
     // The new keys are counted in this event or in the next.
     let keys = |event: &serde_json::Value| event["overview"]["live_keys"].as_u64();
     assert!(keys(&event) == Some(1) || keys(&next_event(&mut lines)) == Some(1));
-    until("samples are sent", || !next_event(&mut lines)["samples"].as_array().unwrap().is_empty());
-    let ended = run(command(&["status", "--admin", &admin.to_string()]));
-    assert!(ended.status.success() && ended.out.starts_with("OK\n"), "{ended:?}");
+    wait_for("samples are sent", || {
+        !next_event(&mut lines)["samples"].as_array().unwrap().is_empty()
+    });
+    let output = run(command(&["status", "--admin", &admin.to_string()]));
+    assert!(output.status.success() && output.stdout.starts_with("OK\n"), "{output:?}");
     // An open status page does not delay shutdown.
     node.stop();
-    let ended = run(command(&["status", "--admin", &admin.to_string()]));
-    assert_eq!(ended.status.code(), Some(2), "{ended:?}");
+    let output = run(command(&["status", "--admin", &admin.to_string()]));
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
 }

@@ -15,11 +15,11 @@ const USERS: [(char, &str); 3] =
     [('r', "%R~k* &* +@all"), ('w', "%W~k* &* +@all"), ('d', "~k* &* +@all -@dangerous")];
 
 /// Commands that any client may send, regardless of its permissions.
-const FOR_ALL: [&str; 4] = ["AUTH", "HELLO", "QUIT", "RESET"];
+const ALWAYS_ALLOWED: [&str; 4] = ["AUTH", "HELLO", "QUIT", "RESET"];
 
 /// A line of the table.
-struct Line {
-    is_own: bool,
+struct Case {
+    is_gridkv_only: bool,
     /// The letters of the users that may send the request.
     allowed: &'static str,
     request: &'static str,
@@ -27,40 +27,45 @@ struct Line {
     categories: BTreeSet<String>,
 }
 
-impl Line {
+impl Case {
     fn all() -> Vec<Self> {
         let lines = TABLE.lines().filter(|line| !line.starts_with('#'));
         let parse = |line: &'static str| {
             let (request, categories) =
                 line[5..].split_once(" | ").unwrap_or_else(|| (&line[5..], ""));
             let categories = categories.split_whitespace().map(str::to_owned).collect();
-            Self { is_own: line.starts_with('+'), allowed: &line[1..4], request, categories }
+            Self {
+                is_gridkv_only: line.starts_with('+'),
+                allowed: &line[1..4],
+                request,
+                categories,
+            }
         };
         lines.map(parse).collect()
     }
 
-    fn words(&self) -> Vec<&'static str> {
+    fn args(&self) -> Vec<&'static str> {
         self.request.split(' ').collect()
     }
 
     /// Returns the name of the command as used in ACL rules, such as `config|set`.
     fn command(&self, containers: &BTreeSet<String>) -> String {
-        let words = self.words();
-        let name = words[0].to_lowercase();
-        if containers.contains(&name) && words[1] != "HELP" {
-            return format!("{name}|{}", words[1].to_lowercase());
+        let args = self.args();
+        let name = args[0].to_lowercase();
+        if containers.contains(&name) && args[1] != "HELP" {
+            return format!("{name}|{}", args[1].to_lowercase());
         }
         name
     }
 }
 
-fn node() -> Node {
+fn start_with_change_log() -> Node {
     Node::open(builder(SHAPES[1]).change_log(1 << 20))
 }
 
 /// Returns the names of all commands, and the names of the commands that have subcommands.
-fn commands(client: &mut Client) -> (BTreeSet<String>, BTreeSet<String>) {
-    let Value::Array(infos) = client.ask("COMMAND") else { panic!("an array") };
+fn list_commands(client: &mut Client) -> (BTreeSet<String>, BTreeSet<String>) {
+    let Value::Array(infos) = client.cmd("COMMAND") else { panic!("an array") };
     let (mut all, mut containers) = (BTreeSet::new(), BTreeSet::new());
     for info in infos {
         let Value::Array(info) = info else { panic!("an array") };
@@ -78,7 +83,7 @@ fn commands(client: &mut Client) -> (BTreeSet<String>, BTreeSet<String>) {
 }
 
 fn set_user(client: &mut Client, name: &str, rules: &str) {
-    assert_eq!(client.ask(&format!("ACL SETUSER {name} reset on nopass {rules}")), ok());
+    assert_eq!(client.cmd(&format!("ACL SETUSER {name} reset on nopass {rules}")), ok());
 }
 
 fn is_denied(reply: &Value) -> bool {
@@ -86,16 +91,20 @@ fn is_denied(reply: &Value) -> bool {
 }
 
 /// Returns the letters of the users that may send a request, and the ACL categories of its command.
-fn found(client: &mut Client, line: &Line, command: &str) -> (String, BTreeSet<String>) {
-    let may = |(user, _): &(char, &str)| {
-        let reply = client.ask(&format!("ACL DRYRUN {user} {}", line.request));
+fn query_permissions(
+    client: &mut Client,
+    line: &Case,
+    command: &str,
+) -> (String, BTreeSet<String>) {
+    let letter = |(user, _): &(char, &str)| {
+        let reply = client.cmd(&format!("ACL DRYRUN {user} {}", line.request));
         let denied = matches!(&reply, Value::Bulk(text) if text.starts_with(b"User "))
             || text(&reply).contains("permissions");
         assert!(denied || reply == ok(), "{}: {reply:?}", line.request);
         if denied { '.' } else { *user }
     };
-    let letters = USERS.iter().map(may).collect();
-    let Value::Array(infos) = client.ask(&format!("COMMAND INFO {command}")) else {
+    let letters = USERS.iter().map(letter).collect();
+    let Value::Array(infos) = client.cmd(&format!("COMMAND INFO {command}")) else {
         panic!("an array")
     };
     let Value::Array(info) = &infos[0] else { panic!("{command} is unknown") };
@@ -105,33 +114,38 @@ fn found(client: &mut Client, line: &Line, command: &str) -> (String, BTreeSet<S
 
 #[test]
 fn command_permissions_match_redis() {
-    let node = node();
+    let node = start_with_change_log();
     let mut client = node.connect();
-    let (all, containers) = commands(&mut client);
-    let covered = Line::all().iter().map(|line| line.command(&containers)).collect();
+    let (all, containers) = list_commands(&mut client);
+    let covered = Case::all().iter().map(|line| line.command(&containers)).collect();
     assert_eq!(all, covered, "the table has a line for each command");
     let redis = Redis::start();
     // Older versions have other categories.
-    let mut theirs = redis.as_ref().and_then(|redis| {
+    let mut redis_client = redis.as_ref().and_then(|redis| {
         let mut client = Client::connect(redis.address);
-        text(&client.ask("INFO server")).contains("redis_version:8.").then_some(client)
+        text(&client.cmd("INFO server")).contains("redis_version:8.").then_some(client)
     });
-    for client in [Some(&mut client), theirs.as_mut()].into_iter().flatten() {
+    for client in [Some(&mut client), redis_client.as_mut()].into_iter().flatten() {
         USERS.iter().for_each(|(user, rules)| set_user(client, &user.to_string(), rules));
     }
-    for line in Line::all() {
+    for line in Case::all() {
         let command = line.command(&containers);
-        let (letters, mut categories) = found(&mut client, &line, &command);
+        let (letters, mut categories) = query_permissions(&mut client, &line, &command);
         assert_eq!(letters, line.allowed, "{}", line.request);
-        if line.is_own {
+        if line.is_gridkv_only {
             continue;
         }
         // These categories do not exist in Redis.
         categories.retain(|name| !["@server", "@cluster"].contains(&name.as_str()));
         assert_eq!(categories, line.categories, "{command}");
-        if let Some(theirs) = &mut theirs {
+        if let Some(redis_client) = &mut redis_client {
             let expected = (line.allowed.to_owned(), line.categories.clone());
-            assert_eq!(found(theirs, &line, &command), expected, "Redis: {}", line.request);
+            assert_eq!(
+                query_permissions(redis_client, &line, &command),
+                expected,
+                "Redis: {}",
+                line.request
+            );
         }
     }
     node.stop();
@@ -142,54 +156,54 @@ fn command_permissions_match_redis() {
 fn run_queued(
     admin: &mut Client,
     client: &mut Client,
-    words: &[&str],
+    args: &[&str],
     rules: &str,
 ) -> Option<Value> {
     set_user(admin, "it", "~* +@all");
-    assert_eq!(client.ask("MULTI"), ok());
-    if client.call(words) != Value::Simple(b"QUEUED".to_vec()) {
-        let _ = client.ask("DISCARD");
+    assert_eq!(client.cmd("MULTI"), ok());
+    if client.call(args) != Value::Simple(b"QUEUED".to_vec()) {
+        let _ = client.cmd("DISCARD");
         return None;
     }
     set_user(admin, "it", rules);
-    let Value::Array(mut replies) = client.ask("EXEC") else { panic!("{words:?}: an array") };
+    let Value::Array(mut replies) = client.cmd("EXEC") else { panic!("{args:?}: an array") };
     Some(replies.remove(0))
 }
 
 /// Sends a request from a script and returns the reply.
-fn run_scripted(client: &mut Client, words: &[&str], by_digest: bool) -> Value {
+fn run_scripted(client: &mut Client, args: &[&str], by_digest: bool) -> Value {
     let script = "return redis.call(unpack(ARGV))";
     let digest = text(&client.call(&["SCRIPT", "LOAD", script]));
-    let begin = if by_digest { ["EVALSHA", &digest] } else { ["EVAL", script] };
-    client.call(&[&begin[..], &["4", "k", "k1", "k2", "k3"], words].concat())
+    let prefix = if by_digest { ["EVALSHA", &digest] } else { ["EVAL", script] };
+    client.call(&[&prefix[..], &["4", "k", "k1", "k2", "k3"], args].concat())
 }
 
 #[test]
 fn revoked_command_is_refused_on_every_path() {
-    let node = node();
+    let node = start_with_change_log();
     let (mut admin, mut client) = (node.connect(), node.connect());
-    let (_, containers) = commands(&mut admin);
+    let (_, containers) = list_commands(&mut admin);
     set_user(&mut admin, "it", "~* +@all");
-    assert_eq!(client.ask("AUTH it x"), ok());
+    assert_eq!(client.cmd("AUTH it x"), ok());
     let (mut queued_count, mut scripted_count) = (0, 0);
-    for line in Line::all() {
-        let (words, command) = (line.words(), line.command(&containers));
-        if FOR_ALL.contains(&words[0]) {
+    for line in Case::all() {
+        let (args, command) = (line.args(), line.command(&containers));
+        if ALWAYS_ALLOWED.contains(&args[0]) {
             continue;
         }
         let rules = format!("~* +@all -{command}");
         // These commands are needed to run the transaction, so they cannot be revoked here.
         if !["acl", "multi", "exec", "discard"].contains(&command.as_str())
-            && let Some(reply) = run_queued(&mut admin, &mut client, &words, &rules)
+            && let Some(reply) = run_queued(&mut admin, &mut client, &args, &rules)
         {
             assert!(is_denied(&reply), "queued {}: {reply:?}", line.request);
             queued_count += 1;
         }
         set_user(&mut admin, "it", &rules);
-        let reply = client.call(&words);
+        let reply = client.call(&args);
         assert!(is_denied(&reply), "{}: {reply:?}", line.request);
         if command != "gridkv" && command != "gridkv|with" {
-            let reply = client.call(&[&["GRIDKV", "WITH", "one"], &words[..]].concat());
+            let reply = client.call(&[&["GRIDKV", "WITH", "one"], &args[..]].concat());
             let is_refused = matches!(&reply, Value::Error(_));
             assert!(is_refused, "at a level {}: {reply:?}", line.request);
         }
@@ -197,7 +211,7 @@ fn revoked_command_is_refused_on_every_path() {
             continue;
         }
         for by_digest in [false, true] {
-            let Value::Error(error) = run_scripted(&mut client, &words, by_digest) else {
+            let Value::Error(error) = run_scripted(&mut client, &args, by_digest) else {
                 panic!("{} ran in a script", line.request)
             };
             let error = String::from_utf8(error).unwrap();
@@ -213,19 +227,19 @@ fn revoked_command_is_refused_on_every_path() {
 
 #[test]
 fn key_permissions_are_enforced_on_every_path() {
-    let node = node();
+    let node = start_with_change_log();
     let (mut admin, mut client) = (node.connect(), node.connect());
     set_user(&mut admin, "it", "~* +@all");
-    assert_eq!(client.ask("AUTH it x"), ok());
-    let lines = Line::all().into_iter().filter(|line| line.allowed[..2] != *"rw");
+    assert_eq!(client.cmd("AUTH it x"), ok());
+    let lines = Case::all().into_iter().filter(|line| line.allowed[..2] != *"rw");
     for line in lines.filter(|line| line.request.contains(" k")) {
-        let words = line.words();
+        let args = line.args();
         for (user, rules) in &USERS[..2] {
             let is_allowed = line.allowed.contains(*user);
-            let queued = run_queued(&mut admin, &mut client, &words, rules);
+            let queued = run_queued(&mut admin, &mut client, &args, rules);
             set_user(&mut admin, "it", rules);
-            let mut replies = vec![client.call(&words)];
-            replies.push(client.call(&[&["GRIDKV", "WITH", "one"], &words[..]].concat()));
+            let mut replies = vec![client.call(&args)];
+            replies.push(client.call(&[&["GRIDKV", "WITH", "one"], &args[..]].concat()));
             replies.extend(queued);
             for reply in replies {
                 let is_unknown =
@@ -246,16 +260,16 @@ fn key_permissions_are_enforced_on_every_path() {
 
 #[test]
 fn read_only_scripts_write_nothing() {
-    let node = node();
+    let node = start_with_change_log();
     let mut client = node.connect();
     let script = "return redis.call('SET', KEYS[1], 'w')";
     let digest = text(&client.call(&["SCRIPT", "LOAD", script]));
-    let refusal = "ERR Write commands are not allowed from read-only scripts";
-    for words in [["EVAL_RO", script], ["EVALSHA_RO", &digest]] {
-        let reply = client.call(&[&words[..], &["1", "k"]].concat());
-        assert!(matches!(&reply, Value::Error(error) if error.starts_with(refusal.as_bytes())));
+    let expected = "ERR Write commands are not allowed from read-only scripts";
+    for args in [["EVAL_RO", script], ["EVALSHA_RO", &digest]] {
+        let reply = client.call(&[&args[..], &["1", "k"]].concat());
+        assert!(matches!(&reply, Value::Error(error) if error.starts_with(expected.as_bytes())));
     }
-    assert_eq!(client.ask("EXISTS k"), Value::Integer(0));
+    assert_eq!(client.cmd("EXISTS k"), Value::Integer(0));
     assert_eq!(client.call(&["EVALSHA", &digest, "1", "k"]), ok());
     node.stop();
 }
@@ -264,11 +278,11 @@ fn read_only_scripts_write_nothing() {
 fn client_kill_selects_by_user() {
     let node = Node::on_two_cores();
     let (mut admin, mut plain, mut alice) = (node.connect(), node.connect(), node.connect());
-    admin.ask("ACL SETUSER alice on nopass +@all");
-    alice.ask("AUTH alice any");
-    plain.ask("PING");
-    assert_eq!(admin.say("CLIENT KILL USER default"), "1");
-    assert_eq!(alice.say("PING"), "PONG");
-    assert_eq!(admin.say("CLIENT KILL USER alice"), "1");
+    admin.cmd("ACL SETUSER alice on nopass +@all");
+    alice.cmd("AUTH alice any");
+    plain.cmd("PING");
+    assert_eq!(admin.cmd_text("CLIENT KILL USER default"), "1");
+    assert_eq!(alice.cmd_text("PING"), "PONG");
+    assert_eq!(admin.cmd_text("CLIENT KILL USER alice"), "1");
     node.stop();
 }

@@ -3,8 +3,8 @@
 
 use fastrand::Rng;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, End, bulk, encode, ok, text};
-use gridkv_tests::model::{Model, any_value, request};
+use gridkv_tests::client::{Client, ReadEnd, bulk, encode, ok, text};
+use gridkv_tests::model::{Model, random_value, request};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::seed;
 
@@ -14,38 +14,38 @@ use crate::support::start_node;
 /// with the model.
 fn run_pipeline(node: &Node, rng: &mut Rng, model: &mut Model, count: usize) {
     let requests: Vec<_> = (0..count).map(|_| request(rng, 60)).collect();
-    let bytes: Vec<u8> = requests.iter().flat_map(|words| encode(words)).collect();
+    let bytes: Vec<u8> = requests.iter().flat_map(|args| encode(args)).collect();
     let mut client = node.connect();
     let mut send = client.sender();
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     let mut at = 0;
     while at < bytes.len() {
         let len_max = if rng.bool() { 60_000 } else { 400 };
         let len = rng.usize(1..len_max).min(bytes.len() - at);
-        pieces.push(bytes[at..at + len].to_vec());
+        chunks.push(bytes[at..at + len].to_vec());
         at += len;
     }
-    let sender = std::thread::spawn(move || pieces.iter().for_each(|chunk| send(chunk)));
-    for (index, words) in requests.iter().enumerate() {
+    let sender = std::thread::spawn(move || chunks.iter().for_each(|chunk| send(chunk)));
+    for (index, args) in requests.iter().enumerate() {
         let reply = client.reply();
-        let expected = model.answer(words);
-        let shown: Vec<_> = words.iter().take(4).map(|it| it.escape_ascii().to_string()).collect();
+        let expected = model.apply(args);
+        let label: Vec<_> = args.iter().take(4).map(|it| it.escape_ascii().to_string()).collect();
         assert!(
             reply == expected,
-            "reply {index} to {shown:?}: {:.300} instead of {:.300}",
+            "reply {index} to {label:?}: {:.300} instead of {:.300}",
             format!("{reply:?}"),
             format!("{expected:?}")
         );
     }
     sender.join().expect("all was sent");
-    assert!(client.is_quiet());
+    assert!(client.is_drained());
 }
 
 #[test]
 fn random_pipelines_behave_like_one_store() {
     for (index, shape) in SHAPES.into_iter().enumerate() {
         let seed = seed(0x9176_0001 + index as u64);
-        gridkv_tests::process::say(&format!("{shape:?}: SEED={seed:#x}"));
+        gridkv_tests::process::eprint_line(&format!("{shape:?}: SEED={seed:#x}"));
         let mut rng = Rng::with_seed(seed);
         let node = Node::start(shape);
         let mut model = Model::default();
@@ -59,7 +59,7 @@ fn random_pipelines_behave_like_one_store() {
 #[test]
 fn request_may_be_split_anywhere() {
     let node = Node::on_two_cores();
-    let keys = node.key_of_each_shard();
+    let keys = node.key_per_shard();
     let requests: Vec<Vec<u8>> = vec![
         encode(&["SET", &keys[0], "a\r\nb"]),
         encode(&["SET", &keys[1], ""]),
@@ -79,17 +79,17 @@ fn request_may_be_split_anywhere() {
         Value::Integer(0),
     ];
     let bytes = requests.concat();
-    for cut in 1..bytes.len() {
+    for split_at in 1..bytes.len() {
         let mut client = node.connect();
-        client.send_raw(&bytes[..cut]);
-        if cut % 3 == 0 {
+        client.send_raw(&bytes[..split_at]);
+        if split_at % 3 == 0 {
             // Make sure that the node receives the first part on its own.
             client.stream().set_nodelay(true).unwrap();
             std::thread::yield_now();
         }
-        client.send_raw(&bytes[cut..]);
+        client.send_raw(&bytes[split_at..]);
         for reply in &expected {
-            assert_eq!(client.reply(), *reply, "cut at {cut}");
+            assert_eq!(client.reply(), *reply, "cut at {split_at}");
         }
     }
     let mut client = node.connect();
@@ -106,12 +106,12 @@ fn request_may_be_split_anywhere() {
 #[test]
 fn half_closed_client_gets_all_replies() {
     let node = start_node(SHAPES[1], &[("debug_commands", "true")]);
-    let many: Vec<String> = (0..3_000).map(|number| format!("key:{number}")).collect();
+    let keys: Vec<String> = (0..3_000).map(|number| format!("key:{number}")).collect();
     let all = |name: &str| -> Vec<u8> {
-        encode(&std::iter::once(name).chain(many.iter().map(String::as_str)).collect::<Vec<_>>())
+        encode(&std::iter::once(name).chain(keys.iter().map(String::as_str)).collect::<Vec<_>>())
     };
     let value = "v".repeat(3_000);
-    let pairs: Vec<&str> = many.iter().flat_map(|key| [key.as_str(), &value]).collect();
+    let pairs: Vec<&str> = keys.iter().flat_map(|key| [key.as_str(), &value]).collect();
     let mut client = node.connect();
     client.send(&[&["MSET"][..], &pairs].concat());
     assert_eq!(client.reply(), ok());
@@ -128,13 +128,13 @@ fn half_closed_client_gets_all_replies() {
     for (name, bytes, reply_count) in cases {
         let mut client = node.connect();
         client.send_raw(&bytes);
-        client.finish_sending();
+        client.shutdown_write();
         for index in 0..reply_count {
             let reply = client.try_reply_bytes();
             let reply = reply.unwrap_or_else(|end| panic!("{name}: {end:?} at reply {index}"));
             assert_ne!(reply[0], b'-', "{name}: {}", reply.escape_ascii());
         }
-        assert_eq!(client.rest(), (Vec::new(), End::Closed), "{name}");
+        assert_eq!(client.read_to_end(), (Vec::new(), ReadEnd::Closed), "{name}");
     }
     node.stop();
 }
@@ -174,7 +174,7 @@ fn replies_turned_off_stay_off_across_cores() {
 #[test]
 fn resp3_may_be_enabled_mid_pipeline() {
     let node = Node::on_two_cores();
-    let keys = node.key_of_each_shard();
+    let keys = node.key_per_shard();
     let mut client = node.connect();
     let get = encode(&["MGET", &keys[0], &keys[1]]);
     let bytes = [&get[..], &encode(&["HELLO", "3"]), &get, &encode(&["HELLO", "2"]), &get].concat();
@@ -207,7 +207,7 @@ fn scan_returns_each_key_once_for_any_count() {
             distinct.dedup();
             assert_eq!((found.len(), distinct.len()), (expected, expected), "{shape:?} {options}");
         }
-        let Value::Array(all) = client.ask("KEYS key:*") else { panic!("an array") };
+        let Value::Array(all) = client.cmd("KEYS key:*") else { panic!("an array") };
         assert_eq!(all.len(), 2_000);
         node.stop();
     }
@@ -217,7 +217,7 @@ fn scan_all(client: &mut Client, options: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut cursor = "0".to_owned();
     loop {
-        let reply = client.ask(&format!("SCAN {cursor} {options}"));
+        let reply = client.cmd(&format!("SCAN {cursor} {options}"));
         let Value::Array(reply) = reply else { panic!("an array") };
         let [next, Value::Array(keys)] = &reply[..] else { panic!("a cursor and keys") };
         found.extend(keys.iter().map(text));
@@ -240,7 +240,7 @@ fn values_of_any_size_round_trip() {
     for size in sizes {
         let mut value = vec![0; size];
         rng.fill(&mut value);
-        for key in [b"one".to_vec(), b"two".to_vec(), any_value(&mut rng)] {
+        for key in [b"one".to_vec(), b"two".to_vec(), random_value(&mut rng)] {
             assert_eq!(client.call(&[b"SET", &key[..], &value]), ok(), "SEED={seed:#x} {size}");
             let reply = client.call(&[b"GET", &key[..]]);
             assert!(reply == Value::Bulk(value.clone()), "SEED={seed:#x} {size}");

@@ -10,62 +10,64 @@ use gridkv_tests::node::SHAPES;
 use gridkv_tests::program::{Program, command, run};
 
 use crate::support::{pong, start_node};
-use crate::users::own_address;
+use crate::users::external_address;
 
 /// Returns the status code of the response to a request with these headers.
-fn status(admin: SocketAddr, line: &str, headers: &str) -> String {
+fn http_status(admin: SocketAddr, line: &str, headers: &str) -> String {
     let mut stream = TcpStream::connect(admin).expect("the admin port is open");
     stream.set_read_timeout(Some(DEADLINE)).expect("the timeout is valid");
     write!(stream, "{line} HTTP/1.1\r\n{headers}\r\n").expect("the request is sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("the response arrives");
-    answer.split(' ').nth(1).unwrap_or_default().to_owned()
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("the response arrives");
+    response.split(' ').nth(1).unwrap_or_default().to_owned()
 }
 
 #[test]
 fn admin_port_requires_the_client_password() {
     let program = Program::start(&["--password", "secret"]);
     for probe in ["GET /healthz", "GET /readyz"] {
-        assert_eq!(status(program.admin, probe, ""), "200");
+        assert_eq!(http_status(program.admin, probe, ""), "200");
     }
     for request in ["GET /metrics", "GET /", "POST /drain", "POST /healthz"] {
-        assert_eq!(status(program.admin, request, ""), "401", "{request}");
+        assert_eq!(http_status(program.admin, request, ""), "401", "{request}");
     }
     let admin = program.admin.to_string();
     let refused = run(command(&["status", "--admin", &admin]));
-    assert!(refused.err.contains("GRIDKV_PASSWORD"), "{refused:?}");
+    assert!(refused.stderr.contains("GRIDKV_PASSWORD"), "{refused:?}");
     let mut allowed = command(&["status", "--admin", &admin]);
     allowed.env("GRIDKV_PASSWORD", "secret");
     assert!(run(allowed).status.success());
     // A password can be set at run time.
     let program = Program::start(&[]);
-    assert_eq!(status(program.admin, "GET /metrics", ""), "200");
-    assert_eq!(program.connect().ask("CONFIG SET requirepass word"), ok());
-    assert_eq!(status(program.admin, "GET /metrics", ""), "401");
+    assert_eq!(http_status(program.admin, "GET /metrics", ""), "200");
+    assert_eq!(program.connect().cmd("CONFIG SET requirepass word"), ok());
+    assert_eq!(http_status(program.admin, "GET /metrics", ""), "401");
 }
 
 #[test]
 fn cross_site_admin_requests_are_refused() {
     let program = Program::start(&[]);
     let admin = program.admin;
-    for foreign in [
+    for headers in [
         "Host: 127.0.0.1\r\nOrigin: https://example.com\r\n",
         "Host: 127.0.0.1\r\nOrigin: null\r\n",
         // DNS rebinding: the site's name resolves to this machine.
         "Host: example.com:7381\r\n",
         "Host: example.com:7381\r\nOrigin: http://example.com:7381\r\n",
     ] {
-        assert_eq!(status(admin, "POST /drain", foreign), "403", "{foreign}");
-        assert_eq!(status(admin, "GET /status", foreign), "403", "{foreign}");
-        assert_eq!(status(admin, "GET /healthz", foreign), "200", "{foreign}");
+        assert_eq!(http_status(admin, "POST /drain", headers), "403", "{headers}");
+        assert_eq!(http_status(admin, "GET /status", headers), "403", "{headers}");
+        assert_eq!(http_status(admin, "GET /healthz", headers), "200", "{headers}");
     }
     for site in ["cross-site", "same-site"] {
         let header = format!("Sec-Fetch-Site: {site}\r\n");
-        assert_eq!(status(admin, "POST /drain", &header), "403", "{site}");
-        assert_eq!(status(admin, "GET /", &header), "200", "a link leads to the status page");
+        assert_eq!(http_status(admin, "POST /drain", &header), "403", "{site}");
+        assert_eq!(http_status(admin, "GET /", &header), "200", "a link leads to the status page");
     }
-    for own in ["", "Host: gridkv-0:7381\r\n", "Host: localhost\r\nOrigin: http://localhost\r\n"] {
-        assert_eq!(status(admin, "GET /metrics", own), "200", "{own}");
+    for headers in
+        ["", "Host: gridkv-0:7381\r\n", "Host: localhost\r\nOrigin: http://localhost\r\n"]
+    {
+        assert_eq!(http_status(admin, "GET /metrics", headers), "200", "{headers}");
     }
 }
 
@@ -74,8 +76,8 @@ fn admin_action_is_logged_with_its_user() {
     let mut program = Program::start(&["--password", "secret"]);
     // `default:secret`
     let credentials = "Authorization: Basic ZGVmYXVsdDpzZWNyZXQ=\r\n";
-    status(program.admin, "POST /repair", credentials);
-    gridkv_tests::until("the request is logged", || {
+    http_status(program.admin, "POST /repair", credentials);
+    gridkv_tests::wait_for("the request is logged", || {
         program.read_log();
         program.lines.iter().any(|line| line.contains("default at 127.0.0.1 requested repair"))
     });
@@ -83,17 +85,17 @@ fn admin_action_is_logged_with_its_user() {
 
 #[test]
 fn open_admin_port_answers_local_clients_only() {
-    let Some(ip) = own_address() else {
-        return gridkv_tests::process::say("no external address: skipping protected mode");
+    let Some(ip) = external_address() else {
+        return gridkv_tests::process::eprint_line("no external address: skipping protected mode");
     };
     let mut program = Program::launch_on(command(&[]), ip, &[]);
     program.wait_until_ready().unwrap();
-    assert_eq!(status(program.admin, "GET /healthz", ""), "200");
-    assert_eq!(status(program.admin, "GET /status", ""), "403");
-    assert_eq!(status(program.admin, "POST /drain", ""), "403");
+    assert_eq!(http_status(program.admin, "GET /healthz", ""), "200");
+    assert_eq!(http_status(program.admin, "GET /status", ""), "403");
+    assert_eq!(http_status(program.admin, "POST /drain", ""), "403");
     let mut program = Program::launch_on(command(&[]), ip, &["--protected-mode", "no"]);
     program.wait_until_ready().unwrap();
-    assert_eq!(status(program.admin, "GET /status", ""), "200");
+    assert_eq!(http_status(program.admin, "GET /status", ""), "200");
 }
 
 /// Sending an occasional byte does not keep a connection to the admin port open.
@@ -103,7 +105,7 @@ fn slow_request_to_admin_port_is_cut_off() {
     let mut slow = TcpStream::connect(program.admin).unwrap();
     slow.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let mut sent = 0;
-    gridkv_tests::until("the connection is closed", || {
+    gridkv_tests::wait_for("the connection is closed", || {
         let is_sent = slow.write_all(b"G").is_ok();
         sent += usize::from(is_sent);
         !is_sent || matches!(slow.read(&mut [0; 64]), Ok(0))
@@ -118,7 +120,7 @@ fn unauthenticated_input_disconnects_no_authenticated_client() {
     let node = start_node(SHAPES[0], &[("input_limit", "4MiB"), ("password", "secret")]);
     let login = || {
         let mut client = node.connect();
-        assert_eq!(client.ask("AUTH secret"), ok());
+        assert_eq!(client.cmd("AUTH secret"), ok());
         client
     };
     let mut clients: Vec<Client> = (0..4).map(|_| login()).collect();
@@ -127,23 +129,23 @@ fn unauthenticated_input_disconnects_no_authenticated_client() {
     let (first, second) = request.split_at(request.len() / 2);
     clients.iter_mut().for_each(|client| client.send_raw(first));
     // The largest request allowed before authentication has ten arguments of the maximum length.
-    let mut part = b"*10\r\n".to_vec();
+    let mut partial_request = b"*10\r\n".to_vec();
     for _ in 0..9 {
-        part.extend(b"$16384\r\n");
-        part.extend([b'x'; 16_384]);
-        part.extend(b"\r\n");
+        partial_request.extend(b"$16384\r\n");
+        partial_request.extend([b'x'; 16_384]);
+        partial_request.extend(b"\r\n");
     }
     let mut unauthenticated: Vec<Client> = (0..60).map(|_| node.connect()).collect();
     for connection in &mut unauthenticated {
         // The connection may be closed during the write.
-        let _ = connection.stream().write_all(&part);
+        let _ = connection.stream().write_all(&partial_request);
     }
-    let cut = unauthenticated.iter_mut().find_map(|connection| {
+    let error = unauthenticated.iter_mut().find_map(|connection| {
         connection.stream().set_read_timeout(Some(Duration::from_millis(50))).ok()?;
         connection.try_reply_bytes().ok()
     });
-    let cut = String::from_utf8(cut.expect("some clients are disconnected")).unwrap();
-    assert!(cut.contains("unauthenticated clients"), "{cut}");
+    let error = String::from_utf8(error.expect("some clients are disconnected")).unwrap();
+    assert!(error.contains("unauthenticated clients"), "{error}");
     for client in &mut clients {
         client.send_raw(second);
         assert_eq!(client.reply(), ok());
@@ -159,11 +161,11 @@ fn unauthenticated_connections_cannot_exhaust_max_clients() {
     for _ in 0..30 {
         unauthenticated.extend((0..5).map(|_| node.connect()));
         let mut client = node.connect();
-        assert_eq!(client.ask("AUTH secret"), ok());
+        assert_eq!(client.cmd("AUTH secret"), ok());
         clients.push(client);
     }
     for client in &mut clients {
-        assert_eq!(client.ask("PING"), pong());
+        assert_eq!(client.cmd("PING"), pong());
     }
     node.stop();
 }

@@ -7,24 +7,24 @@ use std::process::Stdio;
 
 use gridkv_core::resp::Value;
 use gridkv_net::free_address;
-use gridkv_tests::client::{Client, End, bulk, encode, ok, text};
-use gridkv_tests::program::{Ended, Program, command, page, path, run};
-use gridkv_tests::until;
+use gridkv_tests::client::{Client, ReadEnd, bulk, encode, ok, text};
+use gridkv_tests::program::{Finished, Program, command, http_get, path, run};
+use gridkv_tests::wait_for;
 use rustix::process::Signal;
 
 use crate::support::pong;
 
 /// Returns the single error line printed by a server that failed to start.
-fn refusal(ended: &Ended) -> String {
-    assert_eq!(ended.status.code(), Some(1), "{ended:?}");
-    let said: Vec<&str> = ended.err.lines().filter(|it| it.starts_with("gridkv: ")).collect();
-    assert_eq!(said.len(), 1, "{ended:?}");
-    said[0].to_owned()
+fn error_line(output: &Finished) -> String {
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let error: Vec<&str> = output.stderr.lines().filter(|it| it.starts_with("gridkv: ")).collect();
+    assert_eq!(error.len(), 1, "{output:?}");
+    error[0].to_owned()
 }
 
 /// Runs `gridkv`, expects it to fail, and returns its error line.
 fn failure(args: &[&str]) -> String {
-    refusal(&run(command(args)))
+    error_line(&run(command(args)))
 }
 
 fn config_file(text: &str) -> tempfile::NamedTempFile {
@@ -37,11 +37,11 @@ fn config_file(text: &str) -> tempfile::NamedTempFile {
 fn cli_subcommand_sends_commands() {
     let program = Program::start(&[]);
     let to = program.address.to_string();
-    let ask = |words: &[&str]| run(command(&[&["cli", "--to", &to][..], words].concat()));
-    assert_eq!(ask(&["SET", "a", "x y"]).out, "OK\n");
-    assert_eq!(ask(&["--level", "one", "GET", "a"]).out, "\"x y\"\n");
-    let refused = ask(&["INCR", "a"]);
-    assert_eq!((refused.status.code(), refused.out.starts_with("(error) ERR")), (Some(1), true));
+    let cli = |args: &[&str]| run(command(&[&["cli", "--to", &to][..], args].concat()));
+    assert_eq!(cli(&["SET", "a", "x y"]).stdout, "OK\n");
+    assert_eq!(cli(&["--level", "one", "GET", "a"]).stdout, "\"x y\"\n");
+    let refused = cli(&["INCR", "a"]);
+    assert_eq!((refused.status.code(), refused.stdout.starts_with("(error) ERR")), (Some(1), true));
     assert!(failure(&["cli", "--to", "127.0.0.1:1", "PING"]).contains("cannot connect to"));
 }
 
@@ -51,9 +51,9 @@ fn flags_override_variables_which_override_the_file() {
     let mut config = command(&["config", "--config", file.path().to_str().unwrap()]);
     config.args(["--max-clients", "3"]);
     config.env("GRIDKV_MAX_CLIENTS", "2").env("GRIDKV_SLOWLOG_LEN", "2");
-    let ended = run(config);
-    assert!(ended.status.success(), "{ended:?}");
-    let table: toml::Table = ended.out.parse().unwrap();
+    let output = run(config);
+    assert!(output.status.success(), "{output:?}");
+    let table: toml::Table = output.stdout.parse().unwrap();
     assert_eq!(table["max_clients"].as_str(), Some("3"));
     assert_eq!(table["slowlog_len"].as_str(), Some("2"));
     assert_eq!(table["client_timeout"].as_str(), Some("1s"));
@@ -61,58 +61,58 @@ fn flags_override_variables_which_override_the_file() {
 
     // An environment variable can also name the file, and the printed configuration is itself a
     // valid file.
-    let printed = config_file(&ended.out);
+    let printed = config_file(&output.stdout);
     let mut config = command(&["config"]);
     config.env("GRIDKV_CONFIG", printed.path());
-    assert_eq!(run(config).out, ended.out);
+    assert_eq!(run(config).stdout, output.stdout);
 }
 
 #[test]
 fn bad_argument_lists_the_allowed_ones() {
     let file = config_file("lisen = \"127.0.0.1:0\"\n");
     let path = file.path().to_str().unwrap();
-    let said = failure(&["--config", path]);
-    assert!(said.contains("unknown option `lisen`") && said.contains(path), "{said}");
-    assert!(said.contains("listen"), "{said}");
+    let error = failure(&["--config", path]);
+    assert!(error.contains("unknown option `lisen`") && error.contains(path), "{error}");
+    assert!(error.contains("listen"), "{error}");
 
     let mut variable = command(&["config"]);
     variable.env("GRIDKV_LISEN", "x");
-    assert!(refusal(&run(variable)).contains("`lisen` in GRIDKV_LISEN"));
+    assert!(error_line(&run(variable)).contains("`lisen` in GRIDKV_LISEN"));
 
-    let said = failure(&["--cores", "many"]);
-    assert!(said.contains("--cores") && said.contains("whole number"), "{said}");
-    let said = failure(&["--eviction", "oldest"]);
-    assert!(said.contains("noeviction or lfu"), "{said}");
-    let said = failure(&["--config", "/nonexistent/file"]);
-    assert!(said.contains("/nonexistent/file"), "{said}");
+    let error = failure(&["--cores", "many"]);
+    assert!(error.contains("--cores") && error.contains("whole number"), "{error}");
+    let error = failure(&["--eviction", "oldest"]);
+    assert!(error.contains("noeviction or lfu"), "{error}");
+    let error = failure(&["--config", "/nonexistent/file"]);
+    assert!(error.contains("/nonexistent/file"), "{error}");
     let broken = config_file("listen = [\n");
     failure(&["--config", broken.path().to_str().unwrap()]);
-    let said = failure(&["--listen", "off", "--admin", "off", "--storage", "tape"]);
-    assert!(said.contains("tape") && said.contains("memory"), "{said}");
-    let said = failure(&["--cores", "1000", "--listen", "off", "--admin", "off"]);
-    assert!(said.contains("cores") && said.contains("may use only"), "{said}");
+    let error = failure(&["--listen", "off", "--admin", "off", "--storage", "tape"]);
+    assert!(error.contains("tape") && error.contains("memory"), "{error}");
+    let error = failure(&["--cores", "1000", "--listen", "off", "--admin", "off"]);
+    assert!(error.contains("cores") && error.contains("may use only"), "{error}");
 
-    let ended = run(command(&["--lisen", "x"]));
-    assert!(!ended.status.success() && ended.err.contains("--lisen"), "{ended:?}");
-    let ended = run(command(&["no-such-command"]));
-    assert!(!ended.status.success() && ended.err.contains("no-such-command"), "{ended:?}");
+    let output = run(command(&["--lisen", "x"]));
+    assert!(!output.status.success() && output.stderr.contains("--lisen"), "{output:?}");
+    let output = run(command(&["no-such-command"]));
+    assert!(!output.status.success() && output.stderr.contains("no-such-command"), "{output:?}");
 }
 
 #[test]
 fn port_in_use_is_reported_with_remedy() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let said = failure(&["--listen", &address, "--admin", "off"]);
+    let error = failure(&["--listen", &address, "--admin", "off"]);
     assert!(
-        said.contains(&address) && said.contains("in use") && said.contains("`listen`"),
-        "{said}"
+        error.contains(&address) && error.contains("in use") && error.contains("`listen`"),
+        "{error}"
     );
-    let said = failure(&["--admin", &address, "--listen", "127.0.0.1:0"]);
-    assert!(said.contains(&address) && said.contains("`admin`"), "{said}");
+    let error = failure(&["--admin", &address, "--listen", "127.0.0.1:0"]);
+    assert!(error.contains(&address) && error.contains("`admin`"), "{error}");
 }
 
 /// Returns a client whose `DEBUG SLEEP` the node has already read.
-fn sleeper(program: &Program, seconds: &str) -> Client {
+fn sleeping_client(program: &Program, seconds: &str) -> Client {
     let mut client = program.connect();
     client.send_raw(&[encode(&["ECHO", "read"]), encode(&["DEBUG", "SLEEP", seconds])].concat());
     assert_eq!(client.reply(), bulk("read"));
@@ -129,9 +129,9 @@ fn sigterm_flushes_pending_replies() {
     client.send_raw(&encode(&["GET", "key"]).repeat(20_000));
     client.receive().expect("the first replies have come");
     // This command starts before the signal and is still running when it arrives.
-    let mut waiting = sleeper(&program, "0.5");
+    let mut waiting = sleeping_client(&program, "0.5");
     let mut idle = program.connect();
-    assert_eq!(idle.ask("PING"), pong());
+    assert_eq!(idle.cmd("PING"), pong());
     program.signal(Signal::TERM);
     program.wait_for_line("stopping: sending outstanding replies to clients");
     let mut count = 0;
@@ -142,11 +142,11 @@ fn sigterm_flushes_pending_replies() {
         }
         count += 1;
     };
-    assert_eq!(end, End::Closed, "after {count} whole replies");
+    assert_eq!(end, ReadEnd::Closed, "after {count} whole replies");
     assert!(count > 0);
-    assert_eq!(client.rest(), (Vec::new(), End::Closed), "no reply is cut in two");
+    assert_eq!(client.read_to_end(), (Vec::new(), ReadEnd::Closed), "no reply is cut in two");
     assert_eq!(waiting.reply(), ok());
-    assert_eq!(idle.rest(), (Vec::new(), End::Closed));
+    assert_eq!(idle.read_to_end(), (Vec::new(), ReadEnd::Closed));
     assert_eq!(program.wait().code(), Some(0));
     assert!(program.lines.iter().any(|line| line.contains("\"stopped\"")), "{:#?}", program.lines);
 }
@@ -155,7 +155,7 @@ fn sigterm_flushes_pending_replies() {
 fn second_signal_stops_the_server_immediately() {
     let mut program = Program::start(&["--debug-commands", "true"]);
     // This client prolongs the drain to its limit of five seconds.
-    let _waiting = sleeper(&program, "3600");
+    let _waiting = sleeping_client(&program, "3600");
     program.signal(Signal::TERM);
     program.wait_for_line("stopping: sending outstanding replies to clients");
     program.signal(Signal::TERM);
@@ -167,7 +167,7 @@ fn shutdown_and_sigint_stop_the_server_cleanly() {
     let mut program = Program::start(&[]);
     let mut client = program.connect();
     client.send(&["SHUTDOWN", "NOSAVE"]);
-    assert_eq!(client.rest(), (Vec::new(), End::Closed));
+    assert_eq!(client.read_to_end(), (Vec::new(), ReadEnd::Closed));
     assert_eq!(program.wait().code(), Some(0));
 
     let mut program = Program::start(&[]);
@@ -184,7 +184,7 @@ fn core_panic_exits_with_failure() {
     assert_eq!(program.wait().code(), Some(1));
 
     let program = Program::start(&[]);
-    let Value::Error(refused) = program.connect().ask("DEBUG PANIC") else { panic!("an error") };
+    let Value::Error(refused) = program.connect().cmd("DEBUG PANIC") else { panic!("an error") };
     let refused = String::from_utf8_lossy(&refused);
     assert!(refused.contains("DEBUG command not allowed"), "{refused}");
 }
@@ -193,12 +193,12 @@ fn core_panic_exits_with_failure() {
 fn admin_port_serves_health_readiness_and_metrics() {
     let mut program = Program::start(&[]);
     let mut client = program.connect();
-    assert_eq!(client.ask("SET key value"), ok());
-    assert_eq!(client.ask("GET key"), Value::Bulk(b"value".to_vec()));
-    assert_eq!(program.page("/healthz"), (200, "ok\n".to_owned()));
-    assert_eq!(program.page("/readyz"), (200, "ready\n".to_owned()));
-    assert_eq!(program.page("/nothing").0, 404);
-    let (status, metrics) = program.page("/metrics");
+    assert_eq!(client.cmd("SET key value"), ok());
+    assert_eq!(client.cmd("GET key"), Value::Bulk(b"value".to_vec()));
+    assert_eq!(program.http_get("/healthz"), (200, "ok\n".to_owned()));
+    assert_eq!(program.http_get("/readyz"), (200, "ready\n".to_owned()));
+    assert_eq!(program.http_get("/nothing").0, 404);
+    let (status, metrics) = program.http_get("/metrics");
     assert_eq!(status, 200);
     for name in
         ["gridkv_keys 1", "gridkv_clients 1", "gridkv_hits_total 1", "gridkv_cores_stopped 0"]
@@ -235,7 +235,7 @@ fn stalled_metrics_reader_delays_nothing() {
     let _ = stuck.write_all(&request);
     // Other clients are still served.
     for _ in 0..3 {
-        assert_eq!(program.page("/healthz").0, 200);
+        assert_eq!(program.http_get("/healthz").0, 200);
     }
     assert_eq!(program.terminate().code(), Some(0));
 }
@@ -254,7 +254,7 @@ fn every_line_of_json_log_is_object() {
 }
 
 /// Returns a full pipe for use as standard error. Nothing reads from it, so writes block forever.
-fn unread_pipe() -> (OwnedFd, OwnedFd) {
+fn full_pipe() -> (OwnedFd, OwnedFd) {
     let (reader, writer) = rustix::pipe::pipe().expect("a pipe");
     rustix::io::ioctl_fionbio(&writer, true).expect("a pipe");
     while rustix::io::write(&writer, &[b'.'; 4_096]).is_ok() {}
@@ -264,9 +264,9 @@ fn unread_pipe() -> (OwnedFd, OwnedFd) {
 }
 
 /// A process that is killed when the test ends.
-struct Killed(std::process::Child);
+struct KillOnDrop(std::process::Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         // Both calls fail only if the process has already exited.
         let _ = self.0.kill();
@@ -277,58 +277,58 @@ impl Drop for Killed {
 /// A blocked log output stalls neither the cores nor the shutdown.
 #[test]
 fn unread_log_blocks_neither_cores_nor_shutdown() {
-    let (_reader, writer) = unread_pipe();
+    let (_reader, writer) = full_pipe();
     let address = free_address(Ipv4Addr::LOCALHOST.into()).unwrap();
     let listen = address.to_string();
     let arguments = ["--admin", "off", "--output-limit", "64KiB", "--log", "debug", "--listen"];
     let mut command = command(&arguments);
     command.arg(&listen).stdin(Stdio::null()).stdout(Stdio::null()).stderr(writer);
-    let mut node = Killed(command.spawn().unwrap());
-    until("the node is listening", || Client::try_connect(address).is_ok());
+    let mut node = KillOnDrop(command.spawn().unwrap());
+    wait_for("the node is listening", || Client::try_connect(address).is_ok());
     let mut client = Client::connect(address);
     let value = "v".repeat(128 << 10);
     let keys: Vec<String> = (0..8).map(|number| format!("key:{number}")).collect();
     keys.iter().for_each(|key| assert_eq!(client.call(&["SET", key, &value]), ok()));
     // A reply from another core exceeds the limit, so a core logs that it disconnects the client.
     for key in keys.iter().cycle().take(64) {
-        let mut cut = Client::connect(address);
-        cut.send(&["GET", key]);
-        cut.finish_sending();
-        let _ = cut.rest();
+        let mut evicted = Client::connect(address);
+        evicted.send(&["GET", key]);
+        evicted.shutdown_write();
+        let _ = evicted.read_to_end();
     }
     for _ in 0..4 {
         let mut client = Client::connect(address);
         assert_eq!(client.call(&["SET", "key", "value"]), ok());
-        assert_eq!(client.ask("PING"), pong());
+        assert_eq!(client.cmd("PING"), pong());
     }
     let id = rustix::process::Pid::from_child(&node.0);
     rustix::process::kill_process(id, Signal::TERM).unwrap();
-    let mut ended = None;
-    until("the process exits", || {
-        ended = node.0.try_wait().unwrap();
-        ended.is_some()
+    let mut output = None;
+    wait_for("the process exits", || {
+        output = node.0.try_wait().unwrap();
+        output.is_some()
     });
-    assert_eq!(ended.unwrap().code(), Some(0));
+    assert_eq!(output.unwrap().code(), Some(0));
 }
 
 /// A resource limit that is too low is either reported in one line or tolerated.
 #[test]
 fn low_kernel_limits_are_reported_or_tolerated() {
     if std::process::Command::new("prlimit").arg("--version").output().is_err() {
-        gridkv_tests::process::say("SKIPPED: prlimit is not installed");
+        gridkv_tests::process::eprint_line("SKIPPED: prlimit is not installed");
         return;
     }
     // The limit on file descriptors is too low even to start the cores.
-    let mut few = std::process::Command::new("prlimit");
-    few.arg("--nofile=12:12").arg(path()).args(["--listen", "127.0.0.1:0", "--admin", "off"]);
-    few.env("GRIDKV_STORAGE", "memory");
-    let said = refusal(&run(few));
-    assert!(said.to_lowercase().contains("open files") || said.contains("RLIMIT"), "{said}");
+    let mut too_low = std::process::Command::new("prlimit");
+    too_low.arg("--nofile=12:12").arg(path()).args(["--listen", "127.0.0.1:0", "--admin", "off"]);
+    too_low.env("GRIDKV_STORAGE", "memory");
+    let error = error_line(&run(too_low));
+    assert!(error.to_lowercase().contains("open files") || error.contains("RLIMIT"), "{error}");
     // The limit allows some clients, but fewer than `max_clients`: the node logs a warning and
     // serves.
-    let mut some = std::process::Command::new("prlimit");
-    some.arg("--nofile=200:200").arg(path());
-    let mut program = Program::spawn(some, &[]);
+    let mut low = std::process::Command::new("prlimit");
+    low.arg("--nofile=200:200").arg(path());
+    let mut program = Program::spawn(low, &[]);
     let warning = "too few file descriptors for max_clients; raise RLIMIT_NOFILE (ulimit -n)";
     assert!(program.lines.iter().any(|line| line.contains(warning)), "{:#?}", program.lines);
     let mut clients: Vec<_> =
@@ -336,12 +336,12 @@ fn low_kernel_limits_are_reported_or_tolerated() {
     // Clients beyond the limit wait, and are served as soon as others leave.
     clients.drain(..150);
     for client in &mut clients {
-        assert_eq!(client.ask("PING"), pong());
+        assert_eq!(client.cmd("PING"), pong());
     }
     drop(clients);
-    assert_eq!(page(program.admin, "/healthz").0, 200);
-    until("all clients are gone", || {
-        page(program.admin, "/metrics").1.contains("gridkv_clients 0\n")
+    assert_eq!(http_get(program.admin, "/healthz").0, 200);
+    wait_for("all clients are gone", || {
+        http_get(program.admin, "/metrics").1.contains("gridkv_clients 0\n")
     });
     assert_eq!(program.terminate().code(), Some(0));
 }
@@ -359,10 +359,10 @@ fn node_serves_without_locked_memory() {
         command
     };
     if !limited("true".as_ref()).status().is_ok_and(|status| status.success()) {
-        return gridkv_tests::process::say("SKIPPED: setpriv and prlimit do not work here");
+        return gridkv_tests::process::eprint_line("SKIPPED: setpriv and prlimit do not work here");
     }
     let mut program = Program::spawn(limited(path().as_ref()), &[]);
-    assert_eq!(program.connect().ask("SET key value"), ok());
+    assert_eq!(program.connect().cmd("SET key value"), ok());
     assert_eq!(program.terminate().code(), Some(0));
 }
 
@@ -373,18 +373,18 @@ fn rewritten_settings_survive_a_restart() {
     let options = ["--config", file.to_str().unwrap()];
     let mut program = Program::start(&options);
     let mut client = program.connect();
-    assert_eq!(client.ask("CONFIG SET slowlog-max-len 9 maxclients 77"), ok());
-    assert_eq!(client.ask("CONFIG REWRITE"), ok());
+    assert_eq!(client.cmd("CONFIG SET slowlog-max-len 9 maxclients 77"), ok());
+    assert_eq!(client.cmd("CONFIG REWRITE"), ok());
     program.terminate();
     assert!(std::fs::read_to_string(&file).unwrap().starts_with("# ours\n"));
     let program = Program::start(&options);
     for (name, value) in [("slowlog-max-len", "9"), ("maxclients", "77")] {
-        let reported = program.connect().ask(&format!("CONFIG GET {name}"));
+        let reported = program.connect().cmd(&format!("CONFIG GET {name}"));
         assert_eq!(reported, Value::Array(vec![bulk(name), bulk(value)]));
     }
     let without = Program::start(&[]);
-    let refusal = without.connect().ask_error("CONFIG REWRITE");
-    assert_eq!(refusal, "ERR The server is running without a config file");
+    let error = without.connect().cmd_error("CONFIG REWRITE");
+    assert_eq!(error, "ERR The server is running without a config file");
 }
 
 #[test]
@@ -392,7 +392,7 @@ fn sighup_reloads_the_configuration() {
     let file = config_file("slowlog_len = 7\nmax_memory = \"1GiB\"\n").into_temp_path();
     let mut program = Program::start(&["--config", file.to_str().unwrap()]);
     let mut client = program.connect();
-    let mut value_of = |name: &str| match client.ask(&format!("CONFIG GET {name}")) {
+    let mut value_of = |name: &str| match client.cmd(&format!("CONFIG GET {name}")) {
         Value::Array(pair) => text(&pair[1]),
         other => panic!("{other:?}"),
     };
@@ -410,69 +410,70 @@ fn sighup_reloads_the_configuration() {
     let line = program.wait_for_line("configuration reload failed; nothing was changed");
     assert!(line["fields"]["error"].as_str().unwrap().contains("max_memory"), "{line}");
     assert_eq!(value_of("slowlog-max-len"), "9");
-    assert_eq!(client.ask("CONFIG SET loglevel warning"), ok());
+    assert_eq!(client.cmd("CONFIG SET loglevel warning"), ok());
     assert_eq!(program.terminate().code(), Some(0));
 }
 
 /// The test plays the role of systemd supervising a service of `Type=notify` (`sd_notify(3)`).
 #[test]
 fn supervisor_is_notified_of_the_state() {
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("notify");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     let mut started = command(&[]);
     started.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "2000000");
     let program = Program::spawn(started, &[]);
     let mut buffer = [0; 4_096];
-    let mut wait_for = |wanted: &str| {
+    let mut expect_state = |expected: &str| {
         loop {
             let len = socket.recv(&mut buffer).unwrap();
             let reported = String::from_utf8_lossy(&buffer[..len]).into_owned();
-            if reported.lines().any(|line| line == wanted) {
+            if reported.lines().any(|line| line == expected) {
                 return;
             }
-            assert!(wanted == "STOPPING=1" || !reported.contains("STOPPING=1"), "{reported}");
+            assert!(expected == "STOPPING=1" || !reported.contains("STOPPING=1"), "{reported}");
         }
     };
-    wait_for("READY=1");
-    wait_for("STATUS=OK");
-    (0..3).for_each(|_| wait_for("WATCHDOG=1"));
+    expect_state("READY=1");
+    expect_state("STATUS=OK");
+    (0..3).for_each(|_| expect_state("WATCHDOG=1"));
     program.signal(Signal::HUP);
-    wait_for("RELOADING=1");
+    expect_state("RELOADING=1");
     program.signal(Signal::TERM);
-    wait_for("STOPPING=1");
+    expect_state("STOPPING=1");
 }
 
 #[test]
 fn redis_options_suggest_their_equivalents() {
     assert!(failure(&["--port", "7000"]).ends_with("use --listen HOST:PORT"));
     let file = config_file("# port 1\nrequirepass secret\nmaxmemory 1gb\n");
-    let said = failure(&["--config", file.path().to_str().unwrap()]);
+    let error = failure(&["--config", file.path().to_str().unwrap()]);
     let hints = ": for maxmemory use --max-memory SIZE; for requirepass use --password TEXT";
-    assert!(said.ends_with(hints), "{said}");
+    assert!(error.ends_with(hints), "{error}");
 }
 
 #[test]
 fn subcommands_find_a_node_by_one_address() {
     let program = Program::start(&[]);
     let node = program.address.to_string();
-    let ask = |name, words: &[&str]| run(command(&[&[name, "--node", &node], words].concat()));
-    assert_eq!(ask("cli", &["INCRBY", "n", "-5"]).out, "(integer) -5\n");
-    assert!(refusal(&ask("cli", &["-p", "7000", "PING"])).contains("'-p'"));
-    assert!(ask("status", &[]).status.success());
-    assert!(ask("drain", &[]).status.success());
-    assert_eq!(program.page("/readyz").0, 503);
+    let cli = |name, args: &[&str]| run(command(&[&[name, "--node", &node], args].concat()));
+    assert_eq!(cli("cli", &["INCRBY", "n", "-5"]).stdout, "(integer) -5\n");
+    assert!(error_line(&cli("cli", &["-p", "7000", "PING"])).contains("'-p'"));
+    assert!(cli("status", &[]).status.success());
+    assert!(cli("drain", &[]).status.success());
+    assert_eq!(program.http_get("/readyz").0, 503);
 }
 
 #[test]
 fn manual_includes_every_referenced_page() {
-    let place = tempfile::tempdir().unwrap();
-    assert!(run(command(&["man", place.path().to_str().unwrap()])).status.success());
-    let first = std::fs::read_to_string(place.path().join("gridkv.1")).unwrap().replace('\\', "");
-    let named: Vec<&str> = first.lines().filter_map(|line| line.strip_suffix("(1)")).collect();
-    assert!(named.contains(&"gridkv-status"), "{named:?}");
-    for name in named {
-        assert!(place.path().join(format!("{name}.1")).exists(), "{name}");
+    let temp_dir = tempfile::tempdir().unwrap();
+    assert!(run(command(&["man", temp_dir.path().to_str().unwrap()])).status.success());
+    let first =
+        std::fs::read_to_string(temp_dir.path().join("gridkv.1")).unwrap().replace('\\', "");
+    let referenced: Vec<&str> = first.lines().filter_map(|line| line.strip_suffix("(1)")).collect();
+    assert!(referenced.contains(&"gridkv-status"), "{referenced:?}");
+    for name in referenced {
+        assert!(temp_dir.path().join(format!("{name}.1")).exists(), "{name}");
     }
 }
 
@@ -483,7 +484,7 @@ fn errorstats_count_replies_by_code() {
     for request in
         ["NOSUCH", "INCRBY a x", "INCRBY b x", "SCAN x", "RENAME a b", "EVALSHA 00 0", "AUTH x y"]
     {
-        client.ask_error(request);
+        client.cmd_error(request);
     }
     client.call(&["EVAL", "return {err='MINE own'}", "0"]);
     let counts = [
@@ -493,7 +494,7 @@ fn errorstats_count_replies_by_code() {
         "errorstat_WRONGPASS:count=1",
         "errorstat_OTHER:count=1",
     ];
-    assert_eq!(text(&client.ask("INFO errorstats")).lines().collect::<Vec<_>>(), counts);
+    assert_eq!(text(&client.cmd("INFO errorstats")).lines().collect::<Vec<_>>(), counts);
 }
 
 /// An alert that divides by a missing field never fires.
@@ -501,14 +502,14 @@ fn errorstats_count_replies_by_code() {
 fn info_has_memory_fields_for_alerts() {
     let program = Program::start(&[]);
     let mut client = program.connect();
-    let info = text(&client.ask("INFO memory"));
+    let info = text(&client.cmd("INFO memory"));
     let field = |name: &str| -> u64 {
         let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         value.unwrap_or_else(|| panic!("no {name} in {info}")).parse().unwrap()
     };
     assert!(field("used_memory") <= field("used_memory_peak"));
     assert!(field("used_memory_peak") < field("total_system_memory"));
-    assert!(text(&client.ask("CLIENT LIST")).contains(" omem="));
+    assert!(text(&client.cmd("CLIENT LIST")).contains(" omem="));
 }
 
 /// Cluster clients query the keys of commands flagged `movablekeys`, and reject such commands if
@@ -526,14 +527,14 @@ fn commands_with_key_counts_report_movablekeys() {
 
 #[test]
 fn config_check_validates_the_acl_file() {
-    let place = tempfile::tempdir().unwrap();
-    let file = place.path().join("users.acl");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = temp_dir.path().join("users.acl");
     let check = || run(command(&["config", "--check", "--acl-file", file.to_str().unwrap()]));
     std::fs::write(&file, "user app on >word ~* +@all\n").unwrap();
     assert!(check().status.success());
     std::fs::write(&file, "user app on >word ~* +@nosuch\n").unwrap();
     let refused = check();
-    assert!(!refused.status.success() && refused.err.contains("users.acl"), "{refused:?}");
+    assert!(!refused.status.success() && refused.stderr.contains("users.acl"), "{refused:?}");
 }
 
 /// The server runs in its own mount namespace, where it sees fake cgroup files.
@@ -546,7 +547,7 @@ fn all_cores_means_the_control_groups_quota() {
         command
     };
     if !in_namespace("true").status().is_ok_and(|status| status.success()) {
-        return gridkv_tests::process::say("no mount namespace: the quota is not tried");
+        return gridkv_tests::process::eprint_line("no mount namespace: the quota is not tried");
     }
     let version_1 = |quota: &str| {
         format!(
@@ -561,7 +562,7 @@ fn all_cores_means_the_control_groups_quota() {
         let start = r#"mount --bind groups /proc/$$/cgroup; exec "$0" "$@""#;
         let mut command = in_namespace(&format!("{files}; {start}"));
         command.arg(path());
-        let report = text(&Program::spawn(command, &["--cores", "all"]).connect().ask("INFO"));
+        let report = text(&Program::spawn(command, &["--cores", "all"]).connect().cmd("INFO"));
         report.lines().find_map(|line| line.strip_prefix("cores:")?.parse::<u32>().ok()).unwrap()
     };
     assert!(core_count(version_1("-1")) > 1 && core_count(version_2("max")) > 1);

@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use gridkv_tests::client::bulk;
 use gridkv_tests::program::Program;
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 /// Increments a counter until the connection is closed, and counts the replies.
-fn increment(stream: &TcpStream, answered: &AtomicU64) {
+fn increment(stream: &TcpStream, reply_count: &AtomicU64) {
     let (mut requests, mut replies) = (stream, BufReader::new(stream).lines());
     while requests.write_all(b"INCR n\r\n").is_ok()
         && let Some(Ok(reply)) = replies.next()
     {
         assert!(reply.starts_with(':'), "{reply}");
-        answered.fetch_add(1, Ordering::Relaxed);
+        reply_count.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -24,19 +24,19 @@ fn increment(stream: &TcpStream, answered: &AtomicU64) {
 fn planned_restart_loses_no_reply() {
     let data = tempfile::tempdir().unwrap();
     let start = || Program::start(&["--storage", "file", "--data", data.path().to_str().unwrap()]);
-    let (mut program, answered) = (start(), &AtomicU64::new(0));
+    let (mut program, reply_count) = (start(), &AtomicU64::new(0));
     for _ in 0..5 {
-        let enough = answered.load(Ordering::Relaxed) + 500;
+        let target = reply_count.load(Ordering::Relaxed) + 500;
         std::thread::scope(|scope| {
             for _ in 0..16 {
                 let stream = TcpStream::connect(program.address).unwrap();
-                scope.spawn(move || increment(&stream, answered));
+                scope.spawn(move || increment(&stream, reply_count));
             }
-            until("enough increments succeed", || answered.load(Ordering::Relaxed) >= enough);
+            wait_for("enough increments succeed", || reply_count.load(Ordering::Relaxed) >= target);
             assert!(program.terminate().success());
         });
         program = start();
-        let expected = answered.load(Ordering::Relaxed).to_string();
-        assert_eq!(program.connect().ask("GET n"), bulk(expected));
+        let expected = reply_count.load(Ordering::Relaxed).to_string();
+        assert_eq!(program.connect().cmd("GET n"), bulk(expected));
     }
 }

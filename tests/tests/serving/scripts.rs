@@ -18,8 +18,8 @@ fn script_time_has_microseconds() {
 fn script_can_check_its_permissions() {
     let node = Node::on_one_core();
     let mut client = node.connect();
-    assert_eq!(client.ask("ACL SETUSER app on nopass +eval +set ~a*"), ok());
-    assert_eq!(client.ask("AUTH app x"), ok());
+    assert_eq!(client.cmd("ACL SETUSER app on nopass +eval +set ~a*"), ok());
+    assert_eq!(client.cmd("AUTH app x"), ok());
     for (command, is_permitted) in
         [("'SET', 'a', 1", true), ("'SET', 'b', 1", false), ("'GET', 'a'", false)]
     {

@@ -1,9 +1,9 @@
 //! Tests that passwords and values do not appear in any diagnostic output.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ok, sentence};
+use gridkv_tests::client::{Client, flatten, ok};
 use gridkv_tests::program::Program;
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 const SECRET: &str = "s3cr3t-of-a-client";
 
@@ -44,15 +44,15 @@ fn send_secret(client: &mut Client) {
 #[test]
 fn secrets_are_in_no_log_or_page() {
     // The admin port must not reveal secrets either.
-    let open = ["--storage", "memory", "--log", "debug", "--admin-auth", "false"];
-    let mut program = Program::start(&[&open[..], &["--password", SECRET]].concat());
+    let options = ["--storage", "memory", "--log", "debug", "--admin-auth", "false"];
+    let mut program = Program::start(&[&options[..], &["--password", SECRET]].concat());
     let mut client = program.connect();
-    assert_eq!(client.ask(&format!("AUTH {SECRET}")), ok());
+    assert_eq!(client.cmd(&format!("AUTH {SECRET}")), ok());
     let settings = "CONFIG SET slowlog-log-slower-than 0 commandlog-request-larger-than 1 \
                     commandlog-reply-larger-than 1";
-    assert_eq!(client.ask(settings), ok());
+    assert_eq!(client.cmd(settings), ok());
     send_secret(&mut client);
-    let mut shown = Vec::new();
+    let mut outputs = Vec::new();
     for request in [
         "SLOWLOG GET -1",
         "COMMANDLOG GET -1 slow",
@@ -67,31 +67,31 @@ fn secrets_are_in_no_log_or_page() {
         "GRIDKV BIGKEYS",
         "LATENCY DOCTOR",
     ] {
-        let reply = client.ask(request);
+        let reply = client.cmd(request);
         assert!(!matches!(reply, Value::Error(_)), "{request}: {reply:?}");
-        shown.push((request.to_owned(), sentence(&reply)));
+        outputs.push((request.to_owned(), flatten(&reply)));
     }
-    assert!(shown[0].1.contains("(redacted)") && shown[0].1.contains("SETUSER"));
-    shown.push(("/metrics".to_owned(), program.page("/metrics").1));
-    shown.push(("/live".to_owned(), live(&program)));
+    assert!(outputs[0].1.contains("(redacted)") && outputs[0].1.contains("SETUSER"));
+    outputs.push(("/metrics".to_owned(), program.http_get("/metrics").1));
+    outputs.push(("/live".to_owned(), first_live_event(&program)));
     let line = std::fs::read(format!("/proc/{}/cmdline", program.id())).unwrap();
-    shown.push(("the process list".to_owned(), String::from_utf8_lossy(&line).into_owned()));
+    outputs.push(("the process list".to_owned(), String::from_utf8_lossy(&line).into_owned()));
     program.terminate();
-    shown.push(("the log".to_owned(), program.lines.join("\n")));
-    for (source, output) in shown {
+    outputs.push(("the log".to_owned(), program.lines.join("\n")));
+    for (source, output) in outputs {
         assert!(!output.contains(SECRET), "{source}: {output}");
     }
 }
 
 /// Returns the first event of the live status page, which lists the slow requests.
-fn live(program: &Program) -> String {
+fn first_live_event(program: &Program) -> String {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(program.admin).expect("the port is open");
     write!(stream, "GET /live HTTP/1.1\r\nHost: gridkv\r\n\r\n").expect("the request is sent");
-    let (mut page, mut piece) = (Vec::new(), [0; 4_096]);
-    until("the page has an event", || {
-        let len = stream.read(&mut piece).expect("the response arrives");
-        page.extend_from_slice(&piece[..len]);
+    let (mut page, mut chunk) = (Vec::new(), [0; 4_096]);
+    wait_for("the page has an event", || {
+        let len = stream.read(&mut chunk).expect("the response arrives");
+        page.extend_from_slice(&chunk[..len]);
         let text = String::from_utf8_lossy(&page);
         text.split_once("data: ").is_some_and(|(_, event)| event.contains("\n\n"))
     });

@@ -9,46 +9,46 @@ use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 /// Keys grouped by slot.
 type Slots = BTreeMap<u16, BTreeSet<String>>;
 
 fn slot_of(key: &str) -> u16 {
-    Slot::of(key.as_bytes()).number()
+    Slot::for_key(key.as_bytes()).number()
 }
 
 fn key_slot(client: &mut Client, key: &str) -> Value {
     client.call(&["CLUSTER", "KEYSLOT", key])
 }
 
-fn count(client: &mut Client, slot: u16) -> u64 {
-    match client.ask(&format!("CLUSTER COUNTKEYSINSLOT {slot}")) {
+fn count_keys(client: &mut Client, slot: u16) -> u64 {
+    match client.cmd(&format!("CLUSTER COUNTKEYSINSLOT {slot}")) {
         Value::Integer(count) => u64::try_from(count).expect("a count"),
         other => panic!("a count, not {other:?}"),
     }
 }
 
-fn keys(client: &mut Client, slot: u16, count_max: u64) -> Vec<String> {
-    match client.ask(&format!("CLUSTER GETKEYSINSLOT {slot} {count_max}")) {
+fn get_keys(client: &mut Client, slot: u16, count_max: u64) -> Vec<String> {
+    match client.cmd(&format!("CLUSTER GETKEYSINSLOT {slot} {count_max}")) {
         Value::Array(keys) => keys.iter().map(text).collect(),
         other => panic!("keys, not {other:?}"),
     }
 }
 
 /// Returns all slots that have keys, their neighbours, and the first and last slot.
-fn interesting(slots: &Slots) -> BTreeSet<u16> {
-    let near = |slot: &u16| [slot.saturating_sub(1), *slot, (*slot + 1).min(16_383)];
-    slots.keys().flat_map(near).chain([0, 16_383]).collect()
+fn slots_to_check(slots: &Slots) -> BTreeSet<u16> {
+    let neighbours = |slot: &u16| [slot.saturating_sub(1), *slot, (*slot + 1).min(16_383)];
+    slots.keys().flat_map(neighbours).chain([0, 16_383]).collect()
 }
 
 /// Checks that the node's replies about each slot match `slots`.
 fn assert_slots(client: &mut Client, slots: &Slots) {
-    for slot in interesting(slots) {
-        let nothing = BTreeSet::new();
-        let expected = slots.get(&slot).unwrap_or(&nothing);
-        assert_eq!(count(client, slot), expected.len() as u64, "slot {slot}");
-        let found = keys(client, slot, 1_000_000);
+    for slot in slots_to_check(slots) {
+        let empty = BTreeSet::new();
+        let expected = slots.get(&slot).unwrap_or(&empty);
+        assert_eq!(count_keys(client, slot), expected.len() as u64, "slot {slot}");
+        let found = get_keys(client, slot, 1_000_000);
         assert_eq!(found.len(), expected.len(), "a key is shown once");
         assert_eq!(found.into_iter().collect::<BTreeSet<_>>(), *expected, "slot {slot}");
     }
@@ -78,9 +78,9 @@ fn key_slots_match_redis_cluster() {
 #[test]
 fn slots_list_live_keys_in_any_layout() {
     for shape in SHAPES {
-        let place = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let in_memory = Node::start(shape);
-        let stored = Node::open(on_disk(shape, &place.path().join("data")));
+        let stored = Node::open(on_disk(shape, &temp_dir.path().join("data")));
         for node in [in_memory, stored] {
             let mut client = node.connect();
             let mut slots = Slots::new();
@@ -92,19 +92,24 @@ fn slots_list_live_keys_in_any_layout() {
             }
             assert_slots(&mut client, &slots);
             let tag = slot_of("user1000");
-            assert_eq!(count(&mut client, tag), 40);
+            assert_eq!(count_keys(&mut client, tag), 40);
 
-            let gone: Vec<String> = (0..10).map(|it| format!("{{user1000}}.{it}")).collect();
-            gone.iter().for_each(|key| assert_eq!(client.call(&["DEL", key]), Value::Integer(1)));
-            let dying: Vec<String> = (10..15).map(|it| format!("{{user1000}}.{it}")).collect();
-            dying.iter().for_each(|key| {
+            let deleted: Vec<String> = (0..10).map(|it| format!("{{user1000}}.{it}")).collect();
+            deleted
+                .iter()
+                .for_each(|key| assert_eq!(client.call(&["DEL", key]), Value::Integer(1)));
+            let expiring: Vec<String> = (10..15).map(|it| format!("{{user1000}}.{it}")).collect();
+            expiring.iter().for_each(|key| {
                 assert_eq!(client.call(&["PEXPIRE", key, "1"]), Value::Integer(1));
             });
-            slots.entry(tag).or_default().retain(|it| !gone.contains(it) && !dying.contains(it));
-            until("five keys have expired", || count(&mut client, tag) == 25);
+            slots
+                .entry(tag)
+                .or_default()
+                .retain(|it| !deleted.contains(it) && !expiring.contains(it));
+            wait_for("five keys have expired", || count_keys(&mut client, tag) == 25);
             assert_slots(&mut client, &slots);
 
-            assert_eq!(client.ask("FLUSHALL"), ok());
+            assert_eq!(client.cmd("FLUSHALL"), ok());
             let empty: Slots = slots.keys().map(|slot| (*slot, BTreeSet::new())).collect();
             assert_slots(&mut client, &empty);
             node.stop();
@@ -118,18 +123,18 @@ fn large_slot_is_counted_in_steps() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let store = node.engine.handle().blocking();
-        let many = 20_000;
-        for number in 0..many {
+        let key_count = 20_000;
+        for number in 0..key_count {
             store.set(format!("{{tag}}{number}"), "v").unwrap();
         }
         let mut client = node.connect();
         let slot = slot_of("tag");
-        assert_eq!(count(&mut client, slot), many);
-        let all = keys(&mut client, slot, u64::from(u32::MAX));
-        assert_eq!(all.iter().collect::<BTreeSet<_>>().len() as u64, many);
-        assert_eq!(all.len() as u64, many);
-        for wanted in [0, 1, 7, 1_000, many - 1, many] {
-            assert_eq!(keys(&mut client, slot, wanted).len() as u64, wanted);
+        assert_eq!(count_keys(&mut client, slot), key_count);
+        let all = get_keys(&mut client, slot, u64::from(u32::MAX));
+        assert_eq!(all.iter().collect::<BTreeSet<_>>().len() as u64, key_count);
+        assert_eq!(all.len() as u64, key_count);
+        for limit in [0, 1, 7, 1_000, key_count - 1, key_count] {
+            assert_eq!(get_keys(&mut client, slot, limit).len() as u64, limit);
         }
         node.stop();
     }
@@ -151,14 +156,14 @@ fn invalid_slot_gets_the_error_of_redis() {
         ("CLUSTER GETKEYSINSLOT 0 x", not_an_integer),
         ("CLUSTER GETKEYSINSLOT x 1", not_an_integer),
     ] {
-        assert_eq!(client.ask_error(line), error, "{line}");
+        assert_eq!(client.cmd_error(line), error, "{line}");
     }
     for name in ["keyslot", "countkeysinslot", "getkeysinslot"] {
-        let error = client.ask_error(&format!("CLUSTER {name}"));
+        let error = client.cmd_error(&format!("CLUSTER {name}"));
         let expected = format!("ERR wrong number of arguments for 'cluster|{name}' command");
         assert_eq!(error, expected);
     }
-    let error = client.ask_error("CLUSTER INFO");
+    let error = client.cmd_error("CLUSTER INFO");
     assert_eq!(error, "ERR This instance has cluster support disabled");
     node.stop();
 }
@@ -168,14 +173,14 @@ fn cluster_node_counts_only_local_keys() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2 --request-timeout 15s"));
     let mut writer = cluster.members[0].connect_at("all");
     for number in 0..50 {
-        assert_eq!(writer.ask(&format!("SET {{tag}}{number} value")), ok());
+        assert_eq!(writer.cmd(&format!("SET {{tag}}{number} value")), ok());
     }
     let slot = slot_of("tag");
     let mut counts = Vec::new();
     for member in &mut cluster.members {
         let mut client = member.connect();
-        let counted = count(&mut client, slot);
-        assert_eq!(keys(&mut client, slot, 1_000).len() as u64, counted);
+        let counted = count_keys(&mut client, slot);
+        assert_eq!(get_keys(&mut client, slot, 1_000).len() as u64, counted);
         counts.push(counted);
     }
     counts.sort_unstable();

@@ -4,10 +4,10 @@
 use std::time::{Duration, Instant};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, End, bulk, encode, ok};
+use gridkv_tests::client::{Client, ReadEnd, bulk, encode, ok};
 use gridkv_tests::node::SHAPES;
 use gridkv_tests::program::Program;
-use gridkv_tests::{DEADLINE, despite_stalls, until};
+use gridkv_tests::{DEADLINE, retry_on_stall, wait_for};
 
 use crate::support::{info, pong, start_node};
 
@@ -22,35 +22,35 @@ fn unread_gigabytes_cost_little_memory() {
         assert_eq!(other.call(&["SET", key, &value]), ok());
     }
     let before = program.resident_bytes();
-    let mut greedy: Vec<Client> = Vec::new();
+    let mut non_readers: Vec<Client> = Vec::new();
     for number in 0..6 {
         let mut client = program.connect();
-        assert_eq!(client.ask("PING"), pong(), "the client is registered");
-        let mut words = vec!["MGET"];
-        words.extend((0..1_000).map(|it| keys[it % keys.len()].as_str()));
+        assert_eq!(client.cmd("PING"), pong(), "the client is registered");
+        let mut args = vec!["MGET"];
+        args.extend((0..1_000).map(|it| keys[it % keys.len()].as_str()));
         // Half of the clients request one reply of 4 GB, and the others a thousand replies of 4 MB.
         let bytes: Vec<u8> = if number % 2 == 0 {
-            encode(&words)
+            encode(&args)
         } else {
-            words[1..].iter().flat_map(|key| encode(&["GET", key])).collect()
+            args[1..].iter().flat_map(|key| encode(&["GET", key])).collect()
         };
         client.send_raw(&bytes);
-        greedy.push(client);
+        non_readers.push(client);
     }
-    let mut most = 0;
+    let mut peak = 0;
     for number in 0..300 {
         assert_eq!(other.call(&["SET", "other", &number.to_string()]), ok());
-        most = most.max(program.resident_bytes().saturating_sub(before));
+        peak = peak.max(program.resident_bytes().saturating_sub(before));
     }
     // Each client may hold the output limit, plus the same amount in transit between the cores.
-    assert!(most < 6 * 2 * (64 << 20), "{} MiB more", most >> 20);
+    assert!(peak < 6 * 2 * (64 << 20), "{} MiB more", peak >> 20);
     // The clients stay connected, so one that starts reading later still gets its replies.
     assert_eq!(info(&mut other, "connected_clients"), 7);
-    let mut late = greedy.swap_remove(0);
+    let mut late = non_readers.swap_remove(0);
     let header = late.receive();
     assert!(header.is_ok(), "it is still served");
-    drop((late, greedy));
-    until("all are removed", || info(&mut other, "connected_clients") == 1);
+    drop((late, non_readers));
+    wait_for("all are removed", || info(&mut other, "connected_clients") == 1);
 }
 
 #[test]
@@ -62,38 +62,38 @@ fn single_reply_beyond_output_limit_ends_connection() {
         assert_eq!(other.call(&["SET", &key, ""]), ok());
     }
     let error = "ERR more keys than output_limit allows: use SCAN";
-    assert_eq!(other.ask_error("KEYS *"), error);
-    let Value::Array(all) = other.ask("MGET a b c") else { panic!("an array") };
+    assert_eq!(other.cmd_error("KEYS *"), error);
+    let Value::Array(all) = other.cmd("MGET a b c") else { panic!("an array") };
     assert_eq!(all.len(), 3);
     node.stop();
 }
 
 #[test]
 fn slow_reader_eventually_receives_all_replies() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         let node = start_node(SHAPES[1], &[("output_timeout", "1s")]);
         let mut client = node.connect();
         let value = "v".repeat(8 << 20);
-        for key in node.key_of_each_shard() {
+        for key in node.key_per_shard() {
             assert_eq!(client.call(&["SET", &key, &value]), ok());
         }
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         let requests: Vec<u8> =
             (0..8).flat_map(|it| encode(&["GET", &keys[it % keys.len()]])).collect();
         client.send_raw(&requests);
         // Read a little at a time for longer than the timeout. The client is slow, but makes
         // progress.
-        let mut left = 8 * (value.len() + "$8388608\r\n\r\n".len());
-        let begin = Instant::now();
-        while begin.elapsed() < Duration::from_millis(2_500) {
-            left -= client.drop_received().expect("it is served as long as it reads");
+        let mut remaining = 8 * (value.len() + "$8388608\r\n\r\n".len());
+        let started_at = Instant::now();
+        while started_at.elapsed() < Duration::from_millis(2_500) {
+            remaining -= client.discard_input().expect("it is served as long as it reads");
             std::thread::sleep(Duration::from_millis(25));
         }
-        while left > 0 {
-            left -= client.drop_received().expect("the rest comes too");
+        while remaining > 0 {
+            remaining -= client.discard_input().expect("the rest comes too");
         }
-        client.finish_sending();
-        assert_eq!(client.rest(), (Vec::new(), End::Closed));
+        client.shutdown_write();
+        assert_eq!(client.read_to_end(), (Vec::new(), ReadEnd::Closed));
         node.stop();
     });
 }
@@ -104,33 +104,33 @@ fn output_timeout_disconnects_a_stalled_client() {
     let mut client = node.connect();
     let value = "v".repeat(16 << 20);
     assert_eq!(client.call(&["SET", "key", &value]), ok());
-    let mut stuck = node.connect();
-    assert_eq!(stuck.ask("PING"), pong(), "the client is registered");
-    stuck.send(&["GET", "key"]);
+    let mut stalled = node.connect();
+    assert_eq!(stalled.cmd("PING"), pong(), "the client is registered");
+    stalled.send(&["GET", "key"]);
     let mut observer = node.connect();
-    until("it is disconnected", || info(&mut observer, "connected_clients") == 2);
-    assert_eq!(client.ask("PING"), pong());
-    let (received, _) = stuck.rest();
+    wait_for("it is disconnected", || info(&mut observer, "connected_clients") == 2);
+    assert_eq!(client.cmd("PING"), pong());
+    let (received, _) = stalled.read_to_end();
     assert!(received.len() < value.len());
     node.stop();
 }
 
 #[test]
 fn client_timeout_disconnects_only_idle_clients() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         let node = start_node(SHAPES[1], &[("client_timeout", "1s")]);
-        let mut silent: Vec<Client> = (0..4).map(|_| node.connect()).collect();
-        let mut half = node.connect();
-        half.send_raw(b"*2\r\n$3\r\nGET\r\n");
+        let mut idle: Vec<Client> = (0..4).map(|_| node.connect()).collect();
+        let mut partial = node.connect();
+        partial.send_raw(b"*2\r\n$3\r\nGET\r\n");
         let mut busy = node.connect();
         let deadline = Instant::now() + DEADLINE;
         while info(&mut busy, "connected_clients") > 1 {
             assert!(Instant::now() < deadline, "idle clients are disconnected");
         }
-        for client in silent.iter_mut().chain([&mut half]) {
-            assert_eq!(client.rest(), (Vec::new(), End::Closed));
+        for client in idle.iter_mut().chain([&mut partial]) {
+            assert_eq!(client.read_to_end(), (Vec::new(), ReadEnd::Closed));
         }
-        assert_eq!(busy.ask("PING"), pong());
+        assert_eq!(busy.cmd("PING"), pong());
         node.stop();
     });
 }
@@ -139,23 +139,23 @@ fn client_timeout_disconnects_only_idle_clients() {
 fn client_beyond_max_clients_gets_an_error() {
     let node = start_node(SHAPES[1], &[("max_clients", "5")]);
     let mut clients: Vec<Client> = (0..5).map(|_| node.connect()).collect();
-    clients.iter_mut().for_each(|client| assert_eq!(client.ask("PING"), pong()));
+    clients.iter_mut().for_each(|client| assert_eq!(client.cmd("PING"), pong()));
     for _ in 0..3 {
-        let (reply, _) = node.connect().rest();
+        let (reply, _) = node.connect().read_to_end();
         assert_eq!(reply, b"-ERR max number of clients reached\r\n");
     }
     assert_eq!(info(&mut clients[0], "rejected_connections"), 3);
     drop(clients.pop());
-    until("a connection can be accepted again", || {
+    wait_for("a connection can be accepted again", || {
         let mut client = node.connect();
         client.send_raw(b"PING\r\n");
         client.try_reply_bytes().is_ok_and(|reply| reply == b"+PONG\r\n")
     });
     // CONFIG SET reaches all cores.
-    assert_eq!(clients[0].ask("CONFIG SET maxclients 50"), ok());
+    assert_eq!(clients[0].cmd("CONFIG SET maxclients 50"), ok());
     let more: Vec<Client> = (0..40).map(|_| node.connect()).collect();
     for mut client in more {
-        assert_eq!(client.ask("PING"), pong());
+        assert_eq!(client.cmd("PING"), pong());
     }
     node.stop();
 }
@@ -190,12 +190,12 @@ fn blocked_client_delays_no_other() {
 fn idle_clients_cost_almost_nothing() {
     let program = Program::start(&[]);
     let mut first = program.connect();
-    assert_eq!(first.ask("PING"), pong());
+    assert_eq!(first.cmd("PING"), pong());
     let before = program.resident_bytes();
     let mut idle: Vec<Client> = (0..1_000).map(|_| program.connect()).collect();
-    idle.iter_mut().for_each(|client| assert_eq!(client.ask("PING"), pong()));
-    let grown = program.resident_bytes().saturating_sub(before);
-    assert!(grown < 1_000 * (8 << 10), "{grown} bytes for 1000 idle clients");
+    idle.iter_mut().for_each(|client| assert_eq!(client.cmd("PING"), pong()));
+    let growth = program.resident_bytes().saturating_sub(before);
+    assert!(growth < 1_000 * (8 << 10), "{growth} bytes for 1000 idle clients");
     // In half a second without requests, the node uses less than a quarter of a second of CPU time.
     let ticks = gridkv_tests::process::cpu_ticks(program.id());
     std::thread::sleep(Duration::from_millis(500));

@@ -11,7 +11,7 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 use crate::support::start_node;
 
 /// Returns the `listen` option for a node that also listens on these paths.
-fn listen_at(paths: &[&Path]) -> String {
+fn listen_option(paths: &[&Path]) -> String {
     let paths = paths.iter().map(|path| format!(",unix:{}", path.display()));
     format!("127.0.0.1:0{}", paths.collect::<String>())
 }
@@ -23,20 +23,20 @@ fn unix_socket_serves_and_is_removed_afterwards() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second] = ["a.sock", "b.sock"].map(|name| directory.path().join(name));
     for shape in SHAPES {
-        let listen = listen_at(&[&first, &second]);
+        let listen = listen_option(&[&first, &second]);
         let node = start_node(shape, &[("listen", &listen), ("socket_mode", "640")]);
         for path in [&first, &second] {
             let mode = path.metadata().unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o640, "{}", path.display());
         }
-        let mut near = Client::at_path(&first);
-        assert_eq!(near.ask("SET key value"), ok());
-        assert_eq!(Client::at_path(&second).ask("GET key"), bulk("value"));
-        assert_eq!(node.connect().ask("GET key"), bulk("value"));
-        let own = format!("addr={0}:0 laddr={0}:0 ", first.display());
-        assert!(text(&near.ask("CLIENT INFO")).contains(&own));
+        let mut local = Client::connect_unix(&first);
+        assert_eq!(local.cmd("SET key value"), ok());
+        assert_eq!(Client::connect_unix(&second).cmd("GET key"), bulk("value"));
+        assert_eq!(node.connect().cmd("GET key"), bulk("value"));
+        let expected = format!("addr={0}:0 laddr={0}:0 ", first.display());
+        assert!(text(&local.cmd("CLIENT INFO")).contains(&expected));
         let kill = format!("CLIENT KILL ADDR {}:0 SKIPME no", first.display());
-        assert_eq!(node.connect().ask(&kill), Value::Integer(1));
+        assert_eq!(node.connect().cmd(&kill), Value::Integer(1));
         node.stop();
         assert!(!first.exists() && !second.exists());
     }
@@ -47,22 +47,22 @@ fn unix_socket_serves_and_is_removed_afterwards() {
 fn only_a_stale_socket_is_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("socket");
-    let open = || with(builder(SHAPES[0]), "listen", &listen_at(&[&path]));
-    let refusal = || open().open().expect_err("the path is taken").to_string();
+    let open = || with(builder(SHAPES[0]), "listen", &listen_option(&[&path]));
+    let open_error = || open().open().expect_err("the path is taken").to_string();
 
     let other = UnixListener::bind(&path).unwrap();
     // This listener never accepts and has a backlog of one connection. Probing it must not block.
     rustix::net::listen(&other, 0).unwrap();
-    let in_use = refusal();
+    let in_use = open_error();
     assert!(in_use.contains("in use") && in_use.contains("unix:/"), "{in_use}");
     drop(other);
     assert!(path.exists(), "its file is left over");
     let node = Node::open(open());
-    assert_eq!(Client::at_path(&path).ask("SET key value"), ok());
+    assert_eq!(Client::connect_unix(&path).cmd("SET key value"), ok());
     node.stop();
 
     std::fs::write(&path, "mine").unwrap();
-    let no_socket = refusal();
+    let no_socket = open_error();
     assert!(no_socket.contains("is not a socket"), "{no_socket}");
     assert_eq!(std::fs::read(&path).unwrap(), b"mine");
 }

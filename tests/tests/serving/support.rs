@@ -15,7 +15,7 @@ pub(crate) fn pong() -> Value {
 
 /// Returns the value of a numeric `INFO` field.
 pub(crate) fn info(client: &mut Client, name: &str) -> u64 {
-    let report = text(&client.ask("INFO"));
+    let report = text(&client.cmd("INFO"));
     let value = report.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     value.and_then(|value| value.parse().ok()).expect("INFO has the field")
 }

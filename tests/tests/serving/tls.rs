@@ -9,7 +9,7 @@ use std::sync::Arc;
 use gridkv_tests::client::{Client, encode, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::{Program, command, run};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType,
     date_time_ymd,
@@ -22,30 +22,30 @@ type Stream = StreamOwned<ClientConnection, TcpStream>;
 
 /// A certificate authority, with a directory for the certificates that it issues.
 struct Authority {
-    place: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
 impl Authority {
     /// Creates an authority that has issued the certificate `node`.
-    fn open() -> Self {
+    fn new() -> Self {
         let mut params = CertificateParams::new(Vec::new()).expect("no names are valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().expect("a key");
         let issuer = CertifiedIssuer::self_signed(params, key).expect("a certificate");
-        let place = tempfile::tempdir().expect("a directory");
-        std::fs::write(place.path().join("ca.pem"), issuer.pem()).expect("the file is writable");
-        let authority = Self { place, issuer };
-        authority.sign("node");
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        std::fs::write(temp_dir.path().join("ca.pem"), issuer.pem()).expect("the file is writable");
+        let authority = Self { temp_dir, issuer };
+        authority.issue("node");
         authority
     }
 
     fn file(&self, name: &str) -> PathBuf {
-        self.place.path().join(name)
+        self.temp_dir.path().join(name)
     }
 
     /// Writes `name.pem` and `name.key` for 127.0.0.1.
-    fn sign(&self, name: &str) {
+    fn issue(&self, name: &str) {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("an address");
         params.distinguished_name.push(DnType::CommonName, name);
         let uri = format!("spiffe://example.org/{name}").try_into().expect("ASCII");
@@ -61,18 +61,18 @@ impl Authority {
         self.node_with(shape, clients, &[])
     }
 
-    fn node_with(&self, shape: usize, clients: &str, more: &[(&str, &str)]) -> Node {
+    fn node_with(&self, shape: usize, clients: &str, extra: &[(&str, &str)]) -> Node {
         let text = |path: PathBuf| path.display().to_string();
         let mut options = with(builder(SHAPES[shape]), "tls_listen", "127.0.0.1:0");
         options = with(options, "tls_cert", &text(self.file("node.pem")));
         options = with(options, "tls_key", &text(self.file("node.key")));
         options = with(options, "tls_ca", &text(self.file("ca.pem")));
         options = with(options, "tls_clients", clients);
-        Node::open(more.iter().fold(options, |options, (name, value)| with(options, name, value)))
+        Node::open(extra.iter().fold(options, |options, (name, value)| with(options, name, value)))
     }
 
     /// Returns a client that trusts this authority and presents the named certificate, if any.
-    fn client(&self, node: &Node, own: Option<&str>) -> Stream {
+    fn client(&self, node: &Node, identity: Option<&str>) -> Stream {
         let certificate = |path: &Path| CertificateDer::from_pem_file(path).expect("a certificate");
         let mut roots = RootCertStore::empty();
         roots.add(certificate(&self.file("ca.pem"))).expect("the CA certificate is valid");
@@ -81,7 +81,7 @@ impl Authority {
             .with_safe_default_protocol_versions()
             .expect("the list is not empty")
             .with_root_certificates(roots);
-        let config = match own {
+        let config = match identity {
             None => config.with_no_client_auth(),
             Some(name) => {
                 let key = PrivateKeyDer::from_pem_file(self.file(&format!("{name}.key")));
@@ -97,26 +97,26 @@ impl Authority {
     }
 }
 
-fn expect(stream: &mut Stream, reply: &[u8]) {
+fn expect_reply(stream: &mut Stream, reply: &[u8]) {
     let mut found = vec![0; reply.len()];
     stream.read_exact(&mut found).expect("a reply");
     assert!(found == reply, "{:?}", found[..found.len().min(100)].escape_ascii().to_string());
 }
 
-fn ask(stream: &mut Stream, words: &[&str], reply: &str) {
-    stream.write_all(&encode(words)).expect("the connection is open");
-    expect(stream, reply.as_bytes());
+fn check_reply(stream: &mut Stream, args: &[&str], reply: &str) {
+    stream.write_all(&encode(args)).expect("the connection is open");
+    expect_reply(stream, reply.as_bytes());
 }
 
 #[test]
 fn tls_replies_of_any_length_keep_order() {
-    let authority = Authority::open();
+    let authority = Authority::new();
     let node = authority.node(1, "off");
-    let keys = node.key_of_each_shard();
+    let keys = node.key_per_shard();
     // Each client is assigned to the least busy core, so every core serves some of them.
     let mut clients: Vec<Stream> = (0..6).map(|_| authority.client(&node, None)).collect();
     // Complete the handshakes now, before they time out.
-    clients.iter_mut().for_each(|client| ask(client, &["PING"], "+PONG\r\n"));
+    clients.iter_mut().for_each(|client| check_reply(client, &["PING"], "+PONG\r\n"));
     for (number, client) in clients.iter_mut().enumerate() {
         let value = "v".repeat([1, 20_000, 3_000_000][number % 3]);
         for key in &keys {
@@ -126,29 +126,29 @@ fn tls_replies_of_any_length_keep_order() {
             let half = pipeline.len() / 2;
             client.write_all(&pipeline[..half]).expect("the connection is open");
             client.write_all(&pipeline[half..]).expect("the connection is open");
-            expect(client, b"+OK\r\n");
+            expect_reply(client, b"+OK\r\n");
             let reply = format!("${}\r\n{value}\r\n", value.len());
-            (0..20).for_each(|_| expect(client, reply.as_bytes()));
+            (0..20).for_each(|_| expect_reply(client, reply.as_bytes()));
         }
     }
     // Plaintext clients are served concurrently, and see the same data.
-    assert_eq!(node.connect().ask("SET k plain"), ok());
-    ask(&mut clients[0], &["GET", "k"], "$5\r\nplain\r\n");
+    assert_eq!(node.connect().cmd("SET k plain"), ok());
+    check_reply(&mut clients[0], &["GET", "k"], "$5\r\nplain\r\n");
     // The node sends `close_notify`, so the client knows that the stream was not truncated.
-    ask(&mut clients[0], &["QUIT"], "+OK\r\n");
+    check_reply(&mut clients[0], &["QUIT"], "+OK\r\n");
     assert_eq!(clients[0].read(&mut [0]).expect("close_notify was sent"), 0);
     node.stop();
 }
 
 #[test]
 fn plain_client_is_refused_on_tls_port() {
-    let authority = Authority::open();
+    let authority = Authority::new();
     let node = authority.node(0, "off");
     let address = node.engine.tls_address().expect("the node is listening");
     let mut plain = Client::connect(address);
     plain.send(&["SET", "k", "v"]);
-    let (heard, _) = plain.rest();
-    assert!(!heard.starts_with(b"+"), "{}", heard.escape_ascii());
+    let (received, _) = plain.read_to_end();
+    assert!(!received.starts_with(b"+"), "{}", received.escape_ascii());
     // This client sends more data than any handshake needs.
     let mut flood = TcpStream::connect(address).expect("the node is listening");
     let mut hello = vec![22, 3, 1, 0x40, 0];
@@ -156,50 +156,50 @@ fn plain_client_is_refused_on_tls_port() {
     let _ = flood.write_all(&hello);
     let mut rest = Vec::new();
     let _ = flood.read_to_end(&mut rest);
-    ask(&mut authority.client(&node, None), &["EXISTS", "k"], ":0\r\n");
+    check_reply(&mut authority.client(&node, None), &["EXISTS", "k"], ":0\r\n");
     node.stop();
 }
 
 #[test]
 fn required_client_certificate_is_verified() {
-    let (authority, untrusted) = (Authority::open(), Authority::open());
-    authority.sign("app");
-    untrusted.sign("app");
+    let (authority, untrusted) = (Authority::new(), Authority::new());
+    authority.issue("app");
+    untrusted.issue("app");
     let node = authority.node(0, "required");
-    ask(&mut authority.client(&node, Some("app")), &["PING"], "+PONG\r\n");
+    check_reply(&mut authority.client(&node, Some("app")), &["PING"], "+PONG\r\n");
     for name in ["app.pem", "app.key"] {
         std::fs::copy(untrusted.file(name), authority.file(&format!("forged.{}", &name[4..])))
             .expect("it is copied");
     }
-    for own in [None, Some("forged")] {
-        let mut client = authority.client(&node, own);
+    for identity in [None, Some("forged")] {
+        let mut client = authority.client(&node, identity);
         let sent = client.write_all(&encode(&["PING"]));
-        assert!(sent.is_err() || client.read(&mut [0]).is_err(), "{own:?} is served");
+        assert!(sent.is_err() || client.read(&mut [0]).is_err(), "{identity:?} is served");
     }
     node.stop();
 }
 
 #[test]
 fn renewed_certificate_is_presented_to_new_clients() {
-    let authority = Authority::open();
+    let authority = Authority::new();
     let node = authority.node(0, "off");
     let mut old = authority.client(&node, None);
-    ask(&mut old, &["PING"], "+PONG\r\n");
-    authority.sign("node");
+    check_reply(&mut old, &["PING"], "+PONG\r\n");
+    authority.issue("node");
     let newest = CertificateDer::from_pem_file(authority.file("node.pem")).expect("a certificate");
-    until("the new certificate is shown", || {
+    wait_for("the new certificate is shown", || {
         let mut client = authority.client(&node, None);
-        ask(&mut client, &["PING"], "+PONG\r\n");
-        client.conn.peer_certificates().is_some_and(|shown| shown[0] == newest)
+        check_reply(&mut client, &["PING"], "+PONG\r\n");
+        client.conn.peer_certificates().is_some_and(|chain| chain[0] == newest)
     });
-    ask(&mut old, &["PING"], "+PONG\r\n");
+    check_reply(&mut old, &["PING"], "+PONG\r\n");
     node.stop();
 }
 
 #[test]
 fn client_certificate_authenticates_its_user() {
-    let authority = Authority::open();
-    ["app", "other"].iter().for_each(|name| authority.sign(name));
+    let authority = Authority::new();
+    ["app", "other"].iter().for_each(|name| authority.issue(name));
     for (kind, user) in [("cn", "app"), ("uri", "spiffe://example.org/app")] {
         let file = authority.file("users.acl");
         let users = format!("user default off\nuser {user} on >word ~* +@all\n");
@@ -208,12 +208,12 @@ fn client_certificate_authenticates_its_user() {
         let node = authority.node_with(1, "optional", &options);
         let name = format!("${}\r\n{user}\r\n", user.len());
         let mut app = authority.client(&node, Some("app"));
-        ask(&mut app, &["ACL", "WHOAMI"], &name);
-        ask(&mut app, &["RESET"], "+RESET\r\n");
-        ask(&mut app, &["ACL", "WHOAMI"], &name);
+        check_reply(&mut app, &["ACL", "WHOAMI"], &name);
+        check_reply(&mut app, &["RESET"], "+RESET\r\n");
+        check_reply(&mut app, &["ACL", "WHOAMI"], &name);
         for untrusted in [None, Some("other")] {
             let mut client = authority.client(&node, untrusted);
-            ask(&mut client, &["GET", "k"], "-NOAUTH Authentication required.\r\n");
+            check_reply(&mut client, &["GET", "k"], "-NOAUTH Authentication required.\r\n");
         }
         node.stop();
     }
@@ -221,34 +221,34 @@ fn client_certificate_authenticates_its_user() {
 
 #[test]
 fn info_reports_certificate_expiry() {
-    let authority = Authority::open();
+    let authority = Authority::new();
     let node = authority.node(0, "off");
-    let reported = text(&node.connect().ask("INFO server"));
+    let output = text(&node.connect().cmd("INFO server"));
     // 2096-02-29, in seconds since 1970.
-    assert!(reported.contains("tls_certificate_ends_at:3981312000\r\n"), "{reported}");
+    assert!(output.contains("tls_certificate_ends_at:3981312000\r\n"), "{output}");
     node.stop();
 }
 
 /// With `admin_tls`, the admin port is served over TLS only.
 #[test]
 fn admin_port_serves_over_tls() {
-    let authority = Authority::open();
+    let authority = Authority::new();
     let file = |name: &str| authority.file(name).display().to_string();
     let (certificate, key) = (file("node.pem"), file("node.key"));
     let options = ["--admin-tls", "true", "--tls-cert", &certificate, "--tls-key", &key];
     let program = Program::start(&options);
     let status = |address: String, trusted: &str| {
-        let mut asked = command(&["status", "--admin", &address]);
-        asked.env("SSL_CERT_FILE", file(trusted));
-        run(asked)
+        let mut cli = command(&["status", "--admin", &address]);
+        cli.env("SSL_CERT_FILE", file(trusted));
+        run(cli)
     };
-    let reported = status(format!("https://{}", program.admin), "ca.pem");
-    assert!(reported.status.success(), "{reported:?}");
-    let untrusted = Authority::open();
+    let output = status(format!("https://{}", program.admin), "ca.pem");
+    assert!(output.status.success(), "{output:?}");
+    let untrusted = Authority::new();
     std::fs::copy(untrusted.file("ca.pem"), authority.file("untrusted.pem"))
         .expect("the file is writable");
     let refused = status(format!("https://{}", program.admin), "untrusted.pem");
-    assert!(!refused.status.success() && refused.err.contains("certificate"), "{refused:?}");
+    assert!(!refused.status.success() && refused.stderr.contains("certificate"), "{refused:?}");
     let plain = status(program.admin.to_string(), "ca.pem");
     assert!(!plain.status.success(), "{plain:?}");
 }

@@ -7,11 +7,11 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, encode, ok, text};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, with};
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::support::start_node;
 
-fn number(value: &Value) -> i64 {
+fn to_i64(value: &Value) -> i64 {
     match value {
         Value::Integer(number) => *number,
         Value::Null => 0,
@@ -21,10 +21,11 @@ fn number(value: &Value) -> i64 {
 
 /// Transfers money between accounts on all shards, and checks that every read of all accounts finds
 /// the same sum.
-fn move_money(node: &Node) {
+fn check_transfers(node: &Node) {
     const TRANSFER_COUNT: usize = 500;
-    let keys: Vec<String> =
-        (0..node.engine.handle().shard_count()).flat_map(|shard| node.keys_of(shard, 2)).collect();
+    let keys: Vec<String> = (0..node.engine.handle().shard_count())
+        .flat_map(|shard| node.shard_keys(shard, 2))
+        .collect();
     let is_done = AtomicBool::new(false);
     let transfer = |seed: u64| {
         let mut client = node.connect();
@@ -36,24 +37,24 @@ fn move_money(node: &Node) {
         }
     };
     std::thread::scope(|scope| {
-        let movers = [0, 1, 2].map(|seed| scope.spawn(move || transfer(seed)));
+        let writers = [0, 1, 2].map(|seed| scope.spawn(move || transfer(seed)));
         let (keys, is_done) = (&keys, &is_done);
         let observer = scope.spawn(move || {
             let mut client = node.connect();
             let gets: Vec<[&str; 2]> = keys.iter().map(|key| ["GET", key.as_str()]).collect();
-            let gets: Vec<&[&str]> = gets.iter().map(|words| &words[..]).collect();
-            let mut look_count = 0;
-            while !is_done.load(Ordering::Relaxed) || look_count < 100 {
+            let gets: Vec<&[&str]> = gets.iter().map(|args| &args[..]).collect();
+            let mut read_count = 0;
+            while !is_done.load(Ordering::Relaxed) || read_count < 100 {
                 let found = client.exec(&gets).expect("nothing is watched");
-                assert_eq!(found.iter().map(number).sum::<i64>(), 0, "EXEC {look_count}");
-                let Value::Array(found) = client.ask(&format!("MGET {}", keys.join(" "))) else {
+                assert_eq!(found.iter().map(to_i64).sum::<i64>(), 0, "EXEC {read_count}");
+                let Value::Array(found) = client.cmd(&format!("MGET {}", keys.join(" "))) else {
                     panic!("MGET returns an array")
                 };
-                assert_eq!(found.iter().map(number).sum::<i64>(), 0, "MGET {look_count}");
-                look_count += 1;
+                assert_eq!(found.iter().map(to_i64).sum::<i64>(), 0, "MGET {read_count}");
+                read_count += 1;
             }
         });
-        movers.into_iter().for_each(|mover| mover.join().expect("the thread succeeds"));
+        writers.into_iter().for_each(|writer| writer.join().expect("the thread succeeds"));
         is_done.store(true, Ordering::Relaxed);
         observer.join().expect("the thread succeeds");
     });
@@ -63,7 +64,7 @@ fn move_money(node: &Node) {
 fn transaction_is_isolated() {
     for shape in SHAPES {
         let node = Node::start(shape);
-        move_money(&node);
+        check_transfers(&node);
         node.stop();
     }
 }
@@ -71,15 +72,15 @@ fn transaction_is_isolated() {
 /// No client sees a part of a transaction that is waiting for the disk.
 #[test]
 fn transaction_waiting_for_disk_is_isolated() {
-    let place = tempfile::tempdir().unwrap();
-    let node = Node::open(with(on_disk(SHAPES[1], &place.path().join("data")), "cache", "1MiB"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = Node::open(with(on_disk(SHAPES[1], &temp_dir.path().join("data")), "cache", "1MiB"));
     let mut client = node.connect();
     // Fill the cache, so that the accounts do not stay in memory.
     let filler = "f".repeat(60_000);
     for number in 0..100 {
         assert_eq!(client.call(&["SET", &format!("filler:{number}"), &filler]), ok());
     }
-    move_money(&node);
+    check_transfers(&node);
     node.stop();
 }
 
@@ -88,7 +89,7 @@ fn transaction_waiting_for_disk_is_isolated() {
 fn increments_with_watch_are_not_lost() {
     for shape in SHAPES {
         let node = Node::start(shape);
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         let (first, last) = (&keys[0], &keys[keys.len() - 1]);
         std::thread::scope(|scope| {
             for _ in 0..4 {
@@ -97,7 +98,7 @@ fn increments_with_watch_are_not_lost() {
                     for _ in 0..200 {
                         loop {
                             assert_eq!(client.call(&["WATCH", first, last]), ok());
-                            let value = (number(&client.call(&["GET", first])) + 1).to_string();
+                            let value = (to_i64(&client.call(&["GET", first])) + 1).to_string();
                             let sets: [&[&str]; 2] =
                                 [&["SET", first, &value], &["SET", last, &value]];
                             if client.exec(&sets).is_some() {
@@ -109,8 +110,8 @@ fn increments_with_watch_are_not_lost() {
             }
         });
         let mut client = node.connect();
-        assert_eq!(number(&client.call(&["GET", first])), 800);
-        assert_eq!(number(&client.call(&["GET", last])), 800);
+        assert_eq!(to_i64(&client.call(&["GET", first])), 800);
+        assert_eq!(to_i64(&client.call(&["GET", last])), 800);
         node.stop();
     }
 }
@@ -118,12 +119,12 @@ fn increments_with_watch_are_not_lost() {
 #[test]
 fn key_renamed_across_cores_exists_once() {
     let node = Node::on_two_cores();
-    let keys = node.key_of_each_shard();
+    let keys = node.key_per_shard();
     let mut client = node.connect();
     assert_eq!(client.call(&["SET", &keys[0], "v"]), ok());
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let mover = scope.spawn(|| {
+        let writer = scope.spawn(|| {
             let mut client = node.connect();
             for _ in 0..1_000 {
                 assert_eq!(client.call(&["RENAME", &keys[0], &keys[1]]), ok());
@@ -133,9 +134,9 @@ fn key_renamed_across_cores_exists_once() {
         });
         while !is_done.load(Ordering::Relaxed) {
             let found = client.exec(&[&["EXISTS", &keys[0]], &["EXISTS", &keys[1]]]);
-            assert_eq!(found.unwrap().iter().map(number).sum::<i64>(), 1);
+            assert_eq!(found.unwrap().iter().map(to_i64).sum::<i64>(), 1);
         }
-        mover.join().unwrap();
+        writer.join().unwrap();
     });
     node.stop();
 }
@@ -145,7 +146,7 @@ fn key_renamed_across_cores_exists_once() {
 fn unexecuted_transactions_use_bounded_memory() {
     let node = start_node(SHAPES[0], &[("input_limit", "8MiB")]);
     let mut client = node.connect();
-    assert_eq!(client.ask("MULTI"), ok());
+    assert_eq!(client.cmd("MULTI"), ok());
     let value = "v".repeat(100_000);
     let mut queued_count = 0;
     loop {
@@ -160,13 +161,13 @@ fn unexecuted_transactions_use_bounded_memory() {
     }
     assert_eq!(queued_count, 10);
     let aborted = "EXECABORT Transaction discarded because of previous errors.";
-    assert_eq!(client.ask_error("EXEC"), aborted);
+    assert_eq!(client.cmd_error("EXEC"), aborted);
     // Another client disconnects in the middle of a transaction.
     let mut other = node.connect();
-    assert_eq!(other.ask("MULTI"), ok());
+    assert_eq!(other.cmd("MULTI"), ok());
     assert_eq!(other.call(&["SET", "key", &value]), Value::Simple(b"QUEUED".to_vec()));
     drop(other);
-    until("the client has left", || text(&client.ask("CLIENT LIST")).lines().count() == 1);
+    wait_for("the client has left", || text(&client.cmd("CLIENT LIST")).lines().count() == 1);
     assert_eq!(client.exec(&[&["SET", "key", value.as_str()][..]; 10]).unwrap().len(), 10);
     node.stop();
 }
@@ -176,10 +177,10 @@ fn unexecuted_transactions_use_bounded_memory() {
 fn endless_script_is_aborted_without_effect() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
-    let keys = node.key_of_each_shard();
-    let begin = "redis.call('set', KEYS[1], 'x') redis.call('set', KEYS[2], 'x') ";
+    let keys = node.key_per_shard();
+    let prefix = "redis.call('set', KEYS[1], 'x') redis.call('set', KEYS[2], 'x') ";
     let timeout = "ERR the script exceeded its time limit";
-    for (end, error) in [
+    for (body, error) in [
         ("while true do end", timeout),
         ("pcall(function() for i = 1, 1e8 do end end) for i = 1, 1e8 do end", timeout),
         ("for i = 1, 1e7 do ('x'):rep(100):gsub('y', '') end", timeout),
@@ -190,17 +191,17 @@ fn endless_script_is_aborted_without_effect() {
             "ERR user_script:1: ",
         ),
     ] {
-        let script = format!("{begin}{end}");
+        let script = format!("{prefix}{body}");
         let mut found = String::new();
         // On a busy machine, the script may hit its time limit before its memory limit.
-        let is_ended_so = (0..10).any(|_| {
+        let has_matched = (0..10).any(|_| {
             let reply = client.call(&["EVAL", &script, "2", &keys[0], &keys[1]]);
-            let Value::Error(text) = reply else { panic!("{end} was not aborted") };
+            let Value::Error(text) = reply else { panic!("{body} was not aborted") };
             assert_eq!(client.call(&["EXISTS", &keys[0], &keys[1]]), Value::Integer(0));
             found = String::from_utf8(text).unwrap();
             found.starts_with(error)
         });
-        assert!(is_ended_so, "{end}: {found}");
+        assert!(has_matched, "{body}: {found}");
     }
     // The failed scripts have left the Lua state intact.
     let after = client.call(&["EVAL", "return redis.call('incr', KEYS[1])", "1", &keys[1]]);
@@ -215,8 +216,8 @@ fn script_reads_are_limited_in_size() {
     let mut client = node.connect();
     assert_eq!(client.call(&["SET", "key", &"v".repeat(4 << 20)]), ok());
     let mut read = |times: usize| {
-        let words = ["KEYS[1]"].repeat(times).join(", ");
-        client.call(&["EVAL", &format!("return #redis.call('MGET', {words})"), "1", "key"])
+        let args = ["KEYS[1]"].repeat(times).join(", ");
+        client.call(&["EVAL", &format!("return #redis.call('MGET', {args})"), "1", "key"])
     };
     assert_eq!(read(2), Value::Integer(2));
     let Value::Error(found) = read(20) else { panic!("80 MiB fit into 32") };
@@ -230,18 +231,18 @@ fn queued_transactions_are_limited_per_tenant() {
     let node = start_node(SHAPES[0], &[("input_limit", "8MiB")]);
     let mut admin = node.connect();
     for tenant in ["a", "b"] {
-        assert_eq!(admin.ask(&format!("ACL SETUSER {tenant} on nopass ~* +@all -flushall")), ok());
+        assert_eq!(admin.cmd(&format!("ACL SETUSER {tenant} on nopass ~* +@all -flushall")), ok());
     }
     let connect = |tenant: &str| {
         let mut client = node.connect();
-        assert_eq!(client.ask(&format!("AUTH {tenant} x")), ok());
+        assert_eq!(client.cmd(&format!("AUTH {tenant} x")), ok());
         client
     };
     let value = "v".repeat(500_000);
-    let mut greedy: Vec<_> = (0..16).map(|_| connect("a")).collect();
+    let mut heavy: Vec<_> = (0..16).map(|_| connect("a")).collect();
     let mut refusals = Vec::new();
-    for client in &mut greedy {
-        assert_eq!(client.ask("MULTI"), ok());
+    for client in &mut heavy {
+        assert_eq!(client.cmd("MULTI"), ok());
         let replies = (0..3).map(|_| client.call(&["SET", "key", &value]));
         let refused = replies.filter(|reply| *reply != Value::Simple(b"QUEUED".to_vec()));
         refusals.extend(refused.map(|reply| format!("{reply:?}")));
@@ -267,7 +268,7 @@ fn flush_never_splits_a_transaction() {
     const FLUSH_COUNT: usize = 200;
     for shape in SHAPES {
         let node = Node::start(shape);
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         let (first, last) = (&*keys[0], &*keys[keys.len() - 1]);
         let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -278,8 +279,8 @@ fn flush_never_splits_a_transaction() {
                         while !is_done.load(Ordering::Relaxed) {
                             let sums = client.exec(&[&["INCR", first], &["INCR", last]]);
                             let sums = sums.expect("nothing is watched");
-                            let is_one = first == last;
-                            assert_eq!(number(&sums[0]) + i64::from(is_one), number(&sums[1]));
+                            let is_same_key = first == last;
+                            assert_eq!(to_i64(&sums[0]) + i64::from(is_same_key), to_i64(&sums[1]));
                         }
                     })
                 })
@@ -296,7 +297,7 @@ fn flush_never_splits_a_transaction() {
             });
             let mut client = node.connect();
             for _ in 0..FLUSH_COUNT {
-                assert_eq!(client.ask("FLUSHALL"), ok());
+                assert_eq!(client.cmd("FLUSHALL"), ok());
             }
             is_done.store(true, Ordering::Relaxed);
             adders.into_iter().for_each(|adder| adder.join().expect("both keys are equal"));
@@ -311,14 +312,14 @@ fn flush_never_splits_a_transaction() {
 #[test]
 fn declined_read_leaves_later_input_intact() {
     let node = Node::on_two_cores();
-    let (mut client, keys, value) = (node.connect(), node.key_of_each_shard(), "v".repeat(5 << 20));
+    let (mut client, keys, value) = (node.connect(), node.key_per_shard(), "v".repeat(5 << 20));
     let (first, last) = (&keys[0], &keys[keys.len() - 1]);
     assert_eq!(client.call(&["MSET", first, &value, last, &value]), ok());
     let next = encode(&["ECHO", "next"]);
-    for cut in [2, 9, 16] {
-        client.send_raw(&[&encode(&["MGET", first, last]), &next[..cut]].concat());
-        assert!(client.reply() == Value::Array(vec![bulk(&value); 2]), "cut at {cut}");
-        client.send_raw(&next[cut..]);
+    for split_at in [2, 9, 16] {
+        client.send_raw(&[&encode(&["MGET", first, last]), &next[..split_at]].concat());
+        assert!(client.reply() == Value::Array(vec![bulk(&value); 2]), "cut at {split_at}");
+        client.send_raw(&next[split_at..]);
         assert_eq!(client.reply(), bulk("next"));
     }
     node.stop();
@@ -340,20 +341,20 @@ fn reply_skip_mutes_one_whole_request() {
 fn watch_notices_an_expired_field() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
-    client.ask("HSET h b 1");
-    client.ask("HSETEX h EX 1000 FIELDS 1 later 1");
-    client.ask("WATCH h");
+    client.cmd("HSET h b 1");
+    client.cmd("HSETEX h EX 1000 FIELDS 1 later 1");
+    client.cmd("WATCH h");
     assert!(client.exec(&[&["HSET", "h", "c", "1"]]).is_some(), "no field has expired");
     // On a stalled machine the field may expire before it is watched.
-    until("a live field is watched", || {
-        client.ask("UNWATCH");
-        client.ask("HSETEX h PX 100 FIELDS 1 a 1");
-        client.ask("WATCH h");
-        client.say("HEXISTS h a") == "1"
+    wait_for("a live field is watched", || {
+        client.cmd("UNWATCH");
+        client.cmd("HSETEX h PX 100 FIELDS 1 a 1");
+        client.cmd("WATCH h");
+        client.cmd_text("HEXISTS h a") == "1"
     });
-    until("the field expires", || client.say("HEXISTS h a") == "0");
+    wait_for("the field expires", || client.cmd_text("HEXISTS h a") == "0");
     assert_eq!(client.exec(&[&["HSET", "h", "c", "2"]]), None);
-    client.ask("WATCH h");
+    client.cmd("WATCH h");
     assert!(client.exec(&[&["HSET", "h", "c", "3"]]).is_some(), "it expired before WATCH");
     node.stop();
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use gridkv::{Config, Engine};
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{End, ok, text};
+use gridkv_tests::client::{ReadEnd, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::{Program, command, run};
 use tempfile::TempDir;
@@ -24,25 +24,25 @@ fn acl_file_is_loaded_changed_and_saved() {
     let (_dir, file) = acl_file("# who\nuser default off\nuser ops on >secret ~* &* +@all\n");
     let node = start_node(SHAPES[1], &[("acl_file", file.to_str().unwrap())]);
     let mut client = node.connect();
-    assert_eq!(client.ask_error("GET k"), "NOAUTH Authentication required.");
-    assert_eq!(client.ask("AUTH ops secret"), ok());
-    assert_eq!(client.ask("ACL SETUSER app on >word ~app:* +@all -@dangerous"), ok());
-    assert_eq!(client.ask("ACL SAVE"), ok());
+    assert_eq!(client.cmd_error("GET k"), "NOAUTH Authentication required.");
+    assert_eq!(client.cmd("AUTH ops secret"), ok());
+    assert_eq!(client.cmd("ACL SETUSER app on >word ~app:* +@all -@dangerous"), ok());
+    assert_eq!(client.cmd("ACL SAVE"), ok());
     node.stop();
     let node = start_node(SHAPES[1], &[("acl_file", file.to_str().unwrap())]);
     let mut app = node.connect();
-    assert_eq!(app.ask("AUTH app word"), ok());
-    assert_eq!(app.ask("SET app:1 v"), ok());
-    assert!(app.ask_error("FLUSHALL").starts_with("NOPERM "));
+    assert_eq!(app.cmd("AUTH app word"), ok());
+    assert_eq!(app.cmd("SET app:1 v"), ok());
+    assert!(app.cmd_error("FLUSHALL").starts_with("NOPERM "));
     // The clients of a deleted user are disconnected.
     let mut client = node.connect();
-    assert_eq!(client.ask("AUTH ops secret"), ok());
-    assert!(text(&client.ask("CLIENT LIST")).contains("user=app"));
-    let Value::Array(log) = client.ask("ACL LOG") else { panic!("an array") };
+    assert_eq!(client.cmd("AUTH ops secret"), ok());
+    assert!(text(&client.cmd("CLIENT LIST")).contains("user=app"));
+    let Value::Array(log) = client.cmd("ACL LOG") else { panic!("an array") };
     assert_eq!(log.len(), 1);
-    assert_eq!(client.ask("ACL DELUSER app"), Value::Integer(1));
-    assert_eq!(app.ask_error("GET app:1"), "ERR the user of this connection was removed");
-    assert_eq!(app.rest(), (Vec::new(), End::Closed));
+    assert_eq!(client.cmd("ACL DELUSER app"), Value::Integer(1));
+    assert_eq!(app.cmd_error("GET app:1"), "ERR the user of this connection was removed");
+    assert_eq!(app.read_to_end(), (Vec::new(), ReadEnd::Closed));
     node.stop();
 }
 
@@ -55,7 +55,7 @@ fn invalid_acl_file_names_its_line() {
 }
 
 /// Returns a non-loopback address of this machine, or `None` if it has none.
-pub(crate) fn own_address() -> Option<std::net::IpAddr> {
+pub(crate) fn external_address() -> Option<std::net::IpAddr> {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;
     // Nothing is sent: this only looks up the route.
     socket.connect("192.0.2.1:9").ok()?;
@@ -64,8 +64,8 @@ pub(crate) fn own_address() -> Option<std::net::IpAddr> {
 
 #[test]
 fn protected_mode_refuses_remote_clients() {
-    let Some(ip) = own_address() else {
-        return gridkv_tests::process::say("no external address: skipping protected mode");
+    let Some(ip) = external_address() else {
+        return gridkv_tests::process::eprint_line("no external address: skipping protected mode");
     };
     let listen = |protected: &str, password: &str| {
         let options = with(builder(SHAPES[1]), "listen", "0.0.0.0:0");
@@ -74,17 +74,17 @@ fn protected_mode_refuses_remote_clients() {
     let connect =
         |node: &Node| gridkv_tests::client::Client::connect((ip, node.address.port()).into());
     let node = listen("yes", "");
-    let (said, _) = connect(&node).rest();
-    assert!(text(&Value::Bulk(said)).starts_with("-DENIED this node has no password"));
+    let (output, _) = connect(&node).read_to_end();
+    assert!(text(&Value::Bulk(output)).starts_with("-DENIED this node has no password"));
     node.stop();
     let node = listen("no", "");
-    assert_eq!(connect(&node).ask("SET k v"), ok());
+    assert_eq!(connect(&node).cmd("SET k v"), ok());
     node.stop();
     let node = listen("yes", "secret");
     let mut client = connect(&node);
-    assert_eq!(client.ask_error("GET k"), "NOAUTH Authentication required.");
-    assert_eq!(client.ask("AUTH secret"), ok());
-    assert_eq!(client.say("CONFIG GET requirepass"), "requirepass ***");
+    assert_eq!(client.cmd_error("GET k"), "NOAUTH Authentication required.");
+    assert_eq!(client.cmd("AUTH secret"), ok());
+    assert_eq!(client.cmd_text("CONFIG GET requirepass"), "requirepass ***");
     node.stop();
 }
 
@@ -94,44 +94,44 @@ fn admin_port_authenticates_the_nodes_users() {
     let users = "user default off\nuser ops on >secret ~* +@all\nuser eye on >peek +info\n";
     let (_dir, file) = acl_file(users);
     let program = Program::start(&["--admin-auth", "true", "--acl-file", file.to_str().unwrap()]);
-    assert_eq!(program.page("/healthz").0, 200);
-    assert_eq!(program.page("/readyz").0, 200);
-    assert_eq!(program.page("/metrics").0, 401);
-    let ask = |who: &str, password: &str, words: &[&str]| {
-        let admin = format!("{who}@{}", program.admin);
-        let mut asked = command(&[words, &["--admin", &admin]].concat());
-        asked.env("GRIDKV_PASSWORD", password);
-        let ended = run(asked);
-        (ended.status.success(), ended.out + &ended.err)
+    assert_eq!(program.http_get("/healthz").0, 200);
+    assert_eq!(program.http_get("/readyz").0, 200);
+    assert_eq!(program.http_get("/metrics").0, 401);
+    let cli = |user: &str, password: &str, args: &[&str]| {
+        let admin = format!("{user}@{}", program.admin);
+        let mut process = command(&[args, &["--admin", &admin]].concat());
+        process.env("GRIDKV_PASSWORD", password);
+        let output = run(process);
+        (output.status.success(), output.stdout + &output.stderr)
     };
-    assert!(ask("eye", "peek", &["status"]).0);
-    assert!(ask("ops", "secret", &["status"]).0);
-    let (_, refusal) = ask("eye", "secret", &["status"]);
-    assert!(refusal.contains("authentication required"), "{refusal}");
-    let (_, refusal) = ask("eye", "peek", &["repair"]);
-    assert!(refusal.contains("a user with permission to run SHUTDOWN"), "{refusal}");
-    let (_, refusal) = ask("ops", "secret", &["repair"]);
-    assert!(refusal.contains("cluster"), "authorized, but standalone: {refusal}");
+    assert!(cli("eye", "peek", &["status"]).0);
+    assert!(cli("ops", "secret", &["status"]).0);
+    let (_, message) = cli("eye", "secret", &["status"]);
+    assert!(message.contains("authentication required"), "{message}");
+    let (_, message) = cli("eye", "peek", &["repair"]);
+    assert!(message.contains("a user with permission to run SHUTDOWN"), "{message}");
+    let (_, message) = cli("ops", "secret", &["repair"]);
+    assert!(message.contains("cluster"), "authorized, but standalone: {message}");
     let mut client = program.connect();
-    assert_eq!(client.ask("AUTH ops secret"), ok());
-    let Value::Array(log) = client.ask("ACL LOG") else { panic!("an array") };
+    assert_eq!(client.cmd("AUTH ops secret"), ok());
+    let Value::Array(log) = client.cmd("ACL LOG") else { panic!("an array") };
     assert_eq!(log.len(), 3, "a page, a wrong password, and a command");
 }
 
 /// Returns the users of a node with their rules, and whether unauthenticated clients are served.
-fn shown(node: &Node, password: &str) -> (Value, bool) {
+fn acl_state(node: &Node, password: &str) -> (Value, bool) {
     let mut client = node.connect();
-    let is_open = client.ask("PING") == pong();
+    let is_open = client.cmd("PING") == pong();
     if !is_open {
-        assert_eq!(client.ask(&format!("AUTH default {password}")), ok());
+        assert_eq!(client.cmd(&format!("AUTH default {password}")), ok());
     }
-    (client.ask("ACL LIST"), is_open)
+    (client.cmd("ACL LIST"), is_open)
 }
 
 /// Starting, reloading and `ACL LOAD` produce the same users for each combination of options.
 #[test]
 fn reload_and_start_give_same_users() {
-    let place = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let files = [
         ("without.acl", "user bob on >word ~b:* +@all\n"),
         ("with.acl", "user bob on >word ~b:* +@all\nuser default on >own ~* +@all\n"),
@@ -141,7 +141,7 @@ fn reload_and_start_give_same_users() {
         let pairs = [("", "yes"), ("", "no"), ("secret", "yes"), ("secret", "no")];
         pairs.map(|(password, protected)| (file, password, protected))
     }) {
-        let file = place.path().join(name);
+        let file = temp_dir.path().join(name);
         std::fs::write(&file, users).unwrap();
         let case = format!("{name} {password} {protected}");
         let options = |password: &str| {
@@ -160,28 +160,28 @@ fn reload_and_start_give_same_users() {
             options
         };
         let start = |password: &str| Node::open(Engine::builder().config(options(password)));
-        let own = if name == "with.acl" { "own" } else { password };
+        let effective = if name == "with.acl" { "own" } else { password };
         let node = start(password);
-        let first = shown(&node, own);
-        assert_eq!(first.1, own.is_empty() || name == "open.acl", "{case}");
+        let first = acl_state(&node, effective);
+        assert_eq!(first.1, effective.is_empty() || name == "open.acl", "{case}");
         let mut client = node.connect();
-        let _ = client.ask(&format!("AUTH default {own}"));
-        assert_eq!(client.ask("ACL LOAD"), ok(), "{case}");
-        assert_eq!(shown(&node, own), first, "{case}: ACL LOAD");
+        let _ = client.cmd(&format!("AUTH default {effective}"));
+        assert_eq!(client.cmd("ACL LOAD"), ok(), "{case}");
+        assert_eq!(acl_state(&node, effective), first, "{case}: ACL LOAD");
         // This is what `SIGHUP` triggers.
         node.engine.reload(&options(password)).unwrap();
-        assert_eq!(shown(&node, own), first, "{case}: reload");
+        assert_eq!(acl_state(&node, effective), first, "{case}: reload");
         // Changing the password at run time gives the same users as starting with that password.
-        assert_eq!(client.ask("CONFIG SET requirepass new"), ok());
-        assert_eq!(client.ask("ACL LOAD"), ok());
-        let own = if name == "without.acl" { "new" } else { own };
-        let changed = shown(&node, own);
+        assert_eq!(client.cmd("CONFIG SET requirepass new"), ok());
+        assert_eq!(client.cmd("ACL LOAD"), ok());
+        let effective = if name == "without.acl" { "new" } else { effective };
+        let changed = acl_state(&node, effective);
         let other = start("new");
-        assert_eq!(shown(&other, own), changed, "{case}: CONFIG SET");
+        assert_eq!(acl_state(&other, effective), changed, "{case}: CONFIG SET");
         other.stop();
-        assert_eq!(client.ask("ACL SAVE"), ok());
+        assert_eq!(client.cmd("ACL SAVE"), ok());
         let other = start(password);
-        assert_eq!(shown(&other, own), changed, "{case}: ACL SAVE");
+        assert_eq!(acl_state(&other, effective), changed, "{case}: ACL SAVE");
         other.stop();
         node.stop();
     }
@@ -197,30 +197,30 @@ fn setuser_refuses_rules_that_cannot_be_reloaded() {
         other => panic!("{other:?}"),
     };
     for blank in [" ", "\n", "\r", "\t", "\u{b}", "\u{c}", "\0"] {
-        for sign in ["~", "%R~", "&"] {
-            let rule = format!("{sign}acme{blank}user");
-            let refusal = error(client.call(&["ACL", "SETUSER", "t", "on", &rule]));
-            assert!(refusal.ends_with("': Syntax error"), "{refusal}");
+        for prefix in ["~", "%R~", "&"] {
+            let rule = format!("{prefix}acme{blank}user");
+            let message = error(client.call(&["ACL", "SETUSER", "t", "on", &rule]));
+            assert!(message.ends_with("': Syntax error"), "{message}");
         }
-        let refusal = error(client.call(&["ACL", "SETUSER", &format!("a{blank}b"), "on"]));
-        assert_eq!(refusal, "ERR Usernames can't contain spaces or null characters");
+        let message = error(client.call(&["ACL", "SETUSER", &format!("a{blank}b"), "on"]));
+        assert_eq!(message, "ERR Usernames can't contain spaces or null characters");
     }
-    let refusal = error(client.call(&[&b"ACL"[..], b"SETUSER", b"t", b"~\xff"]));
-    assert!(refusal.ends_with("must be UTF-8"), "{refusal}");
+    let message = error(client.call(&[&b"ACL"[..], b"SETUSER", b"t", b"~\xff"]));
+    assert!(message.ends_with("must be UTF-8"), "{message}");
     // All other names and rules survive a save and load unchanged, however unusual they are.
     for (name, rule) in
         [("#x", "~#x"), ("user", "~a\u{a0}b\u{2028}"), ("on", "~~%R~"), ("\u{1}", "~\u{1}")]
     {
         assert_eq!(client.call(&["ACL", "SETUSER", name, "on", ">a b", rule, "+@read"]), ok());
     }
-    let before = client.ask("ACL LIST");
-    assert_eq!(client.ask("ACL SAVE"), ok());
-    assert_eq!(client.ask("ACL LOAD"), ok());
-    assert_eq!(client.ask("ACL LIST"), before);
+    let before = client.cmd("ACL LIST");
+    assert_eq!(client.cmd("ACL SAVE"), ok());
+    assert_eq!(client.cmd("ACL LOAD"), ok());
+    assert_eq!(client.cmd("ACL LIST"), before);
     let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&file).unwrap());
-    assert_eq!(client.ask("ACL SETUSER t on"), ok());
+    assert_eq!(client.cmd("ACL SETUSER t on"), ok());
     std::fs::remove_file(&file).unwrap();
-    assert_eq!(client.ask("ACL SAVE"), ok());
+    assert_eq!(client.cmd("ACL SAVE"), ok());
     let private = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&file).unwrap());
     assert_eq!((mode & 0o600, private & 0o777), (0o600, 0o600), "it has digests of passwords");
     node.stop();
@@ -233,27 +233,27 @@ fn subscribers_follow_changes_of_their_user() {
     let mut admin = node.connect();
     let listen = |user: &str| {
         let mut client = node.connect();
-        assert_eq!(client.ask(&format!("AUTH {user} x")), ok());
-        client.ask("SUBSCRIBE __keyevent@0__:set");
+        assert_eq!(client.cmd(&format!("AUTH {user} x")), ok());
+        client.cmd("SUBSCRIBE __keyevent@0__:set");
         client
     };
     for user in ["kept", "gone"] {
-        assert_eq!(admin.ask(&format!("ACL SETUSER {user} on nopass ~a* &* +@all")), ok());
+        assert_eq!(admin.cmd(&format!("ACL SETUSER {user} on nopass ~a* &* +@all")), ok());
     }
-    let (mut kept, mut gone, mut idle) = (listen("kept"), listen("gone"), node.connect());
-    assert_eq!(idle.ask("AUTH gone x"), ok());
-    assert_eq!(admin.ask("ACL SETUSER kept resetkeys ~b*"), ok());
-    assert_eq!(admin.ask("ACL DELUSER gone"), Value::Integer(1));
+    let (mut modified, mut deleted, mut idle) = (listen("kept"), listen("gone"), node.connect());
+    assert_eq!(idle.cmd("AUTH gone x"), ok());
+    assert_eq!(admin.cmd("ACL SETUSER kept resetkeys ~b*"), ok());
+    assert_eq!(admin.cmd("ACL DELUSER gone"), Value::Integer(1));
     // Changes to the keys of one slot are delivered in order.
     for key in ["a{1}", "b{1}"] {
-        assert_eq!(admin.ask(&format!("SET {key} v")), ok());
+        assert_eq!(admin.cmd(&format!("SET {key} v")), ok());
     }
-    let Value::Array(words) = kept.reply() else { panic!("a message") };
-    assert_eq!(text(&words[2]), "b{1}");
-    for client in [&mut gone, &mut idle] {
-        let (said, end) = client.rest();
-        assert_eq!(said, b"-ERR the user of this connection was removed\r\n");
-        assert_eq!(end, End::Closed);
+    let Value::Array(args) = modified.reply() else { panic!("a message") };
+    assert_eq!(text(&args[2]), "b{1}");
+    for client in [&mut deleted, &mut idle] {
+        let (output, end) = client.read_to_end();
+        assert_eq!(output, b"-ERR the user of this connection was removed\r\n");
+        assert_eq!(end, ReadEnd::Closed);
     }
     node.stop();
 }
@@ -263,8 +263,8 @@ fn refusals_cannot_flood_the_log() {
     const COUNT: u64 = 3_000;
     let mut program = Program::start(&["--storage", "memory"]);
     let mut client = program.connect();
-    assert_eq!(client.ask("ACL SETUSER t on nopass ~t:* +@all"), ok());
-    assert_eq!(client.ask("AUTH t x"), ok());
+    assert_eq!(client.cmd("ACL SETUSER t on nopass ~t:* +@all"), ok());
+    assert_eq!(client.cmd("AUTH t x"), ok());
     let key = "k".repeat(1_000);
     for _ in 0..COUNT {
         assert!(matches!(client.call(&["GET", &key]), Value::Error(_)));

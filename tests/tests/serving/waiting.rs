@@ -8,22 +8,22 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::slow::Control;
-use gridkv_tests::until;
+use gridkv_tests::wait_for;
 
 use crate::support::{info, pong, start_node};
 
 const MIB: u64 = 1 << 20;
 
 /// Polls `INFO` until the maximum of each field has stopped growing, and returns the maxima.
-fn most(client: &mut Client, names: [&str; 2]) -> [u64; 2] {
-    let (mut most, mut same) = ([0; 2], 0);
-    while same < 200 {
+fn stable_peaks(client: &mut Client, names: [&str; 2]) -> [u64; 2] {
+    let (mut peak, mut stable_count) = ([0; 2], 0);
+    while stable_count < 200 {
         let now = names.map(|name| info(client, name));
-        let higher = [most[0].max(now[0]), most[1].max(now[1])];
-        same = if higher == most { same + 1 } else { 0 };
-        most = higher;
+        let higher = [peak[0].max(now[0]), peak[1].max(now[1])];
+        stable_count = if higher == peak { stable_count + 1 } else { 0 };
+        peak = higher;
     }
-    most
+    peak
 }
 
 /// Writes that wait for the disk stay within their limit, and all of them get a reply.
@@ -34,8 +34,8 @@ fn writes_waiting_for_disk_stay_bounded() {
         let options = with(builder(shape), "waiting_limit", "16MiB");
         let node = Node::open(control.install(options));
         let cores = node.engine.core_count() as u64;
-        let mut watching = node.connect();
-        let before = info(&mut watching, "used_memory");
+        let mut observer = node.connect();
+        let before = info(&mut observer, "used_memory");
         control.fill_log();
         let value = "v".repeat(1 << 20);
         let writers: Vec<_> = (0..200)
@@ -49,8 +49,10 @@ fn writes_waiting_for_disk_stay_bounded() {
                 })
             })
             .collect();
-        until("the limit is reached", || info(&mut watching, "gridkv_waiting_bytes") >= 16 * MIB);
-        let [waiting, used] = most(&mut watching, ["gridkv_waiting_bytes", "used_memory"]);
+        wait_for("the limit is reached", || {
+            info(&mut observer, "gridkv_waiting_bytes") >= 16 * MIB
+        });
+        let [waiting, used] = stable_peaks(&mut observer, ["gridkv_waiting_bytes", "used_memory"]);
         // A core stops admitting work once it has exceeded its limit, which it does by at most one
         // value. Forwarded requests are counted on both cores.
         let bound = cores * cores * (17 * MIB + 64 * 1_024);
@@ -60,7 +62,7 @@ fn writes_waiting_for_disk_stay_bounded() {
         assert!(used - before < bound + 2 * 210 * MIB, "{used} after {before}");
         control.free_capacity();
         writers.into_iter().for_each(|writer| writer.join().unwrap());
-        assert_eq!(info(&mut watching, "gridkv_waiting_bytes"), 0);
+        assert_eq!(info(&mut observer, "gridkv_waiting_bytes"), 0);
         node.stop();
     }
 }
@@ -71,17 +73,17 @@ fn large_request_waits_in_pieces() {
         let control = Control::default();
         let node = Node::open(control.install(with(builder(shape), "waiting_limit", "4MiB")));
         let cores = node.engine.core_count() as u64;
-        let (mut client, mut watching) = (node.connect(), node.connect());
+        let (mut client, mut observer) = (node.connect(), node.connect());
         let value = "v".repeat(1 << 20);
         let keys: Vec<String> = (0..64).map(|number| format!("key:{number}")).collect();
-        let mut words = vec!["MSET"];
-        keys.iter().for_each(|key| words.extend([key.as_str(), value.as_str()]));
+        let mut args = vec!["MSET"];
+        keys.iter().for_each(|key| args.extend([key.as_str(), value.as_str()]));
         control.fill_log();
         let mut send = client.sender();
-        let bytes = [encode(&words), encode(&["GET", "key:63"])].concat();
+        let bytes = [encode(&args), encode(&["GET", "key:63"])].concat();
         let sending = std::thread::spawn(move || send(&bytes));
-        until("the request waits", || info(&mut watching, "gridkv_waiting_bytes") >= 4 * MIB);
-        let [waiting, _] = most(&mut watching, ["gridkv_waiting_bytes", "used_memory"]);
+        wait_for("the request waits", || info(&mut observer, "gridkv_waiting_bytes") >= 4 * MIB);
+        let [waiting, _] = stable_peaks(&mut observer, ["gridkv_waiting_bytes", "used_memory"]);
         assert!(waiting <= cores * 8 * MIB, "{waiting} bytes wait");
         control.free_capacity();
         assert_eq!(client.reply(), ok());
@@ -110,24 +112,24 @@ fn unread_replies_are_bounded_and_delay_nobody() {
             }
         })
     });
-    let (mut deaf, mut most) = (Vec::new(), 0);
+    let (mut non_readers, mut peak) = (Vec::new(), 0);
     for number in 0..32 {
-        let mut client_that_reads_nothing = node.connect();
-        client_that_reads_nothing.send_raw(&requests);
-        deaf.push(client_that_reads_nothing);
-        until("the client is served", || {
+        let mut non_reader = node.connect();
+        non_reader.send_raw(&requests);
+        non_readers.push(non_reader);
+        wait_for("the client is served", || {
             info(&mut client, "total_commands_processed") > 2 * number
         });
-        most = info(&mut client, "gridkv_unread_bytes").max(most);
+        peak = info(&mut client, "gridkv_unread_bytes").max(peak);
     }
     is_done.store(true, Ordering::Relaxed);
     readers.into_iter().for_each(|reader| reader.join().unwrap());
     // Allow twice the limit, plus the bytes that are added before the next check.
-    assert!(most < cores * (2 * 16 + 3 * 8) * MIB, "{most} bytes are unread");
+    assert!(peak < cores * (2 * 16 + 3 * 8) * MIB, "{peak} bytes are unread");
     assert_eq!(client.call(&["GET", "key"]), bulk(&value));
     assert!(info(&mut client, "client_output_buffer_limit_disconnections") > 0);
-    drop(deaf);
-    until("all are removed", || info(&mut client, "connected_clients") == 1);
+    drop(non_readers);
+    wait_for("all are removed", || info(&mut client, "connected_clients") == 1);
     assert!(info(&mut client, "gridkv_unread_bytes") < MIB);
     node.stop();
 }
@@ -165,10 +167,10 @@ fn table_too_large_for_lcs_is_refused() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
     assert_eq!(client.call(&["MSET", "a", &"a".repeat(5_000), "b", &"b".repeat(5_000)]), ok());
-    let refused = client.ask_error("LCS a b");
-    assert!(refused.starts_with("ERR Insufficient memory"), "{refused}");
+    let error = client.cmd_error("LCS a b");
+    assert!(error.starts_with("ERR Insufficient memory"), "{error}");
     assert_eq!(client.call(&["SET", "b", &"a".repeat(1_000)]), ok());
-    assert_eq!(client.ask("LCS a b LEN"), Value::Integer(1_000));
+    assert_eq!(client.cmd("LCS a b LEN"), Value::Integer(1_000));
     node.stop();
 }
 
@@ -178,22 +180,22 @@ fn paused_clients_are_served_afterwards() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let [mut operator, mut reader, mut writer] = [(); 3].map(|()| node.connect());
-        assert_eq!(operator.ask("SET k v"), ok());
-        assert_eq!(operator.ask("CLIENT PAUSE 600000 WRITE"), ok());
+        assert_eq!(operator.cmd("SET k v"), ok());
+        assert_eq!(operator.cmd("CLIENT PAUSE 600000 WRITE"), ok());
         writer.send_raw(b"SET k w\r\nGET k\r\n");
         // Clients that only read are served, and see none of the waiting writes.
-        assert_eq!(reader.ask("GET k"), bulk("v"));
-        assert_eq!(operator.ask("CLIENT PAUSE 0 ALL"), ok());
+        assert_eq!(reader.cmd("GET k"), bulk("v"));
+        assert_eq!(operator.cmd("CLIENT PAUSE 0 ALL"), ok());
         reader.send(&["GET", "k"]);
-        assert_eq!(operator.ask("CLIENT ID"), operator.ask("CLIENT ID"), "CLIENT is not paused");
+        assert_eq!(operator.cmd("CLIENT ID"), operator.cmd("CLIENT ID"), "CLIENT is not paused");
         assert!(writer.has_no_input() && reader.has_no_input());
-        assert_eq!(operator.ask("CLIENT UNPAUSE"), ok());
+        assert_eq!(operator.cmd("CLIENT UNPAUSE"), ok());
         assert_eq!((writer.reply(), writer.reply()), (ok(), bulk("w")));
         assert!([bulk("v"), bulk("w")].contains(&reader.reply()), "either may be first");
         // A pause also ends when its timeout expires.
-        assert_eq!(operator.ask("CLIENT PAUSE 1"), ok());
-        assert_eq!(writer.ask("SET k x"), ok());
-        assert!(operator.ask_error("CLIENT PAUSE -1").contains("out of range"));
+        assert_eq!(operator.cmd("CLIENT PAUSE 1"), ok());
+        assert_eq!(writer.cmd("SET k x"), ok());
+        assert!(operator.cmd_error("CLIENT PAUSE -1").contains("out of range"));
         node.stop();
     }
 }

@@ -8,7 +8,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::node::SHAPES;
-use gridkv_tests::{despite_stalls, until};
+use gridkv_tests::{retry_on_stall, wait_for};
 
 use crate::support::{info, start_node};
 
@@ -16,7 +16,7 @@ const VALUE_BYTES: usize = 20_000;
 
 /// Sends many requests with long replies, and only then reads. More data is in flight than the
 /// socket buffers hold.
-fn write_first(client: &mut Client, keys: &[String]) {
+fn send_all_then_read(client: &mut Client, keys: &[String]) {
     let value = "v".repeat(VALUE_BYTES);
     let set = |key: &String| encode(&["SET", key, &value]);
     client.send_raw(&keys.iter().flat_map(set).collect::<Vec<u8>>());
@@ -45,12 +45,12 @@ fn write_first(client: &mut Client, keys: &[String]) {
 #[test]
 fn pipeline_may_be_written_before_reading() {
     for shape in SHAPES {
-        let place = tempfile::tempdir().unwrap();
-        let socket = place.path().join("socket");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let socket = temp_dir.path().join("socket");
         let listen = format!("127.0.0.1:0,unix:{}", socket.display());
         let node = start_node(shape, &[("listen", &listen)]);
-        write_first(&mut node.connect(), &node.key_of_each_shard());
-        write_first(&mut Client::at_path(&socket), &node.key_of_each_shard());
+        send_all_then_read(&mut node.connect(), &node.key_per_shard());
+        send_all_then_read(&mut Client::connect_unix(&socket), &node.key_per_shard());
         node.stop();
     }
 }
@@ -59,32 +59,32 @@ fn pipeline_may_be_written_before_reading() {
 fn whole_pipeline_may_be_written_first_in_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--request-timeout 15s"));
     let keys: Vec<String> = (0..8).map(|number| format!("key:{number}")).collect();
-    write_first(&mut cluster.members[1].connect(), &keys);
+    send_all_then_read(&mut cluster.members[1].connect(), &keys);
 }
 
 /// Clients that never read use up the limit for unread replies. Another client still gets all
 /// replies to its pipeline, after some of those clients have been disconnected.
 #[test]
 fn non_reading_clients_delay_no_other() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         let node = start_node(SHAPES[1], &[("waiting_limit", "8MiB")]);
         let mut other = node.connect();
         let value = "v".repeat(1 << 20);
-        let keys = node.key_of_each_shard();
+        let keys = node.key_per_shard();
         for key in &keys {
             assert_eq!(other.call(&["SET", key, &value]), ok());
         }
-        let greed: Vec<u8> =
+        let requests: Vec<u8> =
             (0..64).flat_map(|at| encode(&["GET", &keys[at % keys.len()]])).collect();
-        let mut deaf = [(); 8].map(|()| node.connect());
-        deaf.iter_mut().for_each(|client| client.send_raw(&greed));
+        let mut non_readers = [(); 8].map(|()| node.connect());
+        non_readers.iter_mut().for_each(|client| client.send_raw(&requests));
         let unread = |client: &mut Client| info(client, "gridkv_unread_bytes");
-        until("the replies have filled the buffer", || unread(&mut other) > 12 << 20);
-        write_first(&mut node.connect(), &keys);
+        wait_for("the replies have filled the buffer", || unread(&mut other) > 12 << 20);
+        send_all_then_read(&mut node.connect(), &keys);
         // Allow twice the limit on each core, plus the minimum that is sent to each client.
-        let most = unread(&mut other);
-        assert!(most < (2 * (2 * 8 + 8)) << 20, "{most} bytes are unread");
-        drop(deaf);
+        let unread_bytes = unread(&mut other);
+        assert!(unread_bytes < (2 * (2 * 8 + 8)) << 20, "{unread_bytes} bytes are unread");
+        drop(non_readers);
         node.stop();
     });
 }
@@ -92,12 +92,12 @@ fn non_reading_clients_delay_no_other() {
 /// The output timeout does not disconnect a client that is still sending.
 #[test]
 fn long_sending_client_is_not_cut_off() {
-    despite_stalls(|| {
+    retry_on_stall(|| {
         let node = start_node(SHAPES[1], &[("output_timeout", "400ms")]);
         let mut client = node.connect();
         let echo = encode(&["ECHO", &"v".repeat(100_000)]);
-        let (begun_at, mut count) = (Instant::now(), 0);
-        while begun_at.elapsed() < Duration::from_millis(1_200) || count < 100 {
+        let (started_at, mut count) = (Instant::now(), 0);
+        while started_at.elapsed() < Duration::from_millis(1_200) || count < 100 {
             client.send_raw(&echo);
             count += 1;
             std::thread::sleep(Duration::from_millis(10));

@@ -306,7 +306,7 @@ fn socket_and_file_io_stay_in_place() {
 fn top_level_has_only_expected_entries() {
     let listed = std::process::Command::new("git").args(["ls-files"]).current_dir(root()).output();
     let Some(listed) = listed.ok().filter(|it| it.status.success()) else {
-        gridkv_tests::process::say("SKIPPED: not a git checkout");
+        gridkv_tests::process::eprint_line("SKIPPED: not a git checkout");
         return;
     };
     let text = String::from_utf8(listed.stdout).unwrap();

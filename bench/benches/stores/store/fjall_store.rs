@@ -21,29 +21,29 @@ pub(crate) fn open(options: &StoreOptions) -> StoreResult<Box<dyn Store>> {
         .journal_compression(CompressionType::None)
         .manual_journal_persist(true)
         .open()?;
-    let plain = || {
+    let uncompressed = || {
         KeyspaceCreateOptions::default()
             .data_block_compression_policy(CompressionPolicy::all(CompressionType::None))
             .index_block_compression_policy(CompressionPolicy::all(CompressionType::None))
             .manual_journal_persist(true)
     };
-    let items = database.keyspace("items", plain)?;
+    let items = database.keyspace("items", uncompressed)?;
     let persist = match options.durability {
         Durability::Commit => Some(PersistMode::SyncData),
         Durability::None => None,
     };
-    Ok(Box::new(Shared { database, items, persist }))
+    Ok(Box::new(FjallStore { database, items, persist }))
 }
 
 #[derive(Clone)]
-struct Shared {
+struct FjallStore {
     database: Database,
     items: Keyspace,
     /// The sync mode for writes, or `None` if writes are not synced.
     persist: Option<PersistMode>,
 }
 
-impl Store for Shared {
+impl Store for FjallStore {
     fn session(&self) -> Box<dyn Session> {
         Box::new(self.clone())
     }
@@ -52,7 +52,7 @@ impl Store for Shared {
         for start in (0..count).step_by(LOAD_BATCH_SIZE as usize) {
             let mut batch = self.database.batch();
             for _ in start..count.min(start + LOAD_BATCH_SIZE) {
-                let request = requests.draw();
+                let request = requests.next_request();
                 batch.insert(&self.items, request.key, request.value);
             }
             batch.commit()?;
@@ -61,18 +61,18 @@ impl Store for Shared {
     }
 }
 
-impl Session for Shared {
+impl Session for FjallStore {
     fn run(&mut self, ops: &[Op<'_>], on_value: OnValue<'_>) -> StoreResult<Vec<bool>> {
         let found = match ops {
             [op] if op.is_write() => self.write_one(op, on_value).map(|it| vec![it]),
-            _ if ops.iter().any(Op::is_write) => self.write_all(ops, on_value),
+            _ if ops.iter().any(Op::is_write) => self.write_batch(ops, on_value),
             _ => ops.iter().map(|op| self.read(op, on_value)).collect(),
         };
         Ok(found?)
     }
 }
 
-impl Shared {
+impl FjallStore {
     fn sync(&self) -> Result<(), Error> {
         self.persist.map_or(Ok(()), |mode| self.database.persist(mode))
     }
@@ -91,7 +91,7 @@ impl Shared {
     }
 
     /// Runs `ops` as one batch. Reads do not see the writes of the same batch.
-    fn write_all(&self, ops: &[Op<'_>], on_value: OnValue<'_>) -> Result<Vec<bool>, Error> {
+    fn write_batch(&self, ops: &[Op<'_>], on_value: OnValue<'_>) -> Result<Vec<bool>, Error> {
         let mut batch = self.database.batch().durability(self.persist);
         let mut found = Vec::with_capacity(ops.len());
         for op in ops {

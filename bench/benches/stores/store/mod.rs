@@ -11,8 +11,8 @@ use std::hint::black_box;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use gridkv_bench::drivers::callers::{Calls, OwnedRequest, call};
-use gridkv_bench::drivers::{Failure, Measurement, Preparation, Target};
+use gridkv_bench::drivers::callers::{OwnedRequest, StoreClient, run_load};
+use gridkv_bench::drivers::{Measurement, Preparation, Target, TargetError};
 use gridkv_bench::options::{CallStyle, MeasureOptions};
 use gridkv_bench::record::RequestOutcome;
 use gridkv_bench::workload::{Generator, Operation, Workload};
@@ -101,52 +101,53 @@ impl StoreTarget {
         Self { name, open, options, workload, measure, store: None }
     }
 
-    fn failed(&self, error: impl std::fmt::Display) -> Failure {
-        Failure::Engine(format!("{}: {error}", self.name))
+    fn failure(&self, error: impl std::fmt::Display) -> TargetError {
+        TargetError::Engine(format!("{}: {error}", self.name))
     }
 
-    fn check(&self) -> Result<(), Failure> {
+    fn check_workload(&self) -> Result<(), TargetError> {
         let unsupported =
-            |reason: String| Err(Failure::Unsupported { target: self.name.to_owned(), reason });
+            |reason: String| Err(TargetError::Unsupported { target: self.name.to_owned(), reason });
         if self.workload.time_to_live.is_some() {
             return unsupported("it does not support expiry: omit --ttl".to_owned());
         }
-        let refused = self.workload.mix.parts().iter().find(|it| !is_supported(it.0));
+        let refused = self.workload.mix.shares().iter().find(|it| !is_supported(it.0));
         refused.map_or(Ok(()), |it| {
-            unsupported(format!("it does not support {}", self.workload.name_of(it.0)))
+            unsupported(format!("it does not support {}", self.workload.operation_name(it.0)))
         })
     }
 }
 
 impl Target for StoreTarget {
-    fn prepare(&mut self) -> Result<Preparation, Failure> {
-        self.rest();
-        self.check()?;
-        let store = (self.open)(&self.options).map_err(|error| self.failed(error))?;
+    fn prepare(&mut self) -> Result<Preparation, TargetError> {
+        self.release();
+        self.check_workload()?;
+        let store = (self.open)(&self.options).map_err(|error| self.failure(error))?;
         if self.measure.load {
             let count = self.workload.key_count;
-            let mut requests = self.workload.loading(0..count);
-            store.load(&mut requests, count).map_err(|error| self.failed(error))?;
+            let mut requests = self.workload.load_requests(0..count);
+            store.load(&mut requests, count).map_err(|error| self.failure(error))?;
         }
         self.store = Some(store);
         Ok(Preparation::default())
     }
 
-    fn measure(&mut self) -> Result<Measurement, Failure> {
+    fn measure(&mut self) -> Result<Measurement, TargetError> {
         if self.store.is_none() {
             self.prepare()?;
         }
         let store = self.store.as_ref().expect("prepared above");
         let is_batch = self.measure.engine.calls == CallStyle::Batch;
-        let calls =
-            |_| -> Box<dyn Calls> { Box::new(SessionCalls { session: store.session(), is_batch }) };
+        let calls = |_| -> Box<dyn StoreClient> {
+            Box::new(SessionCalls { session: store.session(), is_batch })
+        };
         let calls = (0..self.measure.threads).map(calls).collect();
         // The store has no dedicated CPU, so callers are unpinned unless `--client-cpus` is given.
         let cpus = self.measure.client_cpus.as_ref().map_or_else(BTreeSet::new, |it| it.0.clone());
-        call(calls, &self.workload, &self.measure, &cpus)
+        run_load(calls, &self.workload, &self.measure, &cpus)
     }
 
-    fn rest(&mut self) {
+    fn release(&mut self) {
         self.store = None;
     }
 }
@@ -161,22 +162,22 @@ struct SessionCalls {
     is_batch: bool,
 }
 
-impl Calls for SessionCalls {
-    fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
-        let ops: Vec<Op<'_>> = requests.iter().map(op).collect();
+impl StoreClient for SessionCalls {
+    fn execute(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
+        let ops: Vec<Op<'_>> = requests.iter().map(to_op).collect();
         let group_len = if self.is_batch { ops.len().max(1) } else { 1 };
-        let mut answers = Vec::with_capacity(ops.len());
+        let mut outcomes = Vec::with_capacity(ops.len());
         for group in ops.chunks(group_len) {
             match self.session.run(group, &mut touch) {
-                Ok(found) => answers.extend(found.into_iter().map(|it| Ok(answer(it)))),
-                Err(error) => answers.extend(group.iter().map(|_| Err(error.to_string()))),
+                Ok(found) => outcomes.extend(found.into_iter().map(|it| Ok(outcome(it)))),
+                Err(error) => outcomes.extend(group.iter().map(|_| Err(error.to_string()))),
             }
         }
-        answers
+        outcomes
     }
 }
 
-fn op(request: &OwnedRequest) -> Op<'_> {
+fn to_op(request: &OwnedRequest) -> Op<'_> {
     let OwnedRequest { operation, key, value, rows, .. } = request;
     match operation {
         Operation::Get => Op::Get(key),
@@ -191,8 +192,8 @@ fn op(request: &OwnedRequest) -> Op<'_> {
     }
 }
 
-fn answer(is_found: bool) -> RequestOutcome {
-    if is_found { RequestOutcome::Done } else { RequestOutcome::Missing }
+fn outcome(is_found: bool) -> RequestOutcome {
+    if is_found { RequestOutcome::Success } else { RequestOutcome::Miss }
 }
 
 /// Touches a value, as the minimum work that a caller would do with it.

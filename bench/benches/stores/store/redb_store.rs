@@ -35,44 +35,44 @@ pub(crate) fn open(options: &StoreOptions) -> StoreResult<Box<dyn Store>> {
             (builder.create_with_backend(InMemoryBackend::new())?, RedbDurability::None)
         }
     };
-    let shared = Shared { database: Arc::new(database), durability, commits: Arc::default() };
+    let store = RedbStore { database: Arc::new(database), durability, commits: Arc::default() };
     // Create the table: opening a table for reading fails if it was never opened for writing.
-    shared.write(|_| Ok(()))?;
-    Ok(Box::new(shared))
+    store.write(|_| Ok(()))?;
+    Ok(Box::new(store))
 }
 
 #[derive(Clone)]
-struct Shared {
+struct RedbStore {
     database: Arc<Database>,
     durability: RedbDurability,
     /// The commit counter. A view taken at a different count is stale.
     commits: Arc<AtomicU64>,
 }
 
-impl Shared {
+impl RedbStore {
     fn write<T>(
         &self,
         work: impl FnOnce(&mut Table<'_, Bytes, Bytes>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let mut transaction: WriteTransaction = self.database.begin_write()?;
         transaction.set_durability(self.durability)?;
-        let done = work(&mut transaction.open_table(TABLE)?)?;
+        let result = work(&mut transaction.open_table(TABLE)?)?;
         transaction.commit()?;
         self.commits.fetch_add(1, Ordering::Release);
-        Ok(done)
+        Ok(result)
     }
 }
 
-impl Store for Shared {
+impl Store for RedbStore {
     fn session(&self) -> Box<dyn Session> {
-        Box::new(RedbSession { shared: self.clone(), view: None })
+        Box::new(RedbSession { store: self.clone(), view: None })
     }
 
     fn load(&self, requests: &mut Generator, count: u64) -> StoreResult<()> {
         for start in (0..count).step_by(LOAD_BATCH_SIZE as usize) {
             self.write(|table| {
                 for _ in start..count.min(start + LOAD_BATCH_SIZE) {
-                    let request = requests.draw();
+                    let request = requests.next_request();
                     table.insert(request.key, request.value)?;
                 }
                 Ok(())
@@ -83,17 +83,17 @@ impl Store for Shared {
 }
 
 struct RedbSession {
-    shared: Shared,
+    store: RedbStore,
     /// The cached view and the commit count at which it was taken.
     view: Option<(u64, ReadOnlyTable<Bytes, Bytes>)>,
 }
 
 impl RedbSession {
     fn view(&mut self) -> Result<&ReadOnlyTable<Bytes, Bytes>, Error> {
-        let commits = self.shared.commits.load(Ordering::Acquire);
+        let commits = self.store.commits.load(Ordering::Acquire);
         if self.view.as_ref().is_none_or(|it| it.0 != commits) {
             self.view = None;
-            let table = self.shared.database.begin_read()?.open_table(TABLE)?;
+            let table = self.store.database.begin_read()?.open_table(TABLE)?;
             self.view = Some((commits, table));
         }
         Ok(&self.view.as_ref().expect("the view was just refreshed").1)
@@ -102,14 +102,14 @@ impl RedbSession {
 
 impl Session for RedbSession {
     fn run(&mut self, ops: &[Op<'_>], on_value: OnValue<'_>) -> StoreResult<Vec<bool>> {
-        let done: Result<Vec<bool>, Error> = if ops.iter().any(Op::is_write) {
+        let result: Result<Vec<bool>, Error> = if ops.iter().any(Op::is_write) {
             // A stale view would prevent page reuse.
             self.view = None;
-            self.shared.write(|table| ops.iter().map(|op| write(table, op, on_value)).collect())
+            self.store.write(|table| ops.iter().map(|op| write(table, op, on_value)).collect())
         } else {
             self.view().and_then(|table| ops.iter().map(|op| read(table, op, on_value)).collect())
         };
-        Ok(done?)
+        Ok(result?)
     }
 }
 

@@ -30,8 +30,8 @@ use std::time::Duration;
 use gridkv_core::resp::encode_command;
 use socket2::{SockAddr, Socket, Type};
 
-use super::tls::{Tls, Trust};
-use crate::drivers::Failure;
+use super::tls::{TlsConnector, Trust};
+use crate::drivers::TargetError;
 
 /// The environment variable that supplies the password if the address has none.
 pub const PASSWORD_VARIABLE: &str = "GRIDKV_BENCH_PASSWORD";
@@ -51,20 +51,20 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// Resolves `HOST:PORT` to an endpoint.
-    pub(super) fn at(server: &str) -> Result<Self, Failure> {
+    pub(super) fn tcp(server: &str) -> Result<Self, TargetError> {
         let host = server.rsplit_once(':').map_or(server, |it| it.0);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         Ok(Self { address: resolve(server)?.into(), host })
     }
 
-    fn at_path(path: &str) -> io::Result<Self> {
+    fn unix(path: &str) -> io::Result<Self> {
         Ok(Self { address: SockAddr::unix(path)?, host: String::new() })
     }
 
     /// Opens a blocking connection.
-    pub(super) fn connect(&self, time_max: Duration) -> io::Result<Socket> {
+    pub(super) fn connect(&self, timeout: Duration) -> io::Result<Socket> {
         let socket = Socket::new(self.address.domain(), Type::STREAM, None)?;
-        socket.connect_timeout(&self.address, time_max)?;
+        socket.connect_timeout(&self.address, timeout)?;
         Ok(socket)
     }
 
@@ -85,18 +85,18 @@ impl Endpoint {
 pub(super) struct Address {
     pub(super) protocol: Protocol,
     pub(super) endpoints: Vec<Endpoint>,
-    pub(super) tls: Option<Tls>,
+    pub(super) tls: Option<TlsConnector>,
     /// Additional servers whose CPU time is counted.
     pub(super) peers: Vec<SocketAddr>,
     /// Number of replicas that a write waits for.
-    pub(super) wait: Option<u32>,
+    pub(super) wait_replicas: Option<u32>,
     /// The commands sent first on each new connection.
-    pub(super) greeting: Vec<Vec<u8>>,
+    pub(super) handshake: Vec<Vec<u8>>,
     pub(super) readiness: Readiness,
     /// Enables routing by slot. `None` decides by the type of server.
-    pub(super) follows_slots: Option<bool>,
+    pub(super) slot_routing: Option<bool>,
     /// The endpoint index of each slot; empty unless requests are routed by slot.
-    pub(super) owners: Vec<u16>,
+    pub(super) slot_owners: Vec<u16>,
 }
 
 /// The servers that accept clients, stored as a bitmap of those that do not. Initially all do.
@@ -106,9 +106,9 @@ pub struct Readiness(Arc<AtomicU32>);
 impl Readiness {
     /// Marks server `index` (0 to 31) as ready or not. Connections to a server that is not ready
     /// close once their replies have arrived, and are replaced by connections to other servers.
-    pub fn set(&self, number: usize, is_ready: bool) {
-        assert!(number < 32, "at most 32 servers can be tracked");
-        let bit = 1 << number;
+    pub fn set(&self, index: usize, is_ready: bool) {
+        assert!(index < 32, "at most 32 servers can be tracked");
+        let bit = 1 << index;
         if is_ready {
             self.0.fetch_and(!bit, Ordering::Relaxed);
         } else {
@@ -116,8 +116,8 @@ impl Readiness {
         }
     }
 
-    pub(super) fn is_set(&self, number: usize) -> bool {
-        number >= 32 || self.0.load(Ordering::Relaxed) & (1 << number) == 0
+    pub(super) fn is_ready(&self, index: usize) -> bool {
+        index >= 32 || self.0.load(Ordering::Relaxed) & (1 << index) == 0
     }
 }
 
@@ -130,33 +130,34 @@ struct UrlOptions {
     peers: Vec<SocketAddr>,
     ca: Option<String>,
     is_insecure: bool,
-    follows_slots: Option<bool>,
+    slot_routing: Option<bool>,
 }
 
 impl Address {
     /// Parses `url` and resolves its host names.
-    pub(super) fn parse(url: &str) -> Result<Self, Failure> {
-        let wrong = |reason: &str| resolve_failure(url, reason);
-        let (scheme, rest) = url.split_once("://").ok_or_else(|| wrong("the URL has no scheme"))?;
+    pub(super) fn parse(url: &str) -> Result<Self, TargetError> {
+        let invalid = |reason: &str| resolve_error(url, reason);
+        let (scheme, rest) =
+            url.split_once("://").ok_or_else(|| invalid("the URL has no scheme"))?;
         let (servers, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (user, servers) = match servers.rsplit_once('@') {
             Some((user, servers)) => (Some(user), servers),
             None => (None, servers),
         };
-        let url_options = UrlOptions::parse(url, query)?;
+        let options = UrlOptions::parse(url, query)?;
         let endpoints = servers.split(',').map(|server| match scheme {
-            "unix" => Endpoint::at_path(server).map_err(|error| wrong(&error.to_string())),
-            _ => Endpoint::at(server),
+            "unix" => Endpoint::unix(server).map_err(|error| invalid(&error.to_string())),
+            _ => Endpoint::tcp(server),
         });
         let endpoints: Vec<Endpoint> = endpoints.collect::<Result<_, _>>()?;
         let is_tls = scheme == "resps";
-        if !is_tls && (url_options.ca.is_some() || url_options.is_insecure) {
-            return Err(wrong("ca= and insecure= are options of resps://"));
+        if !is_tls && (options.ca.is_some() || options.is_insecure) {
+            return Err(invalid("ca= and insecure= are options of resps://"));
         }
         if scheme == "memcached" && (user.is_some() || !query.is_empty()) {
-            return Err(wrong("memcached:// takes no options"));
+            return Err(invalid("memcached:// takes no options"));
         }
-        let trust = match (url_options.is_insecure, &url_options.ca) {
+        let trust = match (options.is_insecure, &options.ca) {
             (true, _) => Trust::AnyCertificate,
             (false, Some(file)) => Trust::File(file.clone()),
             (false, None) => Trust::System,
@@ -164,28 +165,31 @@ impl Address {
         Ok(Self {
             protocol: if scheme == "memcached" { Protocol::Memcached } else { Protocol::Resp },
             endpoints,
-            tls: is_tls.then(|| Tls::new(&trust)).transpose().map_err(|reason| wrong(&reason))?,
-            greeting: greeting(user, &url_options),
-            peers: url_options.peers,
-            wait: url_options.wait,
+            tls: is_tls
+                .then(|| TlsConnector::new(&trust))
+                .transpose()
+                .map_err(|reason| invalid(&reason))?,
+            handshake: handshake_commands(user, &options),
+            peers: options.peers,
+            wait_replicas: options.wait,
             readiness: Readiness::default(),
-            follows_slots: url_options.follows_slots,
-            owners: Vec::new(),
+            slot_routing: options.slot_routing,
+            slot_owners: Vec::new(),
         })
     }
 
     pub(super) fn routes_by_slot(&self) -> bool {
-        !self.owners.is_empty()
+        !self.slot_owners.is_empty()
     }
 
     /// Returns the number of servers that a connection can fail over between, including its current
     /// one.
-    pub(super) fn alternative_count(&self) -> usize {
+    pub(super) fn failover_count(&self) -> usize {
         if self.routes_by_slot() { 1 } else { self.endpoints.len() }
     }
 
     /// Finds the endpoint for an address reported by a cluster, which may omit the host.
-    pub(super) fn endpoint_at(&self, host: &str, port: u16) -> Option<usize> {
+    pub(super) fn find_endpoint(&self, host: &str, port: u16) -> Option<usize> {
         self.endpoints.iter().position(|endpoint| {
             (host.is_empty() || endpoint.host == host)
                 && endpoint.address.as_socket().is_some_and(|it| it.port() == port)
@@ -200,35 +204,35 @@ impl Address {
 }
 
 impl UrlOptions {
-    fn parse(url: &str, query: &str) -> Result<Self, Failure> {
-        let mut url_options = Self::default();
+    fn parse(url: &str, query: &str) -> Result<Self, TargetError> {
+        let mut options = Self::default();
         for option in query.split('&').filter(|it| !it.is_empty()) {
-            let wrong = || {
+            let invalid = || {
                 let known =
                     "expected resp=3, consistency=, slots=, wait=, peers=, ca= or insecure=yes";
-                resolve_failure(url, &format!("invalid target option `{option}`: {known}"))
+                resolve_error(url, &format!("invalid target option `{option}`: {known}"))
             };
-            let (name, value) = option.split_once('=').ok_or_else(wrong)?;
+            let (name, value) = option.split_once('=').ok_or_else(invalid)?;
             match (name, value) {
                 ("peers", _) => {
                     for peer in value.split(',') {
-                        url_options.peers.push(resolve(peer)?);
+                        options.peers.push(resolve(peer)?);
                     }
                 }
-                ("wait", _) => url_options.wait = Some(value.parse().map_err(|_| wrong())?),
-                ("consistency", _) => url_options.consistency = Some(value.to_owned()),
-                ("resp", "2" | "3") => url_options.is_resp3 = value == "3",
-                ("slots", "yes" | "no") => url_options.follows_slots = Some(value == "yes"),
-                ("ca", _) => url_options.ca = Some(value.to_owned()),
-                ("insecure", "yes") => url_options.is_insecure = true,
-                _ => return Err(wrong()),
+                ("wait", _) => options.wait = Some(value.parse().map_err(|_| invalid())?),
+                ("consistency", _) => options.consistency = Some(value.to_owned()),
+                ("resp", "2" | "3") => options.is_resp3 = value == "3",
+                ("slots", "yes" | "no") => options.slot_routing = Some(value == "yes"),
+                ("ca", _) => options.ca = Some(value.to_owned()),
+                ("insecure", "yes") => options.is_insecure = true,
+                _ => return Err(invalid()),
             }
         }
-        Ok(url_options)
+        Ok(options)
     }
 }
 
-fn greeting(user: Option<&str>, url_options: &UrlOptions) -> Vec<Vec<u8>> {
+fn handshake_commands(user: Option<&str>, options: &UrlOptions) -> Vec<Vec<u8>> {
     let credentials = user.unwrap_or_default();
     let (user, password) = credentials.split_once(':').unwrap_or(("", credentials));
     let from_environment = || std::env::var(PASSWORD_VARIABLE).unwrap_or_default();
@@ -239,7 +243,7 @@ fn greeting(user: Option<&str>, url_options: &UrlOptions) -> Vec<Vec<u8>> {
         encode_command(&mut bytes, &arguments.iter().map(|it| it.as_bytes()).collect::<Vec<_>>());
         commands.push(bytes);
     };
-    match (url_options.is_resp3, user, password.as_str()) {
+    match (options.is_resp3, user, password.as_str()) {
         (true, _, "") => push(&["HELLO", "3"]),
         (true, "", password) => push(&["HELLO", "3", "AUTH", "default", password]),
         (true, user, password) => push(&["HELLO", "3", "AUTH", user, password]),
@@ -247,20 +251,20 @@ fn greeting(user: Option<&str>, url_options: &UrlOptions) -> Vec<Vec<u8>> {
         (false, "", password) => push(&["AUTH", password]),
         (false, user, password) => push(&["AUTH", user, password]),
     }
-    if let Some(level) = url_options.consistency.as_deref() {
+    if let Some(level) = options.consistency.as_deref() {
         push(&["GRIDKV", "CONSISTENCY", level]);
     }
     commands
 }
 
-fn resolve(host_and_port: &str) -> Result<SocketAddr, Failure> {
-    let failed = |source| Failure::Resolve { target: host_and_port.to_owned(), source };
-    let mut found = host_and_port.to_socket_addrs().map_err(failed)?;
-    found.next().ok_or_else(|| resolve_failure(host_and_port, "the name resolves to no address"))
+fn resolve(host_and_port: &str) -> Result<SocketAddr, TargetError> {
+    let failed = |source| TargetError::Resolve { target: host_and_port.to_owned(), source };
+    let mut addresses = host_and_port.to_socket_addrs().map_err(failed)?;
+    addresses.next().ok_or_else(|| resolve_error(host_and_port, "the name resolves to no address"))
 }
 
-fn resolve_failure(target: &str, reason: &str) -> Failure {
-    Failure::Resolve {
+fn resolve_error(target: &str, reason: &str) -> TargetError {
+    TargetError::Resolve {
         target: crate::options::mask_url_passwords(target),
         source: io::Error::other(reason.to_owned()),
     }
@@ -270,8 +274,8 @@ fn resolve_failure(target: &str, reason: &str) -> Failure {
 mod tests {
     use super::*;
 
-    fn greetings(url: &str) -> Vec<String> {
-        let commands = Address::parse(url).unwrap().greeting;
+    fn handshake(url: &str) -> Vec<String> {
+        let commands = Address::parse(url).unwrap().handshake;
         let words = |bytes: Vec<u8>| {
             let text = String::from_utf8(bytes).unwrap();
             let lines: Vec<&str> =
@@ -288,11 +292,11 @@ mod tests {
                 .unwrap();
         assert_eq!(address.name(), "127.0.0.1:1,[::1]:4");
         assert_eq!(address.endpoints[1].host, "::1");
-        assert_eq!((address.wait, address.peers.len()), (Some(1), 2));
+        assert_eq!((address.wait_replicas, address.peers.len()), (Some(1), 2));
         assert!(address.tls.is_none());
         let address = Address::parse("unix:///run/a.sock,/run/b.sock?resp=3").unwrap();
         assert_eq!(address.name(), "/run/a.sock,/run/b.sock");
-        assert_eq!(address.greeting.len(), 1);
+        assert_eq!(address.handshake.len(), 1);
         for url in [
             "resp://127.0.0.1:1?x=1",
             "resp://127.0.0.1:1?wait",
@@ -309,14 +313,14 @@ mod tests {
 
     #[test]
     fn greeting_reflects_the_address_options() {
-        assert!(greetings("resp://127.0.0.1:1").is_empty());
-        assert_eq!(greetings("resp://:secret@127.0.0.1:1"), ["AUTH secret"]);
-        assert_eq!(greetings("resp://me:s:e@127.0.0.1:1"), ["AUTH me s:e"]);
+        assert!(handshake("resp://127.0.0.1:1").is_empty());
+        assert_eq!(handshake("resp://:secret@127.0.0.1:1"), ["AUTH secret"]);
+        assert_eq!(handshake("resp://me:s:e@127.0.0.1:1"), ["AUTH me s:e"]);
         assert_eq!(
-            greetings("resp://me:secret@127.0.0.1:1?resp=3&consistency=all"),
+            handshake("resp://me:secret@127.0.0.1:1?resp=3&consistency=all"),
             ["HELLO 3 AUTH me secret", "GRIDKV CONSISTENCY all"]
         );
-        assert_eq!(greetings("resp://secret@127.0.0.1:1?resp=3"), ["HELLO 3 AUTH default secret"]);
+        assert_eq!(handshake("resp://secret@127.0.0.1:1?resp=3"), ["HELLO 3 AUTH default secret"]);
     }
 
     #[test]

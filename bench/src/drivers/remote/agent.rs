@@ -23,13 +23,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::address::Endpoint;
-use super::{RemoteTarget, Round, WATCH_INTERVAL};
-use crate::drivers::Failure;
+use super::{POLL_INTERVAL, PhaseResult, RemoteTarget};
+use crate::drivers::TargetError;
 use crate::options::MeasureOptions;
-use crate::pace::ThreadShare;
+use crate::pace::LoadShare;
 use crate::record::Recorder;
-use crate::timeline::{SentBucket, Timeline};
-use crate::{interrupt, live, text};
+use crate::timeline::{Timeline, WireBucket};
+use crate::{error_text, interrupt, live};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -63,7 +63,7 @@ struct Job {
 #[derive(Serialize, Deserialize)]
 struct AgentResult {
     recorder: Recorder,
-    buckets: Vec<SentBucket>,
+    buckets: Vec<WireBucket>,
     window: Duration,
     partial: Option<String>,
     busy_share: f64,
@@ -89,27 +89,28 @@ fn send(mut stream: &TcpStream, message: &impl Serialize) -> io::Result<()> {
 fn receive<T: DeserializeOwned>(
     stream: &TcpStream,
     bytes_max: u64,
-    time: Duration,
+    timeout: Duration,
 ) -> io::Result<T> {
-    let begun_at = Instant::now();
+    let started_at = Instant::now();
     let mut input = BufReader::new(stream.take(bytes_max));
     let mut line = Vec::new();
     let mut interrupted_at = None;
     stream.set_read_timeout(Some(READ_POLL_INTERVAL))?;
     while line.last() != Some(&b'\n') {
         interrupted_at = interrupted_at.or_else(|| interrupt::is_set().then(Instant::now));
-        if begun_at.elapsed() > time || interrupted_at.is_some_and(|it| it.elapsed() > JOB_TIMEOUT)
+        if started_at.elapsed() > timeout
+            || interrupted_at.is_some_and(|it| it.elapsed() > JOB_TIMEOUT)
         {
             return Err(io::Error::other("timed out waiting for a message"));
         }
-        let piece = match input.fill_buf() {
+        let chunk = match input.fill_buf() {
             Ok([]) => return Err(io::Error::other("the connection was closed")),
-            Ok(piece) => piece,
+            Ok(chunk) => chunk,
             Err(error) if matches!(error.kind(), Interrupted | WouldBlock) => continue,
             Err(error) => return Err(error),
         };
-        line.extend_from_slice(piece);
-        let len = piece.len();
+        line.extend_from_slice(chunk);
+        let len = chunk.len();
         input.consume(len);
     }
     Ok(serde_json::from_slice(&line)?)
@@ -129,7 +130,7 @@ pub fn serve(address: SocketAddr, on_listening: impl FnOnce(SocketAddr)) -> Resu
     on_listening(listener.local_addr().map_err(failed)?);
     while !interrupt::is_set() {
         let Ok((stream, peer)) = listener.accept() else {
-            thread::sleep(WATCH_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
             continue;
         };
         if let Err(reason) = run_job(&stream, &token) {
@@ -142,7 +143,7 @@ pub fn serve(address: SocketAddr, on_listening: impl FnOnce(SocketAddr)) -> Resu
 }
 
 fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
-    stream.set_write_timeout(Some(READY_TIMEOUT)).map_err(text)?;
+    stream.set_write_timeout(Some(READY_TIMEOUT)).map_err(error_text)?;
     let job: Job =
         receive(stream, JOB_BYTES_MAX, JOB_TIMEOUT).map_err(|_| "did not receive a valid job")?;
     if !constant_time_eq::constant_time_eq(job.token.as_bytes(), token.as_bytes()) {
@@ -156,12 +157,12 @@ fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
     }
     let options = MeasureOptions::from_arguments(&job.arguments)?;
     let workload = options.workload.workload()?;
-    let mut target = RemoteTarget::open(&job.url, workload, options).map_err(text)?;
-    target.machine = ThreadShare { thread: job.index, thread_count: job.count };
+    let mut target = RemoteTarget::open(&job.url, workload, options).map_err(error_text)?;
+    target.agent_share = LoadShare { index: job.index, count: job.count };
     live::set_target(&crate::options::mask_url_passwords(&job.url));
     let is_cancelled = AtomicBool::new(false);
-    let round = thread::scope(|scope| {
-        let begin = || {
+    let phase = thread::scope(|scope| {
+        let await_start = || {
             send(stream, &Ok::<_, String>(()))?;
             receive::<String>(stream, JOB_BYTES_MAX, READY_TIMEOUT)?;
             stream.set_read_timeout(None)?;
@@ -172,27 +173,27 @@ fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
             });
             Ok(())
         };
-        let round = target.generate(&is_cancelled, &begin);
+        let phase = target.run_load(&is_cancelled, &await_start);
         // Wake the watcher thread. If this fails, the closed connection has already woken it.
         let _ = stream.shutdown(Shutdown::Read);
-        round
+        phase
     });
-    let round = round.map_err(text)?;
-    let share = AgentResult {
-        recorder: round.recorder,
-        buckets: round.timeline.export(),
-        window: round.window,
-        partial: round.failure.map(text).or_else(interrupt::reason),
-        busy_share: round.busy_share,
-        starved_share: round.starved_share,
+    let phase = phase.map_err(error_text)?;
+    let result = AgentResult {
+        recorder: phase.recorder,
+        buckets: phase.timeline.export(),
+        window: phase.window,
+        partial: phase.failure.map(error_text).or_else(interrupt::reason),
+        busy_share: phase.busy_share,
+        starved_share: phase.starved_share,
     };
-    send(stream, &Ok::<_, String>(share)).map_err(text)
+    send(stream, &Ok::<_, String>(result)).map_err(error_text)
 }
 
 /// Runs the load on `target` from the configured agents, and merges their results.
-pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
+pub(super) fn run_load(target: &RemoteTarget) -> Result<PhaseResult, TargetError> {
     let options = &target.options;
-    let failed = |index: usize, reason: String| Failure::Agent {
+    let failed = |index: usize, reason: String| TargetError::Agent {
         agent: options.agents[index].clone(),
         reason,
     };
@@ -206,39 +207,41 @@ pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
     let duration = options.time_limit();
     let result_timeout = duration
         .map_or(Duration::MAX, |it| options.warmup + it + options.reply_timeout + READY_TIMEOUT);
-    let (shares, server) = thread::scope(|scope| {
+    let (results, server) = thread::scope(|scope| {
         let read_result = |stream| -> Result<AgentResult, String> {
-            receive(stream, RESULT_BYTES_MAX, result_timeout).map_err(text)?
+            receive(stream, RESULT_BYTES_MAX, result_timeout).map_err(error_text)?
         };
         let threads: Vec<_> =
             streams.iter().map(|it| scope.spawn(move || read_result(it))).collect();
         let is_running =
             || !interrupt::is_set() && !threads.iter().all(thread::ScopedJoinHandle::is_finished);
-        let server = target.observe(measure_at, duration, is_running);
+        let server = target.sample_server_cpu(measure_at, duration, is_running);
         while is_running() {
-            thread::sleep(WATCH_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
         }
         // After a signal, this makes the agents send their partial results. Otherwise they have
         // already finished.
         streams.iter().for_each(|it| drop(it.shutdown(Shutdown::Write)));
-        let shares = threads.into_iter().map(|it| it.join().expect("a reader does not panic"));
-        (shares.collect::<Vec<_>>(), server)
+        let results = threads.into_iter().map(|it| it.join().expect("a reader does not panic"));
+        (results.collect::<Vec<_>>(), server)
     });
-    let mut round = Round { server, ..Round::new(Vec::new(), Timeline::new(measure_at), None) };
-    for (index, share) in shares.into_iter().enumerate() {
-        let share = share.map_err(|reason| failed(index, reason))?;
+    let mut phase =
+        PhaseResult { server, ..PhaseResult::new(Vec::new(), Timeline::new(measure_at), None) };
+    for (index, result) in results.into_iter().enumerate() {
+        let result = result.map_err(|reason| failed(index, reason))?;
         let operation_count = target.workload.operation_names().len();
-        if share.recorder.by_operation().any(|(operation, _)| operation >= operation_count) {
+        if result.recorder.by_operation().any(|(operation, _)| operation >= operation_count) {
             return Err(failed(index, "it ran a different workload".to_owned()));
         }
-        round.recorder.add(&share.recorder);
-        round.timeline.import(&share.buckets);
-        round.window = round.window.max(share.window);
-        round.failure = round.failure.or_else(|| share.partial.map(|reason| failed(index, reason)));
-        round.busy_share = round.busy_share.max(share.busy_share);
-        round.starved_share = round.starved_share.max(share.starved_share);
+        phase.recorder.merge(&result.recorder);
+        phase.timeline.import(&result.buckets);
+        phase.window = phase.window.max(result.window);
+        phase.failure =
+            phase.failure.or_else(|| result.partial.map(|reason| failed(index, reason)));
+        phase.busy_share = phase.busy_share.max(result.busy_share);
+        phase.starved_share = phase.starved_share.max(result.starved_share);
     }
-    Ok(round)
+    Ok(phase)
 }
 
 /// Sends the job to an agent, and returns the connection once the agent is ready to start.
@@ -248,11 +251,11 @@ fn submit_job(target: &RemoteTarget, index: usize) -> Result<TcpStream, String> 
         token: token()?,
         version: VERSION.to_owned(),
         url: target.url.clone(),
-        arguments: target.options.arguments(),
+        arguments: target.options.to_arguments(),
         index,
         count: agents.len(),
     };
-    let mut addresses = agents[index].to_socket_addrs().map_err(text)?;
+    let mut addresses = agents[index].to_socket_addrs().map_err(error_text)?;
     let address = addresses.next().ok_or("the name resolves to no address")?;
     let is_local =
         |server: &Endpoint| server.address.as_socket().is_none_or(|it| it.ip().is_loopback());
@@ -262,8 +265,8 @@ fn submit_job(target: &RemoteTarget, index: usize) -> Result<TcpStream, String> 
             target.address.name()
         ));
     }
-    let stream = TcpStream::connect_timeout(&address, JOB_TIMEOUT).map_err(text)?;
-    stream.set_nodelay(true).and_then(|()| send(&stream, &job)).map_err(text)?;
-    receive::<Result<(), String>>(&stream, JOB_BYTES_MAX, READY_TIMEOUT).map_err(text)??;
+    let stream = TcpStream::connect_timeout(&address, JOB_TIMEOUT).map_err(error_text)?;
+    stream.set_nodelay(true).and_then(|()| send(&stream, &job)).map_err(error_text)?;
+    receive::<Result<(), String>>(&stream, JOB_BYTES_MAX, READY_TIMEOUT).map_err(error_text)??;
     Ok(stream)
 }

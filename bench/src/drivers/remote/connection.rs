@@ -21,7 +21,7 @@ use super::address::{Address, Endpoint, Protocol};
 use super::encode::{encode, encode_set, encode_wait};
 use super::memcached;
 use super::tls::Stream;
-use crate::workload::{CustomCommand, Generator, Operation, Pick};
+use crate::workload::{CustomCommand, Generator, Operation, RequestSpec};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -32,7 +32,7 @@ const INPUT_BYTES: usize = 64 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// A command of the handshake.
-    Greeting,
+    Handshake,
     /// The `ASKING` that precedes a request for a migrating slot.
     Asking,
     /// A request that needs a single command.
@@ -45,36 +45,36 @@ pub(super) enum Stage {
 
 /// A request that awaits its reply.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sent {
+pub(super) struct InFlight {
     /// The intended start time.
     pub(super) started_at: Instant,
     pub(super) sent_at: Instant,
-    pub(super) pick: Pick,
+    pub(super) spec: RequestSpec,
     pub(super) stage: Stage,
     /// Number of times that the request has been redirected.
     pub(super) redirect_count: u8,
 }
 
-impl Sent {
+impl InFlight {
     /// Creates the entry for a workload request, or for the read half of a read-modify-write.
     #[inline]
-    pub(super) fn new(pick: Pick, started_at: Instant, sent_at: Instant) -> Self {
-        let is_first_half = pick.operation == Operation::ReadModifyWrite;
+    pub(super) fn new(spec: RequestSpec, started_at: Instant, sent_at: Instant) -> Self {
+        let is_first_half = spec.operation == Operation::ReadModifyWrite;
         let stage = if is_first_half { Stage::Read } else { Stage::Single };
-        Self { started_at, sent_at, pick, stage, redirect_count: 0 }
+        Self { started_at, sent_at, spec, stage, redirect_count: 0 }
     }
 
     /// Returns true if this is a workload request rather than protocol overhead.
-    pub(super) fn is_counted(&self) -> bool {
-        !matches!(self.stage, Stage::Greeting | Stage::Asking)
+    pub(super) fn is_workload(&self) -> bool {
+        !matches!(self.stage, Stage::Handshake | Stage::Asking)
     }
 
     fn is_write(&self) -> bool {
         match self.stage {
-            Stage::Greeting | Stage::Asking | Stage::Read => false,
+            Stage::Handshake | Stage::Asking | Stage::Read => false,
             Stage::Write => true,
             Stage::Single => !matches!(
-                self.pick.operation,
+                self.spec.operation,
                 Operation::Get | Operation::Scan | Operation::Exists | Operation::Command(_)
             ),
         }
@@ -82,11 +82,11 @@ impl Sent {
 }
 
 /// The result of [`Connection::receive`].
-pub(super) enum Received {
-    Bytes,
-    Nothing,
+pub(super) enum ReadResult {
+    Data,
+    WouldBlock,
     /// The connection has closed, for the given reason.
-    End(String),
+    Closed(String),
 }
 
 pub(super) struct Connection {
@@ -95,7 +95,7 @@ pub(super) struct Connection {
     /// The index of the server in the target's address.
     pub(super) endpoint: usize,
     /// The requests in flight, oldest first.
-    pub(super) in_flight: VecDeque<Sent>,
+    pub(super) in_flight: VecDeque<InFlight>,
     /// True while the non-blocking connect is in progress.
     pub(super) is_connecting: bool,
     /// True once any reply has arrived.
@@ -107,22 +107,22 @@ pub(super) struct Connection {
     address: Arc<Address>,
     commands: Arc<[CustomCommand]>,
     /// True if the reply to the oldest write has arrived, but the reply to its `WAIT` has not.
-    is_front_written: bool,
+    expects_wait_reply: bool,
     /// True if the next reply belongs to the `WAIT` after a rejected write, and must be discarded.
-    skips_reply: bool,
+    discards_next_reply: bool,
     output: Vec<u8>,
     written: usize,
     scanner: ReplyScanner,
     input: Vec<u8>,
     /// Bytes of `input` before this offset have been consumed.
-    taken: usize,
+    consumed: usize,
     /// Bytes of `input` from this offset on are free.
     filled: usize,
 }
 
 impl Connection {
     /// Connects to one of the servers, blocking until the connection is established.
-    pub(super) fn open(
+    pub(super) fn connect(
         address: &Arc<Address>,
         commands: &Arc<[CustomCommand]>,
         endpoint: usize,
@@ -133,7 +133,7 @@ impl Connection {
     }
 
     /// Starts a non-blocking connect to one of the servers.
-    pub(super) fn start(
+    pub(super) fn start_connect(
         address: &Arc<Address>,
         commands: &Arc<[CustomCommand]>,
         endpoint: usize,
@@ -172,41 +172,43 @@ impl Connection {
             awaits_writable: false,
             address: Arc::clone(address),
             commands: Arc::clone(commands),
-            is_front_written: false,
-            skips_reply: false,
+            expects_wait_reply: false,
+            discards_next_reply: false,
             output: Vec::new(),
             written: 0,
             scanner: ReplyScanner::new(),
             input: vec![0; INPUT_BYTES],
-            taken: 0,
+            consumed: 0,
             filled: 0,
         };
-        for command in &address.greeting {
+        for command in &address.handshake {
             connection.output.extend_from_slice(command);
-            let sent = Sent { stage: Stage::Greeting, ..Sent::new(Pick::NONE, now, now) };
-            connection.in_flight.push_back(sent);
+            let entry =
+                InFlight { stage: Stage::Handshake, ..InFlight::new(RequestSpec::NONE, now, now) };
+            connection.in_flight.push_back(entry);
         }
         Ok(connection)
     }
 
     /// Returns true if requests may be pushed.
     pub(super) fn is_usable(&self) -> bool {
-        let is_greeted = self.in_flight.front().is_none_or(|it| it.stage != Stage::Greeting);
-        !self.is_connecting && is_greeted
+        let is_handshake_done =
+            self.in_flight.front().is_none_or(|it| it.stage != Stage::Handshake);
+        !self.is_connecting && is_handshake_done
     }
 
     /// Checks the result of a non-blocking connect after epoll has reported its completion.
-    pub(super) fn finish_connecting(&mut self) -> io::Result<()> {
+    pub(super) fn finish_connect(&mut self) -> io::Result<()> {
         self.is_connecting = false;
         sockopt::socket_error(&self.stream.socket)?.map_err(io::Error::from)
     }
 
     /// Appends a request, to be sent by [`Connection::flush`].
     #[inline(always)]
-    pub(super) fn push(&mut self, sent: Sent, requests: &mut Generator) {
-        let (request, out) = (requests.request(sent.pick), &mut self.output);
+    pub(super) fn push(&mut self, entry: InFlight, generator: &mut Generator) {
+        let (request, out) = (generator.build_request(entry.spec), &mut self.output);
         let (key, value, time_to_live) = (request.key, request.value, request.time_to_live);
-        match (self.address.protocol, sent.stage) {
+        match (self.address.protocol, entry.stage) {
             (_, Stage::Asking) => out.extend_from_slice(b"*1\r\n$6\r\nASKING\r\n"),
             (Protocol::Resp, Stage::Write) => encode_set(out, key, value, time_to_live),
             (Protocol::Memcached, Stage::Write) => {
@@ -215,18 +217,18 @@ impl Connection {
             (Protocol::Resp, _) => encode(out, &request, &self.commands),
             (Protocol::Memcached, _) => memcached::encode(out, &request),
         }
-        if let Some(replicas) = self.address.wait.filter(|_| sent.is_write()) {
+        if let Some(replicas) = self.address.wait_replicas.filter(|_| entry.is_write()) {
             encode_wait(&mut self.output, replicas);
         }
-        self.in_flight.push_back(sent);
+        self.in_flight.push_back(entry);
     }
 
     /// Sets the start time of the last `count` requests, which form one batch.
     #[inline]
-    pub(super) fn start_batch(&mut self, count: usize, now: Instant) {
-        for sent in self.in_flight.iter_mut().rev().take(count) {
-            sent.started_at = now;
-            sent.sent_at = now;
+    pub(super) fn stamp_batch(&mut self, count: usize, now: Instant) {
+        for entry in self.in_flight.iter_mut().rev().take(count) {
+            entry.started_at = now;
+            entry.sent_at = now;
         }
     }
 
@@ -258,17 +260,17 @@ impl Connection {
 
     /// Performs one read from the socket.
     #[inline]
-    pub(super) fn receive(&mut self) -> Received {
+    pub(super) fn receive(&mut self) -> ReadResult {
         self.reserve_input();
         match self.stream.read(&mut self.input[self.filled..]) {
-            Ok(0) => Received::End("closed by the server".to_owned()),
+            Ok(0) => ReadResult::Closed("closed by the server".to_owned()),
             Ok(read) => {
                 self.filled += read;
-                Received::Bytes
+                ReadResult::Data
             }
             Err(error) => match error.kind() {
-                ErrorKind::WouldBlock | ErrorKind::Interrupted => Received::Nothing,
-                _ => Received::End(error.to_string()),
+                ErrorKind::WouldBlock | ErrorKind::Interrupted => ReadResult::WouldBlock,
+                _ => ReadResult::Closed(error.to_string()),
             },
         }
     }
@@ -276,13 +278,13 @@ impl Connection {
     /// Compacts or grows the input buffer so that at least half of it is free.
     #[inline]
     fn reserve_input(&mut self) {
-        if self.taken == self.filled {
-            self.taken = 0;
+        if self.consumed == self.filled {
+            self.consumed = 0;
             self.filled = 0;
         } else if self.filled > self.input.len() / 2 {
-            self.input.copy_within(self.taken..self.filled, 0);
-            self.filled -= self.taken;
-            self.taken = 0;
+            self.input.copy_within(self.consumed..self.filled, 0);
+            self.filled -= self.consumed;
+            self.consumed = 0;
             if self.filled > self.input.len() / 2 {
                 self.input.resize(self.input.len() * 2, 0);
             }
@@ -292,33 +294,33 @@ impl Connection {
     /// Returns the next complete reply, if one has arrived. A write and its `WAIT` yield a single
     /// reply, which is an error if too few replicas acknowledged. Fails on malformed input.
     #[inline]
-    pub(super) fn take_reply(&mut self) -> Result<Option<ScannedReply>, String> {
+    pub(super) fn next_reply(&mut self) -> Result<Option<ScannedReply>, String> {
         loop {
-            let input = &self.input[self.taken..self.filled];
+            let input = &self.input[self.consumed..self.filled];
             let scanned = match self.address.protocol {
                 Protocol::Resp => self.scanner.scan(input).map_err(|error| error.to_string())?,
-                Protocol::Memcached => memcached::scan(input)?,
+                Protocol::Memcached => memcached::scan_reply(input)?,
             };
             let Some(mut reply) = scanned else { return Ok(None) };
-            self.taken += reply.len;
-            let Some(replicas) = self.address.wait else { return Ok(Some(reply)) };
-            if std::mem::take(&mut self.skips_reply) {
+            self.consumed += reply.len;
+            let Some(replicas) = self.address.wait_replicas else { return Ok(Some(reply)) };
+            if std::mem::take(&mut self.discards_next_reply) {
                 continue;
             }
-            if !self.in_flight.front().is_some_and(Sent::is_write) {
+            if !self.in_flight.front().is_some_and(InFlight::is_write) {
                 return Ok(Some(reply));
             }
-            if !self.is_front_written {
+            if !self.expects_wait_reply {
                 // After a rejected write, `WAIT` refers to earlier writes and succeeds, so skip its
                 // reply.
                 if reply.kind == ReplyKind::Error {
-                    self.skips_reply = true;
+                    self.discards_next_reply = true;
                     return Ok(Some(reply));
                 }
-                self.is_front_written = true;
+                self.expects_wait_reply = true;
                 continue;
             }
-            self.is_front_written = false;
+            self.expects_wait_reply = false;
             let text = self.reply_text(reply);
             let count = text.strip_prefix(':').and_then(|count| count.parse::<u32>().ok());
             if count.is_none_or(|count| count < replicas) {
@@ -328,9 +330,9 @@ impl Connection {
         }
     }
 
-    /// Returns the text of the reply that [`Connection::take_reply`] returned last.
+    /// Returns the text of the reply that [`Connection::next_reply`] returned last.
     pub(super) fn reply_text(&self, reply: ScannedReply) -> String {
-        let bytes = &self.input[self.taken - reply.len..self.taken];
+        let bytes = &self.input[self.consumed - reply.len..self.consumed];
         String::from_utf8_lossy(bytes).trim_start_matches('-').trim_end().to_owned()
     }
 }

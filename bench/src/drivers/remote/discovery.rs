@@ -5,11 +5,11 @@ use gridkv_core::resp::Value;
 
 use super::address::{Address, Endpoint, Protocol};
 use super::probe::{Info, Probe};
-use crate::drivers::Failure;
+use crate::drivers::TargetError;
 
 /// The `INFO` fields that identify a server. Redis comes last because the others also report a
 /// `redis_version`.
-const PROGRAMS: [(&str, &str); 4] = [
+const VERSION_FIELDS: [(&str, &str); 4] = [
     ("gridkv_version", "GridKV"),
     ("valkey_version", "Valkey"),
     ("dragonfly_version", "Dragonfly"),
@@ -19,7 +19,7 @@ const PROGRAMS: [(&str, &str); 4] = [
 /// Resolves `url` to an address, which lists all primaries if requests are routed by slot. Also
 /// returns the server's name and version if it reports them. Fails if no server is reachable.
 /// Individual members of a cluster may be down.
-pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), Failure> {
+pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), TargetError> {
     let mut address = Address::parse(url)?;
     let mut probes: Vec<_> =
         (0..address.endpoints.len()).map(|it| Probe::open(&address, it)).collect();
@@ -31,23 +31,23 @@ pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), Failure> 
     // The user may not have permission to run `INFO`.
     let info = probe.info("INFO").unwrap_or_default();
     // Any GridKV node serves any key, so GridKV needs no routing by slot.
-    let redirects = info.get("cluster_enabled").is_some_and(|it| it == "1")
+    let needs_routing = info.get("cluster_enabled").is_some_and(|it| it == "1")
         && !info.contains_key("gridkv_version");
-    if address.follows_slots.unwrap_or(redirects) {
-        let refused = |text| Failure::Refused { target: address.name(), text };
+    if address.slot_routing.unwrap_or(needs_routing) {
+        let refused = |text| TargetError::Refused { target: address.name(), text };
         let slots = probe.call("CLUSTER SLOTS").map_err(|error| refused(error.to_string()))?;
-        let found = primaries(&slots, &address.endpoints[probed].host);
+        let slot_map = parse_slot_map(&slots, &address.endpoints[probed].host);
         let (servers, owners) =
-            found.ok_or_else(|| refused("CLUSTER SLOTS returned no primary".to_owned()))?;
-        address.endpoints = servers.iter().map(|it| Endpoint::at(it)).collect::<Result<_, _>>()?;
-        address.owners = owners;
+            slot_map.ok_or_else(|| refused("CLUSTER SLOTS returned no primary".to_owned()))?;
+        address.endpoints = servers.iter().map(|it| Endpoint::tcp(it)).collect::<Result<_, _>>()?;
+        address.slot_owners = owners;
     }
-    Ok((address, program(&info)))
+    Ok((address, server_version(&info)))
 }
 
-fn program(info: &Info) -> Option<String> {
+fn server_version(info: &Info) -> Option<String> {
     let (version, name) =
-        PROGRAMS.iter().find_map(|(field, name)| Some((info.get(*field)?, name)))?;
+        VERSION_FIELDS.iter().find_map(|(field, name)| Some((info.get(*field)?, name)))?;
     let version: String = version.chars().filter(char::is_ascii_graphic).take(20).collect();
     Some(format!("{name} {version}"))
 }
@@ -55,7 +55,7 @@ fn program(info: &Info) -> Option<String> {
 /// Parses a `CLUSTER SLOTS` reply into the primaries, as `HOST:PORT`, and the primary index of each
 /// slot. A node without a known host name is assumed to be on `probed_host`. An unassigned slot
 /// maps to the first primary, which will reject its requests.
-fn primaries(reply: &Value, probed_host: &str) -> Option<(Vec<String>, Vec<u16>)> {
+fn parse_slot_map(reply: &Value, probed_host: &str) -> Option<(Vec<String>, Vec<u16>)> {
     let Value::Array(ranges) = reply else { return None };
     let (mut servers, mut owners) = (Vec::new(), vec![0; SLOT_COUNT.into()]);
     for range in ranges {

@@ -6,7 +6,7 @@ use gridkv_core::resp::encode_command;
 
 use crate::workload::{CustomCommand, Operation, Request};
 
-const WAIT_MILLIS: &[u8] = b"1000";
+const WAIT_TIMEOUT_MILLIS: &[u8] = b"1000";
 
 /// Appends a request. For a read-modify-write, appends only the read.
 #[inline]
@@ -57,27 +57,30 @@ pub(super) fn encode_set(
 
 /// Appends one argument as a bulk string, with a fast path for the common two-digit lengths.
 #[inline]
-fn encode_argument(out: &mut Vec<u8>, word: &[u8]) {
-    if let Ok(len @ 10..100) = u8::try_from(word.len()) {
+fn encode_argument(out: &mut Vec<u8>, argument: &[u8]) {
+    if let Ok(len @ 10..100) = u8::try_from(argument.len()) {
         out.extend_from_slice(&[b'$', b'0' + len / 10, b'0' + len % 10, b'\r', b'\n']);
     } else {
         out.push(b'$');
-        out.extend_from_slice(itoa::Buffer::new().format(word.len()).as_bytes());
+        out.extend_from_slice(itoa::Buffer::new().format(argument.len()).as_bytes());
         out.extend_from_slice(b"\r\n");
     }
-    out.extend_from_slice(word);
+    out.extend_from_slice(argument);
     out.extend_from_slice(b"\r\n");
 }
 
 pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32) {
-    encode_command(out, &[b"WAIT", itoa::Buffer::new().format(replicas).as_bytes(), WAIT_MILLIS]);
+    encode_command(
+        out,
+        &[b"WAIT", itoa::Buffer::new().format(replicas).as_bytes(), WAIT_TIMEOUT_MILLIS],
+    );
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn text(operation: Operation, time_to_live: Option<Duration>) -> String {
+    fn encode_as_text(operation: Operation, time_to_live: Option<Duration>) -> String {
         let rows = [b"k".to_vec(), b"l".to_vec()];
         let request = Request {
             operation,
@@ -92,18 +95,18 @@ mod tests {
         let mut out = Vec::new();
         encode(&mut out, &request, &commands);
         let text = String::from_utf8(out).unwrap();
-        let words: Vec<&str> =
+        let arguments: Vec<&str> =
             text.split("\r\n").filter(|it| !it.starts_with(['*', '$'])).collect();
-        words.join(" ").trim_end().to_owned()
+        arguments.join(" ").trim_end().to_owned()
     }
 
     #[test]
     fn fast_path_writes_the_same_bytes() {
-        for word in (0..300).map(|len| vec![b'x'; len]) {
-            let (mut short, mut long) = (Vec::new(), Vec::new());
-            encode_set(&mut short, &word, &word, None);
-            encode_command(&mut long, &[b"SET", &word, &word]);
-            assert_eq!(short, long);
+        for argument in (0..300).map(|len| vec![b'x'; len]) {
+            let (mut fast, mut general) = (Vec::new(), Vec::new());
+            encode_set(&mut fast, &argument, &argument, None);
+            encode_command(&mut general, &[b"SET", &argument, &argument]);
+            assert_eq!(fast, general);
         }
     }
 
@@ -121,9 +124,9 @@ mod tests {
             (Operation::Append, "APPEND k v"),
             (Operation::Command(0), "LPUSH k v"),
         ] {
-            assert_eq!(text(operation, None), expected);
+            assert_eq!(encode_as_text(operation, None), expected);
         }
         let time = Some(Duration::from_millis(1500));
-        assert_eq!(text(Operation::Set, time), "SET k v PX 1500");
+        assert_eq!(encode_as_text(Operation::Set, time), "SET k v PX 1500");
     }
 }

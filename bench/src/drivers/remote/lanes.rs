@@ -10,19 +10,19 @@ use std::time::Instant;
 use gridkv_cluster::Slot;
 
 use super::address::Address;
-use crate::workload::{Generator, Pick};
+use crate::workload::{Generator, RequestSpec};
 
 #[derive(Default)]
 struct Lane {
     /// Connections that can take more requests, longest-waiting first.
     ready: VecDeque<usize>,
     /// Queued requests and their intended start times.
-    queued: VecDeque<(Pick, Instant)>,
+    queued: VecDeque<(RequestSpec, Instant)>,
 }
 
 pub(super) struct Lanes {
     /// The endpoint index of each slot; empty unless requests are routed by slot.
-    owners: Vec<u16>,
+    slot_owners: Vec<u16>,
     lanes: Vec<Lane>,
     queued_count: usize,
 }
@@ -40,7 +40,7 @@ impl Lanes {
     pub(super) fn new(address: &Address) -> Self {
         let count = if address.routes_by_slot() { address.endpoints.len() } else { 1 };
         let lanes = (0..count).map(|_| Lane::default()).collect();
-        Self { owners: address.owners.clone(), lanes, queued_count: 0 }
+        Self { slot_owners: address.slot_owners.clone(), lanes, queued_count: 0 }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -58,20 +58,20 @@ impl Lanes {
 
     /// Generates a request and queues it in its lane.
     #[inline]
-    pub(super) fn draw(&mut self, requests: &mut Generator, intended_at: Instant) {
-        let pick = requests.pick();
-        let lane = if self.owners.is_empty() {
+    pub(super) fn enqueue_next(&mut self, generator: &mut Generator, intended_at: Instant) {
+        let spec = generator.next_spec();
+        let lane = if self.slot_owners.is_empty() {
             0
         } else {
-            self.owners[usize::from(Slot::of(requests.key(pick)).number())]
+            self.slot_owners[usize::from(Slot::for_key(generator.key(spec)).number())]
         };
-        self.lanes[usize::from(lane)].queued.push_back((pick, intended_at));
+        self.lanes[usize::from(lane)].queued.push_back((spec, intended_at));
         self.queued_count += 1;
     }
 
     /// Dequeues the oldest request of a lane.
     #[inline]
-    pub(super) fn take(&mut self, lane: usize) -> Option<(Pick, Instant)> {
+    pub(super) fn dequeue(&mut self, lane: usize) -> Option<(RequestSpec, Instant)> {
         self.lanes[lane].queued.pop_front().inspect(|_| self.queued_count -= 1)
     }
 
@@ -79,7 +79,7 @@ impl Lanes {
     /// queue.
     #[inline]
     pub(super) fn ready(&mut self, endpoint: usize) -> &mut VecDeque<usize> {
-        &mut self.lanes[if self.owners.is_empty() { 0 } else { endpoint }].ready
+        &mut self.lanes[if self.slot_owners.is_empty() { 0 } else { endpoint }].ready
     }
 
     pub(super) fn has_ready(&self) -> bool {
@@ -89,12 +89,12 @@ impl Lanes {
     /// Parses a redirect such as `MOVED 3999 127.0.0.1:6381`, and updates the slot map for `MOVED`.
     /// Returns `None` for other errors, and for a node that owned no slot at the start of the
     /// measurement.
-    pub(super) fn redirect(&mut self, error: &str, address: &Address) -> Option<Redirect> {
+    pub(super) fn apply_redirect(&mut self, error: &str, address: &Address) -> Option<Redirect> {
         let mut words = error.split(' ');
         let is_ask = words.next().filter(|it| ["MOVED", "ASK"].contains(it))? == "ASK";
-        let owner = self.owners.get_mut(words.next()?.parse::<usize>().ok()?)?;
+        let owner = self.slot_owners.get_mut(words.next()?.parse::<usize>().ok()?)?;
         let (host, port) = words.next()?.rsplit_once(':')?;
-        let endpoint = address.endpoint_at(host, port.parse().ok()?)?;
+        let endpoint = address.find_endpoint(host, port.parse().ok()?)?;
         if !is_ask {
             *owner = u16::try_from(endpoint).ok()?;
         }

@@ -12,14 +12,14 @@ use gridkv_core::resp::Value;
 
 use super::discovery::discover;
 use super::probe::Probe;
-use crate::drivers::Failure;
+use crate::drivers::TargetError;
 
 /// Sampling stops after this many keys or this much time, in total over all primaries.
-const SAMPLE_COUNT: usize = 10_000;
+const SAMPLE_KEYS_MAX: usize = 10_000;
 const SAMPLE_TIME: Duration = Duration::from_secs(3);
 
 /// The sampled sizes are reduced to at most this many, each the mean of an equally large group.
-const SIZE_COUNT: usize = 20;
+const SIZE_GROUPS_MAX: usize = 20;
 
 /// The key count is reduced if the data set would exceed this many bytes.
 const PAYLOAD_BYTES_MAX: f64 = (1_u64 << 30) as f64;
@@ -51,7 +51,7 @@ const OPERATIONS: [(&str, &str, &str); 16] = [
 ];
 
 /// Connection and administration commands, which are not part of a workload.
-const OVERHEAD: &str = "acl auth client cluster command config dbsize exec gridkv hello info \
+const ADMIN_COMMANDS: &str = "acl auth client cluster command config dbsize exec gridkv hello info \
     latency memory multi ping psync quit replconf scan select slowlog";
 
 /// A workload profile sampled from a server.
@@ -71,12 +71,13 @@ impl WorkloadProfile {
     /// # Errors
     ///
     /// Fails if a server is unreachable or rejects a command.
-    pub fn sample(url: &str) -> Result<Self, Failure> {
+    pub fn sample(url: &str) -> Result<Self, TargetError> {
         let (address, _) = discover(url)?;
         let mut profile = Self::default();
         for (index, endpoint) in address.endpoints.iter().enumerate() {
-            let added = profile.add(&mut Probe::open(&address, index)?, address.endpoints.len());
-            added.map_err(|error| Failure::Refused {
+            let added =
+                profile.sample_server(&mut Probe::open(&address, index)?, address.endpoints.len());
+            added.map_err(|error| TargetError::Refused {
                 target: endpoint.name(),
                 text: error.to_string(),
             })?;
@@ -84,13 +85,13 @@ impl WorkloadProfile {
         Ok(profile)
     }
 
-    fn add(&mut self, probe: &mut Probe, server_count: usize) -> io::Result<()> {
+    fn sample_server(&mut self, probe: &mut Probe, server_count: usize) -> io::Result<()> {
         for (name, stats) in probe.info("INFO commandstats")? {
             let name = name.trim_start_matches("cmdstat_").split('|').next().unwrap_or_default();
             let calls =
                 stats.split(',').find_map(|it| it.strip_prefix("calls=")?.parse::<u64>().ok());
             // Skip `STRLEN`, because the calls of an earlier sample would look like workload.
-            if name != "strlen" && !OVERHEAD.split(' ').any(|it| it == name) {
+            if name != "strlen" && !ADMIN_COMMANDS.split(' ').any(|it| it == name) {
                 *self.calls.entry(name.escape_debug().to_string()).or_default() +=
                     calls.unwrap_or(0) as f64;
             }
@@ -108,10 +109,10 @@ impl WorkloadProfile {
         let _ = probe.call("CLIENT NO-TOUCH ON");
         let deadline =
             Instant::now() + SAMPLE_TIME / u32::try_from(server_count).unwrap_or(u32::MAX);
-        let sample_len_max = self.key_sizes.len() + SAMPLE_COUNT / server_count;
+        let sample_len_max = self.key_sizes.len() + SAMPLE_KEYS_MAX / server_count;
         let mut cursor = 0;
         while Instant::now() < deadline && self.key_sizes.len() < sample_len_max {
-            cursor = self.add_page(probe, cursor)?;
+            cursor = self.sample_page(probe, cursor)?;
             if cursor == 0 {
                 break;
             }
@@ -121,22 +122,22 @@ impl WorkloadProfile {
 
     /// Samples the sizes of one `SCAN` page and returns the next cursor. A scan runs in hash order,
     /// so its first pages are an unbiased sample.
-    fn add_page(&mut self, probe: &mut Probe, cursor: u128) -> io::Result<u128> {
-        let unknown = || io::Error::other("unexpected reply to SCAN");
+    fn sample_page(&mut self, probe: &mut Probe, cursor: u128) -> io::Result<u128> {
+        let unexpected = || io::Error::other("unexpected reply to SCAN");
         let reply = probe.call(&format!("SCAN {cursor} COUNT 200 TYPE string"))?;
-        let Value::Array(page) = reply else { return Err(unknown()) };
-        let [Value::Bulk(next), Value::Array(keys)] = &page[..] else { return Err(unknown()) };
+        let Value::Array(page) = reply else { return Err(unexpected()) };
+        let [Value::Bulk(next), Value::Array(keys)] = &page[..] else { return Err(unexpected()) };
         let keys = keys
             .iter()
             .filter_map(|it| if let Value::Bulk(key) = it { Some(&key[..]) } else { None });
         let commands: Vec<Vec<&[u8]>> = keys.map(|key| vec![b"STRLEN", key]).collect();
-        for (command, reply) in commands.iter().zip(probe.call_all(&commands)?) {
+        for (command, reply) in commands.iter().zip(probe.pipeline(&commands)?) {
             if let Value::Integer(len @ 1..=VALUE_BYTES_MAX) = reply {
                 self.key_sizes.push(command[1].len());
                 self.value_sizes.push(len as usize);
             }
         }
-        String::from_utf8_lossy(next).parse().map_err(|_| unknown())
+        String::from_utf8_lossy(next).parse().map_err(|_| unexpected())
     }
 
     /// Returns the derived command-line arguments, grouped with the names of the options that
@@ -157,8 +158,8 @@ impl WorkloadProfile {
             let key_count = self.key_count.min((PAYLOAD_BYTES_MAX / entry_bytes) as u64).max(1);
             let key_bytes_min = format!("key:{key_count}").len();
             let key_sizes = self.key_sizes.iter().map(|&it| it.clamp(key_bytes_min, KEY_BYTES_MAX));
-            let key_sizes = weighted(key_sizes.collect());
-            let value_sizes = weighted(self.value_sizes.clone());
+            let key_sizes = format_sizes(key_sizes.collect());
+            let value_sizes = format_sizes(self.value_sizes.clone());
             arguments.push((&["keys"], vec![format!("--keys={key_count}")]));
             arguments.push((&["key_size"], vec![format!("--key-size={key_sizes}")]));
             arguments.push((&["value_size"], vec![format!("--value-size={value_sizes}")]));
@@ -168,11 +169,11 @@ impl WorkloadProfile {
 
     /// Returns `--command` and `--mix` for the operations above 0.1 % of the calls, if any.
     fn mix_arguments(&self) -> Option<Vec<String>> {
-        let all: f64 = self.calls.values().sum();
+        let total: f64 = self.calls.values().sum();
         let (mut arguments, mut weights) = (Vec::new(), Vec::new());
         for (commands, name, template) in OPERATIONS {
             let calls: f64 = commands.split(' ').filter_map(|it| self.calls.get(it)).sum();
-            if calls > all / 1000.0 {
+            if calls > total / 1000.0 {
                 weights.push(format!("{name}={calls}"));
                 if !template.is_empty() {
                     arguments.push(format!("--command={name}={template}"));
@@ -186,20 +187,20 @@ impl WorkloadProfile {
     /// Describes the sample, and the commands above 1 % of the calls that the workload omits.
     #[must_use]
     pub fn describe(&self) -> String {
-        let all: f64 = self.calls.values().sum();
+        let total: f64 = self.calls.values().sum();
         let is_known =
             |name: &str| OPERATIONS.iter().flat_map(|it| it.0.split(' ')).any(|it| it == name);
         let others =
-            self.calls.iter().filter(|(name, calls)| !is_known(name) && **calls > all / 100.0);
+            self.calls.iter().filter(|(name, calls)| !is_known(name) && **calls > total / 100.0);
         let others: Vec<String> =
-            others.map(|(name, calls)| format!("{name} {:.0} %", calls / all * 100.0)).collect();
-        let left_out = if others.is_empty() {
+            others.map(|(name, calls)| format!("{name} {:.0} %", calls / total * 100.0)).collect();
+        let omitted = if others.is_empty() {
             String::new()
         } else {
             format!("; omitted: {}", others.join(", "))
         };
         format!(
-            "{all:.0} calls since the server started, {} of {} keys sampled{left_out}",
+            "{total:.0} calls since the server started, {} of {} keys sampled{omitted}",
             self.key_sizes.len(),
             self.key_count
         )
@@ -207,11 +208,11 @@ impl WorkloadProfile {
 }
 
 /// Formats sizes in the syntax of `--value-size`, preserving their mean.
-fn weighted(mut sizes: Vec<usize>) -> String {
+fn format_sizes(mut sizes: Vec<usize>) -> String {
     sizes.sort_unstable();
     let mut counts = BTreeMap::<usize, usize>::new();
-    for share in sizes.chunks(sizes.len().div_ceil(SIZE_COUNT)) {
-        *counts.entry(share.iter().sum::<usize>() / share.len()).or_default() += share.len();
+    for group in sizes.chunks(sizes.len().div_ceil(SIZE_GROUPS_MAX)) {
+        *counts.entry(group.iter().sum::<usize>() / group.len()).or_default() += group.len();
     }
     if let Some((size, _)) = counts.first_key_value().filter(|_| counts.len() == 1) {
         return size.to_string();

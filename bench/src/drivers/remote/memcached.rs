@@ -15,7 +15,7 @@ const LINE_BYTES_MAX: usize = 2048;
 /// memcached interprets longer expiry times as Unix timestamps.
 const EXPIRY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-pub(super) fn refusal(operation: Operation) -> Option<&'static str> {
+pub(super) fn unsupported_reason(operation: Operation) -> Option<&'static str> {
     match operation {
         Operation::Exists => Some("memcached:// does not support exists"),
         Operation::Command(_) => Some("memcached:// does not support --command"),
@@ -27,7 +27,7 @@ pub(super) fn refusal(operation: Operation) -> Option<&'static str> {
 pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>) {
     match request.operation {
         Operation::Get | Operation::ReadModifyWrite => {
-            write_all(out, &[b"get ", request.key, b"\r\n"]);
+            append(out, &[b"get ", request.key, b"\r\n"]);
         }
         Operation::Set | Operation::Insert => {
             encode_store(out, b"set ", request.key, request.value, request.time_to_live);
@@ -35,11 +35,11 @@ pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>) {
         Operation::Append => encode_store(out, b"append ", request.key, request.value, None),
         Operation::Scan => {
             out.extend_from_slice(b"get");
-            request.rows.iter().for_each(|row| write_all(out, &[b" ", row]));
+            request.rows.iter().for_each(|row| append(out, &[b" ", row]));
             out.extend_from_slice(b"\r\n");
         }
-        Operation::Delete => write_all(out, &[b"delete ", request.key, b"\r\n"]),
-        Operation::Increment => write_all(out, &[b"incr ", request.key, b" 1\r\n"]),
+        Operation::Delete => append(out, &[b"delete ", request.key, b"\r\n"]),
+        Operation::Increment => append(out, &[b"incr ", request.key, b" 1\r\n"]),
         Operation::Exists | Operation::Command(_) => {
             unreachable!("rejected when the target was opened")
         }
@@ -57,51 +57,51 @@ pub(super) fn encode_store(
     let seconds = time_to_live.map_or(0, |it| it.min(EXPIRY_MAX).as_secs_f64().ceil() as u64);
     let (mut len, mut expiry) = (itoa::Buffer::new(), itoa::Buffer::new());
     let (len, expiry) = (len.format(value.len()).as_bytes(), expiry.format(seconds).as_bytes());
-    write_all(out, &[verb, key, b" 0 ", expiry, b" ", len, b"\r\n", value, b"\r\n"]);
+    append(out, &[verb, key, b" 0 ", expiry, b" ", len, b"\r\n", value, b"\r\n"]);
 }
 
-fn write_all(out: &mut Vec<u8>, parts: &[&[u8]]) {
+fn append(out: &mut Vec<u8>, parts: &[&[u8]]) {
     parts.iter().for_each(|part| out.extend_from_slice(part));
 }
 
 /// Scans the reply at the start of `input`. Returns `None` if it is incomplete.
-pub(super) fn scan(input: &[u8]) -> Result<Option<ScannedReply>, String> {
-    let mut taken = 0;
+pub(super) fn scan_reply(input: &[u8]) -> Result<Option<ScannedReply>, String> {
+    let mut consumed = 0;
     let mut kind = ReplyKind::Null;
     loop {
-        let rest = &input[taken..];
+        let rest = &input[consumed..];
         let Some(end) = rest.iter().take(LINE_BYTES_MAX).position(|it| *it == b'\n') else {
             let is_too_long = rest.len() >= LINE_BYTES_MAX;
             return if is_too_long { Err("reply line is too long".to_owned()) } else { Ok(None) };
         };
         let line = rest[..end].trim_ascii_end();
-        taken += end + 1;
+        consumed += end + 1;
         let word = line.split(|it| *it == b' ').next().unwrap_or_default();
         kind = match word {
             // `VALUE <key> <flags> <bytes>`, followed by the data and CRLF.
             b"VALUE" => {
-                let len = line.split(|it| *it == b' ').nth(3).and_then(parse);
+                let len = line.split(|it| *it == b' ').nth(3).and_then(parse_number);
                 let len = len.ok_or_else(|| format!("{:?}", String::from_utf8_lossy(line)))?;
-                taken = taken.saturating_add(len).saturating_add(2);
-                if taken > input.len() {
+                consumed = consumed.saturating_add(len).saturating_add(2);
+                if consumed > input.len() {
                     return Ok(None);
                 }
                 ReplyKind::Value
             }
-            b"END" => return Ok(Some(ScannedReply { len: taken, kind })),
+            b"END" => return Ok(Some(ScannedReply { len: consumed, kind })),
             b"STORED" | b"DELETED" | b"OK" | b"VERSION" => ReplyKind::Value,
             b"NOT_FOUND" | b"NOT_STORED" => ReplyKind::Null,
             b"ERROR" | b"CLIENT_ERROR" | b"SERVER_ERROR" => ReplyKind::Error,
-            number if parse(number).is_some() => ReplyKind::Value,
+            number if parse_number(number).is_some() => ReplyKind::Value,
             _ => return Err(format!("{:?}", String::from_utf8_lossy(line))),
         };
         if word != b"VALUE" {
-            return Ok(Some(ScannedReply { len: taken, kind }));
+            return Ok(Some(ScannedReply { len: consumed, kind }));
         }
     }
 }
 
-fn parse(digits: &[u8]) -> Option<usize> {
+fn parse_number(digits: &[u8]) -> Option<usize> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
@@ -111,7 +111,7 @@ mod tests {
 
     fn kinds(mut input: &[u8]) -> Vec<ReplyKind> {
         let mut kinds = Vec::new();
-        while let Some(reply) = scan(input).unwrap() {
+        while let Some(reply) = scan_reply(input).unwrap() {
             kinds.push(reply.kind);
             input = &input[reply.len..];
         }
@@ -131,15 +131,15 @@ mod tests {
     fn partial_reply_is_waited_for() {
         let input = b"VALUE k 0 5\r\nabcde\r\nEND\r\n";
         for len in 0..input.len() {
-            assert_eq!(scan(&input[..len]), Ok(None), "{len}");
+            assert_eq!(scan_reply(&input[..len]), Ok(None), "{len}");
         }
-        assert!(scan(input).unwrap().is_some());
+        assert!(scan_reply(input).unwrap().is_some());
     }
 
     #[test]
     fn malformed_replies_are_rejected() {
         for input in [&b"-ERR no\r\n"[..], b"VALUE k\r\n", b"\r\n", &[b'x'; 4096]] {
-            assert!(scan(input).is_err());
+            assert!(scan_reply(input).is_err());
         }
     }
 

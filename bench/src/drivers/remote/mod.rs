@@ -22,22 +22,22 @@ use std::time::{Duration, Instant};
 
 use address::{Address, Protocol};
 use connection::Connection;
-use driver::{Driver, End, Outcome, Plan};
+use driver::{Driver, Limit, Plan, ThreadResult};
 use probe::Probe;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::{
-    Failure, GeneratorCost, Idle, LoadMemory, Loading, Measurement, Preparation, ServerCost,
-    Target, ThreadTime, pin,
+    GeneratorUsage, IdleConnections, LoadMemory, LoadPhase, Measurement, Preparation, ServerUsage,
+    Target, TargetError, ThreadTime, pin_load_thread,
 };
 use crate::interrupt;
 use crate::options::MeasureOptions;
-use crate::pace::{Schedule, ThreadShare};
-use crate::proc::{CpuUsage, ServerProcess, online_cpus};
+use crate::pace::{LoadShare, Schedule};
+use crate::proc::{CpuUsage, ProcessSet, online_cpus};
 use crate::progress::{Goal, Progress};
 use crate::record::Recorder;
 use crate::timeline::Timeline;
-use crate::workload::{CustomCommand, Generator, Operation, Part, Workload};
+use crate::workload::{CustomCommand, Generator, Operation, Partition, Workload};
 
 pub use address::{PASSWORD_VARIABLE, Readiness};
 pub use like::WorkloadProfile;
@@ -46,7 +46,7 @@ pub use like::WorkloadProfile;
 const LOADING_PIPELINE: usize = 64;
 
 /// Interval at which the main thread checks whether the load threads have finished.
-const WATCH_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A target that consists of one or more remote servers.
 pub struct RemoteTarget {
@@ -54,24 +54,24 @@ pub struct RemoteTarget {
     address: Arc<Address>,
     program: Option<String>,
     /// This machine's position among the agents that share the load.
-    machine: ThreadShare,
+    agent_share: LoadShare,
     workload: Workload,
     options: MeasureOptions,
-    server: Option<ServerProcess>,
+    server: Option<ProcessSet>,
     client_cpus: BTreeSet<usize>,
     idle: Vec<Probe>,
-    on_tick: RefCell<Option<OnTick>>,
+    on_tick: RefCell<Option<TickCallback>>,
 }
 
 /// A callback that runs every few milliseconds during a measurement, with the time since its start.
-pub type OnTick = Box<dyn FnMut(Duration)>;
+pub type TickCallback = Box<dyn FnMut(Duration)>;
 
 /// The merged results of all load threads.
-struct Round {
+struct PhaseResult {
     recorder: Recorder,
     timeline: Arc<Timeline>,
     window: Duration,
-    failure: Option<Failure>,
+    failure: Option<TargetError>,
     server: Option<CpuUsage>,
     busy_share: f64,
     starved_share: f64,
@@ -81,13 +81,13 @@ struct Round {
 struct ThreadLoad {
     requests: Generator,
     schedule: Option<Schedule>,
-    end: End,
+    end: Limit,
     pipeline: usize,
 }
 
 /// The parameters of the load phase or of a measurement.
 #[derive(Clone, Copy)]
-struct Task<'a> {
+struct Phase<'a> {
     warmup: Duration,
     /// `None` if the run measures a fixed number of requests.
     duration: Option<Duration>,
@@ -95,7 +95,7 @@ struct Task<'a> {
     /// Stops the phase early when set.
     is_cancelled: &'a AtomicBool,
     /// Called once all connections are open. The load starts when it returns.
-    begin: &'a dyn Fn() -> io::Result<()>,
+    await_start: &'a dyn Fn() -> io::Result<()>,
 }
 
 impl RemoteTarget {
@@ -105,19 +105,23 @@ impl RemoteTarget {
     /// # Errors
     ///
     /// Fails if no server is reachable, or if the address or the workload is not supported.
-    pub fn open(url: &str, workload: Workload, options: MeasureOptions) -> Result<Self, Failure> {
+    pub fn open(
+        url: &str,
+        workload: Workload,
+        options: MeasureOptions,
+    ) -> Result<Self, TargetError> {
         // Check before connecting, and again once it is known whether requests are routed by slot.
-        check(&Address::parse(url)?, &workload)?;
+        check_supported(&Address::parse(url)?, &workload)?;
         let (address, program) = discovery::discover(url)?;
-        check(&address, &workload)?;
+        check_supported(&address, &workload)?;
         let address = Arc::new(address);
         let servers = address.endpoints.iter().map(|it| match it.path() {
-            Some(path) => ServerProcess::at_path(path),
-            None => it.address.as_socket().and_then(ServerProcess::find),
+            Some(path) => ProcessSet::listening_on_path(path),
+            None => it.address.as_socket().and_then(ProcessSet::listening_on),
         });
-        let processes = servers.chain(address.peers.iter().copied().map(ServerProcess::find));
+        let processes = servers.chain(address.peers.iter().copied().map(ProcessSet::listening_on));
         // If one process cannot be found, the total CPU time is unknown.
-        let server = processes.reduce(|a, b| Some(a?.with(b?))).flatten();
+        let server = processes.reduce(|a, b| Some(a?.union(b?))).flatten();
         let client_cpus = match &options.client_cpus {
             Some(list) => list.0.clone(),
             None => server.as_ref().map(free_cpus).unwrap_or_default(),
@@ -125,7 +129,7 @@ impl RemoteTarget {
         Ok(Self {
             url: url.to_owned(),
             program,
-            machine: ThreadShare { thread: 0, thread_count: 1 },
+            agent_share: LoadShare { index: 0, count: 1 },
             address,
             workload,
             options,
@@ -137,7 +141,7 @@ impl RemoteTarget {
     }
 
     /// Registers a callback that runs every few milliseconds during a measurement.
-    pub fn on_tick(&mut self, on_tick: OnTick) {
+    pub fn on_tick(&mut self, on_tick: TickCallback) {
         self.on_tick = RefCell::new(Some(on_tick));
     }
 
@@ -147,39 +151,39 @@ impl RemoteTarget {
         self.address.readiness.clone()
     }
 
-    fn load(&self) -> Result<Loading, Failure> {
-        let resident = || self.server.as_ref().and_then(ServerProcess::resident_bytes);
+    fn load(&self) -> Result<LoadPhase, TargetError> {
+        let resident = || self.server.as_ref().and_then(ProcessSet::resident_bytes);
         let was_empty = Probe::open(&self.address, 0).ok().and_then(|mut probe| probe.is_empty());
         let before = resident();
         let thread_count = self.options.threads as u64;
-        let task = Task {
+        let phase = Phase {
             warmup: Duration::ZERO,
             duration: None,
             goal: Goal::Loading(self.workload.key_count),
             is_cancelled: interrupt::flag(),
-            begin: &|| Ok(()),
+            await_start: &|| Ok(()),
         };
-        let round = self.run_threads(task, |thread, _| {
-            let keys = self.workload.loading_range(thread as u64, thread_count);
-            let end = End::After(keys.end - keys.start);
-            let requests = self.workload.loading(keys);
+        let result = self.run_threads(phase, |thread, _| {
+            let keys = self.workload.load_range(thread as u64, thread_count);
+            let end = Limit::Requests(keys.end - keys.start);
+            let requests = self.workload.load_requests(keys);
             ThreadLoad { requests, schedule: None, end, pipeline: LOADING_PIPELINE }
         })?;
-        if let Some(failure) = round.failure {
+        if let Some(failure) = result.failure {
             return Err(failure);
         }
-        let (keys, errors) = (self.workload.key_count, round.recorder.errors);
-        if round.recorder.completed < keys {
-            return Err(Failure::Loading {
+        let (keys, errors) = (self.workload.key_count, result.recorder.errors);
+        if result.recorder.completed < keys {
+            return Err(TargetError::Loading {
                 target: self.address.name(),
-                refused: keys - round.recorder.completed,
+                refused: keys - result.recorder.completed,
                 keys,
                 first_error: errors.first_error_reply.unwrap_or_else(|| "connection lost".into()),
             });
         }
         let memory = before.zip(resident()).filter(|_| self.options.report_rss);
-        let seconds = round.window.as_secs_f64();
-        Ok(Loading {
+        let seconds = result.window.as_secs_f64();
+        Ok(LoadPhase {
             keys,
             seconds,
             rate: keys as f64 / seconds,
@@ -190,17 +194,17 @@ impl RemoteTarget {
         })
     }
 
-    fn open_idle(&mut self, count: usize) -> Result<Idle, Failure> {
-        let resident = || self.server.as_ref().and_then(ServerProcess::resident_bytes);
+    fn open_idle(&mut self, count: usize) -> Result<IdleConnections, TargetError> {
+        let resident = || self.server.as_ref().and_then(ProcessSet::resident_bytes);
         let before = resident();
-        allow_open_files();
+        raise_open_file_limit();
         for _ in 0..count {
             let endpoint = self.idle.len() % self.address.endpoints.len();
             self.idle.push(Probe::open(&self.address, endpoint)?);
         }
         let after = resident();
         let growth = before.zip(after).map(|(before, after)| after as f64 - before as f64);
-        Ok(Idle {
+        Ok(IdleConnections {
             connections: count,
             resident_bytes_before: before,
             resident_bytes_after: after,
@@ -211,20 +215,20 @@ impl RemoteTarget {
     /// Returns this machine's connection count. Each thread gets at least one connection, or one
     /// per primary if requests are routed by slot.
     fn connection_count(&self) -> usize {
-        let lane_count = self.address.endpoints.len() / self.address.alternative_count();
-        let share = self.machine.portion(self.options.connections as u64) as usize;
+        let lane_count = self.address.endpoints.len() / self.address.failover_count();
+        let share = self.agent_share.portion(self.options.connections as u64) as usize;
         share.max(self.options.threads * lane_count)
     }
 
-    fn connect_all(&self) -> Result<Vec<Vec<Connection>>, Failure> {
-        allow_open_files();
+    fn connect_all(&self) -> Result<Vec<Vec<Connection>>, TargetError> {
+        raise_open_file_limit();
         let (threads, commands) = (self.options.threads, self.workload.commands.clone().into());
-        let mut all: Vec<Vec<Connection>> = (0..threads).map(|_| Vec::new()).collect();
+        let mut by_thread: Vec<Vec<Connection>> = (0..threads).map(|_| Vec::new()).collect();
         for index in 0..self.connection_count() {
             let server = if self.address.routes_by_slot() { index / threads } else { index };
-            all[index % threads].push(self.connect(&commands, server)?);
+            by_thread[index % threads].push(self.connect(&commands, server)?);
         }
-        Ok(all)
+        Ok(by_thread)
     }
 
     /// Connects to the server at `index`, or to the next reachable one.
@@ -232,22 +236,22 @@ impl RemoteTarget {
         &self,
         commands: &Arc<[CustomCommand]>,
         index: usize,
-    ) -> Result<Connection, Failure> {
+    ) -> Result<Connection, TargetError> {
         let server_count = self.address.endpoints.len();
         let mut failure = None;
-        for attempt in 0..self.address.alternative_count() {
+        for attempt in 0..self.address.failover_count() {
             let endpoint = (index + attempt) % server_count;
-            match Connection::open(&self.address, commands, endpoint) {
+            match Connection::connect(&self.address, commands, endpoint) {
                 Ok(connection) => return Ok(connection),
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
         let source = failure.expect("an address has at least one server");
-        Err(Failure::Connect { target: self.address.name(), source })
+        Err(TargetError::Connect { target: self.address.name(), source })
     }
 
-    fn tick(&self, task: Task<'_>, measure_at: Instant) {
-        let is_measured = !matches!(task.goal, Goal::Loading(_));
+    fn tick(&self, phase: Phase<'_>, measure_at: Instant) {
+        let is_measured = !matches!(phase.goal, Goal::Loading(_));
         if let Some(elapsed) = Instant::now().checked_duration_since(measure_at)
             && is_measured
             && let Some(on_tick) = &mut *self.on_tick.borrow_mut()
@@ -260,19 +264,19 @@ impl RemoteTarget {
     /// sent its share of requests. `thread_load` takes a thread index and the start of warm-up.
     fn run_threads(
         &self,
-        task: Task<'_>,
+        phase: Phase<'_>,
         thread_load: impl Fn(usize, Instant) -> ThreadLoad,
-    ) -> Result<Round, Failure> {
+    ) -> Result<PhaseResult, TargetError> {
         let connections = self.connect_all()?;
-        (task.begin)()
-            .map_err(|source| Failure::Generator { context: "wait for the start", source })?;
+        (phase.await_start)()
+            .map_err(|source| TargetError::Generator { context: "wait for the start", source })?;
         let (stop, start) = (AtomicBool::new(false), Instant::now());
-        let measure_at = start + task.warmup;
+        let measure_at = start + phase.warmup;
         let timeline = Timeline::new(measure_at);
         let mut drivers = Vec::new();
         for (thread, connections) in connections.into_iter().enumerate() {
             let ThreadLoad { requests, schedule, end, pipeline } = thread_load(thread, start);
-            let end_at = task.duration.map(|it| measure_at + it);
+            let deadline = phase.duration.map(|it| measure_at + it);
             let plan = Plan {
                 address: Arc::clone(&self.address),
                 commands: self.workload.commands.clone().into(),
@@ -281,56 +285,57 @@ impl RemoteTarget {
                 schedule,
                 requests,
                 measure_at,
-                end,
+                limit: end,
                 reply_timeout: self.options.reply_timeout,
                 request_timeout: self.options.request_timeout,
                 reconnect_for: self.options.reconnect_for,
-                recorder: Recorder::within(timeline.writer(), measure_at, end_at),
+                recorder: Recorder::with_window(timeline.writer(), measure_at, deadline),
             };
             drivers.push(Driver::new(plan, &stop)?);
         }
-        if !matches!(task.goal, Goal::Loading(_)) {
-            crate::live::watch(&timeline);
+        if !matches!(phase.goal, Goal::Loading(_)) {
+            crate::live::set_timeline(&timeline);
         }
-        let is_ended = || interrupt::is_set() || task.is_cancelled.load(Ordering::Relaxed);
-        let mut progress = Progress::new(task.goal);
+        let is_aborted = || interrupt::is_set() || phase.is_cancelled.load(Ordering::Relaxed);
+        let mut progress = Progress::new(phase.goal);
         let (outcomes, server) = thread::scope(|scope| {
             let cpus = &self.client_cpus;
-            let pinned_to = |driver: Driver<'_>| pin(cpus).map(|()| driver.run());
+            let run_pinned = |driver: Driver<'_>| pin_load_thread(cpus).map(|()| driver.run());
             let threads: Vec<_> =
-                drivers.into_iter().map(|it| scope.spawn(move || pinned_to(it))).collect();
+                drivers.into_iter().map(|it| scope.spawn(move || run_pinned(it))).collect();
             let mut is_running = || {
                 progress.tick(&timeline);
-                self.tick(task, measure_at);
-                stop.fetch_or(is_ended(), Ordering::Relaxed);
+                self.tick(phase, measure_at);
+                stop.fetch_or(is_aborted(), Ordering::Relaxed);
                 !stop.load(Ordering::Relaxed)
                     && !threads.iter().all(thread::ScopedJoinHandle::is_finished)
             };
-            let server = self.observe(measure_at, task.duration, &mut is_running);
-            let outcomes: Result<Vec<Outcome>, Failure> = threads
+            let server = self.sample_server_cpu(measure_at, phase.duration, &mut is_running);
+            let outcomes: Result<Vec<ThreadResult>, TargetError> = threads
                 .into_iter()
                 .map(|it| it.join().expect("a load thread does not panic"))
                 .collect();
             outcomes.map(|it| (it, server))
         })?;
         drop(progress);
-        let duration = task.duration.filter(|_| !is_ended());
-        Ok(Round { server, ..Round::new(outcomes, timeline, duration) })
+        let duration = phase.duration.filter(|_| !is_aborted());
+        Ok(PhaseResult { server, ..PhaseResult::new(outcomes, timeline, duration) })
     }
 
     /// Waits until the measurement window ends or `is_running` returns false. Returns the server's
     /// CPU usage within the window.
-    fn observe(
+    fn sample_server_cpu(
         &self,
         measure_at: Instant,
         duration: Option<Duration>,
         mut is_running: impl FnMut() -> bool,
     ) -> Option<CpuUsage> {
-        let mut read_at = |until: Option<Instant>| {
-            let left =
-                || until.map_or(Duration::MAX, |it| it.saturating_duration_since(Instant::now()));
-            while !left().is_zero() && is_running() {
-                thread::sleep(left().min(WATCH_INTERVAL));
+        let mut read_at = |deadline: Option<Instant>| {
+            let remaining = || {
+                deadline.map_or(Duration::MAX, |it| it.saturating_duration_since(Instant::now()))
+            };
+            while !remaining().is_zero() && is_running() {
+                thread::sleep(remaining().min(POLL_INTERVAL));
             }
             self.server.as_ref()?.cpu_usage()
         };
@@ -340,44 +345,46 @@ impl RemoteTarget {
     }
 
     /// Generates this machine's share of the load.
-    fn generate(
+    fn run_load(
         &self,
         is_cancelled: &AtomicBool,
-        begin: &dyn Fn() -> io::Result<()>,
-    ) -> Result<Round, Failure> {
-        let (options, machine) = (&self.options, self.machine);
+        await_start: &dyn Fn() -> io::Result<()>,
+    ) -> Result<PhaseResult, TargetError> {
+        let (options, machine) = (&self.options, self.agent_share);
         let duration = options.time_limit();
         let request_count = options.requests.map(|total| machine.portion(total));
         let goal = request_count.map_or(Goal::Duration(options.duration), Goal::Requests);
-        let task = Task { warmup: options.warmup, duration, goal, is_cancelled, begin };
-        self.run_threads(task, |thread, start| {
-            let thread = machine.thread * options.threads + thread;
-            let share =
-                ThreadShare { thread, thread_count: machine.thread_count * options.threads };
+        let phase = Phase { warmup: options.warmup, duration, goal, is_cancelled, await_start };
+        self.run_threads(phase, |thread, start| {
+            let thread = machine.index * options.threads + thread;
+            let share = LoadShare { index: thread, count: machine.count * options.threads };
             let schedule = options.pace().schedule(start, share, self.workload.schedule_seed());
             let end = match options.requests {
-                Some(total) => End::After(share.portion(total)),
-                None => End::At(start + options.warmup + options.duration),
+                Some(total) => Limit::Requests(share.portion(total)),
+                None => Limit::Deadline(start + options.warmup + options.duration),
             };
             let in_flight_max =
                 (self.connection_count().div_ceil(options.threads) * options.pipeline) as u64;
-            let part =
-                Part { index: thread as u64, count: share.thread_count as u64, in_flight_max };
+            let part = Partition { index: thread as u64, count: share.count as u64, in_flight_max };
             let requests = self.workload.requests(part);
             ThreadLoad { requests, schedule, end, pipeline: options.pipeline }
         })
     }
 }
 
-impl Round {
-    fn new(outcomes: Vec<Outcome>, timeline: Arc<Timeline>, duration: Option<Duration>) -> Self {
+impl PhaseResult {
+    fn new(
+        outcomes: Vec<ThreadResult>,
+        timeline: Arc<Timeline>,
+        duration: Option<Duration>,
+    ) -> Self {
         let measure_at = timeline.origin();
         let mut recorder = Recorder::default();
         let mut failure = None;
         let mut time = ThreadTime::default();
         let mut finished_at = measure_at;
         for outcome in outcomes {
-            recorder.add(&outcome.recorder);
+            recorder.merge(&outcome.recorder);
             failure = failure.or(outcome.failure);
             time.merge(outcome.time);
             finished_at = finished_at.max(outcome.finished_at);
@@ -394,7 +401,7 @@ impl Round {
 }
 
 impl Target for RemoteTarget {
-    fn prepare(&mut self) -> Result<Preparation, Failure> {
+    fn prepare(&mut self) -> Result<Preparation, TargetError> {
         let loading = if self.options.load { Some(self.load()?) } else { None };
         let idle_count = self.options.idle_connections;
         let idle_connections = idle_count.map(|count| self.open_idle(count)).transpose()?;
@@ -402,15 +409,15 @@ impl Target for RemoteTarget {
         Ok(Preparation { program: self.program.clone(), primaries, loading, idle_connections })
     }
 
-    fn measure(&mut self) -> Result<Measurement, Failure> {
+    fn measure(&mut self) -> Result<Measurement, TargetError> {
         let options = &self.options;
         let is_local = options.agents.is_empty();
-        let round = if is_local {
-            self.generate(interrupt::flag(), &|| Ok(()))?
+        let result = if is_local {
+            self.run_load(interrupt::flag(), &|| Ok(()))?
         } else {
-            agent::generate(self)?
+            agent::run_load(self)?
         };
-        let server = self.server.as_ref().zip(round.server).map(|(server, usage)| ServerCost {
+        let server = self.server.as_ref().zip(result.server).map(|(server, usage)| ServerUsage {
             includes_callers: false,
             process_ids: server.process_ids().to_vec(),
             pinned_cpus: server.pinned_cpus(),
@@ -419,16 +426,16 @@ impl Target for RemoteTarget {
         });
         Ok(Measurement {
             operation_names: self.workload.operation_names(),
-            recorder: round.recorder,
-            timeline: round.timeline.points(round.window),
-            window: round.window,
-            partial: round.failure.map(|it| it.to_string()).or_else(interrupt::reason),
+            recorder: result.recorder,
+            timeline: result.timeline.points(result.window),
+            window: result.window,
+            abort_reason: result.failure.map(|it| it.to_string()).or_else(interrupt::reason),
             server,
-            generator: Some(GeneratorCost {
+            generator: Some(GeneratorUsage {
                 threads: options.threads * options.agents.len().max(1),
                 cpus: if is_local { self.client_cpus.clone() } else { BTreeSet::new() },
-                busy_share: round.busy_share,
-                starved_share: round.starved_share,
+                busy_share: result.busy_share,
+                starved_share: result.starved_share,
             }),
             engine_cpus: Vec::new(),
             latency_stride: 1,
@@ -436,18 +443,21 @@ impl Target for RemoteTarget {
     }
 }
 
-fn check(address: &Address, workload: &Workload) -> Result<(), Failure> {
-    let unsupported = |reason: String| Err(Failure::Unsupported { target: address.name(), reason });
-    if address.routes_by_slot() && workload.mix.has(Operation::Scan) {
+fn check_supported(address: &Address, workload: &Workload) -> Result<(), TargetError> {
+    let unsupported =
+        |reason: String| Err(TargetError::Unsupported { target: address.name(), reason });
+    if address.routes_by_slot() && workload.mix.contains(Operation::Scan) {
         return unsupported("the keys of a scan span several slots".to_owned());
     }
-    if address.wait.is_some() && !workload.commands.is_empty() {
+    if address.wait_replicas.is_some() && !workload.commands.is_empty() {
         return unsupported("wait= cannot determine which custom commands are writes".to_owned());
     }
     if address.protocol == Protocol::Resp {
         return Ok(());
     }
-    if let Some(reason) = workload.mix.parts().iter().find_map(|it| memcached::refusal(it.0)) {
+    if let Some(reason) =
+        workload.mix.shares().iter().find_map(|it| memcached::unsupported_reason(it.0))
+    {
         return unsupported(reason.to_owned());
     }
     if workload.key_sizes.max() > memcached::KEY_BYTES_MAX {
@@ -458,14 +468,14 @@ fn check(address: &Address, workload: &Workload) -> Result<(), Failure> {
 
 /// Returns the CPUs to which no thread of `server` is pinned. The set is empty if the server is
 /// unpinned or occupies all CPUs.
-fn free_cpus(server: &ServerProcess) -> BTreeSet<usize> {
+fn free_cpus(server: &ProcessSet) -> BTreeSet<usize> {
     let pinned = server.pinned_cpus();
     if pinned.is_empty() { BTreeSet::new() } else { &online_cpus() - &pinned }
 }
 
 /// Raises the open file limit to its maximum. If that is still too low, the failing connection
 /// reports the error.
-fn allow_open_files() {
+fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     let _ = setrlimit(Resource::Nofile, raised);

@@ -8,7 +8,7 @@ use gridkv_core::resp::{ReplyKind, ReplyScanner, Value, encode_command, parse_re
 use super::address::{Address, Protocol};
 use super::memcached;
 use super::tls::Stream;
-use crate::drivers::Failure;
+use crate::drivers::TargetError;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -25,33 +25,33 @@ pub(super) struct Probe {
 
 impl Probe {
     /// Connects to one of the servers, sends the handshake, and checks that the server replies.
-    pub(super) fn open(address: &Address, endpoint: usize) -> Result<Self, Failure> {
+    pub(super) fn open(address: &Address, endpoint: usize) -> Result<Self, TargetError> {
         let server = &address.endpoints[endpoint];
         let target = || server.name();
-        let no_connection = |source| Failure::Connect { target: target(), source };
-        let socket = server.connect(TIMEOUT).map_err(no_connection)?;
-        socket.set_read_timeout(Some(TIMEOUT)).map_err(no_connection)?;
-        socket.set_write_timeout(Some(TIMEOUT)).map_err(no_connection)?;
+        let connect_error = |source| TargetError::Connect { target: target(), source };
+        let socket = server.connect(TIMEOUT).map_err(connect_error)?;
+        socket.set_read_timeout(Some(TIMEOUT)).map_err(connect_error)?;
+        socket.set_write_timeout(Some(TIMEOUT)).map_err(connect_error)?;
         let stream =
-            Stream::new(socket, address.tls.as_ref(), &server.host).map_err(no_connection)?;
+            Stream::new(socket, address.tls.as_ref(), &server.host).map_err(connect_error)?;
         let mut probe = Self { stream, protocol: address.protocol };
         let ping: &[u8] = match address.protocol {
             Protocol::Resp => b"PING\r\n",
             Protocol::Memcached => b"version\r\n",
         };
-        for command in address.greeting.iter().map(Vec::as_slice).chain([ping]) {
+        for command in address.handshake.iter().map(Vec::as_slice).chain([ping]) {
             let (kind, text) = probe.round_trip(command).map_err(|error| match error.kind() {
                 _ if error.to_string().contains("peer certificate") => {
                     let hint = "add ?ca=FILE, or ?insecure=yes for a self-signed certificate";
-                    no_connection(io::Error::other(format!("{error}; {hint}")))
+                    connect_error(io::Error::other(format!("{error}; {hint}")))
                 }
                 io::ErrorKind::InvalidData => {
-                    Failure::Protocol { target: target(), cause: error.to_string() }
+                    TargetError::Protocol { target: target(), cause: error.to_string() }
                 }
-                io::ErrorKind::WouldBlock => no_connection(io::Error::other(
+                io::ErrorKind::WouldBlock => connect_error(io::Error::other(
                     "the server accepts connections but does not reply",
                 )),
-                _ => no_connection(error),
+                _ => connect_error(error),
             })?;
             if kind == ReplyKind::Error {
                 // A server without `HELLO` echoes its arguments, which include the password.
@@ -62,7 +62,10 @@ impl Probe {
                 } else {
                     ""
                 };
-                return Err(Failure::Refused { target: target(), text: format!("{text}{hint}") });
+                return Err(TargetError::Refused {
+                    target: target(),
+                    text: format!("{text}{hint}"),
+                });
             }
         }
         Ok(probe)
@@ -80,23 +83,23 @@ impl Probe {
     }
 
     /// Sends RESP commands as one pipeline and returns their replies.
-    pub(super) fn call_all(&mut self, commands: &[Vec<&[u8]>]) -> io::Result<Vec<Value>> {
+    pub(super) fn pipeline(&mut self, commands: &[Vec<&[u8]>]) -> io::Result<Vec<Value>> {
         let (mut bytes, mut replies) = (Vec::new(), Vec::new());
-        commands.iter().for_each(|words| encode_command(&mut bytes, words));
+        commands.iter().for_each(|arguments| encode_command(&mut bytes, arguments));
         self.stream.write_all(&bytes)?;
         bytes.clear();
-        let mut piece = vec![0; 64 << 10];
+        let mut chunk = vec![0; 64 << 10];
         while replies.len() < commands.len() {
             if let Some((reply, len)) = parse_reply(&bytes).map_err(io::Error::other)? {
                 replies.push(reply);
                 bytes.drain(..len);
                 continue;
             }
-            let read = self.stream.read(&mut piece)?;
+            let read = self.stream.read(&mut chunk)?;
             if read == 0 || bytes.len() > REPLY_BYTES_MAX {
                 return Err(io::Error::other("the reply is truncated or too long"));
             }
-            bytes.extend_from_slice(&piece[..read]);
+            bytes.extend_from_slice(&chunk[..read]);
         }
         Ok(replies)
     }
@@ -104,7 +107,7 @@ impl Probe {
     /// Sends a command given as space-separated arguments and returns its reply. An error reply
     /// becomes an `Err`.
     pub(super) fn call(&mut self, line: &str) -> io::Result<Value> {
-        match self.call_all(&[line.split(' ').map(str::as_bytes).collect()])?.remove(0) {
+        match self.pipeline(&[line.split(' ').map(str::as_bytes).collect()])?.remove(0) {
             Value::Error(text) => Err(io::Error::other(format!("{line}: {}", text.escape_ascii()))),
             reply => Ok(reply),
         }
@@ -125,19 +128,19 @@ impl Probe {
         self.stream.write_all(command)?;
         let mut input = Vec::new();
         let mut scanner = ReplyScanner::new();
-        let mut piece = [0; 4096];
+        let mut chunk = [0; 4096];
         loop {
-            let read = self.stream.read(&mut piece)?;
+            let read = self.stream.read(&mut chunk)?;
             if read == 0 {
                 return Err(io::Error::other("the server closed the connection without replying"));
             }
-            input.extend_from_slice(&piece[..read]);
-            let found = match self.protocol {
+            input.extend_from_slice(&chunk[..read]);
+            let scanned = match self.protocol {
                 Protocol::Resp => scanner.scan(&input).map_err(|error| error.to_string()),
-                Protocol::Memcached => memcached::scan(&input),
+                Protocol::Memcached => memcached::scan_reply(&input),
             };
             let invalid = |cause: String| io::Error::new(io::ErrorKind::InvalidData, cause);
-            if let Some(reply) = found.map_err(invalid)? {
+            if let Some(reply) = scanned.map_err(invalid)? {
                 let text = String::from_utf8_lossy(&input[..reply.len]);
                 return Ok((reply.kind, text.trim_start_matches('-').trim_end().to_owned()));
             }

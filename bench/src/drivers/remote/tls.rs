@@ -23,11 +23,11 @@ pub(super) enum Trust {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Tls {
+pub(super) struct TlsConnector {
     config: Arc<ClientConfig>,
 }
 
-impl Tls {
+impl TlsConnector {
     pub(super) fn new(trust: &Trust) -> Result<Self, String> {
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -36,8 +36,8 @@ impl Tls {
         let builder = match trust {
             Trust::AnyCertificate => builder
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyCertificate { provider })),
-            Trust::File(path) => builder.with_root_certificates(roots_of(path)?),
+                .with_custom_certificate_verifier(Arc::new(InsecureVerifier { provider })),
+            Trust::File(path) => builder.with_root_certificates(load_roots(path)?),
             Trust::System => builder.with_root_certificates(system_roots()?),
         };
         Ok(Self { config: Arc::new(builder.with_no_client_auth()) })
@@ -58,7 +58,7 @@ fn system_roots() -> Result<RootCertStore, String> {
     Ok(roots)
 }
 
-fn roots_of(path: &str) -> Result<RootCertStore, String> {
+fn load_roots(path: &str) -> Result<RootCertStore, String> {
     let failed =
         |reason: &dyn fmt::Display| format!("cannot read certificates from {path}: {reason}");
     let file = File::open(path).map_err(|error| failed(&error))?;
@@ -72,11 +72,11 @@ fn roots_of(path: &str) -> Result<RootCertStore, String> {
 
 /// Accepts any certificate, but still verifies handshake signatures against it.
 #[derive(Debug)]
-struct AnyCertificate {
+struct InsecureVerifier {
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for AnyCertificate {
+impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -121,14 +121,14 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(socket: Socket, tls: Option<&Tls>, host: &str) -> io::Result<Self> {
+    pub(super) fn new(socket: Socket, tls: Option<&TlsConnector>, host: &str) -> io::Result<Self> {
         let session = tls.map(|tls| tls.session(host)).transpose()?.map(Box::new);
         Ok(Self { socket, session })
     }
 
     /// Returns true if the TLS session may hold buffered input that epoll does not report.
     #[inline]
-    pub(super) fn may_hold_more(&self) -> bool {
+    pub(super) fn may_buffer_input(&self) -> bool {
         self.session.is_some()
     }
 
@@ -146,7 +146,7 @@ impl Read for Stream {
         loop {
             match session.reader().read(bytes) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                done => return done,
+                result => return result,
             }
             if session.read_tls(&mut self.socket)? == 0 {
                 return Ok(0);
@@ -166,9 +166,9 @@ impl Write for Stream {
     #[inline]
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(session) = &mut self.session else { return self.socket.write(bytes) };
-        let taken = session.writer().write(bytes)?;
+        let accepted = session.writer().write(bytes)?;
         self.flush()?;
-        if taken == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(taken) }
+        if accepted == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(accepted) }
     }
 
     /// Writes as much buffered TLS output as the socket accepts; see [`Stream::wants_write`].

@@ -5,13 +5,13 @@
 //! surrounding text.
 
 /// Escapes text for element content or for an attribute in single or double quotes.
-pub(super) fn escaped(text: &str) -> String {
-    quoted(text).replace('"', "&quot;")
+pub(super) fn escape_html(text: &str) -> String {
+    escape_single_quoted(text).replace('"', "&quot;")
 }
 
 /// Escapes text for a single-quoted attribute. Double quotes are left as they are, which keeps JSON
 /// compact.
-pub(super) fn quoted(text: &str) -> String {
+pub(super) fn escape_single_quoted(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
@@ -34,16 +34,19 @@ mod tests {
 
     #[test]
     fn escaped_text_has_no_markup() {
-        assert_eq!(escaped("<b a='1' c=\"2\">&"), "&lt;b a=&#39;1&#39; c=&quot;2&quot;&gt;&amp;");
-        assert_eq!(quoted("{\"a\":\"'<\"}"), "{\"a\":\"&#39;&lt;\"}");
+        assert_eq!(
+            escape_html("<b a='1' c=\"2\">&"),
+            "&lt;b a=&#39;1&#39; c=&quot;2&quot;&gt;&amp;"
+        );
+        assert_eq!(escape_single_quoted("{\"a\":\"'<\"}"), "{\"a\":\"&#39;&lt;\"}");
     }
 
     #[test]
     fn control_and_bidi_characters_are_replaced() {
         assert_eq!(
-            escaped("a\u{1b}[31m\0\r\u{202e}\u{2067}b\u{85}"),
+            escape_html("a\u{1b}[31m\0\r\u{202e}\u{2067}b\u{85}"),
             "a\u{fffd}[31m\u{fffd}\u{fffd}\u{fffd}\u{fffd}b\u{fffd}"
         );
-        assert_eq!(escaped("two\n\tlines \u{b5}s"), "two\n\tlines \u{b5}s");
+        assert_eq!(escape_html("two\n\tlines \u{b5}s"), "two\n\tlines \u{b5}s");
     }
 }

@@ -3,8 +3,8 @@
 //! Each row is a separate SVG whose coordinates are percentages of its width, so the plot fits any
 //! page.
 
-use super::escape::escaped;
-use crate::report::units::{estimate, times};
+use super::escape::escape_html;
+use crate::report::units::{estimate, factor};
 use crate::statistics::Estimate;
 
 /// Limits on the extent of the scale, as a factor on either side of 1.
@@ -13,38 +13,38 @@ const EXTENT_MAX: f64 = 100.0;
 
 /// Ratios with their confidence intervals.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Forest {
+pub struct ForestPlot {
     /// The title, which names the numerator and the denominator.
     pub title: String,
     /// The ratios, with their names.
     pub rows: Vec<(String, Estimate)>,
 }
 
-pub(super) fn draw(forest: &Forest, out: &mut String) {
-    let ends = |it: &Estimate| it.interval().unwrap_or((it.mean, it.mean));
-    let all = forest.rows.iter().flat_map(|it| <[f64; 2]>::from(ends(&it.1)));
-    let extent = all.map(|it| it.max(1.0 / it)).fold(EXTENT_MIN, f64::max).min(EXTENT_MAX);
+pub(super) fn draw(forest: &ForestPlot, out: &mut String) {
+    let bounds = |it: &Estimate| it.interval().unwrap_or((it.mean, it.mean));
+    let all_bounds = forest.rows.iter().flat_map(|it| <[f64; 2]>::from(bounds(&it.1)));
+    let extent = all_bounds.map(|it| it.max(1.0 / it)).fold(EXTENT_MIN, f64::max).min(EXTENT_MAX);
     // The scale is logarithmic, so that 0.5 and 2 are equally far from 1.
     let x_position =
         |ratio: f64| format!("{:.1}%", 50.0 + 47.0 * ratio.log(extent).clamp(-1.0, 1.0));
-    let title = escaped(&forest.title);
+    let title = escape_html(&forest.title);
     append_line!(out, "<figure class=\"forest\">\n<figcaption>{title}</figcaption>\n<div>");
-    for (name, found) in &forest.rows {
-        let (low, high) = ends(found);
-        let is_significant = found.interval().is_some() && (low > 1.0 || high < 1.0);
+    for (name, ratio) in &forest.rows {
+        let (low, high) = bounds(ratio);
+        let is_significant = ratio.interval().is_some() && (low > 1.0 || high < 1.0);
         let class = if is_significant { "s0" } else { "s5" };
-        let [low, mean, high] = [low, found.mean, high].map(x_position);
+        let [low, mean, high] = [low, ratio.mean, high].map(x_position);
         append_line!(
             out,
             "<span>{}</span><svg class=\"{class}\" aria-hidden=\"true\"><line class=\"frame\" \
              x1=\"50%\" x2=\"50%\" y2=\"100%\"/><line class=\"line\" x1=\"{low}\" x2=\"{high}\" \
              y1=\"50%\" y2=\"50%\"/><circle class=\"marker\" cx=\"{mean}\" cy=\"50%\" r=\"4.5\"/>\
              </svg><span>{}</span>",
-            escaped(name),
-            estimate(*found, times)
+            escape_html(name),
+            estimate(*ratio, factor)
         );
     }
-    let [low, high] = [1.0 / extent, extent].map(times);
+    let [low, high] = [1.0 / extent, extent].map(factor);
     append_line!(
         out,
         "<span></span><p aria-hidden=\"true\"><span>{low}</span><span>1</span><span>{high}</span>\

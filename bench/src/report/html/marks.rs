@@ -24,7 +24,7 @@ const LABEL_LEN_MAX: usize = 44;
 const GAP: f64 = 4.0;
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Placed {
+pub(super) struct PlacedMark {
     /// The position of the line.
     pub(super) x: f64,
     /// The left edge of the label.
@@ -40,7 +40,7 @@ pub(super) struct Placed {
 /// The layout of all labels, ordered by line position.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct LabelLayout {
-    pub(super) marks: Vec<Placed>,
+    pub(super) marks: Vec<PlacedMark>,
     pub(super) row_count: usize,
     pub(super) is_numbered: bool,
 }
@@ -49,31 +49,31 @@ pub(super) struct LabelLayout {
 pub(super) fn lay_out_labels(
     mut lines: Vec<(f64, &str)>,
     right: f64,
-    letter_width: f64,
+    char_width: f64,
 ) -> LabelLayout {
     lines.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let texts = lines.iter().map(|(_, label)| shortened(label, LABEL_LEN_MAX)).collect();
-    let marks = assign_rows(&lines, texts, right, letter_width, below_crossed_labels);
-    let row_count = rows(&marks);
+    let texts = lines.iter().map(|(_, label)| truncate_label(label, LABEL_LEN_MAX)).collect();
+    let marks = assign_rows(&lines, texts, right, char_width, below_crossed_labels);
+    let row_count = count_rows(&marks);
     if row_count <= ROW_COUNT_MAX {
         return LabelLayout { marks, row_count, is_numbered: false };
     }
     let texts = (1..=lines.len()).map(|it| it.to_string()).collect();
-    let mut marks = assign_rows(&lines, texts, right, letter_width, first_free);
+    let mut marks = assign_rows(&lines, texts, right, char_width, first_free);
     // If too many lines coincide, drop the numbers that do not fit.
     for mark in marks.iter_mut().filter(|it| it.row >= ROW_COUNT_MAX) {
         mark.row = ROW_COUNT_MAX - 1;
         mark.text.clear();
     }
-    LabelLayout { row_count: rows(&marks), marks, is_numbered: true }
+    LabelLayout { row_count: count_rows(&marks), marks, is_numbered: true }
 }
 
-fn rows(marks: &[Placed]) -> usize {
+fn count_rows(marks: &[PlacedMark]) -> usize {
     marks.iter().map(|it| it.row + 1).max().unwrap_or(0)
 }
 
 /// Collapses whitespace in `label` and truncates it to `len_max` characters plus an ellipsis.
-pub(super) fn shortened(label: &str, len_max: usize) -> String {
+pub(super) fn truncate_label(label: &str, len_max: usize) -> String {
     let label = label.split_whitespace().collect::<Vec<_>>().join(" ");
     match label.char_indices().nth(len_max) {
         Some((end, _)) => format!("{}...", label[..end].trim_end()),
@@ -87,8 +87,8 @@ type ChooseRow = fn(ends: &[f64], x: f64, left: f64) -> usize;
 
 /// Returns the first row below every label that the line would cross.
 fn below_crossed_labels(ends: &[f64], x: f64, left: f64) -> usize {
-    let reached = (x - 1.0).min(left - GAP);
-    ends.iter().rposition(|end| *end > reached).map_or(0, |it| it + 1)
+    let left_edge = (x - 1.0).min(left - GAP);
+    ends.iter().rposition(|end| *end > left_edge).map_or(0, |it| it + 1)
 }
 
 /// Returns the first row with space for the label, even if lines cross it.
@@ -100,20 +100,20 @@ fn assign_rows(
     lines: &[(f64, &str)],
     texts: Vec<String>,
     right: f64,
-    letter_width: f64,
+    char_width: f64,
     choose_row: ChooseRow,
-) -> Vec<Placed> {
+) -> Vec<PlacedMark> {
     let mut ends: Vec<f64> = Vec::new();
     let mut marks = Vec::with_capacity(lines.len());
     for (&(x, label), text) in lines.iter().zip(texts) {
-        let width = text.chars().count() as f64 * letter_width;
+        let width = text.chars().count() as f64 * char_width;
         let left = (x + GAP).min(right - width).max(0.0);
         let row = choose_row(&ends, x, left);
         if row == ends.len() {
             ends.push(f64::MIN);
         }
         ends[row] = left + width;
-        marks.push(Placed { x, left, row, text, label: label.to_owned() });
+        marks.push(PlacedMark { x, left, row, text, label: label.to_owned() });
     }
     marks
 }
@@ -122,23 +122,23 @@ fn assign_rows(
 mod tests {
     use super::*;
 
-    fn rows_of(label_layout: &LabelLayout) -> Vec<usize> {
-        label_layout.marks.iter().map(|it| it.row).collect()
+    fn rows_of(layout: &LabelLayout) -> Vec<usize> {
+        layout.marks.iter().map(|it| it.row).collect()
     }
 
     #[test]
     fn overlapping_labels_are_staggered() {
         let lines = vec![(300.0, "far away"), (0.0, "one"), (10.0, "two"), (20.0, "three")];
-        let label_layout = lay_out_labels(lines, 600.0, 7.0);
-        assert_eq!(rows_of(&label_layout), [0, 1, 2, 0]);
-        assert_eq!(label_layout.row_count, 3);
-        assert_eq!(label_layout.marks[1].left, 14.0);
+        let layout = lay_out_labels(lines, 600.0, 7.0);
+        assert_eq!(rows_of(&layout), [0, 1, 2, 0]);
+        assert_eq!(layout.row_count, 3);
+        assert_eq!(layout.marks[1].left, 14.0);
     }
 
     #[test]
     fn label_at_the_edge_stays_inside() {
-        let label_layout = lay_out_labels(vec![(590.0, "the leader is stopped")], 600.0, 7.0);
-        assert_eq!(label_layout.marks[0].left, 600.0 - 21.0 * 7.0);
+        let layout = lay_out_labels(vec![(590.0, "the leader is stopped")], 600.0, 7.0);
+        assert_eq!(layout.marks[0].left, 600.0 - 21.0 * 7.0);
     }
 
     #[test]
@@ -149,13 +149,13 @@ mod tests {
                 .map(|_| (rng.f64() * 600.0, "x".repeat(rng.usize(1..30))))
                 .collect();
             let lines = labels.iter().map(|(at, label)| (*at, label.as_str())).collect();
-            let label_layout = lay_out_labels(lines, 620.0, 7.0);
-            for (index, mark) in label_layout.marks.iter().enumerate() {
-                for other in &label_layout.marks[..index] {
+            let layout = lay_out_labels(lines, 620.0, 7.0);
+            for (index, mark) in layout.marks.iter().enumerate() {
+                for other in &layout.marks[..index] {
                     let end = other.left + other.text.len() as f64 * 7.0;
-                    assert!(other.row != mark.row || end < mark.left, "{label_layout:?}");
+                    assert!(other.row != mark.row || end < mark.left, "{layout:?}");
                     let is_crossed = other.row >= mark.row && end >= mark.x;
-                    assert!(label_layout.is_numbered || !is_crossed, "{label_layout:?}");
+                    assert!(layout.is_numbered || !is_crossed, "{layout:?}");
                 }
             }
         }
@@ -164,10 +164,10 @@ mod tests {
     #[test]
     fn too_many_labels_become_numbers() {
         let lines = (0..9).map(|it| (100.0 + 12.0 * f64::from(it), "a label of some length"));
-        let label_layout = lay_out_labels(lines.collect(), 600.0, 7.0);
-        assert!(label_layout.is_numbered);
-        assert_eq!(label_layout.marks[8].text, "9");
-        assert_eq!(rows_of(&label_layout), [0; 9]);
+        let layout = lay_out_labels(lines.collect(), 600.0, 7.0);
+        assert!(layout.is_numbered);
+        assert_eq!(layout.marks[8].text, "9");
+        assert_eq!(rows_of(&layout), [0; 9]);
         let lines = vec![(5.0, "again and again"); 60];
         assert!(lay_out_labels(lines, 600.0, 7.0).row_count <= ROW_COUNT_MAX);
         assert_eq!(lay_out_labels(Vec::new(), 600.0, 7.0), LabelLayout::default());
@@ -176,8 +176,8 @@ mod tests {
     #[test]
     fn long_label_is_truncated_at_character_boundary() {
         let label = "\u{e9}".repeat(60);
-        let label_layout = lay_out_labels(vec![(0.0, &label)], 600.0, 7.0);
-        assert_eq!(label_layout.marks[0].text, format!("{}...", "\u{e9}".repeat(LABEL_LEN_MAX)));
-        assert_eq!(label_layout.marks[0].label, label);
+        let layout = lay_out_labels(vec![(0.0, &label)], 600.0, 7.0);
+        assert_eq!(layout.marks[0].text, format!("{}...", "\u{e9}".repeat(LABEL_LEN_MAX)));
+        assert_eq!(layout.marks[0].label, label);
     }
 }

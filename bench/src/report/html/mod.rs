@@ -32,12 +32,12 @@ mod plot;
 mod scale;
 mod thin;
 
-use escape::escaped;
+use escape::escape_html;
 use serde::Serialize;
 
-use super::Code;
+use super::NoteCode;
 
-pub use forest::Forest;
+pub use forest::ForestPlot;
 pub use marks::Mark;
 pub use plot::{Plot, Series, SeriesStyle};
 pub use scale::{Axis, Scale};
@@ -56,7 +56,7 @@ pub struct Page {
     /// The command line that produced the page.
     pub command: String,
     /// The findings as sentences, starting with the main result.
-    pub answer: Vec<String>,
+    pub summary: Vec<String>,
     /// Name-value pairs that describe the machine, workload and load.
     pub facts: Vec<(String, String)>,
     /// Caveats that affect the interpretation of the results.
@@ -69,7 +69,7 @@ pub struct Page {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Note {
     /// The machine-readable code.
-    pub code: Code,
+    pub code: NoteCode,
     /// The severity.
     pub kind: NoteKind,
     /// The message.
@@ -117,7 +117,7 @@ pub enum Section {
     /// A long table, collapsed by default.
     Details(Table),
     /// Ratios with their confidence intervals.
-    Forest(Forest),
+    Forest(ForestPlot),
     /// A line plot.
     Plot(Plot),
 }
@@ -141,10 +141,10 @@ impl Table {
 /// Renders the page as HTML.
 #[must_use]
 pub fn render(page: &Page) -> String {
-    with_nonce(page, &format!("{:032x}", fastrand::u128(..)))
+    render_with_nonce(page, &format!("{:032x}", fastrand::u128(..)))
 }
 
-fn with_nonce(page: &Page, nonce: &str) -> String {
+fn render_with_nonce(page: &Page, nonce: &str) -> String {
     let mut out = format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; \
@@ -153,22 +153,22 @@ fn with_nonce(page: &Page, nonce: &str) -> String {
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <meta name=\"color-scheme\" content=\"light dark\">\n\
          <title>{}</title>\n<style nonce=\"{nonce}\">\n{STYLE}</style>\n</head>\n<body>\n",
-        escaped(&page.title)
+        escape_html(&page.title)
     );
-    header(page, &mut out);
+    write_header(page, &mut out);
     out.push_str("<main>\n");
     for (index, section) in page.sections.iter().enumerate() {
         match section {
             Section::Heading(text) => {
-                append_line!(out, "<h2 id=\"s{index}\">{}</h2>", escaped(text));
+                append_line!(out, "<h2 id=\"s{index}\">{}</h2>", escape_html(text));
             }
             Section::Text(text) => {
-                append_line!(out, "<p class=\"text\">{}</p>", escaped(text));
+                append_line!(out, "<p class=\"text\">{}</p>", escape_html(text));
             }
-            Section::Table(content) => table(content, &mut out),
+            Section::Table(content) => write_table(content, &mut out),
             Section::Details(content) => {
-                append_line!(out, "<details><summary>{}</summary>", escaped(&content.caption));
-                table(content, &mut out);
+                append_line!(out, "<details><summary>{}</summary>", escape_html(&content.caption));
+                write_table(content, &mut out);
                 out.push_str("</details>\n");
             }
             Section::Forest(forest) => forest::draw(forest, &mut out),
@@ -179,45 +179,58 @@ fn with_nonce(page: &Page, nonce: &str) -> String {
             }
         }
     }
-    method(page, &mut out);
+    write_methodology(page, &mut out);
     append!(out, "</main>\n<script nonce=\"{nonce}\">\n{SCRIPT}</script>\n</body>\n</html>\n");
     out
 }
 
-fn header(page: &Page, out: &mut String) {
-    append_line!(out, "<header>\n<h1>{}</h1>", escaped(&page.title));
-    for sentence in &page.answer {
-        append_line!(out, "<p class=\"answer\">{}</p>", escaped(sentence));
+fn write_header(page: &Page, out: &mut String) {
+    append_line!(out, "<header>\n<h1>{}</h1>", escape_html(&page.title));
+    for sentence in &page.summary {
+        append_line!(out, "<p class=\"answer\">{}</p>", escape_html(sentence));
     }
-    page.notes.iter().filter(|it| it.kind != NoteKind::Information).for_each(|it| note(it, out));
-    contents(page, out);
+    page.notes
+        .iter()
+        .filter(|it| it.kind != NoteKind::Information)
+        .for_each(|it| write_note(it, out));
+    write_contents(page, out);
     out.push_str("</header>\n");
 }
 
-fn note(note: &Note, out: &mut String) {
+fn write_note(note: &Note, out: &mut String) {
     let class = match note.kind {
         NoteKind::Partial | NoteKind::Failure => "failure",
         NoteKind::Information => "information",
-        _ if note.code == Code::MachineQuiet => "information",
+        _ if note.code == NoteCode::MachineQuiet => "information",
         NoteKind::Machine | NoteKind::Warning => "warning",
     };
-    let (word, text) = (note.kind.name(), escaped(&note.text));
-    append_line!(out, "<p class=\"note {class}\" role=\"note\"><strong>{word}</strong> {text}</p>");
+    let (label, text) = (note.kind.name(), escape_html(&note.text));
+    append_line!(
+        out,
+        "<p class=\"note {class}\" role=\"note\"><strong>{label}</strong> {text}</p>"
+    );
 }
 
 /// Writes the last section of the page: the command, the setup and the informational notes.
-fn method(page: &Page, out: &mut String) {
-    append_line!(out, "<h2>Methodology</h2>\n<pre><code>{}</code></pre>", escaped(&page.command));
+fn write_methodology(page: &Page, out: &mut String) {
+    append_line!(
+        out,
+        "<h2>Methodology</h2>\n<pre><code>{}</code></pre>",
+        escape_html(&page.command)
+    );
     out.push_str("<table class=\"facts\">\n<tbody>\n");
     for (name, fact) in &page.facts {
-        let (name, fact) = (escaped(name), escaped(fact));
+        let (name, fact) = (escape_html(name), escape_html(fact));
         append_line!(out, "<tr><th scope=\"row\">{name}</th><td>{fact}</td></tr>");
     }
     out.push_str("</tbody>\n</table>\n");
-    page.notes.iter().filter(|it| it.kind == NoteKind::Information).for_each(|it| note(it, out));
+    page.notes
+        .iter()
+        .filter(|it| it.kind == NoteKind::Information)
+        .for_each(|it| write_note(it, out));
 }
 
-fn contents(page: &Page, out: &mut String) {
+fn write_contents(page: &Page, out: &mut String) {
     let headings = page.sections.iter().enumerate().filter_map(|(index, section)| match section {
         Section::Heading(text) => Some((index, text)),
         _ => None,
@@ -227,20 +240,20 @@ fn contents(page: &Page, out: &mut String) {
     }
     out.push_str("<nav aria-label=\"Contents\">\n<ul>\n");
     for (index, text) in headings {
-        append_line!(out, "<li><a href=\"#s{index}\">{}</a></li>", escaped(text));
+        append_line!(out, "<li><a href=\"#s{index}\">{}</a></li>", escape_html(text));
     }
     out.push_str("</ul>\n</nav>\n");
 }
 
-fn table(table: &Table, out: &mut String) {
-    let caption = escaped(&table.caption);
+fn write_table(table: &Table, out: &mut String) {
+    let caption = escape_html(&table.caption);
     append_line!(
         out,
         "<div class=\"scroll\" tabindex=\"0\" role=\"group\" aria-label=\"{caption}\">\n\
          <table class=\"figures\">\n<caption>{caption}</caption>\n<thead>\n<tr>"
     );
     for name in &table.header {
-        append!(out, "<th scope=\"col\">{}</th>", escaped(name));
+        append!(out, "<th scope=\"col\">{}</th>", escape_html(name));
     }
     out.push_str("</tr>\n</thead>\n<tbody>\n");
     let column_count = table.header.len();
@@ -250,15 +263,15 @@ fn table(table: &Table, out: &mut String) {
     }
     for row in &table.rows {
         out.push_str("<tr>");
-        let absent = column_count.saturating_sub(row.len());
-        let cells = row.iter().map(String::as_str).chain(std::iter::repeat_n("", absent));
+        let padding = column_count.saturating_sub(row.len());
+        let cells = row.iter().map(String::as_str).chain(std::iter::repeat_n("", padding));
         for (column, cell) in cells.enumerate() {
-            let cell = escaped(cell);
+            let cell = escape_html(cell);
             if column == 0 {
                 append!(out, "<th scope=\"row\">{cell}</th>");
             } else {
                 // On a narrow screen, each cell shows its column's name.
-                let name = escaped(table.header.get(column).map_or("", String::as_str));
+                let name = escape_html(table.header.get(column).map_or("", String::as_str));
                 append!(out, "<td data-name=\"{name}\">{cell}</td>");
             }
         }

@@ -48,10 +48,10 @@ impl Scale {
     /// Projects `value` onto the scale. Returns `None` if it cannot be plotted.
     pub(super) fn project(self, value: f64) -> Option<f64> {
         // Sums and differences of larger values could overflow.
-        let is_usual = value.is_finite() && value.abs() <= 1e300;
+        let is_in_range = value.is_finite() && value.abs() <= 1e300;
         match self {
-            Self::Linear | Self::Integer => is_usual.then_some(value),
-            Self::Log => (is_usual && value >= 1e-300).then(|| value.log10()),
+            Self::Linear | Self::Integer => is_in_range.then_some(value),
+            Self::Log => (is_in_range && value >= 1e-300).then(|| value.log10()),
             Self::Percentile => (0.0..1.0).contains(&value).then(|| -(1.0 - value).log10()),
         }
     }
@@ -61,7 +61,7 @@ impl Scale {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Tick {
     /// From 0 to 1 along the axis.
-    pub(super) at: f64,
+    pub(super) position: f64,
     pub(super) label: String,
     /// Major ticks take priority if not all labels fit.
     pub(super) is_major: bool,
@@ -69,16 +69,16 @@ pub(super) struct Tick {
 
 /// The visible range of an axis.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Range {
+pub(super) struct AxisRange {
     scale: Scale,
     low: f64,
     high: f64,
 }
 
-impl Range {
+impl AxisRange {
     /// Returns the smallest range that contains all plottable values, or `None` if no value is
     /// plottable.
-    pub(super) fn around(scale: Scale, values: impl Iterator<Item = f64>) -> Option<Self> {
+    pub(super) fn enclosing(scale: Scale, values: impl Iterator<Item = f64>) -> Option<Self> {
         let points = values.filter_map(|it| scale.project(it)).map(|it| (it, it));
         let (low, high) = points.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
         // Widen a range that consists of a single value.
@@ -86,9 +86,9 @@ impl Range {
             Scale::Percentile => Self { scale, low: 0.0, high: high.max(1.0) },
             Scale::Log if high - low < EPSILON => Self { scale, low: low - 0.2, high: high + 0.2 },
             Scale::Linear | Scale::Integer if high - low <= EPSILON * high.abs().max(low.abs()) => {
-                let half = if low.abs() < 1e-290 { 1.0 } else { low.abs() * 0.1 };
+                let margin = if low.abs() < 1e-290 { 1.0 } else { low.abs() * 0.1 };
                 let floor = if low >= 0.0 { 0.0 } else { f64::MIN };
-                Self { scale, low: (low - half).max(floor), high: high + half }
+                Self { scale, low: (low - margin).max(floor), high: high + margin }
             }
             Scale::Log | Scale::Linear | Scale::Integer => Self { scale, low, high },
         })
@@ -100,23 +100,24 @@ impl Range {
         match scale {
             Scale::Percentile => self,
             Scale::Linear | Scale::Integer => {
-                let step = step(low, high, ROUNDING_STEPS);
+                let step = tick_step(low, high, ROUNDING_STEPS);
                 let (first, last) =
                     ((low / step + EPSILON).floor(), (high / step - EPSILON).ceil());
                 Self { scale, low: first * step, high: last * step }
             }
             Scale::Log if self.is_narrow() => {
                 let (first, last) = (10_f64.powf(low), 10_f64.powf(high));
-                let step = step(first, last, ROUNDING_STEPS);
+                let step = tick_step(first, last, ROUNDING_STEPS);
                 let below = ((first / step + EPSILON).floor() * step).log10();
                 let above = ((last / step - EPSILON).ceil() * step).log10();
                 Self { scale, low: if below.is_finite() { below } else { low }, high: above }
             }
             Scale::Log => {
-                let part = |it: f64| 10_f64.powf(it - it.floor());
-                let below = [5.0, 2.0].into_iter().find(|it| *it <= part(low) * (1.0 + EPSILON));
+                let mantissa = |it: f64| 10_f64.powf(it - it.floor());
+                let below =
+                    [5.0, 2.0].into_iter().find(|it| *it <= mantissa(low) * (1.0 + EPSILON));
                 let above =
-                    [1.0, 2.0, 5.0].into_iter().find(|it| *it >= part(high) * (1.0 - EPSILON));
+                    [1.0, 2.0, 5.0].into_iter().find(|it| *it >= mantissa(high) * (1.0 - EPSILON));
                 Self {
                     scale,
                     low: low.floor() + below.unwrap_or(1.0).log10(),
@@ -134,7 +135,7 @@ impl Range {
 
     /// Returns the relative position of `value` (0 to 1 inside the range), or `None` if it cannot
     /// be plotted.
-    pub(super) fn place(&self, value: f64) -> Option<f64> {
+    pub(super) fn position(&self, value: f64) -> Option<f64> {
         Some((self.scale.project(value)? - self.low) / (self.high - self.low))
     }
 
@@ -143,8 +144,8 @@ impl Range {
         match self.scale {
             Scale::Linear => self.even_ticks(self.low, self.high, count),
             Scale::Integer => {
-                let whole = count.min((self.high - self.low).max(1.0) as usize);
-                let ticks = self.even_ticks(self.low, self.high, whole);
+                let integer_count = count.min((self.high - self.low).max(1.0) as usize);
+                let ticks = self.even_ticks(self.low, self.high, integer_count);
                 // The range may contain no integer.
                 if ticks.is_empty() { self.even_ticks(self.low, self.high, count) } else { ticks }
             }
@@ -152,21 +153,22 @@ impl Range {
                 self.even_ticks(10_f64.powf(self.low), 10_f64.powf(self.high), count)
             }
             Scale::Log => self.decade_ticks(count),
-            Scale::Percentile => self.nine_ticks(),
+            Scale::Percentile => self.percentile_ticks(),
         }
     }
 
     fn tick(&self, value: f64, label: String, is_major: bool) -> Option<Tick> {
-        let at = self.place(value).filter(|at| (-1e-6..=1.0 + 1e-6).contains(at))?;
-        Some(Tick { at, label, is_major })
+        let position =
+            self.position(value).filter(|position| (-1e-6..=1.0 + 1e-6).contains(position))?;
+        Some(Tick { position, label, is_major })
     }
 
     fn even_ticks(&self, low: f64, high: f64, count: usize) -> Vec<Tick> {
-        let step = step(low, high, count);
+        let step = tick_step(low, high, count);
         let first = (low / step - 1e-6).ceil();
         let largest = low.abs().max(high.abs());
         let values = (0..=4 * count).map(|index| (first + index as f64) * step);
-        values.filter_map(|it| self.tick(it, number(it, step, largest), true)).collect()
+        values.filter_map(|it| self.tick(it, tick_label(it, step, largest), true)).collect()
     }
 
     fn decade_ticks(&self, count: usize) -> Vec<Tick> {
@@ -175,15 +177,15 @@ impl Range {
         let decade_count = usize::try_from(last - first).unwrap_or(0);
         let stride = decade_count.div_ceil(count.max(1)).max(1);
         let largest = 10_f64.powf(self.high);
-        let parts: &[f64] = if decade_count <= count { &[1.0, 2.0, 5.0] } else { &[1.0] };
+        let mantissas: &[f64] = if decade_count <= count { &[1.0, 2.0, 5.0] } else { &[1.0] };
         let decades = (first..=last).filter(|it| it.rem_euclid(stride as i32) == 0);
         let values = decades.flat_map(|decade| {
-            parts.iter().map(move |part| (part * 10_f64.powi(decade), *part <= 1.0))
+            mantissas.iter().map(move |mantissa| (mantissa * 10_f64.powi(decade), *mantissa <= 1.0))
         });
-        values.filter_map(|(it, major)| self.tick(it, number(it, it, largest), major)).collect()
+        values.filter_map(|(it, major)| self.tick(it, tick_label(it, it, largest), major)).collect()
     }
 
-    fn nine_ticks(&self) -> Vec<Tick> {
+    fn percentile_ticks(&self) -> Vec<Tick> {
         let mut ticks = vec![
             self.tick(0.0, "0".to_owned(), true),
             self.tick(0.5, "50 %".to_owned(), false),
@@ -200,15 +202,16 @@ impl Range {
 }
 
 /// Returns the spacing for about `count` evenly spaced ticks: 1, 2 or 5 times a power of ten.
-fn step(low: f64, high: f64, count: usize) -> f64 {
-    let least = ((high - low) / count.max(1) as f64).max(1e-300);
-    let decade = 10_f64.powf(least.log10().floor());
-    let part = [1.0, 2.0, 5.0].into_iter().find(|it| *it >= least / decade * (1.0 - EPSILON));
-    part.unwrap_or(10.0) * decade
+fn tick_step(low: f64, high: f64, count: usize) -> f64 {
+    let step_min = ((high - low) / count.max(1) as f64).max(1e-300);
+    let decade = 10_f64.powf(step_min.log10().floor());
+    let mantissa =
+        [1.0, 2.0, 5.0].into_iter().find(|it| *it >= step_min / decade * (1.0 - EPSILON));
+    mantissa.unwrap_or(10.0) * decade
 }
 
 /// Formats a tick label for an axis whose ticks are `step` apart and end at `largest`.
-pub(super) fn number(value: f64, step: f64, largest: f64) -> String {
+pub(super) fn tick_label(value: f64, step: f64, largest: f64) -> String {
     let size = value.abs();
     if size < step.abs() * 1e-6 {
         return "0".to_owned();
@@ -238,11 +241,11 @@ pub(super) fn number(value: f64, step: f64, largest: f64) -> String {
 mod tests {
     use super::*;
 
-    fn range(scale: Scale, values: &[f64]) -> Range {
-        Range::around(scale, values.iter().copied()).unwrap()
+    fn range(scale: Scale, values: &[f64]) -> AxisRange {
+        AxisRange::enclosing(scale, values.iter().copied()).unwrap()
     }
 
-    fn labels(range: &Range, count: usize) -> Vec<String> {
+    fn labels(range: &AxisRange, count: usize) -> Vec<String> {
         range.ticks(count).into_iter().map(|it| it.label).collect()
     }
 
@@ -267,7 +270,7 @@ mod tests {
     fn even_ticks_go_through_zero() {
         let range = range(Scale::Linear, &[-3.0, 4.0]).rounded();
         assert_eq!(labels(&range, 6), ["-4", "-2", "0", "2", "4"]);
-        assert_eq!(range.place(0.0), Some(0.5));
+        assert_eq!(range.position(0.0), Some(0.5));
     }
 
     #[test]
@@ -291,30 +294,31 @@ mod tests {
     fn percentile_scale_spaces_nines_evenly() {
         let range = range(Scale::Percentile, &[0.0, 0.5, 0.9999, 1.0, f64::NAN]);
         assert_eq!(labels(&range, 8), ["0", "50 %", "90 %", "99 %", "99.9 %", "99.99 %"]);
-        let places: Vec<f64> = range.ticks(8).into_iter().map(|it| it.at).collect();
-        for (place, expected) in places.iter().zip([0.0, 0.0753, 0.25, 0.5, 0.75, 1.0]) {
-            assert!((place - expected).abs() < 1e-3, "{place} is {expected}");
+        let positions: Vec<f64> = range.ticks(8).into_iter().map(|it| it.position).collect();
+        for (position, expected) in positions.iter().zip([0.0, 0.0753, 0.25, 0.5, 0.75, 1.0]) {
+            assert!((position - expected).abs() < 1e-3, "{position} is {expected}");
         }
-        assert_eq!(range.place(1.0), None);
+        assert_eq!(range.position(1.0), None);
     }
 
     #[test]
     fn odd_values_leave_finite_ranges() {
-        let odd = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, f64::MAX, f64::MIN];
+        let extreme = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, f64::MAX, f64::MIN];
         for scale in [Scale::Linear, Scale::Integer, Scale::Log, Scale::Percentile] {
-            assert_eq!(Range::around(scale, odd.into_iter()), None);
+            assert_eq!(AxisRange::enclosing(scale, extreme.into_iter()), None);
             for values in [[0.0, 0.5], [0.5, 0.5], [1e-320, 0.1], [1e-9, 1e300], [-1e300, 1e-5]] {
-                let Some(range) = Range::around(scale, odd.into_iter().chain(values)) else {
+                let Some(range) = AxisRange::enclosing(scale, extreme.into_iter().chain(values))
+                else {
                     continue;
                 };
                 let range = range.rounded();
                 assert!(range.low < range.high, "{scale:?} {values:?} {range:?}");
                 let ticks = range.ticks(8);
                 assert!((1..=32).contains(&ticks.len()), "{scale:?} {values:?} {ticks:?}");
-                assert!(ticks.windows(2).all(|it| it[0].at < it[1].at), "{ticks:?}");
+                assert!(ticks.windows(2).all(|it| it[0].position < it[1].position), "{ticks:?}");
             }
         }
         assert_eq!(labels(&range(Scale::Linear, &[0.0]).rounded(), 4), ["0", "0.5", "1"]);
-        assert_eq!(Range::around(Scale::Log, [0.0, -1.0].into_iter()), None);
+        assert_eq!(AxisRange::enclosing(Scale::Log, [0.0, -1.0].into_iter()), None);
     }
 }

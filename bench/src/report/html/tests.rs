@@ -6,12 +6,12 @@ fn page(sections: Vec<Section>) -> Page {
     Page {
         title: HOSTILE.to_owned(),
         command: HOSTILE.to_owned(),
-        answer: vec![HOSTILE.to_owned()],
+        summary: vec![HOSTILE.to_owned()],
         facts: vec![(HOSTILE.to_owned(), HOSTILE.to_owned())],
         notes: vec![
-            Code::Sampled.note("a note"),
-            Code::Unsent.note("a warning"),
-            Code::TooManyErrors.note(HOSTILE),
+            NoteCode::Sampled.note("a note"),
+            NoteCode::Unsent.note("a warning"),
+            NoteCode::TooManyErrors.note(HOSTILE),
         ],
         sections,
     }
@@ -32,7 +32,7 @@ fn every_section() -> Vec<Section> {
             header: Vec::new(),
             rows: Vec::new(),
         }),
-        Section::Forest(Forest {
+        Section::Forest(ForestPlot {
             title: HOSTILE.to_owned(),
             rows: vec![(HOSTILE.to_owned(), crate::statistics::Estimate::single(2.0))],
         }),
@@ -52,7 +52,7 @@ fn every_section() -> Vec<Section> {
 
 #[test]
 fn hostile_text_is_escaped() {
-    let html = with_nonce(&page(every_section()), "n");
+    let html = render_with_nonce(&page(every_section()), "n");
     assert_eq!(html.matches("<script").count(), 1);
     assert_eq!(html.matches("</script>").count(), 1);
     assert!(!html.contains("<img"));
@@ -76,10 +76,12 @@ fn content_policy_admits_only_this_page() {
 
 #[test]
 fn page_loads_nothing_from_elsewhere() {
-    let html = with_nonce(&page(every_section()), "n");
+    let html = render_with_nonce(&page(every_section()), "n");
     let html = html.replace("http://www.w3.org/2000/svg", "");
-    for way in ["http:", "https:", "//cdn", "url(", "@import", "<link", " src=\"", " style=\""] {
-        assert!(!html.contains(way), "{way}");
+    for reference in
+        ["http:", "https:", "//cdn", "url(", "@import", "<link", " src=\"", " style=\""]
+    {
+        assert!(!html.contains(reference), "{reference}");
     }
     assert!(STYLE.is_ascii());
     assert!(SCRIPT.is_ascii());
@@ -89,7 +91,7 @@ fn page_loads_nothing_from_elsewhere() {
 #[test]
 fn rendering_is_deterministic_given_the_nonce() {
     let page = page(every_section());
-    assert_eq!(with_nonce(&page, "n"), with_nonce(&page, "n"));
+    assert_eq!(render_with_nonce(&page, "n"), render_with_nonce(&page, "n"));
 }
 
 #[test]
@@ -97,27 +99,27 @@ fn table_has_a_cell_for_every_column() {
     let mut out = String::new();
     let header = ["", "rate", "p99"].map(str::to_owned).to_vec();
     let rows = vec![vec!["a".to_owned(), "1".to_owned()]];
-    table(&Table { caption: "rates".to_owned(), header: header.clone(), rows }, &mut out);
+    write_table(&Table { caption: "rates".to_owned(), header: header.clone(), rows }, &mut out);
     assert!(out.contains(
         "<tr><th scope=\"row\">a</th><td data-name=\"rate\">1</td><td data-name=\"p99\"></td></tr>"
     ));
     out.clear();
-    table(&Table { caption: "rates".to_owned(), header, rows: Vec::new() }, &mut out);
+    write_table(&Table { caption: "rates".to_owned(), header, rows: Vec::new() }, &mut out);
     assert!(out.contains("<th colspan=\"3\" scope=\"row\">no data</th>"));
 }
 
 #[test]
 fn many_headings_have_a_list_of_contents() {
     let headings = |count| (0..count).map(|it| Section::Heading(format!("part {it}"))).collect();
-    assert!(!with_nonce(&page(headings(2)), "n").contains("<nav"));
-    let html = with_nonce(&page(headings(3)), "n");
+    assert!(!render_with_nonce(&page(headings(2)), "n").contains("<nav"));
+    let html = render_with_nonce(&page(headings(3)), "n");
     assert!(html.contains("<a href=\"#s2\">part 2</a>"));
     assert!(html.contains("<h2 id=\"s2\">part 2</h2>"));
 }
 
 #[test]
 fn notes_are_labeled_with_their_kind() {
-    let html = with_nonce(&page(Vec::new()), "n");
+    let html = render_with_nonce(&page(Vec::new()), "n");
     for (class, word, text) in [
         ("information", "Note", "a note"),
         ("warning", "Warning", "a warning"),
@@ -136,20 +138,21 @@ fn colors(start: &str) -> Vec<(&'static str, [f64; 3])> {
         .lines()
         .filter_map(|line| line.trim().strip_prefix("--")?.split_once(": #"))
         .map(|(name, value)| {
-            let part = |at: usize| u8::from_str_radix(&value[at..at + 2], 16).unwrap();
-            (name, [part(0), part(2), part(4)].map(|it| f64::from(it) / 255.0))
+            let channel = |at: usize| u8::from_str_radix(&value[at..at + 2], 16).unwrap();
+            (name, [channel(0), channel(2), channel(4)].map(|it| f64::from(it) / 255.0))
         })
         .collect()
 }
 
-fn linear(part: f64) -> f64 {
-    if part <= 0.04045 { part / 12.92 } else { ((part + 0.055) / 1.055).powf(2.4) }
+fn linearize(channel: f64) -> f64 {
+    if channel <= 0.04045 { channel / 12.92 } else { ((channel + 0.055) / 1.055).powf(2.4) }
 }
 
 /// Computes the WCAG contrast ratio, from 1 for equal colors to 21 for black on white.
 fn contrast(a: [f64; 3], b: [f64; 3]) -> f64 {
-    let light = |[r, g, b]: [f64; 3]| 0.2126 * linear(r) + 0.7152 * linear(g) + 0.0722 * linear(b);
-    let (a, b) = (light(a) + 0.05, light(b) + 0.05);
+    let luminance =
+        |[r, g, b]: [f64; 3]| 0.2126 * linearize(r) + 0.7152 * linearize(g) + 0.0722 * linearize(b);
+    let (a, b) = (luminance(a) + 0.05, luminance(b) + 0.05);
     a.max(b) / a.min(b)
 }
 
@@ -159,14 +162,15 @@ const SERIES: [&str; 6] = ["s0", "s1", "s2", "s3", "s4", "s5"];
 
 #[test]
 fn colors_have_enough_contrast_in_both_themes() {
-    let words = ["text", "quiet", "mark", "information", "warning", "failure"].map(|it| (it, 4.5));
+    let text_colors =
+        ["text", "quiet", "mark", "information", "warning", "failure"].map(|it| (it, 4.5));
     for theme in THEMES {
         let colors = colors(theme);
         let color = |name: &str| colors.iter().find(|it| it.0 == name).unwrap().1;
-        for (name, least) in words.into_iter().chain(SERIES.map(|it| (it, 3.0))) {
-            for back in ["back", "panel"] {
-                let contrast = contrast(color(name), color(back));
-                assert!(contrast >= least, "{theme} {name} on {back}: {contrast}");
+        for (name, minimum) in text_colors.into_iter().chain(SERIES.map(|it| (it, 3.0))) {
+            for background in ["back", "panel"] {
+                let contrast = contrast(color(name), color(background));
+                assert!(contrast >= minimum, "{theme} {name} on {background}: {contrast}");
             }
         }
     }
@@ -174,7 +178,7 @@ fn colors_have_enough_contrast_in_both_themes() {
 
 /// Color vision simulation matrices (Machado et al., 2009): normal vision, protanopia, deuteranopia
 /// and tritanopia.
-const EYES: [[[f64; 3]; 3]; 4] = [
+const VISION_MATRICES: [[[f64; 3]; 3]; 4] = [
     [[1.0, 0.0, 0.0], [0.0, 1.0, 0.0], [0.0, 0.0, 1.0]],
     [[0.1523, 1.0526, -0.2049], [0.1145, 0.7863, 0.0992], [-0.0039, -0.0481, 1.0520]],
     [[0.3673, 0.8606, -0.2280], [0.2801, 0.6725, 0.0474], [-0.0118, 0.0429, 0.9689]],
@@ -182,18 +186,19 @@ const EYES: [[[f64; 3]; 3]; 4] = [
 ];
 
 /// Computes the CIE 1976 color difference. Colors more than 10 apart are clearly distinct.
-fn distance(a: [f64; 3], b: [f64; 3], eye: [[f64; 3]; 3]) -> f64 {
+fn distance(a: [f64; 3], b: [f64; 3], vision: [[f64; 3]; 3]) -> f64 {
     let lab = |color: [f64; 3]| {
-        let color = color.map(linear);
-        let seen =
-            eye.map(|it| (it[0] * color[0] + it[1] * color[1] + it[2] * color[2]).clamp(0.0, 1.0));
-        let part = |weights: [f64; 3]| {
-            let sum = weights[0] * seen[0] + weights[1] * seen[1] + weights[2] * seen[2];
+        let color = color.map(linearize);
+        let perceived = vision
+            .map(|it| (it[0] * color[0] + it[1] * color[1] + it[2] * color[2]).clamp(0.0, 1.0));
+        let channel = |weights: [f64; 3]| {
+            let sum =
+                weights[0] * perceived[0] + weights[1] * perceived[1] + weights[2] * perceived[2];
             if sum > 0.008856 { sum.cbrt() } else { 7.787 * sum + 16.0 / 116.0 }
         };
-        let x = part([0.4339, 0.3762, 0.1899]);
-        let y = part([0.2126, 0.7152, 0.0722]);
-        let z = part([0.0177, 0.1095, 0.8728]);
+        let x = channel([0.4339, 0.3762, 0.1899]);
+        let y = channel([0.2126, 0.7152, 0.0722]);
+        let z = channel([0.0177, 0.1095, 0.8728]);
         [116.0 * y, 500.0 * (x - y), 200.0 * (y - z)]
     };
     let (a, b) = (lab(a), lab(b));
@@ -207,9 +212,9 @@ fn series_colours_suit_colour_blind_readers() {
         let color = |name: &str| colors.iter().find(|it| it.0 == name).unwrap().1;
         for (index, a) in SERIES.iter().enumerate() {
             for b in &SERIES[..index] {
-                for eye in EYES {
-                    let distance = distance(color(a), color(b), eye);
-                    assert!(distance >= 20.0, "{theme} {a} and {b}: {distance} to {eye:?}");
+                for vision in VISION_MATRICES {
+                    let distance = distance(color(a), color(b), vision);
+                    assert!(distance >= 20.0, "{theme} {a} and {b}: {distance} to {vision:?}");
                 }
             }
         }

@@ -9,33 +9,33 @@ use super::scale::Scale;
 pub(super) const POINTS_MAX: usize = 1_000;
 
 /// Maximum number of entries kept per run: four points and a gap.
-const KEPT_PER_RUN: usize = 5;
+const POINTS_PER_RUN: usize = 5;
 
 /// A point to draw, or `None` for a gap left by a value that cannot be plotted.
-pub(super) type Place = Option<(f64, f64)>;
+pub(super) type PlotPoint = Option<(f64, f64)>;
 
 /// Returns the points to draw for a series.
-pub(super) fn thinned(points: &[(f64, f64)], x: Scale, y: Scale) -> Vec<Place> {
-    let place = |&(at, value): &(f64, f64)| {
+pub(super) fn downsample(points: &[(f64, f64)], x: Scale, y: Scale) -> Vec<PlotPoint> {
+    let plottable = |&(at, value): &(f64, f64)| {
         (x.project(at).is_some() && y.project(value).is_some()).then_some((at, value))
     };
     if points.len() <= POINTS_MAX {
-        return points.iter().map(place).collect();
+        return points.iter().map(plottable).collect();
     }
-    let run_len = points.len().div_ceil(POINTS_MAX / KEPT_PER_RUN);
-    let mut thin = Vec::new();
+    let run_len = points.len().div_ceil(POINTS_MAX / POINTS_PER_RUN);
+    let mut sampled = Vec::new();
     for run in points.chunks(run_len) {
-        let run: Vec<Place> = run.iter().map(place).collect();
-        thin.extend(kept(&run).into_iter().map(|index| run[index]));
+        let run: Vec<PlotPoint> = run.iter().map(plottable).collect();
+        sampled.extend(representatives(&run).into_iter().map(|index| run[index]));
     }
-    thin
+    sampled
 }
 
 /// Returns the indexes of the points to keep from a run, in ascending order.
-fn kept(run: &[Place]) -> Vec<usize> {
+fn representatives(run: &[PlotPoint]) -> Vec<usize> {
     let mut drawn = run.iter().enumerate().filter_map(|(index, it)| Some((index, (*it)?.1)));
     let gap = run.iter().position(Option::is_none);
-    let mut kept: Vec<usize> = gap.into_iter().collect();
+    let mut indexes: Vec<usize> = gap.into_iter().collect();
     if let Some((first, value)) = drawn.next() {
         let (mut low, mut high, mut last) = ((first, value), (first, value), first);
         for (index, value) in drawn {
@@ -47,11 +47,11 @@ fn kept(run: &[Place]) -> Vec<usize> {
                 high = (index, value);
             }
         }
-        kept.extend([first, low.0, high.0, last]);
+        indexes.extend([first, low.0, high.0, last]);
     }
-    kept.sort_unstable();
-    kept.dedup();
-    kept
+    indexes.sort_unstable();
+    indexes.dedup();
+    indexes
 }
 
 #[cfg(test)]
@@ -62,9 +62,9 @@ mod tests {
     fn short_series_is_unchanged() {
         let points = [(0.0, 1.0), (1.0, f64::NAN), (2.0, 0.0), (f64::INFINITY, 1.0)];
         let expected = [Some((0.0, 1.0)), None, Some((2.0, 0.0)), None];
-        assert_eq!(thinned(&points, Scale::Linear, Scale::Linear), expected);
+        assert_eq!(downsample(&points, Scale::Linear, Scale::Linear), expected);
         let expected = [Some((0.0, 1.0)), None, None, None];
-        assert_eq!(thinned(&points, Scale::Linear, Scale::Log), expected);
+        assert_eq!(downsample(&points, Scale::Linear, Scale::Log), expected);
     }
 
     #[test]
@@ -75,14 +75,14 @@ mod tests {
                 (0..count).map(|it| (it as f64, 10.0 + rng.f64())).collect();
             points[count / 3].1 = 999.0;
             points[count / 2].1 = 0.5;
-            let thin = thinned(&points, Scale::Linear, Scale::Linear);
-            assert!(thin.len() <= POINTS_MAX);
-            assert!(thin.len() > POINTS_MAX / 2);
-            assert_eq!(thin[0], Some(points[0]));
-            assert_eq!(thin[thin.len() - 1], Some(points[count - 1]));
-            assert!(thin.contains(&Some(((count / 3) as f64, 999.0))));
-            assert!(thin.contains(&Some(((count / 2) as f64, 0.5))));
-            assert!(thin.windows(2).all(|it| it[0].unwrap().0 < it[1].unwrap().0));
+            let sampled = downsample(&points, Scale::Linear, Scale::Linear);
+            assert!(sampled.len() <= POINTS_MAX);
+            assert!(sampled.len() > POINTS_MAX / 2);
+            assert_eq!(sampled[0], Some(points[0]));
+            assert_eq!(sampled[sampled.len() - 1], Some(points[count - 1]));
+            assert!(sampled.contains(&Some(((count / 3) as f64, 999.0))));
+            assert!(sampled.contains(&Some(((count / 2) as f64, 0.5))));
+            assert!(sampled.windows(2).all(|it| it[0].unwrap().0 < it[1].unwrap().0));
         }
     }
 
@@ -92,9 +92,9 @@ mod tests {
         for point in &mut points[20_000..20_100] {
             point.1 = f64::NAN;
         }
-        let thin = thinned(&points, Scale::Linear, Scale::Linear);
-        assert!(thin.contains(&None));
+        let sampled = downsample(&points, Scale::Linear, Scale::Linear);
+        assert!(sampled.contains(&None));
         points.iter_mut().for_each(|it| it.1 = f64::NAN);
-        assert!(thinned(&points, Scale::Linear, Scale::Linear).iter().all(Option::is_none));
+        assert!(downsample(&points, Scale::Linear, Scale::Linear).iter().all(Option::is_none));
     }
 }

@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use super::lines::{axis, dashed, drawable, latency_axis, readable, solid};
+use super::lines::{axis, dashed, latency_axis, retain_plottable, scale_latency_unit, solid};
 use crate::report::html::{Mark, Note, Page, Plot, Scale, Section, Table};
-use crate::report::units::{ABSENT, bracket, digits, interval, or_absent, time};
-use crate::report::{Code, RunMetrics, tables};
+use crate::report::units::{ABSENT, interval, interval_suffix, number, or_absent, time};
+use crate::report::{NoteCode, RunMetrics, tables};
 use crate::rounds::Row;
-use crate::rounds::knee::{Bound, Reason};
+use crate::rounds::knee::{Bound, FailureReason};
 use crate::statistics::{Estimate, Spread};
 
 /// Runs whose rates are within this factor are merged into one point of a curve.
 const POINT_WIDTH: f64 = 1.15;
 
 /// With more targets than this, the curves are plotted but not tabulated.
-const TABLED_COUNT_MAX: usize = 3;
+const CURVE_TABLES_MAX: usize = 3;
 
 /// Formats a sentence that states the throughput that a target sustains.
-pub(super) fn sentence(row: &Row, bound: Bound) -> String {
+pub(super) fn summary(row: &Row, bound: Bound) -> String {
     let name = &row.name;
     let Some(knee) = row.means.rate else {
         let lowest = row.searches.last().and_then(|it| it.failing.as_ref());
@@ -28,35 +28,41 @@ pub(super) fn sentence(row: &Row, bound: Bound) -> String {
         };
         return format!(
             "{name} sustains no rate within a {bound}: even at {} requests per second {symptom}.",
-            digits(point.offered)
+            number(point.offered)
         );
     };
-    let least = if row.is_lower_bound() { "at least " } else { "" };
+    let qualifier = if row.is_lower_bound() { "at least " } else { "" };
     let rounds = match row.rounds.len() - knee.count {
         0 => String::new(),
         missed => format!(", and no rate passed in {missed} of {} rounds", row.rounds.len()),
     };
     format!(
-        "{name} sustains {least}{} requests per second{} within a {bound}{rounds}.",
-        digits(knee.mean),
-        bracket(knee, digits)
+        "{name} sustains {qualifier}{} requests per second{} within a {bound}{rounds}.",
+        number(knee.mean),
+        interval_suffix(knee, number)
     )
 }
 
 /// Adds the plot of latency against offered load and the tables. `remark` returns the verdict for
 /// the row at an index.
-pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(usize) -> String) {
-    let curves: Vec<_> = rows.iter().map(|it| curve(&it.runs)).collect();
-    page.notes
-        .extend(rows.iter().zip(&curves).filter_map(|(row, curve)| flatness(row, curve, bound)));
+pub(super) fn add_sections(
+    page: &mut Page,
+    rows: &[Row],
+    bound: Bound,
+    remark: impl Fn(usize) -> String,
+) {
+    let curves: Vec<_> = rows.iter().map(|it| latency_curve(&it.runs)).collect();
+    page.notes.extend(
+        rows.iter().zip(&curves).filter_map(|(row, curve)| flat_curve_note(row, curve, bound)),
+    );
     page.notes.sort_by_key(|it| it.kind);
-    page.sections.extend(drawable(curve_plot(rows, &curves, bound)).map(Section::Plot));
+    page.sections.extend(retain_plottable(curve_plot(rows, &curves, bound)).map(Section::Plot));
     let header = ["", "req/s", "95 % interval", "p50", "CPU", Table::VERDICT_COLUMN];
     let cells = rows.iter().enumerate().map(|(index, row)| knee_cells(row, &remark(index)));
-    page.table(tables::table(&format!("Saturation points within a {bound}"), &header, cells));
-    if rows.len() <= TABLED_COUNT_MAX {
+    page.add_table(tables::table(&format!("Saturation points within a {bound}"), &header, cells));
+    if rows.len() <= CURVE_TABLES_MAX {
         for (row, curve) in rows.iter().zip(&curves).filter(|(_, curve)| !curve.is_empty()) {
-            page.table(curve_table(&row.name, curve, bound));
+            page.add_table(curve_table(&row.name, curve, bound));
         }
     }
 }
@@ -70,9 +76,9 @@ fn curve_plot(rows: &[Row], curves: &[Vec<CurvePoint>], bound: Bound) -> Plot {
     let limit = dashed("bound", vec![(0.0, bound.latency_us), (highest, bound.latency_us)]);
     let mark = |row: &Row| {
         let at = row.means.rate?.mean;
-        Some(Mark { at, label: format!("{}: {}", row.name, digits(at)) })
+        Some(Mark { at, label: format!("{}: {}", row.name, number(at)) })
     };
-    readable(Plot {
+    scale_latency_unit(Plot {
         title: format!("{percentile} by offered load"),
         x: axis("offered load", "req/s", Scale::Linear),
         y: latency_axis(&percentile),
@@ -83,11 +89,11 @@ fn curve_plot(rows: &[Row], curves: &[Vec<CurvePoint>], bound: Bound) -> Plot {
 
 fn knee_cells(row: &Row, remark: &str) -> Vec<String> {
     let mean_time = |estimate: Option<Estimate>| or_absent(estimate, |it| time(it.mean));
-    let remarks = [remark, limit_of(row)].into_iter().filter(|it| !it.is_empty());
+    let remarks = [remark, limiting_factor(row)].into_iter().filter(|it| !it.is_empty());
     vec![
         row.name.clone(),
-        or_absent(row.means.rate, |it| digits(it.mean)),
-        row.means.rate.and_then(|it| interval(it, digits)).unwrap_or_else(|| ABSENT.to_owned()),
+        or_absent(row.means.rate, |it| number(it.mean)),
+        row.means.rate.and_then(|it| interval(it, number)).unwrap_or_else(|| ABSENT.to_owned()),
         mean_time(row.means.p50_us),
         mean_time(row.means.server_cpu_us_per_request),
         remarks.collect::<Vec<_>>().join("; "),
@@ -98,7 +104,7 @@ fn curve_table(name: &str, curve: &[CurvePoint], bound: Bound) -> Table {
     let cells = curve.iter().map(|&CurvePoint { offered, achieved, latency_us, run_count }| {
         let verdict = if latency_us <= bound.latency_us { "bound met" } else { "over bound" };
         let runs = run_count.to_string();
-        vec![digits(offered), digits(achieved), time(latency_us), runs, verdict.to_owned()]
+        vec![number(offered), number(achieved), time(latency_us), runs, verdict.to_owned()]
     });
     let percentile = format!("p{}", bound.percentile);
     let header = ["offered", "achieved", &percentile, "runs", Table::VERDICT_COLUMN];
@@ -107,28 +113,28 @@ fn curve_table(name: &str, curve: &[CurvePoint], bound: Bound) -> Table {
 
 /// Warns if the latency is close to the bound at rates far from the saturation point, as happens
 /// when disk stalls dominate it.
-fn flatness(row: &Row, curve: &[CurvePoint], bound: Bound) -> Option<Note> {
+fn flat_curve_note(row: &Row, curve: &[CurvePoint], bound: Bound) -> Option<Note> {
     let knee = row.means.rate?.mean;
     let point = curve.iter().rfind(|point| match point.offered / knee {
         ..0.6 => point.latency_us > bound.latency_us,
         1.4.. => point.latency_us < bound.latency_us * 1.25,
         _ => false,
     })?;
-    Some(Code::FlatCurve.note(format!(
+    Some(NoteCode::FlatCurve.note(format!(
         "For {} the p{} is {} at {} requests per second, far from its saturation point: a slightly \
          different bound may give a very different result.",
         row.name,
         bound.percentile,
         time(point.latency_us),
-        digits(point.offered)
+        number(point.offered)
     )))
 }
 
 /// Describes what limited a row's searches. Returns an empty string if it was the latency bound.
-fn limit_of(row: &Row) -> &'static str {
+fn limiting_factor(row: &Row) -> &'static str {
     if row.is_lower_bound() {
         "generator saturated"
-    } else if row.searches.iter().any(|it| it.reason == Some(Reason::Errors)) {
+    } else if row.searches.iter().any(|it| it.reason == Some(FailureReason::Errors)) {
         "errors at higher rates"
     } else {
         ""
@@ -143,7 +149,7 @@ struct CurvePoint {
     run_count: usize,
 }
 
-fn curve(runs: &[RunMetrics]) -> Vec<CurvePoint> {
+fn latency_curve(runs: &[RunMetrics]) -> Vec<CurvePoint> {
     let mut groups = BTreeMap::<i64, Vec<&RunMetrics>>::new();
     for run in runs {
         if let Some(rate) = run.offered_rate {
@@ -152,12 +158,12 @@ fn curve(runs: &[RunMetrics]) -> Vec<CurvePoint> {
     }
     let point = |runs: Vec<&RunMetrics>| {
         let median = |metric: fn(&RunMetrics) -> Option<f64>| {
-            Some(Spread::of(runs.iter().filter_map(|it| metric(it)))?.median)
+            Some(Spread::new(runs.iter().filter_map(|it| metric(it)))?.median)
         };
         Some(CurvePoint {
             offered: median(|it| it.offered_rate)?,
             achieved: median(|it| it.rate)?,
-            latency_us: median(|it| it.bounded_us)?,
+            latency_us: median(|it| it.bound_latency_us)?,
             run_count: runs.len(),
         })
     };

@@ -4,19 +4,19 @@ use crate::report::html::{Axis, Mark, Plot, Scale, Series, SeriesStyle};
 use crate::timeline::TimelinePoint;
 
 /// Extracts a metric from a timeline point. Returns `None` if no request completed in its interval.
-type Metric = fn(&TimelinePoint) -> Option<f64>;
+type Extractor = fn(&TimelinePoint) -> Option<f64>;
 
 pub(super) fn axis(label: &str, unit: &str, scale: Scale) -> Axis {
     Axis { label: label.to_owned(), unit: unit.to_owned(), scale }
 }
 
-/// Creates a latency axis. The unit is microseconds until [`readable`] converts the plot.
+/// Creates a latency axis. The unit is microseconds until [`scale_latency_unit`] converts the plot.
 pub(super) fn latency_axis(label: &str) -> Axis {
     axis(label, "us", Scale::Log)
 }
 
 /// Converts the plot to milliseconds if the midpoint of its logarithmic axis is at least 1 ms.
-pub(super) fn readable(mut plot: Plot) -> Plot {
+pub(super) fn scale_latency_unit(mut plot: Plot) -> Plot {
     let values = plot.series.iter().flat_map(|it| &it.points).map(|it| it.1);
     let values = values.filter(|it| it.is_finite() && *it > 0.0);
     let (low, high) = (values.clone().fold(f64::INFINITY, f64::min), values.fold(0.0, f64::max));
@@ -36,20 +36,21 @@ pub(super) fn dashed(name: impl Into<String>, points: Vec<(f64, f64)>) -> Series
 }
 
 /// Removes series without plottable points. Returns `None` if no series remains.
-pub(super) fn drawable(mut plot: Plot) -> Option<Plot> {
-    let has_place = |scale: Scale, value: f64| match scale {
+pub(super) fn retain_plottable(mut plot: Plot) -> Option<Plot> {
+    let is_plottable = |scale: Scale, value: f64| match scale {
         Scale::Linear | Scale::Integer => value.is_finite(),
         Scale::Log => value.is_finite() && value > 0.0,
         Scale::Percentile => (0.0..1.0).contains(&value),
     };
     let (x, y) = (plot.x.scale, plot.y.scale);
-    plot.series
-        .retain(|it| it.points.iter().any(|point| has_place(x, point.0) && has_place(y, point.1)));
+    plot.series.retain(|it| {
+        it.points.iter().any(|point| is_plottable(x, point.0) && is_plottable(y, point.1))
+    });
     (!plot.series.is_empty()).then_some(plot)
 }
 
-pub(super) fn percentiles(title: &str, series: Vec<Series>) -> Plot {
-    readable(Plot {
+pub(super) fn percentile_plot(title: &str, series: Vec<Series>) -> Plot {
+    scale_latency_unit(Plot {
         title: title.to_owned(),
         x: axis("percentile", "", Scale::Percentile),
         y: latency_axis("latency"),
@@ -59,7 +60,7 @@ pub(super) fn percentiles(title: &str, series: Vec<Series>) -> Plot {
 }
 
 /// Returns a metric as a time series, which is empty if the timeline has fewer than two points.
-pub(super) fn over_time(timeline: &[TimelinePoint], metric: Metric) -> Vec<(f64, f64)> {
+pub(super) fn time_series(timeline: &[TimelinePoint], metric: Extractor) -> Vec<(f64, f64)> {
     if timeline.len() < 2 {
         return Vec::new();
     }
@@ -79,14 +80,14 @@ pub(super) fn rate_over_time(series: Vec<Series>, marks: &[Mark]) -> Plot {
 
 /// Plots the latency percentiles of the requests that completed in each timeline interval.
 pub(super) fn latency_over_time(timeline: &[TimelinePoint], marks: &[Mark]) -> Plot {
-    let lines: [(&str, Metric); 4] = [
+    let lines: [(&str, Extractor); 4] = [
         ("max", |it| it.max_us),
         ("p99.9", |it| it.p99_9_us),
         ("p99", |it| it.p99_us),
         ("p50", |it| it.p50_us),
     ];
-    let series = lines.map(|(name, metric)| solid(name, over_time(timeline, metric)));
-    readable(Plot {
+    let series = lines.map(|(name, metric)| solid(name, time_series(timeline, metric)));
+    scale_latency_unit(Plot {
         title: "Latency over time".to_owned(),
         x: axis("time", "s", Scale::Linear),
         y: latency_axis("latency"),

@@ -17,26 +17,26 @@ pub(super) mod tune;
 #[cfg(test)]
 mod tests;
 
-use super::html::{Forest, Page, Plot, Section, Table};
-use super::{Setting, notes, tables, words};
+use super::html::{ForestPlot, Page, Plot, Section, Table};
+use super::{Setup, notes, tables, words};
 use crate::rounds::Row;
 use crate::statistics::Ratio;
-use crate::sweep::Knob;
+use crate::sweep::SweepParam;
 
 impl Page {
     /// Creates a page with the notes and setup facts of `rows`.
-    fn of(
+    fn new(
         title: String,
-        setting: &Setting,
-        knobs: &[Knob],
-        partial: Option<&String>,
+        setup: &Setup,
+        params: &[SweepParam],
+        abort_reason: Option<&String>,
         rows: &[&Row],
     ) -> Self {
         let mut facts = Vec::new();
         // The points of a sweep differ only in their parameters, so describe just the first.
-        let described_max = if knobs.is_empty() { rows.len() } else { 1 };
+        let described_max = if params.is_empty() { rows.len() } else { 1 };
         for row in rows.iter().filter(|it| !it.runs.is_empty()).take(described_max) {
-            let name = if knobs.is_empty() {
+            let name = if params.is_empty() {
                 &row.name
             } else {
                 row.preparation.program.as_ref().unwrap_or(&row.target)
@@ -47,31 +47,35 @@ impl Page {
         let first_error =
             rows.iter().flat_map(|it| &it.runs).find_map(|it| it.errors.first_error_reply.as_ref());
         facts.extend(first_error.map(|it| words::fact("first error", it)));
-        facts.extend(words::setting(setting, knobs));
-        let notes = notes::of(setting, partial, rows);
-        Self { title, command: setting.command.clone(), facts, notes, ..Self::default() }
+        facts.extend(words::setup(setup, params));
+        let notes = notes::collect(setup, abort_reason, rows);
+        Self { title, command: setup.command.clone(), facts, notes, ..Self::default() }
     }
 
-    fn text(&mut self, text: impl Into<String>) {
+    fn add_text(&mut self, text: impl Into<String>) {
         self.sections.push(Section::Text(text.into()));
     }
 
-    fn table(&mut self, table: Table) {
+    fn add_table(&mut self, table: Table) {
         self.sections.push(Section::Table(table));
     }
 
     /// Adds a forest plot of the ratios that were measured.
-    fn forest(&mut self, title: String, ratios: impl IntoIterator<Item = (String, Option<Ratio>)>) {
+    fn add_forest(
+        &mut self,
+        title: String,
+        ratios: impl IntoIterator<Item = (String, Option<Ratio>)>,
+    ) {
         let rows: Vec<_> =
             ratios.into_iter().filter_map(|(name, ratio)| Some((name, ratio?.estimate))).collect();
         if !rows.is_empty() {
-            self.sections.push(Section::Forest(Forest { title, rows }));
+            self.sections.push(Section::Forest(ForestPlot { title, rows }));
         }
     }
 
     /// Adds the non-empty plots under `heading`. Adds nothing if all are empty.
-    fn plots(&mut self, heading: &str, plots: impl IntoIterator<Item = Plot>) {
-        let shown: Vec<Plot> = plots.into_iter().filter_map(lines::drawable).collect();
+    fn add_plots(&mut self, heading: &str, plots: impl IntoIterator<Item = Plot>) {
+        let shown: Vec<Plot> = plots.into_iter().filter_map(lines::retain_plottable).collect();
         if !shown.is_empty() {
             self.sections.push(Section::Heading(heading.to_owned()));
             self.sections.extend(shown.into_iter().map(Section::Plot));

@@ -3,57 +3,60 @@
 
 use super::compare::rate_sentence;
 use super::knees;
-use super::lines::{axis, latency_axis, readable, solid};
+use super::lines::{axis, latency_axis, scale_latency_unit, solid};
 use crate::report::html::{Axis, Page, Plot, Scale, Series, Table};
-use crate::report::units::{ABSENT, bracket, digits, interval, or_absent};
+use crate::report::units::{ABSENT, interval, interval_suffix, number, or_absent};
 use crate::report::{SweepReport, tables, words};
 use crate::rounds::{Row, rate_ratio};
-use crate::server::Values;
+use crate::server::Bindings;
 use crate::summary::Metric;
 
 /// Values that span more than this factor get a logarithmic axis.
 const LINEAR_FACTOR_MAX: f64 = 8.0;
 
 /// Maximum number of unordered points that can be distinguished by color and shape.
-const LOOSE_POINTS_MAX: usize = 12;
+const SCATTER_POINTS_MAX: usize = 12;
 
 pub(in crate::report) fn page(report: &SweepReport) -> Page {
     let rows: Vec<&Row> = report.rows.iter().collect();
     let names = |names: Vec<&str>| names.join(" and ");
-    let title = if report.knobs.is_empty() {
+    let title = if report.params.is_empty() {
         format!("Capacity of {}", names(rows.iter().map(|it| it.name.as_str()).collect()))
     } else {
-        format!("Sweep of {}", names(report.knobs.iter().map(|it| it.name.as_str()).collect()))
+        format!("Sweep of {}", names(report.params.iter().map(|it| it.name.as_str()).collect()))
     };
-    let mut page = Page::of(title, &report.setting, &report.knobs, report.partial.as_ref(), &rows);
+    let mut page =
+        Page::new(title, &report.setup, &report.params, report.abort_reason.as_ref(), &rows);
     match report.knee_bound() {
-        Some(bound) if report.knobs.is_empty() => {
-            page.answer = rows.iter().map(|it| knees::sentence(it, bound)).collect();
+        Some(bound) if report.params.is_empty() => {
+            page.summary = rows.iter().map(|it| knees::summary(it, bound)).collect();
             for (index, other) in rows.iter().enumerate().skip(1) {
                 let ratio = rate_ratio(&report.rows, 0, index);
-                page.answer.push(rate_sentence(&rows[0].name, "sustains", &other.name, ratio));
+                page.summary.push(rate_sentence(&rows[0].name, "sustains", &other.name, ratio));
             }
-            knees::add(&mut page, &report.rows, bound, |_| String::new());
+            knees::add_sections(&mut page, &report.rows, bound, |_| String::new());
             add_forest(&mut page, report, 0);
         }
         Some(bound) => {
-            page.answer = answer(report);
-            knees::add(&mut page, &report.rows, bound, |it| remark(report, it).to_owned());
+            page.summary = summary(report);
+            knees::add_sections(&mut page, &report.rows, bound, |it| {
+                verdict(report, it).to_owned()
+            });
         }
         None => {
-            page.answer = answer(report);
-            page.table(points(report));
+            page.summary = summary(report);
+            page.add_table(points_table(report));
         }
     }
-    if let Some(best) = report.best.first().filter(|_| !report.knobs.is_empty()) {
+    if let Some(best) = report.best.first().filter(|_| !report.params.is_empty()) {
         add_forest(&mut page, report, *best);
     }
-    let lines = Lines::of(report);
+    let lines = SweepLines::new(report);
     if let Some(lines) = &lines {
-        page.plots(&format!("By {}", lines.knob), by_knob(lines));
+        page.add_plots(&format!("By {}", lines.param), param_plots(lines));
     }
     if report.knee_bound().is_none() {
-        page.plots("Throughput and latency", [throughput(report, lines.as_ref())]);
+        page.add_plots("Throughput and latency", [saturation_plot(report, lines.as_ref())]);
     }
     page.with_runs(&rows)
 }
@@ -62,19 +65,22 @@ fn add_forest(page: &mut Page, report: &SweepReport, base: usize) {
     let others = report.rows.iter().enumerate().filter(|it| it.0 != base);
     let ratios =
         others.map(|(index, row)| (row.name.clone(), rate_ratio(&report.rows, index, base)));
-    page.forest(format!("Throughput relative to {}", report.rows[base].name), ratios);
+    page.add_forest(format!("Throughput relative to {}", report.rows[base].name), ratios);
 }
 
 /// Formats the summary sentences: the best point, and any that do not differ significantly from it.
-fn answer(report: &SweepReport) -> Vec<String> {
+fn summary(report: &SweepReport) -> Vec<String> {
     let within = report.bound.map(|it| format!(" within a {it}")).unwrap_or_default();
     let Some((first, others)) = report.best.split_first() else {
         return vec![format!("No point ran without errors{within}.")];
     };
     let row = &report.rows[*first];
     let rate = row.means.rate.expect("the best point has a throughput result");
-    let metric =
-        format!("{} requests per second{}{within}", digits(rate.mean), bracket(rate, digits));
+    let metric = format!(
+        "{} requests per second{}{within}",
+        number(rate.mean),
+        interval_suffix(rate, number)
+    );
     if others.is_empty() {
         return vec![format!("The best point is {}: {metric}.", row.name)];
     }
@@ -95,9 +101,9 @@ fn answer(report: &SweepReport) -> Vec<String> {
     ]
 }
 
-fn remark(report: &SweepReport, index: usize) -> &'static str {
+fn verdict(report: &SweepReport, index: usize) -> &'static str {
     let row = &report.rows[index];
-    if row.refusal.is_some() {
+    if row.skip_reason.is_some() {
         "refused"
     } else if report.best.contains(&index) {
         if report.best.len() == 1 { "best" } else { "among the best" }
@@ -112,15 +118,15 @@ fn remark(report: &SweepReport, index: usize) -> &'static str {
     }
 }
 
-fn points(report: &SweepReport) -> Table {
+fn points_table(report: &SweepReport) -> Table {
     let cells = report.rows.iter().enumerate().map(|(index, row)| {
         let cell =
-            |metric| or_absent(row.means.get(metric), |it| tables::format_of(metric)(it.mean));
+            |metric| or_absent(row.means.get(metric), |it| tables::formatter(metric)(it.mean));
         let [rate, p50, p99, p99_9, cpu] = Metric::ALL.map(cell);
         let bounds =
-            row.means.rate.and_then(|it| interval(it, digits)).unwrap_or_else(|| ABSENT.to_owned());
+            row.means.rate.and_then(|it| interval(it, number)).unwrap_or_else(|| ABSENT.to_owned());
         let errors = words::errors(&row.runs);
-        let outcome = remark(report, index).to_owned();
+        let outcome = verdict(report, index).to_owned();
         vec![row.name.clone(), rate, bounds, p50, p99, p99_9, cpu, errors, outcome]
     });
     let last = Table::VERDICT_COLUMN;
@@ -133,34 +139,34 @@ fn mean(row: &Row, metric: Metric) -> f64 {
 }
 
 /// The points along a numeric parameter, with one line per value of the other parameter.
-struct Lines<'a> {
-    knob: &'a str,
+struct SweepLines<'a> {
+    param: &'a str,
     scale: Scale,
     /// The lines by name. A single line has an empty name.
     lines: Vec<(String, Vec<(f64, &'a Row)>)>,
 }
 
-impl<'a> Lines<'a> {
+impl<'a> SweepLines<'a> {
     /// Returns `None` if no parameter has more than one numeric value.
-    fn of(report: &'a SweepReport) -> Option<Self> {
+    fn new(report: &'a SweepReport) -> Option<Self> {
         let parse = |text: &str| text.parse::<f64>().ok().filter(|it| it.is_finite());
-        let knob = report.knobs.iter().find(|knob| {
-            knob.values.len() > 1 && knob.values.iter().all(|value| parse(value).is_some())
+        let param = report.params.iter().find(|param| {
+            param.values.len() > 1 && param.values.iter().all(|value| parse(value).is_some())
         })?;
         let mut lines: Vec<(String, Vec<(f64, &Row)>)> = Vec::new();
         for point in &report.rows {
-            let Some(at) = point.knobs.get(&knob.name).and_then(|it| parse(it)) else { continue };
-            let mut others: Values = point.knobs.clone();
-            others.remove(&knob.name);
-            let name = words::knobs(&others);
+            let Some(at) = point.params.get(&param.name).and_then(|it| parse(it)) else { continue };
+            let mut others: Bindings = point.params.clone();
+            others.remove(&param.name);
+            let name = words::params(&others);
             match lines.iter_mut().find(|it| it.0 == name) {
                 Some(line) => line.1.push((at, point)),
                 None => lines.push((name, vec![(at, point)])),
             }
         }
         lines.iter_mut().for_each(|it| it.1.sort_by(|a, b| a.0.total_cmp(&b.0)));
-        let scale = scale_of(lines.iter().flat_map(|it| &it.1).map(|it| it.0));
-        Some(Self { knob: &knob.name, scale, lines })
+        let scale = choose_scale(lines.iter().flat_map(|it| &it.1).map(|it| it.0));
+        Some(Self { param: &param.name, scale, lines })
     }
 
     fn series(&self, name: &str, metric: Metric) -> Vec<Series> {
@@ -172,15 +178,15 @@ impl<'a> Lines<'a> {
     }
 
     fn plot(&self, title: &str, y: Axis, series: Vec<Series>) -> Plot {
-        let x = axis(self.knob, "", self.scale);
-        Plot { title: format!("{title} by {}", self.knob), x, y, series, marks: Vec::new() }
+        let x = axis(self.param, "", self.scale);
+        Plot { title: format!("{title} by {}", self.param), x, y, series, marks: Vec::new() }
     }
 }
 
-fn scale_of(places: impl Iterator<Item = f64> + Clone) -> Scale {
-    let is_whole = places.clone().all(|it| it.fract() == 0.0);
+fn choose_scale(values: impl Iterator<Item = f64> + Clone) -> Scale {
+    let is_whole = values.clone().all(|it| it.fract() == 0.0);
     let (low, high) =
-        places.fold((f64::INFINITY, 0.0_f64), |(low, high), it| (low.min(it), high.max(it)));
+        values.fold((f64::INFINITY, 0.0_f64), |(low, high), it| (low.min(it), high.max(it)));
     if low > 0.0 && high > low * LINEAR_FACTOR_MAX {
         Scale::Log
     } else if is_whole {
@@ -190,18 +196,22 @@ fn scale_of(places: impl Iterator<Item = f64> + Clone) -> Scale {
     }
 }
 
-fn by_knob(lines: &Lines<'_>) -> Vec<Plot> {
+fn param_plots(lines: &SweepLines<'_>) -> Vec<Plot> {
     let rate = axis("throughput", "req/s", Scale::Linear);
     let mut plots = vec![lines.plot("Throughput", rate, lines.series("throughput", Metric::Rate))];
     let percentiles = [("p50", Metric::P50), ("p99", Metric::P99), ("p99.9", Metric::P99_9)];
     if lines.lines.len() == 1 {
         let series =
             percentiles.iter().rev().flat_map(|(name, metric)| lines.series(name, *metric));
-        plots.push(readable(lines.plot("Latency", latency_axis("latency"), series.collect())));
+        plots.push(scale_latency_unit(lines.plot(
+            "Latency",
+            latency_axis("latency"),
+            series.collect(),
+        )));
     } else {
         for (name, metric) in percentiles {
             let series = lines.series(name, metric);
-            plots.push(readable(lines.plot(name, latency_axis(name), series)));
+            plots.push(scale_latency_unit(lines.plot(name, latency_axis(name), series)));
         }
     }
     let cpu = axis("CPU time per request", "us", Scale::Linear);
@@ -210,24 +220,26 @@ fn by_knob(lines: &Lines<'_>) -> Vec<Plot> {
 }
 
 /// Plots p99 latency against throughput, which shows how a target saturates.
-fn throughput(report: &SweepReport, lines: Option<&Lines<'_>>) -> Plot {
-    let place = |it: &Row| (mean(it, Metric::Rate), mean(it, Metric::P99));
+fn saturation_plot(report: &SweepReport, lines: Option<&SweepLines<'_>>) -> Plot {
+    let coordinates = |it: &Row| (mean(it, Metric::Rate), mean(it, Metric::P99));
     let series = match lines {
         Some(lines) => lines
             .lines
             .iter()
             .map(|(other, points)| {
-                let name = format!("{other}, increasing {}", lines.knob);
-                let points = points.iter().map(|(_, row)| place(row));
+                let name = format!("{other}, increasing {}", lines.param);
+                let points = points.iter().map(|(_, row)| coordinates(row));
                 solid(name.trim_start_matches(", "), points.collect())
             })
             .collect(),
-        None if report.rows.len() <= LOOSE_POINTS_MAX => {
-            report.rows.iter().map(|it| solid(words::knobs(&it.knobs), vec![place(it)])).collect()
-        }
+        None if report.rows.len() <= SCATTER_POINTS_MAX => report
+            .rows
+            .iter()
+            .map(|it| solid(words::params(&it.params), vec![coordinates(it)]))
+            .collect(),
         None => Vec::new(),
     };
-    readable(Plot {
+    scale_latency_unit(Plot {
         title: "p99 by throughput".to_owned(),
         x: axis("throughput", "req/s", Scale::Linear),
         y: latency_axis("p99"),

@@ -1,10 +1,10 @@
 //! The page for `tune`: the chosen options and their supporting results.
 
-use super::compare::{rate_sentence, verdict};
+use super::compare::{rate_sentence, verdict_label};
 use super::knees;
 use crate::report::html::{Page, Table};
-use crate::report::units::{digits, estimate, or_absent, percent, time, times};
-use crate::report::{Code, TuneReport, tables, words};
+use crate::report::units::{estimate, factor, number, or_absent, percent, time};
+use crate::report::{NoteCode, TuneReport, tables, words};
 use crate::rounds::{Row, rate_ratio};
 use crate::statistics::Ratio;
 use crate::tune::{Loss, Role, Trial};
@@ -18,122 +18,124 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
     let bound = finals.bound.expect("a saturation point search has a bound");
     let rows: Vec<&Row> = finals.rows.iter().collect();
     let title = "Options for this workload".to_owned();
-    let mut page = Page::of(title, &finals.setting, &[], finals.partial.as_ref(), &rows);
-    page.answer = answer(report);
+    let mut page = Page::new(title, &finals.setup, &[], finals.abort_reason.as_ref(), &rows);
+    page.summary = summary(report);
     let winner = finals.best.first().copied();
     let highest = winner.and_then(|it| rows[it].means.rate).map_or(0.0, |it| it.mean);
     if let Some(limit) = report.generator_rate.filter(|it| highest > it * GENERATOR_SHARE_MAX) {
         let text = format!(
             "The load generator peaks at {} requests per second, which may hide the gains from \
              some options.",
-            digits(limit)
+            number(limit)
         );
-        page.notes.push(Code::GeneratorLimit.note(text));
+        page.notes.push(NoteCode::GeneratorLimit.note(text));
     }
-    if report.look.is_in_memory {
-        page.notes.push(Code::NoDisk.note(
+    if report.idle_machine.is_in_memory {
+        page.notes.push(NoteCode::NoDisk.note(
             "The directory is on an in-memory file system, where a sync is free: set --dir to the \
              real disk.",
         ));
     }
     page.notes.sort_by_key(|it| it.kind);
-    page.facts.extend(machine(report));
-    page.forest(
+    page.facts.extend(machine_facts(report));
+    page.add_forest(
         "Closed-loop throughput relative to the defaults".to_owned(),
         report.trials.iter().map(|it| (it.row.name.clone(), it.ratios.rate)),
     );
     let cells = |trial: &Trial| {
-        let mean = |ratio: Option<Ratio>| or_absent(ratio, |it| times(it.estimate.mean));
+        let mean = |ratio: Option<Ratio>| or_absent(ratio, |it| factor(it.estimate.mean));
         let ratios = &trial.ratios;
-        let rate = or_absent(ratios.rate, |it| estimate(it.estimate, times));
+        let rate = or_absent(ratios.rate, |it| estimate(it.estimate, factor));
         let (p99, cpu) = (mean(ratios.p99_us), mean(ratios.server_cpu_us_per_request));
-        vec![trial.row.name.clone(), rate, p99, cpu, remark(report, trial)]
+        vec![trial.row.name.clone(), rate, p99, cpu, trial_verdict(report, trial)]
     };
     let header = ["", "throughput", "p99", "CPU", Table::VERDICT_COLUMN];
     let caption = "One option at a time, relative to the defaults";
-    page.table(tables::table(caption, &header, report.trials.iter().map(cells)));
+    page.add_table(tables::table(caption, &header, report.trials.iter().map(cells)));
     if report.server_cpu_count == 1 {
-        page.text(
+        page.add_text(
             "More cores were not tried: the server had one CPU and the load generator the \
             rest. Assign more with --server-cpus.",
         );
     }
-    knees::add(&mut page, &finals.rows, bound, |index| {
+    knees::add_sections(&mut page, &finals.rows, bound, |index| {
         if Some(index) == winner { "chosen".to_owned() } else { String::new() }
     });
     let all: Vec<&Row> = report.trials.iter().map(|it| &it.row).chain(rows).collect();
     page.with_runs(&all)
 }
 
-fn answer(report: &TuneReport) -> Vec<String> {
+fn summary(report: &TuneReport) -> Vec<String> {
     let rows = &report.finals.rows;
     let bound = report.finals.bound.expect("a saturation point search has a bound");
     let winner = report.finals.best.first().copied().unwrap_or(0);
-    let mut answer = vec![knees::sentence(&rows[winner], bound)];
-    if let Some((need, knee)) = report.need.zip(rows[winner].means.rate) {
-        let words = match knee.interval().unwrap_or((knee.mean, knee.mean)) {
-            (low, _) if low >= need => "enough",
-            (_, high) if high < need && !rows[winner].is_lower_bound() => "NOT ENOUGH",
+    let mut sentences = vec![knees::summary(&rows[winner], bound)];
+    if let Some((required, knee)) = report.required_rate.zip(rows[winner].means.rate) {
+        let assessment = match knee.interval().unwrap_or((knee.mean, knee.mean)) {
+            (low, _) if low >= required => "enough",
+            (_, high) if high < required && !rows[winner].is_lower_bound() => "NOT ENOUGH",
             _ => "possibly not enough",
         };
-        let headroom = times(knee.mean / need);
-        answer
-            .push(format!("That is {headroom} times the {} that you need: {words}.", digits(need)));
+        let headroom = factor(knee.mean / required);
+        sentences.push(format!(
+            "That is {headroom} times the {} that you need: {assessment}.",
+            number(required)
+        ));
     }
-    for rival in report.finalist_count..rows.len() {
-        answer.push(knees::sentence(&rows[rival], bound));
-        let ratio = rate_ratio(rows, winner, rival);
-        answer.push(rate_sentence("GridKV", "sustains", &rows[rival].name, ratio));
+    for competitor in report.finalist_count..rows.len() {
+        sentences.push(knees::summary(&rows[competitor], bound));
+        let ratio = rate_ratio(rows, winner, competitor);
+        sentences.push(rate_sentence("GridKV", "sustains", &rows[competitor].name, ratio));
     }
-    answer.extend(report.chosen.iter().map(|it| format!("Options: {}.", words::knobs(it))));
-    answer
+    sentences.extend(report.chosen.iter().map(|it| format!("Options: {}.", words::params(it))));
+    sentences
 }
 
-fn machine(report: &TuneReport) -> Vec<words::Fact> {
-    let look = &report.look;
-    let [others, stolen] = [look.others_share, look.stolen_share].map(|it| or_absent(it, percent));
-    let governor = look.governor.as_ref().map(|it| format!("; governor {it}")).unwrap_or_default();
-    let at_rest = format!(
+fn machine_facts(report: &TuneReport) -> Vec<words::Fact> {
+    let idle = &report.idle_machine;
+    let [others, stolen] = [idle.others_share, idle.stolen_share].map(|it| or_absent(it, percent));
+    let governor = idle.governor.as_ref().map(|it| format!("; governor {it}")).unwrap_or_default();
+    let idle_text = format!(
         "other processes use {others} of the CPUs, steal time is {stolen}{governor}; a sync takes \
          {}",
-        time(look.sync_us)
+        time(idle.sync_us)
     );
     let limit = report
         .generator_rate
-        .map(|it| words::fact("generator", format!("{} req/s against a no-op server", digits(it))));
-    [words::fact("idle machine", at_rest)].into_iter().chain(limit).collect()
+        .map(|it| words::fact("generator", format!("{} req/s against a no-op server", number(it))));
+    [words::fact("idle machine", idle_text)].into_iter().chain(limit).collect()
 }
 
-fn remark(report: &TuneReport, trial: &Trial) -> String {
+fn trial_verdict(report: &TuneReport, trial: &Trial) -> String {
     let is_chosen =
         report.chosen.as_ref().is_some_and(|it| it.get(trial.option) == Some(&trial.value));
-    let found = verdict(trial.ratios.rate);
+    let label = verdict_label(trial.ratios.rate);
     match (trial.role, report.loss) {
-        _ if trial.row.refusal.is_some() => "refused".to_owned(),
+        _ if trial.row.skip_reason.is_some() => "refused".to_owned(),
         _ if !trial.row.is_eligible(None) => "requests failed".to_owned(),
-        _ if is_chosen => format!("{found}; chosen"),
-        (Role::Unsafe, Loss::None) => format!("{found}; may lose writes, and --loss is none"),
-        (Role::Unsafe, _) => format!("{found}; may lose more than --loss allows"),
-        (Role::Advice, _) => format!("{found}; needs a change in the clients"),
-        (Role::Candidate, _) => found.to_owned(),
+        _ if is_chosen => format!("{label}; chosen"),
+        (Role::Unsafe, Loss::None) => format!("{label}; may lose writes, and --loss is none"),
+        (Role::Unsafe, _) => format!("{label}; may lose more than --loss allows"),
+        (Role::Advice, _) => format!("{label}; needs a change in the clients"),
+        (Role::Candidate, _) => label.to_owned(),
     }
 }
 
 pub(in crate::report) fn toml(report: &TuneReport) -> Option<String> {
-    let chosen = report.chosen.as_ref().filter(|_| report.finals.partial.is_none())?;
-    let setting = &report.finals.setting;
+    let chosen = report.chosen.as_ref().filter(|_| report.finals.abort_reason.is_none())?;
+    let setup = &report.finals.setup;
     let comment = |text: &str| format!("# {}\n", text.replace(char::is_control, " "));
-    let mut text = comment(&setting.command);
+    let mut text = comment(&setup.command);
     text.extend(
-        words::setting(setting, &[]).iter().map(|(name, fact)| comment(&format!("{name}: {fact}"))),
+        words::setup(setup, &[]).iter().map(|(name, fact)| comment(&format!("{name}: {fact}"))),
     );
     // Omit the last sentence, which lists the options that follow.
-    text.extend(answer(report).iter().rev().skip(1).rev().map(|it| comment(it)));
+    text.extend(summary(report).iter().rev().skip(1).rev().map(|it| comment(it)));
     for (option, value) in chosen {
         text.push('\n');
         for trial in report.trials.iter().filter(|it| it.option == option) {
-            let rate = or_absent(trial.ratios.rate, |it| estimate(it.estimate, times));
-            let (tried, outcome) = (&trial.value, remark(report, trial));
+            let rate = or_absent(trial.ratios.rate, |it| estimate(it.estimate, factor));
+            let (tried, outcome) = (&trial.value, trial_verdict(report, trial));
             text += &comment(&format!("{tried}: {rate} times the default throughput: {outcome}"));
         }
         text += &format!("{option} = \"{value}\"\n");

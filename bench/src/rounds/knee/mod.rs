@@ -1,8 +1,8 @@
 //! The search for the saturation point (knee): the highest rate at which a target meets a latency
 //! bound.
 //!
-//! A [`Knee`] is a state machine without I/O. [`Knee::next`] returns the rate to offer, and
-//! [`Knee::on_point`] takes the result.
+//! A [`KneeSearch`] is a state machine without I/O. [`KneeSearch::next_rate`] returns the rate to offer, and
+//! [`KneeSearch::on_point`] takes the result.
 //!
 //! 1. From the initial rate, step up until a rate fails or down until one passes, with growing
 //!    steps.
@@ -101,7 +101,7 @@ pub struct Point {
 /// The reason why a rate failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reason {
+pub enum FailureReason {
     /// Requests failed.
     Errors,
     /// Requests were due but not sent.
@@ -114,31 +114,31 @@ pub enum Reason {
 
 /// The result of a search.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Outcome {
+pub struct SearchResult {
     /// The highest rate that passed.
     pub knee: Option<Point>,
     /// The lowest higher rate that failed.
     pub failing: Option<Point>,
     /// The reason why `failing` failed.
-    pub reason: Option<Reason>,
+    pub reason: Option<FailureReason>,
 }
 
 /// The state of a search.
 #[derive(Debug)]
-pub struct Knee {
+pub struct KneeSearch {
     bound: Bound,
     /// Maximum width of the final bracket, as the ratio of its ends.
-    width: f64,
+    bracket_ratio_max: f64,
     /// The factor between consecutive rates until a bracket is found.
     step: f64,
     rate_min: f64,
     rate: Option<f64>,
     /// True if the current rate has already failed once.
-    is_second_try: bool,
-    outcome: Outcome,
+    is_retry: bool,
+    outcome: SearchResult,
 }
 
-impl Knee {
+impl KneeSearch {
     /// Starts a search at the rate `start`. `uncertainty` is its expected relative distance from
     /// the saturation point, and `precision` is the relative precision of the result.
     ///
@@ -151,34 +151,36 @@ impl Knee {
         Self {
             bound,
             // The slack keeps rounding from rejecting a bracket of exactly the precision.
-            width: 1.0 + precision * 1.001,
+            bracket_ratio_max: 1.0 + precision * 1.001,
             step: 1.0 + uncertainty,
             rate_min: start * START_SHARE_MIN,
             rate: Some(start.min(RATE_MAX)),
-            is_second_try: false,
-            outcome: Outcome::default(),
+            is_retry: false,
+            outcome: SearchResult::default(),
         }
     }
 
     /// Returns the next rate to offer, or `None` if the search is complete.
     #[must_use]
-    pub const fn next(&self) -> Option<f64> {
+    pub const fn next_rate(&self) -> Option<f64> {
         self.rate
     }
 
-    /// Processes the result of the rate that [`Self::next`] returned.
+    /// Processes the result of the rate that [`Self::next_rate`] returned.
     pub fn on_point(&mut self, point: Point) {
-        let reason = self.reason(&point);
-        let is_narrow = point.achieved >= point.offered * OVERLOADED_SHARE;
-        self.is_second_try = reason.is_some() && is_narrow && !self.is_second_try;
+        let reason = self.failure_reason(&point);
+        let is_near_miss = point.achieved >= point.offered * OVERLOADED_SHARE;
+        self.is_retry = reason.is_some() && is_near_miss && !self.is_retry;
         match reason {
             None => self.outcome.knee = Some(point),
-            Some(_) if self.is_second_try => return,
+            Some(_) if self.is_retry => return,
             Some(_) => (self.outcome.failing, self.outcome.reason) = (Some(point), reason),
         }
         let offered = |point: &Option<Point>| point.as_ref().map(|it| it.offered);
         self.rate = match (offered(&self.outcome.knee), offered(&self.outcome.failing)) {
-            (Some(low), Some(high)) => (high / low > self.width).then(|| (low * high).sqrt()),
+            (Some(low), Some(high)) => {
+                (high / low > self.bracket_ratio_max).then(|| (low * high).sqrt())
+            }
             (Some(low), None) => Some(low * self.step).filter(|it| *it <= RATE_MAX),
             (None, high) => high.map(|it| it / self.step).filter(|it| *it >= self.rate_min),
         };
@@ -187,20 +189,20 @@ impl Knee {
 
     /// Returns the result of the search.
     #[must_use]
-    pub fn into_outcome(self) -> Outcome {
+    pub fn into_outcome(self) -> SearchResult {
         self.outcome
     }
 
-    fn reason(&self, point: &Point) -> Option<Reason> {
-        let chance = ARRIVAL_DEVIATIONS * (point.offered / point.seconds).sqrt();
+    fn failure_reason(&self, point: &Point) -> Option<FailureReason> {
+        let arrival_noise = ARRIVAL_DEVIATIONS * (point.offered / point.seconds).sqrt();
         if point.failed > 0 {
-            Some(Reason::Errors)
+            Some(FailureReason::Errors)
         } else if point.unsent > 0 {
-            Some(Reason::Unsent)
+            Some(FailureReason::Unsent)
         } else if point.latency_us.is_none_or(|it| it > self.bound.latency_us) {
-            Some(Reason::Latency)
-        } else if point.achieved < point.offered * ACHIEVED_SHARE_MIN - chance {
-            Some(Reason::Rate)
+            Some(FailureReason::Latency)
+        } else if point.achieved < point.offered * ACHIEVED_SHARE_MIN - arrival_noise {
+            Some(FailureReason::Rate)
         } else {
             None
         }

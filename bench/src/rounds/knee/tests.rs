@@ -29,10 +29,10 @@ fn queue(capacity: f64, rate: f64) -> Point {
 }
 
 /// Searches from `start`. Returns the result and the offered rates.
-fn search(start: f64, mut server: impl FnMut(f64) -> Point) -> (Outcome, Vec<f64>) {
-    let mut knee = Knee::new(BOUND, start, 0.25, 0.05);
+fn search(start: f64, mut server: impl FnMut(f64) -> Point) -> (SearchResult, Vec<f64>) {
+    let mut knee = KneeSearch::new(BOUND, start, 0.25, 0.05);
     let mut rates = Vec::new();
-    while let Some(rate) = knee.next() {
+    while let Some(rate) = knee.next_rate() {
         assert!(rates.len() < 50, "{rates:?}");
         rates.push(rate);
         knee.on_point(server(rate));
@@ -42,7 +42,7 @@ fn search(start: f64, mut server: impl FnMut(f64) -> Point) -> (Outcome, Vec<f64
 
 /// Returns true if the bracket is narrow and contains the rate at which the p99.9 of [`queue`]
 /// equals the bound.
-fn brackets(outcome: &Outcome, capacity: f64) -> bool {
+fn brackets(outcome: &SearchResult, capacity: f64) -> bool {
     let truth = capacity - 1000.0_f64.ln() / BOUND.latency_us * 1e6;
     let (knee, failing) = (outcome.knee.as_ref().unwrap(), outcome.failing.as_ref().unwrap());
     knee.offered <= truth && failing.offered > truth && failing.offered / knee.offered <= 1.051
@@ -62,7 +62,7 @@ fn steps_grow_and_the_bracket_is_halved() {
         search(1000.0, |rate| point(rate, if rate > 1500.0 { 9e3 } else { 1e3 }));
     let rounded: Vec<u32> = rates.iter().map(|it| it.round() as u32).collect();
     assert_eq!(rounded, [1000, 1250, 1953, 1953, 1563, 1563, 1398, 1478, 1520, 1520]);
-    assert_eq!(outcome.reason, Some(Reason::Latency));
+    assert_eq!(outcome.reason, Some(FailureReason::Latency));
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn late_generator_does_not_end_the_search() {
 #[test]
 fn search_terminates_without_a_bracket() {
     let (outcome, _) = search(1000.0, |rate| Point { failed: 1, ..point(rate, 10.0) });
-    assert_eq!((outcome.knee, outcome.reason), (None, Some(Reason::Errors)));
+    assert_eq!((outcome.knee, outcome.reason), (None, Some(FailureReason::Errors)));
     assert_eq!(search(1000.0, |rate| point(rate, 1.0)).0.failing, None);
 }
 
@@ -94,7 +94,7 @@ fn narrow_failure_is_retried() {
 fn random_results_yield_an_ordered_bracket() {
     for seed in 0..500 {
         let mut rng = Rng::with_seed(seed);
-        let (Outcome { knee, failing, .. }, _) =
+        let (SearchResult { knee, failing, .. }, _) =
             search(1000.0, |rate| point(rate, rng.f64() * 1e4));
         assert!(knee.zip(failing).is_none_or(|it| it.0.offered < it.1.offered), "seed {seed}");
     }
@@ -102,17 +102,17 @@ fn random_results_yield_an_ordered_bracket() {
 
 #[test]
 fn each_failure_mode_has_its_reason() {
-    let knee = Knee::new(BOUND, 1000.0, 0.25, 0.05);
+    let knee = KneeSearch::new(BOUND, 1000.0, 0.25, 0.05);
     let good = || point(1000.0, 5000.0);
     for (point, reason) in [
         (good(), None),
-        (point(1000.0, 5001.0), Some(Reason::Latency)),
-        (Point { latency_us: None, ..good() }, Some(Reason::Latency)),
-        (Point { achieved: 989.0, ..good() }, Some(Reason::Rate)),
+        (point(1000.0, 5001.0), Some(FailureReason::Latency)),
+        (Point { latency_us: None, ..good() }, Some(FailureReason::Latency)),
+        (Point { achieved: 989.0, ..good() }, Some(FailureReason::Rate)),
         (Point { achieved: 990.0, ..good() }, None),
-        (Point { unsent: 1, ..good() }, Some(Reason::Unsent)),
-        (Point { failed: 1, ..good() }, Some(Reason::Errors)),
+        (Point { unsent: 1, ..good() }, Some(FailureReason::Unsent)),
+        (Point { failed: 1, ..good() }, Some(FailureReason::Errors)),
     ] {
-        assert_eq!(knee.reason(&point), reason, "{point:?}");
+        assert_eq!(knee.failure_reason(&point), reason, "{point:?}");
     }
 }

@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 
 use gridkv_core::rdb::{Commands, Entries, Value};
 
-use super::{BYTES_MAX, Builder, COMMAND_NAME_LEN_MAX, VALUE_BYTES_MAX, len_of};
+use super::{BYTES_MAX, Builder, COMMAND_NAME_LEN_MAX, VALUE_BYTES_MAX, clamped_len};
 use crate::workload::Operation;
 
 /// Adds the contents of a file to `builder`, detecting the format from its first bytes.
@@ -16,13 +16,13 @@ pub(super) fn read(mut file: impl Read, builder: &mut Builder) -> io::Result<()>
     let is_monitor = after_time.is_some_and(|at| at > 0 && head[at..].starts_with(b" ["));
     let input = BufReader::new(head.as_slice().chain(file));
     if has_prefix("REDIS0") || has_prefix("VALKEY0") {
-        dump(input, builder)
+        read_rdb(input, builder)
     } else if has_prefix("*") || has_prefix("#TS:") {
-        append_only(input, builder)
+        read_aof(input, builder)
     } else if is_monitor {
-        monitor(input, builder)
+        read_monitor(input, builder)
     } else {
-        table(input, builder)
+        read_csv(input, builder)
     }
 }
 
@@ -30,14 +30,16 @@ fn invalid(line: u64, reason: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("line {line}: {reason}"))
 }
 
-fn dump(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
+fn read_rdb(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
     let mut entries = Entries::new(input)?;
     while builder.has_capacity() {
         let Some(entry) = entries.next().transpose()? else {
-            return append_only(entries.into_rest(), builder);
+            return read_aof(entries.into_inner(), builder);
         };
         match entry.value {
-            Value::String(value) => _ = builder.key(&entry.key, Some(len_of(&value)), true),
+            Value::String(value) => {
+                _ = builder.intern_key(&entry.key, Some(clamped_len(&value)), true)
+            }
             Value::Hash(_) => builder.record_skipped("of type hash"),
             Value::Other(kind) => builder.record_skipped(&format!("of type {kind}")),
         }
@@ -45,11 +47,13 @@ fn dump(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
     Ok(())
 }
 
-fn append_only(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
-    for words in Commands::new(input) {
-        match words {
+fn read_aof(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
+    for arguments in Commands::new(input) {
+        match arguments {
             _ if !builder.has_capacity() => break,
-            Ok(words) => builder.command(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()),
+            Ok(arguments) => {
+                builder.add_command(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
+            }
             // The file of a running server may end in the middle of a command.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
             Err(error) => return Err(error),
@@ -59,7 +63,7 @@ fn append_only(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
 }
 
 /// Parses `MONITOR` lines such as `1339518083.107412 [0 127.0.0.1:60866] "set" "key" "a\x00"`.
-fn monitor(mut input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
+fn read_monitor(mut input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
     let mut line = Vec::new();
     for number in 1.. {
         line.clear();
@@ -73,11 +77,12 @@ fn monitor(mut input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
             continue;
         }
         let start = line.windows(3).position(|it| it == b"] \"");
-        let found = start.and_then(|at| Some((&line[..at], unquote(&line[at + 2..])?)));
-        let (client, words) = found.ok_or_else(|| invalid(number, "invalid MONITOR output"))?;
+        let parsed = start.and_then(|at| Some((&line[..at], unquote(&line[at + 2..])?)));
+        let (client, arguments) =
+            parsed.ok_or_else(|| invalid(number, "invalid MONITOR output"))?;
         // Skip commands issued by a script, because replaying the script issues them again.
         if !client.ends_with(b" lua") {
-            builder.command(&words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            builder.add_command(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>());
         }
     }
     Ok(())
@@ -85,7 +90,7 @@ fn monitor(mut input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
 
 /// Parses double-quoted arguments with C escapes.
 fn unquote(text: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut words, mut bytes) = (Vec::new(), text.iter().copied());
+    let (mut arguments, mut bytes) = (Vec::new(), text.iter().copied());
     while let Some(first) = bytes.find(|it| *it != b' ') {
         if first != b'"' {
             return None;
@@ -109,19 +114,19 @@ fn unquote(text: &[u8]) -> Option<Vec<Vec<u8>>> {
                 other => other,
             });
         }
-        words.push(word);
+        arguments.push(word);
     }
-    Some(words)
+    Some(arguments)
 }
 
 /// Parses CSV. The key is in the first column, unless a header names the columns `key`, `op` and
 /// `size`.
-fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
+fn read_csv(input: impl Read, builder: &mut Builder) -> io::Result<()> {
     let mut options = csv::ReaderBuilder::new();
     // Bound the input, because a file without line breaks would be read as a single record.
     let mut rows =
         options.has_headers(false).flexible(true).from_reader(input.take(BYTES_MAX as u64 * 2));
-    let (mut key_at, mut operation_at, mut size_at) = (0, None, None);
+    let (mut key_column, mut operation_column, mut size_column) = (0, None, None);
     for (row, line) in rows.byte_records().zip(1..) {
         let row = row?;
         let column = |names: &[&str]| {
@@ -132,9 +137,9 @@ fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
         if line == 1
             && let Some(at) = column(&["key"])
         {
-            key_at = at;
-            operation_at = column(&["op", "operation", "command"]);
-            size_at = column(&["size", "value_size"]);
+            key_column = at;
+            operation_column = column(&["op", "operation", "command"]);
+            size_column = column(&["size", "value_size"]);
             continue;
         }
         if !builder.has_capacity() {
@@ -142,11 +147,11 @@ fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
         }
         let cell = |at| row.get(at).ok_or_else(|| invalid(line, "a column is missing"));
         let word = |at| cell(at).map(|it| String::from_utf8_lossy(it).trim().to_lowercase());
-        let size = size_at.map(word).transpose()?.filter(|it| !it.is_empty()).map(|text| {
+        let size = size_column.map(word).transpose()?.filter(|it| !it.is_empty()).map(|text| {
             let size = text.parse().ok().filter(|it| *it <= VALUE_BYTES_MAX);
             size.ok_or_else(|| invalid(line, "the size must be a number of bytes up to 512 MiB"))
         });
-        let operation = match operation_at.map(word).transpose()?.as_deref() {
+        let operation = match operation_column.map(word).transpose()?.as_deref() {
             None => None,
             Some("get" | "gets" | "read") => Some(Operation::Get),
             Some("set" | "add" | "replace" | "write") => Some(Operation::Set),
@@ -160,7 +165,7 @@ fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
                 continue;
             }
         };
-        builder.request(operation, cell(key_at)?, size.transpose()?);
+        builder.add_request(operation, cell(key_column)?, size.transpose()?);
     }
     Ok(())
 }

@@ -47,7 +47,7 @@ pub struct Trace {
     keys: Vec<Key>,
     steps: Vec<Step>,
     /// The names of the commands that have no built-in [`Operation`].
-    names: Vec<String>,
+    command_names: Vec<String>,
     /// Counts of skipped requests and keys, by command or type.
     skipped: BTreeMap<String, u64>,
     value_bytes_max: usize,
@@ -56,7 +56,7 @@ pub struct Trace {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Key {
-    text: Range<usize>,
+    span: Range<usize>,
     value_len: Option<u32>,
     /// True if the recorded server held a non-counter string at this key, so that `--load` writes
     /// one.
@@ -107,7 +107,8 @@ impl Trace {
     /// Returns the commands that [`Operation::Command`] indexes.
     #[must_use]
     pub fn commands(&self) -> Vec<CustomCommand> {
-        let parsed = self.names.iter().map(|name| CustomCommand::parse(&format!("{name}={name}")));
+        let parsed =
+            self.command_names.iter().map(|name| CustomCommand::parse(&format!("{name}={name}")));
         parsed.map(|it| it.expect("command names were validated when read")).collect()
     }
 
@@ -131,7 +132,7 @@ impl Trace {
     }
 
     /// Returns the first step of a run. The golden ratio spreads short runs over the entire trace.
-    pub(super) fn start_of(&self, run_number: u32) -> u64 {
+    pub(super) fn first_step(&self, run_number: u32) -> u64 {
         ((f64::from(run_number) * INVERSE_GOLDEN_RATIO).fract() * self.steps.len() as f64) as u64
     }
 
@@ -150,7 +151,7 @@ impl Trace {
 
     #[inline]
     pub(super) fn key(&self, index: u64) -> &[u8] {
-        &self.bytes[self.keys[index as usize].text.clone()]
+        &self.bytes[self.keys[index as usize].span.clone()]
     }
 
     #[inline]
@@ -164,9 +165,9 @@ impl Trace {
 
     /// Returns the total size of the loaded keys and their values, assuming `default_len` bytes for
     /// values of unknown size.
-    pub(super) fn payload_bytes(&self, usual: f64) -> f64 {
+    pub(super) fn payload_bytes(&self, default_len: f64) -> f64 {
         let loaded = self.keys.iter().filter(|it| it.is_loaded);
-        loaded.map(|it| it.text.len() as f64 + it.value_len.map_or(usual, f64::from)).sum()
+        loaded.map(|it| it.span.len() as f64 + it.value_len.map_or(default_len, f64::from)).sum()
     }
 }
 
@@ -174,7 +175,7 @@ impl Trace {
 #[derive(Default)]
 struct Builder {
     trace: Trace,
-    numbers: HashMap<Vec<u8>, u32>,
+    key_indexes: HashMap<Vec<u8>, u32>,
 }
 
 impl Builder {
@@ -186,68 +187,68 @@ impl Builder {
         !self.trace.is_truncated
     }
 
-    fn record_skipped(&mut self, what: &str) {
-        let label = if self.trace.skipped.len() < COMMAND_COUNT_MAX { what } else { "others" };
+    fn record_skipped(&mut self, name: &str) {
+        let label = if self.trace.skipped.len() < COMMAND_COUNT_MAX { name } else { "others" };
         *self.trace.skipped.entry(label.to_owned()).or_default() += 1;
     }
 
     /// Interns a key and returns its index. Its first use determines whether it is loaded, and the
     /// first known size becomes its value size.
-    fn key(&mut self, text: &[u8], value_len: Option<u32>, is_loaded: bool) -> u32 {
+    fn intern_key(&mut self, text: &[u8], value_len: Option<u32>, is_loaded: bool) -> u32 {
         let Trace { bytes, keys, value_bytes_max, .. } = &mut self.trace;
         *value_bytes_max = (*value_bytes_max).max(value_len.unwrap_or(0) as usize);
-        let number = self.numbers.get(text).copied().unwrap_or_else(|| {
+        let index = self.key_indexes.get(text).copied().unwrap_or_else(|| {
             bytes.extend_from_slice(text);
-            keys.push(Key { text: bytes.len() - text.len()..bytes.len(), value_len, is_loaded });
-            let number = u32::try_from(keys.len() - 1).expect("the key count is bounded");
-            self.numbers.insert(text.to_vec(), number);
-            number
+            keys.push(Key { span: bytes.len() - text.len()..bytes.len(), value_len, is_loaded });
+            let index = u32::try_from(keys.len() - 1).expect("the key count is bounded");
+            self.key_indexes.insert(text.to_vec(), index);
+            index
         });
-        let key = &mut keys[number as usize];
+        let key = &mut keys[index as usize];
         key.value_len = key.value_len.or(value_len);
-        number
+        index
     }
 
     /// Adds a request that the generator will encode.
-    fn request(&mut self, operation: Option<Operation>, key: &[u8], value_len: Option<u32>) {
-        let key = self.key(key, value_len, true);
+    fn add_request(&mut self, operation: Option<Operation>, key: &[u8], value_len: Option<u32>) {
+        let key = self.intern_key(key, value_len, true);
         self.trace.keys[key as usize].is_loaded &= operation != Some(Operation::Increment);
         self.trace.steps.push(Step { operation, key, value_len, command: 0..0 });
     }
 
     /// Adds a request that is replayed verbatim.
-    fn command(&mut self, words: &[&[u8]]) {
+    fn add_command(&mut self, arguments: &[&[u8]]) {
         let name =
-            String::from_utf8_lossy(words.first().copied().unwrap_or_default()).to_lowercase();
+            String::from_utf8_lossy(arguments.first().copied().unwrap_or_default()).to_lowercase();
         let is_name = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
         if !(1..=COMMAND_NAME_LEN_MAX).contains(&name.len()) || !name.chars().all(is_name) {
             return self.record_skipped("unreadable");
         }
-        let operation = self.operation(&name, words.len());
+        let operation = self.operation(&name, arguments.len());
         let Some(operation) = operation else { return self.record_skipped(&name) };
-        let value_len =
-            matches!(operation, Operation::Set | Operation::Append).then(|| len_of(words[2]));
+        let value_len = matches!(operation, Operation::Set | Operation::Append)
+            .then(|| clamped_len(arguments[2]));
         // The first key of a script follows its source and the key count.
         let is_script = name.starts_with("eval") || name.starts_with("fcall");
-        let text = words.get(if is_script { 3 } else { 1 }).copied().unwrap_or_default();
+        let text = arguments.get(if is_script { 3 } else { 1 }).copied().unwrap_or_default();
         let reads_string =
             ["get", "mget", "getex", "getdel", "getrange", "strlen"].contains(&&*name);
-        let key = self.key(text, value_len, reads_string);
+        let key = self.intern_key(text, value_len, reads_string);
         if name == "mget" {
-            words.iter().skip(2).for_each(|it| _ = self.key(it, None, true));
+            arguments.iter().skip(2).for_each(|it| _ = self.intern_key(it, None, true));
         }
         self.trace.keys[key as usize].is_loaded &=
             !name.starts_with("incr") && !name.starts_with("decr");
         let start = self.trace.bytes.len();
-        encode_command(&mut self.trace.bytes, words);
+        encode_command(&mut self.trace.bytes, arguments);
         let command = start..self.trace.bytes.len();
         self.trace.steps.push(Step { operation: Some(operation), key, value_len, command });
     }
 
     /// Maps a command to its operation. Returns `None` if the command is skipped.
-    fn operation(&mut self, name: &str, word_count: usize) -> Option<Operation> {
-        let names = &mut self.trace.names;
-        Some(match (name, word_count) {
+    fn operation(&mut self, name: &str, argument_count: usize) -> Option<Operation> {
+        let names = &mut self.trace.command_names;
+        Some(match (name, argument_count) {
             ("get", 2) => Operation::Get,
             ("set", 3..) => Operation::Set,
             ("del", 2..) => Operation::Delete,
@@ -276,14 +277,14 @@ impl Builder {
         // Move the keys to load to the front, and renumber the references to them.
         let mut order: Vec<usize> = (0..trace.keys.len()).collect();
         order.sort_by_key(|it| !trace.keys[*it].is_loaded);
-        let mut places = vec![0; order.len()];
-        order.iter().zip(0..).for_each(|(before, place)| places[*before] = place);
-        trace.steps.iter_mut().for_each(|it| it.key = places[it.key as usize]);
+        let mut new_indexes = vec![0; order.len()];
+        order.iter().zip(0..).for_each(|(old, new)| new_indexes[*old] = new);
+        trace.steps.iter_mut().for_each(|it| it.key = new_indexes[it.key as usize]);
         trace.keys = order.iter().map(|it| trace.keys[*it].clone()).collect();
         Ok(trace)
     }
 }
 
-fn len_of(value: &[u8]) -> u32 {
+fn clamped_len(value: &[u8]) -> u32 {
     u32::try_from(value.len()).unwrap_or(u32::MAX).min(VALUE_BYTES_MAX)
 }

@@ -3,23 +3,23 @@ use std::io::Write as _;
 use gridkv_core::rdb::Writer;
 
 use crate::options::parse_measure;
-use crate::workload::{Generator, Part, Workload};
+use crate::workload::{Generator, Partition, Workload};
 
 fn workload(file: &[u8], options: &str) -> Result<Workload, String> {
-    let mut place = tempfile::NamedTempFile::new().unwrap();
-    place.write_all(file).unwrap();
-    let line = format!("--replay {} {options}", place.path().display());
+    let mut temp_file = tempfile::NamedTempFile::new().unwrap();
+    temp_file.write_all(file).unwrap();
+    let line = format!("--replay {} {options}", temp_file.path().display());
     parse_measure("in-core", &line).workload.workload()
 }
 
 /// Formats the first `count` requests: recorded ones as their arguments, others as operation, key
 /// and size.
-fn first(workload: &Workload, mut generator: Generator, count: u64) -> Vec<String> {
+fn format_requests(workload: &Workload, mut generator: Generator, count: u64) -> Vec<String> {
     let words = |_| {
-        let request = generator.draw();
+        let request = generator.next_request();
         let recorded = request.recorded.escape_ascii().to_string();
         let words: Vec<&str> = recorded.split("\\r\\n").skip(2).step_by(2).collect();
-        let (name, key) = (workload.name_of(request.operation), request.key.escape_ascii());
+        let (name, key) = (workload.operation_name(request.operation), request.key.escape_ascii());
         if words.is_empty() {
             format!("{name} {key} {}", request.value.len())
         } else {
@@ -30,11 +30,15 @@ fn first(workload: &Workload, mut generator: Generator, count: u64) -> Vec<Strin
 }
 
 fn requests(workload: &Workload, count: u64) -> Vec<String> {
-    first(workload, workload.requests(Part { index: 0, count: 1, in_flight_max: 1 }), count)
+    format_requests(
+        workload,
+        workload.requests(Partition { index: 0, count: 1, in_flight_max: 1 }),
+        count,
+    )
 }
 
 fn loaded(workload: &Workload) -> Vec<String> {
-    first(workload, workload.loading(0..workload.key_count), workload.key_count)
+    format_requests(workload, workload.load_requests(0..workload.key_count), workload.key_count)
 }
 
 const MONITOR: &str = r#"OK
@@ -61,8 +65,8 @@ fn monitor_output_is_replayed_cyclically() {
 #[test]
 fn threads_share_the_requests() {
     let workload = workload(b"a\nb\nc\nd\n", "--reads 1").unwrap();
-    let second = workload.requests(Part { index: 1, count: 2, in_flight_max: 1 });
-    assert_eq!(first(&workload, second, 3), ["get b 0", "get d 0", "get b 0"]);
+    let second = workload.requests(Partition { index: 1, count: 2, in_flight_max: 1 });
+    assert_eq!(format_requests(&workload, second, 3), ["get b 0", "get d 0", "get b 0"]);
 }
 
 #[test]
@@ -85,7 +89,7 @@ fn dump_provides_keys_and_aof_provides_requests() {
     writer.begin(&mut file);
     let record = gridkv::Versioned::new(b"12345".to_vec(), gridkv::Version::ZERO, None);
     writer.entry(&mut file, b"k", &record, gridkv::WallTime::EPOCH);
-    writer.end(&mut file);
+    writer.finish(&mut file);
     assert_eq!(requests(&workload(&file, "--reads 0").unwrap(), 1), ["set k 5"]);
     file.extend(b"*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n*2\r\n$3\r\nDE");
     let workload = workload(&file, "").unwrap();
@@ -105,8 +109,8 @@ fn unusable_file_is_refused_with_its_line() {
         ("a\n", "--mix scan=1", "cannot scan or insert"),
         ("op,key\nget,a\n", "--reads 1", "the files define the operations"),
     ] {
-        let refusal = workload(file.as_bytes(), options).unwrap_err();
-        assert!(refusal.contains(expected), "{file}: {refusal}");
+        let error = workload(file.as_bytes(), options).unwrap_err();
+        assert!(error.contains(expected), "{file}: {error}");
     }
 }
 

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Integers are little-endian. The tag is the xxh3-64 of the cluster name, `sender` is a member ID,
-//! `check` is the xxh3-64 of the preceding bytes and the payload, and `wall` is the sender's clock
+//! `checksum` is the xxh3-64 of the preceding bytes and the payload, and `wall` is the sender's clock
 //! in milliseconds since the Unix epoch. The signature covers the cluster name, the preceding bytes
 //! and the payload.
 //!
@@ -53,7 +53,7 @@
 //! # Replay protection
 //!
 //! A sliding window of sequence numbers is kept for each sender. A datagram is rejected if its
-//! timestamp differs from the receiver's clock by more than [`CLOCK_DIFFERENCE_MAX`]. After twice
+//! timestamp differs from the receiver's clock by more than [`CLOCK_SKEW_MAX`]. After twice
 //! that time without a datagram, all earlier ones are too old to be replayed, so the window is
 //! reset. A node whose clock was set back across a restart is then accepted again.
 
@@ -67,8 +67,8 @@ use super::certificate::{CERTIFICATE_BYTES, Certificate};
 use super::key::{Digest, SIGNATURE_BYTES};
 use super::public_key::{KEY_BYTES, PublicKey};
 use super::trust::{Mode, Security, Trust};
-use super::window::{Budget, Window};
-use super::{Local, Sender, hash_name};
+use super::window::{Budget, ReplayWindow};
+use super::{Credentials, Sender, hash_name};
 use crate::model::MemberId;
 use crate::time::WallTime;
 use crate::wire::take;
@@ -80,7 +80,7 @@ pub const DATAGRAM_BYTES_MAX: usize = 1_400;
 /// Maximum number of bytes before the payload.
 pub const OVERHEAD_BYTES_MAX: usize = SIGNED_BYTES + CERTIFICATE_BYTES + SIGNATURE_BYTES;
 /// Maximum accepted clock offset between sender and receiver.
-pub const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(30);
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of signatures verified per second.
 pub const VERIFICATIONS_PER_SECOND: u32 = 2_000;
 /// Per-second verification budget of one sender, of all members not seen yet, and of all other
@@ -115,7 +115,7 @@ pub enum DatagramError {
     #[error("only one of the sender and this node signs datagrams")]
     Security,
     /// The sender's clock differs too much from this node's.
-    #[error("the sender's clock differs by more than {} seconds", CLOCK_DIFFERENCE_MAX.as_secs())]
+    #[error("the sender's clock differs by more than {} seconds", CLOCK_SKEW_MAX.as_secs())]
     Skewed,
     /// The sender is not trusted.
     #[error("datagram from an untrusted sender")]
@@ -183,13 +183,13 @@ pub struct Arrival {
 
 /// Signs and verifies the datagrams of one node.
 #[derive(Debug, Default)]
-pub struct DatagramSeal {
+pub struct DatagramAuth {
     next_sequence: u64,
     /// Senders with a verified signature, and a verified certificate if they need one.
     senders: BTreeMap<PublicKey, KnownSender>,
     /// Addresses of the members in the topology.
     members: BTreeSet<(MemberId, SocketAddr)>,
-    budget: Budget,
+    global_budget: Budget,
     member_budget: Budget,
     unknown_budget: Budget,
     stats: DatagramStats,
@@ -198,8 +198,8 @@ pub struct DatagramSeal {
 /// Replay protection and rate limiting state of an authenticated sender.
 #[derive(Debug)]
 struct KnownSender {
-    window: Window,
-    heard_at: WallTime,
+    window: ReplayWindow,
+    last_seen: WallTime,
     /// True if the sender's certificate has been verified, where one is required.
     is_certified: bool,
     /// Source address of the sender's last verified datagram.
@@ -210,25 +210,25 @@ struct KnownSender {
 impl KnownSender {
     /// Returns true if all datagrams accepted from the sender are too old to be replayed.
     fn is_idle(&self, wall: WallTime) -> bool {
-        wall.saturating_since(self.heard_at) > 2 * CLOCK_DIFFERENCE_MAX
+        wall.saturating_since(self.last_seen) > 2 * CLOCK_SKEW_MAX
     }
 }
 
-impl DatagramSeal {
+impl DatagramAuth {
     /// Creates the state for a process that started `started_ms` milliseconds after the Unix epoch.
     ///
     /// # Panics
     ///
     /// Panics if `started_ms` exceeds [`WallTime::MAX`].
     #[must_use]
-    pub fn new(run: u64) -> Self {
-        assert!(run <= WallTime::MAX.as_millis());
-        Self { next_sequence: run << 16, ..Self::default() }
+    pub fn new(started_ms: u64) -> Self {
+        assert!(started_ms <= WallTime::MAX.as_millis());
+        Self { next_sequence: started_ms << 16, ..Self::default() }
     }
 
     /// Forces each sender's certificate to be verified again with its next datagram. Called when
     /// the trusted keys change.
-    pub fn request_certificates(&mut self) {
+    pub fn invalidate_certificates(&mut self) {
         self.senders.values_mut().for_each(|sender| sender.is_certified = false);
     }
 
@@ -255,12 +255,12 @@ impl DatagramSeal {
     ///
     /// Panics if the payload exceeds [`PAYLOAD_BYTES_MAX`].
     #[must_use]
-    pub fn seal(&mut self, local: &Local, wall: WallTime, payload: &[u8]) -> Vec<u8> {
+    pub fn seal(&mut self, local: &Credentials, wall: WallTime, payload: &[u8]) -> Vec<u8> {
         assert!(payload.len() <= PAYLOAD_BYTES_MAX);
         let mut bytes = Vec::with_capacity(OVERHEAD_BYTES_MAX + payload.len());
         bytes.extend(MAGIC);
         bytes.extend([FORMAT, local.security.mode() as u8, 0, 0]);
-        bytes.extend(tag(local).to_le_bytes());
+        bytes.extend(cluster_tag(local).to_le_bytes());
         if local.security.is_signing() {
             bytes.extend(local.identity.public().0);
             bytes.extend(self.next_sequence.to_le_bytes());
@@ -271,7 +271,7 @@ impl DatagramSeal {
             self.next_sequence += 1;
         } else {
             bytes.extend(local.identity.id().0.to_le_bytes());
-            bytes.extend(check(&bytes, payload).to_le_bytes());
+            bytes.extend(checksum(&bytes, payload).to_le_bytes());
         }
         assert!(bytes.len() <= OVERHEAD_BYTES_MAX);
         bytes.extend(payload);
@@ -285,7 +285,7 @@ impl DatagramSeal {
     /// Returns a [`DatagramError`] if the datagram must be dropped.
     pub fn open<'a>(
         &mut self,
-        local: &Local,
+        local: &Credentials,
         arrival: Arrival,
         bytes: &'a [u8],
     ) -> Result<(Sender, &'a [u8]), DatagramError> {
@@ -306,20 +306,21 @@ impl DatagramSeal {
 
     fn open_uncounted<'a>(
         &mut self,
-        local: &Local,
+        local: &Credentials,
         arrival: Arrival,
         bytes: &'a [u8],
     ) -> Result<(Sender, &'a [u8]), DatagramError> {
         let (mode, received_tag, rest) = read_header(bytes).ok_or(DatagramError::Malformed)?;
-        if received_tag != tag(local) {
+        if received_tag != cluster_tag(local) {
             return Err(DatagramError::Foreign);
         }
         match &local.security {
             Security::Off if mode == Mode::Unsigned => open_unsigned(bytes, rest),
             Security::Sign(trust) if mode.is_signed() => {
-                let signed = Signed::read(mode, bytes, rest).ok_or(DatagramError::Malformed)?;
+                let signed =
+                    SignedDatagram::parse(mode, bytes, rest).ok_or(DatagramError::Malformed)?;
                 self.open_signed(local, trust, arrival, &signed)?;
-                Ok((Sender::Proven(signed.key.id()), signed.payload))
+                Ok((Sender::Verified(signed.key.id()), signed.payload))
             }
             _ => Err(DatagramError::Security),
         }
@@ -327,15 +328,15 @@ impl DatagramSeal {
 
     fn open_signed(
         &mut self,
-        local: &Local,
+        local: &Credentials,
         trust: &Trust,
         arrival: Arrival,
-        signed: &Signed<'_>,
+        signed: &SignedDatagram<'_>,
     ) -> Result<(), DatagramError> {
         let wall = arrival.wall;
-        let Signed { key, sequence, certificate, .. } = *signed;
-        let difference = wall.saturating_since(signed.wall).max(signed.wall.saturating_since(wall));
-        if difference > CLOCK_DIFFERENCE_MAX {
+        let SignedDatagram { key, sequence, certificate, .. } = *signed;
+        let skew = wall.saturating_since(signed.wall).max(signed.wall.saturating_since(wall));
+        if skew > CLOCK_SKEW_MAX {
             return Err(DatagramError::Skewed);
         }
         let sender = self.senders.get(&key);
@@ -352,28 +353,32 @@ impl DatagramSeal {
             if certificate.is_none() {
                 return Err(DatagramError::Untrusted);
             }
-            self.spend(key, arrival)?;
+            self.charge_verification(key, arrival)?;
             let verdict = trust.verify_peer(key, certificate, &local.cluster);
             verdict.map_err(|_| DatagramError::Untrusted)?;
         }
-        self.spend(key, arrival)?;
-        if !key.has_signed(&digest(local, signed.covered, signed.payload), &signed.signature) {
+        self.charge_verification(key, arrival)?;
+        if !key.verify(&digest(local, signed.covered, signed.payload), &signed.signature) {
             return Err(DatagramError::Forged);
         }
         self.record_sender(key, sequence, arrival)
     }
 
     /// Charges one verification to the budgets before it is performed.
-    fn spend(&mut self, key: PublicKey, arrival: Arrival) -> Result<(), DatagramError> {
+    fn charge_verification(
+        &mut self,
+        key: PublicKey,
+        arrival: Arrival,
+    ) -> Result<(), DatagramError> {
         let Arrival { wall, from } = arrival;
         let is_member = self.members.contains(&(key.id(), from));
-        let share = match self.senders.get_mut(&key) {
+        let budget = match self.senders.get_mut(&key) {
             Some(sender) if is_member || sender.address == from => &mut sender.budget,
             None if is_member => &mut self.member_budget,
             _ => &mut self.unknown_budget,
         };
-        let is_allowed = share.spend(wall, VERIFICATIONS_PER_SENDER)
-            && self.budget.spend(wall, VERIFICATIONS_PER_SECOND);
+        let is_allowed = budget.try_spend(wall, VERIFICATIONS_PER_SENDER)
+            && self.global_budget.try_spend(wall, VERIFICATIONS_PER_SECOND);
         if is_allowed { Ok(()) } else { Err(DatagramError::Throttled) }
     }
 
@@ -389,9 +394,9 @@ impl DatagramSeal {
                 sender.window.mark(sequence);
             } else {
                 assert!(sender.is_idle(wall), "only an idle sender's window is reset");
-                sender.window = Window::restarted_at(sequence);
+                sender.window = ReplayWindow::restarted_at(sequence);
             }
-            sender.heard_at = sender.heard_at.max(wall);
+            sender.last_seen = sender.last_seen.max(wall);
             sender.is_certified = true;
             sender.address = from;
             return Ok(());
@@ -402,17 +407,17 @@ impl DatagramSeal {
         if self.senders.len() >= SENDERS_MAX {
             return Err(DatagramError::Throttled);
         }
-        let window = Window::starting_at(sequence);
+        let window = ReplayWindow::starting_at(sequence);
         let budget = Budget::default();
         let sender =
-            KnownSender { window, heard_at: wall, is_certified: true, address: from, budget };
+            KnownSender { window, last_seen: wall, is_certified: true, address: from, budget };
         self.senders.insert(key, sender);
         Ok(())
     }
 }
 
 /// The parsed fields of a signed datagram, not yet verified.
-struct Signed<'a> {
+struct SignedDatagram<'a> {
     key: PublicKey,
     sequence: u64,
     wall: WallTime,
@@ -423,9 +428,9 @@ struct Signed<'a> {
     payload: &'a [u8],
 }
 
-impl<'a> Signed<'a> {
+impl<'a> SignedDatagram<'a> {
     /// Parses `rest`, the part of `bytes` after the header.
-    fn read(mode: Mode, bytes: &'a [u8], mut rest: &'a [u8]) -> Option<Self> {
+    fn parse(mode: Mode, bytes: &'a [u8], mut rest: &'a [u8]) -> Option<Self> {
         let key = PublicKey(take(&mut rest)?);
         let sequence = u64::from_le_bytes(take(&mut rest)?);
         let wall = WallTime::from_millis(u64::from_le_bytes(take(&mut rest)?));
@@ -457,17 +462,17 @@ fn open_unsigned<'a>(
     let mut rest = after_header;
     let mut number = || take(&mut rest).map(u64::from_le_bytes).ok_or(DatagramError::Malformed);
     let (_claimed, received_checksum) = (number()?, number()?);
-    if check(&bytes[..CHECKSUM_OFFSET], rest) != received_checksum {
+    if checksum(&bytes[..CHECKSUM_OFFSET], rest) != received_checksum {
         return Err(DatagramError::Malformed);
     }
-    Ok((Sender::Unproven, rest))
+    Ok((Sender::Unverified, rest))
 }
 
-fn tag(local: &Local) -> u64 {
+fn cluster_tag(local: &Credentials) -> u64 {
     xxh3_64(local.cluster.as_bytes())
 }
 
-fn check(covered: &[u8], payload: &[u8]) -> u64 {
+fn checksum(covered: &[u8], payload: &[u8]) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(covered);
     hash.update(payload);
@@ -475,7 +480,7 @@ fn check(covered: &[u8], payload: &[u8]) -> u64 {
 }
 
 /// Returns the digest to sign. The length of `covered` is determined by the mode byte in it.
-fn digest(local: &Local, covered: &[u8], payload: &[u8]) -> Digest {
+fn digest(local: &Credentials, covered: &[u8], payload: &[u8]) -> Digest {
     let mut hash = blake3::Hasher::new_derive_key(CONTEXT);
     hash_name(&mut hash, &local.cluster);
     hash.update(covered);

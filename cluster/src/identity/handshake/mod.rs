@@ -42,7 +42,7 @@ use super::key::{Digest, Identity};
 use super::public_key::PublicKey;
 use super::refusal::Refusal;
 use super::trust::{Mode, Security};
-use super::{Local, is_cluster_name};
+use super::{Credentials, is_cluster_name};
 use crate::model::MemberId;
 
 /// BLAKE3 key derivation contexts, one per purpose.
@@ -56,10 +56,10 @@ const TO_INITIATOR: &str = "gridkv 1 handshake, frames from the responder";
 
 /// One end of a handshake.
 pub struct Handshake {
-    state: HandshakeState,
+    state: State,
 }
 
-enum HandshakeState {
+enum State {
     /// The responder waits for the initiator's introduction.
     AwaitInitiator {
         hello: Hello,
@@ -106,19 +106,19 @@ pub struct Peer {
     /// The node's description of itself.
     pub hello: Hello,
     /// The session keys; `None` without signing.
-    pub keys: Option<Keys>,
+    pub keys: Option<SessionKeys>,
 }
 
 /// The session keys of a connection, as seen from one end.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Keys {
+pub struct SessionKeys {
     /// The key for frames that this end sends.
     pub send: [u8; 32],
     /// The key for frames that this end receives.
     pub receive: [u8; 32],
 }
 
-impl fmt::Debug for Keys {
+impl fmt::Debug for SessionKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("SessionKeys(..)")
     }
@@ -127,10 +127,10 @@ impl fmt::Debug for Keys {
 impl fmt::Debug for Handshake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.state {
-            HandshakeState::AwaitInitiator { .. } => "Handshake(await initiator)",
-            HandshakeState::AwaitResponder { .. } => "Handshake(await responder)",
-            HandshakeState::AwaitProof { .. } => "Handshake(await proof)",
-            HandshakeState::Closed => "Handshake(over)",
+            State::AwaitInitiator { .. } => "Handshake(await initiator)",
+            State::AwaitResponder { .. } => "Handshake(await responder)",
+            State::AwaitProof { .. } => "Handshake(await proof)",
+            State::Closed => "Handshake(over)",
         })
     }
 }
@@ -141,16 +141,17 @@ impl Handshake {
     ///
     /// # Panics
     ///
-    /// Panics if the cluster name is invalid: see [`Local::check`].
+    /// Panics if the cluster name is invalid: see [`Credentials::validate`].
     #[must_use]
-    pub fn initiate(local: &Local, hello: Hello, random: [u8; 32], target: u16) -> (Self, Vec<u8>) {
+    pub fn initiate(
+        local: &Credentials,
+        hello: Hello,
+        random: [u8; 32],
+        target: u16,
+    ) -> (Self, Vec<u8>) {
         let (secret, introduction) = introduce(local, Kind::Initiator, hello, &random, target);
-        let state = HandshakeState::AwaitResponder {
-            hello,
-            target,
-            secret,
-            introduction: introduction.clone(),
-        };
+        let state =
+            State::AwaitResponder { hello, target, secret, introduction: introduction.clone() };
         (Self { state }, introduction)
     }
 
@@ -159,29 +160,29 @@ impl Handshake {
     ///
     /// # Panics
     ///
-    /// Panics if the cluster name is invalid: see [`Local::check`].
+    /// Panics if the cluster name is invalid: see [`Credentials::validate`].
     #[must_use]
-    pub fn respond(local: &Local, hello: Hello, random: [u8; 32], target: u16) -> Self {
+    pub fn respond(local: &Credentials, hello: Hello, random: [u8; 32], target: u16) -> Self {
         assert!(is_cluster_name(&local.cluster));
-        Self { state: HandshakeState::AwaitInitiator { hello, random, target } }
+        Self { state: State::AwaitInitiator { hello, random, target } }
     }
 
     /// Returns the initiator's description of itself, which is validated but not authenticated yet.
     /// This is useful when the initiator closes the connection as soon as it has identified the
     /// responder.
     #[must_use]
-    pub const fn claimed(&self) -> Option<&Hello> {
+    pub const fn claimed_hello(&self) -> Option<&Hello> {
         match &self.state {
-            HandshakeState::AwaitProof { peer, .. } => Some(&peer.hello),
+            State::AwaitProof { peer, .. } => Some(&peer.hello),
             _ => None,
         }
     }
 
-    /// Returns the identity that the initiator claims, like [`Handshake::claimed`].
+    /// Returns the identity that the initiator claims, like [`Handshake::claimed_hello`].
     #[must_use]
     pub fn claimed_id(&self) -> Option<MemberId> {
         match &self.state {
-            HandshakeState::AwaitProof { peer, .. } => Some(peer.key.id()),
+            State::AwaitProof { peer, .. } => Some(peer.key.id()),
             _ => None,
         }
     }
@@ -192,36 +193,36 @@ impl Handshake {
     ///
     /// Returns a [`Refusal`] if the handshake has failed. Send it to the peer ([`Refusal::encode`])
     /// and close the connection.
-    pub fn on_message(&mut self, local: &Local, bytes: &[u8]) -> Result<Step, Refusal> {
-        let state = mem::replace(&mut self.state, HandshakeState::Closed);
+    pub fn on_message(&mut self, local: &Credentials, bytes: &[u8]) -> Result<Step, Refusal> {
+        let state = mem::replace(&mut self.state, State::Closed);
         if let Some(reason) = Refusal::decode(bytes) {
             return Err(Refusal::ByPeer(reason));
         }
         match state {
-            HandshakeState::AwaitInitiator { hello, random, target } => {
+            State::AwaitInitiator { hello, random, target } => {
                 let (step, state) = reply_to_initiator(local, hello, &random, target, bytes)?;
                 self.state = state;
                 Ok(step)
             }
-            HandshakeState::AwaitResponder { hello, target, secret, introduction } => {
-                prove(local, &hello, target, &secret, &introduction, bytes)
+            State::AwaitResponder { hello, target, secret, introduction } => {
+                reply_to_responder(local, &hello, target, &secret, &introduction, bytes)
             }
-            HandshakeState::AwaitProof { secret, transcript, peer } => {
-                finish(local, &secret, &transcript, &peer, bytes)
+            State::AwaitProof { secret, transcript, peer } => {
+                verify_proof(local, &secret, &transcript, &peer, bytes)
             }
-            HandshakeState::Closed => Err(Refusal::Malformed),
+            State::Closed => Err(Refusal::Malformed),
         }
     }
 }
 
 /// Builds the responder's reply to the initiator's introduction.
 fn reply_to_initiator(
-    local: &Local,
+    local: &Credentials,
     hello: Hello,
     random: &[u8; 32],
     target: u16,
     bytes: &[u8],
-) -> Result<(Step, HandshakeState), Refusal> {
+) -> Result<(Step, State), Refusal> {
     let (peer, rest) = Introduction::decode(Kind::Initiator, bytes)?;
     if !rest.is_empty() {
         return Err(Refusal::Malformed);
@@ -232,12 +233,12 @@ fn reply_to_initiator(
     if local.security.is_signing() {
         message.extend(sign(&local.identity, SIGNED_BY_RESPONDER, &transcript));
     }
-    Ok((Step::Send(message), HandshakeState::AwaitProof { secret, transcript, peer }))
+    Ok((Step::Send(message), State::AwaitProof { secret, transcript, peer }))
 }
 
 /// Verifies the responder's introduction and builds the initiator's proof.
-fn prove(
-    local: &Local,
+fn reply_to_responder(
+    local: &Credentials,
     hello: &Hello,
     target: u16,
     secret: &StaticSecret,
@@ -253,19 +254,19 @@ fn prove(
         let send = Some(encode_proof(mode, None));
         return Ok(Step::Finished { send, peer: to_peer(&peer, None) });
     };
-    if !peer.key.has_signed(&signing_digest(SIGNED_BY_RESPONDER, &transcript), &signature) {
+    if !peer.key.verify(&signing_digest(SIGNED_BY_RESPONDER, &transcript), &signature) {
         return Err(Refusal::BadSignature);
     }
     let [to_responder, to_initiator] = session_keys(secret, &peer, &transcript)?;
-    let keys = Keys { send: to_responder, receive: to_initiator };
+    let keys = SessionKeys { send: to_responder, receive: to_initiator };
     let proof = sign(&local.identity, SIGNED_BY_INITIATOR, &transcript);
     let send = Some(encode_proof(mode, Some(proof)));
     Ok(Step::Finished { send, peer: to_peer(&peer, Some(keys)) })
 }
 
 /// Verifies the initiator's proof on the responder.
-fn finish(
-    local: &Local,
+fn verify_proof(
+    local: &Credentials,
     secret: &StaticSecret,
     transcript: &Digest,
     peer: &Introduction,
@@ -279,47 +280,47 @@ fn finish(
     let Some(signature) = decode_proof(peer.mode, bytes)? else {
         return Ok(Step::Finished { send: None, peer: to_peer(peer, None) });
     };
-    if !peer.key.has_signed(&signing_digest(SIGNED_BY_INITIATOR, transcript), &signature) {
+    if !peer.key.verify(&signing_digest(SIGNED_BY_INITIATOR, transcript), &signature) {
         return Err(Refusal::BadSignature);
     }
     let [to_responder, to_initiator] = session_keys(secret, peer, transcript)?;
-    let keys = Keys { send: to_initiator, receive: to_responder };
+    let keys = SessionKeys { send: to_initiator, receive: to_responder };
     Ok(Step::Finished { send: None, peer: to_peer(peer, Some(keys)) })
 }
 
 /// Validates the peer's introduction. The most expensive check comes last.
 fn verify_peer(
-    local: &Local,
+    local: &Credentials,
     hello: &Hello,
     target: u16,
     peer: &Introduction,
 ) -> Result<(), Refusal> {
     if peer.cluster != local.cluster {
-        return Err(Refusal::OtherCluster { name: peer.cluster.clone() });
+        return Err(Refusal::WrongCluster { name: peer.cluster.clone() });
     }
     let signs = peer.mode.is_signed();
     if signs != local.security.is_signing() {
         return Err(Refusal::Security { signs });
     }
     if peer.target != target {
-        return Err(Refusal::OtherTarget { target: peer.target });
+        return Err(Refusal::WrongShard { target: peer.target });
     }
     if peer.key.id() == local.identity.id() {
-        return Err(Refusal::Own);
+        return Err(Refusal::SameKey);
     }
     if let Security::Sign(trust) = &local.security {
         trust.verify_peer(peer.key, peer.certificate, &local.cluster)?;
     }
     let cluster_id = peer.hello.cluster_id;
     if cluster_id != hello.cluster_id && cluster_id != 0 && hello.cluster_id != 0 {
-        return Err(Refusal::OtherClusterId { cluster_id });
+        return Err(Refusal::WrongClusterId { cluster_id });
     }
     Ok(())
 }
 
 /// Creates one end's ephemeral secret and its introduction.
 fn introduce(
-    local: &Local,
+    local: &Credentials,
     kind: Kind,
     hello: Hello,
     random: &[u8; 32],
@@ -377,7 +378,7 @@ fn session_keys(
     Ok(keys)
 }
 
-fn to_peer(peer: &Introduction, keys: Option<Keys>) -> Peer {
+fn to_peer(peer: &Introduction, keys: Option<SessionKeys>) -> Peer {
     Peer { id: peer.key.id(), key: peer.key, hello: peer.hello, keys }
 }
 

@@ -12,28 +12,28 @@ fn identity(seed: u8) -> Identity {
 fn hello(seed: u8) -> Hello {
     let address = format!("10.0.0.{seed}:7000").parse().unwrap();
     let number = u64::from(seed);
-    Hello { address, store: number, epoch: 2, run: 1_000 + number, cluster_id: 0 }
+    Hello { address, store: number, epoch: 2, started_ms: 1_000 + number, cluster_id: 0 }
 }
 
-fn local(seed: u8, security: Security) -> Local {
-    Local { identity: identity(seed), security, cluster: "blue".to_owned() }
+fn local(seed: u8, security: Security) -> Credentials {
+    Credentials { identity: identity(seed), security, cluster: "blue".to_owned() }
 }
 
 /// Returns a node that trusts the keys generated from these seeds.
-fn listed(seed: u8, trusted: &[u8]) -> Local {
+fn listed(seed: u8, trusted: &[u8]) -> Credentials {
     let keys = trusted.iter().map(|seed| identity(*seed).public()).collect();
     local(seed, Security::Sign(Trust::Keys(keys)))
 }
 
 /// Returns a node with a certificate for `cluster`, signed by the cluster key generated from this
 /// seed.
-fn certified(seed: u8, cluster_key: u8, cluster: &str) -> Local {
+fn certified(seed: u8, cluster_key: u8, cluster: &str) -> Credentials {
     let certificate = Certificate::issue(&identity(cluster_key), identity(seed).public(), cluster);
     let key = identity(9).public();
     local(seed, Security::Sign(Trust::ClusterKeys { keys: vec![key], certificate }))
 }
 
-fn pairs() -> [(Local, Local); 3] {
+fn pairs() -> [(Credentials, Credentials); 3] {
     [
         (local(1, Security::Off), local(2, Security::Off)),
         (listed(1, &[1, 2]), listed(2, &[1, 2])),
@@ -41,29 +41,29 @@ fn pairs() -> [(Local, Local); 3] {
     ]
 }
 
-struct Ends<'a> {
-    initiator: (&'a Local, Handshake),
-    responder: (&'a Local, Handshake),
+struct Pair<'a> {
+    initiator: (&'a Credentials, Handshake),
+    responder: (&'a Credentials, Handshake),
 }
 
 /// Returns both ends and the first message.
-fn start<'a>(initiator: &'a Local, responder: &'a Local) -> (Ends<'a>, Vec<u8>) {
+fn start<'a>(initiator: &'a Credentials, responder: &'a Credentials) -> (Pair<'a>, Vec<u8>) {
     let (handshake, first) = Handshake::initiate(initiator, hello(1), [11; 32], TARGET);
-    let answering = Handshake::respond(responder, hello(2), [22; 32], TARGET);
-    (Ends { initiator: (initiator, handshake), responder: (responder, answering) }, first)
+    let server = Handshake::respond(responder, hello(2), [22; 32], TARGET);
+    (Pair { initiator: (initiator, handshake), responder: (responder, server) }, first)
 }
 
-fn send(step: Step) -> Vec<u8> {
+fn expect_send(step: Step) -> Vec<u8> {
     let Step::Send(message) = step else { panic!("{step:?}") };
     message
 }
 
-fn finished(step: Step) -> (Option<Vec<u8>>, Peer) {
+fn expect_finished(step: Step) -> (Option<Vec<u8>>, Peer) {
     let Step::Finished { send, peer } = step else { panic!("{step:?}") };
     (send, peer)
 }
 
-impl Ends<'_> {
+impl Pair<'_> {
     fn send_to_responder(&mut self, bytes: &[u8]) -> Result<Step, Refusal> {
         self.responder.1.on_message(self.responder.0, bytes)
     }
@@ -76,23 +76,23 @@ impl Ends<'_> {
 /// Runs a handshake, passing each message and its index through `tamper`, and returns both ends'
 /// results.
 fn run(
-    initiator: &Local,
-    responder: &Local,
-    mut change: impl FnMut(usize, &mut Vec<u8>),
+    initiator: &Credentials,
+    responder: &Credentials,
+    mut tamper: impl FnMut(usize, &mut Vec<u8>),
 ) -> Result<(Peer, Peer), Refusal> {
-    let (mut ends, mut first) = start(initiator, responder);
-    change(0, &mut first);
-    let mut second = send(ends.send_to_responder(&first)?);
-    change(1, &mut second);
-    let (third, responder_seen) = finished(ends.send_to_initiator(&second)?);
+    let (mut pair, mut first) = start(initiator, responder);
+    tamper(0, &mut first);
+    let mut second = expect_send(pair.send_to_responder(&first)?);
+    tamper(1, &mut second);
+    let (third, responder_seen) = expect_finished(pair.send_to_initiator(&second)?);
     let mut third = third.unwrap();
-    change(2, &mut third);
-    let (last, initiator_seen) = finished(ends.send_to_responder(&third)?);
+    tamper(2, &mut third);
+    let (last, initiator_seen) = expect_finished(pair.send_to_responder(&third)?);
     assert_eq!(last, None);
     Ok((responder_seen, initiator_seen))
 }
 
-fn refusal(initiator: &Local, responder: &Local) -> Refusal {
+fn refusal(initiator: &Credentials, responder: &Credentials) -> Refusal {
     run(initiator, responder, |_, _| {}).unwrap_err()
 }
 
@@ -128,9 +128,9 @@ fn other_random_bytes_make_other_keys() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
     let (one, _) = run(&initiator, &responder, |_, _| {}).unwrap();
     let (mut other, first) = Handshake::initiate(&initiator, hello(1), [12; 32], TARGET);
-    let mut answering = Handshake::respond(&responder, hello(2), [22; 32], TARGET);
-    let second = send(answering.on_message(&responder, &first).unwrap());
-    let (_, two) = finished(other.on_message(&initiator, &second).unwrap());
+    let mut server = Handshake::respond(&responder, hello(2), [22; 32], TARGET);
+    let second = expect_send(server.on_message(&responder, &first).unwrap());
+    let (_, two) = expect_finished(other.on_message(&initiator, &second).unwrap());
     assert_ne!(one.keys, two.keys);
 }
 
@@ -188,7 +188,7 @@ fn replayed_introduction_finishes_nothing() {
     let mut messages = Vec::new();
     run(&initiator, &responder, |_, message| messages.push(message.clone())).unwrap();
     let mut again = Handshake::respond(&responder, hello(2), [33; 32], TARGET);
-    let second = send(again.on_message(&responder, &messages[0]).unwrap());
+    let second = expect_send(again.on_message(&responder, &messages[0]).unwrap());
     assert_ne!(second, messages[1]);
     let replayed = again.on_message(&responder, &messages[2]);
     assert_eq!(replayed.unwrap_err(), Refusal::BadSignature);
@@ -199,21 +199,21 @@ fn replayed_introduction_finishes_nothing() {
 }
 
 #[test]
-fn messages_sent_back_to_their_sender_are_refused() {
+fn reflected_messages_are_refused() {
     for (initiator, responder) in pairs() {
-        let (mut ends, first) = start(&initiator, &responder);
-        assert_eq!(ends.send_to_initiator(&first).unwrap_err(), Refusal::Malformed);
+        let (mut pair, first) = start(&initiator, &responder);
+        assert_eq!(pair.send_to_initiator(&first).unwrap_err(), Refusal::Malformed);
         // Reflect the message to the same node on another connection, where it is the responder.
         let mut same = Handshake::respond(&initiator, hello(1), [44; 32], TARGET);
-        assert_eq!(same.on_message(&initiator, &first).unwrap_err(), Refusal::Own);
+        assert_eq!(same.on_message(&initiator, &first).unwrap_err(), Refusal::SameKey);
         // The responder's own signature is not a valid proof for the initiator.
-        let second = send(ends.send_to_responder(&first).unwrap());
+        let second = expect_send(pair.send_to_responder(&first).unwrap());
         let signature = &second[second.len() - 64..];
         if let Ok(signature) = signature.try_into()
             && initiator.security.is_signing()
         {
             let proof = encode_proof(initiator.security.mode(), Some(signature));
-            assert_eq!(ends.send_to_responder(&proof).unwrap_err(), Refusal::BadSignature);
+            assert_eq!(pair.send_to_responder(&proof).unwrap_err(), Refusal::BadSignature);
         }
     }
 }
@@ -221,20 +221,20 @@ fn messages_sent_back_to_their_sender_are_refused() {
 #[test]
 fn ended_handshake_takes_no_input() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
-    let (mut ends, first) = start(&initiator, &responder);
-    assert_eq!(ends.send_to_responder(&[]).unwrap_err(), Refusal::Malformed);
-    assert_eq!(ends.send_to_responder(&first).unwrap_err(), Refusal::Malformed);
+    let (mut pair, first) = start(&initiator, &responder);
+    assert_eq!(pair.send_to_responder(&[]).unwrap_err(), Refusal::Malformed);
+    assert_eq!(pair.send_to_responder(&first).unwrap_err(), Refusal::Malformed);
 }
 
 #[test]
-fn signing_begun_midway_admits_nobody_unsigned() {
+fn enabling_signing_midway_rejects_unsigned_peer() {
     let (initiator, responder) = (local(1, Security::Off), local(2, Security::Off));
-    let (mut ends, first) = start(&initiator, &responder);
-    let second = send(ends.send_to_responder(&first).unwrap());
-    let (proof, _) = finished(ends.send_to_initiator(&second).unwrap());
+    let (mut pair, first) = start(&initiator, &responder);
+    let second = expect_send(pair.send_to_responder(&first).unwrap());
+    let (proof, _) = expect_finished(pair.send_to_initiator(&second).unwrap());
     let signing = listed(2, &[1]);
-    let (_, mut answering) = ends.responder;
-    let refused = answering.on_message(&signing, &proof.unwrap()).unwrap_err();
+    let (_, mut server) = pair.responder;
+    let refused = server.on_message(&signing, &proof.unwrap()).unwrap_err();
     assert_eq!(refused, Refusal::Security { signs: false });
 }
 
@@ -245,9 +245,9 @@ fn untrusted_key_is_refused_before_verification() {
     assert_eq!(refusal(&untrusted, &listed(2, &[1, 2])), expected);
     // The responder trusts the initiator, which does not trust the responder.
     let (initiator, responder) = (listed(1, &[2]), listed(3, &[1]));
-    let (mut ends, first) = start(&initiator, &responder);
-    let second = send(ends.send_to_responder(&first).unwrap());
-    assert_eq!(ends.send_to_initiator(&second).unwrap_err(), expected);
+    let (mut pair, first) = start(&initiator, &responder);
+    let second = expect_send(pair.send_to_responder(&first).unwrap());
+    assert_eq!(pair.send_to_initiator(&second).unwrap_err(), expected);
 }
 
 #[test]
@@ -263,11 +263,11 @@ fn certificate_must_match_cluster_and_cluster_key() {
 #[test]
 fn node_with_certificate_can_be_on_list() {
     let (initiator, responder) = (certified(1, 9, "blue"), listed(2, &[1]));
-    let (mut ends, first) = start(&initiator, &responder);
-    let second = send(ends.send_to_responder(&first).unwrap());
+    let (mut pair, first) = start(&initiator, &responder);
+    let second = expect_send(pair.send_to_responder(&first).unwrap());
     // In the other direction a certificate is needed.
     let expected = Refusal::NoCertificate(responder.identity.public());
-    assert_eq!(ends.send_to_initiator(&second).unwrap_err(), expected);
+    assert_eq!(pair.send_to_initiator(&second).unwrap_err(), expected);
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn refusals_distinguish_cluster_shard_and_security() {
     let responder = listed(2, &[1]);
     let mut red = listed(1, &[2]);
     red.cluster = "red".to_owned();
-    assert_eq!(refusal(&red, &responder), Refusal::OtherCluster { name: "red".to_owned() });
+    assert_eq!(refusal(&red, &responder), Refusal::WrongCluster { name: "red".to_owned() });
     let unsigned = local(1, Security::Off);
     assert_eq!(refusal(&unsigned, &responder), Refusal::Security { signs: false });
     assert_eq!(
@@ -284,10 +284,10 @@ fn refusals_distinguish_cluster_shard_and_security() {
     );
     let initiator = listed(1, &[2]);
     let (_, first) = Handshake::initiate(&initiator, hello(1), [1; 32], TARGET + 1);
-    let mut answering = Handshake::respond(&responder, hello(2), [2; 32], TARGET);
+    let mut server = Handshake::respond(&responder, hello(2), [2; 32], TARGET);
     assert_eq!(
-        answering.on_message(&responder, &first).unwrap_err(),
-        Refusal::OtherTarget { target: TARGET + 1 }
+        server.on_message(&responder, &first).unwrap_err(),
+        Refusal::WrongShard { target: TARGET + 1 }
     );
 }
 
@@ -296,21 +296,21 @@ fn refusals_distinguish_cluster_shard_and_security() {
 #[test]
 fn clusters_of_one_name_stay_apart() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
-    let with = |cluster_id, seed| Hello { cluster_id, ..hello(seed) };
-    for (theirs, own, is_accepted) in
+    let hello_in = |cluster_id, seed| Hello { cluster_id, ..hello(seed) };
+    for (peer_id, local_id, is_accepted) in
         [(0, 0, true), (7, 0, true), (0, 7, true), (7, 7, true), (7, 8, false)]
     {
-        let (_, first) = Handshake::initiate(&initiator, with(theirs, 1), [1; 32], TARGET);
-        let mut answering = Handshake::respond(&responder, with(own, 2), [2; 32], TARGET);
-        let expected = (!is_accepted).then_some(Refusal::OtherClusterId { cluster_id: theirs });
-        assert_eq!(answering.on_message(&responder, &first).err(), expected);
+        let (_, first) = Handshake::initiate(&initiator, hello_in(peer_id, 1), [1; 32], TARGET);
+        let mut server = Handshake::respond(&responder, hello_in(local_id, 2), [2; 32], TARGET);
+        let expected = (!is_accepted).then_some(Refusal::WrongClusterId { cluster_id: peer_id });
+        assert_eq!(server.on_message(&responder, &first).err(), expected);
     }
 }
 
 #[test]
 fn connection_to_self_or_clone_is_noticed() {
     for (initiator, _) in pairs() {
-        assert_eq!(refusal(&initiator, &initiator), Refusal::Own);
+        assert_eq!(refusal(&initiator, &initiator), Refusal::SameKey);
     }
 }
 
@@ -321,16 +321,15 @@ fn low_order_ephemeral_key_is_refused() {
     let mut one = [0; 32];
     one[0] = 1;
     for weak in [[0; 32], one] {
-        let (mut ends, mut first) = start(&initiator, &responder);
+        let (mut pair, mut first) = start(&initiator, &responder);
         first[40..72].copy_from_slice(&weak);
-        let HandshakeState::AwaitResponder { introduction, .. } = &mut ends.initiator.1.state
-        else {
+        let State::AwaitResponder { introduction, .. } = &mut pair.initiator.1.state else {
             panic!("the initiator awaits the responder")
         };
         introduction.clone_from(&first);
-        let second = send(ends.send_to_responder(&first).unwrap());
-        let (proof, _) = finished(ends.send_to_initiator(&second).unwrap());
-        assert_eq!(ends.send_to_responder(&proof.unwrap()).unwrap_err(), Refusal::WeakKey);
+        let second = expect_send(pair.send_to_responder(&first).unwrap());
+        let (proof, _) = expect_finished(pair.send_to_initiator(&second).unwrap());
+        assert_eq!(pair.send_to_responder(&proof.unwrap()).unwrap_err(), Refusal::WeakKey);
     }
 }
 
@@ -338,12 +337,12 @@ fn low_order_ephemeral_key_is_refused() {
 fn refused_peer_receives_the_reason() {
     let untrusted = listed(3, &[1, 2]);
     let responder = listed(2, &[1]);
-    let (mut ends, first) = start(&untrusted, &responder);
-    let refusal = ends.send_to_responder(&first).unwrap_err();
-    let heard = ends.send_to_initiator(&refusal.encode().unwrap()).unwrap_err();
-    assert_eq!(heard, Refusal::ByPeer(Reason::Untrusted));
-    assert_eq!(heard.encode(), None);
-    assert!(heard.to_string().starts_with("the peer refused the connection: it does not trust"));
+    let (mut pair, first) = start(&untrusted, &responder);
+    let refusal = pair.send_to_responder(&first).unwrap_err();
+    let received = pair.send_to_initiator(&refusal.encode().unwrap()).unwrap_err();
+    assert_eq!(received, Refusal::ByPeer(Reason::Untrusted));
+    assert_eq!(received.encode(), None);
+    assert!(received.to_string().starts_with("the peer refused the connection: it does not trust"));
 }
 
 #[test]

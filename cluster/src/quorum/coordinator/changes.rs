@@ -10,13 +10,15 @@ use smallvec::SmallVec;
 
 use super::super::expiry;
 use super::super::op::{
-    Common, Computed, Level, OpId, Outcome, Rank, ReplicaRecord, Status, Targets, Why,
+    Computed, Level, OpError, OpId, OpMeta, Outcome, Rank, ReplicaRecord, Status, Targets,
 };
 use super::super::round::{Phase, Round, RoundProgress};
 use super::RETRY_DELAY;
-use super::ops::{OperationState, Waiting};
+use super::ops::{OpState, QueuedOp};
 use super::settle::charge_for;
-use super::{Archive, Coordinator, CoordinatorOutput, reachable, request_of, status_of};
+use super::{
+    Archive, Coordinator, CoordinatorOutput, reachable_targets, refusal_status, request_id,
+};
 use crate::hash::delta;
 use crate::model::{NodeId, Version};
 use crate::mutation::{self, Draft, Mutation};
@@ -32,9 +34,9 @@ const BACKOFF_MAX: Duration = Duration::from_millis(64);
 
 /// The source of the new value.
 #[derive(Clone, Debug)]
-pub(super) enum ChangeKind {
+pub(super) enum RmwKind {
     /// The driver computes it from the old value.
-    Driver,
+    Compute,
     /// The operation is a linearizable read, and has no new value.
     Read,
     /// The client has supplied the new value.
@@ -42,14 +44,14 @@ pub(super) enum ChangeKind {
 }
 
 /// The state of a round while the results of its operations are computed.
-pub(super) struct Computing {
+pub(super) struct Computation {
     round: OpId,
     remaining: VecDeque<OpId>,
     /// The record that results from the operations computed so far.
     record: Option<Archive>,
     has_changed: bool,
     /// True if one of the operations was a deletion that found no record.
-    has_deleted_nothing: bool,
+    has_noop_delete: bool,
     /// The operations that have replaced the record, in order.
     writers: SmallVec<[OpId; 2]>,
     shared_reads: Vec<SharedRead>,
@@ -66,7 +68,7 @@ struct SharedRead {
     writer_count: Option<usize>,
 }
 
-impl Computing {
+impl Computation {
     fn put(&mut self, op: OpId, draft: &mut Draft, ballot: Version) {
         self.record = Some(expiry::proposal(draft, ballot, self.wall));
         self.has_changed = true;
@@ -75,30 +77,30 @@ impl Computing {
 }
 
 impl Coordinator {
-    pub(super) fn start_change(&mut self, now: Now, id: OpId, common: Common, kind: ChangeKind) {
-        let rule = self.rule();
-        let quorum_of = |set: &ReplicaSet| Quorum::to_write(Level::Linearizable, set, rule);
-        if self.targets(id, common.token, quorum_of).is_none() {
+    pub(super) fn start_rmw(&mut self, now: Now, id: OpId, meta: OpMeta, kind: RmwKind) {
+        let policy = self.policy();
+        let quorum_for = |set: &ReplicaSet| Quorum::for_write(Level::Linearizable, set, policy);
+        if self.targets_or_fail(id, meta.token, quorum_for).is_none() {
             return;
         }
-        self.queue_change(now, id, common, kind);
+        self.queue_rmw(now, id, meta, kind);
     }
 
     /// Starts a round for an operation, or queues the operation behind its key's current round.
-    pub(super) fn queue_change(&mut self, now: Now, id: OpId, common: Common, kind: ChangeKind) {
+    pub(super) fn queue_rmw(&mut self, now: Now, id: OpId, meta: OpMeta, kind: RmwKind) {
         if !self.may_issue_versions(now) {
-            return self.wait_for_clocks(now, id, common, Waiting::Change(kind));
+            return self.wait_for_clocks(now, id, meta, QueuedOp::Rmw(kind));
         }
         if let Some(error) = self.clock_error(now) {
-            return self.done(id, Outcome::NotApplied(error));
+            return self.complete(id, Outcome::NotApplied(error));
         }
-        if let Some((_, queue)) = self.keys.get_mut(&common.key) {
+        if let Some((_, queue)) = self.key_queues.get_mut(&meta.key) {
             queue.push_back(id);
-            self.ops.put(id, OperationState::Waiting(common, Waiting::Change(kind)));
+            self.ops.insert(id, OpState::Queued(meta, QueuedOp::Rmw(kind)));
             return;
         }
-        let key = Rc::clone(&common.key);
-        self.ops.put(id, OperationState::Waiting(common, Waiting::Change(kind)));
+        let key = Rc::clone(&meta.key);
+        self.ops.insert(id, OpState::Queued(meta, QueuedOp::Rmw(kind)));
         self.start_round(now, key, VecDeque::from([id]));
     }
 
@@ -106,44 +108,42 @@ impl Coordinator {
     /// waits for that round.
     fn start_round(&mut self, now: Now, key: Rc<[u8]>, mut queue: VecDeque<OpId>) {
         // Rounds and operations take their IDs from the same sequence.
-        let round_id = self.ops.add();
-        self.ops.put(round_id, OperationState::Round);
+        let round_id = self.ops.allocate();
+        self.ops.insert(round_id, OpState::Round);
         let mut round: Option<Round> = None;
         while let Some(id) = queue.front().copied() {
-            let is_change =
-                matches!(self.ops.get(id), Some(OperationState::Waiting(_, Waiting::Change(_))));
-            if !is_change {
+            let is_rmw = matches!(self.ops.get_mut(id), Some(OpState::Queued(_, QueuedOp::Rmw(_))));
+            if !is_rmw {
                 break;
             }
             queue.pop_front();
-            let Some(OperationState::Waiting(common, Waiting::Change(kind))) = self.ops.take(id)
-            else {
+            let Some(OpState::Queued(meta, QueuedOp::Rmw(kind))) = self.ops.remove(id) else {
                 unreachable!("the operation is a read-modify-write")
             };
-            let round = round.get_or_insert_with(|| Round::new(common.clone(), Quorum::of(1)));
+            let round = round.get_or_insert_with(|| Round::new(meta.clone(), Quorum::stable(1)));
             round.ops.push(id);
-            self.ops.put(id, OperationState::Change(common, kind));
+            self.ops.insert(id, OpState::Rmw(meta, kind));
         }
         let round = round.expect("the queue starts with a read-modify-write");
-        assert_eq!(key, round.common.key);
+        assert_eq!(key, round.meta.key);
         self.rounds.insert(round_id, round);
-        let previous = self.keys.insert(key, (round_id, queue));
+        let previous = self.key_queues.insert(key, (round_id, queue));
         assert!(previous.is_none(), "a key has one round at a time");
         self.start_attempt(now, round_id);
     }
 
     /// Starts the operations that were queued behind a completed round.
-    fn advance_key(&mut self, now: Now, key: &Rc<[u8]>) {
-        let Some((_, mut queue)) = self.keys.remove(key) else { return };
+    fn start_queued(&mut self, now: Now, key: &Rc<[u8]>) {
+        let Some((_, mut queue)) = self.key_queues.remove(key) else { return };
         while let Some(id) = queue.front().copied() {
-            match self.ops.take(id) {
-                Some(OperationState::Waiting(common, Waiting::Change(kind))) => {
-                    self.ops.put(id, OperationState::Waiting(common, Waiting::Change(kind)));
+            match self.ops.remove(id) {
+                Some(OpState::Queued(meta, QueuedOp::Rmw(kind))) => {
+                    self.ops.insert(id, OpState::Queued(meta, QueuedOp::Rmw(kind)));
                     return self.start_round(now, Rc::clone(key), queue);
                 }
-                Some(OperationState::Waiting(common, waiting)) => {
+                Some(OpState::Queued(meta, waiting)) => {
                     queue.pop_front();
-                    self.start(now, id, common, waiting);
+                    self.start(now, id, meta, waiting);
                 }
                 _ => unreachable!("a queued operation is waiting"),
             }
@@ -152,15 +152,15 @@ impl Coordinator {
 
     /// Starts the prepare phase of a new attempt.
     fn start_attempt(&mut self, now: Now, id: OpId) {
-        let rule = self.rule();
+        let policy = self.policy();
         let round = self.rounds.get_mut(&id).expect("the round is in flight");
         let Some(view) = &self.view else { return };
-        if round.was_flushed(view.topology.cleared()) {
-            return self.fail_round(now, id, Why::Contended);
+        if round.was_flushed(view.topology.flush_cutoff()) {
+            return self.fail_round(now, id, OpError::Contended);
         }
-        let set = view.placement.set(round.common.token);
-        let quorum = Quorum::to_write(Level::Linearizable, set, rule);
-        let targets = match reachable(view, set, quorum) {
+        let set = view.placement.replica_set(round.meta.token);
+        let quorum = Quorum::for_write(Level::Linearizable, set, policy);
+        let targets = match reachable_targets(view, set, quorum) {
             Ok((targets, _)) => targets,
             Err(error) => return self.fail_round(now, id, error),
         };
@@ -171,32 +171,32 @@ impl Coordinator {
             self.stats.retries += 1;
         }
         round.prepare(targets, ballot);
-        let key = Rc::new(encode_key(&round.common.key, ballot));
+        let key = Rc::new(encode_key(&round.meta.key, ballot));
         self.send_round(now, id, key);
     }
 
     /// Sends the request of the current phase to the replicas that have not been sent it yet.
     pub(super) fn send_round(&mut self, now: Now, id: OpId, mutation: Archive) {
         let Some(round) = self.rounds.get_mut(&id) else { return };
-        let request = request_of(id, round.attempt);
+        let wire_id = request_id(id, round.attempt);
         let kind = match round.phase {
             Phase::Preparing => PeerRequestKind::Prepare,
             Phase::Accepting => PeerRequestKind::Accept,
             Phase::Backoff | Phase::Computing | Phase::Confirming | Phase::Complete => return,
         };
         let mut targets = std::mem::take(&mut round.targets);
-        let ask = PeerRequest { request, epoch: targets.since(), kind };
-        let brief = self.brief_form(id, kind, &targets, &mutation);
-        self.send_to(&mut targets, ask, mutation, brief);
+        let request = PeerRequest { id: wire_id, epoch: targets.epoch(), kind };
+        let brief = self.compact_request(id, kind, &targets, &mutation);
+        self.send_to(&mut targets, request, mutation, brief);
         if targets.needs_retry() {
-            self.retries.add(now.at + RETRY_DELAY, id);
+            self.retries.schedule(now.at + RETRY_DELAY, id);
         }
         self.rounds.get_mut(&id).expect("the round is in flight").targets = targets;
     }
 
     /// Returns a variant of the request that avoids transferring a large hash in full, if one
     /// applies.
-    fn brief_form(
+    fn compact_request(
         &self,
         id: OpId,
         kind: PeerRequestKind,
@@ -206,13 +206,13 @@ impl Coordinator {
         let view = self.view.as_ref().filter(|view| view.topology.version >= VERSION_HASHES)?;
         let round = &self.rounds[&id];
         if kind == PeerRequestKind::Prepare {
-            let is_replica = view.serves && targets.status(view.own?).is_some();
+            let is_replica = view.serves_reads && targets.status(view.local?).is_some();
             return (is_replica && round.attempt_count == 1)
                 .then(|| (PeerRequestKind::PrepareBrief, Rc::clone(full_request)));
         }
         let [base, new] = [round.base_record()?, full_request]
             .map(|it| mutation::access(it).expect("a local archive is valid"));
-        Some((PeerRequestKind::AcceptDelta, delta::between(&base, &new)?))
+        Some((PeerRequestKind::AcceptDelta, delta::encode(&base, &new)?))
     }
 
     pub(super) fn on_round_reply(
@@ -225,8 +225,8 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         let status = match reply.kind {
-            ReplyKind::Preempted { by } => Some(self.preempted(now, by.into())),
-            ReplyKind::Refused { reason, .. } => Some(status_of(reason)),
+            ReplyKind::Preempted { by } => Some(self.on_preempted(now, by.into())),
+            ReplyKind::Refused { reason, .. } => Some(refusal_status(reason)),
             _ => None,
         };
         let round = self.rounds.get_mut(&id).expect("the round is in flight");
@@ -234,19 +234,19 @@ impl Coordinator {
             return;
         }
         let progress = match reply.kind {
-            ReplyKind::Promised { is_in_order } => {
+            ReplyKind::Promised { is_in_order: is_accepted } => {
                 let rank = expiry::rank_of(mutation);
                 let record = mutation.filter(|_| round.needs_record(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
                 let charge = charge_for(&self.account, record.as_ref());
-                round.on_promise(ReplicaRecord { from, rank, is_in_order, record, charge })
+                round.on_promise(ReplicaRecord { from, rank, is_accepted, record, charge })
             }
-            ReplyKind::PromisedBrief { is_in_order } => {
+            ReplyKind::PromisedBrief { is_in_order: is_accepted } => {
                 let rank = Rank { has_value: true, ..expiry::rank_of(mutation) };
                 round.on_promise(ReplicaRecord {
                     from,
                     rank,
-                    is_in_order,
+                    is_accepted,
                     record: None,
                     charge: None,
                 })
@@ -257,15 +257,15 @@ impl Coordinator {
                 else {
                     return;
                 };
-                let ask = PeerRequest {
-                    request: reply.request,
-                    epoch: round.targets.since(),
+                let request = PeerRequest {
+                    id: reply.id,
+                    epoch: round.targets.epoch(),
                     kind: PeerRequestKind::Accept,
                 };
                 let to = smallvec::smallvec![from];
                 return self.outputs.push_back(CoordinatorOutput::Send {
                     to,
-                    ask,
+                    request,
                     mutation,
                     brief: None,
                 });
@@ -277,7 +277,7 @@ impl Coordinator {
             },
         };
         if matches!(status, Some(Status::RetryPending(_))) {
-            self.retries.add(now.at + RETRY_DELAY, id);
+            self.retries.schedule(now.at + RETRY_DELAY, id);
         }
         self.on_round_progress(now, id, progress);
     }
@@ -288,30 +288,32 @@ impl Coordinator {
             RoundProgress::Compute(record, version) => self.compute(now, id, record, version),
             RoundProgress::ValueMissing => {
                 // The local replica usually has the value, so wait if its reply is still pending.
-                let own = self.view.as_ref().and_then(|view| view.own);
-                if own.and_then(|own| self.rounds[&id].targets.status(own)) == Some(Status::Sent) {
-                    self.retries.add(now.at + RETRY_DELAY, id);
+                let local = self.view.as_ref().and_then(|view| view.local);
+                if local.and_then(|local| self.rounds[&id].targets.status(local))
+                    == Some(Status::Sent)
+                {
+                    self.retries.schedule(now.at + RETRY_DELAY, id);
                 } else {
                     self.retry_round(now, id);
                 }
             }
-            RoundProgress::Adopt(record) => {
+            RoundProgress::Repropose(record) => {
                 let ballot = self.rounds[&id].ballot;
                 self.propose(now, id, Draft::from(record).stamp(ballot));
             }
-            RoundProgress::Done => self.complete_round(now, id),
+            RoundProgress::Chosen => self.complete_round(now, id),
             RoundProgress::Preempted => {
                 let round = self.rounds.get_mut(&id).expect("the round is in flight");
                 // Use randomized exponential backoff, so that two proposers do not keep colliding.
                 let bound = 1_u64 << round.attempt_count.min(6);
                 let delay = Duration::from_micros(self.rng.u64(100..=1_000 * bound));
-                self.retries.add(now.at + delay.min(BACKOFF_MAX), id);
+                self.retries.schedule(now.at + delay.min(BACKOFF_MAX), id);
             }
             RoundProgress::Failed(error) => self.fail_round(now, id, error),
         }
     }
 
-    pub(super) fn on_lost_rounds(&mut self, now: Now, node: NodeId) {
+    pub(super) fn fail_round_requests(&mut self, now: Now, node: NodeId) {
         let is_in_flight = |round: &Round| round.targets.status(node) == Some(Status::Sent);
         let ids: Vec<OpId> = self
             .rounds
@@ -336,7 +338,7 @@ impl Coordinator {
                 self.start_attempt(now, id);
             }
             Phase::Preparing => {
-                let key = Rc::new(encode_key(&round.common.key, round.ballot));
+                let key = Rc::new(encode_key(&round.meta.key, round.ballot));
                 self.send_round(now, id, key);
             }
             Phase::Accepting => {
@@ -357,7 +359,7 @@ impl Coordinator {
         let round = self.rounds.get_mut(&id).expect("the round is in flight");
         probe!(round.phase != Phase::Backoff, "epoch change inside a round");
         match round.phase {
-            Phase::Computing => round.is_moved = true,
+            Phase::Computing => round.must_retarget = true,
             Phase::Backoff => {}
             Phase::Preparing | Phase::Confirming | Phase::Accepting => {
                 round.abort_attempt();
@@ -379,17 +381,17 @@ impl Coordinator {
         let remaining = round.ops.iter().copied().collect();
         // A read may report a record as expired only once a tombstone for it has been chosen.
         let record = if is_expired {
-            Some(expiry::tombstone(&round.common.key, round.ballot))
+            Some(expiry::tombstone(&round.meta.key, round.ballot))
         } else {
             record
         };
         let has_changed = is_expired;
-        let computing = Computing {
+        let computing = Computation {
             round: id,
             remaining,
             record,
             has_changed,
-            has_deleted_nothing: false,
+            has_noop_delete: false,
             writers,
             shared_reads,
             version,
@@ -398,11 +400,11 @@ impl Coordinator {
         self.compute_next(now, computing);
     }
 
-    fn compute_next(&mut self, now: Now, mut computing: Computing) {
+    fn compute_next(&mut self, now: Now, mut computing: Computation) {
         let ballot = self.rounds[&computing.round].ballot;
         while let Some(op) = computing.remaining.pop_front() {
-            match self.ops.get(op) {
-                Some(OperationState::Change(_, ChangeKind::Read)) => {
+            match self.ops.get_mut(op) {
+                Some(OpState::Rmw(_, RmwKind::Read)) => {
                     let writer_count = computing.has_changed.then_some(computing.writers.len());
                     computing.shared_reads.push(SharedRead {
                         op,
@@ -410,7 +412,7 @@ impl Coordinator {
                         writer_count,
                     });
                 }
-                Some(OperationState::Change(_, ChangeKind::Driver)) => {
+                Some(OpState::Rmw(_, RmwKind::Compute)) => {
                     let record = computing.record.clone();
                     self.outputs.push_back(CoordinatorOutput::Compute {
                         op,
@@ -421,7 +423,7 @@ impl Coordinator {
                     assert!(previous.is_none(), "an operation has one computation in flight");
                     return;
                 }
-                Some(OperationState::Change(_, ChangeKind::Put(draft))) => {
+                Some(OpState::Rmw(_, RmwKind::Put(draft))) => {
                     computing.put(op, draft, ballot);
                 }
                 _ => {}
@@ -431,30 +433,30 @@ impl Coordinator {
     }
 
     /// Handles the driver's result for [`CoordinatorOutput::Compute`].
-    pub fn computed(&mut self, now: Now, op: OpId, computed: Computed) {
+    pub fn on_computed(&mut self, now: Now, op: OpId, computed: Computed) {
         self.assert_drained();
         let mut computing = self.computing.remove(&op).expect("a computation was requested");
         // All operations of the round may have timed out in the meantime.
         let Some(round) = self.rounds.get(&computing.round) else { return };
         let ballot = round.ballot;
-        computing.has_deleted_nothing |= matches!(computed, Computed::KeepDeleted);
+        computing.has_noop_delete |= matches!(computed, Computed::KeepDeleted);
         if let Computed::Put(mut draft) = computed {
-            assert_eq!(draft.mutation().key, &*round.common.key, "a round writes only its key");
+            assert_eq!(draft.mutation().key, &*round.meta.key, "a round writes only its key");
             computing.put(op, &mut draft, ballot);
         }
         self.compute_next(now, computing);
-        self.end_event();
+        self.finish_event();
     }
 
     /// Completes the computation and proposes the result, unless all replicas that promised already
     /// have it.
-    fn finish_compute(&mut self, now: Now, computing: Computing) {
+    fn finish_compute(&mut self, now: Now, computing: Computation) {
         assert!(computing.remaining.is_empty(), "all operations are computed");
-        let Computing {
+        let Computation {
             round: id,
             record,
             has_changed,
-            has_deleted_nothing,
+            has_noop_delete,
             writers,
             shared_reads,
             version,
@@ -467,23 +469,23 @@ impl Coordinator {
                 record = record.map(|record| Draft::from(record).stamp(version));
             }
             // The read is answered when the round completes.
-            self.reads.insert(op, record);
+            self.round_reads.insert(op, record);
         }
-        round.superseded.clear();
+        round.interim_versions.clear();
         for (later_count, op) in writers.iter().rev().enumerate().skip(1) {
-            round.superseded.insert(*op, round.version_before(later_count));
+            round.interim_versions.insert(*op, round.version_before(later_count));
         }
         let ballot = round.ballot;
-        if round.is_moved {
+        if round.must_retarget {
             round.abort_attempt();
             return self.start_attempt(now, id);
         }
         if !has_changed && round.is_unanimous() {
-            if has_deleted_nothing {
-                let record = record.unwrap_or_else(|| expiry::tombstone(&round.common.key, ballot));
+            if has_noop_delete {
+                let record = record.unwrap_or_else(|| expiry::tombstone(&round.meta.key, ballot));
                 let progress = round.confirm(record);
                 if matches!(progress, RoundProgress::Pending) {
-                    self.retries.add(now.at + RETRY_DELAY, id);
+                    self.retries.schedule(now.at + RETRY_DELAY, id);
                 }
                 return self.on_round_progress(now, id, progress);
             }
@@ -500,7 +502,7 @@ impl Coordinator {
     fn propose(&mut self, now: Now, id: OpId, proposed: Archive) {
         let Some(view) = &self.view else { return };
         let round = self.rounds.get_mut(&id).expect("the round is in flight");
-        let targets = Targets::new(view.placement.set(round.common.token));
+        let targets = Targets::new(view.placement.replica_set(round.meta.token));
         round.accept(targets, Rc::clone(&proposed));
         self.send_round(now, id, proposed);
     }
@@ -510,40 +512,46 @@ impl Coordinator {
         let round = self.rounds.remove(&id).expect("a round completes once");
         assert_eq!(round.phase, Phase::Complete);
         self.stats.rounds += 1;
-        self.stats.changes += round.ops.len() as u64;
-        self.ops.take(id);
+        self.stats.round_ops += round.ops.len() as u64;
+        self.ops.remove(id);
         if let Some(proposed) = &round.proposed {
             // Append only now, because the sync log must not spread a value that was not chosen.
-            let sequence = self.log(Rc::clone(proposed));
+            let sequence = self.append_log(Rc::clone(proposed));
             let deadline = now.at + self.config.request_timeout;
-            self.settle(now, &round.targets, request_of(id, round.attempt), sequence, deadline);
+            self.track_unconfirmed(
+                now,
+                &round.targets,
+                request_id(id, round.attempt),
+                sequence,
+                deadline,
+            );
         }
         for op in &round.ops {
-            let Some(OperationState::Change(_, kind)) = self.ops.take(*op) else { continue };
-            match (kind, self.reads.remove(op)) {
-                (ChangeKind::Read, Some(record)) => {
+            let Some(OpState::Rmw(_, kind)) = self.ops.remove(*op) else { continue };
+            match (kind, self.round_reads.remove(op)) {
+                (RmwKind::Read, Some(record)) => {
                     self.outputs.push_back(CoordinatorOutput::Record { op: *op, record });
                 }
-                (ChangeKind::Read, None) => unreachable!("a read of a round has its record"),
-                (ChangeKind::Driver | ChangeKind::Put { .. }, _) => {
-                    let version = round.superseded.get(op).copied().unwrap_or(round.ballot);
+                (RmwKind::Read, None) => unreachable!("a read of a round has its record"),
+                (RmwKind::Compute | RmwKind::Put { .. }, _) => {
+                    let version = round.interim_versions.get(op).copied().unwrap_or(round.ballot);
                     let outcome = Outcome::Acknowledged { replaced: false, version };
                     self.report(*op, outcome);
                 }
             }
         }
-        self.advance_key(now, &round.common.key);
+        self.start_queued(now, &round.meta.key);
     }
 
     /// Fails a round and all of its operations.
-    fn fail_round(&mut self, now: Now, id: OpId, error: Why) {
+    fn fail_round(&mut self, now: Now, id: OpId, error: OpError) {
         let round = self.rounds.remove(&id).expect("a round completes once");
-        self.ops.take(id);
+        self.ops.remove(id);
         let may_be_applied = round.may_be_applied();
         for op in &round.ops {
-            let Some(OperationState::Change(_, kind)) = self.ops.take(*op) else { continue };
-            self.reads.remove(op);
-            let is_read = matches!(kind, ChangeKind::Read);
+            let Some(OpState::Rmw(_, kind)) = self.ops.remove(*op) else { continue };
+            self.round_reads.remove(op);
+            let is_read = matches!(kind, RmwKind::Read);
             let outcome = if may_be_applied && !is_read {
                 Outcome::Unknown(error)
             } else {
@@ -551,16 +559,16 @@ impl Coordinator {
             };
             self.report(*op, outcome);
         }
-        self.advance_key(now, &round.common.key);
+        self.start_queued(now, &round.meta.key);
     }
 
     /// Times out one operation. Its round continues for the other operations.
-    pub(super) fn expire_change(&mut self, now: Now, op: OpId) {
-        let Some(OperationState::Change(common, kind)) = self.ops.take(op) else {
+    pub(super) fn time_out_rmw(&mut self, now: Now, op: OpId) {
+        let Some(OpState::Rmw(meta, kind)) = self.ops.remove(op) else {
             unreachable!("the operation is a read-modify-write")
         };
-        self.reads.remove(&op);
-        let (id, _) = self.keys.get(&common.key).expect("the round is in flight");
+        self.round_reads.remove(&op);
+        let (id, _) = self.key_queues.get(&meta.key).expect("the round is in flight");
         let id = *id;
         let round = self.rounds.get_mut(&id).expect("the round is in flight");
         round.ops.retain(|it| *it != op);
@@ -568,16 +576,16 @@ impl Coordinator {
         let is_still_proposed = !round.ops.is_empty()
             && matches!(round.phase, Phase::Computing | Phase::Confirming | Phase::Accepting);
         let may_be_applied =
-            (round.may_be_applied() || is_still_proposed) && !matches!(kind, ChangeKind::Read);
-        let error = round.targets.timed_out(round.quorum);
-        let is_expired = round.ops.is_empty();
+            (round.may_be_applied() || is_still_proposed) && !matches!(kind, RmwKind::Read);
+        let error = round.targets.timeout_error(round.quorum);
+        let is_last_op = round.ops.is_empty();
         let outcome =
             if may_be_applied { Outcome::Unknown(error) } else { Outcome::NotApplied(error) };
         self.report(op, outcome);
-        if is_expired {
+        if is_last_op {
             self.rounds.remove(&id);
-            self.ops.take(id);
-            self.advance_key(now, &common.key);
+            self.ops.remove(id);
+            self.start_queued(now, &meta.key);
         }
     }
 }

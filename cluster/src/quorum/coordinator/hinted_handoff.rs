@@ -4,11 +4,11 @@ use std::rc::Rc;
 
 use rkyv::util::AlignedVec;
 
-use super::ops::OperationState;
-use super::{Coordinator, CoordinatorOutput, OpId, request_of};
+use super::ops::OpState;
+use super::{Coordinator, CoordinatorOutput, OpId, request_id};
 use crate::model::NodeId;
 use crate::mutation;
-use crate::quorum::catch_up::{BATCH_COUNT, SliceEnd};
+use crate::quorum::catch_up::{BATCH_LEN_MAX, SliceEnd};
 use crate::time::Now;
 use crate::token::Slot;
 use crate::wire::message::{PeerRequest, PeerRequestKind};
@@ -28,7 +28,7 @@ pub struct LogSlice {
 
 impl LogSlice {
     /// Maximum number of entries in a slice.
-    pub const COUNT_MAX: usize = BATCH_COUNT;
+    pub const COUNT_MAX: usize = BATCH_LEN_MAX;
 }
 
 impl Coordinator {
@@ -38,13 +38,13 @@ impl Coordinator {
         if let Some(view) = &self.view {
             self.catch_up.retain_members(|peer| view.topology.by_node(peer).is_some());
         }
-        while let Some((peer, from)) = self.catch_up.due(now.at, |it| self.is_reachable(it)) {
+        while let Some((peer, from)) = self.catch_up.next_due(now.at, |it| self.is_reachable(it)) {
             self.catch_up.start_read(now.at, peer, from);
-            self.outputs.push_back(CoordinatorOutput::CatchUp { peer, from });
+            self.outputs.push_back(CoordinatorOutput::ReadLog { peer, from });
         }
     }
 
-    /// Handles the slice that [`CoordinatorOutput::CatchUp`] requested and sends its entries to the
+    /// Handles the slice that [`CoordinatorOutput::ReadLog`] requested and sends its entries to the
     /// peer.
     pub fn on_log_read(&mut self, now: Now, peer: NodeId, slice: &LogSlice) {
         self.assert_drained();
@@ -52,8 +52,8 @@ impl Coordinator {
         let Some(view) = &self.view else { return };
         let epoch_for_peer = |entry: &AlignedVec| {
             let mutation = mutation::access(entry).expect("a local archive is valid");
-            let set = view.placement.set(Slot::of(mutation.key).first());
-            set.nodes().contains(&peer).then_some(set.since())
+            let set = view.placement.replica_set(Slot::for_key(mutation.key).first());
+            set.nodes().contains(&peer).then_some(set.epoch())
         };
         let entries =
             slice.entries.iter().filter_map(|entry| Some((entry, epoch_for_peer(entry)?)));
@@ -68,21 +68,21 @@ impl Coordinator {
                 self.catch_up.on_reply(now.at, peer, false);
                 continue;
             }
-            let id = self.ops.add();
-            self.ops.put(id, OperationState::Repair(peer, deadline));
-            self.stats.caught_up += 1;
-            let ask =
-                PeerRequest { request: request_of(id, 0), epoch, kind: PeerRequestKind::Repair };
+            let id = self.ops.allocate();
+            self.ops.insert(id, OpState::Repair(peer, deadline));
+            self.stats.hints_sent += 1;
+            let request =
+                PeerRequest { id: request_id(id, 0), epoch, kind: PeerRequestKind::Repair };
             let to = smallvec::smallvec![peer];
             let mutation = Rc::new(entry.clone());
-            self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
+            self.outputs.push_back(CoordinatorOutput::Send { to, request, mutation, brief: None });
         }
-        self.end_event();
+        self.finish_event();
     }
 
     /// Completes the delivery of one missed write, whether or not the peer confirmed it.
     pub(super) fn complete_repair(&mut self, now: Now, id: OpId, is_confirmed: bool) {
-        let Some(OperationState::Repair(peer, _)) = self.ops.take(id) else {
+        let Some(OpState::Repair(peer, _)) = self.ops.remove(id) else {
             unreachable!("the operation is a repair")
         };
         self.catch_up.on_reply(now.at, peer, is_confirmed);

@@ -11,12 +11,12 @@ use smallvec::{SmallVec, smallvec};
 use super::super::account::Charge;
 use super::super::expiry::rank_of;
 use super::super::lease::{self, HeldLeases};
-use super::super::op::{Common, Level, OpId, Status, Targets};
+use super::super::op::{Level, OpId, OpMeta, Status, Targets};
 use super::super::read::{LeaseUse, QuorumRead};
 use super::super::round::Phase;
-use super::ops::OperationState;
+use super::ops::OpState;
 use super::settle::charge_for;
-use super::{Archive, Coordinator, CoordinatorOutput, op_of, request_of};
+use super::{Archive, Coordinator, CoordinatorOutput, request_id, split_request_id};
 use crate::model::{NodeId, Version};
 use crate::mutation::{self, Mutation};
 use crate::probe;
@@ -29,13 +29,13 @@ const REPAIR_ATTEMPT: u8 = 1;
 
 /// A reply that waits for the lease holder's reply.
 #[derive(Debug)]
-struct Parked {
+struct ParkedReply {
     from: NodeId,
     reply: Reply,
     record: Option<Archive>,
     _charge: Option<Rc<Charge>>,
     holder: NodeId,
-    until: Instant,
+    deadline: Instant,
     /// The repair request that sent the record to the holder, if any.
     repair: Option<RequestId>,
 }
@@ -44,7 +44,7 @@ struct Parked {
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     held: HeldLeases,
-    parked: BTreeMap<RequestId, SmallVec<[Parked; 2]>>,
+    parked: BTreeMap<RequestId, SmallVec<[ParkedReply; 2]>>,
     expiries: BTreeSet<(Instant, RequestId, NodeId)>,
     /// Maps each repair of a holder to the request whose parked reply waits for it.
     repairs: BTreeMap<RequestId, RequestId>,
@@ -56,7 +56,7 @@ impl Leases {
         !self.parked.is_empty()
     }
 
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.expiries.first().map(|(at, ..)| *at)
     }
 
@@ -76,22 +76,26 @@ impl Leases {
         }
     }
 
-    fn park(&mut self, parked: Parked) {
-        let (request, from) = (parked.reply.request, parked.from);
+    fn park(&mut self, parked: ParkedReply) {
+        let (request, from) = (parked.reply.id, parked.from);
         // A replica replies twice if the request was retransmitted.
         self.take(request, |previous| previous.from == from);
-        self.expiries.insert((parked.until, request, from));
+        self.expiries.insert((parked.deadline, request, from));
         self.parked.entry(request).or_default().push(parked);
     }
 
     /// Removes the first parked reply to `request` that matches `predicate`.
-    fn take(&mut self, request: RequestId, predicate: impl Fn(&Parked) -> bool) -> Option<Parked> {
+    fn take(
+        &mut self,
+        request: RequestId,
+        predicate: impl Fn(&ParkedReply) -> bool,
+    ) -> Option<ParkedReply> {
         let replies = self.parked.get_mut(&request)?;
         let parked = replies.remove(replies.iter().position(predicate)?);
         if replies.is_empty() {
             self.parked.remove(&request);
         }
-        self.expiries.remove(&(parked.until, request, parked.from));
+        self.expiries.remove(&(parked.deadline, request, parked.from));
         if let Some(repair) = parked.repair {
             self.repairs.remove(&repair);
         }
@@ -104,13 +108,13 @@ impl Coordinator {
     /// requests a lease, if this node may hold one.
     pub(super) fn use_lease(&mut self, now: Now, read: &mut QuorumRead) {
         let view = self.view.as_ref().expect("the view is set");
-        let Common { token, key, .. } = &read.common;
-        let may_hold = |own: &NodeId| lease::may_hold(view, *own, *token);
-        let Some(own) = view.local_replica(*token).filter(may_hold) else { return };
-        let set = view.placement.set(*token);
-        if let Some(version) = self.leases.held.version(now, *token, key, set.since()) {
-            (read.targets, read.quorum) = (Targets::only(own, set), Quorum::of(1));
-            read.lease_use = LeaseUse::Holds(version);
+        let OpMeta { token, key, .. } = &read.meta;
+        let may_hold = |local: &NodeId| lease::may_hold(view, *local, *token);
+        let Some(local) = view.local_replica(*token).filter(may_hold) else { return };
+        let set = view.placement.replica_set(*token);
+        if let Some(version) = self.leases.held.leased_version(now, *token, key, set.epoch()) {
+            (read.targets, read.quorum) = (Targets::single(local, set), Quorum::stable(1));
+            read.lease_use = LeaseUse::Held(version);
         } else {
             self.request_lease(now, read);
         }
@@ -119,8 +123,8 @@ impl Coordinator {
     fn request_lease(&mut self, now: Now, read: &mut QuorumRead) {
         // Request no lease just after a restart: the local replica's replies are then parked, which
         // would also delay every coordinator that waits for this node as the holder.
-        if read.quorum.present > 1
-            && self.is_past_quiet(now)
+        if read.quorum.current > 1
+            && self.is_past_quiet_period(now)
             && self.leases.held.reclaim_expired(now.at)
         {
             read.lease_use = LeaseUse::Requesting { sent: now, term: self.config.drift_max };
@@ -140,24 +144,24 @@ impl Coordinator {
         let is_found = matches!(reply.kind, ReplyKind::Found { .. });
         if !is_found || rank_of(mutation).version != leased {
             probe!(is_found, "a leased key has changed");
-            return self.read_majority(now, id);
+            return self.fall_back_to_majority(now, id);
         }
         probe!(true, "read under a lease");
         self.stats.lease_reads += 1;
         if self.report_record(now, id, mutation.map(|it| Rc::new(mutation::encode(it)))) {
-            self.ops.take(id);
+            self.ops.remove(id);
         }
     }
 
     /// Restarts a lease read as a majority read.
-    pub(super) fn read_majority(&mut self, now: Now, id: OpId) {
-        let Some(OperationState::Read(lease_read)) = self.ops.take(id) else {
+    pub(super) fn fall_back_to_majority(&mut self, now: Now, id: OpId) {
+        let Some(OpState::Read(lease_read)) = self.ops.remove(id) else {
             unreachable!("the operation is a read")
         };
-        let Some(mut read) = self.new_read(id, lease_read.common) else { return };
+        let Some(mut read) = self.new_read(id, lease_read.meta) else { return };
         read.attempt = lease_read.attempt.wrapping_add(1);
         let view = self.view.as_ref().expect("the view is set");
-        if view.own.is_some_and(|local| lease::may_hold(view, local, read.common.token)) {
+        if view.local.is_some_and(|local| lease::may_hold(view, local, read.meta.token)) {
             self.request_lease(now, &mut read);
         }
         self.send_read(now, id, read);
@@ -165,12 +169,12 @@ impl Coordinator {
 
     /// Stores the lease that a read requested, after a majority has agreed on `record`.
     pub(super) fn store_lease(&mut self, id: OpId, record: Option<&Archive>) {
-        let Some(OperationState::Read(read)) = self.ops.get(id) else { return };
+        let Some(OpState::Read(read)) = self.ops.get_mut(id) else { return };
         let LeaseUse::Requesting { sent, term } = read.lease_use else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
         let version = rank_of(record.as_ref()).version;
-        let key = (read.common.token, Rc::clone(&read.common.key));
-        self.leases.held.insert_lease(key, read.targets.since(), version, sent, term);
+        let key = (read.meta.token, Rc::clone(&read.meta.key));
+        self.leases.held.insert(key, read.targets.epoch(), version, sent, term);
     }
 
     /// Handles a reply that names a lease, or that parked replies may be waiting for.
@@ -181,26 +185,34 @@ impl Coordinator {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let request = reply.request;
+        let request = reply.id;
         if let Some(waiting) = self.leases.repairs.get(&request).copied() {
             let is_merged = matches!(reply.kind, ReplyKind::Written { .. });
             while let Some(parked) = self.leases.take(waiting, |it| is_merged && it.holder == from)
             {
                 self.unpark(now, &parked, parked.reply.kind);
             }
-            return self.release(now, waiting);
+            return self.release_parked(now, waiting);
         }
         if let Some(lease) = reply.lease.filter(|it| self.waits_for(request, it.holder)) {
             let record = mutation.map(|it| Rc::new(mutation::encode(it)));
             let _charge = charge_for(&self.account, record.as_ref());
             // The operation times out by then, however long the peer claims that the lease lasts.
-            let until = now.at + time_left(lease).min(self.config.request_timeout);
+            let deadline = now.at + time_left(lease).min(self.config.request_timeout);
             let holder = lease.holder;
-            self.leases.park(Parked { from, reply, record, _charge, holder, until, repair: None });
+            self.leases.park(ParkedReply {
+                from,
+                reply,
+                record,
+                _charge,
+                holder,
+                deadline,
+                repair: None,
+            });
         } else {
             self.route_reply(now, from, reply, mutation);
         }
-        self.release(now, request);
+        self.release_parked(now, request);
     }
 
     /// Delivers the parked replies whose leases have expired.
@@ -212,105 +224,105 @@ impl Coordinator {
                 self.leases.take(request, |it| it.from == from).expect("the reply is parked");
             probe!(self.waits_for(request, parked.holder), "a lease was waited out");
             self.unpark(now, &parked, parked.reply.kind);
-            self.release(now, request);
+            self.release_parked(now, request);
         }
     }
 
     /// Delivers the parked replies to `request` that no longer need to wait.
-    fn release(&mut self, now: Now, request: RequestId) {
-        let mut at = 0;
+    fn release_parked(&mut self, now: Now, request: RequestId) {
+        let mut index = 0;
         while let Some(parked) =
-            self.leases.parked.get(&request).and_then(|replies| replies.get(at))
+            self.leases.parked.get(&request).and_then(|replies| replies.get(index))
         {
             let (from, holder, kind) = (parked.from, parked.holder, parked.reply.kind);
             let is_promise =
                 matches!(kind, ReplyKind::Promised { .. } | ReplyKind::PromisedBrief { .. });
-            let kind = match self.status_of(request, holder) {
-                None | Some(Some(Status::Yes)) => kind,
+            let kind = match self.holder_status(request, holder) {
+                None | Some(Some(Status::Acked)) => kind,
                 // A new attempt is faster than waiting for the lease to expire.
                 Some(Some(Status::Preempted)) if is_promise => {
                     ReplyKind::Preempted { by: Version::ZERO.into() }
                 }
                 status => {
                     if status == Some(Some(Status::Preempted)) {
-                        self.repair_holder(request, at);
+                        self.repair_holder(request, index);
                     }
-                    at += 1;
+                    index += 1;
                     continue;
                 }
             };
             let parked =
                 self.leases.take(request, |it| it.from == from).expect("the reply is parked");
             self.unpark(now, &parked, kind);
-            at = 0;
+            index = 0;
         }
     }
 
     /// Sends a record that another replica has accepted to a holder that has promised a higher
     /// ballot. Any change to the holder's record stops it from serving reads under its lease.
-    fn repair_holder(&mut self, request: RequestId, at: usize) {
-        let parked = &mut self.leases.parked.get_mut(&request).expect("the reply is parked")[at];
+    fn repair_holder(&mut self, parked_id: RequestId, index: usize) {
+        let parked =
+            &mut self.leases.parked.get_mut(&parked_id).expect("the reply is parked")[index];
         if parked.repair.is_some() {
             return;
         }
-        let (to, id) = (smallvec![parked.holder], op_of(request).0);
-        let (epoch, mutation) = match (self.rounds.get(&id), self.ops.get(id)) {
-            (Some(round), _) => (round.targets.since(), round.proposed.clone()),
-            (_, Some(OperationState::Write(write))) => {
-                (write.targets.since(), Some(write.proposed()))
-            }
+        let (to, id) = (smallvec![parked.holder], split_request_id(parked_id).0);
+        let (epoch, mutation) = match (self.rounds.get(&id), self.ops.get_mut(id)) {
+            (Some(round), _) => (round.targets.epoch(), round.proposed.clone()),
+            (_, Some(OpState::Write(write))) => (write.targets.epoch(), Some(write.stamped())),
             _ => return,
         };
         let Some(mutation) = mutation else { return };
         probe!(true, "the holder of a lease is repaired");
         // Use a separate request ID: the holder merges the record without accepting it, so its
         // reply must not count towards a quorum.
-        let repair = request_of(self.ops.add(), REPAIR_ATTEMPT);
+        let repair = request_id(self.ops.allocate(), REPAIR_ATTEMPT);
         parked.repair = Some(repair);
-        self.leases.repairs.insert(repair, request);
-        let ask = PeerRequest { request: repair, epoch, kind: PeerRequestKind::Repair };
-        self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
+        self.leases.repairs.insert(repair, parked_id);
+        let request = PeerRequest { id: repair, epoch, kind: PeerRequestKind::Repair };
+        self.outputs.push_back(CoordinatorOutput::Send { to, request, mutation, brief: None });
     }
 
-    fn unpark(&mut self, now: Now, parked: &Parked, kind: ReplyKind) {
+    fn unpark(&mut self, now: Now, parked: &ParkedReply, kind: ReplyKind) {
         let record = parked.record.as_ref();
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
         self.route_reply(now, parked.from, Reply { kind, ..parked.reply }, record.as_ref());
     }
 
     fn waits_for(&self, request: RequestId, holder: NodeId) -> bool {
-        self.status_of(request, holder).is_some_and(|it| it != Some(Status::Yes))
+        self.holder_status(request, holder).is_some_and(|it| it != Some(Status::Acked))
     }
 
     /// Returns the status of `node` in a request, or `Some(None)` if it is not a replica. Returns
     /// `None` if the request ignores leases, because it is already decided or gives no guarantee to
     /// linearizable reads.
-    fn status_of(&self, request: RequestId, node: NodeId) -> Option<Option<Status>> {
-        let (id, attempt) = op_of(request);
-        let (targets, present, honors_leases) = match (self.rounds.get(&id), self.ops.get_ref(id)) {
-            (Some(round), _) => {
-                let is_in_flight = matches!(round.phase, Phase::Preparing | Phase::Accepting);
-                (&round.targets, round.attempt, is_in_flight)
-            }
-            (_, Some(OperationState::Write(write))) => {
-                (&write.targets, write.attempt, write.common.level != Level::One)
-            }
-            (_, Some(OperationState::Read(read))) => {
-                let is_lease_read = matches!(read.lease_use, LeaseUse::Holds(_));
-                (
-                    &read.targets,
-                    read.attempt,
-                    read.common.level == Level::Linearizable && !is_lease_read,
-                )
-            }
-            _ => return None,
-        };
+    fn holder_status(&self, request: RequestId, node: NodeId) -> Option<Option<Status>> {
+        let (id, attempt) = split_request_id(request);
+        let (targets, current_attempt, honors_leases) =
+            match (self.rounds.get(&id), self.ops.get(id)) {
+                (Some(round), _) => {
+                    let is_in_flight = matches!(round.phase, Phase::Preparing | Phase::Accepting);
+                    (&round.targets, round.attempt, is_in_flight)
+                }
+                (_, Some(OpState::Write(write))) => {
+                    (&write.targets, write.attempt, write.meta.level != Level::One)
+                }
+                (_, Some(OpState::Read(read))) => {
+                    let is_lease_read = matches!(read.lease_use, LeaseUse::Held(_));
+                    (
+                        &read.targets,
+                        read.attempt,
+                        read.meta.level == Level::Linearizable && !is_lease_read,
+                    )
+                }
+                _ => return None,
+            };
         // A holder that has a newer record cannot serve the older one under its lease either.
-        let as_yes = |status| if status == Status::Superseded { Status::Yes } else { status };
-        (honors_leases && present == attempt).then(|| targets.status(node).map(as_yes))
+        let as_acked = |status| if status == Status::Superseded { Status::Acked } else { status };
+        (honors_leases && current_attempt == attempt).then(|| targets.status(node).map(as_acked))
     }
 }
 
 pub(super) fn time_left(lease: Lease) -> Duration {
-    Duration::from_millis(lease.left_ms.into())
+    Duration::from_millis(lease.remaining_ms.into())
 }

@@ -20,7 +20,7 @@
 //!   are sent in order, and `pipelines` preserves that order when a write is retried.
 //! - In-flight operations are bounded by [`Config::op_count_max`] and [`Config::op_bytes_max`].
 //! - An operation is removed once it is decided. Late replies from its replicas are handled
-//!   separately: see [`Unconfirmed`] for writes and [`LateReads`] for reads.
+//!   separately: see [`UnconfirmedWrites`] for writes and [`LateReads`] for reads.
 
 mod changes;
 mod clocks;
@@ -42,27 +42,27 @@ use std::time::Duration;
 use fastrand::Rng;
 use smallvec::SmallVec;
 
-use self::changes::{ChangeKind, Computing};
-use self::clocks::Clocks;
+use self::changes::{Computation, RmwKind};
+use self::clocks::ClockCheck;
 pub use self::hinted_handoff::LogSlice;
 use self::leases::Leases;
-use self::ops::{OperationState, Ops, Waiting};
-use self::retries::Retries;
+use self::ops::{OpState, OpTable, QueuedOp};
+use self::retries::RetryTimers;
 use self::settle::LateReads;
-use self::skew::Skew;
+use self::skew::ClockSkew;
 pub use self::stats::Stats;
 use super::account::Account;
-use super::catch_up::{CatchUp, Missed};
-use super::op::{ClientId, Common, Level, OpId, OperationKind, Outcome, Status, Targets, Why};
+use super::catch_up::{CatchUp, PeerLag};
+use super::op::{ClientId, Level, OpError, OpId, OpKind, OpMeta, Outcome, Status, Targets};
 use super::pipelines::Pipelines;
 use super::read::LeaseUse;
 use super::round::Round;
-use super::unconfirmed::Unconfirmed;
+use super::unconfirmed::UnconfirmedWrites;
 use super::{Archive, View};
 use crate::hlc::HybridClock;
 use crate::model::{NodeId, Version};
 use crate::mutation::Mutation;
-use crate::quorum::thresholds::{Quorum, Quorums, Rule};
+use crate::quorum::thresholds::{Quorum, QuorumPolicy, Quorums};
 use crate::time::{Instant, Now, WallTime};
 use crate::token::Token;
 use crate::topology::replica_set::ReplicaSet;
@@ -98,7 +98,7 @@ pub enum CoordinatorOutput {
         /// The receivers, possibly including this node.
         to: SmallVec<[NodeId; 5]>,
         /// The request header, with the ID that replies will carry.
-        ask: PeerRequest,
+        request: PeerRequest,
         /// The serialized mutation of the request.
         mutation: Archive,
         /// A variant of the request to send to remote nodes instead.
@@ -112,7 +112,7 @@ pub enum CoordinatorOutput {
         /// live regardless of its expiry, because the coordinator has already checked it.
         record: Option<Archive>,
     },
-    /// Compute the replacement for this record, then call [`Coordinator::computed`]. May be
+    /// Compute the replacement for this record, then call [`Coordinator::on_computed`]. May be
     /// repeated for the same operation.
     Compute {
         /// The read-modify-write that needs the new record.
@@ -124,7 +124,7 @@ pub enum CoordinatorOutput {
         version: Version,
     },
     /// Append this entry to the sync log under this sequence number.
-    Log {
+    AppendLog {
         /// The sequence number.
         sequence: u64,
         /// The serialized mutation.
@@ -132,7 +132,7 @@ pub enum CoordinatorOutput {
     },
     /// Read the sync log for a peer, starting at this entry, then call
     /// [`Coordinator::on_log_read`].
-    CatchUp {
+    ReadLog {
         /// The peer that has missed writes.
         peer: NodeId,
         /// Sequence number of the first entry to read.
@@ -153,24 +153,24 @@ pub struct Coordinator {
     view: Option<Rc<View>>,
     clock: HybridClock,
     rng: Rng,
-    ops: Ops,
+    ops: OpTable,
     /// Bytes held by in-flight operations.
     account: Account,
     /// Decided reads whose remaining replicas may still reply with a stale record.
-    late: LateReads,
-    unconfirmed: Unconfirmed,
+    late_reads: LateReads,
+    unconfirmed: UnconfirmedWrites,
     rounds: BTreeMap<OpId, Round>,
     /// For each key with a round in flight: the round and the operations queued behind it.
-    keys: BTreeMap<Rc<[u8]>, (OpId, VecDeque<OpId>)>,
+    key_queues: BTreeMap<Rc<[u8]>, (OpId, VecDeque<OpId>)>,
     pipelines: Pipelines,
-    retries: Retries,
+    retries: RetryTimers,
     /// Computations waiting for the driver, keyed by the operation being computed.
-    computing: BTreeMap<OpId, Computing>,
+    computing: BTreeMap<OpId, Computation>,
     /// Results of linearizable reads whose rounds have not completed.
-    reads: BTreeMap<OpId, Option<Archive>>,
+    round_reads: BTreeMap<OpId, Option<Archive>>,
     catch_up: CatchUp,
-    skew: Skew,
-    clocks: Clocks,
+    skew: ClockSkew,
+    clock_check: ClockCheck,
     leases: Leases,
     next_sequence: u64,
     stats: Stats,
@@ -187,19 +187,19 @@ impl Coordinator {
             view: None,
             clock,
             rng: Rng::with_seed(seed),
-            ops: Ops::new(first_op(seed)),
+            ops: OpTable::new(first_op_id(seed)),
             account: Account::default(),
-            late: LateReads::default(),
-            unconfirmed: Unconfirmed::default(),
+            late_reads: LateReads::default(),
+            unconfirmed: UnconfirmedWrites::default(),
             rounds: BTreeMap::new(),
-            keys: BTreeMap::new(),
+            key_queues: BTreeMap::new(),
             pipelines: Pipelines::default(),
-            retries: Retries::default(),
+            retries: RetryTimers::default(),
             computing: BTreeMap::new(),
-            reads: BTreeMap::new(),
+            round_reads: BTreeMap::new(),
             catch_up: CatchUp::default(),
-            skew: Skew::default(),
-            clocks: Clocks::default(),
+            skew: ClockSkew::default(),
+            clock_check: ClockCheck::default(),
             leases: Leases::default(),
             next_sequence: 1,
             stats: Stats::default(),
@@ -237,7 +237,7 @@ impl Coordinator {
     }
 
     /// Returns the missed writes of each lagging peer.
-    pub fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
+    pub fn lags(&self) -> impl Iterator<Item = (NodeId, PeerLag)> {
         self.catch_up.lags()
     }
 
@@ -252,8 +252,8 @@ impl Coordinator {
     /// free the value. Returns `None` unless a majority of the members has recently confirmed that
     /// this node's clock is not ahead.
     #[must_use]
-    pub fn expired_until(&self, now: Now) -> Option<WallTime> {
-        let member_count = self.view.as_ref()?.topology.present_members().count();
+    pub fn expiry_horizon(&self, now: Now) -> Option<WallTime> {
+        let member_count = self.view.as_ref()?.topology.active_members().count();
         let confirming_peer_count = self.skew.confirming_peer_count(now, self.config.drift_max);
         // This node counts towards the majority.
         ((confirming_peer_count + 1) * 2 > member_count).then(|| now.wall - self.config.drift_max)
@@ -261,8 +261,8 @@ impl Coordinator {
 
     /// Returns how far each peer's clock was ahead of this node's at the last sample, in
     /// milliseconds.
-    pub fn skews(&self) -> impl Iterator<Item = (NodeId, i64)> {
-        self.skew.iter()
+    pub fn clock_offsets(&self) -> impl Iterator<Item = (NodeId, i64)> {
+        self.skew.offsets()
     }
 
     /// Returns the sequence number of the next sync log entry.
@@ -291,13 +291,13 @@ impl Coordinator {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let deadlines = [
-            self.ops.due_at(),
-            self.unconfirmed.due_at(),
-            self.retries.due_at(),
+            self.ops.next_deadline(),
+            self.unconfirmed.next_deadline(),
+            self.retries.next_deadline(),
             self.catch_up.resume_at(|peer| self.is_reachable(peer)),
-            self.leases.due_at(),
-            self.clocks_due_at(),
-            self.quiet_ends_at(),
+            self.leases.next_deadline(),
+            self.next_clock_query(),
+            self.quiet_deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -314,86 +314,86 @@ impl Coordinator {
         token: Token,
         key: &[u8],
         level: Level,
-        work: OperationKind,
+        kind: OpKind,
     ) -> OpId {
         self.assert_drained();
-        let id = self.ops.add();
-        self.skew.mark(id, now.at);
-        self.stats.begun += 1;
+        let id = self.ops.allocate();
+        self.skew.record_send(id, now.at);
+        self.stats.started += 1;
         let deadline = now.at + self.config.request_timeout;
-        let value_bytes = match &work {
-            OperationKind::Write(draft) => {
+        let value_bytes = match &kind {
+            OpKind::Write(draft) => {
                 assert_eq!(draft.mutation().key, key, "a write is for its operation's key");
                 draft.mutation().value.map_or(0, <[u8]>::len)
             }
-            OperationKind::Read | OperationKind::Change => 0,
+            OpKind::Read | OpKind::Rmw => 0,
         };
         let (bytes, held_bytes) = (key.len() + value_bytes, self.account.bytes());
         // An operation larger than the limit is admitted if it is the only one.
         let is_full = held_bytes > 0 && held_bytes + bytes > self.config.op_bytes_max;
         if is_full || self.ops.count() >= self.config.op_count_max {
-            self.done(id, Outcome::NotApplied(Why::Overloaded));
-            self.end_event();
+            self.complete(id, Outcome::NotApplied(OpError::Overloaded));
+            self.finish_event();
             return id;
         }
         let charge = Some(self.account.charge(bytes));
-        let common = Common { token, key: Rc::from(key), client, level, deadline, charge };
-        let waiting = match work {
-            OperationKind::Read => Waiting::Read,
-            OperationKind::Write(draft) if level != Level::Linearizable => Waiting::Write(draft),
-            OperationKind::Write(draft) => Waiting::Change(ChangeKind::Put(draft)),
-            OperationKind::Change => Waiting::Change(ChangeKind::Driver),
+        let meta = OpMeta { token, key: Rc::from(key), client, level, deadline, charge };
+        let op = match kind {
+            OpKind::Read => QueuedOp::Read,
+            OpKind::Write(draft) if level != Level::Linearizable => QueuedOp::Write(draft),
+            OpKind::Write(draft) => QueuedOp::Rmw(RmwKind::Put(draft)),
+            OpKind::Rmw => QueuedOp::Rmw(RmwKind::Compute),
         };
-        if self.clocks.has_waiters() {
-            self.wait_for_clocks(now, id, common, waiting);
+        if self.clock_check.has_waiters() {
+            self.wait_for_clocks(now, id, meta, op);
         } else {
-            self.start_in_order(now, id, common, waiting);
+            self.start_or_queue(now, id, meta, op);
         }
-        self.end_event();
+        self.finish_event();
         id
     }
 
     /// Starts an operation, or queues it behind the round in flight for its key.
-    fn start_in_order(&mut self, now: Now, id: OpId, common: Common, waiting: Waiting) {
-        if let Some((_, queue)) = self.keys.get_mut(&common.key) {
+    fn start_or_queue(&mut self, now: Now, id: OpId, meta: OpMeta, op: QueuedOp) {
+        if let Some((_, queue)) = self.key_queues.get_mut(&meta.key) {
             queue.push_back(id);
-            self.ops.put(id, OperationState::Waiting(common, waiting));
+            self.ops.insert(id, OpState::Queued(meta, op));
         } else {
-            self.start(now, id, common, waiting);
+            self.start(now, id, meta, op);
         }
     }
 
-    fn start(&mut self, now: Now, id: OpId, common: Common, waiting: Waiting) {
-        match waiting {
-            Waiting::Read => self.start_read(now, id, common),
-            Waiting::Write(draft) => self.start_write(now, id, common, draft),
-            Waiting::Change(kind) => self.start_change(now, id, common, kind),
+    fn start(&mut self, now: Now, id: OpId, meta: OpMeta, op: QueuedOp) {
+        match op {
+            QueuedOp::Read => self.start_read(now, id, meta),
+            QueuedOp::Write(draft) => self.start_write(now, id, meta, draft),
+            QueuedOp::Rmw(kind) => self.start_rmw(now, id, meta, kind),
         }
     }
 
     /// Returns the view if this node is a member of a cluster.
     fn member_view(&self) -> Option<&View> {
-        self.view.as_deref().filter(|view| view.own.is_some())
+        self.view.as_deref().filter(|view| view.local.is_some())
     }
 
-    fn rule(&self) -> Rule {
-        let copies_min = self.view.as_ref().map_or(1, |view| view.topology.copies_min());
-        Rule { quorums: self.config.quorums, copies_min }
+    fn policy(&self) -> QuorumPolicy {
+        let copies_min = self.view.as_ref().map_or(1, |view| view.topology.acks_min());
+        QuorumPolicy { quorums: self.config.quorums, acks_min: copies_min }
     }
 
     /// Returns the replicas of a token and the required quorum. Fails the operation if too few
     /// replicas are reachable.
-    fn targets(
+    fn targets_or_fail(
         &mut self,
         id: OpId,
         token: Token,
-        quorum_of: impl Fn(&ReplicaSet) -> Quorum,
+        quorum_for: impl Fn(&ReplicaSet) -> Quorum,
     ) -> Option<(Targets, Quorum)> {
-        let targets = self.member_view().ok_or(Why::NoCluster).and_then(|view| {
-            let set = view.placement.set(token);
-            reachable(view, set, quorum_of(set))
+        let targets = self.member_view().ok_or(OpError::NoCluster).and_then(|view| {
+            let set = view.placement.replica_set(token);
+            reachable_targets(view, set, quorum_for(set))
         });
-        targets.inspect_err(|error| self.done(id, Outcome::NotApplied(*error))).ok()
+        targets.inspect_err(|error| self.complete(id, Outcome::NotApplied(*error))).ok()
     }
 
     fn is_reachable(&self, node: NodeId) -> bool {
@@ -402,13 +402,13 @@ impl Coordinator {
 
     /// Sends an operation or a round to the replicas that have not received it yet.
     fn send(&mut self, now: Now, id: OpId, mutation: Archive) {
-        let entry = if self.rounds.contains_key(&id) { None } else { self.ops.get(id) };
+        let entry = if self.rounds.contains_key(&id) { None } else { self.ops.get_mut(id) };
         let mut wants_lease = false;
         let (targets, attempt, kind) = match entry {
-            Some(OperationState::Write(write)) => {
+            Some(OpState::Write(write)) => {
                 (&mut write.targets, write.attempt, PeerRequestKind::Write)
             }
-            Some(OperationState::Read(read)) => {
+            Some(OpState::Read(read)) => {
                 wants_lease = matches!(read.lease_use, LeaseUse::Requesting { .. });
                 (&mut read.targets, read.attempt, PeerRequestKind::Read)
             }
@@ -416,17 +416,17 @@ impl Coordinator {
             None => return self.send_round(now, id, mutation),
         };
         let mut targets = std::mem::take(targets);
-        let ask = PeerRequest { request: request_of(id, attempt), epoch: targets.since(), kind };
+        let request = PeerRequest { id: request_id(id, attempt), epoch: targets.epoch(), kind };
         let brief = wants_lease.then(|| (PeerRequestKind::ReadForLease, Rc::clone(&mutation)));
-        self.send_to(&mut targets, ask, mutation, brief);
+        self.send_to(&mut targets, request, mutation, brief);
         let must_retry = targets.needs_retry();
-        match self.ops.get(id) {
-            Some(OperationState::Write(write)) => write.targets = targets,
-            Some(OperationState::Read(read)) => read.targets = targets,
+        match self.ops.get_mut(id) {
+            Some(OpState::Write(write)) => write.targets = targets,
+            Some(OpState::Read(read)) => read.targets = targets,
             _ => unreachable!("the operation is in flight"),
         }
         if must_retry {
-            self.retries.add(now.at + RETRY_DELAY, id);
+            self.retries.schedule(now.at + RETRY_DELAY, id);
         }
     }
 
@@ -434,7 +434,7 @@ impl Coordinator {
     fn send_to(
         &mut self,
         targets: &mut Targets,
-        ask: PeerRequest,
+        request: PeerRequest,
         mutation: Archive,
         brief: Option<(PeerRequestKind, Archive)>,
     ) {
@@ -448,7 +448,7 @@ impl Coordinator {
             }
         }
         if !to.is_empty() {
-            self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief });
+            self.outputs.push_back(CoordinatorOutput::Send { to, request, mutation, brief });
         }
     }
 
@@ -461,14 +461,14 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         self.assert_drained();
-        self.skew.record_reply(now.at, from, op_of(reply.request).0);
-        self.start_if_clocks_known(now);
+        self.skew.record_reply(now.at, from, split_request_id(reply.id).0);
+        self.resume_clock_waiters(now);
         if reply.lease.is_some() || self.leases.has_parked() {
             self.on_reply_with_leases(now, from, reply, mutation);
         } else {
             self.route_reply(now, from, reply, mutation);
         }
-        self.end_event();
+        self.finish_event();
     }
 
     fn route_reply(
@@ -478,18 +478,18 @@ impl Coordinator {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let (id, attempt) = op_of(reply.request);
-        if let Some(sequence) = self.unconfirmed.take(from, reply.request) {
-            self.on_settled_reply(now, from, reply, sequence);
+        let (id, attempt) = split_request_id(reply.id);
+        if let Some(sequence) = self.unconfirmed.remove(from, reply.id) {
+            self.on_late_write_reply(now, from, reply, sequence);
         } else if self.rounds.contains_key(&id) {
             self.on_round_reply(now, id, attempt, from, reply, mutation);
         } else {
-            match self.ops.get(id) {
-                Some(OperationState::Write(_)) => self.on_write_reply(now, from, reply, mutation),
-                Some(OperationState::Read(read)) if read.attempt == attempt => {
+            match self.ops.get_mut(id) {
+                Some(OpState::Write(_)) => self.on_write_reply(now, from, reply, mutation),
+                Some(OpState::Read(read)) if read.attempt == attempt => {
                     self.on_read_reply(now, id, from, reply, mutation);
                 }
-                Some(OperationState::Repair(peer, _)) if *peer == from => {
+                Some(OpState::Repair(peer, _)) if *peer == from => {
                     // A preempted write is obsolete: a newer version was promised or accepted and
                     // will reach the peer.
                     let is_confirmed = matches!(
@@ -499,14 +499,14 @@ impl Coordinator {
                     self.complete_repair(now, id, is_confirmed);
                 }
                 Some(_) => {}
-                None => self.on_late_reply(id, from, reply, mutation),
+                None => self.on_late_read_reply(id, from, reply, mutation),
             }
         }
     }
 
     /// Records the wall time in another node's frame. Call this before handling the replies in that
     /// frame.
-    pub fn on_heard(&mut self, now: Now, from: NodeId, remote: WallTime) {
+    pub fn on_peer_clock(&mut self, now: Now, from: NodeId, remote: WallTime) {
         self.skew.record_reading(now, from, remote);
     }
 
@@ -517,49 +517,49 @@ impl Coordinator {
             self.retry(now, id);
         }
         for id in self.ops.ids() {
-            match self.ops.get(id).and_then(|entry| entry.deadline()) {
+            match self.ops.get_mut(id).and_then(|entry| entry.deadline()) {
                 None => {}
                 // Later operations have later deadlines.
                 Some(deadline) if deadline > now.at => break,
-                Some(_) => self.expire(now, id),
+                Some(_) => self.time_out(now, id),
             }
         }
         // Runs after the timeouts, because a reply is never parked beyond its operation's deadline.
         self.expire_leases(now);
         while let Some((peer, sequence)) = self.unconfirmed.pop_expired(now.at) {
-            self.catch_up.missed(peer, sequence);
+            self.catch_up.record_miss(peer, sequence);
         }
-        self.late.expire(now.at);
+        self.late_reads.expire(now.at);
         self.start_due_catch_up(now);
         self.query_clocks(now);
-        self.start_if_clocks_known(now);
-        self.end_event();
+        self.resume_clock_waiters(now);
+        self.finish_event();
     }
 
-    fn expire(&mut self, now: Now, id: OpId) {
-        match self.ops.get(id) {
-            Some(OperationState::Write(write)) => {
+    fn time_out(&mut self, now: Now, id: OpId) {
+        match self.ops.get_mut(id) {
+            Some(OpState::Write(write)) => {
                 let progress = write.on_timeout();
                 self.on_write_progress(now, id, progress);
             }
-            Some(OperationState::Read(read)) => {
+            Some(OpState::Read(read)) => {
                 let progress = read.on_timeout();
                 self.on_read_progress(now, id, progress);
             }
-            Some(OperationState::Waiting(common, _)) => {
-                if let Some((_, queue)) = self.keys.get_mut(&common.key) {
+            Some(OpState::Queued(meta, _)) => {
+                if let Some((_, queue)) = self.key_queues.get_mut(&meta.key) {
                     queue.retain(|it| *it != id);
                 }
-                let error = if self.clocks.dequeue(id) {
-                    Why::ClocksUnheard
+                let error = if self.clock_check.dequeue(id) {
+                    OpError::ClocksUnheard
                 } else {
-                    Why::TimedOut { answered: 0, needed: 1 }
+                    OpError::TimedOut { answered: 0, needed: 1 }
                 };
-                self.done(id, Outcome::NotApplied(error));
+                self.complete(id, Outcome::NotApplied(error));
             }
-            Some(OperationState::Change(..)) => self.expire_change(now, id),
-            Some(OperationState::Repair(..)) => self.complete_repair(now, id, false),
-            Some(OperationState::Round) | None => {}
+            Some(OpState::Rmw(..)) => self.time_out_rmw(now, id),
+            Some(OpState::Repair(..)) => self.complete_repair(now, id, false),
+            Some(OpState::Round) | None => {}
         }
     }
 
@@ -568,7 +568,7 @@ impl Coordinator {
     }
 
     /// Drops completed operations and checks the invariants after an event.
-    fn end_event(&mut self) {
+    fn finish_event(&mut self) {
         self.ops.trim();
         if self.leases.has_parked() && self.ops.count() == 0 {
             self.leases.clear();
@@ -577,11 +577,14 @@ impl Coordinator {
     }
 
     fn assert_invariants(&self) {
-        assert_eq!(self.rounds.len(), self.keys.len(), "a key has one round");
+        assert_eq!(self.rounds.len(), self.key_queues.len(), "a key has one round");
         let op_count = self.ops.count();
         assert!(self.rounds.len() * 2 <= op_count, "a round has at least one operation");
-        assert!(self.clocks.waiting_count() <= op_count, "queued operations are in flight");
-        assert!(self.reads.len() <= op_count, "each saved record belongs to a read in flight");
+        assert!(self.clock_check.waiting_count() <= op_count, "queued operations are in flight");
+        assert!(
+            self.round_reads.len() <= op_count,
+            "each saved record belongs to a read in flight"
+        );
         assert!(op_count > 0 || self.account.bytes() == 0, "an idle coordinator holds no bytes");
         assert!(self.pipelines.count() <= op_count, "a pipeline has a write in flight");
         assert!(self.next_sequence > 0);
@@ -592,30 +595,28 @@ impl Coordinator {
     /// Checks the invariants that are too expensive for release builds.
     #[cfg(debug_assertions)]
     fn assert_rounds(&self) {
-        for (key, (id, queue)) in &self.keys {
+        for (key, (id, queue)) in &self.key_queues {
             let round = self.rounds.get(id).expect("the round of a key is in flight");
-            assert_eq!(*key, round.common.key);
-            assert!(matches!(self.ops.get_ref(*id), Some(OperationState::Round)));
+            assert_eq!(*key, round.meta.key);
+            assert!(matches!(self.ops.get(*id), Some(OpState::Round)));
             assert!(!round.ops.is_empty(), "a round without operations is removed");
-            let state = |op: &OpId| self.ops.get_ref(*op);
-            assert!(
-                round.ops.iter().all(|op| matches!(state(op), Some(OperationState::Change(..))))
-            );
-            assert!(queue.iter().all(|op| matches!(state(op), Some(OperationState::Waiting(..)))));
+            let state = |op: &OpId| self.ops.get(*op);
+            assert!(round.ops.iter().all(|op| matches!(state(op), Some(OpState::Rmw(..)))));
+            assert!(queue.iter().all(|op| matches!(state(op), Some(OpState::Queued(..)))));
         }
     }
 
     /// Appends a write to the sync log and returns its sequence number.
-    fn log(&mut self, mutation: Archive) -> u64 {
+    fn append_log(&mut self, mutation: Archive) -> u64 {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
-        self.outputs.push_back(CoordinatorOutput::Log { sequence, mutation });
+        self.outputs.push_back(CoordinatorOutput::AppendLog { sequence, mutation });
         sequence
     }
 
     /// Reports the outcome of an operation and removes it.
-    fn done(&mut self, id: OpId, outcome: Outcome) {
-        self.ops.take(id);
+    fn complete(&mut self, id: OpId, outcome: Outcome) {
+        self.ops.remove(id);
         self.report(id, outcome);
     }
 
@@ -630,38 +631,42 @@ impl Coordinator {
 }
 
 /// Packs the operation ID (high 56 bits) and the attempt number (low 8 bits) into a request ID.
-const fn request_of(id: OpId, attempt: u8) -> u64 {
+const fn request_id(id: OpId, attempt: u8) -> u64 {
     id.0 << 8 | attempt as u64
 }
 
 /// Splits a request ID into the operation and the attempt number.
 #[must_use]
-pub const fn op_of(request: u64) -> (OpId, u8) {
-    (OpId(request >> 8), (request & 0xff) as u8)
+pub const fn split_request_id(id: u64) -> (OpId, u8) {
+    (OpId(id >> 8), (id & 0xff) as u8)
 }
 
 /// Returns the first operation ID. It differs between cores, so an ID is very likely unique across
 /// the cluster. It has at most 48 bits, which leaves enough IDs for years of operations.
-const fn first_op(seed: u64) -> u64 {
+const fn first_op_id(seed: u64) -> u64 {
     (seed >> 32 << 16) + 1
 }
 
 /// Returns the replicas of a key, or an error if fewer are reachable than the quorum requires.
-fn reachable(view: &View, set: &ReplicaSet, quorum: Quorum) -> Result<(Targets, Quorum), Why> {
+fn reachable_targets(
+    view: &View,
+    set: &ReplicaSet,
+    quorum: Quorum,
+) -> Result<(Targets, Quorum), OpError> {
     let mut sent = Targets::new(set);
     for (node, status) in &mut sent.nodes {
         *status = if view.reachable.contains(node) { Status::Sent } else { Status::Unsent };
     }
     match sent.shortfall(quorum, |it| it == Status::Sent) {
         None => Ok((Targets::new(set), quorum)),
-        Some((reachable, needed)) => Err(Why::TooFew { reachable, needed }),
+        Some((reachable, needed)) => Err(OpError::TooFew { reachable, needed }),
     }
 }
 
 /// Rejections that a topology change causes are retried. All others are final.
-const fn status_of(reason: Reason) -> Status {
+const fn refusal_status(reason: Reason) -> Status {
     match reason {
-        Reason::Epoch | Reason::Frozen | Reason::NotMine => Status::RetryPending(reason),
-        _ => Status::No(reason),
+        Reason::Epoch | Reason::Frozen | Reason::NotReplica => Status::RetryPending(reason),
+        _ => Status::Refused(reason),
     }
 }

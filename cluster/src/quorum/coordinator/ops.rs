@@ -5,23 +5,23 @@
 
 use std::collections::VecDeque;
 
-use super::super::op::{Common, OpId, Targets};
+use super::super::op::{OpId, OpMeta, Targets};
 use super::super::read::QuorumRead;
 use super::super::write::QuorumWrite;
-use super::changes::ChangeKind;
+use super::changes::RmwKind;
 use crate::model::NodeId;
 use crate::mutation::Draft;
 use crate::time::Instant;
 
 /// The state of one entry in the table.
 #[expect(clippy::large_enum_variant, reason = "each entry is boxed")]
-pub(super) enum OperationState {
+pub(super) enum OpState {
     /// Queued behind a round on the same key, or waiting for the clock check.
-    Waiting(Common, Waiting),
+    Queued(OpMeta, QueuedOp),
     Write(QuorumWrite),
     Read(QuorumRead),
     /// An operation that is part of a consensus round.
-    Change(Common, ChangeKind),
+    Rmw(OpMeta, RmwKind),
     /// A missed write that is being sent to a peer, with its deadline.
     Repair(NodeId, Instant),
     /// Reserves the ID of a round in flight.
@@ -29,18 +29,18 @@ pub(super) enum OperationState {
 }
 
 /// An operation that has been admitted but not started.
-pub(super) enum Waiting {
+pub(super) enum QueuedOp {
     Read,
     Write(Draft),
-    Change(ChangeKind),
+    Rmw(RmwKind),
 }
 
-impl OperationState {
+impl OpState {
     /// Returns the metadata and replicas of a quorum read or write.
-    pub(super) fn quorum_op(&self) -> Option<(&Common, &Targets)> {
+    pub(super) fn quorum_op(&self) -> Option<(&OpMeta, &Targets)> {
         match self {
-            Self::Write(write) => Some((&write.common, &write.targets)),
-            Self::Read(read) => Some((&read.common, &read.targets)),
+            Self::Write(write) => Some((&write.meta, &write.targets)),
+            Self::Read(read) => Some((&read.meta, &read.targets)),
             _ => None,
         }
     }
@@ -48,9 +48,9 @@ impl OperationState {
     /// Returns the deadline, or `None` for a round, which completes with its operations.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self {
-            Self::Waiting(common, _) | Self::Change(common, _) => Some(common.deadline),
-            Self::Write(write) => Some(write.common.deadline),
-            Self::Read(read) => Some(read.common.deadline),
+            Self::Queued(meta, _) | Self::Rmw(meta, _) => Some(meta.deadline),
+            Self::Write(write) => Some(write.meta.deadline),
+            Self::Read(read) => Some(read.meta.deadline),
             Self::Repair(_, deadline) => Some(*deadline),
             Self::Round => None,
         }
@@ -58,55 +58,55 @@ impl OperationState {
 }
 
 /// A sliding window of operations, from the oldest in flight to the newest.
-pub(super) struct Ops {
-    entries: VecDeque<Option<Box<OperationState>>>,
-    base: u64,
+pub(super) struct OpTable {
+    entries: VecDeque<Option<Box<OpState>>>,
+    first_id: u64,
     /// Number of occupied entries.
     count: usize,
 }
 
-impl Ops {
-    pub(super) const fn new(first: u64) -> Self {
-        Self { entries: VecDeque::new(), base: first, count: 0 }
+impl OpTable {
+    pub(super) const fn new(first_id: u64) -> Self {
+        Self { entries: VecDeque::new(), first_id, count: 0 }
     }
 
     /// Allocates a new ID with an empty entry.
-    pub(super) fn add(&mut self) -> OpId {
+    pub(super) fn allocate(&mut self) -> OpId {
         self.entries.push_back(None);
-        OpId(self.base + self.entries.len() as u64 - 1)
+        OpId(self.first_id + self.entries.len() as u64 - 1)
     }
 
     /// Sets or replaces the entry for `id`.
-    pub(super) fn put(&mut self, id: OpId, entry: OperationState) {
+    pub(super) fn insert(&mut self, id: OpId, entry: OpState) {
         let index = self.index(id).expect("an in-flight operation has an entry");
         let previous = self.entries[index].replace(Box::new(entry));
         self.count += usize::from(previous.is_none());
     }
 
-    pub(super) fn take(&mut self, id: OpId) -> Option<OperationState> {
+    pub(super) fn remove(&mut self, id: OpId) -> Option<OpState> {
         let index = self.index(id)?;
         let entry = self.entries[index].take()?;
         self.count -= 1;
         Some(*entry)
     }
 
-    pub(super) fn get(&mut self, id: OpId) -> Option<&mut OperationState> {
+    pub(super) fn get_mut(&mut self, id: OpId) -> Option<&mut OpState> {
         let index = self.index(id)?;
         self.entries[index].as_deref_mut()
     }
 
-    pub(super) fn get_ref(&self, id: OpId) -> Option<&OperationState> {
+    pub(super) fn get(&self, id: OpId) -> Option<&OpState> {
         self.entries[self.index(id)?].as_deref()
     }
 
     fn index(&self, id: OpId) -> Option<usize> {
-        let index = usize::try_from(id.0.checked_sub(self.base)?).ok()?;
+        let index = usize::try_from(id.0.checked_sub(self.first_id)?).ok()?;
         (index < self.entries.len()).then_some(index)
     }
 
     /// Returns all IDs in the window, including those of completed operations.
     pub(super) fn ids(&self) -> impl Iterator<Item = OpId> + use<> {
-        (self.base..self.base + self.entries.len() as u64).map(OpId)
+        (self.first_id..self.first_id + self.entries.len() as u64).map(OpId)
     }
 
     pub(super) const fn count(&self) -> usize {
@@ -115,7 +115,7 @@ impl Ops {
 
     /// Returns the deadline of the first operation that has one. Later operations have later
     /// deadlines.
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.entries.iter().flatten().find_map(|entry| entry.deadline())
     }
 
@@ -123,7 +123,7 @@ impl Ops {
     pub(super) fn trim(&mut self) {
         while let Some(None) = self.entries.front() {
             self.entries.pop_front();
-            self.base += 1;
+            self.first_id += 1;
         }
         assert!(self.count <= self.entries.len());
     }

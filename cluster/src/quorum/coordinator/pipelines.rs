@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use super::super::op::{Common, OpId};
+use super::super::op::{OpId, OpMeta};
 use super::super::write::WriteProgress;
 use super::Coordinator;
-use super::ops::OperationState;
+use super::ops::OpState;
 use crate::probe;
 use crate::time::Now;
 
@@ -16,17 +16,17 @@ impl Coordinator {
     pub(super) fn advance_pipeline(
         &mut self,
         now: Now,
-        common: &Common,
+        meta: &OpMeta,
         mut completed: OpId,
     ) -> Option<(OpId, WriteProgress)> {
         loop {
-            let id = self.pipelines.remove(common, completed)?;
-            match self.ops.get(id) {
-                Some(OperationState::Write(write)) => {
+            let id = self.pipelines.remove(meta, completed)?;
+            match self.ops.get_mut(id) {
+                Some(OpState::Write(write)) => {
                     write.is_blocked = false;
                     return Some((id, write.evaluate()));
                 }
-                Some(OperationState::Read(read)) => {
+                Some(OpState::Read(read)) => {
                     read.is_blocked = false;
                     let progress = read.evaluate();
                     self.on_read_progress(now, id, progress);
@@ -41,28 +41,28 @@ impl Coordinator {
     /// Resends the first write of a pipeline with a higher version, followed by all later
     /// operations.
     pub(super) fn retry_pipeline(&mut self, now: Now, first: OpId) {
-        let Some(OperationState::Write(write)) = self.ops.get_ref(first) else {
+        let Some(OpState::Write(write)) = self.ops.get(first) else {
             unreachable!("the operation is a write")
         };
-        let ops = self.pipelines.of(&write.common);
+        let ops = self.pipelines.ops(&write.meta);
         assert_eq!(ops[0], first, "a blocked write is not retried by itself");
         // Under a steady stream of consensus rounds, a version is obsolete by the time it arrives.
         // From the second retry on, the version therefore leads the clock by the write's elapsed
         // time, so that the next round is ordered after it.
-        let remaining = write.common.deadline.saturating_since(now.at);
+        let remaining = write.meta.deadline.saturating_since(now.at);
         let elapsed = self.config.request_timeout.saturating_sub(remaining);
         let lead_max = if write.was_retried() { self.config.drift_max / 4 } else { Duration::ZERO };
         let lead = elapsed.min(lead_max);
-        let physical = now.timestamp().after(lead);
+        let physical = now.timestamp().saturating_add(lead);
         probe!(true, "write made again");
         probe!(ops.len() > 1, "pipeline retried");
         for id in ops {
-            match self.ops.get(id) {
-                Some(OperationState::Write(write)) => {
+            match self.ops.get_mut(id) {
+                Some(OpState::Write(write)) => {
                     self.stats.retries += 1;
                     write.retry(self.clock.tick_plain(physical));
                 }
-                Some(OperationState::Read(read)) => read.restart(),
+                Some(OpState::Read(read)) => read.restart(),
                 _ => continue,
             }
             self.resend(now, id);

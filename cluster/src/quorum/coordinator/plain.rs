@@ -3,14 +3,15 @@
 use std::rc::Rc;
 
 use super::super::expiry;
-use super::super::op::{Common, Level, OpId, Outcome, ReplicaRecord, Status, Targets, Why};
+use super::super::op::{Level, OpError, OpId, OpMeta, Outcome, ReplicaRecord, Status, Targets};
 use super::super::read::{LeaseUse, QuorumRead, ReadProgress};
 use super::super::write::{QuorumWrite, WriteProgress};
-use super::changes::ChangeKind;
-use super::ops::{OperationState, Waiting};
+use super::changes::RmwKind;
+use super::ops::{OpState, QueuedOp};
 use super::settle::charge_for;
 use super::{
-    Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, leases, op_of, request_of, status_of,
+    Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, leases, refusal_status, request_id,
+    split_request_id,
 };
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
@@ -20,10 +21,10 @@ use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::{Reason, Reply, ReplyKind, encode_key};
 
 impl Coordinator {
-    pub(super) fn start_read(&mut self, now: Now, id: OpId, common: Common) {
-        let Some(mut read) = self.new_read(id, common) else { return };
-        read.is_blocked = self.pipelines.add_read(&read.common, id);
-        let is_linearizable = read.common.level == Level::Linearizable;
+    pub(super) fn start_read(&mut self, now: Now, id: OpId, meta: OpMeta) {
+        let Some(mut read) = self.new_read(id, meta) else { return };
+        read.is_blocked = self.pipelines.push_read(&read.meta, id);
+        let is_linearizable = read.meta.level == Level::Linearizable;
         if self.config.has_read_leases && is_linearizable && !read.is_blocked {
             self.use_lease(now, &mut read);
         }
@@ -33,41 +34,43 @@ impl Coordinator {
     /// Creates a read that has not been sent yet. Fails the operation and returns `None` if too few
     /// replicas are reachable.
     #[inline]
-    pub(super) fn new_read(&mut self, id: OpId, common: Common) -> Option<QuorumRead> {
-        let (level, rule) = (common.level, self.rule());
-        let quorum_of = |set: &ReplicaSet| Quorum::to_read(level, set, rule);
-        let (mut targets, quorum) = self.targets(id, common.token, quorum_of)?;
+    pub(super) fn new_read(&mut self, id: OpId, meta: OpMeta) -> Option<QuorumRead> {
+        let (level, policy) = (meta.level, self.policy());
+        let quorum_for = |set: &ReplicaSet| Quorum::for_read(level, set, policy);
+        let (mut targets, quorum) = self.targets_or_fail(id, meta.token, quorum_for)?;
         let view = self.view.as_ref().expect("the view is set");
-        if quorum == Quorum::of(1)
-            && let Some(own) = view.local_replica(common.token)
+        if quorum == Quorum::stable(1)
+            && let Some(local) = view.local_replica(meta.token)
         {
-            targets = Targets::only(own, view.placement.set(common.token));
+            targets = Targets::single(local, view.placement.replica_set(meta.token));
         }
-        Some(QuorumRead::new(common, targets, quorum))
+        Some(QuorumRead::new(meta, targets, quorum))
     }
 
     #[inline]
     pub(super) fn send_read(&mut self, now: Now, id: OpId, read: QuorumRead) {
-        let key = Rc::new(encode_key(&read.common.key, Version::ZERO));
-        self.ops.put(id, OperationState::Read(read));
+        let key = Rc::new(encode_key(&read.meta.key, Version::ZERO));
+        self.ops.insert(id, OpState::Read(read));
         self.send(now, id, key);
     }
 
-    pub(super) fn start_write(&mut self, now: Now, id: OpId, common: Common, draft: Draft) {
-        let (level, rule) = (common.level, self.rule());
-        let quorum_of = |set: &ReplicaSet| Quorum::to_write(level, set, rule);
-        let Some((targets, quorum)) = self.targets(id, common.token, quorum_of) else { return };
+    pub(super) fn start_write(&mut self, now: Now, id: OpId, meta: OpMeta, draft: Draft) {
+        let (level, policy) = (meta.level, self.policy());
+        let quorum_for = |set: &ReplicaSet| Quorum::for_write(level, set, policy);
+        let Some((targets, quorum)) = self.targets_or_fail(id, meta.token, quorum_for) else {
+            return;
+        };
         if !self.may_issue_versions(now) {
-            return self.wait_for_clocks(now, id, common, Waiting::Write(draft));
+            return self.wait_for_clocks(now, id, meta, QueuedOp::Write(draft));
         }
         if let Some(error) = self.clock_error(now) {
-            return self.done(id, Outcome::NotApplied(error));
+            return self.complete(id, Outcome::NotApplied(error));
         }
         let version = self.clock.tick_plain(now.timestamp());
-        let mut write = QuorumWrite::new(common, targets, quorum, draft, version);
-        write.is_blocked = self.pipelines.add_write(&write.common, id);
-        let proposed = write.proposed();
-        self.ops.put(id, OperationState::Write(write));
+        let mut write = QuorumWrite::new(meta, targets, quorum, draft, version);
+        write.is_blocked = self.pipelines.push_write(&write.meta, id);
+        let proposed = write.stamped();
+        self.ops.insert(id, OpState::Write(write));
         self.send(now, id, proposed);
     }
 
@@ -80,30 +83,30 @@ impl Coordinator {
         reply: Reply,
         newer: Option<&Mutation<'_>>,
     ) {
-        let (id, attempt) = op_of(reply.request);
+        let (id, attempt) = split_request_id(reply.id);
         let newer = newer.map(|record| record.version);
         let (status, replaced) = match (reply.kind, newer) {
-            (ReplyKind::Written { replaced }, None) => (Status::Yes, replaced),
-            (ReplyKind::Written { .. }, Some(newer)) => match self.preempted(now, newer) {
+            (ReplyKind::Written { replaced }, None) => (Status::Acked, replaced),
+            (ReplyKind::Written { .. }, Some(newer)) => match self.on_preempted(now, newer) {
                 Status::Preempted => (Status::Superseded, false),
                 too_far_ahead => (too_far_ahead, false),
             },
-            (ReplyKind::Preempted { by }, _) => (self.preempted(now, by.into()), false),
-            (ReplyKind::Refused { reason, .. }, _) => (status_of(reason), false),
+            (ReplyKind::Preempted { by }, _) => (self.on_preempted(now, by.into()), false),
+            (ReplyKind::Refused { reason, .. }, _) => (refusal_status(reason), false),
             _ => return,
         };
-        let Some(OperationState::Write(write)) = self.ops.get(id) else { return };
+        let Some(OpState::Write(write)) = self.ops.get_mut(id) else { return };
         let newer = newer.unwrap_or(Version::ZERO);
         let progress = match (status, write.attempt == attempt) {
             (Status::Superseded, true) => write.on_superseded(from, newer),
             (_, true) => write.on_reply(from, status, replaced),
-            (Status::Yes | Status::Superseded, false) => {
-                return write.on_earlier_reply(attempt, from, newer);
+            (Status::Acked | Status::Superseded, false) => {
+                return write.on_stale_reply(attempt, from, newer);
             }
             (_, false) => return,
         };
         if matches!(status, Status::RetryPending(_)) {
-            self.retries.add(now.at + RETRY_DELAY, id);
+            self.retries.schedule(now.at + RETRY_DELAY, id);
         }
         self.on_write_progress(now, id, progress);
     }
@@ -116,30 +119,30 @@ impl Coordinator {
     ) {
         // Completing one write may decide every later operation in its pipeline.
         while let WriteProgress::Decided(outcome) = progress {
-            let common = self.complete_write(now, id, outcome);
-            let Some(next) = self.advance_pipeline(now, &common, id) else { return };
+            let meta = self.complete_write(now, id, outcome);
+            let Some(next) = self.advance_pipeline(now, &meta, id) else { return };
             (id, progress) = next;
         }
         match progress {
             WriteProgress::Pending | WriteProgress::Decided(_) => {}
-            WriteProgress::Contended => self.retries.add(now.at + RETRY_DELAY, id),
+            WriteProgress::Contended => self.retries.schedule(now.at + RETRY_DELAY, id),
             WriteProgress::Preempted => self.retry_pipeline(now, id),
         }
     }
 
     /// Completes a write. It is logged for catch-up only if a replica confirmed it. Replaying any
     /// other write could make it appear after a deletion that found it on no replica.
-    fn complete_write(&mut self, now: Now, id: OpId, outcome: Outcome) -> Common {
-        let Some(OperationState::Write(mut write)) = self.ops.take(id) else {
+    fn complete_write(&mut self, now: Now, id: OpId, outcome: Outcome) -> OpMeta {
+        let Some(OpState::Write(mut write)) = self.ops.remove(id) else {
             unreachable!("the operation is a write")
         };
         if write.targets.ack_count() > 0 {
-            let sequence = self.log(write.proposed());
-            let request = request_of(id, write.attempt);
-            self.settle(now, &write.targets, request, sequence, write.common.deadline);
+            let sequence = self.append_log(write.stamped());
+            let request = request_id(id, write.attempt);
+            self.track_unconfirmed(now, &write.targets, request, sequence, write.meta.deadline);
         }
         self.report(id, outcome);
-        write.common
+        write.meta
     }
 
     pub(super) fn on_read_reply(
@@ -150,19 +153,19 @@ impl Coordinator {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let Some(OperationState::Read(read)) = self.ops.get(id) else { return };
-        if let LeaseUse::Holds(version) = read.lease_use {
+        let Some(OpState::Read(read)) = self.ops.get_mut(id) else { return };
+        if let LeaseUse::Held(version) = read.lease_use {
             return self.on_lease_read_reply(now, id, version, reply, mutation);
         }
         let progress = match reply.kind {
-            ReplyKind::Found { is_in_order } => {
-                let own = || self.view.as_ref().and_then(|view| view.own);
+            ReplyKind::Found { is_in_order: is_accepted } => {
+                let local = || self.view.as_ref().and_then(|view| view.local);
                 if let LeaseUse::Requesting { term, .. } = &mut read.lease_use
-                    && own() != Some(from)
+                    && local() != Some(from)
                 {
-                    match reply.lease.filter(|lease| own() == Some(lease.holder)) {
+                    match reply.lease.filter(|lease| local() == Some(lease.holder)) {
                         Some(lease) => *term = leases::time_left(lease).min(*term),
-                        None => read.lease_use = LeaseUse::No,
+                        None => read.lease_use = LeaseUse::Unused,
                     }
                 }
                 // A later write by this client must get a higher version. A timestamp too far ahead
@@ -173,12 +176,12 @@ impl Coordinator {
                 let record = mutation.filter(|_| read.needs_record(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
                 let charge = charge_for(&self.account, record.as_ref());
-                read.on_replica_record(ReplicaRecord { from, rank, is_in_order, record, charge })
+                read.on_record(ReplicaRecord { from, rank, is_accepted, record, charge })
             }
             ReplyKind::Refused { reason, .. } => {
-                let status = status_of(reason);
+                let status = refusal_status(reason);
                 if matches!(status, Status::RetryPending(_)) {
-                    self.retries.add(now.at + RETRY_DELAY, id);
+                    self.retries.schedule(now.at + RETRY_DELAY, id);
                 }
                 read.on_failure(from, status)
             }
@@ -199,23 +202,23 @@ impl Coordinator {
                 }
             }
             ReadProgress::Failed(error) => self.report(id, Outcome::NotApplied(error)),
-            ReadProgress::Disagreed => return self.escalate_read(now, id),
+            ReadProgress::Diverged => return self.escalate_read(now, id),
         }
         let read = self.remove_read(id);
-        self.settle_read(now, id, read);
+        self.finish_read(now, id, read);
     }
 
     /// Continues a linearizable read as a consensus round.
     fn escalate_read(&mut self, now: Now, id: OpId) {
-        self.stats.long_reads += 1;
+        self.stats.slow_reads += 1;
         let read = self.remove_read(id);
-        self.queue_change(now, id, read.common, ChangeKind::Read);
+        self.queue_rmw(now, id, read.meta, RmwKind::Read);
     }
 
     #[inline]
     fn remove_read(&mut self, id: OpId) -> QuorumRead {
-        match self.ops.take(id) {
-            Some(OperationState::Read(read)) => read,
+        match self.ops.remove(id) {
+            Some(OpState::Read(read)) => read,
             _ => unreachable!("the operation is a read"),
         }
     }
@@ -223,10 +226,10 @@ impl Coordinator {
     /// Applies expiry to the record that a read found and reports it. Returns false if the read
     /// continues, because the first linearizable read of an expired record needs a consensus round.
     pub(super) fn report_record(&mut self, now: Now, id: OpId, record: Option<Archive>) -> bool {
-        let Some(OperationState::Read(read)) = self.ops.get(id) else {
+        let Some(OpState::Read(read)) = self.ops.get_mut(id) else {
             unreachable!("the operation is a read")
         };
-        let level = read.common.level;
+        let level = read.meta.level;
         match self.is_expired(now, record.as_ref()) {
             Err(error) => self.report(id, Outcome::NotApplied(error)),
             Ok(true) if level == Level::Linearizable => {
@@ -243,23 +246,23 @@ impl Coordinator {
 
     /// Returns true if a record has expired. Fails if this node's clock is too far off to decide,
     /// because the expiry lies between its time and that of most other clocks.
-    pub(super) fn is_expired(&self, now: Now, record: Option<&Archive>) -> Result<bool, Why> {
-        let Some(expires_at) = expiry::expiry_of(record) else { return Ok(false) };
+    pub(super) fn is_expired(&self, now: Now, record: Option<&Archive>) -> Result<bool, OpError> {
+        let Some(expires_at) = expiry::expires_at(record) else { return Ok(false) };
         let drift_max = self.config.drift_max;
         if expiry::is_archive_expired(record, now.wall) {
             let is_ahead = self.skew.is_ahead(now, drift_max);
-            return if is_ahead { Err(Why::ClockAhead) } else { Ok(true) };
+            return if is_ahead { Err(OpError::ClockAhead) } else { Ok(true) };
         }
         let is_behind = self.skew.is_behind(now, drift_max, expires_at);
-        if is_behind { Err(Why::ClockBehind) } else { Ok(false) }
+        if is_behind { Err(OpError::ClockBehind) } else { Ok(false) }
     }
 
     /// Handles preemption by a higher version: advances the clock past it if the drift limit
     /// allows.
-    pub(super) fn preempted(&mut self, now: Now, by: Version) -> Status {
+    pub(super) fn on_preempted(&mut self, now: Now, by: Version) -> Status {
         match self.clock.observe(by.timestamp, now.wall) {
             Ok(()) => Status::Preempted,
-            Err(_) => Status::No(Reason::Drift),
+            Err(_) => Status::Refused(Reason::Drift),
         }
     }
 }

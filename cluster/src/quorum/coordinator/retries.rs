@@ -13,14 +13,14 @@ use crate::time::Instant;
 
 /// The pending retry of each operation that has one.
 #[derive(Debug, Default)]
-pub(super) struct Retries {
+pub(super) struct RetryTimers {
     by_time: BTreeSet<(Instant, OpId)>,
     by_op: BTreeMap<OpId, Instant>,
 }
 
-impl Retries {
+impl RetryTimers {
     /// Schedules a retry unless an earlier one is already scheduled.
-    pub(super) fn add(&mut self, at: Instant, id: OpId) {
+    pub(super) fn schedule(&mut self, at: Instant, id: OpId) {
         if let Some(scheduled) = self.by_op.get(&id).copied() {
             if scheduled <= at {
                 return;
@@ -32,7 +32,7 @@ impl Retries {
         assert_eq!(self.by_time.len(), self.by_op.len(), "an operation has one retry");
     }
 
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.by_time.first().map(|(at, _)| *at)
     }
 

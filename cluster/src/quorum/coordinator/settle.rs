@@ -1,7 +1,7 @@
 //! Handles operations that are decided before all replicas have replied, including read repair.
 //!
 //! For a write, the coordinator keeps its sync log position for each replica that has not replied:
-//! see [`Unconfirmed`](super::super::unconfirmed). For a read, it keeps the resulting record while
+//! see [`UnconfirmedWrites`](super::super::unconfirmed). For a read, it keeps the resulting record while
 //! capacity allows. The last replica usually replies a moment later and is sent the record if its
 //! own is older. Under load, or when a replica is stalled, the oldest of these reads are dropped
 //! without a repair. Catch-up or a later read then repairs the stale replicas.
@@ -13,7 +13,7 @@ use super::super::account::{Account, Charge};
 use super::super::op::{OpId, ReplicaRecord, Status, Targets};
 use super::super::read::{QuorumRead, ReadProgress};
 use super::super::{Archive, expiry};
-use super::{Coordinator, CoordinatorOutput, status_of};
+use super::{Coordinator, CoordinatorOutput, refusal_status};
 use crate::model::NodeId;
 use crate::mutation::{self, Mutation};
 use crate::time::{Instant, Now};
@@ -37,16 +37,16 @@ impl LateReads {
         let previous = self.reads.insert(id, read);
         assert!(previous.is_none(), "a read is decided once");
         while self.reads.len() > LATE_COUNT_MAX || self.bytes > LATE_BYTES_MAX {
-            self.pop_first();
+            self.evict_oldest();
         }
     }
 
-    fn pop_first(&mut self) {
+    fn evict_oldest(&mut self) {
         let (_, read) = self.reads.pop_first().expect("the map is not empty");
         self.bytes -= read.record_bytes();
     }
 
-    fn take(&mut self, id: OpId) -> Option<QuorumRead> {
+    fn remove(&mut self, id: OpId) -> Option<QuorumRead> {
         let read = self.reads.remove(&id)?;
         self.bytes -= read.record_bytes();
         Some(read)
@@ -54,9 +54,9 @@ impl LateReads {
 
     /// Drops the reads whose deadlines have passed.
     pub(super) fn expire(&mut self, now: Instant) {
-        let is_overdue = |(_, read): (&OpId, &QuorumRead)| read.common.deadline <= now;
+        let is_overdue = |(_, read): (&OpId, &QuorumRead)| read.meta.deadline <= now;
         while self.reads.first_key_value().is_some_and(is_overdue) {
-            self.pop_first();
+            self.evict_oldest();
         }
         assert_eq!(self.reads.is_empty(), self.bytes == 0);
     }
@@ -70,82 +70,88 @@ pub(super) fn charge_for(account: &Account, record: Option<&Archive>) -> Option<
 impl Coordinator {
     /// Tracks the replicas of a decided write. A replica that does not have it counts as having
     /// missed it, unless a request is outstanding and is confirmed in time.
-    pub(super) fn settle(
+    pub(super) fn track_unconfirmed(
         &mut self,
         now: Now,
         targets: &Targets,
-        request: RequestId,
+        request_id: RequestId,
         sequence: u64,
         deadline: Instant,
     ) {
         for (node, status) in &targets.nodes {
             let missed = match status {
-                Status::Yes | Status::Superseded => None,
+                Status::Acked | Status::Superseded => None,
                 Status::Sent if deadline > now.at => {
-                    self.unconfirmed.expect(*node, request, sequence, deadline)
+                    self.unconfirmed.insert(*node, request_id, sequence, deadline)
                 }
                 _ => Some(sequence),
             };
             if let Some(missed) = missed {
-                self.catch_up.missed(*node, missed);
+                self.catch_up.record_miss(*node, missed);
             }
         }
     }
 
     /// Handles a late reply to the write at `sequence`. Any failure schedules catch-up.
-    pub(super) fn on_settled_reply(&mut self, now: Now, from: NodeId, reply: Reply, sequence: u64) {
+    pub(super) fn on_late_write_reply(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        reply: Reply,
+        sequence: u64,
+    ) {
         match reply.kind {
             ReplyKind::Written { .. } | ReplyKind::Accepted => return,
-            ReplyKind::Preempted { by } => drop(self.preempted(now, by.into())),
+            ReplyKind::Preempted { by } => drop(self.on_preempted(now, by.into())),
             _ => {}
         }
-        self.catch_up.missed(from, sequence);
+        self.catch_up.record_miss(from, sequence);
     }
 
     /// Repairs stale replicas, and retains the read while more replies may arrive.
-    pub(super) fn settle_read(&mut self, now: Now, id: OpId, mut read: QuorumRead) {
+    pub(super) fn finish_read(&mut self, now: Now, id: OpId, mut read: QuorumRead) {
         self.read_repair(&mut read);
         let has_record = read.record_bytes() > 0;
-        if has_record && !read.targets.is_settled() && read.common.deadline > now.at {
+        if has_record && !read.targets.is_complete() && read.meta.deadline > now.at {
             read.release_charges();
-            self.late.insert(id, read);
+            self.late_reads.insert(id, read);
         }
     }
 
     /// Handles a reply that may belong to a decided read.
-    pub(super) fn on_late_reply(
+    pub(super) fn on_late_read_reply(
         &mut self,
         id: OpId,
         from: NodeId,
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let Some(mut read) = self.late.take(id) else { return };
+        let Some(mut read) = self.late_reads.remove(id) else { return };
         let progress = match reply.kind {
-            ReplyKind::Found { is_in_order } => {
+            ReplyKind::Found { is_in_order: is_accepted } => {
                 let rank = expiry::rank_of(mutation);
                 let record = mutation.filter(|_| read.needs_record(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
-                let found = ReplicaRecord { from, rank, is_in_order, record, charge: None };
-                read.on_replica_record(found)
+                let found = ReplicaRecord { from, rank, is_accepted, record, charge: None };
+                read.on_record(found)
             }
-            ReplyKind::Refused { reason, .. } => read.on_failure(from, status_of(reason)),
+            ReplyKind::Refused { reason, .. } => read.on_failure(from, refusal_status(reason)),
             _ => ReadProgress::Pending,
         };
         assert!(matches!(progress, ReadProgress::Pending), "a read is decided once");
         self.read_repair(&mut read);
-        if !read.targets.is_settled() {
-            self.late.insert(id, read);
+        if !read.targets.is_complete() {
+            self.late_reads.insert(id, read);
         }
     }
 
     /// Read repair: sends the newest record found to the replicas that returned an older one.
     fn read_repair(&mut self, read: &mut QuorumRead) {
         let Some((mutation, to)) = read.take_stale() else { return };
-        self.stats.repairs += to.len() as u64;
+        self.stats.read_repairs += to.len() as u64;
         // Request ID 0 asks for no reply.
-        let ask =
-            PeerRequest { request: 0, epoch: read.targets.since(), kind: PeerRequestKind::Repair };
-        self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
+        let request =
+            PeerRequest { id: 0, epoch: read.targets.epoch(), kind: PeerRequestKind::Repair };
+        self.outputs.push_back(CoordinatorOutput::Send { to, request, mutation, brief: None });
     }
 }

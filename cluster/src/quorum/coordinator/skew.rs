@@ -36,10 +36,10 @@ use crate::time::{Instant, Now, WallTime};
 /// Time for which a clock reading stays valid.
 const READING_TTL: Duration = Duration::from_secs(10);
 /// Minimum interval between recorded send times.
-const MARK_INTERVAL: Duration = Duration::from_millis(2);
+const SEND_TIME_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum number of recorded send times. A reply to a request older than all of them gives no
 /// upper bound.
-const MARK_COUNT_MAX: usize = 2_048;
+const SEND_TIMES_MAX: usize = 2_048;
 
 /// Difference between a wall clock and this node's monotonic clock, in milliseconds.
 type Offset = i64;
@@ -48,19 +48,19 @@ type Offset = i64;
 #[derive(Clone, Copy, Debug)]
 struct PeerClock {
     /// The last reading, and how far it was ahead of this node's wall clock.
-    remote: WallTime,
-    difference_ms: i64,
+    last_reading: WallTime,
+    ahead_ms: i64,
     /// The greatest lower bound in the current window and in the previous one. A window lasts half
     /// of [`READING_TTL`].
     lower: [Option<Offset>; 2],
-    half_started_at: Instant,
+    window_start: Instant,
     /// The latest upper bound, and when it was obtained.
     upper: Option<(Offset, Instant)>,
 }
 
 impl PeerClock {
     fn is_recent(&self, now: Instant) -> bool {
-        now.saturating_since(self.half_started_at) <= READING_TTL
+        now.saturating_since(self.window_start) <= READING_TTL
     }
 
     fn has_reached(&self, bound: Offset) -> bool {
@@ -70,63 +70,66 @@ impl PeerClock {
 
 /// Bounds on the clocks of this node's peers.
 #[derive(Debug, Default)]
-pub(super) struct Skew {
-    heard: BTreeMap<NodeId, PeerClock>,
+pub(super) struct ClockSkew {
+    peers: BTreeMap<NodeId, PeerClock>,
     /// Request IDs with their send times. Higher IDs were sent later.
-    marks: VecDeque<(OpId, Instant)>,
+    send_times: VecDeque<(OpId, Instant)>,
 }
 
-impl Skew {
+impl ClockSkew {
     /// Records that requests with IDs from `id` on are sent at `at` or later.
-    pub(super) fn mark(&mut self, id: OpId, at: Instant) {
-        assert!(self.marks.back().is_none_or(|(last, _)| *last < id), "operation IDs increase");
-        let is_due = |(_, last): &(OpId, Instant)| at.saturating_since(*last) >= MARK_INTERVAL;
-        if self.marks.back().is_none_or(is_due) {
-            self.marks.push_back((id, at));
+    pub(super) fn record_send(&mut self, id: OpId, at: Instant) {
+        assert!(
+            self.send_times.back().is_none_or(|(last, _)| *last < id),
+            "operation IDs increase"
+        );
+        let is_due = |(_, last): &(OpId, Instant)| at.saturating_since(*last) >= SEND_TIME_INTERVAL;
+        if self.send_times.back().is_none_or(is_due) {
+            self.send_times.push_back((id, at));
         }
-        if self.marks.len() > MARK_COUNT_MAX {
-            self.marks.pop_front();
+        if self.send_times.len() > SEND_TIMES_MAX {
+            self.send_times.pop_front();
         }
     }
 
     /// Records a peer's clock reading `remote` from a frame that was just received.
     pub(super) fn record_reading(&mut self, now: Now, from: NodeId, remote: WallTime) {
         let lower = offset(remote, now.at);
-        let heard = self.heard.entry(from).or_insert(PeerClock {
-            remote,
-            difference_ms: 0,
+        let peer = self.peers.entry(from).or_insert(PeerClock {
+            last_reading: remote,
+            ahead_ms: 0,
             lower: [None; 2],
-            half_started_at: now.at,
+            window_start: now.at,
             upper: None,
         });
-        let elapsed = now.at.saturating_since(heard.half_started_at);
+        let elapsed = now.at.saturating_since(peer.window_start);
         let windows = elapsed.as_nanos() / (READING_TTL / 2).as_nanos();
         if windows > 0 {
-            heard.lower = [None, heard.lower[0].filter(|_| windows == 1)];
-            heard.half_started_at = now.at;
+            peer.lower = [None, peer.lower[0].filter(|_| windows == 1)];
+            peer.window_start = now.at;
         }
-        heard.lower[0] = heard.lower[0].max(Some(lower));
-        heard.remote = remote;
-        heard.difference_ms = millis(remote) - millis(now.wall);
+        peer.lower[0] = peer.lower[0].max(Some(lower));
+        peer.last_reading = remote;
+        peer.ahead_ms = millis(remote) - millis(now.wall);
     }
 
     /// Records that the same frame contains a reply to `request`.
     pub(super) fn record_reply(&mut self, now: Instant, from: NodeId, request: OpId) {
-        let Some(heard) = self.heard.get_mut(&from) else { return };
-        let next = self.marks.partition_point(|(id, _)| *id <= request);
-        let Some((_, sent_at)) = next.checked_sub(1).and_then(|it| self.marks.get(it)) else {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let next = self.send_times.partition_point(|(id, _)| *id <= request);
+        let Some((_, sent_at)) = next.checked_sub(1).and_then(|it| self.send_times.get(it)) else {
             return;
         };
-        heard.upper = Some((offset(heard.remote, *sent_at), now));
+        peer.upper = Some((offset(peer.last_reading, *sent_at), now));
     }
 
-    pub(super) fn was_bounded(&self, node: NodeId) -> bool {
-        self.heard.get(&node).is_some_and(|heard| heard.upper.is_some())
+    pub(super) fn has_replied(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.upper.is_some())
     }
 
-    pub(super) fn is_bounded_since(&self, node: NodeId, now: Instant, time: Duration) -> bool {
-        let upper = self.heard.get(&node).and_then(|heard| heard.upper);
-        upper.is_some_and(|(_, at)| now.saturating_since(at) < time)
+    pub(super) fn has_replied_within(&self, node: NodeId, now: Instant, period: Duration) -> bool {
+        let upper = self.peers.get(&node).and_then(|peer| peer.upper);
+        upper.is_some_and(|(_, at)| now.saturating_since(at) < period)
     }
 
     /// Returns true if more than half of the peers with a recent reply are more than `drift_max`
@@ -134,7 +137,7 @@ impl Skew {
     pub(super) fn is_ahead(&self, now: Now, drift_max: Duration) -> bool {
         let bound = offset(now.wall - drift_max, now.at);
         let (mut count, mut behind_count) = (0, 0);
-        for (upper, at) in self.heard.values().filter_map(|heard| heard.upper) {
+        for (upper, at) in self.peers.values().filter_map(|peer| peer.upper) {
             if now.at.saturating_since(at) <= READING_TTL {
                 count += 1;
                 behind_count += usize::from(upper < bound);
@@ -147,7 +150,7 @@ impl Skew {
     /// behind this node.
     pub(super) fn confirming_peer_count(&self, now: Now, drift_max: Duration) -> usize {
         let bound = offset(now.wall - drift_max, now.at);
-        self.heard.values().filter(|it| it.is_recent(now.at) && it.has_reached(bound)).count()
+        self.peers.values().filter(|it| it.is_recent(now.at) && it.has_reached(bound)).count()
     }
 
     /// Returns true if more than half of the recently sampled clocks are more than `drift_max`
@@ -156,17 +159,17 @@ impl Skew {
         let drift_bound = offset(now.wall + drift_max, now.at) + 1;
         let bound = drift_bound.max(offset(time - drift_max, now.at));
         let (mut count, mut ahead_count) = (0, 0);
-        for heard in self.heard.values().filter(|it| it.is_recent(now.at)) {
+        for peer in self.peers.values().filter(|it| it.is_recent(now.at)) {
             count += 1;
-            ahead_count += usize::from(heard.has_reached(bound));
+            ahead_count += usize::from(peer.has_reached(bound));
         }
         ahead_count * 2 > count
     }
 
     /// Returns how far each peer's clock was ahead of this node's at the last reading, in
     /// milliseconds.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, i64)> {
-        self.heard.iter().map(|(node, heard)| (*node, heard.difference_ms))
+    pub(super) fn offsets(&self) -> impl Iterator<Item = (NodeId, i64)> {
+        self.peers.iter().map(|(node, peer)| (*node, peer.ahead_ms))
     }
 }
 
@@ -191,8 +194,8 @@ mod tests {
     }
 
     /// Simulates a request and its reply with a one-way latency of 1 ms.
-    fn round_trip(skew: &mut Skew, peer: u16, request: u64, at_ms: u64, ahead_ms: u64) {
-        skew.mark(OpId(request), now(at_ms, 0).at);
+    fn round_trip(skew: &mut ClockSkew, peer: u16, request: u64, at_ms: u64, ahead_ms: u64) {
+        skew.record_send(OpId(request), now(at_ms, 0).at);
         let read_at = now(at_ms + 2, ahead_ms);
         skew.record_reading(read_at, NodeId(peer), now(at_ms + 1, 0).wall);
         skew.record_reply(read_at.at, NodeId(peer), OpId(request));
@@ -200,12 +203,12 @@ mod tests {
 
     #[test]
     fn majority_decides_that_clock_is_ahead() {
-        let mut skew = Skew::default();
+        let mut skew = ClockSkew::default();
         assert!(!skew.is_ahead(now(0, 1_000), DRIFT_MAX), "no peer has reported its clock");
         round_trip(&mut skew, 2, 1, 0, 1_000);
         assert!(skew.is_ahead(now(10, 1_000), DRIFT_MAX));
         assert!(!skew.is_ahead(now(10, 400), DRIFT_MAX), "the clock was corrected");
-        skew.mark(OpId(2), now(10, 0).at);
+        skew.record_send(OpId(2), now(10, 0).at);
         skew.record_reading(now(12, 1_000), NodeId(3), now(11, 1_000).wall);
         skew.record_reply(now(12, 1_000).at, NodeId(3), OpId(2));
         assert!(!skew.is_ahead(now(20, 1_000), DRIFT_MAX), "one of two");
@@ -216,7 +219,7 @@ mod tests {
 
     #[test]
     fn clock_jump_shows_against_earlier_samples() {
-        let mut skew = Skew::default();
+        let mut skew = ClockSkew::default();
         round_trip(&mut skew, 2, 1, 0, 0);
         assert!(!skew.is_ahead(now(5, 0), DRIFT_MAX));
         assert!(skew.is_ahead(now(5, 3_600_000), DRIFT_MAX));
@@ -227,9 +230,10 @@ mod tests {
     /// A clock is behind with respect to a time that most other clocks have reached.
     #[test]
     fn clock_is_behind_when_most_have_passed() {
-        let mut skew = Skew::default();
-        let is_behind =
-            |skew: &Skew, time_ms| skew.is_behind(now(100, 0), DRIFT_MAX, now(100, time_ms).wall);
+        let mut skew = ClockSkew::default();
+        let is_behind = |skew: &ClockSkew, time_ms| {
+            skew.is_behind(now(100, 0), DRIFT_MAX, now(100, time_ms).wall)
+        };
         assert!(!is_behind(&skew, 0), "no peer has reported its clock");
         for (peer, ahead_ms) in [(2, 9_000), (3, 7_000), (4, 0)] {
             skew.record_reading(now(5, 0), NodeId(peer), now(5, ahead_ms).wall);
@@ -238,7 +242,7 @@ mod tests {
         assert!(!is_behind(&skew, 7_501), "for one of three only");
         skew.record_reading(now(100, 0), NodeId(5), now(100, 0).wall);
         assert!(!is_behind(&skew, 0), "two of four are not most");
-        let mut close = Skew::default();
+        let mut close = ClockSkew::default();
         close.record_reading(now(5, 0), NodeId(2), now(5, 500).wall);
         assert!(!is_behind(&close, 0), "within the allowed drift");
     }
@@ -246,10 +250,10 @@ mod tests {
     /// A long-delayed message does not make the local clock appear ahead.
     #[test]
     fn delayed_message_makes_no_clock_ahead() {
-        let mut skew = Skew::default();
+        let mut skew = ClockSkew::default();
         // The reply to an earlier request is queued during a 3 s process pause, along with frames
         // that are not replies.
-        skew.mark(OpId(1), now(0, 0).at);
+        skew.record_send(OpId(1), now(0, 0).at);
         for sent_at in [1, 100, 200] {
             skew.record_reading(now(3_200, 0), NodeId(2), now(sent_at, 0).wall);
             skew.record_reply(now(3_200, 0).at, NodeId(2), OpId(1));
@@ -266,11 +270,11 @@ mod tests {
     /// A reply to a very old request does not produce an overly tight bound.
     #[test]
     fn late_answer_gives_no_tight_bound() {
-        let mut skew = Skew::default();
+        let mut skew = ClockSkew::default();
         for id in 0..10_000_u64 {
-            skew.mark(OpId(id), now(id * 2, 0).at);
+            skew.record_send(OpId(id), now(id * 2, 0).at);
         }
-        assert!(skew.marks.len() <= MARK_COUNT_MAX);
+        assert!(skew.send_times.len() <= SEND_TIMES_MAX);
         skew.record_reading(now(20_000, 0), NodeId(2), now(5, 0).wall);
         skew.record_reply(now(20_000, 0).at, NodeId(2), OpId(1));
         assert!(!skew.is_ahead(now(20_000, 0), DRIFT_MAX), "it is not known when it was sent");
@@ -278,10 +282,10 @@ mod tests {
 
     #[test]
     fn answer_bounds_the_clock_from_request_time() {
-        let mut skew = Skew::default();
-        skew.mark(OpId(1), now(0, 0).at);
-        skew.mark(OpId(2), now(3_000, 0).at);
-        skew.mark(OpId(3), now(6_000, 0).at);
+        let mut skew = ClockSkew::default();
+        skew.record_send(OpId(1), now(0, 0).at);
+        skew.record_send(OpId(2), now(3_000, 0).at);
+        skew.record_send(OpId(3), now(6_000, 0).at);
         skew.record_reading(now(6_001, 0), NodeId(2), now(3_001, 0).wall);
         skew.record_reply(now(6_001, 0).at, NodeId(2), OpId(2));
         assert!(!skew.is_ahead(now(6_010, 501), DRIFT_MAX), "it may be 500 ms ahead only");
@@ -297,8 +301,8 @@ mod tests {
     fn largest_sample_lasts_at_least_half_memory() {
         let half = u64::try_from(READING_TTL.as_millis()).unwrap() / 2;
         let is_behind =
-            |skew: &Skew, at_ms| skew.is_behind(now(at_ms, 0), DRIFT_MAX, WallTime::EPOCH);
-        let mut skew = Skew::default();
+            |skew: &ClockSkew, at_ms| skew.is_behind(now(at_ms, 0), DRIFT_MAX, WallTime::EPOCH);
+        let mut skew = ClockSkew::default();
         skew.record_reading(now(0, 0), NodeId(2), now(0, 9_000).wall);
         for at_ms in [half - 1, half, 2 * half - 1] {
             skew.record_reading(now(at_ms, 0), NodeId(2), now(at_ms, 0).wall);
@@ -307,7 +311,7 @@ mod tests {
         skew.record_reading(now(2 * half, 0), NodeId(2), now(2 * half, 0).wall);
         assert!(!is_behind(&skew, 2 * half));
         // The peer sends nothing for two windows.
-        let mut skew = Skew::default();
+        let mut skew = ClockSkew::default();
         skew.record_reading(now(0, 0), NodeId(2), now(0, 9_000).wall);
         skew.record_reading(now(2 * half, 0), NodeId(2), now(2 * half, 0).wall);
         assert!(!is_behind(&skew, 2 * half));
@@ -316,7 +320,7 @@ mod tests {
     #[test]
     fn lag_beyond_the_allowed_drift_is_noticed() {
         for (ahead_ms, is_behind) in [(500, false), (501, true)] {
-            let mut skew = Skew::default();
+            let mut skew = ClockSkew::default();
             skew.record_reading(now(5, 0), NodeId(2), now(5, ahead_ms).wall);
             assert_eq!(skew.is_behind(now(5, 0), DRIFT_MAX, WallTime::EPOCH), is_behind);
             // The clock is not behind with respect to a time that the other clocks have not
@@ -328,37 +332,37 @@ mod tests {
     /// A peer's reply counts as recent until the given time has elapsed.
     #[test]
     fn clock_counts_as_heard_until_timeout() {
-        let mut skew = Skew::default();
+        let mut skew = ClockSkew::default();
         let time = Duration::from_millis(100);
         skew.record_reading(now(5, 0), NodeId(2), now(5, 0).wall);
-        assert!(!skew.was_bounded(NodeId(2)), "the peer has not replied");
+        assert!(!skew.has_replied(NodeId(2)), "the peer has not replied");
         round_trip(&mut skew, 2, 1, 8, 0);
-        assert!(skew.was_bounded(NodeId(2)) && !skew.was_bounded(NodeId(3)));
-        assert!(skew.is_bounded_since(NodeId(2), now(109, 0).at, time));
-        assert!(!skew.is_bounded_since(NodeId(2), now(110, 0).at, time));
-        assert!(!skew.is_bounded_since(NodeId(3), now(10, 0).at, time));
+        assert!(skew.has_replied(NodeId(2)) && !skew.has_replied(NodeId(3)));
+        assert!(skew.has_replied_within(NodeId(2), now(109, 0).at, time));
+        assert!(!skew.has_replied_within(NodeId(2), now(110, 0).at, time));
+        assert!(!skew.has_replied_within(NodeId(3), now(10, 0).at, time));
     }
 
     #[test]
     fn peers_ahead_are_shown_with_their_offset() {
-        let mut skew = Skew::default();
+        let mut skew = ClockSkew::default();
         skew.record_reading(now(5, 100), NodeId(2), now(5, 0).wall);
         skew.record_reading(now(6, 0), NodeId(3), now(6, 0).wall);
         skew.record_reading(now(7, 0), NodeId(3), now(7, 30).wall);
-        assert_eq!(skew.iter().collect::<Vec<_>>(), [(NodeId(2), -100), (NodeId(3), 30)]);
+        assert_eq!(skew.offsets().collect::<Vec<_>>(), [(NodeId(2), -100), (NodeId(3), 30)]);
     }
 
     #[test]
     fn close_marks_merge_and_oldest_go() {
-        let mut skew = Skew::default();
+        let mut skew = ClockSkew::default();
         for id in 0..10 {
-            skew.mark(OpId(id), now(id / 2, 0).at);
+            skew.record_send(OpId(id), now(id / 2, 0).at);
         }
-        assert_eq!(skew.marks.len(), 3, "at 0, 2 and 4 ms");
+        assert_eq!(skew.send_times.len(), 3, "at 0, 2 and 4 ms");
         for id in 10..10_000 {
-            skew.mark(OpId(id), now(id * 2, 0).at);
+            skew.record_send(OpId(id), now(id * 2, 0).at);
         }
-        assert_eq!(skew.marks.len(), MARK_COUNT_MAX);
-        assert_eq!(skew.marks.back().map(|it| it.0), Some(OpId(9_999)));
+        assert_eq!(skew.send_times.len(), SEND_TIMES_MAX);
+        assert_eq!(skew.send_times.back().map(|it| it.0), Some(OpId(9_999)));
     }
 }

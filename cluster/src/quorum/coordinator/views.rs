@@ -6,11 +6,11 @@
 use std::rc::Rc;
 
 use super::super::View;
-use super::super::op::{Common, OpId, Status, Targets};
+use super::super::op::{OpId, OpMeta, Status, Targets};
 use super::super::read::LeaseUse;
 use super::super::round::{Phase, Round};
 use super::Coordinator;
-use super::ops::OperationState;
+use super::ops::OpState;
 use crate::model::{NodeId, Version};
 use crate::quorum::thresholds::Quorum;
 use crate::time::Now;
@@ -21,15 +21,15 @@ impl Coordinator {
     /// Handles a change of the topology or of the set of reachable members.
     pub fn on_view(&mut self, now: Now, view: View) {
         self.assert_drained();
-        if view.own.is_some() {
+        if view.local.is_some() {
             self.start_quiet_period(now, &view);
         }
         // New writes must be newer than the last flush.
-        self.clock.pass(view.topology.cleared().timestamp);
+        self.clock.advance_past(view.topology.flush_cutoff().timestamp);
         let view = Rc::new(view);
         let previous = self.view.replace(Rc::clone(&view));
-        if let Some(own) = view.own {
-            self.clock.set_node(own);
+        if let Some(local) = view.local {
+            self.clock.set_node(local);
         }
         if let Some(previous) = previous {
             assert!(previous.epoch() <= view.epoch(), "epochs never decrease");
@@ -38,16 +38,16 @@ impl Coordinator {
                 self.retarget_all(now);
             }
             for &node in previous.reachable.difference(&view.reachable) {
-                self.discard_node(now, node);
+                self.fail_requests_to(now, node);
             }
             for &node in view.reachable.difference(&previous.reachable) {
-                self.find(now, node);
+                self.on_reachable(now, node);
             }
         }
         self.start_due_catch_up(now);
         self.query_clocks(now);
-        self.start_if_clocks_known(now);
-        self.end_event();
+        self.resume_clock_waiters(now);
+        self.finish_event();
     }
 
     /// Discards the replies of members with a new store, because they describe the lost one.
@@ -58,13 +58,13 @@ impl Coordinator {
         };
         for node in view.topology.members.iter().filter(has_new_store).map(Member::node) {
             for id in self.ops.ids() {
-                match self.ops.get(id) {
-                    Some(OperationState::Write(write)) => write.discard_reply(node),
-                    Some(OperationState::Read(read)) => read.discard_reply(node),
+                match self.ops.get_mut(id) {
+                    Some(OpState::Write(write)) => write.discard_reply(node),
+                    Some(OpState::Read(read)) => read.discard_reply(node),
                     _ => {}
                 }
             }
-            self.discard_node(now, node);
+            self.fail_requests_to(now, node);
         }
     }
 
@@ -73,14 +73,14 @@ impl Coordinator {
     fn retarget_all(&mut self, now: Now) {
         let Some(view) = self.view.clone() else { return };
         let is_stale =
-            |common: &Common, targets: &Targets| targets.since() != view.since(common.token);
+            |meta: &OpMeta, targets: &Targets| targets.epoch() != view.slot_epoch(meta.token);
         for id in self.ops.ids() {
-            let op = self.ops.get_ref(id).and_then(OperationState::quorum_op);
-            if op.is_some_and(|(common, targets)| is_stale(common, targets)) {
+            let op = self.ops.get(id).and_then(OpState::quorum_op);
+            if op.is_some_and(|(meta, targets)| is_stale(meta, targets)) {
                 self.retarget_op(now, id);
             }
         }
-        for id in self.round_ids(|round| is_stale(&round.common, &round.targets)) {
+        for id in self.round_ids(|round| is_stale(&round.meta, &round.targets)) {
             self.retarget_round(now, id);
         }
     }
@@ -92,12 +92,12 @@ impl Coordinator {
     /// Retargets a read or write to the current replicas of its key.
     fn retarget_op(&mut self, now: Now, id: OpId) {
         self.resend(now, id);
-        match self.ops.get(id) {
-            Some(OperationState::Write(write)) => {
+        match self.ops.get_mut(id) {
+            Some(OpState::Write(write)) => {
                 let progress = write.evaluate();
                 self.on_write_progress(now, id, progress);
             }
-            Some(OperationState::Read(read)) => {
+            Some(OpState::Read(read)) => {
                 let progress = read.evaluate();
                 self.on_read_progress(now, id, progress);
             }
@@ -110,30 +110,31 @@ impl Coordinator {
     /// Sends a read or write to the replicas that have not received it or that asked for a retry.
     pub(super) fn resend(&mut self, now: Now, id: OpId) {
         let Some(view) = self.view.clone() else { return };
-        let rule = self.rule();
-        let mutation = match self.ops.get(id) {
-            Some(OperationState::Write(write)) => {
-                let set = view.placement.set(write.common.token);
-                write.quorum = Quorum::to_write(write.common.level, set, rule);
+        let policy = self.policy();
+        let mutation = match self.ops.get_mut(id) {
+            Some(OpState::Write(write)) => {
+                let set = view.placement.replica_set(write.meta.token);
+                write.quorum = Quorum::for_write(write.meta.level, set, policy);
                 write.retarget(set);
-                write.proposed()
+                write.stamped()
             }
-            Some(OperationState::Read(read)) => {
+            Some(OpState::Read(read)) => {
                 // On a retry, replicas grant no lease, or one for a different replica set.
-                if let LeaseUse::Holds(_) = std::mem::replace(&mut read.lease_use, LeaseUse::No) {
-                    return self.read_majority(now, id);
+                if let LeaseUse::Held(_) = std::mem::replace(&mut read.lease_use, LeaseUse::Unused)
+                {
+                    return self.fall_back_to_majority(now, id);
                 }
-                let set = view.placement.set(read.common.token);
-                read.quorum = Quorum::to_read(read.common.level, set, rule);
-                let own = view.local_replica(read.common.token);
-                match own.filter(|_| read.quorum == Quorum::of(1)) {
-                    Some(own) => {
-                        read.targets = Targets::only(own, set);
-                        read.discard_reply(own);
+                let set = view.placement.replica_set(read.meta.token);
+                read.quorum = Quorum::for_read(read.meta.level, set, policy);
+                let local = view.local_replica(read.meta.token);
+                match local.filter(|_| read.quorum == Quorum::stable(1)) {
+                    Some(local) => {
+                        read.targets = Targets::single(local, set);
+                        read.discard_reply(local);
                     }
                     None => read.retarget(set),
                 }
-                Rc::new(encode_key(&read.common.key, Version::ZERO))
+                Rc::new(encode_key(&read.meta.key, Version::ZERO))
             }
             _ => return,
         };
@@ -142,9 +143,9 @@ impl Coordinator {
 
     /// Retries an operation or a round.
     pub(super) fn retry(&mut self, now: Now, id: OpId) {
-        match self.ops.get_ref(id) {
+        match self.ops.get(id) {
             _ if self.rounds.contains_key(&id) => self.retry_round(now, id),
-            Some(OperationState::Write(write)) if write.is_contended() => {
+            Some(OpState::Write(write)) if write.is_contended() => {
                 self.retry_pipeline(now, id);
             }
             _ => self.resend(now, id),
@@ -153,10 +154,10 @@ impl Coordinator {
 
     /// Sends the in-flight operations to a node that has become reachable, because the other
     /// replicas may not reply.
-    fn find(&mut self, now: Now, node: NodeId) {
+    fn on_reachable(&mut self, now: Now, node: NodeId) {
         let is_unsent = |targets: &Targets| targets.status(node) == Some(Status::Unsent);
         for id in self.ops.ids() {
-            let op = self.ops.get_ref(id).and_then(OperationState::quorum_op);
+            let op = self.ops.get(id).and_then(OpState::quorum_op);
             if op.is_some_and(|(_, targets)| is_unsent(targets)) {
                 self.resend(now, id);
             }
@@ -170,31 +171,31 @@ impl Coordinator {
     /// Handles the loss of a node, whose outstanding requests will get no reply.
     pub fn on_lost(&mut self, now: Now, node: NodeId) {
         self.assert_drained();
-        self.discard_node(now, node);
-        self.end_event();
+        self.fail_requests_to(now, node);
+        self.finish_event();
     }
 
-    fn discard_node(&mut self, now: Now, node: NodeId) {
+    fn fail_requests_to(&mut self, now: Now, node: NodeId) {
         self.leases.discard_node(node);
         for id in self.ops.ids() {
-            match self.ops.get(id) {
-                Some(OperationState::Write(write)) if write.targets.awaits(node) => {
+            match self.ops.get_mut(id) {
+                Some(OpState::Write(write)) if write.targets.awaits(node) => {
                     let progress = write.on_reply(node, Status::Lost, false);
                     self.on_write_progress(now, id, progress);
                 }
-                Some(OperationState::Read(read)) if read.targets.awaits(node) => {
+                Some(OpState::Read(read)) if read.targets.awaits(node) => {
                     let progress = read.on_failure(node, Status::Lost);
                     self.on_read_progress(now, id, progress);
                 }
-                Some(OperationState::Repair(peer, _)) if *peer == node => {
+                Some(OpState::Repair(peer, _)) if *peer == node => {
                     self.complete_repair(now, id, false);
                 }
                 _ => {}
             }
         }
-        self.on_lost_rounds(now, node);
-        if let Some(sequence) = self.unconfirmed.on_lost(node) {
-            self.catch_up.missed(node, sequence);
+        self.fail_round_requests(now, node);
+        if let Some(sequence) = self.unconfirmed.remove_peer(node) {
+            self.catch_up.record_miss(node, sequence);
         }
     }
 }

@@ -29,14 +29,16 @@ fn concurrent_changes_of_one_key_add_up() {
     let mut ops = Vec::new();
     for _ in 0..20 {
         for at in 1..=3 {
-            ops.push(cluster.begin(at, b"n", Level::Linearizable, OperationKind::Change));
+            ops.push(cluster.begin(at, b"n", Level::Linearizable, OpKind::Rmw));
         }
     }
     cluster.run();
     let results: Vec<OpResult> = ops.iter().map(|op| cluster.results[op].clone()).collect();
-    let done = results.iter().filter(|end| is_acknowledged(end)).count();
-    let unknown =
-        results.iter().filter(|end| matches!(end, OpResult::Done(Outcome::Unknown(_)))).count();
+    let done = results.iter().filter(|result| is_acknowledged(result)).count();
+    let unknown = results
+        .iter()
+        .filter(|result| matches!(result, OpResult::Done(Outcome::Unknown(_))))
+        .count();
     let OpResult::Value(Some(sum)) = cluster.read(2, b"n", Level::Linearizable) else { panic!() };
     let sum: usize = String::from_utf8(sum).unwrap().parse().unwrap();
     assert!((done..=done + unknown).contains(&sum), "{done} {unknown} {sum}");
@@ -49,14 +51,14 @@ fn missing_quorum_fails_without_sending() {
     let mut cluster = Cluster::new(3);
     cluster.set_down(2, true);
     assert!(is_acknowledged(&cluster.write(1, b"k", b"one", Level::Quorum)));
-    let too_few = Why::TooFew { reachable: 2, needed: 3 };
+    let too_few = OpError::TooFew { reachable: 2, needed: 3 };
     let all = cluster.write(1, b"k", b"two", Level::All);
     assert_eq!(all, not_applied(too_few));
     cluster.set_down(3, true);
     for level in [Level::Quorum, Level::Linearizable] {
-        let too_few = Why::TooFew { reachable: 1, needed: 2 };
-        let end = cluster.write(1, b"k", b"three", level);
-        assert_eq!(end, not_applied(too_few));
+        let too_few = OpError::TooFew { reachable: 1, needed: 2 };
+        let result = cluster.write(1, b"k", b"three", level);
+        assert_eq!(result, not_applied(too_few));
         assert_eq!(cluster.read(1, b"k", level), not_applied(too_few));
     }
     assert_eq!(cluster.read(1, b"k", Level::One), text("one"));
@@ -67,10 +69,13 @@ fn unresponsive_replica_makes_write_unknown() {
     let mut cluster = Cluster::new(3);
     // Nodes 2 and 3 are down, but node 1 has not detected it.
     cluster.down.extend([NodeId(2), NodeId(3)]);
-    let end = cluster.write(1, b"k", b"one", Level::Quorum);
-    assert!(matches!(end, OpResult::Done(Outcome::Unknown(Why::TimedOut { .. }))), "{end:?}");
-    let end = cluster.read(1, b"k", Level::Quorum);
-    assert!(matches!(end, OpResult::Done(Outcome::NotApplied(_))), "{end:?}");
+    let result = cluster.write(1, b"k", b"one", Level::Quorum);
+    assert!(
+        matches!(result, OpResult::Done(Outcome::Unknown(OpError::TimedOut { .. }))),
+        "{result:?}"
+    );
+    let result = cluster.read(1, b"k", Level::Quorum);
+    assert!(matches!(result, OpResult::Done(Outcome::NotApplied(_))), "{result:?}");
 }
 
 /// A peer that was down receives the writes it missed.
@@ -107,7 +112,7 @@ fn abandoned_promise_does_not_block_repair() {
     let mut cluster = Cluster::new(3);
     cluster.write(1, b"n", b"1", Level::All);
     // Three replicas promise, and then the proposer stops.
-    cluster.begin(2, b"n", Level::Linearizable, OperationKind::Change);
+    cluster.begin(2, b"n", Level::Linearizable, OpKind::Rmw);
     cluster.deliver_one();
     cluster.down.insert(NodeId(1));
     cluster.deliver_one();
@@ -115,7 +120,7 @@ fn abandoned_promise_does_not_block_repair() {
     cluster.wire.clear();
     // Node 3 receives a newer record that is below the outstanding promises.
     let node = cluster.nodes.get_mut(&NodeId(3)).unwrap();
-    let promised = node.store.promised();
+    let promised = node.store.promise_bound();
     let found = mutation::access(&node.store.records[&b"n"[..]]).unwrap();
     let version = Version { timestamp: Timestamp(found.version.timestamp.0 + 1), ..found.version };
     assert!(version < promised);
@@ -126,7 +131,7 @@ fn abandoned_promise_does_not_block_repair() {
     let Node { coordinator, replica, store, .. } = cluster.nodes.get_mut(&NodeId(3)).unwrap();
     let mut send = |kind| {
         let mutation = mutation::access(&newer).unwrap();
-        let request = PeerRequest { request: 5, epoch: view.epoch(), kind };
+        let request = PeerRequest { id: 5, epoch: view.epoch(), kind };
         let (clock, token) = (coordinator.clock_mut(), view.placement.token(mutation.key));
         let response = replica.handle(store, clock, &context, request, token, &mutation).unwrap();
         response.reply.unwrap().kind
@@ -144,7 +149,7 @@ fn unapplied_write_never_spreads() {
     for node in cluster.nodes.values_mut() {
         node.store.is_full = true;
     }
-    let refused = Outcome::NotApplied(Why::Refused(Reason::DiskFull));
+    let refused = Outcome::NotApplied(OpError::Refused(Reason::DiskFull));
     for level in [Level::One, Level::Linearizable] {
         assert_eq!(cluster.write(1, b"k", b"one", level), OpResult::Done(refused), "{level:?}");
     }
@@ -167,21 +172,21 @@ fn first_reachable_replica_is_the_preferred_proposer() {
     let mut view = view_of(topology(3, 3));
     let token = Token::MIN;
     let order = view.placement.replicas(token).to_vec();
-    assert_eq!(view.preferred(token), Some(order[0]));
+    assert_eq!(view.proposer(token), Some(order[0]));
     view.suspected = BTreeSet::from([order[0]]);
-    assert_eq!(view.preferred(token), Some(order[1]));
+    assert_eq!(view.proposer(token), Some(order[1]));
     view.reachable.remove(&order[1]);
-    assert_eq!(view.preferred(token), Some(order[2]));
+    assert_eq!(view.proposer(token), Some(order[2]));
     view.suspected.extend(&order);
-    assert_eq!(view.preferred(token), Some(order[0]), "all are suspected");
+    assert_eq!(view.proposer(token), Some(order[0]), "all are suspected");
     view.reachable.clear();
-    assert_eq!(view.preferred(token), None);
+    assert_eq!(view.proposer(token), None);
 }
 
 #[test]
 fn write_below_promise_is_retried_above_it() {
     let mut cluster = Cluster::new(3);
-    let change = cluster.begin(1, b"k", Level::Linearizable, OperationKind::Change);
+    let change = cluster.begin(1, b"k", Level::Linearizable, OpKind::Rmw);
     // The replicas have promised but not yet accepted.
     for _ in 0..3 {
         cluster.deliver_one();
@@ -199,10 +204,9 @@ fn write_below_promise_is_retried_above_it() {
 #[test]
 fn change_starts_at_once_and_successors_wait() {
     let mut cluster = Cluster::new(3);
-    let ops: Vec<_> = (0..3)
-        .map(|_| cluster.begin(1, b"n", Level::Linearizable, OperationKind::Change))
-        .collect();
-    let read = cluster.begin(1, b"n", Level::Quorum, OperationKind::Read);
+    let ops: Vec<_> =
+        (0..3).map(|_| cluster.begin(1, b"n", Level::Linearizable, OpKind::Rmw)).collect();
+    let read = cluster.begin(1, b"n", Level::Quorum, OpKind::Read);
     cluster.run();
     assert!(ops.iter().all(|op| is_acknowledged(&cluster.results[op])));
     assert_eq!(cluster.results[&read], text("3"));
@@ -216,8 +220,8 @@ fn node_with_fast_clock_rejects_writes() {
     cluster.ahead_ms.insert(NodeId(1), 3_600_000);
     assert_eq!(cluster.read(1, b"k", Level::All), OpResult::Value(None));
     for level in [Level::One, Level::Quorum, Level::Linearizable] {
-        let end = cluster.write(1, b"k", b"one", level);
-        assert_eq!(end, not_applied(Why::ClockAhead));
+        let result = cluster.write(1, b"k", b"one", level);
+        assert_eq!(result, not_applied(OpError::ClockAhead));
     }
     cluster.ahead_ms.clear();
     assert!(
@@ -230,7 +234,7 @@ fn node_with_fast_clock_rejects_writes() {
 #[test]
 fn paused_node_is_not_judged_ahead() {
     let mut cluster = Cluster::new(3);
-    let read = cluster.begin(1, b"k", Level::All, OperationKind::Read);
+    let read = cluster.begin(1, b"k", Level::All, OpKind::Read);
     // Both replicas have replied and sent other frames, but the node reads none of them for 3 s.
     while cluster.wire.iter().any(|(_, to, _)| *to != NodeId(1)) {
         cluster.deliver_one();
@@ -240,7 +244,7 @@ fn paused_node_is_not_judged_ahead() {
     let now = cluster.now(NodeId(1));
     for from in [2, 3] {
         let coordinator = &mut cluster.nodes.get_mut(&NodeId(1)).unwrap().coordinator;
-        coordinator.on_heard(now, NodeId(from), sent_at);
+        coordinator.on_peer_clock(now, NodeId(from), sent_at);
     }
     cluster.backlog_ms = 3_000;
     while cluster.deliver_one() {}
@@ -260,8 +264,10 @@ fn write_below_a_flush_is_retried_above() {
         node.store.floor = floor;
     }
     for level in [Level::Quorum, Level::Linearizable] {
-        let end = cluster.write(1, b"k", b"v", level);
-        let OpResult::Done(Outcome::Acknowledged { version, .. }) = end else { panic!("{end:?}") };
+        let result = cluster.write(1, b"k", b"v", level);
+        let OpResult::Done(Outcome::Acknowledged { version, .. }) = result else {
+            panic!("{result:?}")
+        };
         assert!(version > floor);
         assert_eq!(cluster.read(2, b"k", level), text("v"));
     }
@@ -272,23 +278,23 @@ fn write_below_a_flush_is_retried_above() {
 #[test]
 fn timed_out_change_stays_in_its_round() {
     let mut cluster = Cluster::new(3);
-    let first = cluster.begin(1, b"n", Level::Linearizable, OperationKind::Change);
+    let first = cluster.begin(1, b"n", Level::Linearizable, OpKind::Rmw);
     // The deadline must not coincide with a retry. It passes while all replicas have rejected the
     // request.
     cluster.now = cluster.now + Duration::from_millis(5);
-    let early = cluster.begin(1, b"n", Level::Linearizable, OperationKind::Change);
+    let early = cluster.begin(1, b"n", Level::Linearizable, OpKind::Rmw);
     cluster.now = Instant::ZERO + CONFIG.request_timeout / 2;
-    let late = cluster.begin(1, b"n", Level::Linearizable, OperationKind::Change);
+    let late = cluster.begin(1, b"n", Level::Linearizable, OpKind::Rmw);
     while !cluster.results.contains_key(&first) {
         assert!(cluster.deliver_one());
     }
     // The other two operations share a round, whose proposal no replica accepts for a while.
     cluster.is_frozen = true;
     cluster.run_until(Instant::ZERO + CONFIG.request_timeout * 5 / 4);
-    let end = cluster.results[&early].clone();
-    assert!(matches!(end, OpResult::Done(Outcome::Unknown(_))), "{end:?}");
+    let result = cluster.results[&early].clone();
+    assert!(matches!(result, OpResult::Done(Outcome::Unknown(_))), "{result:?}");
     assert!(!cluster.results.contains_key(&late));
     cluster.is_frozen = false;
-    assert!(is_acknowledged(&cluster.end(late)));
+    assert!(is_acknowledged(&cluster.finish(late)));
     assert_eq!(cluster.read(2, b"n", Level::Linearizable), text("3"), "all three were applied");
 }

@@ -11,7 +11,7 @@ fn joined() -> (Topology, Vec<u8>) {
     let after = topology(4, 3);
     let placement = Placement::new(&after);
     let moves = |key: &Vec<u8>| {
-        let replicas = placement.replicas(Slot::of(key).first());
+        let replicas = placement.replicas(Slot::for_key(key).first());
         replicas.contains(&NodeId(4)) && !replicas.contains(&NodeId(2))
     };
     let key = (0..1_000).map(|it| format!("k{it}").into_bytes()).find(moves).unwrap();
@@ -30,11 +30,11 @@ fn readdressed() -> Topology {
 fn promises_of_former_replicas_are_ignored() {
     let (after, key) = joined();
     let mut script = Script::new(3);
-    let op = script.begin(&key, Level::Linearizable, OperationKind::Change);
+    let op = script.begin(&key, Level::Linearizable, OpKind::Rmw);
     script.reply(1, promised(), None);
     assert_eq!(script.last().kind, Prepare);
     let before = script.last().record().version;
-    script.view(after);
+    script.install(after);
     let sent = script.last();
     assert_eq!(sent.kind, Prepare, "the round restarts");
     assert!(sent.to.contains(&NodeId(4)) && !sent.to.contains(&NodeId(2)));
@@ -55,30 +55,30 @@ fn promises_of_former_replicas_are_ignored() {
 fn accept_before_migration_is_uncertain() {
     let (after, key) = joined();
     let mut script = Script::new(3);
-    let op = script.begin(&key, Level::Linearizable, OperationKind::Change);
+    let op = script.begin(&key, Level::Linearizable, OpKind::Rmw);
     let base = record(&key, b"x", 5);
     script.reply_majority(promised(), Some(&base));
     assert_eq!(script.last().kind, Accept);
     // One replica accepts the proposal and then leaves the replica set.
     script.reply(2, ReplyKind::Accepted, None);
-    script.view(after);
+    script.install(after);
     assert_eq!(script.last().kind, Prepare);
     // Another write has intervened, possibly based on this one.
     let other = record(&key, b"y", 70_000_000_000);
     script.reply(4, promised(), Some(&other));
     script.reply(3, promised(), Some(&other));
-    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(Why::Contended)));
+    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(OpError::Contended)));
 }
 
 /// A topology change that keeps the key's replicas does not affect a round.
 #[test]
 fn unrelated_topology_change_leaves_the_round_alone() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
+    let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     script.reply(1, promised(), None);
     let request = script.last().id;
     script.refuse(3, Reason::Epoch);
-    script.view(readdressed());
+    script.install(readdressed());
     assert_eq!(script.last().id, request);
     script.run_until_sent(Prepare);
     assert_eq!(script.last().id, request, "the request continues");
@@ -92,12 +92,12 @@ fn unrelated_topology_change_leaves_the_round_alone() {
 #[test]
 fn replica_change_restarts_the_round() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Linearizable, OperationKind::Change);
+    script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     let request = script.last().id;
     let mut later = readdressed();
     later.epoch += 1;
-    later.slots.iter_mut().for_each(|run| run.since = later.epoch);
-    script.view(later);
+    later.slots.iter_mut().for_each(|run| run.epoch = later.epoch);
+    script.install(later);
     assert_ne!(script.last().id, request);
     assert_eq!(script.last().kind, Prepare);
 }
@@ -108,11 +108,11 @@ fn replica_change_restarts_the_round() {
 fn former_replicas_writes_are_remembered_not_counted() {
     let (after, key) = joined();
     let mut script = Script::new(3);
-    let work = write_op(&key, b"v");
-    let op = script.begin(&key, Level::Quorum, work.clone());
+    let write = write_op(&key, b"v");
+    let op = script.begin(&key, Level::Quorum, write.clone());
     let written = ReplyKind::Written { replaced: false };
     script.reply(2, written, None);
-    script.view(after.clone());
+    script.install(after.clone());
     assert_eq!(script.last().to, [1, 4, 3].map(NodeId), "all present replicas are asked");
     script.reply(1, written, None);
     assert!(!script.results.contains_key(&op), "one of the two is no replica any more");
@@ -120,26 +120,29 @@ fn former_replicas_writes_are_remembered_not_counted() {
     assert!(is_acknowledged(&script.results[&op]));
 
     let mut script = Script::new(3);
-    let op = script.begin(&key, Level::Quorum, work);
+    let op = script.begin(&key, Level::Quorum, write);
     script.reply(2, written, None);
-    script.view(after);
+    script.install(after);
     for replica in [1, 3, 4] {
         script.refuse(replica, Reason::DiskFull);
     }
-    let end = script.results[&op].clone();
-    assert!(matches!(end, OpResult::Done(Outcome::Unknown(_))), "a copy was left behind: {end:?}");
+    let result = script.results[&op].clone();
+    assert!(
+        matches!(result, OpResult::Done(Outcome::Unknown(_))),
+        "a copy was left behind: {result:?}"
+    );
 }
 
 #[test]
 fn former_replicas_answers_do_not_count() {
     let (after, key) = joined();
     let mut script = Script::new(3);
-    let op = script.begin(&key, Level::All, OperationKind::Read);
+    let op = script.begin(&key, Level::All, OpKind::Read);
     let old = record(&key, b"old", 5);
     // Of two equal replies, only the first is retained in full.
     script.reply(2, found(), Some(&old));
     script.reply(1, found(), Some(&old));
-    script.view(after);
+    script.install(after);
     assert_eq!(script.last().to.len(), 3, "all are asked again");
     script.reply(2, found(), Some(&record(&key, b"unseen", 9)));
     script.reply(1, found(), Some(&old));

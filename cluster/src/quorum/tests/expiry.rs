@@ -9,25 +9,25 @@ use crate::mutation::{self, Mutation};
 
 /// Returns the key's record on each node: its version and whether it has a value.
 fn replica_versions(cluster: &Cluster, key: &[u8]) -> Vec<Option<(Version, bool)>> {
-    let of = |node: &kit::Node| {
+    let summarize = |node: &kit::Node| {
         let bytes = node.store.records.get(key)?;
         let record = mutation::access(bytes).unwrap();
         Some((record.version, record.value.is_some()))
     };
-    cluster.nodes.values().map(of).collect()
+    cluster.nodes.values().map(summarize).collect()
 }
 
 fn write(cluster: &mut Cluster, at: u16, ttl: Duration, level: Level) -> WallTime {
     let expires_at = cluster.wall() + ttl;
-    let work = OperationKind::Write(Draft::new(b"k", Some(b"1"), Some(expires_at)));
-    let op = cluster.begin(at, b"k", level, work);
+    let kind = OpKind::Write(Draft::new(b"k", Some(b"1"), Some(expires_at)));
+    let op = cluster.begin(at, b"k", level, kind);
     cluster.run_briefly();
     assert!(is_acknowledged(&cluster.results[&op]), "{:?}", cluster.results[&op]);
     expires_at
 }
 
 fn read(cluster: &mut Cluster, at: u16, level: Level) -> OpResult {
-    let op = cluster.begin(at, b"k", level, OperationKind::Read);
+    let op = cluster.begin(at, b"k", level, OpKind::Read);
     cluster.run_briefly();
     cluster.results[&op].clone()
 }
@@ -45,10 +45,10 @@ fn linearizable_expiry_holds_for_lagging_clocks() {
     let mut cluster = Cluster::new(3);
     cluster.ahead_ms.insert(NodeId(1), 300);
     write(&mut cluster, 2, Duration::from_secs(1), Level::Linearizable);
-    cluster.wait(Duration::from_millis(600));
+    cluster.advance(Duration::from_millis(600));
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
     assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "not by its clock either");
-    cluster.wait(Duration::from_millis(200));
+    cluster.advance(Duration::from_millis(200));
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
     assert_eq!(read(&mut cluster, 1, Level::Linearizable), OpResult::Value(None));
     for at in [2, 3, 1] {
@@ -62,7 +62,7 @@ fn weak_read_of_expired_key_writes_nothing() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 1, Duration::from_secs(1), Level::All);
     let before = replica_versions(&cluster, b"k");
-    cluster.wait(Duration::from_secs(2));
+    cluster.advance(Duration::from_secs(2));
     for level in [Level::One, Level::Quorum, Level::All] {
         assert_eq!(read(&mut cluster, 2, level), OpResult::Value(None), "{level:?}");
     }
@@ -77,9 +77,9 @@ fn wrong_clock_expires_no_key_linearizably() {
     cluster.down.insert(NodeId(2));
     let expires_at = write(&mut cluster, 3, Duration::from_secs(1_800), Level::Quorum);
     cluster.down.clear();
-    cluster.wait(Duration::from_millis(5));
+    cluster.advance(Duration::from_millis(5));
     assert_eq!(read(&mut cluster, 1, Level::One), text("1"));
-    cluster.begin(1, b"other", Level::All, OperationKind::Read);
+    cluster.begin(1, b"other", Level::All, OpKind::Read);
     cluster.run_briefly();
     cluster.ahead_ms.insert(NodeId(1), 3_600_000);
     // Node 2 has an older record than node 1, whose clock is an hour ahead.
@@ -87,12 +87,12 @@ fn wrong_clock_expires_no_key_linearizably() {
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
     cluster.down.clear();
     for level in [Level::Linearizable, Level::Quorum] {
-        let end = read(&mut cluster, 1, level);
-        assert_eq!(end, not_applied(Why::ClockAhead), "{level:?}");
+        let result = read(&mut cluster, 1, level);
+        assert_eq!(result, not_applied(OpError::ClockAhead), "{level:?}");
     }
     assert_eq!(read(&mut cluster, 3, Level::Linearizable), text("1"));
-    for copy in cluster.nodes.values().map(|it| &it.store.records[&b"k"[..]]) {
-        assert_eq!(mutation::access(copy).unwrap().expires_at, Some(expires_at));
+    for stored in cluster.nodes.values().map(|it| &it.store.records[&b"k"[..]]) {
+        assert_eq!(mutation::access(stored).unwrap().expires_at, Some(expires_at));
     }
 }
 
@@ -105,8 +105,8 @@ fn change_judges_expiry_by_the_proposer() {
         cluster.ahead_ms.insert(NodeId(3), ahead_ms);
         cluster.ahead_ms.insert(NodeId(1), -ahead_ms);
         write(&mut cluster, 2, Duration::from_secs(1), Level::All);
-        cluster.wait(Duration::from_millis(800));
-        let change = cluster.begin(2, b"k", Level::Linearizable, OperationKind::Change);
+        cluster.advance(Duration::from_millis(800));
+        let change = cluster.begin(2, b"k", Level::Linearizable, OpKind::Rmw);
         cluster.run_briefly();
         assert!(is_acknowledged(&cluster.results[&change]));
         assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("2"), "{ahead_ms} ms");
@@ -134,8 +134,8 @@ fn value_beats_absence_at_equal_versions() {
         // Simulate a replica with a very fast clock that has freed the value.
         free_value(&mut cluster.nodes.get_mut(&NodeId(freed)).unwrap().store);
         assert_eq!(read(&mut cluster, 1, level), text("1"), "freed at {freed}");
-        let copy = &cluster.nodes[&NodeId(freed)].store.records[&b"k"[..]];
-        assert_eq!(mutation::access(copy).unwrap().expires_at, Some(expires_at));
+        let stored = &cluster.nodes[&NodeId(freed)].store.records[&b"k"[..]];
+        assert_eq!(mutation::access(stored).unwrap().expires_at, Some(expires_at));
     }
 }
 
@@ -157,9 +157,9 @@ fn change_of_expired_key_deletes_it_everywhere() {
     let mut cluster = Cluster::new(3);
     cluster.ahead_ms.insert(NodeId(1), 300);
     write(&mut cluster, 2, Duration::from_secs(1), Level::All);
-    cluster.wait(Duration::from_millis(800));
+    cluster.advance(Duration::from_millis(800));
     cluster.computed = Some(Computed::Keep);
-    let change = cluster.begin(1, b"k", Level::Linearizable, OperationKind::Change);
+    let change = cluster.begin(1, b"k", Level::Linearizable, OpKind::Rmw);
     cluster.run_briefly();
     assert!(is_acknowledged(&cluster.results[&change]));
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), OpResult::Value(None));
@@ -169,17 +169,17 @@ fn change_of_expired_key_deletes_it_everywhere() {
 #[test]
 fn expired_values_are_freed_after_clocks_agree() {
     let mut cluster = Cluster::new(3);
-    let ended = |cluster: &Cluster, at: u16| {
+    let horizon = |cluster: &Cluster, at: u16| {
         let coordinator = &cluster.nodes[&NodeId(at)].coordinator;
-        coordinator.expired_until(cluster.now(NodeId(at)))
+        coordinator.expiry_horizon(cluster.now(NodeId(at)))
     };
     cluster.now = cluster.now + Duration::from_secs(60);
-    assert_eq!(ended(&cluster, 1), None, "no peer has been reachable for a long time");
+    assert_eq!(horizon(&cluster, 1), None, "no peer has been reachable for a long time");
     cluster.ahead_ms.insert(NodeId(3), 3_600_000);
     assert_eq!(read(&mut cluster, 1, Level::All), OpResult::Value(None));
     assert_eq!(read(&mut cluster, 3, Level::All), OpResult::Value(None));
-    assert_eq!(ended(&cluster, 3), None);
-    assert_eq!(ended(&cluster, 1), Some(cluster.wall() - CONFIG.drift_max));
+    assert_eq!(horizon(&cluster, 3), None);
+    assert_eq!(horizon(&cluster, 1), Some(cluster.wall() - CONFIG.drift_max));
 }
 
 /// A very slow clock does not return a value that has expired on most other clocks.
@@ -189,13 +189,13 @@ fn lagging_clock_shows_no_expired_value() {
     write(&mut cluster, 2, Duration::from_secs(60), Level::All);
     cluster.ahead_ms.insert(NodeId(1), -120_000);
     assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "not expired on any clock");
-    cluster.wait(Duration::from_millis(59_600));
+    cluster.advance(Duration::from_millis(59_600));
     // The key may have expired by a clock that is ahead within the allowed drift.
     for level in [Level::Quorum, Level::Linearizable] {
-        let end = read(&mut cluster, 1, level);
-        assert_eq!(end, not_applied(Why::ClockBehind), "{level:?}");
+        let result = read(&mut cluster, 1, level);
+        assert_eq!(result, not_applied(OpError::ClockBehind), "{level:?}");
     }
-    let change = cluster.begin(1, b"k", Level::Linearizable, OperationKind::Change);
+    let change = cluster.begin(1, b"k", Level::Linearizable, OpKind::Rmw);
     cluster.run_briefly();
     assert!(!is_acknowledged(&cluster.results[&change]), "it would resurrect the key");
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));

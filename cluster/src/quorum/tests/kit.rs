@@ -36,43 +36,47 @@ pub(super) struct Store {
     pub(super) promise_count: usize,
 }
 
-impl Records for Store {
-    fn latest<'a>(&'a mut self, _: Token, key: &'a [u8]) -> Result<Option<Mutation<'a>>, Unready> {
+impl RecordStore for Store {
+    fn latest<'a>(
+        &'a mut self,
+        _: Token,
+        key: &'a [u8],
+    ) -> Result<Option<Mutation<'a>>, RecordError> {
         if self.is_busy {
-            return Err(Unready::Busy);
+            return Err(RecordError::Busy);
         }
         Ok(self.records.get(key).map(|bytes| mutation::access(bytes).unwrap()))
     }
 
-    fn version(&mut self, _: Token, key: &[u8]) -> Result<Version, Unready> {
+    fn version(&mut self, _: Token, key: &[u8]) -> Result<Version, RecordError> {
         let record = self.records.get(key).map(|bytes| mutation::access(bytes).unwrap());
         Ok(record.map_or(Version::ZERO, |it| it.version))
     }
 
-    fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
-        let before = self.latest(token, mutation.key)?;
-        if mutation.version <= before.map_or(Version::ZERO, |it| it.version) {
+    fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError> {
+        let previous = self.latest(token, mutation.key)?;
+        if mutation.version <= previous.map_or(Version::ZERO, |it| it.version) {
             return Ok(Applied::Superseded);
         }
-        let replaced = before.is_some_and(|before| before.value.is_some());
+        let replaced = previous.is_some_and(|previous| previous.value.is_some());
         if self.is_full {
-            return Err(Unready::Refused(Reason::DiskFull));
+            return Err(RecordError::Refused(Reason::DiskFull));
         }
         self.records.insert(mutation.key.to_vec(), mutation::encode(mutation));
         Ok(Applied::Won { replaced })
     }
 
-    fn promise(&mut self, through: Version) -> Result<(), Unready> {
+    fn raise_promise_bound(&mut self, through: Version) -> Result<(), RecordError> {
         self.promise_count += 1;
         self.promised = self.promised.max(through);
         Ok(())
     }
 
-    fn promised(&self) -> Version {
+    fn promise_bound(&self) -> Version {
         self.promised
     }
 
-    fn floor(&self) -> Version {
+    fn flush_cutoff(&self) -> Version {
         self.floor
     }
 }
@@ -92,14 +96,14 @@ pub(super) enum OpResult {
 }
 
 /// A message in flight.
-pub(super) enum Sent {
+pub(super) enum Packet {
     PeerRequest(PeerRequest, Archive),
     Reply(Reply, Option<AlignedVec>),
 }
 
 pub(super) struct Cluster {
     pub(super) nodes: BTreeMap<NodeId, Node>,
-    pub(super) wire: VecDeque<(NodeId, NodeId, Sent)>,
+    pub(super) wire: VecDeque<(NodeId, NodeId, Packet)>,
     pub(super) down: BTreeSet<NodeId>,
     /// True while no replica accepts proposals.
     pub(super) is_frozen: bool,
@@ -122,7 +126,7 @@ impl Cluster {
         let node = |number| {
             let clock = HybridClock::new(NodeId(number), Timestamp::ZERO, CONFIG.drift_max);
             let mut coordinator = Coordinator::new(CONFIG, clock, u64::from(number));
-            let view = View { own: Some(NodeId(number)), ..view.clone() };
+            let view = View { local: Some(NodeId(number)), ..view.clone() };
             coordinator.on_view(Now::new(Instant::ZERO, WallTime::EPOCH), view);
             let replica = Replica::new(Version::ZERO);
             (NodeId(number), Node { coordinator, replica, store: Store::default(), log: vec![] })
@@ -164,12 +168,12 @@ impl Cluster {
         at: u16,
         key: &[u8],
         level: Level,
-        work: OperationKind,
+        kind: OpKind,
     ) -> (NodeId, OpId) {
         let at = NodeId(at);
         let now = self.now(at);
         let coordinator = &mut self.nodes.get_mut(&at).unwrap().coordinator;
-        let op = coordinator.begin(now, self.client, Slot::of(key).first(), key, level, work);
+        let op = coordinator.begin(now, self.client, Slot::for_key(key).first(), key, level, kind);
         self.keys.insert((at, op), key.to_vec());
         self.drain(at);
         (at, op)
@@ -185,43 +189,43 @@ impl Cluster {
             outputs.extend(std::iter::from_fn(|| node.coordinator.poll_output()));
             let Some(output) = outputs.pop_front() else { break };
             match output {
-                CoordinatorOutput::Send { to, ask, mutation, .. } => {
+                CoordinatorOutput::Send { to, request, mutation, .. } => {
                     for to in to {
-                        let sent = Sent::PeerRequest(ask, Rc::clone(&mutation));
-                        self.wire.push_back((at, to, sent));
+                        let packet = Packet::PeerRequest(request, Rc::clone(&mutation));
+                        self.wire.push_back((at, to, packet));
                     }
                 }
                 CoordinatorOutput::Record { op, record } => {
                     let value = record.and_then(|it| value(&it));
-                    let before = self.results.insert((at, op), OpResult::Value(value));
-                    assert_eq!(before, None, "an operation completes once");
+                    let previous = self.results.insert((at, op), OpResult::Value(value));
+                    assert_eq!(previous, None, "an operation completes once");
                 }
                 CoordinatorOutput::Compute { op, record, .. } => {
-                    let before = record.and_then(|it| value(&it)).unwrap_or_default();
-                    let number: u64 = String::from_utf8(before).unwrap().parse().unwrap_or(0);
+                    let previous = record.and_then(|it| value(&it)).unwrap_or_default();
+                    let number: u64 = String::from_utf8(previous).unwrap().parse().unwrap_or(0);
                     let value = Some((number + 1).to_string().into_bytes());
                     let put = Draft::new(&self.keys[&(at, op)], value.as_deref(), None);
                     let put = Computed::Put(put);
                     let computed = self.computed.clone().unwrap_or(put);
-                    node.coordinator.computed(now, op, computed);
+                    node.coordinator.on_computed(now, op, computed);
                 }
-                CoordinatorOutput::Log { sequence, mutation } => {
+                CoordinatorOutput::AppendLog { sequence, mutation } => {
                     node.log.push(mutation);
                     assert_eq!(node.log.len() as u64, sequence);
                 }
-                CoordinatorOutput::CatchUp { peer, from } => {
+                CoordinatorOutput::ReadLog { peer, from } => {
                     node.coordinator.on_log_read(now, peer, &read_log(&node.log, from));
                 }
                 CoordinatorOutput::Done { op, outcome } => {
-                    let before = self.results.insert((at, op), OpResult::Done(outcome));
-                    assert_eq!(before, None, "an operation completes once");
+                    let previous = self.results.insert((at, op), OpResult::Done(outcome));
+                    assert_eq!(previous, None, "an operation completes once");
                 }
             }
         }
     }
 
     pub(super) fn deliver_one(&mut self) -> bool {
-        let Some((from, to, sent)) = self.wire.pop_front() else { return false };
+        let Some((from, to, packet)) = self.wire.pop_front() else { return false };
         if self.down.contains(&from) || self.down.contains(&to) {
             return true;
         }
@@ -229,11 +233,11 @@ impl Cluster {
         let (now, remote) = (self.now(to), self.now(from).wall - backlog);
         let node = self.nodes.get_mut(&to).unwrap();
         if from != to {
-            node.coordinator.on_heard(now, from, remote);
+            node.coordinator.on_peer_clock(now, from, remote);
         }
-        let (ask, mutation) = match sent {
-            Sent::PeerRequest(ask, mutation) => (ask, mutation),
-            Sent::Reply(reply, record) => {
+        let (request, mutation) = match packet {
+            Packet::PeerRequest(request, mutation) => (request, mutation),
+            Packet::Reply(reply, record) => {
                 let record = record.as_ref().map(|bytes| mutation::access(bytes).unwrap());
                 node.coordinator.on_reply(now, from, reply, record.as_ref());
                 self.drain(to);
@@ -241,15 +245,15 @@ impl Cluster {
             }
         };
         let view = node.coordinator.view().unwrap().clone();
-        let is_frozen = self.is_frozen && ask.kind == Accept;
+        let is_frozen = self.is_frozen && request.kind == Accept;
         let replica_state = if is_frozen { ReplicaState::Frozen } else { ReplicaState::Serving };
         let context = replica_context(&view, replica_state, now.wall);
         let Node { coordinator, replica, store, .. } = node;
         let mutation = mutation::access(&mutation).unwrap();
         let (clock, token) = (coordinator.clock_mut(), view.placement.token(mutation.key));
-        let response = replica.handle(store, clock, &context, ask, token, &mutation).unwrap();
+        let response = replica.handle(store, clock, &context, request, token, &mutation).unwrap();
         if let Some(reply) = response.reply {
-            self.wire.push_back((to, from, Sent::Reply(reply, response.record)));
+            self.wire.push_back((to, from, Packet::Reply(reply, response.record)));
         }
         true
     }
@@ -265,13 +269,13 @@ impl Cluster {
         self.run_until(self.now + Duration::from_millis(70));
     }
 
-    pub(super) fn wait(&mut self, time: Duration) {
-        let until = self.now + time;
-        self.run_until(until);
-        self.now = until;
+    pub(super) fn advance(&mut self, time: Duration) {
+        let deadline = self.now + time;
+        self.run_until(deadline);
+        self.now = deadline;
     }
 
-    pub(super) fn run_until(&mut self, until: Instant) {
+    pub(super) fn run_until(&mut self, deadline: Instant) {
         for _ in 0..10_000 {
             let mut delivered = 0;
             while self.deliver_one() {
@@ -279,7 +283,7 @@ impl Cluster {
                 assert!(delivered < 100_000, "the messages never stop");
             }
             let next = self.nodes.values().filter_map(|it| it.coordinator.poll_timeout()).min();
-            let Some(next) = next.filter(|next| *next <= until) else { return };
+            let Some(next) = next.filter(|next| *next <= deadline) else { return };
             self.now = self.now.max(next);
             for number in self.nodes.keys().copied().collect::<Vec<_>>() {
                 let now = self.now(number);
@@ -303,19 +307,19 @@ impl Cluster {
         }
     }
 
-    pub(super) fn end(&mut self, op: (NodeId, OpId)) -> OpResult {
+    pub(super) fn finish(&mut self, op: (NodeId, OpId)) -> OpResult {
         self.run();
         self.results[&op].clone()
     }
 
     pub(super) fn read(&mut self, at: u16, key: &[u8], level: Level) -> OpResult {
-        let op = self.begin(at, key, level, OperationKind::Read);
-        self.end(op)
+        let op = self.begin(at, key, level, OpKind::Read);
+        self.finish(op)
     }
 
     pub(super) fn write(&mut self, at: u16, key: &[u8], value: &[u8], level: Level) -> OpResult {
         let op = self.begin(at, key, level, write_op(key, value));
-        self.end(op)
+        self.finish(op)
     }
 }
 
@@ -335,8 +339,8 @@ pub(super) fn value(archive: &AlignedVec) -> Option<Vec<u8>> {
     mutation::access(archive).unwrap().value.map(<[u8]>::to_vec)
 }
 
-pub(super) fn is_acknowledged(end: &OpResult) -> bool {
-    matches!(end, OpResult::Done(Outcome::Acknowledged { .. }))
+pub(super) fn is_acknowledged(result: &OpResult) -> bool {
+    matches!(result, OpResult::Done(Outcome::Acknowledged { .. }))
 }
 
 pub(super) fn text(value: &str) -> OpResult {

@@ -38,13 +38,13 @@ fn view_of(topology: Topology) -> View {
 }
 
 fn replica_context(view: &View, replica_state: ReplicaState, wall: WallTime) -> Context<'_> {
-    Context { view, replica_state, is_complete: &|_| false, wall, started: WallTime::EPOCH }
+    Context { view, replica_state, is_recovered: &|_| false, wall, started_at: WallTime::EPOCH }
 }
 
-fn write_op(key: &[u8], value: &[u8]) -> OperationKind {
-    OperationKind::Write(Draft::new(key, Some(value), None))
+fn write_op(key: &[u8], value: &[u8]) -> OpKind {
+    OpKind::Write(Draft::new(key, Some(value), None))
 }
 
-fn not_applied(error: Why) -> OpResult {
+fn not_applied(error: OpError) -> OpResult {
     OpResult::Done(Outcome::NotApplied(error))
 }

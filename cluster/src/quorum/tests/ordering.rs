@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::kit::{Cluster, Sent};
+use super::kit::{Cluster, Packet};
 use super::*;
 
 const KEY: &[u8] = b"k";
 
-fn set(value: &str) -> OperationKind {
+fn set(value: &str) -> OpKind {
     write_op(KEY, value.as_bytes())
 }
 
@@ -84,7 +84,7 @@ fn write_neither_loses_to_rounds_nor_starves() {
     for _ in 0..4 {
         let delayed = std::mem::take(&mut cluster.wire);
         cluster.now = cluster.now + Duration::from_millis(5);
-        cluster.begin(replicas[0], KEY, Level::Linearizable, OperationKind::Change);
+        cluster.begin(replicas[0], KEY, Level::Linearizable, OpKind::Rmw);
         while cluster.deliver_one() {}
         cluster.wire = delayed;
         (0..cluster.wire.len() * 2).for_each(|_| _ = cluster.deliver_one());
@@ -99,8 +99,8 @@ fn write_neither_loses_to_rounds_nor_starves() {
 #[test]
 fn pipeline_keeps_its_order_across_a_retry() {
     let (mut cluster, other) = after_write_with_fast_clock();
-    let mut begin = |work| cluster.begin(other, KEY, Level::Quorum, work);
-    let ops = [set("1"), OperationKind::Read, set("2"), OperationKind::Read].map(&mut begin);
+    let mut begin = |kind| cluster.begin(other, KEY, Level::Quorum, kind);
+    let ops = [set("1"), OpKind::Read, set("2"), OpKind::Read].map(&mut begin);
     cluster.run();
     assert_eq!([&cluster.results[&ops[1]], &cluster.results[&ops[3]]], [&text("1"), &text("2")]);
     assert_eq!(cluster.read(other, KEY, Level::All), text("2"));
@@ -114,7 +114,7 @@ fn retried_write_does_not_overtake_its_successor() {
     cluster.begin(other, KEY, Level::Quorum, set("1"));
     cluster.ahead_ms.insert(NodeId(other), 450);
     let second = cluster.begin(other, KEY, Level::Quorum, set("2"));
-    assert!(is_acknowledged(&cluster.end(second)));
+    assert!(is_acknowledged(&cluster.finish(second)));
     assert_eq!(cluster.read(other, KEY, Level::All), text("2"));
 }
 
@@ -124,7 +124,7 @@ fn other_clients_do_not_wait_for_a_write() {
     cluster.down.insert(NodeId(3));
     let write = cluster.begin(1, KEY, Level::All, set("1"));
     cluster.client = ClientId(1);
-    let read = cluster.begin(1, KEY, Level::Quorum, OperationKind::Read);
+    let read = cluster.begin(1, KEY, Level::Quorum, OpKind::Read);
     cluster.run_briefly();
     assert!(cluster.results.contains_key(&read) && !cluster.results.contains_key(&write));
 }
@@ -133,7 +133,7 @@ fn other_clients_do_not_wait_for_a_write() {
 fn write_refused_by_all_is_never_applied() {
     let mut cluster = Cluster::new(3);
     cluster.nodes.values_mut().for_each(|node| node.store.is_full = true);
-    let refused = not_applied(Why::Refused(Reason::DiskFull));
+    let refused = not_applied(OpError::Refused(Reason::DiskFull));
     assert_eq!(cluster.write(1, KEY, b"v", Level::Quorum), refused);
     cluster.nodes.values_mut().for_each(|node| node.store.is_full = false);
     cluster.run();
@@ -146,7 +146,7 @@ fn delete_nothing(cluster: &mut Cluster) -> usize {
     cluster.now = cluster.now + Duration::from_millis(1);
     cluster.computed = Some(Computed::KeepDeleted);
     let at = replicas(cluster)[0];
-    let delete = cluster.begin(at, KEY, Level::Linearizable, OperationKind::Change);
+    let delete = cluster.begin(at, KEY, Level::Linearizable, OpKind::Rmw);
     cluster.run_briefly();
     assert!(is_acknowledged(&cluster.results[&delete]));
     cluster.nodes.values().map(|node| node.store.records.len()).sum()
@@ -183,10 +183,10 @@ fn deletion_covers_a_write_on_a_minority() {
 #[test]
 fn unconfirmed_write_is_not_replayed() {
     let (mut cluster, other) = after_write_with_fast_clock();
-    cluster.wait(Duration::from_secs(1));
+    cluster.advance(Duration::from_secs(1));
     cluster.nodes.values_mut().for_each(|node| node.store.records.clear());
     let write = cluster.begin(other, KEY, Level::Quorum, set("token"));
-    cluster.wire.retain(|(.., sent)| !matches!(sent, Sent::PeerRequest(..)));
-    assert!(matches!(cluster.end(write), OpResult::Done(Outcome::Unknown(_))));
+    cluster.wire.retain(|(.., sent)| !matches!(sent, Packet::PeerRequest(..)));
+    assert!(matches!(cluster.finish(write), OpResult::Done(Outcome::Unknown(_))));
     assert_eq!(cluster.read(other, KEY, Level::All), OpResult::Value(None));
 }

@@ -15,9 +15,9 @@ fn write(script: &mut Script, level: Level) -> OpId {
 }
 
 /// Returns a script in which the third replica has missed a write because it was unreachable.
-fn missed_by_the_third() -> Script {
+fn with_lagging_replica() -> Script {
     let mut script = Script::new(3);
-    script.reach(&[1, 2]);
+    script.set_reachable(&[1, 2]);
     write(&mut script, Level::Quorum);
     assert_eq!(script.last().to, [NodeId(1), NodeId(2)]);
     script.reply_majority(WRITTEN, None);
@@ -30,14 +30,14 @@ fn answer_counts_after_its_replica_is_lost() {
     let mut script = Script::new(3);
     let op = write(&mut script, Level::All);
     script.reply(1, WRITTEN, None);
-    script.lose(1);
+    script.disconnect(1);
     script.reply(2, WRITTEN, None);
     script.reply(3, WRITTEN, None);
     assert!(is_acknowledged(&script.results[&op]));
 
-    let op = script.begin(b"k", Level::All, OperationKind::Read);
+    let op = script.begin(b"k", Level::All, OpKind::Read);
     script.reply(1, found(), Some(&record(b"k", b"v", 5)));
-    script.lose(1);
+    script.disconnect(1);
     script.reply(2, found(), None);
     script.reply(3, found(), None);
     assert_eq!(script.results[&op], text("v"));
@@ -47,20 +47,20 @@ fn answer_counts_after_its_replica_is_lost() {
 #[test]
 fn lost_replica_is_not_waited_for() {
     let mut script = Script::new(3);
-    let why = Why::TooFew { reachable: 2, needed: 3 };
+    let error = OpError::TooFew { reachable: 2, needed: 3 };
     let op = write(&mut script, Level::All);
-    script.lose(2);
-    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(why)), "possibly applied");
+    script.disconnect(2);
+    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(error)), "possibly applied");
 
-    let op = script.begin(b"k", Level::All, OperationKind::Read);
-    script.lose(2);
-    assert_eq!(script.results[&op], not_applied(why));
+    let op = script.begin(b"k", Level::All, OpKind::Read);
+    script.disconnect(2);
+    assert_eq!(script.results[&op], not_applied(error));
 
-    let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
-    script.lose(2);
+    let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
+    script.disconnect(2);
     assert!(!script.results.contains_key(&op));
-    script.lose(3);
-    assert_eq!(script.results[&op], not_applied(Why::TooFew { reachable: 1, needed: 2 }));
+    script.disconnect(3);
+    assert_eq!(script.results[&op], not_applied(OpError::TooFew { reachable: 1, needed: 2 }));
 }
 
 /// Seed 0x55d4ab3 spent most of its time on retries, because each rejection scheduled its own.
@@ -68,25 +68,25 @@ fn lost_replica_is_not_waited_for() {
 fn busy_replicas_are_asked_again_together() {
     for level in [Level::All, Level::Linearizable] {
         let mut script = Script::new(3);
-        script.begin(b"k", level, OperationKind::Read);
+        script.begin(b"k", level, OpKind::Read);
         script.refuse(3, Reason::Epoch);
         // The replica keeps its rejected status while it is unreachable.
-        script.reach(&[1, 2]);
+        script.set_reachable(&[1, 2]);
         for _ in 0..50 {
             script.refuse(1, Reason::Epoch);
             script.run_for(Duration::from_millis(1));
             script.refuse(2, Reason::Epoch);
             script.run_for(Duration::from_millis(9));
         }
-        assert!(script.asked.len() <= 52, "{level:?}: {} requests", script.asked.len());
+        assert!(script.sent.len() <= 52, "{level:?}: {} requests", script.sent.len());
     }
 }
 
 #[test]
 fn round_succeeds_with_bare_majority() {
     let mut script = Script::new(3);
-    script.reach(&[1, 2]);
-    let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
+    script.set_reachable(&[1, 2]);
+    let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     script.assert_sent(Prepare, &[1, 2]);
     script.reply_majority(promised(), None);
     script.reply_majority(ReplyKind::Accepted, None);
@@ -96,29 +96,29 @@ fn round_succeeds_with_bare_majority() {
 /// Catch-up starts only once the peer is reachable.
 #[test]
 fn catch_up_waits_until_peer_is_reachable() {
-    let mut script = missed_by_the_third();
-    let asked = script.asked.len();
+    let mut script = with_lagging_replica();
+    let sent_count = script.sent.len();
     script.run_for(Duration::from_secs(5));
-    assert_eq!(script.asked.len(), asked);
-    script.reach(&[1, 2, 3]);
+    assert_eq!(script.sent.len(), sent_count);
+    script.set_reachable(&[1, 2, 3]);
     script.assert_sent(Repair, &[3]);
     assert_eq!(script.last().record().value, Some(&b"v"[..]));
     script.reply(3, WRITTEN, None);
-    assert_eq!((script.lag(3), script.coordinator.stats().caught_up), (None, 1));
+    assert_eq!((script.lag(3), script.coordinator.stats().hints_sent), (None, 1));
 }
 
 /// Catch-up continues if another node is lost, and pauses if its own peer is lost.
 #[test]
 fn catch_up_pauses_only_for_its_peer() {
-    let mut script = missed_by_the_third();
-    script.reach(&[1, 2, 3]);
-    script.lose(2);
+    let mut script = with_lagging_replica();
+    script.set_reachable(&[1, 2, 3]);
+    script.disconnect(2);
     script.reply(3, WRITTEN, None);
     assert_eq!(script.lag(3), None);
 
-    let mut script = missed_by_the_third();
-    script.reach(&[1, 2, 3]);
-    script.lose(3);
+    let mut script = with_lagging_replica();
+    script.set_reachable(&[1, 2, 3]);
+    script.disconnect(3);
     script.reply(3, WRITTEN, None);
     assert_eq!(script.lag(3), Some(1), "it was abandoned");
     script.run_until_sent(Repair);
@@ -131,8 +131,8 @@ fn catch_up_pauses_only_for_its_peer() {
 /// A catch-up write that is not confirmed in time is resent.
 #[test]
 fn unconfirmed_catch_up_write_is_resent() {
-    let mut script = missed_by_the_third();
-    script.reach(&[1, 2, 3]);
+    let mut script = with_lagging_replica();
+    script.set_reachable(&[1, 2, 3]);
     let first = script.last().id;
     script.run_for(CONFIG.request_timeout - Duration::from_millis(1));
     assert_eq!(script.last().id, first);
@@ -146,29 +146,29 @@ fn unconfirmed_catch_up_write_is_resent() {
 #[test]
 fn only_unready_replicas_are_asked_again() {
     let mut script = Script::new(3);
-    let alone = script.begin(b"k", Level::One, OperationKind::Read);
+    let local_read = script.begin(b"k", Level::One, OpKind::Read);
     assert_eq!(script.last().to, [NodeId(1)], "its own replica is enough");
     script.refuse(1, Reason::Epoch);
     script.run_until_sent(Read);
     assert_eq!(script.last().to, [NodeId(1)]);
     script.reply(1, found(), Some(&record(b"k", b"v", 5)));
-    assert_eq!(script.results[&alone], text("v"));
+    assert_eq!(script.results[&local_read], text("v"));
 
-    let most = script.begin(b"k", Level::Quorum, OperationKind::Read);
+    let quorum_read = script.begin(b"k", Level::Quorum, OpKind::Read);
     script.refuse(3, Reason::Epoch);
     script.run_until_sent(Read);
     assert_eq!(script.last().to, [NodeId(3)]);
     script.reply(3, found(), Some(&record(b"k", b"v", 5)));
     script.reply(2, found(), None);
-    assert_eq!(script.results[&most], text("v"));
+    assert_eq!(script.results[&quorum_read], text("v"));
 
-    let kept = write(&mut script, Level::Quorum);
+    let write_id = write(&mut script, Level::Quorum);
     script.refuse(2, Reason::Frozen);
     script.run_until_sent(Write);
     assert_eq!(script.last().to, [NodeId(2)]);
     script.reply(2, WRITTEN, None);
     script.reply(1, WRITTEN, None);
-    assert!(is_acknowledged(&script.results[&kept]));
+    assert!(is_acknowledged(&script.results[&write_id]));
 }
 
 /// A preempted write is retried with a higher version.
@@ -185,7 +185,7 @@ fn preempted_write_is_retried_above() {
     let version = retry.record().version;
     assert!(version > by);
     for replica in [1, 2] {
-        script.answer(replica, first, WRITTEN, None);
+        script.reply_to(replica, first, WRITTEN, None);
     }
     assert!(!script.results.contains_key(&op), "stale replies do not count");
     script.reply_majority(WRITTEN, None);
@@ -198,12 +198,12 @@ fn preempted_write_is_retried_above() {
 #[test]
 fn flush_voids_earlier_promises() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Linearizable, OperationKind::Change);
+    script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     script.reply(1, promised(), None);
     let before = script.last().id;
     let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
-    let cleared = topology(3, 3).after(&Change::Clear(at.0, 2));
-    script.view(cleared.unwrap().unwrap());
+    let cleared = topology(3, 3).apply(&Change::Flush(at.0, 2));
+    script.install(cleared.unwrap().unwrap());
     assert_ne!(script.last().id, before);
     assert_eq!(script.last().kind, Prepare);
     assert!(script.last().record().version.timestamp > at, "the ballot exceeds the cutoff");
@@ -214,25 +214,25 @@ fn flush_voids_earlier_promises() {
 fn flush_voids_possibly_accepted_values() {
     for is_accepted in [true, false] {
         let mut script = Script::new(3);
-        let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
+        let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
         script.reply_majority(promised(), None);
         if is_accepted {
             assert_eq!(script.last().kind, Accept);
             script.reply(1, ReplyKind::Accepted, None);
         } else {
-            (1..=3).for_each(|replica| script.preempted(replica));
+            (1..=3).for_each(|replica| script.preempt(replica));
         }
         let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
-        let cleared = topology(3, 3).after(&Change::Clear(at.0, 2));
-        script.view(cleared.unwrap().unwrap());
-        let unknown = OpResult::Done(Outcome::Unknown(Why::Contended));
+        let cleared = topology(3, 3).apply(&Change::Flush(at.0, 2));
+        script.install(cleared.unwrap().unwrap());
+        let unknown = OpResult::Done(Outcome::Unknown(OpError::Contended));
         assert_eq!(script.results.get(&op), is_accepted.then_some(&unknown));
     }
 }
 
 /// Starts a linearizable read that must propose a record because only one replica has it.
 fn read_that_proposes(script: &mut Script) -> OpId {
-    let op = script.begin(b"k", Level::Linearizable, OperationKind::Read);
+    let op = script.begin(b"k", Level::Linearizable, OpKind::Read);
     let newer = record(b"k", b"x", 5);
     for kind in [found(), promised()] {
         script.reply(1, kind, None);
@@ -248,23 +248,23 @@ fn failed_read_is_never_unknown() {
     let mut script = Script::new(3);
     let op = read_that_proposes(&mut script);
     script.run_for(CONFIG.request_timeout);
-    assert_eq!(script.results[&op], not_applied(Why::TimedOut { answered: 0, needed: 2 }));
+    assert_eq!(script.results[&op], not_applied(OpError::TimedOut { answered: 0, needed: 2 }));
 
     let mut script = Script::new(3);
     let op = read_that_proposes(&mut script);
-    script.preempted(1);
-    script.preempted(2);
+    script.preempt(1);
+    script.preempt(2);
     script.reply(3, ReplyKind::Accepted, None);
     script.run_until_sent(Prepare);
     let other = record(b"k", b"y", 70_000_000_000);
     script.reply_majority(promised(), Some(&other));
-    assert_eq!(script.results[&op], not_applied(Why::Contended));
+    assert_eq!(script.results[&op], not_applied(OpError::Contended));
 }
 
 #[test]
 fn change_deferred_by_all_is_not_applied() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
+    let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     script.reply_majority(promised(), None);
     assert_eq!(script.last().kind, Accept);
     // The next retry comes after the deadline.
@@ -273,30 +273,30 @@ fn change_deferred_by_all_is_not_applied() {
         script.refuse(replica, Reason::Frozen);
     }
     script.run_for(Duration::from_millis(5));
-    assert_eq!(script.results[&op], not_applied(Why::Refused(Reason::Frozen)));
+    assert_eq!(script.results[&op], not_applied(OpError::Refused(Reason::Frozen)));
 }
 
 /// A read-modify-write that times out after it was proposed has an unknown outcome.
 #[test]
 fn sent_change_times_out_as_unknown() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
+    let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     script.reply_majority(promised(), None);
     script.reply(2, ReplyKind::Accepted, None);
     script.run_for(CONFIG.request_timeout);
-    let why = Why::TimedOut { answered: 1, needed: 2 };
-    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(why)));
+    let error = OpError::TimedOut { answered: 1, needed: 2 };
+    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(error)));
 }
 
 /// A repeatedly preempted round backs off exponentially, up to a limit.
 #[test]
 fn preempted_round_backs_off_up_to_bound() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Linearizable, OperationKind::Change);
+    script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     let mut pauses = Vec::new();
     for _ in 0..12 {
         for replica in 1..=3 {
-            script.preempted(replica);
+            script.preempt(replica);
         }
         let before = script.now;
         script.run_until_sent(Prepare);
@@ -317,7 +317,7 @@ fn reconnected_replica_is_asked_for_pending_work() {
         cluster.write(1, b"k", b"v", level);
         cluster.set_down(2, true);
         cluster.down.insert(NodeId(3));
-        let read = cluster.begin(1, b"k", level, OperationKind::Read);
+        let read = cluster.begin(1, b"k", level, OpKind::Read);
         let write = write_op(b"other", b"w");
         let write = cluster.begin(1, b"other", level, write);
         cluster.run_briefly();

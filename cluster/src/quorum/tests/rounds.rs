@@ -1,21 +1,21 @@
 //! The outcome reported for a read-modify-write stays valid however often its round is retried.
 
-use super::script::{Script, promised, proposed, record};
+use super::script::{Script, decode, promised, record};
 use super::*;
 use crate::model::{Timestamp, Version};
 use crate::mutation::Mutation;
 
 /// Starts two appends that share a round. The first has the earlier deadline.
 fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
-    let before = script.begin(b"k", Level::Linearizable, OperationKind::Read);
+    let before = script.begin(b"k", Level::Linearizable, OpKind::Read);
     // The replicas disagree on the first read, so it starts a round and the two appends queue
     // behind it.
     script.reply(1, script::found(), None);
     script.reply(2, script::found(), Some(&record(b"k", b"x", 5)));
     assert_eq!(script.last().kind, Prepare);
-    let early = script.begin(b"k", Level::Linearizable, OperationKind::Change);
+    let early = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     script.run_for(CONFIG.request_timeout / 2);
-    let late = script.begin(b"k", Level::Linearizable, OperationKind::Change);
+    let late = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     script.reply_majority(promised(), Some(&record(b"k", b"x", 5)));
     script.reply_majority(ReplyKind::Accepted, None);
     assert!(script.results.contains_key(&before));
@@ -34,9 +34,9 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     script.reply_majority(promised(), Some(&base));
     let first = script.last().mutation.clone();
     let both = letters(&script);
-    assert_eq!(proposed(&first).value, Some(&both[..]));
-    script.preempted(1);
-    script.preempted(2);
+    assert_eq!(decode(&first).value, Some(&both[..]));
+    script.preempt(1);
+    script.preempt(2);
     script.reply(3, ReplyKind::Accepted, None);
     // The first operation's deadline passes.
     script.now = script.now + CONFIG.request_timeout / 2;
@@ -47,21 +47,21 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     script.reply_majority(promised(), Some(&base));
     assert_eq!(script.last().kind, Accept);
     let second = script.last().mutation.clone();
-    assert_eq!(proposed(&second).value, Some(&both[..]), "the same again");
-    assert!(proposed(&second).version > proposed(&first).version);
-    (1..=3).for_each(|replica| script.preempted(replica));
+    assert_eq!(decode(&second).value, Some(&both[..]), "the same again");
+    assert!(decode(&second).version > decode(&first).version);
+    (1..=3).for_each(|replica| script.preempt(replica));
     // The third majority finds the first attempt.
     script.run_until_sent(Prepare);
     script.reply(1, promised(), Some(&base));
-    script.reply(3, promised(), Some(&proposed(&first)));
+    script.reply(3, promised(), Some(&decode(&first)));
     let third = script.last().mutation.clone();
-    assert_eq!(proposed(&third).value, Some(&both[..]));
+    assert_eq!(decode(&third).value, Some(&both[..]));
     script.reply(1, ReplyKind::Accepted, None);
     script.reply(3, ReplyKind::Accepted, None);
     assert!(is_acknowledged(&script.results[&late]));
     assert_eq!(letters(&script), both, "the reply matches the stored state");
     let stats = script.coordinator.stats();
-    assert_eq!((stats.long_reads, stats.rounds, stats.changes, stats.retries), (1, 2, 2, 2));
+    assert_eq!((stats.slow_reads, stats.rounds, stats.round_ops, stats.retries), (1, 2, 2, 2));
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn unapplied_change_is_in_no_later_try() {
     let mut script = Script::new(3);
     let (early, late) = two_in_a_round(&mut script);
     // No replica promises before the first operation's deadline.
-    (1..=3).for_each(|replica| script.preempted(replica));
+    (1..=3).for_each(|replica| script.preempt(replica));
     script.now = script.now + CONFIG.request_timeout / 2;
     script.run_until_sent(Prepare);
     let result = &script.results[&early];
@@ -83,7 +83,7 @@ fn unapplied_change_is_in_no_later_try() {
 }
 
 /// Makes two replicas without a record promise and accept.
-fn agree(script: &mut Script) {
+fn promise_and_accept(script: &mut Script) {
     for kind in [promised(), ReplyKind::Accepted] {
         script.reply_majority(kind, None);
     }
@@ -94,17 +94,16 @@ fn agree(script: &mut Script) {
 #[test]
 fn results_of_one_round_have_rising_versions() {
     let mut script = Script::new(3);
-    let between = script.begin(b"k", Level::Linearizable, OperationKind::Read);
-    let [before, first] =
-        [(); 2].map(|()| script.begin(b"k", Level::Linearizable, OperationKind::Change));
+    let between = script.begin(b"k", Level::Linearizable, OpKind::Read);
+    let [before, first] = [(); 2].map(|()| script.begin(b"k", Level::Linearizable, OpKind::Rmw));
     // The replicas disagree on the read, so it joins the operations queued for the next round.
-    script.asked.swap(0, 1);
+    script.sent.swap(0, 1);
     script.reply(1, script::found(), None);
     script.reply(2, script::found(), Some(&record(b"k", b"x", 5)));
-    script.asked.swap(0, 1);
-    let second = script.begin(b"k", Level::Linearizable, OperationKind::Change);
-    agree(&mut script);
-    agree(&mut script);
+    script.sent.swap(0, 1);
+    let second = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
+    promise_and_accept(&mut script);
+    promise_and_accept(&mut script);
     let written = |op| match script.results[&op] {
         OpResult::Done(Outcome::Acknowledged { version, .. }) => version,
         ref end => panic!("{end:?}"),
@@ -113,7 +112,7 @@ fn results_of_one_round_have_rising_versions() {
     assert!(written(before) < written(first));
     assert!(written(first) < written(second));
     assert_eq!(written(second), script.last().record().version);
-    assert_eq!(proposed(&script.records[&between]).version, written(first));
+    assert_eq!(decode(&script.records[&between]).version, written(first));
 }
 
 /// Another node's record lies among the versions that the round reserved for its results.

@@ -28,7 +28,7 @@ pub(super) struct SentRequest {
 
 impl SentRequest {
     pub(super) fn record(&self) -> Mutation<'_> {
-        proposed(&self.mutation)
+        decode(&self.mutation)
     }
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Script {
     pub(super) coordinator: Coordinator,
     pub(super) now: Instant,
     /// All requests, oldest first.
-    pub(super) asked: Vec<SentRequest>,
+    pub(super) sent: Vec<SentRequest>,
     pub(super) results: BTreeMap<OpId, OpResult>,
     /// The last value that the driver computed for each read-modify-write.
     pub(super) computed_values: BTreeMap<OpId, Vec<u8>>,
@@ -45,8 +45,8 @@ pub(super) struct Script {
     pub(super) logged: Vec<Archive>,
     /// Pending clock requests, as node and request ID. They are answered immediately unless
     /// `holds_clock_queries` is set.
-    pub(super) clocks_asked: Vec<(NodeId, u64)>,
-    pub(super) clocks_are_silent: bool,
+    pub(super) clock_queries: Vec<(NodeId, u64)>,
+    pub(super) holds_clock_queries: bool,
     /// The key of each operation, and its letter.
     letters: BTreeMap<OpId, (Vec<u8>, &'static str)>,
 }
@@ -56,43 +56,43 @@ impl Script {
     /// requests.
     pub(super) fn new(members: u16) -> Self {
         let mut script = Self::empty();
-        script.view(topology(members, 3));
+        script.install(topology(members, 3));
         script
     }
 
     /// Like [`Script::new`], for a node that has used versions up to `past`.
-    pub(super) fn of_past(members: u16, past: Timestamp) -> Self {
+    pub(super) fn restarted(members: u16, past: Timestamp) -> Self {
         let mut script = Self::empty();
-        script.coordinator.clock_mut().pass(past);
-        script.view(topology(members, 3));
+        script.coordinator.clock_mut().advance_past(past);
+        script.install(topology(members, 3));
         script
     }
 
     pub(super) fn empty() -> Self {
-        Self::with(CONFIG)
+        Self::with_config(CONFIG)
     }
 
-    pub(super) fn with(config: Config) -> Self {
+    pub(super) fn with_config(config: Config) -> Self {
         let clock = HybridClock::new(NodeId(1), Timestamp::ZERO, CONFIG.drift_max);
         Self {
             coordinator: Coordinator::new(config, clock, 1),
             now: Instant::ZERO,
-            asked: Vec::new(),
+            sent: Vec::new(),
             results: BTreeMap::new(),
             computed_values: BTreeMap::new(),
             records: BTreeMap::new(),
             logged: Vec::new(),
-            clocks_asked: Vec::new(),
-            clocks_are_silent: false,
+            clock_queries: Vec::new(),
+            holds_clock_queries: false,
             letters: BTreeMap::new(),
         }
     }
 
     /// Like [`Script::new`], with members that do not reply to clock requests.
-    pub(super) fn of_silent_clocks(members: u16) -> Self {
+    pub(super) fn without_clock_replies(members: u16) -> Self {
         let mut script = Self::empty();
-        script.clocks_are_silent = true;
-        script.view(topology(members, 3));
+        script.holds_clock_queries = true;
+        script.install(topology(members, 3));
         script
     }
 
@@ -101,13 +101,13 @@ impl Script {
         Now::new(self.now, wall)
     }
 
-    pub(super) fn view(&mut self, topology: Topology) {
+    pub(super) fn install(&mut self, topology: Topology) {
         self.coordinator.on_view(self.now(), view_of(topology));
         self.drain();
     }
 
     /// Makes only these nodes reachable.
-    pub(super) fn reach(&mut self, numbers: &[u16]) {
+    pub(super) fn set_reachable(&mut self, numbers: &[u16]) {
         let mut view = View::clone(self.coordinator.view().unwrap());
         view.reachable = numbers.iter().map(|number| NodeId(*number)).collect();
         self.coordinator.on_view(self.now(), view);
@@ -115,23 +115,18 @@ impl Script {
     }
 
     /// Fails the outstanding requests to a node, without changing the view.
-    pub(super) fn lose(&mut self, number: u16) {
+    pub(super) fn disconnect(&mut self, number: u16) {
         self.coordinator.on_lost(self.now(), NodeId(number));
         self.drain();
     }
 
-    pub(super) fn begin(&mut self, key: &[u8], level: Level, work: OperationKind) -> OpId {
-        self.begin_at(self.now(), key, level, work)
+    pub(super) fn begin(&mut self, key: &[u8], level: Level, kind: OpKind) -> OpId {
+        self.begin_at(self.now(), key, level, kind)
     }
 
-    pub(super) fn begin_at(
-        &mut self,
-        now: Now,
-        key: &[u8],
-        level: Level,
-        work: OperationKind,
-    ) -> OpId {
-        let op = self.coordinator.begin(now, ClientId(0), Slot::of(key).first(), key, level, work);
+    pub(super) fn begin_at(&mut self, now: Now, key: &[u8], level: Level, kind: OpKind) -> OpId {
+        let op =
+            self.coordinator.begin(now, ClientId(0), Slot::for_key(key).first(), key, level, kind);
         let letter = LETTERS[self.letters.len() % LETTERS.len()];
         self.letters.insert(op, (key.to_vec(), letter));
         self.drain();
@@ -146,12 +141,14 @@ impl Script {
             outputs.extend(std::iter::from_fn(|| self.coordinator.poll_output()));
             let Some(output) = outputs.pop_front() else { break };
             match output {
-                CoordinatorOutput::Send { to, ask, .. } if ask.kind == PeerRequestKind::Clock => {
-                    self.clocks_asked.extend(to.iter().map(|node| (*node, ask.request)));
+                CoordinatorOutput::Send { to, request, .. }
+                    if request.kind == PeerRequestKind::Clock =>
+                {
+                    self.clock_queries.extend(to.iter().map(|node| (*node, request.id)));
                 }
-                CoordinatorOutput::Send { to, ask, mutation, .. } => {
-                    let PeerRequest { request, kind, .. } = ask;
-                    self.asked.push(SentRequest { to: to.to_vec(), id: request, kind, mutation });
+                CoordinatorOutput::Send { to, request, mutation, .. } => {
+                    let PeerRequest { id, kind, .. } = request;
+                    self.sent.push(SentRequest { to: to.to_vec(), id, kind, mutation });
                 }
                 CoordinatorOutput::Record { op, record } => {
                     self.records.extend(record.clone().map(|record| (op, record)));
@@ -163,10 +160,10 @@ impl Script {
                     bytes.extend_from_slice(letter.as_bytes());
                     self.computed_values.insert(op, bytes.clone());
                     let computed = Computed::Put(Draft::new(key, Some(&bytes), None));
-                    self.coordinator.computed(now, op, computed);
+                    self.coordinator.on_computed(now, op, computed);
                 }
-                CoordinatorOutput::Log { mutation, .. } => self.logged.push(mutation),
-                CoordinatorOutput::CatchUp { peer, from } => {
+                CoordinatorOutput::AppendLog { mutation, .. } => self.logged.push(mutation),
+                CoordinatorOutput::ReadLog { peer, from } => {
                     self.coordinator.on_log_read(now, peer, &read_log(&self.logged, from));
                 }
                 CoordinatorOutput::Done { op, outcome } => {
@@ -174,20 +171,20 @@ impl Script {
                 }
             }
         }
-        if !self.clocks_are_silent {
-            for (node, request) in std::mem::take(&mut self.clocks_asked) {
-                self.reply_clock(node, request, now.wall);
+        if !self.holds_clock_queries {
+            for (node, id) in std::mem::take(&mut self.clock_queries) {
+                self.reply_clock(node, id, now.wall);
             }
         }
     }
 
-    pub(super) fn reply_clock(&mut self, node: NodeId, request: u64, wall: WallTime) {
-        self.coordinator.on_heard(self.now(), node, wall);
-        self.answer(node.0, request, ReplyKind::Clock, None);
+    pub(super) fn reply_clock(&mut self, node: NodeId, id: u64, wall: WallTime) {
+        self.coordinator.on_peer_clock(self.now(), node, wall);
+        self.reply_to(node.0, id, ReplyKind::Clock, None);
     }
 
     pub(super) fn last(&self) -> &SentRequest {
-        self.asked.last().unwrap()
+        self.sent.last().unwrap()
     }
 
     /// Checks the kind and the receivers of the latest request.
@@ -199,24 +196,24 @@ impl Script {
 
     /// Returns the first sync log entry that a peer has missed.
     pub(super) fn lag(&self, peer: u16) -> Option<u64> {
-        self.coordinator.lags().find(|(node, _)| node.0 == peer).map(|(_, lag)| lag.from)
+        self.coordinator.lags().find(|(node, _)| node.0 == peer).map(|(_, lag)| lag.first_missed)
     }
 
     /// Replies to a request on behalf of a node.
-    pub(super) fn answer(
+    pub(super) fn reply_to(
         &mut self,
         from: u16,
-        request: u64,
+        id: u64,
         kind: ReplyKind,
         record: Option<&Mutation<'_>>,
     ) {
-        self.coordinator.on_reply(self.now(), NodeId(from), Reply::new(request, kind), record);
+        self.coordinator.on_reply(self.now(), NodeId(from), Reply::new(id, kind), record);
         self.drain();
     }
 
     /// Replies to the latest request on behalf of a node.
     pub(super) fn reply(&mut self, from: u16, kind: ReplyKind, record: Option<&Mutation<'_>>) {
-        self.answer(from, self.last().id, kind, record);
+        self.reply_to(from, self.last().id, kind, record);
     }
 
     /// Sends the same reply to the latest request from nodes 1 and 2.
@@ -225,7 +222,7 @@ impl Script {
     }
 
     /// Preempts the latest attempt with a higher promise.
-    pub(super) fn preempted(&mut self, from: u16) {
+    pub(super) fn preempt(&mut self, from: u16) {
         let by = self.last().record().version;
         self.reply(from, ReplyKind::Preempted { by: by.into() }, None);
     }
@@ -242,9 +239,9 @@ impl Script {
 
     /// Runs timers until the coordinator sends a request of this kind.
     pub(super) fn run_until_sent(&mut self, kind: PeerRequestKind) {
-        let before = self.asked.len();
+        let before = self.sent.len();
         let mut ticks = 0;
-        while !self.asked[before..].iter().any(|sent| sent.kind == kind) {
+        while !self.sent[before..].iter().any(|sent| sent.kind == kind) {
             ticks += 1;
             assert!(ticks < TICKS_MAX, "no {kind:?} request was sent");
             self.tick(self.coordinator.poll_timeout().expect("an operation is in flight"));
@@ -252,14 +249,14 @@ impl Script {
     }
 
     pub(super) fn run_for(&mut self, time: std::time::Duration) {
-        let until = self.now + time;
+        let deadline = self.now + time;
         let mut ticks = 0;
-        while let Some(at) = self.coordinator.poll_timeout().filter(|at| *at <= until) {
+        while let Some(at) = self.coordinator.poll_timeout().filter(|at| *at <= deadline) {
             ticks += 1;
             assert!(ticks < TICKS_MAX, "a timeout stays due after it was handled");
             self.tick(at);
         }
-        self.now = until;
+        self.now = deadline;
     }
 }
 
@@ -277,6 +274,6 @@ pub(super) fn record<'a>(key: &'a [u8], value: &'a [u8], version: u64) -> Mutati
     Mutation::new(key, Some(value), version)
 }
 
-pub(super) fn proposed(archive: &Archive) -> Mutation<'_> {
+pub(super) fn decode(archive: &Archive) -> Mutation<'_> {
     mutation::access(archive).unwrap()
 }

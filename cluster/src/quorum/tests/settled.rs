@@ -20,22 +20,22 @@ fn paused_replica_delays_nothing_and_catches_up() {
         let op = write(&mut script, &[7; 100]);
         count_max = count_max.max(script.coordinator.op_count());
         bytes_max = bytes_max.max(script.coordinator.op_bytes());
-        let request = script.last().id;
-        script.answer(1, request, WRITTEN, None);
-        script.answer(2, request, WRITTEN, None);
+        let id = script.last().id;
+        script.reply_to(1, id, WRITTEN, None);
+        script.reply_to(2, id, WRITTEN, None);
         assert!(is_acknowledged(&script.results[&op]), "{number}: {:?}", script.results[&op]);
         // 50,000 writes per second, each with a timeout of one second.
         script.run_for(Duration::from_micros(20));
-        script.asked.clear();
+        script.sent.clear();
     }
     assert!(count_max <= 1 + LogSlice::COUNT_MAX, "{count_max} operations in flight");
     assert!(bytes_max <= 1_000, "{bytes_max} bytes in flight");
     // The replica resumes and confirms every write that it receives.
     let mut resent = 0;
     while script.lag(3).is_some() {
-        for repair in std::mem::take(&mut script.asked).iter().filter(|it| it.kind == Repair) {
+        for repair in std::mem::take(&mut script.sent).iter().filter(|it| it.kind == Repair) {
             resent += 1;
-            script.answer(3, repair.id, WRITTEN, None);
+            script.reply_to(3, repair.id, WRITTEN, None);
         }
         script.run_for(Duration::from_millis(1));
     }
@@ -49,11 +49,11 @@ fn paused_replica_delays_nothing_and_catches_up() {
 fn refused_write_is_missed_but_late_is_not() {
     let mut script = Script::new(3);
     let op = write(&mut script, b"one");
-    let request = script.last().id;
+    let id = script.last().id;
     script.reply_majority(WRITTEN, None);
     assert!(is_acknowledged(&script.results[&op]));
     assert_eq!((script.coordinator.op_count(), script.coordinator.op_bytes()), (0, 0));
-    script.answer(3, request, WRITTEN, None);
+    script.reply_to(3, id, WRITTEN, None);
     script.run_for(CONFIG.request_timeout * 2);
     assert_eq!(script.lag(3), None);
 
@@ -79,15 +79,15 @@ fn unconfirmed_write_counts_as_missed() {
             }
         }
         assert_eq!(script.lag(3), None);
-        let request = script.last().id;
+        let id = script.last().id;
         if is_lost {
-            script.lose(3);
+            script.disconnect(3);
         } else {
             script.run_for(CONFIG.request_timeout);
         }
         assert_eq!(script.lag(3), Some(2), "catch-up starts at the second write");
         // Later replies are ignored.
-        script.answer(3, request, WRITTEN, None);
+        script.reply_to(3, id, WRITTEN, None);
         assert_eq!(script.lag(3), Some(2));
     }
 }
@@ -97,7 +97,7 @@ fn unconfirmed_write_counts_as_missed() {
 fn unconfirmed_round_result_counts_as_missed() {
     for is_confirmed in [false, true] {
         let mut script = Script::new(3);
-        let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
+        let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
         script.reply_majority(promised(), None);
         assert_eq!(script.last().kind, Accept);
         script.reply_majority(ReplyKind::Accepted, None);
@@ -115,13 +115,13 @@ fn unconfirmed_round_result_counts_as_missed() {
 #[test]
 fn late_stale_answer_triggers_read_repair() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Quorum, OperationKind::Read);
-    let request = script.last().id;
+    let op = script.begin(b"k", Level::Quorum, OpKind::Read);
+    let id = script.last().id;
     let (new, old) = (record(b"k", b"new", 9), record(b"k", b"old", 5));
     script.reply_majority(found(), Some(&new));
     assert_eq!(script.results[&op], text("new"));
     assert_eq!((script.coordinator.op_count(), script.coordinator.op_bytes()), (0, 0));
-    script.answer(3, request, found(), Some(&old));
+    script.reply_to(3, id, found(), Some(&old));
     script.assert_sent(Repair, &[3]);
     assert_eq!(script.last().record(), new);
 }
@@ -129,11 +129,11 @@ fn late_stale_answer_triggers_read_repair() {
 #[test]
 fn late_newer_reply_repairs_other_replicas() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Quorum, OperationKind::Read);
-    let request = script.last().id;
+    script.begin(b"k", Level::Quorum, OpKind::Read);
+    let id = script.last().id;
     let old = record(b"k", b"old", 5);
     script.reply_majority(found(), Some(&old));
-    script.answer(3, request, found(), Some(&record(b"k", b"new", 9)));
+    script.reply_to(3, id, found(), Some(&record(b"k", b"new", 9)));
     script.assert_sent(Repair, &[1, 2]);
 }
 
@@ -142,7 +142,7 @@ fn in_flight_operations_are_bounded_in_bytes() {
     let mut script = Script::new(3);
     let value = vec![7; CONFIG.op_bytes_max / 4];
     let ops: Vec<OpId> = (0..5).map(|_| write(&mut script, &value)).collect();
-    let refused = not_applied(Why::Overloaded);
+    let refused = not_applied(OpError::Overloaded);
     assert_eq!(script.results.get(&ops[2]), None);
     assert_eq!(script.results.get(&ops[3]), Some(&refused));
     assert_eq!(script.results.get(&ops[4]), Some(&refused));
@@ -150,10 +150,10 @@ fn in_flight_operations_are_bounded_in_bytes() {
     // Records in replies also count.
     script.run_for(CONFIG.request_timeout);
     assert_eq!(script.coordinator.op_bytes(), 0);
-    let read = script.begin(b"k", Level::All, OperationKind::Read);
+    let read = script.begin(b"k", Level::All, OpKind::Read);
     let large = vec![7; CONFIG.op_bytes_max];
     script.reply(1, found(), Some(&record(b"k", &large, 5)));
-    let other = script.begin(b"other", Level::One, OperationKind::Read);
+    let other = script.begin(b"other", Level::One, OpKind::Read);
     assert_eq!(script.results.get(&other), Some(&refused));
     script.run_for(CONFIG.request_timeout);
     assert!(script.results.contains_key(&read));
@@ -164,30 +164,30 @@ fn in_flight_operations_are_bounded_in_bytes() {
 
 /// Runs a read that two matching replies decide. Returns its request ID.
 fn decided_read(script: &mut Script, key: &[u8], value: &[u8]) -> u64 {
-    let op = script.begin(key, Level::Quorum, OperationKind::Read);
-    let (request, new) = (script.last().id, record(key, value, 9));
-    script.answer(1, request, found(), Some(&new));
-    script.answer(2, request, found(), Some(&new));
+    let op = script.begin(key, Level::Quorum, OpKind::Read);
+    let (id, new) = (script.last().id, record(key, value, 9));
+    script.reply_to(1, id, found(), Some(&new));
+    script.reply_to(2, id, found(), Some(&new));
     assert_eq!(script.results[&op], OpResult::Value(Some(value.to_vec())));
-    request
+    id
 }
 
 /// Returns true if the coordinator repairs the third replica after it returns an older record.
-fn is_repaired(script: &mut Script, key: &[u8], request: u64) -> bool {
-    let before = script.asked.len();
-    script.answer(3, request, found(), Some(&record(key, b"old", 5)));
-    script.asked.len() > before
+fn is_repaired(script: &mut Script, key: &[u8], id: u64) -> bool {
+    let before = script.sent.len();
+    script.reply_to(3, id, found(), Some(&record(key, b"old", 5)));
+    script.sent.len() > before
 }
 
 #[test]
 fn excess_decided_reads_skip_repair_oldest_first() {
     let mut script = Script::new(3);
-    let requests: Vec<u64> = (0..1_025).map(|_| decided_read(&mut script, b"k", b"new")).collect();
-    assert!(!is_repaired(&mut script, b"k", requests[0]));
-    assert!(is_repaired(&mut script, b"k", requests[1]));
-    assert!(is_repaired(&mut script, b"k", requests[1_024]));
-    assert!(!is_repaired(&mut script, b"k", requests[1_024]), "once");
-    assert_eq!(script.coordinator.stats().repairs, 2);
+    let ids: Vec<u64> = (0..1_025).map(|_| decided_read(&mut script, b"k", b"new")).collect();
+    assert!(!is_repaired(&mut script, b"k", ids[0]));
+    assert!(is_repaired(&mut script, b"k", ids[1]));
+    assert!(is_repaired(&mut script, b"k", ids[1_024]));
+    assert!(!is_repaired(&mut script, b"k", ids[1_024]), "once");
+    assert_eq!(script.coordinator.stats().read_repairs, 2);
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn read_repair_lasts_until_the_deadline() {
     let late = decided_read(&mut script, b"k", b"new");
     script.run_for(CONFIG.request_timeout / 2);
     // This read sets a timer, so that the coordinator learns the time.
-    script.begin(b"k", Level::Quorum, OperationKind::Read);
+    script.begin(b"k", Level::Quorum, OpKind::Read);
     script.run_for(CONFIG.request_timeout / 4);
     script.coordinator.handle_timeout(script.now());
     assert!(!is_repaired(&mut script, b"k", early));
@@ -222,15 +222,15 @@ fn read_repair_lasts_until_the_deadline() {
 fn read_at_one_repairs_each_late_replica() {
     let mut script = Script::new(3);
     let mut view = View::clone(script.coordinator.view().unwrap());
-    view.serves = false;
+    view.serves_reads = false;
     script.coordinator.on_view(script.now(), view);
-    let op = script.begin(b"k", Level::One, OperationKind::Read);
+    let op = script.begin(b"k", Level::One, OpKind::Read);
     assert_eq!(script.last().to.len(), 3, "others are asked");
-    let request = script.last().id;
-    script.answer(2, request, found(), Some(&record(b"k", b"new", 9)));
+    let id = script.last().id;
+    script.reply_to(2, id, found(), Some(&record(b"k", b"new", 9)));
     assert_eq!(script.results[&op], text("new"));
     for late in [1, 3] {
-        script.answer(late, request, found(), Some(&record(b"k", b"old", 5)));
+        script.reply_to(late, id, found(), Some(&record(b"k", b"old", 5)));
         script.assert_sent(Repair, &[late]);
     }
 }
@@ -238,12 +238,12 @@ fn read_at_one_repairs_each_late_replica() {
 #[test]
 fn empty_read_is_not_retained() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Quorum, OperationKind::Read);
-    let request = script.last().id;
+    let op = script.begin(b"k", Level::Quorum, OpKind::Read);
+    let id = script.last().id;
     script.reply_majority(found(), None);
     assert_eq!(script.results[&op], OpResult::Value(None));
     script.coordinator.handle_timeout(script.now());
-    assert!(!is_repaired(&mut script, b"k", request));
+    assert!(!is_repaired(&mut script, b"k", id));
 }
 
 /// A late preemption advances the clock.
@@ -251,11 +251,11 @@ fn empty_read_is_not_retained() {
 fn late_preemption_advances_the_clock() {
     let mut script = Script::new(3);
     write(&mut script, b"one");
-    let request = script.last().id;
+    let id = script.last().id;
     script.reply_majority(WRITTEN, None);
     let larger = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
     let by = Version { timestamp: larger, node: NodeId(9) };
-    script.answer(3, request, ReplyKind::Preempted { by: by.into() }, None);
+    script.reply_to(3, id, ReplyKind::Preempted { by: by.into() }, None);
     assert_eq!(script.lag(3), Some(1), "it does not hold it");
     assert_eq!(script.coordinator.clock_mut().latest(), larger);
 }

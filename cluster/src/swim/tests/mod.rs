@@ -9,7 +9,7 @@ use super::roster::LiveDigest;
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
-const AT: Instant = Instant::ZERO;
+const START: Instant = Instant::ZERO;
 const CLUSTER: u64 = 1;
 
 fn address(id: u64) -> SocketAddr {
@@ -21,20 +21,21 @@ fn member(id: u64, state: State, incarnation: u32) -> Member {
 }
 
 /// Returns member 1 before it has received any packet.
-fn alone(config: Config) -> Swim {
-    let own = Own { id: MemberId(1), address: address(1), run: 1_000, cluster: CLUSTER };
-    Swim::new(config, own, 7, Instant::ZERO)
+fn new_swim(config: Config) -> Swim {
+    let local =
+        LocalNode { id: MemberId(1), address: address(1), started_ms: 1_000, cluster: CLUSTER };
+    Swim::new(config, local, 7, Instant::ZERO)
 }
 
 fn header(sender: Member) -> Header {
     let live_digest = LiveDigest::default();
-    Header { cluster: CLUSTER, sender, started: sender.run, epoch: 0, live_digest }
+    Header { cluster: CLUSTER, sender, started_ms: sender.run, epoch: 0, live_digest }
 }
 
 fn packet(sender: Member, body: Body, claims: &[Member]) -> Vec<u8> {
     let mut writer = Writer::new(&header(sender), body, usize::MAX);
     for claim in claims {
-        assert!(writer.push(&Claim { member: *claim, by: sender.id }));
+        assert!(writer.push(&Claim { member: *claim, accuser: sender.id }));
     }
     writer.finish()
 }
@@ -44,12 +45,12 @@ fn outputs(swim: &mut Swim) -> Vec<SwimOutput> {
 }
 
 fn datagram(swim: &mut Swim, now: Instant, bytes: &[u8]) -> Vec<SwimOutput> {
-    swim.handle(now, Input::Datagram { from: address(2), sender: Sender::Unproven, bytes });
+    swim.handle(now, Input::Datagram { from: address(2), sender: Sender::Unverified, bytes });
     outputs(swim)
 }
 
 fn exchange(swim: &mut Swim, now: Instant, bytes: &[u8]) -> Vec<SwimOutput> {
-    swim.handle(now, Input::Exchange { bytes, sender: Sender::Unproven });
+    swim.handle(now, Input::Exchange { bytes, sender: Sender::Unverified });
     outputs(swim)
 }
 
@@ -71,10 +72,10 @@ fn sent(outputs: &[SwimOutput]) -> Vec<(SocketAddr, Packet)> {
 
 #[test]
 fn ping_adds_sender_and_is_acked() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let two = member(2, State::Alive, 0);
     let ping = Body::Ping { target: MemberId(1), nonce: 5 };
-    let outputs = datagram(&mut swim, AT, &packet(two, ping, &[]));
+    let outputs = datagram(&mut swim, START, &packet(two, ping, &[]));
     assert_eq!(changes(&outputs), [two]);
     let sent = sent(&outputs);
     assert_eq!(sent.len(), 1);
@@ -84,27 +85,27 @@ fn ping_adds_sender_and_is_acked() {
 
 #[test]
 fn ping_for_a_predecessor_is_ignored() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let ping = Body::Ping { target: MemberId(9), nonce: 5 };
-    let outputs = datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), ping, &[]));
+    let outputs = datagram(&mut swim, START, &packet(member(2, State::Alive, 0), ping, &[]));
     assert_eq!(sent(&outputs), []);
 }
 
 #[test]
 fn own_suspicion_is_refuted_immediately() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     for state in [State::Suspect, State::Dead, State::Left] {
         let before = swim.member(MemberId(1)).unwrap().incarnation;
         let claimed_state = member(1, state, before + 3);
         let gossip = packet(member(2, State::Alive, 0), Body::Gossip, &[claimed_state]);
-        let answers = sent(&datagram(&mut swim, AT, &gossip));
-        assert_eq!(answers.len(), 1);
-        let (to, answer) = &answers[0];
+        let replies = sent(&datagram(&mut swim, START, &gossip));
+        assert_eq!(replies.len(), 1);
+        let (to, reply) = &replies[0];
         assert_eq!(*to, address(2));
-        assert_eq!(answer.header.sender, member(1, State::Alive, before + 4));
+        assert_eq!(reply.header.sender, member(1, State::Alive, before + 4));
         // A repeated claim changes nothing, but its sender receives the refutation again.
-        let answers = sent(&datagram(&mut swim, AT, &gossip));
-        assert_eq!(answers[0].1.header.sender, member(1, State::Alive, before + 4));
+        let replies = sent(&datagram(&mut swim, START, &gossip));
+        assert_eq!(replies[0].1.header.sender, member(1, State::Alive, before + 4));
     }
     assert_eq!(swim.stats().refutation_count, 3);
     assert_eq!(swim.members().count(), 2);
@@ -112,34 +113,34 @@ fn own_suspicion_is_refuted_immediately() {
 
 #[test]
 fn exhausted_incarnations_begin_a_new_run() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let claimed_state = member(1, State::Dead, u32::MAX);
-    datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[claimed_state]));
-    let me = swim.member(MemberId(1)).unwrap();
-    assert_eq!((me.run, me.incarnation, me.state), (1_001, 0, State::Alive));
+    datagram(&mut swim, START, &packet(member(2, State::Alive, 0), Body::Gossip, &[claimed_state]));
+    let local = swim.member(MemberId(1)).unwrap();
+    assert_eq!((local.run, local.incarnation, local.state), (1_001, 0, State::Alive));
 }
 
 /// The refutation must supersede the forged claim and still be a valid packet.
 #[test]
 fn highest_run_is_refuted_by_incarnation() {
     for (run, expected) in [(packet::RUN_MAX - 1, (0, 1)), (packet::RUN_MAX, (4, 0))] {
-        let mut swim = alone(Config::lan());
+        let mut swim = new_swim(Config::lan());
         let forged = Member { run, ..member(1, State::Dead, 3) };
         let bytes = packet(member(2, State::Alive, 0), Body::Gossip, &[forged]);
         let emitted = sent(&datagram(&mut swim, Instant::ZERO, &bytes));
-        let me = emitted.first().expect("a refutation is sent").1.header.sender;
-        assert_eq!((me.incarnation, me.run), (expected.0, run + expected.1));
-        assert!(me.rank() > forged.rank());
+        let local = emitted.first().expect("a refutation is sent").1.header.sender;
+        assert_eq!((local.incarnation, local.run), (expected.0, run + expected.1));
+        assert!(local.rank() > forged.rank());
     }
 }
 
 #[test]
 fn incarnation_is_raised_only_by_its_owner() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let two = member(2, State::Alive, 4);
     let claims = [member(3, State::Alive, 2)];
-    datagram(&mut swim, AT, &packet(two, Body::Gossip, &claims));
-    let mut now = AT;
+    datagram(&mut swim, START, &packet(two, Body::Gossip, &claims));
+    let mut now = START;
     for _ in 0..200 {
         now = swim.poll_timeout().unwrap().max(now);
         swim.handle(now, Input::Timeout);
@@ -151,21 +152,21 @@ fn incarnation_is_raised_only_by_its_owner() {
 
 #[test]
 fn death_of_unknown_member_is_ignored() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let claims = [member(3, State::Dead, 0), member(4, State::Left, 0)];
     let two = member(2, State::Alive, 0);
-    datagram(&mut swim, AT, &packet(two, Body::Gossip, &claims));
-    exchange(&mut swim, AT, &packet(two, Body::ExchangeReply, &claims));
+    datagram(&mut swim, START, &packet(two, Body::Gossip, &claims));
+    exchange(&mut swim, START, &packet(two, Body::ExchangeReply, &claims));
     assert_eq!(swim.members().count(), 2);
 }
 
 #[test]
 fn request_has_one_reply_and_a_reply_none() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let two = member(2, State::Alive, 0);
     for (body, reply_count) in [(Body::ExchangeRequest, 1), (Body::ExchangeReply, 0)] {
         let bytes = packet(two, body, &[member(3, State::Alive, 0)]);
-        let outputs = exchange(&mut swim, AT, &bytes);
+        let outputs = exchange(&mut swim, START, &bytes);
         let replies = outputs.iter().filter(|it| matches!(it, SwimOutput::Exchange { .. }));
         assert_eq!(replies.count(), reply_count);
         assert_eq!(sent(&outputs), []);
@@ -175,52 +176,52 @@ fn request_has_one_reply_and_a_reply_none() {
 /// Only a node that reports a dead member as alive receives a correction.
 #[test]
 fn stale_alive_claim_is_corrected_to_sender() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Dead, 0));
     let alive = Member { state: State::Alive, ..three };
-    datagram(&mut swim, AT, &packet(two, Body::Gossip, &[alive]));
-    datagram(&mut swim, AT, &packet(two, Body::Gossip, &[three]));
-    let answers = sent(&datagram(&mut swim, AT, &packet(two, Body::Gossip, &[alive])));
-    assert_eq!(answers.len(), 1);
-    assert_eq!(answers[0].1.claims.iter().map(|it| it.member).collect::<Vec<_>>(), [three]);
+    datagram(&mut swim, START, &packet(two, Body::Gossip, &[alive]));
+    datagram(&mut swim, START, &packet(two, Body::Gossip, &[three]));
+    let replies = sent(&datagram(&mut swim, START, &packet(two, Body::Gossip, &[alive])));
+    assert_eq!(replies.len(), 1);
+    assert_eq!(replies[0].1.claims.iter().map(|it| it.member).collect::<Vec<_>>(), [three]);
     let request = packet(two, Body::ExchangeRequest, &[]);
-    swim.handle(AT, Input::Exchange { sender: Sender::Unproven, bytes: &request });
+    swim.handle(START, Input::Exchange { sender: Sender::Unverified, bytes: &request });
     let Some(SwimOutput::Exchange { bytes, .. }) = swim.poll_output() else { panic!("no reply") };
-    assert_eq!(packet::parse(&bytes).unwrap().claims, [Claim::plain(two)]);
+    assert_eq!(packet::parse(&bytes).unwrap().claims, [Claim::new(two)]);
 }
 
 #[test]
 fn forgotten_member_returns_only_by_refuting() {
     let config = Config { forget_after: SECOND, ..Config::lan() };
-    let mut swim = alone(config);
+    let mut swim = new_swim(config);
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Alive, 0));
     let dead = Member { state: State::Dead, ..three };
-    datagram(&mut swim, AT, &packet(two, Body::Gossip, &[three]));
-    datagram(&mut swim, AT, &packet(two, Body::Gossip, &[dead]));
-    let now = AT + SECOND;
+    datagram(&mut swim, START, &packet(two, Body::Gossip, &[three]));
+    datagram(&mut swim, START, &packet(two, Body::Gossip, &[dead]));
+    let now = START + SECOND;
     swim.handle(now, Input::Timeout);
     assert!(outputs(&mut swim).contains(&SwimOutput::Forgotten(MemberId(3))));
-    let answers = sent(&datagram(&mut swim, now, &packet(two, Body::Gossip, &[three])));
-    assert_eq!(answers[0].1.claims[0].member, dead);
+    let replies = sent(&datagram(&mut swim, now, &packet(two, Body::Gossip, &[three])));
+    assert_eq!(replies[0].1.claims[0].member, dead);
     exchange(&mut swim, now, &packet(two, Body::ExchangeReply, &[three]));
     assert_eq!(swim.member(MemberId(3)), None);
     // The node receives the claim about itself and supersedes it.
     let ping = Body::Ping { target: MemberId(1), nonce: 5 };
-    let answers = sent(&datagram(&mut swim, now, &packet(three, ping, &[])));
-    assert_eq!(answers[0].1.claims[0].member, dead);
-    let back = Member { incarnation: 1, ..three };
-    datagram(&mut swim, now, &packet(back, ping, &[]));
-    assert_eq!(swim.member(MemberId(3)), Some(&back));
+    let replies = sent(&datagram(&mut swim, now, &packet(three, ping, &[])));
+    assert_eq!(replies[0].1.claims[0].member, dead);
+    let refuted = Member { incarnation: 1, ..three };
+    datagram(&mut swim, now, &packet(refuted, ping, &[]));
+    assert_eq!(swim.member(MemberId(3)), Some(&refuted));
 }
 
 /// A death reported in an exchange becomes a suspicion, and the suspect is notified immediately.
 #[test]
 fn death_in_an_exchange_becomes_a_suspicion() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Alive, 0));
-    datagram(&mut swim, AT, &packet(two, Body::Gossip, &[three]));
+    datagram(&mut swim, START, &packet(two, Body::Gossip, &[three]));
     let dead = Member { state: State::Dead, ..three };
-    let outputs = exchange(&mut swim, AT, &packet(two, Body::ExchangeReply, &[dead]));
+    let outputs = exchange(&mut swim, START, &packet(two, Body::ExchangeReply, &[dead]));
     let suspect = Member { state: State::Suspect, ..three };
     assert_eq!(changes(&outputs), [suspect]);
     let emitted = sent(&outputs);
@@ -230,46 +231,46 @@ fn death_in_an_exchange_becomes_a_suspicion() {
 
 #[test]
 fn new_run_wins_at_any_address() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let old = member(2, State::Alive, 9);
-    datagram(&mut swim, AT, &packet(old, Body::Gossip, &[]));
+    datagram(&mut swim, START, &packet(old, Body::Gossip, &[]));
     let left = member(2, State::Left, 9);
-    datagram(&mut swim, AT, &packet(member(3, State::Alive, 0), Body::Gossip, &[left]));
+    datagram(&mut swim, START, &packet(member(3, State::Alive, 0), Body::Gossip, &[left]));
     let new = Member { run: 2_000, address: address(8), ..member(2, State::Alive, 0) };
-    let outputs = datagram(&mut swim, AT, &packet(new, Body::Gossip, &[]));
+    let outputs = datagram(&mut swim, START, &packet(new, Body::Gossip, &[]));
     assert_eq!(changes(&outputs), [new]);
     assert_eq!(swim.member(MemberId(2)), Some(&new));
 }
 
 #[test]
 fn newer_epoch_is_reported_once() {
-    let mut swim = alone(Config::lan());
-    swim.handle(AT, Input::Topology { epoch: 5, member_count: 1 });
+    let mut swim = new_swim(Config::lan());
+    swim.handle(START, Input::Topology { epoch: 5, member_count: 1 });
     let sender = member(2, State::Alive, 0);
     let mut emitted = Vec::new();
     for epoch in [4, 5, 6, 6, 5, 9] {
         let header = Header { epoch, ..header(sender) };
         let bytes = Writer::new(&header, Body::Gossip, 1_000).finish();
-        emitted.extend(datagram(&mut swim, AT, &bytes).into_iter().filter_map(|it| match it {
+        emitted.extend(datagram(&mut swim, START, &bytes).into_iter().filter_map(|it| match it {
             SwimOutput::Epoch { from, epoch } => Some((from, epoch)),
             _ => None,
         }));
     }
     assert_eq!(emitted, [(address(2), 6), (address(2), 9)]);
     let ping = Body::Ping { target: MemberId(1), nonce: 5 };
-    let answers = sent(&datagram(&mut swim, AT, &packet(sender, ping, &[])));
-    assert_eq!(answers[0].1.header.epoch, 5);
+    let replies = sent(&datagram(&mut swim, START, &packet(sender, ping, &[])));
+    assert_eq!(replies[0].1.header.epoch, 5);
 }
 
 #[test]
 fn foreign_or_misrouted_packets_are_ignored() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let sender = member(2, State::Alive, 0);
     let header = Header { cluster: CLUSTER + 1, epoch: 9, ..header(sender) };
     let foreign = Writer::new(&header, Body::Gossip, 1_000).finish();
-    assert_eq!(datagram(&mut swim, AT, &foreign), []);
-    assert_eq!(datagram(&mut swim, AT, &packet(sender, Body::ExchangeRequest, &[])), []);
-    assert_eq!(exchange(&mut swim, AT, &packet(sender, Body::Gossip, &[])), []);
+    assert_eq!(datagram(&mut swim, START, &foreign), []);
+    assert_eq!(datagram(&mut swim, START, &packet(sender, Body::ExchangeRequest, &[])), []);
+    assert_eq!(exchange(&mut swim, START, &packet(sender, Body::Gossip, &[])), []);
     assert_eq!(swim.stats().foreign_packet_count, 1);
     assert_eq!(swim.stats().bad_packet_count, 2);
     assert_eq!(swim.members().count(), 1);
@@ -278,8 +279,8 @@ fn foreign_or_misrouted_packets_are_ignored() {
 /// A member can sign any content, but only under its own identity.
 #[test]
 fn impersonated_packet_is_ignored() {
-    let mut swim = alone(Config::lan());
-    let liar = Sender::Proven(MemberId(3));
+    let mut swim = new_swim(Config::lan());
+    let impostor = Sender::Verified(MemberId(3));
     let earlier = Member { run: 1, address: address(3), ..member(1, State::Alive, 0) };
     let left = member(2, State::Left, 0);
     for claimed in [earlier, member(2, State::Alive, 0), left] {
@@ -287,30 +288,33 @@ fn impersonated_packet_is_ignored() {
             [Body::Gossip, Body::Ack { nonce: 1 }, Body::Ping { target: MemberId(1), nonce: 1 }]
         {
             let bytes = packet(claimed, body, &[]);
-            swim.handle(AT, Input::Datagram { from: address(3), sender: liar, bytes: &bytes });
+            swim.handle(
+                START,
+                Input::Datagram { from: address(3), sender: impostor, bytes: &bytes },
+            );
         }
         let bytes = packet(claimed, Body::ExchangeRequest, &[]);
-        swim.handle(AT, Input::Exchange { sender: liar, bytes: &bytes });
+        swim.handle(START, Input::Exchange { sender: impostor, bytes: &bytes });
     }
     assert_eq!(outputs(&mut swim), []);
     assert_eq!((swim.members().count(), swim.stats().impostor_packet_count), (1, 12));
     // Claims about third members are accepted.
     let bytes = packet(member(3, State::Alive, 0), Body::Gossip, &[member(2, State::Alive, 0)]);
-    swim.handle(AT, Input::Datagram { from: address(3), sender: liar, bytes: &bytes });
+    swim.handle(START, Input::Datagram { from: address(3), sender: impostor, bytes: &bytes });
     assert_eq!(swim.members().count(), 3);
 }
 
 #[test]
 fn leaving_node_announces_it_and_stops() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let two = member(2, State::Alive, 0);
-    datagram(&mut swim, AT, &packet(two, Body::Gossip, &[]));
-    swim.handle(AT, Input::Leave);
-    let farewells = sent(&outputs(&mut swim));
-    assert_eq!(farewells[0].1.header.sender, member(1, State::Left, 0));
+    datagram(&mut swim, START, &packet(two, Body::Gossip, &[]));
+    swim.handle(START, Input::Leave);
+    let announcements = sent(&outputs(&mut swim));
+    assert_eq!(announcements[0].1.header.sender, member(1, State::Left, 0));
     let ping = Body::Ping { target: MemberId(1), nonce: 5 };
-    assert_eq!(datagram(&mut swim, AT, &packet(two, ping, &[])), []);
-    swim.handle(AT, Input::Join(&[address(3)]));
+    assert_eq!(datagram(&mut swim, START, &packet(two, ping, &[])), []);
+    swim.handle(START, Input::Join(&[address(3)]));
     assert_eq!(outputs(&mut swim), []);
     let mut rounds = 0;
     while let Some(at) = swim.poll_timeout() {
@@ -323,20 +327,20 @@ fn leaving_node_announces_it_and_stops() {
 
 #[test]
 fn full_member_list_evicts_dead_members() {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let two = member(2, State::Alive, 0);
     let flood = |ids: std::ops::Range<u64>, state| {
         let claims: Vec<Member> = ids.map(|id| member(id, state, 0)).collect();
         packet(two, Body::ExchangeReply, &claims)
     };
     let count = MEMBERS_MAX as u64;
-    exchange(&mut swim, AT, &flood(3..count + 1_003, State::Alive));
+    exchange(&mut swim, START, &flood(3..count + 1_003, State::Alive));
     assert_eq!(swim.members().count(), MEMBERS_MAX + 1);
     assert_eq!(swim.stats().refused_member_count, 1_001);
     let left = packet(two, Body::Gossip, &[member(3, State::Left, 0)]);
-    datagram(&mut swim, AT, &left);
+    datagram(&mut swim, START, &left);
     let late = member(count + 2_000, State::Alive, 0);
-    let outputs = datagram(&mut swim, AT, &packet(late, Body::Gossip, &[]));
+    let outputs = datagram(&mut swim, START, &packet(late, Body::Gossip, &[]));
     assert!(outputs.contains(&SwimOutput::Forgotten(MemberId(3))));
     assert_eq!(swim.member(late.id), Some(&late));
     assert_eq!(swim.members().count(), MEMBERS_MAX + 1);
@@ -344,8 +348,8 @@ fn full_member_list_evicts_dead_members() {
 
 #[test]
 fn paused_node_restarts_its_probes() {
-    let mut swim = alone(Config::lan());
-    datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
+    let mut swim = new_swim(Config::lan());
+    datagram(&mut swim, START, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
     let now = swim.poll_timeout().unwrap();
     swim.handle(now, Input::Timeout);
     outputs(&mut swim);
@@ -358,12 +362,12 @@ fn paused_node_restarts_its_probes() {
 
 #[test]
 fn node_that_is_its_own_seed_is_alone() {
-    let mut swim = alone(Config::lan());
-    swim.handle(AT, Input::Join(&[address(1)]));
+    let mut swim = new_swim(Config::lan());
+    swim.handle(START, Input::Join(&[address(1)]));
     assert_eq!(outputs(&mut swim), []);
     // The node receives its own packet through another of its addresses.
-    swim.handle(AT, Input::Join(&[address(5)]));
+    swim.handle(START, Input::Join(&[address(5)]));
     let Some(SwimOutput::Exchange { bytes, .. }) = swim.poll_output() else { panic!("no request") };
-    assert_eq!(exchange(&mut swim, AT, &bytes), []);
+    assert_eq!(exchange(&mut swim, START, &bytes), []);
     assert_eq!(swim.members().count(), 1);
 }

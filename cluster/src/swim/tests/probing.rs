@@ -4,16 +4,16 @@ use super::*;
 
 /// Returns member 1 after it has learned of all members up to number `last`.
 fn with_members(last: u64) -> (Swim, Instant) {
-    let mut swim = alone(Config::lan());
+    let mut swim = new_swim(Config::lan());
     let claims: Vec<Member> = (3..=last).map(|id| member(id, State::Alive, 0)).collect();
     let two = member(2, State::Alive, 0);
-    exchange(&mut swim, AT, &packet(two, Body::ExchangeReply, &claims));
+    exchange(&mut swim, START, &packet(two, Body::ExchangeReply, &claims));
     assert_eq!(swim.members().count() as u64, last);
-    (swim, AT)
+    (swim, START)
 }
 
 /// Runs timers until the state machine sends a packet that matches `predicate`.
-fn next(
+fn await_packet(
     swim: &mut Swim,
     now: &mut Instant,
     predicate: impl Fn(&Body) -> bool,
@@ -37,20 +37,20 @@ fn is_ping(body: &Body) -> bool {
 #[test]
 fn unresponsive_member_is_probed_indirectly_then_suspected() {
     let (mut swim, mut now) = with_members(5);
-    let first = next(&mut swim, &mut now, is_ping);
+    let first = await_packet(&mut swim, &mut now, is_ping);
     let (target, ping) = (first[0].0, first[0].1.body);
     let Body::Ping { target: id, .. } = ping else { panic!("expected a ping") };
-    let second = next(&mut swim, &mut now, is_ping);
+    let second = await_packet(&mut swim, &mut now, is_ping);
     assert_eq!((second[0].0, second[0].1.body), (target, ping));
     assert_eq!(second[1..].len(), 3);
     for &(to, Packet { body, .. }) in &second[1..] {
         assert_ne!(to, target);
         assert!(matches!(body, Body::PingReq { target, .. } if target == id));
     }
-    let emitted = next(&mut swim, &mut now, |it| *it == Body::Correction);
+    let emitted = await_packet(&mut swim, &mut now, |it| *it == Body::Correction);
     assert_eq!((emitted[0].0, emitted[0].1.claims[0].member.state), (target, State::Suspect));
-    assert_eq!(emitted[0].1.claims[0].by, MemberId(1));
-    let again = next(&mut swim, &mut now, |it| *it == Body::Correction);
+    assert_eq!(emitted[0].1.claims[0].accuser, MemberId(1));
+    let again = await_packet(&mut swim, &mut now, |it| *it == Body::Correction);
     assert!(again.iter().any(|(to, _)| *to == target), "the notification is repeated");
     assert_eq!(swim.member(id).unwrap().state, State::Suspect);
     // None of the intermediaries replied, so this node may be the unhealthy one.
@@ -62,14 +62,14 @@ fn unresponsive_member_is_probed_indirectly_then_suspected() {
 fn nack_clears_self_and_ack_ends_probe() {
     for (is_acked, failed_count) in [(false, 1), (true, 0)] {
         let (mut swim, mut now) = with_members(5);
-        next(&mut swim, &mut now, is_ping);
-        for (to, asked) in next(&mut swim, &mut now, is_ping) {
-            let Body::PingReq { nonce, .. } = asked.body else { continue };
+        await_packet(&mut swim, &mut now, is_ping);
+        for (to, request) in await_packet(&mut swim, &mut now, is_ping) {
+            let Body::PingReq { nonce, .. } = request.body else { continue };
             let id = (2..=5).find(|it| address(*it) == to).unwrap();
             let body = if is_acked { Body::RelayedAck { nonce } } else { Body::Nack { nonce } };
             datagram(&mut swim, now, &packet(member(id, State::Alive, 0), body, &[]));
         }
-        next(&mut swim, &mut now, is_ping);
+        await_packet(&mut swim, &mut now, is_ping);
         assert_eq!(swim.stats().failed_probe_count, failed_count);
         assert_eq!(swim.local_health(), 0);
     }
@@ -79,46 +79,46 @@ fn nack_clears_self_and_ack_ends_probe() {
 #[test]
 fn foreign_ack_is_ignored() {
     let (mut swim, mut now) = with_members(2);
-    let ping = next(&mut swim, &mut now, is_ping);
+    let ping = await_packet(&mut swim, &mut now, is_ping);
     let Body::Ping { nonce, .. } = ping[0].1.body else { panic!("expected a ping") };
     let wrong = [(member(3, State::Alive, 0), nonce), (member(2, State::Alive, 0), nonce ^ 1)];
     for (sender, nonce) in wrong {
         datagram(&mut swim, now, &packet(sender, Body::Ack { nonce }, &[]));
     }
-    next(&mut swim, &mut now, is_ping);
-    next(&mut swim, &mut now, is_ping);
+    await_packet(&mut swim, &mut now, is_ping);
+    await_packet(&mut swim, &mut now, is_ping);
     assert_eq!(swim.stats().failed_probe_count, 1);
 }
 
 /// An intermediary relays the target's ack and never generates one.
 #[test]
-fn indirect_probe_only_relays_the_answer() {
+fn indirect_probe_only_relays_the_ack() {
     let (mut swim, now) = with_members(3);
     let two = member(2, State::Alive, 0);
-    for is_answered in [true, false] {
-        let asked = Body::PingReq { target: MemberId(9), nonce: 5, address: address(9) };
-        let pings = sent(&datagram(&mut swim, now, &packet(two, asked, &[])));
+    for is_acked in [true, false] {
+        let request = Body::PingReq { target: MemberId(9), nonce: 5, address: address(9) };
+        let pings = sent(&datagram(&mut swim, now, &packet(two, request, &[])));
         assert_eq!((pings.len(), pings[0].0), (1, address(9)));
         let Body::Ping { nonce, .. } = pings[0].1.body else { panic!("expected a ping") };
-        if is_answered {
+        if is_acked {
             let ack = packet(member(9, State::Alive, 0), Body::Ack { nonce }, &[]);
-            let answers = sent(&datagram(&mut swim, now, &ack));
-            assert_eq!(answers[0].0, address(2));
-            assert_eq!(answers[0].1.body, Body::RelayedAck { nonce: 5 });
+            let replies = sent(&datagram(&mut swim, now, &ack));
+            assert_eq!(replies[0].0, address(2));
+            assert_eq!(replies[0].1.body, Body::RelayedAck { nonce: 5 });
         } else {
             let mut now = now;
             let nack = Body::Nack { nonce: 5 };
-            next(&mut swim, &mut now, |it| *it == nack);
+            await_packet(&mut swim, &mut now, |it| *it == nack);
         }
     }
 }
 
 #[test]
-fn refutation_is_spread() {
+fn refutation_is_disseminated() {
     let (mut swim, mut now) = with_members(4);
-    let said = packet(member(2, State::Alive, 0), Body::Gossip, &[member(1, State::Dead, 0)]);
-    datagram(&mut swim, now, &said);
-    let gossip_packet = next(&mut swim, &mut now, |it| *it == Body::Gossip);
+    let gossip = packet(member(2, State::Alive, 0), Body::Gossip, &[member(1, State::Dead, 0)]);
+    datagram(&mut swim, now, &gossip);
+    let gossip_packet = await_packet(&mut swim, &mut now, |it| *it == Body::Gossip);
     let claims: Vec<Member> = gossip_packet[0].1.claims.iter().map(|it| it.member).collect();
     assert_eq!(claims[0], member(1, State::Alive, 1));
 }
@@ -155,12 +155,12 @@ fn revived_member_is_asked_for_an_exchange() {
     let dead = member(2, State::Dead, 0);
     datagram(&mut swim, now, &packet(member(3, State::Left, 0), Body::Gossip, &[dead]));
     assert_eq!(swim.member(MemberId(2)), Some(&dead));
-    let dead_probe = next(&mut swim, &mut now, is_ping);
+    let dead_probe = await_packet(&mut swim, &mut now, is_ping);
     let Body::Ping { nonce, .. } = dead_probe[0].1.body else { panic!("expected a ping") };
     assert_eq!(dead_probe[0].1.claims[0].member, dead, "the ping carries the claim");
-    let back = member(2, State::Alive, 1);
-    let outputs = datagram(&mut swim, now, &packet(back, Body::Ack { nonce }, &[]));
-    assert_eq!(changes(&outputs), [back]);
+    let refuted = member(2, State::Alive, 1);
+    let outputs = datagram(&mut swim, now, &packet(refuted, Body::Ack { nonce }, &[]));
+    assert_eq!(changes(&outputs), [refuted]);
     let requests = outputs.iter().filter(|it| matches!(it, SwimOutput::Exchange { .. }));
     assert_eq!(requests.count(), 1);
 }
@@ -168,24 +168,24 @@ fn revived_member_is_asked_for_an_exchange() {
 #[test]
 fn joining_node_does_not_disseminate_initial_list() {
     let (mut swim, mut now) = with_members(5);
-    let first = next(&mut swim, &mut now, |it| is_ping(it) || *it == Body::Gossip);
+    let first = await_packet(&mut swim, &mut now, |it| is_ping(it) || *it == Body::Gossip);
     let claims: Vec<Member> = first[0].1.claims.iter().map(|it| it.member).collect();
     assert_eq!(claims, [member(2, State::Alive, 0)], "only the direct contact is gossiped");
 }
 
 /// Other nodes may declare a member dead because they miss its datagrams.
 #[test]
-fn member_heard_by_link_is_not_called_dead() {
+fn link_activity_prevents_death() {
     let (mut swim, start) = with_members(3);
     let (mut now, dead) = (start, member(2, State::Dead, 0));
-    let mut run = |swim: &mut Swim, time: Duration, is_heard: bool| {
+    let mut run = |swim: &mut Swim, time: Duration, is_link_active: bool| {
         let end = now + time;
         while let Some(at) = swim.poll_timeout().filter(|at| *at <= end) {
             now = at.max(now);
             swim.handle(now, Input::Timeout);
             outputs(swim);
-            if is_heard {
-                swim.handle(now, Input::HeardByLink(MemberId(2)));
+            if is_link_active {
+                swim.handle(now, Input::LinkActivity(MemberId(2)));
                 outputs(swim);
             }
         }

@@ -11,11 +11,11 @@ fn observable_state(swim: &Swim) -> (Vec<Member>, u32, Option<Instant>) {
 proptest! {
     #[test]
     fn invalid_packet_changes_nothing(bytes: Vec<u8>) {
-        let mut swim = alone(Config::lan());
-        datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
+        let mut swim = new_swim(Config::lan());
+        datagram(&mut swim, START, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
         let before = observable_state(&swim);
-        prop_assert_eq!(datagram(&mut swim, AT, &bytes), []);
-        prop_assert_eq!(exchange(&mut swim, AT, &bytes), []);
+        prop_assert_eq!(datagram(&mut swim, START, &bytes), []);
+        prop_assert_eq!(exchange(&mut swim, START, &bytes), []);
         prop_assert_eq!(observable_state(&swim), before);
         prop_assert_eq!(swim.stats().bad_packet_count, 2);
     }
@@ -27,9 +27,9 @@ proptest! {
         damage: prop::sample::Index,
         byte: u8,
     ) {
-        let mut swim = alone(Config::lan());
+        let mut swim = new_swim(Config::lan());
         let states = [State::Alive, State::Suspect, State::Dead, State::Left];
-        let mut now = AT;
+        let mut now = START;
         for chunk in claims.chunks(4) {
             let claims: Vec<Member> = chunk
                 .iter()

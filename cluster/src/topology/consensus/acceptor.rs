@@ -50,13 +50,13 @@ pub(super) struct DurableState {
 
 impl DurableState {
     /// Returns the epoch that the vote applies to, which identifies the Paxos instance.
-    pub(super) fn slot(&self) -> u64 {
+    pub(super) fn next_epoch(&self) -> u64 {
         self.current.as_ref().map_or(0, |current| current.epoch) + 1
     }
 
     /// Installs a chosen topology. Returns false if it is not newer than the current one.
     pub(super) fn install(&mut self, topology: &Topology) -> bool {
-        if topology.epoch < self.slot() {
+        if topology.epoch < self.next_epoch() {
             return false;
         }
         self.current = Some(topology.clone());
@@ -96,7 +96,7 @@ pub fn persisted_version(durable: &[u8]) -> Option<u16> {
 
 /// Returns the persisted state of a node that has learned this topology and has not voted since.
 #[must_use]
-pub fn durable_state_of(topology: &Topology) -> Vec<u8> {
+pub fn encode_durable_state(topology: &Topology) -> Vec<u8> {
     DurableState { current: Some(topology.clone()), vote: Vote::default() }.encode()
 }
 
@@ -135,24 +135,24 @@ mod tests {
     /// After a promise, an acceptor rejects lower ballots in both phases.
     #[test]
     fn promise_refuses_all_lower_ballots() {
-        let (mut vote, change) = (Vote::default(), Change::Clear(7, 1));
+        let (mut vote, change) = (Vote::default(), Change::Flush(7, 1));
         assert!(vote.promise(ballot(5)) && !vote.promise(ballot(5)) && !vote.promise(ballot(4)));
         assert!(!vote.accept(ballot(4), &change));
         assert_eq!((vote.promised, &vote.accepted), (ballot(5), &None));
         assert!(vote.accept(ballot(5), &change), "the promised ballot is accepted");
-        assert!(vote.accept(ballot(7), &Change::Nothing), "a higher ballot needs no promise");
+        assert!(vote.accept(ballot(7), &Change::Noop), "a higher ballot needs no promise");
         assert!(!vote.promise(ballot(6)) && !vote.accept(ballot(6), &change));
-        assert_eq!(vote.accepted, Some((ballot(7), Change::Nothing)));
+        assert_eq!(vote.accepted, Some((ballot(7), Change::Noop)));
     }
 
     #[test]
     fn only_newer_topology_resets_vote() {
         let mut durable = DurableState::default();
-        assert_eq!(durable.slot(), 1);
+        assert_eq!(durable.next_epoch(), 1);
         let latest = topology(3, 3);
         assert!(durable.install(&latest));
-        assert_eq!((latest.epoch, durable.slot()), (3, 4));
-        assert!(durable.vote.accept(ballot(5), &Change::Nothing));
+        assert_eq!((latest.epoch, durable.next_epoch()), (3, 4));
+        assert!(durable.vote.accept(ballot(5), &Change::Noop));
         let voted = durable.clone();
         assert!(!durable.install(&latest) && !durable.install(&topology(2, 3)));
         assert_eq!(durable, voted);
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn stored_state_round_trips_and_is_validated() {
         let known = DurableState { current: Some(topology(3, 3)), vote: Vote::default() };
-        let vote = Vote { promised: ballot(9), accepted: Some((ballot(8), Change::Clear(7, 1))) };
+        let vote = Vote { promised: ballot(9), accepted: Some((ballot(8), Change::Flush(7, 1))) };
         let voted = DurableState { vote: vote.clone(), ..known.clone() };
         for durable in [DurableState::default(), known.clone(), voted.clone()] {
             assert_eq!(DurableState::decode(&durable.encode()), Ok(durable));
@@ -175,7 +175,7 @@ mod tests {
         for damaged in [
             DurableState { current: Some(unknown), ..voted.clone() },
             DurableState { vote: Vote { promised: late, ..vote.clone() }, ..known.clone() },
-            DurableState { vote: accepted(late, Change::Nothing), ..known.clone() },
+            DurableState { vote: accepted(late, Change::Noop), ..known.clone() },
             DurableState { vote: accepted(ballot(8), Change::Join(no_weight)), ..known },
         ] {
             assert_eq!(DurableState::decode(&damaged.encode()), Err(DecodeError));

@@ -5,16 +5,16 @@ use std::net::SocketAddr;
 use super::request::{Request, Response};
 use crate::model::Timestamp;
 use crate::state::Survey;
-use crate::topology::slots::Filled;
+use crate::topology::slots::Backfill;
 use crate::topology::{Change, Epoch, Refusal, Topology};
 
-/// Identifies where to send a reply. Assigned by the driver, except for [`ReplyTo::OWN_SURVEY`].
+/// Identifies where to send a reply. Assigned by the driver, except for [`ReplyTo::LOCAL_SURVEY`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplyTo(pub u64);
 
 impl ReplyTo {
     /// Marks a joining node's survey of its own data, which needs no reply.
-    pub const OWN_SURVEY: Self = Self(u64::MAX);
+    pub const LOCAL_SURVEY: Self = Self(u64::MAX);
 }
 
 /// Identifies a change request whose result is awaited. Assigned by the driver.
@@ -40,16 +40,16 @@ pub enum Input {
     /// Propose a change without reporting the result.
     Propose(Change),
     /// The node at this address has a newer topology.
-    Heard(SocketAddr, Epoch),
+    NewerEpoch(SocketAddr, Epoch),
     /// Replaces the seeds that a joining node contacts.
     Seeds(Vec<SocketAddr>),
     /// This node has recovered the writes that it had acknowledged in a lost store.
     CaughtUp,
     /// This node has backfilled slots that are migrating to it.
-    Filled(Vec<Filled>),
+    Backfilled(Vec<Backfill>),
     /// This node has completed anti-entropy in this garbage collection round. All writes up to the
     /// timestamp had arrived before the round.
-    Settled(u64, Timestamp),
+    GcReport(u64, Timestamp),
 }
 
 /// The reason why a change request failed, and whether the change can still take effect.
@@ -91,7 +91,7 @@ pub enum ConsensusOutput {
 
 /// Determines when a node without a cluster bootstraps a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Forming {
+pub enum BootstrapMode {
     /// Never. The node joins the cluster of its seeds.
     Never,
     /// After listening without detecting an existing cluster: see

@@ -16,7 +16,7 @@ use crate::topology::{Epoch, Refusal};
 
 /// A chosen flush whose change request is waiting for the clocks to pass the cutoff.
 pub(super) struct PendingFlush {
-    change_request: ChangeRequest,
+    request: ChangeRequest,
     epoch: Epoch,
     cutoff: Timestamp,
     /// Earliest time at which every clock may have passed the cutoff.
@@ -29,21 +29,16 @@ impl Consensus {
     pub(super) fn complete_requests(
         &mut self,
         now: Instant,
-        requested: Vec<ChangeRequest>,
+        requests: Vec<ChangeRequest>,
         cutoff: Option<Timestamp>,
     ) {
         let epoch = Epoch(self.stamp.epoch);
-        for change_request in requested {
-            match cutoff.filter(|_| change_request.tag.is_some()) {
+        for request in requests {
+            match cutoff.filter(|_| request.tag.is_some()) {
                 Some(cutoff) => {
-                    self.flushes.push(PendingFlush {
-                        change_request,
-                        epoch,
-                        cutoff,
-                        check_at: now,
-                    });
+                    self.flushes.push(PendingFlush { request, epoch, cutoff, check_at: now });
                 }
-                None => self.finish_request(&change_request, Ok(epoch)),
+                None => self.finish_request(&request, Ok(epoch)),
             }
         }
         self.complete_flushes(now);
@@ -56,23 +51,22 @@ impl Consensus {
 
     /// Completes the pending flushes whose cutoff all clocks have passed.
     pub(super) fn complete_flushes(&mut self, now: Instant) {
-        let drift_max = self.own.drift_max;
+        let drift_max = self.local.drift_max;
         for flush in std::mem::take(&mut self.flushes) {
             if flush.check_at > now {
                 self.flushes.push(flush);
                 continue;
             }
             // Until then, a slow clock may issue versions that the flush removes.
-            let clear_at = flush.cutoff.wall() + drift_max;
-            let remaining = clear_at.saturating_since(self.wall);
-            if self.wall > clear_at {
-                self.finish_request(&flush.change_request, Ok(flush.epoch));
+            let safe_at = flush.cutoff.wall() + drift_max;
+            let remaining = safe_at.saturating_since(self.wall);
+            if self.wall > safe_at {
+                self.finish_request(&flush.request, Ok(flush.epoch));
             } else if remaining > CHANGE_TIMEOUT + drift_max * 3 {
                 // A clock is off by more than the drift limit. Fail instead of waiting, possibly
                 // for hours.
-                let change_request =
-                    ChangeRequest { has_sent_accept: true, ..flush.change_request };
-                self.finish_request(&change_request, Err(Refusal::ClocksApart));
+                let request = ChangeRequest { has_sent_accept: true, ..flush.request };
+                self.finish_request(&request, Err(Refusal::ClocksApart));
             } else {
                 let check_at = now + remaining + Duration::from_millis(1);
                 self.flushes.push(PendingFlush { check_at, ..flush });
@@ -90,6 +84,6 @@ impl Proposal {
         let are_all_frozen =
             !self.has_promise_timed_out && self.drift_max + PROPOSAL_TIMEOUT <= FREEZE_TIME;
         let is_pending = self.change.is_flush() && !are_all_frozen;
-        is_pending.then_some(Timestamp(self.value.cleared_timestamp))
+        is_pending.then_some(Timestamp(self.value.flush_timestamp))
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::acceptor::Vote;
 use super::*;
 use crate::fuzz::{self, Source};
-use crate::topology::slots::Filled;
+use crate::topology::slots::Backfill;
 use crate::topology::tests::member as valid_member;
 
 /// Number of recent values of each kind that the fuzzer may reuse.
@@ -39,7 +39,7 @@ impl Observed {
     }
 
     fn change(&self, source: &mut Source<'_>) -> Change {
-        let is_known = !source.is_rare(3) && !self.changes.is_empty();
+        let is_known = !source.one_in(3) && !self.changes.is_empty();
         if is_known { source.pick(&self.changes) } else { change(source) }
     }
 
@@ -47,7 +47,7 @@ impl Observed {
         match source.below(8) {
             0 => Stamp { epoch: source.number(), hash: source.number() },
             1 => Stamp::NONE,
-            _ => Stamp::of(&self.topology(source)),
+            _ => Stamp::new(&self.topology(source)),
         }
     }
 
@@ -57,32 +57,32 @@ impl Observed {
             1 => {
                 let topology = self.topology(source);
                 let changes = vec![self.change(source)];
-                let base = Stamp::of(&topology);
+                let base = Stamp::new(&topology);
                 let is_valid = topology.is_valid();
-                let next = is_valid.then(|| topology.after(&changes[0]).ok().flatten()).flatten();
-                let latest = next.map_or_else(|| self.stamp(source), |next| Stamp::of(&next));
+                let next = is_valid.then(|| topology.apply(&changes[0]).ok().flatten()).flatten();
+                let latest = next.map_or_else(|| self.stamp(source), |next| Stamp::new(&next));
                 TopologyUpdate::Changes { base, changes, latest }
             }
-            _ => TopologyUpdate::Nothing,
+            _ => TopologyUpdate::UpToDate,
         }
     }
 
     fn ballot(&self, source: &mut Source<'_>) -> Ballot {
-        if source.is_rare(3) || self.ballots.is_empty() {
+        if source.one_in(3) || self.ballots.is_empty() {
             return Ballot { timestamp: source.number(), proposer: source.number() };
         }
         source.pick(&self.ballots)
     }
 
     fn topology(&self, source: &mut Source<'_>) -> Topology {
-        let known = !source.is_rare(3) && !self.topologies.is_empty();
+        let known = !source.one_in(3) && !self.topologies.is_empty();
         let mut topology = if known {
             source.pick(&self.topologies)
         } else {
             let count = 1 + u16::from(source.byte() % 4);
             crate::topology::tests::topology(count, 1 + source.byte() % 4)
         };
-        if source.is_rare(3) {
+        if source.one_in(3) {
             tamper(source, &mut topology);
         }
         topology
@@ -92,14 +92,14 @@ impl Observed {
         match source.below(8) {
             0 => Request::Fetch(self.stamp(source)),
             7 => match self.change(source) {
-                Change::Fill(filled) => Request::Filled(filled),
-                _ => Request::Filled(Vec::new()),
+                Change::Backfilled(filled) => Request::Backfilled(filled),
+                _ => Request::Backfilled(Vec::new()),
             },
             1 => Request::Prepare {
                 update: self.update(source),
                 base: self.stamp(source),
                 ballot: self.ballot(source),
-                is_barrier: source.flag(),
+                must_freeze: source.flag(),
             },
             2 => Request::Accept {
                 update: self.update(source),
@@ -140,19 +140,19 @@ impl Observed {
 }
 
 fn tamper(source: &mut Source<'_>, topology: &mut Topology) {
-    let at = source.below(topology.members.len());
+    let index = source.below(topology.members.len());
     match source.below(11) {
         0 => topology.epoch = source.number(),
         1 => topology.cluster = source.number(),
         2 => topology.next_node = source.number().to_le_bytes()[0].into(),
         3 => topology.next_node = u16::MAX,
-        4 => topology.members[at].address = address(source),
-        5 => topology.members[at].id = source.number(),
+        4 => topology.members[index].address = address(source),
+        5 => topology.members[index].id = source.number(),
         6 => {
-            let node = topology.members[at].node;
-            topology.members[at] = Member { node, ..member(source) };
+            let node = topology.members[index].node;
+            topology.members[index] = Member { node, ..member(source) };
         }
-        7 => topology.cleared_timestamp = source.number(),
+        7 => topology.flush_timestamp = source.number(),
         _ => topology.replica_count = source.byte(),
     }
 }
@@ -179,16 +179,20 @@ fn member(source: &mut Source<'_>) -> Member {
     member
 }
 
-pub(crate) fn own(source: &mut Source<'_>) -> Own {
+pub(crate) fn local_config(source: &mut Source<'_>) -> LocalConfig {
     let number = 1 + u16::from(source.byte() % 4);
     let seeds = (1..=u16::from(source.byte() % 4)).map(|it| valid_member(it).address).collect();
-    let forming = source.pick(&[Forming::Immediately, Forming::AfterListening, Forming::Never]);
-    Own {
+    let forming = source.pick(&[
+        BootstrapMode::Immediately,
+        BootstrapMode::AfterListening,
+        BootstrapMode::Never,
+    ]);
+    LocalConfig {
         member: valid_member(number),
         seeds,
-        forming,
+        bootstrap: forming,
         replica_count: 3,
-        copies_min: 0,
+        acks_min: 0,
         token_secret: [7; 16],
         replaces: String::new(),
         drift_max: Duration::from_millis(500),
@@ -198,71 +202,71 @@ pub(crate) fn own(source: &mut Source<'_>) -> Own {
 pub(crate) fn change(source: &mut Source<'_>) -> Change {
     let id = pick_member(source).id;
     match source.below(12) {
-        0 | 1 => Change::Clear(source.number(), u16::from(source.byte())),
+        0 | 1 => Change::Flush(source.number(), u16::from(source.byte())),
         2 => Change::Leave { id, is_forced: source.flag() },
-        3 => Change::Stay(id),
-        4 => Change::Replicas(source.byte() % 18, source.byte() % 18),
+        3 => Change::CancelLeave(id),
+        4 => Change::SetReplicas(source.byte() % 18, source.byte() % 18),
         5 => Change::Replace(member(source), id),
         6 => Change::Remove(id),
         7 => {
             // Truncation is intended.
             let (first, last) = (source.number() as u16, source.number() as u16);
-            Change::Fill(vec![(id, Filled { first, last, since: source.number() % 8 })])
+            Change::Backfilled(vec![(id, Backfill { first, last, epoch: source.number() % 8 })])
         }
         8 => Change::Recovered { id, store: source.number() },
-        9 => Change::Settled { id, round: source.number() % 8, floor: source.number() >> 1 },
+        9 => Change::GcReport { id, round: source.number() % 8, floor: source.number() >> 1 },
         11 => Change::Evict(id),
         _ => Change::Join(member(source)),
     }
 }
 
 /// Encodes a request, possibly corrupts it, and decodes it. Returns `None` if decoding fails.
-pub(crate) fn request_on_the_wire(source: &mut Source<'_>, known: &Observed) -> Option<Request> {
+pub(crate) fn wire_request(source: &mut Source<'_>, known: &Observed) -> Option<Request> {
     let mut bytes = known.request(source).encode();
-    source.damage(&mut bytes);
+    source.maybe_corrupt(&mut bytes);
     Request::decode(&bytes).ok()
 }
 
-pub(crate) fn response_on_the_wire(source: &mut Source<'_>, known: &Observed) -> Option<Response> {
+pub(crate) fn wire_response(source: &mut Source<'_>, known: &Observed) -> Option<Response> {
     let mut bytes = known.response(source).encode();
-    source.damage(&mut bytes);
+    source.maybe_corrupt(&mut bytes);
     Response::decode(&bytes).ok()
 }
 
-struct Rig {
-    own: Own,
+struct Harness {
+    config: LocalConfig,
     consensus: Consensus,
     now: Instant,
     wall: WallTime,
     durable: Option<Vec<u8>>,
-    known: Observed,
-    open: BTreeSet<ReplyTo>,
+    observed: Observed,
+    unanswered: BTreeSet<ReplyTo>,
     surveys: Vec<ReplyTo>,
     request_count: u64,
 }
 
-impl Rig {
+impl Harness {
     fn new(source: &mut Source<'_>) -> Self {
-        let own = own(source);
-        let consensus = Consensus::new(own.clone(), None, 7, 1, Instant::ZERO).unwrap();
-        let mut rig = Self {
-            own,
+        let config = local_config(source);
+        let consensus = Consensus::new(config.clone(), None, 7, 1, Instant::ZERO).unwrap();
+        let mut harness = Self {
+            config,
             consensus,
             now: Instant::ZERO,
             wall: WallTime::from_millis(1_000_000),
             durable: None,
-            known: Observed::default(),
-            open: BTreeSet::new(),
+            observed: Observed::default(),
+            unanswered: BTreeSet::new(),
             surveys: Vec::new(),
             request_count: 0,
         };
-        rig.drain();
-        rig
+        harness.drain();
+        harness
     }
 
     fn step(&mut self, source: &mut Source<'_>) {
-        self.now = self.now + source.pause();
-        if source.is_rare(8) {
+        self.now = self.now + source.delay();
+        if source.one_in(8) {
             self.wall = WallTime::from_millis(source.number());
         }
         let input = match source.below(9) {
@@ -272,13 +276,13 @@ impl Rig {
                 Input::Timeout
             }
             1..=3 => {
-                let Some(request) = request_on_the_wire(source, &self.known) else { return };
+                let Some(request) = wire_request(source, &self.observed) else { return };
                 self.request_count += 1;
-                self.open.insert(ReplyTo(self.request_count));
+                self.unanswered.insert(ReplyTo(self.request_count));
                 Input::Request(ReplyTo(self.request_count), request)
             }
             4 | 5 => {
-                let Some(response) = response_on_the_wire(source, &self.known) else { return };
+                let Some(response) = wire_response(source, &self.observed) else { return };
                 Input::Response(address(source), response)
             }
             6 => {
@@ -288,10 +292,10 @@ impl Rig {
                 };
                 Input::Surveyed(reply_to, Survey { is_empty: source.flag(), latest: 0 })
             }
-            7 if source.is_rare(4) => return self.restart(),
+            7 if source.one_in(4) => return self.restart(),
             7 => Input::ChangeRequest(Tag(source.number()), change(source)),
-            _ if source.is_rare(3) => Input::CaughtUp,
-            _ => Input::Heard(address(source), Epoch(source.number())),
+            _ if source.one_in(3) => Input::CaughtUp,
+            _ => Input::NewerEpoch(address(source), Epoch(source.number())),
         };
         self.consensus.handle(self.now, self.wall, input);
         self.drain();
@@ -300,9 +304,9 @@ impl Rig {
     /// Restarts the state machine from its persisted state.
     fn restart(&mut self) {
         let durable = self.durable.as_deref();
-        let started = Consensus::new(self.own.clone(), durable, 7, 1, self.now);
+        let started = Consensus::new(self.config.clone(), durable, 7, 1, self.now);
         self.consensus = started.expect("persisted state decodes");
-        self.open.clear();
+        self.unanswered.clear();
         self.surveys.clear();
         self.drain();
     }
@@ -316,14 +320,14 @@ impl Rig {
                 ConsensusOutput::Persist(bytes) => self.durable = Some(bytes),
                 ConsensusOutput::PeerRequest(_, request) => {
                     assert_eq!(Request::decode(&request.encode()).as_ref(), Ok(&request));
-                    self.known.record_request(&request);
+                    self.observed.record_request(&request);
                 }
                 ConsensusOutput::Response(reply_to, response) => {
-                    assert!(self.open.remove(&reply_to), "a request has one response");
+                    assert!(self.unanswered.remove(&reply_to), "a request has one response");
                     assert_eq!(Response::decode(&response.encode()).as_ref(), Ok(&response));
                 }
                 ConsensusOutput::Survey(reply_to) => self.surveys.push(reply_to),
-                ConsensusOutput::Install(topology) => self.known.record_topology(&topology),
+                ConsensusOutput::Install(topology) => self.observed.record_topology(&topology),
                 ConsensusOutput::Thaw
                 | ConsensusOutput::Done(..)
                 | ConsensusOutput::Rejected(..)
@@ -331,14 +335,14 @@ impl Rig {
             }
         }
         // Only requests that wait for a survey stay open, and their number is bounded.
-        assert!(self.open.len() <= PREPARE_COUNT_MAX);
+        assert!(self.unanswered.len() <= PREPARE_COUNT_MAX);
     }
 }
 
 fn run_arbitrary_inputs(source: &mut Source<'_>) {
-    let mut rig = Rig::new(source);
+    let mut harness = Harness::new(source);
     while !source.is_empty() {
-        rig.step(source);
+        harness.step(source);
     }
 }
 
@@ -372,9 +376,9 @@ fn fuzz_damaged_topology_file_never_panics() {
         };
         let current = source.flag().then(|| known.topology(source));
         let mut bytes = DurableState { current, vote }.encode();
-        source.damage(&mut bytes);
-        let own = own(source);
-        let Ok(mut consensus) = Consensus::new(own, Some(&bytes), 7, 1, Instant::ZERO) else {
+        source.maybe_corrupt(&mut bytes);
+        let config = local_config(source);
+        let Ok(mut consensus) = Consensus::new(config, Some(&bytes), 7, 1, Instant::ZERO) else {
             return;
         };
         for step in 0..4_u32 {

@@ -7,13 +7,13 @@ use super::proposing::ChangeOptions;
 use super::request::{Request, Response};
 use super::update::{Stamp, TopologyUpdate};
 use super::{
-    Consensus, ConsensusOutput, LISTEN_INTERVAL_COUNT, LISTEN_TIME, Own, PendingFetch,
+    Consensus, ConsensusOutput, LISTEN_INTERVAL_COUNT, LISTEN_TIME, LocalConfig, PendingFetch,
     REQUEST_INTERVAL, ReplyTo,
 };
 use crate::model::{MemberId, Timestamp};
 use crate::state::Survey;
 use crate::time::Instant;
-use crate::topology::{Change, Epoch, Member, Refusal, Topology, nowhere};
+use crate::topology::{Change, Epoch, Member, Refusal, Topology, placeholder_address};
 use crate::wire::VERSION_LOSS;
 
 /// What a node states about itself in a [`Request::Join`].
@@ -29,75 +29,76 @@ impl Consensus {
     #[must_use]
     pub fn must_join(&self) -> bool {
         let Some(current) = &self.durable.current else { return true };
-        let own = &self.own.member;
-        let Some(known) = current.member(own.id()) else { return !self.has_left };
-        *known != Member { node: known.node, place: known.place, ..own.clone() }
+        let local = &self.local.member;
+        let Some(known) = current.member(local.id()) else { return !self.has_left };
+        *known != Member { node: known.node, ring_seed: known.ring_seed, ..local.clone() }
     }
 
     /// Sets the current addresses of members whose address differs from the topology, and of
     /// non-member nodes.
-    pub fn set_moved(&mut self, moved: BTreeMap<MemberId, SocketAddr>) {
-        self.moved = moved;
+    pub fn set_address_overrides(&mut self, overrides: BTreeMap<MemberId, SocketAddr>) {
+        self.address_overrides = overrides;
     }
 
     /// Returns the current address of a member or joining node.
     pub(super) fn address_of(&self, member: &Member) -> SocketAddr {
-        self.moved.get(&member.id()).copied().unwrap_or(member.address)
+        self.address_overrides.get(&member.id()).copied().unwrap_or(member.address)
     }
 
     /// Returns the change needed to free an address that the topology still assigns to another
     /// member that has moved. That member later announces its new address itself.
-    fn free_address(&self, current: &Topology, joiner: &Member) -> Option<Change> {
+    fn release_address(&self, current: &Topology, joiner: &Member) -> Option<Change> {
         current.member(joiner.id())?;
         let has_address = |it: &&Member| it.id != joiner.id && it.address == joiner.address;
         let occupant = current.members.iter().find(has_address)?;
         let has_moved = self.address_of(occupant) != occupant.address;
-        has_moved
-            .then(|| Change::Join(Member { address: nowhere(occupant.node), ..occupant.clone() }))
+        has_moved.then(|| {
+            Change::Join(Member { address: placeholder_address(occupant.node), ..occupant.clone() })
+        })
     }
 
     /// Assigns this node's store a new identity and schedules its announcement to the members.
     pub fn on_data_loss_suspected(&mut self, now: Instant, store: u64) {
-        self.own.member.store = store;
+        self.local.member.store = store;
         self.join_at = Some(now);
     }
 
     /// Proposes that this node has completed anti-entropy in a garbage collection round.
-    pub(super) fn on_settled(&mut self, now: Instant, round: u64, floor: Timestamp) {
-        let change = Change::Settled { id: self.own.member.id, round, floor: floor.0 };
-        let is_recorded = self.current().is_none_or(|it| it.after(&change) == Ok(None));
-        let is_queued = self.requested.iter().any(|request| match request.change {
-            Change::Settled { round: queued_round, .. } => queued_round == round,
+    pub(super) fn on_gc_report(&mut self, now: Instant, round: u64, floor: Timestamp) {
+        let change = Change::GcReport { id: self.local.member.id, round, floor: floor.0 };
+        let is_recorded = self.current().is_none_or(|it| it.apply(&change) == Ok(None));
+        let is_queued = self.queue.iter().any(|request| match request.change {
+            Change::GcReport { round: queued_round, .. } => queued_round == round,
             _ => false,
         });
         if !is_recorded && !is_queued {
-            self.request_change(now, ChangeOptions::default(), change);
+            self.enqueue(now, ChangeOptions::default(), change);
         }
     }
 
     /// Returns true if this node is known to hold no data.
     pub(super) fn is_empty_joiner(&self) -> bool {
-        self.own_survey.is_some_and(|survey| survey.is_empty)
+        self.local_survey.is_some_and(|survey| survey.is_empty)
     }
 
     /// Returns true if this node belongs to no cluster and holds keys that are not in this one.
-    pub(super) fn is_joiner_with_foreign_data(&self, topology: &Topology) -> bool {
-        let has_data = self.own_survey.is_some_and(|survey| !survey.is_empty);
+    pub(super) fn has_foreign_data(&self, topology: &Topology) -> bool {
+        let has_data = self.local_survey.is_some_and(|survey| !survey.is_empty);
         has_data && self.current().is_none() && !self.is_member(topology)
     }
 
-    pub(super) fn on_own_survey(&mut self, now: Instant, survey: Survey) {
-        self.own_survey = Some(survey);
+    pub(super) fn on_local_survey(&mut self, now: Instant, survey: Survey) {
+        self.local_survey = Some(survey);
         self.join_at = self.must_join().then_some(now);
     }
 
     /// Requests the newer topology from the node that reported it.
-    pub(super) fn on_heard(&mut self, now: Instant, from: SocketAddr, epoch: Epoch) {
-        if epoch.0 < self.durable.slot() {
+    pub(super) fn on_newer_epoch(&mut self, now: Instant, from: SocketAddr, epoch: Epoch) {
+        if epoch.0 < self.durable.next_epoch() {
             return;
         }
         self.on_cluster_seen(from);
-        self.heard = Some(PendingFetch { from, epoch, retry_at: now + REQUEST_INTERVAL });
+        self.fetch = Some(PendingFetch { from, epoch, retry_at: now + REQUEST_INTERVAL });
         self.send(from, Request::Fetch(self.stamp));
     }
 
@@ -118,8 +119,8 @@ impl Consensus {
             return;
         }
         self.listening = None;
-        let first = first_topology(&self.own, self.new_cluster);
-        self.learn(now, &first, Stamp::of(&first), None);
+        let first = initial_topology(&self.local, self.new_cluster_id);
+        self.learn(now, &first, Stamp::new(&first), None);
         assert_eq!(self.durable.current, Some(first));
     }
 
@@ -130,31 +131,31 @@ impl Consensus {
             return;
         }
         let is_new = self.current().is_none_or(|current| !self.is_member(current));
-        if is_new && self.own_survey.is_none() {
+        if is_new && self.local_survey.is_none() {
             // The survey is repeated, in case it was lost.
-            self.outputs.push_back(ConsensusOutput::Survey(ReplyTo::OWN_SURVEY));
+            self.outputs.push_back(ConsensusOutput::Survey(ReplyTo::LOCAL_SURVEY));
             self.join_at = Some(now + REQUEST_INTERVAL);
             return;
         }
-        let own = &self.own.member;
+        let local = &self.local.member;
         let members = self.durable.current.iter().flat_map(|current| &current.members);
-        let known = members.filter(|member| member.id != own.id).map(|it| self.address_of(it));
+        let known = members.filter(|member| member.id != local.id).map(|it| self.address_of(it));
         let known: Vec<SocketAddr> = known.collect();
-        let seeds = self.own.seeds.iter().copied();
-        let mut others: Vec<SocketAddr> = seeds.chain(known.iter().copied()).collect();
-        others.retain(|address| *address != own.address);
+        let seeds = self.local.seeds.iter().copied();
+        let mut candidates: Vec<SocketAddr> = seeds.chain(known.iter().copied()).collect();
+        candidates.retain(|address| *address != local.address);
         // The sole member of a cluster admits itself, unless one of the seeds has a newer topology.
         if known.is_empty() && self.durable.current.is_some() {
-            others.push(own.address);
+            candidates.push(local.address);
         }
-        if let Some(address) = others.get(self.join_count % others.len().max(1)) {
+        if let Some(address) = candidates.get(self.join_count % candidates.len().max(1)) {
             let current = self.durable.current.as_ref();
             let cluster = current.map_or(0, |current| current.cluster);
             // A former member sends its old number, since it may have been removed.
-            let node = current.and_then(|it| it.member(own.id())).map_or(0, |known| known.node);
-            let member = Member { node, ..own.clone() };
+            let node = current.and_then(|it| it.member(local.id())).map_or(0, |known| known.node);
+            let member = Member { node, ..local.clone() };
             let is_empty = self.is_empty_joiner();
-            let replaces = self.own.replaces.clone();
+            let replaces = self.local.replaces.clone();
             self.send(*address, Request::Join { member, cluster, is_empty, replaces });
         }
         self.join_count += 1;
@@ -165,20 +166,21 @@ impl Consensus {
     /// that reported it, all members, and all other known nodes, which may have joined since. The
     /// retries are needed because an epoch is reported only once.
     pub(super) fn fetch_newer(&mut self, now: Instant) {
-        let Some(PendingFetch { from, epoch, .. }) = self.heard.take() else { return };
-        if epoch.0 < self.durable.slot() {
+        let Some(PendingFetch { from, epoch, .. }) = self.fetch.take() else { return };
+        if epoch.0 < self.durable.next_epoch() {
             return;
         }
         let members = self.durable.current.iter().flat_map(|current| &current.members);
-        let known =
-            members.map(|member| self.address_of(member)).chain(self.moved.values().copied());
-        let mut others: Vec<SocketAddr> = std::iter::once(from).chain(known).collect();
-        others.retain(|address| *address != self.own.member.address);
-        if let Some(address) = others.get(self.fetch_count % others.len().max(1)) {
+        let known = members
+            .map(|member| self.address_of(member))
+            .chain(self.address_overrides.values().copied());
+        let mut candidates: Vec<SocketAddr> = std::iter::once(from).chain(known).collect();
+        candidates.retain(|address| *address != self.local.member.address);
+        if let Some(address) = candidates.get(self.fetch_count % candidates.len().max(1)) {
             self.send(*address, Request::Fetch(self.stamp));
         }
         self.fetch_count += 1;
-        self.heard = Some(PendingFetch { from, epoch, retry_at: now + REQUEST_INTERVAL });
+        self.fetch = Some(PendingFetch { from, epoch, retry_at: now + REQUEST_INTERVAL });
     }
 
     /// Validates a join request, queues the change that admits the node, and returns the reply.
@@ -190,7 +192,7 @@ impl Consensus {
     ) -> Response {
         let JoinClaim { cluster, is_empty, replaces } = claim;
         let Some(current) = self.current() else {
-            return Response::Update(TopologyUpdate::Nothing);
+            return Response::Update(TopologyUpdate::UpToDate);
         };
         if cluster != 0 && cluster != current.cluster {
             return Response::Rejected(Refusal::OtherCluster);
@@ -207,11 +209,11 @@ impl Consensus {
             };
             Change::Replace(member, old.id)
         } else {
-            self.free_address(current, &member).unwrap_or(Change::Join(member))
+            self.release_address(current, &member).unwrap_or(Change::Join(member))
         };
-        let would_lose = current.lost_by(&change) > 0;
+        let would_lose = current.slots_lost_by(&change) > 0;
         let has_foreign_data = is_new && !is_empty;
-        let refusal = match current.after(&change) {
+        let refusal = match current.apply(&change) {
             Err(refusal) => refusal,
             Ok(None) => return Response::Update(TopologyUpdate::snapshot(current)),
             // Older nodes cannot decode `WouldLose`.
@@ -221,7 +223,10 @@ impl Consensus {
             Ok(_) if has_foreign_data => Refusal::HoldsOwnData,
             Ok(_) => {
                 self.enqueue_once(now, change);
-                return self.rejected.remove(&id).map_or(Response::Pending, Response::Rejected);
+                return self
+                    .join_refusals
+                    .remove(&id)
+                    .map_or(Response::Pending, Response::Rejected);
             }
         };
         Response::Rejected(refusal)
@@ -229,8 +234,8 @@ impl Consensus {
 }
 
 /// Returns the initial topology of a cluster that this node bootstraps.
-pub(super) fn first_topology(own: &Own, cluster: u64) -> Topology {
-    let member = own.member.clone();
-    let first = Topology::first(cluster, own.token_secret, own.replica_count, member);
-    Topology { copies_min: own.copies_min, ..first }
+pub(super) fn initial_topology(local: &LocalConfig, cluster: u64) -> Topology {
+    let member = local.member.clone();
+    let first = Topology::bootstrap(cluster, local.token_secret, local.replica_count, member);
+    Topology { acks_min: local.acks_min, ..first }
 }

@@ -9,10 +9,10 @@ impl Consensus {
     /// Returns the update that brings a node from topology `known` to the latest one.
     pub(super) fn update_since(&self, known: Stamp) -> TopologyUpdate {
         if known == self.stamp {
-            return TopologyUpdate::Nothing;
+            return TopologyUpdate::UpToDate;
         }
-        let snapshot = || self.current().map_or(TopologyUpdate::Nothing, TopologyUpdate::snapshot);
-        self.history.since(known, self.stamp).unwrap_or_else(snapshot)
+        let snapshot = || self.current().map_or(TopologyUpdate::UpToDate, TopologyUpdate::snapshot);
+        self.history.changes_since(known, self.stamp).unwrap_or_else(snapshot)
     }
 
     /// Applies an update of chosen changes. Fails with the stamp from which an update must start
@@ -23,9 +23,9 @@ impl Consensus {
         update: &TopologyUpdate,
     ) -> Result<(), Stamp> {
         let (base, changes, latest) = match update {
-            TopologyUpdate::Nothing => return Ok(()),
+            TopologyUpdate::UpToDate => return Ok(()),
             TopologyUpdate::Snapshot(topology) => {
-                if self.learn(now, topology, Stamp::of(topology), None) {
+                if self.learn(now, topology, Stamp::new(topology), None) {
                     self.history.clear();
                 }
                 return Ok(());
@@ -36,8 +36,10 @@ impl Consensus {
             return Ok(());
         }
         let current = self.durable.current.as_ref().ok_or(Stamp::NONE)?;
-        let known = self.stamp.epoch.checked_sub(base.epoch).ok_or(self.stamp)?;
-        let changes = usize::try_from(known).ok().and_then(|known| changes.get(known..));
+        let applied_count = self.stamp.epoch.checked_sub(base.epoch).ok_or(self.stamp)?;
+        let changes = usize::try_from(applied_count)
+            .ok()
+            .and_then(|applied_count| changes.get(applied_count..));
         let changes = changes.expect("a valid update has one change per epoch");
         let (topology, stamp, steps) =
             update::apply_changes(current, self.stamp, changes).ok_or(Stamp::NONE)?;
@@ -63,17 +65,17 @@ impl Consensus {
         if self.current().is_none() && !self.is_member(topology) && !self.is_empty_joiner() {
             return false;
         }
-        let before = self.durable.current.clone();
-        if self.is_of_other_cluster(topology) || !self.durable.install(topology) {
+        let previous = self.durable.current.clone();
+        if self.is_foreign(topology) || !self.durable.install(topology) {
             return false;
         }
         self.stamp = stamp;
-        self.updated.clear();
+        self.updated_peers.clear();
         // The node may have been removed without knowing it.
-        if let Some(before) = before.as_ref().filter(|it| self.is_member(it))
+        if let Some(previous) = previous.as_ref().filter(|it| self.is_member(it))
             && !self.is_member(topology)
         {
-            self.leave(now, before, topology);
+            self.on_removed(now, previous, topology);
         }
         self.proposal = None;
         self.backoff_until = None;
@@ -82,32 +84,32 @@ impl Consensus {
         self.listening = None;
         self.persist();
         self.outputs.push_back(ConsensusOutput::Install(topology.clone()));
-        for (reply_to, (base, _)) in std::mem::take(&mut self.prepares) {
+        for (reply_to, (base, _)) in std::mem::take(&mut self.pending_prepares) {
             self.respond_with_update(reply_to, base);
         }
         self.join_at = self.must_join().then_some(now + REQUEST_INTERVAL);
-        let has_flushed = before.is_some_and(|it| it.cleared() < topology.cleared());
+        let has_flushed = previous.is_some_and(|it| it.flush_cutoff() < topology.flush_cutoff());
         // A stale change request must not readmit a node that has joined and left in the meantime.
         // A node that still wants to join repeats its request.
-        let is_stale = |change_request: &ChangeRequest| {
-            let id = change_request.change.joiner().filter(|_| change_request.tag.is_none());
+        let is_stale = |request: &ChangeRequest| {
+            let id = request.change.joiner().filter(|_| request.tag.is_none());
             let was_admitted =
                 |steps: &[Step]| steps.iter().any(|(_, change)| change.joiner() == id);
             id.is_some() && steps.is_none_or(was_admitted)
         };
-        self.requested.retain(|it| !is_stale(it));
-        for mut change_request in std::mem::take(&mut self.requested) {
+        self.queue.retain(|it| !is_stale(it));
+        for mut request in std::mem::take(&mut self.queue) {
             // Votes for the change request expired with their epoch. Votes for a flush may have
             // produced this topology, however, in which case data was flushed, but not with the
             // cutoff that this request needs.
-            change_request.has_sent_accept &= change_request.change.is_flush() && has_flushed;
-            match change_request.after(topology) {
-                Ok(Some(_)) => self.requested.push_back(change_request),
-                Ok(None) => self.finish_request(&change_request, Ok(topology.epoch())),
-                Err(refusal) => self.finish_request(&change_request, Err(refusal)),
+            request.has_sent_accept &= request.change.is_flush() && has_flushed;
+            match request.resolve(topology) {
+                Ok(Some(_)) => self.queue.push_back(request),
+                Ok(None) => self.finish_request(&request, Ok(topology.epoch())),
+                Err(refusal) => self.finish_request(&request, Err(refusal)),
             }
         }
-        self.retry_at = (!self.requested.is_empty()).then(|| now + self.proposal_delay());
+        self.retry_at = (!self.queue.is_empty()).then(|| now + self.proposal_delay());
         true
     }
 }

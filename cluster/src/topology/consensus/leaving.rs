@@ -14,12 +14,12 @@ use crate::topology::Topology;
 
 impl Consensus {
     /// Handles the first topology that no longer contains this node.
-    pub(super) fn leave(&mut self, now: Instant, before: &Topology, after: &Topology) {
+    pub(super) fn on_removed(&mut self, now: Instant, before: &Topology, after: &Topology) {
         self.has_left = true;
         let remaining = before.voters().filter(|node| after.by_node(*node).is_some());
         let must_announce = remaining.count() * 2 <= before.voters().count();
         // No member replies to the owner of a revoked key.
-        if must_announce && !after.revoked.contains(&self.own.member.key) {
+        if must_announce && !after.revoked.contains(&self.local.member.key) {
             self.announce_departure_at = Some(now);
         } else {
             self.outputs.push_back(ConsensusOutput::Left);

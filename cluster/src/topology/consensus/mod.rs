@@ -72,7 +72,7 @@ use fastrand::Rng;
 
 use self::acceptor::DurableState;
 use self::flush::PendingFlush;
-use self::joining::{JoinClaim, first_topology};
+use self::joining::{JoinClaim, initial_topology};
 use self::proposal::{Promise, Proposal};
 use self::proposing::ChangeOptions;
 use self::update::{History, Stamp, TopologyUpdate};
@@ -80,8 +80,8 @@ use super::{Change, DecodeError, Epoch, Member, Refusal, Topology};
 use crate::model::MemberId;
 use crate::time::{Instant, WallTime};
 
-pub use self::acceptor::{Ballot, durable_state_of, persisted_token_secret, persisted_version};
-pub use self::events::{ConsensusOutput, Failure, Forming, Input, ReplyTo, Tag};
+pub use self::acceptor::{Ballot, encode_durable_state, persisted_token_secret, persisted_version};
+pub use self::events::{BootstrapMode, ConsensusOutput, Failure, Input, ReplyTo, Tag};
 pub use self::request::{Request, Response};
 use crate::state::Survey;
 
@@ -107,24 +107,24 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval between join requests, and between requests for a newer topology.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of queued change requests.
-const REQUESTED_COUNT_MAX: usize = 64;
+const QUEUE_LEN_MAX: usize = 64;
 /// Maximum number of prepare requests waiting for a survey.
 const PREPARE_COUNT_MAX: usize = 64;
 
 /// The local node's description and consensus settings.
 #[derive(Clone, Debug)]
-pub struct Own {
+pub struct LocalConfig {
     /// The node's member record, without its number.
     pub member: Member,
     /// Addresses of the nodes to send join requests to.
     pub seeds: Vec<SocketAddr>,
     /// When the node bootstraps a new cluster.
-    pub forming: Forming,
+    pub bootstrap: BootstrapMode,
     /// Replication factor of a cluster that this node bootstraps.
     pub replica_count: u8,
     /// Minimum number of replicas that must acknowledge a write in such a cluster; 0 means a
     /// majority.
-    pub copies_min: u8,
+    pub acks_min: u8,
     /// Token secret of such a cluster.
     pub token_secret: [u8; 16],
     /// Name or identity of the member that this node replaces; empty for none.
@@ -142,9 +142,9 @@ struct ChangeRequest {
     /// Set if the driver awaits the result.
     tag: Option<Tag>,
     change: Change,
-    /// True if the change may lose acknowledged writes: see [`Topology::lost_by`].
+    /// True if the change may lose acknowledged writes: see [`Topology::slots_lost_by`].
     accepts_loss: bool,
-    until: Instant,
+    deadline: Instant,
     /// True if accept requests have been sent for the change in the next epoch.
     has_sent_accept: bool,
 }
@@ -153,7 +153,7 @@ struct ChangeRequest {
 #[derive(Clone, Copy, Debug)]
 struct Freeze {
     /// End of the freeze. It is extended while an accepted flush is undecided.
-    until: Instant,
+    expires_at: Instant,
     /// The ballot promised since the freeze began. A flush is accepted only at this ballot.
     promised: Option<Ballot>,
 }
@@ -168,16 +168,16 @@ struct PendingFetch {
 
 /// The Paxos state machine of one node: proposer, acceptor and learner.
 pub struct Consensus {
-    own: Own,
+    local: LocalConfig,
     durable: DurableState,
     /// Stamp of the latest topology.
     stamp: Stamp,
     /// The most recent changes that led to the latest topology.
     history: History,
-    /// See [`Consensus::set_moved`].
-    moved: BTreeMap<MemberId, SocketAddr>,
+    /// See [`Consensus::set_address_overrides`].
+    address_overrides: BTreeMap<MemberId, SocketAddr>,
     /// Nodes that have been sent their missing updates since the last proposal or topology change.
-    updated: BTreeSet<SocketAddr>,
+    updated_peers: BTreeSet<SocketAddr>,
     rng: Rng,
     /// This node's next ballot must have a higher timestamp than this.
     ballot_min: u64,
@@ -186,7 +186,7 @@ pub struct Consensus {
     proposal: Option<(Proposal, Instant)>,
     /// Time at which to stop waiting for promises beyond a majority.
     promise_deadline: Option<Instant>,
-    requested: VecDeque<ChangeRequest>,
+    queue: VecDeque<ChangeRequest>,
     flushes: Vec<PendingFlush>,
     /// Time of the next proposal for the first queued change request.
     retry_at: Option<Instant>,
@@ -206,18 +206,18 @@ pub struct Consensus {
     /// one.
     listening: Option<(u32, Instant)>,
     /// ID for a cluster that this node bootstraps.
-    new_cluster: u64,
+    new_cluster_id: u64,
     /// Survey of this node's data while it is joining. It stays valid because a joining node
     /// accepts no writes.
-    own_survey: Option<Survey>,
-    heard: Option<PendingFetch>,
+    local_survey: Option<Survey>,
+    fetch: Option<PendingFetch>,
     /// Separate round-robin counters for join requests and for requests for a newer topology.
     join_count: usize,
     fetch_count: usize,
     /// Why a join failed, to be reported when that node repeats its request.
-    rejected: BTreeMap<MemberId, Refusal>,
+    join_refusals: BTreeMap<MemberId, Refusal>,
     /// The base and ballot of each prepare request that waits for a survey.
-    prepares: BTreeMap<ReplyTo, (Stamp, Ballot)>,
+    pending_prepares: BTreeMap<ReplyTo, (Stamp, Ballot)>,
     outputs: VecDeque<ConsensusOutput>,
 }
 
@@ -229,7 +229,7 @@ impl Consensus {
     ///
     /// Returns [`DecodeError`] if `durable` is corrupt.
     pub fn new(
-        own: Own,
+        local: LocalConfig,
         durable: Option<&[u8]>,
         cluster: u64,
         seed: u64,
@@ -238,27 +238,28 @@ impl Consensus {
         let mut durable = durable.map(DurableState::decode).transpose()?.unwrap_or_default();
         let has_restarted = durable.current.is_some();
         let mut outputs = VecDeque::new();
-        if durable.current.is_none() && own.forming == Forming::Immediately {
-            durable.install(&first_topology(&own, cluster));
+        if durable.current.is_none() && local.bootstrap == BootstrapMode::Immediately {
+            durable.install(&initial_topology(&local, cluster));
             outputs.push_back(ConsensusOutput::Persist(durable.encode()));
         }
-        let is_listening = durable.current.is_none() && own.forming == Forming::AfterListening;
+        let is_listening =
+            durable.current.is_none() && local.bootstrap == BootstrapMode::AfterListening;
         if let Some(current) = &durable.current {
             outputs.push_back(ConsensusOutput::Install(current.clone()));
         }
         let mut machine = Self {
-            own,
-            stamp: durable.current.as_ref().map_or(Stamp::NONE, Stamp::of),
+            local,
+            stamp: durable.current.as_ref().map_or(Stamp::NONE, Stamp::new),
             history: History::default(),
-            moved: BTreeMap::new(),
-            updated: BTreeSet::new(),
+            address_overrides: BTreeMap::new(),
+            updated_peers: BTreeSet::new(),
             durable,
             rng: Rng::with_seed(seed),
             ballot_min: 0,
             wall: WallTime::EPOCH,
             proposal: None,
             promise_deadline: None,
-            requested: VecDeque::new(),
+            queue: VecDeque::new(),
             flushes: Vec::new(),
             retry_at: None,
             backoff_until: None,
@@ -269,28 +270,28 @@ impl Consensus {
             announce_departure_at: None,
             join_at: None,
             listening: is_listening.then_some((LISTEN_INTERVAL_COUNT, now)),
-            new_cluster: cluster,
-            own_survey: None,
-            heard: None,
+            new_cluster_id: cluster,
+            local_survey: None,
+            fetch: None,
             join_count: 0,
             fetch_count: 0,
-            rejected: BTreeMap::new(),
-            prepares: BTreeMap::new(),
+            join_refusals: BTreeMap::new(),
+            pending_prepares: BTreeMap::new(),
             outputs,
         };
         machine.join_at = machine.must_join().then_some(now);
         machine.retry_at = machine.has_accepted().then_some(now);
         if machine.has_accepted_flush() {
             // A flush was in progress when the node stopped. Accept no writes until it is decided.
-            machine.freeze = Some(Freeze { until: now, promised: None });
+            machine.freeze = Some(Freeze { expires_at: now, promised: None });
         }
         Ok(machine)
     }
 
     /// Returns the local node's description.
     #[must_use]
-    pub const fn own(&self) -> &Own {
-        &self.own
+    pub const fn local(&self) -> &LocalConfig {
+        &self.local
     }
 
     /// Returns the latest chosen topology.
@@ -326,21 +327,21 @@ impl Consensus {
             Input::Surveyed(reply_to, survey) => self.on_surveyed(now, reply_to, survey),
             Input::ChangeRequest(tag, change) => {
                 let options = ChangeOptions { tag: Some(tag), accepts_loss: false };
-                self.request_change(now, options, change);
+                self.enqueue(now, options, change);
             }
             Input::ChangeRequestWithLoss(tag, change) => {
                 let options = ChangeOptions { tag: Some(tag), accepts_loss: true };
-                self.request_change(now, options, change);
+                self.enqueue(now, options, change);
             }
             Input::Propose(change) => self.enqueue_once(now, change),
-            Input::Heard(from, epoch) => self.on_heard(now, from, epoch),
-            Input::Seeds(seeds) => self.own.seeds = seeds,
+            Input::NewerEpoch(from, epoch) => self.on_newer_epoch(now, from, epoch),
+            Input::Seeds(seeds) => self.local.seeds = seeds,
             Input::CaughtUp => {
-                let Member { id, store, .. } = self.own.member;
+                let Member { id, store, .. } = self.local.member;
                 self.enqueue_once(now, Change::Recovered { id, store });
             }
-            Input::Filled(filled) => self.on_filled(now, filled),
-            Input::Settled(round, floor) => self.on_settled(now, round, floor),
+            Input::Backfilled(reports) => self.on_backfilled(now, reports),
+            Input::GcReport(round, floor) => self.on_gc_report(now, round, floor),
         }
         self.run_timers(now);
         self.assert_invariants();
@@ -357,13 +358,13 @@ impl Consensus {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let deadlines = [
-            self.proposal.as_ref().map(|(_, until)| *until),
+            self.proposal.as_ref().map(|(_, deadline)| *deadline),
             self.promise_deadline,
             // The next proposal waits for the current one to complete.
             self.retry_at.filter(|_| self.proposal.is_none()),
-            self.freeze.map(|freeze| freeze.until),
+            self.freeze.map(|freeze| freeze.expires_at),
             self.join_at,
-            self.heard.map(|fetch| fetch.retry_at),
+            self.fetch.map(|fetch| fetch.retry_at),
             self.listening.map(|(_, at)| at),
             self.flush_deadline(),
             self.announce_departure_at,
@@ -375,7 +376,7 @@ impl Consensus {
         match request {
             Request::Fetch(known) => self.respond_with_update(reply_to, known),
             Request::Learn(update) => match self.apply_update(now, &update) {
-                Ok(()) => self.respond(reply_to, Response::Update(TopologyUpdate::Nothing)),
+                Ok(()) => self.respond(reply_to, Response::Update(TopologyUpdate::UpToDate)),
                 Err(known) => self.respond(reply_to, Response::Lagging(known)),
             },
             Request::Join { member, cluster, is_empty, replaces } => {
@@ -383,7 +384,7 @@ impl Consensus {
                 let response = self.on_join(now, member, claim);
                 self.respond(reply_to, response);
             }
-            Request::Prepare { update, base, ballot, is_barrier } => {
+            Request::Prepare { update, base, ballot, must_freeze } => {
                 if let Some(response) = self.sync_to_base(now, &update, base) {
                     return self.respond(reply_to, response);
                 }
@@ -391,16 +392,17 @@ impl Consensus {
                     return self.nack(reply_to);
                 }
                 self.back_off(now, ballot);
-                if !is_barrier {
+                if !must_freeze {
                     return self.promise(reply_to, ballot, 0);
                 }
                 self.start_freeze(now);
-                self.prepares.insert(reply_to, (base, ballot));
+                self.pending_prepares.insert(reply_to, (base, ballot));
                 self.outputs.push_back(ConsensusOutput::Survey(reply_to));
-                if self.prepares.len() > PREPARE_COUNT_MAX {
+                if self.pending_prepares.len() > PREPARE_COUNT_MAX {
                     // Its survey may have been lost. A proposer that still needs the promise
                     // retries.
-                    let (oldest, _) = self.prepares.pop_first().expect("a prepare is waiting");
+                    let (oldest, _) =
+                        self.pending_prepares.pop_first().expect("a prepare is waiting");
                     self.nack(oldest);
                 }
             }
@@ -410,9 +412,9 @@ impl Consensus {
                 }
                 self.on_accept(now, reply_to, ballot, &change);
             }
-            Request::Filled(filled) => {
-                self.batch_reports(now, filled);
-                self.respond(reply_to, Response::Update(TopologyUpdate::Nothing));
+            Request::Backfilled(reports) => {
+                self.batch_reports(now, reports);
+                self.respond(reply_to, Response::Update(TopologyUpdate::UpToDate));
             }
         }
     }
@@ -439,7 +441,7 @@ impl Consensus {
 
     fn on_accept(&mut self, now: Instant, reply_to: ReplyTo, ballot: Ballot, change: &Change) {
         let base = self.durable.current.as_ref().expect("the base is the current topology");
-        let applies = matches!(base.after(change), Ok(Some(_)));
+        let applies = matches!(base.apply(change), Ok(Some(_)));
         let may_vote = if self.is_member(base) {
             let is_promised = |freeze: Freeze| freeze.promised == Some(ballot);
             !change.is_flush() || self.freeze.is_some_and(is_promised)
@@ -453,21 +455,21 @@ impl Consensus {
             self.start_freeze(now);
         }
         self.persist();
-        self.respond(reply_to, Response::Accepted { voter: self.own.member.id, ballot });
+        self.respond(reply_to, Response::Accepted { voter: self.local.member.id, ballot });
         // The proposer may crash before it has notified any learner.
-        let finish_at = now + TAKEOVER_DELAY + TAKEOVER_DELAY.mul_f64(self.rng.f64());
-        self.retry_at = Some(self.retry_at.map_or(finish_at, |at| at.min(finish_at)));
+        let takeover_at = now + TAKEOVER_DELAY + TAKEOVER_DELAY.mul_f64(self.rng.f64());
+        self.retry_at = Some(self.retry_at.map_or(takeover_at, |at| at.min(takeover_at)));
     }
 
     fn is_member(&self, topology: &Topology) -> bool {
-        topology.member(self.own.member.id()).is_some()
+        topology.member(self.local.member.id()).is_some()
     }
 
     fn on_surveyed(&mut self, now: Instant, reply_to: ReplyTo, survey: Survey) {
-        if reply_to == ReplyTo::OWN_SURVEY {
-            return self.on_own_survey(now, survey);
+        if reply_to == ReplyTo::LOCAL_SURVEY {
+            return self.on_local_survey(now, survey);
         }
-        let Some((base, ballot)) = self.prepares.remove(&reply_to) else { return };
+        let Some((base, ballot)) = self.pending_prepares.remove(&reply_to) else { return };
         if base != self.stamp {
             return self.respond_with_update(reply_to, base);
         }
@@ -481,14 +483,14 @@ impl Consensus {
     /// Starts or extends the write freeze.
     fn start_freeze(&mut self, now: Instant) {
         let promised = self.freeze.and_then(|freeze| freeze.promised);
-        self.freeze = Some(Freeze { until: now + FREEZE_TIME, promised });
+        self.freeze = Some(Freeze { expires_at: now + FREEZE_TIME, promised });
     }
 
     /// Resumes accepting writes, which invalidates earlier surveys.
     fn thaw(&mut self) {
         self.freeze = None;
         self.outputs.push_back(ConsensusOutput::Thaw);
-        for reply_to in std::mem::take(&mut self.prepares).into_keys() {
+        for reply_to in std::mem::take(&mut self.pending_prepares).into_keys() {
             self.nack(reply_to);
         }
     }
@@ -498,31 +500,29 @@ impl Consensus {
         let accepted = self.durable.vote.accepted.clone();
         assert!(self.durable.vote.promise(ballot), "the ballot is above the promise");
         self.persist();
-        let voter = self.own.member.id;
+        let voter = self.local.member.id;
         self.respond(reply_to, Response::Promised { voter, ballot, accepted, latest });
     }
 
     fn on_response(&mut self, now: Instant, from: SocketAddr, response: Response) {
         if !matches!(
             response,
-            Response::Update(TopologyUpdate::Nothing) | Response::Lagging(Stamp::NONE)
+            Response::Update(TopologyUpdate::UpToDate) | Response::Lagging(Stamp::NONE)
         ) {
             self.on_cluster_seen(from);
         }
         match response {
-            Response::Update(TopologyUpdate::Snapshot(topology))
-                if self.is_of_other_cluster(&topology) =>
-            {
+            Response::Update(TopologyUpdate::Snapshot(topology)) if self.is_foreign(&topology) => {
                 self.outputs.push_back(ConsensusOutput::Rejected(from, Refusal::OtherCluster));
             }
             Response::Update(TopologyUpdate::Snapshot(topology))
-                if self.is_joiner_with_foreign_data(&topology) =>
+                if self.has_foreign_data(&topology) =>
             {
-                self.heard = None;
+                self.fetch = None;
                 self.outputs.push_back(ConsensusOutput::Rejected(from, Refusal::HoldsOwnData));
             }
             Response::Update(update) => {
-                if self.apply_update(now, &update).is_err() && self.updated.insert(from) {
+                if self.apply_update(now, &update).is_err() && self.updated_peers.insert(from) {
                     self.send(from, Request::Fetch(Stamp::NONE));
                 }
                 if let TopologyUpdate::Snapshot(topology) = &update {
@@ -542,19 +542,19 @@ impl Consensus {
                 }
             }
             Response::Promised { voter, ballot, accepted, latest } => {
-                let Some((proposal, node)) = self.proposal_of(voter, ballot) else { return };
+                let Some((proposal, node)) = self.proposal_for(voter, ballot) else { return };
                 let progress = proposal.on_promise(node, Promise { accepted, latest });
                 self.on_progress(now, progress);
             }
             Response::Accepted { voter, ballot } => {
-                let Some((proposal, node)) = self.proposal_of(voter, ballot) else { return };
+                let Some((proposal, node)) = self.proposal_for(voter, ballot) else { return };
                 let progress = proposal.on_accepted(node);
                 self.on_progress(now, progress);
             }
         }
     }
 
-    fn is_of_other_cluster(&self, topology: &Topology) -> bool {
+    fn is_foreign(&self, topology: &Topology) -> bool {
         self.durable.current.as_ref().is_some_and(|current| current.cluster != topology.cluster)
     }
 
@@ -562,10 +562,10 @@ impl Consensus {
         if self.promise_deadline.is_some_and(|at| at <= now) {
             self.on_promise_timeout(now);
         }
-        if self.proposal.as_ref().is_some_and(|(_, until)| *until <= now) {
+        if self.proposal.as_ref().is_some_and(|(_, deadline)| *deadline <= now) {
             self.abort_proposal(now, Refusal::NoMajority);
         }
-        if self.freeze.is_some_and(|freeze| freeze.until <= now) {
+        if self.freeze.is_some_and(|freeze| freeze.expires_at <= now) {
             if self.has_accepted_flush() {
                 // The proposer did not complete the flush, so this node takes over.
                 self.start_freeze(now);
@@ -589,7 +589,7 @@ impl Consensus {
         if self.join_at.is_some_and(|at| at <= now) {
             self.request_join(now);
         }
-        if self.heard.is_some_and(|fetch| fetch.retry_at <= now) {
+        if self.fetch.is_some_and(|fetch| fetch.retry_at <= now) {
             self.fetch_newer(now);
         }
     }
@@ -617,11 +617,14 @@ impl Consensus {
     fn assert_invariants(&self) {
         assert!(!self.is_listening() || self.current().is_none(), "a cluster is bootstrapped once");
         if let Some((proposal, _)) = &self.proposal {
-            assert_eq!(proposal.base.epoch + 1, self.durable.slot());
+            assert_eq!(proposal.base.epoch + 1, self.durable.next_epoch());
         }
-        assert!(self.requested.len() <= REQUESTED_COUNT_MAX);
-        assert!(self.prepares.len() <= PREPARE_COUNT_MAX);
-        assert!(self.prepares.is_empty() || self.freeze.is_some(), "a surveyed node is frozen");
+        assert!(self.queue.len() <= QUEUE_LEN_MAX);
+        assert!(self.pending_prepares.len() <= PREPARE_COUNT_MAX);
+        assert!(
+            self.pending_prepares.is_empty() || self.freeze.is_some(),
+            "a surveyed node is frozen"
+        );
     }
 }
 

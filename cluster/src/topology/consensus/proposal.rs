@@ -18,11 +18,11 @@ use super::acceptor::Ballot;
 use super::request::Request;
 use super::update::{Stamp, TopologyUpdate};
 use crate::model::{NodeId, Timestamp};
-use crate::topology::{CLEARED_TIMESTAMP_MAX, Change, Member, Topology};
+use crate::topology::{Change, FLUSH_TIMESTAMP_MAX, Member, Topology};
 
 /// The state of a proposal after an event, which determines the caller's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ProposalProgress {
+pub(super) enum Progress {
     Pending,
     /// Phase 1 is complete, and phase 2 can start.
     Promised,
@@ -44,15 +44,15 @@ pub(super) struct Promise {
 /// The proposer's state for one ballot.
 pub(super) struct Proposal {
     pub(super) base: Topology,
-    stamp: Stamp,
+    base_stamp: Stamp,
     pub(super) ballot: Ballot,
     pub(super) change: Change,
     /// The topology after the change.
     pub(super) value: Topology,
     /// True if members must freeze writes and report their clocks, as a flush requires.
-    pub(super) is_barrier: bool,
+    pub(super) must_freeze: bool,
     /// True while the value is this proposer's own change, not one adopted from a promise.
-    pub(super) is_own: bool,
+    pub(super) is_original: bool,
     /// Wall clock at the start of the proposal, as a timestamp.
     pub(super) started_at: u64,
     /// Maximum clock offset between two members.
@@ -61,9 +61,9 @@ pub(super) struct Proposal {
     /// unreachable members.
     pub(super) has_promise_timed_out: bool,
     /// Number of change requests queued when the proposal started, including the proposed one.
-    pub(super) requested_count: usize,
+    pub(super) queue_len: usize,
     promises: BTreeMap<NodeId, Promise>,
-    accepted: Vec<NodeId>,
+    accepted_by: Vec<NodeId>,
     is_accepting: bool,
 }
 
@@ -79,29 +79,29 @@ impl Proposal {
         assert_eq!(value.epoch, base.epoch + 1);
         Self {
             base,
-            stamp,
+            base_stamp: stamp,
             ballot,
-            is_barrier: change.is_flush(),
+            must_freeze: change.is_flush(),
             change,
             value,
-            is_own: true,
+            is_original: true,
             started_at: 0,
             drift_max: Duration::ZERO,
             has_promise_timed_out: false,
-            requested_count: 1,
+            queue_len: 1,
             promises: BTreeMap::new(),
-            accepted: Vec::new(),
+            accepted_by: Vec::new(),
             is_accepting: false,
         }
     }
 
     /// Returns the request for the current phase, with `update` attached for a lagging receiver.
     pub(super) fn request(&self, update: TopologyUpdate) -> Request {
-        let (base, ballot) = (self.stamp, self.ballot);
+        let (base, ballot) = (self.base_stamp, self.ballot);
         if self.is_accepting {
             Request::Accept { update, base, ballot, change: self.change.clone() }
         } else {
-            Request::Prepare { update, base, ballot, is_barrier: self.is_barrier }
+            Request::Prepare { update, base, ballot, must_freeze: self.must_freeze }
         }
     }
 
@@ -117,14 +117,14 @@ impl Proposal {
 
     /// Replaces the proposed change. Returns false if it does not apply to the base.
     fn set_change(&mut self, change: Change) -> bool {
-        let Ok(Some(value)) = self.base.after(&change) else { return false };
+        let Ok(Some(value)) = self.base.apply(&change) else { return false };
         (self.change, self.value) = (change, value);
         true
     }
 
     /// Returns the nodes that the current phase is sent to.
     fn targets(&self) -> Vec<NodeId> {
-        let mut targets: Vec<NodeId> = if self.is_barrier && !self.is_accepting {
+        let mut targets: Vec<NodeId> = if self.must_freeze && !self.is_accepting {
             self.base.members.iter().map(Member::node).collect()
         } else {
             self.base.voters().collect()
@@ -138,20 +138,20 @@ impl Proposal {
     }
 
     /// Counts a promise. A proposal that freezes writes waits for all members, not just a majority.
-    pub(super) fn on_promise(&mut self, from: NodeId, promise: Promise) -> ProposalProgress {
+    pub(super) fn on_promise(&mut self, from: NodeId, promise: Promise) -> Progress {
         if self.is_accepting {
-            return ProposalProgress::Pending;
+            return Progress::Pending;
         }
         // A change that does not apply to the base cannot have been accepted.
-        let applies = |change: &Change| matches!(self.base.after(change), Ok(Some(_)));
+        let applies = |change: &Change| matches!(self.base.apply(change), Ok(Some(_)));
         let accepted = promise.accepted.filter(|(_, change)| applies(change));
         self.promises.insert(from, Promise { accepted, ..promise });
         let has_promised = |node: &NodeId| self.promises.contains_key(node);
         let all_promised = self.base.members.iter().all(|it| has_promised(&it.node()));
-        if !is_majority(self.base.voters(), has_promised) || (self.is_barrier && !all_promised) {
-            return ProposalProgress::Pending;
+        if !is_majority(self.base.voters(), has_promised) || (self.must_freeze && !all_promised) {
+            return Progress::Pending;
         }
-        self.choose_value()
+        self.select_value()
     }
 
     /// Stops waiting for promises beyond a majority.
@@ -161,41 +161,41 @@ impl Proposal {
     /// issued a few versions above it. Issued timestamps are otherwise ignored, because each flush
     /// would then push all versions further ahead. This rule advances them by less time than the
     /// flush takes.
-    pub(super) fn on_promise_timeout(&mut self) -> ProposalProgress {
+    pub(super) fn on_promise_timeout(&mut self) -> Progress {
         let has_promised = |node: &NodeId| self.promises.contains_key(node);
         if !self.awaits_extra_promises() || !is_majority(self.base.voters(), has_promised) {
-            return ProposalProgress::Pending;
+            return Progress::Pending;
         }
         let drift_bound = Timestamp(self.started_at).wall() + self.drift_max;
-        let cutoff_bound = Timestamp(self.base.cleared_timestamp).wall() + PROMISE_TIMEOUT;
+        let cutoff_bound = Timestamp(self.base.flush_timestamp).wall() + PROMISE_TIMEOUT;
         let clock_bound = Timestamp::from_wall(drift_bound.max(cutoff_bound)).0;
         self.has_promise_timed_out = true;
         self.promises.values_mut().for_each(|it| it.latest = it.latest.max(clock_bound));
-        self.choose_value()
+        self.select_value()
     }
 
     /// Returns true while the proposal waits for more promises than a majority.
     pub(super) fn awaits_extra_promises(&self) -> bool {
-        self.is_barrier && !self.is_accepting
+        self.must_freeze && !self.is_accepting
     }
 
     /// Selects the value for phase 2 from the promises.
-    fn choose_value(&mut self) -> ProposalProgress {
+    fn select_value(&mut self) -> Progress {
         let accepted = self.promises.values().filter_map(|it| it.accepted.as_ref());
-        let found = accepted.max_by_key(|(ballot, _)| *ballot);
-        if let Some((_, found)) = found.filter(|(_, found)| self.may_be_chosen(found)) {
-            if found.is_flush() && !self.is_barrier {
-                return ProposalProgress::MustFreeze;
+        let highest = accepted.max_by_key(|(ballot, _)| *ballot);
+        if let Some((_, highest)) = highest.filter(|(_, highest)| self.may_be_chosen(highest)) {
+            if highest.is_flush() && !self.must_freeze {
+                return Progress::MustFreeze;
             }
-            let found = found.clone();
-            self.is_own = false;
-            let applies = self.set_change(found);
+            let highest = highest.clone();
+            self.is_original = false;
+            let applies = self.set_change(highest);
             assert!(applies, "a promised change is valid");
         } else {
             self.raise_cutoff();
         }
         self.is_accepting = true;
-        ProposalProgress::Promised
+        Progress::Promised
     }
 
     /// Returns true if the change accepted at the highest ballot may have been chosen: its
@@ -217,25 +217,25 @@ impl Proposal {
     /// Raises the flush cutoff above the clocks of all members that have promised. It then covers
     /// every write that they have accepted, and they accept no more until the decision is known.
     fn raise_cutoff(&mut self) {
-        let Change::Clear(cutoff, node) = self.change else { return };
+        let Change::Flush(cutoff, node) = self.change else { return };
         let latest = self.promises.values().map(|promise| promise.latest).max().unwrap_or(0);
-        if latest < CLEARED_TIMESTAMP_MAX {
-            let applies = self.set_change(Change::Clear(cutoff.max(latest + 1), node));
+        if latest < FLUSH_TIMESTAMP_MAX {
+            let applies = self.set_change(Change::Flush(cutoff.max(latest + 1), node));
             assert!(applies, "a higher cutoff is a valid change");
         }
     }
 
-    pub(super) fn on_accepted(&mut self, from: NodeId) -> ProposalProgress {
+    pub(super) fn on_accepted(&mut self, from: NodeId) -> Progress {
         if !self.is_accepting {
-            return ProposalProgress::Pending;
+            return Progress::Pending;
         }
-        if !self.accepted.contains(&from) {
-            self.accepted.push(from);
+        if !self.accepted_by.contains(&from) {
+            self.accepted_by.push(from);
         }
-        let has_accepted = |node: &NodeId| self.accepted.contains(node);
+        let has_accepted = |node: &NodeId| self.accepted_by.contains(node);
         let is_chosen = is_majority(self.base.voters(), has_accepted)
             && is_majority(self.value.voters(), has_accepted);
-        if is_chosen { ProposalProgress::Chosen } else { ProposalProgress::Pending }
+        if is_chosen { Progress::Chosen } else { Progress::Pending }
     }
 }
 
@@ -250,20 +250,20 @@ fn is_majority(voters: impl Iterator<Item = NodeId>, has_voted: impl Fn(&NodeId)
 
 #[cfg(test)]
 mod tests {
-    use super::ProposalProgress::{Chosen, MustFreeze, Pending, Promised};
+    use super::Progress::{Chosen, MustFreeze, Pending, Promised};
     use super::*;
     use crate::time::WallTime;
     use crate::topology::tests::{member, topology};
 
     const BALLOT: Ballot = Ballot { timestamp: 9, proposer: 1 };
 
-    fn promised() -> Promise {
+    fn empty_promise() -> Promise {
         Promise { accepted: None, latest: 0 }
     }
 
     fn proposal(base: &Topology, change: &Change) -> Proposal {
         let value = base.with(change);
-        Proposal::new(base.clone(), Stamp::of(base), change.clone(), value, BALLOT)
+        Proposal::new(base.clone(), Stamp::new(base), change.clone(), value, BALLOT)
     }
 
     #[test]
@@ -271,8 +271,8 @@ mod tests {
         let base = topology(3, 3);
         let mut proposal = proposal(&base, &Change::Join(member(4)));
         assert_eq!(proposal.targets(), [NodeId(1), NodeId(2), NodeId(3)]);
-        assert_eq!(proposal.on_promise(NodeId(1), promised()), Pending);
-        assert_eq!(proposal.on_promise(NodeId(2), promised()), Promised);
+        assert_eq!(proposal.on_promise(NodeId(1), empty_promise()), Pending);
+        assert_eq!(proposal.on_promise(NodeId(2), empty_promise()), Promised);
         assert_eq!(proposal.targets().len(), 4);
         assert_eq!(proposal.on_accepted(NodeId(1)), Pending);
         assert_eq!(proposal.on_accepted(NodeId(2)), Pending, "only half of the new voters");
@@ -283,8 +283,12 @@ mod tests {
     fn leaving_member_votes_with_those_that_stay() {
         let base = topology(2, 1);
         let mut proposal = proposal(&base, &Change::Leave { id: member(2).id, is_forced: true });
-        assert_eq!(proposal.on_promise(NodeId(1), promised()), Pending, "only half of the voters");
-        assert_eq!(proposal.on_promise(NodeId(2), promised()), Promised);
+        assert_eq!(
+            proposal.on_promise(NodeId(1), empty_promise()),
+            Pending,
+            "only half of the voters"
+        );
+        assert_eq!(proposal.on_promise(NodeId(2), empty_promise()), Promised);
         assert_eq!(proposal.on_accepted(NodeId(1)), Pending, "only the new voters");
         assert_eq!(proposal.on_accepted(NodeId(2)), Chosen);
     }
@@ -293,12 +297,12 @@ mod tests {
     #[test]
     fn freeze_asks_members_and_votes_ask_voters() {
         let base = topology(9, 3);
-        for (change, asked_count) in [(Change::Clear(7, 1), 9), (Change::Replicas(2, 0), 7)] {
+        for (change, target_count) in [(Change::Flush(7, 1), 9), (Change::SetReplicas(2, 0), 7)] {
             let mut proposal = proposal(&base, &change);
-            assert_eq!(proposal.targets().len(), asked_count);
+            assert_eq!(proposal.targets().len(), target_count);
             assert_eq!(proposal.awaits_extra_promises(), change.is_flush());
             for number in 1..=9 {
-                proposal.on_promise(NodeId(number), promised());
+                proposal.on_promise(NodeId(number), empty_promise());
             }
             assert_eq!(proposal.targets().len(), 7);
             assert!(!proposal.awaits_extra_promises(), "phase 1 is over");
@@ -311,13 +315,13 @@ mod tests {
     fn exhausted_clock_raises_no_cut() {
         let base = topology(3, 3);
         for (latest, cutoff) in
-            [(CLEARED_TIMESTAMP_MAX - 1, CLEARED_TIMESTAMP_MAX), (CLEARED_TIMESTAMP_MAX, 7)]
+            [(FLUSH_TIMESTAMP_MAX - 1, FLUSH_TIMESTAMP_MAX), (FLUSH_TIMESTAMP_MAX, 7)]
         {
-            let mut proposal = proposal(&base, &Change::Clear(7, 1));
+            let mut proposal = proposal(&base, &Change::Flush(7, 1));
             for number in 1..=3 {
-                proposal.on_promise(NodeId(number), Promise { latest, ..promised() });
+                proposal.on_promise(NodeId(number), Promise { latest, ..empty_promise() });
             }
-            assert_eq!((proposal.is_accepting, proposal.value.cleared_timestamp), (true, cutoff));
+            assert_eq!((proposal.is_accepting, proposal.value.flush_timestamp), (true, cutoff));
         }
     }
 
@@ -325,14 +329,14 @@ mod tests {
     #[test]
     fn flush_proceeds_only_while_members_are_frozen() {
         let base = topology(3, 3);
-        let found = Change::Clear(7, 1);
-        for is_barrier in [false, true] {
+        let found = Change::Flush(7, 1);
+        for must_freeze in [false, true] {
             let mut proposal = proposal(&base, &Change::Join(member(4)));
-            proposal.is_barrier = is_barrier;
+            proposal.must_freeze = must_freeze;
             let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, found.clone()));
             proposal.on_promise(NodeId(1), Promise { accepted: accepted.clone(), latest: 0 });
             let progress = proposal.on_promise(NodeId(2), Promise { accepted, latest: 0 });
-            if is_barrier {
+            if must_freeze {
                 assert_eq!((progress, proposal.on_promise_timeout()), (Pending, Promised));
                 assert_eq!(proposal.change, found);
             } else {
@@ -346,35 +350,35 @@ mod tests {
     #[test]
     fn retried_flush_raises_its_cut() {
         let base = topology(3, 3);
-        let stale = Change::Clear(7, 1);
+        let stale = Change::Flush(7, 1);
         let accepted = || Some((Ballot { timestamp: 3, proposer: 1 }, stale.clone()));
-        let new_proposal = || proposal(&base, &Change::Clear(8, 1));
+        let new_proposal = || proposal(&base, &Change::Flush(8, 1));
         let promise = |accepted| Promise { accepted, latest: 100 };
         let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
         assert_eq!(proposal.on_promise(NodeId(3), promise(None)), Promised);
-        assert!(proposal.is_own && proposal.value.cleared_timestamp == 101);
+        assert!(proposal.is_original && proposal.value.flush_timestamp == 101);
 
         // The third member may also have accepted the change, in which case it is chosen.
         let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
         assert_eq!(proposal.on_promise_timeout(), Promised);
-        assert_eq!((proposal.is_own, &proposal.change), (false, &stale));
+        assert_eq!((proposal.is_original, &proposal.change), (false, &stale));
         let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
         proposal.on_promise(NodeId(3), promise(accepted()));
-        assert_eq!((proposal.is_own, &proposal.change), (false, &stale));
+        assert_eq!((proposal.is_original, &proposal.change), (false, &stale));
     }
 
     #[test]
     fn change_without_moves_needs_a_majority() {
         let base = topology(3, 3);
-        let mut proposal = proposal(&base, &Change::Clear(7, 1));
+        let mut proposal = proposal(&base, &Change::Flush(7, 1));
         for node in [1, 1, 3] {
-            assert_eq!(proposal.on_promise(NodeId(node), promised()), Pending);
+            assert_eq!(proposal.on_promise(NodeId(node), empty_promise()), Pending);
         }
         assert_eq!(proposal.on_promise_timeout(), Promised);
         assert_eq!(proposal.on_accepted(NodeId(3)), Pending);
@@ -386,14 +390,14 @@ mod tests {
     #[test]
     fn flush_covers_all_that_promisers_accepted() {
         let base = topology(3, 3);
-        let mut proposal = proposal(&base, &Change::Clear(7, 1));
+        let mut proposal = proposal(&base, &Change::Flush(7, 1));
         assert_eq!(proposal.targets().len(), 3);
-        proposal.on_promise(NodeId(1), Promise { latest: 5, ..promised() });
+        proposal.on_promise(NodeId(1), Promise { latest: 5, ..empty_promise() });
         assert_eq!(proposal.on_promise_timeout(), Pending, "no majority yet");
-        let ahead = Promise { latest: 900, ..promised() };
+        let ahead = Promise { latest: 900, ..empty_promise() };
         assert_eq!(proposal.on_promise(NodeId(3), ahead), Pending, "one may be ahead");
-        assert_eq!(proposal.on_promise(NodeId(2), promised()), Promised);
-        assert_eq!(proposal.value.cleared_timestamp, 901);
+        assert_eq!(proposal.on_promise(NodeId(2), empty_promise()), Promised);
+        assert_eq!(proposal.value.flush_timestamp, 901);
         assert_eq!(proposal.value.epoch, base.epoch + 1);
     }
 
@@ -408,25 +412,25 @@ mod tests {
             (at(10_600), 7, at(10_600) + 1),
             (900, at(10_400), at(10_400 + 250) + 1),
         ] {
-            let base = topology(3, 3).with(&Change::Clear(cleared, 1));
-            let mut proposal = proposal(&base, &Change::Clear(cleared + 1, 1));
+            let base = topology(3, 3).with(&Change::Flush(cleared, 1));
+            let mut proposal = proposal(&base, &Change::Flush(cleared + 1, 1));
             (proposal.started_at, proposal.drift_max) = (at(10_000), Duration::from_millis(500));
-            proposal.on_promise(NodeId(1), Promise { latest: 5, ..promised() });
+            proposal.on_promise(NodeId(1), Promise { latest: 5, ..empty_promise() });
             assert_eq!(proposal.on_promise_timeout(), Pending, "no majority yet");
-            proposal.on_promise(NodeId(3), Promise { latest, ..promised() });
+            proposal.on_promise(NodeId(3), Promise { latest, ..empty_promise() });
             assert_eq!(proposal.on_promise_timeout(), Promised);
-            assert_eq!(proposal.value.cleared_timestamp, cutoff);
+            assert_eq!(proposal.value.flush_timestamp, cutoff);
         }
     }
 
     #[test]
     fn accepted_change_comes_first() {
         let base = topology(3, 3);
-        let other_change = Change::Clear(5, 2);
-        let mut proposal = proposal(&base, &Change::Clear(7, 1));
+        let other_change = Change::Flush(5, 2);
+        let mut proposal = proposal(&base, &Change::Flush(7, 1));
         let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, other_change.clone()));
         proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
-        proposal.on_promise(NodeId(2), promised());
+        proposal.on_promise(NodeId(2), empty_promise());
         assert_eq!(proposal.on_promise_timeout(), Promised);
         assert_eq!(proposal.change, other_change);
     }
@@ -436,16 +440,16 @@ mod tests {
     fn invalid_accepted_change_is_not_proposed() {
         let base = topology(3, 3);
         for found in [
-            Change::Clear(0, 0),
+            Change::Flush(0, 0),
             Change::Leave { id: 99, is_forced: false },
             Change::Join(member(2)),
         ] {
-            let mut proposal = proposal(&base, &Change::Clear(7, 1));
+            let mut proposal = proposal(&base, &Change::Flush(7, 1));
             let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, found));
             proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
-            proposal.on_promise(NodeId(2), promised());
+            proposal.on_promise(NodeId(2), empty_promise());
             assert_eq!(proposal.on_promise_timeout(), Promised);
-            assert!(proposal.is_own && proposal.change.is_flush());
+            assert!(proposal.is_original && proposal.change.is_flush());
         }
     }
 }

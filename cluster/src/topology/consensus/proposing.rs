@@ -6,12 +6,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::acceptor::Ballot;
-use super::proposal::{Proposal, ProposalProgress};
+use super::proposal::{Progress, Proposal};
 use super::request::Request;
 use super::update::{Stamp, TopologyUpdate};
 use super::{
     CHANGE_TIMEOUT, ChangeRequest, Consensus, ConsensusOutput, Failure, PROMISE_TIMEOUT,
-    PROPOSAL_TIMEOUT, PROPOSER_BACKOFF, REQUESTED_COUNT_MAX, Tag,
+    PROPOSAL_TIMEOUT, PROPOSER_BACKOFF, QUEUE_LEN_MAX, Tag,
 };
 use crate::model::{MemberId, NodeId};
 use crate::time::Instant;
@@ -30,16 +30,16 @@ pub(super) struct ChangeOptions {
 impl ChangeRequest {
     /// Returns the change to propose for this request and the resulting topology. A flush always
     /// gets a cutoff above the previous one, because it must also remove the writes made since.
-    pub(super) fn after(&self, base: &Topology) -> Result<Option<(Change, Topology)>, Refusal> {
+    pub(super) fn resolve(&self, base: &Topology) -> Result<Option<(Change, Topology)>, Refusal> {
         let change = match self.change {
-            Change::Clear(timestamp, node) => {
-                Change::Clear(timestamp.max(base.cleared_timestamp + 1), node)
+            Change::Flush(timestamp, node) => {
+                Change::Flush(timestamp.max(base.flush_timestamp + 1), node)
             }
             _ => self.change.clone(),
         };
-        let next = base.after(&change)?;
+        let next = base.apply(&change)?;
         let allows_loss = self.accepts_loss || matches!(change, Change::Revoke(_));
-        if next.is_some() && !allows_loss && base.lost_by(&change) > 0 {
+        if next.is_some() && !allows_loss && base.slots_lost_by(&change) > 0 {
             return Err(Refusal::WouldLose);
         }
         Ok(next.map(|next| (change, next)))
@@ -49,26 +49,26 @@ impl ChangeRequest {
 impl Consensus {
     /// Queues a change whose result is not awaited, unless it is already queued.
     pub(super) fn enqueue_once(&mut self, now: Instant, change: Change) {
-        if !self.requested.iter().any(|it| it.change == change) {
-            self.request_change(now, ChangeOptions::default(), change);
+        if !self.queue.iter().any(|it| it.change == change) {
+            self.enqueue(now, ChangeOptions::default(), change);
         }
     }
 
     /// Queues a change, or refuses it if the queue is full.
-    pub(super) fn request_change(&mut self, now: Instant, options: ChangeOptions, change: Change) {
+    pub(super) fn enqueue(&mut self, now: Instant, options: ChangeOptions, change: Change) {
         let ChangeOptions { tag, accepts_loss } = options;
-        if self.requested.len() >= REQUESTED_COUNT_MAX {
+        if self.queue.len() >= QUEUE_LEN_MAX {
             if let Some(tag) = tag {
                 let refused = Failure::Refused(Refusal::Busy);
                 self.outputs.push_back(ConsensusOutput::Done(tag, Err(refused)));
             }
             return;
         }
-        self.requested.push_back(ChangeRequest {
+        self.queue.push_back(ChangeRequest {
             tag,
             change,
             accepts_loss,
-            until: now + CHANGE_TIMEOUT,
+            deadline: now + CHANGE_TIMEOUT,
             has_sent_accept: false,
         });
         if self.proposal.is_none() && self.retry_at.is_none() {
@@ -79,24 +79,24 @@ impl Consensus {
     /// Starts a proposal for the first queued change request, or to complete a change that this
     /// node has accepted.
     pub(super) fn propose(&mut self, now: Instant) {
-        if let Some(until) = self.backoff_until.filter(|until| *until > now) {
-            self.retry_at = Some(until);
+        if let Some(deadline) = self.backoff_until.filter(|deadline| *deadline > now) {
+            self.retry_at = Some(deadline);
             return;
         }
         let base = self.durable.current.clone().filter(|base| self.is_member(base));
         let Some(base) = base else { return self.wait_for_membership(now) };
-        let is_requested = !self.requested.is_empty();
-        let (change, value) = match self.requested.front().map(|it| it.after(&base)) {
+        let is_requested = !self.queue.is_empty();
+        let (change, value) = match self.queue.front().map(|it| it.resolve(&base)) {
             Some(Ok(Some(next))) => next,
             Some(Ok(None)) | Some(Err(_)) => {
-                let change_request = self.requested.pop_front().expect("the queue is not empty");
-                let result = change_request.after(&base).map(|_| base.epoch());
-                self.finish_request(&change_request, result);
-                self.retry_at = (!self.requested.is_empty()).then_some(now);
+                let request = self.queue.pop_front().expect("the queue is not empty");
+                let result = request.resolve(&base).map(|_| base.epoch());
+                self.finish_request(&request, result);
+                self.retry_at = (!self.queue.is_empty()).then_some(now);
                 return;
             }
             None if self.has_accepted() && base.epoch < EPOCH_MAX => {
-                (Change::Nothing, Topology { epoch: base.epoch + 1, ..base.clone() })
+                (Change::Noop, Topology { epoch: base.epoch + 1, ..base.clone() })
             }
             None => return,
         };
@@ -105,28 +105,28 @@ impl Consensus {
         let ballot_floor = self.ballot_min.max(self.durable.vote.promised.timestamp).max(wall);
         if ballot_floor >= Ballot::TIMESTAMP_MAX {
             // A node has exhausted the ballot space, so no further value can be chosen.
-            for change_request in std::mem::take(&mut self.requested) {
-                self.finish_request(&change_request, Err(Refusal::NoMajority));
+            for request in std::mem::take(&mut self.queue) {
+                self.finish_request(&request, Err(Refusal::NoMajority));
             }
             return;
         }
         self.ballot_min = ballot_floor + 1;
-        let ballot = Ballot { timestamp: self.ballot_min, proposer: self.own.member.id };
+        let ballot = Ballot { timestamp: self.ballot_min, proposer: self.local.member.id };
         let mut proposal = Proposal::new(base, self.stamp, change, value, ballot);
-        proposal.is_own = is_requested;
+        proposal.is_original = is_requested;
         proposal.started_at = wall;
-        proposal.drift_max = self.own.drift_max;
-        proposal.requested_count = self.requested.len();
-        proposal.is_barrier |= self.must_freeze;
+        proposal.drift_max = self.local.drift_max;
+        proposal.queue_len = self.queue.len();
+        proposal.must_freeze |= self.must_freeze;
         self.promise_deadline = proposal.awaits_extra_promises().then_some(now + PROMISE_TIMEOUT);
         self.proposal = Some((proposal, now + PROPOSAL_TIMEOUT));
-        self.updated.clear();
+        self.updated_peers.clear();
         self.send_to_targets();
     }
 
     /// Backs off so that another member's proposal can complete.
     pub(super) fn back_off(&mut self, now: Instant, ballot: Ballot) {
-        if ballot.proposer != self.own.member.id {
+        if ballot.proposer != self.local.member.id {
             let delay = PROPOSER_BACKOFF + PROPOSER_BACKOFF.mul_f64(self.rng.f64());
             self.backoff_until = Some(now + delay);
         }
@@ -134,11 +134,11 @@ impl Consensus {
 
     /// Holds the change requests of a non-member until it becomes a member or they time out.
     fn wait_for_membership(&mut self, now: Instant) {
-        while self.requested.front().is_some_and(|it| it.until <= now) {
-            let change_request = self.requested.pop_front().expect("the queue is not empty");
-            self.finish_request(&change_request, Err(Refusal::NoMajority));
+        while self.queue.front().is_some_and(|it| it.deadline <= now) {
+            let request = self.queue.pop_front().expect("the queue is not empty");
+            self.finish_request(&request, Err(Refusal::NoMajority));
         }
-        self.retry_at = self.requested.front().map(|it| it.until);
+        self.retry_at = self.queue.front().map(|it| it.deadline);
     }
 
     /// Stops waiting for promises beyond a majority.
@@ -155,9 +155,9 @@ impl Consensus {
     /// Records that accept requests are being sent for the first change request, if it is the
     /// proposed value.
     fn record_accept_sent(&mut self) {
-        let is_own = self.proposal.as_ref().is_some_and(|(proposal, _)| proposal.is_own);
-        if let Some(change_request) = self.requested.front_mut().filter(|_| is_own) {
-            change_request.has_sent_accept = true;
+        let is_original = self.proposal.as_ref().is_some_and(|(proposal, _)| proposal.is_original);
+        if let Some(request) = self.queue.front_mut().filter(|_| is_original) {
+            request.has_sent_accept = true;
         }
     }
 
@@ -168,7 +168,7 @@ impl Consensus {
             let update = if is_new {
                 TopologyUpdate::snapshot(&proposal.base)
             } else {
-                TopologyUpdate::Nothing
+                TopologyUpdate::UpToDate
             };
             let to = self.address_of(member);
             self.outputs.push_back(ConsensusOutput::PeerRequest(to, proposal.request(update)));
@@ -179,7 +179,7 @@ impl Consensus {
     /// happens once per node until the next proposal or topology, because the node may be unable to
     /// apply them.
     pub(super) fn on_lagging(&mut self, from: SocketAddr, known: Stamp) {
-        if !self.updated.insert(from) {
+        if !self.updated_peers.insert(from) {
             return;
         }
         let update = self.update_since(known);
@@ -194,7 +194,7 @@ impl Consensus {
 
     /// Returns the proposal with this ballot and the voter's node number. A non-member has no vote,
     /// even at the address of a former member, which may have voted differently.
-    pub(super) fn proposal_of(
+    pub(super) fn proposal_for(
         &mut self,
         voter: u64,
         ballot: Ballot,
@@ -205,18 +205,18 @@ impl Consensus {
         (proposal.ballot == ballot).then_some((proposal, node))
     }
 
-    pub(super) fn on_progress(&mut self, now: Instant, progress: ProposalProgress) {
+    pub(super) fn on_progress(&mut self, now: Instant, progress: Progress) {
         match progress {
-            ProposalProgress::Pending => {}
-            ProposalProgress::Promised => {
+            Progress::Pending => {}
+            Progress::Promised => {
                 self.record_accept_sent();
                 self.send_to_targets();
             }
-            ProposalProgress::MustFreeze => {
+            Progress::MustFreeze => {
                 self.must_freeze = true;
                 self.abort_proposal(now, Refusal::Busy);
             }
-            ProposalProgress::Chosen => {
+            Progress::Chosen => {
                 let (proposal, _) = self.proposal.take().expect("a proposal is in flight");
                 let fulfilled = self.take_fulfilled(&proposal);
                 let cutoff = proposal.pending_cutoff();
@@ -230,32 +230,32 @@ impl Consensus {
     /// all flush requests queued before the members were asked to freeze, so concurrent requests
     /// share one epoch.
     fn take_fulfilled(&mut self, proposal: &Proposal) -> Vec<ChangeRequest> {
-        if !proposal.is_own {
+        if !proposal.is_original {
             return Vec::new();
         }
-        let same_count = if proposal.change.is_flush() { proposal.requested_count } else { 1 };
+        let batch_len = if proposal.change.is_flush() { proposal.queue_len } else { 1 };
         let (mut fulfilled, mut remaining) = (Vec::new(), VecDeque::new());
-        for (index, change_request) in std::mem::take(&mut self.requested).into_iter().enumerate() {
-            let is_same = index == 0 || (index < same_count && change_request.change.is_flush());
-            if is_same {
-                fulfilled.push(change_request);
+        for (index, request) in std::mem::take(&mut self.queue).into_iter().enumerate() {
+            let is_fulfilled = index == 0 || (index < batch_len && request.change.is_flush());
+            if is_fulfilled {
+                fulfilled.push(request);
             } else {
-                remaining.push_back(change_request);
+                remaining.push_back(request);
             }
         }
-        self.requested = remaining;
+        self.queue = remaining;
         fulfilled
     }
 
     /// Announces the chosen change to all members and learns it locally.
     fn notify_learners(&mut self, now: Instant, proposal: Proposal) {
         let Proposal { base, value, change, .. } = proposal;
-        let (before, latest) = (self.stamp, Stamp::of(&value));
+        let (before, latest) = (self.stamp, Stamp::new(&value));
         let known = base.members.iter().map(|it| self.address_of(it));
         let known: BTreeSet<SocketAddr> = known.collect();
         let mut addresses = known.clone();
         addresses.extend(value.members.iter().map(|it| self.address_of(it)));
-        addresses.remove(&self.own.member.address);
+        addresses.remove(&self.local.member.address);
         let learn_request = |address| {
             let update = if known.contains(&address) {
                 TopologyUpdate::Changes { base: before, changes: vec![change.clone()], latest }
@@ -280,30 +280,29 @@ impl Consensus {
     /// Aborts the current proposal. The change request is retried until it times out.
     pub(super) fn abort_proposal(&mut self, now: Instant, refusal: Refusal) {
         self.proposal = None;
-        let has_timed_out = self.requested.front().is_some_and(|it| it.until <= now);
-        if has_timed_out && let Some(change_request) = self.requested.pop_front() {
-            self.finish_request(&change_request, Err(refusal));
+        let has_timed_out = self.queue.front().is_some_and(|it| it.deadline <= now);
+        if has_timed_out && let Some(request) = self.queue.pop_front() {
+            self.finish_request(&request, Err(refusal));
         }
         let delay = Duration::from_millis(self.rng.u64(RETRY_DELAY_MS));
-        let has_more = !self.requested.is_empty() || self.has_accepted();
+        let has_more = !self.queue.is_empty() || self.has_accepted();
         self.retry_at = has_more.then_some(now + delay);
     }
 
     /// Reports the result of a request. A failed join is reported when that node asks again.
     pub(super) fn finish_request(
         &mut self,
-        change_request: &ChangeRequest,
+        request: &ChangeRequest,
         result: Result<Epoch, Refusal>,
     ) {
-        if let (Change::Join(member), Err(refusal)) = (&change_request.change, result) {
-            while self.rejected.len() >= REQUESTED_COUNT_MAX {
-                self.rejected.pop_first();
+        if let (Change::Join(member), Err(refusal)) = (&request.change, result) {
+            while self.join_refusals.len() >= QUEUE_LEN_MAX {
+                self.join_refusals.pop_first();
             }
-            self.rejected.insert(member.id(), refusal);
+            self.join_refusals.insert(member.id(), refusal);
         }
-        if let Some(tag) = change_request.tag {
-            let failure =
-                if change_request.has_sent_accept { Failure::Unknown } else { Failure::Refused };
+        if let Some(tag) = request.tag {
+            let failure = if request.has_sent_accept { Failure::Unknown } else { Failure::Refused };
             self.outputs.push_back(ConsensusOutput::Done(tag, result.map_err(failure)));
         }
     }

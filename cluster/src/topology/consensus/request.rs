@@ -6,7 +6,7 @@ use super::acceptor::Ballot;
 use super::update::{Stamp, TopologyUpdate};
 use crate::identity::{PublicKey, Sender};
 use crate::model::MemberId;
-use crate::topology::slots::{FILLED_COUNT_MAX, Filled};
+use crate::topology::slots::{BACKFILL_COUNT_MAX, Backfill};
 use crate::topology::{Change, DecodeError, Member, NAME_BYTES_MAX, Refusal, decode_checked};
 
 /// A request to another node. Every request has exactly one [`Response`].
@@ -23,7 +23,7 @@ pub enum Request {
         /// The ballot of the proposal.
         ballot: Ballot,
         /// If true, freeze writes and report the clocks, in preparation for a flush.
-        is_barrier: bool,
+        must_freeze: bool,
     },
     /// Phase 2a: accept a change for the epoch after `base`.
     Accept {
@@ -51,7 +51,7 @@ pub enum Request {
     },
     /// Reports that the members with these identities have backfilled slots. The receiver batches
     /// the reports into one proposal.
-    Filled(Vec<(u64, Filled)>),
+    Backfilled(Vec<(u64, Backfill)>),
 }
 
 /// The reply to a [`Request`].
@@ -121,12 +121,14 @@ impl Request {
         match self {
             Self::Fetch(_) | Self::Learn(_) => true,
             Self::Prepare { ballot, .. } | Self::Accept { ballot, .. } => {
-                sender.may_be(MemberId(ballot.proposer))
+                sender.may_claim(MemberId(ballot.proposer))
             }
             Self::Join { member, .. } => {
-                sender.may_be(member.id()) && sender.may_have(PublicKey(member.key))
+                sender.may_claim(member.id()) && sender.may_claim_key(PublicKey(member.key))
             }
-            Self::Filled(filled) => filled.iter().all(|(id, _)| sender.may_be(MemberId(*id))),
+            Self::Backfilled(reports) => {
+                reports.iter().all(|(id, _)| sender.may_claim(MemberId(*id)))
+            }
         }
     }
 
@@ -144,7 +146,7 @@ impl Request {
                 update.is_valid() && base.epoch > 0 && ballot.is_valid() && change.is_valid()
             }
             Self::Learn(update) => update.is_valid(),
-            Self::Filled(filled) => filled.len() <= FILLED_COUNT_MAX,
+            Self::Backfilled(reports) => reports.len() <= BACKFILL_COUNT_MAX,
         }
     }
 }
@@ -155,7 +157,7 @@ impl Response {
     pub fn may_come_from(&self, sender: Sender) -> bool {
         match self {
             Self::Promised { voter, .. } | Self::Accepted { voter, .. } => {
-                sender.may_be(MemberId(*voter))
+                sender.may_claim(MemberId(*voter))
             }
             _ => true,
         }

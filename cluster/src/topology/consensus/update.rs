@@ -31,7 +31,7 @@ impl Stamp {
 
     /// Computes the stamp of a topology, which requires serializing all of it.
     #[must_use]
-    pub fn of(topology: &Topology) -> Self {
+    pub fn new(topology: &Topology) -> Self {
         Self { epoch: topology.epoch, hash: xxh3_64(&topology.encode()) }
     }
 }
@@ -40,7 +40,7 @@ impl Stamp {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum TopologyUpdate {
     /// The receiver is up to date.
-    Nothing,
+    UpToDate,
     /// A sequence of chosen changes.
     Changes {
         /// The topology before the changes.
@@ -61,7 +61,7 @@ impl TopologyUpdate {
 
     pub(super) fn is_valid(&self) -> bool {
         match self {
-            Self::Nothing => true,
+            Self::UpToDate => true,
             Self::Changes { base, changes, latest } => {
                 (1..=CHANGE_COUNT_MAX).contains(&changes.len())
                     && latest.epoch.checked_sub(base.epoch) == Some(changes.len() as u64)
@@ -95,7 +95,7 @@ impl History {
     }
 
     /// Returns the changes since `base` if they are still retained.
-    pub(super) fn since(&self, base: Stamp, latest: Stamp) -> Option<TopologyUpdate> {
+    pub(super) fn changes_since(&self, base: Stamp, latest: Stamp) -> Option<TopologyUpdate> {
         let from = self.steps.iter().position(|(before, _)| *before == base)?;
         let changes = self.steps.range(from..).map(|(_, change)| change.clone()).collect();
         Some(TopologyUpdate::Changes { base, changes, latest })
@@ -112,8 +112,8 @@ pub(super) fn apply_changes(
     let mut latest = base.clone();
     let mut steps = Vec::with_capacity(changes.len());
     for change in changes {
-        latest = latest.after(change).ok()??;
-        let before = std::mem::replace(&mut stamp, Stamp::of(&latest));
+        latest = latest.apply(change).ok()??;
+        let before = std::mem::replace(&mut stamp, Stamp::new(&latest));
         steps.push((before, change.clone()));
     }
     Some((latest, stamp, steps))
@@ -130,30 +130,33 @@ mod tests {
     fn stamp_depends_on_the_bytes_alone() {
         let one = topology(3, 3);
         let read = Topology::decode(&one.encode()).unwrap();
-        assert_eq!(Stamp::of(&one), Stamp::of(&read));
+        assert_eq!(Stamp::new(&one), Stamp::new(&read));
         let other = Topology { replica_count: 2, ..one.clone() };
-        assert_ne!(Stamp::of(&one), Stamp::of(&other));
+        assert_ne!(Stamp::new(&one), Stamp::new(&other));
     }
 
     #[test]
     fn earlier_topology_gets_the_changes_since() {
         let base = topology(2, 3);
-        let changes = [Change::Join(member(3)), Change::Clear(7, 1), Change::Replicas(2, 0)];
-        let stamp = Stamp::of(&base);
+        let changes = [Change::Join(member(3)), Change::Flush(7, 1), Change::SetReplicas(2, 0)];
+        let stamp = Stamp::new(&base);
         let (latest, last, steps) = apply_changes(&base, stamp, &changes).unwrap();
         let second = steps[1].0;
         let mut history = History::default();
         history.extend(steps);
-        assert!(history.since(last, last).is_none() && history.since(Stamp::NONE, last).is_none());
+        assert!(
+            history.changes_since(last, last).is_none()
+                && history.changes_since(Stamp::NONE, last).is_none()
+        );
         let changes = changes[1..].to_vec();
         let update =
             TopologyUpdate::Changes { base: second, changes: changes.clone(), latest: last };
-        assert_eq!(history.since(second, last), Some(update));
+        assert_eq!(history.changes_since(second, last), Some(update));
         let known = base.with(&Change::Join(member(3)));
         let (reached, reached_stamp, _) = apply_changes(&known, second, &changes).unwrap();
         assert_eq!((reached, reached_stamp), (latest, last));
         for number in 0..1_000 {
-            history.extend(vec![(Stamp { epoch: number, hash: 0 }, Change::Nothing)]);
+            history.extend(vec![(Stamp { epoch: number, hash: 0 }, Change::Noop)]);
         }
         assert_eq!(history.steps.len(), CHANGE_COUNT_MAX);
     }
@@ -161,18 +164,18 @@ mod tests {
     /// A node applies changes without checking them again.
     #[test]
     fn update_with_mismatched_epochs_is_invalid() {
-        let received = |epochs: u64, changes: Vec<Change>| {
+        let is_valid = |epochs: u64, changes: Vec<Change>| {
             let base = Stamp { epoch: 3, hash: 1 };
             let latest = Stamp { epoch: 3 + epochs, hash: 2 };
             TopologyUpdate::Changes { base, changes, latest }.is_valid()
         };
         let count_max = CHANGE_COUNT_MAX;
-        assert!(received(2, vec![Change::Nothing, Change::Clear(7, 1)]));
-        assert!(received(count_max as u64, vec![Change::Nothing; count_max]));
-        assert!(!received(count_max as u64 + 1, vec![Change::Nothing; count_max + 1]));
-        assert!(!received(0, Vec::new()));
-        assert!(!received(1, vec![Change::Nothing; 2]));
+        assert!(is_valid(2, vec![Change::Noop, Change::Flush(7, 1)]));
+        assert!(is_valid(count_max as u64, vec![Change::Noop; count_max]));
+        assert!(!is_valid(count_max as u64 + 1, vec![Change::Noop; count_max + 1]));
+        assert!(!is_valid(0, Vec::new()));
+        assert!(!is_valid(1, vec![Change::Noop; 2]));
         let invalid = Change::Join(Member { weight: 0, ..member(4) });
-        assert!(!received(2, vec![Change::Nothing, invalid]));
+        assert!(!is_valid(2, vec![Change::Noop, invalid]));
     }
 }

@@ -37,14 +37,14 @@ impl Reason {
 
 /// An ACL denial of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Denied {
+pub struct Denial {
     /// The missing permission.
     pub reason: Reason,
     /// The command name or key, truncated.
     pub object: String,
 }
 
-impl Denied {
+impl Denial {
     /// Creates a denial that records at most [`OBJECT_BYTES_MAX`] bytes of the command name or key.
     pub fn new(reason: Reason, object: &[u8]) -> Self {
         let mut truncated = text(&object[..object.len().min(OBJECT_BYTES_MAX)]);
@@ -61,11 +61,11 @@ impl Denied {
 
     /// Returns the Redis error for this denial.
     pub fn failure(&self, user: &User) -> Failure {
-        Failure::text(format!("NOPERM {}", self.sentence(user)))
+        Failure::text(format!("NOPERM {}", self.message(user)))
     }
 
     /// Returns the error message without its code.
-    pub fn sentence(&self, user: &User) -> String {
+    pub fn message(&self, user: &User) -> String {
         match self.reason {
             Reason::Key => "No permissions to access a key".to_owned(),
             Reason::Channel => "No permissions to access a channel".to_owned(),

@@ -6,14 +6,14 @@ pub mod rules;
 
 use sha2::{Digest as _, Sha256};
 
-use self::denied::{Denied, Reason};
-use self::rules::{KeyRule, Permissions, Selector, group};
+use self::denied::{Denial, Reason};
+use self::rules::{CommandRules, KeyRule, Selector, join_selectors};
 use crate::commands::scope::PermissionCheck;
 use crate::commands::{Command, key_use};
 use crate::pubsub::TopicKind;
 
 /// The user of connections that have not authenticated.
-pub const DEFAULT: &str = "default";
+pub const DEFAULT_USER: &str = "default";
 
 /// SHA-256 of a password.
 pub type PasswordDigest = [u8; 32];
@@ -24,16 +24,16 @@ pub struct User {
     /// The user name. Contains no whitespace.
     pub name: String,
     /// False if the user is disabled and cannot log in.
-    pub is_on: bool,
+    pub is_enabled: bool,
     /// True if any password is accepted.
-    pub needs_no_password: bool,
+    pub is_nopass: bool,
     passwords: Vec<PasswordDigest>,
     /// The rules outside of parentheses.
     pub root: Selector,
     /// Additional permission sets. A single selector must allow the entire request.
     pub selectors: Vec<Selector>,
     /// True if all commands and keys are allowed. Cached, because every request checks it.
-    is_free: bool,
+    is_unrestricted: bool,
 }
 
 /// Returns the digest under which a password is stored.
@@ -43,7 +43,7 @@ pub fn password_digest(password: &[u8]) -> PasswordDigest {
 
 /// Compares in constant time, so that timing does not reveal the position of the first difference.
 fn constant_time_eq(a: &PasswordDigest, b: &PasswordDigest) -> bool {
-    a.iter().zip(b).fold(0, |found, (a, b)| found | (a ^ b)) == 0
+    a.iter().zip(b).fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
 }
 
 fn to_hex(digest: &PasswordDigest) -> String {
@@ -51,8 +51,8 @@ fn to_hex(digest: &PasswordDigest) -> String {
 }
 
 impl PermissionCheck for User {
-    fn refusal(&self, command: &Command, args: &[&[u8]]) -> Option<String> {
-        self.check(command, args).err().map(|denied| denied.sentence(self))
+    fn denial(&self, command: &Command, args: &[&[u8]]) -> Option<String> {
+        self.check(command, args).err().map(|denied| denied.message(self))
     }
 }
 
@@ -64,43 +64,43 @@ impl User {
 
     /// Creates the default user, which has all permissions. With a password, connections must
     /// authenticate to use it.
-    pub fn first(password: Option<PasswordDigest>) -> Self {
-        let mut user = Self::new(DEFAULT);
-        user.is_on = true;
+    pub fn default_user(password: Option<PasswordDigest>) -> Self {
+        let mut user = Self::new(DEFAULT_USER);
+        user.is_enabled = true;
         user.set_password(password);
         user.root = Selector {
-            permissions: Permissions::all(),
+            commands: CommandRules::all(),
             keys: vec![KeyRule::all()],
             channels: vec!["*".to_owned()],
         };
-        user.is_free = true;
+        user.is_unrestricted = true;
         user
     }
 
     /// Replaces all passwords with `password`. With `None`, no password is required.
     pub fn set_password(&mut self, password: Option<PasswordDigest>) {
-        self.needs_no_password = password.is_none();
+        self.is_nopass = password.is_none();
         self.passwords = password.into_iter().collect();
     }
 
     /// Returns true if a login with `password` succeeds. The comparison takes constant time.
-    pub fn accepts(&self, password: &[u8]) -> bool {
+    pub fn verify_password(&self, password: &[u8]) -> bool {
         let digest = password_digest(password);
         let found =
             self.passwords.iter().fold(false, |found, it| found | constant_time_eq(it, &digest));
-        self.is_on && (self.needs_no_password || found)
+        self.is_enabled && (self.is_nopass || found)
     }
 
     /// Returns true if all commands and keys are allowed. Channels are checked separately, because
     /// few such users need them.
     #[inline]
-    pub const fn is_free(&self) -> bool {
-        self.is_free
+    pub const fn is_unrestricted(&self) -> bool {
+        self.is_unrestricted
     }
 
     /// Returns true if all commands, keys and channels are allowed.
     pub fn has_all_permissions(&self) -> bool {
-        self.is_free && self.root.has_all_channels()
+        self.is_unrestricted && self.root.has_all_channels()
     }
 
     /// Returns true if the user may hold a subscription to this channel or pattern.
@@ -109,23 +109,23 @@ impl User {
     }
 
     /// Checks that the user may send a request.
-    pub fn check(&self, command: &Command, args: &[&[u8]]) -> Result<(), Denied> {
-        let Err(mut denied) = self.root.check(command, args) else { return Ok(()) };
+    pub fn check(&self, command: &Command, args: &[&[u8]]) -> Result<(), Denial> {
+        let Err(mut closest) = self.root.check(command, args) else { return Ok(()) };
         for selector in &self.selectors {
             match selector.check(command, args) {
                 Ok(()) => return Ok(()),
                 // Report the closest match: a selector that allows the command itself.
-                Err(denial) if denial.reason != Reason::Command => denied = denial,
+                Err(denial) if denial.reason != Reason::Command => closest = denial,
                 Err(_) => {}
             }
         }
-        Err(denied)
+        Err(closest)
     }
 
     /// Returns true if the user may receive notifications about `key`. Selectors are ignored,
     /// because they apply only to their own commands.
     pub fn may_read(&self, key: &[u8]) -> bool {
-        self.is_free || self.root.keys.iter().any(|rule| rule.allows(key, key_use::READ))
+        self.is_unrestricted || self.root.keys.iter().any(|rule| rule.allows(key, key_use::READ))
     }
 
     /// Serializes the permissions as rules that [`User::with_permissions`] parses on another node.
@@ -137,19 +137,19 @@ impl User {
     /// Reconstructs a user of another node. Fails if a rule is unknown to this version.
     pub(crate) fn with_permissions(name: &str, permissions: &str) -> Result<Self, String> {
         let mut user = Self::new(name);
-        group(permissions.split(' '))?.iter().try_for_each(|rule| user.apply(rule))?;
+        join_selectors(permissions.split(' '))?.iter().try_for_each(|rule| user.apply(rule))?;
         Ok(user)
     }
 
     /// Returns the user's rules in `ACL SETUSER` syntax.
     pub fn describe(&self) -> String {
-        let mut args = vec![if self.is_on { "on" } else { "off" }.to_owned()];
-        if self.needs_no_password {
-            args.push("nopass".to_owned());
+        let mut rules = vec![if self.is_enabled { "on" } else { "off" }.to_owned()];
+        if self.is_nopass {
+            rules.push("nopass".to_owned());
         }
-        args.extend(self.passwords.iter().map(|it| format!("#{}", to_hex(it))));
-        args.push(self.permissions());
-        args.join(" ")
+        rules.extend(self.passwords.iter().map(|it| format!("#{}", to_hex(it))));
+        rules.push(self.permissions());
+        rules.join(" ")
     }
 
     /// Returns the password digests in hexadecimal.
@@ -214,7 +214,7 @@ mod tests {
     fn unsupported_rules_change_no_permissions() {
         let rules = "+get +lpush +@list -swapdb +xinfo|stream +script|kill +json.get";
         let user = user(rules);
-        let allowed = all().iter().filter(|it| user.root.permissions.has(it));
+        let allowed = all().iter().filter(|it| user.root.commands.allows(it));
         assert_eq!(allowed.map(|it| it.name).collect::<Vec<_>>(), ["get"]);
         assert!(user.describe().ends_with(rules));
     }
@@ -231,7 +231,7 @@ mod tests {
             let first = user(rules);
             let second = user(&first.describe());
             assert_eq!(first.describe(), second.describe(), "{rules}");
-            assert!(second.accepts(b"secret") == first.accepts(b"secret"));
+            assert!(second.verify_password(b"secret") == first.verify_password(b"secret"));
             for request in
                 ["GET a1", "APPEND a1 x", "CONFIG GET x", "FLUSHALL", "SET b1 x", "GET x"]
             {
@@ -239,7 +239,10 @@ mod tests {
                 assert_eq!(is_allowed(&second, request), expected, "{rules}: {request}");
             }
         }
-        assert!(user("on nopass ~* +@all").is_free() && !user("on nopass ~* +@all -get").is_free());
+        assert!(
+            user("on nopass ~* +@all").is_unrestricted()
+                && !user("on nopass ~* +@all -get").is_unrestricted()
+        );
         for invalid in ["+nosuch", "+@nosuch", "~", "#abc", "%X~a", "<none", "!00", "what"] {
             assert!(User::new("it").apply(invalid).is_err(), "{invalid}");
         }

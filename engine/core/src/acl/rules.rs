@@ -3,11 +3,11 @@
 
 use std::fmt;
 
-use super::denied::{Denied, Reason};
+use super::denied::{Denial, Reason};
 use super::{PasswordDigest, User, password_digest};
-use crate::commands::absent::is_foreign;
+use crate::commands::absent::is_unsupported;
 use crate::commands::key_use::KeyUse;
-use crate::commands::table::{all, place_of};
+use crate::commands::table::{all, index_of};
 use crate::commands::{Command, Flag, Run};
 use crate::glob;
 use crate::pubsub::TopicKind;
@@ -49,14 +49,14 @@ impl fmt::Display for KeyRule {
 
 /// The commands that a user may send.
 #[derive(Clone, Debug)]
-pub(crate) struct Permissions {
+pub(crate) struct CommandRules {
     /// Indexed by position in the command table.
     allowed: Vec<bool>,
     /// The rules that produced `allowed`, starting with the last `+@all` or `-@all`.
     rules: Vec<String>,
 }
 
-impl Permissions {
+impl CommandRules {
     pub(crate) fn none() -> Self {
         Self { allowed: vec![false; all().len()], rules: vec!["-@all".to_owned()] }
     }
@@ -70,8 +70,8 @@ impl Permissions {
         self.rules.len() == 1 && self.rules[0] == "+@all"
     }
 
-    pub(crate) fn has(&self, command: &Command) -> bool {
-        self.allowed[place_of(command)]
+    pub(crate) fn allows(&self, command: &Command) -> bool {
+        self.allowed[index_of(command)]
     }
 
     /// Allows or denies the command or `@category` called `name`.
@@ -82,12 +82,12 @@ impl Permissions {
             return Ok(());
         }
         // Database 0 is the only database.
-        let selected = names_of(if name == "select|0" { "select" } else { &name });
-        if selected.is_empty() && !is_foreign(&name) {
+        let selected = matching_commands(if name == "select|0" { "select" } else { &name });
+        if selected.is_empty() && !is_unsupported(&name) {
             return Err("Unknown command or category name in ACL".to_owned());
         }
         for command in selected {
-            self.allowed[place_of(command)] = is_allowed;
+            self.allowed[index_of(command)] = is_allowed;
         }
         // Replaces earlier rules for the same name.
         self.rules.retain(|rule| rule[1..] != name);
@@ -96,14 +96,14 @@ impl Permissions {
     }
 }
 
-impl fmt::Display for Permissions {
+impl fmt::Display for CommandRules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.rules.join(" "))
     }
 }
 
 /// Returns the commands that `name` denotes: a command and its subcommands, or a category.
-pub fn names_of(name: &str) -> Vec<&'static Command> {
+pub fn matching_commands(name: &str) -> Vec<&'static Command> {
     let subcommand_prefix = format!("{name}|");
     let is_selected = |command: &&Command| match name.strip_prefix('@') {
         Some(_) => categories(command).contains(&name),
@@ -151,7 +151,7 @@ pub fn categories(command: &Command) -> Vec<&'static str> {
 }
 
 /// Returns true if `text` contains a NUL or a byte that separates words in an ACL file.
-pub fn has_blanks(text: &str) -> bool {
+pub fn has_whitespace(text: &str) -> bool {
     text.bytes().any(|byte| byte == 0 || byte == 0x0b || byte.is_ascii_whitespace())
 }
 
@@ -181,7 +181,7 @@ fn split_prefix(rule: &str) -> Result<(char, &str), String> {
 }
 
 /// Joins the words of each selector into one rule.
-pub fn group<'w>(mut words: impl Iterator<Item = &'w str>) -> Result<Vec<String>, String> {
+pub fn join_selectors<'w>(mut words: impl Iterator<Item = &'w str>) -> Result<Vec<String>, String> {
     let mut rules = Vec::new();
     while let Some(first) = words.next() {
         let unmatched = || format!("Unmatched parenthesis in acl selector starting at '{first}'.");
@@ -198,7 +198,7 @@ pub fn group<'w>(mut words: impl Iterator<Item = &'w str>) -> Result<Vec<String>
 /// entire request.
 #[derive(Clone, Debug)]
 pub struct Selector {
-    pub(crate) permissions: Permissions,
+    pub(crate) commands: CommandRules,
     pub(crate) keys: Vec<KeyRule>,
     /// Channel patterns. A single `*` allows all channels.
     pub(crate) channels: Vec<String>,
@@ -206,23 +206,23 @@ pub struct Selector {
 
 impl Default for Selector {
     fn default() -> Self {
-        Self { permissions: Permissions::none(), keys: Vec::new(), channels: Vec::new() }
+        Self { commands: CommandRules::none(), keys: Vec::new(), channels: Vec::new() }
     }
 }
 
 impl Selector {
-    pub(crate) fn check(&self, command: &Command, words: &[&[u8]]) -> Result<(), Denied> {
-        if !self.permissions.has(command) && !command.has(Flag::NoAuth) {
-            return Err(Denied::new(Reason::Command, command.name.as_bytes()));
+    pub(crate) fn check(&self, command: &Command, args: &[&[u8]]) -> Result<(), Denial> {
+        if !self.commands.allows(command) && !command.has(Flag::NoAuth) {
+            return Err(Denial::new(Reason::Command, command.name.as_bytes()));
         }
-        for (key, key_use) in command.uses_of(words) {
+        for (key, key_use) in command.key_uses(args) {
             if !self.keys.iter().any(|rule| rule.allows(key, key_use)) {
-                return Err(Denied::new(Reason::Key, key));
+                return Err(Denial::new(Reason::Key, key));
             }
         }
-        let (kind, names) = command.channels_of(words);
+        let (kind, names) = command.channels(args);
         let denied = names.iter().find(|name| !self.allows_channel(kind, name));
-        denied.map_or(Ok(()), |name| Err(Denied::new(Reason::Channel, name)))
+        denied.map_or(Ok(()), |name| Err(Denial::new(Reason::Channel, name)))
     }
 
     pub(crate) fn has_all_channels(&self) -> bool {
@@ -244,7 +244,7 @@ impl Selector {
 
     /// Returns the command rules in the format of `ACL GETUSER`.
     pub fn command_rules(&self) -> String {
-        self.permissions.to_string()
+        self.commands.to_string()
     }
 
     /// Returns the key patterns in the format of `ACL GETUSER`.
@@ -253,16 +253,16 @@ impl Selector {
     }
 
     /// Returns the commands and categories in the rules that exist only in Redis or Valkey.
-    pub fn foreign_names(&self) -> impl Iterator<Item = &str> {
-        self.permissions.rules.iter().map(|rule| &rule[1..]).filter(|name| is_foreign(name))
+    pub fn unsupported_names(&self) -> impl Iterator<Item = &str> {
+        self.commands.rules.iter().map(|rule| &rule[1..]).filter(|name| is_unsupported(name))
     }
 
     fn apply(&mut self, rule: &str) -> Result<(), String> {
         match rule.to_ascii_lowercase().as_str() {
             "allkeys" => self.keys = vec![KeyRule::all()],
             "resetkeys" => self.keys.clear(),
-            "allcommands" => self.permissions = Permissions::all(),
-            "nocommands" => self.permissions = Permissions::none(),
+            "allcommands" => self.commands = CommandRules::all(),
+            "nocommands" => self.commands = CommandRules::none(),
             "allchannels" | "&*" => self.channels = vec!["*".to_owned()],
             "resetchannels" => self.channels.clear(),
             // Database 0 is the only database.
@@ -276,11 +276,11 @@ impl Selector {
     fn apply_prefixed(&mut self, rule: &str) -> Result<(), String> {
         let (prefix, rest) = split_prefix(rule)?;
         // Patterns are written to the ACL file unquoted.
-        if matches!(prefix, '&' | '~' | '%') && has_blanks(rest) {
+        if matches!(prefix, '&' | '~' | '%') && has_whitespace(rest) {
             return Err(syntax_error());
         }
         match prefix {
-            '+' | '-' => return self.permissions.apply(prefix == '+', rest),
+            '+' | '-' => return self.commands.apply(prefix == '+', rest),
             '&' if self.has_all_channels() => {
                 return Err("Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not \
                     have any effect. Try 'resetchannels' to start with an empty list of channels".to_owned());
@@ -314,7 +314,7 @@ impl fmt::Display for Selector {
             f.write_str("resetchannels ")?;
         }
         self.channels.iter().try_for_each(|rule| write!(f, "&{rule} "))?;
-        write!(f, "{}", self.permissions)
+        write!(f, "{}", self.commands)
     }
 }
 
@@ -326,11 +326,11 @@ impl User {
     /// Returns the reason if the rule is invalid.
     pub fn apply(&mut self, rule: &str) -> Result<(), String> {
         match rule.to_ascii_lowercase().as_str() {
-            "on" => self.is_on = true,
-            "off" => self.is_on = false,
+            "on" => self.is_enabled = true,
+            "off" => self.is_enabled = false,
             "nopass" => self.set_password(None),
             "resetpass" => {
-                self.needs_no_password = false;
+                self.is_nopass = false;
                 self.passwords.clear();
             }
             "clearselectors" => self.selectors.clear(),
@@ -338,7 +338,8 @@ impl User {
             "reset" => *self = Self::new(&self.name),
             _ => self.apply_prefixed(rule)?,
         }
-        self.is_free = self.root.permissions.is_all() && self.root.keys.iter().any(KeyRule::is_all);
+        self.is_unrestricted =
+            self.root.commands.is_all() && self.root.keys.iter().any(KeyRule::is_all);
         Ok(())
     }
 
@@ -348,7 +349,7 @@ impl User {
         match prefix {
             '>' | '#' => {
                 let password = parse_password(prefix, rest)?;
-                self.needs_no_password = false;
+                self.is_nopass = false;
                 if !self.passwords.contains(&password) {
                     self.passwords.push(password);
                 }

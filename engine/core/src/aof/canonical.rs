@@ -5,7 +5,7 @@
 
 use gridkv_cluster::WallTime;
 
-use crate::commands::{integer, is_word, parse_number};
+use crate::commands::{integer, is_keyword, parse_number};
 
 /// The name and the arguments of a command.
 pub(super) type Args = Vec<Vec<u8>>;
@@ -35,19 +35,19 @@ pub(super) fn canonicalize(args: &mut Args, now: WallTime) {
 /// Moves the `FIELDS` clause to the end. Redis accepts options after the field list and logs them
 /// there, but Valkey and GridKV reject that order.
 fn move_fields_last(args: &mut Args, args_per_field: usize) {
-    let clause_len = |at: usize| {
-        let count: usize = parse_number(args.get(at + 1)?)?;
-        count.checked_mul(args_per_field)?.checked_add(2).filter(|len| *len <= args.len() - at)
+    let clause_len = |start: usize| {
+        let count: usize = parse_number(args.get(start + 1)?)?;
+        count.checked_mul(args_per_field)?.checked_add(2).filter(|len| *len <= args.len() - start)
     };
-    if let Some(at) = fields_position(args)
-        && let Some(len) = clause_len(at)
+    if let Some(start) = fields_position(args)
+        && let Some(len) = clause_len(start)
     {
-        args[at..].rotate_left(len);
+        args[start..].rotate_left(len);
     }
 }
 
 fn fields_position(args: &Args) -> Option<usize> {
-    (2..args.len()).find(|at| is_word(&args[*at], "FIELDS"))
+    (2..args.len()).find(|at| is_keyword(&args[*at], "FIELDS"))
 }
 
 fn make_expiry_absolute(args: &mut Args, now: WallTime) {
@@ -55,7 +55,7 @@ fn make_expiry_absolute(args: &mut Args, now: WallTime) {
         let millis = integer(amount).ok()?.checked_mul(unit_millis)?;
         Some(millis.checked_add_unsigned(now.as_millis())?.to_string().into_bytes())
     };
-    let is_absolute = |args: &Args| args.iter().skip(4).any(|arg| is_word(arg, "ABSTTL"));
+    let is_absolute = |args: &Args| args.iter().skip(4).any(|arg| is_keyword(arg, "ABSTTL"));
     let (name, unit_millis) = match &args[0][..] {
         b"expire" => ("pexpireat", 1_000),
         b"pexpire" => ("pexpireat", 1),
@@ -67,8 +67,8 @@ fn make_expiry_absolute(args: &mut Args, now: WallTime) {
         }
         _ => {
             for at in option_positions(args) {
-                let unit_millis = if is_word(&args[at], "EX") { 1_000 } else { 1 };
-                if (is_word(&args[at], "EX") || is_word(&args[at], "PX"))
+                let unit_millis = if is_keyword(&args[at], "EX") { 1_000 } else { 1 };
+                if (is_keyword(&args[at], "EX") || is_keyword(&args[at], "PX"))
                     && let Some(time) = args.get(at + 1).and_then(|it| to_absolute(it, unit_millis))
                 {
                     args[at] = b"PXAT".to_vec();
@@ -86,7 +86,7 @@ fn make_expiry_absolute(args: &mut Args, now: WallTime) {
 
 /// Returns true if this `SET` option compares the current value with the next argument.
 fn is_comparison(arg: &[u8]) -> bool {
-    ["IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|it| is_word(arg, it))
+    ["IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|it| is_keyword(arg, it))
 }
 
 /// Returns the positions of the options of a command that can set an expiry, skipping operands that
@@ -110,7 +110,8 @@ fn option_positions(args: &Args) -> Vec<usize> {
 
 /// Returns true if a command replaces the values of its keys but keeps their expiries.
 pub(super) fn keeps_expiry(args: &Args) -> bool {
-    args[0] != b"hsetex" && option_positions(args).iter().any(|at| is_word(&args[*at], "KEEPTTL"))
+    args[0] != b"hsetex"
+        && option_positions(args).iter().any(|at| is_keyword(&args[*at], "KEEPTTL"))
 }
 
 /// Removes the options of `SET` and `MSETEX` that depend on the current value.
@@ -120,9 +121,10 @@ pub(super) fn remove_conditions(args: &mut Args) {
     }
     let mut is_removed = vec![false; args.len() + 1];
     for at in option_positions(args) {
-        let compares = is_comparison(&args[at]);
-        is_removed[at] = compares || ["NX", "XX", "GET"].iter().any(|it| is_word(&args[at], it));
-        is_removed[at + 1] = compares;
+        let has_operand = is_comparison(&args[at]);
+        is_removed[at] =
+            has_operand || ["NX", "XX", "GET"].iter().any(|it| is_keyword(&args[at], it));
+        is_removed[at + 1] = has_operand;
     }
     let mut is_removed = is_removed.into_iter();
     args.retain(|_| is_removed.next() != Some(true));

@@ -9,7 +9,7 @@
 //! Lines that begin with `#` are comments. Other attributes, such as `startoffset`, are ignored.
 
 use crate::commands::{integer, text};
-use crate::resp::inline::words_of_line;
+use crate::resp::inline::split_line;
 
 /// Largest manifest that [`parse`] accepts, in bytes.
 pub const BYTES_MAX: usize = 1 << 20;
@@ -31,7 +31,7 @@ pub fn parse(manifest: &[u8]) -> Result<Vec<Vec<u8>>, String> {
             continue;
         }
         let invalid = |problem: &str| format!("line {} of the manifest: {problem}", index + 1);
-        let words = words_of_line(line).ok_or_else(|| invalid("unbalanced quotes"))?;
+        let words = split_line(line).ok_or_else(|| invalid("unbalanced quotes"))?;
         let attribute = |name: &str| {
             let mut pairs = words.as_chunks::<2>().0.iter();
             let pair = pairs.find(|[key, _]| key.eq_ignore_ascii_case(name.as_bytes()));

@@ -22,4 +22,4 @@ mod replay;
 mod tests;
 
 pub use self::operation::TouchedKeys;
-pub use self::replay::{OutOfMemory, Recovered, RecoveredKey, Replay};
+pub use self::replay::{OutOfMemory, RecoveredKey, Replay, ReplayResult};

@@ -11,14 +11,14 @@ use gridkv_cluster::WallTime;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::canonical::{Args, canonicalize};
-use crate::commands::absent::{family_of, is_of_bundled_module};
+use crate::commands::absent::{data_type_of, is_module_command};
 use crate::commands::table::lookup;
-use crate::commands::{Command, Flag, is_word, parse_number, text};
-use crate::rdb::{NotRestored, restore};
+use crate::commands::{Command, Flag, is_keyword, parse_number, text};
+use crate::rdb::{RestoreError, restore};
 
 /// The effect of a command. Keys are identified by argument position.
 pub(super) enum Operation {
-    None,
+    Noop,
     Select(u64),
     FlushAll,
     FlushDatabase,
@@ -52,8 +52,8 @@ pub(super) struct Transfer {
 
 impl Operation {
     /// Classifies a canonical command.
-    pub(super) fn of(args: &Args) -> Self {
-        let Some(name) = args.first() else { return Self::None };
+    pub(super) fn classify(args: &Args) -> Self {
+        let Some(name) = args.first() else { return Self::Noop };
         let classified = Self::classify_keyspace(args)
             .or_else(|| Self::classify_supported(args))
             .or_else(|| Self::classify_other_type(&text(name), args));
@@ -73,7 +73,7 @@ impl Operation {
             (b"flushall", _) => Self::FlushAll,
             (b"flushdb", _) => Self::FlushDatabase,
             (b"swapdb", [a, b]) => Self::SwapDatabases(parse_number(a)?, parse_number(b)?),
-            (b"cluster", [action, slot, ..]) if is_word(action, "FLUSHSLOT") => {
+            (b"cluster", [action, slot, ..]) if is_keyword(action, "FLUSHSLOT") => {
                 Self::FlushSlots(vec![parse_number(slot)?..=parse_number(slot)?])
             }
             (b"trimslots", [_, _, bounds @ ..]) => {
@@ -86,20 +86,20 @@ impl Operation {
             (b"move", [_, database, options @ ..]) => Self::Transfer(Transfer {
                 target: 1,
                 database: Some(parse_number(database)?),
-                replaces_target: options.iter().any(|arg| is_word(arg, "REPLACE")),
+                replaces_target: options.iter().any(|arg| is_keyword(arg, "REPLACE")),
                 ..rename
             }),
             (b"copy", [_, _, options @ ..]) => {
-                let database = options.windows(2).rfind(|pair| is_word(&pair[0], "DB"));
+                let database = options.windows(2).rfind(|pair| is_keyword(&pair[0], "DB"));
                 Self::Transfer(Transfer {
                     database: database.and_then(|pair| parse_number(&pair[1])),
                     keeps_source: true,
-                    replaces_target: options.iter().any(|arg| is_word(arg, "REPLACE")),
+                    replaces_target: options.iter().any(|arg| is_keyword(arg, "REPLACE")),
                     ..rename
                 })
             }
             (b"function", _) => Self::Function,
-            (b"script", _) => Self::None,
+            (b"script", _) => Self::Noop,
             _ => return None,
         })
     }
@@ -109,20 +109,20 @@ impl Operation {
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let command = lookup(&args).filter(|command| !command.has(Flag::Internal))?;
         if !command.has(Flag::Write) {
-            return Some(Self::None);
+            return Some(Self::Noop);
         }
         let mut keys = command.name_and_key_positions(&args);
         keys.retain(|at| *at >= command.keys.first);
         if command.is_script() {
             return Some(Self::Opaque { keys, possible_keys: Vec::new() });
         }
-        let is_executable = command.runs_in_transaction() && command.takes(args.len());
+        let is_executable = command.runs_in_transaction() && command.accepts_arity(args.len());
         (is_executable && !keys.is_empty()).then_some(Self::Execute(command, keys))
     }
 
     /// Classifies a command on a data type that GridKV does not store.
     fn classify_other_type(name: &str, args: &Args) -> Option<Self> {
-        let kind = match family_of(name) {
+        let kind = match data_type_of(name) {
             Some("HyperLogLogs") => {
                 let key = if name == "pfdebug" { 2 } else { 1 };
                 return (key < args.len()).then_some(Self::WriteHyperLogLog(key));
@@ -130,7 +130,7 @@ impl Operation {
             Some("geospatial indexes") => "sorted set",
             Some(family) => family.trim_end_matches('s'),
             None if name == "sort" => "list",
-            None if is_of_bundled_module(name) => "module value",
+            None if is_module_command(name) => "module value",
             None => return None,
         };
         let mut keys = match name {
@@ -164,11 +164,11 @@ impl Operation {
 fn store_target(args: &Args, mut at: usize) -> Vec<usize> {
     let mut target = Vec::new();
     while let Some(arg) = args.get(at) {
-        let stores = is_word(arg, "STORE") || is_word(arg, "STOREDIST");
+        let stores = is_keyword(arg, "STORE") || is_keyword(arg, "STOREDIST");
         if stores {
             target = vec![at + 1];
         }
-        at += 1 + usize::from(stores || is_word(arg, "BY") || is_word(arg, "GET"));
+        at += 1 + usize::from(stores || is_keyword(arg, "BY") || is_keyword(arg, "GET"));
     }
     target
 }
@@ -178,7 +178,7 @@ fn store_target(args: &Args, mut at: usize) -> Vec<usize> {
 pub(super) fn restored_type(args: &Args, value_bytes_max: usize) -> Option<&'static str> {
     let payload = args.get(3).filter(|_| args[0] == b"restore")?;
     match restore(payload, value_bytes_max) {
-        Err(NotRestored::Other(kind)) => Some(kind),
+        Err(RestoreError::UnsupportedType(kind)) => Some(kind),
         _ => None,
     }
 }
@@ -194,7 +194,7 @@ impl TouchedKeys {
     /// Adds the keys of a logged command.
     pub fn add(&mut self, mut args: Vec<Vec<u8>>) {
         canonicalize(&mut args, WallTime::EPOCH);
-        let positions = Operation::of(&args).key_positions();
+        let positions = Operation::classify(&args).key_positions();
         self.0.extend(positions.into_iter().map(|at| xxh3_64(&args[at])));
     }
 

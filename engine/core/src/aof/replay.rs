@@ -17,8 +17,8 @@ use super::operation::{Operation, Transfer, restored_type};
 use crate::account::WorkBudget;
 use crate::clock::ManualClock;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{TransactionScope, run_request};
-use crate::commands::{Command, Run, is_word, parse_number, text};
+use crate::commands::scope::{TxnScope, run_request};
+use crate::commands::{Command, Run, is_keyword, parse_number, text};
 use crate::error::Error;
 use crate::rdb::{Entry, Value, library_name};
 use crate::resp::Protocol;
@@ -50,7 +50,7 @@ type ValueId = [u8; 8];
 
 /// The state of a key during the replay.
 #[derive(Clone, Debug)]
-enum State {
+enum KeyState {
     Exact(ValueId),
     Skipped(Reason, Expiry),
 }
@@ -67,7 +67,7 @@ enum Reason {
 impl Reason {
     /// Returns the reason for a value that the dump reader skipped. A skipped hash is inexact,
     /// because later hash commands build on its unknown fields.
-    fn of_dump(kind: &'static str) -> Self {
+    fn from_dump(kind: &'static str) -> Self {
         if kind.contains("hash") { Self::Inexact(kind.to_owned()) } else { Self::OtherType(kind) }
     }
 }
@@ -84,12 +84,12 @@ enum Expiry {
 type SlotKey = (u16, Vec<u8>);
 
 fn slot_key(key: &[u8]) -> SlotKey {
-    (Slot::of(key).number(), key.to_vec())
+    (Slot::for_key(key).number(), key.to_vec())
 }
 
 #[derive(Debug, Default)]
 struct Database {
-    keys: BTreeMap<SlotKey, State>,
+    keys: BTreeMap<SlotKey, KeyState>,
     /// The database of the dump whose untouched keys are here; `None` after a flush.
     origin: Option<u64>,
 }
@@ -146,9 +146,10 @@ impl Replay {
         let state = match value {
             Value::String(value) => self.store(ValueType::String, &value, expires_at)?,
             Value::Hash(value) => self.store(ValueType::Hash, &value, expires_at)?,
-            Value::Other(kind) => {
-                State::Skipped(Reason::of_dump(kind), expires_at.map_or(Expiry::Never, Expiry::At))
-            }
+            Value::Other(kind) => KeyState::Skipped(
+                Reason::from_dump(kind),
+                expires_at.map_or(Expiry::Never, Expiry::At),
+            ),
         };
         self.put(database, &key, state);
         Ok(())
@@ -167,8 +168,8 @@ impl Replay {
     /// [`OutOfMemory`]. If a command fails for another reason, its keys are marked as skipped.
     pub fn apply(&mut self, mut args: Vec<Vec<u8>>) -> Result {
         canonicalize(&mut args, self.now);
-        match Operation::of(&args) {
-            Operation::None => {}
+        match Operation::classify(&args) {
+            Operation::Noop => {}
             Operation::Select(database) => self.selected = database,
             Operation::FlushAll => {
                 self.is_dump_flushed = true;
@@ -188,7 +189,7 @@ impl Replay {
             }
             Operation::Transfer(transfer) => self.transfer(&transfer, &args)?,
             // Run each key separately, so that an oversized value does not affect the other keys.
-            Operation::Execute(command, keys) if matches!(command.run, Run::Each(_)) => {
+            Operation::Execute(command, keys) if matches!(command.run, Run::PerKey(_)) => {
                 for at in keys {
                     let part = args[at..].iter().take(command.keys.step);
                     self.execute(command, args[..1].iter().chain(part).cloned().collect(), &[1])?;
@@ -216,9 +217,9 @@ impl Replay {
 
     /// Ends the replay.
     #[must_use]
-    pub fn finish(self) -> Recovered {
+    pub fn finish(self) -> ReplayResult {
         let origins = self.databases.iter().filter_map(|(number, it)| Some((it.origin?, *number)));
-        Recovered { destinations: origins.collect(), replay: self }
+        ReplayResult { destinations: origins.collect(), replay: self }
     }
 
     fn database(&mut self, number: u64) -> &mut Database {
@@ -226,21 +227,21 @@ impl Replay {
         self.databases.entry(number).or_insert_with(|| Database { origin, ..Database::default() })
     }
 
-    fn state(&self, key: &[u8]) -> Option<&State> {
+    fn state(&self, key: &[u8]) -> Option<&KeyState> {
         self.databases.get(&self.selected)?.keys.get(&slot_key(key))
     }
 
-    fn put(&mut self, database: u64, key: &[u8], state: State) {
+    fn put(&mut self, database: u64, key: &[u8], state: KeyState) {
         let replaced = self.database(database).keys.insert(slot_key(key), state);
         replaced.into_iter().for_each(|state| self.release(&state));
     }
 
-    fn take(&mut self, key: &[u8]) -> Option<State> {
+    fn take(&mut self, key: &[u8]) -> Option<KeyState> {
         self.database(self.selected).keys.remove(&slot_key(key))
     }
 
-    fn release(&mut self, state: &State) {
-        if let State::Exact(id) = state {
+    fn release(&mut self, state: &KeyState) {
+        if let KeyState::Exact(id) = state {
             self.shard.remove(self.shard.key(id)).expect("a store in memory can always delete");
         }
     }
@@ -268,25 +269,30 @@ impl Replay {
 
     /// Returns the type, value and expiry in milliseconds stored under `id`.
     fn record(&mut self, id: &ValueId) -> Option<(ValueType, &[u8], Option<u64>)> {
-        let record = self.shard.inspect(self.shard.key(id)).expect("the store is in memory")?;
+        let record = self.shard.peek(self.shard.key(id)).expect("the store is in memory")?;
         Some((record.value_type, record.value, record.expires_at.map(WallTime::as_millis)))
     }
 
-    fn store(&mut self, kind: ValueType, value: &[u8], expires_at: Option<u64>) -> Result<State> {
+    fn store(
+        &mut self,
+        value_type: ValueType,
+        value: &[u8],
+        expires_at: Option<u64>,
+    ) -> Result<KeyState> {
         let id = self.new_id();
         let time = expires_at.map(WallTime::from_millis);
-        match self.shard.write_as(self.shard.key(&id), kind, value, time) {
-            Ok(_) => Ok(State::Exact(id)),
+        match self.shard.write_as(self.shard.key(&id), value_type, value, time) {
+            Ok(_) => Ok(KeyState::Exact(id)),
             Err(Error::OutOfMemory { .. }) => Err(OutOfMemory),
             Err(error) => {
                 let reason = Reason::Inexact(Failure::Store(error).to_string());
-                Ok(State::Skipped(reason, expires_at.map_or(Expiry::Never, Expiry::At)))
+                Ok(KeyState::Skipped(reason, expires_at.map_or(Expiry::Never, Expiry::At)))
             }
         }
     }
 
     fn skip_inexact(&mut self, key: &[u8], reason: &str) {
-        let state = State::Skipped(Reason::Inexact(reason.to_owned()), Expiry::Unknown);
+        let state = KeyState::Skipped(Reason::Inexact(reason.to_owned()), Expiry::Unknown);
         self.put(self.selected, key, state);
     }
 
@@ -294,33 +300,33 @@ impl Replay {
     /// the command may have deleted or replaced the key.
     fn skip_modified(&mut self, key: &[u8], reason: Reason) {
         let may_expire = match self.state(key).cloned() {
-            Some(State::Exact(id)) => self.record(&id).is_some_and(|(.., at)| at.is_some()),
-            Some(State::Skipped(_, expiry)) => expiry != Expiry::Never,
+            Some(KeyState::Exact(id)) => self.record(&id).is_some_and(|(.., at)| at.is_some()),
+            Some(KeyState::Skipped(_, expiry)) => expiry != Expiry::Never,
             None => false,
         };
         let expiry = if may_expire { Expiry::Unknown } else { Expiry::Never };
-        self.put(self.selected, key, State::Skipped(reason, expiry));
+        self.put(self.selected, key, KeyState::Skipped(reason, expiry));
     }
 
     fn transfer(&mut self, transfer: &Transfer, args: &Args) -> Result {
         let (source, target) = (&args[1], &args[transfer.target]);
         let database = transfer.database.unwrap_or(self.selected);
         let existing = self.database(database).keys.get(&slot_key(target));
-        if matches!(existing, Some(State::Exact(_))) && !transfer.replaces_target {
+        if matches!(existing, Some(KeyState::Exact(_))) && !transfer.replaces_target {
             return Ok(());
         }
         let state =
             if transfer.keeps_source { self.state(source).cloned() } else { self.take(source) };
         let state = match state {
-            Some(State::Exact(id)) if transfer.keeps_source => {
-                let Some((kind, value, expires_at)) = self.record(&id) else { return Ok(()) };
+            Some(KeyState::Exact(id)) if transfer.keeps_source => {
+                let Some((value_type, value, expires_at)) = self.record(&id) else { return Ok(()) };
                 let value = value.to_vec();
-                self.store(kind, &value, expires_at)?
+                self.store(value_type, &value, expires_at)?
             }
             Some(state) => state,
             None => {
                 let reason = "copied or renamed from a key that is not in the log".to_owned();
-                State::Skipped(Reason::Inexact(reason), Expiry::Unknown)
+                KeyState::Skipped(Reason::Inexact(reason), Expiry::Unknown)
             }
         };
         self.put(database, target, state);
@@ -335,7 +341,7 @@ impl Replay {
         positions: &[usize],
     ) -> Result {
         let keys: Vec<Vec<u8>> = positions.iter().map(|at| args[*at].clone()).collect();
-        if keys.iter().any(|key| matches!(self.state(key), Some(State::Skipped(..)))) {
+        if keys.iter().any(|key| matches!(self.state(key), Some(KeyState::Skipped(..)))) {
             remove_conditions(&mut args);
             if !self.resolve_skipped(command, &args) {
                 return Ok(());
@@ -345,19 +351,19 @@ impl Replay {
         let mut ids: BTreeMap<&[u8], ValueId> = BTreeMap::new();
         for key in &keys {
             let existing_id =
-                if let Some(State::Exact(id)) = self.state(key) { Some(*id) } else { None };
+                if let Some(KeyState::Exact(id)) = self.state(key) { Some(*id) } else { None };
             ids.entry(key).or_insert_with(|| existing_id.unwrap_or_else(|| self.new_id()));
         }
         let mut request: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         positions.iter().zip(&keys).for_each(|(at, key)| request[*at] = &ids[&key[..]]);
-        let (mut scope, mut reply) = (TransactionScope::shard(&mut self.shard), Vec::new());
+        let (mut scope, mut reply) = (TxnScope::for_shard(&mut self.shard), Vec::new());
         run_request(command, &request, &mut scope, Protocol::Resp2, &mut reply)
             .expect("a store in memory never waits");
         for (key, id) in &ids {
-            if matches!(self.state(key), Some(State::Skipped(..))) {
-                self.release(&State::Exact(*id));
+            if matches!(self.state(key), Some(KeyState::Skipped(..))) {
+                self.release(&KeyState::Exact(*id));
             } else if self.record(id).is_some() {
-                self.database(self.selected).keys.insert(slot_key(key), State::Exact(*id));
+                self.database(self.selected).keys.insert(slot_key(key), KeyState::Exact(*id));
             } else {
                 self.take(key);
             }
@@ -374,10 +380,10 @@ impl Replay {
     /// forgotten. Returns whether the command remains to be executed.
     fn resolve_skipped(&mut self, command: &Command, args: &Args) -> bool {
         let request: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let uses: Vec<_> = command.uses_of(&request).collect();
+        let uses: Vec<_> = command.key_uses(&request).collect();
         let reads_inexact = uses.iter().any(|(key, key_use)| {
             !key_use.writes
-                && matches!(self.state(key), Some(State::Skipped(Reason::Inexact(_), _)))
+                && matches!(self.state(key), Some(KeyState::Skipped(Reason::Inexact(_), _)))
         });
         let keeps_expiry = keeps_expiry(args);
         let mut must_execute = false;
@@ -386,20 +392,22 @@ impl Replay {
             let is_replaced = is_deleted || key_use.flags.contains(&"OW");
             match self.state(key).cloned() {
                 _ if reads_inexact => self.skip_inexact(key, "computed from a skipped key"),
-                Some(State::Skipped(_, expiry)) if keeps_expiry && expiry != Expiry::Never => {
+                Some(KeyState::Skipped(_, expiry)) if keeps_expiry && expiry != Expiry::Never => {
                     self.skip_inexact(key, "inherits the expiry of a skipped key");
                 }
-                Some(State::Skipped(reason, _)) if command.group == "generic" && !is_replaced => {
-                    self.put(self.selected, key, State::Skipped(reason, expiry_set_by(args)));
+                Some(KeyState::Skipped(reason, _))
+                    if command.group == "generic" && !is_replaced =>
+                {
+                    self.put(self.selected, key, KeyState::Skipped(reason, expiry_set_by(args)));
                 }
-                Some(State::Skipped(Reason::Inexact(reason), _)) if !is_replaced => {
+                Some(KeyState::Skipped(Reason::Inexact(reason), _)) if !is_replaced => {
                     self.skip_inexact(key, &reason);
                 }
-                Some(State::Skipped(..)) => {
+                Some(KeyState::Skipped(..)) => {
                     self.take(key);
                     must_execute = true;
                 }
-                Some(State::Exact(_)) | None => must_execute = true,
+                Some(KeyState::Exact(_)) | None => must_execute = true,
             }
         }
         must_execute
@@ -407,23 +415,25 @@ impl Replay {
 
     fn skip_failed(&mut self, command: &Command, args: &Args, error: &str) {
         if let Some(kind) = restored_type(args, self.shard.value_bytes_max()) {
-            let state = State::Skipped(Reason::of_dump(kind), expiry_set_by(args));
+            let state = KeyState::Skipped(Reason::from_dump(kind), expiry_set_by(args));
             return self.put(self.selected, &args[1], state);
         }
         let reason = format!("{} failed: {error}", command.name.to_uppercase());
         let request: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        for (key, _) in command.uses_of(&request).filter(|(_, key_use)| key_use.writes) {
+        for (key, _) in command.key_uses(&request).filter(|(_, key_use)| key_use.writes) {
             self.skip_inexact(key, &reason);
         }
     }
 
-    fn track_libraries(&mut self, arguments: &[Vec<u8>]) {
-        match arguments {
-            [action, .., source] if is_word(action, "LOAD") => {
+    fn track_libraries(&mut self, args: &[Vec<u8>]) {
+        match args {
+            [action, .., source] if is_keyword(action, "LOAD") => {
                 self.libraries.insert(library_name(source));
             }
-            [action, name] if is_word(action, "DELETE") => drop(self.libraries.remove(&text(name))),
-            [action, ..] if is_word(action, "FLUSH") => self.libraries.clear(),
+            [action, name] if is_keyword(action, "DELETE") => {
+                drop(self.libraries.remove(&text(name)))
+            }
+            [action, ..] if is_keyword(action, "FLUSH") => self.libraries.clear(),
             _ => drop(self.libraries.insert("(restored)".to_owned())),
         }
     }
@@ -441,13 +451,13 @@ fn expiry_set_by(args: &Args) -> Expiry {
 
 /// The result of a [`Replay`].
 #[derive(Debug)]
-pub struct Recovered {
+pub struct ReplayResult {
     replay: Replay,
     /// Maps each database of the dump that was used and not flushed to its final number.
     destinations: BTreeMap<u64, u64>,
 }
 
-impl Recovered {
+impl ReplayResult {
     /// Returns the final state of a dump key that no command refers to, or `None` if it was
     /// flushed. `O(log n)`.
     #[must_use]
@@ -459,7 +469,7 @@ impl Recovered {
         if self.replay.databases.contains_key(&database) {
             database = *self.destinations.get(&database)?;
         }
-        let is_flushed = self.replay.is_slot_flushed[usize::from(Slot::of(&key).number())];
+        let is_flushed = self.replay.is_slot_flushed[usize::from(Slot::for_key(&key).number())];
         (!is_flushed).then_some(RecoveredKey { database, key, value: Ok(value), expires_at })
     }
 
@@ -482,11 +492,11 @@ impl Recovered {
         let keys = databases.flat_map(|(number, db)| std::iter::repeat(number).zip(db.keys));
         keys.filter_map(move |(database, ((_, key), state))| {
             let (value, expires_at) = match state {
-                State::Exact(id) => match replay.record(&id)? {
+                KeyState::Exact(id) => match replay.record(&id)? {
                     (ValueType::Hash, value, at) => (Ok(Value::Hash(value.to_vec())), at),
                     (_, value, at) => (Ok(Value::String(value.to_vec())), at),
                 },
-                State::Skipped(reason, expiry) => {
+                KeyState::Skipped(reason, expiry) => {
                     let value = match reason {
                         Reason::OtherType(kind) => Ok(Value::Other(kind)),
                         Reason::Inexact(reason) => Err(reason),

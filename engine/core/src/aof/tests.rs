@@ -17,7 +17,7 @@ fn replay(memory_bytes_max: Option<u64>) -> Replay {
     Replay::new(Box::new(MemoryStorage::new(&options)), token_key(), VALUE_BYTES_MAX, NOW, &[])
 }
 
-fn words(line: &str) -> Vec<Vec<u8>> {
+fn split_args(line: &str) -> Vec<Vec<u8>> {
     line.split(' ').map(Vec::from).collect()
 }
 
@@ -28,9 +28,9 @@ fn format_key(RecoveredKey { database, key, value, expires_at }: RecoveredKey) -
     let value = match value {
         Ok(Value::String(value)) => format!("={}", value.escape_ascii()),
         Ok(Value::Hash(hash)) => {
-            let fields = Fields::of(&hash).live(WallTime::EPOCH).map(|it| {
-                let at = expiry(it.expires_at.map(WallTime::as_millis));
-                format!("{}={}{at}", text(it.name), text(it.value))
+            let fields = Fields::new(&hash).live(WallTime::EPOCH).map(|field| {
+                let at = expiry(field.expires_at.map(WallTime::as_millis));
+                format!("{}={}{at}", text(field.name), text(field.value))
             });
             format!("={{{}}}", fields.collect::<Vec<_>>().join(","))
         }
@@ -44,11 +44,11 @@ fn format_key(RecoveredKey { database, key, value, expires_at }: RecoveredKey) -
 /// Combines a dump and commands as `gridkv import` does, and returns the resulting keys.
 fn recover(entries: &[Entry], commands: Vec<Vec<Vec<u8>>>) -> String {
     let (mut replay, mut touched) = (replay(None), TouchedKeys::default());
-    commands.iter().for_each(|words| touched.add(words.clone()));
+    commands.iter().for_each(|args| touched.add(args.clone()));
     let (loaded, streamed): (Vec<_>, Vec<_>) =
         entries.iter().cloned().partition(|entry| touched.contains(&entry.key));
     loaded.into_iter().for_each(|entry| replay.load(entry).unwrap());
-    commands.into_iter().for_each(|words| replay.apply(words).unwrap());
+    commands.into_iter().for_each(|args| replay.apply(args).unwrap());
     let recovered = replay.finish();
     let streamed: Vec<_> = streamed.into_iter().filter_map(|it| recovered.untouched(it)).collect();
     let mut formatted: Vec<_> =
@@ -68,7 +68,7 @@ fn entry(database: u64, key: &str) -> Entry {
 
 fn check_with_dump(entries: &[Entry], cases: &[(&str, &str)]) {
     for (log, expected) in cases {
-        assert_eq!(recover(entries, log.split("; ").map(words).collect()), *expected, "{log}");
+        assert_eq!(recover(entries, log.split("; ").map(split_args).collect()), *expected, "{log}");
     }
 }
 
@@ -78,8 +78,10 @@ fn every_write_command_of_the_table_is_replayed() {
     for command in writes.filter(|command| !command.is_script() && !command.has(Flag::Internal)) {
         let mut request = vec![b"1".to_vec(); command.arity.unsigned_abs() as usize];
         request[0] = command.name.into();
-        let is_replayed =
-            matches!(Operation::of(&request), Operation::Execute(..) | Operation::Transfer(_));
+        let is_replayed = matches!(
+            Operation::classify(&request),
+            Operation::Execute(..) | Operation::Transfer(_)
+        );
         assert!(is_replayed, "{}", command.name);
     }
 }
@@ -160,7 +162,7 @@ fn inexact_value_taints_what_depends_on_it() {
 
 #[test]
 fn keys_are_followed_across_databases() {
-    let slot = Slot::of(b"a").number();
+    let slot = Slot::for_key(b"a").number();
     check_with_dump(
         &[entry(0, "a"), entry(1, "b")],
         &[
@@ -178,9 +180,9 @@ fn keys_are_followed_across_databases() {
 #[test]
 fn restore_is_replayed_by_type() {
     let restore = |name: &str, payload: &[u8]| {
-        let mut command = words(&format!("{name} k 5000000 - REPLACE ABSTTL"));
+        let mut command = split_args(&format!("{name} k 5000000 - REPLACE ABSTTL"));
         command[3] = payload.to_vec();
-        recover(&[], vec![words("SET k old"), command])
+        recover(&[], vec![split_args("SET k old"), command])
     };
     let string = dump(ValueType::String, b"new", NOW);
     assert_eq!(restore("RESTORE", &string), "k=new@5000000");
@@ -194,7 +196,8 @@ fn restore_is_replayed_by_type() {
 #[test]
 fn replay_stops_at_its_memory_limit() {
     let mut replay = replay(Some(1 << 20));
-    let mut results = (0..100_000).map(|key| replay.apply(words(&format!("SETRANGE {key} 90 x"))));
+    let mut results =
+        (0..100_000).map(|key| replay.apply(split_args(&format!("SETRANGE {key} 90 x"))));
     assert!(results.any(|result| result == Err(OutOfMemory)));
 }
 

@@ -4,7 +4,7 @@
 use super::table::all;
 
 /// Unsupported data types and their commands.
-const FAMILIES: [(&str, &str); 8] = [
+const DATA_TYPES: [(&str, &str); 8] = [
     (
         "lists",
         "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH LPUSHX LRANGE LREM LSET \
@@ -45,9 +45,9 @@ const FAMILIES: [(&str, &str); 8] = [
 ];
 
 /// Returns the unsupported data type that the Redis command `name` operates on, if any.
-pub fn family_of(name: &str) -> Option<&'static str> {
+pub fn data_type_of(name: &str) -> Option<&'static str> {
     let contains_name = |names: &str| names.split(' ').any(|it| it.eq_ignore_ascii_case(name));
-    FAMILIES.iter().find(|(_, names)| contains_name(names)).map(|(family, _)| *family)
+    DATA_TYPES.iter().find(|(_, names)| contains_name(names)).map(|(data_type, _)| *data_type)
 }
 
 /// The remaining commands and ACL categories that exist only in Redis 8 or Valkey 9.
@@ -69,19 +69,19 @@ const OTHER_NAMES: &str = "\
 const MODULES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];
 
 /// Returns true if the command belongs to a module bundled with Redis 8. `name` must be lowercase.
-pub(crate) fn is_of_bundled_module(name: &str) -> bool {
+pub(crate) fn is_module_command(name: &str) -> bool {
     name.split_once('.').is_some_and(|(module, _)| MODULES.contains(&module))
 }
 
 /// Returns true if an ACL rule names a command or category that exists only in Redis or Valkey.
 /// `name` must be lowercase.
-pub(crate) fn is_foreign(name: &str) -> bool {
+pub(crate) fn is_unsupported(name: &str) -> bool {
     let (container, subcommand) = name.split_once('|').unwrap_or((name, ""));
     let is_well_formed =
         name.bytes().all(|it| it.is_ascii_alphanumeric() || b"@|._-".contains(&it));
-    let is_known = family_of(container).is_some()
+    let is_known = data_type_of(container).is_some()
         || OTHER_NAMES.split(' ').any(|it| it == name || it == container)
-        || is_of_bundled_module(name)
+        || is_module_command(name)
         || (subcommand == "help" && all().iter().any(|it| it.name == container));
     is_well_formed && is_known
 }
@@ -92,10 +92,13 @@ mod tests {
 
     #[test]
     fn families_contain_only_unsupported_commands() {
-        assert_eq!((family_of("lpush"), family_of("XINFO")), (Some("lists"), Some("streams")));
-        assert_eq!(family_of("FOO"), None);
+        assert_eq!(
+            (data_type_of("lpush"), data_type_of("XINFO")),
+            (Some("lists"), Some("streams"))
+        );
+        assert_eq!(data_type_of("FOO"), None);
         let supported = all().iter().map(|command| command.name);
-        let foreign: Vec<&str> = supported.filter(|name| is_foreign(name)).collect();
-        assert_eq!(foreign, [""; 0]);
+        let misclassified: Vec<&str> = supported.filter(|name| is_unsupported(name)).collect();
+        assert_eq!(misclassified, [""; 0]);
     }
 }

@@ -2,10 +2,10 @@
 //! significant bit of the first byte.
 
 use super::failure::{Failure, Result};
-use super::key_use::{InOrder, READS, UPDATES};
-use super::scope::TransactionScope;
-use super::strings::{check_len, len_integer};
-use super::{KeyCall, integer, is_word, parse_number};
+use super::key_use::{KeyUses, READS, UPDATES};
+use super::scope::TxnScope;
+use super::strings::{check_len, len_to_i64};
+use super::{KeyCall, integer, is_keyword, parse_number};
 use crate::error::Error;
 use crate::resp::Reply;
 
@@ -24,12 +24,12 @@ fn byte_index(offset: u64) -> usize {
     usize::try_from(offset / 8).expect("the offset is bounded")
 }
 
-fn bit(value: &[u8], offset: u64) -> bool {
+fn read_bit(value: &[u8], offset: u64) -> bool {
     let byte = value.get(byte_index(offset)).copied().unwrap_or(0);
     byte >> (7 - offset % 8) & 1 == 1
 }
 
-fn set_bit_of(value: &mut [u8], offset: u64, is_set: bool) {
+fn write_bit(value: &mut [u8], offset: u64, is_set: bool) {
     let mask = 1 << (7 - offset % 8);
     let byte = &mut value[byte_index(offset)];
     *byte = if is_set { *byte | mask } else { *byte & !mask };
@@ -37,30 +37,30 @@ fn set_bit_of(value: &mut [u8], offset: u64, is_set: bool) {
 
 /// `GETBIT key offset`
 pub(crate) fn get_bit(call: &mut KeyCall<'_, '_>) -> Result {
-    let offset = parse_bit_offset(call.arguments[2])?;
+    let offset = parse_bit_offset(call.args[2])?;
     let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
-    call.reply.integer(i64::from(bit(value, offset)));
+    call.reply.integer(i64::from(read_bit(value, offset)));
     Ok(())
 }
 
 /// `SETBIT key offset value`
 pub(crate) fn set_bit(call: &mut KeyCall<'_, '_>) -> Result {
-    let offset = parse_bit_offset(call.arguments[2])?;
-    let is_set = match call.arguments[3] {
+    let offset = parse_bit_offset(call.args[2])?;
+    let is_set = match call.args[3] {
         b"0" => false,
         b"1" => true,
         _ => return Err(Failure::text("ERR bit is not an integer or out of range")),
     };
     let bytes_max = call.shard.value_bytes_max();
     let previous = call.shard.rewrite(call.key, |value, _| {
-        let previous = bit(value, offset);
+        let previous = read_bit(value, offset);
         let len = byte_index(offset) + 1;
         let grows = value.len() < len;
         if grows {
             check_len(len, bytes_max)?;
             value.resize(len, 0);
         }
-        set_bit_of(value, offset, is_set);
+        write_bit(value, offset, is_set);
         Ok::<_, Failure>((grows || previous != is_set, previous))
     })?;
     call.reply.integer(i64::from(previous));
@@ -71,16 +71,16 @@ pub(crate) fn set_bit(call: &mut KeyCall<'_, '_>) -> Result {
 type BitRange = (u64, u64);
 
 /// Parses `[start [end [BYTE | BIT]]]` for a value of `len` bytes. An empty range is `None`.
-fn parse_range(words: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
-    let unit: i64 = match words.get(2) {
+fn parse_range(args: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
+    let unit: i64 = match args.get(2) {
         None => 8,
-        Some(word) if is_word(word, "BYTE") => 8,
-        Some(word) if is_word(word, "BIT") => 1,
+        Some(arg) if is_keyword(arg, "BYTE") => 8,
+        Some(arg) if is_keyword(arg, "BIT") => 1,
         Some(_) => return Err(Failure::Syntax),
     };
-    let count = len_integer(len) * (8 / unit);
-    let start = words.first().map_or(Ok(0), |word| integer(word))?;
-    let end = words.get(1).map_or(Ok(-1), |word| integer(word))?;
+    let count = len_to_i64(len) * (8 / unit);
+    let start = args.first().map_or(Ok(0), |arg| integer(arg))?;
+    let end = args.get(1).map_or(Ok(-1), |arg| integer(arg))?;
     let to_absolute = |index: i64| if index < 0 { (count + index).max(0) } else { index };
     let (start, end) = (to_absolute(start), to_absolute(end).min(count - 1));
     if start > end {
@@ -92,7 +92,7 @@ fn parse_range(words: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
 
 /// `BITCOUNT key [start [end [BYTE | BIT]]]`
 pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
-    let args = &call.arguments[2..];
+    let args = &call.args[2..];
     if args.len() > 3 {
         return Err(Failure::Syntax);
     }
@@ -118,28 +118,28 @@ pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`: returns the position of the first matching bit.
 /// Without `end`, the value is treated as padded with zeros.
 pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
-    let target_bit = match call.arguments[2] {
+    let target_bit = match call.args[2] {
         b"0" => false,
         b"1" => true,
-        word if integer(word).is_ok() => {
+        arg if integer(arg).is_ok() => {
             return Err(Failure::text("ERR The bit argument must be 1 or 0."));
         }
         _ => return Err(Failure::NotAnInteger),
     };
-    let words = &call.arguments[3..];
-    if words.len() > 3 {
+    let args = &call.args[3..];
+    if args.len() > 3 {
         return Err(Failure::Syntax);
     }
     // Invalid arguments are an error even if the key is absent.
-    parse_range(words, 0)?;
+    parse_range(args, 0)?;
     let Some(value) = call.shard.read(call.key)?.map(|record| record.value) else {
         call.reply.integer(if target_bit { -1 } else { 0 });
         return Ok(());
     };
-    let range = parse_range(words, value.len())?;
+    let range = parse_range(args, value.len())?;
     let reply = match range.and_then(|range| first_bit(value, range, target_bit)) {
         Some(at) => i64::try_from(at).unwrap_or(i64::MAX),
-        None if !target_bit && words.len() < 2 && range.is_some() => len_integer(value.len()) * 8,
+        None if !target_bit && args.len() < 2 && range.is_some() => len_to_i64(value.len()) * 8,
         None => -1,
     };
     call.reply.integer(reply);
@@ -157,7 +157,7 @@ fn first_bit(value: &[u8], (first, last): BitRange, target_bit: bool) -> Option<
             let skipped_chunks =
                 chunks.iter().take_while(|chunk| **chunk == [skip_byte; 64]).count();
             at += if skipped_chunks > 0 { 64 * 8 * skipped_chunks as u64 } else { 8 };
-        } else if bit(value, at) == target_bit {
+        } else if read_bit(value, at) == target_bit {
             return Some(at);
         } else {
             at += 1;
@@ -169,11 +169,11 @@ fn first_bit(value: &[u8], (first, last): BitRange, target_bit: bool) -> Option<
 /// The intermediate result of a `BITOP`. Sources are folded in one at a time, because a short
 /// request can name a large value many times.
 #[derive(Debug, Default)]
-pub struct Combined {
+pub struct BitAccumulator {
     /// The first source, for the operations that treat it separately.
     first: Vec<u8>,
     /// The combination of the sources so far, excluding `first`.
-    all: Vec<u8>,
+    bits: Vec<u8>,
     /// The bits that are set in more than one value.
     repeated: Vec<u8>,
     /// True once `bits` holds the final result.
@@ -183,7 +183,7 @@ pub struct Combined {
 /// The operation of a `BITOP`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "named after the BITOP operators")]
-pub enum Operation {
+pub enum BitOp {
     And,
     Or,
     Xor,
@@ -194,10 +194,10 @@ pub enum Operation {
     One,
 }
 
-impl Operation {
+impl BitOp {
     /// Parses the operation from the arguments of a `BITOP` request.
-    pub fn parse(words: &[&[u8]]) -> Result<Self> {
-        let all = [
+    pub fn parse(args: &[&[u8]]) -> Result<Self> {
+        let names = [
             ("AND", Self::And),
             ("OR", Self::Or),
             ("XOR", Self::Xor),
@@ -207,9 +207,9 @@ impl Operation {
             ("ANDOR", Self::AndOr),
             ("ONE", Self::One),
         ];
-        let entry = all.into_iter().find(|(name, _)| is_word(words[1], name));
+        let entry = names.into_iter().find(|(name, _)| is_keyword(args[1], name));
         let (_, operation) = entry.ok_or(Failure::Syntax)?;
-        let source_count = words.len() - 3;
+        let source_count = args.len() - 3;
         if operation == Self::Not && source_count != 1 {
             return Err(Failure::text("ERR BITOP NOT must be called with a single source key."));
         }
@@ -226,89 +226,85 @@ impl Operation {
     }
 }
 
-impl Combined {
+impl BitAccumulator {
     /// Adds the value of the source at `index`.
-    pub fn add(&mut self, operation: Operation, index: usize, value: &[u8]) {
+    pub fn add(&mut self, operation: BitOp, index: usize, value: &[u8]) {
         match operation {
             _ if index == 0 && operation.treats_first_separately() => self.first = value.to_vec(),
-            _ if index == 0 => self.all = value.to_vec(),
-            Operation::And => merge(&mut self.all, value, |all, value| all & value),
-            Operation::Xor => merge(&mut self.all, value, |all, value| all ^ value),
-            Operation::One => {
+            _ if index == 0 => self.bits = value.to_vec(),
+            BitOp::And => merge(&mut self.bits, value, |bits, value| bits & value),
+            BitOp::Xor => merge(&mut self.bits, value, |bits, value| bits ^ value),
+            BitOp::One => {
                 let mut overlap = value.to_vec();
-                merge(&mut overlap, &self.all, |value, all| value & all);
+                merge(&mut overlap, &self.bits, |value, bits| value & bits);
                 merge(&mut self.repeated, &overlap, |repeated, overlap| repeated | overlap);
-                merge(&mut self.all, value, |all, value| all | value);
+                merge(&mut self.bits, value, |bits, value| bits | value);
             }
-            _ => merge(&mut self.all, value, |all, value| all | value),
+            _ => merge(&mut self.bits, value, |bits, value| bits | value),
         }
     }
 
     /// Returns the result. Call it after all sources have been added.
-    pub fn finish(&mut self, operation: Operation) -> &[u8] {
+    pub fn finish(&mut self, operation: BitOp) -> &[u8] {
         if std::mem::replace(&mut self.is_finished, true) {
-            return &self.all;
+            return &self.bits;
         }
-        let Self { first, all, repeated, .. } = self;
+        let Self { first, bits, repeated, .. } = self;
         match operation {
-            Operation::And | Operation::Or | Operation::Xor => {}
-            Operation::Not => merge(all, &[], |all, _| !all),
-            Operation::One => merge(all, repeated, |all, repeated| all & !repeated),
-            Operation::Diff => merge(all, first, |others, first| first & !others),
-            Operation::Diff1 => merge(all, first, |others, first| !first & others),
-            Operation::AndOr => merge(all, first, |others, first| first & others),
+            BitOp::And | BitOp::Or | BitOp::Xor => {}
+            BitOp::Not => merge(bits, &[], |bits, _| !bits),
+            BitOp::One => merge(bits, repeated, |bits, repeated| bits & !repeated),
+            BitOp::Diff => merge(bits, first, |others, first| first & !others),
+            BitOp::Diff1 => merge(bits, first, |others, first| !first & others),
+            BitOp::AndOr => merge(bits, first, |others, first| first & others),
         }
-        all
+        bits
     }
 }
 
 /// Combines `target` with `value`, eight bytes at a time. The shorter one is padded with zeros.
-fn merge(all: &mut Vec<u8>, value: &[u8], combine: impl Fn(u64, u64) -> u64) {
-    all.resize(all.len().max(value.len()), 0);
-    let (common, rest) = all.split_at_mut(value.len());
+fn merge(target: &mut Vec<u8>, value: &[u8], combine: impl Fn(u64, u64) -> u64) {
+    target.resize(target.len().max(value.len()), 0);
+    let (common, rest) = target.split_at_mut(value.len());
     let (words, last) = common.as_chunks_mut();
     let (value_words, value_last) = value.as_chunks();
-    let word = |all: &mut [u8; 8], value: [u8; 8]| {
-        *all = combine(u64::from_ne_bytes(*all), u64::from_ne_bytes(value)).to_ne_bytes();
+    let word = |target: &mut [u8; 8], value: [u8; 8]| {
+        *target = combine(u64::from_ne_bytes(*target), u64::from_ne_bytes(value)).to_ne_bytes();
     };
-    let byte = |all: &mut u8, value: u8| {
-        *all = combine(u64::from(*all), u64::from(value)).to_le_bytes()[0];
+    let byte = |target: &mut u8, value: u8| {
+        *target = combine(u64::from(*target), u64::from(value)).to_le_bytes()[0];
     };
-    words.iter_mut().zip(value_words).for_each(|(all, value)| word(all, *value));
-    last.iter_mut().zip(value_last).for_each(|(all, value)| byte(all, *value));
+    words.iter_mut().zip(value_words).for_each(|(target, value)| word(target, *value));
+    last.iter_mut().zip(value_last).for_each(|(target, value)| byte(target, *value));
     let (words, last) = rest.as_chunks_mut();
-    words.iter_mut().for_each(|all| word(all, [0; 8]));
-    last.iter_mut().for_each(|all| byte(all, 0));
+    words.iter_mut().for_each(|target| word(target, [0; 8]));
+    last.iter_mut().for_each(|target| byte(target, 0));
 }
 
 /// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destination key [key ...]`
-pub(crate) fn combine(
-    scope: &mut TransactionScope<'_>,
-    words: &[&[u8]],
-    reply: &mut Reply<'_>,
-) -> Result {
-    let operation = Operation::parse(words)?;
-    let sources = &words[3..];
-    let mut memo = scope.take_memo();
-    scope.run_parts(&mut memo, sources.len(), |scope, memo, at| {
-        let key = scope.key(sources[at]);
-        let record = scope.of(key.token).read(key)?;
+pub(crate) fn bitop(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    let operation = BitOp::parse(args)?;
+    let sources = &args[3..];
+    let mut progress = scope.take_progress();
+    scope.run_parts(&mut progress, sources.len(), |scope, progress, index| {
+        let key = scope.key(sources[index]);
+        let record = scope.shard_mut(key.token).read(key)?;
         let value = record.as_ref().map_or(&[][..], |record| record.value);
-        memo.combined.add(operation, at, value);
+        progress.bitop.add(operation, index, value);
         Ok(true)
     })?;
-    let combined = memo.combined.finish(operation);
-    let (len, target) = (combined.len(), scope.key(words[2]));
-    let shard = scope.of(target.token);
+    let combined = progress.bitop.finish(operation);
+    let (len, target) = (combined.len(), scope.key(args[2]));
+    let shard = scope.shard_mut(target.token);
     let written = match combined {
         [] => shard.remove(target),
         combined => shard.write(target, combined, None),
     };
     if written == Err(Error::Busy) {
-        scope.save_memo(memo);
+        scope.save_progress(progress);
     }
     written?;
-    reply.integer(len_integer(len));
+    reply.integer(len_to_i64(len));
     Ok(())
 }
 
@@ -329,7 +325,7 @@ enum Overflow {
     Fail,
 }
 
-enum FieldStep {
+enum FieldOp {
     Get(Field),
     Set(Field, i64, Overflow),
     Add(Field, i64, Overflow),
@@ -361,7 +357,7 @@ impl Field {
 
     fn get(self, value: &[u8]) -> i64 {
         // Load the bytes that the field spans (at most nine) as one number.
-        let (first, last) = (byte_index(self.offset), self.value_bytes());
+        let (first, last) = (byte_index(self.offset), self.end_byte());
         let byte = |at: usize| u128::from(value.get(at).copied().unwrap_or(0));
         let bytes = (first..last).fold(0_u128, |all, at| all << 8 | byte(at));
         let trailing_bits = (8 - (self.offset + u64::from(self.bits)) % 8) % 8;
@@ -376,12 +372,12 @@ impl Field {
     fn set(self, value: &mut [u8], number: i64) {
         for at in 0..u64::from(self.bits) {
             let is_set = number >> (u64::from(self.bits) - 1 - at) & 1 == 1;
-            set_bit_of(value, self.offset + at, is_set);
+            write_bit(value, self.offset + at, is_set);
         }
     }
 
     /// Returns the minimum length in bytes of a value that contains the field.
-    fn value_bytes(self) -> usize {
+    fn end_byte(self) -> usize {
         byte_index(self.offset + u64::from(self.bits) - 1) + 1
     }
 
@@ -396,7 +392,7 @@ impl Field {
 
     /// Interprets `number` in the field's signedness. For an unsigned field, a negative number
     /// wraps to a large one.
-    fn read(self, number: i64) -> i128 {
+    fn widen(self, number: i64) -> i128 {
         if self.is_signed { number.into() } else { number.cast_unsigned().into() }
     }
 
@@ -415,41 +411,41 @@ impl Field {
     }
 }
 
-fn parse_steps(words: &[&[u8]]) -> Result<Vec<FieldStep>> {
-    let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
-    let mut rest = words.iter().copied();
-    while let Some(word) = rest.next() {
+fn parse_field_ops(args: &[&[u8]]) -> Result<Vec<FieldOp>> {
+    let (mut ops, mut overflow) = (Vec::new(), Overflow::Wrap);
+    let mut rest = args.iter().copied();
+    while let Some(arg) = rest.next() {
         let mut next = || rest.next().ok_or(Failure::Syntax);
-        if is_word(word, "OVERFLOW") {
+        if is_keyword(arg, "OVERFLOW") {
             overflow = match next()? {
-                word if is_word(word, "WRAP") => Overflow::Wrap,
-                word if is_word(word, "SAT") => Overflow::Saturate,
-                word if is_word(word, "FAIL") => Overflow::Fail,
+                arg if is_keyword(arg, "WRAP") => Overflow::Wrap,
+                arg if is_keyword(arg, "SAT") => Overflow::Saturate,
+                arg if is_keyword(arg, "FAIL") => Overflow::Fail,
                 _ => return Err(Failure::text("ERR Invalid OVERFLOW type specified")),
             };
-        } else if is_word(word, "GET") {
-            steps.push(FieldStep::Get(Field::parse(next()?, next()?)?));
-        } else if is_word(word, "SET") {
+        } else if is_keyword(arg, "GET") {
+            ops.push(FieldOp::Get(Field::parse(next()?, next()?)?));
+        } else if is_keyword(arg, "SET") {
             let field = Field::parse(next()?, next()?)?;
-            steps.push(FieldStep::Set(field, integer(next()?)?, overflow));
-        } else if is_word(word, "INCRBY") {
+            ops.push(FieldOp::Set(field, integer(next()?)?, overflow));
+        } else if is_keyword(arg, "INCRBY") {
             let field = Field::parse(next()?, next()?)?;
-            steps.push(FieldStep::Add(field, integer(next()?)?, overflow));
+            ops.push(FieldOp::Add(field, integer(next()?)?, overflow));
         } else {
             return Err(Failure::Syntax);
         }
     }
-    Ok(steps)
+    Ok(ops)
 }
 
 /// Returns how a `BITFIELD` request accesses its key. It is read-only if all its steps are `GET`.
-pub(crate) fn field_use(words: &[&[u8]]) -> InOrder {
-    let mut rest = words.get(2..).unwrap_or_default();
+pub(crate) fn bitfield_use(args: &[&[u8]]) -> KeyUses {
+    let mut rest = args.get(2..).unwrap_or_default();
     loop {
         rest = match rest {
             [] => return READS,
-            [word, _, _, rest @ ..] if is_word(word, "GET") => rest,
-            [word, _, rest @ ..] if is_word(word, "OVERFLOW") => rest,
+            [arg, _, _, rest @ ..] if is_keyword(arg, "GET") => rest,
+            [arg, _, rest @ ..] if is_keyword(arg, "OVERFLOW") => rest,
             _ => return UPDATES,
         };
     }
@@ -457,24 +453,24 @@ pub(crate) fn field_use(words: &[&[u8]]) -> InOrder {
 
 /// `BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL]
 /// SET type offset value | INCRBY type offset increment ...]`
-pub(crate) fn field(call: &mut KeyCall<'_, '_>) -> Result {
-    let steps = parse_steps(&call.arguments[2..])?;
+pub(crate) fn bitfield(call: &mut KeyCall<'_, '_>) -> Result {
+    let ops = parse_field_ops(&call.args[2..])?;
     let bytes_max = call.shard.value_bytes_max();
     let replies = call.shard.rewrite(call.key, |value, _| {
-        let mut replies: Vec<Option<i64>> = Vec::with_capacity(steps.len());
+        let mut replies: Vec<Option<i64>> = Vec::with_capacity(ops.len());
         let mut is_written = false;
-        for step in &steps {
-            let (field, new) = match step {
-                FieldStep::Get(field) => {
+        for op in &ops {
+            let (field, new) = match op {
+                FieldOp::Get(field) => {
                     replies.push(Some(field.get(value)));
                     continue;
                 }
-                FieldStep::Set(field, number, overflow) => {
-                    let new = field.fit(field.read(*number), *overflow);
+                FieldOp::Set(field, number, overflow) => {
+                    let new = field.fit(field.widen(*number), *overflow);
                     replies.push(new.map(|_| field.get(value)));
                     (field, new)
                 }
-                FieldStep::Add(field, delta, overflow) => {
+                FieldOp::Add(field, delta, overflow) => {
                     let sum = i128::from(field.get(value)) + i128::from(*delta);
                     let new = field.fit(sum, *overflow);
                     replies.push(new);
@@ -482,9 +478,9 @@ pub(crate) fn field(call: &mut KeyCall<'_, '_>) -> Result {
                 }
             };
             // As in Redis, the value grows even for a step that fails.
-            if value.len() < field.value_bytes() {
-                check_len(field.value_bytes(), bytes_max)?;
-                value.resize(field.value_bytes(), 0);
+            if value.len() < field.end_byte() {
+                check_len(field.end_byte(), bytes_max)?;
+                value.resize(field.end_byte(), 0);
                 is_written = true;
             }
             if let Some(new) = new.filter(|new| *new != field.get(value)) {
@@ -500,10 +496,10 @@ pub(crate) fn field(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 /// `BITFIELD_RO key [GET type offset ...]`
-pub(crate) fn read_field(call: &mut KeyCall<'_, '_>) -> Result {
+pub(crate) fn bitfield_read_only(call: &mut KeyCall<'_, '_>) -> Result {
     let mut fields = Vec::new();
-    for step in parse_steps(&call.arguments[2..])? {
-        let FieldStep::Get(field) = step else {
+    for op in parse_field_ops(&call.args[2..])? {
+        let FieldOp::Get(field) = op else {
             return Err(Failure::text("ERR BITFIELD_RO only supports the GET subcommand"));
         };
         fields.push(field);
@@ -533,7 +529,7 @@ mod tests {
             assert_eq!(field.get(&value), number);
             let outside =
                 (0..112).filter(|at| !(field.offset..field.offset + u64::from(bits)).contains(at));
-            assert!(outside.into_iter().all(|at| bit(&value, at) == bit(&previous, at)));
+            assert!(outside.into_iter().all(|at| read_bit(&value, at) == read_bit(&previous, at)));
         }
     }
 
@@ -561,8 +557,8 @@ mod tests {
             ("ONE", [0b0111, 0b1110, 0b1000]),
         ] {
             let words: [&[u8]; 6] = [b"BITOP", name.as_bytes(), b"to", b"a", b"b", b"c"];
-            let operation = Operation::parse(&words).unwrap();
-            let mut combined = Combined::default();
+            let operation = BitOp::parse(&words).unwrap();
+            let mut combined = BitAccumulator::default();
             for (index, value) in values.iter().enumerate() {
                 combined.add(operation, index, value);
             }

@@ -4,25 +4,25 @@ use gridkv_cluster::WallTime;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::failure::{Failure, Result};
-use super::scope::TransactionScope;
-use super::strings::{Unit, add_floats, parse_float, positive_time};
-use super::{KeyCall, integer, is_word, parse_number, text};
+use super::scope::TxnScope;
+use super::strings::{TimeUnit, add_floats, parse_expiry, parse_float};
+use super::{KeyCall, integer, is_keyword, parse_number, text};
 use crate::error::Error;
 use crate::resp::{Protocol, Reply};
 use crate::shard::{Expiry, parse_integer};
 
 /// A condition on the current value of a key.
 #[derive(Clone, Copy)]
-pub(super) enum OnlyIf<'a> {
+pub(super) enum Condition<'a> {
     Absent,
     Present,
     Equal(&'a [u8]),
-    Unequal(&'a [u8]),
-    Digest(u64),
-    OtherDigest(u64),
+    NotEqual(&'a [u8]),
+    DigestEqual(u64),
+    DigestNotEqual(u64),
 }
 
-impl<'a> OnlyIf<'a> {
+impl<'a> Condition<'a> {
     /// Parses the condition that starts with `arg`. Returns `None` if `arg` is not a condition.
     pub(super) fn parse(
         arg: &[u8],
@@ -30,12 +30,12 @@ impl<'a> OnlyIf<'a> {
     ) -> Result<Option<Self>> {
         let mut value = || rest.next().ok_or(Failure::Syntax);
         Ok(Some(match arg {
-            _ if is_word(arg, "NX") => Self::Absent,
-            _ if is_word(arg, "XX") => Self::Present,
-            _ if is_word(arg, "IFEQ") => Self::Equal(value()?),
-            _ if is_word(arg, "IFNE") => Self::Unequal(value()?),
-            _ if is_word(arg, "IFDEQ") => Self::Digest(parse_digest(value()?)?),
-            _ if is_word(arg, "IFDNE") => Self::OtherDigest(parse_digest(value()?)?),
+            _ if is_keyword(arg, "NX") => Self::Absent,
+            _ if is_keyword(arg, "XX") => Self::Present,
+            _ if is_keyword(arg, "IFEQ") => Self::Equal(value()?),
+            _ if is_keyword(arg, "IFNE") => Self::NotEqual(value()?),
+            _ if is_keyword(arg, "IFDEQ") => Self::DigestEqual(parse_digest(value()?)?),
+            _ if is_keyword(arg, "IFDNE") => Self::DigestNotEqual(parse_digest(value()?)?),
             _ => return Ok(None),
         }))
     }
@@ -51,9 +51,9 @@ impl<'a> OnlyIf<'a> {
             Self::Absent => value.is_none(),
             Self::Present => value.is_some(),
             Self::Equal(expected) => value == Some(expected),
-            Self::Unequal(other) => value != Some(other),
-            Self::Digest(expected) => value.is_some_and(|value| xxh3_64(value) == expected),
-            Self::OtherDigest(other) => value.is_none_or(|value| xxh3_64(value) != other),
+            Self::NotEqual(other) => value != Some(other),
+            Self::DigestEqual(expected) => value.is_some_and(|value| xxh3_64(value) == expected),
+            Self::DigestNotEqual(other) => value.is_none_or(|value| xxh3_64(value) != other),
         }
     }
 }
@@ -76,25 +76,26 @@ pub(super) fn digest(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `DELIFEQ key value`
 pub(super) fn delete_if_equal(call: &mut KeyCall<'_, '_>) -> Result {
-    delete_only_if(call, OnlyIf::Equal(call.arguments[2]))
+    delete_matching(call, Condition::Equal(call.args[2]))
 }
 
 /// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`
 pub(super) fn delete_if(call: &mut KeyCall<'_, '_>) -> Result {
-    let mut rest = call.arguments[2..].iter().copied();
+    let mut rest = call.args[2..].iter().copied();
     let Some(arg) = rest.next() else {
         let is_deleted = call.shard.remove(call.key)?;
         call.reply.integer(i64::from(is_deleted));
         return Ok(());
     };
-    let only_if = OnlyIf::parse(arg, &mut rest)?.filter(|only_if| !only_if.checks_existence_only());
-    let only_if = only_if.filter(|_| rest.next().is_none()).ok_or(Failure::Syntax)?;
-    delete_only_if(call, only_if)
+    let condition =
+        Condition::parse(arg, &mut rest)?.filter(|condition| !condition.checks_existence_only());
+    let condition = condition.filter(|_| rest.next().is_none()).ok_or(Failure::Syntax)?;
+    delete_matching(call, condition)
 }
 
-fn delete_only_if(call: &mut KeyCall<'_, '_>, only_if: OnlyIf<'_>) -> Result {
+fn delete_matching(call: &mut KeyCall<'_, '_>, condition: Condition<'_>) -> Result {
     let found = call.shard.read(call.key)?;
-    let holds = found.is_some_and(|record| only_if.holds(Some(record.value)));
+    let holds = found.is_some_and(|record| condition.holds(Some(record.value)));
     if holds {
         call.shard.remove(call.key)?;
     }
@@ -113,37 +114,37 @@ struct IncrementOptions<'a> {
     expiry: Option<Expiry>,
     /// If true, the expiry is set only when the key has none (`ENX`).
     only_if_no_expiry: bool,
-    only_if: Option<OnlyIf<'a>>,
+    condition: Option<Condition<'a>>,
 }
 
 fn parse_increment<'a>(args: &[&'a [u8]], now: WallTime) -> Result<IncrementOptions<'a>> {
     let mut parsed = IncrementOptions::default();
     let mut rest = args.iter().copied();
     while let Some(arg) = rest.next() {
-        let is_float = is_word(arg, "BYFLOAT");
-        if is_float || is_word(arg, "BYINT") {
+        let is_float = is_keyword(arg, "BYFLOAT");
+        if is_float || is_keyword(arg, "BYINT") {
             let delta = parsed.delta.replace(rest.next().ok_or(Failure::Syntax)?);
             parsed.is_float = is_float;
             if delta.is_some() {
                 return Err(Failure::Syntax);
             }
-        } else if is_word(arg, "LBOUND") {
+        } else if is_keyword(arg, "LBOUND") {
             parsed.min = Some(rest.next().ok_or(Failure::Syntax)?);
-        } else if is_word(arg, "UBOUND") {
+        } else if is_keyword(arg, "UBOUND") {
             parsed.max = Some(rest.next().ok_or(Failure::Syntax)?);
-        } else if is_word(arg, "SATURATE") {
+        } else if is_keyword(arg, "SATURATE") {
             parsed.saturates = true;
-        } else if is_word(arg, "ENX") {
+        } else if is_keyword(arg, "ENX") {
             parsed.only_if_no_expiry = true;
-        } else if is_word(arg, "NX") || is_word(arg, "XX") {
-            parsed.only_if = OnlyIf::parse(arg, &mut rest)?;
+        } else if is_keyword(arg, "NX") || is_keyword(arg, "XX") {
+            parsed.condition = Condition::parse(arg, &mut rest)?;
         } else {
-            let expiry = if is_word(arg, "PERSIST") {
+            let expiry = if is_keyword(arg, "PERSIST") {
                 Expiry::Never
             } else {
-                let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
+                let unit = TimeUnit::from_option(arg).ok_or(Failure::Syntax)?;
                 let amount = rest.next().ok_or(Failure::Syntax)?;
-                Expiry::At(positive_time(unit, amount, now, "increx")?)
+                Expiry::At(parse_expiry(unit, amount, now, "increx")?)
             };
             if parsed.expiry.replace(expiry).is_some() {
                 return Err(Failure::Syntax);
@@ -160,10 +161,10 @@ fn parse_increment<'a>(args: &[&'a [u8]], now: WallTime) -> Result<IncrementOpti
 /// Replies with the new value and the amount added. A sum outside the bounds is not written, unless
 /// `SATURATE` replaces it with the bound.
 pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
-    let options = parse_increment(&call.arguments[2..], call.shard.now())?;
+    let options = parse_increment(&call.args[2..], call.shard.now())?;
     let record = call.shard.read(call.key)?;
     let (value, previous_expiry) = (record.map(|it| it.value), record.and_then(|it| it.expires_at));
-    let is_allowed = options.only_if.is_none_or(|only_if| only_if.holds(value));
+    let is_allowed = options.condition.is_none_or(|condition| condition.holds(value));
     let current = value.unwrap_or(b"0").to_vec();
     let add = if options.is_float { add_float } else { add_integer };
     let numbers = match add(&current, &options)?.filter(|_| is_allowed) {
@@ -210,8 +211,8 @@ fn add_integer(current: &[u8], options: &IncrementOptions<'_>) -> Result<Option<
 }
 
 fn add_float(current: &[u8], options: &IncrementOptions<'_>) -> Result<Option<Increment>> {
-    let bound = |arg: Option<&[u8]>, other| {
-        arg.map_or(Ok(other), |arg| parse_float(arg).ok_or(Failure::NotAFloat))
+    let bound = |arg: Option<&[u8]>, default| {
+        arg.map_or(Ok(default), |arg| parse_float(arg).ok_or(Failure::NotAFloat))
     };
     let (min, max) = (bound(options.min, f64::NEG_INFINITY)?, bound(options.max, f64::INFINITY)?);
     if min > max {
@@ -237,50 +238,46 @@ fn add_float(current: &[u8], options: &IncrementOptions<'_>) -> Result<Option<In
 /// [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 ///
 /// Replies with 1 if all keys were set, or 0 if none was.
-pub(super) fn set_all(
-    scope: &mut TransactionScope<'_>,
-    args: &[&[u8]],
-    reply: &mut Reply<'_>,
-) -> Result {
+pub(super) fn set_all(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
     let count = parse_number::<usize>(args[1]).filter(|count| *count > 0);
     let count = count.ok_or_else(|| Failure::text("ERR invalid numkeys value"))?;
     let pairs = count.checked_mul(2).and_then(|len| args[2..].split_at_checked(len));
     let (pairs, options) = pairs.ok_or_else(|| Failure::Arity("msetex".to_owned()))?;
     let first = scope.key(pairs[0]);
-    let now = scope.of(first.token).now();
-    let (mut only_if, mut expires_at, mut keeps_ttl) = (None, None, false);
+    let now = scope.shard_mut(first.token).now();
+    let (mut condition, mut expires_at, mut keeps_ttl) = (None, None, false);
     let mut rest = options.iter().copied();
     while let Some(arg) = rest.next() {
-        if is_word(arg, "NX") || is_word(arg, "XX") {
-            if only_if.replace(is_word(arg, "XX")).is_some() {
+        if is_keyword(arg, "NX") || is_keyword(arg, "XX") {
+            if condition.replace(is_keyword(arg, "XX")).is_some() {
                 return Err(Failure::Syntax);
             }
         } else if keeps_ttl || expires_at.is_some() {
             return Err(Failure::Syntax);
-        } else if is_word(arg, "KEEPTTL") {
+        } else if is_keyword(arg, "KEEPTTL") {
             keeps_ttl = true;
         } else {
-            let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
+            let unit = TimeUnit::from_option(arg).ok_or(Failure::Syntax)?;
             let amount = rest.next().ok_or(Failure::Syntax)?;
-            expires_at = Some(positive_time(unit, amount, now, "msetex")?);
+            expires_at = Some(parse_expiry(unit, amount, now, "msetex")?);
         }
     }
     let mut is_allowed = true;
-    let mut memo = scope.take_memo();
+    let mut progress = scope.take_progress();
     // The first pass checks all keys, and the second writes them.
-    scope.run_parts(&mut memo, 2 * count, |scope, _, at| {
-        let pair = &pairs[at % count * 2..][..2];
+    scope.run_parts(&mut progress, 2 * count, |scope, _, index| {
+        let pair = &pairs[index % count * 2..][..2];
         let key = scope.key(pair[0]);
-        let shard = scope.of(key.token);
-        if at < count {
+        let shard = scope.shard_mut(key.token);
+        if index < count {
             shard.check_sizes(key, pair[1])?;
-            if let Some(must_exist) = only_if {
-                is_allowed = shard.has(key)? == must_exist;
+            if let Some(must_exist) = condition {
+                is_allowed = shard.contains(key)? == must_exist;
             }
             return Ok(is_allowed);
         }
         let previous_expiry =
-            if keeps_ttl { shard.inspect(key)?.and_then(|record| record.expires_at) } else { None };
+            if keeps_ttl { shard.peek(key)?.and_then(|record| record.expires_at) } else { None };
         shard.write_or_remove(key, pair[1], expires_at.or(previous_expiry))?;
         Ok(true)
     })?;

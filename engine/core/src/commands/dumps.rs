@@ -4,8 +4,8 @@
 use gridkv_cluster::{ValueType, WallTime};
 
 use super::failure::{Failure, Result};
-use super::strings::Unit;
-use super::{KeyCall, integer, is_word};
+use super::strings::TimeUnit;
+use super::{KeyCall, integer, is_keyword};
 use crate::rdb;
 
 /// `DUMP key`
@@ -21,25 +21,25 @@ pub(super) fn dump(call: &mut KeyCall<'_, '_>) -> Result {
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
 pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
     let (mut replaces, mut is_absolute) = (false, false);
-    let mut rest = call.arguments[4..].iter();
+    let mut rest = call.args[4..].iter();
     while let Some(arg) = rest.next() {
-        if is_word(arg, "REPLACE") {
+        if is_keyword(arg, "REPLACE") {
             replaces = true;
-        } else if is_word(arg, "ABSTTL") {
+        } else if is_keyword(arg, "ABSTTL") {
             is_absolute = true;
-        } else if is_word(arg, "IDLETIME") || is_word(arg, "FREQ") {
+        } else if is_keyword(arg, "IDLETIME") || is_keyword(arg, "FREQ") {
             // Access statistics from the source server are ignored.
             integer(rest.next().ok_or(Failure::Syntax)?)?;
         } else {
             return Err(Failure::Syntax);
         }
     }
-    if !replaces && call.shard.uses(call.key)? {
+    if !replaces && call.shard.touch(call.key)? {
         return Err(Failure::text("BUSYKEY Target key name already exists."));
     }
-    let expires_at = parse_expiry(call.arguments[2], is_absolute, call.shard.now())?;
+    let expires_at = parse_expiry(call.args[2], is_absolute, call.shard.now())?;
     let bytes_max = call.shard.value_bytes_max();
-    let (value_type, value) = rdb::restore(call.arguments[3], bytes_max)
+    let (value_type, value) = rdb::restore(call.args[3], bytes_max)
         .map_err(|error| Failure::text(format!("ERR {error}")))?;
     match value_type {
         ValueType::String => call.shard.write_or_remove(call.key, &value, expires_at)?,
@@ -51,11 +51,11 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// Returns the expiry of a restored key. A TTL of 0 means no expiry.
 fn parse_expiry(amount: &[u8], is_absolute: bool, now: WallTime) -> Result<Option<WallTime>> {
-    let unit = if is_absolute { Unit::MillisAt } else { Unit::Millis };
+    let unit = if is_absolute { TimeUnit::UnixMillis } else { TimeUnit::Millis };
     let overflow = || Failure::InvalidExpire("restore".to_owned());
     match integer(amount)? {
         ..0 => Err(Failure::text("ERR Invalid TTL value, must be >= 0")),
         0 => Ok(None),
-        amount => unit.instant(amount, now).map(Some).ok_or_else(overflow),
+        amount => unit.to_wall_time(amount, now).map(Some).ok_or_else(overflow),
     }
 }

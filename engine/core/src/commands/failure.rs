@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use gridkv_cluster::quorum::Why;
+use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::wire::message::Reason;
 
 use crate::error::{Error, OnceRefusal};
@@ -56,7 +56,7 @@ impl fmt::Display for Failure {
             }
             Self::Store(
                 Error::OutOfMemory { .. }
-                | Error::NotApplied { why: Why::Refused(Reason::OutOfMemory) },
+                | Error::NotApplied { why: OpError::Refused(Reason::OutOfMemory) },
             ) => f.write_str("OOM command not allowed when used memory > 'maxmemory'."),
             Self::Store(error @ Error::TransactionOutOfMemory { .. }) => write!(f, "OOM {error}"),
             Self::Store(Error::WrongType) => {
@@ -75,7 +75,7 @@ impl fmt::Display for Failure {
                 | Error::TopologyUnknown { .. }),
             ) => write!(f, "UNKNOWN {error}"),
             // LOADING is the only code that clients retry automatically.
-            Self::Store(error @ Error::NotApplied { why: Why::NoCluster }) => {
+            Self::Store(error @ Error::NotApplied { why: OpError::NoCluster }) => {
                 write!(f, "LOADING {error}")
             }
             Self::Store(error @ (Error::NotApplied { .. } | Error::TopologyRefused { .. })) => {
@@ -105,8 +105,8 @@ mod tests {
         let errors = [
             Error::TopologyRefused { refusal },
             Error::TopologyUnknown { refusal },
-            Error::NotApplied { why: Why::NoCluster },
-            Error::Unknown { why: Why::NoCluster },
+            Error::NotApplied { why: OpError::NoCluster },
+            Error::Unknown { why: OpError::NoCluster },
             Error::NotDurable,
             Error::Interrupted,
             Error::DiskFull,

@@ -2,7 +2,7 @@
 //!
 //! ACL checks, `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` all use this module.
 
-use super::{Command, Keys};
+use super::{Command, KeySpec};
 use crate::replies::Gather;
 
 /// How a command accesses one key.
@@ -41,33 +41,33 @@ const TAKE: KeyUse = KeyUse::new(&["RW", "access", "delete"], true, true);
 
 /// The accesses to a command's leading keys, in order. The last entry applies to all remaining
 /// keys.
-pub(crate) type InOrder = &'static [KeyUse];
+pub(crate) type KeyUses = &'static [KeyUse];
 
-pub(crate) const READS_METADATA: InOrder = &[METADATA];
-pub(crate) const READS: InOrder = &[READ];
-pub(crate) const SETS: InOrder = &[SET];
-pub(crate) const ADDS: InOrder = &[ADD];
-pub(crate) const APPENDS: InOrder = &[APPEND];
-pub(crate) const CHANGES: InOrder = &[CHANGE];
-pub(crate) const UPDATES: InOrder = &[UPDATE];
-pub(crate) const DELETES: InOrder = &[DELETE];
-pub(crate) const REMOVES: InOrder = &[REMOVE];
-pub(crate) const TAKES: InOrder = &[TAKE];
-pub(crate) const COPIES: InOrder = &[READ, SET];
-pub(crate) const COMBINES: InOrder = &[SET, READ];
-pub(crate) const RENAMES: InOrder = &[TAKE, SET];
-pub(crate) const RENAMES_NEW: InOrder = &[TAKE, ADD];
+pub(crate) const READS_METADATA: KeyUses = &[METADATA];
+pub(crate) const READS: KeyUses = &[READ];
+pub(crate) const SETS: KeyUses = &[SET];
+pub(crate) const ADDS: KeyUses = &[ADD];
+pub(crate) const APPENDS: KeyUses = &[APPEND];
+pub(crate) const CHANGES: KeyUses = &[CHANGE];
+pub(crate) const UPDATES: KeyUses = &[UPDATE];
+pub(crate) const DELETES: KeyUses = &[DELETE];
+pub(crate) const REMOVES: KeyUses = &[REMOVE];
+pub(crate) const TAKES: KeyUses = &[TAKE];
+pub(crate) const COPIES: KeyUses = &[READ, SET];
+pub(crate) const COMBINES: KeyUses = &[SET, READ];
+pub(crate) const RENAMES: KeyUses = &[TAKE, SET];
+pub(crate) const RENAMES_NEW: KeyUses = &[TAKE, ADD];
 
 /// Determines from the arguments of a request how it accesses its key.
-pub(crate) type ByArgs = fn(&[&[u8]]) -> InOrder;
+pub(crate) type KeyUsesFn = fn(&[&[u8]]) -> KeyUses;
 
 /// How a command accesses its keys.
 #[derive(Clone, Copy)]
-pub struct Uses {
+pub struct AccessSpec {
     /// The broadest access that the command may need.
-    pub(crate) broadest: InOrder,
+    pub(crate) broadest: KeyUses,
     /// Set for single-key commands whose access depends on their arguments.
-    pub by_args: Option<ByArgs>,
+    pub by_args: Option<KeyUsesFn>,
 }
 
 /// A run of keys that a command accesses in the same way.
@@ -84,17 +84,17 @@ pub struct KeySeries {
 
 impl Command {
     /// Returns the keys of a request, each with the access that the request makes to it.
-    pub fn uses_of<'w>(
+    pub fn key_uses<'w>(
         &self,
         args: &[&'w [u8]],
     ) -> impl Iterator<Item = (&'w [u8], KeyUse)> + use<'w> {
         let uses = self.uses.by_args.map_or(self.uses.broadest, |by_args| by_args(args));
-        let keys = self.keys_of(args).into_iter().enumerate();
-        keys.map(move |(at, key)| (key, uses[at.min(uses.len() - 1)]))
+        let keys = self.key_args(args).into_iter().enumerate();
+        keys.map(move |(index, key)| (key, uses[index.min(uses.len() - 1)]))
     }
 
     /// Returns how to collect the reply when it comes from a single core.
-    pub fn gather_of(&self, args: &[&[u8]]) -> Gather {
+    pub fn gather(&self, args: &[&[u8]]) -> Gather {
         let uses = self.uses.by_args.map_or(self.uses.broadest, |by_args| by_args(args));
         if uses.iter().any(|it| it.reads) { Gather::Value } else { Gather::One }
     }
@@ -108,11 +108,11 @@ impl Command {
 
     /// Returns the key specifications, for clients that locate the keys themselves.
     pub fn key_series(&self) -> Vec<KeySeries> {
-        let Keys { first, last, step } = self.keys;
+        let KeySpec { first, last, step } = self.keys;
         let uses = self.uses.broadest;
-        let series = |(at, key_use): (usize, &KeyUse)| {
-            let is_last = at + 1 == uses.len();
-            let start = first + at * step;
+        let series = |(index, key_use): (usize, &KeyUse)| {
+            let is_last = index + 1 == uses.len();
+            let start = first + index * step;
             // Convert an absolute position into one relative to the first key.
             let distance = usize::try_from(last).map_or(last, |last| {
                 isize::try_from(last.saturating_sub(start)).expect("positions are small")
@@ -130,7 +130,7 @@ mod tests {
 
     fn uses(request: &str) -> Vec<String> {
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
-        let key_uses = lookup(&args).unwrap().uses_of(&args);
+        let key_uses = lookup(&args).unwrap().key_uses(&args);
         key_uses
             .map(|(key, usage)| format!("{} {}", key.escape_ascii(), usage.flags.join(" ")))
             .collect()

@@ -4,8 +4,8 @@ use gridkv_cluster::hash::{Field, Fields};
 use gridkv_cluster::{ValueType, WallTime};
 
 use super::failure::{Failure, Result};
-use super::strings::Unit;
-use super::{KeyCall, integer, is_word, text};
+use super::strings::TimeUnit;
+use super::{KeyCall, integer, is_keyword, text};
 use crate::shard::parse_integer;
 
 /// The replies of `TTL` and related commands for an absent key or field, and for a persistent one.
@@ -18,42 +18,42 @@ const LISTPACK_BYTES_MAX: usize = 64;
 const EMBSTR_BYTES_MAX: usize = 44;
 
 /// `TYPE key`
-pub(super) fn kind(call: &mut KeyCall<'_, '_>) -> Result {
-    let record = call.shard.inspect(call.key)?;
+pub(super) fn value_type(call: &mut KeyCall<'_, '_>) -> Result {
+    let record = call.shard.peek(call.key)?;
     call.reply.simple(record.map_or("none", |record| record.value_type.name()));
     Ok(())
 }
 
 /// `EXPIRE key seconds [NX | XX | GT | LT]`
 pub(super) fn expire(call: &mut KeyCall<'_, '_>) -> Result {
-    set_expiry(call, Unit::Seconds, "expire")
+    set_expiry(call, TimeUnit::Seconds, "expire")
 }
 
 /// `PEXPIRE key milliseconds [NX | XX | GT | LT]`
 pub(super) fn expire_millis(call: &mut KeyCall<'_, '_>) -> Result {
-    set_expiry(call, Unit::Millis, "pexpire")
+    set_expiry(call, TimeUnit::Millis, "pexpire")
 }
 
 /// `EXPIREAT key unix-time-seconds [NX | XX | GT | LT]`
 pub(super) fn expire_at(call: &mut KeyCall<'_, '_>) -> Result {
-    set_expiry(call, Unit::SecondsAt, "expireat")
+    set_expiry(call, TimeUnit::UnixSeconds, "expireat")
 }
 
 /// `PEXPIREAT key unix-time-milliseconds [NX | XX | GT | LT]`
 pub(super) fn expire_at_millis(call: &mut KeyCall<'_, '_>) -> Result {
-    set_expiry(call, Unit::MillisAt, "pexpireat")
+    set_expiry(call, TimeUnit::UnixMillis, "pexpireat")
 }
 
 /// The conditions for a new expiry.
 #[derive(Default)]
-pub(super) struct OnlyIf {
+pub(super) struct ExpiryCondition {
     nx: bool,
     xx: bool,
     gt: bool,
     lt: bool,
 }
 
-impl OnlyIf {
+impl ExpiryCondition {
     /// Returns true if the conditions hold. No expiry compares as later than any time.
     pub(super) fn holds(&self, current: Option<WallTime>, new: WallTime) -> bool {
         !(self.nx && current.is_some()
@@ -63,45 +63,45 @@ impl OnlyIf {
     }
 }
 
-pub(super) fn parse_only_if(args: &[&[u8]]) -> Result<OnlyIf> {
-    let mut only_if = OnlyIf::default();
+pub(super) fn parse_expiry_condition(args: &[&[u8]]) -> Result<ExpiryCondition> {
+    let mut condition = ExpiryCondition::default();
     for arg in args {
         let flag = match arg {
-            _ if is_word(arg, "NX") => &mut only_if.nx,
-            _ if is_word(arg, "XX") => &mut only_if.xx,
-            _ if is_word(arg, "GT") => &mut only_if.gt,
-            _ if is_word(arg, "LT") => &mut only_if.lt,
+            _ if is_keyword(arg, "NX") => &mut condition.nx,
+            _ if is_keyword(arg, "XX") => &mut condition.xx,
+            _ if is_keyword(arg, "GT") => &mut condition.gt,
+            _ if is_keyword(arg, "LT") => &mut condition.lt,
             _ => return Err(Failure::text(format!("ERR Unsupported option {}", text(arg)))),
         };
         *flag = true;
     }
-    if only_if.nx && (only_if.xx || only_if.gt || only_if.lt) {
+    if condition.nx && (condition.xx || condition.gt || condition.lt) {
         let text = "ERR NX and XX, GT or LT options at the same time are not compatible";
         return Err(Failure::text(text));
     }
-    if only_if.gt && only_if.lt {
+    if condition.gt && condition.lt {
         let text = "ERR GT and LT options at the same time are not compatible";
         return Err(Failure::text(text));
     }
-    Ok(only_if)
+    Ok(condition)
 }
 
-fn set_expiry(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
-    let amount = integer(call.arguments[2])?;
-    let only_if = parse_only_if(&call.arguments[3..])?;
-    let Some(instant) = unit.instant(amount, call.shard.now()) else {
+fn set_expiry(call: &mut KeyCall<'_, '_>, unit: TimeUnit, name: &str) -> Result {
+    let amount = integer(call.args[2])?;
+    let condition = parse_expiry_condition(&call.args[3..])?;
+    let Some(expires_at) = unit.to_wall_time(amount, call.shard.now()) else {
         return Err(Failure::InvalidExpire(name.to_owned()));
     };
-    let Some(record) = call.shard.inspect(call.key)? else {
-        if instant <= call.shard.now() && call.arguments.len() == 3 {
-            call.shard.record_nothing_deleted();
+    let Some(record) = call.shard.peek(call.key)? else {
+        if expires_at <= call.shard.now() && call.args.len() == 3 {
+            call.shard.note_noop_delete();
         }
         call.reply.integer(0);
         return Ok(());
     };
-    let holds = only_if.holds(record.expires_at, instant);
+    let holds = condition.holds(record.expires_at, expires_at);
     if holds {
-        call.shard.set_expiry(call.key, Some(instant))?;
+        call.shard.set_expiry(call.key, Some(expires_at))?;
     }
     call.reply.integer(i64::from(holds));
     Ok(())
@@ -109,11 +109,11 @@ fn set_expiry(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
 
 /// `PERSIST key`
 pub(super) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
-    let expires = call.shard.inspect(call.key)?.is_some_and(|record| record.expires_at.is_some());
-    if expires {
+    let has_expiry = call.shard.peek(call.key)?.is_some_and(|record| record.expires_at.is_some());
+    if has_expiry {
         call.shard.set_expiry(call.key, None)?;
     }
-    call.reply.integer(i64::from(expires));
+    call.reply.integer(i64::from(has_expiry));
     Ok(())
 }
 
@@ -122,19 +122,19 @@ fn reply_expiry(call: &mut KeyCall<'_, '_>, convert: impl FnOnce(u64, u64) -> u6
     let now = call.shard.now().as_millis();
     // The key was live at the lookup, but time may have passed since.
     let convert = |at: WallTime| convert(at.as_millis().max(now), now).cast_signed();
-    let record = call.shard.inspect(call.key)?;
+    let record = call.shard.peek(call.key)?;
     call.reply
         .integer(record.map_or(TTL_ABSENT, |it| it.expires_at.map_or(TTL_NO_EXPIRY, convert)));
     Ok(())
 }
 
 /// `TTL key`: seconds, rounded as Redis does.
-pub(super) fn time_to_live(call: &mut KeyCall<'_, '_>) -> Result {
+pub(super) fn ttl(call: &mut KeyCall<'_, '_>) -> Result {
     reply_expiry(call, |at, now| (at - now + 500) / 1_000)
 }
 
 /// `PTTL key`
-pub(super) fn time_to_live_millis(call: &mut KeyCall<'_, '_>) -> Result {
+pub(super) fn ttl_millis(call: &mut KeyCall<'_, '_>) -> Result {
     reply_expiry(call, |at, now| at - now)
 }
 
@@ -150,10 +150,10 @@ pub(super) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `OBJECT ENCODING key`: the encoding that Redis would use for this value.
 pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
-    match call.shard.inspect(call.key)? {
+    match call.shard.peek(call.key)? {
         None => call.reply.null(),
         Some(record) if record.value_type == ValueType::Hash => {
-            let fields = Fields::of(record.value);
+            let fields = Fields::new(record.value);
             let is_short = |it: Field<'_>| it.name.len().max(it.value.len()) <= LISTPACK_BYTES_MAX;
             let is_packed = fields.stored_count() <= LISTPACK_FIELD_COUNT_MAX
                 && !fields.has_expiries()
@@ -169,20 +169,20 @@ pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `OBJECT REFCOUNT key`
 pub(super) fn object_refcount(call: &mut KeyCall<'_, '_>) -> Result {
-    call.reply.integer_or_null(call.shard.has(call.key)?.then_some(1));
+    call.reply.integer_or_null(call.shard.contains(call.key)?.then_some(1));
     Ok(())
 }
 
 /// `OBJECT IDLETIME key`: seconds since the last access.
 pub(super) fn object_idle_time(call: &mut KeyCall<'_, '_>) -> Result {
-    call.shard.has(call.key)?;
+    call.shard.contains(call.key)?;
     call.reply.integer_or_null(call.shard.idle_time(call.key).map(|it| it.as_secs().cast_signed()));
     Ok(())
 }
 
 /// `OBJECT FREQ key`: the access frequency score, from 0 to 15.
 pub(super) fn object_frequency(call: &mut KeyCall<'_, '_>) -> Result {
-    if !call.shard.has(call.key)? {
+    if !call.shard.contains(call.key)? {
         call.reply.null();
         return Ok(());
     }
@@ -199,12 +199,12 @@ pub(super) fn object_frequency(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `MEMORY USAGE key [SAMPLES n]`: bytes of the record, including its slot in the index.
 pub(super) fn memory_usage(call: &mut KeyCall<'_, '_>) -> Result {
-    match call.arguments[3..] {
+    match call.args[3..] {
         [] => {}
-        [arg, count] if is_word(arg, "SAMPLES") && integer(count)? >= 0 => {}
+        [arg, count] if is_keyword(arg, "SAMPLES") && integer(count)? >= 0 => {}
         _ => return Err(Failure::Syntax),
     }
-    call.shard.has(call.key)?;
+    call.shard.contains(call.key)?;
     call.reply.integer_or_null(call.shard.record_bytes(call.key).map(u64::cast_signed));
     Ok(())
 }

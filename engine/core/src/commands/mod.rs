@@ -3,7 +3,7 @@
 //! | kind | runs | examples |
 //! |---|---|---|
 //! | [`Run::Key`] | on the core that owns its key | GET, SET, INCR, EXPIRE, HSET |
-//! | [`Run::Each`] | once per key, on the core that owns that key | DEL, EXISTS, MGET, MSET |
+//! | [`Run::PerKey`] | once per key, on the core that owns that key | DEL, EXISTS, MGET, MSET |
 //! | [`Run::Session`] | immediately, on the client's core | PING, HELLO, CLIENT ID |
 //! | [`Run::Task`] | as an incremental task that blocks only its own client | SCAN, INFO |
 //! | [`Run::MultiKey`] | atomically on all its keys, as a [`transaction`](crate::transaction) | RENAME, EVAL |
@@ -46,8 +46,8 @@ use gridkv_cluster::wire::pubsub::TopicKind;
 use smallvec::SmallVec;
 
 use self::failure::Failure;
-use self::key_use::Uses;
-use self::scope::TransactionScope;
+use self::key_use::AccessSpec;
+use self::scope::TxnScope;
 use crate::error::Error;
 use crate::job::Access;
 use crate::reply_to::ReplyPart;
@@ -60,7 +60,7 @@ pub const REDIS_VERSION: &str = "7.4.0";
 
 /// The positions of a command's keys among its arguments. The command's name has position 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keys {
+pub struct KeySpec {
     /// The position of the first key; 0 for none.
     pub first: usize,
     /// The position of the last key; negative numbers count from the end.
@@ -69,33 +69,33 @@ pub struct Keys {
     pub step: usize,
 }
 
-impl Keys {
+impl KeySpec {
     /// A value for `last` which means that the argument before the first key gives the number of
     /// keys.
     pub const COUNTED: isize = isize::MIN;
 }
 
 /// The handler of a single-key command.
-pub(crate) type RunKey = fn(&mut KeyCall<'_, '_>) -> Result<(), Failure>;
+pub(crate) type KeyHandler = fn(&mut KeyCall<'_, '_>) -> Result<(), Failure>;
 
 /// The handler of an atomic multi-key command.
-pub(crate) type RunMultiKey =
-    fn(&mut TransactionScope<'_>, &[&[u8]], &mut Reply<'_>) -> Result<(), Failure>;
+pub(crate) type MultiKeyHandler =
+    fn(&mut TxnScope<'_>, &[&[u8]], &mut Reply<'_>) -> Result<(), Failure>;
 
 /// Where and how a command runs.
 #[derive(Clone, Copy)]
 pub enum Run {
     /// On the core that owns the key.
-    Key(RunKey),
+    Key(KeyHandler),
     /// Once for each key.
-    Each(Each),
+    PerKey(KeyOp),
     /// Immediately, in the driver of the client's core.
     Session,
     /// Incrementally, in the driver.
     Task,
     /// Atomically on the records of its keys. If the keys are replicated to other nodes, it runs as
     /// a task.
-    MultiKey(RunMultiKey),
+    MultiKey(MultiKeyHandler),
     /// Runs the requests that the client has queued.
     Exec,
     /// Adds subscriptions to the connection.
@@ -105,9 +105,9 @@ pub enum Run {
     /// Publishes a message, either immediately or after its transaction commits.
     Publish(TopicKind),
     /// Runs a script identified by its digest.
-    Digest,
+    EvalSha,
     /// Runs the command that follows the first three arguments at another consistency level.
-    With,
+    WithLevel,
     /// Runs the command that follows a request ID, unless its key already has a reply recorded for
     /// that ID.
     Once,
@@ -117,11 +117,11 @@ pub enum Run {
 
 /// The per-key operation of a multi-key command, and the form of its reply.
 #[derive(Clone, Copy)]
-pub enum Each {
+pub enum KeyOp {
     /// The reply is the number of keys for which this returns true.
     Count(fn(&mut Shard, Key<'_>) -> Result<bool, Error>),
     /// The reply is an array of the values.
-    Values,
+    Get,
     /// Keys and values alternate; the reply is `OK`.
     Set,
 }
@@ -133,9 +133,9 @@ pub struct Command {
     /// The number of arguments, including the name; negative for a minimum.
     pub arity: i32,
     /// The positions of the keys.
-    pub keys: Keys,
+    pub keys: KeySpec,
     /// How the command accesses its keys.
-    pub uses: Uses,
+    pub uses: AccessSpec,
     /// The flags, as listed by `COMMAND INFO`.
     pub flags: &'static [Flag],
     /// The Redis command group, such as `string`, `generic`, `connection` or `server`.
@@ -190,7 +190,7 @@ pub struct KeyCall<'a, 'r> {
     pub(crate) shard: &'a mut Shard,
     pub(crate) key: Key<'a>,
     /// All arguments, starting with the command's name.
-    pub(crate) arguments: &'a [&'a [u8]],
+    pub(crate) args: &'a [&'a [u8]],
     pub(crate) reply: Reply<'r>,
 }
 
@@ -210,19 +210,19 @@ impl Command {
     /// overwrites them without reading.
     pub(crate) fn needs_values(&self, arg_count: usize) -> bool {
         let is_plain_set = arg_count == 3 && self.name == "set";
-        !is_plain_set && !matches!(self.run, Run::Each(Each::Count(_) | Each::Set))
+        !is_plain_set && !matches!(self.run, Run::PerKey(KeyOp::Count(_) | KeyOp::Set))
     }
 
     /// Returns true for a read-only command that runs once per key.
     #[inline]
-    pub fn reads_each(&self) -> bool {
-        matches!(self.run, Run::Each(_)) && self.has(Flag::ReadOnly)
+    pub fn is_per_key_read(&self) -> bool {
+        matches!(self.run, Run::PerKey(_)) && self.has(Flag::ReadOnly)
     }
 
     /// Returns true if the command runs on the records of a transaction, and can therefore run in a
     /// script. Other commands run on the client's core.
     pub const fn runs_in_transaction(&self) -> bool {
-        matches!(self.run, Run::Key(_) | Run::Each(_) | Run::MultiKey(_) | Run::Publish(_))
+        matches!(self.run, Run::Key(_) | Run::PerKey(_) | Run::MultiKey(_) | Run::Publish(_))
     }
 
     /// Returns true if the command publishes or subscribes, and so needs channel permissions.
@@ -232,7 +232,7 @@ impl Command {
     }
 
     /// Returns the kind and names of the channels or patterns in a publish or subscribe request.
-    pub fn channels_of<'a, 'w>(&self, args: &'a [&'w [u8]]) -> (TopicKind, &'a [&'w [u8]]) {
+    pub fn channels<'a, 'w>(&self, args: &'a [&'w [u8]]) -> (TopicKind, &'a [&'w [u8]]) {
         match self.run {
             Run::Publish(kind) => (kind, args.get(1..2).unwrap_or_default()),
             Run::Subscribe(kind) => (kind, args.get(1..).unwrap_or_default()),
@@ -252,51 +252,51 @@ impl Command {
 
     /// Returns true if another node may forward a single-key part of this command with `arg_count`
     /// arguments. The part must have exactly one key, which must be among the arguments.
-    pub fn can_be_forwarded(&self, argument_count: usize) -> bool {
+    pub fn can_be_forwarded(&self, arg_count: usize) -> bool {
         match self.run {
-            Run::Key(_) => self.takes(argument_count) && self.keys.first < argument_count,
-            Run::Each(Each::Set) => argument_count == 2,
-            Run::Each(_) => argument_count == 1,
+            Run::Key(_) => self.accepts_arity(arg_count) && self.keys.first < arg_count,
+            Run::PerKey(KeyOp::Set) => arg_count == 2,
+            Run::PerKey(_) => arg_count == 1,
             _ => false,
         }
     }
 
     /// Returns the arguments with which a single-key part is forwarded: the command name, followed
     /// by the part's own arguments.
-    pub(crate) fn args_of_part<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
-        let arguments = if matches!(self.run, Run::Each(_)) { &args[1..] } else { args };
-        args[..1].iter().chain(arguments).copied().collect()
+    pub(crate) fn forwarded_args<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
+        let part_args = if matches!(self.run, Run::PerKey(_)) { &args[1..] } else { args };
+        args[..1].iter().chain(part_args).copied().collect()
     }
 
     /// Returns the position of the key in the arguments of a single-key part.
-    pub fn key_of_part(&self) -> usize {
-        if matches!(self.run, Run::Each(_)) { 0 } else { self.keys.first }
+    pub fn part_key_index(&self) -> usize {
+        if matches!(self.run, Run::PerKey(_)) { 0 } else { self.keys.first }
     }
 
     /// Returns true if the command accepts `arg_count` arguments, including its name.
     #[inline]
-    pub fn takes(&self, argument_count: usize) -> bool {
+    pub fn accepts_arity(&self, arg_count: usize) -> bool {
         let arity = self.arity.unsigned_abs() as usize;
-        if self.arity >= 0 { argument_count == arity } else { argument_count >= arity }
+        if self.arity >= 0 { arg_count == arity } else { arg_count >= arity }
     }
 
     /// Returns true if the command must complete before the connection's next request is parsed,
     /// because it may change how requests are parsed or may take long.
     #[inline]
     pub fn is_barrier(&self) -> bool {
-        !matches!(self.run, Run::Key(_) | Run::Each(_))
+        !matches!(self.run, Run::Key(_) | Run::PerKey(_))
     }
 
     /// Returns true if the command may reach other cores by a different path than earlier requests
     /// did.
     #[inline]
     pub fn may_overtake(&self) -> bool {
-        !matches!(self.run, Run::Key(_) | Run::Each(_) | Run::Session | Run::Container)
+        !matches!(self.run, Run::Key(_) | Run::PerKey(_) | Run::Session | Run::Container)
     }
 
     /// Returns the keys of a request.
-    pub fn keys_of<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
-        if self.keys.last != Keys::COUNTED {
+    pub fn key_args<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
+        if self.keys.last != KeySpec::COUNTED {
             return self.key_indexes(args.len()).map(|at| args[at]).collect();
         }
         let count = args.get(self.keys.first - 1).and_then(|arg| parse_number(arg)).unwrap_or(0);
@@ -308,8 +308,8 @@ impl Command {
     pub fn name_and_key_positions(&self, args: &[&[u8]]) -> Vec<usize> {
         let name_count = 1 + self.name.matches('|').count();
         let mut positions: Vec<usize> = (0..name_count.min(args.len())).collect();
-        if self.keys.last == Keys::COUNTED {
-            let count = self.keys_of(args).len();
+        if self.keys.last == KeySpec::COUNTED {
+            let count = self.key_args(args).len();
             let keys = (self.keys.first..args.len()).step_by(self.keys.step).take(count);
             positions.extend(std::iter::once(self.keys.first - 1).chain(keys));
         } else {
@@ -321,15 +321,15 @@ impl Command {
 
     /// Returns the positions of the keys among `arg_count` arguments. Yields nothing if an argument
     /// gives the key count.
-    pub fn key_indexes(&self, argument_count: usize) -> impl Iterator<Item = usize> + use<> {
-        let Keys { first, last, step } = self.keys;
-        let first = if last == Keys::COUNTED { 0 } else { first };
+    pub fn key_indexes(&self, arg_count: usize) -> impl Iterator<Item = usize> + use<> {
+        let KeySpec { first, last, step } = self.keys;
+        let first = if last == KeySpec::COUNTED { 0 } else { first };
         let last = if last < 0 {
-            argument_count.saturating_sub(last.unsigned_abs())
+            arg_count.saturating_sub(last.unsigned_abs())
         } else {
             last.unsigned_abs()
         };
-        let end = if first == 0 { 0 } else { (last + 1).min(argument_count) };
+        let end = if first == 0 { 0 } else { (last + 1).min(arg_count) };
         (first.max(1)..end.max(1)).step_by(step.max(1))
     }
 
@@ -343,18 +343,18 @@ impl Command {
         &self,
         shard: &mut Shard,
         token: Token,
-        arguments: &[&[u8]],
+        args: &[&[u8]],
         out: &mut Vec<u8>,
         protocol: Protocol,
     ) -> ReplyPart {
         let start_len = out.len();
         let result = match self.run {
             Run::Key(run) => {
-                let key = Key { bytes: arguments[self.keys.first], token };
+                let key = Key { bytes: args[self.keys.first], token };
                 let reply = Reply::new(out, protocol);
-                run(&mut KeyCall { shard, key, arguments, reply }).map(|()| ReplyPart::Reply)
+                run(&mut KeyCall { shard, key, args, reply }).map(|()| ReplyPart::Reply)
             }
-            Run::Each(each) => each::run(each, shard, token, arguments, out, protocol),
+            Run::PerKey(op) => each::run(op, shard, token, args, out, protocol),
             _ => unreachable!("the command has no single-key parts"),
         };
         result.unwrap_or_else(|failure| {
@@ -369,8 +369,8 @@ impl Command {
 }
 
 /// Parses an integer argument with the rules of Redis.
-pub fn integer(argument: &[u8]) -> Result<i64, Failure> {
-    crate::shard::parse_integer(argument).ok_or(Failure::NotAnInteger)
+pub fn integer(arg: &[u8]) -> Result<i64, Failure> {
+    crate::shard::parse_integer(arg).ok_or(Failure::NotAnInteger)
 }
 
 /// Like [`integer`], but returns `None` if the argument is invalid or out of range for `T`.
@@ -390,11 +390,11 @@ pub fn check_channel(name: &[u8]) -> Result<(), Failure> {
 
 /// Returns true if `arg` equals `keyword`, ignoring ASCII case.
 #[inline]
-pub fn is_word(argument: &[u8], word: &str) -> bool {
-    argument.eq_ignore_ascii_case(word.as_bytes())
+pub fn is_keyword(arg: &[u8], keyword: &str) -> bool {
+    arg.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
 /// Converts an argument to text for an error message.
-pub fn text(argument: &[u8]) -> String {
-    String::from_utf8_lossy(argument).into_owned()
+pub fn text(arg: &[u8]) -> String {
+    String::from_utf8_lossy(arg).into_owned()
 }

@@ -1,14 +1,14 @@
 //! Commands that change several keys atomically: RENAME, RENAMENX, COPY and MSETNX.
 
 use super::failure::{Failure, Result};
-use super::scope::TransactionScope;
-use super::{integer, is_word};
+use super::scope::TxnScope;
+use super::{integer, is_keyword};
 use crate::resp::Reply;
 use crate::shard::Versioned;
 
 /// The result of a move or copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Moved {
+pub enum MoveOutcome {
     /// The value was written to the target.
     Done,
     /// The source does not exist.
@@ -19,7 +19,7 @@ pub enum Moved {
 
 /// The options of a move or copy.
 #[derive(Clone, Copy)]
-pub struct Move {
+pub struct MoveOptions {
     /// False for a copy.
     pub removes_source: bool,
     /// True if an existing target may be overwritten.
@@ -27,23 +27,20 @@ pub struct Move {
 }
 
 /// `RENAME`
-pub const RENAME: Move = Move { removes_source: true, replaces_target: true };
+pub const RENAME: MoveOptions = MoveOptions { removes_source: true, replaces_target: true };
 
 /// `RENAMENX`
-pub const RENAME_IF_ABSENT: Move = Move { removes_source: true, replaces_target: false };
+pub const RENAME_IF_ABSENT: MoveOptions =
+    MoveOptions { removes_source: true, replaces_target: false };
 
 /// `RENAME key newkey`
-pub(super) fn rename(
-    scope: &mut TransactionScope<'_>,
-    args: &[&[u8]],
-    reply: &mut Reply<'_>,
-) -> Result {
+pub(super) fn rename(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
     reply_renamed(move_key(scope, args[1], args[2], RENAME)?, reply)
 }
 
 /// Writes the reply of `RENAME`.
-pub fn reply_renamed(moved: Moved, reply: &mut Reply<'_>) -> Result {
-    if moved == Moved::NoSource {
+pub fn reply_renamed(outcome: MoveOutcome, reply: &mut Reply<'_>) -> Result {
+    if outcome == MoveOutcome::NoSource {
         return Err(Failure::NoSuchKey);
     }
     reply.ok();
@@ -52,7 +49,7 @@ pub fn reply_renamed(moved: Moved, reply: &mut Reply<'_>) -> Result {
 
 /// `RENAMENX key newkey`
 pub(super) fn rename_if_absent(
-    scope: &mut TransactionScope<'_>,
+    scope: &mut TxnScope<'_>,
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
@@ -60,33 +57,29 @@ pub(super) fn rename_if_absent(
 }
 
 /// Writes the reply of `RENAMENX`.
-pub fn reply_renamed_if_absent(moved: Moved, reply: &mut Reply<'_>) -> Result {
-    if moved == Moved::NoSource {
+pub fn reply_renamed_if_absent(outcome: MoveOutcome, reply: &mut Reply<'_>) -> Result {
+    if outcome == MoveOutcome::NoSource {
         return Err(Failure::NoSuchKey);
     }
-    reply.integer(i64::from(moved == Moved::Done));
+    reply.integer(i64::from(outcome == MoveOutcome::Done));
     Ok(())
 }
 
 /// `COPY source destination [DB 0] [REPLACE]`
-pub(super) fn copy(
-    scope: &mut TransactionScope<'_>,
-    args: &[&[u8]],
-    reply: &mut Reply<'_>,
-) -> Result {
-    let moved = move_key(scope, args[1], args[2], parse_copy(args)?)?;
-    reply.integer(i64::from(moved == Moved::Done));
+pub(super) fn copy(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    let outcome = move_key(scope, args[1], args[2], parse_copy(args)?)?;
+    reply.integer(i64::from(outcome == MoveOutcome::Done));
     Ok(())
 }
 
 /// Parses the options of `COPY`.
-pub fn parse_copy(args: &[&[u8]]) -> Result<Move> {
-    let mut options = Move { removes_source: false, replaces_target: false };
+pub fn parse_copy(args: &[&[u8]]) -> Result<MoveOptions> {
+    let mut options = MoveOptions { removes_source: false, replaces_target: false };
     let mut rest = args[3..].iter();
     while let Some(arg) = rest.next() {
-        if is_word(arg, "REPLACE") {
+        if is_keyword(arg, "REPLACE") {
             options.replaces_target = true;
-        } else if is_word(arg, "DB") {
+        } else if is_keyword(arg, "DB") {
             if integer(rest.next().ok_or(Failure::Syntax)?)? != 0 {
                 return Err(Failure::text("ERR DB index is out of range"));
             }
@@ -101,29 +94,31 @@ pub fn parse_copy(args: &[&[u8]]) -> Result<Move> {
 }
 
 fn move_key(
-    scope: &mut TransactionScope<'_>,
+    scope: &mut TxnScope<'_>,
     source: &[u8],
     target: &[u8],
-    options: Move,
-) -> Result<Moved> {
+    options: MoveOptions,
+) -> Result<MoveOutcome> {
     let (from, to) = (scope.key(source), scope.key(target));
-    let Some(record) = scope.of(from.token).read_any(from)? else { return Ok(Moved::NoSource) };
+    let Some(record) = scope.shard_mut(from.token).read_any(from)? else {
+        return Ok(MoveOutcome::NoSource);
+    };
     let Versioned { value, value_type, expires_at, .. } = Versioned::from(record);
-    if !options.replaces_target && scope.of(to.token).has(to)? {
-        return Ok(Moved::TargetExists);
+    if !options.replaces_target && scope.shard_mut(to.token).contains(to)? {
+        return Ok(MoveOutcome::TargetExists);
     }
     if source != target {
-        scope.of(to.token).write_as(to, value_type, &value, expires_at)?;
+        scope.shard_mut(to.token).write_as(to, value_type, &value, expires_at)?;
         if options.removes_source {
-            scope.of(from.token).remove(from)?;
+            scope.shard_mut(from.token).remove(from)?;
         }
     }
-    Ok(Moved::Done)
+    Ok(MoveOutcome::Done)
 }
 
 /// `MSETNX key value [key value ...]`
 pub(super) fn set_all_if_absent(
-    scope: &mut TransactionScope<'_>,
+    scope: &mut TxnScope<'_>,
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
@@ -132,15 +127,15 @@ pub(super) fn set_all_if_absent(
     }
     let pair_count = args.len() / 2;
     let mut are_absent = true;
-    let mut memo = scope.take_memo();
+    let mut progress = scope.take_progress();
     // The first pass checks all keys, and the second writes them.
-    scope.run_parts(&mut memo, 2 * pair_count, |scope, _, at| {
-        let pair = &args[1 + at % pair_count * 2..][..2];
+    scope.run_parts(&mut progress, 2 * pair_count, |scope, _, index| {
+        let pair = &args[1 + index % pair_count * 2..][..2];
         let key = scope.key(pair[0]);
-        let shard = scope.of(key.token);
-        if at < pair_count {
+        let shard = scope.shard_mut(key.token);
+        if index < pair_count {
             shard.check_sizes(key, pair[1])?;
-            are_absent = !shard.has(key)?;
+            are_absent = !shard.contains(key)?;
         } else {
             shard.write(key, pair[1], None)?;
         }

@@ -7,10 +7,10 @@ use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
 #[cfg(feature = "commands")]
-use super::bits::Combined;
+use super::bits::BitAccumulator;
 use super::failure::Failure;
 use super::time_limit::TimeLimit;
-use super::{Command, Each, Flag, Run, text};
+use super::{Command, Flag, KeyOp, Run, text};
 use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::pubsub::{Entry, TopicKind, published};
@@ -31,11 +31,11 @@ pub(crate) const PART_TIME: Duration = Duration::from_micros(1);
 /// The permissions of the user that runs a script.
 pub trait PermissionCheck: std::fmt::Debug + Send + Sync {
     /// Returns the reason why the user may not send this request, if any.
-    fn refusal(&self, command: &Command, args: &[&[u8]]) -> Option<String>;
+    fn denial(&self, command: &Command, args: &[&[u8]]) -> Option<String>;
 }
 
 /// The shards on which a transaction runs.
-enum Place<'s> {
+enum Target<'s> {
     /// All keys belong to one core.
     Core(&'s mut Shards),
     /// This shard holds the records of all keys in its overlay, regardless of which shard owns
@@ -44,8 +44,8 @@ enum Place<'s> {
 }
 
 /// The shards on which a transaction runs, and the permissions of the running script.
-pub struct TransactionScope<'s> {
-    place: Place<'s>,
+pub struct TxnScope<'s> {
+    target: Target<'s>,
     /// `None` grants all permissions.
     permissions: Option<&'s dyn PermissionCheck>,
     /// The command that started the running script.
@@ -54,65 +54,62 @@ pub struct TransactionScope<'s> {
     pub(crate) script_time_limit: Option<Rc<TimeLimit>>,
     /// True if a request may pause partway and resume in a later step.
     pub(crate) may_pause: bool,
-    pub(crate) memo: Memo,
+    pub(crate) progress: Progress,
     /// Encoded entries of the messages that are sent with the reply. See [`published`].
     pub(crate) published: Vec<u8>,
 }
 
 /// The progress of a multi-key request, saved between steps.
 #[derive(Debug, Default)]
-pub(crate) struct Memo {
+pub(crate) struct Progress {
     /// The number of completed parts.
     pub(crate) done_count: usize,
     match_count: i64,
     /// The offset at which the request's reply starts.
-    reply_at: usize,
+    reply_start: usize,
     /// The intermediate result of `BITOP`.
     #[cfg(feature = "commands")]
-    pub(crate) combined: Combined,
+    pub(crate) bitop: BitAccumulator,
 }
 
-impl<'s> TransactionScope<'s> {
-    pub(crate) fn core(shards: &'s mut Shards) -> Self {
-        Self::at(Place::Core(shards))
+impl<'s> TxnScope<'s> {
+    pub(crate) fn for_core(shards: &'s mut Shards) -> Self {
+        Self::new(Target::Core(shards))
     }
 
-    pub(crate) fn shard(shard: &'s mut Shard) -> Self {
-        Self::at(Place::Shard(shard))
+    pub(crate) fn for_shard(shard: &'s mut Shard) -> Self {
+        Self::new(Target::Shard(shard))
     }
 
-    fn at(place: Place<'s>) -> Self {
+    fn new(target: Target<'s>) -> Self {
         Self {
-            place,
+            target,
             permissions: None,
             script: None,
             script_time_limit: None,
             may_pause: false,
-            memo: Memo::default(),
+            progress: Progress::default(),
             published: Vec::new(),
         }
     }
 
     /// Sets the permissions that apply to scripts.
-    pub(crate) fn with_permissions_of(
-        mut self,
-        permissions: Option<&'s dyn PermissionCheck>,
-    ) -> Self {
+    pub(crate) fn with_permissions(mut self, permissions: Option<&'s dyn PermissionCheck>) -> Self {
         self.permissions = permissions;
         self
     }
 
     fn shards(&self) -> &[Shard] {
-        match &self.place {
-            Place::Core(shards) => shards.as_slice(),
-            Place::Shard(shard) => std::slice::from_ref(&**shard),
+        match &self.target {
+            Target::Core(shards) => shards.as_slice(),
+            Target::Shard(shard) => std::slice::from_ref(&**shard),
         }
     }
 
     fn shards_mut(&mut self) -> &mut [Shard] {
-        match &mut self.place {
-            Place::Core(shards) => shards.all_mut().as_mut_slice(),
-            Place::Shard(shard) => std::slice::from_mut(&mut **shard),
+        match &mut self.target {
+            Target::Core(shards) => shards.as_vec_mut().as_mut_slice(),
+            Target::Shard(shard) => std::slice::from_mut(&mut **shard),
         }
     }
 
@@ -129,7 +126,7 @@ impl<'s> TransactionScope<'s> {
     /// Returns true if the user may send this request.
     #[cfg(feature = "scripts")]
     pub(crate) fn is_permitted(&self, command: &Command, args: &[&[u8]]) -> bool {
-        self.permissions.is_none_or(|permissions| permissions.refusal(command, args).is_none())
+        self.permissions.is_none_or(|permissions| permissions.denial(command, args).is_none())
     }
 
     /// Returns the size in bytes of the values that the transaction buffers until it commits.
@@ -144,12 +141,12 @@ impl<'s> TransactionScope<'s> {
     }
 
     /// Returns an error if the running script may not send this request.
-    pub(crate) fn refusal(&self, command: &Command, args: &[&[u8]]) -> Option<Failure> {
+    pub(crate) fn script_denial(&self, command: &Command, args: &[&[u8]]) -> Option<Failure> {
         if self.script?.has(Flag::ReadOnly) && command.has(Flag::Write) {
             let text = "ERR Write commands are not allowed from read-only scripts.";
             return Some(Failure::text(text));
         }
-        let reason = self.permissions?.refusal(command, args)?;
+        let reason = self.permissions?.denial(command, args)?;
         Some(Failure::text(format!("ERR ACL failure in script: {reason}")))
     }
 
@@ -186,13 +183,13 @@ impl<'s> TransactionScope<'s> {
                 published::BYTES_MAX
             )));
         }
-        Entry::Message { kind, channel, payload }.push(&mut self.published);
-        let changed = match &self.place {
-            Place::Core(shards) => shards.changed(),
-            Place::Shard(shard) => shard.changed(),
+        Entry::Message { kind, channel, payload }.encode(&mut self.published);
+        let changed = match &self.target {
+            Target::Core(shards) => shards.changed_keys(),
+            Target::Shard(shard) => shard.changed_keys(),
         };
         let (audience, steps) = changed.directory().audience(kind, channel);
-        self.effort().add_time(Duration::from_nanos(steps));
+        self.budget().add_time(Duration::from_nanos(steps));
         Ok(audience.count)
     }
 
@@ -205,26 +202,26 @@ impl<'s> TransactionScope<'s> {
     /// Returns true if the work budget is exhausted and the transaction can resume in a later event
     /// loop iteration.
     pub(crate) fn must_pause(&self) -> bool {
-        self.may_pause && self.script.is_none() && self.effort().is_spent()
+        self.may_pause && self.script.is_none() && self.budget().is_spent()
     }
 
-    pub(crate) fn effort(&self) -> &WorkBudget {
-        match &self.place {
-            Place::Core(shards) => shards.effort(),
-            Place::Shard(shard) => shard.effort(),
+    pub(crate) fn budget(&self) -> &WorkBudget {
+        match &self.target {
+            Target::Core(shards) => shards.budget(),
+            Target::Shard(shard) => shard.budget(),
         }
     }
 
     /// Takes the progress that the current request saved in its previous step. Scripts run in a
     /// single step.
-    pub(crate) fn take_memo(&mut self) -> Memo {
-        if self.script.is_some() { Memo::default() } else { std::mem::take(&mut self.memo) }
+    pub(crate) fn take_progress(&mut self) -> Progress {
+        if self.script.is_some() { Progress::default() } else { std::mem::take(&mut self.progress) }
     }
 
-    /// Saves the progress that [`TransactionScope::take_memo`] returns in the next step.
-    pub(crate) fn save_memo(&mut self, memo: Memo) {
+    /// Saves the progress that [`TxnScope::take_progress`] returns in the next step.
+    pub(crate) fn save_progress(&mut self, progress: Progress) {
         if self.script.is_none() {
-            self.memo = memo;
+            self.progress = progress;
         }
     }
 
@@ -232,28 +229,28 @@ impl<'s> TransactionScope<'s> {
     /// returns false. After [`Error::Busy`], the retried request resumes at the same position.
     pub(crate) fn run_parts(
         &mut self,
-        memo: &mut Memo,
+        progress: &mut Progress,
         count: usize,
-        mut part: impl FnMut(&mut Self, &mut Memo, usize) -> Result<bool, Failure>,
+        mut part: impl FnMut(&mut Self, &mut Progress, usize) -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
-        let first = memo.done_count;
-        while memo.done_count < count {
+        let first = progress.done_count;
+        while progress.done_count < count {
             let time_limit = self.script_time_limit.as_ref();
-            if time_limit.is_some_and(|it| it.is_reached(&**self.effort().clock())) {
+            if time_limit.is_some_and(|it| it.is_reached(&**self.budget().clock())) {
                 return Err(Failure::text("ERR the script exceeded its time limit"));
             }
-            let must_pause = memo.done_count > first && self.must_pause();
+            let must_pause = progress.done_count > first && self.must_pause();
             let outcome = match must_pause {
                 true => Err(Failure::Store(Error::Busy)),
-                false => part(self, memo, memo.done_count),
+                false => part(self, progress, progress.done_count),
             };
-            self.effort().add_time(PART_TIME);
+            self.budget().add_time(PART_TIME);
             match outcome {
-                Ok(true) => memo.done_count += 1,
+                Ok(true) => progress.done_count += 1,
                 Ok(false) => return Ok(()),
                 Err(failure) => {
                     if failure == Failure::Store(Error::Busy) {
-                        self.save_memo(std::mem::take(memo));
+                        self.save_progress(std::mem::take(progress));
                     }
                     return Err(failure);
                 }
@@ -262,17 +259,17 @@ impl<'s> TransactionScope<'s> {
         Ok(())
     }
 
-    pub(crate) fn of(&mut self, token: Token) -> &mut Shard {
-        match &mut self.place {
-            Place::Core(shards) => shards.of(token),
-            Place::Shard(shard) => shard,
+    pub(crate) fn shard_mut(&mut self, token: Token) -> &mut Shard {
+        match &mut self.target {
+            Target::Core(shards) => shards.by_token(token),
+            Target::Shard(shard) => shard,
         }
     }
 
     pub(crate) fn key<'k>(&self, bytes: &'k [u8]) -> Key<'k> {
-        match &self.place {
-            Place::Core(shards) => Key::new(shards.token_key(), bytes),
-            Place::Shard(shard) => shard.key(bytes),
+        match &self.target {
+            Target::Core(shards) => Key::new(shards.token_key(), bytes),
+            Target::Shard(shard) => shard.key(bytes),
         }
     }
 }
@@ -282,12 +279,14 @@ impl<'s> TransactionScope<'s> {
 pub(crate) fn run_request(
     command: &'static Command,
     args: &[&[u8]],
-    scope: &mut TransactionScope<'_>,
+    scope: &mut TxnScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let start_len = out.len();
-    if let Some(refusal) = scope.refusal(command, args).or_else(|| scope.size_error(start_len)) {
+    if let Some(refusal) =
+        scope.script_denial(command, args).or_else(|| scope.size_error(start_len))
+    {
         Reply::new(out, protocol).error(refusal);
         return Ok(());
     }
@@ -296,7 +295,7 @@ pub(crate) fn run_request(
             let token = scope.key(args[command.keys.first]).token;
             run_part(command, scope, token, args, protocol, out)?;
         }
-        Run::Each(each) => return run_each(command, each, args, scope, protocol, out),
+        Run::PerKey(op) => return run_per_key(command, op, args, scope, protocol, out),
         Run::MultiKey(run) => {
             let outer_script = scope.script;
             scope.script = if command.is_script() { Some(command) } else { outer_script };
@@ -322,14 +321,14 @@ pub(crate) fn run_request(
 /// Runs the part of a request that concerns one key.
 fn run_part(
     command: &Command,
-    scope: &mut TransactionScope<'_>,
+    scope: &mut TxnScope<'_>,
     token: Token,
     args: &[&[u8]],
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<ReplyPart, Error> {
     let start_len = out.len();
-    let part = command.run_part(scope.of(token), token, args, out, protocol);
+    let part = command.run_part(scope.shard_mut(token), token, args, out, protocol);
     if part == ReplyPart::Wait {
         return Err(Error::Busy);
     }
@@ -341,51 +340,51 @@ fn run_part(
     Ok(part)
 }
 
-fn run_each(
+fn run_per_key(
     command: &'static Command,
-    each: Each,
+    op: KeyOp,
     args: &[&[u8]],
-    scope: &mut TransactionScope<'_>,
+    scope: &mut TxnScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    if matches!(each, Each::Set) && args.len().is_multiple_of(2) {
+    if matches!(op, KeyOp::Set) && args.len().is_multiple_of(2) {
         Reply::new(out, protocol).error(Failure::Arity(command.name.to_owned()));
         return Ok(());
     }
     let step = command.keys.step;
     let key_count = (args.len() - 1) / step;
-    let mut memo = scope.take_memo();
-    if memo.done_count == 0 {
-        memo.reply_at = out.len();
-        if matches!(each, Each::Values) {
+    let mut progress = scope.take_progress();
+    if progress.done_count == 0 {
+        progress.reply_start = out.len();
+        if matches!(op, KeyOp::Get) {
             Reply::new(out, protocol).array(key_count);
         }
     }
-    let outcome = scope.run_parts(&mut memo, key_count, |scope, memo, at| {
+    let outcome = scope.run_parts(&mut progress, key_count, |scope, progress, index| {
         if let Some(size_error) = scope.size_error(out.len()) {
             return Err(size_error);
         }
-        let args = &args[1 + at * step..][..step];
+        let args = &args[1 + index * step..][..step];
         let token = scope.key(args[0]).token;
         match run_part(command, scope, token, args, protocol, out)? {
-            ReplyPart::Count(counts) => memo.match_count += i64::from(counts),
+            ReplyPart::Count(counts) => progress.match_count += i64::from(counts),
             // One key failed, so the remaining keys of this request are skipped.
-            ReplyPart::Failed if !matches!(each, Each::Values) => return Ok(false),
+            ReplyPart::Failed if !matches!(op, KeyOp::Get) => return Ok(false),
             _ => {}
         }
         Ok(true)
     });
-    match (outcome, each) {
+    match (outcome, op) {
         (Err(Failure::Store(Error::Busy)), _) => return Err(Error::Busy),
         (Err(failure), _) => {
-            out.truncate(memo.reply_at);
+            out.truncate(progress.reply_start);
             Reply::new(out, protocol).error(failure);
         }
-        (Ok(()), _) if memo.done_count < key_count => {}
-        (Ok(()), Each::Count(_)) => Reply::new(out, protocol).integer(memo.match_count),
-        (Ok(()), Each::Set) => Reply::new(out, protocol).ok(),
-        (Ok(()), Each::Values) => {}
+        (Ok(()), _) if progress.done_count < key_count => {}
+        (Ok(()), KeyOp::Count(_)) => Reply::new(out, protocol).integer(progress.match_count),
+        (Ok(()), KeyOp::Set) => Reply::new(out, protocol).ok(),
+        (Ok(()), KeyOp::Get) => {}
     }
     Ok(())
 }

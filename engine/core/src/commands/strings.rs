@@ -3,10 +3,10 @@
 use gridkv_cluster::WallTime;
 use rust_decimal::Decimal;
 
-use super::conditional::OnlyIf;
+use super::conditional::Condition;
 use super::failure::{Failure, Result};
-use super::key_use::{InOrder, SETS, UPDATES};
-use super::{KeyCall, integer, is_word};
+use super::key_use::{KeyUses, SETS, UPDATES};
+use super::{KeyCall, integer, is_keyword};
 use crate::error::Error;
 use crate::shard::Expiry;
 
@@ -18,43 +18,43 @@ pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// The arguments of `SET` after key and value.
 #[derive(Default)]
-struct SetArguments<'a> {
-    only_if: Option<OnlyIf<'a>>,
+struct SetOptions<'a> {
+    condition: Option<Condition<'a>>,
     returns_old: bool,
     expiry: Expiry,
 }
 
 /// The unit of a time argument, and whether it is relative to now or to the Unix epoch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unit {
+pub(super) enum TimeUnit {
     Seconds,
     Millis,
-    SecondsAt,
-    MillisAt,
+    UnixSeconds,
+    UnixMillis,
 }
 
-impl Unit {
-    pub(super) fn of_option(arg: &[u8]) -> Option<Self> {
+impl TimeUnit {
+    pub(super) fn from_option(arg: &[u8]) -> Option<Self> {
         let units = [
             ("EX", Self::Seconds),
             ("PX", Self::Millis),
-            ("EXAT", Self::SecondsAt),
-            ("PXAT", Self::MillisAt),
+            ("EXAT", Self::UnixSeconds),
+            ("PXAT", Self::UnixMillis),
         ];
-        units.into_iter().find(|(name, _)| is_word(arg, name)).map(|(_, unit)| unit)
+        units.into_iter().find(|(name, _)| is_keyword(arg, name)).map(|(_, unit)| unit)
     }
 
     /// Converts `amount` to an absolute time, which may be before `now`. Returns `None` on
     /// overflow.
-    pub(super) fn instant(self, amount: i64, now: WallTime) -> Option<WallTime> {
+    pub(super) fn to_wall_time(self, amount: i64, now: WallTime) -> Option<WallTime> {
         let millis = match self {
-            Self::Seconds | Self::SecondsAt => amount.checked_mul(1_000)?,
-            Self::Millis | Self::MillisAt => amount,
+            Self::Seconds | Self::UnixSeconds => amount.checked_mul(1_000)?,
+            Self::Millis | Self::UnixMillis => amount,
         };
         let now = i64::try_from(now.as_millis()).ok()?;
         let at = match self {
             Self::Seconds | Self::Millis => now.checked_add(millis)?,
-            Self::SecondsAt | Self::MillisAt => millis,
+            Self::UnixSeconds | Self::UnixMillis => millis,
         };
         // This saturates at `WallTime::MAX`, because clients use very large times to mean "never".
         Some(WallTime::from_millis(at.max(0).cast_unsigned()))
@@ -62,34 +62,35 @@ impl Unit {
 }
 
 /// Parses the time of an option, which must be positive.
-pub(super) fn positive_time(
-    unit: Unit,
+pub(super) fn parse_expiry(
+    unit: TimeUnit,
     amount: &[u8],
     now: WallTime,
     name: &str,
 ) -> Result<WallTime> {
     let amount = integer(amount)?;
-    let instant = if amount > 0 { unit.instant(amount, now) } else { None };
-    instant.ok_or_else(|| Failure::InvalidExpire(name.to_owned()))
+    let expires_at = if amount > 0 { unit.to_wall_time(amount, now) } else { None };
+    expires_at.ok_or_else(|| Failure::InvalidExpire(name.to_owned()))
 }
 
-fn parse_set<'a>(arguments: &[&'a [u8]], now: WallTime) -> Result<SetArguments<'a>> {
-    let mut parsed = SetArguments::default();
-    let mut rest = arguments.iter().copied();
+fn parse_set<'a>(args: &[&'a [u8]], now: WallTime) -> Result<SetOptions<'a>> {
+    let mut parsed = SetOptions::default();
+    let mut rest = args.iter().copied();
     while let Some(arg) = rest.next() {
-        if let Some(only_if) = OnlyIf::parse(arg, &mut rest)? {
-            if parsed.only_if.replace(only_if).is_some() {
+        if let Some(condition) = Condition::parse(arg, &mut rest)? {
+            if parsed.condition.replace(condition).is_some() {
                 return Err(Failure::Syntax);
             }
-        } else if is_word(arg, "GET") {
+        } else if is_keyword(arg, "GET") {
             parsed.returns_old = true;
         } else if parsed.expiry != Expiry::Never {
             return Err(Failure::Syntax);
-        } else if is_word(arg, "KEEPTTL") {
+        } else if is_keyword(arg, "KEEPTTL") {
             parsed.expiry = Expiry::Keep;
         } else {
-            let (unit, amount) = Unit::of_option(arg).zip(rest.next()).ok_or(Failure::Syntax)?;
-            parsed.expiry = Expiry::At(positive_time(unit, amount, now, "set")?);
+            let (unit, amount) =
+                TimeUnit::from_option(arg).zip(rest.next()).ok_or(Failure::Syntax)?;
+            parsed.expiry = Expiry::At(parse_expiry(unit, amount, now, "set")?);
         }
     }
     Ok(parsed)
@@ -97,9 +98,9 @@ fn parse_set<'a>(arguments: &[&'a [u8]], now: WallTime) -> Result<SetArguments<'
 
 /// Returns how a `SET` request accesses its key. `GET` and value conditions reveal information
 /// about the value.
-pub(super) fn set_use(args: &[&[u8]]) -> InOrder {
+pub(super) fn set_use(args: &[&[u8]]) -> KeyUses {
     let reveals_value = |arg: &&[u8]| {
-        ["GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| is_word(arg, name))
+        ["GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| is_keyword(arg, name))
     };
     if args.iter().skip(3).any(reveals_value) { UPDATES } else { SETS }
 }
@@ -107,16 +108,16 @@ pub(super) fn set_use(args: &[&[u8]]) -> InOrder {
 /// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET]
 /// [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
-    let value = call.arguments[2];
-    if call.arguments.len() == 3 {
+    let value = call.args[2];
+    if call.args.len() == 3 {
         call.shard.write(call.key, value, None)?;
         call.reply.ok();
         return Ok(());
     }
     let now = call.shard.now();
-    let options = parse_set(&call.arguments[3..], now)?;
+    let options = parse_set(&call.args[3..], now)?;
     let reads_value =
-        options.returns_old || options.only_if.is_some_and(|it| !it.checks_existence_only());
+        options.returns_old || options.condition.is_some_and(|it| !it.checks_existence_only());
     let mut previous_expiry = None;
     let holds = if reads_value || options.expiry == Expiry::Keep {
         let current =
@@ -125,10 +126,14 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
         if options.returns_old {
             call.reply.bulk_or_null(current.map(|record| record.value));
         }
-        options.only_if.is_none_or(|only_if| only_if.holds(current.map(|record| record.value)))
+        options
+            .condition
+            .is_none_or(|condition| condition.holds(current.map(|record| record.value)))
     } else {
-        match options.only_if {
-            Some(only_if) => call.shard.uses(call.key)? == matches!(only_if, OnlyIf::Present),
+        match options.condition {
+            Some(condition) => {
+                call.shard.touch(call.key)? == matches!(condition, Condition::Present)
+            }
             None => true,
         }
     };
@@ -149,9 +154,9 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `SETNX key value`
 pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
-    let is_absent = !call.shard.uses(call.key)?;
+    let is_absent = !call.shard.touch(call.key)?;
     if is_absent {
-        call.shard.write(call.key, call.arguments[2], None)?;
+        call.shard.write(call.key, call.args[2], None)?;
     }
     call.reply.integer(i64::from(is_absent));
     Ok(())
@@ -159,17 +164,17 @@ pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `SETEX key seconds value`
 pub(super) fn set_seconds(call: &mut KeyCall<'_, '_>) -> Result {
-    set_with_ttl(call, Unit::Seconds, "setex")
+    set_with_ttl(call, TimeUnit::Seconds, "setex")
 }
 
 /// `PSETEX key milliseconds value`
 pub(super) fn set_millis(call: &mut KeyCall<'_, '_>) -> Result {
-    set_with_ttl(call, Unit::Millis, "psetex")
+    set_with_ttl(call, TimeUnit::Millis, "psetex")
 }
 
-fn set_with_ttl(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
-    let instant = positive_time(unit, call.arguments[2], call.shard.now(), name)?;
-    call.shard.write(call.key, call.arguments[3], Some(instant))?;
+fn set_with_ttl(call: &mut KeyCall<'_, '_>, unit: TimeUnit, name: &str) -> Result {
+    let expires_at = parse_expiry(unit, call.args[2], call.shard.now(), name)?;
+    call.shard.write(call.key, call.args[3], Some(expires_at))?;
     call.reply.ok();
     Ok(())
 }
@@ -177,7 +182,7 @@ fn set_with_ttl(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
 /// `GETSET key value`
 pub(super) fn get_set(call: &mut KeyCall<'_, '_>) -> Result {
     get(call)?;
-    call.shard.write(call.key, call.arguments[2], None)?;
+    call.shard.write(call.key, call.args[2], None)?;
     Ok(())
 }
 
@@ -191,20 +196,19 @@ pub(super) fn get_delete(call: &mut KeyCall<'_, '_>) -> Result {
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
 pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
-    let expires_at = match call.arguments[2..] {
+    let expires_at = match call.args[2..] {
         [] => return get(call),
-        [arg] if is_word(arg, "PERSIST") => None,
+        [arg] if is_keyword(arg, "PERSIST") => None,
         [arg, amount] => {
-            let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
-            Some(positive_time(unit, amount, now, "getex")?)
+            let unit = TimeUnit::from_option(arg).ok_or(Failure::Syntax)?;
+            Some(parse_expiry(unit, amount, now, "getex")?)
         }
         _ => return Err(Failure::Syntax),
     };
     get(call)?;
     // PERSIST on a key without an expiry must not write, which would abort transactions that watch
     // the key.
-    if expires_at.is_some()
-        || call.shard.inspect(call.key)?.is_some_and(|it| it.expires_at.is_some())
+    if expires_at.is_some() || call.shard.peek(call.key)?.is_some_and(|it| it.expires_at.is_some())
     {
         call.shard.set_expiry(call.key, expires_at)?;
     }
@@ -213,28 +217,28 @@ pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `APPEND key value`
 pub(super) fn append(call: &mut KeyCall<'_, '_>) -> Result {
-    let len = call.shard.extend(call.key, call.arguments[2])?;
-    call.reply.integer(len_integer(len));
+    let len = call.shard.append_value(call.key, call.args[2])?;
+    call.reply.integer(len_to_i64(len));
     Ok(())
 }
 
 /// `STRLEN key`
 pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
     let len = call.shard.read(call.key)?.map_or(0, |record| record.value.len());
-    call.reply.integer(len_integer(len));
+    call.reply.integer(len_to_i64(len));
     Ok(())
 }
 
 /// `GETRANGE key start end`: both ends are inclusive; negative ones count from the end.
 pub(super) fn get_range(call: &mut KeyCall<'_, '_>) -> Result {
-    let (start, end) = (integer(call.arguments[2])?, integer(call.arguments[3])?);
+    let (start, end) = (integer(call.args[2])?, integer(call.args[3])?);
     let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
     call.reply.bulk(slice(value, start, end));
     Ok(())
 }
 
 fn slice(value: &[u8], start: i64, end: i64) -> &[u8] {
-    let len = len_integer(value.len());
+    let len = len_to_i64(value.len());
     if start < 0 && end < 0 && start > end {
         return &[];
     }
@@ -250,8 +254,8 @@ fn slice(value: &[u8], start: i64, end: i64) -> &[u8] {
 
 /// `SETRANGE key offset value`
 pub(super) fn set_range(call: &mut KeyCall<'_, '_>) -> Result {
-    let offset = integer(call.arguments[2])?;
-    let patch = call.arguments[3];
+    let offset = integer(call.args[2])?;
+    let patch = call.args[3];
     let Ok(offset) = usize::try_from(offset) else {
         return Err(Failure::text("ERR offset is out of range"));
     };
@@ -268,7 +272,7 @@ pub(super) fn set_range(call: &mut KeyCall<'_, '_>) -> Result {
         value[offset..end].copy_from_slice(patch);
         Ok::<_, Failure>((true, value.len()))
     })?;
-    call.reply.integer(len_integer(len));
+    call.reply.integer(len_to_i64(len));
     Ok(())
 }
 
@@ -284,19 +288,19 @@ pub(super) fn decrement(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `INCRBY key increment`
 pub(super) fn increment_by(call: &mut KeyCall<'_, '_>) -> Result {
-    let delta = integer(call.arguments[2])?;
+    let delta = integer(call.args[2])?;
     add(call, delta)
 }
 
 /// `DECRBY key decrement`
 pub(super) fn decrement_by(call: &mut KeyCall<'_, '_>) -> Result {
-    let delta = integer(call.arguments[2])?;
+    let delta = integer(call.args[2])?;
     let delta = delta.checked_neg().ok_or_else(|| Failure::text("ERR decrement would overflow"))?;
     add(call, delta)
 }
 
 fn add(call: &mut KeyCall<'_, '_>, delta: i64) -> Result {
-    let sum = call.shard.add(call.key, delta)?;
+    let sum = call.shard.increment_value(call.key, delta)?;
     call.reply.integer(sum);
     Ok(())
 }
@@ -305,14 +309,14 @@ const NOT_FINITE: &str = "ERR increment would produce NaN or Infinity";
 
 /// `INCRBYFLOAT key increment`
 pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
-    let delta = call.arguments[2];
+    let delta = call.args[2];
     if parse_float(delta).is_none() {
         let text = std::str::from_utf8(delta).unwrap_or_default();
         let is_infinite = text.parse::<f64>().is_ok_and(f64::is_infinite);
         return Err(if is_infinite { Failure::text(NOT_FINITE) } else { Failure::NotAFloat });
     }
-    let sum = call.shard.rewrite(call.key, |value, found| {
-        let current: &[u8] = if found { value } else { b"0" };
+    let sum = call.shard.rewrite(call.key, |value, exists| {
+        let current: &[u8] = if exists { value } else { b"0" };
         let sum = add_floats(current, delta)?;
         value.clear();
         value.extend_from_slice(sum.as_bytes());
@@ -357,7 +361,7 @@ pub(super) fn check_len(len: usize, bytes_max: usize) -> Result {
 }
 
 /// Converts a length to a reply integer, saturating at `i64::MAX`.
-pub fn len_integer(len: usize) -> i64 {
+pub fn len_to_i64(len: usize) -> i64 {
     i64::try_from(len).unwrap_or(i64::MAX)
 }
 
@@ -404,12 +408,12 @@ mod tests {
     #[test]
     fn instants_saturate_unless_they_overflow() {
         let now = WallTime::from_millis(1_000);
-        assert_eq!(Unit::Seconds.instant(2, now), Some(WallTime::from_millis(3_000)));
-        assert_eq!(Unit::SecondsAt.instant(2, now), Some(WallTime::from_millis(2_000)));
-        assert_eq!(Unit::Seconds.instant(i64::MAX, now), None);
-        assert_eq!(Unit::SecondsAt.instant(i64::MAX, now), None);
-        assert_eq!(Unit::Millis.instant(i64::MAX / 2, now), Some(WallTime::MAX));
-        assert_eq!(Unit::MillisAt.instant(i64::MAX, now), Some(WallTime::MAX));
-        assert_eq!(Unit::Millis.instant(-5_000, now), Some(WallTime::EPOCH));
+        assert_eq!(TimeUnit::Seconds.to_wall_time(2, now), Some(WallTime::from_millis(3_000)));
+        assert_eq!(TimeUnit::UnixSeconds.to_wall_time(2, now), Some(WallTime::from_millis(2_000)));
+        assert_eq!(TimeUnit::Seconds.to_wall_time(i64::MAX, now), None);
+        assert_eq!(TimeUnit::UnixSeconds.to_wall_time(i64::MAX, now), None);
+        assert_eq!(TimeUnit::Millis.to_wall_time(i64::MAX / 2, now), Some(WallTime::MAX));
+        assert_eq!(TimeUnit::UnixMillis.to_wall_time(i64::MAX, now), Some(WallTime::MAX));
+        assert_eq!(TimeUnit::Millis.to_wall_time(-5_000, now), Some(WallTime::EPOCH));
     }
 }

@@ -5,10 +5,10 @@ use std::sync::LazyLock;
 use gridkv_cluster::wire::pubsub::TopicKind;
 
 use super::key_use::{
-    ADDS, APPENDS, ByArgs, CHANGES, COMBINES, COPIES, DELETES, InOrder, READS, READS_METADATA,
-    REMOVES, RENAMES, RENAMES_NEW, SETS, TAKES, UPDATES, Uses,
+    ADDS, APPENDS, AccessSpec, CHANGES, COMBINES, COPIES, DELETES, KeyUses, KeyUsesFn, READS,
+    READS_METADATA, REMOVES, RENAMES, RENAMES_NEW, SETS, TAKES, UPDATES,
 };
-use super::{Command, Each, Flag, Keys, Run};
+use super::{Command, Flag, KeyOp, KeySpec, Run};
 #[cfg(feature = "commands")]
 use {
     super::hashes::{self, expiry as fields},
@@ -42,15 +42,15 @@ const SECRET_CONNECTION: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale, F
 const SECRET_WRITE: Flags = &[Flag::Write, Flag::NoScript, Flag::Secret];
 const SECRET_SERVER: Flags = &[Flag::Loading, Flag::Stale, Flag::Secret];
 
-const NO_KEYS: Keys = Keys { first: 0, last: 0, step: 0 };
-const ONE_KEY: Keys = Keys { first: 1, last: 1, step: 1 };
-const TWO_KEYS: Keys = Keys { first: 1, last: 2, step: 1 };
-const KEY_LIST: Keys = Keys { first: 1, last: -1, step: 1 };
-const KEY_VALUE_PAIRS: Keys = Keys { first: 1, last: -1, step: 2 };
-const SUBCOMMAND_KEY: Keys = Keys { first: 2, last: 2, step: 1 };
-const BITOP_KEYS: Keys = Keys { first: 2, last: -1, step: 1 };
-const COUNTED_PAIRS: Keys = Keys { first: 2, last: Keys::COUNTED, step: 2 };
-const SCRIPT_KEYS: Keys = Keys { first: 3, last: Keys::COUNTED, step: 1 };
+const NO_KEYS: KeySpec = KeySpec { first: 0, last: 0, step: 0 };
+const ONE_KEY: KeySpec = KeySpec { first: 1, last: 1, step: 1 };
+const TWO_KEYS: KeySpec = KeySpec { first: 1, last: 2, step: 1 };
+const KEY_LIST: KeySpec = KeySpec { first: 1, last: -1, step: 1 };
+const KEY_VALUE_PAIRS: KeySpec = KeySpec { first: 1, last: -1, step: 2 };
+const SUBCOMMAND_KEY: KeySpec = KeySpec { first: 2, last: 2, step: 1 };
+const BITOP_KEYS: KeySpec = KeySpec { first: 2, last: -1, step: 1 };
+const COUNTED_PAIRS: KeySpec = KeySpec { first: 2, last: KeySpec::COUNTED, step: 2 };
+const SCRIPT_KEYS: KeySpec = KeySpec { first: 3, last: KeySpec::COUNTED, step: 1 };
 
 /// Defines a command, initially without keys.
 const fn command(
@@ -62,19 +62,23 @@ const fn command(
     run: Run,
     summary: &'static str,
 ) -> Command {
-    let uses = Uses { broadest: &[], by_args: None };
+    let uses = AccessSpec { broadest: &[], by_args: None };
     Command { name, arity, keys: NO_KEYS, uses, flags, group, since, summary, run }
 }
 
 impl Command {
     /// Adds keys that the command always accesses in the same way.
-    const fn with_keys(self, keys: Keys, broadest: InOrder) -> Self {
-        Self { keys, uses: Uses { broadest, by_args: None }, ..self }
+    const fn with_keys(self, keys: KeySpec, broadest: KeyUses) -> Self {
+        Self { keys, uses: AccessSpec { broadest, by_args: None }, ..self }
     }
 
     /// Adds one key whose access depends on the arguments.
-    const fn with_varying_key(self, by_args: ByArgs) -> Self {
-        Self { keys: ONE_KEY, uses: Uses { broadest: UPDATES, by_args: Some(by_args) }, ..self }
+    const fn with_varying_key(self, by_args: KeyUsesFn) -> Self {
+        Self {
+            keys: ONE_KEY,
+            uses: AccessSpec { broadest: UPDATES, by_args: Some(by_args) },
+            ..self
+        }
     }
 }
 
@@ -123,11 +127,11 @@ pub static ALL: &[Command] = &[
         "Starts a snapshot."),
     command("bitcount", -2, READ, "bitmap", "2.6.0", Run::Key(bits::count),
         "Counts the set bits in a value.").with_keys(ONE_KEY, READS),
-    command("bitfield", -2, WRITE_OOM, "bitmap", "3.2.0", Run::Key(bits::field),
-        "Reads and writes integers of any width within a value.").with_varying_key(bits::field_use),
-    command("bitfield_ro", -2, READ_FAST, "bitmap", "6.0.0", Run::Key(bits::read_field),
+    command("bitfield", -2, WRITE_OOM, "bitmap", "3.2.0", Run::Key(bits::bitfield),
+        "Reads and writes integers of any width within a value.").with_varying_key(bits::bitfield_use),
+    command("bitfield_ro", -2, READ_FAST, "bitmap", "6.0.0", Run::Key(bits::bitfield_read_only),
         "Reads integers of any width within a value.").with_keys(ONE_KEY, READS),
-    command("bitop", -4, WRITE_OOM, "bitmap", "2.6.0", Run::MultiKey(bits::combine),
+    command("bitop", -4, WRITE_OOM, "bitmap", "2.6.0", Run::MultiKey(bits::bitop),
         "Performs a bitwise operation on values and stores the result.").with_keys(BITOP_KEYS, COMBINES),
     command("bitpos", -3, READ, "bitmap", "2.8.7", Run::Key(bits::position),
         "Finds the first set or clear bit in a value.").with_keys(ONE_KEY, READS),
@@ -233,7 +237,7 @@ pub static ALL: &[Command] = &[
         "Decrements an integer by one.").with_keys(ONE_KEY, UPDATES),
     command("decrby", 3, WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::decrement_by),
         "Decrements an integer.").with_keys(ONE_KEY, UPDATES),
-    command("del", -2, WRITE, "generic", "1.0.0", Run::Each(Each::Count(Shard::remove)),
+    command("del", -2, WRITE, "generic", "1.0.0", Run::PerKey(KeyOp::Count(Shard::remove)),
         "Deletes keys.").with_keys(KEY_LIST, DELETES),
     command("delex", -2, WRITE_FAST, "string", "8.4.0", Run::Key(conditional::delete_if),
         "Deletes a key if its value meets a condition.").with_keys(ONE_KEY, TAKES),
@@ -251,13 +255,13 @@ pub static ALL: &[Command] = &[
         "Runs a script atomically.").with_keys(SCRIPT_KEYS, UPDATES),
     command("eval_ro", -3, READ, "scripting", "2.6.0", Run::MultiKey(scripts::eval),
         "Runs a read-only script atomically.").with_keys(SCRIPT_KEYS, READS),
-    command("evalsha", -3, WRITE, "scripting", "2.6.0", Run::Digest,
+    command("evalsha", -3, WRITE, "scripting", "2.6.0", Run::EvalSha,
         "Runs a cached script by its digest.").with_keys(SCRIPT_KEYS, UPDATES),
-    command("evalsha_ro", -3, READ, "scripting", "2.6.0", Run::Digest,
+    command("evalsha_ro", -3, READ, "scripting", "2.6.0", Run::EvalSha,
         "Runs a cached read-only script by its digest.").with_keys(SCRIPT_KEYS, READS),
     command("exec", 1, CONNECTION, "transactions", "1.2.0", Run::Exec,
         "Runs the commands queued since MULTI."),
-    command("exists", -2, READ_FAST, "generic", "1.0.0", Run::Each(Each::Count(Shard::uses)),
+    command("exists", -2, READ_FAST, "generic", "1.0.0", Run::PerKey(KeyOp::Count(Shard::touch)),
         "Returns how many of the keys exist.").with_keys(KEY_LIST, READS_METADATA),
     command("expire", -3, WRITE_FAST, "generic", "1.0.0", Run::Key(keys::expire),
         "Sets the expiry of a key in seconds.").with_keys(ONE_KEY, CHANGES),
@@ -291,7 +295,7 @@ pub static ALL: &[Command] = &[
         "A container for GridKV-specific commands."),
     command("gridkv|bigkeys", -2, ADMIN, "server", "1.0.0", Run::Task,
         "Returns the largest keys that were accessed."),
-    command("gridkv|block", -6, INTERNAL, "server", "1.0.0", Run::Key(key_transaction::run_on_key),
+    command("gridkv|block", -6, INTERNAL, "server", "1.0.0", Run::Key(key_transaction::execute),
         "Runs requests on one key atomically. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, UPDATES),
     command("gridkv|consistency", -2, CONNECTION, "server", "1.0.0", Run::Session,
         "Sets how many replicas the connection's commands wait for."),
@@ -303,7 +307,7 @@ pub static ALL: &[Command] = &[
         "Sets which keys the connection's SCAN, KEYS and DBSIZE cover."),
     command("gridkv|snapshot", -2, ADMIN, "server", "1.0.0", Run::Task,
         "Takes a snapshot and returns its directory."),
-    command("gridkv|with", -4, SECRET_CONNECTION, "server", "1.0.0", Run::With,
+    command("gridkv|with", -4, SECRET_CONNECTION, "server", "1.0.0", Run::WithLevel,
         "Runs a command at the specified consistency level."),
     command("hdel", -3, WRITE_FAST, "hash", "2.0.0", Run::Key(hashes::delete),
         "Removes fields of a hash.").with_keys(ONE_KEY, REMOVES),
@@ -319,7 +323,7 @@ pub static ALL: &[Command] = &[
         "Returns the expiry of fields as a Unix time.").with_keys(ONE_KEY, READS),
     command("hget", 3, READ_FAST, "hash", "2.0.0", Run::Key(hashes::get),
         "Returns the value of a field.").with_keys(ONE_KEY, READS),
-    command("hgetall", 2, READ, "hash", "2.0.0", Run::Key(hashes::all),
+    command("hgetall", 2, READ, "hash", "2.0.0", Run::Key(hashes::get_all),
         "Returns all fields of a hash, with their values.").with_keys(ONE_KEY, READS),
     command("hgetdel", -5, WRITE_FAST, "hash", "8.0.0", Run::Key(fields::get_delete),
         "Returns the values of fields and removes them.").with_keys(ONE_KEY, TAKES),
@@ -345,7 +349,7 @@ pub static ALL: &[Command] = &[
         "Sets the expiry of fields to a Unix time in milliseconds.").with_keys(ONE_KEY, CHANGES),
     command("hpexpiretime", -5, READ_FAST, "hash", "7.4.0", Run::Key(fields::expire_time_millis),
         "Returns the expiry of fields as a Unix time in milliseconds.").with_keys(ONE_KEY, READS),
-    command("hpttl", -5, READ_FAST, "hash", "7.4.0", Run::Key(fields::time_to_live_millis),
+    command("hpttl", -5, READ_FAST, "hash", "7.4.0", Run::Key(fields::ttl_millis),
         "Returns the time to live of fields in milliseconds.").with_keys(ONE_KEY, READS),
     command("hrandfield", -2, READ, "hash", "6.2.0", Run::Key(hashes::random),
         "Returns random fields of a hash.").with_keys(ONE_KEY, READS),
@@ -359,7 +363,7 @@ pub static ALL: &[Command] = &[
         "Sets the value of a field if it has none.").with_keys(ONE_KEY, APPENDS),
     command("hstrlen", 3, READ_FAST, "hash", "3.2.0", Run::Key(hashes::value_len),
         "Returns the length of the value of a field.").with_keys(ONE_KEY, READS_METADATA),
-    command("httl", -5, READ_FAST, "hash", "7.4.0", Run::Key(fields::time_to_live),
+    command("httl", -5, READ_FAST, "hash", "7.4.0", Run::Key(fields::ttl),
         "Returns the time to live of fields in seconds.").with_keys(ONE_KEY, READS),
     command("hvals", 2, READ, "hash", "2.0.0", Run::Key(hashes::values),
         "Returns the values of all fields of a hash.").with_keys(ONE_KEY, READS),
@@ -395,13 +399,13 @@ pub static ALL: &[Command] = &[
         "A container for memory diagnostics commands."),
     command("memory|usage", -3, READ, "server", "4.0.0", Run::Key(keys::memory_usage),
         "Returns the memory usage of a key.").with_keys(SUBCOMMAND_KEY, READS_METADATA),
-    command("mget", -2, READ_FAST, "string", "1.0.0", Run::Each(Each::Values),
+    command("mget", -2, READ_FAST, "string", "1.0.0", Run::PerKey(KeyOp::Get),
         "Returns the values of keys.").with_keys(KEY_LIST, READS),
     command("module", -2, ADMIN, "server", "4.0.0", Run::Container,
         "A container for module commands."),
     command("module|list", 2, ADMIN, "server", "4.0.0", Run::Session,
         "Returns an empty list: GridKV has no modules."),
-    command("mset", -3, WRITE_OOM, "string", "1.0.1", Run::Each(Each::Set),
+    command("mset", -3, WRITE_OOM, "string", "1.0.1", Run::PerKey(KeyOp::Set),
         "Sets the values of keys.").with_keys(KEY_VALUE_PAIRS, SETS),
     command("msetex", -4, WRITE_OOM, "string", "8.4.0", Run::MultiKey(conditional::set_all),
         "Sets the values of keys, with one expiry, if all or none of them exist.").with_keys(COUNTED_PAIRS, SETS),
@@ -433,7 +437,7 @@ pub static ALL: &[Command] = &[
         "Sets a value with an expiry in milliseconds.").with_keys(ONE_KEY, SETS),
     command("psubscribe", -2, CONNECTION, "pubsub", "2.0.0", Run::Subscribe(TopicKind::Pattern),
         "Subscribes to the channels that match patterns."),
-    command("pttl", 2, READ_FAST, "generic", "2.6.0", Run::Key(keys::time_to_live_millis),
+    command("pttl", 2, READ_FAST, "generic", "2.6.0", Run::Key(keys::ttl_millis),
         "Returns the time to live of a key in milliseconds.").with_keys(ONE_KEY, READS),
     command("publish", 3, FAST_SERVER, "pubsub", "2.0.0", Run::Publish(TopicKind::Channel),
         "Sends a message to the subscribers of a channel, on all nodes."),
@@ -519,13 +523,13 @@ pub static ALL: &[Command] = &[
         "Returns all keys as an RDB file."),
     command("time", 1, FAST_SERVER, "server", "2.6.0", Run::Session,
         "Returns the time of the server."),
-    command("touch", -2, READ_FAST, "generic", "3.2.1", Run::Each(Each::Count(Shard::uses)),
+    command("touch", -2, READ_FAST, "generic", "3.2.1", Run::PerKey(KeyOp::Count(Shard::touch)),
         "Updates the access statistics of keys and returns how many exist.").with_keys(KEY_LIST, READS_METADATA),
-    command("ttl", 2, READ_FAST, "generic", "1.0.0", Run::Key(keys::time_to_live),
+    command("ttl", 2, READ_FAST, "generic", "1.0.0", Run::Key(keys::ttl),
         "Returns the time to live of a key in seconds.").with_keys(ONE_KEY, READS),
-    command("type", 2, READ_FAST, "generic", "1.0.0", Run::Key(keys::kind),
+    command("type", 2, READ_FAST, "generic", "1.0.0", Run::Key(keys::value_type),
         "Returns the type of a value.").with_keys(ONE_KEY, READS_METADATA),
-    command("unlink", -2, WRITE_FAST, "generic", "4.0.0", Run::Each(Each::Count(Shard::remove)),
+    command("unlink", -2, WRITE_FAST, "generic", "4.0.0", Run::PerKey(KeyOp::Count(Shard::remove)),
         "Deletes keys.").with_keys(KEY_LIST, DELETES),
     command("unsubscribe", -1, CONNECTION, "pubsub", "2.0.0", Run::Unsubscribe(TopicKind::Channel),
         "Unsubscribes from channels."),
@@ -549,7 +553,7 @@ static BY_NAME: LazyLock<Box<[NameBucket]>> = LazyLock::new(|| {
     let mut slots = vec![None; SLOT_COUNT].into_boxed_slice();
     for command in ALL.iter().filter(|command| !command.name.contains('|')) {
         let name = pack(command.name.as_bytes()).expect("names are short");
-        let mut slot = slot_of(name);
+        let mut slot = home_slot(name);
         while slots[slot].is_some() {
             slot = (slot + 1) % SLOT_COUNT;
         }
@@ -591,7 +595,7 @@ fn pack(name: &[u8]) -> Option<u128> {
 /// Returns the slot at which probing for `name` starts (Fibonacci hashing).
 #[inline]
 #[expect(clippy::cast_possible_truncation, reason = "truncation is part of the hash")]
-fn slot_of(name: u128) -> usize {
+fn home_slot(name: u128) -> usize {
     let folded = (name as u64) ^ ((name >> 64) as u64);
     (folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - SLOT_COUNT.ilog2())) as usize
 }
@@ -601,7 +605,7 @@ fn slot_of(name: u128) -> usize {
 pub fn find(name: &[u8]) -> Option<&'static Command> {
     let name = pack(name)?;
     let slots = &*BY_NAME;
-    let mut slot = slot_of(name);
+    let mut slot = home_slot(name);
     while let Some((found, command)) = slots[slot] {
         if found == name {
             return Some(command);
@@ -614,24 +618,24 @@ pub fn find(name: &[u8]) -> Option<&'static Command> {
 /// Returns the command of a request. For a container, returns the subcommand, or the container
 /// itself if the subcommand is unknown.
 #[inline]
-pub fn command_of<'a>(
+pub fn resolve<'a>(
     name: &[u8],
     subcommand: impl FnOnce() -> Option<&'a [u8]>,
 ) -> Option<&'static Command> {
     let command = find(name)?;
     if matches!(command.run, Run::Container) || command.name == "command" {
-        return Some(subcommand_of(command, subcommand()).unwrap_or(command));
+        return Some(find_subcommand(command, subcommand()).unwrap_or(command));
     }
     Some(command)
 }
 
-/// Like [`command_of`], given all arguments of the request.
+/// Like [`resolve`], given all arguments of the request.
 #[inline]
 pub(crate) fn lookup(args: &[&[u8]]) -> Option<&'static Command> {
-    command_of(args.first()?, || args.get(1).copied())
+    resolve(args.first()?, || args.get(1).copied())
 }
 
-fn subcommand_of(container: &Command, subcommand: Option<&[u8]>) -> Option<&'static Command> {
+fn find_subcommand(container: &Command, subcommand: Option<&[u8]>) -> Option<&'static Command> {
     let subcommand = subcommand?;
     ALL.iter().find(|command| {
         command.name.split_once('|').is_some_and(|(parent, child)| {
@@ -646,7 +650,7 @@ pub fn all() -> &'static [Command] {
 }
 
 /// Returns the index of a command in the table.
-pub fn place_of(command: &Command) -> usize {
+pub fn index_of(command: &Command) -> usize {
     (std::ptr::from_ref(command).addr() - all().as_ptr().addr()) / size_of::<Command>()
 }
 
@@ -659,7 +663,7 @@ mod tests {
         for command in ALL {
             let mut words = command.name.split('|').map(str::to_ascii_uppercase);
             let (name, subcommand) = (words.next().unwrap(), words.next());
-            let found = command_of(name.as_bytes(), || subcommand.as_deref().map(str::as_bytes));
+            let found = resolve(name.as_bytes(), || subcommand.as_deref().map(str::as_bytes));
             assert_eq!(found.map(|it| it.name), Some(command.name));
         }
     }

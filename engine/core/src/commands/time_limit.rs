@@ -8,7 +8,7 @@ use crate::clock::Clock;
 
 /// Initial period that counts as CPU time without being measured. Reading the CPU clock is a system
 /// call, which costs more than most such work.
-const UNMEASURED: Duration = Duration::from_millis(2);
+const UNMEASURED_TIME: Duration = Duration::from_millis(2);
 
 #[derive(Debug)]
 pub(crate) struct TimeLimit {
@@ -26,7 +26,7 @@ impl TimeLimit {
     }
 
     pub(crate) fn start(&self, clock: &dyn Clock) {
-        self.check_at.set(clock.coarse() + UNMEASURED);
+        self.check_at.set(clock.coarse() + UNMEASURED_TIME);
         self.deadline.set(None);
     }
 
@@ -38,7 +38,8 @@ impl TimeLimit {
             return false;
         }
         let cpu_now = clock.cpu_time();
-        let deadline = self.deadline.get().unwrap_or_else(|| cpu_now + self.time_max - UNMEASURED);
+        let deadline =
+            self.deadline.get().unwrap_or_else(|| cpu_now + self.time_max - UNMEASURED_TIME);
         self.deadline.set(Some(deadline));
         self.check_at.set(now + deadline.saturating_sub(cpu_now));
         cpu_now >= deadline

@@ -14,7 +14,7 @@ use crate::wait::Wait;
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
-pub(super) struct Clearing {
+pub(super) struct FlushProgress {
     /// All records up to this version must be removed. Those up to `completed` already have been.
     target: Version,
     completed: Version,
@@ -24,60 +24,60 @@ pub(super) struct Clearing {
     retry_at: Option<Instant>,
 }
 
-impl Clearing {
+impl FlushProgress {
     pub(super) fn is_done(&self) -> bool {
         self.completed >= self.target
     }
 
-    pub(super) const fn due_at(&self) -> Option<Instant> {
+    pub(super) const fn next_deadline(&self) -> Option<Instant> {
         self.retry_at
     }
 
-    pub(super) fn has_cleared(&self, version: Version) -> bool {
+    pub(super) fn has_flushed(&self, version: Version) -> bool {
         self.completed >= version
     }
 }
 
 impl Replication {
     /// Removes all records up to `version`. A flush that is waiting for the log adopts the target.
-    pub(super) fn clear_through(&mut self, now: Now, shards: &mut Shards, version: Version) {
-        self.clearing.target = self.clearing.target.max(version);
-        if self.clearing.wait.is_none() {
-            self.clear(now, shards);
+    pub(super) fn start_flush(&mut self, now: Now, shards: &mut Shards, version: Version) {
+        self.flush.target = self.flush.target.max(version);
+        if self.flush.wait.is_none() {
+            self.flush_shards(now, shards);
         }
     }
 
     /// Retries the flush if the retry is due.
-    pub(super) fn retry_clearing(&mut self, now: Now, shards: &mut Shards) {
-        if self.clearing.retry_at.is_some_and(|at| at <= now.at) {
-            self.clear(now, shards);
+    pub(super) fn retry_flush(&mut self, now: Now, shards: &mut Shards) {
+        if self.flush.retry_at.is_some_and(|at| at <= now.at) {
+            self.flush_shards(now, shards);
         }
     }
 
     /// Resumes the flush if it was waiting for `wait`. Returns true if it was.
-    pub(super) fn resume_clearing(&mut self, now: Now, shards: &mut Shards, wait: Wait) -> bool {
-        if self.clearing.wait != Some(wait) {
+    pub(super) fn resume_flush(&mut self, now: Now, shards: &mut Shards, wait: Wait) -> bool {
+        if self.flush.wait != Some(wait) {
             return false;
         }
-        self.clearing.wait = None;
-        self.clear(now, shards);
+        self.flush.wait = None;
+        self.flush_shards(now, shards);
         true
     }
 
-    fn clear(&mut self, now: Now, shards: &mut Shards) {
-        self.clearing.retry_at = None;
-        let target = self.clearing.target;
+    fn flush_shards(&mut self, now: Now, shards: &mut Shards) {
+        self.flush.retry_at = None;
+        let target = self.flush.target;
         let cleared = shards.iter_mut().try_for_each(|shard| shard.clear_through(target));
         match cleared {
             Ok(()) => {
                 // There is no need to wait for durability. After a crash, the flush is either
                 // replayed from the log or repeated.
                 shards.take_holds();
-                self.clearing.completed = target;
+                self.flush.completed = target;
             }
-            Err(Error::Busy) => self.clearing.wait = shards.take_waits().pop(),
+            Err(Error::Busy) => self.flush.wait = shards.take_waits().pop(),
             Err(Error::DiskFull) => {
-                self.clearing.retry_at = Some(now.at + DISK_FULL_RETRY_DELAY);
+                self.flush.retry_at = Some(now.at + DISK_FULL_RETRY_DELAY);
                 shards.discard_waits();
             }
             // The store accepts no more writes, so the core continues to serve no keys.

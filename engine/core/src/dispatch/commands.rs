@@ -19,15 +19,13 @@
 
 use std::collections::VecDeque;
 
-use gridkv_cluster::quorum::{
-    Archive, ClientId, Computed, Level, OpId, OperationKind, Outcome, Why,
-};
-use gridkv_cluster::wire::command::{CommandReply, End};
+use gridkv_cluster::quorum::{Archive, ClientId, Computed, Level, OpError, OpId, OpKind, Outcome};
+use gridkv_cluster::wire::command::{CommandOutcome, CommandReply};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Now, Token, Version, mutation};
 
 use super::node_forwarding::{LocalKind, Route};
-use super::read_barriers::Sequence;
+use super::read_barriers::OrderingKey;
 use super::traces::SpanPart;
 use super::{CompletedRequest, Replication, ReplicationOutput};
 use crate::commands::failure::Failure;
@@ -42,15 +40,15 @@ use crate::shards::Shards;
 /// Hits and misses of this core's clients since the last reset. The stores cannot count them,
 /// because they see only replica reads.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Lookups {
+pub struct LookupStats {
     /// Reads that found a value.
     pub hit_count: u64,
     /// Reads that found no value.
     pub miss_count: u64,
 }
 
-impl Lookups {
-    fn record_lookup(&mut self, is_hit: bool) {
+impl LookupStats {
+    fn record(&mut self, is_hit: bool) {
         self.hit_count += u64::from(is_hit);
         self.miss_count += u64::from(!is_hit);
     }
@@ -66,37 +64,37 @@ pub(crate) struct QueuedRequest {
 
 /// A request on a replicated key, from a client or the embedded API. It executes as a dry run.
 pub(super) enum ReplicatedRequest {
-    Request { request: Box<Request>, part: ReplyPart, out: Vec<u8> },
+    Client { request: Box<Request>, part: ReplyPart, out: Vec<u8> },
     Job(Box<dyn Job>),
 }
 
 /// The kind of coordinator operation that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum OperationStep {
+enum OpClass {
     /// Fetches the record, from which the reply is then computed.
     Read,
     /// Replicates the write of a request that has already run. Its reply is held.
     Write,
     /// Performs a read-modify-write through consensus.
-    Change,
+    Rmw,
 }
 
 /// A request whose coordinator operation is in flight.
 pub(super) struct PendingRequest {
     request: ReplicatedRequest,
-    step: OperationStep,
+    class: OpClass,
     level: Level,
 }
 
 impl PendingRequest {
-    fn read_sequence(&self) -> Option<Sequence> {
-        self.request.sequence().filter(|_| self.step == OperationStep::Read)
+    fn barrier_key(&self) -> Option<OrderingKey> {
+        self.request.ordering_key().filter(|_| self.class == OpClass::Read)
     }
 
-    fn local(&self) -> LocalKind {
+    fn local_kind(&self) -> LocalKind {
         if self.request.is_from_peer() {
             LocalKind::Forwarded
-        } else if self.step == OperationStep::Write && self.level != Level::Linearizable {
+        } else if self.class == OpClass::Write && self.level != Level::Linearizable {
             LocalKind::PlainWrite
         } else {
             LocalKind::Other
@@ -107,17 +105,17 @@ impl PendingRequest {
 impl QueuedRequest {
     /// Wraps a single-key request from a client of any core of this node.
     pub(crate) fn request(request: Request, level: Level) -> Self {
-        Self { request: ReplicatedRequest::of(request), level, is_local_only: false }
+        Self { request: ReplicatedRequest::new(request), level, is_local_only: false }
     }
 
     /// Wraps a request that another node has forwarded. `is_local_only` is true if that node is the
     /// preferred proposer and has relayed the request.
     pub(super) fn forwarded(request: Request, is_local_only: bool) -> Self {
-        Self { request: ReplicatedRequest::of(request), level: Level::Linearizable, is_local_only }
+        Self { request: ReplicatedRequest::new(request), level: Level::Linearizable, is_local_only }
     }
 
     /// Wraps a request that could not be forwarded, or that the other node did not run.
-    pub(super) fn unsent(request: ReplicatedRequest) -> Self {
+    pub(super) fn reclaimed(request: ReplicatedRequest) -> Self {
         Self { request, level: Level::Linearizable, is_local_only: true }
     }
 
@@ -128,13 +126,13 @@ impl QueuedRequest {
 }
 
 impl ReplicatedRequest {
-    fn of(request: Request) -> Self {
-        Self::Request { request: Box::new(request), part: ReplyPart::Wait, out: Vec::new() }
+    fn new(request: Request) -> Self {
+        Self::Client { request: Box::new(request), part: ReplyPart::Wait, out: Vec::new() }
     }
 
     pub(super) fn token(&self) -> Token {
         match self {
-            Self::Request { request, .. } => request.token,
+            Self::Client { request, .. } => request.token,
             Self::Job(job) => job.token().expect("a replicated job has a key"),
         }
     }
@@ -144,7 +142,7 @@ impl ReplicatedRequest {
     /// in order.
     fn client(&self) -> ClientId {
         let level = match self {
-            Self::Request { request, .. } => return ClientId(request.client),
+            Self::Client { request, .. } => return ClientId(request.client),
             Self::Job(job) => job.level(),
         };
         // These IDs count down from the maximum, so that they cannot collide with a connection's.
@@ -159,9 +157,9 @@ impl ReplicatedRequest {
 
     /// Returns the key under which the request is ordered. Separate API calls are not ordered,
     /// and a forwarded request is ordered by the node that forwarded it.
-    fn sequence(&self) -> Option<Sequence> {
+    fn ordering_key(&self) -> Option<OrderingKey> {
         let is_ordered = match self {
-            Self::Request { .. } => !self.is_from_peer(),
+            Self::Client { .. } => !self.is_from_peer(),
             Self::Job(job) => job.is_ordered(),
         };
         is_ordered.then(|| (self.token(), self.client()))
@@ -169,7 +167,7 @@ impl ReplicatedRequest {
 
     pub(super) fn reply_to(&self) -> Option<ReplyTo> {
         match self {
-            Self::Request { request, .. } => Some(request.reply_to),
+            Self::Client { request, .. } => Some(request.reply_to),
             Self::Job(_) => None,
         }
     }
@@ -181,7 +179,7 @@ impl ReplicatedRequest {
 
     fn access(&self) -> Access {
         match self {
-            Self::Request { request, .. } => request.access(),
+            Self::Client { request, .. } => request.access(),
             Self::Job(job) => job.access(),
         }
     }
@@ -189,29 +187,29 @@ impl ReplicatedRequest {
     /// Returns the command name, for traces.
     pub(super) fn name(&self) -> &'static str {
         match self {
-            Self::Request { request, .. } => request.name(),
+            Self::Client { request, .. } => request.name(),
             Self::Job(_) => "call",
         }
     }
 
     pub(super) fn key(&self) -> &[u8] {
         match self {
-            Self::Request { request, .. } => request.key(),
+            Self::Client { request, .. } => request.key(),
             Self::Job(job) => job.key(),
         }
     }
 
-    fn run(&mut self, shards: &mut Shards, dry_run: DryRun) -> Effect {
+    fn dry_run(&mut self, shards: &mut Shards, dry_run: DryRun) -> Effect {
         let token = self.token();
-        shards.of(token).start_dry_run(dry_run);
+        shards.by_token(token).start_dry_run(dry_run);
         match self {
-            Self::Request { request, part, out } => {
+            Self::Client { request, part, out } => {
                 out.clear();
-                *part = request.run(shards.of(token), out);
+                *part = request.run(shards.by_token(token), out);
             }
             Self::Job(job) => job.run(shards),
         }
-        shards.of(token).end_dry_run()
+        shards.by_token(token).end_dry_run()
     }
 }
 
@@ -224,7 +222,7 @@ impl Replication {
     }
 
     /// Starts a request, unless it is invalid, has expired, or must wait for a read of its client.
-    pub(super) fn begin(&mut self, now: Now, shards: &mut Shards, queued: QueuedRequest) {
+    pub(super) fn start_request(&mut self, now: Now, shards: &mut Shards, queued: QueuedRequest) {
         let request = &queued.request;
         if let Some(ReplyTo::Peer { link, id, deadline }) = request.reply_to()
             && now.wall > deadline
@@ -240,7 +238,7 @@ impl Replication {
             return self.finish(queued.request, Err(error), Version::ZERO);
         }
         let is_write = request.access() != Access::Read;
-        match request.sequence().and_then(|it| self.barriers.queue_for(it, is_write)) {
+        match request.ordering_key().and_then(|it| self.barriers.queue_for(it, is_write)) {
             Some(held) => held.push_back(queued),
             None => self.route(now, shards, queued),
         }
@@ -252,26 +250,24 @@ impl Replication {
         let QueuedRequest { mut request, level, is_local_only } = queued;
         let token = request.token();
         let version = self.coordinator.clock_mut().peek(now.wall);
-        let effect = request.run(shards, DryRun::unknown(version));
-        let step = match (&effect, request.access()) {
-            (Effect::Nothing | Effect::DeletedNothing, _) => {
+        let effect = request.dry_run(shards, DryRun::without_record(version));
+        let class = match (&effect, request.access()) {
+            (Effect::None | Effect::NoopDelete, _) => {
                 // Requests that are already queued for the key go first.
                 if !request.is_from_peer() && self.forwarder.must_wait(token, Route::Local, None) {
-                    self.forwarder.wait(token, QueuedRequest { request, level, is_local_only });
+                    self.forwarder.enqueue(token, QueuedRequest { request, level, is_local_only });
                 } else {
                     self.finish(request, Ok(()), Version::ZERO);
                 }
                 return;
             }
-            (Effect::Wrote(_), _) => OperationStep::Write,
-            (Effect::NeedsRecord, Access::Read) => OperationStep::Read,
-            (Effect::NeedsRecord, Access::Write | Access::Local | Access::Any) => {
-                OperationStep::Change
-            }
+            (Effect::Write(_), _) => OpClass::Write,
+            (Effect::NeedsRecord, Access::Read) => OpClass::Read,
+            (Effect::NeedsRecord, Access::Write | Access::Local | Access::Any) => OpClass::Rmw,
         };
         let is_from_peer = request.is_from_peer();
-        let may_forward = step == OperationStep::Change && !is_local_only;
-        let proposer = if may_forward { self.proposer(now, token) } else { None };
+        let may_forward = class == OpClass::Rmw && !is_local_only;
+        let proposer = if may_forward { self.remote_proposer(now, token) } else { None };
         // A peer forwarded the request because it considers this node the preferred proposer. This
         // node must therefore propose it or relay it, but never forward it again.
         let proposer = proposer.filter(|(_, route)| !is_from_peer || *route == Route::Relay);
@@ -279,8 +275,8 @@ impl Replication {
             .and_then(|(to, route)| Some((to, route, self.encode_command(now, &request, route)?)));
         let route = forwarded.as_ref().map_or(Route::Local, |(_, route, _)| *route);
         let to = forwarded.as_ref().map(|(to, ..)| to.node);
-        let needs_consensus = step == OperationStep::Change
-            || level == Level::Linearizable && step == OperationStep::Write;
+        let needs_consensus =
+            class == OpClass::Rmw || level == Level::Linearizable && class == OpClass::Write;
         // The node that forwarded a request is responsible for its ordering.
         let must_wait = match route {
             Route::Local if is_from_peer => {
@@ -290,38 +286,32 @@ impl Replication {
             _ => self.forwarder.must_wait(token, route, to),
         };
         if must_wait {
-            return self.forwarder.wait(token, QueuedRequest { request, level, is_local_only });
+            return self.forwarder.enqueue(token, QueuedRequest { request, level, is_local_only });
         }
         if let Some((to, route, entry)) = forwarded {
             return self.forward_request(now, to, route, request, entry);
         }
-        let (work, level) = match effect {
-            Effect::Wrote(draft) => (OperationKind::Write(draft), level),
-            _ if step == OperationStep::Change => (OperationKind::Change, Level::Linearizable),
-            _ => (OperationKind::Read, level),
+        let (kind, level) = match effect {
+            Effect::Write(draft) => (OpKind::Write(draft), level),
+            _ if class == OpClass::Rmw => (OpKind::Rmw, Level::Linearizable),
+            _ => (OpKind::Read, level),
         };
-        self.start_op(now, shards, PendingRequest { request, step, level }, work);
+        self.start_op(now, shards, PendingRequest { request, class, level }, kind);
     }
 
-    fn start_op(
-        &mut self,
-        now: Now,
-        shards: &Shards,
-        pending: PendingRequest,
-        work: OperationKind,
-    ) {
+    fn start_op(&mut self, now: Now, shards: &Shards, pending: PendingRequest, kind: OpKind) {
         let (key, token) = (pending.request.key(), pending.request.token());
-        self.forwarder.start_local(token, pending.local());
-        if let Some(sequence) = pending.read_sequence() {
+        self.forwarder.start_local(token, pending.local_kind());
+        if let Some(sequence) = pending.barrier_key() {
             self.barriers.start_read(sequence);
         }
         if shards.was_rekeyed() && shards.token_key().token(key) != token {
             // The request was made before the node joined the cluster.
-            let error = Error::NotApplied { why: Why::NoCluster };
-            return self.end(pending, Err(error), Version::ZERO);
+            let error = Error::NotApplied { why: OpError::NoCluster };
+            return self.complete_op(pending, Err(error), Version::ZERO);
         }
         let op =
-            self.coordinator.begin(now, pending.request.client(), token, key, pending.level, work);
+            self.coordinator.begin(now, pending.request.client(), token, key, pending.level, kind);
         self.traces.begin(now.at, SpanPart::Operation(op), pending.request.name(), key);
         let previous = self.pending.insert(op, pending);
         assert!(previous.is_none(), "an operation starts only once");
@@ -336,16 +326,16 @@ impl Replication {
         record: Option<Archive>,
     ) {
         let mut pending = self.pending.remove(&op).expect("an operation completes only once");
-        assert_eq!(pending.step, OperationStep::Read, "only reads get a record");
+        assert_eq!(pending.class, OpClass::Read, "only reads get a record");
         self.traces.end(now.at, SpanPart::Operation(op), "done");
         let found =
             record.as_ref().map(|it| mutation::access(it).expect("a local archive is valid"));
-        self.lookups.record_lookup(found.is_some_and(|it| it.value.is_some()));
+        self.lookups.record(found.is_some_and(|it| it.value.is_some()));
         let found = found.map_or(Version::ZERO, |record| record.version);
         let version = self.coordinator.clock_mut().peek(now.wall);
-        let effect = pending.request.run(shards, DryRun::known(record, version));
-        assert!(!matches!(effect, Effect::Wrote(_)), "a read command does not write");
-        self.end(pending, Ok(()), found);
+        let effect = pending.request.dry_run(shards, DryRun::with_record(record, version));
+        assert!(!matches!(effect, Effect::Write(_)), "a read command does not write");
+        self.complete_op(pending, Ok(()), found);
     }
 
     /// Computes the result of a read-modify-write from the current record, at the coordinator's
@@ -362,41 +352,48 @@ impl Replication {
             // The deadline of the request has passed in the meantime.
             None => Computed::Keep,
             Some(pending) => {
-                assert_eq!(pending.step, OperationStep::Change);
-                match pending.request.run(shards, DryRun::known(record, version)) {
-                    Effect::Wrote(draft) => Computed::Put(draft),
-                    Effect::Nothing => Computed::Keep,
-                    Effect::DeletedNothing => Computed::KeepDeleted,
+                assert_eq!(pending.class, OpClass::Rmw);
+                match pending.request.dry_run(shards, DryRun::with_record(record, version)) {
+                    Effect::Write(draft) => Computed::Put(draft),
+                    Effect::None => Computed::Keep,
+                    Effect::NoopDelete => Computed::KeepDeleted,
                     Effect::NeedsRecord => unreachable!("the dry run has its record"),
                 }
             }
         };
-        self.coordinator.computed(now, op, computed);
+        self.coordinator.on_computed(now, op, computed);
     }
 
     /// Completes a request with the outcome of its operation.
     pub(super) fn on_done(&mut self, now: Now, op: OpId, outcome: Outcome) {
-        let end = match outcome {
+        let label = match outcome {
             Outcome::Acknowledged { .. } => "done",
             Outcome::NotApplied(_) => "refused",
             Outcome::Unknown(_) => "unknown",
         };
-        self.traces.end(now.at, SpanPart::Operation(op), end);
+        self.traces.end(now.at, SpanPart::Operation(op), label);
         let pending = self.pending.remove(&op).expect("an operation completes only once");
         let error = match outcome {
-            Outcome::Acknowledged { version, .. } => return self.end(pending, Ok(()), version),
-            Outcome::NotApplied(Why::Refused(Reason::DiskFull)) => Error::DiskFull,
+            Outcome::Acknowledged { version, .. } => {
+                return self.complete_op(pending, Ok(()), version);
+            }
+            Outcome::NotApplied(OpError::Refused(Reason::DiskFull)) => Error::DiskFull,
             Outcome::NotApplied(why) => Error::NotApplied { why },
             Outcome::Unknown(why) => Error::Unknown { why },
         };
-        self.end(pending, Err(error), Version::ZERO);
+        self.complete_op(pending, Err(error), Version::ZERO);
     }
 
     /// Completes a request that this core coordinated: replies to the client and requeues the
     /// requests that were waiting for it.
-    fn end(&mut self, pending: PendingRequest, result: Result<(), Error>, version: Version) {
-        let waiting = self.forwarder.end_local(pending.request.token(), pending.local());
-        let held = pending.read_sequence().map(|sequence| self.barriers.end_read(sequence));
+    fn complete_op(
+        &mut self,
+        pending: PendingRequest,
+        result: Result<(), Error>,
+        version: Version,
+    ) {
+        let waiting = self.forwarder.finish_local(pending.request.token(), pending.local_kind());
+        let held = pending.barrier_key().map(|sequence| self.barriers.finish_read(sequence));
         self.finish(pending.request, result, version);
         // A client's held requests arrived after those of its requests that wait for the key.
         self.requeue_front(held.unwrap_or_default());
@@ -413,9 +410,9 @@ impl Replication {
         match request {
             ReplicatedRequest::Job(mut job) => {
                 job.on_version(version);
-                self.completed.push_back(CompletedRequest::Job { job, end: result });
+                self.completed.push_back(CompletedRequest::Job { job, result });
             }
-            ReplicatedRequest::Request { request, part, out } => match result {
+            ReplicatedRequest::Client { request, part, out } => match result {
                 Ok(()) => self.reply(request.reply_to, part, out, version),
                 Err(error) => self.fail(request.reply_to, error),
             },
@@ -424,16 +421,16 @@ impl Replication {
 
     fn reply(&mut self, reply_to: ReplyTo, part: ReplyPart, bytes: Vec<u8>, version: Version) {
         let end = match part {
-            ReplyPart::Reply => End::Reply,
-            ReplyPart::Count(counts) => End::Count(counts),
-            ReplyPart::Failed | ReplyPart::Wait => End::Failed,
+            ReplyPart::Reply => CommandOutcome::Reply,
+            ReplyPart::Count(counts) => CommandOutcome::Count(counts),
+            ReplyPart::Failed | ReplyPart::Wait => CommandOutcome::Failed,
         };
         self.send_reply(reply_to, part, end, bytes, version);
     }
 
     fn fail(&mut self, reply_to: ReplyTo, error: Error) {
         let is_unknown = error.outcome() == crate::error::Outcome::Unknown;
-        let end = if is_unknown { End::Uncertain } else { End::Failed };
+        let end = if is_unknown { CommandOutcome::Uncertain } else { CommandOutcome::Failed };
         let text = Failure::Store(error).to_string().into_bytes();
         self.send_reply(reply_to, ReplyPart::Failed, end, text, Version::ZERO);
     }
@@ -444,7 +441,7 @@ impl Replication {
         &mut self,
         reply_to: ReplyTo,
         part: ReplyPart,
-        end: End,
+        end: CommandOutcome,
         bytes: Vec<u8>,
         version: Version,
     ) {
@@ -452,7 +449,7 @@ impl Replication {
             return self.completed.push_back(CompletedRequest::Request { reply_to, part, bytes });
         };
         let clock = self.coordinator.clock_mut().latest();
-        let reply = CommandReply { id, clock, version, end, bytes: &bytes };
-        self.outputs.push_back(ReplicationOutput::CommandReply { link, entry: reply.encode() });
+        let reply = CommandReply { id, clock, version, outcome: end, bytes: &bytes };
+        self.outputs.push_back(ReplicationOutput::CommandReply { link, encoded: reply.encode() });
     }
 }

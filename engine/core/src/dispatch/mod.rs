@@ -51,7 +51,7 @@ use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
 use gridkv_cluster::quorum::{
-    Archive, Config, Coordinator, CoordinatorOutput, Grants, OpId, Quorums, ReplicaState, View,
+    Archive, Config, Coordinator, CoordinatorOutput, LeaseGrants, OpId, Quorums, ReplicaState, View,
 };
 use gridkv_cluster::state::{ClusterState, Survey};
 use gridkv_cluster::wire::message::{
@@ -67,13 +67,13 @@ use rkyv::util::AlignedVec;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use self::clearing::Clearing;
+use self::clearing::FlushProgress;
 use self::commands::PendingRequest;
 use self::node_forwarding::{ANNOUNCEMENT_DELAY, Forwarder};
 use self::read_barriers::ReadBarriers;
 use self::slot_cleanup::SlotCleanup;
 use self::tombstone_gc::TombstoneGc;
-use self::traces::{SpanPart, Traces};
+use self::traces::{SpanPart, Tracer};
 use self::watermarks::Watermarks;
 use crate::account::Account;
 use crate::error::Error;
@@ -83,9 +83,9 @@ use crate::shard::Shard;
 use crate::shards::Shards;
 use crate::wait::Wait;
 
-pub use self::commands::Lookups;
+pub use self::commands::LookupStats;
 pub(crate) use self::commands::QueuedRequest;
-pub use self::output::{Place, ReplicationOutput};
+pub use self::output::{PeerShard, ReplicationOutput};
 
 /// A core runs an event loop iteration at least every 100 ms. A gap this long means that the
 /// process was paused, and other nodes may have declared it dead.
@@ -97,7 +97,7 @@ const PAUSE_DRAIN_TIME: Duration = Duration::from_millis(200);
 /// A completed request or job of this node.
 pub(crate) enum CompletedRequest {
     Request { reply_to: ReplyTo, part: ReplyPart, bytes: Vec<u8> },
-    Job { job: Box<dyn Job>, end: Result<(), Error> },
+    Job { job: Box<dyn Job>, result: Result<(), Error> },
 }
 
 /// The settings of a core's replication.
@@ -110,7 +110,7 @@ pub struct ReplicationSetup {
     /// Maximum number of slots that are compared at a time. Must be a power of two.
     pub section_slots: u16,
     /// Maximum rate at which records are fetched from peers, in bytes per second.
-    pub move_rate: Option<u64>,
+    pub migration_rate: Option<u64>,
     /// Size in bytes of the sync log, from which peers catch up on recent writes.
     pub sync_log_bytes: usize,
     /// Seed for all random choices.
@@ -120,9 +120,9 @@ pub struct ReplicationSetup {
 /// One core's share of a cluster node.
 pub struct Replication {
     coordinator: Coordinator,
-    grants: Grants,
-    log: SyncLog,
-    reader: SyncReader,
+    grants: LeaseGrants,
+    sync_log: SyncLog,
+    sync_reader: SyncReader,
     request_timeout: Duration,
     drift_max: Duration,
     /// The write and read quorum sizes for level `quorum`, where they are not a majority.
@@ -132,92 +132,93 @@ pub struct Replication {
     /// Peers whose links are down, so that messages to them would be lost.
     failing: BTreeSet<NodeId>,
     /// Peers without an established link, including the failing ones.
-    unopened: BTreeSet<NodeId>,
-    clearing: Clearing,
+    unconnected: BTreeSet<NodeId>,
+    flush: FlushProgress,
     slot_cleanup: SlotCleanup,
     tombstone_gc: TombstoneGc,
     watermarks: Watermarks,
-    last_at: Instant,
+    last_event_at: Instant,
     /// After a process pause, forwarded requests are rejected until this time.
-    rejects_until: Instant,
+    reject_until: Instant,
     /// When the first cluster state arrived.
     started_at: Option<Instant>,
     is_draining: bool,
     /// True if other threads may read this core's replicas directly.
-    is_sharing: bool,
+    allows_direct_reads: bool,
     /// The time by which all nodes should know that this node has started. Set by the first message
     /// from a peer.
-    is_new_until: Option<Instant>,
+    announced_at: Option<Instant>,
     /// Requests that have not started yet.
     queued: VecDeque<QueuedRequest>,
     pending: FxHashMap<OpId, PendingRequest>,
     forwarder: Forwarder,
     barriers: ReadBarriers<QueuedRequest>,
     /// Coordinator outputs that have not been executed yet.
-    todo: VecDeque<CoordinatorOutput>,
+    coordinator_outputs: VecDeque<CoordinatorOutput>,
     /// Requests from the coordinator to this core's local replicas. `local_replies` holds their
     /// replies.
-    local: VecDeque<(PeerRequest, Archive)>,
+    local_requests: VecDeque<(PeerRequest, Archive)>,
     local_replies: VecDeque<(Reply, Option<AlignedVec>)>,
-    traces: Traces,
+    traces: Tracer,
     /// Hit and miss counters. They are kept here, because the stores see only replica reads.
-    pub lookups: Lookups,
+    pub lookups: LookupStats,
     /// Memory charged for requests that are waiting.
-    waiting: Account,
+    account: Account,
     outputs: VecDeque<ReplicationOutput>,
     completed: VecDeque<CompletedRequest>,
 }
 
 impl Replication {
-    pub(crate) fn new(setup: ReplicationSetup, shards: &Shards, waiting: Account) -> Self {
+    pub(crate) fn new(setup: ReplicationSetup, shards: &Shards, account: Account) -> Self {
         let ReplicationSetup { config, sync_log_bytes, seed, .. } = setup;
         // New versions must exceed every version that the stores have ever used, regardless of the
         // wall clock.
-        let opened_at = shards.iter().map(Shard::resume_after).max().unwrap_or_default().timestamp;
+        let opened_at =
+            shards.iter().map(Shard::highest_version).max().unwrap_or_default().timestamp;
         let clock = HybridClock::new(NodeId(0), opened_at, config.drift_max);
         let shards = shards.iter().map(Shard::range).collect();
         let (log, reader) = sync_log(sync_log_bytes);
-        let replica_repair = anti_entropy::Config {
+        let repair_config = anti_entropy::Config {
             request_timeout: config.request_timeout,
             quorums: config.quorums,
             drift_max: config.drift_max,
             interval: setup.repair_interval,
-            rate: setup.move_rate,
+            bytes_per_second: setup.migration_rate,
             section_slots: setup.section_slots,
         };
-        let anti_entropy = AntiEntropy::new(replica_repair, shards, opened_at, seed);
+        let anti_entropy = AntiEntropy::new(repair_config, shards, opened_at, seed);
         Self {
             request_timeout: config.request_timeout,
             drift_max: config.drift_max,
             quorums: config.quorums,
-            grants: Grants::new(config.has_read_leases.then_some(config.drift_max)),
+            grants: LeaseGrants::new(config.has_read_leases.then_some(config.drift_max)),
             coordinator: Coordinator::new(config, clock, seed),
-            log,
-            reader,
+            sync_log: log,
+            sync_reader: reader,
             state: None,
             anti_entropy,
             failing: BTreeSet::new(),
-            unopened: BTreeSet::new(),
-            clearing: Clearing::default(),
+            unconnected: BTreeSet::new(),
+            flush: FlushProgress::default(),
             slot_cleanup: SlotCleanup::default(),
             tombstone_gc: TombstoneGc::default(),
             watermarks: Watermarks::default(),
-            last_at: Instant::ZERO,
-            rejects_until: Instant::ZERO,
+            last_event_at: Instant::ZERO,
+            reject_until: Instant::ZERO,
             started_at: None,
             is_draining: false,
-            is_sharing: false,
-            is_new_until: None,
+            allows_direct_reads: false,
+            announced_at: None,
             queued: VecDeque::new(),
             pending: FxHashMap::default(),
             forwarder: Forwarder::default(),
             barriers: ReadBarriers::new(),
-            todo: VecDeque::new(),
-            local: VecDeque::new(),
+            coordinator_outputs: VecDeque::new(),
+            local_requests: VecDeque::new(),
             local_replies: VecDeque::new(),
-            traces: Traces::default(),
-            lookups: Lookups::default(),
-            waiting,
+            traces: Tracer::default(),
+            lookups: LookupStats::default(),
+            account,
             outputs: VecDeque::new(),
             completed: VecDeque::new(),
         }
@@ -230,7 +231,7 @@ impl Replication {
 
     /// Returns this node's ID if it is a member.
     fn local_node(&self) -> Option<NodeId> {
-        self.state.as_ref()?.own
+        self.state.as_ref()?.local
     }
 
     /// Returns the core's coordinator, for reading its counters.
@@ -240,38 +241,38 @@ impl Replication {
 
     /// Returns the number of requests that were forwarded to other nodes.
     pub fn forwarded_count(&self) -> u64 {
-        self.forwarder.count()
+        self.forwarder.total_count()
     }
 
     /// Returns true if all records up to `version` have been flushed from this core.
-    pub fn has_cleared(&self, version: Version) -> bool {
-        self.clearing.has_cleared(version)
+    pub fn has_flushed(&self, version: Version) -> bool {
+        self.flush.has_flushed(version)
     }
 
     /// Returns true if no request is queued or in flight.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.queued.is_empty() && self.pending.is_empty() && self.forwarder.is_empty()
     }
 
     /// Returns when to call [`Replication::run_iteration`] if no event arrives first.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let has_work = !self.queued.is_empty() || self.is_collecting();
+        let has_work = !self.queued.is_empty() || self.is_gc_running();
         let deadlines = [
             has_work.then_some(Instant::ZERO),
             self.coordinator.poll_timeout(),
             self.anti_entropy.poll_timeout(),
-            self.forwarder.due_at(),
-            self.forwarder.avoided_until(),
-            self.watermarks.due_at(),
-            self.clearing.due_at(),
-            self.slot_cleanup.due_at(),
+            self.forwarder.next_deadline(),
+            self.forwarder.next_avoidance_expiry(),
+            self.watermarks.next_deadline(),
+            self.flush.next_deadline(),
+            self.slot_cleanup.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }
 
     /// Returns the next output, oldest first.
     pub(crate) fn poll_output(&mut self) -> Option<ReplicationOutput> {
-        self.outputs.pop_front().or_else(|| self.traces.poll().map(ReplicationOutput::Traced))
+        self.outputs.pop_front().or_else(|| self.traces.poll().map(ReplicationOutput::Span))
     }
 
     pub(crate) fn poll_completed(&mut self) -> Option<CompletedRequest> {
@@ -279,18 +280,18 @@ impl Replication {
     }
 
     /// Returns a new version for a write by the node itself.
-    pub fn tick(&mut self, now: Now) -> Version {
+    pub fn next_version(&mut self, now: Now) -> Version {
         self.coordinator.clock_mut().tick_at(now.timestamp())
     }
 
     /// Ensures that all later writes are newer than `timestamp`.
-    pub fn pass(&mut self, cut: Timestamp) {
-        self.coordinator.clock_mut().pass(cut);
+    pub fn advance_clock(&mut self, timestamp: Timestamp) {
+        self.coordinator.clock_mut().advance_past(timestamp);
     }
 
     /// Returns the time up to which values have expired by every node's clock and may be freed.
-    pub(crate) fn expired_until(&self, now: Now) -> Option<WallTime> {
-        self.coordinator.expired_until(now)
+    pub(crate) fn expiry_horizon(&self, now: Now) -> Option<WallTime> {
+        self.coordinator.expiry_horizon(now)
     }
 
     /// Traces one in `one_in` keys. 0 disables tracing.
@@ -299,7 +300,7 @@ impl Replication {
     }
 
     /// Queues a client request, which starts at the next event.
-    pub(crate) fn ask(&mut self, queued: QueuedRequest) {
+    pub(crate) fn enqueue(&mut self, queued: QueuedRequest) {
         self.queued.push_back(queued);
     }
 
@@ -327,44 +328,44 @@ impl Replication {
     pub fn run_iteration(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
         let has_started = !self.queued.is_empty();
-        let has_expired = self.expire(now, shards);
-        self.retry_clearing(now, shards);
+        let has_expired = self.handle_timeouts(now, shards);
+        self.retry_flush(now, shards);
         self.advance_cleanup(now.at, shards);
         self.advance_tombstone_gc(shards);
         self.advance_watermarks(now, shards);
-        self.run(now, shards);
+        self.drain(now, shards);
         has_started || has_expired
     }
 
     /// Handles expired timeouts. Returns true if a request timed out. This runs before new messages
     /// are handled: after a pause, a request must not continue if its client received an unknown
     /// outcome long ago.
-    fn expire(&mut self, now: Now, shards: &mut Shards) -> bool {
-        let was_paused =
-            now.at.saturating_since(self.last_at) > PAUSE_THRESHOLD && self.last_at > Instant::ZERO;
+    fn handle_timeouts(&mut self, now: Now, shards: &mut Shards) -> bool {
+        let was_paused = now.at.saturating_since(self.last_event_at) > PAUSE_THRESHOLD
+            && self.last_event_at > Instant::ZERO;
         if was_paused {
-            self.rejects_until = now.at + PAUSE_DRAIN_TIME;
+            self.reject_until = now.at + PAUSE_DRAIN_TIME;
         }
-        self.last_at = now.at;
+        self.last_event_at = now.at;
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now.at);
         let is_timed_out = is_due(self.coordinator.poll_timeout());
-        let is_forward_overdue = is_due(self.forwarder.due_at());
+        let is_forward_overdue = is_due(self.forwarder.next_deadline());
         if is_timed_out {
             self.coordinator.handle_timeout(now);
         }
         // After a pause, the replies may be waiting in the sockets, so the peer is not avoided.
-        let is_avoidance_over = is_due(self.forwarder.avoided_until());
+        let is_avoidance_over = is_due(self.forwarder.next_avoidance_expiry());
         let has_avoided_changed =
             (is_forward_overdue && !was_paused || is_avoidance_over) && self.update_avoided(now);
         if is_forward_overdue {
-            self.abandon_forwarded(|forwarded| forwarded.until <= now.at);
+            self.abandon_forwarded(|forwarded| forwarded.deadline <= now.at);
         }
         if is_timed_out || is_forward_overdue {
-            self.run(now, shards);
+            self.drain(now, shards);
         }
         if has_avoided_changed {
             self.refresh_view(now);
-            self.run(now, shards);
+            self.drain(now, shards);
         }
         is_timed_out || is_forward_overdue
     }
@@ -373,20 +374,20 @@ impl Replication {
     /// it requires.
     pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: ClusterState) {
         self.assert_drained();
-        let (cleared, is_collecting) = (state.topology.cleared(), state.is_collecting);
-        self.start_tombstone_gc(shards, &state.topology.collection);
-        self.watermarks.begin(now, shards, &state, self.drift_max * 2);
-        shards.iter_mut().for_each(|shard| shard.set_protocol(state.topology.version));
+        let (cutoff, is_collecting) = (state.topology.flush_cutoff(), state.is_collecting);
+        self.start_tombstone_gc(shards, &state.topology.gc);
+        self.watermarks.on_state(now, shards, &state, self.drift_max * 2);
+        shards.iter_mut().for_each(|shard| shard.set_wire_version(state.topology.version));
         self.state = Some(state);
         self.started_at.get_or_insert(now.at);
         shards.iter().for_each(Shard::withdraw_all);
         self.refresh_view(now);
-        self.clear_through(now, shards, cleared);
+        self.start_flush(now, shards, cutoff);
         self.start_slot_cleanup(shards);
         if is_collecting {
             self.anti_entropy.join_round(now.at);
         }
-        self.run(now, shards);
+        self.drain(now, shards);
     }
 
     /// Sets the state of the peer links. `unconnected` are the peers without an established link,
@@ -396,32 +397,32 @@ impl Replication {
         now: Now,
         shards: &mut Shards,
         failing: BTreeSet<NodeId>,
-        unopened: BTreeSet<NodeId>,
+        unconnected: BTreeSet<NodeId>,
     ) {
         self.assert_drained();
-        assert!(failing.is_subset(&unopened));
-        self.unopened = unopened;
+        assert!(failing.is_subset(&unconnected));
+        self.unconnected = unconnected;
         if self.failing != failing {
             self.failing = failing;
             self.refresh_view(now);
         }
-        self.run(now, shards);
+        self.drain(now, shards);
     }
 
     /// Handles the loss of a peer that will not reply to its outstanding messages and requests.
     pub fn on_lost(&mut self, now: Now, shards: &mut Shards, node: NodeId) {
         self.assert_drained();
         self.coordinator.on_lost(now, node);
-        self.anti_entropy.on_lost(node);
+        self.anti_entropy.on_peer_lost(node);
         self.abandon_forwarded(|forwarded| forwarded.node == node);
-        self.run(now, shards);
+        self.drain(now, shards);
     }
 
     /// Records a frame from a peer, before its messages are handled. `remote` is the peer's clock
     /// when it sent the frame.
-    pub fn on_heard(&mut self, now: Now, from: NodeId, remote: WallTime) {
-        self.is_new_until.get_or_insert(now.at + ANNOUNCEMENT_DELAY);
-        self.coordinator.on_heard(now, from, remote);
+    pub fn on_peer_clock(&mut self, now: Now, from: NodeId, remote: WallTime) {
+        self.announced_at.get_or_insert(now.at + ANNOUNCEMENT_DELAY);
+        self.coordinator.on_peer_clock(now, from, remote);
     }
 
     /// Handles the messages in the body of a peer's frame. Returns their number.
@@ -440,7 +441,7 @@ impl Replication {
     ) -> Result<u64, DecodeError> {
         const BATCH: usize = 32;
         self.assert_drained();
-        self.expire(now, shards);
+        self.handle_timeouts(now, shards);
         let (mut messages, mut count) = (message::read(body), 0);
         // Fill the batch in place. It takes several kilobytes, and most frames carry only one or
         // two messages.
@@ -456,8 +457,8 @@ impl Replication {
             // The records for all messages are prefetched before the first one is handled.
             let token_key = shards.token_key();
             let request_tokens = batch.iter().filter_map(|message| match message {
-                Message::PeerRequest(ask, mutation) => {
-                    Some(replica_repair::token_of(token_key, ask, mutation))
+                Message::PeerRequest(request, mutation) => {
+                    Some(replica_repair::request_token(token_key, request, mutation))
                 }
                 Message::Reply(..) => None,
             });
@@ -466,24 +467,26 @@ impl Replication {
             let mut tokens = tokens.into_iter();
             for message in batch.drain(..) {
                 match message {
-                    Message::PeerRequest(ask, mutation) => {
+                    Message::PeerRequest(request, mutation) => {
                         let token = tokens.next().expect("each request has a token");
-                        if let PeerRequestKind::Mark | PeerRequestKind::ReadWatermark = ask.kind {
-                            self.on_watermark(from, link, ask, &mutation);
+                        if let PeerRequestKind::StoreWatermark | PeerRequestKind::ReadWatermark =
+                            request.kind
+                        {
+                            self.on_watermark(from, link, request, &mutation);
                             continue;
                         }
-                        if !self.admit(now, from, link, ask, token) {
+                        if !self.check_leases(now, from, link, request, token) {
                             continue;
                         }
-                        self.traces.serve(now.at, link, ask, mutation.key);
+                        self.traces.begin_serving(now.at, link, request, mutation.key);
                         let source = Source::Link(link);
-                        self.submit_to_replica(now, shards, source, ask, token, &mutation);
+                        self.submit_to_replica(now, shards, source, request, token, &mutation);
                     }
                     Message::Reply(reply, record) => {
                         self.on_peer_reply(now, shards, from, reply, record.as_ref());
                     }
                 }
-                self.run(now, shards);
+                self.drain(now, shards);
             }
         }
     }
@@ -498,37 +501,37 @@ impl Replication {
         result: &Result<(), ReadError>,
     ) -> bool {
         self.assert_drained();
-        if self.resume_clearing(now, shards, wait) {
+        if self.resume_flush(now, shards, wait) {
             shards.release(wait);
             return true;
         }
         let Some(view) = self.coordinator.view().cloned() else { return false };
-        let is_complete = |token| self.anti_entropy.is_complete(token);
-        let context = self.context(now, &view, &is_complete);
+        let is_recovered = |token| self.anti_entropy.is_complete(token);
+        let context = self.replica_context(now, &view, &is_recovered);
         let shard = shards.by_index(wait.shard);
         let previous_bytes = shard.waiting_bytes();
         let is_handled = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
-        self.waiting.replace(previous_bytes, shard.waiting_bytes());
+        self.account.replace(previous_bytes, shard.waiting_bytes());
         while let Some(response) = shard.poll_reply() {
-            self.deliver(now, response);
+            self.deliver_reply(now, response);
         }
-        self.run(now, shards);
+        self.drain(now, shards);
         is_handled
     }
 
     /// Releases the replica replies that have become durable. Call it after the stores have
     /// advanced. Returns true if there were any.
-    pub(crate) fn settle(&mut self, now: Now, shards: &mut Shards) -> bool {
+    pub(crate) fn release_durable_replies(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
         let mut has_replied = false;
         for shard in shards.iter_mut() {
-            shard.settle();
+            shard.release_durable();
             while let Some(response) = shard.poll_reply() {
                 has_replied = true;
-                self.deliver(now, response);
+                self.deliver_reply(now, response);
             }
         }
-        self.run(now, shards);
+        self.drain(now, shards);
         has_replied
     }
 
@@ -543,7 +546,7 @@ impl Replication {
     pub fn replica_state(&self) -> ReplicaState {
         match &self.state {
             None => ReplicaState::Frozen,
-            Some(_) if !self.clearing.is_done() => ReplicaState::Frozen,
+            Some(_) if !self.flush.is_done() => ReplicaState::Frozen,
             Some(state) => self.watermarks.effective_state(state.replica_state),
         }
     }
@@ -553,16 +556,16 @@ impl Replication {
     fn refresh_view(&mut self, now: Now) {
         let Some(state) = &self.state else { return };
         let (topology, placement) = (Arc::clone(&state.topology), Arc::clone(&state.placement));
-        let mut view = View::new(topology, placement, state.own);
+        let mut view = View::new(topology, placement, state.local);
         view.reachable.retain(|node| {
             let is_reachable = state.alive.contains(node) && !self.failing.contains(node);
-            state.own == Some(*node) || is_reachable
+            state.local == Some(*node) || is_reachable
         });
         view.has_restarted = state.has_restarted;
         view.suspected.clone_from(&state.suspected);
         view.suspected.extend(self.forwarder.avoided());
         // `Frozen` and `Verifying` do not count here. They are brief, and requests wait them out.
-        view.serves =
+        view.serves_reads =
             !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Recovering);
         // Nodes that are stopping still reply to earlier requests.
         let mut responsive = view.reachable.clone();
@@ -575,57 +578,60 @@ impl Replication {
     }
 
     /// Processes all work that follows from an event.
-    fn run(&mut self, now: Now, shards: &mut Shards) {
+    fn drain(&mut self, now: Now, shards: &mut Shards) {
         loop {
-            self.coordinator.take_outputs(&mut self.todo);
-            if let Some(output) = self.todo.pop_front() {
-                self.perform(now, shards, output);
+            self.coordinator.take_outputs(&mut self.coordinator_outputs);
+            if let Some(output) = self.coordinator_outputs.pop_front() {
+                self.execute(now, shards, output);
             } else if let Some((reply, record)) = self.local_replies.pop_front() {
                 self.on_local_reply(now, reply, record.as_ref());
-            } else if let Some((ask, archive)) = self.local.pop_front() {
+            } else if let Some((request, archive)) = self.local_requests.pop_front() {
                 let mutation = mutation::access(&archive).expect("a local archive is valid");
-                let token = replica_repair::token_of(shards.token_key(), &ask, &mutation);
-                self.submit_to_replica(now, shards, Source::Own, ask, token, &mutation);
+                let token = replica_repair::request_token(shards.token_key(), &request, &mutation);
+                self.submit_to_replica(now, shards, Source::Local, request, token, &mutation);
             } else if let Some(queued) = self.queued.pop_front() {
-                self.begin(now, shards, queued);
+                self.start_request(now, shards, queued);
             } else if !self.advance_anti_entropy(now, shards) {
                 break;
             }
         }
-        self.update_sharing(now, shards);
+        self.update_direct_reads(now, shards);
         self.assert_invariants();
     }
 
-    fn perform(&mut self, now: Now, shards: &mut Shards, output: CoordinatorOutput) {
+    fn execute(&mut self, now: Now, shards: &mut Shards, output: CoordinatorOutput) {
         match output {
-            CoordinatorOutput::Send { to, ask, mutation, brief } => {
+            CoordinatorOutput::Send { to, request, mutation, brief } => {
                 let key = mutation::access(&mutation).expect("a local archive is valid").key;
                 // A message without a key goes to the peer's shard that this core already has a
                 // link to.
-                let any_token = shards.ends().map(|(first, _)| first);
-                let any_token = any_token.filter(|_| ask.kind == PeerRequestKind::Clock);
-                let token = any_token.unwrap_or_else(|| Slot::of(key).first());
-                self.traces.ask(now.at, &to, ask, key);
+                let any_token = shards.token_bounds().map(|(first, _)| first);
+                let any_token = any_token.filter(|_| request.kind == PeerRequestKind::Clock);
+                let token = any_token.unwrap_or_else(|| Slot::for_key(key).first());
+                self.traces.begin_requests(now.at, &to, request, key);
                 let Some((kind, brief)) = brief else {
-                    return self.send(&to, ask, token, &mutation);
+                    return self.send(&to, request, token, &mutation);
                 };
-                let own = self.local_node();
+                let local = self.local_node();
                 for node in to {
-                    let (kind, archive) =
-                        if Some(node) == own { (ask.kind, &mutation) } else { (kind, &brief) };
-                    self.send(&[node], PeerRequest { kind, ..ask }, token, archive);
+                    let (kind, archive) = if Some(node) == local {
+                        (request.kind, &mutation)
+                    } else {
+                        (kind, &brief)
+                    };
+                    self.send(&[node], PeerRequest { kind, ..request }, token, archive);
                 }
             }
             CoordinatorOutput::Record { op, record } => self.on_record(now, shards, op, record),
             CoordinatorOutput::Compute { op, record, version } => {
                 self.on_compute(now, shards, op, record, version);
             }
-            CoordinatorOutput::Log { sequence, mutation } => {
-                let assigned = self.log.push(&mutation);
+            CoordinatorOutput::AppendLog { sequence, mutation } => {
+                let assigned = self.sync_log.push(&mutation);
                 assert_eq!(assigned.0, sequence, "the coordinator tracks the sync log's position");
             }
-            CoordinatorOutput::CatchUp { peer, from } => {
-                let slice = self.reader.slice(from);
+            CoordinatorOutput::ReadLog { peer, from } => {
+                let slice = self.sync_reader.slice(from);
                 self.coordinator.on_log_read(now, peer, &slice);
             }
             CoordinatorOutput::Done { op, outcome } => self.on_done(now, op, outcome),
@@ -633,27 +639,27 @@ impl Replication {
     }
 
     /// Sends a message to replicas, both local and remote.
-    fn send(&mut self, nodes: &[NodeId], ask: PeerRequest, token: Token, archive: &Archive) {
+    fn send(&mut self, nodes: &[NodeId], request: PeerRequest, token: Token, archive: &Archive) {
         let Some(state) = &self.state else { return };
         for node in nodes {
             let mutation = Archive::clone(archive);
-            if state.own == Some(*node) {
-                self.local.push_back((ask, mutation));
-            } else if let Some(to) = place(state, *node, token) {
-                self.outputs.push_back(ReplicationOutput::PeerRequest { to, ask, mutation });
+            if state.local == Some(*node) {
+                self.local_requests.push_back((request, mutation));
+            } else if let Some(to) = peer_shard(state, *node, token) {
+                self.outputs.push_back(ReplicationOutput::PeerRequest { to, request, mutation });
             }
         }
     }
 
     fn on_local_reply(&mut self, now: Now, reply: Reply, record: Option<&AlignedVec>) {
-        if AntiEntropy::owns_request(reply.request) {
+        if AntiEntropy::owns_request(reply.id) {
             let clock_error = self.coordinator.clock_error(now);
             return self.anti_entropy.on_merged(now, reply, clock_error);
         }
-        let Some(own) = self.local_node() else { return };
+        let Some(local) = self.local_node() else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
-        self.traces.end(now.at, SpanPart::ReplicaRequest(reply.request, own), "answered");
-        self.coordinator.on_reply(now, own, reply, record.as_ref());
+        self.traces.end(now.at, SpanPart::ReplicaRequest(reply.id, local), "answered");
+        self.coordinator.on_reply(now, local, reply, record.as_ref());
     }
 
     fn assert_drained(&self) {
@@ -661,14 +667,18 @@ impl Replication {
     }
 
     fn assert_invariants(&self) {
-        assert!(self.todo.is_empty() && self.local.is_empty() && self.local_replies.is_empty());
+        assert!(
+            self.coordinator_outputs.is_empty()
+                && self.local_requests.is_empty()
+                && self.local_replies.is_empty()
+        );
         assert!(self.queued.is_empty(), "all queued requests have started");
     }
 }
 
 /// Returns the shard of `node` that owns `token`, or `None` if the node is not a member.
-fn place(state: &ClusterState, node: NodeId, token: Token) -> Option<Place> {
+fn peer_shard(state: &ClusterState, node: NodeId, token: Token) -> Option<PeerShard> {
     let member = state.topology.by_node(node)?;
     let shard = ShardRange::owner(token, member.shard_count).0;
-    Some(Place { node, address: member.address, shard })
+    Some(PeerShard { node, address: member.address, shard })
 }

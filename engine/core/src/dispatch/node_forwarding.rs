@@ -32,17 +32,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use gridkv_cluster::quorum::{Level, Why};
-use gridkv_cluster::wire::command::{Command, CommandReply, End};
+use gridkv_cluster::quorum::{Level, OpError};
+use gridkv_cluster::wire::command::{Command, CommandOutcome, CommandReply};
 use gridkv_cluster::{Instant, NodeId, Now, Token, Version};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::commands::ReplicatedRequest;
 use super::traces::SpanPart;
-use super::{Place, QueuedRequest, Replication, ReplicationOutput, place};
+use super::{PeerShard, QueuedRequest, Replication, ReplicationOutput, peer_shard};
 use crate::commands::Command as ClientCommand;
-use crate::commands::table::command_of;
+use crate::commands::table::resolve;
 use crate::equivalent;
 use crate::error::Error;
 use crate::reply_to::{LinkId, ReplyPart, ReplyTo};
@@ -53,7 +53,7 @@ use crate::shards::Shards;
 const UNKNOWN_COMMAND: &str = "the peer forwarded an unknown command";
 
 /// The error when it is unknown whether the other node has run the request.
-const NO_REPLY: Error = Error::Unknown { why: Why::TimedOut { answered: 0, needed: 1 } };
+const NO_REPLY: Error = Error::Unknown { why: OpError::TimedOut { answered: 0, needed: 1 } };
 
 /// Allowance for the network round trip of a request and its reply.
 const ROUND_TRIP_ALLOWANCE: Duration = Duration::from_millis(150);
@@ -111,7 +111,7 @@ struct KeyQueue {
 pub(super) struct ForwardedRequest {
     request: ReplicatedRequest,
     pub(super) node: NodeId,
-    pub(super) until: Instant,
+    pub(super) deadline: Instant,
     /// True if this node is the preferred proposer and relayed the request.
     is_relayed: bool,
 }
@@ -120,7 +120,7 @@ pub(super) struct ForwardedRequest {
 #[derive(Default)]
 pub(super) struct Forwarder {
     queues: FxHashMap<Token, KeyQueue>,
-    forwarded: BTreeMap<u64, ForwardedRequest>,
+    in_flight: BTreeMap<u64, ForwardedRequest>,
     next_id: u64,
     /// Nodes that let a request time out, each with the time until which it is avoided.
     avoided: BTreeMap<NodeId, Instant>,
@@ -129,17 +129,17 @@ pub(super) struct Forwarder {
 impl Forwarder {
     /// Returns true if no request is forwarded or queued.
     pub(super) fn is_empty(&self) -> bool {
-        self.forwarded.is_empty() && self.queues.values().all(|queue| queue.waiting.is_empty())
+        self.in_flight.is_empty() && self.queues.values().all(|queue| queue.waiting.is_empty())
     }
 
     /// Returns the total number of requests ever forwarded.
-    pub(super) const fn count(&self) -> u64 {
+    pub(super) const fn total_count(&self) -> u64 {
         self.next_id
     }
 
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         // All requests have the same timeout, so the oldest is due first.
-        self.forwarded.values().next().map(|forwarded| forwarded.until)
+        self.in_flight.values().next().map(|forwarded| forwarded.deadline)
     }
 
     /// Returns the nodes that are currently not used as proposers.
@@ -148,7 +148,7 @@ impl Forwarder {
     }
 
     /// Returns the earliest time at which a node stops being avoided.
-    pub(super) fn avoided_until(&self) -> Option<Instant> {
+    pub(super) fn next_avoidance_expiry(&self) -> Option<Instant> {
         self.avoided.values().min().copied()
     }
 
@@ -156,7 +156,7 @@ impl Forwarder {
     /// applies to API calls, which need their own typed errors, and to requests relayed to a node
     /// that may not know the other members yet.
     fn is_retried_locally(&self, id: u64) -> bool {
-        let forwarded = self.forwarded.get(&id);
+        let forwarded = self.in_flight.get(&id);
         forwarded.is_some_and(|it| it.is_relayed || matches!(it.request, ReplicatedRequest::Job(_)))
     }
 
@@ -187,15 +187,15 @@ impl Forwarder {
         })
     }
 
-    pub(super) fn wait(&mut self, token: Token, queued: QueuedRequest) {
+    pub(super) fn enqueue(&mut self, token: Token, queued: QueuedRequest) {
         self.queues.entry(token).or_default().waiting.push_back(queued);
     }
 
     /// Counts a request that starts locally.
-    pub(super) fn start_local(&mut self, token: Token, local: LocalKind) {
+    pub(super) fn start_local(&mut self, token: Token, kind: LocalKind) {
         let queue = self.queues.entry(token).or_default();
-        *queue.counter_for(local) += 1;
-        queue.plain_write_count += u32::from(local == LocalKind::PlainWrite);
+        *queue.counter_for(kind) += 1;
+        queue.plain_write_count += u32::from(kind == LocalKind::PlainWrite);
     }
 
     pub(super) fn has_plain_writes(&self, token: Token) -> bool {
@@ -204,27 +204,31 @@ impl Forwarder {
 
     /// Counts the completion of a local request. Returns the requests that it unblocks.
     #[must_use]
-    pub(super) fn end_local(&mut self, token: Token, local: LocalKind) -> VecDeque<QueuedRequest> {
+    pub(super) fn finish_local(
+        &mut self,
+        token: Token,
+        kind: LocalKind,
+    ) -> VecDeque<QueuedRequest> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
-        queue.plain_write_count -= u32::from(local == LocalKind::PlainWrite);
-        let count = queue.counter_for(local);
+        queue.plain_write_count -= u32::from(kind == LocalKind::PlainWrite);
+        let count = queue.counter_for(kind);
         assert!(*count > 0, "a completed local request was counted at its start");
         *count -= 1;
-        self.end(token)
+        self.take_unblocked(token)
     }
 
-    fn end_forwarded(&mut self, token: Token, is_relayed: bool) -> VecDeque<QueuedRequest> {
+    fn finish_forwarded(&mut self, token: Token, is_relayed: bool) -> VecDeque<QueuedRequest> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
         assert!(queue.forwarded_count > 0, "the request was counted when it was forwarded");
         queue.forwarded_count -= 1;
         queue.relayed_count -= u32::from(is_relayed);
         assert!(queue.relayed_count <= queue.forwarded_count, "a relay counts as forwarding");
-        self.end(token)
+        self.take_unblocked(token)
     }
 
     /// Returns the queued requests for `token` once none of this node's requests for it is in
     /// flight.
-    fn end(&mut self, token: Token) -> VecDeque<QueuedRequest> {
+    fn take_unblocked(&mut self, token: Token) -> VecDeque<QueuedRequest> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
         if queue.local_count > 0 || queue.forwarded_count > 0 {
             return VecDeque::new();
@@ -238,30 +242,30 @@ impl Forwarder {
 }
 
 impl KeyQueue {
-    fn counter_for(&mut self, local: LocalKind) -> &mut u32 {
-        if local == LocalKind::Forwarded { &mut self.peer_count } else { &mut self.local_count }
+    fn counter_for(&mut self, kind: LocalKind) -> &mut u32 {
+        if kind == LocalKind::Forwarded { &mut self.peer_count } else { &mut self.local_count }
     }
 }
 
 impl Replication {
     /// Returns the node that should propose for `token`, if that is another node. Returns `None` if
     /// this node is not a member.
-    pub(super) fn proposer(&self, now: Now, token: Token) -> Option<(Place, Route)> {
+    pub(super) fn remote_proposer(&self, now: Now, token: Token) -> Option<(PeerShard, Route)> {
         let view = self.coordinator.view()?;
-        let own = view.own?;
-        let (node, route) = match view.preferred(token)? {
-            node if node != own => (node, Route::Forward),
-            _ if self.is_draining || self.is_new(now) => {
-                (view.preferred_except(token, Some(own))?, Route::Relay)
+        let local = view.local?;
+        let (node, route) = match view.proposer(token)? {
+            node if node != local => (node, Route::Forward),
+            _ if self.is_draining || self.is_unannounced(now) => {
+                (view.proposer_except(token, Some(local))?, Route::Relay)
             }
             _ => return None,
         };
-        Some((place(self.state.as_ref()?, node, token)?, route))
+        Some((peer_shard(self.state.as_ref()?, node, token)?, route))
     }
 
     /// Returns true if some nodes may not know yet that this node has started.
-    pub(super) fn is_new(&self, now: Now) -> bool {
-        self.is_new_until.is_none_or(|announced_at| now.at < announced_at)
+    pub(super) fn is_unannounced(&self, now: Now) -> bool {
+        self.announced_at.is_none_or(|announced_at| now.at < announced_at)
     }
 
     /// Encodes a request under the next forwarding ID. Returns `None` for an API call without an
@@ -273,27 +277,27 @@ impl Replication {
         route: Route,
     ) -> Option<Vec<u8>> {
         let is_relayed = route == Route::Relay;
-        let until = now.wall + self.request_timeout;
+        let timeout_at = now.wall + self.request_timeout;
         let deadline = match request.reply_to() {
             // The client's own deadline still applies.
-            Some(ReplyTo::Peer { deadline, .. }) => deadline.min(until),
-            _ => until,
+            Some(ReplyTo::Peer { deadline, .. }) => deadline.min(timeout_at),
+            _ => timeout_at,
         };
         let id = self.forwarder.next_id;
         let encode = |protocol, words| {
             let protocol = if protocol == Protocol::Resp3 { 3 } else { 2 };
-            Command { id, deadline, protocol, is_relayed, words }.encode()
+            Command { id, deadline, protocol, is_relayed, args: words }.encode()
         };
         Some(match request {
-            ReplicatedRequest::Request { request, .. } => {
-                encode(request.protocol(), request.words())
+            ReplicatedRequest::Client { request, .. } => {
+                encode(request.protocol(), request.name_and_args())
             }
             ReplicatedRequest::Job(job) => {
                 let words = job.command()?;
                 let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
-                let command = command_of(words[0], || None)
+                let command = resolve(words[0], || None)
                     .expect("an equivalent command is in the command table");
-                encode(equivalent::PROTOCOL, command.args_of_part(&words))
+                encode(equivalent::PROTOCOL, command.forwarded_args(&words))
             }
         })
     }
@@ -302,42 +306,42 @@ impl Replication {
     pub(super) fn forward_request(
         &mut self,
         now: Now,
-        to: Place,
+        to: PeerShard,
         route: Route,
         request: ReplicatedRequest,
-        entry: Vec<u8>,
+        encoded: Vec<u8>,
     ) {
         assert_ne!(route, Route::Local, "a local request is not forwarded");
         let (id, token) = (self.forwarder.next_id, request.token());
         self.forwarder.next_id += 1;
         // The other node gets the full timeout from the moment it starts the request.
-        let until = now.at + self.request_timeout + ROUND_TRIP_ALLOWANCE;
-        assert!(self.forwarder.due_at() <= Some(until), "deadlines increase with the ID");
+        let deadline = now.at + self.request_timeout + ROUND_TRIP_ALLOWANCE;
+        assert!(self.forwarder.next_deadline() <= Some(deadline), "deadlines increase with the ID");
         let is_relayed = route == Route::Relay;
         self.traces.begin(now.at, SpanPart::Forwarded(id, to.node), request.name(), request.key());
-        let forwarded = ForwardedRequest { request, node: to.node, until, is_relayed };
-        self.forwarder.forwarded.insert(id, forwarded);
+        let forwarded = ForwardedRequest { request, node: to.node, deadline, is_relayed };
+        self.forwarder.in_flight.insert(id, forwarded);
         let queue = self.forwarder.queues.entry(token).or_default();
         queue.forwarded_count += 1;
         queue.forwarded_to = Some(to.node);
         queue.relayed_count += u32::from(is_relayed);
-        self.outputs.push_back(ReplicationOutput::Command { to, id, entry });
+        self.outputs.push_back(ReplicationOutput::Command { to, id, encoded });
     }
 
     /// Runs a request locally after the driver failed to send it.
-    pub fn on_unsent(&mut self, now: Now, shards: &mut Shards, id: u64) {
+    pub fn on_send_failed(&mut self, now: Now, shards: &mut Shards, id: u64) {
         self.assert_drained();
         self.reclaim(id);
-        self.run(now, shards);
+        self.drain(now, shards);
     }
 
     /// Reclaims a forwarded request that the other node has not started and never will, and queues
     /// it to run locally.
     fn reclaim(&mut self, id: u64) {
-        let Some(forwarded) = self.forwarder.forwarded.remove(&id) else { return };
+        let Some(forwarded) = self.forwarder.in_flight.remove(&id) else { return };
         let token = forwarded.request.token();
         let queue = self.forwarder.queues.get_mut(&token).expect("the key has a queue");
-        queue.waiting.push_front(QueuedRequest::unsent(forwarded.request));
+        queue.waiting.push_front(QueuedRequest::reclaimed(forwarded.request));
         self.complete_forwarded(token, forwarded.is_relayed);
     }
 
@@ -354,41 +358,43 @@ impl Replication {
         mut rest: &[u8],
     ) -> Result<u64, &'static str> {
         self.assert_drained();
-        self.expire(now, shards);
+        self.handle_timeouts(now, shards);
         let mut count = 0;
         while !rest.is_empty() {
             count += 1;
-            let Command { id, deadline, protocol, is_relayed, words } = Command::take(&mut rest)?;
+            let Command { id, deadline, protocol, is_relayed, args: words } =
+                Command::decode(&mut rest)?;
             let protocol = if protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
             let (name, arguments) = words.split_first().expect("a command has a name");
             let command = find_command(name).ok_or(UNKNOWN_COMMAND)?;
             if !command.can_be_forwarded(arguments.len()) {
                 return Err(UNKNOWN_COMMAND);
             }
-            let token = shards.token_key().token(arguments[command.key_of_part()]);
+            let token = shards.token_key().token(arguments[command.part_key_index()]);
             if !shards.owns(token) {
                 return Err("the peer forwarded a command for a key of another core");
             }
-            if now.wall > deadline || now.at < self.rejects_until {
+            if now.wall > deadline || now.at < self.reject_until {
                 self.reject_command(link, id);
                 continue;
             }
             let reply_to = ReplyTo::Peer { link, id, deadline };
             let level = Level::Linearizable;
-            let header = RequestHeader { command, protocol, token, level, client: 0, writer: 0 };
-            let request = Request::new(&self.waiting, reply_to, header, arguments);
+            let header =
+                RequestHeader { command, protocol, token, level, client: 0, noloop_client: 0 };
+            let request = Request::new(&self.account, reply_to, header, arguments);
             self.queued.push_back(QueuedRequest::forwarded(request, is_relayed));
         }
-        self.run(now, shards);
+        self.drain(now, shards);
         Ok(count)
     }
 
     /// Notifies a peer that its request has not started and never will.
     pub(super) fn reject_command(&mut self, link: LinkId, id: u64) {
         let clock = self.coordinator.clock_mut().latest();
-        let (version, end) = (Version::ZERO, End::NotStarted);
-        let entry = CommandReply { id, clock, version, end, bytes: &[] }.encode();
-        self.outputs.push_back(ReplicationOutput::CommandReply { link, entry });
+        let (version, end) = (Version::ZERO, CommandOutcome::NotStarted);
+        let encoded = CommandReply { id, clock, version, outcome: end, bytes: &[] }.encode();
+        self.outputs.push_back(ReplicationOutput::CommandReply { link, encoded });
     }
 
     /// Handles a peer's replies to forwarded requests. Returns their number.
@@ -407,8 +413,9 @@ impl Replication {
         let mut count = 0;
         while !rest.is_empty() {
             count += 1;
-            let CommandReply { id, clock, version, end, bytes } = CommandReply::take(&mut rest)?;
-            if self.forwarder.forwarded.get(&id).is_some_and(|forwarded| forwarded.node != from) {
+            let CommandReply { id, clock, version, outcome: end, bytes } =
+                CommandReply::decode(&mut rest)?;
+            if self.forwarder.in_flight.get(&id).is_some_and(|forwarded| forwarded.node != from) {
                 // The request was forwarded to a different node, and only that node's reply counts.
                 continue;
             }
@@ -417,37 +424,37 @@ impl Replication {
             // versions.
             let _ = self.coordinator.clock_mut().observe(clock, now.wall);
             let part = match end {
-                End::Reply => ReplyPart::Reply,
-                End::Count(counts) => ReplyPart::Count(counts),
-                End::Failed if self.forwarder.is_retried_locally(id) => {
+                CommandOutcome::Reply => ReplyPart::Reply,
+                CommandOutcome::Count(counts) => ReplyPart::Count(counts),
+                CommandOutcome::Failed if self.forwarder.is_retried_locally(id) => {
                     self.reclaim(id);
                     continue;
                 }
-                End::Failed | End::Uncertain => ReplyPart::Failed,
-                End::NotStarted => {
+                CommandOutcome::Failed | CommandOutcome::Uncertain => ReplyPart::Failed,
+                CommandOutcome::NotStarted => {
                     self.reclaim(id);
                     continue;
                 }
             };
-            if let Some(forwarded) = self.forwarder.forwarded.remove(&id) {
+            if let Some(forwarded) = self.forwarder.in_flight.remove(&id) {
                 self.traces.end(now.at, SpanPart::Forwarded(id, forwarded.node), "answered");
                 let token = forwarded.request.token();
                 self.deliver_peer_reply(forwarded.request, part, end, bytes, version);
                 self.complete_forwarded(token, forwarded.is_relayed);
             }
         }
-        self.run(now, shards);
+        self.drain(now, shards);
         Ok(count)
     }
 
     /// Completes the forwarded requests that match `should_abandon` with an unknown outcome.
     pub(super) fn abandon_forwarded(&mut self, should_abandon: impl Fn(&ForwardedRequest) -> bool) {
-        let forwarded = &self.forwarder.forwarded;
+        let forwarded = &self.forwarder.in_flight;
         let ids: Vec<u64> =
             forwarded.iter().filter(|it| should_abandon(it.1)).map(|it| *it.0).collect();
         for id in ids {
             let forwarded =
-                self.forwarder.forwarded.remove(&id).expect("the request was forwarded");
+                self.forwarder.in_flight.remove(&id).expect("the request was forwarded");
             let token = forwarded.request.token();
             self.finish(forwarded.request, Err(NO_REPLY), Version::ZERO);
             self.complete_forwarded(token, forwarded.is_relayed);
@@ -457,13 +464,13 @@ impl Replication {
     /// Starts avoiding the nodes with timed-out requests, and stops avoiding those whose period has
     /// ended. Returns true if the set of avoided nodes changed.
     pub(super) fn update_avoided(&mut self, now: Now) -> bool {
-        let Forwarder { avoided, forwarded, .. } = &mut self.forwarder;
+        let Forwarder { avoided, in_flight: forwarded, .. } = &mut self.forwarder;
         let previous_len = avoided.len();
-        avoided.retain(|_, until| *until > now.at);
+        avoided.retain(|_, expiry| *expiry > now.at);
         let has_expired = avoided.len() < previous_len;
-        let timed_out = forwarded.values().take_while(|forwarded| forwarded.until <= now.at);
-        let until = now.at + AVOIDANCE_PERIOD;
-        let new_count = timed_out.filter(|it| avoided.insert(it.node, until).is_none()).count();
+        let timed_out = forwarded.values().take_while(|forwarded| forwarded.deadline <= now.at);
+        let expiry = now.at + AVOIDANCE_PERIOD;
+        let new_count = timed_out.filter(|it| avoided.insert(it.node, expiry).is_none()).count();
         has_expired || new_count > 0
     }
 
@@ -472,24 +479,25 @@ impl Replication {
         &mut self,
         request: ReplicatedRequest,
         part: ReplyPart,
-        end: End,
+        end: CommandOutcome,
         bytes: &[u8],
         version: Version,
     ) {
         match request {
-            ReplicatedRequest::Request { request, .. } => {
+            ReplicatedRequest::Client { request, .. } => {
                 self.send_reply(request.reply_to, part, end, bytes.to_vec(), version);
             }
             ReplicatedRequest::Job(mut job) => {
-                let is_valid = equivalent::value_of(&part, bytes).is_some_and(|it| job.replied(it));
-                let result = if is_valid { Ok(()) } else { Err(NO_REPLY) };
+                let is_decoded =
+                    equivalent::decode_reply(&part, bytes).is_some_and(|it| job.on_reply(it));
+                let result = if is_decoded { Ok(()) } else { Err(NO_REPLY) };
                 self.finish(ReplicatedRequest::Job(job), result, version);
             }
         }
     }
 
     fn complete_forwarded(&mut self, token: Token, is_relayed: bool) {
-        let waiting = self.forwarder.end_forwarded(token, is_relayed);
+        let waiting = self.forwarder.finish_forwarded(token, is_relayed);
         self.requeue_front(waiting);
     }
 }
@@ -497,6 +505,6 @@ impl Replication {
 /// Returns the command with this name, which may have the form `container|subcommand`.
 fn find_command(name: &[u8]) -> Option<&'static ClientCommand> {
     let separator = name.iter().position(|byte| *byte == b'|').unwrap_or(name.len());
-    let command = command_of(&name[..separator], || name.get(separator + 1..));
+    let command = resolve(&name[..separator], || name.get(separator + 1..));
     command.filter(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
 }

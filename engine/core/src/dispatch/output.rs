@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use gridkv_cluster::NodeId;
 use gridkv_cluster::quorum::Archive;
-use gridkv_cluster::topology::collection::Settled;
-use gridkv_cluster::topology::slots::Filled;
+use gridkv_cluster::topology::collection::GcReport;
+use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::wire::message::{PeerRequest, Reply};
 use rkyv::util::AlignedVec;
 
@@ -14,7 +14,7 @@ use crate::reply_to::LinkId;
 
 /// The destination of a message: one shard of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct PeerShard {
     /// The peer's node ID.
     pub node: NodeId,
     /// The peer's current address.
@@ -28,26 +28,26 @@ pub struct Place {
 pub enum ReplicationOutput {
     /// Send a request to a peer's replica. If it cannot be sent, call
     /// [`on_lost`](super::Replication::on_lost) after handling all outputs.
-    PeerRequest { to: Place, ask: PeerRequest, mutation: Archive },
+    PeerRequest { to: PeerShard, request: PeerRequest, mutation: Archive },
     /// Send a reply to a peer's coordinator.
     Response { link: LinkId, reply: Reply, record: Option<AlignedVec> },
     /// Forward a client request to a peer. If it cannot be sent, call
     /// [`on_send_failed`](super::Replication::on_unsent).
-    Command { to: Place, id: u64, entry: Vec<u8> },
+    Command { to: PeerShard, id: u64, encoded: Vec<u8> },
     /// Send the reply to a request that a peer forwarded.
-    CommandReply { link: LinkId, entry: Vec<u8> },
+    CommandReply { link: LinkId, encoded: Vec<u8> },
     /// Notify the membership protocol that this core has caught up with its peers.
     /// `unverified_count` is the number of ranges for which every replica may have been missing
     /// writes.
     CaughtUp { unverified_count: usize },
     /// Notify the membership protocol that this core has fetched slots that are migrating to this
     /// node.
-    Filled(Vec<Filled>),
+    Backfilled(Vec<Backfill>),
     /// Notify the membership protocol that this core has compared all its replicas in a round of
     /// tombstone garbage collection.
-    Settled(Settled),
+    GcReport(GcReport),
     /// Notify the membership protocol that the store with this ID has lost acknowledged writes.
     DataLossSuspected(u64),
     /// Log a span of a traced operation.
-    Traced(Span),
+    Span(Span),
 }

@@ -17,10 +17,10 @@ use gridkv_cluster::quorum::ClientId;
 use rustc_hash::FxHashMap;
 
 /// A key and a client whose requests for it are ordered.
-pub(super) type Sequence = (Token, ClientId);
+pub(super) type OrderingKey = (Token, ClientId);
 
 /// The reads in flight, and the requests `T` that wait for them.
-pub(super) struct ReadBarriers<T>(FxHashMap<Sequence, Barrier<T>>);
+pub(super) struct ReadBarriers<T>(FxHashMap<OrderingKey, Barrier<T>>);
 
 struct Barrier<T> {
     read_count: u32,
@@ -36,24 +36,24 @@ impl<T> ReadBarriers<T> {
     #[inline]
     pub(super) fn queue_for(
         &mut self,
-        sequence: Sequence,
+        key: OrderingKey,
         is_write: bool,
     ) -> Option<&mut VecDeque<T>> {
-        let held = &mut self.0.get_mut(&sequence)?.held;
+        let held = &mut self.0.get_mut(&key)?.held;
         (is_write || !held.is_empty()).then_some(held)
     }
 
     #[inline]
-    pub(super) fn start_read(&mut self, sequence: Sequence) {
+    pub(super) fn start_read(&mut self, key: OrderingKey) {
         let empty = || Barrier { read_count: 0, held: VecDeque::new() };
-        self.0.entry(sequence).or_insert_with(empty).read_count += 1;
+        self.0.entry(key).or_insert_with(empty).read_count += 1;
     }
 
     /// Returns the requests that no longer have to wait, in order.
     #[inline]
     #[must_use]
-    pub(super) fn end_read(&mut self, sequence: Sequence) -> VecDeque<T> {
-        let Entry::Occupied(mut barrier) = self.0.entry(sequence) else {
+    pub(super) fn finish_read(&mut self, key: OrderingKey) -> VecDeque<T> {
+        let Entry::Occupied(mut barrier) = self.0.entry(key) else {
             unreachable!("a read is counted when it starts")
         };
         barrier.get_mut().read_count -= 1;
@@ -67,16 +67,16 @@ mod tests {
 
     #[test]
     fn write_waits_for_the_reads_of_its_client() {
-        let (own, other) = ((Token(1), ClientId(1)), (Token(1), ClientId(2)));
+        let (reader, other) = ((Token(1), ClientId(1)), (Token(1), ClientId(2)));
         let mut barriers = ReadBarriers::new();
-        barriers.start_read(own);
-        assert!(barriers.queue_for(own, false).is_none());
-        barriers.start_read(own);
+        barriers.start_read(reader);
+        assert!(barriers.queue_for(reader, false).is_none());
+        barriers.start_read(reader);
         assert!(barriers.queue_for(other, true).is_none());
-        barriers.queue_for(own, true).unwrap().push_back("write");
-        barriers.queue_for(own, false).unwrap().push_back("later read");
-        assert!(barriers.end_read(own).is_empty());
-        assert_eq!(barriers.end_read(own), ["write", "later read"]);
-        assert!(barriers.queue_for(own, true).is_none());
+        barriers.queue_for(reader, true).unwrap().push_back("write");
+        barriers.queue_for(reader, false).unwrap().push_back("later read");
+        assert!(barriers.finish_read(reader).is_empty());
+        assert_eq!(barriers.finish_read(reader), ["write", "later read"]);
+        assert!(barriers.queue_for(reader, true).is_none());
     }
 }

@@ -4,55 +4,60 @@
 use std::collections::BTreeMap;
 
 use gridkv_cluster::anti_entropy::{
-    self, AntiEntropy, AntiEntropyOutput, Compared, Garbage, RepairProgress, Stats, Stretch,
+    self, AntiEntropy, AntiEntropyOutput, GarbageStats, PeerProgress, RepairProgress, Stats,
+    TokenRange,
 };
 use gridkv_cluster::wire::comparison::first_token;
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
 
 use super::traces::SpanPart;
-use super::{Replication, ReplicationOutput, place};
+use super::{Replication, ReplicationOutput, peer_shard};
 use crate::shard::Shard;
 use crate::shards::Shards;
 
 /// Gives anti-entropy read access to the versions in this core's shards.
-pub(super) struct Versions<'a>(pub(super) &'a Shards);
+pub(super) struct ShardVersions<'a>(pub(super) &'a Shards);
 
-impl anti_entropy::Versions for Versions<'_> {
-    fn walk_versions(
+impl anti_entropy::Versions for ShardVersions<'_> {
+    fn scan_versions(
         &self,
-        span: Stretch,
+        range: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        let shard = ShardRange::owner(span.first, self.0.layout().shard_count);
+        let shard = ShardRange::owner(range.first, self.0.layout().shard_count);
         let shard = self.0.iter().find(|it| it.index() == shard.0);
-        shard.expect("the compared shard is on this core").walk_versions(span, budget, visit)
+        shard.expect("the compared shard is on this core").scan_versions(range, budget, visit)
     }
 
-    fn are_damaged(&self) -> bool {
-        self.0.iter().any(Shard::is_damaged)
+    fn is_damaged(&self) -> bool {
+        self.0.iter().any(Shard::is_corrupt)
     }
 
     fn is_disk_full(&self) -> bool {
-        self.0.iter().any(Shard::is_full)
+        self.0.iter().any(Shard::is_disk_full)
     }
 
-    fn garbage(&self) -> Garbage {
-        let mut garbage = Garbage::default();
+    fn garbage(&self) -> GarbageStats {
+        let mut garbage = GarbageStats::default();
         for shard in self.0.iter() {
             let stats = shard.stats();
             garbage.key_count += stats.key_count;
             garbage.tombstone_count += stats.tombstone_count;
-            garbage.is_urgent |= shard.is_short_of_space();
+            garbage.is_urgent |= shard.is_low_on_space();
         }
         garbage
     }
 }
 
 /// Returns the token that a request concerns: that of its key, or the first of its range.
-pub(super) fn token_of(token_key: &TokenKey, ask: &PeerRequest, mutation: &Mutation<'_>) -> Token {
-    let first = if ask.kind == PeerRequestKind::Compare { first_token(mutation) } else { None };
+pub(super) fn request_token(
+    token_key: &TokenKey,
+    request: &PeerRequest,
+    mutation: &Mutation<'_>,
+) -> Token {
+    let first = if request.kind == PeerRequestKind::Compare { first_token(mutation) } else { None };
     first.unwrap_or_else(|| token_key.token(mutation.key))
 }
 
@@ -68,11 +73,11 @@ impl Replication {
         record: Option<&Mutation<'_>>,
     ) {
         if let ReplyKind::StoredWatermark { mark } = reply.kind {
-            self.watermarks.on_stored_watermark(from, reply.request, mark.into());
-        } else if AntiEntropy::owns_request(reply.request) {
-            self.anti_entropy.on_reply(now, &Versions(shards), from, reply, record);
+            self.watermarks.on_stored_watermark(from, reply.id, mark.into());
+        } else if AntiEntropy::owns_request(reply.id) {
+            self.anti_entropy.on_reply(now, &ShardVersions(shards), from, reply, record);
         } else {
-            self.traces.end(now.at, SpanPart::ReplicaRequest(reply.request, from), "answered");
+            self.traces.end(now.at, SpanPart::ReplicaRequest(reply.id, from), "answered");
             self.coordinator.on_reply(now, from, reply, record);
         }
     }
@@ -80,32 +85,38 @@ impl Replication {
     /// Starts the anti-entropy comparisons that are due and advances the others. Returns true if
     /// there was any work.
     pub(super) fn advance_anti_entropy(&mut self, now: Now, shards: &mut Shards) -> bool {
-        self.anti_entropy.advance(now, &Versions(shards));
+        self.anti_entropy.advance(now, &ShardVersions(shards));
         let mut has_work = false;
         while let Some(output) = self.anti_entropy.poll_output() {
             has_work = true;
             match output {
-                AntiEntropyOutput::PeerRequest { to, token, ask, query: mutation } => {
-                    let to = self.state.as_ref().and_then(|state| place(state, to, token));
+                AntiEntropyOutput::PeerRequest { to, token, request, query: mutation } => {
+                    let to = self.state.as_ref().and_then(|state| peer_shard(state, to, token));
                     let Some(to) = to else { continue };
-                    self.outputs.push_back(ReplicationOutput::PeerRequest { to, ask, mutation });
+                    self.outputs.push_back(ReplicationOutput::PeerRequest {
+                        to,
+                        request,
+                        mutation,
+                    });
                 }
-                AntiEntropyOutput::Merge { ask, record } => self.local.push_back((ask, record)),
+                AntiEntropyOutput::Merge { request, record } => {
+                    self.local_requests.push_back((request, record))
+                }
                 // Anti-entropy repeats these three outputs. Drop them until the removal of deleted
                 // keys is durable, so that a crash cannot resurrect those keys.
-                AntiEntropyOutput::CaughtUp { .. }
+                AntiEntropyOutput::Recovered { .. }
                 | AntiEntropyOutput::Settled(..)
-                | AntiEntropyOutput::Filled(_)
+                | AntiEntropyOutput::Backfilled(_)
                     if !self.are_removals_durable(shards) => {}
-                AntiEntropyOutput::CaughtUp { unverified_count } => {
+                AntiEntropyOutput::Recovered { unverified_count } => {
                     self.outputs.push_back(ReplicationOutput::CaughtUp { unverified_count });
                 }
                 AntiEntropyOutput::Settled(round, floor) => {
                     self.report_when_durable(now, shards, round, floor);
                 }
-                AntiEntropyOutput::Forget(token, version) => self.schedule_removal(token, version),
-                AntiEntropyOutput::Filled(filled) => {
-                    self.outputs.push_back(ReplicationOutput::Filled(filled));
+                AntiEntropyOutput::Purge(token, version) => self.schedule_removal(token, version),
+                AntiEntropyOutput::Backfilled(filled) => {
+                    self.outputs.push_back(ReplicationOutput::Backfilled(filled));
                 }
             }
         }
@@ -118,17 +129,17 @@ impl Replication {
     }
 
     /// Returns this core's anti-entropy counters since it started.
-    pub const fn comparison_stats(&self) -> Stats {
+    pub const fn anti_entropy_stats(&self) -> Stats {
         self.anti_entropy.stats()
     }
 
     /// Returns the anti-entropy progress with each peer.
-    pub fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
-        self.anti_entropy.compared(now)
+    pub fn anti_entropy_progress(&self, now: Instant) -> BTreeMap<NodeId, PeerProgress> {
+        self.anti_entropy.peer_progress(now)
     }
 
     /// Returns how many of the core's slot ranges are complete, and the total number of ranges.
-    pub fn complete_count(&self) -> (usize, usize) {
+    pub fn recovery_progress(&self) -> (usize, usize) {
         self.anti_entropy.complete_count()
     }
 }

@@ -14,37 +14,37 @@ impl Replication {
     /// Grants the lease that a peer requests. Returns false, and sends a rejection, if the request
     /// conflicts with existing leases.
     #[inline]
-    pub(super) fn admit(
+    pub(super) fn check_leases(
         &mut self,
         now: Now,
         from: NodeId,
         link: LinkId,
-        ask: PeerRequest,
+        request: PeerRequest,
         token: Token,
     ) -> bool {
         let Some(view) = self.coordinator.view() else { return true };
-        let Err(reason) = self.grants.admit(now.at, view, from, ask.kind, token) else {
+        let Err(reason) = self.grants.admit(now.at, view, from, request.kind, token) else {
             return true;
         };
-        let reply = Reply::new(ask.request, ReplyKind::Refused { epoch: view.epoch(), reason });
+        let reply = Reply::new(request.id, ReplyKind::Refused { epoch: view.epoch(), reason });
         self.outputs.push_back(ReplicationOutput::Response { link, reply, record: None });
         false
     }
 
     #[inline]
-    pub(super) fn context<'a>(
+    pub(super) fn replica_context<'a>(
         &self,
         now: Now,
         view: &'a View,
-        is_complete: &'a dyn Fn(Token) -> bool,
+        is_recovered: &'a dyn Fn(Token) -> bool,
     ) -> Context<'a> {
         let replica_state = self.replica_state();
         // Derived from the monotonic clock, so that it follows steps of the wall clock.
-        let started = match replica_state {
+        let started_at = match replica_state {
             ReplicaState::Serving => WallTime::EPOCH,
             _ => now.wall - now.at.saturating_since(self.started_at.unwrap_or(now.at)),
         };
-        Context { view, replica_state, is_complete, wall: now.wall, started }
+        Context { view, replica_state, is_recovered, wall: now.wall, started_at }
     }
 
     /// Passes a message to one of this core's replicas.
@@ -53,40 +53,49 @@ impl Replication {
         now: Now,
         shards: &mut Shards,
         source: Source,
-        ask: PeerRequest,
+        request: PeerRequest,
         token: Token,
         mutation: &Mutation<'_>,
     ) {
         // Any shard can serve a message without a key.
-        let any_token =
-            shards.ends().map(|(first, _)| first).filter(|_| ask.kind == PeerRequestKind::Clock);
+        let any_token = shards
+            .token_bounds()
+            .map(|(first, _)| first)
+            .filter(|_| request.kind == PeerRequestKind::Clock);
         let token = any_token.unwrap_or(token);
         if !shards.owns(token) {
             // The peer assumes a different shard count until it receives the new topology.
             return;
         }
         let Some(view) = self.coordinator.view().cloned() else { return };
-        let is_complete = |token| self.anti_entropy.is_complete(token);
-        let context = self.context(now, &view, &is_complete);
-        let shard = shards.of(token);
+        let is_recovered = |token| self.anti_entropy.is_complete(token);
+        let context = self.replica_context(now, &view, &is_recovered);
+        let shard = shards.by_token(token);
         let previous_bytes = shard.waiting_bytes();
-        shard.ask(self.coordinator.clock_mut(), &context, source, token, ask, mutation);
-        self.waiting.replace(previous_bytes, shard.waiting_bytes());
+        shard.handle_request(
+            self.coordinator.clock_mut(),
+            &context,
+            source,
+            token,
+            request,
+            mutation,
+        );
+        self.account.replace(previous_bytes, shard.waiting_bytes());
         while let Some(response) = shard.poll_reply() {
-            self.deliver(now, response);
+            self.deliver_reply(now, response);
         }
     }
 
     /// Passes a replica's reply to its coordinator.
-    pub(super) fn deliver(&mut self, now: Now, response: Response<Source>) {
+    pub(super) fn deliver_reply(&mut self, now: Now, response: Response<Source>) {
         let Response { source, token, mut reply, record } = response;
         reply.lease = self.grants.lease_for(now.at, token, reply.kind);
         match source {
             Source::Link(link) => {
-                self.traces.end(now.at, SpanPart::Served(reply.request, link), "answered");
+                self.traces.end(now.at, SpanPart::Served(reply.id, link), "answered");
                 self.outputs.push_back(ReplicationOutput::Response { link, reply, record });
             }
-            Source::Own => self.local_replies.push_back((reply, record)),
+            Source::Local => self.local_replies.push_back((reply, record)),
         }
     }
 }

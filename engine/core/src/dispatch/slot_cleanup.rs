@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Instant, Token, Version};
 use gridkv_storage::LogPosition;
 
@@ -22,19 +22,19 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 #[derive(Debug, Default)]
 pub(super) struct SlotCleanup {
     /// The token at which the scan for migrated slots resumes.
-    at: Option<Token>,
+    cursor: Option<Token>,
     /// The tokens of deleted keys, with the versions of their stale records.
     deleted: VecDeque<(Token, Version)>,
     /// The log positions after the last removal of such a record.
-    removed_at: Vec<LogPosition>,
+    removal_positions: Vec<LogPosition>,
     /// The time of the next attempt.
     retry_at: Instant,
 }
 
 impl SlotCleanup {
     /// Returns when to continue, if there is more to remove.
-    pub(super) fn due_at(&self) -> Option<Instant> {
-        let has_more = self.at.is_some() || !self.deleted.is_empty();
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        let has_more = self.cursor.is_some() || !self.deleted.is_empty();
         has_more.then_some(self.retry_at)
     }
 }
@@ -44,7 +44,8 @@ impl Replication {
     pub(super) fn start_slot_cleanup(&mut self, shards: &Shards) {
         // A node that is not a member keeps its data.
         let is_member = self.local_node().is_some();
-        self.slot_cleanup.at = shards.ends().map(|(first, _)| first).filter(|_| is_member);
+        self.slot_cleanup.cursor =
+            shards.token_bounds().map(|(first, _)| first).filter(|_| is_member);
     }
 
     /// Schedules the removal of a deleted key's record, unless a newer record replaces it first.
@@ -54,7 +55,7 @@ impl Replication {
 
     /// Returns true if the removal of all deleted keys is durable.
     pub(super) fn are_removals_durable(&self, shards: &Shards) -> bool {
-        let mut logs = shards.iter().zip(&self.slot_cleanup.removed_at);
+        let mut logs = shards.iter().zip(&self.slot_cleanup.removal_positions);
         self.slot_cleanup.deleted.is_empty()
             && logs.all(|(shard, position)| shard.is_durable(*position))
     }
@@ -62,45 +63,48 @@ impl Replication {
     /// Removes a bounded number of the pending records.
     pub(super) fn advance_cleanup(&mut self, now: Instant, shards: &mut Shards) {
         let cleanup = &mut self.slot_cleanup;
-        if cleanup.due_at().is_none_or(|at| at > now) {
+        if cleanup.next_deadline().is_none_or(|at| at > now) {
             return;
         }
         let count = cleanup.deleted.len().min(ENTRIES_PER_TICK);
         for (token, version) in cleanup.deleted.drain(..count).collect::<Vec<_>>() {
-            let shard = shards.of(token);
+            let shard = shards.by_token(token);
             let mut stored = Vec::new();
-            let range = Stretch { first: token, last: token };
-            shard.walk_versions(range, 1, &mut |_, version| stored.push(version));
+            let range = TokenRange { first: token, last: token };
+            shard.scan_versions(range, 1, &mut |_, version| stored.push(version));
             // Keep a write that arrived in the meantime. There is one record, so a budget of one is
             // enough.
-            if stored == [version] && shard.forget(token, token, 1).is_some() {
+            if stored == [version] && shard.purge_range(token, token, 1).is_some() {
                 cleanup.deleted.push_back((token, version));
                 cleanup.retry_at = now + RETRY_DELAY;
             }
         }
         if count > 0 {
-            cleanup.removed_at = shards.iter_mut().map(|shard| shard.request_commit()).collect();
+            cleanup.removal_positions =
+                shards.iter_mut().map(|shard| shard.request_commit()).collect();
         }
         self.remove_migrated_slots(now, shards);
     }
 
     /// Continues the scan that removes the slots of which this node is no longer a replica.
     fn remove_migrated_slots(&mut self, now: Instant, shards: &mut Shards) {
-        let Some(at) = self.slot_cleanup.at else { return };
+        let Some(cursor) = self.slot_cleanup.cursor else { return };
         let Some(state) = self.state.as_ref() else { return };
-        let Some((own, (_, end))) = state.own.zip(shards.ends()) else { return };
-        let mut next = Some(at);
+        let Some((local, (_, end))) = state.local.zip(shards.token_bounds()) else { return };
+        let mut next = Some(cursor);
         // Most ranges are empty by now.
         let mut ranges_left = RANGES_PER_TICK;
         while let Some(first) = next.filter(|first| *first <= end && ranges_left > 0) {
             let last = state.placement.run_end(first).min(end);
             next = last.next();
-            if !state.placement.set(first).nodes().contains(&own) {
+            if !state.placement.replica_set(first).nodes().contains(&local) {
                 ranges_left -= 1;
                 // A range also ends at a shard boundary.
-                let last = last.min(shards.of(first).range().last());
+                let last = last.min(shards.by_token(first).range().last());
                 next = last.next();
-                if let Some(resume_at) = shards.of(first).forget(first, last, ENTRIES_PER_TICK) {
+                if let Some(resume_at) =
+                    shards.by_token(first).purge_range(first, last, ENTRIES_PER_TICK)
+                {
                     if resume_at == first {
                         self.slot_cleanup.retry_at = now + RETRY_DELAY;
                     }
@@ -109,7 +113,7 @@ impl Replication {
                 }
             }
         }
-        assert!(next.is_none_or(|next| next >= at), "the slot scan never moves backwards");
-        self.slot_cleanup.at = next.filter(|next| *next <= end);
+        assert!(next.is_none_or(|next| next >= cursor), "the slot scan never moves backwards");
+        self.slot_cleanup.cursor = next.filter(|next| *next <= end);
     }
 }

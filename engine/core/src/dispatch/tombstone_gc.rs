@@ -1,7 +1,7 @@
 //! Tombstone garbage collection. Removes tombstones once all members agree that no older write can
 //! still arrive. See [`gridkv_cluster::topology::collection`].
 
-use gridkv_cluster::topology::collection::{Collection, Settled};
+use gridkv_cluster::topology::collection::{GcReport, GcState};
 use gridkv_cluster::{Now, Timestamp, Token, Version};
 use gridkv_storage::LogPosition;
 
@@ -15,45 +15,45 @@ const ENTRIES_PER_TICK: usize = 512;
 #[derive(Debug, Default)]
 pub(super) struct TombstoneGc {
     /// The next token to examine, or `None` if the scan is complete.
-    at: Option<Token>,
+    cursor: Option<Token>,
     /// Tombstones up to this version are removed.
-    through: Version,
+    horizon: Version,
     /// The round in which the last scan started.
     round: u64,
     /// A report to send once the logs are durable up to these positions. The repairs made by
     /// anti-entropy must survive a crash.
-    pending_report: Option<(Settled, Vec<LogPosition>)>,
+    pending_report: Option<(GcReport, Vec<LogPosition>)>,
 }
 
 impl Replication {
     /// Starts a tombstone scan once per round. Even if the version has not increased, older records
     /// may have expired since the last scan.
-    pub(super) fn start_tombstone_gc(&mut self, shards: &Shards, collection: &Collection) {
+    pub(super) fn start_tombstone_gc(&mut self, shards: &Shards, agreed: &GcState) {
         let gc = &mut self.tombstone_gc;
-        let has_advanced = collection.collected() > gc.through;
-        let is_due = collection.round != gc.round && gc.at.is_none() && gc.through > Version::ZERO;
+        let has_advanced = agreed.horizon() > gc.horizon;
+        let is_due = agreed.round != gc.round && gc.cursor.is_none() && gc.horizon > Version::ZERO;
         if has_advanced || is_due {
-            gc.through = collection.collected();
-            gc.round = collection.round;
-            gc.at = shards.ends().map(|(first, _)| first);
+            gc.horizon = agreed.horizon();
+            gc.round = agreed.round;
+            gc.cursor = shards.token_bounds().map(|(first, _)| first);
         }
     }
 
     /// Removes a bounded number of tombstones, and sends the pending report once it is durable.
     pub(super) fn advance_tombstone_gc(&mut self, shards: &mut Shards) {
         let gc = &mut self.tombstone_gc;
-        if let Some(cursor) = gc.at {
-            let shard = shards.of(cursor);
-            let next = shard.forget_dead(cursor, gc.through, ENTRIES_PER_TICK);
+        if let Some(cursor) = gc.cursor {
+            let shard = shards.by_token(cursor);
+            let next = shard.purge_tombstones(cursor, gc.horizon, ENTRIES_PER_TICK);
             assert!(next.is_none_or(|next| next > cursor), "the tombstone scan advances");
             let next_shard = shard.range().last().next();
-            let end = shards.ends().map(|(_, end)| end);
-            gc.at = next.or_else(|| next_shard.filter(|first| Some(*first) <= end));
+            let end = shards.token_bounds().map(|(_, end)| end);
+            gc.cursor = next.or_else(|| next_shard.filter(|first| Some(*first) <= end));
         }
         let Some((report, positions)) = &gc.pending_report else { return };
         assert_eq!(positions.len(), shards.iter().count(), "each shard has its log");
         if shards.iter().zip(positions).all(|(shard, position)| shard.is_durable(*position)) {
-            self.outputs.push_back(ReplicationOutput::Settled(*report));
+            self.outputs.push_back(ReplicationOutput::GcReport(*report));
             gc.pending_report = None;
         }
     }
@@ -71,11 +71,11 @@ impl Replication {
         if is_new && self.coordinator.clock_error(now).is_none() {
             let positions = shards.iter_mut().map(|shard| shard.request_commit()).collect();
             let latest = self.coordinator.clock_mut().latest();
-            self.tombstone_gc.pending_report = Some((Settled { round, floor, latest }, positions));
+            self.tombstone_gc.pending_report = Some((GcReport { round, floor, latest }, positions));
         }
     }
 
-    pub(super) const fn is_collecting(&self) -> bool {
-        self.tombstone_gc.at.is_some()
+    pub(super) const fn is_gc_running(&self) -> bool {
+        self.tombstone_gc.cursor.is_some()
     }
 }

@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use gridkv_cluster::quorum::{OpId, op_of};
+use gridkv_cluster::quorum::{OpId, split_request_id};
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, RequestId};
 use gridkv_cluster::{Instant, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
@@ -58,44 +58,44 @@ pub struct Span {
     /// The key of the operation, truncated to 128 bytes.
     pub key: Vec<u8>,
     /// The start time on this node's monotonic clock.
-    pub began: Instant,
+    pub started_at: Instant,
     /// The elapsed time, with the resolution of an event loop iteration.
-    pub took: Duration,
+    pub duration: Duration,
     /// The outcome, as one word.
-    pub end: &'static str,
+    pub outcome: &'static str,
 }
 
 struct OpenSpan {
     operation: OpId,
     name: &'static str,
     key: Vec<u8>,
-    began: Instant,
+    started_at: Instant,
 }
 
 /// The traced operations of one core.
 #[derive(Default)]
-pub(super) struct Traces {
+pub(super) struct Tracer {
     /// One in this many keys is traced. 0 disables tracing.
     one_in: u64,
     open: BTreeMap<SpanPart, OpenSpan>,
     completed: VecDeque<Span>,
 }
 
-impl Traces {
+impl Tracer {
     pub(super) fn set_sample(&mut self, one_in: u64) {
         self.one_in = one_in;
         self.open.clear();
     }
 
     #[inline]
-    fn is_traced(&self, key: &[u8]) -> bool {
+    fn is_sampled(&self, key: &[u8]) -> bool {
         self.one_in > 0 && xxh3_64(key).is_multiple_of(self.one_in)
     }
 
     /// Starts a span if its key is sampled.
     #[inline]
     pub(super) fn begin(&mut self, now: Instant, part: SpanPart, name: &'static str, key: &[u8]) {
-        if self.is_traced(key) {
+        if self.is_sampled(key) {
             self.open(now, part, name, key);
         }
     }
@@ -103,7 +103,7 @@ impl Traces {
     #[cold]
     fn open(&mut self, now: Instant, part: SpanPart, name: &'static str, key: &[u8]) {
         if self.open.len() >= OPEN_COUNT_MAX {
-            self.open.retain(|_, open| open.began + SPAN_TIMEOUT > now);
+            self.open.retain(|_, open| open.started_at + SPAN_TIMEOUT > now);
         }
         if self.open.len() >= OPEN_COUNT_MAX {
             return;
@@ -111,20 +111,28 @@ impl Traces {
         let key = key[..key.len().min(KEY_BYTES_MAX)].to_vec();
         let operation = match part {
             SpanPart::Operation(op) => op,
-            SpanPart::ReplicaRequest(request, _) | SpanPart::Served(request, _) => op_of(request).0,
+            SpanPart::ReplicaRequest(request_id, _) | SpanPart::Served(request_id, _) => {
+                split_request_id(request_id).0
+            }
             SpanPart::Forwarded(command, _) => OpId(command),
         };
-        self.open.insert(part, OpenSpan { operation, name, key, began: now });
+        self.open.insert(part, OpenSpan { operation, name, key, started_at: now });
     }
 
     /// Starts one span per recipient of a replica request.
-    pub(super) fn ask(&mut self, now: Instant, to: &[NodeId], ask: PeerRequest, key: &[u8]) {
-        let Some(name) = name_of(ask.kind).filter(|_| self.is_traced(key)) else { return };
-        if matches!(ask.kind, PeerRequestKind::Prepare | PeerRequestKind::Accept) {
-            self.join_round(op_of(ask.request).0, key);
+    pub(super) fn begin_requests(
+        &mut self,
+        now: Instant,
+        to: &[NodeId],
+        request: PeerRequest,
+        key: &[u8],
+    ) {
+        let Some(name) = span_name(request.kind).filter(|_| self.is_sampled(key)) else { return };
+        if matches!(request.kind, PeerRequestKind::Prepare | PeerRequestKind::Accept) {
+            self.join_round(split_request_id(request.id).0, key);
         }
         for node in to {
-            self.open(now, SpanPart::ReplicaRequest(ask.request, *node), name, key);
+            self.open(now, SpanPart::ReplicaRequest(request.id, *node), name, key);
         }
     }
 
@@ -139,20 +147,34 @@ impl Traces {
     }
 
     /// Starts the span of a peer's request to a local replica.
-    pub(super) fn serve(&mut self, now: Instant, link: LinkId, ask: PeerRequest, key: &[u8]) {
-        if let Some(name) = name_of(ask.kind) {
-            self.begin(now, SpanPart::Served(ask.request, link), name, key);
+    pub(super) fn begin_serving(
+        &mut self,
+        now: Instant,
+        link: LinkId,
+        request: PeerRequest,
+        key: &[u8],
+    ) {
+        if let Some(name) = span_name(request.kind) {
+            self.begin(now, SpanPart::Served(request.id, link), name, key);
         }
     }
 
     /// Ends a span if it is open.
     #[inline]
-    pub(super) fn end(&mut self, now: Instant, part: SpanPart, end: &'static str) {
+    pub(super) fn end(&mut self, now: Instant, part: SpanPart, outcome: &'static str) {
         if !self.open.is_empty()
-            && let Some(OpenSpan { operation, name, key, began }) = self.open.remove(&part)
+            && let Some(OpenSpan { operation, name, key, started_at }) = self.open.remove(&part)
         {
-            let took = now.saturating_since(began);
-            self.completed.push_back(Span { part, operation, name, key, began, took, end });
+            let duration = now.saturating_since(started_at);
+            self.completed.push_back(Span {
+                part,
+                operation,
+                name,
+                key,
+                started_at,
+                duration,
+                outcome,
+            });
         }
     }
 
@@ -163,7 +185,7 @@ impl Traces {
 }
 
 /// Returns the name of a message kind, or `None` if it is not part of a client operation.
-const fn name_of(kind: PeerRequestKind) -> Option<&'static str> {
+const fn span_name(kind: PeerRequestKind) -> Option<&'static str> {
     match kind.base_kind() {
         PeerRequestKind::Write => Some("write"),
         PeerRequestKind::Read => Some("read"),
@@ -177,8 +199,8 @@ const fn name_of(kind: PeerRequestKind) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    const fn ask(request: RequestId, kind: PeerRequestKind) -> PeerRequest {
-        PeerRequest { request, epoch: 1, kind }
+    const fn request(request_id: RequestId, kind: PeerRequestKind) -> PeerRequest {
+        PeerRequest { id: request_id, epoch: 1, kind }
     }
 
     fn at(millis: u64) -> Instant {
@@ -187,28 +209,33 @@ mod tests {
 
     #[test]
     fn reply_after_the_outcome_is_still_timed() {
-        let mut traces = Traces::default();
+        let mut traces = Tracer::default();
         traces.set_sample(1);
         traces.begin(at(0), SpanPart::Operation(OpId(7)), "set", b"k");
-        traces.ask(at(0), &[NodeId(1), NodeId(2)], ask(7 << 8, PeerRequestKind::Write), b"k");
+        traces.begin_requests(
+            at(0),
+            &[NodeId(1), NodeId(2)],
+            request(7 << 8, PeerRequestKind::Write),
+            b"k",
+        );
         traces.end(at(1), SpanPart::ReplicaRequest(7 << 8, NodeId(1)), "answered");
         traces.end(at(1), SpanPart::Operation(OpId(7)), "done");
         traces.end(at(90), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), "answered");
         traces.end(at(91), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), "answered");
         let spans: Vec<Span> = std::iter::from_fn(|| traces.poll()).collect();
-        let times: Vec<u128> = spans.iter().map(|span| span.took.as_millis()).collect();
+        let times: Vec<u128> = spans.iter().map(|span| span.duration.as_millis()).collect();
         assert_eq!(times, [1, 1, 90]);
         assert!(spans.iter().all(|span| span.operation == OpId(7)));
     }
 
     #[test]
     fn read_modify_writes_take_their_round_id() {
-        let mut traces = Traces::default();
+        let mut traces = Tracer::default();
         traces.set_sample(1);
         for (op, key) in [(1, b"a"), (2, b"a"), (3, b"b")] {
             traces.begin(at(0), SpanPart::Operation(OpId(op)), "incr", key);
         }
-        traces.ask(at(0), &[], ask(9 << 8, PeerRequestKind::Prepare), b"a");
+        traces.begin_requests(at(0), &[], request(9 << 8, PeerRequestKind::Prepare), b"a");
         (1..4).for_each(|op| traces.end(at(1), SpanPart::Operation(OpId(op)), "done"));
         let numbers: Vec<u64> = std::iter::from_fn(|| Some(traces.poll()?.operation.0)).collect();
         assert_eq!(numbers, [9, 9, 3]);
@@ -217,7 +244,7 @@ mod tests {
     #[test]
     fn sampling_is_deterministic_and_bounded() {
         let sampled = |one_in: u64| {
-            let mut traces = Traces::default();
+            let mut traces = Tracer::default();
             traces.set_sample(one_in);
             for number in 0..10_000_u64 {
                 let key = number.to_le_bytes();

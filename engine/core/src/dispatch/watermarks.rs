@@ -10,7 +10,7 @@
 //! A watermark is sent [`SEND_INTERVAL`] after a write and covers only what was durable by then. A
 //! store that opens below its watermark has therefore lost data. It then counts as a new store and
 //! fetches the missing records: see [`gridkv_cluster::anti_entropy`]. Until all reachable peers
-//! have replied, but for no longer than the `timeout` given to [`Watermarks::begin`], the core's
+//! have replied, but for no longer than the `timeout` given to [`Watermarks::on_state`], the core's
 //! replicas accept writes but count for no read and no vote.
 //!
 //! Two losses go undetected: that of the last second before a stop, and one that no running peer
@@ -26,7 +26,7 @@ use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKi
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Version, mutation};
 use gridkv_storage::LogPosition;
 
-use super::{Replication, ReplicationOutput, place};
+use super::{Replication, ReplicationOutput, peer_shard};
 use crate::reply_to::LinkId;
 use crate::shard::Shard;
 use crate::shards::Shards;
@@ -49,7 +49,7 @@ struct StoreWatermark {
 struct LocalWatermarks {
     shard: u16,
     /// The durable version when the peers were first queried.
-    opened: Version,
+    at_startup: Version,
     /// The current durable version, initially equal to `at_startup`.
     durable: Version,
     /// The version that is durable once the log is durable up to `position`.
@@ -61,18 +61,25 @@ struct LocalWatermarks {
 
 impl LocalWatermarks {
     const fn new(shard: u16, durable: Version, position: LogPosition) -> Self {
-        Self { shard, opened: durable, durable, pending: durable, position, sent: Version::ZERO }
+        Self {
+            shard,
+            at_startup: durable,
+            durable,
+            pending: durable,
+            position,
+            sent: Version::ZERO,
+        }
     }
 }
 
 /// The state of the check that the stores contain all acknowledged writes.
 #[derive(Debug, Default)]
-enum Check {
+enum RollbackCheck {
     /// Not started, because this core does not know its peers yet.
     #[default]
-    Due,
+    NotStarted,
     /// In progress. `awaited` holds the (peer, shard) pairs that have not replied.
-    Querying { open: BTreeSet<(NodeId, u16)>, query_at: Instant, until: Instant },
+    Querying { awaited: BTreeSet<(NodeId, u16)>, query_at: Instant, deadline: Instant },
     /// The stores have lost data. The membership protocol is notified repeatedly until the cluster
     /// state reflects it.
     Failed { send_at: Instant },
@@ -86,10 +93,10 @@ enum Check {
 /// The watermarks of this core's shards, and those received from peers.
 #[derive(Debug, Default)]
 pub(super) struct Watermarks {
-    own: Vec<LocalWatermarks>,
+    local: Vec<LocalWatermarks>,
     /// The ID of this node's store in the topology. Every watermark includes it.
     store: Option<u64>,
-    check: Check,
+    check: RollbackCheck,
     /// By node and shard: the store ID and its latest durable version.
     peers: BTreeMap<(NodeId, u16), (u64, Version)>,
     /// The peers to which the watermarks are sent.
@@ -98,10 +105,10 @@ pub(super) struct Watermarks {
 }
 
 impl Watermarks {
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         let check = match &self.check {
-            Check::Querying { query_at, until, .. } => Some(*query_at.min(until)),
-            Check::Failed { send_at } => Some(*send_at),
+            RollbackCheck::Querying { query_at, deadline, .. } => Some(*query_at.min(deadline)),
+            RollbackCheck::Failed { send_at } => Some(*send_at),
             _ => None,
         };
         let send_at = self.send_at.filter(|_| !self.is_checking());
@@ -111,90 +118,100 @@ impl Watermarks {
     /// Returns true while the check is in progress. Meanwhile the replicas accept writes but count
     /// for no read and no vote.
     const fn is_checking(&self) -> bool {
-        matches!(self.check, Check::Querying { .. })
+        matches!(self.check, RollbackCheck::Querying { .. })
     }
 
     /// Returns the state of the local replicas, given the node's state and the result of the check.
     pub(super) const fn effective_state(&self, replica_state: ReplicaState) -> ReplicaState {
         match (&self.check, replica_state) {
-            (Check::Failed { .. }, ReplicaState::Serving) => ReplicaState::Empty,
-            (Check::Querying { .. }, ReplicaState::Serving) => ReplicaState::Verifying,
+            (RollbackCheck::Failed { .. }, ReplicaState::Serving) => ReplicaState::Empty,
+            (RollbackCheck::Querying { .. }, ReplicaState::Serving) => ReplicaState::Verifying,
             _ => replica_state,
         }
     }
 
     /// Sets the store's ID in the topology. A change means that another core has detected data
     /// loss, so the watermarks that peers hold for the old store no longer apply.
-    fn on_store(&mut self, store: Option<u64>) {
+    fn set_store(&mut self, store: Option<u64>) {
         let previous = std::mem::replace(&mut self.store, store);
         if previous.is_some() && previous != store {
-            self.check = Check::Unnecessary;
+            self.check = RollbackCheck::Unnecessary;
         }
     }
 
     /// Handles a change of the cluster state. Peers are queried for at most `timeout`.
-    pub(super) fn begin(
+    pub(super) fn on_state(
         &mut self,
         now: Now,
         shards: &Shards,
         state: &ClusterState,
         timeout: Duration,
     ) {
-        if self.own.is_empty() {
+        if self.local.is_empty() {
             let logged = shards.iter().filter(|shard| shard.has_log());
             let new =
-                |it: &Shard| LocalWatermarks::new(it.index(), it.resume_after(), it.appended());
-            self.own = logged.map(new).collect();
+                |it: &Shard| LocalWatermarks::new(it.index(), it.highest_version(), it.appended());
+            self.local = logged.map(new).collect();
         }
-        self.on_store(local_store(state));
-        let alive_peers = state.alive.iter().copied().filter(|node| state.own != Some(*node));
+        self.set_store(local_store(state));
+        let alive_peers = state.alive.iter().copied().filter(|node| state.local != Some(*node));
         let alive_peers: BTreeSet<NodeId> = alive_peers.collect();
         if !alive_peers.is_subset(&self.recipients) {
             // Peers that have restarted need the watermarks again.
-            self.own.iter_mut().for_each(|own| own.sent = Version::ZERO);
+            self.local.iter_mut().for_each(|local| local.sent = Version::ZERO);
             self.send_at = self.send_at.or(Some(now.at + SEND_INTERVAL));
         }
         let is_serving = state.replica_state == ReplicaState::Serving;
         match &mut self.check {
-            _ if state.own.is_none() => {}
-            Check::Due if is_serving && shards.iter().any(Shard::has_lost_records) => {
-                self.check = Check::Failed { send_at: now.at };
+            _ if state.local.is_none() => {}
+            RollbackCheck::NotStarted
+                if is_serving && shards.iter().any(Shard::has_lost_records) =>
+            {
+                self.check = RollbackCheck::Failed { send_at: now.at };
             }
-            Check::Due if is_serving => {
+            RollbackCheck::NotStarted if is_serving => {
                 // Watermarks may already have been sent for writes since the store was opened.
-                self.own.iter_mut().for_each(|own| own.opened = own.durable);
+                self.local.iter_mut().for_each(|local| local.at_startup = local.durable);
                 // Check empty stores as well, because one may have been rolled back to a time when
                 // it was empty.
                 let peers = |shard: u16| alive_peers.iter().map(move |node| (*node, shard));
-                let open = self.own.iter().flat_map(|own| peers(own.shard)).collect();
-                self.check = Check::Querying { open, query_at: now.at, until: now.at + timeout };
+                let awaited = self.local.iter().flat_map(|local| peers(local.shard)).collect();
+                self.check = RollbackCheck::Querying {
+                    awaited,
+                    query_at: now.at,
+                    deadline: now.at + timeout,
+                };
             }
-            Check::Querying { open, .. } => open.retain(|(node, _)| alive_peers.contains(node)),
-            Check::Due | Check::Failed { .. }
+            RollbackCheck::Querying { awaited, .. } => {
+                awaited.retain(|(node, _)| alive_peers.contains(node))
+            }
+            RollbackCheck::NotStarted | RollbackCheck::Failed { .. }
                 if is_serving || state.replica_state == ReplicaState::Frozen => {}
-            Check::Due | Check::Failed { .. } => self.check = Check::Unnecessary,
-            Check::Passed | Check::Unnecessary => {}
+            RollbackCheck::NotStarted | RollbackCheck::Failed { .. } => {
+                self.check = RollbackCheck::Unnecessary
+            }
+            RollbackCheck::Passed | RollbackCheck::Unnecessary => {}
         }
         self.recipients = alive_peers;
         self.peers.retain(|(node, _), _| state.topology.by_node(*node).is_some());
     }
 
     /// Handles a peer's reply with the watermark that it holds for one of this core's shards.
-    pub(super) fn on_stored_watermark(&mut self, from: NodeId, request: u64, mark: Version) {
-        let Some(own) = self.own.iter().find(|own| request == request_id_of(own.shard)) else {
+    pub(super) fn on_stored_watermark(&mut self, from: NodeId, id: u64, mark: Version) {
+        let Some(local) = self.local.iter().find(|local| id == request_id(local.shard)) else {
             return;
         };
         let has_lost_data = match &mut self.check {
-            Check::Querying { open, .. } => {
-                open.remove(&(from, own.shard));
-                mark > own.opened
+            RollbackCheck::Querying { awaited, .. } => {
+                awaited.remove(&(from, local.shard));
+                mark > local.at_startup
             }
             // A late reply may carry a watermark that was sent after the check.
-            Check::Passed => mark > own.durable,
+            RollbackCheck::Passed => mark > local.durable,
             _ => false,
         };
         if has_lost_data {
-            self.check = Check::Failed { send_at: Instant::ZERO };
+            self.check = RollbackCheck::Failed { send_at: Instant::ZERO };
         }
     }
 }
@@ -207,21 +224,26 @@ impl Replication {
         let Some(store) = local_store(state) else {
             // A node that is not a member has acknowledged nothing.
             watermarks.send_at = None;
-            watermarks.check = Check::Unnecessary;
+            watermarks.check = RollbackCheck::Unnecessary;
             return;
         };
-        if let Check::Querying { open, query_at, until } = &mut watermarks.check {
-            if open.is_empty() || *until <= now.at {
-                watermarks.check = Check::Passed;
+        if let RollbackCheck::Querying { awaited, query_at, deadline } = &mut watermarks.check {
+            if awaited.is_empty() || *deadline <= now.at {
+                watermarks.check = RollbackCheck::Passed;
             } else if *query_at <= now.at {
                 *query_at = now.at + QUERY_INTERVAL;
-                for (node, shard) in open.iter() {
-                    let header = StoreWatermark { shard: *shard, store, version: Version::ZERO };
-                    self.outputs.extend(ask(state, *node, PeerRequestKind::ReadWatermark, header));
+                for (node, shard) in awaited.iter() {
+                    let watermark = StoreWatermark { shard: *shard, store, version: Version::ZERO };
+                    self.outputs.extend(peer_request(
+                        state,
+                        *node,
+                        PeerRequestKind::ReadWatermark,
+                        watermark,
+                    ));
                 }
             }
         }
-        if let Check::Failed { send_at } = &mut watermarks.check
+        if let RollbackCheck::Failed { send_at } = &mut watermarks.check
             && *send_at <= now.at
         {
             *send_at = now.at + SEND_INTERVAL;
@@ -229,8 +251,8 @@ impl Replication {
         }
         let logs = || shards.iter().filter(|shard| shard.has_log());
         let has_new_writes =
-            |(own, shard): (&LocalWatermarks, &Shard)| shard.appended() > own.position;
-        if watermarks.send_at.is_none() && watermarks.own.iter().zip(logs()).any(has_new_writes) {
+            |(local, shard): (&LocalWatermarks, &Shard)| shard.appended() > local.position;
+        if watermarks.send_at.is_none() && watermarks.local.iter().zip(logs()).any(has_new_writes) {
             watermarks.send_at = Some(now.at + SEND_INTERVAL);
         }
         // Send no new watermark while peers are still being queried for the old one.
@@ -241,29 +263,35 @@ impl Replication {
         if watermarks.recipients.is_empty() {
             return;
         }
-        for (own, shard) in watermarks.own.iter_mut().zip(logs()) {
-            assert_eq!(own.shard, shard.index());
-            if shard.is_durable(own.position) {
-                own.durable = own.pending;
-                own.position = shard.appended();
-                own.pending = shard.resume_after();
+        for (local, shard) in watermarks.local.iter_mut().zip(logs()) {
+            assert_eq!(local.shard, shard.index());
+            if shard.is_durable(local.position) {
+                local.durable = local.pending;
+                local.position = shard.appended();
+                local.pending = shard.highest_version();
             }
-            if own.pending > own.durable {
+            if local.pending > local.durable {
                 watermarks.send_at = Some(now.at + SEND_INTERVAL);
             }
-            if own.durable > own.sent {
-                own.sent = own.durable;
-                tracing::debug!(own.shard = own.shard, "sending the durable watermark to peers");
+            if local.durable > local.sent {
+                local.sent = local.durable;
+                tracing::debug!(own.shard = local.shard, "sending the durable watermark to peers");
                 for node in &watermarks.recipients {
-                    let header = StoreWatermark { shard: own.shard, store, version: own.durable };
-                    self.outputs.extend(ask(state, *node, PeerRequestKind::Mark, header));
+                    let watermark =
+                        StoreWatermark { shard: local.shard, store, version: local.durable };
+                    self.outputs.extend(peer_request(
+                        state,
+                        *node,
+                        PeerRequestKind::StoreWatermark,
+                        watermark,
+                    ));
                 }
             }
         }
     }
 
     /// Returns the latest watermark that a peer has sent for each of its shards.
-    pub fn marks_of(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
+    pub fn peer_watermarks(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
         let of_peer = self.watermarks.peers.iter().filter(move |((node, _), _)| *node == peer);
         of_peer.map(|((_, shard), (_, version))| (*shard, *version))
     }
@@ -273,48 +301,48 @@ impl Replication {
         &mut self,
         from: NodeId,
         link: LinkId,
-        ask: PeerRequest,
+        request: PeerRequest,
         mutation: &Mutation<'_>,
     ) {
         let Some((shard, store)) = decode_watermark(mutation) else { return };
         let stored =
             self.watermarks.peers.get(&(from, shard)).filter(|(stored, _)| *stored == store);
         let stored = stored.map_or(Version::ZERO, |(_, version)| *version);
-        if ask.kind == PeerRequestKind::Mark {
+        if request.kind == PeerRequestKind::StoreWatermark {
             let latest = stored.max(mutation.version);
             self.watermarks.peers.insert((from, shard), (store, latest));
             return;
         }
         let kind = ReplyKind::StoredWatermark { mark: stored.into() };
-        let reply = Reply::new(ask.request, kind);
+        let reply = Reply::new(request.id, kind);
         self.outputs.push_back(ReplicationOutput::Response { link, reply, record: None });
     }
 }
 
 /// Returns the ID of this node's store in the topology, if the node is a member.
 fn local_store(state: &ClusterState) -> Option<u64> {
-    Some(state.topology.by_node(state.own?)?.store)
+    Some(state.topology.by_node(state.local?)?.store)
 }
 
 /// Builds the message that sends a shard's watermark to a peer or queries it. The key holds the
 /// shard index and the value holds the store ID, both little-endian.
-fn ask(
+fn peer_request(
     state: &ClusterState,
     node: NodeId,
     kind: PeerRequestKind,
     StoreWatermark { shard, store, version }: StoreWatermark,
 ) -> Option<ReplicationOutput> {
-    let own = state.topology.by_node(state.own?)?;
-    let to = place(state, node, ShardRange::new(shard, own.shard_count).first())?;
+    let local = state.topology.by_node(state.local?)?;
+    let to = peer_shard(state, node, ShardRange::new(shard, local.shard_count).first())?;
     let (key, value) = (shard.to_le_bytes(), store.to_le_bytes());
     let mutation = Mutation::new(&key, Some(&value), version);
-    let ask = PeerRequest { request: request_id_of(shard), epoch: state.topology.epoch, kind };
+    let request = PeerRequest { id: request_id(shard), epoch: state.topology.epoch, kind };
     let mutation: Archive = Rc::new(mutation::encode(&mutation));
-    Some(ReplicationOutput::PeerRequest { to, ask, mutation })
+    Some(ReplicationOutput::PeerRequest { to, request, mutation })
 }
 
 /// Avoids ID 0, which asks for no reply.
-fn request_id_of(shard: u16) -> u64 {
+fn request_id(shard: u16) -> u64 {
     u64::from(shard) + 1
 }
 
@@ -339,10 +367,11 @@ mod tests {
     /// Returns the state of a one-shard core that has queried a peer for its watermark.
     fn querying() -> Watermarks {
         let mut watermarks = Watermarks::default();
-        watermarks.own.push(LocalWatermarks::new(0, version(5), LogPosition(0)));
-        watermarks.on_store(Some(1));
-        let (query_at, until) = (Instant::ZERO, Instant::ZERO + Duration::from_secs(1));
-        watermarks.check = Check::Querying { open: BTreeSet::from([(PEER, 0)]), query_at, until };
+        watermarks.local.push(LocalWatermarks::new(0, version(5), LogPosition(0)));
+        watermarks.set_store(Some(1));
+        let (query_at, deadline) = (Instant::ZERO, Instant::ZERO + Duration::from_secs(1));
+        watermarks.check =
+            RollbackCheck::Querying { awaited: BTreeSet::from([(PEER, 0)]), query_at, deadline };
         watermarks
     }
 
@@ -351,9 +380,13 @@ mod tests {
     fn store_below_its_watermark_is_suspect() {
         for (mark, is_failed) in [(5, false), (6, true)] {
             let mut watermarks = querying();
-            watermarks.on_store(Some(1));
-            watermarks.on_stored_watermark(PEER, request_id_of(0), version(mark));
-            assert_eq!(matches!(watermarks.check, Check::Failed { .. }), is_failed, "{mark}");
+            watermarks.set_store(Some(1));
+            watermarks.on_stored_watermark(PEER, request_id(0), version(mark));
+            assert_eq!(
+                matches!(watermarks.check, RollbackCheck::Failed { .. }),
+                is_failed,
+                "{mark}"
+            );
         }
     }
 
@@ -361,8 +394,8 @@ mod tests {
     #[test]
     fn predecessors_watermark_spares_a_new_store() {
         let mut watermarks = querying();
-        watermarks.on_store(Some(2));
-        watermarks.on_stored_watermark(PEER, request_id_of(0), version(6));
-        assert!(matches!(watermarks.check, Check::Unnecessary), "{:?}", watermarks.check);
+        watermarks.set_store(Some(2));
+        watermarks.on_stored_watermark(PEER, request_id(0), version(6));
+        assert!(matches!(watermarks.check, RollbackCheck::Unnecessary), "{:?}", watermarks.check);
     }
 }

@@ -16,15 +16,15 @@ use smallvec::SmallVec;
 
 use super::Core;
 use crate::commands::failure::Failure;
-use crate::disk_queue::{QueueId, Waiting};
+use crate::disk_queue::{QueueId, Work};
 use crate::error::Error;
 use crate::job::Access;
-use crate::locks::{BranchId, Gated, Locks};
+use crate::locks::{BranchId, Locks, Waiter};
 use crate::shard::overlay::SMALL_TRANSACTION_BYTES;
 use crate::shards::Shards;
 use crate::transaction::commit::Commit;
 use crate::transaction::execution::{
-    BranchAddress, Execution, Participants, Report, TransactionId, TransactionStep, Vote,
+    BranchAddress, CoreIds, Execution, Report, TransactionId, TxnMessage, Vote,
 };
 use crate::wait::{DurablePoints, Wait, Waits};
 
@@ -53,7 +53,7 @@ enum BranchState {
 /// The part of a transaction on this core.
 struct Branch {
     transaction: TransactionId,
-    participants: Participants,
+    participants: CoreIds,
     state: BranchState,
     access: Access,
     tokens: SmallVec<[Token; 8]>,
@@ -75,11 +75,11 @@ struct Branch {
 /// The transaction branches of one core.
 #[derive(Default)]
 pub(super) struct Branches {
-    all: BTreeMap<BranchId, Box<Branch>>,
+    by_id: BTreeMap<BranchId, Box<Branch>>,
     last_id: BranchId,
     runnable: VecDeque<BranchId>,
     /// The bytes of values held by each large transaction. They count until its branch unlocks.
-    large: BTreeMap<BranchId, usize>,
+    large_bytes: BTreeMap<BranchId, usize>,
 }
 
 impl Branches {
@@ -91,11 +91,11 @@ impl Branches {
         execution: &mut Execution,
         step: impl FnOnce(&mut Execution) -> T,
     ) -> T {
-        let others = self.large.iter().filter(|(other_id, _)| **other_id != id);
+        let others = self.large_bytes.iter().filter(|(other_id, _)| **other_id != id);
         execution.concurrent_bytes = others.map(|(_, bytes)| bytes).sum();
         let result = step(execution);
         if execution.value_bytes() > SMALL_TRANSACTION_BYTES {
-            self.large.insert(id, execution.value_bytes());
+            self.large_bytes.insert(id, execution.value_bytes());
         }
         result
     }
@@ -107,7 +107,7 @@ impl Branches {
     /// Records that a lock, read or log sync that the branch was waiting for has completed or
     /// failed.
     pub(super) fn wake(&mut self, id: BranchId, error: Option<Error>, tickets: Vec<Wait>) {
-        let branch = self.all.get_mut(&id).expect("a waiting branch exists");
+        let branch = self.by_id.get_mut(&id).expect("a waiting branch exists");
         branch.tickets.extend(tickets);
         branch.failure = branch.failure.take().or_else(|| error.map(Failure::from));
         branch.pending_count -= 1;
@@ -119,7 +119,7 @@ impl Branches {
     /// Returns the branch if it is in `state`. It may have moved on without the message if one of
     /// its cores has stopped.
     fn in_state(&mut self, id: BranchId, state: BranchState) -> Option<&mut Box<Branch>> {
-        self.all.get_mut(&id).filter(|it| it.state == state)
+        self.by_id.get_mut(&id).filter(|it| it.state == state)
     }
 
     pub(super) fn on_prepare(&mut self, id: BranchId, commit: Commit, coordinator: BranchAddress) {
@@ -130,11 +130,11 @@ impl Branches {
         self.runnable.push_back(id);
     }
 
-    pub(super) fn on_vote(&mut self, id: BranchId, Vote { core, commit, refusal }: Vote) {
+    pub(super) fn on_vote(&mut self, id: BranchId, Vote { core, commit, failure }: Vote) {
         let Some(branch) = self.in_state(id, BranchState::Voting) else { return };
         let execution = branch.execution.as_mut().expect("the last core has the transaction");
-        execution.stop(core).commit = commit;
-        branch.failure = branch.failure.take().or(refusal);
+        execution.participant(core).commit = commit;
+        branch.failure = branch.failure.take().or(failure);
         branch.votes_needed -= 1;
         if branch.votes_needed == 0 {
             branch.state = BranchState::Writing;
@@ -150,8 +150,8 @@ impl Branches {
     }
 
     /// Unlocks the branches whose writes may never arrive because `core` has stopped.
-    pub(super) fn on_stopped(&mut self, core: usize) {
-        let orphans = self.all.iter().filter(|(_, branch)| branch.participants.contains(&core));
+    pub(super) fn on_core_stopped(&mut self, core: usize) {
+        let orphans = self.by_id.iter().filter(|(_, branch)| branch.participants.contains(&core));
         for id in orphans.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.on_commit(id, Commit::default());
             if let Some(branch) = self.in_state(id, BranchState::Voting) {
@@ -164,18 +164,18 @@ impl Branches {
 
     /// Permanently blocks every branch that would still access the stores.
     pub(super) fn abandon_unwritten(&mut self) {
-        self.runnable.retain(|id| self.all[id].state == BranchState::Reporting);
-        let unwritten = self.all.values_mut().filter(|it| it.state < BranchState::Reporting);
+        self.runnable.retain(|id| self.by_id[id].state == BranchState::Reporting);
+        let unwritten = self.by_id.values_mut().filter(|it| it.state < BranchState::Reporting);
         unwritten.for_each(|branch| branch.pending_count += 1);
     }
 }
 
 /// Locks a key and withdraws it from the read index. A thread that has seen the transaction's write
 /// on another core must wait for it on this core as well.
-pub(super) fn lock(locks: &mut Locks, shards: &mut Shards, token: Token, access: Access) {
+pub(super) fn lock_key(locks: &mut Locks, shards: &mut Shards, token: Token, access: Access) {
     locks.lock(token, access);
     if access != Access::Read
-        && let Some(mut views) = shards.of(token).views()
+        && let Some(mut views) = shards.by_token(token).views()
     {
         views.withdraw(token);
     }
@@ -186,17 +186,17 @@ impl Core {
     pub(super) fn on_visit(&mut self, mut execution: Box<Execution>) {
         let (access, tokens) = (execution.access, execution.tokens(self.id));
         let must_wait =
-            self.locks.is_closed() || tokens.iter().any(|it| self.is_blocked(*it, access));
-        if must_wait && let Some((core, id)) = execution.retreat(self.id) {
-            self.send(core, TransactionStep::Commit(id, Commit::default()));
+            self.locks.is_gate_closed() || tokens.iter().any(|it| self.is_blocked(*it, access));
+        if must_wait && let Some((core, id)) = execution.back_off(self.id) {
+            self.send(core, TxnMessage::Commit(id, Commit::default()));
         }
         self.shards.prefetch(&tokens[..tokens.len().min(32)]);
         self.branches.last_id.0 += 1;
         let id = self.branches.last_id;
-        execution.stop(self.id).branch = Some(id);
+        execution.participant(self.id).branch = Some(id);
         let branch = Branch {
             transaction: execution.id,
-            participants: execution.participants(),
+            participants: execution.core_ids(),
             state: BranchState::Copying,
             access,
             tokens,
@@ -210,31 +210,35 @@ impl Core {
             holds: DurablePoints::new(),
             failure: None,
         };
-        self.branches.all.insert(id, Box::new(branch));
-        self.locks.arrive(if access == Access::Any { Gated::Core(id) } else { Gated::Keys(id) });
-        self.open_gate();
+        self.branches.by_id.insert(id, Box::new(branch));
+        self.locks.enqueue(if access == Access::Any {
+            Waiter::AllKeys(id)
+        } else {
+            Waiter::Keys(id)
+        });
+        self.admit_waiters();
     }
 
     /// Starts all work that may pass the gate.
-    fn open_gate(&mut self) {
+    fn admit_waiters(&mut self) {
         while let Some(work) = self.locks.admit() {
             match work {
-                Gated::Keys(id) | Gated::Core(id) => self.lock(id),
-                Gated::Job(job) => self.start_ungated(job),
+                Waiter::Keys(id) | Waiter::AllKeys(id) => self.lock_branch(id),
+                Waiter::Job(job) => self.start_ungated(job),
             }
         }
     }
 
     /// Locks the free keys and queues for the others. This is a single step, so any two
     /// transactions have the same order in all queues.
-    fn lock(&mut self, id: BranchId) {
-        let branch = self.branches.all.get_mut(&id).expect("a waiting branch exists");
+    fn lock_branch(&mut self, id: BranchId) {
+        let branch = self.branches.by_id.get_mut(&id).expect("a waiting branch exists");
         for token in branch.tokens.iter().copied() {
-            if self.disk_queue.has(token) || self.locks.forbid(token, branch.access) {
+            if self.disk_queue.contains(token) || self.locks.conflicts(token, branch.access) {
                 branch.pending_count += 1;
-                self.disk_queue.push(Some(token), Waiting::Branch(id, branch.access), Waits::new());
+                self.disk_queue.push(Some(token), Work::Branch(id, branch.access), Waits::new());
             } else {
-                lock(&mut self.locks, &mut self.shards, token, branch.access);
+                lock_key(&mut self.locks, &mut self.shards, token, branch.access);
             }
         }
         self.branches.wake(id, None, Vec::new());
@@ -245,11 +249,11 @@ impl Core {
     pub(super) fn advance_transactions(&mut self) -> bool {
         let has_runnable = self.branches.has_runnable();
         while let Some(id) = self.branches.runnable.pop_front() {
-            let branch = self.branches.all.remove(&id).expect("a runnable branch exists");
-            if let Some(branch) = self.advance(id, branch) {
-                self.branches.all.insert(id, branch);
+            let branch = self.branches.by_id.remove(&id).expect("a runnable branch exists");
+            if let Some(branch) = self.advance_branch(id, branch) {
+                self.branches.by_id.insert(id, branch);
             }
-            if self.effort().is_spent() {
+            if self.budget().is_spent() {
                 break;
             }
         }
@@ -257,7 +261,7 @@ impl Core {
     }
 
     /// Advances a branch until it has to wait. Returns the branch unless it has completed.
-    fn advance(&mut self, id: BranchId, mut branch: Box<Branch>) -> Option<Box<Branch>> {
+    fn advance_branch(&mut self, id: BranchId, mut branch: Box<Branch>) -> Option<Box<Branch>> {
         let is_orphan = branch.participants.iter().any(|core| self.links.is_stopped(*core));
         if is_orphan && branch.state < BranchState::Writing {
             branch.failure = Some(Error::Interrupted.into());
@@ -265,40 +269,40 @@ impl Core {
         }
         while branch.pending_count == 0 && branch.state != BranchState::Locked {
             if branch.state == BranchState::Reporting {
-                self.report(*branch);
+                self.report_branch(*branch);
                 return None;
             }
-            let next = branch.failure.take().map_or_else(|| self.step(id, &mut branch), Err);
+            let next = branch.failure.take().map_or_else(|| self.step_branch(id, &mut branch), Err);
             branch.holds.extend(self.shards.take_holds());
             if next == Err(Failure::Store(Error::Busy)) {
-                self.pause(id, &mut branch);
+                self.pause_branch(id, &mut branch);
                 break;
             }
             self.shards.discard_waits();
             if let Some(to) = branch.coordinator.take() {
                 let commit = std::mem::take(&mut branch.commit);
-                let vote = Vote { core: self.id, commit, refusal: next.err() };
-                self.send(to.core, TransactionStep::Vote(to.id, vote));
+                let vote = Vote { core: self.id, commit, failure: next.err() };
+                self.send(to.core, TxnMessage::Vote(to.id, vote));
                 branch.state = BranchState::Locked;
                 break;
             }
             branch.state = *next.as_ref().unwrap_or(&BranchState::Reporting);
             branch.failure = next.err();
             if branch.state == BranchState::Reporting {
-                self.branches.large.remove(&id);
-                self.unlock(&mut branch);
+                self.branches.large_bytes.remove(&id);
+                self.unlock_branch(&mut branch);
             }
             if branch.state == BranchState::Voting {
                 break;
             }
             branch.pending_count = branch.holds.len();
-            branch.holds.drain(..).for_each(|hold| self.commit_queue.branch(hold, id));
+            branch.holds.drain(..).for_each(|hold| self.commit_queue.hold_branch(hold, id));
         }
         Some(branch)
     }
 
     /// Does the work of the branch's current state and returns the next state.
-    fn step(&mut self, id: BranchId, branch: &mut Branch) -> Result<BranchState, Failure> {
+    fn step_branch(&mut self, id: BranchId, branch: &mut Branch) -> Result<BranchState, Failure> {
         if branch.state == BranchState::Preparing {
             branch.commit.prepare(&mut self.shards)?;
             return Ok(BranchState::Locked);
@@ -310,33 +314,36 @@ impl Core {
             return Ok(BranchState::Reporting);
         };
         if branch.state == BranchState::Copying {
-            self.branches
-                .with_memory_budget(id, execution, |it| it.copy(self.id, &mut self.shards))?;
+            self.branches.with_memory_budget(id, execution, |it| {
+                it.copy_records(self.id, &mut self.shards)
+            })?;
             return Ok(BranchState::Copied);
         }
         if let Some(core) = execution.next_core() {
             let execution = branch.execution.take().expect("the transaction is on this core");
-            self.send(core, TransactionStep::Visit(execution));
+            self.send(core, TxnMessage::Visit(execution));
             return Ok(BranchState::Locked);
         }
         branch.state = BranchState::Running;
         let is_large = |it: &Execution| it.progress.out.len() > LARGE_REPLY_BYTES;
-        let older = self.branches.all.range(..id).map(|(_, other)| other);
+        let older = self.branches.by_id.range(..id).map(|(_, other)| other);
         let running = older.filter(|other| other.state == BranchState::Running);
         if is_large(execution) && running.filter_map(|it| it.execution.as_deref()).any(is_large) {
             return Err(Error::Busy.into());
         }
         self.branches.with_memory_budget(id, execution, |it| it.run(&mut self.shards))?;
         let needs_votes = execution.needs_votes(&self.shards);
-        branch.commit = std::mem::take(&mut execution.stop(self.id).commit);
+        branch.commit = std::mem::take(&mut execution.participant(self.id).commit);
         if !needs_votes {
             return Ok(BranchState::Writing);
         }
-        for stop in execution.stops.iter_mut().filter(|stop| !stop.commit.is_empty()) {
-            let to = stop.branch.expect("a transaction runs with all its locks");
-            let commit = std::mem::take(&mut stop.commit);
+        for participant in
+            execution.participants.iter_mut().filter(|participant| !participant.commit.is_empty())
+        {
+            let to = participant.branch.expect("a transaction runs with all its locks");
+            let commit = std::mem::take(&mut participant.commit);
             let from = BranchAddress { core: self.id, id };
-            self.links.send(stop.core, TransactionStep::Prepare(to, commit, from));
+            self.links.send(participant.core, TxnMessage::Prepare(to, commit, from));
             branch.votes_needed += 1;
         }
         Ok(BranchState::Voting)
@@ -344,25 +351,27 @@ impl Core {
 
     /// Suspends a branch until its disk waits complete or, if it has none, until the next event
     /// loop iteration.
-    fn pause(&mut self, id: BranchId, branch: &mut Branch) {
+    fn pause_branch(&mut self, id: BranchId, branch: &mut Branch) {
         let waits = self.shards.take_waits();
         if waits.is_empty() {
             return self.branches.runnable.push_back(id);
         }
         branch.pending_count = 1;
-        self.disk_queue.push(None, Waiting::Branch(id, branch.access), waits);
+        self.disk_queue.push(None, Work::Branch(id, branch.access), waits);
     }
 
     /// Releases the locks on this core. The last core also sends the other cores their writes, or
     /// an empty commit if its own writes failed.
-    fn unlock(&mut self, branch: &mut Branch) {
+    fn unlock_branch(&mut self, branch: &mut Branch) {
         if let Some(execution) = &mut branch.execution {
-            for stop in execution.stops.iter_mut().filter(|stop| stop.core != self.id) {
-                let Some(id) = stop.branch else { continue };
-                let commit = std::mem::take(&mut stop.commit);
+            for participant in
+                execution.participants.iter_mut().filter(|participant| participant.core != self.id)
+            {
+                let Some(id) = participant.branch else { continue };
+                let commit = std::mem::take(&mut participant.commit);
                 let commit = if branch.failure.is_none() { commit } else { Commit::default() };
                 execution.report_count += usize::from(!commit.is_empty());
-                self.links.send(stop.core, TransactionStep::Commit(id, commit));
+                self.links.send(participant.core, TxnMessage::Commit(id, commit));
             }
         }
         branch.tokens.iter().for_each(|token| self.locks.unlock(*token));
@@ -371,14 +380,14 @@ impl Core {
         }
         branch.tickets.drain(..).for_each(|ticket| self.shards.release(ticket));
         self.locks.leave();
-        self.open_gate();
+        self.admit_waiters();
     }
 
-    fn report(&mut self, Branch { transaction, execution, commit, failure, .. }: Branch) {
+    fn report_branch(&mut self, Branch { transaction, execution, commit, failure, .. }: Branch) {
         if execution.is_some() || !commit.is_empty() {
             let (number, has_written) = (transaction.number, commit.has_written());
             let report = Report { number, failure, has_written, execution };
-            self.send(transaction.home, TransactionStep::Report(report));
+            self.send(transaction.origin, TxnMessage::Report(report));
         }
     }
 }

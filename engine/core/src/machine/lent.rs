@@ -26,10 +26,10 @@ impl LentShards {
         self.shards.iter_mut().find(|shard| shard.range().contains(token))
     }
 
-    /// Returns true if the core would run this work immediately. See [`Core::attempt`] and
-    /// [`Core::start`].
+    /// Returns true if the core would run this work immediately. See [`Core::try_run`] and
+    /// [`Core::start_job`].
     #[inline]
-    pub fn is_free(&self, token: Token, access: Access) -> bool {
+    pub fn can_run_now(&self, token: Token, access: Access) -> bool {
         let is_gated = access == Access::Any && !self.locks.is_idle();
         !(self.is_replicated || is_gated || must_wait(&self.disk_queue, &self.locks, token, access))
     }
@@ -38,7 +38,7 @@ impl LentShards {
 impl Core {
     /// Lends the shards or takes them back. The core must not be called in between.
     pub fn swap_lent(&mut self, lent: &mut LentShards) {
-        std::mem::swap(self.shards.all_mut(), &mut lent.shards);
+        std::mem::swap(self.shards.as_vec_mut(), &mut lent.shards);
         std::mem::swap(&mut self.disk_queue, &mut lent.disk_queue);
         std::mem::swap(&mut self.locks, &mut lent.locks);
         lent.is_replicated = self.replication.is_some();

@@ -19,7 +19,7 @@ use crate::account::{Account, WorkBudget};
 use crate::clock::Clock;
 use crate::commit_queue::CommitQueue;
 use crate::core_forwarding::{CoreLinks, Mail};
-use crate::disk_queue::{DiskQueue, Stuck};
+use crate::disk_queue::{DiskQueue, StuckWork};
 use crate::dispatch::{CompletedRequest, Replication, ReplicationOutput, ReplicationSetup};
 use crate::error::Error;
 use crate::locks::Locks;
@@ -29,10 +29,10 @@ use crate::shards::{Layout, Shards};
 use crate::transaction::Transaction;
 
 pub use self::lent::LentShards;
-pub use self::transactions::{AtomicRequest, OnEnd};
+pub use self::transactions::{AtomicRequest, ReplyCallback};
 
 /// The inputs for creating a core.
-pub struct Setup {
+pub struct CoreSetup {
     /// The index of the core in its node.
     pub id: usize,
     /// The shards and cores of the node.
@@ -55,10 +55,10 @@ pub enum CoreOutput {
     ReplyPart(ReplySlot, ReplyPart, Vec<u8>),
     /// Deliver the reply of a transaction to a client.
     Reply(ReplySlot, Vec<u8>),
-    /// Serve these reads one key at a time. See [`Transaction::declined_above`].
+    /// Serve these reads one key at a time. See [`Transaction::fallback_bytes`].
     Declined(ReplySlot, Box<Transaction>),
     /// Check the held replies of this connection again. See [`Core::hold_connection`].
-    Decided(u64),
+    HoldResolved(u64),
     /// Send a message to a peer, or notify the membership protocol.
     Cluster(ReplicationOutput),
 }
@@ -79,7 +79,7 @@ pub struct QueueLengths {
 /// The state machine of one core. A driver repeats these steps:
 ///
 /// 1. Pass in the inputs that have arrived: requests ([`Core::run`], [`Core::transact`],
-///    [`Core::start`]), [`Mail`] from other cores, and messages from peers ([`Core::replicate`]).
+///    [`Core::start_job`]), [`Mail`] from other cores, and messages from peers ([`Core::replicate`]).
 /// 2. Call [`Core::run_iteration`] and execute the outputs of [`Core::poll_output`].
 /// 3. Send mail ([`Core::post`]), then sleep until [`Core::poll_timeout`] or the next event.
 ///
@@ -103,7 +103,7 @@ pub struct Core {
     transactions: Transactions,
     branches: Branches,
     /// The bytes of pending requests that were copied out of their input buffers.
-    waiting: Account,
+    request_memory: Account,
     outputs: VecDeque<CoreOutput>,
 }
 
@@ -114,23 +114,23 @@ impl Core {
     ///
     /// Panics if the number of stores differs from the number of shards that the layout assigns to
     /// the core.
-    pub fn new(setup: Setup) -> Self {
+    pub fn new(setup: CoreSetup) -> Self {
         let id = setup.id;
-        let waiting = Account::default();
+        let account = Account::default();
         let shards =
             Shards::new(setup.layout, id, setup.stores, setup.shards, WorkBudget::new(setup.clock));
-        let replicate = |options| Box::new(Replication::new(options, &shards, waiting.clone()));
+        let replicate = |options| Box::new(Replication::new(options, &shards, account.clone()));
         Self {
             replication: setup.replication.map(replicate),
             shards,
             id,
             links: CoreLinks::new(id, setup.layout.core_count),
-            disk_queue: DiskQueue::new(setup.waiting_bytes_max, waiting.clone()),
+            disk_queue: DiskQueue::new(setup.waiting_bytes_max, account.clone()),
             commit_queue: CommitQueue::default(),
             locks: Locks::default(),
             transactions: Transactions::default(),
             branches: Branches::default(),
-            waiting,
+            request_memory: account,
             outputs: VecDeque::new(),
         }
     }
@@ -138,8 +138,8 @@ impl Core {
     /// Runs one event loop iteration: advances the stores, retries the work that was waiting for
     /// them, and releases replies that have become durable. Returns true if any such work was done.
     pub fn run_iteration(&mut self, now: Now) -> bool {
-        self.effort().renew();
-        self.shards.turn(now.at);
+        self.budget().reset();
+        self.shards.tick(now.at);
         let mut has_run = false;
         while let Some((wait, result)) = self.shards.poll_ready() {
             has_run = true;
@@ -152,7 +152,7 @@ impl Core {
             }
         }
         has_run |= self.advance_transactions();
-        for Stuck { name, waited } in self.disk_queue.newly_stuck(now.at) {
+        for StuckWork { name, waited } in self.disk_queue.poll_stuck(now.at) {
             tracing::warn!(
                 core = self.id,
                 name,
@@ -162,13 +162,13 @@ impl Core {
         }
         if has_run {
             // Submit new writes to the disk now instead of at the next event.
-            self.shards.turn(now.at);
+            self.shards.tick(now.at);
         }
         let is_idle = self.disk_queue.len() == 0
             && self.transactions.is_empty()
             && self.replication.is_none();
-        assert!(!is_idle || self.waiting.bytes() == 0, "an idle core holds no requests");
-        self.release_decided(now) || has_run
+        assert!(!is_idle || self.request_memory.bytes() == 0, "an idle core holds no requests");
+        self.release_resolved(now) || has_run
     }
 
     /// Blocks until all writes are durable and releases their replies. Nothing is written
@@ -176,21 +176,21 @@ impl Core {
     pub fn close(&mut self, now: Now) {
         self.shards.iter_mut().for_each(Shard::close);
         self.branches.abandon_unwritten();
-        self.release_decided(now);
+        self.release_resolved(now);
     }
 
     /// Releases the replies whose logs have become durable or have failed. Returns true if there
     /// were any.
-    fn release_decided(&mut self, now: Now) -> bool {
-        let mut has_released = !self.shards.iter().all(Shard::is_settled)
-            && self.replicate(|it, shards| it.settle(now, shards)) == Some(true);
+    fn release_resolved(&mut self, now: Now) -> bool {
+        let mut has_released = !self.shards.iter().all(Shard::is_idle)
+            && self.replicate(|it, shards| it.release_durable_replies(now, shards)) == Some(true);
         if self.commit_queue.is_empty() {
             return has_released;
         }
-        for (shard, through) in self.shards.decided() {
-            while let Some((hold, replies)) = self.commit_queue.take(shard, through) {
+        for (shard, through) in self.shards.resolved_positions() {
+            while let Some((hold, replies)) = self.commit_queue.pop_through(shard, through) {
                 has_released = true;
-                self.release(hold, replies);
+                self.release_held(hold, replies);
             }
         }
         self.advance_transactions() || has_released
@@ -210,7 +210,7 @@ impl Core {
                 CompletedRequest::Request { reply_to, part, bytes } => {
                     self.send_reply(reply_to, part, &bytes);
                 }
-                CompletedRequest::Job { job, end } => self.complete_job(job, end),
+                CompletedRequest::Job { job, result: end } => self.complete_job(job, end),
             }
         }
         while let Some(output) = self.replication.as_mut()?.poll_output() {
@@ -222,19 +222,19 @@ impl Core {
     /// Scans about `budget` index slots, frees the expired records, and returns their number. A
     /// replicated record must have expired by every node's clock.
     pub fn collect_expired(&mut self, now: Now, budget: usize) -> usize {
-        let until = self.replication.as_ref().map_or(Some(now.wall), |it| it.expired_until(now));
-        until.map_or(0, |until| self.shards.collect_expired(budget, until))
+        let cutoff = self.replication.as_ref().map_or(Some(now.wall), |it| it.expiry_horizon(now));
+        cutoff.map_or(0, |cutoff| self.shards.collect_expired(budget, cutoff))
     }
 
     /// Ensures that all later writes are newer than the snapshot timestamp `cut`.
-    pub fn pass(&mut self, cut: Timestamp) {
-        self.shards.iter_mut().for_each(|shard| shard.pass(cut));
-        self.replicate(|replication, _| replication.pass(cut));
+    pub fn advance_clocks(&mut self, cut: Timestamp) {
+        self.shards.iter_mut().for_each(|shard| shard.advance_clock(cut));
+        self.replicate(|replication, _| replication.advance_clock(cut));
     }
 
     /// Handles the stop of another core: fails all work that needs it and releases the locks of its
     /// transactions.
-    pub fn on_stopped(&mut self, core: usize) {
+    pub fn on_core_stopped(&mut self, core: usize) {
         for reply_slot in self.links.abandon(core) {
             // The stopped core may have run the request and made it durable.
             self.fail(ReplyTo::Client(reply_slot), &Error::Interrupted.into());
@@ -259,7 +259,7 @@ impl Core {
     /// disk operation is an event.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let stores = self.shards.iter().filter_map(Shard::turn_due_at);
+        let stores = self.shards.iter().filter_map(Shard::next_tick_at);
         let replication = self.replication.as_ref().and_then(|it| it.poll_timeout());
         stores.chain(replication).chain(self.has_work().then_some(Instant::ZERO)).min()
     }
@@ -271,19 +271,19 @@ impl Core {
 
     /// Returns the work budget of the current iteration.
     #[inline]
-    pub const fn effort(&self) -> &WorkBudget {
-        self.shards.effort()
+    pub const fn budget(&self) -> &WorkBudget {
+        self.shards.budget()
     }
 
     /// Returns true if no work is pending on this core.
-    pub fn is_settled(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.disk_queue.len() == 0
             && self.commit_queue.is_empty()
             && self.transactions.is_empty()
             && !self.has_locks()
             && !self.has_work()
-            && self.shards.iter().all(Shard::is_settled)
-            && self.replication.as_ref().is_none_or(|it| it.is_settled())
+            && self.shards.iter().all(Shard::is_idle)
+            && self.replication.as_ref().is_none_or(|it| it.is_idle())
     }
 
     /// Returns true while a transaction holds or waits for a lock on this core.
@@ -306,13 +306,13 @@ impl Core {
 
     /// Returns the bytes of the pending requests that this core has copied.
     pub fn copied_bytes(&self) -> usize {
-        self.waiting.bytes()
+        self.request_memory.bytes()
     }
 
     /// Returns the bytes of all pending requests, including those outstanding on other cores.
     #[inline]
     pub fn waiting_bytes(&self) -> usize {
-        self.waiting.bytes() + self.links.waiting_bytes()
+        self.request_memory.bytes() + self.links.waiting_bytes()
     }
 
     /// Returns the number of pending requests, excluding the held replies in connection queues.
@@ -326,7 +326,7 @@ impl Core {
     }
 
     /// Returns the work that has waited for the disk for a long time.
-    pub fn stuck(&self, now: Instant) -> Vec<Stuck> {
+    pub fn stuck_work(&self, now: Instant) -> Vec<StuckWork> {
         self.disk_queue.stuck(now)
     }
 }

@@ -4,27 +4,27 @@
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
 
-use super::branches::lock;
+use super::branches::lock_key;
 use super::{Core, CoreOutput};
 use crate::account::WorkBudget;
 use crate::commands::Flag;
 use crate::commands::failure::Failure;
 use crate::commit_queue::HeldReplies;
 use crate::core_forwarding::{ReplyBatch, RequestBatch};
-use crate::disk_queue::{DiskQueue, QueueId, Waiting};
+use crate::disk_queue::{DiskQueue, QueueId, Work};
 use crate::dispatch::QueuedRequest;
 use crate::error::Error;
 use crate::job::{Access, Job};
-use crate::locks::{Gated, Locks};
+use crate::locks::{Locks, Waiter};
 use crate::reply_to::{ReplyPart, ReplySlot, ReplyTo};
 use crate::request::{Request, RequestHeader};
 use crate::shard::{Key, Shard};
-use crate::wait::{Done, DurablePoint, DurablePoints, HoldState};
+use crate::wait::{Completed, DurablePoint, DurablePoints, HoldState};
 
 /// Returns true if new work must wait for earlier work on its key or for a lock.
 #[inline]
 pub(super) fn must_wait(queue: &DiskQueue, locks: &Locks, token: Token, access: Access) -> bool {
-    queue.has(token) || locks.forbid(token, access)
+    queue.contains(token) || locks.conflicts(token, access)
 }
 
 impl Core {
@@ -36,37 +36,37 @@ impl Core {
     pub fn run(
         &mut self,
         header: RequestHeader,
-        arguments: &[&[u8]],
+        args: &[&[u8]],
         reply_to: ReplyTo,
         out: &mut Vec<u8>,
-    ) -> Option<Done<ReplyPart>> {
+    ) -> Option<Completed<ReplyPart>> {
         let RequestHeader { command, protocol, token, .. } = header;
         if self.shards.owns(token) {
-            let run = |shard: &mut Shard| command.run_part(shard, token, arguments, out, protocol);
+            let run = |shard: &mut Shard| command.run_part(shard, token, args, out, protocol);
             // Reads and writes differ only while locks are held.
             let access = if self.has_locks() { command.access() } else { Access::Write };
-            if let Some(done) = self.attempt(token, access, run) {
+            if let Some(done) = self.try_run(token, access, run) {
                 return Some(done);
             }
         }
-        self.forward_or_queue(header, arguments, reply_to);
+        self.forward_or_queue(header, args, reply_to);
         None
     }
 
     /// Runs work on a key of this core, unless it must wait for replicas, earlier work, a lock or
     /// the disk. After `None`, nothing has changed and the caller must pass the same work to
-    /// [`Core::defer`].
+    /// [`Core::defer_job`].
     #[inline]
-    pub fn attempt<T>(
+    pub fn try_run<T>(
         &mut self,
         token: Token,
         access: Access,
         work: impl FnOnce(&mut Shard) -> T,
-    ) -> Option<Done<T>> {
+    ) -> Option<Completed<T>> {
         if self.replication.is_some() || self.is_blocked(token, access) {
             return None;
         }
-        self.shards.of(token).attempt(work)
+        self.shards.by_token(token).try_run(work)
     }
 
     /// Returns true if new work on the key must queue.
@@ -77,40 +77,40 @@ impl Core {
 
     /// Forwards a request to the core that owns its key, passes it to replication, or queues it
     /// behind earlier work.
-    fn forward_or_queue(&mut self, header: RequestHeader, arguments: &[&[u8]], reply_to: ReplyTo) {
+    fn forward_or_queue(&mut self, header: RequestHeader, args: &[&[u8]], reply_to: ReplyTo) {
         let owner = self.shards.core_of(header.token);
         if owner != self.id {
-            let ReplyTo::Client(reply_slot) = reply_to else {
+            let ReplyTo::Client(slot) = reply_to else {
                 unreachable!("a request is forwarded between cores at most once")
             };
             if self.links.is_stopped(owner) {
                 return self.fail(reply_to, &Failure::CoreStopped);
             }
-            return self.links.request(owner, reply_slot, header, arguments);
+            return self.links.send_request(owner, slot, header, args);
         }
-        let request = Request::new(&self.waiting, reply_to, header, arguments);
+        let request = Request::new(&self.request_memory, reply_to, header, args);
         if let Some(replication) = &mut self.replication {
-            return replication.ask(QueuedRequest::request(request, header.level));
+            return replication.enqueue(QueuedRequest::request(request, header.level));
         }
         let waits = self.shards.take_waits();
-        self.disk_queue.push(Some(header.token), Waiting::Request(request), waits);
+        self.disk_queue.push(Some(header.token), Work::Request(request), waits);
     }
 
-    /// Queues a job for which [`Core::attempt`] returned `None`.
-    pub fn defer(&mut self, job: Box<dyn Job>) {
+    /// Queues a job for which [`Core::try_run`] returned `None`.
+    pub fn defer_job(&mut self, job: Box<dyn Job>) {
         match (&mut self.replication, job.access()) {
             (Some(replication), Access::Read | Access::Write) => {
-                replication.ask(QueuedRequest::job(job));
+                replication.enqueue(QueuedRequest::job(job));
             }
-            _ => self.disk_queue.push(job.token(), Waiting::Job(job), self.shards.take_waits()),
+            _ => self.disk_queue.push(job.token(), Work::Job(job), self.shards.take_waits()),
         }
     }
 
     /// Runs a job, now or later. Its key, if any, must belong to this core.
-    pub fn start(&mut self, job: Box<dyn Job>) {
+    pub fn start_job(&mut self, job: Box<dyn Job>) {
         match job.access() {
-            Access::Read | Access::Write if self.replication.is_some() => self.defer(job),
-            Access::Any if self.has_locks() => self.locks.arrive(Gated::Job(job)),
+            Access::Read | Access::Write if self.replication.is_some() => self.defer_job(job),
+            Access::Any if self.has_locks() => self.locks.enqueue(Waiter::Job(job)),
             _ => self.start_ungated(job),
         }
     }
@@ -121,15 +121,15 @@ impl Core {
         let is_blocked = job.token().is_some_and(|token| self.is_blocked(token, job.access()));
         let holds = if is_blocked { None } else { self.run_job(&mut *job) };
         match holds {
-            Some(holds) => self.finish(job, holds),
-            None => self.defer(job),
+            Some(holds) => self.finish_when_durable(job, holds),
+            None => self.defer_job(job),
         }
     }
 
     /// Runs a job. Returns `None` if it must be retried.
     fn run_job(&mut self, job: &mut dyn Job) -> Option<DurablePoints> {
         job.run(&mut self.shards);
-        if !job.can_wait() {
+        if !job.is_retryable() {
             self.shards.discard_waits();
         }
         let holds = self.shards.take_holds();
@@ -138,33 +138,33 @@ impl Core {
 
     /// Serves a batch from another core until it is done or the work budget is exhausted. The
     /// driver must offer the remainder again before any later batch.
-    pub fn serve(&mut self, batch: &mut RequestBatch) {
+    pub fn serve_batch(&mut self, batch: &mut RequestBatch) {
         let prefetch = |core: &mut Self, tokens: &[Token]| core.shards.prefetch(tokens);
-        batch.for_each(self, prefetch, |core, reply_to, header, arguments| {
+        batch.serve_each(self, prefetch, |core, reply_to, header, args| {
             let started_at =
-                (!header.command.has(Flag::Fast)).then(|| core.effort().clock().monotonic());
-            core.serve_one(reply_to, header, arguments);
-            core.effort().add(WorkBudget::REQUEST);
+                (!header.command.has(Flag::Fast)).then(|| core.budget().clock().monotonic());
+            core.serve_one(reply_to, header, args);
+            core.budget().add(WorkBudget::REQUEST);
             if let Some(started_at) = started_at {
-                core.effort().add_since(started_at);
+                core.budget().add_since(started_at);
             }
-            !core.effort().is_spent()
+            !core.budget().is_spent()
         });
     }
 
-    fn serve_one(&mut self, reply_to: ReplyTo, header: RequestHeader, arguments: &[&[u8]]) {
+    fn serve_one(&mut self, reply_to: ReplyTo, header: RequestHeader, args: &[&[u8]]) {
         let ReplyTo::Core { core, id } = reply_to else {
             unreachable!("a batch comes from a core")
         };
         // Write directly into the reply batch, so that the value is copied only once.
         let mut out = std::mem::take(self.links.reply_buffer(core));
         let start_len = out.len();
-        self.shards.changed().set_writer(header.writer);
-        let done = self.run(header, arguments, reply_to, &mut out);
-        self.shards.changed().set_writer(0);
+        self.shards.changed_keys().set_noloop_client(header.noloop_client);
+        let done = self.run(header, args, reply_to, &mut out);
+        self.shards.changed_keys().set_noloop_client(0);
         match done {
             None => {}
-            Some(Done { result, hold: None }) => {
+            Some(Completed { result, hold: None }) => {
                 self.links.commit_reply(core, id, result, out.len() - start_len);
             }
             Some(done) => {
@@ -176,27 +176,27 @@ impl Core {
     }
 
     /// Matches the replies from another core with the clients that wait for them.
-    pub fn take_replies<'a>(
+    pub fn match_replies<'a>(
         &mut self,
         batch: &'a ReplyBatch,
     ) -> Vec<(ReplySlot, ReplyPart, &'a [u8])> {
-        self.links.take_replies(batch)
+        self.links.match_replies(batch)
     }
 
     /// Runs the entries of a queue in order, until one has to wait.
     pub(super) fn run_queue(&mut self, queue: QueueId) {
         while let Some(mut entry) = self.disk_queue.pop(queue, |work| match queue {
-            QueueId::Key(token) => !self.locks.forbid(token, work.access()),
+            QueueId::Key(token) => !self.locks.conflicts(token, work.access()),
             QueueId::Keyless(_) => true,
         }) {
-            if let Waiting::Branch(id, access) = entry.work {
+            if let Work::Branch(id, access) = entry.work {
                 if let QueueId::Key(token) = queue {
-                    lock(&mut self.locks, &mut self.shards, token, access);
+                    lock_key(&mut self.locks, &mut self.shards, token, access);
                 }
                 self.branches.wake(id, entry.error, entry.tickets);
             } else if let Some(work) = self.retry_queued(entry.work, entry.error.take()) {
                 entry.work = work;
-                return self.disk_queue.put_back(queue, entry, self.shards.take_waits());
+                return self.disk_queue.requeue(queue, entry, self.shards.take_waits());
             } else {
                 entry.tickets.into_iter().for_each(|ticket| self.shards.release(ticket));
             }
@@ -204,68 +204,74 @@ impl Core {
     }
 
     /// Retries queued work, or fails it with `error`. Returns the work if it must wait again.
-    fn retry_queued(&mut self, work: Waiting, error: Option<Error>) -> Option<Waiting> {
+    fn retry_queued(&mut self, work: Work, error: Option<Error>) -> Option<Work> {
         match (work, error) {
-            (Waiting::Branch(..), _) => unreachable!("branches are woken, not retried"),
-            (Waiting::Request(request), Some(error)) => self.fail(request.reply_to, &error.into()),
-            (Waiting::Request(request), None) => {
+            (Work::Branch(..), _) => unreachable!("branches are woken, not retried"),
+            (Work::Request(request), Some(error)) => self.fail(request.reply_to, &error.into()),
+            (Work::Request(request), None) => {
                 let mut out = Vec::new();
-                let done = self.shards.of(request.token).attempt(|it| request.run(it, &mut out));
-                let Some(done) = done else { return Some(Waiting::Request(request)) };
+                let done =
+                    self.shards.by_token(request.token).try_run(|it| request.run(it, &mut out));
+                let Some(done) = done else { return Some(Work::Request(request)) };
                 match request.reply_to {
-                    ReplyTo::Client(reply_slot) if done.hold.is_none() => {
-                        self.outputs.push_back(CoreOutput::ReplyPart(reply_slot, done.result, out));
+                    ReplyTo::Client(slot) if done.hold.is_none() => {
+                        self.outputs.push_back(CoreOutput::ReplyPart(slot, done.result, out));
                     }
                     reply_to => self.reply_when_durable(reply_to, &done, &out),
                 }
             }
-            (Waiting::Job(job), Some(error)) => job.finish(Err(error)),
-            (Waiting::Job(job), None) if !job.is_wanted() => job.finish(Err(Error::Interrupted)),
+            (Work::Job(job), Some(error)) => job.finish(Err(error)),
+            (Work::Job(job), None) if !job.is_wanted() => job.finish(Err(Error::Interrupted)),
             // Keys that the job may access were locked while it waited.
-            (Waiting::Job(job), None) if job.access() == Access::Any && self.has_locks() => {
-                self.locks.arrive(Gated::Job(job));
+            (Work::Job(job), None) if job.access() == Access::Any && self.has_locks() => {
+                self.locks.enqueue(Waiter::Job(job));
             }
-            (Waiting::Job(mut job), None) => match self.run_job(&mut *job) {
-                Some(holds) => self.finish(job, holds),
-                None => return Some(Waiting::Job(job)),
+            (Work::Job(mut job), None) => match self.run_job(&mut *job) {
+                Some(holds) => self.finish_when_durable(job, holds),
+                None => return Some(Work::Job(job)),
             },
         }
         None
     }
 
     /// Sends the reply that [`Core::run`] returned, once it is durable.
-    pub fn reply_when_durable(&mut self, reply_to: ReplyTo, done: &Done<ReplyPart>, bytes: &[u8]) {
+    pub fn reply_when_durable(
+        &mut self,
+        reply_to: ReplyTo,
+        done: &Completed<ReplyPart>,
+        bytes: &[u8],
+    ) {
         match done.hold {
             None => self.send_reply(reply_to, done.result, bytes),
-            Some(hold) => self.commit_queue.part(hold, reply_to, done.result, bytes),
+            Some(hold) => self.commit_queue.hold_part(hold, reply_to, done.result, bytes),
         }
     }
 
-    /// Requests a [`CoreOutput::Decided`] for a connection that keeps a held reply in its own
+    /// Requests a [`CoreOutput::HoldResolved`] for a connection that keeps a held reply in its own
     /// queue.
     pub fn hold_connection(&mut self, hold: DurablePoint, connection: u64) {
-        self.commit_queue.connection(hold, connection);
+        self.commit_queue.hold_connection(hold, connection);
     }
 
     /// Completes a job that has run, once `holds` are durable. If `holds` is not empty, the job
     /// completes in a later call.
-    pub fn finish(&mut self, job: Box<dyn Job>, holds: DurablePoints) {
+    pub fn finish_when_durable(&mut self, job: Box<dyn Job>, holds: DurablePoints) {
         if holds.is_empty() {
             self.complete_job(job, Ok(()));
         } else {
-            self.commit_queue.job(job, holds);
+            self.commit_queue.hold_job(job, holds);
         }
     }
 
     /// Sends a job's result. Also publishes its key to the read index, because the caller is likely
     /// to read it again.
-    pub(super) fn complete_job(&mut self, job: Box<dyn Job>, end: Result<(), Error>) {
+    pub(super) fn complete_job(&mut self, job: Box<dyn Job>, result: Result<(), Error>) {
         if let (Some(token), Access::Read | Access::Write, Ok(())) =
-            (job.token(), job.access(), &end)
+            (job.token(), job.access(), &result)
         {
             self.publish(Key { bytes: job.key(), token }, job.level());
         }
-        job.finish(end);
+        job.finish(result);
     }
 
     /// Publishes a key to the read index, so that other threads can read it directly. Does nothing
@@ -274,18 +280,18 @@ impl Core {
         let can_serve_level = self
             .replication
             .as_ref()
-            .is_none_or(|it| level == Level::One && it.serves_alone(key.token));
+            .is_none_or(|it| level == Level::One && it.serves_locally(key.token));
         // A call that started before the node joined its cluster has a token computed with the old
         // token key.
         let is_token_current =
             !self.shards.was_rekeyed() || self.shards.token_key().token(key.bytes) == key.token;
-        if can_serve_level && is_token_current && !self.locks.forbid(key.token, Access::Read) {
-            self.shards.of(key.token).publish(key);
+        if can_serve_level && is_token_current && !self.locks.conflicts(key.token, Access::Read) {
+            self.shards.by_token(key.token).publish(key);
         }
     }
 
     /// Sends the replies that were held for a durable point, or fails them if its log has failed.
-    pub(super) fn release(&mut self, hold: DurablePoint, replies: HeldReplies) {
+    pub(super) fn release_held(&mut self, hold: DurablePoint, replies: HeldReplies) {
         let state = self.shards.hold_state(hold);
         assert_ne!(state, HoldState::Waiting, "the log must be durable or have failed");
         let error = (state == HoldState::Lost).then_some(Error::NotDurable);
@@ -298,19 +304,19 @@ impl Core {
         for (job, holds) in replies.jobs {
             match error.clone() {
                 Some(error) => job.finish(Err(error)),
-                None => self.finish(job, holds),
+                None => self.finish_when_durable(job, holds),
             }
         }
         for id in replies.branches {
             self.branches.wake(id, error.clone(), Vec::new());
         }
-        self.outputs.extend(replies.connections.into_iter().map(CoreOutput::Decided));
+        self.outputs.extend(replies.connections.into_iter().map(CoreOutput::HoldResolved));
     }
 
     pub(super) fn send_reply(&mut self, reply_to: ReplyTo, part: ReplyPart, bytes: &[u8]) {
         match reply_to {
-            ReplyTo::Client(reply_slot) => {
-                self.outputs.push_back(CoreOutput::ReplyPart(reply_slot, part, bytes.to_vec()));
+            ReplyTo::Client(slot) => {
+                self.outputs.push_back(CoreOutput::ReplyPart(slot, part, bytes.to_vec()));
             }
             ReplyTo::Core { core, id } => self.links.send_reply(core, id, part, bytes),
             ReplyTo::Peer { .. } => unreachable!("the replication module replies to peers"),

@@ -27,8 +27,8 @@ pub(crate) fn token_key() -> TokenKey {
 }
 
 fn parse(line: &str) -> (&'static Command, Vec<&[u8]>) {
-    let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-    (table::lookup(&words).unwrap(), words)
+    let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    (table::lookup(&args).unwrap(), args)
 }
 
 fn core(id: usize, disk: Option<&SimulatedDisk>) -> Core {
@@ -49,7 +49,7 @@ pub(crate) fn store_options(range: ShardRange) -> Options {
 
 fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>) -> Core {
     let options = store_options(ShardRange::new(u16::try_from(id).unwrap(), LAYOUT.shard_count));
-    let setup = file::Setup {
+    let setup = file::FileOptions {
         cache_bytes_max: 0,
         durability: Durability::Commit,
         segment_bytes: 1 << 20,
@@ -63,7 +63,7 @@ fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>
         }
         None => Box::new(MemoryStorage::new(&options)),
     };
-    let mut core = Core::new(Setup {
+    let mut core = Core::new(CoreSetup {
         id,
         layout: LAYOUT,
         stores: vec![store],
@@ -95,31 +95,31 @@ impl Pair {
     }
 
     fn send(&mut self, line: &str) {
-        let (command, words) = parse(line);
-        let token = token_key().token(words[1]);
+        let (command, args) = parse(line);
+        let token = token_key().token(args[1]);
         let header = RequestHeader {
             command,
             protocol: Protocol::Resp2,
             token,
             level: Level::One,
             client: 0,
-            writer: 0,
+            noloop_client: 0,
         };
         let (reply_to, mut out) = (ReplyTo::Client(self.next_slot()), Vec::new());
-        if let Some(done) = self.cores[0].run(header, &words, reply_to, &mut out) {
+        if let Some(done) = self.cores[0].run(header, &args, reply_to, &mut out) {
             self.cores[0].reply_when_durable(reply_to, &done, &out);
         }
-        self.collect();
+        self.drain_outputs();
     }
 
     fn exec(&mut self, lines: &[&str]) {
-        let mut transaction = Transaction::of_multi();
-        for (command, words) in lines.iter().map(|line| parse(line)) {
-            transaction.push(command, command, &words);
+        let mut transaction = Transaction::multi();
+        for (command, args) in lines.iter().map(|line| parse(line)) {
+            transaction.push(command, command, &args);
         }
         let slot = self.next_slot();
         self.cores[0].begin(transaction, slot);
-        self.collect();
+        self.drain_outputs();
     }
 
     fn receive(&mut self, slot: ReplySlot, bytes: &[u8]) {
@@ -128,7 +128,7 @@ impl Pair {
         *reply = String::from_utf8_lossy(bytes).trim_end().replace("\r\n", " ");
     }
 
-    fn collect(&mut self) {
+    fn drain_outputs(&mut self) {
         while let Some(output) = self.cores[0].poll_output() {
             let (CoreOutput::ReplyPart(slot, _, bytes) | CoreOutput::Reply(slot, bytes)) = output
             else {
@@ -150,22 +150,22 @@ impl Pair {
         let count = batches.len();
         for mail in batches {
             match mail {
-                Mail::Steps(steps) => self.cores[1 - id].take_steps(steps),
-                Mail::RequestBatch(mut batch) => self.cores[1 - id].serve(&mut batch),
-                Mail::ReplyBatch(batch) => {
-                    for (slot, _, bytes) in self.cores[0].take_replies(&batch) {
+                Mail::Transactions(steps) => self.cores[1 - id].on_transaction_batch(steps),
+                Mail::Requests(mut batch) => self.cores[1 - id].serve_batch(&mut batch),
+                Mail::Replies(batch) => {
+                    for (slot, _, bytes) in self.cores[0].match_replies(&batch) {
                         self.receive(slot, bytes);
                     }
                 }
             }
         }
-        self.collect();
+        self.drain_outputs();
         count
     }
 
-    fn settle(&mut self) -> usize {
+    fn run_until_idle(&mut self) -> usize {
         let count = (0..400).map(|index| self.run_iteration(index % 2)).sum();
-        assert!(self.cores.iter().all(Core::is_settled));
+        assert!(self.cores.iter().all(Core::is_idle));
         count
     }
 }
@@ -177,7 +177,7 @@ pub(crate) fn replies(lines: &[&str]) -> Vec<String> {
     for line in lines {
         pair.send(line);
     }
-    pair.settle();
+    pair.run_until_idle();
     pair.replies
 }
 
@@ -188,7 +188,7 @@ fn forwarded_requests_travel_in_one_batch() {
         pair.send(line);
     }
     assert_eq!(pair.replies, ["", ":1", ""]);
-    assert_eq!(pair.settle(), 2);
+    assert_eq!(pair.run_until_idle(), 2);
     assert_eq!(pair.replies, [":1", ":1", ":2"]);
 }
 
@@ -196,7 +196,7 @@ fn forwarded_requests_travel_in_one_batch() {
 fn transaction_over_two_cores_takes_two_batches() {
     let mut pair = Pair::new(None);
     pair.exec(&["INCR a", "INCR b"]);
-    assert_eq!(pair.settle(), 2);
+    assert_eq!(pair.run_until_idle(), 2);
     assert_eq!(pair.replies, ["*2 :1 :1"]);
 }
 
@@ -207,7 +207,7 @@ fn locked_key_delays_no_other_key() {
     pair.send("INCR b");
     pair.send("INCR c");
     assert_eq!(pair.replies, ["", "", ":1"]);
-    pair.settle();
+    pair.run_until_idle();
     assert_eq!(pair.replies[1], ":2");
 }
 
@@ -219,7 +219,7 @@ fn shared_lock_admits_readers_until_a_writer_waits() {
         pair.send(line);
     }
     assert_eq!(pair.replies, ["", "$-1", "", ""]);
-    pair.settle();
+    pair.run_until_idle();
     assert_eq!(pair.replies, ["*2 $-1 $-1", "$-1", ":1", "$1 1"]);
 }
 
@@ -229,10 +229,10 @@ fn flush_waits_for_a_transaction_in_flight() {
     pair.exec(&["INCR a", "INCR b"]);
     let is_flushed = Rc::new(Cell::new(false));
     let flag = Rc::clone(&is_flushed);
-    pair.cores[0].flush(Box::new(move |end| flag.set(end.is_ok())));
-    pair.settle();
+    pair.cores[0].flush_all(Box::new(move |result| flag.set(result.is_ok())));
+    pair.run_until_idle();
     pair.exec(&["GET a", "GET b"]);
-    pair.settle();
+    pair.run_until_idle();
     assert!(is_flushed.get());
     assert_eq!(pair.replies, ["*2 :1 :1", "*2 $-1 $-1"]);
 }
@@ -243,8 +243,8 @@ fn stopped_core_leaves_unknown_outcomes_and_no_lock() {
     pair.exec(&["INCR a", "INCR b"]);
     pair.send("INCR a");
     pair.send("INCR b");
-    pair.cores[0].on_stopped(1);
-    pair.collect();
+    pair.cores[0].on_core_stopped(1);
+    pair.drain_outputs();
     let codes: Vec<_> = pair.replies.iter().filter_map(|it| it.split(' ').next()).collect();
     assert_eq!(codes, ["-UNKNOWN", "UNKNOWN", ":1"]);
     assert!(!pair.cores[0].has_locks());
@@ -253,12 +253,12 @@ fn stopped_core_leaves_unknown_outcomes_and_no_lock() {
 #[test]
 fn read_of_a_write_waits_for_the_log() {
     let mut pair = Pair::new(Some(&SimulatedDisk::new(1, Faults::NONE)));
-    pair.settle();
+    pair.run_until_idle();
     for line in ["SET b 1", "GET b", "GET c"] {
         pair.send(line);
     }
     assert_eq!(pair.replies, ["", "", "$-1"]);
-    pair.settle();
+    pair.run_until_idle();
     assert_eq!(pair.replies, ["+OK", "$1 1", "$-1"]);
 }
 
@@ -267,13 +267,13 @@ fn write_stays_behind_a_read_from_disk() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
     let mut pair = Pair::new(Some(&disk));
     pair.send("SET b 1");
-    pair.settle();
+    pair.run_until_idle();
     disk.crash();
     let mut pair = Pair::new(Some(&disk));
     pair.send("GET b");
     pair.send("SET b 2");
     assert_eq!(pair.cores[0].queue_lengths().disk, 2);
-    pair.settle();
+    pair.run_until_idle();
     assert_eq!(pair.replies, ["$1 1", "+OK"]);
 }
 
@@ -282,19 +282,19 @@ fn write_stays_behind_a_read_from_disk() {
 #[test]
 fn set_that_has_expired_reads_no_record() {
     let (mut core, token) = (core(0, None), token_key().token(b"b"));
-    let (command, words) = parse("SET b 1 PXAT 1");
-    let shard = core.shards.of(token);
-    shard.start_dry_run(DryRun::unknown(Version::ZERO));
-    command.run_part(shard, token, &words, &mut Vec::new(), Protocol::Resp2);
+    let (command, args) = parse("SET b 1 PXAT 1");
+    let shard = core.shards.by_token(token);
+    shard.start_dry_run(DryRun::without_record(Version::ZERO));
+    command.run_part(shard, token, &args, &mut Vec::new(), Protocol::Resp2);
     let effect = shard.end_dry_run();
-    assert!(matches!(&effect, Effect::Wrote(it) if it.mutation().value.is_none()), "{effect:?}");
+    assert!(matches!(&effect, Effect::Write(it) if it.mutation().value.is_none()), "{effect:?}");
 }
 
 /// The clocks of a thread that never gets any CPU time.
 #[derive(Debug)]
-struct Starved(ManualClock);
+struct StarvedClock(ManualClock);
 
-impl Clock for Starved {
+impl Clock for StarvedClock {
     fn wall(&self) -> WallTime {
         self.0.wall()
     }
@@ -313,14 +313,14 @@ impl Clock for Starved {
 fn single_key_transaction_is_limited_by_cpu_time() {
     let reply = |clock| {
         let (mut core, token) = (core_with_clock(0, None, clock), token_key().token(b"b"));
-        let (command, words) = parse("GRIDKV BLOCK b any multi 2 INCR b 2 INCR b");
-        let (shard, mut out) = (core.shards.of(token), Vec::new());
-        shard.start_dry_run(DryRun::known(None, Version::ZERO));
-        command.run_part(shard, token, &words, &mut out, Protocol::Resp2);
+        let (command, args) = parse("GRIDKV BLOCK b any multi 2 INCR b 2 INCR b");
+        let (shard, mut out) = (core.shards.by_token(token), Vec::new());
+        shard.start_dry_run(DryRun::with_record(None, Version::ZERO));
+        command.run_part(shard, token, &args, &mut out, Protocol::Resp2);
         String::from_utf8(out).unwrap()
     };
     let slow = || ManualClock { step: Duration::from_millis(100), ..ManualClock::default() };
-    assert_eq!(reply(Rc::new(Starved(slow()))), "*2\r\n:1\r\n:2\r\n");
+    assert_eq!(reply(Rc::new(StarvedClock(slow()))), "*2\r\n:1\r\n:2\r\n");
     assert!(reply(Rc::new(slow())).starts_with("ERR the transaction exceeded the limit of 50 ms"));
 }
 
@@ -329,7 +329,7 @@ fn full_store_refuses_the_whole_transaction() {
     for (full, source, target) in [(0, "a", "b"), (1, "b", "a")] {
         let mut pair = Pair::new(None);
         pair.send(&format!("SET {source} 1"));
-        pair.settle();
+        pair.run_until_idle();
         for (id, core) in pair.cores.iter_mut().enumerate() {
             let bytes = if id == full { 2 } else { 1 << 30 };
             core.shards
@@ -337,9 +337,9 @@ fn full_store_refuses_the_whole_transaction() {
                 .for_each(|it| it.set_memory_limit(Some(bytes), Eviction::Refuse));
         }
         pair.exec(&[&format!("RENAME {source} {target}")]);
-        pair.settle();
+        pair.run_until_idle();
         pair.send(&format!("GET {source}"));
-        pair.settle();
+        pair.run_until_idle();
         assert!(pair.replies[1].contains("because of: OOM"), "{}", pair.replies[1]);
         assert_eq!(pair.replies[2], "$1 1");
     }
@@ -351,12 +351,12 @@ fn changes_of_a_whole_shard_withdraw_its_records() {
     let changes: [fn(&mut Shard); 3] = [
         |shard| shard.set_durability(Durability::Commit),
         |shard| assert!(shard.rekey(&TokenKey::new([2; TokenKey::BYTES]))),
-        |shard| assert_eq!(shard.forget(Token::MIN, Token::MAX, usize::MAX), None),
+        |shard| assert_eq!(shard.purge_range(Token::MIN, Token::MAX, usize::MAX), None),
     ];
     for change in changes {
         let (mut core, index) = (core(0, None), read_index(0));
         let (reader, token) = (index.reader(), token_key().token(b"b"));
-        let shard = core.shards.of(token);
+        let shard = core.shards.by_token(token);
         shard.open_views(ViewOptions { read_index: Some(index), ..ViewOptions::default() });
         shard.publish(shard.key(b"b"));
         assert!(reader.find(token, b"b").is_some());
@@ -376,7 +376,7 @@ fn scripts_in_a_transaction_allocate_linearly() {
         let mut pair = Pair::new(None);
         let allocations = allocation_counter::measure(|| {
             pair.exec(&lines);
-            pair.settle();
+            pair.run_until_idle();
         });
         assert_eq!(pair.replies, [format!("*{count}{}", " :1".repeat(count))]);
         allocations.bytes_total

@@ -11,8 +11,8 @@ use super::{Core, CoreOutput};
 use crate::account::ChargeGuard;
 use crate::commands::Command;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{PermissionCheck, TransactionScope, run_request};
-use crate::core_forwarding::TransactionSteps;
+use crate::commands::scope::{PermissionCheck, TxnScope, run_request};
+use crate::core_forwarding::TransactionBatch;
 use crate::error::{Error, Outcome};
 use crate::job::Access;
 use crate::pubsub::published;
@@ -20,29 +20,27 @@ use crate::reply_to::ReplySlot;
 use crate::resp::Protocol;
 use crate::resp::reply::encode_error;
 use crate::shards::Shards;
-use crate::transaction::execution::{
-    Execution, Participants, Report, TransactionId, TransactionStep,
-};
+use crate::transaction::execution::{CoreIds, Execution, Report, TransactionId, TxnMessage};
 use crate::transaction::{Transaction, TransactionProgress};
-use crate::wait::Done;
+use crate::wait::Completed;
 
 /// A transaction with more keys would not complete within one event loop iteration, so the fast
 /// path would be wasted.
 const FAST_PATH_KEY_COUNT_MAX: usize = 4_096;
 
 /// Receives the reply to a transaction that did not come from a connection.
-pub type OnEnd = Box<dyn FnOnce(Result<Vec<u8>, Failure>)>;
+pub type ReplyCallback = Box<dyn FnOnce(Result<Vec<u8>, Failure>)>;
 
 /// The destination of a transaction's reply.
-enum Receiver {
+enum ReplyTarget {
     Client { reply_slot: ReplySlot, is_multi: bool, reply_count: usize },
-    Callback(OnEnd),
+    Callback(ReplyCallback),
 }
 
 /// A transaction that has not been replied to yet.
 struct OpenTransaction {
-    receiver: Receiver,
-    participants: Participants,
+    target: ReplyTarget,
+    participants: CoreIds,
     /// The reports received so far, merged into one.
     merged: Report,
     report_count: usize,
@@ -67,7 +65,7 @@ pub struct AtomicRequest<'a> {
     /// A script or a multi-key command.
     pub command: &'static Command,
     /// The arguments, including the command name.
-    pub words: &'a [&'a [u8]],
+    pub args: &'a [&'a [u8]],
     /// The protocol of the reply.
     pub protocol: Protocol,
     /// The permissions of a script. `None` grants all.
@@ -84,54 +82,55 @@ impl Core {
         &mut self,
         transaction: Transaction,
         reply_slot: ReplySlot,
-    ) -> Option<Done<Vec<u8>>> {
+    ) -> Option<Completed<Vec<u8>>> {
         let mut progress = TransactionProgress::default();
         let keys = transaction.keys().map(|(key, _)| key);
         let run =
-            |shards: &mut Shards| transaction.resume(TransactionScope::core(shards), &mut progress);
-        let Some(Done { result, hold }) = self.attempt_on_keys(keys, transaction.access(), run)
+            |shards: &mut Shards| transaction.resume(TxnScope::for_core(shards), &mut progress);
+        let Some(Completed { result, hold }) =
+            self.try_run_on_keys(keys, transaction.access(), run)
         else {
             self.begin(transaction, reply_slot);
             return None;
         };
         let to_reply = |error: Error| error_reply(&error.into(), transaction.is_multi());
-        Some(Done { result: result.map_or_else(to_reply, |()| progress.out), hold })
+        Some(Completed { result: result.map_or_else(to_reply, |()| progress.out), hold })
     }
 
     /// Runs a one-request transaction without copying it, and appends the reply to `out`. After
     /// `None`, nothing has changed and the caller must pass the request to [`Core::begin`].
-    pub fn attempt_atomic(
+    pub fn try_run_atomic(
         &mut self,
         request: AtomicRequest<'_>,
         out: &mut Vec<u8>,
-    ) -> Option<Done<()>> {
-        let AtomicRequest { command, words, protocol, permissions } = request;
+    ) -> Option<Completed<()>> {
+        let AtomicRequest { command, args, protocol, permissions } = request;
         let start_len = out.len();
         let run = |shards: &mut Shards| {
-            let scope = &mut TransactionScope::core(shards).with_permissions_of(permissions);
+            let scope = &mut TxnScope::for_core(shards).with_permissions(permissions);
             scope.may_pause = true;
-            run_request(command, words, scope, protocol, out)
+            run_request(command, args, scope, protocol, out)
                 .map(|()| published::attach(out, &scope.published))
         };
-        let done = self.attempt_on_keys(command.keys_of(words).into_iter(), command.access(), run);
+        let done = self.try_run_on_keys(command.key_args(args).into_iter(), command.access(), run);
         if done.as_ref().is_none_or(|done| done.result.is_err()) {
             out.truncate(start_len);
         }
-        let Done { result, hold } = done?;
+        let Completed { result, hold } = done?;
         if let Err(error) = result {
             out.extend(error_reply(&error.into(), false));
         }
-        Some(Done { result: (), hold })
+        Some(Completed { result: (), hold })
     }
 
-    /// Like [`Core::attempt`], for work that writes several keys atomically. It needs no locks,
+    /// Like [`Core::try_run`], for work that writes several keys atomically. It needs no locks,
     /// because nothing else runs in between.
-    fn attempt_on_keys<'k>(
+    fn try_run_on_keys<'k>(
         &mut self,
         keys: impl Iterator<Item = &'k [u8]>,
         access: Access,
         work: impl FnOnce(&mut Shards) -> Result<(), Error>,
-    ) -> Option<Done<Result<(), Error>>> {
+    ) -> Option<Completed<Result<(), Error>>> {
         let mut tokens: SmallVec<[Token; 32]> = SmallVec::new();
         for token in keys.map(|key| self.shards.token_key().token(key)) {
             assert!(self.replication.is_none(), "replicated keys are modified one at a time");
@@ -145,9 +144,9 @@ impl Core {
         }
         // A reply in a connection's queue can wait for at most one log.
         let shard = |token: &Token| self.shards.layout().shard_of(*token);
-        let has_two_logs =
+        let spans_logs =
             self.shards.have_logs() && tokens.iter().any(|it| shard(it) != shard(&tokens[0]));
-        if has_two_logs || self.locks.is_closed() {
+        if spans_logs || self.locks.is_gate_closed() {
             return None;
         }
         if tokens.len() > 1 {
@@ -160,99 +159,99 @@ impl Core {
         };
         self.shards.discard_waits();
         let hold = self.shards.take_holds().pop();
-        (result != Err(Error::Busy)).then_some(Done { result, hold })
+        (result != Err(Error::Busy)).then_some(Completed { result, hold })
     }
 
     /// Starts a client's transaction. A [`CoreOutput::Reply`] or [`CoreOutput::Declined`] follows.
     pub fn begin(&mut self, transaction: Transaction, reply_slot: ReplySlot) {
         let is_multi = transaction.is_multi();
         let reply_count = if is_multi { 1 } else { transaction.request_count() };
-        let execution = Execution::new(self.next_id(), transaction, &self.shards);
-        self.open(execution, Receiver::Client { reply_slot, is_multi, reply_count });
+        let execution = Execution::new(self.next_transaction_id(), transaction, &self.shards);
+        self.open_transaction(execution, ReplyTarget::Client { reply_slot, is_multi, reply_count });
     }
 
     /// Like [`Core::begin`], for a caller without a connection.
-    pub fn begin_with(&mut self, transaction: Transaction, on_end: OnEnd) {
-        let execution = Execution::new(self.next_id(), transaction, &self.shards);
-        self.open(execution, Receiver::Callback(on_end));
+    pub fn begin_with_callback(&mut self, transaction: Transaction, callback: ReplyCallback) {
+        let execution = Execution::new(self.next_transaction_id(), transaction, &self.shards);
+        self.open_transaction(execution, ReplyTarget::Callback(callback));
     }
 
     /// Removes all keys of a standalone node. The reply is empty.
-    pub fn flush(&mut self, on_end: OnEnd) {
-        let execution = Execution::of_flush(self.next_id(), &self.shards);
-        self.open(execution, Receiver::Callback(on_end));
+    pub fn flush_all(&mut self, callback: ReplyCallback) {
+        let execution = Execution::flush_all(self.next_transaction_id(), &self.shards);
+        self.open_transaction(execution, ReplyTarget::Callback(callback));
     }
 
-    fn next_id(&mut self) -> TransactionId {
+    fn next_transaction_id(&mut self) -> TransactionId {
         self.transactions.started_count += 1;
-        TransactionId { home: self.id, number: self.transactions.started_count }
+        TransactionId { origin: self.id, number: self.transactions.started_count }
     }
 
     /// Registers a transaction and sends it to its first core.
-    fn open(&mut self, execution: Box<Execution>, receiver: Receiver) {
+    fn open_transaction(&mut self, execution: Box<Execution>, target: ReplyTarget) {
         let number = execution.id.number;
         let mut open = OpenTransaction {
-            receiver,
-            participants: execution.participants(),
+            target,
+            participants: execution.core_ids(),
             merged: Report { number, failure: None, has_written: false, execution: None },
             report_count: 0,
-            _charge: self.waiting.charge(execution.transaction.memory_bytes()),
+            _charge: self.request_memory.charge(execution.transaction.memory_bytes()),
         };
         if let Some(&core) = open.participants.iter().find(|core| self.links.is_stopped(**core)) {
             open.merged.failure = Some(Error::CoreStopped { core }.into());
             open.merged.execution = Some(execution);
-            return self.reply(open);
+            return self.finish_transaction(open);
         }
         self.transactions.open.insert(number, open);
-        self.send(execution.first_core(), TransactionStep::Visit(execution));
+        self.send(execution.first_core(), TxnMessage::Visit(execution));
         self.advance_transactions();
     }
 
     /// Handles transaction messages from another core. They release locks, so the driver must never
     /// postpone them.
-    pub fn take_steps(&mut self, steps: TransactionSteps) {
-        steps.0.into_iter().for_each(|step| self.send(self.id, step));
+    pub fn on_transaction_batch(&mut self, batch: TransactionBatch) {
+        batch.0.into_iter().for_each(|message| self.send(self.id, message));
         self.advance_transactions();
     }
 
     /// Sends a transaction message to `core`, or handles it immediately if that is this core.
-    pub(super) fn send(&mut self, core: usize, step: TransactionStep) {
-        match step {
-            step if core != self.id => self.links.send(core, step),
-            TransactionStep::Visit(execution) => match self.attempt_visit(&execution) {
+    pub(super) fn send(&mut self, core: usize, message: TxnMessage) {
+        match message {
+            message if core != self.id => self.links.send(core, message),
+            TxnMessage::Visit(execution) => match self.try_run_forwarded(&execution) {
                 Some(progress) => self.report_done(execution, progress),
                 None => self.on_visit(execution),
             },
-            TransactionStep::Prepare(id, commit, from) => {
+            TxnMessage::Prepare(id, commit, from) => {
                 self.branches.on_prepare(id, commit, from);
             }
-            TransactionStep::Vote(id, vote) => self.branches.on_vote(id, vote),
-            TransactionStep::Commit(id, commit) => self.branches.on_commit(id, commit),
-            TransactionStep::Report(report) => self.on_report(report),
+            TxnMessage::Vote(id, vote) => self.branches.on_vote(id, vote),
+            TxnMessage::Commit(id, commit) => self.branches.on_commit(id, commit),
+            TxnMessage::Report(report) => self.on_report(report),
         }
     }
 
     /// Runs another core's transaction immediately, like a local client's, if all its keys are on
     /// this core and have no write-ahead log.
-    fn attempt_visit(&mut self, execution: &Execution) -> Option<TransactionProgress> {
-        let Execution { id, transaction, access, stops, .. } = execution;
-        let is_plain = *access != Access::Any && transaction.declined_above.is_none();
-        if id.home == self.id || stops.len() > 1 || !is_plain || self.shards.have_logs() {
+    fn try_run_forwarded(&mut self, execution: &Execution) -> Option<TransactionProgress> {
+        let Execution { id, transaction, access, participants: stops, .. } = execution;
+        let is_plain = *access != Access::Any && transaction.fallback_bytes.is_none();
+        if id.origin == self.id || stops.len() > 1 || !is_plain || self.shards.have_logs() {
             return None;
         }
         let mut progress = TransactionProgress::default();
         let keys = transaction.keys().map(|(key, _)| key);
         let run =
-            |shards: &mut Shards| transaction.resume(TransactionScope::core(shards), &mut progress);
-        self.attempt_on_keys(keys, *access, run)?.result.ok().map(|()| progress)
+            |shards: &mut Shards| transaction.resume(TxnScope::for_core(shards), &mut progress);
+        self.try_run_on_keys(keys, *access, run)?.result.ok().map(|()| progress)
     }
 
     fn report_done(&mut self, mut execution: Box<Execution>, progress: TransactionProgress) {
         execution.progress = progress;
-        let TransactionId { home, number } = execution.id;
+        let TransactionId { origin: home, number } = execution.id;
         let report =
             Report { number, failure: None, has_written: true, execution: Some(execution) };
-        self.send(home, TransactionStep::Report(report));
+        self.send(home, TxnMessage::Report(report));
     }
 
     fn on_report(&mut self, report: Report) {
@@ -267,11 +266,11 @@ impl Core {
         merged.execution = merged.execution.take().or(report.execution);
         if merged.execution.as_ref().is_some_and(|it| it.report_count == *report_count) {
             let open = entry.remove();
-            self.reply(open);
+            self.finish_transaction(open);
         }
     }
 
-    fn reply(&mut self, OpenTransaction { receiver, mut merged, .. }: OpenTransaction) {
+    fn finish_transaction(&mut self, OpenTransaction { target, mut merged, .. }: OpenTransaction) {
         let result = match merged.failure {
             None => {
                 let execution = merged.execution.as_mut().expect("the last core has reported");
@@ -284,16 +283,16 @@ impl Core {
             }
             Some(failure) => Err(failure),
         };
-        let declined = merged.execution.filter(|it| it.transaction.declined_above.is_some());
-        let output = match (receiver, result, declined) {
-            (Receiver::Callback(on_end), result, _) => return on_end(result),
-            (Receiver::Client { reply_slot, .. }, Ok(reply), _) => {
+        let declined = merged.execution.filter(|it| it.transaction.fallback_bytes.is_some());
+        let output = match (target, result, declined) {
+            (ReplyTarget::Callback(callback), result, _) => return callback(result),
+            (ReplyTarget::Client { reply_slot, .. }, Ok(reply), _) => {
                 CoreOutput::Reply(reply_slot, reply)
             }
-            (Receiver::Client { reply_slot, .. }, Err(_), Some(reads)) => {
+            (ReplyTarget::Client { reply_slot, .. }, Err(_), Some(reads)) => {
                 CoreOutput::Declined(reply_slot, Box::new(reads.transaction))
             }
-            (Receiver::Client { reply_slot, is_multi, reply_count }, Err(failure), None) => {
+            (ReplyTarget::Client { reply_slot, is_multi, reply_count }, Err(failure), None) => {
                 CoreOutput::Reply(reply_slot, error_reply(&failure, is_multi).repeat(reply_count))
             }
         };
@@ -305,12 +304,12 @@ impl Core {
         for (number, mut open) in std::mem::take(&mut self.transactions.open) {
             if open.participants.contains(&core) {
                 open.merged.failure = Some(Error::Interrupted.into());
-                self.reply(open);
+                self.finish_transaction(open);
             } else {
                 self.transactions.open.insert(number, open);
             }
         }
-        self.branches.on_stopped(core);
+        self.branches.on_core_stopped(core);
         self.advance_transactions();
     }
 }

@@ -30,7 +30,7 @@ struct PeerState {
     /// Topics whose state the peer may not know.
     unsent: BTreeSet<Topic>,
     /// The topics of the unacknowledged update, and the version that it completes, if any.
-    unacknowledged: Option<(Update, Option<u64>)>,
+    in_flight: Option<(Update, Option<u64>)>,
     /// When to send the next message even if nothing has changed.
     due_at: Option<Instant>,
     /// True if any update of the series contained a topic.
@@ -38,7 +38,7 @@ struct PeerState {
     /// The peer may have lost the series since the latest update was sent.
     must_check: bool,
     /// The latest interest version that the peer has acknowledged in full.
-    confirmed: u64,
+    acked_version: u64,
     /// The bytes of the topics that have changed since the last acknowledgement.
     changed_bytes: usize,
     /// Set when the series has been abandoned: the start time of the next one.
@@ -108,9 +108,10 @@ impl Announcer {
                 peer.is_unreachable = !send(*node, &update);
             }
         }
-        let awaited = self.peers.values().filter(|peer| !peer.is_unreachable);
+        let reachable = self.peers.values().filter(|peer| !peer.is_unreachable);
         members.is_some()
-            && directory.confirm(awaited.map(|peer| peer.confirmed).min().unwrap_or(self.version))
+            && directory
+                .confirm(reachable.map(|peer| peer.acked_version).min().unwrap_or(self.version))
     }
 
     /// Applies an update from a peer and returns the acknowledgement. Returns `None` while the peer
@@ -128,25 +129,25 @@ impl Announcer {
             return None;
         }
         // A peer that starts a new series may also have lost this node's series.
-        if let Some(peer) = self.peers.get_mut(&from).filter(|_| position.number == 1) {
+        if let Some(peer) = self.peers.get_mut(&from).filter(|_| position.sequence == 1) {
             peer.due_at = Some(now);
             peer.must_check = true;
         }
-        Some(PeerMessage::Taken(position, directory.on_interest(from, position, topics)))
+        Some(PeerMessage::InterestAck(position, directory.on_interest(from, position, topics)))
     }
 
     /// Handles an acknowledgement from a peer.
-    pub fn on_taken(&mut self, now: Instant, from: NodeId, position: Position, is_taken: bool) {
+    pub fn on_ack(&mut self, now: Instant, from: NodeId, position: Position, is_accepted: bool) {
         let Some(peer) = self.peers.get_mut(&from).filter(|it| it.position == position) else {
             return;
         };
-        if !is_taken {
+        if !is_accepted {
             peer.restarts_at.get_or_insert(now + RETRANSMIT_INTERVAL);
             return;
         }
         peer.changed_bytes = 0;
-        if let Some((_, Some(version))) = peer.unacknowledged.take() {
-            peer.confirmed = version;
+        if let Some((_, Some(version))) = peer.in_flight.take() {
+            peer.acked_version = version;
         }
         if !peer.must_check {
             peer.due_at = peer.has_topics.then_some(now + CHECK_INTERVAL);
@@ -158,9 +159,11 @@ impl PeerState {
     fn new(series: u64, now: Instant, directory: &Directory) -> Self {
         let mut unsent = BTreeSet::new();
         for kind in [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard, TopicKind::Changes] {
-            directory.visit(kind, |name| _ = unsent.insert(Topic { kind, name: name.to_vec() }));
+            directory.for_each_topic(kind, |name| {
+                _ = unsent.insert(Topic { kind, name: name.to_vec() })
+            });
         }
-        let position = Position { series, number: 0 };
+        let position = Position { series, sequence: 0 };
         Self { position, unsent, due_at: Some(now), ..Self::default() }
     }
 
@@ -174,27 +177,27 @@ impl PeerState {
             return None;
         }
         let is_due = self.due_at.is_some_and(|at| at <= now);
-        if self.unacknowledged.is_none() && (!self.unsent.is_empty() || self.position.number == 0) {
+        if self.in_flight.is_none() && (!self.unsent.is_empty() || self.position.sequence == 0) {
             let (mut topics, mut bytes) = (Vec::new(), 0);
             while bytes < UPDATE_BYTES_MAX
                 && let Some(topic) = self.unsent.pop_first()
             {
                 bytes += update_bytes(&topic);
-                let is_subscribed = directory.count(topic.kind, &topic.name) > 0;
+                let is_subscribed = directory.subscriber_count(topic.kind, &topic.name) > 0;
                 topics.push((topic, is_subscribed));
             }
             self.has_topics |= !topics.is_empty();
-            self.position.number += 1;
-            self.unacknowledged = Some((topics, self.unsent.is_empty().then_some(version)));
+            self.position.sequence += 1;
+            self.in_flight = Some((topics, self.unsent.is_empty().then_some(version)));
         } else if !is_due {
             return None;
         }
         self.due_at = Some(now + RETRANSMIT_INTERVAL);
         self.must_check = false;
-        let (topics, _) = self.unacknowledged.get_or_insert_with(|| {
+        let (topics, _) = self.in_flight.get_or_insert_with(|| {
             // Use a new number. Repeating the first update without its topics would be accepted by
             // a peer that has lost the series.
-            self.position.number += 1;
+            self.position.sequence += 1;
             (Vec::new(), None)
         });
         Some(PeerMessage::Interest(self.position, topics.clone()))

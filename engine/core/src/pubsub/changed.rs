@@ -44,7 +44,7 @@ impl Timers {
 
     fn fire_first(&mut self, entries: &mut Vec<u8>) {
         let Some((_, key)) = self.by_time.first().cloned() else { return };
-        Entry::Changed { key: &key, writer: 0 }.push(entries);
+        Entry::Changed { key: &key, writer: 0 }.encode(entries);
         self.remove(&key);
     }
 }
@@ -53,7 +53,7 @@ impl Timers {
 #[derive(Debug, Default)]
 pub struct ChangedKeys {
     directory: Arc<Directory>,
-    writer: Cell<u64>,
+    noloop_client: Cell<u64>,
     /// Encoded entries for store changes and fired timers.
     pending: RefCell<Vec<u8>>,
     timers: RefCell<Timers>,
@@ -75,8 +75,8 @@ impl ChangedKeys {
     /// Sets the client that makes the next changes and does not want invalidations for them, or 0
     /// for none.
     #[inline]
-    pub fn set_writer(&self, client: u64) {
-        self.writer.set(client);
+    pub fn set_noloop_client(&self, client: u64) {
+        self.noloop_client.set(client);
     }
 
     #[inline]
@@ -89,15 +89,15 @@ impl ChangedKeys {
     #[cold]
     fn record_event(&self, event: &StoreEvent<'_>) {
         let (key, writer) = match *event {
-            StoreEvent::Applied(_, mutation) => (mutation.key, self.writer.get()),
+            StoreEvent::Applied(_, mutation) => (mutation.key, self.noloop_client.get()),
             // If an expired key was read, its timer sends the invalidation.
             StoreEvent::Removed { key: None, .. }
             | StoreEvent::Removed { cause: RemovalCause::Expired, .. } => return,
             StoreEvent::Removed { key: Some(key), .. } => (key, 0),
-            StoreEvent::Cleared => return Entry::Flushed.push(&mut self.pending.borrow_mut()),
+            StoreEvent::Cleared => return Entry::Flushed.encode(&mut self.pending.borrow_mut()),
         };
         self.timers.borrow_mut().remove(key);
-        Entry::Changed { key, writer }.push(&mut self.pending.borrow_mut());
+        Entry::Changed { key, writer }.encode(&mut self.pending.borrow_mut());
         // The writer may cache its own write without reading it.
         if let StoreEvent::Applied(_, mutation) = event
             && let mutation = mutation.without_receipts()
@@ -118,14 +118,14 @@ impl ChangedKeys {
         expires_at: Option<WallTime>,
         now: WallTime,
     ) {
-        let field_expiry = hash.and_then(|hash| Fields::of(hash).next_expiry(now));
+        let field_expiry = hash.and_then(|hash| Fields::new(hash).next_expiry(now));
         if let Some(at) = expires_at.into_iter().chain(field_expiry).min() {
-            self.expire_at(key, at);
+            self.set_timer(key, at);
         }
     }
 
     /// Sets the timer of a key whose value was read, unless it has an earlier one.
-    pub(super) fn expire_at(&self, key: &[u8], at: WallTime) {
+    pub(super) fn set_timer(&self, key: &[u8], at: WallTime) {
         let timers = &mut *self.timers.borrow_mut();
         if timers.by_key.get(key).is_some_and(|existing| *existing <= at) {
             return;
@@ -142,7 +142,7 @@ impl ChangedKeys {
 
     /// Returns true if there are entries to take.
     #[inline]
-    pub fn has_any(&self, now: WallTime) -> bool {
+    pub fn has_pending(&self, now: WallTime) -> bool {
         !self.pending.borrow().is_empty() || self.timers.borrow().is_due(now)
     }
 

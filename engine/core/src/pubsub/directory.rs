@@ -69,7 +69,7 @@ pub struct Audience {
 
 impl Audience {
     fn add_clients(&mut self, core: usize, count: usize) {
-        match self.cores.iter_mut().find(|(item, _)| *item == core) {
+        match self.cores.iter_mut().find(|(index, _)| *index == core) {
             Some((_, existing)) => *existing += count,
             None => self.cores.push((core, count)),
         }
@@ -81,7 +81,7 @@ impl Audience {
         }
     }
 
-    fn add_all(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         other.cores.iter().for_each(|(core, count)| self.add_clients(*core, *count));
         other.nodes.iter().for_each(|node| self.add_node(*node));
         self.listeners.extend_from_slice(&other.listeners);
@@ -97,7 +97,7 @@ struct Table {
     /// The reachable other members; `None` unless this node is a member.
     members: Option<BTreeSet<NodeId>>,
     /// The peers whose topics have all arrived.
-    complete: BTreeSet<NodeId>,
+    synced_peers: BTreeSet<NodeId>,
     /// For each node that tracks changed keys, a number that identifies when it started.
     /// `last_tracking_epoch` is the last number issued.
     tracking_epochs: BTreeMap<NodeId, u64>,
@@ -110,7 +110,7 @@ struct Table {
 impl Table {
     /// Applies `change`. Returns true if the topic gained its first or lost its last local
     /// subscriber.
-    fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience)) -> bool {
+    fn update(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience)) -> bool {
         let topics = &mut self.topics[topic.kind as usize];
         let audience = topics.entry(topic.name.clone()).or_default();
         let was_subscribed = audience.count > 0;
@@ -131,14 +131,14 @@ impl Table {
                 self.tracking_epochs.remove(&node)
             };
         }
-        self.change(topic, |audience| match is_subscribed {
+        self.update(topic, |audience| match is_subscribed {
             true => audience.add_node(node),
             false => audience.nodes.retain(|it| *it != node),
         });
     }
 
     fn remove_peer(&mut self, node: NodeId) {
-        self.complete.remove(&node);
+        self.synced_peers.remove(&node);
         let (_, topics) = self.peers.remove(&node).unwrap_or_default();
         topics.iter().for_each(|topic| self.set_peer(node, topic, false));
     }
@@ -155,7 +155,7 @@ pub struct Directory {
     confirmed_version: AtomicU64,
     /// True if a client of this node uses client-side caching. `is_tracked` covers the clients of
     /// all nodes.
-    is_tracked_here: AtomicBool,
+    is_tracked_locally: AtomicBool,
     is_tracked: AtomicBool,
 }
 
@@ -163,7 +163,7 @@ impl Directory {
     /// Creates a directory whose changes are consumed by an
     /// [`Announcer`](super::announcer::Announcer).
     #[must_use]
-    pub fn of_cluster() -> Self {
+    pub fn for_cluster() -> Self {
         let table = Table { unannounced: Some(BTreeSet::new()), ..Table::default() };
         Self { table: RwLock::new(table), ..Self::default() }
     }
@@ -177,14 +177,14 @@ impl Directory {
         let result = change(&mut table);
         let tracking = table.topics[TopicKind::Changes as usize].get(&[][..]);
         self.is_tracked.store(tracking.is_some(), Ordering::SeqCst);
-        self.is_tracked_here.store(tracking.is_some_and(|it| it.count > 0), Ordering::SeqCst);
+        self.is_tracked_locally.store(tracking.is_some_and(|it| it.count > 0), Ordering::SeqCst);
         self.version.fetch_add(1, Ordering::SeqCst);
         result
     }
 
-    fn change_local(&self, topic: &Topic, change: impl FnOnce(&mut Audience)) {
+    fn update_local(&self, topic: &Topic, change: impl FnOnce(&mut Audience)) {
         self.write(|table| {
-            if table.change(topic, change)
+            if table.update(topic, change)
                 && let Some(unannounced) = &mut table.unannounced
             {
                 unannounced.insert(topic.clone());
@@ -195,7 +195,7 @@ impl Directory {
 
     /// Adds a subscription of this node.
     pub fn add(&self, topic: &Topic, subscriber: Subscriber) {
-        self.change_local(topic, |audience| {
+        self.update_local(topic, |audience| {
             audience.count += 1;
             match subscriber {
                 Subscriber::Client(core) => audience.add_clients(core, 1),
@@ -206,11 +206,11 @@ impl Directory {
 
     /// Removes a subscription that was added.
     pub fn remove(&self, topic: &Topic, subscriber: &Subscriber) {
-        self.change_local(topic, |audience| {
+        self.update_local(topic, |audience| {
             audience.count -= 1;
             match subscriber {
-                Subscriber::Client(core) => audience.cores.retain_mut(|(item, count)| {
-                    *count -= usize::from(item == core);
+                Subscriber::Client(core) => audience.cores.retain_mut(|(index, count)| {
+                    *count -= usize::from(index == core);
                     *count > 0
                 }),
                 Subscriber::Listener(listener) => {
@@ -234,8 +234,8 @@ impl Directory {
 
     /// Returns true if a client of this node uses client-side caching.
     #[inline]
-    pub fn is_tracked_here(&self) -> bool {
-        self.is_tracked_here.load(Ordering::Acquire)
+    pub fn is_tracked_locally(&self) -> bool {
+        self.is_tracked_locally.load(Ordering::Acquire)
     }
 
     /// Returns the recipients of a message: the subscribers of its channel and, for
@@ -246,24 +246,26 @@ impl Directory {
         let mut audience = table.topics[kind as usize].get(name).cloned().unwrap_or_default();
         let mut steps = MATCH_STEPS_MAX;
         if kind == TopicKind::Channel {
-            for (pattern, item) in &table.topics[TopicKind::Pattern as usize] {
-                let found = glob::matches_within(pattern, name, &mut steps);
-                audience.count += if found == Some(true) { item.count } else { 0 };
-                if found != Some(false) {
-                    audience.add_all(item);
+            for (pattern, subscribers) in &table.topics[TopicKind::Pattern as usize] {
+                let is_match = glob::matches_within(pattern, name, &mut steps);
+                audience.count += if is_match == Some(true) { subscribers.count } else { 0 };
+                if is_match != Some(false) {
+                    audience.merge(subscribers);
                 }
             }
         }
         if kind != TopicKind::Changes && table.unannounced.is_some() {
             audience.is_joining = table.members.is_none();
             let members = table.members.iter().flatten();
-            members.filter(|it| !table.complete.contains(it)).for_each(|it| audience.add_node(*it));
+            members
+                .filter(|it| !table.synced_peers.contains(it))
+                .for_each(|it| audience.add_node(*it));
         }
         (audience, MATCH_STEPS_MAX - steps)
     }
 
     /// Returns the number of subscriptions to exactly this topic on this node.
-    pub fn count(&self, kind: TopicKind, name: &[u8]) -> usize {
+    pub fn subscriber_count(&self, kind: TopicKind, name: &[u8]) -> usize {
         self.read().topics[kind as usize].get(name).map_or(0, |it| it.count)
     }
 
@@ -279,7 +281,7 @@ impl Directory {
     }
 
     /// Visits, in order, the topics of `kind` that have subscribers on this node.
-    pub fn visit(&self, kind: TopicKind, mut visit: impl FnMut(&[u8])) {
+    pub fn for_each_topic(&self, kind: TopicKind, mut visit: impl FnMut(&[u8])) {
         let table = self.read();
         let topics = table.topics[kind as usize].iter();
         topics.filter(|(_, audience)| audience.count > 0).for_each(|(name, _)| visit(name));
@@ -319,10 +321,10 @@ impl Directory {
     ) -> bool {
         let last = self.read().peers.get(&node).map(|(last, _)| *last);
         let last = last.filter(|last| last.series == position.series);
-        if position.number <= last.map_or(0, |it| it.number) {
+        if position.sequence <= last.map_or(0, |it| it.sequence) {
             return true;
         }
-        if position.number - 1 != last.map_or(0, |it| it.number) {
+        if position.sequence - 1 != last.map_or(0, |it| it.sequence) {
             return false;
         }
         self.write(|table| {
@@ -331,7 +333,7 @@ impl Directory {
             }
             let bytes: usize = topics.iter().map(|(topic, _)| update_bytes(topic)).sum();
             if bytes < UPDATE_BYTES_MAX {
-                table.complete.insert(node);
+                table.synced_peers.insert(node);
             }
             let (_, mut existing) = table.peers.remove(&node).unwrap_or_default();
             for (topic, is_subscribed) in topics {

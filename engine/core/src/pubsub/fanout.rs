@@ -22,7 +22,7 @@ use super::router::{COPY_BYTES_MAX, DELIVERY_WORK, Delivery};
 use super::subscriptions::{KEYEVENT, KEYSPACE, Recipient, Subscriptions};
 use super::{Entry, Topic, TopicKind};
 use crate::account::WorkBudget;
-use crate::replies::shared::{Frames, REFERENCE_BYTES, SharedBacklog, SharedFrame};
+use crate::replies::shared::{FrameAllocator, REFERENCE_BYTES, SharedBacklog, SharedFrame};
 use crate::resp::{Protocol, Reply};
 
 /// Consecutive messages of one channel form a *run*, which is encoded and matched once. A run has
@@ -32,8 +32,8 @@ const RUN_COUNT_MAX: usize = 128;
 /// A frame this short is always copied, because a reference costs as much.
 const TINY_BYTES_MAX: usize = 2 * REFERENCE_BYTES;
 /// Bounds on the bytes of shared frames that a connection copies for one send.
-const PIECE_BYTES_MIN: usize = 16 << 10;
-const PIECE_BYTES_MAX: usize = 1 << 20;
+const CHUNK_BYTES_MIN: usize = 16 << 10;
+const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// Why a subscriber is disconnected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ pub struct Limits {
 
 /// The state of a connection that accepts messages.
 #[derive(Clone, Copy, Debug)]
-pub struct Outlet {
+pub struct OutputState {
     /// The protocol of its messages.
     pub protocol: Protocol,
     /// Its unsent output in bytes, counting shared frames in full.
@@ -91,7 +91,7 @@ pub struct Outlet {
 /// blocks.
 pub trait Connections<C> {
     /// Returns `None` once the connection is closing or was passed to [`Connections::disconnect`].
-    fn outlet(&mut self, connection: C) -> Option<Outlet>;
+    fn output_state(&mut self, connection: C) -> Option<OutputState>;
     /// Returns true if the connection's user may read `key`.
     fn may_read(&mut self, connection: C, key: &[u8]) -> bool;
     /// Appends a copy of `bytes` to the queue of an open connection.
@@ -116,7 +116,7 @@ enum Task {
 
 /// The encodings of the current run, each created for the first subscriber that needs it.
 #[derive(Debug, Default)]
-struct Cache {
+struct FrameCache {
     /// A short run for the subscribers of the channel, in RESP2 and RESP3.
     for_channel: [Option<SharedFrame>; 2],
     /// A short run for the most recent pattern.
@@ -127,8 +127,8 @@ struct Cache {
 
 #[derive(Debug, Default)]
 struct Encoder {
-    frames: Frames,
-    cache: Cache,
+    frames: FrameAllocator,
+    cache: FrameCache,
     scratch: Vec<u8>,
 }
 
@@ -140,13 +140,13 @@ struct Encoder {
 pub struct Fanout<C> {
     /// The subscriptions of the core's clients.
     pub subscriptions: Subscriptions<C>,
-    effort: WorkBudget,
+    budget: WorkBudget,
     batches: VecDeque<Delivery>,
     /// The start of the first undelivered run in the first batch.
     offset: usize,
     /// Channels that have lost a message. They are handled before any further run, so no subscriber
     /// sees a gap.
-    lost: BTreeSet<Topic>,
+    lossy_topics: BTreeSet<Topic>,
     task: Option<Task>,
     encoder: Encoder,
 }
@@ -155,12 +155,12 @@ pub struct Fanout<C> {
 struct Sender<'a, X> {
     connections: &'a mut X,
     encoder: &'a mut Encoder,
-    effort: &'a WorkBudget,
+    budget: &'a WorkBudget,
     limits: Limits,
 }
 
 fn messages(run: &[u8]) -> impl Iterator<Item = (TopicKind, &[u8], &[u8])> {
-    Entry::all(run).filter_map(|entry| match entry {
+    Entry::decode_all(run).filter_map(|entry| match entry {
         Entry::Message { kind, channel, payload } => Some((kind, channel, payload)),
         _ => None,
     })
@@ -173,10 +173,10 @@ fn run_len(batch: &[u8]) -> usize {
         _ => None,
     };
     let mut rest = batch;
-    let first = topic_of(Entry::take(&mut rest));
+    let first = topic_of(Entry::decode(&mut rest));
     let mut len = batch.len() - rest.len();
     for _ in 1..RUN_COUNT_MAX {
-        if topic_of(Entry::take(&mut rest)) != first || batch.len() - rest.len() > RUN_BYTES_MAX {
+        if topic_of(Entry::decode(&mut rest)) != first || batch.len() - rest.len() > RUN_BYTES_MAX {
             break;
         }
         len = batch.len() - rest.len();
@@ -185,7 +185,7 @@ fn run_len(batch: &[u8]) -> usize {
 }
 
 /// Encodes a message without its payload.
-fn encode_head<'o>(
+fn encode_header<'o>(
     out: &'o mut Vec<u8>,
     protocol: Protocol,
     pattern: Option<&[u8]>,
@@ -199,7 +199,7 @@ fn encode_head<'o>(
         (None, TopicKind::Shard) => b"smessage",
         (None, _) => b"message",
     });
-    pattern.into_iter().chain([channel]).for_each(|word| reply.bulk(word));
+    pattern.into_iter().chain([channel]).for_each(|name| reply.bulk(name));
     reply
 }
 
@@ -210,14 +210,14 @@ impl Encoder {
         run: &[u8],
         protocol: Protocol,
         pattern: Option<&[u8]>,
-        effort: &WorkBudget,
+        budget: &WorkBudget,
     ) -> SharedFrame {
         let mut create = || {
             let mut out = Vec::with_capacity(run.len() + 64);
             for (kind, channel, payload) in messages(run) {
-                encode_head(&mut out, protocol, pattern, kind, channel).bulk(payload);
+                encode_header(&mut out, protocol, pattern, kind, channel).bulk(payload);
             }
-            effort.add(out.len());
+            budget.add(out.len());
             self.frames.create(out)
         };
         let Some(pattern) = pattern else {
@@ -231,11 +231,11 @@ impl Encoder {
     }
 
     /// Returns the frame with the payload of a long message.
-    fn encode_long(&mut self, payload: &[u8], effort: &WorkBudget) -> SharedFrame {
+    fn encode_long(&mut self, payload: &[u8], budget: &WorkBudget) -> SharedFrame {
         let create = || {
             let mut out = Vec::with_capacity(payload.len() + 32);
             Reply::new(&mut out, Protocol::Resp2).bulk(payload);
-            effort.add(out.len());
+            budget.add(out.len());
             self.frames.create(out)
         };
         self.cache.payload.get_or_insert_with(create).clone()
@@ -248,21 +248,21 @@ impl<X> Sender<'_, X> {
     where
         X: Connections<C>,
     {
-        self.effort.add(DELIVERY_WORK + recipient.steps as usize);
+        self.budget.add(DELIVERY_WORK + recipient.steps as usize);
         let connection = recipient.connection;
-        let Some(mut outlet) = self.connections.outlet(connection) else { return };
+        let Some(mut output) = self.connections.output_state(connection) else { return };
         let sent = match recipient.matches.as_deref() {
             None => Err(Disconnect::SlowPatterns),
             Some([]) => Ok(()),
             Some(&[pattern]) if run.len() <= RUN_BYTES_MAX => {
-                let frame = self.encoder.encode_short(run, outlet.protocol, pattern, self.effort);
-                self.queue(connection, &mut outlet, &frame)
+                let frame = self.encoder.encode_short(run, output.protocol, pattern, self.budget);
+                self.queue(connection, &mut output, &frame)
             }
             Some(matches) => messages(run).try_for_each(|message @ (_, _, payload)| {
                 let is_long = payload.len() > TINY_BYTES_MAX && run.len() > RUN_BYTES_MAX;
-                let payload = is_long.then(|| self.encoder.encode_long(payload, self.effort));
+                let payload = is_long.then(|| self.encoder.encode_long(payload, self.budget));
                 matches.iter().try_for_each(|pattern| {
-                    self.queue_one(connection, &mut outlet, *pattern, message, payload.as_ref())
+                    self.queue_one(connection, &mut output, *pattern, message, payload.as_ref())
                 })
             }),
         };
@@ -276,7 +276,7 @@ impl<X> Sender<'_, X> {
     fn queue_one<C: Copy>(
         &mut self,
         connection: C,
-        outlet: &mut Outlet,
+        output: &mut OutputState,
         pattern: Option<&[u8]>,
         (kind, channel, payload): (TopicKind, &[u8], &[u8]),
         shared: Option<&SharedFrame>,
@@ -286,41 +286,41 @@ impl<X> Sender<'_, X> {
     {
         let scratch = &mut self.encoder.scratch;
         scratch.clear();
-        let mut reply = encode_head(scratch, outlet.protocol, pattern, kind, channel);
+        let mut reply = encode_header(scratch, output.protocol, pattern, kind, channel);
         if shared.is_none() {
             reply.bulk(payload);
         }
-        outlet.add(scratch.len(), self.limits)?;
+        output.reserve(scratch.len(), self.limits)?;
         self.connections.write(connection, scratch);
-        self.effort.add(DELIVERY_WORK + scratch.len());
-        shared.map_or(Ok(()), |frame| self.queue(connection, outlet, frame))
+        self.budget.add(DELIVERY_WORK + scratch.len());
+        shared.map_or(Ok(()), |frame| self.queue(connection, output, frame))
     }
 
     /// Queues a frame: a copy if it is short and about to be sent, and otherwise a reference.
     fn queue<C: Copy>(
         &mut self,
         connection: C,
-        outlet: &mut Outlet,
+        output: &mut OutputState,
         frame: &SharedFrame,
     ) -> Result<(), Disconnect>
     where
         X: Connections<C>,
     {
         let bytes = frame.bytes();
-        outlet.add(bytes.len(), self.limits)?;
-        if bytes.len() <= TINY_BYTES_MAX || outlet.backlog_bytes <= RUN_BYTES_MAX {
+        output.reserve(bytes.len(), self.limits)?;
+        if bytes.len() <= TINY_BYTES_MAX || output.backlog_bytes <= RUN_BYTES_MAX {
             self.connections.write(connection, bytes);
-            self.effort.add(bytes.len());
+            self.budget.add(bytes.len());
         } else {
             self.connections.share(connection, frame);
-            self.effort.add(REFERENCE_BYTES);
+            self.budget.add(REFERENCE_BYTES);
         }
         Ok(())
     }
 }
 
-impl Outlet {
-    const fn add(&mut self, bytes: usize, limits: Limits) -> Result<(), Disconnect> {
+impl OutputState {
+    const fn reserve(&mut self, bytes: usize, limits: Limits) -> Result<(), Disconnect> {
         self.backlog_bytes += bytes;
         if self.backlog_bytes > limits.backlog_bytes { Err(Disconnect::Backlog) } else { Ok(()) }
     }
@@ -329,13 +329,13 @@ impl Outlet {
 impl<C: Copy> Fanout<C> {
     /// Creates the fan-out of `core`. Its work is charged to `budget`.
     #[must_use]
-    pub fn new(core: usize, directory: Arc<Directory>, effort: WorkBudget) -> Self {
+    pub fn new(core: usize, directory: Arc<Directory>, budget: WorkBudget) -> Self {
         Self {
             subscriptions: Subscriptions::new(core, directory),
-            effort,
+            budget,
             batches: VecDeque::new(),
             offset: 0,
-            lost: BTreeSet::new(),
+            lossy_topics: BTreeSet::new(),
             task: None,
             encoder: Encoder::default(),
         }
@@ -343,7 +343,7 @@ impl<C: Copy> Fanout<C> {
 
     /// Accepts the messages and losses of a batch. The driver handles its other parts.
     pub fn on_delivery(&mut self, mut delivery: Delivery) {
-        self.lost.extend(std::mem::take(&mut delivery.lost));
+        self.lossy_topics.extend(std::mem::take(&mut delivery.lossy_topics));
         if !delivery.messages.is_empty() {
             self.batches.push_back(delivery);
         }
@@ -353,7 +353,7 @@ impl<C: Copy> Fanout<C> {
     #[inline]
     #[must_use]
     pub fn has_work(&self) -> bool {
-        !self.batches.is_empty() || !self.lost.is_empty() || self.task.is_some()
+        !self.batches.is_empty() || !self.lossy_topics.is_empty() || self.task.is_some()
     }
 
     /// Returns the bytes of the shared frames that connections still reference.
@@ -366,9 +366,9 @@ impl<C: Copy> Fanout<C> {
     /// bytes. It shrinks as the number of subscribers grows, which bounds both their private copies
     /// and the work of one iteration.
     #[must_use]
-    pub fn piece_bytes(&self) -> usize {
+    pub fn chunk_bytes(&self) -> usize {
         (2 * WorkBudget::PER_TICK / self.subscriptions.subscriber_count().max(1))
-            .clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
+            .clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
     }
 
     /// Queues pending messages until none remains or the work budget is exhausted.
@@ -380,14 +380,14 @@ impl<C: Copy> Fanout<C> {
                 Task::Loss { topic, next } => self.report_loss(topic, next, connections),
             };
             self.enforce_limit(limits, connections);
-            if self.effort.is_spent() {
+            if self.budget.is_spent() {
                 break;
             }
         }
     }
 
     fn next_task(&mut self) -> Option<Task> {
-        if let Some(topic) = self.lost.pop_first() {
+        if let Some(topic) = self.lossy_topics.pop_first() {
             return Some(Task::Loss { topic, next: 0 });
         }
         Some(Task::Run { len: run_len(&self.batches.front()?.messages[self.offset..]), next: 0 })
@@ -402,20 +402,20 @@ impl<C: Copy> Fanout<C> {
         limits: Limits,
         connections: &mut impl Connections<C>,
     ) -> Option<Task> {
-        let Self { subscriptions, effort, batches, encoder, offset, .. } = self;
+        let Self { subscriptions, budget, batches, encoder, offset, .. } = self;
         let batch = &batches[0].messages;
         let run = &batch[*offset..*offset + len];
         let (kind, channel, _) = messages(run).next().expect("a router posts only valid messages");
-        let mut sender = Sender { connections, encoder, effort, limits };
-        effort.add(DELIVERY_WORK);
+        let mut sender = Sender { connections, encoder, budget, limits };
+        budget.add(DELIVERY_WORK);
         let send = |recipient: Recipient<'_, C>| {
             sender.send(run, &recipient);
-            !effort.is_spent()
+            !budget.is_spent()
         };
         if let Some(next) = subscriptions.visit((kind, channel), next, send) {
             return Some(Task::Run { len, next });
         }
-        encoder.cache = Cache::default();
+        encoder.cache = FrameCache::default();
         *offset += len;
         if *offset == batch.len() {
             batches.pop_front();
@@ -438,14 +438,14 @@ impl<C: Copy> Fanout<C> {
                 Some(matches) => (!matches.is_empty()).then_some(Disconnect::MissedMessages),
             };
             if let Some(reason) =
-                reason.filter(|_| connections.outlet(recipient.connection).is_some())
+                reason.filter(|_| connections.output_state(recipient.connection).is_some())
             {
                 connections.disconnect(recipient.connection, reason);
             }
-            self.effort.add(DELIVERY_WORK + recipient.steps as usize);
-            !self.effort.is_spent()
+            self.budget.add(DELIVERY_WORK + recipient.steps as usize);
+            !self.budget.is_spent()
         });
-        self.effort.add(DELIVERY_WORK);
+        self.budget.add(DELIVERY_WORK);
         Some(Task::Loss { next: next?, topic })
     }
 
@@ -480,12 +480,12 @@ impl<C: Copy> Fanout<C> {
         let keyevent_channel = [KEYEVENT, name].concat();
         for (channel, payload) in [(&keyspace_channel, name), (&keyevent_channel, key)] {
             let mut run = Vec::new();
-            Entry::Message { kind: TopicKind::Channel, channel, payload }.push(&mut run);
-            let (encoder, effort) = (&mut self.encoder, &self.effort);
-            encoder.cache = Cache::default();
+            Entry::Message { kind: TopicKind::Channel, channel, payload }.encode(&mut run);
+            let (encoder, budget) = (&mut self.encoder, &self.budget);
+            encoder.cache = FrameCache::default();
             self.subscriptions.visit_for_event(
                 channel,
-                &mut Sender { connections, encoder, effort, limits },
+                &mut Sender { connections, encoder, budget, limits },
                 |sender, connection| sender.connections.may_read(connection, key),
                 |sender, recipient| sender.send(&run, &recipient),
             );
@@ -497,7 +497,7 @@ impl<C: Copy> Fanout<C> {
     /// Disconnects the subscribers of keyspace events, after events were lost.
     pub fn on_events_lost(&self, connections: &mut impl Connections<C>) {
         for connection in self.subscriptions.event_connections() {
-            if connections.outlet(connection).is_some() {
+            if connections.output_state(connection).is_some() {
                 connections.disconnect(connection, Disconnect::MissedEvents);
             }
         }

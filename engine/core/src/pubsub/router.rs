@@ -18,13 +18,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use gridkv_cluster::wire::pubsub::{ChangesHead, Entry, PeerMessage, Position, Topic, TopicKind};
+use gridkv_cluster::wire::pubsub::{ChangesHeader, Entry, PeerMessage, Position, Topic, TopicKind};
 use gridkv_cluster::{Instant, NodeId, Now, WallTime};
 
 use super::changed::ChangedKeys;
 use super::directory::{Audience, Directory};
 use super::reserve::Reserve;
-use super::streams::HEARTBEAT;
+use super::streams::HEARTBEAT_INTERVAL;
 use crate::account::WorkBudget;
 use crate::replies::shared::REFERENCE_BYTES;
 
@@ -78,11 +78,11 @@ pub struct Publisher {
 
 /// Whether a command publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Intent {
+pub enum PublishIntent {
     /// `PUBLISH` or `SPUBLISH`.
-    Publishes,
+    Certain,
     /// A transaction or a script. It waits only if its connection has published before.
-    MayPublish,
+    Possible,
 }
 
 /// The work that all cores have posted to one core and that it has not processed yet.
@@ -124,7 +124,7 @@ impl Drop for Charge {
 
 /// A client, with the core that serves it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClientAt {
+pub struct ClientRef {
     /// The client ID, unique in the node.
     pub id: u64,
     /// The index of the core.
@@ -136,7 +136,7 @@ pub struct ClientAt {
 pub enum Redirect {
     /// Invalidates, for client `to`, keys that `from` has cached. `None` means all keys.
     #[expect(missing_docs, reason = "documented on the variant")]
-    Keys { from: ClientAt, to: u64, keys: Option<Vec<Vec<u8>>> },
+    Keys { from: ClientRef, to: u64, keys: Option<Vec<Vec<u8>>> },
     /// The redirect target of this client has disconnected.
     Broken(u64),
 }
@@ -151,9 +151,9 @@ pub struct Delivery {
     /// Mail for individual clients.
     pub redirects: Vec<Redirect>,
     /// The channels for which a message to this core was dropped.
-    pub lost: BTreeSet<Topic>,
+    pub lossy_topics: BTreeSet<Topic>,
     /// True if any key may have changed.
-    pub is_flushed: bool,
+    pub invalidates_all: bool,
     work: usize,
     redirect_bytes: usize,
     charge: Option<Charge>,
@@ -167,8 +167,8 @@ impl Delivery {
     fn is_empty(&self) -> bool {
         self.messages.is_empty()
             && self.invalidation_bytes() == 0
-            && self.lost.is_empty()
-            && !self.is_flushed
+            && self.lossy_topics.is_empty()
+            && !self.invalidates_all
     }
 }
 
@@ -176,22 +176,22 @@ impl Delivery {
 #[derive(Debug)]
 struct Outbox {
     backlog: Arc<Backlog>,
-    next: Delivery,
+    batch: Delivery,
     reserve: Reserve,
 }
 
 impl Outbox {
     fn accepts_invalidations(&self) -> bool {
         let posted = self.backlog.invalidation_bytes.load(Ordering::Relaxed);
-        posted + self.next.invalidation_bytes() <= INVALIDATION_BYTES_MAX
+        posted + self.batch.invalidation_bytes() <= INVALIDATION_BYTES_MAX
     }
 
     fn bytes(&self) -> usize {
-        self.backlog.bytes.load(Ordering::Relaxed) + self.next.messages.len()
+        self.backlog.bytes.load(Ordering::Relaxed) + self.batch.messages.len()
     }
 
     fn work(&self) -> usize {
-        self.backlog.work.load(Ordering::SeqCst) + self.next.work
+        self.backlog.work.load(Ordering::SeqCst) + self.batch.work
     }
 
     /// Adds a message for `count` subscriptions, or records its loss. Returns the work that it
@@ -208,16 +208,16 @@ impl Outbox {
         if self.bytes() <= limits.bytes {
             self.reserve.reset();
         } else if !self.reserve.admit((kind, channel), payload.len(), limits.reserve_bytes) {
-            self.next.lost.insert(Topic { kind, name: channel.to_vec() });
+            self.batch.lossy_topics.insert(Topic { kind, name: channel.to_vec() });
             return work;
         }
-        Entry::Message { kind, channel, payload }.push(&mut self.next.messages);
-        self.next.work += work;
+        Entry::Message { kind, channel, payload }.encode(&mut self.batch.messages);
+        self.batch.work += work;
         work
     }
 }
 
-/// The router of one core. The driver calls [`Router::collect`], [`Router::post`] and
+/// The router of one core. The driver calls [`Router::collect_changes`], [`Router::post`] and
 /// [`Router::poll_peer`] at least every 100 ms, and in each event loop iteration in which
 /// [`Router::has_work`], before replies are sent.
 #[derive(Debug)]
@@ -225,23 +225,23 @@ pub struct Router {
     /// The same on all cores of a node.
     pub limits: Limits,
     core: usize,
-    changed: Rc<ChangedKeys>,
-    effort: WorkBudget,
+    changed_keys: Rc<ChangedKeys>,
+    budget: WorkBudget,
     /// The directory version for which the cached audiences, indexed by topic kind, are valid.
-    version: u64,
-    cached: [BTreeMap<Vec<u8>, Rc<Audience>>; 4],
+    audiences_version: u64,
+    audiences: [BTreeMap<Vec<u8>, Rc<Audience>>; 4],
     outboxes: Vec<Outbox>,
     has_mail: bool,
     /// The congested core that publishers wait for. `congestion` numbers the current congestion.
     congested_core: Option<usize>,
     congestion: u64,
     link_reserves: BTreeMap<NodeId, Reserve>,
-    messages: BTreeMap<NodeId, Vec<u8>>,
+    peer_messages: BTreeMap<NodeId, Vec<u8>>,
     /// Messages published before this node became a member. `dropped_count` counts those that did
     /// not fit.
     pre_join: Vec<u8>,
     dropped_count: u64,
-    changes: Vec<(NodeId, PeerMessage)>,
+    peer_changes: Vec<(NodeId, PeerMessage)>,
     /// For each tracking node, the position of the last batch of changes and the time at which the
     /// next is due.
     streams: BTreeMap<NodeId, (Position, Instant)>,
@@ -258,31 +258,31 @@ impl Router {
     pub fn new(
         core: usize,
         backlogs: &[Arc<Backlog>],
-        changed: Rc<ChangedKeys>,
-        effort: WorkBudget,
+        changed_keys: Rc<ChangedKeys>,
+        budget: WorkBudget,
         seed: u64,
     ) -> Self {
         let outbox = |backlog: &Arc<Backlog>| Outbox {
             backlog: Arc::clone(backlog),
-            next: Delivery::default(),
+            batch: Delivery::default(),
             reserve: Reserve::default(),
         };
         Self {
             limits: Limits::default(),
             core,
-            changed,
-            effort,
-            version: 0,
-            cached: Default::default(),
+            changed_keys,
+            budget,
+            audiences_version: 0,
+            audiences: Default::default(),
             outboxes: backlogs.iter().map(outbox).collect(),
             has_mail: false,
             congested_core: None,
             congestion: 1,
             link_reserves: BTreeMap::new(),
-            messages: BTreeMap::new(),
+            peer_messages: BTreeMap::new(),
             pre_join: Vec::new(),
             dropped_count: 0,
-            changes: Vec::new(),
+            peer_changes: Vec::new(),
             streams: BTreeMap::new(),
             tracking_epochs: BTreeMap::new(),
             streams_version: 0,
@@ -293,29 +293,31 @@ impl Router {
     /// Returns the node's directory.
     #[inline]
     pub fn directory(&self) -> &Directory {
-        self.changed.directory()
+        self.changed_keys.directory()
     }
 
     /// Returns the changed keys of this core.
     #[inline]
-    pub fn changed(&self) -> &ChangedKeys {
-        &self.changed
+    pub fn changed_keys(&self) -> &ChangedKeys {
+        &self.changed_keys
     }
 
     fn audience(&mut self, kind: TopicKind, name: &[u8]) -> Rc<Audience> {
         let version = self.directory().version();
-        if version != self.version || self.cached[kind as usize].len() >= CACHED_COUNT_MAX {
-            self.version = version;
-            self.cached = Default::default();
+        if version != self.audiences_version
+            || self.audiences[kind as usize].len() >= CACHED_COUNT_MAX
+        {
+            self.audiences_version = version;
+            self.audiences = Default::default();
         }
-        if let Some(audience) = self.cached[kind as usize].get(name) {
+        if let Some(audience) = self.audiences[kind as usize].get(name) {
             return Rc::clone(audience);
         }
         let (audience, steps) = self.directory().audience(kind, name);
-        self.effort.add(usize::try_from(steps).unwrap_or(usize::MAX));
+        self.budget.add(usize::try_from(steps).unwrap_or(usize::MAX));
         let audience = Rc::new(audience);
         if name.len() <= CACHED_NAME_BYTES_MAX {
-            self.cached[kind as usize].insert(name.to_vec(), Rc::clone(&audience));
+            self.audiences[kind as usize].insert(name.to_vec(), Rc::clone(&audience));
         }
         audience
     }
@@ -334,7 +336,7 @@ impl Router {
             self.send_pre_join();
             self.send_to_peers(&audience, entry, payload.len());
         } else if self.pre_join.len() + payload.len() <= PRE_JOIN_BYTES_MAX {
-            entry.push(&mut self.pre_join);
+            entry.encode(&mut self.pre_join);
         } else {
             self.dropped_count += 1;
         }
@@ -343,8 +345,8 @@ impl Router {
 
     fn send_to_peers(&mut self, audience: &Audience, entry: Entry<'_>, bytes: usize) {
         for node in &audience.nodes {
-            entry.push(self.messages.entry(*node).or_default());
-            self.effort.add(bytes);
+            entry.encode(self.peer_messages.entry(*node).or_default());
+            self.budget.add(bytes);
         }
     }
 
@@ -354,7 +356,7 @@ impl Router {
         if self.pre_join.is_empty() || !self.directory().is_member() {
             return;
         }
-        for entry in Entry::all(&std::mem::take(&mut self.pre_join)) {
+        for entry in Entry::decode_all(&std::mem::take(&mut self.pre_join)) {
             if let Entry::Message { kind, channel, payload } = entry {
                 let audience = self.audience(kind, channel);
                 self.send_to_peers(&audience, entry, payload.len());
@@ -370,7 +372,7 @@ impl Router {
 
     /// Sends the messages of a transaction.
     pub fn publish_all(&mut self, publisher: &mut Publisher, entries: &[u8]) {
-        for entry in Entry::all(entries) {
+        for entry in Entry::decode_all(entries) {
             if let Entry::Message { kind, channel, payload } = entry {
                 self.publish(publisher, kind, channel, payload);
             }
@@ -379,7 +381,7 @@ impl Router {
 
     /// Passes the messages of a peer to this node's subscribers.
     pub fn on_peer_messages(&mut self, entries: &[u8]) {
-        for entry in Entry::all(entries) {
+        for entry in Entry::decode_all(entries) {
             if let Entry::Message { kind, channel, payload } = entry {
                 self.send_local(&mut Publisher::default(), kind, channel, payload);
             }
@@ -407,7 +409,7 @@ impl Router {
             self.has_mail = true;
         }
         audience.listeners.iter().for_each(|listener| listener.on_message(channel, payload));
-        self.effort.add(payload.len() * (audience.cores.len() + audience.listeners.len()));
+        self.budget.add(payload.len() * (audience.cores.len() + audience.listeners.len()));
         audience
     }
 
@@ -416,8 +418,8 @@ impl Router {
         for (core, _) in &self.audience(TopicKind::Changes, b"").cores {
             let outbox = &mut self.outboxes[*core];
             match entries.filter(|_| outbox.accepts_invalidations()) {
-                Some(entries) => outbox.next.changes.extend_from_slice(entries),
-                None => outbox.next.is_flushed = true,
+                Some(entries) => outbox.batch.changes.extend_from_slice(entries),
+                None => outbox.batch.invalidates_all = true,
             }
             self.has_mail = true;
         }
@@ -429,11 +431,11 @@ impl Router {
         let outbox = &mut self.outboxes[core];
         if let Redirect::Keys { keys, .. } = &mut redirect {
             keys.take_if(|_| !outbox.accepts_invalidations());
-            outbox.next.redirect_bytes +=
+            outbox.batch.redirect_bytes +=
                 keys.iter().flatten().map(|key| key.len() + DELIVERY_WORK).sum::<usize>();
         }
-        outbox.next.redirect_bytes += size_of::<Redirect>();
-        outbox.next.redirects.push(redirect);
+        outbox.batch.redirect_bytes += size_of::<Redirect>();
+        outbox.batch.redirects.push(redirect);
         self.has_mail = true;
     }
 
@@ -451,10 +453,10 @@ impl Router {
 
     /// Returns true if a connection must wait for [`Router::poll_decongested`] before a command
     /// that can publish. See the [module](self) for the rules.
-    pub fn must_wait(&self, publisher: Publisher, intent: Intent) -> bool {
+    pub fn must_wait(&self, publisher: Publisher, intent: PublishIntent) -> bool {
         let is_heavy =
             publisher.congestion == self.congestion && publisher.work > self.limits.publisher_work;
-        let is_publisher = intent == Intent::Publishes || publisher.congestion > 0;
+        let is_publisher = intent == PublishIntent::Certain || publisher.congestion > 0;
         let is_saturated =
             || self.outboxes.iter().any(|outbox| outbox.bytes() > self.limits.bytes / 2);
         self.is_congested() && (is_heavy || (is_publisher && is_saturated()))
@@ -479,24 +481,26 @@ impl Router {
     #[inline]
     pub fn has_work(&self, now: WallTime) -> bool {
         self.has_mail
-            || !self.messages.is_empty()
-            || self.changed.has_any(now)
+            || !self.peer_messages.is_empty()
+            || self.changed_keys.has_pending(now)
             || self.has_congestion_ended()
     }
 
     /// Collects the keys that have changed or expired on this core.
-    pub fn collect(&mut self, now: Now) {
+    pub fn collect_changes(&mut self, now: Now) {
         self.send_pre_join();
-        let written = self.changed.take(now.wall);
-        if !written.is_empty() {
-            self.invalidate(Some(&written));
+        let changes = self.changed_keys.take(now.wall);
+        if !changes.is_empty() {
+            self.invalidate(Some(&changes));
         }
         if !self.directory().is_tracked() {
             return self.streams.clear();
         }
         let audience = self.audience(TopicKind::Changes, b"");
         // A node that stopped and restarted tracking may have missed changes.
-        if std::mem::replace(&mut self.streams_version, self.version) != self.version {
+        if std::mem::replace(&mut self.streams_version, self.audiences_version)
+            != self.audiences_version
+        {
             let tracking_epochs = self.directory().tracking_epochs();
             self.streams
                 .retain(|node, _| tracking_epochs.get(node) == self.tracking_epochs.get(node));
@@ -505,18 +509,18 @@ impl Router {
         for node in &audience.nodes {
             let (position, due_at) = self.streams.entry(*node).or_insert_with(|| {
                 self.last_series = self.last_series.wrapping_add(1);
-                (Position { series: self.last_series, number: 0 }, now.at)
+                (Position { series: self.last_series, sequence: 0 }, now.at)
             });
-            if written.is_empty() && now.at < *due_at {
+            if changes.is_empty() && now.at < *due_at {
                 continue;
             }
-            position.number += 1;
-            *due_at = now.at + HEARTBEAT;
+            position.sequence += 1;
+            *due_at = now.at + HEARTBEAT_INTERVAL;
             let [core, core_count] = [self.core, self.outboxes.len()]
                 .map(|it| u32::try_from(it).expect("the core count fits into u32"));
             let wall_ms = now.wall.as_millis();
-            let head = ChangesHead { position: *position, core, core_count, wall_ms };
-            self.changes.push((*node, PeerMessage::Changes(head, written.clone())));
+            let head = ChangesHeader { position: *position, core, core_count, wall_ms };
+            self.peer_changes.push((*node, PeerMessage::Changes(head, changes.clone())));
         }
     }
 
@@ -527,11 +531,11 @@ impl Router {
             return;
         }
         let outboxes = self.outboxes.iter_mut().enumerate();
-        for (core, outbox) in outboxes.filter(|(_, outbox)| !outbox.next.is_empty()) {
-            let mut delivery = std::mem::take(&mut outbox.next);
+        for (core, outbox) in outboxes.filter(|(_, outbox)| !outbox.batch.is_empty()) {
+            let mut delivery = std::mem::take(&mut outbox.batch);
             delivery.charge = Some(Charge::new(&outbox.backlog, &delivery));
             if let Some(rejected) = post(core, delivery) {
-                outbox.next = Delivery { charge: None, ..rejected };
+                outbox.batch = Delivery { charge: None, ..rejected };
                 self.has_mail = true;
             }
         }
@@ -552,11 +556,11 @@ impl Router {
         }
         let reserve = self.link_reserves.entry(node).or_default();
         let all = std::mem::take(entries);
-        for entry in Entry::all(&all) {
+        for entry in Entry::decode_all(&all) {
             if let Entry::Message { kind, channel, payload } = entry
                 && reserve.admit((kind, channel), payload.len(), self.limits.reserve_bytes)
             {
-                entry.push(entries);
+                entry.encode(entries);
             }
         }
         entries.len() == all.len()
@@ -564,8 +568,10 @@ impl Router {
 
     /// Returns the next message for a peer. The driver drops a message that it cannot send.
     pub fn poll_peer(&mut self) -> Option<(NodeId, PeerMessage)> {
-        let messages =
-            self.messages.pop_first().map(|(node, entries)| (node, PeerMessage::Messages(entries)));
-        messages.or_else(|| self.changes.pop())
+        let messages = self
+            .peer_messages
+            .pop_first()
+            .map(|(node, entries)| (node, PeerMessage::Messages(entries)));
+        messages.or_else(|| self.peer_changes.pop())
     }
 }

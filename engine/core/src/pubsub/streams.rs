@@ -2,22 +2,22 @@
 //! client-side caches are flushed.
 //!
 //! Each core of each peer sends a numbered series of batches, and an empty batch at least every
-//! [`HEARTBEAT`]. A gap is a batch that does not follow its predecessor, or a core without
+//! [`HEARTBEAT_INTERVAL`]. A gap is a batch that does not follow its predecessor, or a core without
 //! a recent batch. A batch is dated by its send time, so a slow link also causes a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use gridkv_cluster::wire::pubsub::{ChangesHead, Position};
+use gridkv_cluster::wire::pubsub::{ChangesHeader, Position};
 use gridkv_cluster::{NodeId, WallTime};
 
 /// Maximum interval between two batches from a core.
-pub const HEARTBEAT: Duration = Duration::from_millis(200);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time for which the changes of a core may be unknown.
-pub const SILENCE_MAX: Duration = Duration::from_millis(1_500);
+pub const STALENESS_MAX: Duration = Duration::from_millis(1_500);
 /// Interval between reported gaps while a peer stays unreachable. Values read in the meantime may
 /// have come from that peer.
-const LAPSE_INTERVAL: Duration = Duration::from_millis(500);
+const GAP_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 struct Peer {
@@ -36,48 +36,49 @@ impl Peer {
         let missing_since =
             (self.cores.len() < self.core_count as usize).then_some(self.watched_since);
         let known_until = self.cores.values().map(|(_, at)| *at);
-        known_until.chain(missing_since).any(|at| is_apart(at, now, SILENCE_MAX))
+        known_until.chain(missing_since).any(|at| differ_by(at, now, STALENESS_MAX))
     }
 }
 
 /// Returns true if `a` and `b` differ by at least `distance` in either direction, which covers a
 /// clock that was set back.
-fn is_apart(a: WallTime, b: WallTime, distance: Duration) -> bool {
+fn differ_by(a: WallTime, b: WallTime, distance: Duration) -> bool {
     a.saturating_since(b).max(b.saturating_since(a)) >= distance
 }
 
 /// The invalidation series that a node receives while it has tracking clients.
 #[derive(Debug, Default)]
-pub struct Streams {
+pub struct GapDetector {
     peers: BTreeMap<NodeId, Peer>,
-    lapsed_at: Option<WallTime>,
+    last_gap_at: Option<WallTime>,
 }
 
-impl Streams {
+impl GapDetector {
     /// Records a batch. Returns true if earlier changes may have been missed.
-    pub fn on_batch(&mut self, now: WallTime, from: NodeId, head: ChangesHead) -> bool {
+    pub fn on_batch(&mut self, now: WallTime, from: NodeId, head: ChangesHeader) -> bool {
         let peer = self.peers.entry(from).or_insert_with(|| Peer::new(now));
         if std::mem::replace(&mut peer.core_count, head.core_count) != head.core_count {
             peer.cores.clear();
         }
         let known_until = WallTime::from_millis(head.wall_ms.min(now.as_millis()));
         let previous = peer.cores.insert(head.core, (head.position, known_until));
-        let next = previous.map(|(it, _)| Position { number: it.number.wrapping_add(1), ..it });
-        next != Some(head.position)
+        let expected =
+            previous.map(|(last, _)| Position { sequence: last.sequence.wrapping_add(1), ..last });
+        expected != Some(head.position)
     }
 
     /// Returns true if changes may have been missed. `alive` lists the peers whose replicas may
     /// serve reads. Call this every 100 ms.
-    pub fn poll_lapse(&mut self, now: WallTime, alive: &BTreeSet<NodeId>) -> bool {
+    pub fn poll_gap(&mut self, now: WallTime, alive: &BTreeSet<NodeId>) -> bool {
         let has_lost_peer = self.peers.extract_if(.., |node, _| !alive.contains(node)).count() > 0;
         for node in alive {
             self.peers.entry(*node).or_insert_with(|| Peer::new(now));
         }
-        let is_due = self.lapsed_at.is_none_or(|at| is_apart(at, now, LAPSE_INTERVAL));
-        let is_lapse = has_lost_peer || is_due && self.peers.values().any(|it| it.is_overdue(now));
-        if is_lapse {
-            self.lapsed_at = Some(now);
+        let is_due = self.last_gap_at.is_none_or(|at| differ_by(at, now, GAP_INTERVAL));
+        let has_gap = has_lost_peer || is_due && self.peers.values().any(|it| it.is_overdue(now));
+        if has_gap {
+            self.last_gap_at = Some(now);
         }
-        is_lapse
+        has_gap
     }
 }

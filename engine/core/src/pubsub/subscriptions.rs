@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use super::directory::{self, Directory};
 use super::{Topic, TopicKind};
-use crate::account::{ENTRY_BYTES, Owner, Share};
+use crate::account::{ClientAccounts, ClientCharge, ENTRY_BYTES};
 use crate::commands::check_channel;
 use crate::commands::failure::Failure;
 use crate::glob;
@@ -53,7 +53,7 @@ pub struct SubscribingClient<'a, C> {
     /// The name of the client's user, if that user is restricted.
     pub user: Option<&'a str>,
     /// The accounts to which the memory of its subscriptions is charged.
-    pub owner: Owner,
+    pub accounts: ClientAccounts,
 }
 
 /// The subscriptions of one core, by client and by topic. It keeps the node's [`Directory`] up to
@@ -65,13 +65,13 @@ pub struct Subscriptions<C> {
     subscribers: BTreeMap<u64, Subscriber<C>>,
     /// The subscribers of each channel, and of each shard channel.
     channels: [BTreeMap<Vec<u8>, BTreeMap<u64, C>>; 2],
-    with_patterns: BTreeSet<u64>,
+    pattern_clients: BTreeSet<u64>,
     /// Subscribers with a name that a keyspace event can match.
-    with_events: BTreeSet<u64>,
+    event_clients: BTreeSet<u64>,
     /// The totals of restricted users.
     users: BTreeMap<String, UserTotals>,
     /// The start of the current [`WORK_INTERVAL`].
-    counted_since: Instant,
+    interval_start: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -87,7 +87,7 @@ struct Subscriber<C> {
     names: [BTreeSet<Vec<u8>>; 3],
     event_name_count: usize,
     user: Option<String>,
-    share: Share,
+    charge: ClientCharge,
     /// Comparison steps in the current interval.
     work: u64,
 }
@@ -107,14 +107,14 @@ pub(super) struct Recipient<'a, C> {
 
 const KINDS: [TopicKind; 3] = [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard];
 
-const fn bytes_of(name: &[u8]) -> usize {
+const fn memory_bytes(name: &[u8]) -> usize {
     NAME_COPY_COUNT * (name.len() + ENTRY_BYTES)
 }
 
 /// Returns true if a keyspace event can match a subscription. For a pattern this may be a false
 /// positive.
 #[must_use]
-pub fn is_for_events(kind: TopicKind, name: &[u8]) -> bool {
+pub fn may_match_events(kind: TopicKind, name: &[u8]) -> bool {
     let is_special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b'\\');
     let special = name.iter().position(is_special).filter(|_| kind == TopicKind::Pattern);
     let literal = special.map_or(name, |at| &name[..at]);
@@ -147,10 +147,10 @@ impl<C: Copy> Subscriptions<C> {
             directory,
             subscribers: BTreeMap::new(),
             channels: Default::default(),
-            with_patterns: BTreeSet::new(),
-            with_events: BTreeSet::new(),
+            pattern_clients: BTreeSet::new(),
+            event_clients: BTreeSet::new(),
             users: BTreeMap::new(),
-            counted_since: Instant::ZERO,
+            interval_start: Instant::ZERO,
         }
     }
 
@@ -188,7 +188,7 @@ impl<C: Copy> Subscriptions<C> {
         kind: TopicKind,
         name: &[u8],
     ) -> Result<(), Failure> {
-        let SubscribingClient { client, connection, user, ref owner } = *requester;
+        let SubscribingClient { client, connection, user, ref accounts } = *requester;
         if self.subscribers.get(&client).is_some_and(|it| it.names[kind as usize].contains(name)) {
             return Ok(());
         }
@@ -199,22 +199,22 @@ impl<C: Copy> Subscriptions<C> {
             names: Default::default(),
             event_name_count: 0,
             user: user.map(str::to_owned),
-            share: owner.share(),
+            charge: accounts.charge(),
             work: 0,
         });
-        if let Err(limit_name) = subscriber.share.add(bytes_of(name)) {
+        if let Err(limit_name) = subscriber.charge.add(memory_bytes(name)) {
             self.prune(client);
             return Err(Failure::text(format!(
                 "ERR too many bytes are held for {limit_name} (input_limit)"
             )));
         }
         subscriber.names[kind as usize].insert(name.to_vec());
-        if is_for_events(kind, name) {
+        if may_match_events(kind, name) {
             subscriber.event_name_count += 1;
-            self.with_events.insert(client);
+            self.event_clients.insert(client);
         }
         if kind == TopicKind::Pattern {
-            self.with_patterns.insert(client);
+            self.pattern_clients.insert(client);
             if let Some(user) = &subscriber.user {
                 self.users.entry(user.clone()).or_default().pattern_count += 1;
             }
@@ -231,8 +231,8 @@ impl<C: Copy> Subscriptions<C> {
     pub fn unsubscribe(&mut self, client: u64, kind: TopicKind, name: &[u8]) {
         let Some(subscriber) = self.subscribers.get_mut(&client) else { return };
         let Some(name) = subscriber.names[kind as usize].take(name) else { return };
-        subscriber.share.subtract(bytes_of(&name));
-        subscriber.event_name_count -= usize::from(is_for_events(kind, &name));
+        subscriber.charge.subtract(memory_bytes(&name));
+        subscriber.event_name_count -= usize::from(may_match_events(kind, &name));
         if kind == TopicKind::Pattern {
             if let Some(totals) = subscriber.user.as_ref().and_then(|user| self.users.get_mut(user))
             {
@@ -261,10 +261,10 @@ impl<C: Copy> Subscriptions<C> {
     fn prune(&mut self, client: u64) {
         let subscriber = &self.subscribers[&client];
         if subscriber.event_name_count == 0 {
-            self.with_events.remove(&client);
+            self.event_clients.remove(&client);
         }
         if subscriber.names[TopicKind::Pattern as usize].is_empty() {
-            self.with_patterns.remove(&client);
+            self.pattern_clients.remove(&client);
         }
         if subscriber.names.iter().all(BTreeSet::is_empty) {
             self.subscribers.remove(&client);
@@ -273,8 +273,8 @@ impl<C: Copy> Subscriptions<C> {
 
     /// Starts a new [`WORK_INTERVAL`] if the current one is over.
     pub(super) fn renew_budgets(&mut self, now: Instant) {
-        if now.saturating_since(self.counted_since) >= WORK_INTERVAL {
-            self.counted_since = now;
+        if now.saturating_since(self.interval_start) >= WORK_INTERVAL {
+            self.interval_start = now;
             self.subscribers.values_mut().for_each(|it| it.work = 0);
             self.users.retain(|_, totals| totals.pattern_count > 0);
             self.users.values_mut().for_each(|totals| totals.work = 0);
@@ -296,7 +296,7 @@ impl<C: Copy> Subscriptions<C> {
     /// Returns true if a keyspace event can match any subscription.
     #[must_use]
     pub fn wants_events(&self) -> bool {
-        !self.with_events.is_empty()
+        !self.event_clients.is_empty()
     }
 
     /// Returns the sorted names of a client's subscriptions of one kind.
@@ -307,7 +307,7 @@ impl<C: Copy> Subscriptions<C> {
     }
 
     /// Returns true if `is_allowed` accepts every subscription of a client.
-    pub fn all(&self, client: u64, is_allowed: impl Fn(TopicKind, &[u8]) -> bool) -> bool {
+    pub fn all_allowed(&self, client: u64, is_allowed: impl Fn(TopicKind, &[u8]) -> bool) -> bool {
         let Some(subscriber) = self.subscribers.get(&client) else { return true };
         KINDS
             .into_iter()
@@ -325,8 +325,11 @@ impl<C: Copy> Subscriptions<C> {
         let free_steps = FREE_PASS_COUNT * (channel.len() as u64 + 16);
         let exact = self.channels[usize::from(kind == TopicKind::Shard)].get(channel);
         let mut exact = exact.into_iter().flat_map(|all| all.range(first..)).peekable();
-        let mut pattern_clients =
-            self.with_patterns.range(first..).take_while(|_| kind == TopicKind::Channel).peekable();
+        let mut pattern_clients = self
+            .pattern_clients
+            .range(first..)
+            .take_while(|_| kind == TopicKind::Channel)
+            .peekable();
         loop {
             let candidates =
                 [exact.peek().map(|(client, _)| **client), pattern_clients.peek().map(|it| **it)];
@@ -341,7 +344,7 @@ impl<C: Copy> Subscriptions<C> {
                 _ => {
                     let subscriber =
                         self.subscribers.get_mut(&client).expect("the client has patterns");
-                    subscriber.add_patterns(matches, channel, free_steps, &mut self.users)
+                    subscriber.match_patterns(matches, channel, free_steps, &mut self.users)
                 }
             };
             if !visit(recipient) {
@@ -359,27 +362,27 @@ impl<C: Copy> Subscriptions<C> {
         is_allowed: impl Fn(&mut X, C) -> bool,
         mut visit: impl FnMut(&mut X, Recipient<'_, C>),
     ) {
-        for client in &self.with_events {
+        for client in &self.event_clients {
             let subscriber =
                 self.subscribers.get_mut(client).expect("the client has subscriptions");
             if is_allowed(context, subscriber.connection) {
                 let is_named = subscriber.names[TopicKind::Channel as usize].contains(channel);
                 let matches = is_named.then_some(None).into_iter().collect();
-                visit(context, subscriber.add_patterns(matches, channel, 0, &mut self.users));
+                visit(context, subscriber.match_patterns(matches, channel, 0, &mut self.users));
             }
         }
     }
 
     /// Returns the connections of the clients that a keyspace event can match.
     pub(super) fn event_connections(&self) -> impl Iterator<Item = C> {
-        self.with_events.iter().map(|client| self.subscribers[client].connection)
+        self.event_clients.iter().map(|client| self.subscribers[client].connection)
     }
 }
 
 impl<C: Copy> Subscriber<C> {
     /// Adds the patterns that match `channel`, and charges the comparisons beyond `free_steps` to
     /// the client and its user.
-    fn add_patterns<'a>(
+    fn match_patterns<'a>(
         &'a mut self,
         mut matches: Matches<'a>,
         channel: &[u8],
@@ -439,7 +442,7 @@ mod tests {
             ("__keyspace@0__", Pattern, false),
             ("news.*", Pattern, false),
         ] {
-            assert_eq!(is_for_events(kind, name.as_bytes()), expected, "{name}");
+            assert_eq!(may_match_events(kind, name.as_bytes()), expected, "{name}");
         }
     }
 }

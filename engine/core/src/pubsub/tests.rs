@@ -5,15 +5,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::wire::pubsub::{ChangesHead, Position};
+use gridkv_cluster::wire::pubsub::{ChangesHeader, Position};
 use gridkv_cluster::{Instant, NodeId, Now, WallTime};
 
 use super::announcer::Announcer;
 use super::changed::ChangedKeys;
 use super::directory::{Directory, Subscriber};
-use super::router::{Delivery, Intent, Limits, Publisher, Router};
-use super::streams::{SILENCE_MAX, Streams};
-use super::tracking::{Mode, Options, Trackers};
+use super::router::{Delivery, Limits, PublishIntent, Publisher, Router};
+use super::streams::{GapDetector, STALENESS_MAX};
+use super::tracking::{Mode, Options, TrackingTable};
 use super::{Entry, PeerMessage, Topic, TopicKind};
 use crate::account::WorkBudget;
 use crate::clock::ManualClock;
@@ -33,7 +33,7 @@ struct Node {
 impl Node {
     fn new(seed: u64) -> Self {
         let announcer = Announcer::new(seed);
-        Self { directory: Directory::of_cluster(), announcer, subscribed: BTreeSet::new() }
+        Self { directory: Directory::for_cluster(), announcer, subscribed: BTreeSet::new() }
     }
 
     fn toggle(&mut self, number: u8) {
@@ -62,7 +62,7 @@ fn interests_arrive_despite_losses_and_restarts() {
         let mut in_flight: Vec<(usize, PeerMessage)> = Vec::new();
         for step in 0..400 {
             let (now, has_faults) = (Instant::ZERO + Duration::from_millis(50 * step), step < 300);
-            let id_of = |at: usize| NodeId(if at == 0 { 1 } else { 2 });
+            let id_of = |index: usize| NodeId(if index == 0 { 1 } else { 2 });
             for (to, message) in std::mem::take(&mut in_flight) {
                 let Node { directory, announcer, .. } = &mut nodes[to];
                 match message {
@@ -72,14 +72,14 @@ fn interests_arrive_despite_losses_and_restarts() {
                             announcer.on_interest(now, directory, id_of(1 - to), position, topics);
                         in_flight.extend(ack.map(|ack| (1 - to, ack)));
                     }
-                    PeerMessage::Taken(position, is_taken) => {
-                        announcer.on_taken(now, id_of(1 - to), position, is_taken);
+                    PeerMessage::InterestAck(position, is_accepted) => {
+                        announcer.on_ack(now, id_of(1 - to), position, is_accepted);
                     }
                     other => panic!("{other:?}"),
                 }
             }
-            for (at, node) in nodes.iter_mut().enumerate() {
-                let mut alive = BTreeSet::from([id_of(1 - at)]);
+            for (index, node) in nodes.iter_mut().enumerate() {
+                let mut alive = BTreeSet::from([id_of(1 - index)]);
                 match rng.u8(..100) {
                     _ if !has_faults => {}
                     0 => *node = Node::new(rng.u64(..)),
@@ -88,7 +88,7 @@ fn interests_arrive_despite_losses_and_restarts() {
                     _ => {}
                 }
                 node.announcer.run_iteration(now, &node.directory, Some(&alive), |_, message| {
-                    in_flight.push((1 - at, message.clone()));
+                    in_flight.push((1 - index, message.clone()));
                     true
                 });
             }
@@ -120,7 +120,7 @@ fn unknown_peer_gets_every_message() {
         peer.directory.add(&topic, Subscriber::Client(0));
     }
     let members = |id| BTreeSet::from([NodeId(id)]);
-    let first = Position { series: 1, number: 1 };
+    let first = Position { series: 1, sequence: 1 };
     let early = node.announcer.on_interest(now, &node.directory, NodeId(2), first, Vec::new());
     assert_eq!(early, None, "a node confirms nothing to a peer that it does not send to");
     node.announcer.run_iteration(now, &node.directory, Some(&members(2)), |_, _| true);
@@ -134,15 +134,15 @@ fn unknown_peer_gets_every_message() {
             ack = node.announcer.on_interest(now, &node.directory, NodeId(2), position, topics);
             true
         });
-        let Some(PeerMessage::Taken(position, true)) = ack else { panic!("{ack:?}") };
-        peer.announcer.on_taken(now, NodeId(1), position, true);
+        let Some(PeerMessage::InterestAck(position, true)) = ack else { panic!("{ack:?}") };
+        peer.announcer.on_ack(now, NodeId(1), position, true);
     }
     assert!(node.peer_subscriptions().is_empty());
 }
 
 #[test]
 fn messages_wait_until_the_node_joins() {
-    let directory = Arc::new(Directory::of_cluster());
+    let directory = Arc::new(Directory::for_cluster());
     let changed = Rc::new(ChangedKeys::new(Arc::clone(&directory)));
     let budget = WorkBudget::new(Rc::new(ManualClock::default()));
     let mut router = Router::new(0, &[Arc::default()], changed, budget, 1);
@@ -155,38 +155,38 @@ fn messages_wait_until_the_node_joins() {
         panic!("nothing is sent")
     };
     let message = |payload| Entry::Message { kind: TopicKind::Channel, channel: b"c", payload };
-    assert!(Entry::all(&entries).eq([message(b"1"), message(b"2")]));
+    assert!(Entry::decode_all(&entries).eq([message(b"1"), message(b"2")]));
 }
 
 #[test]
-fn gaps_silence_and_delay_are_lapses() {
+fn missing_or_late_batches_are_gaps() {
     let (peer, start) = (NodeId(2), WallTime::from_millis(1_000_000));
-    let head = |core, number, at: WallTime| ChangesHead {
-        position: Position { series: 7, number },
+    let head = |core, number, at: WallTime| ChangesHeader {
+        position: Position { series: 7, sequence: number },
         core,
         core_count: 2,
         wall_ms: at.as_millis(),
     };
-    let mut streams = Streams::default();
+    let mut detector = GapDetector::default();
     let alive = BTreeSet::from([peer]);
-    let late = start + SILENCE_MAX;
-    assert!(streams.on_batch(start, peer, head(0, 1, start)), "what came before is unknown");
-    assert!(!streams.on_batch(start, peer, head(0, 2, start)));
-    assert!(streams.on_batch(start, peer, head(0, 4, start)), "one is missing");
-    assert!(!streams.poll_lapse(start, &alive));
-    assert!(!streams.on_batch(late, peer, head(0, 5, late)));
-    assert!(streams.poll_lapse(late, &alive), "the other core is silent");
-    let later = late + SILENCE_MAX;
-    streams.on_batch(later, peer, head(1, 1, later));
-    assert!(!streams.on_batch(later, peer, head(0, 6, late)));
-    assert!(streams.poll_lapse(later, &alive), "a batch has come late");
-    assert!(streams.poll_lapse(later, &BTreeSet::new()), "the peer is gone");
-    assert!(!streams.poll_lapse(later + SILENCE_MAX, &BTreeSet::new()));
+    let late = start + STALENESS_MAX;
+    assert!(detector.on_batch(start, peer, head(0, 1, start)), "what came before is unknown");
+    assert!(!detector.on_batch(start, peer, head(0, 2, start)));
+    assert!(detector.on_batch(start, peer, head(0, 4, start)), "one is missing");
+    assert!(!detector.poll_gap(start, &alive));
+    assert!(!detector.on_batch(late, peer, head(0, 5, late)));
+    assert!(detector.poll_gap(late, &alive), "the other core is silent");
+    let later = late + STALENESS_MAX;
+    detector.on_batch(later, peer, head(1, 1, later));
+    assert!(!detector.on_batch(later, peer, head(0, 6, late)));
+    assert!(detector.poll_gap(later, &alive), "a batch has come late");
+    assert!(detector.poll_gap(later, &BTreeSet::new()), "the peer is gone");
+    assert!(!detector.poll_gap(later + STALENESS_MAX, &BTreeSet::new()));
 }
 
 #[test]
 fn trackers_are_notified_once_per_read() {
-    let mut trackers = Trackers::new(1);
+    let mut trackers = TrackingTable::new(1);
     trackers.insert(1, Options::default(), ());
     trackers.insert(2, Options { skips_own_writes: true, ..Options::default() }, ());
     let prefixes = BTreeSet::from([b"b".to_vec()]);
@@ -194,7 +194,7 @@ fn trackers_are_notified_once_per_read() {
     [1, 2].into_iter().for_each(|client| trackers.on_read(client, b"a"));
     let mut notified = |key: &[u8], writer| {
         let (mut entries, mut notified) = (Vec::new(), Vec::new());
-        Entry::Changed { key, writer }.push(&mut entries);
+        Entry::Changed { key, writer }.encode(&mut entries);
         trackers.invalidate(&entries, |client, _, _| notified.push(client));
         notified
     };
@@ -215,7 +215,7 @@ fn router(topic: &Topic) -> Router {
     Router::new(0, &[Arc::default(), Arc::default()], changed, budget, 1)
 }
 
-fn posted(router: &mut Router) -> Vec<Delivery> {
+fn take_deliveries(router: &mut Router) -> Vec<Delivery> {
     let mut all = Vec::new();
     router.post(|core, delivery| {
         assert_eq!(core, 1);
@@ -237,20 +237,23 @@ fn congestion_delays_and_drops_only_heavy_traffic() {
     assert!(!router.is_congested());
     assert_eq!(router.publish(&mut heavy, TopicKind::Channel, &[0], &payload), 1);
     router.publish(&mut light, TopicKind::Channel, &[1], b"m");
-    assert!(router.must_wait(heavy, Intent::MayPublish));
-    assert!(!router.must_wait(light, Intent::Publishes));
-    let first = posted(&mut router);
-    assert!(!router.poll_decongested() && first[0].lost.is_empty());
+    assert!(router.must_wait(heavy, PublishIntent::Possible));
+    assert!(!router.must_wait(light, PublishIntent::Certain));
+    let first = take_deliveries(&mut router);
+    assert!(!router.poll_decongested() && first[0].lossy_topics.is_empty());
     (0..12).for_each(|_| _ = router.publish(&mut heavy, TopicKind::Channel, &[0], &payload));
-    assert!(router.must_wait(light, Intent::Publishes));
-    assert!(!router.must_wait(Publisher::default(), Intent::MayPublish));
+    assert!(router.must_wait(light, PublishIntent::Certain));
+    assert!(!router.must_wait(Publisher::default(), PublishIntent::Possible));
     router.publish(&mut light, TopicKind::Channel, &[1], b"m");
     router.invalidate(Some(b"entries"));
-    let second = posted(&mut router);
-    assert_eq!((&second[0].lost, second[0].is_flushed), (&BTreeSet::from([channel(0)]), false));
+    let second = take_deliveries(&mut router);
+    assert_eq!(
+        (&second[0].lossy_topics, second[0].invalidates_all),
+        (&BTreeSet::from([channel(0)]), false)
+    );
     drop((first, second));
     assert!(router.has_work(WallTime::EPOCH) && router.poll_decongested());
-    assert!(!router.must_wait(heavy, Intent::Publishes));
+    assert!(!router.must_wait(heavy, PublishIntent::Certain));
 }
 
 #[test]
@@ -258,21 +261,23 @@ fn congested_link_keeps_quiet_channels() {
     let (mut router, mut entries, long) = (router(&channel(0)), Vec::new(), vec![0; 2 << 20]);
     let quiet = Entry::Message { kind: TopicKind::Channel, channel: b"quiet", payload: b"m" };
     Entry::Message { kind: TopicKind::Channel, channel: b"busy", payload: &long }
-        .push(&mut entries);
-    quiet.push(&mut entries);
+        .encode(&mut entries);
+    quiet.encode(&mut entries);
     assert!(router.admit_to_link(NodeId(2), false, &mut entries));
     assert!(!router.admit_to_link(NodeId(2), true, &mut entries));
-    assert!(Entry::all(&entries).eq([quiet]));
+    assert!(Entry::decode_all(&entries).eq([quiet]));
 }
 
 #[test]
 fn value_that_was_read_is_invalidated_at_expiry() {
     let mut router = router(&CHANGES);
     let at = WallTime::from_millis;
-    [20, 10, 30].into_iter().for_each(|millis| router.changed().expire_at(b"k", at(millis)));
+    [20, 10, 30].into_iter().for_each(|millis| router.changed_keys().set_timer(b"k", at(millis)));
     assert!(!router.has_work(at(9)) && router.has_work(at(10)));
-    router.collect(Now::new(Instant::ZERO, at(10)));
-    let deliveries = posted(&mut router);
-    assert!(Entry::all(&deliveries[0].changes).eq([Entry::Changed { key: b"k", writer: 0 }]));
+    router.collect_changes(Now::new(Instant::ZERO, at(10)));
+    let deliveries = take_deliveries(&mut router);
+    assert!(
+        Entry::decode_all(&deliveries[0].changes).eq([Entry::Changed { key: b"k", writer: 0 }])
+    );
     assert!(!router.has_work(at(30)));
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gridkv_cluster::wire::pubsub::Entry;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::router::ClientAt;
+use super::router::ClientRef;
 
 /// Maximum number of (key, client) pairs on one core, at about 30 bytes each. Beyond it, the
 /// clients' caches are flushed.
@@ -39,12 +39,12 @@ pub struct Options {
     /// True if the client receives no invalidations for its own writes.
     pub skips_own_writes: bool,
     /// The client that receives the invalidations instead.
-    pub redirect: Option<ClientAt>,
+    pub redirect: Option<ClientRef>,
 }
 
 /// The tracking clients of a core, by ID. `C` is the driver's state for each client.
 #[derive(Debug)]
-pub struct Trackers<C> {
+pub struct TrackingTable<C> {
     seed: u64,
     clients: BTreeMap<u64, (Options, C)>,
     /// Pairs of a key hash and a client that has read the key. Entries of departed clients remain
@@ -53,7 +53,7 @@ pub struct Trackers<C> {
     prefixes: BTreeMap<Vec<u8>, BTreeSet<u64>>,
 }
 
-impl<C> Trackers<C> {
+impl<C> TrackingTable<C> {
     /// Creates an empty table. `seed` keys the hashes.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
@@ -99,9 +99,9 @@ impl<C> Trackers<C> {
         self.reads.insert((xxh3_64_with_seed(key, self.seed), client));
     }
 
-    /// Returns true if the table is over its limit and [`Trackers::flush`] must be called.
+    /// Returns true if the table is over its limit and [`TrackingTable::flush`] must be called.
     #[inline]
-    pub fn is_overfull(&self) -> bool {
+    pub fn is_over_limit(&self) -> bool {
         self.reads.len() > READ_COUNT_MAX
     }
 
@@ -118,14 +118,14 @@ impl<C> Trackers<C> {
         entries: &[u8],
         mut notify: impl FnMut(u64, &(Options, C), Option<&[&[u8]]>),
     ) {
-        if Entry::all(entries).any(|entry| entry == Entry::Flushed) {
+        if Entry::decode_all(entries).any(|entry| entry == Entry::Flushed) {
             for client in self.flush() {
                 notify(client, &self.clients[&client], None);
             }
             return;
         }
         let mut changed = Vec::new();
-        for entry in Entry::all(entries) {
+        for entry in Entry::decode_all(entries) {
             let Entry::Changed { key, writer } = entry else { continue };
             let hash = xxh3_64_with_seed(key, self.seed);
             // A client that is not notified of its own write may keep caching the key.

@@ -30,10 +30,10 @@ impl<R: BufRead> Commands<R> {
         Self { input, is_finished: false }
     }
 
-    fn read(&mut self) -> io::Result<Option<Vec<Vec<u8>>>> {
-        let mut line = self.line()?;
+    fn read_command(&mut self) -> io::Result<Option<Vec<Vec<u8>>>> {
+        let mut line = self.read_line()?;
         while line.first() == Some(&b'#') {
-            line = self.line()?;
+            line = self.read_line()?;
         }
         if line.is_empty() {
             return Ok(None);
@@ -41,11 +41,11 @@ impl<R: BufRead> Commands<R> {
         let count =
             parse_number(&line, b'*').filter(|count| (1..=ARGUMENT_COUNT_MAX).contains(count));
         let count = count.ok_or_else(|| invalid("expected the start of a command"))?;
-        (0..count).map(|_| self.argument()).collect::<io::Result<_>>().map(Some)
+        (0..count).map(|_| self.read_argument()).collect::<io::Result<_>>().map(Some)
     }
 
-    fn argument(&mut self) -> io::Result<Vec<u8>> {
-        let line = self.line()?;
+    fn read_argument(&mut self) -> io::Result<Vec<u8>> {
+        let line = self.read_line()?;
         if line.is_empty() {
             return Err(ErrorKind::UnexpectedEof.into());
         }
@@ -64,7 +64,7 @@ impl<R: BufRead> Commands<R> {
     }
 
     /// Reads a line including its terminator. Returns an empty line at the end of the file.
-    fn line(&mut self) -> io::Result<Vec<u8>> {
+    fn read_line(&mut self) -> io::Result<Vec<u8>> {
         let mut line = Vec::new();
         (&mut self.input).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
         match line.last() {
@@ -82,9 +82,9 @@ impl<R: BufRead> Iterator for Commands<R> {
         if self.is_finished {
             return None;
         }
-        let read = self.read();
-        self.is_finished = !matches!(read, Ok(Some(_)));
-        read.transpose()
+        let result = self.read_command();
+        self.is_finished = !matches!(result, Ok(Some(_)));
+        result.transpose()
     }
 }
 
@@ -107,11 +107,12 @@ mod tests {
         let expected: [&[&[u8]]; 2] = [&[b"SELECT", b"0"], &[b"SET", b"k", b"\r\n"]];
         assert_eq!(all, expected);
         for len in 0..file.len() {
-            let ends: Vec<_> = Commands::new(&file[..len])
+            let results: Vec<_> = Commands::new(&file[..len])
                 .map(|result| result.map_err(|error| error.kind()))
                 .collect();
             let is_complete = [0, 8, 31].contains(&len);
-            let is_truncated = ends.last().is_some_and(|it| *it == Err(ErrorKind::UnexpectedEof));
+            let is_truncated =
+                results.last().is_some_and(|it| *it == Err(ErrorKind::UnexpectedEof));
             assert_eq!(is_truncated, !is_complete, "cut at {len}");
         }
     }

@@ -14,8 +14,8 @@ use gridkv_cluster::WallTime;
 use gridkv_cluster::hash::{Edit, Field, Fields};
 use smallvec::SmallVec;
 
-use super::packed::Packing;
-use super::{ChecksumReader, Dialect, TYPE_HASH, Value, invalid};
+use super::packed::PackedFormat;
+use super::{Decoder, Dialect, TYPE_HASH, Value, invalid};
 use crate::shard::parse_integer;
 
 const TYPE_ZIPLIST: u8 = 13;
@@ -30,17 +30,17 @@ pub(super) const TOO_LONG: &str = "hash that is too long";
 /// A name, a value, and an expiry in milliseconds.
 type OwnedField = (Vec<u8>, Vec<u8>, Option<u64>);
 
-impl<R: BufRead> ChecksumReader<R> {
+impl<R: BufRead> Decoder<R> {
     pub(super) fn hash(&mut self, kind: u8) -> io::Result<Value> {
         let first_expiry =
             if kind >= TYPE_METADATA { Some(u64::from_le_bytes(self.array()?)) } else { None };
         let fields = match kind {
-            TYPE_ZIPLIST => self.packed_fields(Packing::Ziplist, 2)?,
-            TYPE_LISTPACK => self.packed_fields(Packing::Listpack, 2)?,
+            TYPE_ZIPLIST => self.packed_fields(PackedFormat::Ziplist, 2)?,
+            TYPE_LISTPACK => self.packed_fields(PackedFormat::Listpack, 2)?,
             TYPE_LISTPACK_EX_PRE_GA | TYPE_LISTPACK_EX => {
-                self.packed_fields(Packing::Listpack, 3)?
+                self.packed_fields(PackedFormat::Listpack, 3)?
             }
-            _ => self.listed_fields(kind, first_expiry)?,
+            _ => self.plain_fields(kind, first_expiry)?,
         };
         let expiries = std::mem::take(&mut self.field_expiries);
         let Some(mut fields) = fields else { return Ok(Value::Other(TOO_LONG)) };
@@ -68,7 +68,7 @@ impl<R: BufRead> ChecksumReader<R> {
     }
 
     /// Reads the fields of an unpacked hash. Returns `None` if they are too long or too many.
-    fn listed_fields(
+    fn plain_fields(
         &mut self,
         kind: u8,
         first_expiry: Option<u64>,
@@ -101,15 +101,16 @@ impl<R: BufRead> ChecksumReader<R> {
     /// Reads a packed hash of `stride` elements per field. Returns `None` if it has too many.
     fn packed_fields(
         &mut self,
-        packing: Packing,
-        step: usize,
+        packing: PackedFormat,
+        stride: usize,
     ) -> io::Result<Option<Vec<OwnedField>>> {
-        let count_max = usize::try_from(self.field_count_max()).unwrap_or(usize::MAX / step) * step;
-        let elements = packing.elements(&self.string()?, count_max + 1);
+        let count_max =
+            usize::try_from(self.field_count_max()).unwrap_or(usize::MAX / stride) * stride;
+        let elements = packing.decode(&self.string()?, count_max + 1);
         if elements.as_ref().is_some_and(|it| it.len() > count_max) {
             return Ok(None);
         }
-        let elements = elements.filter(|it| it.len() % step == 0);
+        let elements = elements.filter(|it| it.len() % stride == 0);
         let mut elements = elements
             .ok_or_else(|| invalid("a hash has an invalid ziplist or listpack encoding"))?;
         let field = |chunk: &mut [Vec<u8>]| {
@@ -117,7 +118,7 @@ impl<R: BufRead> ChecksumReader<R> {
                 chunk.get(2).and_then(|at| parse_integer(at)?.try_into().ok()).filter(|at| *at > 0);
             (std::mem::take(&mut chunk[0]), std::mem::take(&mut chunk[1]), at)
         };
-        Ok(Some(elements.chunks_exact_mut(step).map(field).collect()))
+        Ok(Some(elements.chunks_exact_mut(stride).map(field).collect()))
     }
 }
 

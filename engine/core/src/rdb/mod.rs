@@ -29,7 +29,7 @@ use crc::{CRC_64_REDIS, Crc, Digest, Table};
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ValueType, WallTime};
 
-use self::writer::{type_of, write_value};
+use self::writer::{type_byte, write_value};
 
 pub use self::commands::Commands;
 pub use self::writer::Writer;
@@ -74,7 +74,7 @@ enum Dialect {
 
 impl Dialect {
     /// Returns the dialect of a `DUMP` payload, which carries a version but no signature.
-    const fn of(version: u16) -> Self {
+    const fn from_version(version: u16) -> Self {
         if version < VALKEY_VERSION { Self::Redis } else { Self::Valkey }
     }
 
@@ -128,7 +128,7 @@ fn invalid(message: impl Into<String>) -> io::Error {
 /// reported after the last key, so read a file to its end before using its keys.
 #[derive(Debug)]
 pub struct Entries<R> {
-    input: ChecksumReader<R>,
+    input: Decoder<R>,
     version: u16,
     database: u64,
     libraries: Vec<String>,
@@ -142,16 +142,17 @@ impl<R: BufRead> Entries<R> {
     ///
     /// Fails if the input is not a Redis or Valkey dump, has an invalid version, or cannot be read.
     pub fn new(input: R) -> io::Result<Self> {
-        let mut input = ChecksumReader::new(input, Dialect::Redis);
-        let head: [u8; 9] = input.array()?;
-        let (dialect, digits) = match (head.strip_prefix(b"REDIS"), head.strip_prefix(b"VALKEY")) {
-            (Some(digits), _) => (Dialect::Redis, digits),
-            (_, Some(digits)) => (Dialect::Valkey, digits),
-            _ => return Err(invalid("not a Redis or Valkey dump file (dump.rdb)")),
-        };
+        let mut input = Decoder::new(input, Dialect::Redis);
+        let header: [u8; 9] = input.array()?;
+        let (dialect, digits) =
+            match (header.strip_prefix(b"REDIS"), header.strip_prefix(b"VALKEY")) {
+                (Some(digits), _) => (Dialect::Redis, digits),
+                (_, Some(digits)) => (Dialect::Valkey, digits),
+                _ => return Err(invalid("not a Redis or Valkey dump file (dump.rdb)")),
+            };
         let version = std::str::from_utf8(digits).ok().and_then(|it| it.parse::<u16>().ok());
         let version = version.ok_or_else(|| invalid("the dump version is not a number"))?;
-        if Dialect::of(version) != dialect {
+        if Dialect::from_version(version) != dialect {
             return Err(invalid(format!("{dialect:?} has no dump version {version}")));
         }
         input.dialect = dialect;
@@ -167,7 +168,7 @@ impl<R: BufRead> Entries<R> {
     /// Returns the input that follows the dump. An append-only file may start with a dump and
     /// continue with [`Commands`].
     #[must_use]
-    pub fn into_rest(self) -> R {
+    pub fn into_inner(self) -> R {
         self.input.input
     }
 
@@ -176,13 +177,17 @@ impl<R: BufRead> Entries<R> {
             return Ok(());
         }
         let expected = self.input.checksum.clone().finalize();
-        let found = u64::from_le_bytes(self.input.array()?);
+        let stored = u64::from_le_bytes(self.input.array()?);
         // Zero means that the file has no checksum (`rdbchecksum no`).
-        if found == 0 || found == expected { Ok(()) } else { Err(invalid("the checksum is wrong")) }
+        if stored == 0 || stored == expected {
+            Ok(())
+        } else {
+            Err(invalid("the checksum is wrong"))
+        }
     }
 
     /// Reads the next key. Returns `None` at the end of the dump.
-    fn read(&mut self) -> io::Result<Option<Entry>> {
+    fn read_entry(&mut self) -> io::Result<Option<Entry>> {
         let mut expires_at = None;
         loop {
             match self.input.byte()? {
@@ -233,16 +238,16 @@ impl<R: BufRead> Iterator for Entries<R> {
         if self.is_finished {
             return None;
         }
-        let read = self.read().map_err(|error| {
-            let at = self.input.at;
+        let result = self.read_entry().map_err(|error| {
+            let offset = self.input.offset;
             let message = match error.kind() {
                 ErrorKind::UnexpectedEof => "the file ends within an entry".to_owned(),
                 _ => error.to_string(),
             };
-            io::Error::new(error.kind(), format!("at byte {at}: {message}"))
+            io::Error::new(error.kind(), format!("at byte {offset}: {message}"))
         });
-        self.is_finished = !matches!(read, Ok(Some(_)));
-        read.transpose()
+        self.is_finished = !matches!(result, Ok(Some(_)));
+        result.transpose()
     }
 }
 
@@ -255,28 +260,28 @@ pub(crate) fn library_name(source: &[u8]) -> String {
 }
 
 /// Decodes the primitives of the format, and tracks the offset and checksum of the bytes read.
-struct ChecksumReader<R> {
+struct Decoder<R> {
     input: R,
     dialect: Dialect,
-    at: u64,
+    offset: u64,
     checksum: Digest<'static, u64, Table<16>>,
     string_bytes_max: u64,
     /// See [`FIELD_EXPIRIES`].
     field_expiries: Vec<u8>,
 }
 
-impl<R> fmt::Debug for ChecksumReader<R> {
+impl<R> fmt::Debug for Decoder<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Decoder").field("offset", &self.at).finish_non_exhaustive()
+        f.debug_struct("Decoder").field("offset", &self.offset).finish_non_exhaustive()
     }
 }
 
-impl<R: BufRead> ChecksumReader<R> {
+impl<R: BufRead> Decoder<R> {
     fn new(input: R, dialect: Dialect) -> Self {
         Self {
             input,
             dialect,
-            at: 0,
+            offset: 0,
             checksum: CHECKSUM.digest(),
             string_bytes_max: STRING_BYTES_MAX,
             field_expiries: Vec::new(),
@@ -287,7 +292,7 @@ impl<R: BufRead> ChecksumReader<R> {
         let mut bytes = [0; N];
         self.input.read_exact(&mut bytes)?;
         self.checksum.update(&bytes);
-        self.at += N as u64;
+        self.offset += N as u64;
         Ok(bytes)
     }
 
@@ -308,7 +313,7 @@ impl<R: BufRead> ChecksumReader<R> {
         let mut bytes = Vec::new();
         (&mut self.input).take(len).read_to_end(&mut bytes)?;
         self.checksum.update(&bytes);
-        self.at += bytes.len() as u64;
+        self.offset += bytes.len() as u64;
         if bytes.len() as u64 == len { Ok(bytes) } else { Err(ErrorKind::UnexpectedEof.into()) }
     }
 
@@ -402,8 +407,8 @@ fn decompress_lzf(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
 pub fn dump(value_type: ValueType, value: &[u8], now: WallTime) -> Vec<u8> {
     let mut out = Vec::with_capacity(value.len() + 32);
     let has_expiries =
-        value_type == ValueType::Hash && Fields::of(value).next_expiry(now).is_some();
-    out.push(if has_expiries { TYPE_EXPIRING_HASH } else { type_of(value_type) });
+        value_type == ValueType::Hash && Fields::new(value).next_expiry(now).is_some();
+    out.push(if has_expiries { TYPE_EXPIRING_HASH } else { type_byte(value_type) });
     write_value(&mut out, value_type, value, now, has_expiries);
     out.extend(if has_expiries { VALKEY_VERSION } else { DUMP_VERSION }.to_le_bytes());
     out.extend(CHECKSUM.checksum(&out).to_le_bytes());
@@ -412,10 +417,10 @@ pub fn dump(value_type: ValueType, value: &[u8], now: WallTime) -> Vec<u8> {
 
 /// The reason why a payload cannot be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotRestored {
+pub enum RestoreError {
     /// The payload is truncated or its checksum is wrong.
     #[error("DUMP payload version or checksum are wrong")]
-    Damaged,
+    Corrupt,
     /// The checksum is correct, but the bytes are not a valid value.
     #[error("Bad data format")]
     Malformed,
@@ -424,20 +429,20 @@ pub enum NotRestored {
     TooLong,
     /// A value of an unsupported type, identified by its name: `list`, `set`, ...
     #[error("Bad data format: unsupported type {0}; GridKV stores strings and hashes")]
-    Other(&'static str),
+    UnsupportedType(&'static str),
 }
 
 /// Decodes a `DUMP` payload, which must be a string or hash of at most `bytes_max` bytes.
-pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>), NotRestored> {
-    let (body, checksum) = payload.split_last_chunk::<8>().ok_or(NotRestored::Damaged)?;
-    let (mut value, version) = body.split_last_chunk::<2>().ok_or(NotRestored::Damaged)?;
-    let dialect = Dialect::of(u16::from_le_bytes(*version));
+pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>), RestoreError> {
+    let (body, checksum) = payload.split_last_chunk::<8>().ok_or(RestoreError::Corrupt)?;
+    let (mut value, version) = body.split_last_chunk::<2>().ok_or(RestoreError::Corrupt)?;
+    let dialect = Dialect::from_version(u16::from_le_bytes(*version));
     if u64::from_le_bytes(*checksum) != CHECKSUM.checksum(body) {
-        return Err(NotRestored::Damaged);
+        return Err(RestoreError::Corrupt);
     }
-    let mut input = ChecksumReader::new(&mut value, dialect);
+    let mut input = Decoder::new(&mut value, dialect);
     input.string_bytes_max = bytes_max as u64;
-    let read = input.byte().and_then(|mut kind| {
+    let result = input.byte().and_then(|mut kind| {
         if kind == OPCODE_METADATA && dialect == Dialect::Redis {
             input.skip_metadata()?;
             kind = input.byte()?;
@@ -445,17 +450,17 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>),
         input.value(kind)
     });
     let to_error = |error: io::Error| match error.kind() {
-        ErrorKind::FileTooLarge => NotRestored::TooLong,
-        _ => NotRestored::Malformed,
+        ErrorKind::FileTooLarge => RestoreError::TooLong,
+        _ => RestoreError::Malformed,
     };
-    match read.map_err(to_error)? {
-        Value::String(found) if value.is_empty() => Ok((ValueType::String, found)),
-        Value::Hash(found) if value.is_empty() && Fields::of(&found).stored_count() > 0 => {
-            Ok((ValueType::Hash, found))
+    match result.map_err(to_error)? {
+        Value::String(decoded) if value.is_empty() => Ok((ValueType::String, decoded)),
+        Value::Hash(decoded) if value.is_empty() && Fields::new(&decoded).stored_count() > 0 => {
+            Ok((ValueType::Hash, decoded))
         }
-        Value::String(_) | Value::Hash(_) => Err(NotRestored::Malformed),
-        Value::Other(hashes::TOO_LONG) => Err(NotRestored::TooLong),
-        Value::Other(name) => Err(NotRestored::Other(name)),
+        Value::String(_) | Value::Hash(_) => Err(RestoreError::Malformed),
+        Value::Other(hashes::TOO_LONG) => Err(RestoreError::TooLong),
+        Value::Other(name) => Err(RestoreError::UnsupportedType(name)),
     }
 }
 
@@ -473,11 +478,11 @@ mod tests {
         let mut redis_payload = HELLO.to_vec();
         redis_payload.extend(CHECKSUM.checksum(HELLO).to_le_bytes());
         assert_eq!(restore(&redis_payload, 9), Ok((ValueType::String, b"hello".to_vec())));
-        assert_eq!(restore(&redis_payload, 4), Err(NotRestored::TooLong));
+        assert_eq!(restore(&redis_payload, 4), Err(RestoreError::TooLong));
         assert_eq!(dump(ValueType::String, b"hello", WallTime::EPOCH)[..7], redis_payload[..7]);
         redis_payload[3] ^= 1;
-        assert_eq!(restore(&redis_payload, 9), Err(NotRestored::Damaged));
-        assert_eq!(restore(b"short", 9), Err(NotRestored::Damaged));
+        assert_eq!(restore(&redis_payload, 9), Err(RestoreError::Corrupt));
+        assert_eq!(restore(b"short", 9), Err(RestoreError::Corrupt));
     }
 
     #[test]
@@ -490,7 +495,7 @@ mod tests {
         let hello = Ok((ValueType::String, b"hello".to_vec()));
         for version in [14, 15, 80, 81] {
             assert_eq!(restored(b"\x00\x05hello", version), hello);
-            assert_eq!(restored(b"\x40\x05hello", version), Err(NotRestored::Malformed));
+            assert_eq!(restored(b"\x40\x05hello", version), Err(RestoreError::Malformed));
         }
         assert_eq!(restored(b"\xf3\x01spec\x02\x05\x00\x00\x05hello", 14), hello);
     }
@@ -555,7 +560,7 @@ mod tests {
         let mut entries = Entries::new(&valid[..]).unwrap();
         assert_eq!(entries.by_ref().filter_map(Result::ok).count(), 1);
         assert_eq!(entries.libraries(), ["lib"]);
-        assert!(entries.into_rest().is_empty());
+        assert!(entries.into_inner().is_empty());
         let short = keys(&valid[..valid.len() - 8]);
         assert!(short.is_err_and(|it| it.contains("the file ends")));
         let at = valid.windows(5).position(|it| it == b"value").unwrap();

@@ -8,14 +8,14 @@ const END: u8 = 0xff;
 
 /// A packed format. The discriminant is its header length in bytes.
 #[derive(Clone, Copy)]
-pub(super) enum Packing {
+pub(super) enum PackedFormat {
     Listpack = 6,
     Ziplist = 10,
 }
 
-impl Packing {
+impl PackedFormat {
     /// Decodes up to `count_max` elements. Returns `None` if the bytes are malformed.
-    pub(super) fn elements(self, bytes: &[u8], count_max: usize) -> Option<Vec<Vec<u8>>> {
+    pub(super) fn decode(self, bytes: &[u8], count_max: usize) -> Option<Vec<Vec<u8>>> {
         let (mut rest, mut elements) = (bytes.get(self as usize..)?, Vec::new());
         while rest != [END] && elements.len() < count_max {
             elements.push(match self {
@@ -56,14 +56,14 @@ fn string(rest: &mut &[u8], len: impl FnOnce(&mut &[u8]) -> Option<u32>) -> Opti
 fn listpack_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
     let initial_len = rest.len();
     let element = match byte(rest)? {
-        first @ 0..0x80 => digits(first),
-        first @ 0x80..0xc0 => string(rest, |_| Some((first & 0x3f).into()))?,
-        first @ 0xc0..0xe0 => digits(i16::from_be_bytes([first, byte(rest)?]) << 3 >> 3),
-        first @ 0xe0..0xf0 => {
-            string(rest, |rest| Some(u16::from_be_bytes([first & 0xf, byte(rest)?]).into()))?
+        tag @ 0..0x80 => digits(tag),
+        tag @ 0x80..0xc0 => string(rest, |_| Some((tag & 0x3f).into()))?,
+        tag @ 0xc0..0xe0 => digits(i16::from_be_bytes([tag, byte(rest)?]) << 3 >> 3),
+        tag @ 0xe0..0xf0 => {
+            string(rest, |rest| Some(u16::from_be_bytes([tag & 0xf, byte(rest)?]).into()))?
         }
         0xf0 => string(rest, |rest| Some(u32::from_le_bytes(take(rest, 4)?.try_into().ok()?)))?,
-        first @ 0xf1..=0xf4 => integer(rest, [2, 3, 4, 8][usize::from(first - 0xf1)])?,
+        tag @ 0xf1..=0xf4 => integer(rest, [2, 3, 4, 8][usize::from(tag - 0xf1)])?,
         _ => return None,
     };
     // The element's length follows in 7-bit groups. If all its bits are ones, some writers prepend
@@ -81,9 +81,9 @@ fn ziplist_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
         take(rest, 4)?;
     }
     match byte(rest)? {
-        first @ 0..0x40 => string(rest, |_| Some(first.into())),
-        first @ 0x40..0x80 => {
-            string(rest, |rest| Some(u16::from_be_bytes([first & 0x3f, byte(rest)?]).into()))
+        tag @ 0..0x40 => string(rest, |_| Some(tag.into())),
+        tag @ 0x40..0x80 => {
+            string(rest, |rest| Some(u16::from_be_bytes([tag & 0x3f, byte(rest)?]).into()))
         }
         0x80 => string(rest, |rest| Some(u32::from_be_bytes(take(rest, 4)?.try_into().ok()?))),
         0xc0 => integer(rest, 2),
@@ -91,7 +91,7 @@ fn ziplist_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
         0xe0 => integer(rest, 8),
         0xf0 => integer(rest, 3),
         0xfe => integer(rest, 1),
-        first @ 0xf1..=0xfd => Some(digits(first - 0xf1)),
+        tag @ 0xf1..=0xfd => Some(digits(tag - 0xf1)),
         _ => None,
     }
 }
@@ -102,35 +102,35 @@ mod tests {
 
     use super::*;
 
-    fn decoded(packing: Packing, elements: &[u8]) -> String {
-        let bytes = [&vec![0; packing as usize], elements, &[END]].concat();
-        String::from_utf8(packing.elements(&bytes, 99).unwrap().join(&b' ')).unwrap()
+    fn decoded(format: PackedFormat, elements: &[u8]) -> String {
+        let bytes = [&vec![0; format as usize], elements, &[END]].concat();
+        String::from_utf8(format.decode(&bytes, 99).unwrap().join(&b' ')).unwrap()
     }
 
     #[test]
     fn integers_of_each_width_become_digits() {
         let listpack = b"\x81a\x02\x7f\x01\xde\xd4\x02\xf1\x00\x80\x03\xf2\xff\xff\x7f\x04\xf3\xff\xff\xff\xff\x05\xe0\x01b\x03";
-        assert_eq!(decoded(Packing::Listpack, listpack), "a 127 -300 -32768 8388607 -1 b");
+        assert_eq!(decoded(PackedFormat::Listpack, listpack), "a 127 -300 -32768 8388607 -1 b");
         let ziplist =
             b"\x00\x01a\x03\xfd\x02\xfe\x80\xfe\0\0\0\0\xc0\xd4\xfe\x08\xf0\0\0\x80\x05\x40\x01b";
-        assert_eq!(decoded(Packing::Ziplist, ziplist), "a 12 -128 -300 -8388608 b");
+        assert_eq!(decoded(PackedFormat::Ziplist, ziplist), "a 12 -128 -300 -8388608 b");
     }
 
     #[test]
     fn length_of_all_ones_has_two_forms() {
-        for back in [&[0x7f, 0xff][..], &[0, 0xff, 0xff]] {
+        for back_len in [&[0x7f, 0xff][..], &[0, 0xff, 0xff]] {
             let listpack =
-                [&[0xf0][..], &16_378_u32.to_le_bytes(), &[b'x'; 16_378], back, b"\x05\x01"]
+                [&[0xf0][..], &16_378_u32.to_le_bytes(), &[b'x'; 16_378], back_len, b"\x05\x01"]
                     .concat();
-            assert!(decoded(Packing::Listpack, &listpack).ends_with("x 5"));
+            assert!(decoded(PackedFormat::Listpack, &listpack).ends_with("x 5"));
         }
     }
 
     proptest! {
         #[test]
         fn reader_ends_on_any_bytes(bytes: Vec<u8>) {
-            for packing in [Packing::Listpack, Packing::Ziplist] {
-                prop_assert!(packing.elements(&bytes, 99).is_none_or(|it| it.len() <= bytes.len()));
+            for packing in [PackedFormat::Listpack, PackedFormat::Ziplist] {
+                prop_assert!(packing.decode(&bytes, 99).is_none_or(|it| it.len() <= bytes.len()));
             }
         }
     }

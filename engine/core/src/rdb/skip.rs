@@ -13,14 +13,14 @@
 
 use std::io::{self, BufRead};
 
-use super::{ChecksumReader, Dialect, invalid};
+use super::{Decoder, Dialect, invalid};
 
 const STREAM_WITH_COUNTERS: u8 = 19;
 const STREAM_WITH_ACTIVE_TIME: u8 = 21;
 const STREAM_WITH_PRODUCERS: u8 = 26;
 const STREAM_WITH_NACKS: u8 = 27;
 
-impl<R: BufRead> ChecksumReader<R> {
+impl<R: BufRead> Decoder<R> {
     pub(super) fn skip_strings(&mut self, count: u64) -> io::Result<()> {
         (0..count).try_for_each(|_| self.string().map(drop))
     }

@@ -12,7 +12,7 @@ use super::{
 use crate::shard::Versioned;
 
 /// The file signature, with the version that all supported servers can load.
-const HEAD: &[u8] = b"REDIS0009";
+const MAGIC: &[u8] = b"REDIS0009";
 
 /// Writes a file incrementally: call [`Writer::begin`], then [`Writer::entry`] for each key, then
 /// [`Writer::end`].
@@ -36,7 +36,7 @@ impl Writer {
     /// Appends the file header to `out`.
     pub fn begin(&mut self, out: &mut Vec<u8>) {
         self.write(out, |out| {
-            out.extend_from_slice(HEAD);
+            out.extend_from_slice(MAGIC);
             out.push(OPCODE_AUX);
             write_string(out, b"gridkv-version");
             write_string(out, env!("CARGO_PKG_VERSION").as_bytes());
@@ -47,7 +47,7 @@ impl Writer {
     /// Appends a key. Field expiries go into an auxiliary field that only GridKV reads.
     pub fn entry(&mut self, out: &mut Vec<u8>, key: &[u8], record: &Versioned, now: WallTime) {
         let fields =
-            Fields::of(if record.value_type == ValueType::Hash { &record.value } else { &[] });
+            Fields::new(if record.value_type == ValueType::Hash { &record.value } else { &[] });
         if fields.has_expiries() && fields.live_count(now) == 0 {
             return;
         }
@@ -55,20 +55,20 @@ impl Writer {
             if fields.next_expiry(now).is_some() {
                 out.push(OPCODE_AUX);
                 write_string(out, FIELD_EXPIRIES);
-                write_string(out, &fields.live(now).flat_map(expiry_of).collect::<Vec<_>>());
+                write_string(out, &fields.live(now).flat_map(encode_expiry).collect::<Vec<_>>());
             }
             if let Some(at) = record.expires_at {
                 out.push(OPCODE_EXPIRY_MS);
                 out.extend(at.as_millis().to_le_bytes());
             }
-            out.push(type_of(record.value_type));
+            out.push(type_byte(record.value_type));
             write_string(out, key);
             write_value(out, record.value_type, &record.value, now, false);
         });
     }
 
     /// Appends the end of the file.
-    pub fn end(mut self, out: &mut Vec<u8>) {
+    pub fn finish(mut self, out: &mut Vec<u8>) {
         self.write(out, |out| out.push(OPCODE_EOF));
         out.extend(self.checksum.finalize().to_le_bytes());
     }
@@ -80,11 +80,11 @@ impl Writer {
     }
 }
 
-pub(super) fn type_of(value_type: ValueType) -> u8 {
+pub(super) fn type_byte(value_type: ValueType) -> u8 {
     if value_type == ValueType::Hash { TYPE_HASH } else { TYPE_STRING }
 }
 
-fn expiry_of(field: Field<'_>) -> [u8; 8] {
+fn encode_expiry(field: Field<'_>) -> [u8; 8] {
     field.expires_at.map_or(u64::MAX, WallTime::as_millis).to_le_bytes()
 }
 
@@ -100,13 +100,13 @@ pub(super) fn write_value(
     if value_type != ValueType::Hash {
         return write_string(out, value);
     }
-    let fields = Fields::of(value);
+    let fields = Fields::new(value);
     write_len(out, fields.live_count(now));
     for field in fields.live(now) {
         write_string(out, field.name);
         write_string(out, field.value);
         if has_expiries {
-            out.extend(expiry_of(field));
+            out.extend(encode_expiry(field));
         }
     }
 }
@@ -145,7 +145,7 @@ mod tests {
                 Versioned::new(value.to_vec(), Default::default(), at.map(WallTime::from_millis));
             writer.entry(&mut file, key, &record, WallTime::EPOCH);
         }
-        writer.end(&mut file);
+        writer.finish(&mut file);
         let read: Vec<Entry> = Entries::new(&file[..]).unwrap().map(Result::unwrap).collect();
         let entry = |(key, value, expires_at): &(&[u8], &[u8], Option<u64>)| Entry {
             database: 0,

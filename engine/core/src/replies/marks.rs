@@ -16,7 +16,7 @@ struct Mark<H> {
     end: usize,
     reply_count: usize,
     hold: DurablePoint,
-    held: H,
+    context: H,
 }
 
 pub(super) struct HoldMarks<H> {
@@ -41,16 +41,16 @@ impl<H: Copy + PartialEq> HoldMarks<H> {
 
     /// Marks a reply that follows all marked replies.
     #[inline]
-    pub(super) fn add(&mut self, start: usize, end: usize, hold: DurablePoint, held: H) {
+    pub(super) fn add(&mut self, start: usize, end: usize, hold: DurablePoint, context: H) {
         assert!(start < end);
         match self.marks.back_mut() {
-            Some(last) if last.hold == hold && last.held == held && last.end == start => {
+            Some(last) if last.hold == hold && last.context == context && last.end == start => {
                 last.end = end;
                 last.reply_count += 1;
             }
             last => {
                 assert!(last.is_none_or(|last| last.end <= start));
-                self.marks.push_back(Mark { start, end, reply_count: 1, hold, held });
+                self.marks.push_back(Mark { start, end, reply_count: 1, hold, context });
             }
         }
     }
@@ -67,7 +67,7 @@ impl<H: Copy + PartialEq> HoldMarks<H> {
     /// Removes the leading marks whose logs are durable or have failed, and replaces the lost
     /// replies with errors. Returns the number of bytes that may be sent, and rebases the remaining
     /// marks to that offset.
-    pub(super) fn settle(
+    pub(super) fn release(
         &mut self,
         output: &mut Vec<u8>,
         hold_state: impl Fn(DurablePoint) -> HoldState,
@@ -80,7 +80,7 @@ impl<H: Copy + PartialEq> HoldMarks<H> {
                 break;
             }
             self.marks.pop_front();
-            on_released(mark.held, mark.reply_count);
+            on_released(mark.context, mark.reply_count);
             if hold_state == HoldState::Lost {
                 let errors = lost_reply().repeat(mark.reply_count);
                 let (old_len, new_len) = (mark.end - mark.start, errors.len());

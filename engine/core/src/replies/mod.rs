@@ -46,7 +46,7 @@ pub enum Gather {
     /// The reply is the number of parts that were counted.
     Count,
     /// The reply is `OK`.
-    Done,
+    Ok,
 }
 
 /// Replies up to this size in bytes are appended to the output. A larger one becomes the output
@@ -62,10 +62,10 @@ const SLOT_BYTES: usize = 256 << 10;
 enum QueuedReply<B, H> {
     Ready(Vec<u8>, HoldMarks<H>),
     /// The remaining chunks of a complete reply, and their total length.
-    Pieces(VecDeque<Vec<u8>>, usize),
+    Chunks(VecDeque<Vec<u8>>, usize),
     /// Like `Chunks`, for a reply that is still being produced.
-    Streamed(VecDeque<Vec<u8>>, usize, Gathering<B>),
-    Waiting(Gathering<B>),
+    Streamed(VecDeque<Vec<u8>>, usize, PendingReply<B>),
+    Waiting(PendingReply<B>),
     /// A shared frame, and the number of its bytes already copied to the output.
     Shared(SharedFrame, usize),
 }
@@ -75,7 +75,7 @@ impl<B, H> QueuedReply<B, H> {
     fn len(&self) -> usize {
         match self {
             Self::Ready(bytes, _) => bytes.len(),
-            Self::Pieces(_, len) | Self::Streamed(_, len, _) => *len,
+            Self::Chunks(_, len) | Self::Streamed(_, len, _) => *len,
             Self::Waiting(_) => 0,
             Self::Shared(frame, offset) => frame.bytes().len() - offset,
         }
@@ -84,58 +84,58 @@ impl<B, H> QueuedReply<B, H> {
 
 /// A deferred reply whose parts are still being collected.
 #[derive(Clone)]
-struct Gathering<B> {
+struct PendingReply<B> {
     gather: Gather,
     protocol: Protocol,
     parts_left: u32,
-    counted: i64,
+    count: i64,
     /// The first error, or the reply of [`Gather::One`].
     bytes: Vec<u8>,
     is_failed: bool,
     /// True if the client has disabled replies (`CLIENT REPLY OFF`).
-    is_mute: bool,
+    is_muted: bool,
     context: B,
 }
 
 /// The driver's context for a completed request, and the length of its reply in bytes.
-pub type Complete<B> = (B, usize);
+pub type CompletedReply<B> = (B, usize);
 
 /// The reply queue of a connection. The driver may attach a context `B` to a deferred reply and a
 /// context `H` to a held reply.
-pub struct Replies<B, H> {
+pub struct ReplyQueue<B, H> {
     output: Vec<u8>,
     marks: HoldMarks<H>,
     slots: VecDeque<QueuedReply<B, H>>,
-    base: u64,
+    first_sequence: u64,
     /// The number of waiting slots. `waiting_value_count` counts those whose reply may be as large
     /// as a value.
     waiting_count: usize,
     waiting_value_count: usize,
     /// The ready bytes in all slots except the last, which may still grow.
-    held_bytes: usize,
+    queued_bytes: usize,
     /// The number of slots with shared frames. `shared_bytes` counts their remaining bytes.
     shared_count: usize,
     shared_bytes: usize,
 }
 
-impl<B, H> Default for Replies<B, H> {
+impl<B, H> Default for ReplyQueue<B, H> {
     fn default() -> Self {
         Self {
             output: Vec::new(),
             marks: HoldMarks::default(),
             slots: VecDeque::new(),
-            base: 0,
+            first_sequence: 0,
             waiting_count: 0,
             waiting_value_count: 0,
-            held_bytes: 0,
+            queued_bytes: 0,
             shared_count: 0,
             shared_bytes: 0,
         }
     }
 }
 
-impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
-    /// Prepares for a new reply. Call this before writing to the [`Replies::buffer`].
+impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
+    /// Prepares for a new reply. Call this before writing to the [`ReplyQueue::buffer`].
     #[inline]
     pub fn begin(&mut self) {
         if self.slots.back().map_or(self.output.len(), QueuedReply::len) >= SLOT_BYTES {
@@ -144,7 +144,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 
     fn push(&mut self, slot: QueuedReply<B, H>) {
-        self.held_bytes += self.slots.back().map_or(0, QueuedReply::len);
+        self.queued_bytes += self.slots.back().map_or(0, QueuedReply::len);
         self.slots.push_back(slot);
     }
 
@@ -163,23 +163,23 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
     }
 
-    /// Holds the reply that was just written to the [`Replies::buffer`] at offset `start`.
-    pub fn hold(&mut self, start: usize, hold: DurablePoint, held: H) {
+    /// Holds the reply that was just written to the [`ReplyQueue::buffer`] at offset `start`.
+    pub fn hold(&mut self, start: usize, hold: DurablePoint, context: H) {
         let (bytes, marks) = match self.slots.back_mut() {
             None => (&self.output, &mut self.marks),
             Some(QueuedReply::Ready(bytes, marks)) => (&*bytes, marks),
             Some(_) => unreachable!("a reply was just written"),
         };
         if bytes.len() > start {
-            marks.add(start, bytes.len(), hold, held);
+            marks.add(start, bytes.len(), hold, context);
         }
     }
 
-    /// Returns the sequence number that the next [`Replies::wait`] will return, unless a reply is
+    /// Returns the sequence number that the next [`ReplyQueue::reserve`] will return, unless a reply is
     /// written first.
     #[inline]
     pub fn next_sequence(&self) -> u64 {
-        self.base + self.slots.len() as u64 - u64::from(self.has_unused_slot())
+        self.first_sequence + self.slots.len() as u64 - u64::from(self.has_unused_slot())
     }
 
     /// Returns true if the last slot is an empty buffer for a reply that turned out to be deferred.
@@ -190,42 +190,48 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
 
     /// Reserves a slot for a deferred reply that arrives in `part_count` parts. Returns its
     /// sequence number.
-    pub fn wait(
+    pub fn reserve(
         &mut self,
         gather: Gather,
         protocol: Protocol,
         part_count: u32,
-        is_mute: bool,
+        is_muted: bool,
         context: B,
     ) -> u64 {
         assert!(part_count > 0);
         if self.has_unused_slot() {
             self.slots.pop_back();
-            self.held_bytes -= self.slots.back().map_or(0, QueuedReply::len);
+            self.queued_bytes -= self.slots.back().map_or(0, QueuedReply::len);
         }
         self.waiting_count += 1;
         self.waiting_value_count += usize::from(gather == Gather::Value);
-        self.push(QueuedReply::Waiting(Gathering {
+        self.push(QueuedReply::Waiting(PendingReply {
             gather,
             protocol,
             parts_left: part_count,
-            counted: 0,
+            count: 0,
             bytes: Vec::new(),
             is_failed: false,
-            is_mute,
+            is_muted,
             context,
         }));
-        self.base + self.slots.len() as u64 - 1
+        self.first_sequence + self.slots.len() as u64 - 1
     }
 
     /// Adds one part of a reply. The last part completes the reply.
-    pub fn deliver(&mut self, sequence: u64, part: ReplyPart, bytes: &[u8]) -> Option<Complete<B>> {
-        let index = usize::try_from(sequence - self.base).expect("the slot index fits into usize");
+    pub fn deliver(
+        &mut self,
+        sequence: u64,
+        part: ReplyPart,
+        bytes: &[u8],
+    ) -> Option<CompletedReply<B>> {
+        let index = usize::try_from(sequence - self.first_sequence)
+            .expect("the slot index fits into usize");
         let QueuedReply::Waiting(waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
         };
         match part {
-            ReplyPart::Count(counted) => waiting.counted += i64::from(counted),
+            ReplyPart::Count(counted) => waiting.count += i64::from(counted),
             ReplyPart::Reply => waiting.bytes.extend_from_slice(bytes),
             ReplyPart::Wait => unreachable!("a part that must wait is never sent as a reply"),
             ReplyPart::Failed if waiting.is_failed => {}
@@ -245,38 +251,40 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 
     /// Completes a reply with a list of chunks.
-    pub fn deliver_pieces(&mut self, sequence: u64, pieces: Vec<Vec<u8>>) -> Complete<B> {
-        let index = usize::try_from(sequence - self.base).expect("the slot index fits into usize");
+    pub fn deliver_chunks(&mut self, sequence: u64, chunks: Vec<Vec<u8>>) -> CompletedReply<B> {
+        let index = usize::try_from(sequence - self.first_sequence)
+            .expect("the slot index fits into usize");
         let (mut all, waiting) = match &mut self.slots[index] {
             QueuedReply::Waiting(waiting) => (VecDeque::new(), waiting),
-            QueuedReply::Streamed(pieces, _, waiting) => (std::mem::take(pieces), waiting),
+            QueuedReply::Streamed(chunks, _, waiting) => (std::mem::take(chunks), waiting),
             _ => panic!("a reply is completed once"),
         };
         assert_eq!(waiting.gather, Gather::One, "a gathered reply comes in parts");
-        all.extend(if waiting.is_mute { Vec::new() } else { pieces });
+        all.extend(if waiting.is_muted { Vec::new() } else { chunks });
         let reply_bytes = all.iter().map(Vec::len).sum::<usize>();
         let complete = (waiting.context.clone(), reply_bytes);
-        self.fill(index, QueuedReply::Pieces(all, reply_bytes));
+        self.fill(index, QueuedReply::Chunks(all, reply_bytes));
         complete
     }
 
     /// Adds a chunk to a reply that is still being produced.
-    pub fn stream(&mut self, sequence: u64, piece: Vec<u8>) {
-        let index = usize::try_from(sequence - self.base).expect("the slot index fits into usize");
+    pub fn stream(&mut self, sequence: u64, chunk: Vec<u8>) {
+        let index = usize::try_from(sequence - self.first_sequence)
+            .expect("the slot index fits into usize");
         if let QueuedReply::Waiting(waiting) = &self.slots[index] {
             self.slots[index] = QueuedReply::Streamed(VecDeque::new(), 0, waiting.clone());
         }
-        let QueuedReply::Streamed(pieces, len, waiting) = &mut self.slots[index] else {
+        let QueuedReply::Streamed(chunks, len, waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
         };
-        if piece.is_empty() || waiting.is_mute {
+        if chunk.is_empty() || waiting.is_muted {
             return;
         }
-        let added = piece.len();
+        let added = chunk.len();
         *len += added;
-        pieces.push_back(piece);
+        chunks.push_back(chunk);
         if index + 1 < self.slots.len() {
-            self.held_bytes += added;
+            self.queued_bytes += added;
         }
         self.flush();
     }
@@ -291,7 +299,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         self.waiting_count -= 1;
         self.waiting_value_count -= usize::from(waiting.gather == Gather::Value);
         if index + 1 < self.slots.len() {
-            self.held_bytes = self.held_bytes - self.slots[index].len() + slot.len();
+            self.queued_bytes = self.queued_bytes - self.slots[index].len() + slot.len();
         }
         self.slots[index] = slot;
         self.flush();
@@ -304,8 +312,8 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             let len = self.output.len();
             let spare_bytes = self.output.capacity() - len;
             let must_stay = |bytes: &Vec<u8>| {
-                let would_move = len >= OUTPUT_BYTES_MOVED_MAX && bytes.len() > spare_bytes;
-                len > 0 && (bytes.len() > COPIED_BYTES_MAX || would_move)
+                let would_reallocate = len >= OUTPUT_BYTES_MOVED_MAX && bytes.len() > spare_bytes;
+                len > 0 && (bytes.len() > COPIED_BYTES_MAX || would_reallocate)
             };
             let is_last = self.slots.len() == 1;
             let (bytes, marks) = match self.slots.front_mut() {
@@ -314,28 +322,28 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
                 Some(QueuedReply::Ready(bytes, marks)) => {
                     let ready = (std::mem::take(bytes), std::mem::take(marks));
                     self.slots.pop_front();
-                    self.base += 1;
+                    self.first_sequence += 1;
                     ready
                 }
-                Some(QueuedReply::Streamed(pieces, ..)) if pieces.is_empty() => return,
+                Some(QueuedReply::Streamed(chunks, ..)) if chunks.is_empty() => return,
                 Some(
-                    QueuedReply::Pieces(pieces, remaining)
-                    | QueuedReply::Streamed(pieces, remaining, _),
-                ) => match pieces.front() {
-                    Some(piece) if must_stay(piece) => return,
-                    Some(piece) => {
-                        *remaining -= piece.len();
-                        (pieces.pop_front().unwrap_or_default(), HoldMarks::default())
+                    QueuedReply::Chunks(chunks, remaining)
+                    | QueuedReply::Streamed(chunks, remaining, _),
+                ) => match chunks.front() {
+                    Some(chunk) if must_stay(chunk) => return,
+                    Some(chunk) => {
+                        *remaining -= chunk.len();
+                        (chunks.pop_front().unwrap_or_default(), HoldMarks::default())
                     }
                     None => {
                         self.slots.pop_front();
-                        self.base += 1;
+                        self.first_sequence += 1;
                         continue;
                     }
                 },
             };
             if !is_last {
-                self.held_bytes -= bytes.len();
+                self.queued_bytes -= bytes.len();
             }
             self.marks.append(marks, self.output.len());
             if self.output.is_empty() && bytes.len() > COPIED_BYTES_MAX {
@@ -359,7 +367,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// Returns the number of bytes that are ready to be sent or are queued behind earlier replies.
     #[expect(clippy::len_without_is_empty, reason = "callers compare it with bounds")]
     pub fn len(&self) -> usize {
-        self.output.len() + self.held_bytes + self.slots.back().map_or(0, QueuedReply::len)
+        self.output.len() + self.queued_bytes + self.slots.back().map_or(0, QueuedReply::len)
     }
 
     /// Returns true if there are bytes to send, either now or once their hold is released.
@@ -373,7 +381,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 
     /// Takes an output buffer from `pool` if the queue has none.
-    pub fn lend(&mut self, pool: &mut Vec<Vec<u8>>) {
+    pub fn acquire_buffer(&mut self, pool: &mut Vec<Vec<u8>>) {
         if self.output.capacity() == 0
             && let Some(buffer) = pool.pop()
         {
@@ -404,7 +412,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             return std::mem::take(&mut self.output);
         }
         let lost = || encode_error(Failure::Store(Error::NotDurable));
-        let len = self.marks.settle(&mut self.output, hold_state, lost, on_released);
+        let len = self.marks.release(&mut self.output, hold_state, lost, on_released);
         if len == self.output.len() {
             return std::mem::take(&mut self.output);
         }
@@ -425,9 +433,9 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 }
 
-impl<B> Gathering<B> {
+impl<B> PendingReply<B> {
     fn complete(&mut self) -> Vec<u8> {
-        if self.is_mute {
+        if self.is_muted {
             return Vec::new();
         }
         if self.is_failed {
@@ -436,8 +444,8 @@ impl<B> Gathering<B> {
         let mut reply = std::mem::take(&mut self.bytes);
         match self.gather {
             Gather::One | Gather::Value => {}
-            Gather::Count => Reply::new(&mut reply, self.protocol).integer(self.counted),
-            Gather::Done => Reply::new(&mut reply, self.protocol).ok(),
+            Gather::Count => Reply::new(&mut reply, self.protocol).integer(self.count),
+            Gather::Ok => Reply::new(&mut reply, self.protocol).ok(),
         }
         reply
     }
@@ -449,10 +457,10 @@ mod tests {
 
     use super::*;
 
-    type TestQueue = Replies<u8, u8>;
+    type TestQueue = ReplyQueue<u8, u8>;
 
-    fn wait(replies: &mut TestQueue, gather: Gather, part_count: u32, is_mute: bool) -> u64 {
-        replies.wait(gather, Protocol::Resp2, part_count, is_mute, 0)
+    fn wait(replies: &mut TestQueue, gather: Gather, part_count: u32, is_muted: bool) -> u64 {
+        replies.reserve(gather, Protocol::Resp2, part_count, is_muted, 0)
     }
 
     fn output(replies: &mut TestQueue) -> String {
@@ -489,7 +497,7 @@ mod tests {
     #[test]
     fn first_failed_part_is_the_reply() {
         let mut replies = TestQueue::default();
-        let sequence = wait(&mut replies, Gather::Done, 3, false);
+        let sequence = wait(&mut replies, Gather::Ok, 3, false);
         replies.deliver(sequence, ReplyPart::Reply, b"");
         replies.deliver(sequence, ReplyPart::Failed, b"OOM no");
         replies.deliver(sequence, ReplyPart::Failed, b"ERR other");
@@ -580,21 +588,21 @@ mod tests {
         let sequence = wait(&mut replies, Gather::One, 1, false);
         let next = wait(&mut replies, Gather::One, 1, false);
         let (large, larger) = (vec![b'x'; 70_000], vec![b'y'; 80_000]);
-        let places = [large.as_ptr(), larger.as_ptr()];
-        replies.deliver_pieces(sequence, vec![b"head".to_vec(), large, larger]);
+        let addresses = [large.as_ptr(), larger.as_ptr()];
+        replies.deliver_chunks(sequence, vec![b"head".to_vec(), large, larger]);
         assert_eq!(replies.len(), 5 + 150_000);
         assert!(replies.deliver(next, ReplyPart::Reply, b"b").is_some());
         replies.buffer().extend_from_slice(b"c");
         assert_eq!(output(&mut replies), "ahead");
-        for place in places {
-            let piece = replies.take_output(|_| HoldState::Waiting, |_, _| {});
-            assert_eq!(piece.as_ptr(), place);
+        for address in addresses {
+            let chunk = replies.take_output(|_| HoldState::Waiting, |_, _| {});
+            assert_eq!(chunk.as_ptr(), address);
         }
         assert_eq!(output(&mut replies), "bc");
         assert!(replies.is_drained());
         assert_eq!(replies.len(), 0);
         let muted = wait(&mut replies, Gather::One, 1, true);
-        replies.deliver_pieces(muted, vec![b"nothing".to_vec()]);
+        replies.deliver_chunks(muted, vec![b"nothing".to_vec()]);
         assert_eq!((output(&mut replies), replies.len()), (String::new(), 0));
     }
 

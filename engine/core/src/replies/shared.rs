@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::marks::HoldMarks;
-use super::{QueuedReply, Replies};
+use super::{QueuedReply, ReplyQueue};
 use crate::account::{Account, ChargeGuard};
 
 /// Approximate private memory of one reference to a [`SharedFrame`] in a connection's queue, in
@@ -36,13 +36,13 @@ impl SharedFrame {
 
 /// Creates the shared frames of one core, and accounts for them.
 #[derive(Debug, Default)]
-pub(crate) struct Frames {
+pub(crate) struct FrameAllocator {
     live: Account,
     /// The bytes of all frames ever created. It serves as a clock for their age.
     position: u64,
 }
 
-impl Frames {
+impl FrameAllocator {
     pub(crate) fn create(&mut self, bytes: Vec<u8>) -> SharedFrame {
         let position = self.position;
         let charge = self.live.charge(bytes.len());
@@ -72,14 +72,14 @@ pub struct SharedBacklog {
 
 /// Push messages that must wait for the end of a reply which is written in parts.
 #[derive(Debug, Default)]
-pub struct Deferred {
+pub struct DeferredPushes {
     bytes: Vec<u8>,
     /// Each frame, with the offset in `bytes` at which it belongs.
     frames: Vec<(usize, SharedFrame)>,
     shared_bytes: usize,
 }
 
-impl Deferred {
+impl DeferredPushes {
     /// Returns the buffer to which messages are appended.
     pub const fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
@@ -117,7 +117,7 @@ impl Deferred {
     #[must_use]
     pub fn shared_backlog<B: Clone, H: Copy + PartialEq>(
         &self,
-        replies: &Replies<B, H>,
+        replies: &ReplyQueue<B, H>,
     ) -> Option<SharedBacklog> {
         let oldest = self.frames.first().map(|(_, frame)| frame.position());
         let deferred = oldest.map(|oldest| SharedBacklog { bytes: 0, oldest });
@@ -126,7 +126,7 @@ impl Deferred {
     }
 
     /// Moves all messages to the end of `replies`.
-    pub fn release<B: Clone, H: Copy + PartialEq>(&mut self, replies: &mut Replies<B, H>) {
+    pub fn release<B: Clone, H: Copy + PartialEq>(&mut self, replies: &mut ReplyQueue<B, H>) {
         let Self { bytes, frames, .. } = std::mem::take(self);
         let mut start = 0;
         for (end, frame) in frames {
@@ -137,8 +137,8 @@ impl Deferred {
     }
 }
 
-impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
-    /// Appends a reference to a frame, in constant time. [`Replies::fill_output`] copies it later,
+impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
+    /// Appends a reference to a frame, in constant time. [`ReplyQueue::fill_output`] copies it later,
     /// chunk by chunk.
     pub fn share(&mut self, frame: &SharedFrame) {
         self.shared_bytes += frame.bytes().len();
@@ -147,7 +147,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 
     /// Copies from the leading shared frames until the output has `bytes_max` bytes. The driver
-    /// calls this just before [`Replies::take_output`], so a connection holds private copies only
+    /// calls this just before [`ReplyQueue::take_output`], so a connection holds private copies only
     /// of what it is sending.
     #[inline]
     pub fn fill_output(&mut self, bytes_max: impl FnOnce() -> usize) {
@@ -168,17 +168,17 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             self.output.extend_from_slice(&rest[..len]);
             *offset += len;
             self.shared_bytes -= len;
-            self.held_bytes -= if is_last { 0 } else { len };
+            self.queued_bytes -= if is_last { 0 } else { len };
             if len == rest.len() {
                 self.slots.pop_front();
-                self.base += 1;
+                self.first_sequence += 1;
                 self.shared_count -= 1;
                 self.flush();
             }
         }
     }
 
-    /// Returns the part of [`Replies::len`] that uses memory of this connection alone.
+    /// Returns the part of [`ReplyQueue::len`] that uses memory of this connection alone.
     #[inline]
     pub fn private_bytes(&self) -> usize {
         self.len() - self.shared_bytes + self.shared_count * REFERENCE_BYTES
@@ -203,7 +203,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             }
         }
         (self.shared_bytes, self.shared_count) = (0, 0);
-        self.held_bytes = self.slots.iter().rev().skip(1).map(QueuedReply::len).sum();
+        self.queued_bytes = self.slots.iter().rev().skip(1).map(QueuedReply::len).sum();
         self.flush();
     }
 }
@@ -218,10 +218,11 @@ mod tests {
 
     #[test]
     fn shared_frames_keep_their_place_among_replies() {
-        let (mut frames, mut replies) = (Frames::default(), Replies::<(), ()>::default());
-        let sequence = replies.wait(Gather::One, Protocol::Resp2, 1, false, ());
+        let (mut frames, mut replies) =
+            (FrameAllocator::default(), ReplyQueue::<(), ()>::default());
+        let sequence = replies.reserve(Gather::One, Protocol::Resp2, 1, false, ());
         replies.share(&frames.create(b"bcdef".to_vec()));
-        let mut deferred = Deferred::default();
+        let mut deferred = DeferredPushes::default();
         deferred.buffer().push(b'h');
         deferred.share(&frames.create(b"ijk".to_vec()));
         deferred.buffer().push(b'l');

@@ -14,17 +14,17 @@ use super::ProtocolError::{self, UnbalancedQuotes};
 
 /// Returns the words of a line, or `None` if its quotes are unbalanced. The line must be shorter
 /// than 2 GiB.
-pub(crate) fn words_of_line(line: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let mut arguments = Arguments::new();
-    split_words(line, &mut arguments).ok()?;
-    Some(arguments.iter(line).map(<[u8]>::to_vec).collect())
+pub(crate) fn split_line(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let mut args = Arguments::new();
+    split_words(line, &mut args).ok()?;
+    Some(args.iter(line).map(<[u8]>::to_vec).collect())
 }
 
 /// Adds the words of `line` to `args`. The line must be at the start of the input.
-pub(super) fn split_words(line: &[u8], arguments: &mut Arguments) -> Result<(), ProtocolError> {
+pub(super) fn split_words(line: &[u8], args: &mut Arguments) -> Result<(), ProtocolError> {
     let mut position = 0;
     loop {
-        position += line[position..].iter().take_while(|&&byte| is_blank(byte)).count();
+        position += line[position..].iter().take_while(|&&byte| is_space(byte)).count();
         let rest = &line[position..];
         if rest.is_empty() {
             return Ok(());
@@ -32,10 +32,10 @@ pub(super) fn split_words(line: &[u8], arguments: &mut Arguments) -> Result<(), 
         let plain_len = rest.iter().take_while(|&&byte| !ends_plain_text(byte)).count();
         position += match rest.get(plain_len) {
             Some(b'"' | b'\'') => {
-                arguments.push_unquoted(|out| unquote_word(rest, out)).ok_or(UnbalancedQuotes)?
+                args.push_unquoted(|out| unquote_word(rest, out)).ok_or(UnbalancedQuotes)?
             }
             _ => {
-                arguments.push_range(position, plain_len);
+                args.push_range(position, plain_len);
                 plain_len
             }
         };
@@ -63,7 +63,7 @@ fn unquote_word(rest: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         text = &text[len..];
     }
     let after_quote = &text[1..];
-    let ends_word = after_quote.first().is_none_or(|&byte| is_blank(byte));
+    let ends_word = after_quote.first().is_none_or(|&byte| is_space(byte));
     ends_word.then_some(rest.len() - after_quote.len())
 }
 
@@ -90,7 +90,7 @@ fn hex_value(digit: u8) -> u8 {
 }
 
 /// C's `isspace`.
-fn is_blank(byte: u8) -> bool {
+fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c)
 }
 
@@ -107,9 +107,9 @@ mod tests {
     use super::*;
 
     fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
-        let mut arguments = Arguments::new();
-        split_words(line, &mut arguments)?;
-        Ok(arguments.iter(line).map(<[u8]>::to_vec).collect())
+        let mut args = Arguments::new();
+        split_words(line, &mut args)?;
+        Ok(args.iter(line).map(<[u8]>::to_vec).collect())
     }
 
     #[test]

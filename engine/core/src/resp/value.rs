@@ -1,6 +1,6 @@
 //! Replies as owned values, for tests and for clients that send few commands.
 
-use super::client::{Element, Parsed, ReplyError, scan_reply};
+use super::client::{Element, ReadOutcome, ReplyError, scan_reply};
 use super::header::parse_integer;
 
 /// Maximum nesting depth of a reply.
@@ -62,10 +62,10 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn read(&mut self, depth_left: usize) -> Result<Value, ReplyError> {
         let depth_left = depth_left.checked_sub(1).ok_or(ReplyError::TooDeep)?;
-        let mut element = self.next()?;
+        let mut element = self.next_element()?;
         while element.tag == b'|' {
-            self.read_all(element.children, depth_left)?;
-            element = self.next()?;
+            self.read_all(element.child_count, depth_left)?;
+            element = self.next_element()?;
         }
         if element.is_null {
             return Ok(Value::Null);
@@ -91,12 +91,14 @@ impl Reader<'_> {
             b'%' => {
                 let read_pair = |_| Ok((self.read(depth_left)?, self.read(depth_left)?));
                 Value::Map(
-                    (0..element.children / 2).map(read_pair).collect::<Result<_, ReplyError>>()?,
+                    (0..element.child_count / 2)
+                        .map(read_pair)
+                        .collect::<Result<_, ReplyError>>()?,
                 )
             }
-            b'~' => Value::Set(self.read_all(element.children, depth_left)?),
-            b'>' => Value::Push(self.read_all(element.children, depth_left)?),
-            _ => Value::Array(self.read_all(element.children, depth_left)?),
+            b'~' => Value::Set(self.read_all(element.child_count, depth_left)?),
+            b'>' => Value::Push(self.read_all(element.child_count, depth_left)?),
+            _ => Value::Array(self.read_all(element.child_count, depth_left)?),
         })
     }
 
@@ -104,13 +106,13 @@ impl Reader<'_> {
         (0..count).map(|_| self.read(depth_left)).collect()
     }
 
-    fn next(&mut self) -> Result<Element, ReplyError> {
+    fn next_element(&mut self) -> Result<Element, ReplyError> {
         match Element::read(self.input, self.position, self.position)? {
-            Parsed::Complete(element) => {
+            ReadOutcome::Complete(element) => {
                 self.position = element.end;
                 Ok(element)
             }
-            Parsed::Incomplete { .. } => Err(ReplyError::Unterminated),
+            ReadOutcome::Incomplete { .. } => Err(ReplyError::Unterminated),
         }
     }
 }

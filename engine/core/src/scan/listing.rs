@@ -1,7 +1,7 @@
 //! SCAN, CLUSTERSCAN and KEYS: plans the steps of a request and builds its reply.
 //!
-//! A [`Listing`] is a sans-I/O state machine. Its driver repeatedly calls [`Listing::poll_step`],
-//! executes that step on a core or in the cluster, and passes the result to [`Listing::on_step`].
+//! A [`ScanCommand`] is a sans-I/O state machine. Its driver repeatedly calls [`ScanCommand::poll_step`],
+//! executes that step on a core or in the cluster, and passes the result to [`ScanCommand::on_step`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -10,7 +10,7 @@ use gridkv_cluster::{Slot, Token, ValueType};
 
 use super::{Cursor, STEP_SLOTS, ScanStep};
 use crate::commands::failure::Failure;
-use crate::commands::{integer, is_word, text};
+use crate::commands::{integer, is_keyword, text};
 use crate::glob;
 use crate::resp::{Protocol, Reply};
 
@@ -18,10 +18,10 @@ use crate::resp::{Protocol, Reply};
 const KEY_OVERHEAD_BYTES: usize = 16;
 
 /// A SCAN call stops once it has this many bytes of keys, regardless of its COUNT.
-const SCAN_BYTES: usize = 1 << 20;
+const SCAN_BYTES_MAX: usize = 1 << 20;
 
 /// Keys are written into chunks of this many bytes, so that no step copies or frees all of them.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// Budget of matching steps for the keys of one scan step: a few milliseconds. Patterns that are
 /// not adversarial need less than 1% of it.
@@ -31,7 +31,7 @@ const MATCH_STEPS_MAX: u64 = 5_000_000;
 const DEFAULT_COUNT: usize = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ListingKind {
+enum ScanKind {
     Scan,
     ClusterScan,
     /// KEYS, with the maximum size of its reply in bytes.
@@ -40,10 +40,10 @@ enum ListingKind {
 
 /// One request that lists keys.
 #[derive(Debug)]
-pub struct Listing {
-    kind: ListingKind,
+pub struct ScanCommand {
+    kind: ScanKind,
     pattern: Pattern,
-    wanted_type: Option<ValueType>,
+    type_filter: Option<ValueType>,
     /// True if `TYPE` names a Redis type that GridKV does not store.
     matches_nothing: bool,
     slot: Option<Slot>,
@@ -54,12 +54,12 @@ pub struct Listing {
     key_count: usize,
     key_bytes: usize,
     /// The keys so far, encoded in RESP. There is always at least one chunk.
-    pieces: Vec<Vec<u8>>,
+    chunks: Vec<Vec<u8>>,
 }
 
 /// A step for the driver to execute.
 #[derive(Debug)]
-pub struct NextStep {
+pub struct StepRequest {
     /// The first token.
     pub from: Token,
     /// The approximate number of index slots to examine.
@@ -68,7 +68,7 @@ pub struct NextStep {
     pub pattern: Pattern,
 }
 
-impl Listing {
+impl ScanCommand {
     /// Parses one of these requests, whose arity has already been checked:
     ///
     /// - `KEYS pattern`, which fails if its reply exceeds `reply_bytes_max`
@@ -82,55 +82,56 @@ impl Listing {
     /// The Redis errors for an invalid cursor or option.
     pub fn parse(args: &[impl AsRef<[u8]>], reply_bytes_max: usize) -> Result<Self, Failure> {
         let (name, first) = (args[0].as_ref(), args[1].as_ref());
-        let mut listing = Self {
-            kind: ListingKind::Scan,
+        let mut scan = Self {
+            kind: ScanKind::Scan,
             pattern: Pattern::new(b"*"),
-            wanted_type: None,
+            type_filter: None,
             matches_nothing: false,
             slot: None,
             next: Some(Token::MIN),
             budget: DEFAULT_COUNT,
             key_count: 0,
             key_bytes: 0,
-            pieces: vec![Vec::new()],
+            chunks: vec![Vec::new()],
         };
-        if is_word(name, "KEYS") {
-            listing.kind = ListingKind::Keys(reply_bytes_max);
-            listing.budget = usize::MAX;
-            listing.pattern = Pattern::new(first);
-        } else if is_word(name, "SCAN") {
+        if is_keyword(name, "KEYS") {
+            scan.kind = ScanKind::Keys(reply_bytes_max);
+            scan.budget = usize::MAX;
+            scan.pattern = Pattern::new(first);
+        } else if is_keyword(name, "SCAN") {
             let cursor = std::str::from_utf8(first).ok().and_then(|it| it.parse().ok());
             let cursor: Cursor = cursor.ok_or_else(|| Failure::text("ERR invalid cursor"))?;
-            listing.next = cursor.token();
-            listing.parse_options(&args[2..])?;
+            scan.next = cursor.token();
+            scan.parse_options(&args[2..])?;
         } else {
-            listing.kind = ListingKind::ClusterScan;
-            listing.parse_options(&args[2..])?;
+            scan.kind = ScanKind::ClusterScan;
+            scan.parse_options(&args[2..])?;
             let start = match first {
-                b"0" => listing.slot.map_or(Token::MIN, Slot::first),
-                _ => position_of(first).ok_or_else(|| Failure::text("ERR Invalid cursor"))?,
+                b"0" => scan.slot.map_or(Token::MIN, Slot::first),
+                _ => parse_cluster_cursor(first)
+                    .ok_or_else(|| Failure::text("ERR Invalid cursor"))?,
             };
-            if listing.slot.is_some_and(|slot| slot != start.slot()) {
+            if scan.slot.is_some_and(|slot| slot != start.slot()) {
                 return Err(Failure::text("ERR Cursor slot mismatch with SLOT argument"));
             }
-            listing.next = Some(start);
+            scan.next = Some(start);
         }
-        Ok(listing)
+        Ok(scan)
     }
 
     fn parse_options(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
         for pair in args.chunks(2) {
             let [arg, value] = pair else { return Err(Failure::Syntax) };
             let (arg, value) = (arg.as_ref(), value.as_ref());
-            if is_word(arg, "COUNT") {
+            if is_keyword(arg, "COUNT") {
                 let count = usize::try_from(integer(value)?).ok().filter(|count| *count > 0);
                 self.budget = count.ok_or(Failure::Syntax)?;
-            } else if is_word(arg, "MATCH") {
+            } else if is_keyword(arg, "MATCH") {
                 self.pattern = Pattern::new(value);
-            } else if is_word(arg, "TYPE") {
-                self.wanted_type = parse_type(value)?;
-                self.matches_nothing = self.wanted_type.is_none();
-            } else if is_word(arg, "SLOT") && self.kind == ListingKind::ClusterScan {
+            } else if is_keyword(arg, "TYPE") {
+                self.type_filter = parse_type(value)?;
+                self.matches_nothing = self.type_filter.is_none();
+            } else if is_keyword(arg, "SLOT") && self.kind == ScanKind::ClusterScan {
                 let slot = integer(value).ok().and_then(|it| Slot::new(it.try_into().ok()?));
                 let slot = slot.ok_or_else(|| Failure::text("ERR Invalid or out of range slot"))?;
                 if self.slot.replace(slot).is_some() {
@@ -144,13 +145,13 @@ impl Listing {
     }
 
     /// Returns the type by which the driver must filter the keys of each step.
-    pub fn wanted_type(&self) -> Option<ValueType> {
-        self.wanted_type
+    pub fn type_filter(&self) -> Option<ValueType> {
+        self.type_filter
     }
 
     /// Returns true for CLUSTERSCAN, which covers all keys regardless of the connection's scope.
     pub fn ignores_scope(&self) -> bool {
-        self.kind == ListingKind::ClusterScan
+        self.kind == ScanKind::ClusterScan
     }
 
     /// Returns the next step, or `None` if the reply is complete. `first_in_scope` returns the
@@ -158,18 +159,18 @@ impl Listing {
     pub fn poll_step(
         &mut self,
         first_in_scope: impl FnOnce(Token) -> Option<Token>,
-    ) -> Option<NextStep> {
+    ) -> Option<StepRequest> {
         let is_in_slot = |token: &Token| self.slot.is_none_or(|slot| slot == token.slot());
         self.next = self.next.and_then(first_in_scope).filter(is_in_slot);
         let from = self.next?;
-        let is_full = self.key_bytes >= SCAN_BYTES && !matches!(self.kind, ListingKind::Keys(_));
+        let is_full = self.key_bytes >= SCAN_BYTES_MAX && !matches!(self.kind, ScanKind::Keys(_));
         // A request may end only at a position that a cursor can represent.
         if (self.budget == 0 || is_full) && Cursor::before(from).is_some() {
             return None;
         }
         self.pattern.steps_left.store(MATCH_STEPS_MAX, Ordering::Relaxed);
         let budget = self.budget.clamp(1, STEP_SLOTS);
-        Some(NextStep { from, budget, pattern: self.pattern.clone() })
+        Some(StepRequest { from, budget, pattern: self.pattern.clone() })
     }
 
     /// Adds the matching keys of a step that used `cost` of the budget.
@@ -184,19 +185,19 @@ impl Listing {
         self.next = next;
         self.budget = self.budget.saturating_sub(cost);
         self.key_bytes += keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
-        if matches!(self.kind, ListingKind::Keys(bytes_max) if self.key_bytes > bytes_max) {
+        if matches!(self.kind, ScanKind::Keys(bytes_max) if self.key_bytes > bytes_max) {
             return Err(Failure::text("ERR more keys than output_limit allows: use SCAN"));
         }
-        let piece = self.pieces.last_mut().expect("there is at least one chunk");
+        let chunk = self.chunks.last_mut().expect("there is at least one chunk");
         for key in keys {
-            if !self.matches_nothing && self.slot.is_none_or(|slot| slot == Slot::of(&key)) {
+            if !self.matches_nothing && self.slot.is_none_or(|slot| slot == Slot::for_key(&key)) {
                 // Bulk strings and arrays are the same in both protocols.
-                Reply::new(piece, Protocol::Resp2).bulk(&key);
+                Reply::new(chunk, Protocol::Resp2).bulk(&key);
                 self.key_count += 1;
             }
         }
-        if piece.len() >= PIECE_BYTES {
-            self.pieces.push(Vec::new());
+        if chunk.len() >= CHUNK_BYTES {
+            self.chunks.push(Vec::new());
         }
         Ok(())
     }
@@ -204,23 +205,23 @@ impl Listing {
     /// Returns the reply as a list of chunks.
     pub fn into_reply(mut self) -> Vec<Vec<u8>> {
         // The key count comes first in the reply but is known only at the end.
-        let mut head = Vec::new();
-        let mut reply = Reply::new(&mut head, Protocol::Resp2);
-        if !matches!(self.kind, ListingKind::Keys(_)) {
+        let mut header = Vec::new();
+        let mut reply = Reply::new(&mut header, Protocol::Resp2);
+        if !matches!(self.kind, ScanKind::Keys(_)) {
             let cursor = self.next.and_then(|token| Some((token.slot(), Cursor::before(token)?)));
             let cursor = match cursor {
                 None => "0".to_owned(),
-                Some((_, cursor)) if self.kind == ListingKind::Scan => cursor.to_string(),
+                Some((_, cursor)) if self.kind == ScanKind::Scan => cursor.to_string(),
                 Some((slot, cursor)) => {
-                    format!("0-{{{}}}-{cursor}", TAGS[usize::from(slot.number())])
+                    format!("0-{{{}}}-{cursor}", SLOT_TAGS[usize::from(slot.number())])
                 }
             };
             reply.array(2);
             reply.bulk(cursor.as_bytes());
         }
         reply.array(self.key_count);
-        self.pieces[0].splice(..0, head);
-        self.pieces
+        self.chunks[0].splice(..0, header);
+        self.chunks
     }
 }
 
@@ -242,19 +243,19 @@ impl Pattern {
         let Some(text) = &self.text else { return true };
         // Only one core uses the pattern at a time.
         let mut remaining = self.steps_left.load(Ordering::Relaxed);
-        let found = glob::matches_within(text, key, &mut remaining);
-        self.steps_left.store(found.map_or(0, |_| remaining), Ordering::Relaxed);
-        found == Some(true)
+        let is_match = glob::matches_within(text, key, &mut remaining);
+        self.steps_left.store(is_match.map_or(0, |_| remaining), Ordering::Relaxed);
+        is_match == Some(true)
     }
 }
 
 /// For each slot, a number whose digits are a hash tag of that slot.
-static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+static SLOT_TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     let mut tags = vec![0; Slot::all().count()];
     let (mut remaining, mut number) = (tags.len(), 0_u32);
     while remaining > 0 {
         number += 1;
-        let slot = Slot::of(itoa::Buffer::new().format(number).as_bytes());
+        let slot = Slot::for_key(itoa::Buffer::new().format(number).as_bytes());
         let tag = &mut tags[usize::from(slot.number())];
         remaining -= usize::from(*tag == 0);
         *tag = number;
@@ -264,17 +265,19 @@ static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
 
 fn parse_type(arg: &[u8]) -> Result<Option<ValueType>, Failure> {
     let supported =
-        [ValueType::String, ValueType::Hash].into_iter().find(|it| is_word(arg, it.name()));
-    if supported.is_none() && !["list", "set", "zset", "stream"].iter().any(|it| is_word(arg, it)) {
+        [ValueType::String, ValueType::Hash].into_iter().find(|it| is_keyword(arg, it.name()));
+    if supported.is_none()
+        && !["list", "set", "zset", "stream"].iter().any(|it| is_keyword(arg, it))
+    {
         return Err(Failure::text(format!("ERR unknown type name '{}'", text(arg))));
     }
     Ok(supported)
 }
 
 /// Returns the first token after a CLUSTERSCAN cursor.
-fn position_of(cursor: &[u8]) -> Option<Token> {
+fn parse_cluster_cursor(cursor: &[u8]) -> Option<Token> {
     let (_, position) = std::str::from_utf8(cursor).ok()?.strip_prefix("0-{")?.split_once("}-")?;
-    Some(position.parse::<Cursor>().ok()?.token()?.max(Slot::of(cursor).first()))
+    Some(position.parse::<Cursor>().ok()?.token()?.max(Slot::for_key(cursor).first()))
 }
 
 #[cfg(test)]
@@ -283,7 +286,7 @@ mod tests {
 
     #[test]
     fn scan_ends_only_at_a_cursor_position() {
-        let mut scan = Listing::parse(&["SCAN", "0", "COUNT", "1"], 0).unwrap();
+        let mut scan = ScanCommand::parse(&["SCAN", "0", "COUNT", "1"], 0).unwrap();
         for next in [Token(1), Token(1 << 11)] {
             assert_eq!(scan.poll_step(Some).unwrap().budget, 1);
             scan.on_step((vec![b"k".to_vec()], Some(next)), 1).unwrap();

@@ -79,8 +79,8 @@ pub fn by_token(
     budget: usize,
     is_selected: impl Fn(&[u8]) -> bool,
 ) -> Result<ScanStep<Token>, Error> {
-    let (shard, mut keys) = (shards.of(from), Vec::new());
-    let next = shard.walk(from, budget, &mut |entry| {
+    let (shard, mut keys) = (shards.by_token(from), Vec::new());
+    let next = shard.scan(from, budget, &mut |entry| {
         if is_selected(entry.key) {
             keys.push(entry.key.to_vec());
         }
@@ -101,7 +101,8 @@ pub fn by_key(
     budget: usize,
 ) -> Result<Option<ScanStep<Vec<u8>>>, Error> {
     let mut keys = Vec::new();
-    let next = shards.of(token).walk_range(range, budget, &mut |key| keys.push(key.to_vec()))?;
+    let next =
+        shards.by_token(token).scan_range(range, budget, &mut |key| keys.push(key.to_vec()))?;
     Ok(next.map(|next| (keys, next)))
 }
 

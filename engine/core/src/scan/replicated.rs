@@ -9,12 +9,12 @@
 //! placement changed is repeated.
 //!
 //! A [`ReplicatedStep`] is a sans-I/O state machine. Its driver repeats
-//! [`ReplicatedStep::poll_call`] and [`ReplicatedStep::on_answer`], and then calls
+//! [`ReplicatedStep::poll_call`] and [`ReplicatedStep::on_reply`], and then calls
 //! [`ReplicatedStep::finish`].
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gridkv_cluster::quorum::{Quorums, Why};
+use gridkv_cluster::quorum::{OpError, Quorums};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::{NodeId, Token};
@@ -36,7 +36,7 @@ pub struct Candidate {
     /// The key.
     pub key: Vec<u8>,
     /// True if some replica is missing the key, so only a read can determine whether it exists.
-    pub is_doubtful: bool,
+    pub needs_read: bool,
 }
 
 /// The queries of one step, and the replies so far.
@@ -68,23 +68,25 @@ impl ReplicatedStep {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let call = |to: Token| Call::Scan { from: from.0, to: to.0, budget };
         if state.topology.members.len() <= QUERY_ALL_MEMBERS_MAX
-            || state.topology.moving_count() > 0
+            || state.topology.migrating_count() > 0
         {
             return Self::new(state, quorums, call(Token::MAX));
         }
-        let sorted = |token| {
+        let sorted_replicas = |token| {
             let mut nodes = state.placement.replicas(token).to_vec();
             nodes.sort_unstable();
             nodes
         };
-        let (replicas, mut to) = (sorted(from), state.placement.run_end(from));
-        while let Some(next) = to.next().filter(|it| sorted(*it) == replicas && is_selected(*it)) {
+        let (replicas, mut to) = (sorted_replicas(from), state.placement.run_end(from));
+        while let Some(next) =
+            to.next().filter(|it| sorted_replicas(*it) == replicas && is_selected(*it))
+        {
             to = state.placement.run_end(next);
         }
         let mut step = Self::new(state, quorums, call(to));
-        step.replies_needed = quorums.to_read(replicas.len());
+        step.replies_needed = quorums.read_size(replicas.len());
         step.unqueried.retain(|node| replicas.contains(node));
-        step.unqueried.make_contiguous().sort_by_key(|node| Some(*node) != step.state.own);
+        step.unqueried.make_contiguous().sort_by_key(|node| Some(*node) != step.state.local);
         step.resume_at = to.next().map(|token| (token, Vec::new()));
         step
     }
@@ -119,7 +121,7 @@ impl ReplicatedStep {
     }
 
     /// Handles the reply of a node.
-    pub fn on_answer(&mut self, node: NodeId, reply: CallReply) {
+    pub fn on_reply(&mut self, node: NodeId, reply: CallReply) {
         let (keys, next) = match reply {
             CallReply::Keys(keys, next) => (keys, next.map(|next| (Token(next), Vec::new()))),
             CallReply::Range(keys, next) => (keys, next.map(|next| (Token::MIN, next))),
@@ -145,13 +147,12 @@ impl ReplicatedStep {
     pub fn is_outdated(&self, state: &ClusterState) -> bool {
         let (previous, current) = (&self.state.placement, &state.placement);
         let (from, end) = self.token_range();
-        let after_run =
-            |token: &Token| previous.run_end(*token).min(current.run_end(*token)).next();
-        let runs = std::iter::successors(Some(from), after_run);
+        let next_run = |token: &Token| previous.run_end(*token).min(current.run_end(*token)).next();
+        let runs = std::iter::successors(Some(from), next_run);
         state.topology.epoch != self.state.topology.epoch
-            && runs
-                .take_while(|token| end.is_none_or(|end| *token < end))
-                .any(|token| previous.set(token).present() != current.set(token).present())
+            && runs.take_while(|token| end.is_none_or(|end| *token < end)).any(|token| {
+                previous.replica_set(token).current() != current.replica_set(token).current()
+            })
     }
 
     /// Returns the keys whose tokens are wanted, in order, and the position at which to resume.
@@ -176,8 +177,8 @@ impl ReplicatedStep {
             let token = placement.token(&key);
             let mut replied =
                 placement.replicas(token).iter().filter(|it| self.responders.contains(it));
-            let is_doubtful = replied.any(|it| !holders.contains(it));
-            is_selected(token).then_some(Candidate { key, is_doubtful })
+            let needs_read = replied.any(|it| !holders.contains(it));
+            is_selected(token).then_some(Candidate { key, needs_read })
         });
         Ok((candidates.collect(), self.resume_at))
     }
@@ -196,9 +197,9 @@ impl ReplicatedStep {
         while let Some(token) = next.filter(|token| end.is_none_or(|end| *token < end)) {
             let replicas = placement.replicas(token);
             let reachable = replicas.iter().filter(|it| self.responders.contains(it)).count();
-            let needed = self.quorums.to_read(replicas.len());
+            let needed = self.quorums.read_size(replicas.len());
             if reachable < needed {
-                return Err(Error::NotApplied { why: Why::TooFew { reachable, needed } });
+                return Err(Error::NotApplied { why: OpError::TooFew { reachable, needed } });
             }
             next = placement.run_end(token).next();
         }
@@ -225,23 +226,23 @@ mod tests {
             key: [0; 32],
             name: format!("n{node}"),
             address: ([127, 0, 0, 1], node).into(),
-            clients: None,
+            client_endpoint: None,
             zone: String::new(),
             weight: 1,
-            place: node.into(),
+            ring_seed: node.into(),
             shard_count: 1,
             store: 1,
             version: 1,
         };
-        let mut topology = Topology::first(1, [0; 16], 1, member(1));
+        let mut topology = Topology::bootstrap(1, [0; 16], 1, member(1));
         topology.members.push(member(2));
         topology.epoch = epoch;
-        topology.slots[0].present = [owner].into_iter().collect();
+        topology.slots[0].current = [owner].into_iter().collect();
         ClusterState {
             is_collecting: false,
             placement: Arc::new(Placement::new(&topology)),
             topology: Arc::new(topology),
-            own: Some(NodeId(1)),
+            local: Some(NodeId(1)),
             alive: [NodeId(1), NodeId(2)].into(),
             suspected: BTreeSet::new(),
             stopping: BTreeSet::new(),

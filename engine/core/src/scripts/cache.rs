@@ -39,17 +39,17 @@ impl ScriptRegistry {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn add(&self, text: &Arc<[u8]>) {
-        let digest = digest(text).into_bytes();
+    fn add(&self, source: &Arc<[u8]>) {
+        let digest = digest(source).into_bytes();
         let mut sources = self.sources();
-        if sources.by_digest.insert(digest.clone(), Arc::clone(text)).is_none() {
-            sources.bytes += text.len();
+        if sources.by_digest.insert(digest.clone(), Arc::clone(source)).is_none() {
+            sources.bytes += source.len();
             sources.digests.push_back(digest);
         }
         while sources.bytes > SCRIPT_BYTES_MAX
             && let Some(oldest) = sources.digests.pop_front()
         {
-            sources.bytes -= sources.by_digest.remove(&oldest).map_or(0, |text| text.len());
+            sources.bytes -= sources.by_digest.remove(&oldest).map_or(0, |source| source.len());
             self.generation.fetch_add(1, Ordering::Release);
         }
     }
@@ -66,17 +66,17 @@ impl ScriptRegistry {
 pub struct ScriptCache {
     generation: u64,
     by_digest: BTreeMap<Vec<u8>, Arc<[u8]>>,
-    added: BTreeSet<Arc<[u8]>>,
+    registered: BTreeSet<Arc<[u8]>>,
 }
 
 impl ScriptCache {
     /// Registers a script for all cores.
-    pub fn add(&mut self, registry: &ScriptRegistry, text: &[u8]) {
+    pub fn add(&mut self, registry: &ScriptRegistry, source: &[u8]) {
         self.invalidate_if_stale(registry);
-        if !self.added.contains(text) {
-            let text = Arc::from(text);
-            registry.add(&text);
-            self.added.insert(text);
+        if !self.registered.contains(source) {
+            let source = Arc::from(source);
+            registry.add(&source);
+            self.registered.insert(source);
         }
     }
 
@@ -90,14 +90,14 @@ impl ScriptCache {
         let mut digest = <[u8; 40]>::try_from(digest).map_err(|_| unknown())?;
         digest.make_ascii_lowercase();
         self.invalidate_if_stale(registry);
-        if let Some(text) = self.by_digest.get(&digest[..]) {
-            return Ok(Arc::clone(text));
+        if let Some(source) = self.by_digest.get(&digest[..]) {
+            return Ok(Arc::clone(source));
         }
         // Copy the text, because cores that shared it would contend on its reference count.
-        let text: Arc<[u8]> =
+        let source: Arc<[u8]> =
             registry.sources().by_digest.get(&digest[..]).ok_or_else(unknown)?[..].into();
-        self.by_digest.insert(digest.to_vec(), Arc::clone(&text));
-        Ok(text)
+        self.by_digest.insert(digest.to_vec(), Arc::clone(&source));
+        Ok(source)
     }
 
     fn invalidate_if_stale(&mut self, registry: &ScriptRegistry) {
@@ -118,10 +118,10 @@ mod tests {
         let (mut one, mut other) = (ScriptCache::default(), ScriptCache::default());
         let name = digest(b"return 1").to_ascii_uppercase().into_bytes();
         let evict = |registry: &ScriptRegistry| registry.add(&vec![b' '; SCRIPT_BYTES_MAX].into());
-        for drop_it in [ScriptRegistry::clear, evict] {
+        for remove_scripts in [ScriptRegistry::clear, evict] {
             one.add(&registry, b"return 1");
             assert_eq!(*other.find(&registry, &name).unwrap(), *b"return 1");
-            drop_it(&registry);
+            remove_scripts(&registry);
             assert!(other.find(&registry, &name).is_err());
         }
     }

@@ -14,15 +14,11 @@ pub mod lua;
 
 use crate::commands::failure::{Failure, Result};
 use crate::commands::integer;
-use crate::commands::scope::TransactionScope;
+use crate::commands::scope::TxnScope;
 use crate::resp::Reply;
 
 /// `EVAL script numkeys [key ...] [argument ...]`
-pub(crate) fn eval(
-    scope: &mut TransactionScope<'_>,
-    args: &[&[u8]],
-    reply: &mut Reply<'_>,
-) -> Result {
+pub(crate) fn eval(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
     let count = integer(args[2])?;
     let Ok(count) = usize::try_from(count) else {
         return Err(Failure::text("ERR Number of keys can't be negative"));
@@ -37,12 +33,6 @@ pub(crate) fn eval(
 use self::lua::run;
 
 #[cfg(not(feature = "scripts"))]
-fn run(
-    _: &mut TransactionScope<'_>,
-    _: &[u8],
-    _: &[&[u8]],
-    _: &[&[u8]],
-    _: &mut Reply<'_>,
-) -> Result {
+fn run(_: &mut TxnScope<'_>, _: &[u8], _: &[&[u8]], _: &[&[u8]], _: &mut Reply<'_>) -> Result {
     Err(Failure::text("ERR this server was built without scripting support: see DELIFEQ and DELEX"))
 }

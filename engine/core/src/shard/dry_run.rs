@@ -18,18 +18,18 @@ use crate::error::Error;
 #[derive(Clone, Debug)]
 pub(crate) enum Effect {
     /// No effect, except possibly a read of the known record.
-    Nothing,
+    None,
     /// No effect, because the deletion target does not exist.
-    DeletedNothing,
+    NoopDelete,
     /// The command needs the record and must be retried.
     NeedsRecord,
     /// The command wrote this mutation.
-    Wrote(Draft),
+    Write(Draft),
 }
 
 /// A savepoint of the writes in a shard's overlay.
 pub(crate) enum Savepoint {
-    Nothing,
+    NoOverlay,
     /// A copy of the dry run's effect.
     DryRun(Effect),
     /// A mark in the write set.
@@ -49,15 +49,15 @@ pub(crate) struct DryRun {
 
 impl DryRun {
     /// Creates a dry run without the record, for a command that may not need it.
-    pub(crate) fn unknown(version: Version) -> Self {
-        Self { archive: None, is_fetched: false, version, effect: Effect::Nothing }
+    pub(crate) fn without_record(version: Version) -> Self {
+        Self { archive: None, is_fetched: false, version, effect: Effect::None }
     }
 
     /// Creates a dry run with the record from the cluster, or `None` for a deleted key. A record
     /// with a value counts as live, as the coordinator decided, regardless of this core's current
     /// clock.
-    pub(crate) fn known(record: Option<Archive>, version: Version) -> Self {
-        Self { archive: record, is_fetched: true, version, effect: Effect::Nothing }
+    pub(crate) fn with_record(record: Option<Archive>, version: Version) -> Self {
+        Self { archive: record, is_fetched: true, version, effect: Effect::None }
     }
 
     fn read(&mut self) -> Result<Option<Record<'_>>, Error> {
@@ -71,14 +71,14 @@ impl DryRun {
     /// Returns the record if it is known and has a value.
     pub(super) fn record(&self) -> Option<Record<'_>> {
         let mutation = match &self.effect {
-            Effect::Wrote(draft) => Mutation { version: self.version, ..draft.mutation() },
+            Effect::Write(draft) => Mutation { version: self.version, ..draft.mutation() },
             _ => mutation::access(self.archive.as_ref()?).expect("a local archive is valid"),
         };
-        Record::of(&mutation)
+        Record::from_mutation(&mutation)
     }
 
     pub(super) const fn has_written(&self) -> bool {
-        matches!(self.effect, Effect::Wrote(_))
+        matches!(self.effect, Effect::Write(_))
     }
 
     /// Returns true if the key's record is known.
@@ -89,7 +89,7 @@ impl DryRun {
     /// Captures a write. Returns true if it is known to replace a value.
     fn write(&mut self, mutation: &Mutation<'_>) -> bool {
         let replaced = self.record().is_some();
-        self.effect = Effect::Wrote(Draft::from(Archive::new(mutation::encode(mutation))));
+        self.effect = Effect::Write(Draft::from(Archive::new(mutation::encode(mutation))));
         replaced
     }
 }
@@ -107,24 +107,24 @@ impl Shard {
             unreachable!("a dry run is in progress")
         };
         // A dry run never waits for the store.
-        self.discard_wait();
+        self.discard_waits();
         dry_run.effect
     }
 
     /// Creates a savepoint of the overlay, which must be ended with [`Shard::end_savepoint`].
     pub(crate) fn savepoint(&mut self) -> Savepoint {
         match &mut self.overlay {
-            None => Savepoint::Nothing,
+            None => Savepoint::NoOverlay,
             Some(Overlay::DryRun(dry_run)) => Savepoint::DryRun(dry_run.effect.clone()),
-            Some(Overlay::WriteSet(writes)) => Savepoint::WriteSet(writes.mark()),
+            Some(Overlay::WriteSet(writes)) => Savepoint::WriteSet(writes.savepoint()),
         }
     }
 
     /// Ends a savepoint, either keeping or rolling back the writes made since.
-    pub(crate) fn end_savepoint(&mut self, saved: Savepoint, keeps_writes: bool) {
-        match (&mut self.overlay, saved) {
+    pub(crate) fn end_savepoint(&mut self, savepoint: Savepoint, keeps_writes: bool) {
+        match (&mut self.overlay, savepoint) {
             (Some(Overlay::WriteSet(writes)), Savepoint::WriteSet(_)) if keeps_writes => {
-                writes.keep();
+                writes.release_savepoint();
             }
             (Some(Overlay::WriteSet(writes)), Savepoint::WriteSet(mark)) => writes.roll_back(mark),
             // The requested record must still be fetched.
@@ -143,7 +143,7 @@ impl Shard {
         match &self.overlay {
             None => false,
             Some(Overlay::DryRun(_)) => true,
-            Some(Overlay::WriteSet(writes)) => writes.has(key),
+            Some(Overlay::WriteSet(writes)) => writes.contains(key),
         }
     }
 
@@ -155,8 +155,8 @@ impl Shard {
             None => unreachable!("the shard has an overlay"),
         };
         let decoder = RecordDecoder {
-            effort: &self.effort,
-            changed: &self.changed,
+            budget: &self.budget,
+            changed_keys: &self.changed_keys,
             has_seen_receipts: &self.has_seen_receipts,
             now: self.now,
         };
@@ -166,11 +166,11 @@ impl Shard {
     /// Records that a deletion found nothing, unless the command has already written. In a cluster,
     /// the deletion must still supersede writes that it did not see.
     #[cold]
-    pub(crate) fn record_nothing_deleted(&mut self) {
+    pub(crate) fn note_noop_delete(&mut self) {
         if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay
-            && matches!(dry_run.effect, Effect::Nothing)
+            && matches!(dry_run.effect, Effect::None)
         {
-            dry_run.effect = Effect::DeletedNothing;
+            dry_run.effect = Effect::NoopDelete;
         }
     }
 
@@ -194,7 +194,7 @@ impl Shard {
         if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay {
             return Ok(dry_run.write(&mutation));
         }
-        let replaced = self.has(Key { bytes: mutation.key, token })?;
+        let replaced = self.contains(Key { bytes: mutation.key, token })?;
         let version = self.clock.tick(self.now);
         self.stage(token, &Mutation { version, ..mutation })?;
         Ok(replaced)

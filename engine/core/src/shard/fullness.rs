@@ -10,7 +10,7 @@ impl Shard {
     /// counts as an eighth.
     pub fn is_out_of_memory(&self) -> bool {
         let Some((max_bytes, eviction)) = self.memory_limit else { return false };
-        let needed_bytes = match self.replicated.refused_bytes() {
+        let needed_bytes = match self.replica.rejected_bytes() {
             Some(bytes) => bytes.min(max_bytes / 8),
             None if eviction == Eviction::Refuse => 0,
             None => return false,
@@ -19,15 +19,15 @@ impl Shard {
     }
 
     /// Returns true if the disk is full or three quarters of the memory limit are in use.
-    pub(crate) fn is_short_of_space(&self) -> bool {
-        let is_short = |(max_bytes, _): (u64, _)| self.resident_bytes() >= max_bytes / 4 * 3;
-        self.is_full() || self.memory_limit.is_some_and(is_short)
+    pub(crate) fn is_low_on_space(&self) -> bool {
+        let is_low = |(max_bytes, _): (u64, _)| self.resident_bytes() >= max_bytes / 4 * 3;
+        self.is_disk_full() || self.memory_limit.is_some_and(is_low)
     }
 
     /// Returns the memory use in bytes, excluding the caches of a disk store, which shrink when a
     /// write needs space.
     fn resident_bytes(&self) -> u64 {
-        let store = self.replicated.store();
+        let store = self.replica.store();
         store.log_stats().map_or_else(|| store.stats().memory_bytes, |log| log.index_bytes)
     }
 }

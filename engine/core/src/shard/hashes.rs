@@ -67,14 +67,14 @@ impl<'a> ShardHash<'a> {
     /// [`Error::Overflow`].
     pub fn increment(self, field: &[u8], delta: i64) -> Result<i64, Error> {
         let key = self.shard.checked_key(self.key)?;
-        self.shard.add_to_field(key, field, delta)
+        self.shard.increment_field(key, field, delta)
     }
 }
 
-fn fields_of(record: Option<Record<'_>>) -> Result<Fields<'_>, Error> {
+fn hash_fields(record: Option<Record<'_>>) -> Result<Fields<'_>, Error> {
     match record {
         None => Ok(Fields::default()),
-        Some(Record { value, value_type: ValueType::Hash, .. }) => Ok(Fields::of(value)),
+        Some(Record { value, value_type: ValueType::Hash, .. }) => Ok(Fields::new(value)),
         Some(_) => Err(Error::WrongType),
     }
 }
@@ -90,8 +90,8 @@ impl Shard {
     /// key.
     #[inline]
     pub(crate) fn read_hash(&mut self, key: Key<'_>) -> Result<Fields<'_>, Error> {
-        self.check_protocol(VERSION_HASHES)?;
-        fields_of(self.read_any(key)?)
+        self.require_wire_version(VERSION_HASHES)?;
+        hash_fields(self.read_any(key)?)
     }
 
     /// Applies `edits` as one write, or writes nothing if they have no effect. A hash without
@@ -101,17 +101,17 @@ impl Shard {
         key: Key<'_>,
         edits: &mut Edits<'_>,
     ) -> Result<usize, Error> {
-        self.check_protocol(VERSION_HASHES)?;
+        self.require_wire_version(VERSION_HASHES)?;
         if let [edit] = edits[..]
             && self.overlay.is_none()
             && !self.has_log
             && let now = self.now
-            && let Some(splice) = fields_of(self.inspect(key)?)?.splice(edit, now)
+            && let Some(splice) = hash_fields(self.peek(key)?)?.splice(edit, now)
         {
             let is_set = matches!(edit, Edit::Set(_));
-            if !is_set && !splice.is_present() || self.splice(key, &splice) {
+            if !is_set && !splice.field_existed() || self.edit_in_place(key, &splice) {
                 let changes_count =
-                    is_set != splice.is_present() && !matches!(edit, Edit::Expire(..));
+                    is_set != splice.field_existed() && !matches!(edit, Edit::Expire(..));
                 return Ok(usize::from(changes_count));
             }
         }
@@ -119,9 +119,9 @@ impl Shard {
     }
 
     /// Edits the value in place. Returns false if the store needs a newly written value instead.
-    fn splice(&mut self, key: Key<'_>, splice: &Splice<'_>) -> bool {
+    fn edit_in_place(&mut self, key: Key<'_>, splice: &Splice<'_>) -> bool {
         let value_len = splice.value_len();
-        if value_len > self.value_bytes_max || self.with_receipts(key).is_some() {
+        if value_len > self.value_bytes_max || self.record_with_receipts(key).is_some() {
             return false;
         }
         if value_len > SMALL_VALUE_BYTES {
@@ -129,7 +129,7 @@ impl Shard {
         }
         let version = self.clock.tick(self.now);
         let patch = Patch { version, value_len, apply: &|bytes| splice.apply(bytes) };
-        self.replicated.patch(key.token, key.bytes, patch, self.now)
+        self.replica.patch(key.token, key.bytes, patch, self.now)
     }
 
     /// Applies `edits` to a copy of the hash in `scratch`, and writes the result.
@@ -140,14 +140,14 @@ impl Shard {
         scratch: &mut Vec<u8>,
     ) -> Result<usize, Error> {
         let now = self.now;
-        let record = self.inspect(key)?;
-        let (fields, expires_at) = (fields_of(record)?, record.and_then(|it| it.expires_at));
+        let record = self.peek(key)?;
+        let (fields, expires_at) = (hash_fields(record)?, record.and_then(|it| it.expires_at));
         Edit::normalize(edits);
         let deletes = edits.iter().any(|edit| matches!(edit, Edit::Remove(_)));
         edits.retain(|edit| matches!(edit, Edit::Set(_)) || fields.get(edit.name(), now).is_some());
         if edits.is_empty() {
             if deletes {
-                self.record_nothing_deleted();
+                self.note_noop_delete();
             }
             return Ok(0);
         }
@@ -161,7 +161,7 @@ impl Shard {
         Ok(old_count.abs_diff(remaining))
     }
 
-    pub(crate) fn add_to_field(
+    pub(crate) fn increment_field(
         &mut self,
         key: Key<'_>,
         name: &[u8],
@@ -186,8 +186,8 @@ impl Shard {
         value: &[u8],
         expires_at: Option<WallTime>,
     ) -> Result<bool, Error> {
-        self.check_protocol(VERSION_HASHES)?;
-        let fields = Fields::of(value);
+        self.require_wire_version(VERSION_HASHES)?;
+        let fields = Fields::new(value);
         let record_expires_at = fields.record_expiry(expires_at);
         // In a cluster, the coordinator evaluates the expiry.
         if record_expires_at.is_some_and(|at| at <= self.now) && !self.is_dry_run() {

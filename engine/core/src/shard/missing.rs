@@ -7,33 +7,33 @@ use crate::error::Error;
 
 /// Maximum number of keys that a call may wait for at once. It requests the remaining ones when it
 /// is retried.
-const MISSING_COUNT_MAX: usize = 16 << 10;
+const RECORD_COUNT_MAX: usize = 16 << 10;
 
 /// The dependencies that a call needs before it can run.
 #[derive(Debug, Default)]
-pub(crate) struct Missing {
+pub(crate) struct Dependencies {
     /// The keys whose records must be loaded into memory. May contain duplicates.
     pub(super) records: Vec<(Token, Vec<u8>)>,
     /// Store operations that are already in flight.
     pub(super) tickets: Vec<Ticket>,
 }
 
-impl Missing {
+impl Dependencies {
     pub(super) const fn is_empty(&self) -> bool {
         self.records.is_empty() && self.tickets.is_empty()
     }
 
     /// Records that the call needs the record of `key`. Returns the error for the call.
     #[cold]
-    pub(super) fn record(&mut self, token: Token, key: &[u8]) -> Error {
-        if self.records.len() < MISSING_COUNT_MAX {
+    pub(super) fn need_record(&mut self, token: Token, key: &[u8]) -> Error {
+        if self.records.len() < RECORD_COUNT_MAX {
             self.records.push((token, key.to_vec()));
         }
         Error::Busy
     }
 
     /// Records that the call waits for a ticket. Returns the error for the call.
-    pub(super) fn ticket(&mut self, ticket: Ticket) -> Error {
+    pub(super) fn need_ticket(&mut self, ticket: Ticket) -> Error {
         self.tickets.push(ticket);
         Error::Busy
     }

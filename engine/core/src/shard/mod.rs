@@ -38,13 +38,13 @@ use gridkv_cluster::token::hash_tag;
 use gridkv_cluster::{
     HybridClock, NodeId, ShardRange, Token, TokenKey, ValueType, Version, WallTime,
 };
-use gridkv_storage::replica::Replicated;
+use gridkv_storage::replica::ReplicaStore;
 use gridkv_storage::{Durability, Eviction, LogPosition, LogStats, Record, Stats, Storage, Ticket};
 use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
 pub use self::hashes::{FieldMap, ShardHash};
-use self::missing::Missing;
+use self::missing::Dependencies;
 pub use self::once::RequestId;
 pub use self::update::{Current, Update};
 use crate::account::WorkBudget;
@@ -52,7 +52,7 @@ use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::Source;
 pub(crate) use crate::resp::header::parse_integer;
-use crate::views::{SAMPLED_ONE_IN, Views};
+use crate::views::{SAMPLE_INTERVAL, Views};
 
 /// Maximum key length, in bytes.
 pub const KEY_BYTES_MAX: usize = 64 << 10;
@@ -110,13 +110,13 @@ pub enum Condition {
 }
 
 impl Condition {
-    fn holds_for(&self, current: Option<Record<'_>>) -> Result<bool, Error> {
+    fn is_met_by(&self, current: Option<Record<'_>>) -> Result<bool, Error> {
         Ok(match self {
             Self::Always => true,
             Self::Absent => current.is_none(),
             Self::Present => current.is_some(),
             Self::Equals(value) => {
-                records::only_string(current)?.is_some_and(|record| record.value == value)
+                records::require_string(current)?.is_some_and(|record| record.value == value)
             }
             Self::Version(version) => current.is_some_and(|record| record.version == *version),
         })
@@ -218,9 +218,9 @@ pub struct Shard {
     /// The index of the shard in the node.
     index: u16,
     range: ShardRange,
-    count: u16,
+    shard_count: u16,
     /// The shard's store, with its state as a replica.
-    replicated: Replicated<Source>,
+    replica: ReplicaStore<Source>,
     /// Shared with the store, which notifies the views of its changes.
     views: Option<Rc<RefCell<Views>>>,
     clock: HybridClock,
@@ -233,14 +233,14 @@ pub struct Shard {
     longest_value: Arc<AtomicUsize>,
     /// The protocol version that all cluster members support, which determines the value types that
     /// they can store.
-    protocol: u16,
+    wire_version: u16,
     /// True once a read has found receipts. Until then, writes skip the lookup for receipts to
     /// preserve.
     has_seen_receipts: Cell<bool>,
-    changed: Rc<ChangedKeys>,
+    changed_keys: Rc<ChangedKeys>,
     rng: fastrand::Rng,
     /// Counts the bytes of values that calls read and write.
-    effort: WorkBudget,
+    budget: WorkBudget,
     scratch: Vec<u8>,
     /// An aligned copy of the last value that was requested aligned but is not aligned in the
     /// store.
@@ -249,7 +249,7 @@ pub struct Shard {
     /// log-related fields below are unused.
     has_log: bool,
     /// True if the shard's changes can be followed.
-    is_followed: bool,
+    has_change_log: bool,
     /// The node's durability setting. The next two fields hold that of the store and that of the
     /// current write.
     durability: Durability,
@@ -261,17 +261,17 @@ pub struct Shard {
     is_failed: bool,
     /// True if the disk has no space for the appended records. No reply waits for them in that
     /// case.
-    is_blocked: bool,
+    is_log_full: bool,
     /// The dependencies that the current call must wait for before it is retried.
-    missing: Missing,
+    missing: Dependencies,
     /// The log position that must be durable before the reply to the current call may be sent.
     hold: Option<LogPosition>,
     /// If set, receives the writes of the current command instead of the store.
     overlay: Option<Overlay>,
     /// The hash tag that all keys of the current call must have.
-    tag: Option<SmallVec<[u8; 32]>>,
+    hash_tag: Option<SmallVec<[u8; 32]>>,
     /// True if values on disk are read synchronously. `pinned` pins the values read that way.
-    reads_now: bool,
+    is_blocking: bool,
     pinned: Vec<Ticket>,
 }
 
@@ -304,7 +304,7 @@ pub struct ShardOptions {
     /// [`SMALL_VALUE_BYTES`].
     pub longest_value: Arc<AtomicUsize>,
     /// The core's collector of invalidations for client-side caches.
-    pub changed: Rc<ChangedKeys>,
+    pub changed_keys: Rc<ChangedKeys>,
 }
 
 impl std::fmt::Debug for Shard {
@@ -321,7 +321,7 @@ impl ShardOptions {
             durability: Durability::Commit,
             value_bytes_max,
             longest_value: Arc::default(),
-            changed: Rc::default(),
+            changed_keys: Rc::default(),
         }
     }
 }
@@ -329,49 +329,49 @@ impl ShardOptions {
 impl Shard {
     pub(crate) fn new(
         index: u16,
-        count: u16,
+        shard_count: u16,
         storage: Box<dyn Storage>,
         options: ShardOptions,
-        effort: WorkBudget,
+        budget: WorkBudget,
     ) -> Self {
-        let ShardOptions { token_key, durability, value_bytes_max, longest_value, changed } =
+        let ShardOptions { token_key, durability, value_bytes_max, longest_value, changed_keys } =
             options;
         // If the clock went back while the node was down, new writes must still win.
         let resume_after = storage.version_max().timestamp;
         Self {
             index,
-            range: ShardRange::new(index, count),
-            count,
+            range: ShardRange::new(index, shard_count),
+            shard_count,
             rng: fastrand::Rng::with_seed(token_key.token(&index.to_le_bytes()).0),
             token_key,
-            protocol: gridkv_cluster::wire::VERSION,
+            wire_version: gridkv_cluster::wire::VERSION,
             has_seen_receipts: Cell::new(false),
-            changed,
+            changed_keys,
             clock: HybridClock::new(NodeId(0), resume_after, DRIFT_MAX),
             now: WallTime::EPOCH,
             value_bytes_max,
             memory_limit: None,
             longest_value,
-            effort,
+            budget,
             scratch: Vec::new(),
             aligned: AlignedVec::new(),
             has_log: storage.log_stats().is_some(),
-            is_followed: false,
+            has_change_log: false,
             durability,
             store_durability: durability,
             write_durability: durability,
             appended: storage.appended(),
             durable: storage.durable(),
             is_failed: storage.has_failed(),
-            is_blocked: false,
-            missing: Missing::default(),
+            is_log_full: false,
+            missing: Dependencies::default(),
             hold: None,
             overlay: None,
-            tag: None,
+            hash_tag: None,
             views: None,
-            reads_now: false,
+            is_blocking: false,
             pinned: Vec::new(),
-            replicated: Replicated::new(storage, durability),
+            replica: ReplicaStore::new(storage, durability),
         }
     }
 
@@ -397,7 +397,7 @@ impl Shard {
     /// Rereads the wall clock. A closure that uses a shard for milliseconds should call this so
     /// that values expire on time.
     pub fn refresh_time(&mut self) {
-        self.now = self.effort.clock().wall();
+        self.now = self.budget.clock().wall();
     }
 
     /// Returns the value of `key`, borrowed from the store.
@@ -439,7 +439,7 @@ impl Shard {
                     return Err(Error::WrongShard);
                 }
             }
-            self.replicated.store_mut().prefetch(&tokens[..keys.len()]);
+            self.replica.store_mut().prefetch(&tokens[..keys.len()]);
             for (index, (token, bytes)) in tokens.iter().zip(keys).enumerate() {
                 match self.read_if_string(Key { bytes, token: *token }) {
                     Ok(found) => visit(batch * BATCH + index, found.map(|record| record.value)),
@@ -505,19 +505,19 @@ impl Shard {
         let keeps_expiry = options.expiry == Expiry::Keep;
         let holds = match &options.condition {
             Condition::Always if !keeps_expiry => true,
-            Condition::Absent => !self.has(key)?,
-            Condition::Present if !keeps_expiry => self.has(key)?,
+            Condition::Absent => !self.contains(key)?,
+            Condition::Present if !keeps_expiry => self.contains(key)?,
             condition => {
-                let current = self.inspect(key)?;
+                let current = self.peek(key)?;
                 previous_expiry = current.and_then(|record| record.expires_at);
-                condition.holds_for(current)?
+                condition.is_met_by(current)?
             }
         };
         if !holds {
             return Ok(SetOutcome::ConditionFailed);
         }
         self.write_or_remove(key, value, options.expiry.resolve(self.now, previous_expiry))?;
-        Ok(SetOutcome::Written(self.latest()))
+        Ok(SetOutcome::Written(self.latest_version()))
     }
 
     /// Deletes `key`. Returns whether it had a value.
@@ -561,7 +561,7 @@ impl Shard {
     /// As [`Shard::set`].
     pub fn append(&mut self, key: &[u8], suffix: &[u8]) -> Result<usize, Error> {
         let key = self.checked_key(key)?;
-        self.extend(key, suffix)
+        self.append_value(key, suffix)
     }
 
     /// Returns true if `key` has a value.
@@ -571,7 +571,7 @@ impl Shard {
     /// [`Error::WrongShard`].
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Error> {
         let key = self.checked_key(key)?;
-        self.uses(key)
+        self.touch(key)
     }
 
     /// Adds `delta` to the decimal integer under `key`, keeping its expiry. A key without a value
@@ -582,7 +582,7 @@ impl Shard {
     /// [`Error::NotAnInteger`], [`Error::Overflow`], and as [`Shard::set`].
     pub fn increment(&mut self, key: &[u8], delta: i64) -> Result<i64, Error> {
         let key = self.checked_key(key)?;
-        self.add(key, delta)
+        self.increment_value(key, delta)
     }
 
     /// Returns the expiry of `key`: `None` if the key is absent, and `Some(None)` if it never
@@ -593,7 +593,7 @@ impl Shard {
     /// As [`Shard::get`].
     pub fn expires_at(&mut self, key: &[u8]) -> Result<Option<Option<WallTime>>, Error> {
         let key = self.checked_key(key)?;
-        Ok(self.inspect(key)?.map(|record| record.expires_at))
+        Ok(self.peek(key)?.map(|record| record.expires_at))
     }
 
     /// Sets or removes the expiry of `key`. Returns whether the key has a value.
@@ -604,7 +604,7 @@ impl Shard {
     pub fn expire(&mut self, key: &[u8], expiry: Expiry) -> Result<bool, Error> {
         let key = self.checked_key(key)?;
         match expiry {
-            Expiry::Keep => self.has(key),
+            Expiry::Keep => self.contains(key),
             _ => self.set_expiry(key, expiry.resolve(self.now, None)),
         }
     }
@@ -612,16 +612,16 @@ impl Shard {
     /// Returns the store's statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let mut stats = self.replicated.store().stats();
+        let mut stats = self.replica.store().stats();
         stats.shared_read_count =
-            self.views().map_or(0, |it| it.sampled_count) * u64::from(SAMPLED_ONE_IN);
+            self.views().map_or(0, |it| it.sampled_count) * u64::from(SAMPLE_INTERVAL);
         stats
     }
 
     /// Returns the statistics of the store's write-ahead log, or `None` if it has none.
     #[must_use]
     pub fn log_stats(&self) -> Option<LogStats> {
-        self.replicated.store().log_stats()
+        self.replica.store().log_stats()
     }
 
     #[doc(hidden)]
@@ -631,7 +631,7 @@ impl Shard {
 
     /// Replaces the token key. Returns `false` if the store is not empty.
     pub(crate) fn rekey(&mut self, token_key: &TokenKey) -> bool {
-        if !self.replicated.store_mut().rekey(token_key) {
+        if !self.replica.store_mut().rekey(token_key) {
             return false;
         }
         self.withdraw_all();
@@ -642,16 +642,16 @@ impl Shard {
     /// Runs `work` restricted to the hash tag of `key`. Keys with a different hash tag fail,
     /// regardless of which shard owns them.
     #[doc(hidden)]
-    pub fn with_tag_of<T>(&mut self, key: &[u8], work: impl FnOnce(&mut Self) -> T) -> T {
-        self.tag = Some(hash_tag(key).into());
+    pub fn with_hash_tag<T>(&mut self, key: &[u8], work: impl FnOnce(&mut Self) -> T) -> T {
+        self.hash_tag = Some(hash_tag(key).into());
         let result = work(self);
-        self.tag = None;
+        self.hash_tag = None;
         result
     }
 
     #[inline]
     fn check_tag(&self, key: &[u8]) -> Result<(), Error> {
-        let is_allowed = self.tag.as_deref().is_none_or(|tag| tag == hash_tag(key));
+        let is_allowed = self.hash_tag.as_deref().is_none_or(|tag| tag == hash_tag(key));
         if is_allowed { Ok(()) } else { Err(Error::WrongTag) }
     }
 

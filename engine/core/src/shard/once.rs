@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::receipts::{self, ANSWER_BYTES_MAX, Receipt, Receipts};
+use gridkv_cluster::receipts::{self, REPLY_BYTES_MAX, Receipt, Receipts};
 use gridkv_cluster::wire::VERSION_RECEIPTS;
 use gridkv_cluster::{Mutation, ValueType};
 use gridkv_storage::{Lookup, Record};
@@ -27,19 +27,19 @@ const RETENTION: Duration = Duration::from_secs(120);
 pub struct RequestId {
     id: u128,
     sequence: u64,
-    request: u64,
+    args_hash: u64,
 }
 
 impl RequestId {
     /// Creates the ID of the request with these arguments, `id` and `sequence` number.
     #[must_use]
     pub fn new(id: &[u8], sequence: u64, args: &[&[u8]]) -> Self {
-        let mut request = Xxh3::new();
+        let mut hasher = Xxh3::new();
         for arg in args {
-            request.update(&(arg.len() as u64).to_le_bytes());
-            request.update(arg);
+            hasher.update(&(arg.len() as u64).to_le_bytes());
+            hasher.update(arg);
         }
-        Self { id: xxh3_128(id), sequence, request: request.digest() }
+        Self { id: xxh3_128(id), sequence, args_hash: hasher.digest() }
     }
 }
 
@@ -62,31 +62,33 @@ impl Shard {
         id: RequestId,
         work: impl FnOnce(&mut Self) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
-        self.check_protocol(VERSION_RECEIPTS)?;
-        self.inspect(key)?;
-        match receipts_of(self.raw_record(key)).find(|it| it.id == id.id) {
-            Some(it) if it.sequence > id.sequence => return reject(OnceRefusal::Superseded),
-            Some(it) if it.sequence < id.sequence => {}
-            Some(it) if it.request != id.request => return reject(OnceRefusal::OtherRequest),
-            Some(it) => return Ok(it.answer.to_vec()),
+        self.require_wire_version(VERSION_RECEIPTS)?;
+        self.peek(key)?;
+        match receipts_of(self.raw_record(key)).find(|prior| prior.id == id.id) {
+            Some(prior) if prior.sequence > id.sequence => return reject(OnceRefusal::Superseded),
+            Some(prior) if prior.sequence < id.sequence => {}
+            Some(prior) if prior.request != id.args_hash => {
+                return reject(OnceRefusal::OtherRequest);
+            }
+            Some(prior) => return Ok(prior.reply.to_vec()),
             None => {}
         }
         self.transaction(|shard| {
-            let answer = work(shard)?;
+            let reply = work(shard)?;
             if shard.has_written(key.bytes) {
-                shard.add_receipt(key, id, &answer)?;
+                shard.add_receipt(key, id, &reply)?;
             }
-            Ok(answer)
+            Ok(reply)
         })
     }
 
-    fn add_receipt(&mut self, key: Key<'_>, id: RequestId, answer: &[u8]) -> Result<(), Error> {
+    fn add_receipt(&mut self, key: Key<'_>, id: RequestId, reply: &[u8]) -> Result<(), Error> {
         let Some(record) = self.raw_record(key) else { return reject(OnceRefusal::RemovesKey) };
-        if answer.len() > ANSWER_BYTES_MAX {
+        if reply.len() > REPLY_BYTES_MAX {
             return reject(OnceRefusal::AnswerTooLarge);
         }
-        let RequestId { id, sequence, request } = id;
-        let new = Receipt { id, sequence, request, until: self.now + RETENTION, answer };
+        let RequestId { id, sequence, args_hash: request } = id;
+        let new = Receipt { id, sequence, request, expires_at: self.now + RETENTION, reply };
         let (value_type, value, existing) = receipts::split(record.value_type, record.value);
         let all = existing.filter(|it| it.id != id).chain([new]);
         let Some((value_type, value)) = receipts::join(value_type, value, all) else {
@@ -97,7 +99,7 @@ impl Shard {
             value_type,
             ..Mutation::new(key.bytes, None, record.version)
         };
-        self.write_bytes(key, mutation.with_expiry(record.expires_at)).map(drop)
+        self.write_raw(key, mutation.with_expiry(record.expires_at)).map(drop)
     }
 
     /// Writes a value together with the current record's unexpired receipts.
@@ -108,26 +110,26 @@ impl Shard {
         mutation: Mutation<'_>,
     ) -> Result<bool, Error> {
         let mut unexpired =
-            receipts_of(self.raw_record(key)).filter(|it| it.until > self.now).peekable();
+            receipts_of(self.raw_record(key)).filter(|it| it.expires_at > self.now).peekable();
         if unexpired.peek().is_none() {
-            return self.write_bytes(key, mutation);
+            return self.write_raw(key, mutation);
         }
         let (value_type, value) =
             receipts::join(mutation.value_type, mutation.value.unwrap_or_default(), unexpired)
                 .expect("a subset of a record's receipts fits");
-        self.write_bytes(key, Mutation { value: Some(&value), value_type, ..mutation })
+        self.write_raw(key, Mutation { value: Some(&value), value_type, ..mutation })
     }
 
     /// Returns a copy of the record of `key` including its receipts, which a transaction must write
     /// back. Counts as an access.
     pub(crate) fn copy_record(&mut self, key: Key<'_>) -> Result<Option<Versioned>, Error> {
         let decoded = self.read_any(key)?.map(Versioned::from);
-        Ok(self.with_receipts(key).map(Versioned::from).or(decoded))
+        Ok(self.record_with_receipts(key).map(Versioned::from).or(decoded))
     }
 
     /// Returns the record of a key that was just read, if it has receipts.
     #[inline]
-    pub(super) fn with_receipts(&self, key: Key<'_>) -> Option<Record<'_>> {
+    pub(super) fn record_with_receipts(&self, key: Key<'_>) -> Option<Record<'_>> {
         let raw_record = self.has_seen_receipts.get().then(|| self.raw_record(key))?;
         raw_record.filter(|record| record.value_type == ValueType::WithReceipts)
     }
@@ -137,8 +139,8 @@ impl Shard {
     fn raw_record(&self, key: Key<'_>) -> Option<Record<'_>> {
         match &self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.record(),
-            Some(Overlay::WriteSet(writes)) if writes.has(key.bytes) => writes.read(key.bytes),
-            _ => match self.replicated.store().peek(key.token, key.bytes, self.now) {
+            Some(Overlay::WriteSet(writes)) if writes.contains(key.bytes) => writes.read(key.bytes),
+            _ => match self.replica.store().peek(key.token, key.bytes, self.now) {
                 Lookup::Found(record) => Some(record),
                 Lookup::Absent | Lookup::OnDisk | Lookup::Unknown => None,
             },
@@ -148,7 +150,7 @@ impl Shard {
     fn has_written(&self, key: &[u8]) -> bool {
         match &self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.has_written(),
-            Some(Overlay::WriteSet(writes)) => writes.has(key),
+            Some(Overlay::WriteSet(writes)) => writes.contains(key),
             None => false,
         }
     }

@@ -38,7 +38,7 @@ pub struct KeyRecord {
 }
 
 /// A key and its new value, or its deletion.
-pub struct Written {
+pub struct KeyWrite {
     /// The key.
     pub key: Vec<u8>,
     pub(crate) token: Token,
@@ -52,23 +52,23 @@ pub struct Written {
 /// The writes of a transaction to one shard.
 #[derive(Debug, Default)]
 pub(crate) struct WriteSet {
-    writes: BTreeMap<Vec<u8>, Write>,
+    entries: BTreeMap<Vec<u8>, Entry>,
     /// The entries replaced since the outermost active savepoint.
-    replaced: Vec<(Vec<u8>, Option<Write>)>,
+    undo_log: Vec<(Vec<u8>, Option<Entry>)>,
     /// The length of `undo_log` at each active savepoint.
-    marks: Vec<usize>,
+    savepoints: Vec<usize>,
     /// Bytes of the values in `entries` and `undo_log`.
     bytes: usize,
     /// Bytes that the other large transactions of the core hold.
     pub(crate) concurrent_bytes: usize,
     /// Set when a write has exceeded the memory bound.
-    refusal: Option<Error>,
+    error: Option<Error>,
 }
 
 #[derive(Debug)]
-struct Write {
+struct Entry {
     /// True if the transaction wrote this entry, false if it only read it.
-    is_written: bool,
+    is_dirty: bool,
     token: Token,
     /// `None` for an absent or deleted key.
     value: Option<Vec<u8>>,
@@ -76,10 +76,10 @@ struct Write {
     version: Version,
     expires_at: Option<WallTime>,
     /// The index in the undo log at which the key was last saved. It may be stale.
-    saved_at: usize,
+    undo_index: usize,
 }
 
-impl Write {
+impl Entry {
     fn bytes(&self) -> usize {
         self.value.as_ref().map_or(0, Vec::len)
     }
@@ -92,25 +92,25 @@ impl Write {
 
 impl WriteSet {
     /// Creates the write set of a transaction that has read these records.
-    pub(crate) fn of(records: impl IntoIterator<Item = KeyRecord>) -> Self {
+    pub(crate) fn from_records(records: impl IntoIterator<Item = KeyRecord>) -> Self {
         let read = |KeyRecord { key, token, record }| {
             let version = record.as_ref().map_or(Version::ZERO, |record| record.version);
             let expires_at = record.as_ref().and_then(|record| record.expires_at);
             let value_type = record.as_ref().map(|record| record.value_type).unwrap_or_default();
             let value = record.map(|record| record.value);
-            let entry = Write {
-                is_written: false,
+            let entry = Entry {
+                is_dirty: false,
                 token,
                 value,
                 value_type,
                 version,
                 expires_at,
-                saved_at: 0,
+                undo_index: 0,
             };
             (key, entry)
         };
         let writes: BTreeMap<_, _> = records.into_iter().map(read).collect();
-        Self { bytes: writes.values().map(Write::bytes).sum(), writes, ..Self::default() }
+        Self { bytes: writes.values().map(Entry::bytes).sum(), entries: writes, ..Self::default() }
     }
 
     pub(crate) const fn bytes(&self) -> usize {
@@ -119,15 +119,15 @@ impl WriteSet {
 
     /// Fails if a write has exceeded the memory bound.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        self.refusal.clone().map_or(Ok(()), Err)
+        self.error.clone().map_or(Ok(()), Err)
     }
 
     /// Returns the writes in the order in which they were made.
-    pub(crate) fn into_written(self) -> Vec<Written> {
+    pub(crate) fn into_writes(self) -> Vec<KeyWrite> {
         let mut dirty: Vec<_> =
-            self.writes.into_iter().filter(|(_, entry)| entry.is_written).collect();
+            self.entries.into_iter().filter(|(_, entry)| entry.is_dirty).collect();
         dirty.sort_unstable_by_key(|(_, entry)| entry.version);
-        let to_write = |(key, Write { token, value, value_type, expires_at, .. })| Written {
+        let to_write = |(key, Entry { token, value, value_type, expires_at, .. })| KeyWrite {
             key,
             token,
             value,
@@ -139,40 +139,40 @@ impl WriteSet {
 
     /// Sets a savepoint to which later writes can be rolled back, at the cost of retaining the
     /// entries that they replace. Savepoints must be released or rolled back in reverse order.
-    pub(super) fn mark(&mut self) -> usize {
-        self.marks.push(self.replaced.len());
-        self.replaced.len()
+    pub(super) fn savepoint(&mut self) -> usize {
+        self.savepoints.push(self.undo_log.len());
+        self.undo_log.len()
     }
 
     /// Releases the latest savepoint and keeps its writes.
-    pub(super) fn keep(&mut self) {
-        self.marks.pop();
-        if self.marks.is_empty() {
-            let replaced = std::mem::take(&mut self.replaced);
+    pub(super) fn release_savepoint(&mut self) {
+        self.savepoints.pop();
+        if self.savepoints.is_empty() {
+            let replaced = std::mem::take(&mut self.undo_log);
             self.bytes -=
-                replaced.iter().flat_map(|(_, write)| write).map(Write::bytes).sum::<usize>();
+                replaced.iter().flat_map(|(_, write)| write).map(Entry::bytes).sum::<usize>();
         }
     }
 
     /// Rolls back the writes since `savepoint`, which must be the latest one.
-    pub(super) fn roll_back(&mut self, mark: usize) {
-        for (key, previous) in self.replaced.drain(mark..).rev() {
+    pub(super) fn roll_back(&mut self, savepoint: usize) {
+        for (key, previous) in self.undo_log.drain(savepoint..).rev() {
             let dropped = match previous {
-                Some(write) => self.writes.insert(key, write),
-                None => self.writes.remove(&key),
+                Some(write) => self.entries.insert(key, write),
+                None => self.entries.remove(&key),
             };
-            self.bytes -= dropped.as_ref().map_or(0, Write::bytes);
+            self.bytes -= dropped.as_ref().map_or(0, Entry::bytes);
         }
-        self.keep();
+        self.release_savepoint();
     }
 
-    pub(super) fn has(&self, key: &[u8]) -> bool {
-        self.writes.contains_key(key)
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.entries.contains_key(key)
     }
 
     pub(super) fn read(&self, key: &[u8]) -> Option<Record<'_>> {
-        let (key, write) = self.writes.get_key_value(key)?;
-        Record::of(&write.mutation(key))
+        let (key, write) = self.entries.get_key_value(key)?;
+        Record::from_mutation(&write.mutation(key))
     }
 
     /// Adds a write, unless `check` rejects the resulting size in bytes.
@@ -183,35 +183,35 @@ impl WriteSet {
         check: impl FnOnce(usize) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let Mutation { key, value, value_type, version, expires_at } = *mutation;
-        let existing = self.writes.get_mut(key);
+        let existing = self.entries.get_mut(key);
         // A rollback needs only the first version of a key after a savepoint.
-        let saved_at = existing.as_ref().map_or(usize::MAX, |existing| existing.saved_at);
-        let is_saved = |mark: &usize| {
-            saved_at >= *mark
-                && self.replaced.get(saved_at).is_some_and(|(saved_key, _)| saved_key == key)
+        let undo_index = existing.as_ref().map_or(usize::MAX, |existing| existing.undo_index);
+        let is_saved = |savepoint: &usize| {
+            undo_index >= *savepoint
+                && self.undo_log.get(undo_index).is_some_and(|(saved_key, _)| saved_key == key)
         };
-        let must_save = !self.marks.last().is_none_or(is_saved);
+        let must_save = !self.savepoints.last().is_none_or(is_saved);
         let freed = existing.as_ref().filter(|_| !must_save).map_or(0, |existing| existing.bytes());
         let bytes = self.bytes - freed + value.map_or(0, <[u8]>::len);
         if bytes > self.bytes {
-            check(bytes).inspect_err(|error| self.refusal = Some(error.clone()))?;
+            check(bytes).inspect_err(|error| self.error = Some(error.clone()))?;
         }
         self.bytes = bytes;
-        let write = Write {
-            is_written: true,
+        let write = Entry {
+            is_dirty: true,
             token,
             value: value.map(<[u8]>::to_vec),
             value_type,
             version,
             expires_at,
-            saved_at: if must_save { self.replaced.len() } else { saved_at },
+            undo_index: if must_save { self.undo_log.len() } else { undo_index },
         };
         let previous = match existing {
             Some(existing) => Some(std::mem::replace(existing, write)),
-            None => self.writes.insert(key.to_vec(), write),
+            None => self.entries.insert(key.to_vec(), write),
         };
         if must_save {
-            self.replaced.push((key.to_vec(), previous));
+            self.undo_log.push((key.to_vec(), previous));
         }
         Ok(())
     }
@@ -219,7 +219,7 @@ impl WriteSet {
     /// Returns the writes as mutations, in the order in which they were made.
     fn mutations(&self) -> Vec<(Token, Mutation<'_>)> {
         let mut mutations: Vec<_> =
-            self.writes.iter().map(|(key, write)| (write.token, write.mutation(key))).collect();
+            self.entries.iter().map(|(key, write)| (write.token, write.mutation(key))).collect();
         mutations.sort_unstable_by_key(|(_, mutation)| mutation.version);
         mutations
     }
@@ -234,8 +234,8 @@ impl Shard {
     /// value of the maximum size.
     fn transaction_bytes_max(&self) -> usize {
         let allowed = self.memory_limit.map_or(u64::MAX, |(limit, _)| {
-            let free = limit.saturating_sub(self.replicated.store().stats().memory_bytes);
-            (limit / 8).max(free / 2).saturating_mul(self.count.into())
+            let free = limit.saturating_sub(self.replica.store().stats().memory_bytes);
+            (limit / 8).max(free / 2).saturating_mul(self.shard_count.into())
         });
         let allowed = usize::try_from(allowed.min(TRANSACTION_BYTES_MAX)).unwrap_or(usize::MAX);
         allowed.max(self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES))
@@ -246,7 +246,7 @@ impl Shard {
     pub(crate) fn reply_bytes_max(&self) -> usize {
         let limit = self
             .memory_limit
-            .map_or(u64::MAX, |(limit, _)| limit.saturating_mul(self.count.into()));
+            .map_or(u64::MAX, |(limit, _)| limit.saturating_mul(self.shard_count.into()));
         let min_bytes =
             self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES);
         usize::try_from(limit).unwrap_or(usize::MAX).max(min_bytes)
@@ -312,10 +312,13 @@ impl Shard {
     }
 
     /// Assigns new versions to the `writes` that belong to this shard.
-    pub(crate) fn stamp<'w>(&mut self, writes: &'w [Written]) -> Vec<(Token, Mutation<'w>)> {
+    pub(crate) fn assign_versions<'w>(
+        &mut self,
+        writes: &'w [KeyWrite],
+    ) -> Vec<(Token, Mutation<'w>)> {
         let mut mutations = Vec::with_capacity(writes.len());
         for write in writes.iter().filter(|write| self.range.contains(write.token)) {
-            let Written { token, value_type, expires_at, .. } = *write;
+            let KeyWrite { token, value_type, expires_at, .. } = *write;
             let (key, value) = (&write.key[..], write.value.as_deref());
             let version = self.clock.tick(self.now);
             mutations.push((token, Mutation { key, value, value_type, version, expires_at }));
@@ -328,13 +331,13 @@ impl Shard {
         if mutations.is_empty() {
             return Ok(());
         }
-        let admitted = self.replicated.store_mut().admit(mutations, self.now);
-        admitted.map_err(|refused| match refused {
+        let admitted = self.replica.store_mut().admit(mutations, self.now);
+        admitted.map_err(|error| match error {
             // Each value was checked when it was written.
             gridkv_storage::Error::TooLarge { value_bytes, .. } if mutations.len() > 1 => {
                 Error::TransactionTooLarge { bytes: value_bytes }
             }
-            refused => self.refused(refused),
+            error => self.on_store_error(error),
         })
     }
 
@@ -347,9 +350,9 @@ impl Shard {
         else {
             return admitted;
         };
-        self.replicated.store_mut().set_memory_limit(Some(bytes.saturating_mul(2)), eviction);
+        self.replica.store_mut().set_memory_limit(Some(bytes.saturating_mul(2)), eviction);
         let admitted = self.admit(mutations);
-        self.replicated.store_mut().set_memory_limit(Some(bytes), eviction);
+        self.replica.store_mut().set_memory_limit(Some(bytes), eviction);
         admitted
     }
 
@@ -360,7 +363,7 @@ impl Shard {
     /// Applies admitted mutations atomically: after a crash, either all or none are present.
     pub(crate) fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)]) {
         if !mutations.is_empty() {
-            self.replicated.apply_all(mutations, self.now);
+            self.replica.apply_all(mutations, self.now);
             self.on_write();
         }
     }
@@ -381,16 +384,16 @@ impl Shard {
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
         if self.overlay.is_some() {
-            let previous = self.savepoint();
+            let savepoint = self.savepoint();
             let result = work(self);
-            self.end_savepoint(previous, result.is_ok());
+            self.end_savepoint(savepoint, result.is_ok());
             return result;
         }
         self.open_write_set();
         let result =
             work(self).and_then(|result| self.admit_write_set().map(|()| result).map_err(E::from));
         // If a value was missing, `work` is retried from the start regardless of its result.
-        if result.is_ok() && (self.reads_now || !self.must_retry()) {
+        if result.is_ok() && (self.is_blocking || !self.must_retry()) {
             self.apply_write_set();
         } else {
             self.discard_write_set();

@@ -14,15 +14,15 @@ use crate::pubsub::changed::ChangedKeys;
 
 /// Returns the record, or `WrongType` if it is not a string.
 #[inline]
-pub(crate) fn only_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>, Error> {
+pub(crate) fn require_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>, Error> {
     let is_string = record.is_none_or(|it| it.value_type == ValueType::String);
     if is_string { Ok(record) } else { Err(Error::WrongType) }
 }
 
 /// Converts a stored record into the form that commands see.
 pub(super) struct RecordDecoder<'a> {
-    pub(super) effort: &'a WorkBudget,
-    pub(super) changed: &'a ChangedKeys,
+    pub(super) budget: &'a WorkBudget,
+    pub(super) changed_keys: &'a ChangedKeys,
     pub(super) has_seen_receipts: &'a Cell<bool>,
     pub(super) now: WallTime,
 }
@@ -30,7 +30,7 @@ pub(super) struct RecordDecoder<'a> {
 impl RecordDecoder<'_> {
     #[inline(always)]
     pub(super) fn decode<'r>(&self, key: &[u8], mut record: Record<'r>) -> Record<'r> {
-        self.effort.add(record.value.len());
+        self.budget.add(record.value.len());
         if record.value_type != ValueType::String || record.expires_at.is_some() {
             if record.value_type == ValueType::WithReceipts {
                 self.has_seen_receipts.set(true);
@@ -47,12 +47,12 @@ impl RecordDecoder<'_> {
     #[inline(never)]
     fn key_expiry(&self, key: &[u8], record: Record<'_>) -> Option<WallTime> {
         let hash = (record.value_type == ValueType::Hash).then_some(record.value);
-        if self.changed.directory().is_tracked() {
-            self.changed.on_cached(key, hash, record.expires_at, self.now);
+        if self.changed_keys.directory().is_tracked() {
+            self.changed_keys.on_cached(key, hash, record.expires_at, self.now);
         }
         // If the record has no expiry, neither has the key.
         let expires_at = Some(record.expires_at?);
-        hash.map_or(expires_at, |hash| Fields::of(hash).key_expiry(expires_at))
+        hash.map_or(expires_at, |hash| Fields::new(hash).key_expiry(expires_at))
     }
 }
 
@@ -62,7 +62,7 @@ impl Shard {
     /// access to the key.
     #[inline]
     pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
-        only_string(self.find::<true>(key)?)
+        require_string(self.lookup::<true>(key)?)
     }
 
     /// Like `read`, but treats other types as absent, as multi-key reads do.
@@ -74,31 +74,31 @@ impl Shard {
     /// Returns the record of `key`, of any type. Counts as an access to the key.
     #[inline]
     pub fn read_any(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
-        self.find::<true>(key)
+        self.lookup::<true>(key)
     }
 
     /// Returns the record of `key`, of any type. Does not count as an access.
     #[inline]
-    pub fn inspect(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
-        self.find::<false>(key)
+    pub fn peek(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+        self.lookup::<false>(key)
     }
 
-    /// Returns true if [`Shard::inspect`] would have to wait for the disk.
+    /// Returns true if [`Shard::peek`] would have to wait for the disk.
     pub fn is_on_disk(&self, key: Key<'_>) -> bool {
-        let found = self.replicated.store().peek(key.token, key.bytes, self.now);
+        let found = self.replica.store().peek(key.token, key.bytes, self.now);
         matches!(found, Lookup::OnDisk | Lookup::Unknown)
     }
 
     /// Looks up a record. `TOUCH` selects whether that counts as an access for eviction.
     #[inline(always)]
-    fn find<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+    fn lookup<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
         if self.is_in_overlay(key.bytes) {
             return self.read_overlay(key.bytes);
         }
         if self.has_log {
-            self.prepare(key)?;
+            self.prepare_read(key)?;
         }
-        let (store, now) = (self.replicated.store_mut(), self.now);
+        let (store, now) = (self.replica.store_mut(), self.now);
         let lookup = if TOUCH {
             store.get(key.token, key.bytes, now)
         } else {
@@ -107,15 +107,15 @@ impl Shard {
         match lookup {
             Lookup::Found(record) => {
                 let decoder = RecordDecoder {
-                    effort: &self.effort,
-                    changed: &self.changed,
+                    budget: &self.budget,
+                    changed_keys: &self.changed_keys,
                     has_seen_receipts: &self.has_seen_receipts,
                     now,
                 };
                 Ok(Some(decoder.decode(key.bytes, record)))
             }
             Lookup::Absent => Ok(None),
-            Lookup::OnDisk | Lookup::Unknown => Err(self.missing.record(key.token, key.bytes)),
+            Lookup::OnDisk | Lookup::Unknown => Err(self.missing.need_record(key.token, key.bytes)),
         }
     }
 
@@ -137,12 +137,12 @@ impl Shard {
     /// because a read-modify-write could otherwise be forwarded to a node that does not know its
     /// command.
     #[inline]
-    pub(super) const fn check_protocol(&self, needed: u16) -> Result<(), Error> {
-        if self.protocol >= needed { Ok(()) } else { Err(Error::NotUpgraded) }
+    pub(super) const fn require_wire_version(&self, needed: u16) -> Result<(), Error> {
+        if self.wire_version >= needed { Ok(()) } else { Err(Error::NotUpgraded) }
     }
 
-    pub(crate) const fn set_protocol(&mut self, version: u16) {
-        self.protocol = version;
+    pub(crate) const fn set_wire_version(&mut self, version: u16) {
+        self.wire_version = version;
     }
 
     /// Returns a random number generator for one command.
@@ -150,7 +150,7 @@ impl Shard {
         self.rng.fork()
     }
 
-    pub(crate) fn changed(&self) -> &ChangedKeys {
-        &self.changed
+    pub(crate) fn changed_keys(&self) -> &ChangedKeys {
+        &self.changed_keys
     }
 }

@@ -11,14 +11,14 @@ use gridkv_storage::{
     ReadError, Step, Ticket,
 };
 
-use super::missing::Missing;
+use super::missing::Dependencies;
 use super::{KEY_BYTES_MAX, Key, Overlay, SMALL_VALUE_BYTES, Shard, parse_integer};
 use crate::account::WorkBudget;
 use crate::error::Error;
-use crate::wait::{Done, DurablePoint, HoldState, Wait, Waits};
+use crate::wait::{Completed, DurablePoint, HoldState, Wait, Waits};
 
 /// Maximum total size of the values that a transaction requests from disk at once.
-const MISSING_BYTES_MAX: usize = 256 << 20;
+const READ_BATCH_BYTES_MAX: usize = 256 << 20;
 
 /// The largest scratch buffer that a shard keeps. Allocating one for each rewrite of a growing
 /// value would leave resident pages behind in every size class of the allocator.
@@ -29,26 +29,26 @@ const SMALL_SCRATCH_BYTES: usize = 128 << 10;
 #[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
     /// Returns true if the key has a value, without loading it. Counts as an access to the key.
-    pub(crate) fn uses(&mut self, key: Key<'_>) -> Result<bool, Error> {
+    pub(crate) fn touch(&mut self, key: Key<'_>) -> Result<bool, Error> {
         if self.is_in_overlay(key.bytes) {
             return self.read_any(key).map(|record| record.is_some());
         }
         if self.has_log {
-            self.hold_for(key);
-            self.request_from_disk(key)?;
+            self.hold_for_key(key);
+            self.load_if_unknown(key)?;
         }
-        if self.changed.directory().is_tracked() {
-            return self.uses_tracked(key);
+        if self.changed_keys.directory().is_tracked() {
+            return self.touch_tracked(key);
         }
-        let found = self.replicated.store_mut().get(key.token, key.bytes, self.now);
-        is_present(found).map_err(|OnDisk| self.missing.record(key.token, key.bytes))
+        let found = self.replica.store_mut().get(key.token, key.bytes, self.now);
+        is_present(found).map_err(|OnDisk| self.missing.need_record(key.token, key.bytes))
     }
 
-    /// [`Shard::uses`] for when a client may cache the result, which must then be invalidated when
+    /// [`Shard::touch`] for when a client may cache the result, which must then be invalidated when
     /// the record expires.
     #[cold]
-    fn uses_tracked(&mut self, key: Key<'_>) -> Result<bool, Error> {
-        let store = self.replicated.store_mut();
+    fn touch_tracked(&mut self, key: Key<'_>) -> Result<bool, Error> {
+        let store = self.replica.store_mut();
         let expiry = match store.get(key.token, key.bytes, self.now) {
             Lookup::Absent => return Ok(false),
             Lookup::Found(record) => Some(record.expires_at),
@@ -56,24 +56,24 @@ impl Shard {
             Lookup::Unknown => None,
         };
         let Some(expires_at) = expiry else {
-            return self.inspect(key).map(|record| record.is_some());
+            return self.peek(key).map(|record| record.is_some());
         };
-        self.changed.on_cached(key.bytes, None, expires_at, self.now);
+        self.changed_keys.on_cached(key.bytes, None, expires_at, self.now);
         Ok(true)
     }
 
     /// Returns true if the key has a value, without loading it. Does not count as an access.
     #[inline]
-    pub(crate) fn has(&mut self, key: Key<'_>) -> Result<bool, Error> {
+    pub(crate) fn contains(&mut self, key: Key<'_>) -> Result<bool, Error> {
         if self.is_in_overlay(key.bytes) {
             return self.read_overlay(key.bytes).map(|record| record.is_some());
         }
         if self.has_log {
-            self.hold_for(key);
-            self.request_from_disk(key)?;
+            self.hold_for_key(key);
+            self.load_if_unknown(key)?;
         }
-        let found = self.replicated.store().peek(key.token, key.bytes, self.now);
-        is_present(found).map_err(|OnDisk| self.missing.record(key.token, key.bytes))
+        let found = self.replica.store().peek(key.token, key.bytes, self.now);
+        is_present(found).map_err(|OnDisk| self.missing.need_record(key.token, key.bytes))
     }
 
     /// Writes a string. Returns true if it replaced a value. The caller must handle an expiry in
@@ -102,18 +102,18 @@ impl Shard {
         if self.has_seen_receipts.get() {
             return self.write_with_receipts(key, mutation);
         }
-        self.write_bytes(key, mutation)
+        self.write_raw(key, mutation)
     }
 
     /// Writes a value in its stored form.
     #[inline]
-    pub(super) fn write_bytes(
+    pub(super) fn write_raw(
         &mut self,
         key: Key<'_>,
         mutation: Mutation<'_>,
     ) -> Result<bool, Error> {
         let value = mutation.value.unwrap_or_default();
-        self.effort.add(value.len());
+        self.budget.add(value.len());
         self.check_sizes(key, value)?;
         if value.len() > SMALL_VALUE_BYTES {
             self.longest_value.fetch_max(value.len(), Ordering::Relaxed);
@@ -156,8 +156,8 @@ impl Shard {
     /// Deletes a key. Returns whether it had a value; if not, nothing is written.
     #[inline]
     pub fn remove(&mut self, key: Key<'_>) -> Result<bool, Error> {
-        if !self.has(key)? {
-            self.record_nothing_deleted();
+        if !self.contains(key)? {
+            self.note_noop_delete();
             return Ok(false);
         }
         self.apply(key.token, deletion(key))
@@ -168,19 +168,19 @@ impl Shard {
         if self.is_in_overlay(key.bytes) {
             return self.read_overlay(key.bytes).map(|found| found.map(|record| record.version));
         }
-        if !self.has(key)? {
+        if !self.contains(key)? {
             return Ok(None);
         }
-        match self.replicated.store_mut().accepted(key.token, key.bytes) {
+        match self.replica.store_mut().accepted(key.token, key.bytes) {
             Accepted::Value(record) => Ok(Some(record.version)),
             Accepted::OnDisk(version) => Ok(Some(version)),
-            Accepted::Unknown => Err(self.missing.record(key.token, key.bytes)),
-            Accepted::Nothing | Accepted::Deleted(_) | Accepted::Ended(..) => Ok(None),
+            Accepted::Unknown => Err(self.missing.need_record(key.token, key.bytes)),
+            Accepted::Nothing | Accepted::Deleted(_) | Accepted::Expired(..) => Ok(None),
         }
     }
 
     /// Appends to the value of `key`, or sets it if there is none. Returns the new length.
-    pub(crate) fn extend(&mut self, key: Key<'_>, suffix: &[u8]) -> Result<usize, Error> {
+    pub(crate) fn append_value(&mut self, key: Key<'_>, suffix: &[u8]) -> Result<usize, Error> {
         let max_bytes = self.value_bytes_max;
         self.rewrite(key, |value, _| {
             let bytes = value.len() + suffix.len();
@@ -203,7 +203,7 @@ impl Shard {
             return self.remove(key);
         }
         self.with_scratch(|shard, scratch| {
-            let Some(record) = shard.inspect(key)? else { return Ok(false) };
+            let Some(record) = shard.peek(key)? else { return Ok(false) };
             let value_type = record.value_type;
             scratch.extend_from_slice(record.value);
             shard.write_as(key, value_type, scratch, expires_at)
@@ -229,9 +229,10 @@ impl Shard {
         })
     }
 
-    pub fn add(&mut self, key: Key<'_>, delta: i64) -> Result<i64, Error> {
-        self.rewrite(key, |value, found| {
-            let current = if found { parse_integer(value).ok_or(Error::NotAnInteger)? } else { 0 };
+    pub fn increment_value(&mut self, key: Key<'_>, delta: i64) -> Result<i64, Error> {
+        self.rewrite(key, |value, exists| {
+            let current =
+                if exists { parse_integer(value).ok_or(Error::NotAnInteger)? } else { 0 };
             let sum = current.checked_add(delta).ok_or(Error::Overflow)?;
             value.clear();
             value.extend_from_slice(itoa::Buffer::new().format(sum).as_bytes());
@@ -246,31 +247,31 @@ impl Shard {
         }
         let key = Key { bytes: mutation.key, token };
         if self.has_log {
-            self.request_from_disk(key)?;
+            self.load_if_unknown(key)?;
         }
         if let Some(index) = self.views().as_ref().and_then(|views| views.read_index.as_ref()) {
             index.prefetch(key.token);
         }
         mutation.version = self.clock.tick(self.now);
-        match self.replicated.apply(key.token, &mutation, self.now) {
+        match self.replica.apply(key.token, &mutation, self.now) {
             Ok(Applied::Won { replaced }) => {
                 self.on_write();
                 Ok(replaced)
             }
             Ok(Applied::Superseded) => panic!("a new version supersedes all earlier ones"),
-            Err(error) => Err(self.refused(error)),
+            Err(error) => Err(self.on_store_error(error)),
         }
     }
 
     /// Converts the store's rejection of a write into the caller's error.
-    pub(super) fn refused(&mut self, error: gridkv_storage::Error) -> Error {
+    pub(super) fn on_store_error(&mut self, error: gridkv_storage::Error) -> Error {
         use gridkv_storage::Error as StoreError;
         match error {
-            StoreError::Busy(ticket) => self.missing.ticket(ticket),
+            StoreError::Busy(ticket) => self.missing.need_ticket(ticket),
             StoreError::DiskFull => Error::DiskFull,
             StoreError::LogFailed => Error::LogFailed,
             StoreError::OutOfMemory { used_bytes, max_bytes, needed_bytes } => {
-                self.replicated.note_refused(needed_bytes);
+                self.replica.set_rejected_bytes(needed_bytes);
                 Error::OutOfMemory { used_bytes, max_bytes }
             }
             StoreError::TooLarge { value_bytes, .. } => {
@@ -279,7 +280,7 @@ impl Shard {
         }
     }
 
-    pub(crate) fn latest(&self) -> Version {
+    pub(crate) fn latest_version(&self) -> Version {
         if let Some(Overlay::DryRun(dry_run)) = &self.overlay {
             return dry_run.version;
         }
@@ -297,14 +298,14 @@ impl Shard {
         result
     }
 
-    pub(crate) const fn effort(&self) -> &WorkBudget {
-        &self.effort
+    pub(crate) const fn budget(&self) -> &WorkBudget {
+        &self.budget
     }
 
     /// Returns true if the current call has requested as many records as may be read at once.
     pub(crate) fn is_read_batch_full(&self) -> bool {
         let value_bytes = self.longest_value.load(Ordering::Relaxed).max(SMALL_VALUE_BYTES);
-        self.missing.records.len() * value_bytes >= MISSING_BYTES_MAX
+        self.missing.records.len() * value_bytes >= READ_BATCH_BYTES_MAX
     }
 
     pub(crate) fn set_now(&mut self, now: WallTime) {
@@ -312,58 +313,58 @@ impl Shard {
     }
 
     pub(crate) fn prefetch(&self, tokens: &[Token]) {
-        self.replicated.store().prefetch(tokens);
+        self.replica.store().prefetch(tokens);
     }
 
     /// Removes values that had expired by `cutoff`.
-    pub(crate) fn collect_expired(&mut self, budget: usize, until: WallTime) -> usize {
+    pub(crate) fn collect_expired(&mut self, budget: usize, cutoff: WallTime) -> usize {
         self.sweep_views();
-        self.replicated.store_mut().collect_expired(budget, until)
+        self.replica.store_mut().collect_expired(budget, cutoff)
     }
 
     /// Visits about `budget` index slots in token order. Returns the token at which to resume.
-    pub fn walk(
+    pub fn scan(
         &mut self,
         from: Token,
         budget: usize,
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Result<Option<Token>, Error> {
-        self.hold_for_all();
-        match self.replicated.store_mut().walk(from, budget, self.now, visit) {
+        self.hold_for_scan();
+        match self.replica.store_mut().scan(from, budget, self.now, visit) {
             Step::Done(next) => Ok(next),
-            Step::Loading(ticket) => Err(self.missing.ticket(ticket)),
+            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket)),
         }
     }
 
     /// Visits keys in byte order: see
-    /// [`Keyspace::walk_range`](gridkv_storage::Keyspace::walk_range). Returns `None` if the shard
+    /// [`Keyspace::scan_range`](gridkv_storage::Keyspace::walk_range). Returns `None` if the shard
     /// does not keep that order.
-    pub fn walk_range(
+    pub fn scan_range(
         &mut self,
         range: &KeyRange,
         budget: usize,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Result<Option<Option<Vec<u8>>>, Error> {
-        self.hold_for_all();
-        match self.replicated.store_mut().walk_range(range, budget, self.now, visit) {
+        self.hold_for_scan();
+        match self.replica.store_mut().scan_range(range, budget, self.now, visit) {
             None => Ok(self.scan_view(range, budget, visit)),
             Some(Step::Done(next)) => Ok(Some(next)),
-            Some(Step::Loading(ticket)) => Err(self.missing.ticket(ticket)),
+            Some(Step::Loading(ticket)) => Err(self.missing.need_ticket(ticket)),
         }
     }
 
     pub fn random_key(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        self.hold_for_all();
-        match self.replicated.store_mut().random(self.now) {
+        self.hold_for_scan();
+        match self.replica.store_mut().random(self.now) {
             Step::Done(entry) => Ok(entry.map(|entry| entry.key.to_vec())),
-            Step::Loading(ticket) => Err(self.missing.ticket(ticket)),
+            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket)),
         }
     }
 
     /// Returns the store if it owns `key`. A transaction may have copied another shard's record,
     /// without its access statistics.
     fn owning_store(&self, key: Key<'_>) -> Option<&dyn gridkv_storage::Storage> {
-        if self.range.contains(key.token) { Some(self.replicated.store()) } else { None }
+        if self.range.contains(key.token) { Some(self.replica.store()) } else { None }
     }
 
     pub(crate) fn idle_time(&self, key: Key<'_>) -> Option<Duration> {
@@ -384,20 +385,20 @@ impl Shard {
 
     pub(crate) fn clear(&mut self) -> Result<(), Error> {
         let version = self.clock.tick(self.now);
-        self.replicated.clear(version).map_err(|error| self.refused(error))?;
+        self.replica.clear(version).map_err(|error| self.on_store_error(error))?;
         self.on_write();
         Ok(())
     }
 
     pub fn reset_stats(&mut self) {
         self.views().iter_mut().for_each(|views| views.sampled_count = 0);
-        self.replicated.store_mut().reset_stats();
+        self.replica.store_mut().reset_stats();
     }
 
     pub fn set_memory_limit(&mut self, node_bytes_max: Option<u64>, eviction: Eviction) {
-        let shard_bytes_max = node_bytes_max.map(|bytes| bytes / u64::from(self.count));
+        let shard_bytes_max = node_bytes_max.map(|bytes| bytes / u64::from(self.shard_count));
         self.memory_limit = shard_bytes_max.map(|bytes| (bytes, eviction));
-        self.replicated.store_mut().set_memory_limit(shard_bytes_max, eviction);
+        self.replica.store_mut().set_memory_limit(shard_bytes_max, eviction);
     }
 }
 
@@ -406,42 +407,42 @@ impl Shard {
 impl Shard {
     /// Prepares to read a record: holds the reply until the record is durable and, for a call that
     /// cannot be retried, loads the value synchronously.
-    pub(super) fn prepare(&mut self, key: Key<'_>) -> Result<(), Error> {
-        self.hold_for(key);
-        if self.reads_now && self.is_on_disk(key) {
-            self.read_now(key)?;
+    pub(super) fn prepare_read(&mut self, key: Key<'_>) -> Result<(), Error> {
+        self.hold_for_key(key);
+        if self.is_blocking && self.is_on_disk(key) {
+            self.load_blocking(key)?;
         }
         Ok(())
     }
 
     /// For a call that cannot be retried, loads the key synchronously if its existence is unknown.
-    fn request_from_disk(&mut self, key: Key<'_>) -> Result<(), Error> {
-        if self.reads_now
-            && self.replicated.store().peek(key.token, key.bytes, self.now) == Lookup::Unknown
+    fn load_if_unknown(&mut self, key: Key<'_>) -> Result<(), Error> {
+        if self.is_blocking
+            && self.replica.store().peek(key.token, key.bytes, self.now) == Lookup::Unknown
         {
-            self.read_now(key)?;
+            self.load_blocking(key)?;
         }
         Ok(())
     }
 
-    fn read_now(&mut self, key: Key<'_>) -> Result<(), Error> {
-        let pinned = self.replicated.store_mut().load_now(key.token, key.bytes);
+    fn load_blocking(&mut self, key: Key<'_>) -> Result<(), Error> {
+        let pinned = self.replica.store_mut().load_blocking(key.token, key.bytes);
         self.pinned.push(pinned.map_err(Error::from)?);
         Ok(())
     }
 
     /// Holds the reply until the key is durable. No client may see a value that a crash could undo.
-    fn hold_for(&mut self, key: Key<'_>) {
+    fn hold_for_key(&mut self, key: Key<'_>) {
         if self.durability == Durability::Commit
             && self.durable < self.appended
-            && let Some(position) = self.replicated.store().unsettled(key.token, key.bytes)
+            && let Some(position) = self.replica.store().pending_position(key.token, key.bytes)
         {
             self.hold_until(position);
         }
     }
 
-    /// Like [`Shard::hold_for`], for all keys.
-    fn hold_for_all(&mut self) {
+    /// Like [`Shard::hold_for_key`], for all keys.
+    fn hold_for_scan(&mut self) {
         if self.durability == Durability::Commit {
             self.hold_until(self.appended);
         }
@@ -453,10 +454,10 @@ impl Shard {
         if !self.has_log {
             return;
         }
-        self.appended = self.replicated.store().appended();
+        self.appended = self.replica.store().appended();
         if self.write_durability == Durability::Commit {
             if self.store_durability != Durability::Commit {
-                self.replicated.store_mut().request_commit();
+                self.replica.store_mut().request_commit();
             }
             self.hold_until(self.appended);
         }
@@ -465,16 +466,16 @@ impl Shard {
     /// Runs a call. Returns `None` if it must wait for a record or for space, in which case it has
     /// changed nothing and must be retried.
     #[inline]
-    pub fn attempt<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<Done<T>> {
+    pub fn try_run<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<Completed<T>> {
         let result = work(self);
         let hold = self.take_hold();
-        self.missing.is_empty().then_some(Done { result, hold })
+        self.missing.is_empty().then_some(Completed { result, hold })
     }
 
     /// Holds this call's reply until all earlier writes are durable.
-    pub fn hold_all(&mut self) {
-        self.replicated.store_mut().request_commit();
-        self.appended = self.replicated.store().appended();
+    pub fn sync_and_hold(&mut self) {
+        self.replica.store_mut().request_commit();
+        self.appended = self.replica.store().appended();
         self.hold_until(self.appended);
     }
 
@@ -498,13 +499,13 @@ impl Shard {
         }
         // The call has not returned any data either.
         self.hold = None;
-        let Missing { records, mut tickets } = std::mem::take(&mut self.missing);
+        let Dependencies { records, mut tickets } = std::mem::take(&mut self.missing);
         let mut seen = BTreeSet::new();
         let mut keys: Vec<(Token, &[u8])> =
             records.iter().map(|(token, key)| (*token, &key[..])).collect();
         keys.retain(|key| seen.insert(*key));
         if !keys.is_empty() {
-            tickets.push(self.replicated.store_mut().load_all(&keys));
+            tickets.push(self.replica.store_mut().load_all(&keys));
         }
         tickets.into_iter().map(|ticket| Wait { shard: self.index, ticket }).collect()
     }
@@ -515,63 +516,63 @@ impl Shard {
     }
 
     /// Cleans up after a call has panicked: drops its buffered writes and its waits.
-    pub fn abandon(&mut self) {
+    pub fn reset_after_panic(&mut self) {
         self.overlay = None;
-        self.tag = None;
+        self.hash_tag = None;
         self.write_durability = self.durability;
         self.hold = None;
-        self.end_reading();
+        self.end_blocking_reads();
     }
 
     /// Discards the waits of a call that will not be retried.
-    pub fn discard_wait(&mut self) {
+    pub fn discard_waits(&mut self) {
         if !self.missing.is_empty() {
-            self.missing = Missing::default();
+            self.missing = Dependencies::default();
         }
     }
 
     /// Runs `work` that cannot be retried. Values on disk are read synchronously, blocking the
     /// core.
-    pub fn reading_now<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
-        assert!(!self.reads_now && self.pinned.is_empty(), "one call at a time");
-        self.reads_now = true;
+    pub fn with_blocking_reads<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        assert!(!self.is_blocking && self.pinned.is_empty(), "one call at a time");
+        self.is_blocking = true;
         let result = work(self);
-        self.end_reading();
+        self.end_blocking_reads();
         result
     }
 
-    fn end_reading(&mut self) {
-        self.reads_now = false;
-        self.discard_wait();
+    fn end_blocking_reads(&mut self) {
+        self.is_blocking = false;
+        self.discard_waits();
         for ticket in self.pinned.drain(..) {
-            self.replicated.store_mut().release(ticket);
+            self.replica.store_mut().release(ticket);
         }
     }
 
     /// Lets the store handle completed disk operations and start new ones.
     #[inline]
-    pub(crate) fn turn(&mut self, now: Instant) {
-        self.replicated.store_mut().turn(now);
+    pub(crate) fn tick(&mut self, now: Instant) {
+        self.replica.store_mut().tick(now);
         if self.has_log {
-            let durable = self.replicated.store().durable();
+            let durable = self.replica.store().durable();
             assert!(durable >= self.durable, "the durable position never decreases");
-            self.appended = self.replicated.store().appended();
+            self.appended = self.replica.store().appended();
             self.durable = durable;
-            self.is_failed = self.replicated.store().has_failed();
-            self.is_blocked = self.replicated.store().is_blocked();
+            self.is_failed = self.replica.store().has_failed();
+            self.is_log_full = self.replica.store().is_blocked();
         }
     }
 
-    pub(crate) fn turn_due_at(&self) -> Option<Instant> {
-        self.replicated.store().turn_due_at()
+    pub(crate) fn next_tick_at(&self) -> Option<Instant> {
+        self.replica.store().next_tick_at()
     }
 
     pub(crate) fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
-        self.replicated.store_mut().poll_ready()
+        self.replica.store_mut().poll_ready()
     }
 
     pub(crate) fn release(&mut self, ticket: Ticket) {
-        self.replicated.store_mut().release(ticket);
+        self.replica.store_mut().release(ticket);
     }
 
     pub(crate) fn has_log(&self) -> bool {
@@ -580,12 +581,12 @@ impl Shard {
 
     /// Returns true if records were missing when the store was opened.
     pub(crate) fn has_lost_records(&self) -> bool {
-        self.replicated.store().log_stats().is_some_and(|log| log.lost_count > 0)
+        self.replica.store().log_stats().is_some_and(|log| log.lost_count > 0)
     }
 
     /// Returns true if corruption was found in the store's files.
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.replicated.store().log_stats().is_some_and(|log| log.damaged_count > 0)
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.replica.store().log_stats().is_some_and(|log| log.damaged_count > 0)
     }
 
     /// Returns true if the store rejects writes after an error.
@@ -594,8 +595,8 @@ impl Shard {
     }
 
     /// Returns true if the disk has no space for more values.
-    pub fn is_full(&self) -> bool {
-        self.replicated.store().log_stats().is_some_and(|log| log.full_count > 0)
+    pub fn is_disk_full(&self) -> bool {
+        self.replica.store().log_stats().is_some_and(|log| log.full_count > 0)
     }
 
     pub fn index(&self) -> u16 {
@@ -606,7 +607,7 @@ impl Shard {
     pub(crate) fn hold_state(&self, position: LogPosition) -> HoldState {
         if position <= self.durable {
             HoldState::Durable
-        } else if self.is_failed || self.is_blocked {
+        } else if self.is_failed || self.is_log_full {
             HoldState::Lost
         } else {
             HoldState::Waiting
@@ -614,8 +615,8 @@ impl Shard {
     }
 
     /// Returns the position up to which holds are either durable or lost.
-    pub(crate) fn decided(&self) -> LogPosition {
-        if self.is_failed || self.is_blocked { LogPosition(u64::MAX) } else { self.durable }
+    pub(crate) fn resolved_position(&self) -> LogPosition {
+        if self.is_failed || self.is_log_full { LogPosition(u64::MAX) } else { self.durable }
     }
 
     /// Sets the default durability of writes.
@@ -623,31 +624,31 @@ impl Shard {
         self.withdraw_all();
         self.durability = durability;
         self.write_durability = durability;
-        self.replicated.set_durability(durability);
+        self.replica.set_durability(durability);
     }
 
     /// Sends all later changes to the change log `changes`.
-    pub fn set_changes(&mut self, changes: ChangeLog) {
-        self.replicated.set_changes(changes);
-        self.is_followed = true;
+    pub fn set_change_log(&mut self, changes: ChangeLog) {
+        self.replica.set_change_log(changes);
+        self.has_change_log = true;
     }
 
     /// Makes changes visible to followers. See
     /// [`Replicated::publish_changes`](gridkv_storage::replica::Replicated::publish_changes).
     pub fn publish_changes(&mut self) -> bool {
-        self.replicated.publish_changes()
+        self.replica.publish_changes()
     }
 
     /// Returns true if the event loop has work to do after a write.
     pub fn needs_ticks(&self) -> bool {
-        self.has_log || self.is_followed
+        self.has_log || self.has_change_log
     }
 
     /// Blocks until all writes are durable. Nothing is written afterwards.
     pub(crate) fn close(&mut self) {
-        self.replicated.store_mut().close();
-        self.durable = self.replicated.store().durable();
-        self.is_failed = self.replicated.store().has_failed();
+        self.replica.store_mut().close();
+        self.durable = self.replica.store().durable();
+        self.is_failed = self.replica.store().has_failed();
     }
 }
 

@@ -54,10 +54,11 @@ impl Shard {
     pub fn get_aligned(&mut self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
         let key = self.checked_key(key)?;
         let mut buffer = self.take_buffer();
-        let found = self.read(key)?.map(|it| std::ptr::eq(align(it.value, &mut buffer), it.value));
+        let is_aligned =
+            self.read(key)?.map(|it| std::ptr::eq(align(it.value, &mut buffer), it.value));
         self.aligned = buffer;
-        match found {
-            Some(true) => Ok(self.inspect(key)?.map(|record| record.value)),
+        match is_aligned {
+            Some(true) => Ok(self.peek(key)?.map(|record| record.value)),
             Some(false) => Ok(Some(&self.aligned)),
             None => Ok(None),
         }

@@ -10,7 +10,7 @@ use super::{Key, Shard};
 use crate::views::{ViewOptions, Views};
 
 /// The number of index slots whose keys are loaded per step.
-const LOADED_SLOTS: usize = 4_096;
+const LOAD_STEP_SLOTS: usize = 4_096;
 
 #[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
@@ -19,20 +19,20 @@ impl Shard {
     pub fn open_views(&mut self, options: ViewOptions) -> Reporting {
         if options.read_index.is_none() && !options.is_ordered && options.listener.is_none() {
             // Only client-side caches need the events, so reads can skip the views.
-            let changed = Rc::clone(&self.changed);
-            return self.replicated.observe(Rc::new(move |event| changed.on_event(&event)));
+            let changed = Rc::clone(&self.changed_keys);
+            return self.replica.set_observer(Rc::new(move |event| changed.on_event(&event)));
         }
         let shared = Rc::new(RefCell::new(Views::default()));
         let observed = Rc::clone(&shared);
         let reporting =
-            self.replicated.observe(Rc::new(move |event| observed.borrow_mut().on_event(event)));
+            self.replica.set_observer(Rc::new(move |event| observed.borrow_mut().on_event(event)));
         let mut views = self.views.insert(shared).borrow_mut();
         views.read_index = options.read_index.filter(|_| reporting != Reporting::Nothing);
-        views.order = options.is_ordered.then(Default::default);
+        views.sorted_keys = options.is_ordered.then(Default::default);
         views.expiring =
             (options.listener.is_some() && reporting == Reporting::Tokens).then(Default::default);
         views.listener = options.listener;
-        views.changed = Some(Rc::clone(&self.changed));
+        views.changed_keys = Some(Rc::clone(&self.changed_keys));
         reporting
     }
 
@@ -42,15 +42,15 @@ impl Shard {
         &mut self,
         mut run_disk: impl FnMut() -> Result<(), E>,
     ) -> Result<(), E> {
-        let Some(views) = self.views.as_ref().filter(|it| it.borrow().has_keys()) else {
+        let Some(views) = self.views.as_ref().filter(|it| it.borrow().tracks_keys()) else {
             return Ok(());
         };
-        let store = self.replicated.store_mut();
+        let store = self.replica.store_mut();
         let mut next = Some(Token::MIN);
         let mut tickets = Vec::new();
         while let Some(from) = next {
             // Include expired keys, because the listener must be notified of them.
-            let step = store.walk(from, LOADED_SLOTS, WallTime::EPOCH, &mut |entry| {
+            let step = store.scan(from, LOAD_STEP_SLOTS, WallTime::EPOCH, &mut |entry| {
                 views.borrow_mut().insert(entry.token, entry.key, entry.expires_at);
             });
             match step {
@@ -59,7 +59,7 @@ impl Shard {
                     next = resume_at;
                 }
                 Step::Loading(ticket) => loop {
-                    store.turn(Instant::ZERO);
+                    store.tick(Instant::ZERO);
                     if let Some((_, result)) = store.poll_ready() {
                         tickets.push(ticket);
                         break result?;
@@ -80,10 +80,10 @@ impl Shard {
     pub(crate) fn publish(&self, Key { bytes, token }: Key<'_>) {
         let Some(mut views) = self.views() else { return };
         let Some(index) = &mut views.read_index else { return };
-        let store = self.replicated.store();
-        let is_settled =
-            self.durability != Durability::Commit || store.unsettled(token, bytes).is_none();
-        if is_settled && let Ok(record) = store.peek(token, bytes, self.now).record() {
+        let store = self.replica.store();
+        let is_durable =
+            self.durability != Durability::Commit || store.pending_position(token, bytes).is_none();
+        if is_durable && let Ok(record) = store.peek(token, bytes, self.now).record() {
             index.publish(token, bytes, record);
         }
     }
@@ -104,12 +104,12 @@ impl Shard {
         }
         for bytes in &keys {
             let key = self.key(bytes);
-            self.replicated.store_mut().get(key.token, bytes, self.now);
+            self.replica.store_mut().get(key.token, bytes, self.now);
             visit(key);
         }
     }
 
-    /// Runs a step of [`Shard::walk_range`] on the ordered view. Returns `None` if there is no such
+    /// Runs a step of [`Shard::scan_range`] on the ordered view. Returns `None` if there is no such
     /// view.
     pub(super) fn scan_view(
         &self,
@@ -117,8 +117,8 @@ impl Shard {
         budget: usize,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Option<Option<Vec<u8>>> {
-        let mut views = self.views().filter(|views| views.order.is_some())?;
-        Some(views.walk(range, budget, |key| {
+        let mut views = self.views().filter(|views| views.sorted_keys.is_some())?;
+        Some(views.scan(range, budget, |key| {
             let is_live = self.is_live_at(key, self.now);
             if is_live {
                 visit(key);
@@ -128,8 +128,8 @@ impl Shard {
     }
 
     pub(super) fn sweep_views(&self) {
-        if let Some(mut views) = self.views().filter(|views| views.has_keys()) {
-            views.sweep(&self.replicated.store().stats(), |key| self.is_stored(key));
+        if let Some(mut views) = self.views().filter(|views| views.tracks_keys()) {
+            views.sweep(&self.replica.store().stats(), |key| self.is_stored(key));
         }
     }
 
@@ -139,6 +139,6 @@ impl Shard {
     }
 
     fn is_live_at(&self, key: &[u8], time: WallTime) -> bool {
-        self.replicated.store().peek(self.token_key.token(key), key, time) != Lookup::Absent
+        self.replica.store().peek(self.token_key.token(key), key, time) != Lookup::Absent
     }
 }

@@ -5,17 +5,17 @@ use smallvec::SmallVec;
 
 use crate::account::WorkBudget;
 use crate::error::Error;
-use crate::shard::overlay::Written;
+use crate::shard::overlay::KeyWrite;
 use crate::shard::{Key, Shard};
-use crate::shards::{Shards, for_all};
+use crate::shards::{Shards, try_map_all};
 
 /// The mutations for each shard of a core.
-type ByShard<'w> = SmallVec<[Vec<(Token, Mutation<'w>)>; 1]>;
+type ShardMutations<'w> = SmallVec<[Vec<(Token, Mutation<'w>)>; 1]>;
 
 /// The writes of a transaction to one core, and the progress of applying them.
 #[derive(Default)]
 pub(crate) struct Commit {
-    pub(super) writes: Vec<Written>,
+    pub(super) writes: Vec<KeyWrite>,
     /// True if the commit removes all keys.
     pub(super) is_flush: bool,
     /// The number of writes applied, or of shards cleared.
@@ -52,11 +52,11 @@ impl Commit {
             let rest = &self.writes[self.done_count..];
             let part = &rest[..writes_per_tick(rest)];
             for shard in shards.iter_mut() {
-                let mutations = shard.stamp(part);
+                let mutations = shard.assign_versions(part);
                 shard.apply_all(&mutations);
             }
             self.done_count += part.len();
-            shards.effort().add(WorkBudget::PER_TICK);
+            shards.budget().add(WorkBudget::PER_TICK);
             if part.len() < rest.len() {
                 return Err(Error::Busy);
             }
@@ -71,14 +71,15 @@ impl Commit {
         Ok(())
     }
 
-    fn admit(&self, shards: &mut Shards) -> Result<ByShard<'_>, Error> {
+    fn admit(&self, shards: &mut Shards) -> Result<ShardMutations<'_>, Error> {
         if shards.have_logs() {
             // Some stores must read from disk to know whether a key exists.
-            for_all(&self.writes, |write| {
-                shards.of(write.token).has(Key { bytes: &write.key, token: write.token })
+            try_map_all(&self.writes, |write| {
+                shards.by_token(write.token).contains(Key { bytes: &write.key, token: write.token })
             })?;
         }
-        let by_shard: ByShard<'_> = shards.iter_mut().map(|it| it.stamp(&self.writes)).collect();
+        let by_shard: ShardMutations<'_> =
+            shards.iter_mut().map(|it| it.assign_versions(&self.writes)).collect();
         let admit = if self.is_prepared { Shard::readmit } else { Shard::admit };
         for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
             admit(shard, mutations)?;
@@ -94,19 +95,19 @@ impl Commit {
             for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
                 shard.apply_all(mutations);
             }
-            shards.effort().add(self.writes.iter().map(cost).sum());
+            shards.budget().add(self.writes.iter().map(cost).sum());
             return Ok(self.writes.len());
         }
         Ok(0)
     }
 }
 
-fn cost(write: &Written) -> usize {
+fn cost(write: &KeyWrite) -> usize {
     WorkBudget::REQUEST + write.value.as_ref().map_or(0, Vec::len)
 }
 
 /// Returns the number of writes to apply in one event loop iteration, which is at least one.
-fn writes_per_tick(writes: &[Written]) -> usize {
+fn writes_per_tick(writes: &[KeyWrite]) -> usize {
     let mut spent = 0;
     let is_last = |write| {
         spent += cost(write);

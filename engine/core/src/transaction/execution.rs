@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 use super::commit::Commit;
 use super::{Transaction, TransactionProgress};
 use crate::commands::failure::Failure;
-use crate::commands::scope::{PART_TIME, TransactionScope};
+use crate::commands::scope::{PART_TIME, TxnScope};
 use crate::error::Error;
 use crate::job::Access;
 use crate::locks::BranchId;
@@ -37,15 +37,15 @@ const VALUE_BYTES_MAX: usize = 1 << 30;
 /// Identifies a transaction by its client's core and a number assigned by that core.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransactionId {
-    pub(crate) home: usize,
+    pub(crate) origin: usize,
     pub(crate) number: u64,
 }
 
 /// The indexes of the cores that take part in a transaction.
-pub(crate) type Participants = SmallVec<[usize; 4]>;
+pub(crate) type CoreIds = SmallVec<[usize; 4]>;
 
 /// A transaction message between cores.
-pub(crate) enum TransactionStep {
+pub(crate) enum TxnMessage {
     /// Lock and copy this core's keys, then continue.
     Visit(Box<Execution>),
     /// Check these writes and return them with a vote.
@@ -69,7 +69,7 @@ pub(crate) struct BranchAddress {
 pub(crate) struct Vote {
     pub(crate) core: usize,
     pub(crate) commit: Commit,
-    pub(crate) refusal: Option<Failure>,
+    pub(crate) failure: Option<Failure>,
 }
 
 /// The result of a transaction on one core, sent to the client's core.
@@ -82,7 +82,7 @@ pub(crate) struct Report {
 }
 
 /// A core that the transaction visits.
-pub(crate) struct Stop {
+pub(crate) struct Participant {
     pub(crate) core: usize,
     /// Set while the transaction holds its locks on this core.
     pub(crate) branch: Option<BranchId>,
@@ -92,7 +92,7 @@ pub(crate) struct Stop {
 
 /// A key of the transaction, with the copy of its record.
 struct TransactionKey {
-    found: KeyRecord,
+    entry: KeyRecord,
     needs_value: bool,
     is_copied: bool,
 }
@@ -104,7 +104,7 @@ pub(crate) struct Execution {
     /// [`Access::Any`] for a flush.
     pub(crate) access: Access,
     /// Sorted by core.
-    pub(crate) stops: SmallVec<[Stop; 2]>,
+    pub(crate) participants: SmallVec<[Participant; 2]>,
     pub(crate) progress: TransactionProgress,
     /// The number of reports that the client's core must wait for.
     pub(crate) report_count: usize,
@@ -126,21 +126,24 @@ impl Execution {
         // Among the uses of one key, those that need its value sort first and survive
         // deduplication.
         keys.extend(
-            transaction.keys().map(|(key, needs)| (shards.token_key().token(key), key, !needs)),
+            transaction
+                .keys()
+                .map(|(key, needs_value)| (shards.token_key().token(key), key, !needs_value)),
         );
         keys.sort_unstable();
         keys.dedup_by_key(|(token, key, _)| (*token, *key));
-        let mut stops: SmallVec<[Stop; 2]> = SmallVec::new();
+        let mut participants: SmallVec<[Participant; 2]> = SmallVec::new();
         for on_core in keys.chunk_by(|a, b| shards.core_of(a.0) == shards.core_of(b.0)) {
-            let first = stops.last().map_or(0, |stop| stop.keys.end);
-            stops.push(Stop::new(shards.core_of(on_core[0].0), first..first + on_core.len()));
+            let first = participants.last().map_or(0, |participant| participant.keys.end);
+            participants
+                .push(Participant::new(shards.core_of(on_core[0].0), first..first + on_core.len()));
         }
-        if stops.is_empty() {
+        if participants.is_empty() {
             // Scripts without keys still need a shard to run on.
-            stops.push(Stop::new(shards.core_of(Token::MIN), 0..0));
+            participants.push(Participant::new(shards.core_of(Token::MIN), 0..0));
         }
         let transaction_keys = keys.into_iter().map(|(token, key, is_blind)| TransactionKey {
-            found: KeyRecord { key: key.to_vec(), token, record: None },
+            entry: KeyRecord { key: key.to_vec(), token, record: None },
             needs_value: !is_blind,
             is_copied: false,
         });
@@ -149,7 +152,7 @@ impl Execution {
             keys: transaction_keys.collect(),
             access: transaction.access(),
             transaction,
-            stops,
+            participants,
             progress: TransactionProgress::default(),
             report_count: 1,
             concurrent_bytes: 0,
@@ -161,37 +164,50 @@ impl Execution {
 
     /// Creates a transaction that removes all keys. It locks entire cores, so every other
     /// transaction is ordered either before it on all cores or after it on all cores.
-    pub(crate) fn of_flush(id: TransactionId, shards: &Shards) -> Box<Self> {
+    pub(crate) fn flush_all(id: TransactionId, shards: &Shards) -> Box<Self> {
         let mut flush = Self::new(id, Transaction::default(), shards);
         flush.access = Access::Any;
-        flush.stops = (0..shards.layout().core_count).map(|core| Stop::new(core, 0..0)).collect();
-        flush.stops.iter_mut().for_each(|stop| stop.commit.is_flush = true);
+        flush.participants =
+            (0..shards.layout().core_count).map(|core| Participant::new(core, 0..0)).collect();
+        flush.participants.iter_mut().for_each(|participant| participant.commit.is_flush = true);
         flush
     }
 
-    pub(crate) fn participants(&self) -> Participants {
-        self.stops.iter().map(|stop| stop.core).chain([self.id.home]).collect()
+    pub(crate) fn core_ids(&self) -> CoreIds {
+        self.participants
+            .iter()
+            .map(|participant| participant.core)
+            .chain([self.id.origin])
+            .collect()
     }
 
     pub(crate) fn first_core(&self) -> usize {
-        let has_home = self.stops.iter().any(|stop| stop.core == self.id.home);
-        if has_home && self.access != Access::Any { self.id.home } else { self.stops[0].core }
+        let includes_origin =
+            self.participants.iter().any(|participant| participant.core == self.id.origin);
+        if includes_origin && self.access != Access::Any {
+            self.id.origin
+        } else {
+            self.participants[0].core
+        }
     }
 
     /// Returns the lowest core on which the transaction holds no locks yet.
     pub(crate) fn next_core(&self) -> Option<usize> {
-        self.stops.iter().find(|stop| stop.branch.is_none()).map(|stop| stop.core)
+        self.participants
+            .iter()
+            .find(|participant| participant.branch.is_none())
+            .map(|participant| participant.core)
     }
 
-    pub(crate) fn stop(&mut self, core: usize) -> &mut Stop {
-        let index = self.stops.binary_search_by_key(&core, |stop| stop.core);
-        &mut self.stops[index.expect("a transaction visits only the cores of its keys")]
+    pub(crate) fn participant(&mut self, core: usize) -> &mut Participant {
+        let index = self.participants.binary_search_by_key(&core, |participant| participant.core);
+        &mut self.participants[index.expect("a transaction visits only the cores of its keys")]
     }
 
     /// Returns the distinct tokens of the transaction's keys on `core`.
     pub(crate) fn tokens(&mut self, core: usize) -> SmallVec<[Token; 8]> {
-        let range = self.stop(core).keys.clone();
-        let mut tokens: SmallVec<_> = self.keys[range].iter().map(|key| key.found.token).collect();
+        let range = self.participant(core).keys.clone();
+        let mut tokens: SmallVec<_> = self.keys[range].iter().map(|key| key.entry.token).collect();
         tokens.dedup();
         tokens
     }
@@ -199,31 +215,34 @@ impl Execution {
     /// Discards the copies from a core above `core`, which is visited again later. Returns the
     /// branch whose locks must be released there. Only the client's core is visited out of order,
     /// so there is at most one such core.
-    pub(crate) fn retreat(&mut self, core: usize) -> Option<(usize, BranchId)> {
-        let stop = self.stops.iter_mut().find(|stop| stop.core > core && stop.branch.is_some())?;
-        for key in &mut self.keys[stop.keys.clone()] {
-            self.value_bytes -= key.found.record.take().map_or(0, |record| record.value.len());
+    pub(crate) fn back_off(&mut self, core: usize) -> Option<(usize, BranchId)> {
+        let participant = self
+            .participants
+            .iter_mut()
+            .find(|participant| participant.core > core && participant.branch.is_some())?;
+        for key in &mut self.keys[participant.keys.clone()] {
+            self.value_bytes -= key.entry.record.take().map_or(0, |record| record.value.len());
             key.is_copied = false;
         }
-        Some((stop.core, stop.branch.take()?))
+        Some((participant.core, participant.branch.take()?))
     }
 
     /// Copies the records of this core. Records on disk are requested together. After
     /// [`Error::Busy`], call it again.
-    pub(crate) fn copy(&mut self, core: usize, shards: &mut Shards) -> Result<(), Failure> {
-        let range = self.stop(core).keys.clone();
+    pub(crate) fn copy_records(&mut self, core: usize, shards: &mut Shards) -> Result<(), Failure> {
+        let range = self.participant(core).keys.clone();
         let mut is_complete = true;
         let mut uncopied = self.keys[range].iter_mut().filter(|key| !key.is_copied);
         for key in &mut uncopied {
-            let shard = shards.of(key.found.token);
+            let shard = shards.by_token(key.entry.token);
             self.now = self.now.max(shard.now());
             match key.copy(shard, self.access) {
                 Err(Error::Busy) => is_complete = false,
                 copied => self.value_bytes += copied?,
             }
             shard.check_transaction_bytes(self.value_bytes, self.concurrent_bytes)?;
-            shard.effort().add_time(PART_TIME);
-            if shard.effort().is_spent() || (!is_complete && shard.is_read_batch_full()) {
+            shard.budget().add_time(PART_TIME);
+            if shard.budget().is_spent() || (!is_complete && shard.is_read_batch_full()) {
                 break;
             }
         }
@@ -241,23 +260,27 @@ impl Execution {
         let shard = shards.iter_mut().next().expect("the core of a key has a shard");
         let mut overlay = self.overlay.take().unwrap_or_else(|| {
             self.now = self.now.max(shard.now());
-            WriteSet::of(self.keys.drain(..).map(|TransactionKey { mut found, .. }| {
-                found.record.take_if(|record| record.expires_at.is_some_and(|at| at <= self.now));
-                found
-            }))
+            WriteSet::from_records(self.keys.drain(..).map(
+                |TransactionKey { mut entry, .. }| {
+                    entry
+                        .record
+                        .take_if(|record| record.expires_at.is_some_and(|at| at <= self.now));
+                    entry
+                },
+            ))
         });
         overlay.concurrent_bytes = self.concurrent_bytes;
         let saved_now = shard.now();
         shard.set_now(self.now);
         let run = |shard: &mut Shard| {
-            self.transaction.resume(TransactionScope::shard(shard), &mut self.progress)
+            self.transaction.resume(TxnScope::for_shard(shard), &mut self.progress)
         };
         let result = shard.with_write_set(&mut overlay, run);
         shard.set_now(saved_now);
         self.value_bytes = overlay.bytes();
         assert!(!shard.must_retry(), "a transaction accesses only its declared keys");
         self.check_size(self.progress.out.len())?;
-        if self.transaction.declined_above.is_none()
+        if self.transaction.fallback_bytes.is_none()
             && self.progress.out.len() > shard.reply_bytes_max()
         {
             return Err(Failure::text(
@@ -268,8 +291,8 @@ impl Execution {
             self.overlay = (error == Error::Busy).then_some(overlay);
             return Err(error.into());
         }
-        for write in overlay.into_written() {
-            let Stop { commit, keys, .. } = self.stop(shards.core_of(write.token));
+        for write in overlay.into_writes() {
+            let Participant { commit, keys, .. } = self.participant(shards.core_of(write.token));
             commit.writes.reserve_exact(keys.len() - commit.writes.len());
             commit.writes.push(write);
         }
@@ -279,7 +302,12 @@ impl Execution {
     /// Returns true if one core could reject its writes after another has applied its own.
     pub(crate) fn needs_votes(&self, shards: &Shards) -> bool {
         (shards.have_logs() || shards.iter().any(Shard::has_memory_limit))
-            && self.stops.iter().filter(|stop| !stop.commit.writes.is_empty()).count() > 1
+            && self
+                .participants
+                .iter()
+                .filter(|participant| !participant.commit.writes.is_empty())
+                .count()
+                > 1
     }
 
     pub(crate) const fn value_bytes(&self) -> usize {
@@ -287,7 +315,7 @@ impl Execution {
     }
 
     fn check_size(&self, bytes: usize) -> Result<(), Failure> {
-        let max = self.transaction.declined_above.unwrap_or(VALUE_BYTES_MAX);
+        let max = self.transaction.fallback_bytes.unwrap_or(VALUE_BYTES_MAX);
         if bytes > max {
             return Err(Failure::text(format!(
                 "ERR the values of the transaction exceed the limit of {max} bytes"
@@ -297,7 +325,7 @@ impl Execution {
     }
 }
 
-impl Stop {
+impl Participant {
     fn new(core: usize, keys: Range<usize>) -> Self {
         Self { core, branch: None, commit: Commit::default(), keys }
     }
@@ -307,17 +335,17 @@ impl TransactionKey {
     /// Copies the record and returns the number of bytes copied. A value that is not needed is not
     /// loaded.
     fn copy(&mut self, shard: &mut Shard, access: Access) -> Result<usize, Error> {
-        let key = Key { bytes: &self.found.key, token: self.found.token };
-        self.found.record = if self.needs_value {
+        let key = Key { bytes: &self.entry.key, token: self.entry.token };
+        self.entry.record = if self.needs_value {
             shard.copy_record(key)?
         } else {
             if access == Access::Read {
-                shard.uses(key)?;
+                shard.touch(key)?;
             }
             let blank = |version| Versioned::new(Vec::new(), version, None);
             shard.version_of(key)?.map(blank)
         };
         self.is_copied = true;
-        Ok(self.found.record.as_ref().map_or(0, |record| record.value.len()))
+        Ok(self.entry.record.as_ref().map_or(0, |record| record.value.len()))
     }
 }

@@ -30,7 +30,7 @@ use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ValueType, Version, WallTime};
 use smallvec::SmallVec;
 
-use crate::commands::scope::{Memo, PART_TIME, PermissionCheck, TransactionScope, run_request};
+use crate::commands::scope::{PART_TIME, PermissionCheck, Progress, TxnScope, run_request};
 use crate::commands::{Command, Flag, Run};
 use crate::error::Error;
 use crate::job::Access;
@@ -38,17 +38,17 @@ use crate::pubsub::published;
 use crate::resp::{Protocol, Reply, encode_command};
 #[cfg(feature = "commands")]
 use crate::scripts::cache::digest;
-use crate::shard::overlay::{KeyRecord, WriteSet, Written};
+use crate::shard::overlay::{KeyRecord, KeyWrite, WriteSet};
 use crate::shard::{Key, Shard};
 
 /// The arguments of a request, starting with the command name.
-pub type Words<'w> = SmallVec<[&'w [u8]; 8]>;
+pub type Args<'w> = SmallVec<[&'w [u8]; 8]>;
 
 #[derive(Debug)]
 struct QueuedCommand {
     command: &'static Command,
     /// The command that the client sent. It differs from `command` if it was translated.
-    named: &'static Command,
+    original: &'static Command,
     /// The end index of the request's arguments, which start where those of the previous request
     /// end.
     args_end: usize,
@@ -75,7 +75,7 @@ pub struct Transaction {
     pub protocol: Protocol,
     /// Set for reads that can also be served one key at a time. The transaction is declined if its
     /// values or replies exceed this many bytes, or if a key cannot be read.
-    pub declined_above: Option<usize>,
+    pub fallback_bytes: Option<usize>,
 }
 
 /// A watched key, with its state at the time of `WATCH`.
@@ -95,20 +95,20 @@ impl Watch {
     ///
     /// # Errors
     ///
-    /// As [`Shard::inspect`].
-    pub fn of(shard: &mut Shard, key: Key<'_>) -> Result<Self, Error> {
+    /// As [`Shard::peek`].
+    pub fn capture(shard: &mut Shard, key: Key<'_>) -> Result<Self, Error> {
         let now = shard.now();
-        let record = shard.inspect(key)?;
+        let record = shard.peek(key)?;
         let hash = record.filter(|record| record.value_type == ValueType::Hash);
         Ok(Self {
             key: key.bytes.to_vec(),
             version: record.map(|record| record.version),
-            field_expires_at: hash.and_then(|hash| Fields::of(hash.value).next_expiry(now)),
+            field_expires_at: hash.and_then(|hash| Fields::new(hash.value).next_expiry(now)),
         })
     }
 
     /// Returns true if the key is unmodified. Does not load its value.
-    pub(crate) fn holds(&self, shard: &mut Shard, key: Key<'_>) -> Result<bool, Error> {
+    pub(crate) fn is_unchanged(&self, shard: &mut Shard, key: Key<'_>) -> Result<bool, Error> {
         let has_expired = self.field_expires_at.is_some_and(|at| at <= shard.now());
         Ok(shard.version_of(key)? == self.version && !has_expired)
     }
@@ -119,7 +119,7 @@ impl Watch {
 pub(crate) struct TransactionProgress {
     /// The index of the next request.
     next: usize,
-    memo: Memo,
+    request: Progress,
     published: Vec<u8>,
     /// The replies so far.
     pub(crate) out: Vec<u8>,
@@ -127,7 +127,7 @@ pub(crate) struct TransactionProgress {
 
 impl Transaction {
     /// Creates a transaction for the requests between MULTI and EXEC.
-    pub fn of_multi() -> Self {
+    pub fn multi() -> Self {
         // Preallocate for a typical transaction, because growing the buffers would cost more than
         // running it.
         let bytes = Vec::with_capacity(1_024);
@@ -137,20 +137,20 @@ impl Transaction {
     }
 
     /// Creates a transaction of one command.
-    pub fn of(command: &'static Command, words: &[&[u8]]) -> Self {
+    pub fn single(command: &'static Command, args: &[&[u8]]) -> Self {
         let mut transaction = Self::default();
-        transaction.push(command, command, words);
+        transaction.push(command, command, args);
         transaction
     }
 
     /// Adds a request. `command` is the command to run, and `original` the one the client sent.
-    pub fn push(&mut self, command: &'static Command, named: &'static Command, words: &[&[u8]]) {
-        for arg in words {
+    pub fn push(&mut self, command: &'static Command, original: &'static Command, args: &[&[u8]]) {
+        for arg in args {
             self.bytes.extend_from_slice(arg);
             self.ends.push(self.bytes.len());
         }
         let args_end = self.ends.len();
-        self.requests.push(QueuedCommand { command, named, args_end, reply: None });
+        self.requests.push(QueuedCommand { command, original, args_end, reply: None });
     }
 
     pub(crate) fn has_scripts(&self) -> bool {
@@ -158,8 +158,8 @@ impl Transaction {
     }
 
     /// Returns the command that the client sent for a request, such as EVALSHA where EVAL runs.
-    pub fn named(&self, index: usize) -> &'static Command {
-        self.requests[index].named
+    pub fn original_command(&self, index: usize) -> &'static Command {
+        self.requests[index].original
     }
 
     /// Returns how the transaction accesses its keys.
@@ -188,7 +188,7 @@ impl Transaction {
     }
 
     /// Returns the arguments of a request, including the command name.
-    pub fn words(&self, index: usize) -> Words<'_> {
+    pub fn args(&self, index: usize) -> Args<'_> {
         let first = index.checked_sub(1).map_or(0, |previous| self.requests[previous].args_end);
         let arg = |number: usize| {
             let start = number.checked_sub(1).map_or(0, |previous| self.ends[previous]);
@@ -219,9 +219,9 @@ impl Transaction {
     pub fn keys(&self) -> impl Iterator<Item = (&[u8], bool)> {
         let unreplied = (0..self.request_count()).filter(|index| self.reply(*index).is_none());
         let used = unreplied.flat_map(|index| {
-            let (command, words) = (self.command(index), self.words(index));
-            let needs_value = command.needs_values(words.len());
-            command.keys_of(&words).into_iter().map(move |key| (key, needs_value))
+            let (command, args) = (self.command(index), self.args(index));
+            let needs_value = command.needs_values(args.len());
+            command.key_args(&args).into_iter().map(move |key| (key, needs_value))
         });
         used.chain(self.watches.iter().map(|watch| (&watch.key[..], false)))
     }
@@ -230,13 +230,13 @@ impl Transaction {
     #[cfg(feature = "commands")]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.bytes.len() + self.ends.len() * 8);
-        for (index, QueuedCommand { named, .. }) in self.requests.iter().enumerate() {
-            let name = matches!(named.run, Run::Digest).then(|| digest(self.words(index)[1]));
-            let mut words = self.words(index);
-            if let Some(name) = &name {
-                (words[0], words[1]) = (named.name.as_bytes(), name.as_bytes());
+        for (index, QueuedCommand { original, .. }) in self.requests.iter().enumerate() {
+            let sha = matches!(original.run, Run::EvalSha).then(|| digest(self.args(index)[1]));
+            let mut args = self.args(index);
+            if let Some(sha) = &sha {
+                (args[0], args[1]) = (original.name.as_bytes(), sha.as_bytes());
             }
-            encode_command(&mut out, &words);
+            encode_command(&mut out, &args);
         }
         out
     }
@@ -247,16 +247,16 @@ impl Transaction {
     /// budget is exhausted. [`Error::TransactionOutOfMemory`] aborts it.
     pub(crate) fn resume<'s>(
         &'s self,
-        scope: TransactionScope<'s>,
+        scope: TxnScope<'s>,
         progress: &mut TransactionProgress,
     ) -> Result<(), Error> {
-        let scope = &mut scope.with_permissions_of(self.permissions.as_deref());
+        let scope = &mut scope.with_permissions(self.permissions.as_deref());
         scope.may_pause = true;
-        let TransactionProgress { next, memo, published, out } = progress;
+        let TransactionProgress { next, request, published, out } = progress;
         if self.is_multi && out.is_empty() {
             for watch in &self.watches {
                 let key = scope.key(&watch.key);
-                if !watch.holds(scope.of(key.token), key)? {
+                if !watch.is_unchanged(scope.shard_mut(key.token), key)? {
                     Reply::new(out, self.protocol).null_array();
                     return Ok(());
                 }
@@ -265,14 +265,14 @@ impl Transaction {
             Reply::new(out, self.protocol).array(self.request_count());
         }
         let first = *next;
-        scope.memo = std::mem::take(memo);
+        scope.progress = std::mem::take(request);
         scope.published = std::mem::take(published);
         while *next < self.request_count() {
             let must_pause = *next > first && scope.must_pause();
             let result =
                 if must_pause { Err(Error::Busy) } else { self.run_request(*next, scope, out) };
             if result.is_err() {
-                *memo = scope.take_memo();
+                *request = scope.take_progress();
                 *published = std::mem::take(&mut scope.published);
                 return result;
             }
@@ -288,20 +288,20 @@ impl Transaction {
         &self,
         shard: &mut Shard,
         copies: Vec<KeyRecord>,
-    ) -> Result<(Vec<u8>, Vec<Written>), Error> {
-        let (mut overlay, mut out) = (WriteSet::of(copies), Vec::new());
+    ) -> Result<(Vec<u8>, Vec<KeyWrite>), Error> {
+        let (mut overlay, mut out) = (WriteSet::from_records(copies), Vec::new());
         shard.with_write_set(&mut overlay, |shard| {
-            let scope = &mut TransactionScope::shard(shard)
-                .with_permissions_of(self.permissions.as_deref());
+            let scope =
+                &mut TxnScope::for_shard(shard).with_permissions(self.permissions.as_deref());
             (0..self.request_count()).try_for_each(|index| self.run_request(index, scope, &mut out))
         })?;
-        Ok((out, overlay.into_written()))
+        Ok((out, overlay.into_writes()))
     }
 
     fn run_request(
         &self,
         index: usize,
-        scope: &mut TransactionScope<'_>,
+        scope: &mut TxnScope<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), Error> {
         if let Some(reply) = self.reply(index) {
@@ -309,11 +309,11 @@ impl Transaction {
             return Ok(());
         }
         let command = self.command(index);
-        let started_at = (!command.has(Flag::Fast)).then(|| scope.effort().clock().monotonic());
-        let result = run_request(command, &self.words(index), scope, self.protocol, out);
+        let started_at = (!command.has(Flag::Fast)).then(|| scope.budget().clock().monotonic());
+        let result = run_request(command, &self.args(index), scope, self.protocol, out);
         match started_at {
-            Some(started_at) => scope.effort().add_since(started_at),
-            None => scope.effort().add_time(PART_TIME),
+            Some(started_at) => scope.budget().add_since(started_at),
+            None => scope.budget().add_time(PART_TIME),
         }
         scope.check_writes().and(result)
     }

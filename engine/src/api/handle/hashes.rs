@@ -5,7 +5,7 @@ use gridkv_core::error::Error;
 use gridkv_core::job::Access;
 use gridkv_core::shard::{FieldMap, Shard};
 
-use super::{Handle, KeyWork};
+use super::{Handle, KeyRequest};
 
 /// The hash stored at one key. See [`Handle::hash`].
 ///
@@ -93,21 +93,21 @@ impl HashHandle {
             fields.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
         let bytes = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
         let arguments = || (!fields.is_empty()).then(|| equivalent::set_fields(&self.key, &fields));
-        let hooks = self.handle.as_command(arguments, equivalent::length);
+        let hooks = self.handle.forwarding_hooks(arguments, equivalent::to_len);
         let set = move |shard: &mut Shard, key: &[u8]| {
             shard.hash(key).set_all(fields.iter().map(|(name, value)| (&name[..], &value[..])))
         };
-        self.handle.on_owner_with(self.write_work(bytes), set, hooks).await
+        self.handle.on_owner_with(self.write_request(bytes), set, hooks).await
     }
 
     /// Removes a field, and the key if it was the last one. Returns true if the field existed.
     pub async fn delete(&self, field: impl AsRef<[u8]>) -> Result<bool, Error> {
         let field = field.as_ref().to_vec();
         let arguments = || Some(equivalent::delete_field(&self.key, &field));
-        let hooks = self.handle.as_command(arguments, equivalent::flag);
-        let work = self.write_work(field.len());
+        let hooks = self.handle.forwarding_hooks(arguments, equivalent::to_bool);
+        let request = self.write_request(field.len());
         let delete = move |shard: &mut Shard, key: &[u8]| shard.hash(key).delete(&field);
-        self.handle.on_owner_with(work, delete, hooks).await
+        self.handle.on_owner_with(request, delete, hooks).await
     }
 
     /// Adds `delta` to the decimal integer in a field and returns the new value. A missing field
@@ -119,13 +119,13 @@ impl HashHandle {
     pub async fn increment(&self, field: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let field = field.as_ref().to_vec();
         let arguments = || Some(equivalent::increment_field(&self.key, &field, delta));
-        let hooks = self.handle.as_command(arguments, equivalent::integer);
-        let work = self.write_work(field.len());
+        let hooks = self.handle.forwarding_hooks(arguments, equivalent::to_integer);
+        let request = self.write_request(field.len());
         let add = move |shard: &mut Shard, key: &[u8]| shard.hash(key).increment(&field, delta);
-        self.handle.on_owner_with(work, add, hooks).await
+        self.handle.on_owner_with(request, add, hooks).await
     }
 
-    fn write_work(&self, bytes: usize) -> KeyWork {
-        KeyWork::write(self.key.clone(), bytes)
+    fn write_request(&self, bytes: usize) -> KeyRequest {
+        KeyRequest::write(self.key.clone(), bytes)
     }
 }

@@ -16,12 +16,12 @@ use gridkv_cluster::quorum::{Level, Level as Consistency};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::{ShardRange, Token, Version};
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::equivalent::{self, Equivalent, Words};
+use gridkv_core::equivalent::{self, EquivalentCommand, OwnedArgs};
 use gridkv_core::error::Error;
 use gridkv_core::job::{
-    Access, JobHeader, JobResult, ReplicationHooks, once, repeatable, repeatable_with_key,
+    Access, JobHeader, JobResult, ReplicationHooks, once, retryable, retryable_with_key,
 };
-use gridkv_core::machine::{Core, OnEnd};
+use gridkv_core::machine::{Core, ReplyCallback};
 use gridkv_core::resp::Value;
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard};
 use gridkv_core::shards::Shards;
@@ -36,14 +36,14 @@ use crate::runtime::state::CoreState;
 use crate::runtime::tasks::check_yielding;
 
 /// A single-key call, as seen by the core's scheduler.
-struct KeyWork {
+struct KeyRequest {
     access: Access,
     key: Vec<u8>,
     /// The size of the payload that the call holds in addition to its key.
     bytes: usize,
 }
 
-impl KeyWork {
+impl KeyRequest {
     fn write(key: Vec<u8>, bytes: usize) -> Self {
         Self { access: Access::Write, key, bytes }
     }
@@ -87,10 +87,10 @@ impl Handle {
     /// always [`Consistency::Linearizable`].
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
-        self.clone().at_level(consistency)
+        self.clone().with_level(consistency)
     }
 
-    pub(crate) fn at_level(mut self, level: Level) -> Self {
+    pub(crate) fn with_level(mut self, level: Level) -> Self {
         self.level = level;
         self
     }
@@ -109,7 +109,7 @@ impl Handle {
     /// written.
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
         let value = value.into();
-        let request = KeyWork::write(key.as_ref().to_vec(), value.len());
+        let request = KeyRequest::write(key.as_ref().to_vec(), value.len());
         let set = move |shard: &mut Shard, key: &[u8]| shard.set(key, &value);
         self.on_owner_with(request, set, ReplicationHooks::default()).await
     }
@@ -124,13 +124,13 @@ impl Handle {
     ) -> Result<SetOutcome, Error> {
         let (key, value) = (key.as_ref().to_vec(), value.into());
         let bytes = value.len();
-        let words = || equivalent::set(&key, &value, &options);
+        let args = || equivalent::set(&key, &value, &options);
         let hooks = ReplicationHooks {
-            stamp: Some(SetOutcome::stamp),
-            ..self.as_command(words, equivalent::outcome)
+            set_version: Some(SetOutcome::stamp),
+            ..self.forwarding_hooks(args, equivalent::to_set_outcome)
         };
         let set = move |shard: &mut Shard, key: &[u8]| shard.set_with(key, &value, &options);
-        self.on_owner_with(KeyWork::write(key, bytes), set, hooks).await
+        self.on_owner_with(KeyRequest::write(key, bytes), set, hooks).await
     }
 
     /// Writes `value` only if the key's current version is `version`. Keeps the key's expiry.
@@ -152,8 +152,8 @@ impl Handle {
     /// As [`Handle::get`]. With on-disk storage, also [`Error::DiskFull`] and [`Error::LogFailed`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         let key = key.as_ref().to_vec();
-        let hooks = self.as_command(|| Some(equivalent::delete(&key)), equivalent::flag);
-        self.on_owner_with(KeyWork::write(key, 0), Shard::delete, hooks).await
+        let hooks = self.forwarding_hooks(|| Some(equivalent::delete(&key)), equivalent::to_bool);
+        self.on_owner_with(KeyRequest::write(key, 0), Shard::delete, hooks).await
     }
 
     /// Atomically returns the value of `key` and sets its expiry, for example to implement sliding
@@ -171,17 +171,17 @@ impl Handle {
             Ok(value)
         };
         let key = key.as_ref().to_vec();
-        let words = || equivalent::get_and_expire(&key, expiry);
-        let hooks = self.as_command(words, equivalent::value);
-        self.on_owner_with(KeyWork::write(key, 0), get_and_touch, hooks).await
+        let args = || equivalent::get_and_expire(&key, expiry);
+        let hooks = self.forwarding_hooks(args, equivalent::to_value);
+        self.on_owner_with(KeyRequest::write(key, 0), get_and_touch, hooks).await
     }
 
     /// Atomically deletes `key` and returns its value. Of several concurrent callers, only one gets
     /// the value.
     pub async fn take(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let key = key.as_ref().to_vec();
-        let hooks = self.as_command(|| Some(equivalent::take(&key)), equivalent::value);
-        self.on_owner_with(KeyWork::write(key, 0), Shard::take, hooks).await
+        let hooks = self.forwarding_hooks(|| Some(equivalent::take(&key)), equivalent::to_value);
+        self.on_owner_with(KeyRequest::write(key, 0), Shard::take, hooks).await
     }
 
     /// Deletes `key` only if its current version is `version`. Returns true if it was deleted.
@@ -203,10 +203,10 @@ impl Handle {
     ) -> Result<usize, Error> {
         let (key, suffix) = (key.as_ref().to_vec(), suffix.into());
         let bytes = suffix.len();
-        let words = || Some(equivalent::append(&key, &suffix));
-        let hooks = self.as_command(words, equivalent::length);
+        let args = || Some(equivalent::append(&key, &suffix));
+        let hooks = self.forwarding_hooks(args, equivalent::to_len);
         let append = move |shard: &mut Shard, key: &[u8]| shard.append(key, &suffix);
-        self.on_owner_with(KeyWork::write(key, bytes), append, hooks).await
+        self.on_owner_with(KeyRequest::write(key, bytes), append, hooks).await
     }
 
     /// Adds `delta` to the decimal integer stored at `key` and returns the new value. A missing key
@@ -218,17 +218,17 @@ impl Handle {
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let add = move |shard: &mut Shard, key: &[u8]| shard.increment(key, delta);
         let key = key.as_ref().to_vec();
-        let words = || Some(equivalent::increment(&key, delta));
-        let hooks = self.as_command(words, equivalent::integer);
-        self.on_owner_with(KeyWork::write(key, 0), add, hooks).await
+        let args = || Some(equivalent::increment(&key, delta));
+        let hooks = self.forwarding_hooks(args, equivalent::to_integer);
+        self.on_owner_with(KeyRequest::write(key, 0), add, hooks).await
     }
 
     /// Sets or removes the expiry of `key`. Returns true if the key exists.
     pub async fn expire(&self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
         let expire = move |shard: &mut Shard, key: &[u8]| shard.expire(key, expiry);
         let key = key.as_ref().to_vec();
-        let hooks = self.as_command(|| equivalent::expire(&key, expiry), equivalent::flag);
-        self.on_owner_with(KeyWork::write(key, 0), expire, hooks).await
+        let hooks = self.forwarding_hooks(|| equivalent::expire(&key, expiry), equivalent::to_bool);
+        self.on_owner_with(KeyRequest::write(key, 0), expire, hooks).await
     }
 
     /// Like [`Handle::run_on_all`], but also allowed in a cluster, where it sees only the local
@@ -243,13 +243,13 @@ impl Handle {
         for core in 0..core_count {
             let work = work.clone();
             let run_on_each = move |shards: &mut Shards| {
-                shards.iter_mut().map(|shard| shard.reading_now(&work)).collect::<Vec<_>>()
+                shards.iter_mut().map(|shard| shard.with_blocking_reads(&work)).collect::<Vec<_>>()
             };
-            receivers.push(self.start_on_shards(core, access, run_on_each).await?);
+            receivers.push(self.post_to_shards(core, access, run_on_each).await?);
         }
         let mut results = Vec::with_capacity(usize::from(self.node.layout.shard_count));
-        for result_receiver in receivers {
-            results.extend(result_receiver.await.map_err(|_| Error::Interrupted)??);
+        for receiver in receivers {
+            results.extend(receiver.await.map_err(|_| Error::Interrupted)??);
         }
         Ok(results)
     }
@@ -261,7 +261,7 @@ impl Handle {
     ///
     /// [`Error::NotDurable`] if a write-ahead log has failed, and the errors of [`Handle::get`].
     pub async fn sync(&self) -> Result<(), Error> {
-        self.on_all_shards(Access::Local, Shard::hold_all).await.map(|_| ())
+        self.on_all_shards(Access::Local, Shard::sync_and_hold).await.map(|_| ())
     }
 
     /// Returns storage counters and sizes, summed over all shards.
@@ -308,7 +308,7 @@ impl Handle {
         if let Some(cluster) = self.node.cluster {
             return cluster.clear(self).await;
         }
-        self.transact(0, Core::flush).await.map(drop).map_err(|failure| match failure {
+        self.transact(0, Core::flush_all).await.map(drop).map_err(|failure| match failure {
             Failure::Store(error) => error,
             other => unreachable!("a flush fails only with a storage error: {other}"),
         })
@@ -318,13 +318,12 @@ impl Handle {
     pub(crate) async fn transact(
         &self,
         core: usize,
-        start_transaction: impl FnOnce(&mut Core, OnEnd) + Send + 'static,
+        begin: impl FnOnce(&mut Core, ReplyCallback) + Send + 'static,
     ) -> Result<Vec<u8>, Failure> {
         let (sender, reply) = oneshot::async_channel();
         // The receiver may have been dropped.
         let on_end = move |result| drop(sender.send(result));
-        let call =
-            move |state: &mut CoreState| start_transaction(&mut state.core, Box::new(on_end));
+        let call = move |state: &mut CoreState| begin(&mut state.core, Box::new(on_end));
         self.post(core, Message::Call(Box::new(call))).await?;
         reply.await.map_err(|_| Error::Interrupted)?
     }
@@ -360,7 +359,7 @@ impl Handle {
         });
         cluster_state
             .await?
-            .ok_or(Error::NotApplied { why: gridkv_cluster::quorum::Why::NoCluster })
+            .ok_or(Error::NotApplied { why: gridkv_cluster::quorum::OpError::NoCluster })
     }
 
     pub(crate) fn node(&self) -> &Arc<Node> {
@@ -375,59 +374,63 @@ impl Handle {
         key: Vec<u8>,
         work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.on_owner_with(KeyWork { access, key, bytes: 0 }, work, ReplicationHooks::default())
+        self.on_owner_with(KeyRequest { access, key, bytes: 0 }, work, ReplicationHooks::default())
             .await
     }
 
     /// In a cluster, builds the equivalent command so that the call can be forwarded to another
     /// node.
-    fn as_command<T>(
+    fn forwarding_hooks<T>(
         &self,
-        words: impl FnOnce() -> Option<Words>,
-        read: fn(Value) -> Option<T>,
+        args: impl FnOnce() -> Option<OwnedArgs>,
+        parse_reply: fn(Value) -> Option<T>,
     ) -> ReplicationHooks<T> {
-        let words = if self.is_replicated() { words() } else { None };
-        ReplicationHooks { stamp: None, equivalent: words.map(|words| Equivalent { words, read }) }
+        let args = if self.is_replicated() { args() } else { None };
+        ReplicationHooks {
+            set_version: None,
+            equivalent: args.map(|args| EquivalentCommand { args, decode: parse_reply }),
+        }
     }
 
     /// Like [`Handle::on_owner`], with a payload size and replication hooks.
     async fn on_owner_with<T: Send + 'static>(
         &self,
-        KeyWork { access, key, bytes }: KeyWork,
+        KeyRequest { access, key, bytes }: KeyRequest,
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
         hooks: ReplicationHooks<T>,
     ) -> Result<T, Error> {
         let token = self.token_of(&key);
-        let header = JobHeader { access, key: key.clone(), level: self.level, bytes };
-        let work = move |shards: &mut Shards| work(shards.of(token), &key);
-        let (job, result_receiver) = repeatable_with_key(header, Some(token), work, hooks);
+        let header =
+            JobHeader { access, key: key.clone(), level: self.level, payload_bytes: bytes };
+        let work = move |shards: &mut Shards| work(shards.by_token(token), &key);
+        let (job, receiver) = retryable_with_key(header, Some(token), work, hooks);
         let core = self.node.layout.core_of(token);
         self.post(core, Message::Job(job)).await?;
         // An interrupted read has no effect, so its outcome is never unknown.
         let is_read = access == Access::Read;
         let interrupted = |_| if is_read { self.stopped_error(core) } else { Error::Interrupted };
-        self.wait_for(result_receiver).await.map_err(interrupted)?
+        self.wait_for(receiver).await.map_err(interrupted)?
     }
 
     /// Runs `work` with the shards of a core, and reruns it if it has to wait for the disk. Before
     /// failing with [`Error::Busy`], `work` must either change nothing or remember its progress.
-    pub(crate) async fn retry_on<T: Send + 'static>(
+    pub(crate) async fn run_retryable<T: Send + 'static>(
         &self,
         core: usize,
         work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.wait_for(self.start_retry_on(core, work).await?).await?
+        self.wait_for(self.post_retryable(core, work).await?).await?
     }
 
     /// Posts retryable `work` to a core and returns the receiver of its result.
-    pub(crate) async fn start_retry_on<T: Send + 'static>(
+    pub(crate) async fn post_retryable<T: Send + 'static>(
         &self,
         core: usize,
         work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     ) -> Result<JobResult<T>, Error> {
-        let (job, result_receiver) = repeatable(work);
+        let (job, receiver) = retryable(work);
         self.post(core, Message::Job(job)).await?;
-        Ok(result_receiver)
+        Ok(receiver)
     }
 
     /// Runs `work` once with the shards of a core. Returns its result when its writes are durable.
@@ -436,7 +439,7 @@ impl Handle {
         core: usize,
         work: impl FnOnce(&mut Shards) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.wait_for(self.start_on_shards(core, Access::Local, work).await?).await?
+        self.wait_for(self.post_to_shards(core, Access::Local, work).await?).await?
     }
 
     /// Waits for a result from a core, spinning first if configured. See `spin::wait_for`.
@@ -445,15 +448,15 @@ impl Handle {
     }
 
     /// Posts `work` to a core and returns the receiver of its result.
-    async fn start_on_shards<T: Send + 'static>(
+    async fn post_to_shards<T: Send + 'static>(
         &self,
         core: usize,
         access: Access,
         work: impl FnOnce(&mut Shards) -> T + Send + 'static,
     ) -> Result<JobResult<T>, Error> {
-        let (job, result_receiver) = once(access, work);
+        let (job, receiver) = once(access, work);
         self.post(core, Message::Job(job)).await?;
-        Ok(result_receiver)
+        Ok(receiver)
     }
 
     /// Runs `work` on a core. It must not write to the shards.
@@ -462,11 +465,11 @@ impl Handle {
         core: usize,
         work: impl FnOnce(&mut C) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.start_on_core(core, work).await?.await.map_err(|_| Error::Interrupted)
+        self.post_to_core(core, work).await?.await.map_err(|_| Error::Interrupted)
     }
 
     /// Posts `work` to a core and returns the receiver of its result.
-    async fn start_on_core<C: CallTarget + ?Sized, T: Send + 'static>(
+    async fn post_to_core<C: CallTarget + ?Sized, T: Send + 'static>(
         &self,
         core: usize,
         work: impl FnOnce(&mut C) -> T + Send + 'static,
@@ -518,11 +521,11 @@ impl Handle {
         let core_count = self.node.layout.core_count;
         let mut receivers = Vec::with_capacity(core_count);
         for core in 0..core_count {
-            receivers.push(self.start_on_core(core, work.clone()).await?);
+            receivers.push(self.post_to_core(core, work.clone()).await?);
         }
         let mut results = Vec::with_capacity(core_count);
-        for result_receiver in receivers {
-            results.push(result_receiver.await.map_err(|_| Error::Interrupted)?);
+        for receiver in receivers {
+            results.push(receiver.await.map_err(|_| Error::Interrupted)?);
         }
         Ok(results)
     }

@@ -4,7 +4,7 @@ use gridkv_core::error::{Error, OnceRefusal};
 use gridkv_core::job::ReplicationHooks;
 use gridkv_core::shard::{Current, RequestId, SetOptions, SetOutcome, Shard, Update};
 
-use super::{Handle, KeyWork};
+use super::{Handle, KeyRequest};
 use crate::api::closure;
 
 /// A handle for calls with an idempotency ID. See [`Handle::once`].
@@ -68,7 +68,7 @@ impl Once {
         let add = move |shard: &mut Shard, key: &[u8]| {
             Ok(shard.increment(key, delta)?.to_le_bytes().into())
         };
-        self.run(key.as_ref(), id, 0, add).await.and_then(number_bytes).map(i64::from_le_bytes)
+        self.run(key.as_ref(), id, 0, add).await.and_then(integer_bytes).map(i64::from_le_bytes)
     }
 
     /// Adds `delta` to the integer in a hash field. An ID applies to the entire key, so each field
@@ -85,7 +85,7 @@ impl Once {
         let add = move |shard: &mut Shard, key: &[u8]| {
             Ok(shard.hash(key).increment(&field, delta)?.to_le_bytes().into())
         };
-        self.run(key.as_ref(), id, bytes, add).await.and_then(number_bytes).map(i64::from_le_bytes)
+        self.run(key.as_ref(), id, bytes, add).await.and_then(integer_bytes).map(i64::from_le_bytes)
     }
 
     /// Appends to the value of `key`. A retry returns the length in bytes after the first call.
@@ -100,7 +100,7 @@ impl Once {
         let append = move |shard: &mut Shard, key: &[u8]| {
             Ok((shard.append(key, &suffix)? as u64).to_le_bytes().into())
         };
-        let len = self.run(key.as_ref(), id, bytes, append).await.and_then(number_bytes)?;
+        let len = self.run(key.as_ref(), id, bytes, append).await.and_then(integer_bytes)?;
         Ok(u64::from_le_bytes(len) as usize)
     }
 
@@ -149,12 +149,12 @@ impl Once {
         let once = move |shard: &mut Shard, key: &[u8]| {
             shard.once(shard.key(key), id, |shard| work(shard, key))
         };
-        let request = KeyWork::write(key.to_vec(), bytes);
+        let request = KeyRequest::write(key.to_vec(), bytes);
         self.handle.on_owner_with(request, once, ReplicationHooks::default()).await
     }
 }
 
 /// Checks that a stored result is a 64-bit integer. Otherwise another kind of call used the ID.
-fn number_bytes(stored: Vec<u8>) -> Result<[u8; 8], Error> {
+fn integer_bytes(stored: Vec<u8>) -> Result<[u8; 8], Error> {
     stored.try_into().map_err(|_| Error::Once(OnceRefusal::OtherRequest))
 }

@@ -9,7 +9,7 @@ use gridkv_cluster::quorum::Level;
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
-use gridkv_core::views::SAMPLED_ONE_IN;
+use gridkv_core::views::SAMPLE_INTERVAL;
 use gridkv_storage::read_index::Hit;
 
 use super::Handle;
@@ -40,7 +40,7 @@ impl Handle {
     /// `rkyv::access`, and its buffer is reused by the thread's next read.
     pub async fn get_ref(&self, key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error> {
         let get = |shard: &mut Shard, key: &[u8]| Ok(shard.get(key)?.map(ValueGuard::from));
-        self.read(key, ValueGuard::of_hit, get).await
+        self.read(key, ValueGuard::from_hit, get).await
     }
 
     /// Returns the value of `key` with its version, for a later compare-and-set.
@@ -92,7 +92,7 @@ impl Handle {
             match self.get(key).await? {
                 Some(value) => return Ok(value),
                 None if permit.is_some() => break,
-                None => permit = self.node.loads.acquire_or_wait(key).await,
+                None => permit = self.node.single_flight.acquire_or_wait(key).await,
             }
         }
         let value = load.await?;
@@ -142,8 +142,8 @@ impl Handle {
         if hit.expires_at.is_some_and(|at| at <= wall_time()) {
             return None;
         }
-        if is_sampled() && hit.sample() {
-            node.ports[node.layout.core_of(token)].bell().ring();
+        if should_sample() && hit.sample() {
+            node.ports[node.layout.core_of(token)].doorbell().ring();
         }
         extract(&hit)
     }
@@ -152,11 +152,11 @@ impl Handle {
 /// Samples reads at random intervals, so that a cyclic access pattern does not always sample the
 /// same key.
 #[inline]
-fn is_sampled() -> bool {
+fn should_sample() -> bool {
     thread_local! {
-        static SKIP_COUNT: Cell<u8> = const { Cell::new(SAMPLED_ONE_IN / 2) };
+        static SKIP_COUNT: Cell<u8> = const { Cell::new(SAMPLE_INTERVAL / 2) };
     }
     let remaining = SKIP_COUNT.get().checked_sub(1);
-    SKIP_COUNT.set(remaining.unwrap_or_else(|| fastrand::u8(..SAMPLED_ONE_IN * 2 - 1)));
+    SKIP_COUNT.set(remaining.unwrap_or_else(|| fastrand::u8(..SAMPLE_INTERVAL * 2 - 1)));
     remaining.is_none()
 }

@@ -1,7 +1,7 @@
 //! Application closures and tasks that run on the core that owns the data.
 
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, JobHeader, ReplicationHooks, repeatable_with_key};
+use gridkv_core::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
 use gridkv_core::shard::{Current, Shard, Update};
 use gridkv_core::shards::Shards;
 
@@ -36,9 +36,9 @@ impl Handle {
         let token = self.token_of(key.as_ref());
         let core = self.node.layout.core_of(token);
         let work = |shard: &mut Shard| closure::run(shard, work);
-        let work = move |shards: &mut Shards| shards.of(token).reading_now(work);
+        let work = move |shards: &mut Shards| shards.by_token(token).with_blocking_reads(work);
         // The closure may access any key, so it waits until none is locked.
-        self.wait_for(self.start_on_shards(core, Access::Any, work).await?).await??
+        self.wait_for(self.post_to_shards(core, Access::Any, work).await?).await??
     }
 
     /// Atomically replaces the value of `key` with the one that `change` returns, keeping its
@@ -70,7 +70,7 @@ impl Handle {
         key: impl AsRef<[u8]>,
         change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
     ) -> Result<T, Error> {
-        self.update_with(key, closure::with_expiry_kept(change)).await
+        self.update_with(key, closure::keep_expiry(change)).await
     }
 
     /// Like [`Handle::update`], but `change` also receives the current time and sets the expiry.
@@ -131,10 +131,11 @@ impl Handle {
         let token = self.token_of(key.as_ref());
         let core = self.node.layout.core_of(token);
         let key = key.as_ref().to_vec();
-        let work =
-            move |shards: &mut Shards| Ok(closure::transaction(shards.of(token), &key, &mut work));
+        let work = move |shards: &mut Shards| {
+            Ok(closure::transaction(shards.by_token(token), &key, &mut work))
+        };
         let hooks = ReplicationHooks::default();
-        let (job, receiver) = repeatable_with_key(JobHeader::ANYTHING, Some(token), work, hooks);
+        let (job, receiver) = retryable_with_key(JobHeader::ANY_KEY, Some(token), work, hooks);
         self.post(core, Message::Job(job)).await?;
         self.wait_for(receiver).await??
     }

@@ -23,12 +23,12 @@ use crate::api::handle::Handle;
 use crate::runtime::mailbox::Message;
 
 /// A batch of keys and the position at which to resume.
-type TokenStep<P = Token> = Result<(Vec<Vec<u8>>, Option<P>), Error>;
+type StepResult<P = Token> = Result<(Vec<Vec<u8>>, Option<P>), Error>;
 
 /// The remaining part of a scan.
 #[derive(Clone, Debug, Default)]
-struct Remainder {
-    keys: KeyRange,
+struct Position {
+    range: KeyRange,
     /// The next token, if the store does not maintain key order.
     token: Option<Token>,
 }
@@ -66,7 +66,7 @@ impl Handle {
     #[must_use]
     pub fn keys(&self) -> Keys {
         let handle = self.clone();
-        Keys { handle, found: VecDeque::new(), remainder: Some(Remainder::default()), step: None }
+        Keys { handle, buffered: VecDeque::new(), position: Some(Position::default()), step: None }
     }
 
     /// Returns one page, of at most a few thousand keys, of a scan over the keys that start with
@@ -79,11 +79,11 @@ impl Handle {
     pub async fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<ScanPage, Error> {
         let (mut keys, mut next) = (Vec::new(), from.token());
         while let Some(from) = next {
-            let range = KeyRange::of_prefix(prefix.as_ref().to_vec());
-            let (found, after) = step(self, from, range).await?;
+            let range = KeyRange::from_prefix(prefix.as_ref().to_vec());
+            let (found, resume_at) = step_by_token(self, from, range).await?;
             keys.extend(found);
-            next = after;
-            if let Some(cursor) = after.and_then(Cursor::before) {
+            next = resume_at;
+            if let Some(cursor) = resume_at.and_then(Cursor::before) {
                 return Ok(ScanPage { keys, next: Some(cursor) });
             }
         }
@@ -94,14 +94,14 @@ impl Handle {
 /// A scan over keys; see [`Handle::keys`]. It also implements [`Stream`].
 pub struct Keys {
     handle: Handle,
-    found: VecDeque<Vec<u8>>,
-    remainder: Option<Remainder>,
-    step: Option<Pin<Box<dyn Future<Output = TokenStep<Remainder>> + Send>>>,
+    buffered: VecDeque<Vec<u8>>,
+    position: Option<Position>,
+    step: Option<Pin<Box<dyn Future<Output = StepResult<Position>> + Send>>>,
 }
 
 impl std::fmt::Debug for Keys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Keys").field("rest", &self.remainder).finish_non_exhaustive()
+        f.debug_struct("Keys").field("rest", &self.position).finish_non_exhaustive()
     }
 }
 
@@ -109,7 +109,7 @@ impl Keys {
     /// Restricts the scan to keys that start with `prefix`; see [`Keys::range`].
     #[must_use]
     pub fn prefix(mut self, prefix: impl Into<Vec<u8>>) -> Self {
-        self.remainder = Some(Remainder { keys: KeyRange::of_prefix(prefix.into()), token: None });
+        self.position = Some(Position { range: KeyRange::from_prefix(prefix.into()), token: None });
         self
     }
 
@@ -136,18 +136,18 @@ impl Keys {
     #[must_use]
     pub fn range<K: AsRef<[u8]>>(mut self, keys: impl RangeBounds<K>) -> Self {
         // The immediate successor of a key is that key followed by a zero byte.
-        let after = |key: &K| [key.as_ref(), &[0]].concat();
+        let successor = |key: &K| [key.as_ref(), &[0]].concat();
         let first = match keys.start_bound() {
             Bound::Included(key) => key.as_ref().to_vec(),
-            Bound::Excluded(key) => after(key),
+            Bound::Excluded(key) => successor(key),
             Bound::Unbounded => Vec::new(),
         };
         let end = match keys.end_bound() {
-            Bound::Included(key) => Some(after(key)),
+            Bound::Included(key) => Some(successor(key)),
             Bound::Excluded(key) => Some(key.as_ref().to_vec()),
             Bound::Unbounded => None,
         };
-        self.remainder = Some(Remainder { keys: KeyRange { first, end }, token: None });
+        self.position = Some(Position { range: KeyRange { first, end }, token: None });
         self
     }
 
@@ -155,7 +155,7 @@ impl Keys {
     /// key that no longer exists by then is skipped.
     #[must_use]
     pub const fn entries(self) -> Entries {
-        Entries { keys: self, found: VecDeque::new() }
+        Entries { keys: self, buffered: VecDeque::new() }
     }
 
     /// Returns the next key, or `None` at the end of the scan. Dropping the future early does not
@@ -170,16 +170,16 @@ impl Keys {
 
     fn poll_key(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<u8>, Error>>> {
         loop {
-            if let Some(key) = self.found.pop_front() {
+            if let Some(key) = self.buffered.pop_front() {
                 return Poll::Ready(Some(Ok(key)));
             }
-            let Some(remainder) = &self.remainder else { return Poll::Ready(None) };
-            let start = || Box::pin(step_remainder(self.handle.clone(), remainder.clone())) as _;
+            let Some(position) = &self.position else { return Poll::Ready(None) };
+            let start = || Box::pin(advance(self.handle.clone(), position.clone())) as _;
             let in_flight: &mut Pin<Box<_>> = self.step.get_or_insert_with(start);
-            let found = ready!(in_flight.as_mut().poll(context));
+            let result = ready!(in_flight.as_mut().poll(context));
             self.step = None;
-            match found {
-                Ok((keys, remainder)) => (self.found, self.remainder) = (keys.into(), remainder),
+            match result {
+                Ok((keys, position)) => (self.buffered, self.position) = (keys.into(), position),
                 Err(error) => return Poll::Ready(Some(Err(error))),
             }
         }
@@ -201,7 +201,7 @@ type KeyValue = (Vec<u8>, Vec<u8>);
 #[derive(Debug)]
 pub struct Entries {
     keys: Keys,
-    found: VecDeque<Result<KeyValue, Error>>,
+    buffered: VecDeque<Result<KeyValue, Error>>,
 }
 
 impl Entries {
@@ -216,19 +216,19 @@ impl Entries {
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
         /// The number of values read per batch.
         const BATCH: usize = 32;
-        while self.found.is_empty() {
+        while self.buffered.is_empty() {
             let Some(first) = self.keys.next().await? else { break };
-            let Keys { handle, found: keys, .. } = &mut self.keys;
+            let Keys { handle, buffered: keys, .. } = &mut self.keys;
             keys.push_front(first);
             let batch =
                 keys.iter().take(BATCH).fold(handle.batch(), |batch, key| batch.get(&key[..]));
             let results = batch.run().await;
             for (key, result) in keys.drain(..results.len()).zip(results) {
                 let entry = result.map(|it| Some((key, it.into_value()?)));
-                self.found.extend(entry.transpose());
+                self.buffered.extend(entry.transpose());
             }
         }
-        self.found.pop_front().transpose()
+        self.buffered.pop_front().transpose()
     }
 }
 
@@ -265,21 +265,21 @@ impl Iterator for BlockingKeys {
 }
 
 /// Runs one scan step in key order, or in token order if the store does not maintain key order.
-async fn step_remainder(handle: Handle, remainder: Remainder) -> TokenStep<Remainder> {
-    let Remainder { keys: range, token } = remainder;
+async fn advance(handle: Handle, position: Position) -> StepResult<Position> {
+    let Position { range, token } = position;
     if token.is_none()
         && let Some((keys, next)) = ordered::step(&handle, &range).await?
     {
-        let remainder =
-            next.map(|first| Remainder { keys: KeyRange { first, ..range }, token: None });
-        return Ok((keys, remainder));
+        let position =
+            next.map(|first| Position { range: KeyRange { first, ..range }, token: None });
+        return Ok((keys, position));
     }
-    let (keys, next) = step(&handle, token.unwrap_or(Token::MIN), range.clone()).await?;
-    Ok((keys, next.map(|token| Remainder { keys: range, token: Some(token) })))
+    let (keys, next) = step_by_token(&handle, token.unwrap_or(Token::MIN), range.clone()).await?;
+    Ok((keys, next.map(|token| Position { range, token: Some(token) })))
 }
 
 /// Runs one scan step in token order, over the whole cluster if the node is a member of one.
-async fn step(handle: &Handle, from: Token, range: KeyRange) -> TokenStep {
+async fn step_by_token(handle: &Handle, from: Token, range: KeyRange) -> StepResult {
     if let Some(cluster) = handle.node().cluster {
         let (mut keys, next) = cluster.scan_by_token(handle, from, STEP_SLOTS).await?;
         keys.retain(|key| range.contains(key));
@@ -294,7 +294,7 @@ async fn start_step<T: Send + 'static>(
     core: usize,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> Result<JobResult<T>, Error> {
-    let (job, receiver) = job::step(work);
+    let (job, receiver) = job::scan_step(work);
     handle.post(core, Message::Job(job)).await?;
     Ok(receiver)
 }
@@ -306,7 +306,7 @@ pub(crate) async fn step_local(
     from: Token,
     budget: usize,
     filter: impl Fn(&[u8]) -> bool + Send + 'static,
-) -> TokenStep {
+) -> StepResult {
     let work = move |shards: &mut Shards| scan::by_token(shards, from, budget, &filter);
     let receiver = start_step(handle, handle.node().layout.core_of(from), work).await?;
     handle.wait_for(receiver).await?

@@ -20,7 +20,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::ioctl_fionbio;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::target::{Limits, POLL_INTERVAL, RESPONSE_BYTES_MAX, Store, without_secrets};
+use super::target::{CallLimits, POLL_INTERVAL, RESPONSE_BYTES_MAX, Store, redact};
 
 /// Maximum number of bytes retained from standard error.
 const STDERR_BYTES_MAX: usize = 64 << 10;
@@ -34,11 +34,11 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) struct CommandStore {
     program: String,
     arguments: Vec<String>,
-    limits: Limits,
+    limits: CallLimits,
 }
 
 impl CommandStore {
-    pub(super) fn new(program: &str, arguments: &[String], limits: Limits) -> Self {
+    pub(super) fn new(program: &str, arguments: &[String], limits: CallLimits) -> Self {
         Self { program: program.to_owned(), arguments: arguments.to_vec(), limits }
     }
 
@@ -56,19 +56,18 @@ impl CommandStore {
             command.env_remove(name);
         }
         let child = command.spawn().map_err(|error| call_error(&error.to_string()))?;
-        let mut running =
-            RunningCommand { child, input, output: Vec::new(), error_output: Vec::new() };
-        let status = running.finish(&self.limits).map_err(|error| {
+        let mut running = RunningCommand { child, input, stdout: Vec::new(), stderr: Vec::new() };
+        let status = running.run_to_exit(&self.limits).map_err(|error| {
             running.kill();
             call_error(&error.to_string())
         })?;
         if !status.success() {
-            let stderr = String::from_utf8_lossy(&running.error_output);
+            let stderr = String::from_utf8_lossy(&running.stderr);
             let last_line = stderr.lines().rfind(|line| !line.trim().is_empty());
-            let reason = without_secrets(last_line.unwrap_or("no error output"), &self.arguments);
+            let reason = redact(last_line.unwrap_or("no error output"), &self.arguments);
             return Err(call_error(&format!("{status}: {reason}")));
         }
-        Ok(running.output)
+        Ok(running.stdout)
     }
 }
 
@@ -98,13 +97,13 @@ struct RunningCommand<'a> {
     child: Child,
     /// The input that has not been written yet.
     input: &'a [u8],
-    output: Vec<u8>,
-    error_output: Vec<u8>,
+    stdout: Vec<u8>,
+    stderr: Vec<u8>,
 }
 
 impl RunningCommand<'_> {
     /// Services the pipes until the program exits.
-    fn finish(&mut self, limits: &Limits) -> io::Result<ExitStatus> {
+    fn run_to_exit(&mut self, limits: &CallLimits) -> io::Result<ExitStatus> {
         let started_at = Instant::now();
         self.child.stdin.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
         self.child.stdout.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
@@ -114,17 +113,17 @@ impl RunningCommand<'_> {
             // pipes.
             let status = self.child.try_wait()?;
             self.write_input()?;
-            take(&mut self.child.stdout, &mut self.output)?;
-            take(&mut self.child.stderr, &mut self.error_output)?;
-            self.error_output.drain(..self.error_output.len().saturating_sub(STDERR_BYTES_MAX));
+            read_available(&mut self.child.stdout, &mut self.stdout)?;
+            read_available(&mut self.child.stderr, &mut self.stderr)?;
+            self.stderr.drain(..self.stderr.len().saturating_sub(STDERR_BYTES_MAX));
             if let Some(status) = status {
                 return Ok(status);
             }
-            if self.output.len() > RESPONSE_BYTES_MAX {
+            if self.stdout.len() > RESPONSE_BYTES_MAX {
                 return Err(io::Error::other("its output exceeds the size limit"));
             }
             limits.check(started_at).map_err(io::Error::other)?;
-            self.wait();
+            self.poll_pipes();
         }
     }
 
@@ -144,7 +143,7 @@ impl RunningCommand<'_> {
     }
 
     /// Waits until a pipe is ready or the limits must be checked again.
-    fn wait(&self) {
+    fn poll_pipes(&self) {
         let Child { stdin, stdout, stderr, .. } = &self.child;
         let pipes = [
             stdin.as_ref().map(|pipe| PollFd::new(pipe, PollFlags::OUT)),
@@ -152,10 +151,10 @@ impl RunningCommand<'_> {
             stderr.as_ref().map(|pipe| PollFd::new(pipe, PollFlags::IN)),
         ];
         let mut pipes: Vec<_> = pipes.into_iter().flatten().collect();
-        let limit =
+        let timeout =
             Timespec::try_from(if pipes.is_empty() { EXIT_POLL_INTERVAL } else { POLL_INTERVAL });
         // A signal only shortens the wait.
-        let _ = poll(&mut pipes, Some(&limit.expect("the interval fits in a timespec")));
+        let _ = poll(&mut pipes, Some(&timeout.expect("the interval fits in a timespec")));
     }
 
     fn kill(&mut self) {
@@ -169,9 +168,9 @@ impl RunningCommand<'_> {
 }
 
 /// Reads the bytes currently available from a pipe, and drops the pipe at end of file.
-fn take(pipe: &mut Option<impl Read>, bytes: &mut Vec<u8>) -> io::Result<()> {
-    let Some(open) = pipe else { return Ok(()) };
-    match open.take(READ_BYTES_MAX).read_to_end(bytes) {
+fn read_available(pipe: &mut Option<impl Read>, bytes: &mut Vec<u8>) -> io::Result<()> {
+    let Some(reader) = pipe else { return Ok(()) };
+    match reader.take(READ_BYTES_MAX).read_to_end(bytes) {
         Ok(len) if (len as u64) < READ_BYTES_MAX => *pipe = None,
         Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
         _ => {}

@@ -35,14 +35,14 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use self::receipt::{Receipt, SnapshotId, UploadedFile, UploadedPart, list_parts, owner};
-pub(crate) use self::retention::SCHEDULED;
+pub(crate) use self::retention::SCHEDULED_PREFIX;
 pub use self::target::{SnapshotTarget, Store};
 pub(crate) use self::uploader::{UploadMetrics, Uploader};
 
 impl SnapshotTarget {
     /// Opens the store. Each call to it fails after `timeout`, or once `quit` is set.
     pub fn open(&self, timeout: Duration, quit: Arc<AtomicBool>) -> Result<Box<dyn Store>, String> {
-        let limits = target::Limits { timeout, quit };
+        let limits = target::CallLimits { timeout, quit };
         match &self.kind {
             target::Kind::Command { program, arguments } => {
                 Ok(Box::new(command::CommandStore::new(program, arguments, limits)))

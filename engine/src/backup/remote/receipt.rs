@@ -12,16 +12,16 @@
 
 use std::fmt;
 
-use gridkv_storage::directory::{read_sealed, sealed};
+use gridkv_storage::directory::{from_sealed_toml, to_sealed_toml};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::target::{Store, is_safe_component};
 
-const FORMAT: u64 = 1;
+const FORMAT_VERSION: u64 = 1;
 
-const COMPLETE: &str = "complete";
-const DAMAGED: &str = "damaged";
+const COMPLETE_FOLDER: &str = "complete";
+const DAMAGED_FOLDER: &str = "damaged";
 
 /// The label of a standalone node.
 const STANDALONE_LABEL: &str = "node";
@@ -62,12 +62,12 @@ pub fn owner(member: &str, directory_id: &str) -> String {
 
 /// Escapes a member name for use in a key. Distinct names stay distinct.
 fn member_label(name: &str) -> String {
-    let label = |(at, byte): (usize, u8)| match byte {
-        b'-' | b'.' if at > 0 => char::from(byte).to_string(),
+    let escape = |(index, byte): (usize, u8)| match byte {
+        b'-' | b'.' if index > 0 => char::from(byte).to_string(),
         _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
         _ => format!("_{byte:02x}"),
     };
-    name.bytes().enumerate().map(label).collect()
+    name.bytes().enumerate().map(escape).collect()
 }
 
 /// The part of a snapshot that one node has uploaded.
@@ -87,12 +87,12 @@ impl UploadedPart {
         self.owner.rsplit_once('-').map_or(&self.owner, |(member, _)| member)
     }
 
-    pub(super) fn key_of(&self, path: &str) -> String {
+    pub(super) fn file_key(&self, path: &str) -> String {
         format!("{}/{}/{path}", self.owner, self.id)
     }
 
     pub(super) fn receipt_key(&self) -> String {
-        let folder = if self.is_damaged { DAMAGED } else { COMPLETE };
+        let folder = if self.is_damaged { DAMAGED_FOLDER } else { COMPLETE_FOLDER };
         format!("{folder}/{}/{}", self.id, self.owner)
     }
 
@@ -104,9 +104,9 @@ impl UploadedPart {
 
     /// Downloads one of the part's files and verifies its checksum.
     pub fn fetch(&self, store: &dyn Store, file: &UploadedFile) -> Result<Vec<u8>, String> {
-        let key = self.key_of(&file.path);
+        let key = self.file_key(&file.path);
         let bytes = store.get(&key)?;
-        if UploadedFile::of(&file.path, &bytes) != *file {
+        if UploadedFile::new(&file.path, &bytes) != *file {
             return Err(format!("{key} is damaged: it has changed since the upload"));
         }
         Ok(bytes)
@@ -116,7 +116,7 @@ impl UploadedPart {
 /// Lists all parts in a store that have a receipt, oldest first. Ignores unrelated files.
 pub fn list_parts(store: &dyn Store) -> Result<Vec<UploadedPart>, String> {
     let mut parts = Vec::new();
-    for (folder, is_damaged) in [(COMPLETE, false), (DAMAGED, true)] {
+    for (folder, is_damaged) in [(COMPLETE_FOLDER, false), (DAMAGED_FOLDER, true)] {
         parts.extend(store.list(folder)?.iter().filter_map(|path| {
             let (id, owner) = path.split_once('/').filter(|(_, owner)| is_safe_component(owner))?;
             Some(UploadedPart { id: SnapshotId::parse(id)?, owner: owner.to_owned(), is_damaged })
@@ -152,7 +152,7 @@ pub struct UploadedFile {
 }
 
 impl UploadedFile {
-    pub(super) fn of(path: &str, bytes: &[u8]) -> Self {
+    pub(super) fn new(path: &str, bytes: &[u8]) -> Self {
         let xxh3 = format!("{:032x}", xxh3_128(bytes));
         Self { path: path.to_owned(), bytes: bytes.len() as u64, xxh3 }
     }
@@ -160,15 +160,15 @@ impl UploadedFile {
 
 impl Receipt {
     pub(super) const fn new(members: Vec<String>, files: Vec<UploadedFile>) -> Self {
-        Self { format: FORMAT, members, files }
+        Self { format: FORMAT_VERSION, members, files }
     }
 
     pub(super) fn to_text(&self) -> String {
-        sealed(self)
+        to_sealed_toml(self)
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let receipt: Self = read_sealed(bytes, FORMAT)?;
+        let receipt: Self = from_sealed_toml(bytes, FORMAT_VERSION)?;
         // A restore writes to these paths, so they must not escape its directory.
         if receipt.files.iter().all(|file| file.path.split('/').all(is_safe_component)) {
             Ok(receipt)

@@ -16,7 +16,7 @@ use super::receipt::{Receipt, SnapshotId, UploadedPart, list_parts};
 use super::target::{Store, is_safe_component};
 
 /// Prefix of the names of scheduled snapshots.
-pub(crate) const SCHEDULED: &str = "auto-";
+pub(crate) const SCHEDULED_PREFIX: &str = "auto-";
 
 /// The paths of one owner's files, by snapshot.
 type Files = BTreeMap<SnapshotId, BTreeSet<String>>;
@@ -25,32 +25,33 @@ type Files = BTreeMap<SnapshotId, BTreeSet<String>>;
 /// part that it has just uploaded, and no other upload may be in progress.
 ///
 /// Returns the deleted snapshots. After an error, the next call resumes the cleanup.
-pub(super) fn remove_old(
+pub(super) fn prune(
     store: &dyn Store,
     uploaded: &UploadedPart,
     keep: usize,
 ) -> Result<Vec<SnapshotId>, String> {
     assert!(keep > 0, "at least one snapshot is retained");
-    let all = list_parts(store)?;
+    let parts = list_parts(store)?;
     let mut files = list_files(store, &uploaded.owner)?;
-    let own_parts: Vec<&UploadedPart> =
-        all.iter().filter(|it| it.owner == uploaded.owner).collect();
+    let local_parts: Vec<&UploadedPart> =
+        parts.iter().filter(|it| it.owner == uploaded.owner).collect();
     // If the listing omitted receipts, every snapshot would look like the remains of a failed
     // upload.
-    if !own_parts.iter().any(|it| it.id == uploaded.id) || !files.contains_key(&uploaded.id) {
+    if !local_parts.iter().any(|it| it.id == uploaded.id) || !files.contains_key(&uploaded.id) {
         return Err(format!("the store does not list {}, which was just uploaded", uploaded.id));
     }
     let (mut complete_count, mut removed) = (0, Vec::new());
-    for part in own_parts.iter().rev().filter(|it| it.id.name.starts_with(SCHEDULED)) {
+    for part in local_parts.iter().rev().filter(|it| it.id.name.starts_with(SCHEDULED_PREFIX)) {
         if complete_count < keep {
-            complete_count += usize::from(is_complete(store, part, &all, &files)?);
+            complete_count += usize::from(is_complete(store, part, &parts, &files)?);
             continue;
         }
         store.delete(&part.receipt_key())?;
         remove_files(store, part, &files.remove(&part.id).unwrap_or_default())?;
         removed.push(part.id.clone());
     }
-    for (id, paths) in files.into_iter().filter(|(id, _)| own_parts.iter().all(|it| it.id != *id)) {
+    for (id, paths) in files.into_iter().filter(|(id, _)| local_parts.iter().all(|it| it.id != *id))
+    {
         let part = UploadedPart { id, owner: uploaded.owner.clone(), is_damaged: false };
         // The listing may be truncated, so also request the receipt by name.
         if store.get(&part.receipt_key()).is_err() {
@@ -77,13 +78,13 @@ fn list_files(store: &dyn Store, owner: &str) -> Result<Files, String> {
 fn is_complete(
     store: &dyn Store,
     part: &UploadedPart,
-    all: &[UploadedPart],
+    parts: &[UploadedPart],
     files: &Files,
 ) -> Result<bool, String> {
     let Some(listed) = files.get(&part.id).filter(|_| !part.is_damaged) else { return Ok(false) };
     let Ok(receipt) = Receipt::parse(&store.get(&part.receipt_key())?) else { return Ok(false) };
     let has_files = receipt.files.iter().all(|file| listed.contains(&file.path));
-    Ok(has_files && receipt.missing_members(&part.id, all).is_empty())
+    Ok(has_files && receipt.missing_members(&part.id, parts).is_empty())
 }
 
 fn remove_files(
@@ -91,5 +92,5 @@ fn remove_files(
     part: &UploadedPart,
     paths: &BTreeSet<String>,
 ) -> Result<(), String> {
-    paths.iter().try_for_each(|path| store.delete(&part.key_of(path)))
+    paths.iter().try_for_each(|path| store.delete(&part.file_key(path)))
 }

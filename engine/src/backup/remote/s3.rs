@@ -9,7 +9,7 @@ use object_store::path::Path;
 use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
 use tokio::runtime::{Builder, Runtime};
 
-use super::target::{Limits, POLL_INTERVAL, RESPONSE_BYTES_MAX, Store, without_secrets};
+use super::target::{CallLimits, POLL_INTERVAL, RESPONSE_BYTES_MAX, Store, without_secrets};
 
 /// Number of retries per request. The uploader also retries, and reports the failure in the
 /// meantime.
@@ -18,13 +18,13 @@ const RETRY_COUNT: usize = 4;
 pub(super) struct S3Store {
     store: AmazonS3,
     prefix: String,
-    limits: Limits,
+    limits: CallLimits,
     /// Runs on the calling thread. `None` only during drop.
     executor: Option<Runtime>,
 }
 
 impl S3Store {
-    pub(super) fn open(bucket: &str, prefix: &str, limits: Limits) -> Result<Self, String> {
+    pub(super) fn open(bucket: &str, prefix: &str, limits: CallLimits) -> Result<Self, String> {
         // This fails if the application has already installed a provider, which works just as well.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let retry = RetryConfig { max_retries: RETRY_COUNT, ..RetryConfig::default() };

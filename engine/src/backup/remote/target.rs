@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// Maximum size of a file or listing read from a store, in bytes. A WAL segment is at most 64 MiB.
 pub(super) const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// Interval at which a call checks its [`Limits`].
+/// Interval at which a call checks its [`CallLimits`].
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum length of an error message from a store, in characters.
@@ -47,7 +47,7 @@ pub(super) enum Kind {
 
 impl SnapshotTarget {
     /// Returns the full text of the target, including all arguments.
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn unredacted(&self) -> String {
         match &self.kind {
             Kind::Command { arguments, .. } => {
                 arguments.iter().fold(self.to_string(), |text, it| format!("{text} {it}"))
@@ -58,7 +58,7 @@ impl SnapshotTarget {
 
     /// Returns true if the text of a target may contain a secret: command arguments, or a user or
     /// query in a URL.
-    pub(crate) fn has_secret(text: &str) -> bool {
+    pub(crate) fn may_contain_secret(text: &str) -> bool {
         text.trim().contains(|it: char| it.is_whitespace() || "@?".contains(it))
     }
 }
@@ -120,12 +120,12 @@ pub(super) fn is_safe_component(part: &str) -> bool {
 
 /// The conditions under which a call is aborted.
 #[derive(Clone, Debug)]
-pub(super) struct Limits {
+pub(super) struct CallLimits {
     pub(super) timeout: Duration,
     pub(super) quit: Arc<AtomicBool>,
 }
 
-impl Limits {
+impl CallLimits {
     /// Fails if a call that started at `started_at` must be aborted.
     pub(super) fn check(&self, started_at: Instant) -> Result<(), String> {
         if self.quit.load(Ordering::Acquire) {
@@ -140,14 +140,15 @@ impl Limits {
 
 /// Condenses a store's output to one short line, redacting `arguments` and the values of secret
 /// environment variables.
-pub(super) fn without_secrets(output: &str, tokens: &[String]) -> String {
+pub(super) fn redact(output: &str, arguments: &[String]) -> String {
     let is_secret =
         |name: &str| ["SECRET", "TOKEN", "PASS", "KEY"].iter().any(|it| name.contains(it));
     let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
     let variables = variables.filter_map(|(_, value)| value.into_string().ok());
     // The value of `--password=VALUE` may be printed on its own.
-    let values = tokens.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()));
-    let mut secrets: Vec<String> = variables.chain(tokens.iter().cloned()).chain(values).collect();
+    let values = arguments.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()));
+    let mut secrets: Vec<String> =
+        variables.chain(arguments.iter().cloned()).chain(values).collect();
     secrets.retain(|secret| secret.len() >= SECRET_BYTES_MIN);
     // Replace long secrets first, because one may contain another.
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));

@@ -29,15 +29,15 @@ pub(super) fn upload(
         return Ok((uploaded, 0));
     }
     let mut files = Vec::new();
-    let logs = snapshot.logs.iter().map(|(path, _)| (path.as_str(), true));
-    for (path, is_log) in SnapshotFiles::DESCRIPTION.map(|it| (it, false)).into_iter().chain(logs) {
+    let logs = snapshot.segments.iter().map(|(path, _)| (path.as_str(), true));
+    for (path, is_log) in SnapshotFiles::METADATA.map(|it| (it, false)).into_iter().chain(logs) {
         let bytes = snapshot.read(path).map_err(|error| error.to_string())?;
         if is_log && has_damaged_records(&bytes) {
             tracing::error!(name = name.as_str(), path, "a snapshot file has damaged records");
             uploaded.is_damaged = true;
         }
-        put_and_verify(store, &uploaded.key_of(path), &bytes)?;
-        files.push(UploadedFile::of(path, &bytes));
+        put_and_verify(store, &uploaded.file_key(path), &bytes)?;
+        files.push(UploadedFile::new(path, &bytes));
     }
     let bytes = files.iter().map(|file| file.bytes).sum();
     let receipt = Receipt::new(part.map(|part| part.members.clone()).unwrap_or_default(), files);

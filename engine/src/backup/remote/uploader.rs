@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
 
 use super::receipt::UploadedPart;
-use super::retention::remove_old;
+use super::retention::prune;
 use super::target::Store;
 use super::upload::upload;
 
 /// Initial and maximum backoff after a failure. The backoff doubles each time.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(300);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// Nice value of the thread and its commands, so that the cores take precedence.
 const NICE: i32 = 10;
@@ -31,7 +31,7 @@ pub(crate) struct UploadMetrics {
     pub(crate) sent_bytes: u64,
     pub(crate) failed_count: u64,
     /// Number of snapshots waiting for upload.
-    pub(crate) waiting_count: u64,
+    pub(crate) pending_count: u64,
     /// The cut of the newest undamaged uploaded snapshot as a Unix time in milliseconds, or 0 if
     /// there is none.
     pub(crate) newest_ms: u64,
@@ -82,18 +82,18 @@ impl Uploader {
     pub(crate) fn start(
         store: Box<dyn Store>,
         quit: Arc<AtomicBool>,
-        snapshots: PathBuf,
+        snapshot_dir: PathBuf,
         keep: usize,
     ) -> std::io::Result<Self> {
         let shared = Arc::<Shared>::default();
         let (parker, unparker) = parking::pair();
         let mut worker = UploadWorker {
             store,
-            snapshots,
+            snapshot_dir,
             keep,
             shared: Arc::clone(&shared),
             quit: Arc::clone(&quit),
-            cleanup_after: None,
+            last_upload: None,
         };
         let thread = std::thread::Builder::new().name("gridkv-upload".to_owned());
         let thread = thread.spawn(move || worker.run(&parker))?;
@@ -103,7 +103,7 @@ impl Uploader {
 
     /// Notifies the thread of a new snapshot.
     pub(crate) fn on_snapshot(&self) {
-        self.shared.metrics().waiting_count += 1;
+        self.shared.metrics().pending_count += 1;
         self.unparker.unpark();
     }
 
@@ -111,12 +111,12 @@ impl Uploader {
         self.shared.metrics().clone()
     }
 
-    pub(crate) fn is_sending(&self, name: &SnapshotName) -> bool {
+    pub(crate) fn is_uploading(&self, name: &SnapshotName) -> bool {
         self.shared.metrics().current.as_ref() == Some(name)
     }
 
     /// Aborts the current upload and waits for the thread to exit.
-    pub(crate) fn finish(&self) {
+    pub(crate) fn stop(&self) {
         self.request_quit();
         let thread = self.shared.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(thread) = thread {
@@ -140,29 +140,29 @@ impl Drop for Uploader {
 /// The state of the upload thread.
 struct UploadWorker {
     store: Box<dyn Store>,
-    snapshots: PathBuf,
+    snapshot_dir: PathBuf,
     keep: usize,
     shared: Arc<Shared>,
     quit: Arc<AtomicBool>,
     /// The last uploaded part, until the snapshots it supersedes have been deleted.
-    cleanup_after: Option<UploadedPart>,
+    last_upload: Option<UploadedPart>,
 }
 
 impl UploadWorker {
     fn run(&mut self, parker: &parking::Parker) {
         // Ignore errors: uploads work at any priority.
         let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
-        let mut backoff = RETRY_MIN;
+        let mut backoff = BACKOFF_MIN;
         while !self.is_stopping() {
             let failure = self.upload_pending();
             let succeeded = failure.is_none();
             self.shared.metrics().failure = failure;
             if succeeded {
-                backoff = RETRY_MIN;
+                backoff = BACKOFF_MIN;
                 parker.park();
             } else {
                 parker.park_timeout(backoff);
-                backoff = (backoff * 2).min(RETRY_MAX);
+                backoff = (backoff * 2).min(BACKOFF_MAX);
             }
         }
     }
@@ -176,20 +176,23 @@ impl UploadWorker {
     fn upload_pending(&mut self) -> Option<String> {
         let (mut tried, mut failure) = (Vec::new(), None);
         while !self.is_stopping() {
-            let unsent = match SnapshotFiles::unsent(&self.snapshots) {
+            let unsent = match SnapshotFiles::pending_uploads(&self.snapshot_dir) {
                 Ok(unsent) => unsent,
-                Err(error) => return self.fail("cannot list snapshots", &error.to_string()),
+                Err(error) => {
+                    return self.record_failure("cannot list snapshots", &error.to_string());
+                }
             };
-            let cleanup_after = self.clean_up();
-            self.shared.metrics().waiting_count = unsent.len() as u64;
+            let prune_failure = self.prune();
+            self.shared.metrics().pending_count = unsent.len() as u64;
             let Some(name) = unsent.into_iter().find(|name| !tried.contains(name)) else {
-                return failure.or(cleanup_after);
+                return failure.or(prune_failure);
             };
             self.shared.metrics().current = Some(name.clone());
-            let sent = self.send(&name);
+            let result = self.upload_one(&name);
             self.shared.metrics().current = None;
-            if let Err(why) = sent {
-                let failed = self.fail(&format!("cannot upload snapshot {}", name.as_str()), &why);
+            if let Err(reason) = result {
+                let failed = self
+                    .record_failure(&format!("cannot upload snapshot {}", name.as_str()), &reason);
                 failure = failure.or(failed);
                 tried.push(name);
             }
@@ -198,12 +201,12 @@ impl UploadWorker {
     }
 
     /// Uploads one snapshot, marks it as sent and updates the metrics.
-    fn send(&mut self, name: &SnapshotName) -> Result<(), String> {
+    fn upload_one(&mut self, name: &SnapshotName) -> Result<(), String> {
         let started_at = Instant::now();
-        let snapshot = SnapshotFiles::open(&self.snapshots.join(name.as_str()));
+        let snapshot = SnapshotFiles::open(&self.snapshot_dir.join(name.as_str()));
         let snapshot = snapshot.map_err(|error| error.to_string())?;
         let (uploaded, bytes) = upload(&*self.store, name, &snapshot)?;
-        snapshot.mark_sent().map_err(|error| error.to_string())?;
+        snapshot.mark_uploaded().map_err(|error| error.to_string())?;
         let (id, took) = (&uploaded.id, started_at.elapsed());
         tracing::info!(%id, owner = uploaded.owner, bytes, ?took, "snapshot uploaded and verified");
         let mut metrics = self.shared.metrics();
@@ -214,28 +217,28 @@ impl UploadWorker {
         } else {
             metrics.newest_ms = metrics.newest_ms.max(id.cut_ms);
         }
-        self.cleanup_after = Some(uploaded);
+        self.last_upload = Some(uploaded);
         Ok(())
     }
 
     /// Deletes old snapshots from the store if one was uploaded since the last cleanup. Returns the
     /// failure, if any.
-    fn clean_up(&mut self) -> Option<String> {
-        match remove_old(&*self.store, self.cleanup_after.as_ref()?, self.keep) {
+    fn prune(&mut self) -> Option<String> {
+        match prune(&*self.store, self.last_upload.as_ref()?, self.keep) {
             Ok(removed) => {
-                self.cleanup_after = None;
+                self.last_upload = None;
                 for id in removed {
                     tracing::info!(%id, "removed an old snapshot from the remote store");
                 }
                 None
             }
-            Err(why) => self.fail("cannot remove old uploaded snapshots", &why),
+            Err(reason) => self.record_failure("cannot remove old uploaded snapshots", &reason),
         }
     }
 
     /// Logs and counts a failure, unless shutdown caused it. The health check shows it before the
     /// round completes.
-    fn fail(&self, operation: &str, why: &str) -> Option<String> {
+    fn record_failure(&self, operation: &str, why: &str) -> Option<String> {
         if self.is_stopping() {
             return None;
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Interval at which freed memory is returned to the OS.
-const INTERVAL: Duration = Duration::from_millis(400);
+const PURGE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Up to this memory limit per core, the process does not use transparent huge pages.
 const SMALL_LIMIT_BYTES: u64 = 128 << 20;
@@ -43,7 +43,7 @@ impl Purger {
     /// Purges the pages freed by any thread, if the interval has elapsed. The work runs on the
     /// calling thread, not on a core.
     pub(crate) fn tick(&mut self) {
-        if self.purged_at.elapsed() >= INTERVAL {
+        if self.purged_at.elapsed() >= PURGE_INTERVAL {
             mi_collect(true);
             self.purged_at = Instant::now();
         }

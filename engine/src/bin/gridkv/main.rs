@@ -56,7 +56,7 @@ fn main() -> ExitCode {
                 .any(|it| std::env::args_os().nth(1).is_some_and(|first| first == it.get_name()));
             let hint =
                 flag.filter(|_| !is_tool).and_then(|flag| cli::redis_options::hint_for_flag(&flag));
-            return fail(&hint.unwrap_or_else(|| first_paragraphs(&error.to_string())));
+            return fail(&hint.unwrap_or_else(|| summarize_usage_error(&error.to_string())));
         }
     };
     let (subcommand, matches) = matches.subcommand().unwrap_or(("node", &matches));
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
     if let Some(status) = cli::run(subcommand, matches, command) {
         return status;
     }
-    let config = match configure(matches) {
+    let config = match load_config(matches) {
         Ok(config) => config,
         Err(error) => return fail(&error),
     };
@@ -83,7 +83,7 @@ fn main() -> ExitCode {
             "secrets on the command line are visible to other users; use environment variables"
         );
     }
-    let result = run(config, &mut log, || configure(matches));
+    let result = run(config, &mut log, || load_config(matches));
     log.finish();
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -100,8 +100,8 @@ fn hide_secrets(matches: &ArgMatches) -> Option<std::io::Error> {
         let value = matches.try_get_one::<String>(option.name).ok().flatten();
         value.is_some_and(|value| option.is_secret(value))
     };
-    let secret: Vec<&OptionInfo> = OPTIONS.iter().filter(has_secret_value).collect();
-    if secret.is_empty() {
+    let secret_options: Vec<&OptionInfo> = OPTIONS.iter().filter(has_secret_value).collect();
+    if secret_options.is_empty() {
         return None;
     }
     let mut arguments = std::env::args_os();
@@ -111,7 +111,7 @@ fn hide_secrets(matches: &ArgMatches) -> Option<std::io::Error> {
         let text = argument.to_string_lossy();
         let (flag, value) =
             text.split_once('=').map_or((&*text, None), |(flag, value)| (flag, Some(value)));
-        let Some(option) = secret.iter().find(|option| flag == flag_name(option)) else {
+        let Some(option) = secret_options.iter().find(|option| flag == flag_name(option)) else {
             public_arguments.push(argument);
             continue;
         };
@@ -176,7 +176,7 @@ impl Log {
 
 /// Defines the command line. Every configuration option is a flag, with or without a subcommand.
 fn command() -> Command {
-    let flags = |command: Command| {
+    let with_options = |command: Command| {
         let config = Arg::new("config").long("config").value_name("FILE");
         let config = config.help("reads options from a TOML file (also GRIDKV_CONFIG)");
         let flag = |option: &'static OptionInfo| {
@@ -192,21 +192,21 @@ fn command() -> Command {
         };
         command.arg(config).args(OPTIONS.iter().map(flag))
     };
-    let node = flags(Command::new("node").about("runs a node (the default subcommand)"));
-    let config = cli::config::command(flags(Command::new("config")));
+    let node = with_options(Command::new("node").about("runs a node (the default subcommand)"));
+    let config = cli::config::command(with_options(Command::new("config")));
     let doctor = Command::new("doctor").about("checks that this machine suits the configuration");
-    flags(Command::new("gridkv"))
+    with_options(Command::new("gridkv"))
         .about("A replicated, Redis-compatible key-value store: thread-per-core, on io_uring.")
         .version(env!("CARGO_PKG_VERSION"))
         .args_conflicts_with_subcommands(true)
         .subcommand(node)
         .subcommand(config)
-        .subcommand(flags(doctor))
+        .subcommand(with_options(doctor))
         .subcommands(cli::commands())
 }
 
 /// Reads the configuration: defaults, then the file, then the environment, then the flags.
-fn configure(matches: &ArgMatches) -> Result<Config, String> {
+fn load_config(matches: &ArgMatches) -> Result<Config, String> {
     let mut config = Config::default();
     let file = matches.get_one::<String>("config").cloned();
     if let Some(file) = file.or_else(|| std::env::var("GRIDKV_CONFIG").ok()) {
@@ -288,7 +288,7 @@ fn register_signals(reload: &Arc<AtomicBool>, stop: &Arc<AtomicBool>) -> std::io
 fn run(
     config: Config,
     log: &mut Log,
-    configure: impl Fn() -> Result<Config, String>,
+    load_config: impl Fn() -> Result<Config, String>,
 ) -> Result<(), String> {
     raise_descriptor_limit(config.max_clients);
     let is_reload_requested = Arc::new(AtomicBool::new(false));
@@ -319,7 +319,7 @@ fn run(
         log.update_filter(engine.log_filter());
         if is_reload_requested.swap(false, Ordering::AcqRel) {
             supervisor.notify_reloading();
-            reload(&engine, &configure);
+            reload(&engine, &load_config);
         }
         supervisor.notify_health();
     }
@@ -336,8 +336,8 @@ fn run(
 }
 
 /// Rereads the configuration and applies the changes.
-fn reload(engine: &Engine, configure: impl Fn() -> Result<Config, String>) {
-    match configure().and_then(|config| engine.reload(&config)) {
+fn reload(engine: &Engine, load_config: impl Fn() -> Result<Config, String>) {
+    match load_config().and_then(|config| engine.reload(&config)) {
         Ok(ReloadReport { changed, needs_restart, .. }) => {
             tracing::info!(?changed, ?needs_restart, "configuration reloaded");
         }
@@ -366,7 +366,7 @@ fn raise_descriptor_limit(max_clients: usize) {
 }
 
 /// Extracts the message and the tip from a clap error, omitting the usage text.
-fn first_paragraphs(error: &str) -> String {
+fn summarize_usage_error(error: &str) -> String {
     let parts = error.split("\n\n").take_while(|part| !part.starts_with("Usage:"));
     let parts: Vec<&str> = parts.map(|part| part.trim().trim_start_matches("error: ")).collect();
     format!("{} (gridkv --help lists the options)", parts.join("; "))
@@ -378,9 +378,9 @@ fn fail(error: &str) -> ExitCode {
     // Errors are ignored because they cannot be reported anywhere. This bypasses `std`, whose
     // stderr lock the log thread may hold for as long as the reader is stuck.
     let errors = stderr();
-    let mut wait = [PollFd::new(&errors, PollFlags::OUT)];
-    let limit = Timespec { tv_sec: 1, tv_nsec: 0 };
-    if poll(&mut wait, Some(&limit)).is_ok_and(|count| count > 0) {
+    let mut fds = [PollFd::new(&errors, PollFlags::OUT)];
+    let timeout = Timespec { tv_sec: 1, tv_nsec: 0 };
+    if poll(&mut fds, Some(&timeout)).is_ok_and(|count| count > 0) {
         let _ = rustix::io::write(errors, format!("gridkv: {line}\n").as_bytes());
     }
     ExitCode::FAILURE

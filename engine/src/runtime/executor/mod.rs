@@ -38,20 +38,20 @@ trait Scheduler {
 
     fn spawn(&self, priority: Priority, task: LocalFuture<'static>);
 
-    fn sleep(&self, time: Duration) -> LocalFuture<'static>;
+    fn sleep(&self, duration: Duration) -> LocalFuture<'static>;
 
     /// Yields to tasks of all priorities.
     fn yield_now(&self) -> LocalFuture<'static>;
 
-    fn watch(&self, descriptor: OwnedFd) -> Box<dyn Watched>;
+    fn register(&self, descriptor: OwnedFd) -> Box<dyn AsyncFd>;
 
     /// Called when the first task other than the event loop starts. `are_running` returns false
     /// once the last one has completed.
-    fn on_tasks(&self, _are_running: Box<dyn Fn() -> bool>) {}
+    fn on_first_task(&self, _are_running: Box<dyn Fn() -> bool>) {}
 }
 
 /// A file descriptor that one task at a time can wait on.
-pub(crate) trait Watched {
+pub(crate) trait AsyncFd {
     /// Completes when the descriptor is readable.
     fn readable(&self) -> LocalFuture<'_>;
 
@@ -83,7 +83,7 @@ impl Executor {
         }
         if has_io_uring {
             #[cfg(feature = "glommio")]
-            match native::Native::new() {
+            match native::GlommioScheduler::new() {
                 Ok(native) => return Ok(Self(Rc::new(native))),
                 Err(error) => tracing::warn!(
                     %error,
@@ -92,7 +92,7 @@ impl Executor {
                 ),
             }
         }
-        Ok(Self(Rc::new(portable::Portable::new()?)))
+        Ok(Self(Rc::new(portable::PortableScheduler::new()?)))
     }
 
     /// Runs tasks until `main` completes.
@@ -114,8 +114,8 @@ pub(crate) fn spawn(priority: Priority, task: impl Future<Output = ()> + 'static
     current().spawn(priority, Box::pin(task));
 }
 
-pub(crate) async fn pause(time: Duration) {
-    let timer = current().sleep(time.min(SLEEP_MAX));
+pub(crate) async fn sleep(duration: Duration) {
+    let timer = current().sleep(duration.min(SLEEP_MAX));
     timer.await;
 }
 
@@ -124,10 +124,10 @@ pub(crate) fn yield_now() -> impl Future<Output = ()> {
 }
 
 /// Registers a descriptor with the current executor, so that a task can wait until it is readable.
-pub(crate) fn watch(descriptor: OwnedFd) -> Box<dyn Watched> {
-    current().watch(descriptor)
+pub(crate) fn register(descriptor: OwnedFd) -> Box<dyn AsyncFd> {
+    current().register(descriptor)
 }
 
-pub(crate) fn on_tasks(are_running: impl Fn() -> bool + 'static) {
-    current().on_tasks(Box::new(are_running));
+pub(crate) fn on_first_task(are_running: impl Fn() -> bool + 'static) {
+    current().on_first_task(Box::new(are_running));
 }

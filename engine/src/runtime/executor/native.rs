@@ -20,20 +20,20 @@ use glommio::{
     GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle,
 };
 
-use super::{LocalFuture, Priority, Scheduler, Watched};
+use super::{AsyncFd, LocalFuture, Priority, Scheduler};
 
 /// Maximum sleep time of the executor without tasks, and with tasks.
-const HEARTBEAT: Duration = Duration::from_millis(100);
+const HEARTBEAT_IDLE: Duration = Duration::from_millis(100);
 const HEARTBEAT_BUSY: Duration = Duration::from_millis(5);
 
-pub(super) struct Native {
+pub(super) struct GlommioScheduler {
     executor: LocalExecutor,
     /// One queue per priority. Queues can be created only while the executor runs.
     queues: OnceCell<[TaskQueueHandle; 3]>,
     is_busy: Rc<Cell<bool>>,
 }
 
-impl Native {
+impl GlommioScheduler {
     pub(super) fn new() -> Result<Self, GlommioError<()>> {
         // glommio's rings and I/O memory serve only tasks. The node's sockets and files use the
         // data ring.
@@ -53,14 +53,14 @@ fn spawn_heartbeat(interval: Duration, keep_running: impl Fn() -> bool + 'static
     glommio::spawn_local(heartbeat).detach();
 }
 
-impl Scheduler for Native {
+impl Scheduler for GlommioScheduler {
     fn run(&self, main: LocalFuture<'_>) {
         self.executor.run(main);
     }
 
     fn spawn(&self, priority: Priority, task: LocalFuture<'static>) {
         let queues = self.queues.get_or_init(|| {
-            spawn_heartbeat(HEARTBEAT, || true);
+            spawn_heartbeat(HEARTBEAT_IDLE, || true);
             // In the order of `Priority`.
             [(1_000, "client"), (100, "background"), (1_000, "service")].map(|(shares, name)| {
                 let shares = Shares::Static(shares);
@@ -72,19 +72,19 @@ impl Scheduler for Native {
             .detach();
     }
 
-    fn sleep(&self, time: Duration) -> LocalFuture<'static> {
-        Box::pin(sleep(time))
+    fn sleep(&self, duration: Duration) -> LocalFuture<'static> {
+        Box::pin(sleep(duration))
     }
 
     fn yield_now(&self) -> LocalFuture<'static> {
         Box::pin(async { glommio::executor().yield_task_queue_now().await })
     }
 
-    fn watch(&self, descriptor: OwnedFd) -> Box<dyn Watched> {
+    fn register(&self, descriptor: OwnedFd) -> Box<dyn AsyncFd> {
         Box::new(PollableFd::new(descriptor).expect("the executor runs"))
     }
 
-    fn on_tasks(&self, are_running: Box<dyn Fn() -> bool>) {
+    fn on_first_task(&self, are_running: Box<dyn Fn() -> bool>) {
         let is_busy = Rc::clone(&self.is_busy);
         if !is_busy.replace(true) {
             spawn_heartbeat(HEARTBEAT_BUSY, move || {
@@ -95,7 +95,7 @@ impl Scheduler for Native {
     }
 }
 
-impl Watched for PollableFd<OwnedFd> {
+impl AsyncFd for PollableFd<OwnedFd> {
     fn readable(&self) -> LocalFuture<'_> {
         // This fails only outside an executor.
         Box::pin(async { drop(Self::readable(self).await) })

@@ -20,44 +20,44 @@ use futures_lite::future::{poll_fn, yield_now};
 use gridkv_net::ring::Doorbell;
 use rustix::event::{PollFd, PollFlags, Timespec};
 
-use super::{LocalFuture, Priority, Scheduler, Watched};
+use super::{AsyncFd, LocalFuture, Priority, Scheduler};
 
 /// Timer wakers, ordered by deadline and sequence number.
 type Timers = Rc<RefCell<BTreeMap<(Instant, u64), Waker>>>;
 
-pub(super) struct Portable {
+pub(super) struct PortableScheduler {
     tasks: LocalExecutor<'static>,
     timers: Timers,
-    timer_count: Cell<u64>,
+    next_timer_id: Cell<u64>,
     sources: RefCell<Vec<Rc<Source>>>,
     signal: Arc<Signal>,
     /// Becomes readable when the signal is raised while the thread sleeps.
-    alarm: OwnedFd,
+    wake_fd: OwnedFd,
 }
 
 /// Wakes the executor's thread from any thread.
 struct Signal {
     is_set: AtomicBool,
-    bell: Doorbell,
+    doorbell: Doorbell,
 }
 
 impl Wake for Signal {
     fn wake(self: Arc<Self>) {
         self.is_set.store(true, Ordering::Release);
-        self.bell.ring();
+        self.doorbell.ring();
     }
 }
 
-impl Portable {
+impl PortableScheduler {
     pub(super) fn new() -> io::Result<Self> {
-        let bell = Doorbell::new()?;
+        let doorbell = Doorbell::new()?;
         Ok(Self {
             tasks: LocalExecutor::new(),
             timers: Timers::default(),
-            timer_count: Cell::new(0),
+            next_timer_id: Cell::new(0),
             sources: RefCell::default(),
-            alarm: bell.watch()?,
-            signal: Arc::new(Signal { is_set: AtomicBool::new(false), bell }),
+            wake_fd: doorbell.try_clone_fd()?,
+            signal: Arc::new(Signal { is_set: AtomicBool::new(false), doorbell }),
         })
     }
 
@@ -69,29 +69,29 @@ impl Portable {
             self.timers.borrow_mut().extract_if(..=(now, u64::MAX), |_, _| true).collect();
         due.into_iter().for_each(|(_, waker)| waker.wake());
         let awaited: Vec<_> = sources.iter().filter(|it| it.waker.borrow().is_some()).collect();
-        self.signal.bell.fall_asleep();
+        self.signal.doorbell.mark_asleep();
         let is_woken = self.signal.is_set.swap(false, Ordering::Acquire);
         if is_woken && awaited.is_empty() {
-            return self.signal.bell.wake_up();
+            return self.signal.doorbell.mark_awake();
         }
         let deadline =
             if is_woken { Some(now) } else { self.timers.borrow().keys().next().map(|key| key.0) };
-        let limit = deadline.and_then(|it| Timespec::try_from(it - now).ok());
-        let descriptors = awaited.iter().map(|source| &source.descriptor).chain([&self.alarm]);
-        let mut polled: Vec<_> = descriptors.map(|it| PollFd::new(it, PollFlags::IN)).collect();
+        let timeout = deadline.and_then(|it| Timespec::try_from(it - now).ok());
+        let descriptors = awaited.iter().map(|source| &source.descriptor).chain([&self.wake_fd]);
+        let mut fds: Vec<_> = descriptors.map(|it| PollFd::new(it, PollFlags::IN)).collect();
         // If a signal interrupts the call, no descriptor is marked ready.
-        let _ = rustix::event::poll(&mut polled, limit.as_ref());
-        self.signal.bell.wake_up();
-        for (index, _) in polled.iter().enumerate().filter(|(_, fd)| !fd.revents().is_empty()) {
+        let _ = rustix::event::poll(&mut fds, timeout.as_ref());
+        self.signal.doorbell.mark_awake();
+        for (index, _) in fds.iter().enumerate().filter(|(_, fd)| !fd.revents().is_empty()) {
             match awaited.get(index) {
                 Some(source) => source.waker.take().into_iter().for_each(Waker::wake),
-                None => drop(rustix::io::read(&self.alarm, &mut [0; 8])),
+                None => drop(rustix::io::read(&self.wake_fd, &mut [0; 8])),
             }
         }
     }
 }
 
-impl Scheduler for Portable {
+impl Scheduler for PortableScheduler {
     fn run(&self, main: LocalFuture<'_>) {
         // Run one task at a time, so that an always-ready task cannot starve the event loop of I/O
         // events.
@@ -112,8 +112,9 @@ impl Scheduler for Portable {
         self.tasks.spawn(task).detach();
     }
 
-    fn sleep(&self, time: Duration) -> LocalFuture<'static> {
-        let key = (Instant::now() + time, self.timer_count.replace(self.timer_count.get() + 1));
+    fn sleep(&self, duration: Duration) -> LocalFuture<'static> {
+        let key =
+            (Instant::now() + duration, self.next_timer_id.replace(self.next_timer_id.get() + 1));
         let timer = Timer { timers: Rc::clone(&self.timers), key };
         Box::pin(poll_fn(move |context| timer.poll(context)))
     }
@@ -122,7 +123,7 @@ impl Scheduler for Portable {
         Box::pin(yield_now())
     }
 
-    fn watch(&self, descriptor: OwnedFd) -> Box<dyn Watched> {
+    fn register(&self, descriptor: OwnedFd) -> Box<dyn AsyncFd> {
         let source = Rc::new(Source { descriptor, waker: RefCell::new(None) });
         self.sources.borrow_mut().push(Rc::clone(&source));
         Box::new(source)
@@ -158,7 +159,7 @@ struct Source {
     waker: RefCell<Option<Waker>>,
 }
 
-impl Watched for Rc<Source> {
+impl AsyncFd for Rc<Source> {
     fn readable(&self) -> LocalFuture<'_> {
         let mut is_registered = false;
         Box::pin(poll_fn(move |context| {

@@ -22,7 +22,7 @@ const BACKLOG: i32 = 4_096;
 #[derive(Clone, Debug)]
 pub(crate) struct ClientListener {
     pub(crate) address: ClientAddress,
-    pub(crate) is_secure: bool,
+    pub(crate) is_tls: bool,
 }
 
 /// The sockets on which the node listens for clients.
@@ -35,25 +35,25 @@ impl Listeners {
     /// Listens on all client addresses. `tls` is the already bound TLS socket and its address.
     pub(crate) fn open(
         config: &Config,
-        secure: Option<(SocketAddr, OwnedFd)>,
+        tls: Option<(SocketAddr, OwnedFd)>,
     ) -> Result<(Vec<ClientListener>, Self), OpenError> {
-        let mut all = Self { sockets: Vec::new(), files: Vec::new() };
+        let mut listeners = Self { sockets: Vec::new(), files: Vec::new() };
         let mut client_listeners = Vec::new();
         for address in &config.listen {
-            let address = all.bind(address, config.socket_mode)?;
-            client_listeners.push(ClientListener { address, is_secure: false });
+            let address = listeners.bind(address, config.socket_mode)?;
+            client_listeners.push(ClientListener { address, is_tls: false });
         }
-        if let Some((address, socket)) = secure {
-            client_listeners.push(ClientListener { address: address.into(), is_secure: true });
-            all.sockets.push(socket);
+        if let Some((address, socket)) = tls {
+            client_listeners.push(ClientListener { address: address.into(), is_tls: true });
+            listeners.sockets.push(socket);
         }
-        Ok((client_listeners, all))
+        Ok((client_listeners, listeners))
     }
 
     /// Adds a socket and returns its address with the assigned port. A Unix-domain socket file gets
     /// the permissions `mode`.
     fn bind(&mut self, address: &ClientAddress, mode: u32) -> Result<ClientAddress, OpenError> {
-        let to_error = failure(address, "listen");
+        let to_error = bind_error(address, "listen");
         match address {
             ClientAddress::Tcp(requested) => {
                 let listener = listen(*requested, "listen")?;
@@ -63,7 +63,7 @@ impl Listeners {
             }
             ClientAddress::Unix(path) => {
                 let (socket, file) =
-                    retry_while_in_use(|| listen_at_path(path, mode)).map_err(to_error)?;
+                    retry_while_in_use(|| listen_unix(path, mode)).map_err(to_error)?;
                 self.sockets.push(socket);
                 self.files.push(file);
                 Ok(address.clone())
@@ -87,10 +87,10 @@ pub(crate) fn listen(address: SocketAddr, option: &'static str) -> Result<TcpLis
         socket.listen(BACKLOG)?;
         Ok(TcpListener::from(socket))
     };
-    retry_while_in_use(open).map_err(failure(&address, option))
+    retry_while_in_use(open).map_err(bind_error(&address, option))
 }
 
-pub(crate) fn failure<A: ToString>(
+pub(crate) fn bind_error<A: ToString>(
     address: &A,
     option: &'static str,
 ) -> impl FnOnce(io::Error) -> OpenError + use<A> {
@@ -101,7 +101,7 @@ pub(crate) fn failure<A: ToString>(
     }
 }
 
-fn listen_at_path(path: &Arc<Path>, mode: u32) -> io::Result<(OwnedFd, SocketFile)> {
+fn listen_unix(path: &Arc<Path>, mode: u32) -> io::Result<(OwnedFd, SocketFile)> {
     remove_stale_socket(path)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     // The file is created with the socket's mode minus the umask, so no other user can connect

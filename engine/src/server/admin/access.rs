@@ -18,7 +18,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use futures_lite::future::block_on;
-use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::table::resolve;
 
 use super::routes::Response;
 use super::{HttpRequest, Method};
@@ -29,13 +29,13 @@ use crate::runtime::state::CoreState;
 /// Domains that cannot be registered publicly, and the Kubernetes service domain.
 const PRIVATE_DOMAINS: [&str; 5] = [".localhost", ".local", ".internal", ".home.arpa", ".svc"];
 
-pub(super) struct Refusal {
+pub(super) struct Rejection {
     pub(super) response: Response,
     /// True if the password was wrong, in which case the response must be delayed.
     pub(super) is_wrong_password: bool,
 }
 
-impl Refusal {
+impl Rejection {
     fn forbidden(text: &str) -> Self {
         Self { response: Response::line(403, text), is_wrong_password: false }
     }
@@ -43,33 +43,33 @@ impl Refusal {
 
 /// Authorizes a request. If the port requires authentication, GET needs a user with permission for
 /// `INFO`, and POST needs one with permission for `SHUTDOWN`.
-pub(super) fn check(
+pub(super) fn authorize(
     request: &HttpRequest,
     handle: &Handle,
     client: SocketAddr,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     if request.is_probe() {
         return Ok(());
     }
     let (node, host) = (handle.node(), request.host.as_deref());
-    let is_foreign = |origin: &str| origin.split_once("://").map(|(_, site)| site) != host;
+    let is_cross_origin = |origin: &str| origin.split_once("://").map(|(_, site)| site) != host;
     // Any site may link to the status page, so this header is checked only for POST requests.
     let is_cross_site_post = request.method == Method::Post
         && request.fetch_site.as_deref().is_some_and(|it| !matches!(it, "same-origin" | "none"));
-    if request.origin.as_deref().is_some_and(is_foreign) || is_cross_site_post {
-        return Err(Refusal::forbidden("cross-site requests are not allowed"));
+    if request.origin.as_deref().is_some_and(is_cross_origin) || is_cross_site_post {
+        return Err(Rejection::forbidden("cross-site requests are not allowed"));
     }
-    if node.server().users.allow_anonymous() {
+    if node.server().users.allows_anonymous() {
         if !client.ip().to_canonical().is_loopback() && is_protected(handle) {
             let text = "this node has no password, so it accepts only local requests, except for \
                         /healthz and /readyz; set a password (--password, GRIDKV_PASSWORD) or use \
                         --protected-mode no";
-            return Err(Refusal::forbidden(text));
+            return Err(Rejection::forbidden(text));
         }
         if host.is_some_and(|host| !is_safe_host(host, &node.config)) {
             let text = "this node has no password, so it rejects public host names; use its IP \
                         address, set a password, or configure the name with --announce";
-            return Err(Refusal::forbidden(text));
+            return Err(Rejection::forbidden(text));
         }
     }
     if requires_authentication(handle) { check_user(request, handle) } else { Ok(()) }
@@ -77,12 +77,12 @@ pub(super) fn check(
 
 fn requires_authentication(handle: &Handle) -> bool {
     let node = handle.node();
-    node.config.admin_auth.unwrap_or_else(|| !node.server().users.allow_anonymous())
+    node.config.admin_auth.unwrap_or_else(|| !node.server().users.allows_anonymous())
 }
 
 /// Returns the user of a request that passed [`check`], for logging. Returns `None` if the port
 /// does not require authentication.
-pub(super) fn user_of(request: &HttpRequest, handle: &Handle) -> Option<String> {
+pub(super) fn user_name(request: &HttpRequest, handle: &Handle) -> Option<String> {
     let (name, _) = request.credentials.as_ref().filter(|_| requires_authentication(handle))?;
     Some(name.escape_ascii().to_string())
 }
@@ -114,7 +114,7 @@ fn is_safe_host(host: &str, config: &Config) -> bool {
 }
 
 /// Authenticates the request's credentials and checks the user's permission for its method.
-fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
+fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Rejection> {
     let (name, password) = match &request.credentials {
         Some((name, password)) => (&name[..], &password[..]),
         // Without credentials, try the default user, which may not require a password.
@@ -124,12 +124,12 @@ fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
         let text = "authentication required; with the gridkv command, set the password in \
                     GRIDKV_PASSWORD and the user with --admin USER@ADDR";
         let is_wrong_password = request.credentials.is_some();
-        return Err(Refusal { response: Response::line(401, text), is_wrong_password });
+        return Err(Rejection { response: Response::line(401, text), is_wrong_password });
     };
     let name = if request.method == Method::Get { "INFO" } else { "SHUTDOWN" };
-    let command = command_of(name.as_bytes(), || None).expect("the command is in the table");
+    let command = resolve(name.as_bytes(), || None).expect("the command is in the table");
     user.check(command, &[name.as_bytes()]).map_err(|_| {
-        Refusal::forbidden(&format!("this request requires a user with permission to run {name}"))
+        Rejection::forbidden(&format!("this request requires a user with permission to run {name}"))
     })
 }
 

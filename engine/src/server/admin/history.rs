@@ -11,7 +11,7 @@ use futures_lite::future::block_on;
 use gridkv_core::error::Error;
 use serde::Serialize;
 
-use super::verdicts::Verdicts;
+use super::verdicts::HealthLog;
 use crate::api::handle::Handle;
 use crate::peers::status::Status;
 use crate::runtime::clock::wall_time;
@@ -23,7 +23,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of samples between requests for the other members' reports.
 const SAMPLES_PER_REPORT: u64 = 3;
 /// Number of samples retained: five minutes.
-const SAMPLE_COUNT: usize = 150;
+const SAMPLE_COUNT_MAX: usize = 150;
 
 /// The node's metrics at one point in time.
 #[derive(Clone, Debug, Serialize)]
@@ -63,20 +63,20 @@ pub(super) struct History {
 }
 
 impl History {
-    fn guard(&self) -> MutexGuard<'_, Samples> {
+    fn lock(&self) -> MutexGuard<'_, Samples> {
         // Poisoning is harmless: a panic under the lock leaves a sample either added or not.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes samples until [`History::end`].
-    pub(super) fn record(&self, handle: &Handle) {
+    pub(super) fn run_sampler(&self, handle: &Handle) {
         let mut previous = block_on(request_stats(handle)).unwrap_or_default();
-        let mut verdicts = Verdicts::new(Instant::now());
+        let mut health_log = HealthLog::new(Instant::now());
         while self.wait_interval() {
             // A stopped or hung core yields no sample, and the page shows the gap.
-            if let Ok((sample, now)) = block_on(observe(handle, &previous)) {
-                previous = now;
-                handle.node().reports().set_times(sample.p99());
+            if let Ok((sample, current)) = block_on(take_sample(handle, &previous)) {
+                previous = current;
+                handle.node().reports().set_latencies(sample.p99());
                 let number = self.push(sample);
                 if number.is_multiple_of(SAMPLES_PER_REPORT) && handle.is_replicated() {
                     // This fails if the node has not joined a cluster yet.
@@ -84,18 +84,18 @@ impl History {
                 }
             }
             if let Ok(health) = block_on(handle.health()) {
-                verdicts.observe(handle.node().events(), Instant::now(), &health);
+                health_log.observe(handle.node().events(), Instant::now(), &health);
             }
         }
     }
 
     /// Appends a sample and returns the sequence number assigned to it.
     fn push(&self, sample: Sample) -> u64 {
-        let mut state = self.guard();
+        let mut state = self.lock();
         let number = state.next_number;
         state.next_number += 1;
         state.samples.push_back(Sample { number, ..sample });
-        if state.samples.len() > SAMPLE_COUNT {
+        if state.samples.len() > SAMPLE_COUNT_MAX {
             state.samples.pop_front();
         }
         self.changed.notify_all();
@@ -105,7 +105,7 @@ impl History {
     /// Waits until the next sample is due. Returns `false` if recording has stopped.
     fn wait_interval(&self) -> bool {
         let is_running = |state: &mut Samples| !state.is_stopped;
-        let result = self.changed.wait_timeout_while(self.guard(), SAMPLE_INTERVAL, is_running);
+        let result = self.changed.wait_timeout_while(self.lock(), SAMPLE_INTERVAL, is_running);
         !result.unwrap_or_else(PoisonError::into_inner).0.is_stopped
     }
 
@@ -113,21 +113,21 @@ impl History {
     /// `None` if recording has stopped.
     pub(super) fn since(&self, number: u64) -> Option<Vec<Sample>> {
         let must_wait = |guard: &mut Samples| !guard.is_stopped && guard.next_number <= number;
-        let result = self.changed.wait_timeout_while(self.guard(), 2 * SAMPLE_INTERVAL, must_wait);
+        let result = self.changed.wait_timeout_while(self.lock(), 2 * SAMPLE_INTERVAL, must_wait);
         let (guard, _) = result.unwrap_or_else(PoisonError::into_inner);
         let new = guard.samples.iter().filter(|sample| sample.number >= number);
         (!guard.is_stopped).then(|| new.cloned().collect())
     }
 
     /// Stops recording, and wakes all threads that wait for a sample.
-    pub(super) fn end(&self) {
-        self.guard().is_stopped = true;
+    pub(super) fn stop(&self) {
+        self.lock().is_stopped = true;
         self.changed.notify_all();
     }
 }
 
 impl Sample {
-    pub(super) const fn next(&self) -> u64 {
+    pub(super) const fn next_number(&self) -> u64 {
         self.number + 1
     }
 
@@ -140,7 +140,7 @@ impl Sample {
 
 /// Takes a sample. `previous` holds the cumulative latency histograms at the previous sample.
 #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
-async fn observe(
+async fn take_sample(
     handle: &Handle,
     previous: &RequestStats,
 ) -> Result<(Sample, RequestStats), Error> {

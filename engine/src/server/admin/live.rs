@@ -31,7 +31,7 @@ struct Event {
     overview: Overview,
     /// The samples that the page does not have yet.
     samples: Vec<Sample>,
-    slow: Vec<Slow>,
+    slow: Vec<SlowRequest>,
     /// Hot keys with their requests per second.
     hot: Vec<(String, f64)>,
     /// Large keys with their sizes in bytes.
@@ -40,7 +40,7 @@ struct Event {
 }
 
 #[derive(Serialize)]
-struct Slow {
+struct SlowRequest {
     /// Unix time in milliseconds.
     at: u64,
     micros: u64,
@@ -58,8 +58,8 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
     // The first sample may take some time.
     let mut samples = history.since(0).unwrap_or_default();
     loop {
-        next = samples.last().map_or(next, Sample::next);
-        let Ok(event) = block_on(event(handle, samples)) else { return Ok(()) };
+        next = samples.last().map_or(next, Sample::next_number);
+        let Ok(event) = block_on(collect_event(handle, samples)) else { return Ok(()) };
         let json = serde_json::to_string(&event)?;
         out.write_all(format!("data: {json}\n\n").as_bytes())?;
         out.flush()?;
@@ -69,7 +69,7 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
 }
 
 /// Collects the data of one event from all cores.
-async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
+async fn collect_event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     let overview = Overview::collect(handle).await?;
     let slow = |host: &mut ServerCore| {
         let entries = host.state.recorder.requests.slowlog.entries(LogKind::Slow);
@@ -81,7 +81,12 @@ async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     let slow = slow.into_iter().map(|entry| {
         let args: Vec<&[u8]> = entry.arguments.iter().map(Vec::as_slice).collect();
         let words = name_and_keys(&args).into_iter().map(text).collect();
-        Slow { at: entry.at.as_millis(), micros: entry.amount, words, client: entry.client_address }
+        SlowRequest {
+            at: entry.at.as_millis(),
+            micros: entry.amount,
+            words,
+            client: entry.client_address,
+        }
     });
     let hot = hot_keys(handle, ROW_COUNT).await?;
     let big = big_keys(handle, ROW_COUNT).await?;

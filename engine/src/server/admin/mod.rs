@@ -9,7 +9,7 @@
 //!   which also bounds the cost of a probe.
 //! - [`access`]: authentication and authorization.
 //!
-//! Only then does a request take one of the [`SERVED_COUNT_MAX`] slots and reach its endpoint in
+//! Only then does a request take one of the [`REQUEST_COUNT_MAX`] slots and reach its endpoint in
 //! [`routes`]. A client that does not read its response is disconnected after [`WRITE_TIMEOUT`].
 
 mod access;
@@ -32,18 +32,18 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use gridkv_core::acl::denied::{Denied, Reason};
+use gridkv_core::acl::denied::{Denial, Reason};
 use percent_encoding::percent_decode_str;
 
-use self::access::{Refusal, check};
+use self::access::{Rejection, authorize};
 use self::history::History;
 use self::pending::{PendingConnection, PendingConnections, PollResult};
 use self::routes::Response;
-use self::unidentified::UnidentifiedClients;
+use self::unidentified::PreAuthClients;
 use crate::api::handle::Handle;
 use crate::error::OpenError;
 use crate::runtime::sockets::listen::listen;
-use crate::runtime::sockets::tls::{Identity, identify};
+use crate::runtime::sockets::tls::{Identity, load_identity};
 
 /// Timeouts for a single write and for a complete response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ const NICE: i32 = 10;
 const ACCEPT_BATCH_MAX: usize = 64;
 
 /// Delay after a failed `accept`, which usually means that the process is out of descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(300);
 
@@ -67,19 +67,19 @@ const HEAD_BYTES_MAX: usize = 8 << 10;
 const HEADER_COUNT_MAX: usize = 64;
 
 /// Paths of the liveness and readiness probes.
-const PROBES: [&str; 3] = ["/healthz", "/readyz", "/readyz/writes"];
+const PROBE_PATHS: [&str; 3] = ["/healthz", "/readyz", "/readyz/writes"];
 
 /// Maximum number of concurrent requests, excluding probes. Further requests are rejected.
-const SERVED_COUNT_MAX: usize = 16;
+const REQUEST_COUNT_MAX: usize = 16;
 
 /// Maximum number of concurrent probes.
 const PROBE_COUNT_MAX: usize = 64;
 
 /// Maximum number of concurrent requests that are status page streams, which stay open.
-const PAGE_COUNT_MAX: usize = 8;
+const STREAM_COUNT_MAX: usize = 8;
 
 /// The admin server. Stops when dropped.
-pub(crate) struct Admin {
+pub(crate) struct AdminServer {
     listener: Arc<TcpListener>,
     is_stopping: Arc<AtomicBool>,
     history: History,
@@ -92,16 +92,16 @@ struct Service {
     handle: Handle,
     tls: Option<Identity>,
     history: History,
-    unidentified: UnidentifiedClients,
-    served_count: AtomicUsize,
+    pre_auth: PreAuthClients,
+    request_count: AtomicUsize,
     probe_count: AtomicUsize,
-    page_count: AtomicUsize,
+    stream_count: AtomicUsize,
 }
 
-impl Admin {
+impl AdminServer {
     pub(crate) fn start(address: SocketAddr, handle: Handle) -> Result<Self, OpenError> {
         let config = &handle.node().config;
-        let tls = config.admin_tls.then(|| identify(&config.tls)).transpose();
+        let tls = config.admin_tls.then(|| load_identity(&config.tls)).transpose();
         let tls = tls.map_err(|problem| OpenError::Option { option: "admin_tls", problem })?;
         let listener = Arc::new(listen(address, "admin")?);
         let listen_error =
@@ -119,17 +119,17 @@ impl Admin {
             handle,
             tls,
             history: admin.history.clone(),
-            unidentified: UnidentifiedClients::new(),
-            served_count: AtomicUsize::new(0),
+            pre_auth: PreAuthClients::new(),
+            request_count: AtomicUsize::new(0),
             probe_count: AtomicUsize::new(0),
-            page_count: AtomicUsize::new(0),
+            stream_count: AtomicUsize::new(0),
         });
         let shared = Arc::clone(&service);
-        let sampler = spawn("gridkv-history", move || shared.history.record(&shared.handle));
+        let sampler = spawn("gridkv-history", move || shared.history.run_sampler(&shared.handle));
         admin.threads.push(sampler.map_err(listen_error)?);
         let pending = PendingConnections::new(&listener).map_err(listen_error)?;
         let is_stopping = Arc::clone(&admin.is_stopping);
-        let run = move || accept(&listener, pending, &service, &is_stopping);
+        let run = move || accept_loop(&listener, pending, &service, &is_stopping);
         admin.threads.push(spawn("gridkv-admin", run).map_err(listen_error)?);
         Ok(admin)
     }
@@ -140,12 +140,12 @@ impl Admin {
     }
 }
 
-impl Drop for Admin {
+impl Drop for AdminServer {
     fn drop(&mut self) {
         self.is_stopping.store(true, Ordering::Release);
         // Wakes the thread that is waiting for connections.
         let _ = rustix::net::shutdown(&*self.listener, rustix::net::Shutdown::Both);
-        self.history.end();
+        self.history.stop();
         for thread in self.threads.drain(..) {
             // A thread that panicked has already reported its panic.
             let _ = thread.join();
@@ -165,7 +165,7 @@ fn with_limit<T>(count: &AtomicUsize, count_max: usize, work: impl FnOnce() -> T
 }
 
 /// Accepts connections until `is_stopping` is set, and closes those that miss their deadline.
-fn accept(
+fn accept_loop(
     listener: &TcpListener,
     mut pending: PendingConnections,
     service: &Arc<Service>,
@@ -176,42 +176,42 @@ fn accept(
     let _ = rustix::process::nice(NICE);
     while !is_stopping.load(Ordering::Acquire) {
         let timeout =
-            service.unidentified.expire().map(|timeout| timeout.max(Duration::from_millis(1)));
+            service.pre_auth.expire().map(|timeout| timeout.max(Duration::from_millis(1)));
         match pending.wait(timeout) {
             Ok(PollResult { ready, closed }) => {
                 for connection in ready {
-                    service.unidentified.on_request(connection.number);
-                    start(connection, service);
+                    service.pre_auth.on_request(connection.id);
+                    spawn_connection(connection, service);
                 }
                 for connection in closed {
-                    service.unidentified.release(connection.number);
+                    service.pre_auth.release(connection.id);
                 }
             }
             Err(error) => {
                 tracing::warn!(%error, "admin port: polling for connections failed");
-                std::thread::sleep(ACCEPT_PAUSE);
+                std::thread::sleep(ACCEPT_BACKOFF);
             }
         }
         for _ in 0..ACCEPT_BATCH_MAX {
             match listener.accept() {
                 Ok((stream, client)) => {
-                    let Some(number) = service.unidentified.admit(&stream, client) else {
+                    let Some(id) = service.pre_auth.admit(&stream, client) else {
                         continue;
                     };
-                    let connection = PendingConnection { stream, client, number };
+                    let connection = PendingConnection { stream, client, id };
                     if service.tls.is_some() {
                         // An encrypted request cannot be peeked at, so it gets a thread
                         // immediately.
-                        start(connection, service);
+                        spawn_connection(connection, service);
                     } else if let Err(error) = pending.add(connection) {
                         tracing::warn!(%error, "admin port: cannot register a connection with epoll");
-                        service.unidentified.release(number);
+                        service.pre_auth.release(id);
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if !is_stopping.load(Ordering::Acquire) => {
                     tracing::warn!(%error, "admin port: accept failed; check the open file limit");
-                    std::thread::sleep(ACCEPT_PAUSE);
+                    std::thread::sleep(ACCEPT_BACKOFF);
                     break;
                 }
                 Err(_) => break,
@@ -221,22 +221,22 @@ fn accept(
 }
 
 /// Serves a connection on its own thread.
-fn start(connection: PendingConnection, service: &Arc<Service>) {
-    let PendingConnection { stream, client, number } = connection;
+fn spawn_connection(connection: PendingConnection, service: &Arc<Service>) {
+    let PendingConnection { stream, client, id } = connection;
     let shared = Arc::clone(service);
     let started = spawn("gridkv-admin", move || {
         let served =
             stream.set_write_timeout(Some(WRITE_TIMEOUT)).and_then(|()| match &shared.tls {
-                None => serve(stream, number, client, &shared),
-                Some(tls) => serve(tls.serve(stream), number, client, &shared),
+                None => serve(stream, id, client, &shared),
+                Some(tls) => serve(tls.accept_blocking(stream), id, client, &shared),
             });
-        shared.unidentified.release(number);
+        shared.pre_auth.release(id);
         if let Err(error) = served {
             tracing::debug!(%error, "admin port: closing a connection after an error");
         }
     });
     if started.is_err() {
-        service.unidentified.release(number);
+        service.pre_auth.release(id);
     }
 }
 
@@ -244,71 +244,73 @@ fn start(connection: PendingConnection, service: &Arc<Service>) {
 /// request takes too long to arrive.
 fn serve(
     mut stream: impl Read + Write,
-    number: u64,
+    id: u64,
     client: SocketAddr,
     service: &Service,
 ) -> io::Result<()> {
     let Some(request) = read_request(&mut stream)? else {
         let response = Response::line(400, "expected an HTTP/1 GET or POST request");
-        return respond(&mut stream, TEXT, &response);
+        return respond(&mut stream, PLAIN_TEXT, &response);
     };
-    if let Err(Refusal { response, is_wrong_password }) = check(&request, &service.handle, client) {
+    if let Err(Rejection { response, is_wrong_password }) =
+        authorize(&request, &service.handle, client)
+    {
         let reason = if response.status == 401 { Reason::Login } else { Reason::Command };
-        let denied = Denied::new(reason, request.target.as_bytes());
-        let refusals = &service.handle.node().server().users.refusals;
-        refusals.note(denied, "admin", None, client.to_string(), Instant::now());
+        let denied = Denial::new(reason, request.target.as_bytes());
+        let refusals = &service.handle.node().server().users.acl_log;
+        refusals.record(denied, "admin", None, client.to_string(), Instant::now());
         if is_wrong_password {
-            service.unidentified.delay(number, WRONG_PASSWORD_DELAY);
+            service.pre_auth.delay(id, WRONG_PASSWORD_DELAY);
         }
-        return respond(&mut stream, TEXT, &response);
+        return respond(&mut stream, PLAIN_TEXT, &response);
     }
     // The deadline no longer applies, however long a busy node takes to respond.
-    if !service.unidentified.release(number) {
+    if !service.pre_auth.release(id) {
         return Err(io::ErrorKind::TimedOut.into());
     }
     let (count, count_max, overloaded) = if request.is_probe() {
         (&service.probe_count, PROBE_COUNT_MAX, "too many concurrent probes")
     } else {
-        (&service.served_count, SERVED_COUNT_MAX, "too many concurrent requests; try again")
+        (&service.request_count, REQUEST_COUNT_MAX, "too many concurrent requests; try again")
     };
-    with_limit(count, count_max, || serve_allowed(&mut stream, &request, client, service))
-        .unwrap_or_else(|| respond(&mut stream, TEXT, &Response::unavailable(overloaded)))
+    with_limit(count, count_max, || serve_authorized(&mut stream, &request, client, service))
+        .unwrap_or_else(|| respond(&mut stream, PLAIN_TEXT, &Response::unavailable(overloaded)))
 }
 
-fn serve_allowed(
+fn serve_authorized(
     stream: &mut (impl Read + Write),
     request: &HttpRequest,
     client: SocketAddr,
     service: &Service,
 ) -> io::Result<()> {
-    let Service { handle, history, page_count, .. } = service;
+    let Service { handle, history, stream_count: page_count, .. } = service;
     let route = if request.method == Method::Get { routes::get } else { routes::post };
     let response = route(&request.target, handle).unwrap_or_else(Response::unavailable);
     if request.method == Method::Post {
         let command = percent_decode_str(request.target.trim_start_matches('/'));
         let command = command.decode_utf8_lossy().escape_debug().to_string();
-        let user = access::user_of(request, handle);
+        let user = access::user_name(request, handle);
         let user = user.map(|name| format!("{name} at ")).unwrap_or_default();
         let text =
             format!("{user}{} requested {command}: {}", client.ip(), response.body.trim_end());
-        handle.node().events().note(text);
+        handle.node().events().info(text);
     }
     match (response.status, request.target.as_str()) {
         (200, "/live") => {
             // After a 503, the browser reconnects with a delay.
             let overloaded = Response { status: 503, body: String::new() };
-            with_limit(page_count, PAGE_COUNT_MAX, || live::stream(stream, handle, history))
-                .unwrap_or_else(|| respond(stream, TEXT, &overloaded))
+            with_limit(page_count, STREAM_COUNT_MAX, || live::stream(stream, handle, history))
+                .unwrap_or_else(|| respond(stream, PLAIN_TEXT, &overloaded))
         }
-        (200, "/") => respond(stream, PAGE, &response),
-        _ => respond(stream, TEXT, &response),
+        (200, "/") => respond(stream, HTML, &response),
+        _ => respond(stream, PLAIN_TEXT, &response),
     }
 }
 
-const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+const PLAIN_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Content type of the status page. Its security policy allows no fetches other than the event
 /// stream.
-const PAGE: &str = "text/html; charset=utf-8\r\nContent-Security-Policy: default-src 'none'; \
+const HTML: &str = "text/html; charset=utf-8\r\nContent-Security-Policy: default-src 'none'; \
                     style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; \
                     img-src data:";
 
@@ -329,11 +331,11 @@ fn respond(stream: &mut impl Write, content_type: &str, response: &Response) -> 
         body.len()
     );
     let started_at = Instant::now();
-    for chunk_bytes in std::iter::once(head.as_bytes()).chain(body.as_bytes().chunks(CHUNK_BYTES)) {
+    for chunk in std::iter::once(head.as_bytes()).chain(body.as_bytes().chunks(CHUNK_BYTES)) {
         if started_at.elapsed() > RESPONSE_TIMEOUT {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        stream.write_all(chunk_bytes)?;
+        stream.write_all(chunk)?;
     }
     stream.flush()
 }
@@ -363,12 +365,12 @@ struct HttpRequest {
 impl HttpRequest {
     /// Returns true for a liveness or readiness probe.
     fn is_probe(&self) -> bool {
-        self.method == Method::Get && PROBES.contains(&self.target.as_str())
+        self.method == Method::Get && PROBE_PATHS.contains(&self.target.as_str())
     }
 }
 
 /// Parses the user name and password of an `Authorization` header (RFC 7617).
-fn credentials(header: &httparse::Header<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
+fn parse_credentials(header: &httparse::Header<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
     if !header.name.eq_ignore_ascii_case("authorization") {
         return None;
     }
@@ -406,7 +408,7 @@ fn read_request(stream: &mut impl Read) -> io::Result<Option<HttpRequest>> {
                     Some("POST") => Method::Post,
                     _ => return Ok(None),
                 };
-                let credentials = request.headers.iter().find_map(credentials);
+                let credentials = request.headers.iter().find_map(parse_credentials);
                 let Some(target) = request.path.map(str::to_owned) else { return Ok(None) };
                 let header = |name: &str| {
                     let mut headers = request.headers.iter();

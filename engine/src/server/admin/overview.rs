@@ -36,7 +36,7 @@ pub(crate) struct Overview {
     busy_cores: f64,
     /// `None` for a standalone node.
     #[serde(rename = "together")]
-    together: Option<ClusterTotals>,
+    cluster_totals: Option<ClusterTotals>,
     /// Recent events, newest first.
     events: Vec<Event>,
     #[serde(flatten)]
@@ -54,22 +54,22 @@ struct ClusterTotals {
     free_bytes: Option<u64>,
     /// The lowest replica count of any key, and the replication factor.
     #[serde(rename = "copies")]
-    copies: Option<(usize, usize)>,
+    replicas: Option<(usize, usize)>,
 }
 
 impl ClusterTotals {
     async fn collect(handle: &Handle, status: &Status) -> Result<Self, Error> {
-        let others = handle.node().reports().latest().into_iter().map(|(_, report)| report);
+        let peers = handle.node().reports().unexpired().into_iter().map(|(_, report)| report);
         let all: Vec<Report> =
-            others.chain([crate::peers::reports::report(handle).await?]).collect();
-        let slowest = |at: usize| all.iter().map(|it| it.times[at]).max().unwrap_or(0);
+            peers.chain([crate::peers::reports::local_report(handle).await?]).collect();
+        let slowest = |at: usize| all.iter().map(|it| it.p99_us[at]).max().unwrap_or(0);
         let quorums = handle.node().config.cluster.quorums();
-        let copies = status.leaders.as_ref().map(|leaders| leaders.copies(quorums));
+        let replicas = status.leaders.as_ref().map(|leaders| leaders.replica_counts(quorums));
         Ok(Self {
-            commands_per_second: all.iter().map(|it| it.per_second).sum(),
+            commands_per_second: all.iter().map(|it| it.ops_per_second).sum(),
             p99_us: [0, 1].map(slowest),
             free_bytes: all.iter().filter_map(|it| it.free_bytes).min(),
-            copies: copies.map(|it| (it.least, it.wanted)),
+            replicas: replicas.map(|it| (it.min, it.target)),
         })
     }
 }
@@ -82,7 +82,7 @@ impl Overview {
         let totals = Totals::collect(handle).await?;
         let memory_limit = |host: &mut ServerCore| host.state.settings.max_memory;
         let memory_limit = handle.on_core(0, memory_limit).await?;
-        let together = match handle.is_replicated() {
+        let cluster_totals = match handle.is_replicated() {
             true => Some(ClusterTotals::collect(handle, &status).await?),
             false => None,
         };
@@ -104,8 +104,8 @@ impl Overview {
             output_bytes_per_second: all.per_second.output_bytes,
             cores: totals.cores.len(),
             busy_cores: all.per_second.busy,
-            together,
-            events: node.events().latest(),
+            cluster_totals,
+            events: node.events().recent(),
             status,
         })
     }

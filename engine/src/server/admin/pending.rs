@@ -18,7 +18,7 @@ use rustix::net::RecvFlags;
 use super::{HEAD_BYTES_MAX, is_partial};
 
 /// Epoll token of the listener. Connections use their ID.
-const LISTENER: u64 = u64::MAX;
+const LISTENER_TOKEN: u64 = u64::MAX;
 
 /// Maximum number of events per `epoll_wait`.
 const EVENT_COUNT_MAX: usize = 64;
@@ -26,12 +26,12 @@ const EVENT_COUNT_MAX: usize = 64;
 pub(super) struct PendingConnection {
     pub(super) stream: TcpStream,
     pub(super) client: SocketAddr,
-    pub(super) number: u64,
+    pub(super) id: u64,
 }
 
 pub(super) struct PendingConnections {
     epoll: OwnedFd,
-    waiting: BTreeMap<u64, PendingConnection>,
+    by_id: BTreeMap<u64, PendingConnection>,
 }
 
 /// How much of a request has arrived.
@@ -56,16 +56,16 @@ pub(super) struct PollResult {
 impl PendingConnections {
     pub(super) fn new(listener: &TcpListener) -> io::Result<Self> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
-        epoll::add(&epoll, listener, EventData::new_u64(LISTENER), EventFlags::IN)?;
-        Ok(Self { epoll, waiting: BTreeMap::new() })
+        epoll::add(&epoll, listener, EventData::new_u64(LISTENER_TOKEN), EventFlags::IN)?;
+        Ok(Self { epoll, by_id: BTreeMap::new() })
     }
 
     /// Starts watching a connection. If its request has already arrived, the next [`Self::wait`]
     /// returns it.
     pub(super) fn add(&mut self, connection: PendingConnection) -> io::Result<()> {
         let flags = EventFlags::IN | EventFlags::RDHUP | EventFlags::ET;
-        epoll::add(&self.epoll, &connection.stream, EventData::new_u64(connection.number), flags)?;
-        self.waiting.insert(connection.number, connection);
+        epoll::add(&self.epoll, &connection.stream, EventData::new_u64(connection.id), flags)?;
+        self.by_id.insert(connection.id, connection);
         Ok(())
     }
 
@@ -81,18 +81,18 @@ impl PendingConnections {
         }
         let mut result = PollResult::default();
         for Event { flags, data, .. } in events {
-            let number = data.u64();
-            let Some(connection) = self.waiting.get(&number) else { continue };
-            let end = EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR;
+            let id = data.u64();
+            let Some(connection) = self.by_id.get(&id) else { continue };
+            let hangup = EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR;
             let destination = match request_state(&connection.stream) {
                 RequestState::Complete => &mut result.ready,
-                RequestState::Partial if !flags.intersects(end) => continue,
+                RequestState::Partial if !flags.intersects(hangup) => continue,
                 RequestState::Partial | RequestState::Closed => &mut result.closed,
             };
             // The accept thread holds a duplicate of the socket, so closing this descriptor would
             // not deregister it.
             epoll::delete(&self.epoll, &connection.stream)?;
-            destination.extend(self.waiting.remove(&number));
+            destination.extend(self.by_id.remove(&id));
         }
         Ok(result)
     }
@@ -121,34 +121,34 @@ mod tests {
     fn connection_is_ready_when_request_is_complete() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
-        let mut ends: Vec<TcpStream> = Vec::new();
+        let mut clients: Vec<TcpStream> = Vec::new();
         let mut pending = PendingConnections::new(&listener).unwrap();
-        for number in 0..5 {
-            ends.push(TcpStream::connect(address).unwrap());
+        for id in 0..5 {
+            clients.push(TcpStream::connect(address).unwrap());
             let (stream, client) = listener.accept().unwrap();
-            pending.add(PendingConnection { stream, client, number }).unwrap();
+            pending.add(PendingConnection { stream, client, id }).unwrap();
         }
         let request = b"GET /healthz HTTP/1.1\r\n\r\n";
         // Idle, partial request, complete request, invalid request, and closed.
-        for (end, bytes) in
-            ends.iter_mut().zip([&b""[..], &request[..9], request, b"\x00\x01", b""])
+        for (client, bytes) in
+            clients.iter_mut().zip([&b""[..], &request[..9], request, b"\x00\x01", b""])
         {
-            end.write_all(bytes).unwrap();
+            client.write_all(bytes).unwrap();
         }
-        ends.truncate(4);
+        clients.truncate(4);
         let (mut ready, mut closed) = (Vec::new(), Vec::new());
         let mut poll_until = |count: usize| {
             while ready.len() + closed.len() < count {
                 let result = pending.wait(None).unwrap();
-                ready.extend(result.ready.iter().map(|it| it.number));
-                closed.extend(result.closed.iter().map(|it| it.number));
+                ready.extend(result.ready.iter().map(|it| it.id));
+                closed.extend(result.closed.iter().map(|it| it.id));
             }
             ready.sort_unstable();
             (ready.clone(), closed.clone())
         };
         assert_eq!(poll_until(3), (vec![2, 3], vec![4]));
-        ends[1].write_all(&request[9..]).unwrap();
+        clients[1].write_all(&request[9..]).unwrap();
         assert_eq!(poll_until(4), (vec![1, 2, 3], vec![4]));
-        assert_eq!(pending.waiting.len(), 1);
+        assert_eq!(pending.by_id.len(), 1);
     }
 }

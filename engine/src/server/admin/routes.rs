@@ -89,7 +89,7 @@ pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
         ("/recover", _) => AdminRequest::AcceptLoss,
         ("/remove", Some(member)) => AdminRequest::Remove { member, is_forced, accepts_loss },
         ("/revoke", Some(member)) => AdminRequest::Revoke { member, accepts_loss },
-        ("/cancel", Some(member)) => AdminRequest::Stay { member },
+        ("/cancel", Some(member)) => AdminRequest::CancelLeave { member },
         ("/remove" | "/revoke" | "/cancel", None) => {
             return Ok(Response::line(400, "missing parameter member=NAME"));
         }
@@ -98,7 +98,7 @@ pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
             let Some((count, write_min)) = number("count").zip(number("min_copies")) else {
                 return Ok(Response::line(400, "expected count=N and optionally min_copies=M"));
             };
-            AdminRequest::Replicas(count, write_min)
+            AdminRequest::SetReplicas(count, write_min)
         }
         _ => {
             let text = "not found; available operations: /drain, /leave, /remove, /revoke, \
@@ -106,7 +106,7 @@ pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
             return Ok(Response::line(404, text));
         }
     };
-    block_on(changes::order(handle, request)).map(Response::from_outcome)
+    block_on(changes::execute(handle, request)).map(Response::from_outcome)
 }
 
 fn snapshot(handle: &Handle, name: Option<String>) -> Response {

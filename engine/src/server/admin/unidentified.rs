@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use rustix::net::RecvFlags;
 
-use super::PROBES;
-use crate::runtime::sockets::pre_auth::{Origin, Rules, UnidentifiedPeers};
+use super::PROBE_PATHS;
+use crate::runtime::sockets::pre_auth::{Origin, PreAuth, PreAuthLimits};
 
-const RULES: Rules = Rules {
+const LIMITS: PreAuthLimits = PreAuthLimits {
     count_max: 256,
     count_per_address: 256,
     first_bytes_timeout: Duration::from_millis(500),
@@ -24,18 +24,18 @@ const RULES: Rules = Rules {
 
 /// The unauthenticated connections of the admin port. Their threads block on their sockets, so a
 /// connection is evicted by shutting its socket down.
-pub(super) struct UnidentifiedClients {
-    waiting: Mutex<Waiting>,
-    has_changed: Condvar,
+pub(super) struct PreAuthClients {
+    state: Mutex<State>,
+    on_eviction: Condvar,
 }
 
-struct Waiting {
-    unauthenticated: UnidentifiedPeers<u64, Instant>,
+struct State {
+    unauthenticated: PreAuth<u64, Instant>,
     sockets: BTreeMap<u64, TcpStream>,
     /// Connections whose probe was passed to a thread. Once the thread has read the probe, peeking
     /// at the socket no longer finds it.
     probes: BTreeSet<u64>,
-    next: u64,
+    next_id: u64,
 }
 
 /// Returns true if a complete probe request has arrived, without consuming it. Always false with
@@ -45,104 +45,108 @@ fn has_probe(stream: &TcpStream) -> bool {
     let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
     let Ok((len, _)) = rustix::net::recv(stream, &mut head[..], flags) else { return false };
     let is_prefix = |probe: &&str| head.starts_with(format!("GET {probe} ").as_bytes());
-    PROBES.iter().any(is_prefix) && head[..len].ends_with(b"\r\n\r\n")
+    PROBE_PATHS.iter().any(is_prefix) && head[..len].ends_with(b"\r\n\r\n")
 }
 
-impl Waiting {
+impl State {
     /// Moves connections whose probe has arrived in the meantime to the reserved slots. Returns the
     /// connections that must be closed.
-    fn spare_probes(&mut self, now: Instant, unauthenticated: Vec<u64>) -> Vec<u64> {
+    fn readmit_probes(&mut self, now: Instant, candidates: Vec<u64>) -> Vec<u64> {
         let mut evicted = Vec::new();
-        for number in unauthenticated {
-            if self.probes.contains(&number) || self.sockets.get(&number).is_some_and(has_probe) {
+        for id in candidates {
+            if self.probes.contains(&id) || self.sockets.get(&id).is_some_and(has_probe) {
                 let origin = Origin { address: None, is_known: true };
-                evicted.extend(self.unauthenticated.admit(now, number, origin));
+                evicted.extend(self.unauthenticated.admit(now, id, origin));
             } else {
-                evicted.push(number);
+                evicted.push(id);
             }
         }
         evicted
     }
 }
 
-impl UnidentifiedClients {
+impl PreAuthClients {
     pub(super) fn new() -> Self {
-        let unauthenticated = UnidentifiedPeers::new(RULES);
-        let waiting =
-            Waiting { unauthenticated, sockets: BTreeMap::new(), probes: BTreeSet::new(), next: 0 };
-        Self { waiting: Mutex::new(waiting), has_changed: Condvar::new() }
+        let unauthenticated = PreAuth::new(LIMITS);
+        let state = State {
+            unauthenticated,
+            sockets: BTreeMap::new(),
+            probes: BTreeSet::new(),
+            next_id: 0,
+        };
+        Self { state: Mutex::new(state), on_eviction: Condvar::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Admits a connection and returns its ID, or `None` if the socket cannot be duplicated.
     pub(super) fn admit(&self, stream: &TcpStream, client: SocketAddr) -> Option<u64> {
         let socket = stream.try_clone().ok()?;
-        let mut waiting = self.lock();
-        let number = waiting.next;
-        waiting.next += 1;
+        let mut state = self.lock();
+        let id = state.next_id;
+        state.next_id += 1;
         let now = Instant::now();
         let origin = Origin { address: Some(client.ip()), is_known: has_probe(stream) };
-        let evicted = waiting.unauthenticated.admit(now, number, origin);
-        waiting.sockets.insert(number, socket);
-        let evicted = waiting.spare_probes(now, evicted);
-        self.evict(&mut waiting, now, evicted);
-        Some(number)
+        let evicted = state.unauthenticated.admit(now, id, origin);
+        state.sockets.insert(id, socket);
+        let evicted = state.readmit_probes(now, evicted);
+        self.evict(&mut state, now, evicted);
+        Some(id)
     }
 
     /// Records that a complete request has arrived, before a thread reads it. On a busy machine
     /// that thread may be slow to start.
-    pub(super) fn on_request(&self, number: u64) {
-        let mut waiting = self.lock();
-        waiting.unauthenticated.on_heard(number);
-        if waiting.sockets.get(&number).is_some_and(has_probe) {
-            waiting.probes.insert(number);
+    pub(super) fn on_request(&self, id: u64) {
+        let mut state = self.lock();
+        state.unauthenticated.on_data(id);
+        if state.sockets.get(&id).is_some_and(has_probe) {
+            state.probes.insert(id);
         }
     }
 
     /// Closes the connections whose deadline has passed. Returns the time until the next deadline.
     pub(super) fn expire(&self) -> Option<Duration> {
-        let mut waiting = self.lock();
+        let mut state = self.lock();
         let now = Instant::now();
-        let expired = waiting.unauthenticated.expire(now);
+        let expired = state.unauthenticated.expire(now);
         // On a busy machine a probe may reach its deadline while waiting for its thread.
-        let expired = waiting.spare_probes(now, expired);
-        self.evict(&mut waiting, now, expired);
-        waiting.unauthenticated.due_at().map(|at| at.saturating_duration_since(now))
+        let expired = state.readmit_probes(now, expired);
+        self.evict(&mut state, now, expired);
+        state.unauthenticated.poll_timeout().map(|at| at.saturating_duration_since(now))
     }
 
     /// Shuts down the sockets of evicted connections and wakes their delayed threads.
-    fn evict(&self, waiting: &mut Waiting, now: Instant, evicted: Vec<u64>) {
-        for number in &evicted {
-            if let Some(socket) = waiting.sockets.remove(number) {
+    fn evict(&self, state: &mut State, now: Instant, evicted: Vec<u64>) {
+        for id in &evicted {
+            if let Some(socket) = state.sockets.remove(id) {
                 // This fails if the client has already disconnected.
                 let _ = socket.shutdown(Shutdown::Both);
             }
         }
         if !evicted.is_empty() {
-            self.has_changed.notify_all();
+            self.on_eviction.notify_all();
         }
-        if let Some(count) = waiting.unauthenticated.report(now) {
+        if let Some(count) = state.unauthenticated.poll_report(now) {
             tracing::warn!(count, "admin port: closed connections that sent no request");
         }
     }
 
     /// Stops tracking a connection that is being served or has closed. Returns false if it had
     /// already been evicted.
-    pub(super) fn release(&self, number: u64) -> bool {
-        let mut waiting = self.lock();
-        waiting.sockets.remove(&number);
-        waiting.probes.remove(&number);
-        waiting.unauthenticated.remove(number)
+    pub(super) fn release(&self, id: u64) -> bool {
+        let mut state = self.lock();
+        state.sockets.remove(&id);
+        state.probes.remove(&id);
+        state.unauthenticated.remove(id)
     }
 
     /// Waits for `delay`, or until the connection is evicted.
-    pub(super) fn delay(&self, number: u64, delay: Duration) {
-        let is_tracked = |waiting: &mut Waiting| waiting.sockets.contains_key(&number);
+    pub(super) fn delay(&self, id: u64, delay: Duration) {
+        let is_tracked = |state: &mut State| state.sockets.contains_key(&id);
         // The outcome of the wait does not matter.
-        drop(self.has_changed.wait_timeout_while(self.lock(), delay, is_tracked));
+        drop(self.on_eviction.wait_timeout_while(self.lock(), delay, is_tracked));
     }
 }
 
@@ -158,20 +162,20 @@ mod tests {
     #[test]
     fn probe_keeps_its_slot_after_being_read() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        for (target, stays) in [("/healthz", true), ("/metrics", false)] {
-            let clients = UnidentifiedClients::new();
-            let mut end = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        for (target, is_retained) in [("/healthz", true), ("/metrics", false)] {
+            let clients = PreAuthClients::new();
+            let mut peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let (mut stream, client) = listener.accept().unwrap();
-            let number = clients.admit(&stream, client).unwrap();
+            let id = clients.admit(&stream, client).unwrap();
             let mut request = format!("GET {target} HTTP/1.1\r\n\r\n").into_bytes();
-            end.write_all(&request).unwrap();
+            peer.write_all(&request).unwrap();
             stream.peek(&mut [0]).unwrap();
-            clients.on_request(number);
+            clients.on_request(id);
             stream.read_exact(&mut request).unwrap();
-            for _ in 0..RULES.count_max {
-                clients.admit(&end, client).unwrap();
+            for _ in 0..LIMITS.count_max {
+                clients.admit(&peer, client).unwrap();
             }
-            assert_eq!(clients.release(number), stays, "{target}");
+            assert_eq!(clients.release(id), is_retained, "{target}");
         }
     }
 }

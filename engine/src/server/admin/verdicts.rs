@@ -4,46 +4,47 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::api::health::{Health, HealthVerdict};
-use crate::peers::events::Events;
+use crate::peers::events::EventLog;
 
 /// The most recently logged state.
-pub(super) struct Verdicts {
+pub(super) struct HealthLog {
     verdict: HealthVerdict,
     /// The kinds of reasons logged since the verdict was last `ok`.
-    kinds: BTreeSet<String>,
-    since: Instant,
+    logged_kinds: BTreeSet<String>,
+    unhealthy_since: Instant,
 }
 
-impl Verdicts {
+impl HealthLog {
     pub(super) fn new(now: Instant) -> Self {
-        Self { verdict: HealthVerdict::Ok, kinds: BTreeSet::new(), since: now }
+        Self { verdict: HealthVerdict::Ok, logged_kinds: BTreeSet::new(), unhealthy_since: now }
     }
 
-    pub(super) fn observe(&mut self, events: &Events, now: Instant, health: &Health) {
+    pub(super) fn observe(&mut self, events: &EventLog, now: Instant, health: &Health) {
         let verdict = health.verdict();
         let previous = std::mem::replace(&mut self.verdict, verdict);
         if verdict == HealthVerdict::Ok {
             if previous != HealthVerdict::Ok {
-                let elapsed =
-                    Duration::from_secs(now.saturating_duration_since(self.since).as_secs());
-                events.note(format!("OK again after {}", humantime::format_duration(elapsed)));
+                let elapsed = Duration::from_secs(
+                    now.saturating_duration_since(self.unhealthy_since).as_secs(),
+                );
+                events.info(format!("OK again after {}", humantime::format_duration(elapsed)));
             }
-            self.kinds.clear();
+            self.logged_kinds.clear();
             return;
         }
         if previous == HealthVerdict::Ok {
-            self.since = now;
+            self.unhealthy_since = now;
         }
-        let count = self.kinds.len();
-        self.kinds.extend(health.reasons().iter().map(|reason| kind_of(reason)));
-        if verdict != previous || self.kinds.len() > count {
+        let count = self.logged_kinds.len();
+        self.logged_kinds.extend(health.reasons().iter().map(|reason| reason_kind(reason)));
+        if verdict != previous || self.logged_kinds.len() > count {
             events.warn(health.to_string());
         }
     }
 }
 
 /// Strips the numbers and the duration from a reason, because they change constantly.
-fn kind_of(reason: &str) -> String {
+fn reason_kind(reason: &str) -> String {
     let (reason, _) = reason.split_once(" for ").unwrap_or((reason, ""));
     reason.chars().filter(|it| !it.is_ascii_digit()).collect()
 }
@@ -54,23 +55,23 @@ mod tests {
 
     #[test]
     fn verdicts_and_reasons_are_logged_once() {
-        let (events, start) = (Events::default(), Instant::now());
-        let mut verdicts = Verdicts::new(start);
+        let (events, start) = (EventLog::default(), Instant::now());
+        let mut log = HealthLog::new(start);
         let down = |reasons: &[&str]| Health {
             unready: reasons.iter().map(|it| (*it).to_owned()).collect(),
             ..Health::default()
         };
         let seconds = |count| start + Duration::from_secs(count);
-        verdicts.observe(&events, start, &Health::default());
-        verdicts.observe(&events, seconds(2), &down(&["too few replicas of 9 slots"]));
-        verdicts.observe(&events, seconds(4), &down(&["too few replicas of 8 slots"]));
+        log.observe(&events, start, &Health::default());
+        log.observe(&events, seconds(2), &down(&["too few replicas of 9 slots"]));
+        log.observe(&events, seconds(4), &down(&["too few replicas of 8 slots"]));
         let both = down(&["too few replicas of 7 slots", "c dead for 1s"]);
-        verdicts.observe(&events, seconds(6), &both);
+        log.observe(&events, seconds(6), &both);
         let later = down(&["too few replicas of 7 slots", "c dead for 1m 2s"]);
-        verdicts.observe(&events, seconds(8), &later);
-        verdicts.observe(&events, seconds(9), &Health::default());
-        verdicts.observe(&events, seconds(11), &Health::default());
-        let logged = events.latest();
+        log.observe(&events, seconds(8), &later);
+        log.observe(&events, seconds(9), &Health::default());
+        log.observe(&events, seconds(11), &Health::default());
+        let logged = events.recent();
         let logged: Vec<&str> = logged.iter().rev().map(|event| event.text()).collect();
         let expected = [
             "DOWN: too few replicas of 9 slots",

@@ -1,11 +1,11 @@
 //! `ACL`: management of the node's users.
 
-use gridkv_core::acl::DEFAULT;
+use gridkv_core::acl::DEFAULT_USER;
 use gridkv_core::acl::denied::Reason;
-use gridkv_core::acl::rules::{self, Selector, names_of};
+use gridkv_core::acl::rules::{self, Selector, matching_commands};
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::table::{all, command_of};
-use gridkv_core::commands::{Flag, integer, is_word, text};
+use gridkv_core::commands::table::{all, resolve};
+use gridkv_core::commands::{Flag, integer, is_keyword, text};
 use gridkv_core::resp::Reply;
 
 use super::reply::ReplyExt as _;
@@ -18,7 +18,7 @@ fn reply_outcome(call: &mut SessionCall<'_, '_>, outcome: Result<(), String>) ->
 
 /// Converts arguments to text, rejecting invalid UTF-8. Lossy conversion would change the meaning
 /// of names and rules.
-fn exact_texts<'w>(args: &[&'w [u8]]) -> Result<Vec<&'w str>> {
+fn parse_utf8<'w>(args: &[&'w [u8]]) -> Result<Vec<&'w str>> {
     let exact = |arg: &&'w [u8]| std::str::from_utf8(arg).ok();
     let texts = args.iter().map(exact).collect::<Option<_>>();
     texts.ok_or_else(|| Failure::text("ERR Names, passwords and rules of users must be UTF-8"))
@@ -26,7 +26,7 @@ fn exact_texts<'w>(args: &[&'w [u8]]) -> Result<Vec<&'w str>> {
 
 /// `ACL SETUSER name [rule ...]`
 pub(super) fn set_user(call: &mut SessionCall<'_, '_>) -> Result {
-    let args = exact_texts(&call.arguments[2..])?;
+    let args = parse_utf8(&call.arguments[2..])?;
     let outcome = call.state.shared.users.set(args[0], &args[1..]);
     reply_outcome(call, outcome)
 }
@@ -34,7 +34,7 @@ pub(super) fn set_user(call: &mut SessionCall<'_, '_>) -> Result {
 /// `ACL DELUSER name [name ...]`. Also disconnects the users' clients.
 pub(super) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
     let names: Vec<String> = call.arguments[2..].iter().map(|arg| text(arg)).collect();
-    if names.iter().any(|name| name == DEFAULT) {
+    if names.iter().any(|name| name == DEFAULT_USER) {
         return Err(Failure::text("ERR The 'default' user cannot be removed"));
     }
     let count = names.iter().filter(|name| call.state.shared.users.remove(name)).count();
@@ -48,8 +48,8 @@ pub(super) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
         call.reply.null();
         return Ok(());
     };
-    let mut flags = vec![if user.is_on { "on" } else { "off" }];
-    flags.extend(user.needs_no_password.then_some("nopass"));
+    let mut flags = vec![if user.is_enabled { "on" } else { "off" }];
+    flags.extend(user.is_nopass.then_some("nopass"));
     let reply = &mut call.reply;
     reply.map(6);
     reply.bulk(b"flags");
@@ -83,7 +83,7 @@ pub(super) fn list(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL USERS`
-pub(super) fn names(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn user_names(call: &mut SessionCall<'_, '_>) -> Result {
     let all = call.state.shared.users.all();
     call.reply.array(all.len());
     all.iter().for_each(|user| call.reply.bulk(user.name.as_bytes()));
@@ -106,7 +106,7 @@ pub(super) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
         }
         [category] => {
             let category = text(category).to_ascii_lowercase();
-            let matching = names_of(&format!("@{category}"));
+            let matching = matching_commands(&format!("@{category}"));
             if matching.is_empty() {
                 return Err(Failure::text(format!("ERR Unknown category '{category}'")));
             }
@@ -125,11 +125,11 @@ pub(super) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
         return Err(Failure::text(format!("ERR User '{name}' not found")));
     };
     let args = &call.arguments[3..];
-    let command = command_of(args[0], || args.get(1).copied());
+    let command = resolve(args[0], || args.get(1).copied());
     let Some(command) = command.filter(|command| !command.has(Flag::Internal)) else {
         return Err(Failure::text(format!("ERR Command '{}' not found", text(args[0]))));
     };
-    if !command.takes(args.len()) {
+    if !command.accepts_arity(args.len()) {
         return Err(Failure::Arity(command.name.to_owned()));
     }
     match user.check(command, args) {
@@ -139,7 +139,7 @@ pub(super) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
             let text = format!("User {name} has no permissions to access the '{object}' {kind}");
             call.reply.bulk(text.as_bytes());
         }
-        Err(denied) => call.reply.bulk(denied.sentence(&user).as_bytes()),
+        Err(denied) => call.reply.bulk(denied.message(&user).as_bytes()),
     }
     Ok(())
 }
@@ -163,40 +163,40 @@ pub(super) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ACL LOG [count | RESET]`
 pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
-    let refusals = &call.state.shared.users.refusals;
+    let entries = &call.state.shared.users.acl_log;
     let count = match call.arguments.get(2) {
-        Some(arg) if is_word(arg, "RESET") => {
-            refusals.clear();
+        Some(arg) if is_keyword(arg, "RESET") => {
+            entries.clear();
             call.reply.ok();
             return Ok(());
         }
         Some(arg) => usize::try_from(integer(arg)?).unwrap_or(0),
         None => 10,
     };
-    let refusals = refusals.latest(count);
+    let entries = entries.recent(count);
     let now = crate::runtime::clock::wall_time().as_millis();
-    call.reply.array(refusals.len());
-    for refusal in &refusals {
-        let age_seconds = now.saturating_sub(refusal.last_millis) / 1_000;
+    call.reply.array(entries.len());
+    for entry in &entries {
+        let age_seconds = now.saturating_sub(entry.updated_at_ms) / 1_000;
         let reply = &mut call.reply;
         reply.map(10);
-        reply.number_entry("count", refusal.count);
-        reply.bulk_entry("reason", refusal.denied.reason.name());
-        reply.bulk_entry("context", refusal.context);
-        reply.bulk_entry("object", &refusal.denied.object);
-        reply.bulk_entry("username", &refusal.user);
+        reply.number_entry("count", entry.count);
+        reply.bulk_entry("reason", entry.denied.reason.name());
+        reply.bulk_entry("context", entry.context);
+        reply.bulk_entry("object", &entry.denied.object);
+        reply.bulk_entry("username", &entry.user);
         reply.bulk_entry("age-seconds", &age_seconds.to_string());
-        reply.bulk_entry("client-info", &refusal.client);
-        reply.number_entry("entry-id", refusal.id);
-        reply.number_entry("timestamp-created", refusal.at_millis);
-        reply.number_entry("timestamp-last-updated", refusal.last_millis);
+        reply.bulk_entry("client-info", &entry.client);
+        reply.number_entry("entry-id", entry.id);
+        reply.number_entry("timestamp-created", entry.created_at_ms);
+        reply.number_entry("timestamp-last-updated", entry.updated_at_ms);
     }
     Ok(())
 }
 
 /// `ACL LOAD`
 pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
-    let outcome = call.state.shared.users.load();
+    let outcome = call.state.shared.users.reload();
     reply_outcome(call, outcome)
 }
 

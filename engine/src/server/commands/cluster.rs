@@ -11,7 +11,7 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{integer, is_word};
+use gridkv_core::commands::{integer, is_keyword};
 use gridkv_core::error::Error;
 use gridkv_core::resp::Reply;
 use gridkv_core::shards::Shards;
@@ -21,7 +21,7 @@ use super::scope::Scope;
 use super::{Result, SessionCall, TaskCall, parse_level};
 use crate::api::handle::Handle;
 use crate::api::health::HealthVerdict;
-use crate::peers::redis_view::{Node, RedisClusterView};
+use crate::peers::redis_view::{RedisClusterView, RedisNode};
 use crate::peers::status::Status;
 
 /// Number of index positions examined per step when scanning a slot, which covers 100 to 200 keys.
@@ -32,17 +32,17 @@ const STEP_POSITIONS: usize = 256;
 const KEY_OVERHEAD_BYTES: usize = 16;
 
 /// Size in bytes of the reply buffers, so that no single step copies or frees all keys.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// Returns the cluster status and the view for the client. Fails on a standalone node.
-async fn redis_view(call: &TaskCall) -> Result<(Status, RedisClusterView)> {
+async fn load_view(call: &TaskCall) -> Result<(Status, RedisClusterView)> {
     check_enabled(&call.handle)?;
     let status = Status::collect(&call.handle).await?;
     let announced = call.handle.node().config.announce.clone();
     let local_endpoint = announced.or_else(|| call.client.local_address.map(Endpoint::from));
-    let redis_view =
+    let view =
         RedisClusterView::new(&status, local_endpoint, call.handle.node().config.cluster.quorums());
-    Ok((status, redis_view))
+    Ok((status, view))
 }
 
 fn check_enabled(handle: &Handle) -> Result {
@@ -54,8 +54,8 @@ fn check_enabled(handle: &Handle) -> Result {
 
 /// `CLUSTER INFO`
 pub(crate) async fn info(call: TaskCall) -> Result {
-    let (status, redis_view) = redis_view(&call).await?;
-    let counts = redis_view.counts;
+    let (status, view) = load_view(&call).await?;
+    let counts = view.counts;
     let health = call.handle.health().await?;
     let state = if health.verdict() == HealthVerdict::Down { "fail" } else { "ok" };
     let lines = [
@@ -65,12 +65,12 @@ pub(crate) async fn info(call: TaskCall) -> Result {
         format!("cluster_slots_ok:{}", counts.ok),
         format!("cluster_slots_pfail:{}", counts.suspected),
         format!("cluster_slots_fail:{}", counts.failed),
-        format!("cluster_known_nodes:{}", redis_view.nodes.len()),
-        format!("cluster_size:{}", redis_view.masters().len()),
+        format!("cluster_known_nodes:{}", view.nodes.len()),
+        format!("cluster_size:{}", view.masters().len()),
         format!("cluster_current_epoch:{}", status.epoch),
         format!("cluster_my_epoch:{}", status.epoch),
         format!("gridkv_replicas:{}", status.replicas),
-        format!("gridkv_standing:{}", status.standing),
+        format!("gridkv_standing:{}", status.state),
         format!("gridkv_health:{health}"),
     ];
     call.reply(|reply| reply.bulk((lines.join("\r\n") + "\r\n").as_bytes()));
@@ -79,33 +79,33 @@ pub(crate) async fn info(call: TaskCall) -> Result {
 
 /// `CLUSTER MYID`
 pub(crate) async fn my_id(call: TaskCall) -> Result {
-    let (_, redis_view) = redis_view(&call).await?;
-    let own = redis_view.nodes.iter().find(|node| node.is_self);
-    call.reply(|reply| reply.bulk(own.map_or("", |node| node.id.as_str()).as_bytes()));
+    let (_, view) = load_view(&call).await?;
+    let local = view.nodes.iter().find(|node| node.is_self);
+    call.reply(|reply| reply.bulk(local.map_or("", |node| node.id.as_str()).as_bytes()));
     Ok(())
 }
 
 /// `CLUSTER NODES`: lists each member with the slots that it leads.
 pub(crate) async fn nodes(call: TaskCall) -> Result {
-    let (status, redis_view) = redis_view(&call).await?;
-    let masters = redis_view.masters();
+    let (status, view) = load_view(&call).await?;
+    let masters = view.masters();
     let mut lines = String::new();
-    for (index, node) in redis_view.nodes.iter().enumerate() {
+    for (index, node) in view.nodes.iter().enumerate() {
         let Endpoint { host, port } = &node.endpoint;
-        let bus = node.address.port();
+        let bus_port = node.address.port();
         let name =
             if node.endpoint.address().is_none() { format!(",{host}") } else { String::new() };
-        let own = if node.is_self { "myself,master" } else { "master" };
-        let flags = match (node.state, node.is_heard) {
-            ("alive", true) => own.to_owned(),
-            ("alive" | "suspect", _) => format!("{own},fail?"),
-            _ => format!("{own},fail"),
+        let role = if node.is_self { "myself,master" } else { "master" };
+        let flags = match (node.state, node.is_reachable) {
+            ("alive", true) => role.to_owned(),
+            ("alive" | "suspect", _) => format!("{role},fail?"),
+            _ => format!("{role},fail"),
         };
-        let link = if node.is_heard { "connected" } else { "disconnected" };
+        let link = if node.is_reachable { "connected" } else { "disconnected" };
         let ranges: String = masters.get(&index).into_iter().flatten().map(range_text).collect();
         let (id, epoch) = (&node.id, status.epoch);
         lines.push_str(&format!(
-            "{id} {host}:{port}@{bus}{name} {flags} - 0 0 {epoch} {link}{ranges}\n"
+            "{id} {host}:{port}@{bus_port}{name} {flags} - 0 0 {epoch} {link}{ranges}\n"
         ));
     }
     call.reply(|reply| reply.bulk(lines.as_bytes()));
@@ -118,9 +118,9 @@ fn range_text((first, last): &(u16, u16)) -> String {
 
 /// `CLUSTER SHARDS`: one shard per master, with the nodes that replicate all of its slots.
 pub(crate) async fn shards(call: TaskCall) -> Result {
-    let (status, redis_view) = redis_view(&call).await?;
+    let (status, view) = load_view(&call).await?;
     call.client.scope.mark_cluster_aware(status.leaders);
-    let masters = redis_view.masters();
+    let masters = view.masters();
     call.reply(|reply| {
         reply.array(masters.len());
         for (master, ranges) in &masters {
@@ -131,48 +131,48 @@ pub(crate) async fn shards(call: TaskCall) -> Result {
                 reply.integer(i64::from(*first));
                 reply.integer(i64::from(*last));
             }
-            let replicas = redis_view.replicas_of(*master);
+            let replicas = view.replicas_of(*master);
             reply.bulk(b"nodes");
             reply.array(1 + replicas.len());
-            write_node(reply, &redis_view.nodes[*master], "master");
+            write_node(reply, &view.nodes[*master], "master");
             for replica in replicas {
-                write_node(reply, &redis_view.nodes[replica], "replica");
+                write_node(reply, &view.nodes[replica], "replica");
             }
         }
     });
     Ok(())
 }
 
-fn write_node(reply: &mut Reply<'_>, node: &Node, role: &str) {
+fn write_node(reply: &mut Reply<'_>, node: &RedisNode, role: &str) {
     let host = &node.endpoint.host;
-    let is_name = node.endpoint.address().is_none();
-    let ip = if is_name { node.address.ip().to_string() } else { host.clone() };
-    reply.map(if is_name { 8 } else { 7 });
+    let has_hostname = node.endpoint.address().is_none();
+    let ip = if has_hostname { node.address.ip().to_string() } else { host.clone() };
+    reply.map(if has_hostname { 8 } else { 7 });
     reply.bulk_entry("id", &node.id);
     reply.bulk_entry("ip", &ip);
     reply.bulk_entry("endpoint", host);
-    if is_name {
+    if has_hostname {
         reply.bulk_entry("hostname", host);
     }
     reply.number_entry("port", node.endpoint.port);
     reply.bulk_entry("role", role);
     reply.number_entry("replication-offset", 0);
-    reply.bulk_entry("health", if node.is_heard { "online" } else { "fail" });
+    reply.bulk_entry("health", if node.is_reachable { "online" } else { "fail" });
 }
 
 /// `CLUSTER SLOTS`: each slot range with its master, followed by its reachable replicas.
 pub(crate) async fn slots(call: TaskCall) -> Result {
-    let (status, redis_view) = redis_view(&call).await?;
+    let (status, view) = load_view(&call).await?;
     call.client.scope.mark_cluster_aware(status.leaders);
-    let runs = redis_view.shown_runs();
+    let ranges = view.advertised_ranges();
     call.reply(|reply| {
-        reply.array(runs.len());
-        for run in &runs {
-            reply.array(3 + run.replicas.len());
-            reply.integer(i64::from(run.first));
-            reply.integer(i64::from(run.last));
-            for index in std::iter::once(&run.master).chain(&run.replicas) {
-                let node = &redis_view.nodes[*index];
+        reply.array(ranges.len());
+        for range in &ranges {
+            reply.array(3 + range.replicas.len());
+            reply.integer(i64::from(range.first));
+            reply.integer(i64::from(range.last));
+            for index in std::iter::once(&range.master).chain(&range.replicas) {
+                let node = &view.nodes[*index];
                 reply.array(3);
                 reply.bulk(node.endpoint.host.as_bytes());
                 reply.integer(i64::from(node.endpoint.port));
@@ -185,7 +185,7 @@ pub(crate) async fn slots(call: TaskCall) -> Result {
 
 /// `READONLY`, `READWRITE` and `ASKING`. Cluster-aware clients send them, but they do not affect
 /// routing because any node serves any key.
-pub(crate) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn mark_cluster_aware(call: &mut SessionCall<'_, '_>) -> Result {
     check_enabled(&Handle::for_command(&call.state.node))?;
     call.client.scope.mark_cluster_aware(None);
     call.reply.ok();
@@ -194,18 +194,18 @@ pub(crate) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `CLUSTER KEYSLOT key`
 pub(crate) fn key_slot(call: &mut SessionCall<'_, '_>) -> Result {
-    call.reply.integer(i64::from(Slot::of(call.arguments[2]).number()));
+    call.reply.integer(i64::from(Slot::for_key(call.arguments[2]).number()));
     Ok(())
 }
 
 /// `CLUSTER COUNTKEYSINSLOT slot`
 pub(crate) async fn count_keys_in_slot(call: TaskCall) -> Result {
-    let slot = slot_of_number(integer(&call.arguments[2])?);
+    let slot = to_slot(integer(&call.arguments[2])?);
     let slot = slot.ok_or_else(|| Failure::text("ERR Invalid slot"))?;
     let (mut next, mut count) = (Some(slot.first()), 0_usize);
     while let Some(from) = next {
         let visited;
-        (visited, next) = step(&call.handle, from, |_| ()).await?;
+        (visited, next) = scan_step(&call.handle, from, |_| ()).await?;
         count += visited.len();
     }
     call.reply(|reply| reply.number(count));
@@ -214,44 +214,44 @@ pub(crate) async fn count_keys_in_slot(call: TaskCall) -> Result {
 
 /// `CLUSTER GETKEYSINSLOT slot count`
 pub(crate) async fn keys_in_slot(call: TaskCall) -> Result {
-    let slot = slot_of_number(integer(&call.arguments[2])?);
+    let slot = to_slot(integer(&call.arguments[2])?);
     let count_max = usize::try_from(integer(&call.arguments[3])?).ok();
     let valid = slot.zip(count_max);
     let (slot, count_max) =
         valid.ok_or_else(|| Failure::text("ERR Invalid slot or number of keys"))?;
     let limit = call.handle.node().config.output_limit;
     let (mut next, mut count, mut bytes) = (Some(slot.first()), 0, 0);
-    let (mut pieces, mut piece) = (vec![Vec::new()], Vec::new());
+    let (mut chunks, mut chunk) = (vec![Vec::new()], Vec::new());
     while let Some(from) = next.filter(|_| count < count_max) {
-        let mut keys_found;
-        (keys_found, next) = step(&call.handle, from, <[u8]>::to_vec).await?;
-        keys_found.truncate(count_max - count);
-        bytes += keys_found.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
+        let mut keys;
+        (keys, next) = scan_step(&call.handle, from, <[u8]>::to_vec).await?;
+        keys.truncate(count_max - count);
+        bytes += keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
         if bytes > limit {
             let message = "ERR the reply would exceed output_limit; request fewer keys";
             return Err(Failure::text(message));
         }
-        count += keys_found.len();
-        let mut reply = Reply::new(&mut piece, call.protocol);
-        keys_found.iter().for_each(|key| reply.bulk(key));
-        if piece.len() >= PIECE_BYTES {
-            pieces.push(std::mem::take(&mut piece));
+        count += keys.len();
+        let mut reply = Reply::new(&mut chunk, call.protocol);
+        keys.iter().for_each(|key| reply.bulk(key));
+        if chunk.len() >= CHUNK_BYTES {
+            chunks.push(std::mem::take(&mut chunk));
         }
     }
     // The key count comes first in the reply but is known only now.
-    Reply::new(&mut pieces[0], call.protocol).array(count);
-    call.pieces.replace(pieces);
-    call.out.replace(piece);
+    Reply::new(&mut chunks[0], call.protocol).array(count);
+    call.chunks.replace(chunks);
+    call.out.replace(chunk);
     Ok(())
 }
 
-fn slot_of_number(number: i64) -> Option<Slot> {
+fn to_slot(number: i64) -> Option<Slot> {
     u16::try_from(number).ok().and_then(Slot::new)
 }
 
 /// Scans one step of this node's live keys in the slot of `from`. Returns the result of `extract`
 /// for each key, and the position at which to resume, or `None` at the end of the slot.
-async fn step<T: Send + 'static>(
+async fn scan_step<T: Send + 'static>(
     handle: &Handle,
     from: Token,
     extract: fn(&[u8]) -> T,
@@ -259,14 +259,14 @@ async fn step<T: Send + 'static>(
     let slot = from.slot();
     let work = move |shards: &mut Shards| {
         let mut items = Vec::new();
-        let next = shards.of(from).walk(from, STEP_POSITIONS, &mut |entry| {
+        let next = shards.by_token(from).scan(from, STEP_POSITIONS, &mut |entry| {
             if entry.token.slot() == slot {
                 items.push(extract(entry.key));
             }
         })?;
         Ok((items, next.filter(|next| *next <= slot.last())))
     };
-    handle.retry_on(handle.node().layout.core_of(from), work).await
+    handle.run_retryable(handle.node().layout.core_of(from), work).await
 }
 
 /// `GRIDKV CONSISTENCY [one | quorum | all | linearizable | N]`: gets or sets the consistency level
@@ -274,7 +274,7 @@ async fn step<T: Send + 'static>(
 pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result {
     let arg = match call.arguments[2..] {
         [] => {
-            let level = match call.client.level {
+            let level = match call.client.consistency {
                 Level::One => "one".to_owned(),
                 Level::Quorum => "quorum".to_owned(),
                 Level::All => "all".to_owned(),
@@ -287,21 +287,21 @@ pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result {
         [arg] => arg,
         _ => return Err(Failure::Arity("gridkv|consistency".to_owned())),
     };
-    call.client.level = parse_level(arg)?;
+    call.client.consistency = parse_level(arg)?;
     call.reply.ok();
     Ok(())
 }
 
 /// Returns the number of other nodes that have each write of this connection when it is
 /// acknowledged.
-fn replica_count(call: &SessionCall<'_, '_>) -> i64 {
+fn acked_replica_count(call: &SessionCall<'_, '_>) -> i64 {
     if !call.state.is_replicated() {
         return 0;
     }
     let options = &call.state.settings.cluster;
     let all = options.replica_count;
     let quorum = options.write_quorum.unwrap_or(all / 2 + 1);
-    let count = match call.client.level {
+    let count = match call.client.consistency {
         Level::One => 1,
         Level::Quorum | Level::Linearizable => quorum,
         Level::All => all,
@@ -315,7 +315,7 @@ fn replica_count(call: &SessionCall<'_, '_>) -> i64 {
 pub(crate) fn wait(call: &mut SessionCall<'_, '_>) -> Result {
     integer(call.arguments[1])?;
     integer(call.arguments[2])?;
-    let count = replica_count(call);
+    let count = acked_replica_count(call);
     call.reply.integer(count);
     Ok(())
 }
@@ -327,7 +327,7 @@ pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result {
     }
     let is_durable = call.state.core.shards.have_logs()
         && call.state.settings.durability == gridkv_storage::Durability::Commit;
-    let count = if is_durable { replica_count(call) } else { 0 };
+    let count = if is_durable { acked_replica_count(call) } else { 0 };
     call.reply.array(2);
     call.reply.integer(i64::from(is_durable));
     call.reply.integer(count);
@@ -341,15 +341,15 @@ pub(crate) fn scope(call: &mut SessionCall<'_, '_>) -> Result {
         [] => {
             let scope = match call.client.scope.effective() {
                 None => "auto",
-                Some(Scope::All) => "cluster",
-                Some(Scope::Led) => "node",
+                Some(Scope::Cluster) => "cluster",
+                Some(Scope::Node) => "node",
             };
             call.reply.bulk(scope.as_bytes());
             return Ok(());
         }
-        [arg] if is_word(arg, "auto") => call.client.scope.set_explicit(None),
-        [arg] if is_word(arg, "cluster") => call.client.scope.set_explicit(Some(Scope::All)),
-        [arg] if is_word(arg, "node") => call.client.scope.set_explicit(Some(Scope::Led)),
+        [arg] if is_keyword(arg, "auto") => call.client.scope.set_explicit(None),
+        [arg] if is_keyword(arg, "cluster") => call.client.scope.set_explicit(Some(Scope::Cluster)),
+        [arg] if is_keyword(arg, "node") => call.client.scope.set_explicit(Some(Scope::Node)),
         _ => return Err(Failure::text("ERR expected auto, cluster or node")),
     }
     call.reply.ok();

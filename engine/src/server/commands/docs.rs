@@ -3,15 +3,15 @@
 use gridkv_core::acl::rules::categories;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::key_use::KeySeries;
-use gridkv_core::commands::table::{ALL, command_of, find};
-use gridkv_core::commands::{Command, Flag, Keys, Run, is_word, text};
+use gridkv_core::commands::table::{ALL, find, resolve};
+use gridkv_core::commands::{Command, Flag, KeySpec, Run, is_keyword, text};
 use gridkv_core::glob;
 use gridkv_core::resp::Reply;
 
 use super::reply::ReplyExt as _;
 use super::{Result, SessionCall};
 
-fn count(len: usize) -> i64 {
+fn to_i64(len: usize) -> i64 {
     i64::try_from(len).unwrap_or(i64::MAX)
 }
 
@@ -52,7 +52,7 @@ fn find_by_name(name: &[u8]) -> Option<&'static Command> {
 
 /// `COMMAND` without a subcommand.
 pub(crate) fn command(call: &mut SessionCall<'_, '_>) -> Result {
-    if call.arguments.len() > 1 { container(call) } else { command_info(call) }
+    if call.arguments.len() > 1 { container_help(call) } else { command_info(call) }
 }
 
 /// `COMMAND COUNT`
@@ -120,19 +120,19 @@ fn tips(name: &str) -> &'static [&'static str] {
 
 /// Writes the ten-element `COMMAND INFO` entry of a command.
 fn write_info(reply: &mut Reply<'_>, command: &Command) {
-    let is_counted = command.keys.last == Keys::COUNTED;
-    let (first, last, step) = if command.keys.first == 0 || is_counted {
+    let has_numkeys = command.keys.last == KeySpec::COUNTED;
+    let (first, last, step) = if command.keys.first == 0 || has_numkeys {
         (0, 0, 0)
     } else {
         let last = i64::try_from(command.keys.last).unwrap_or(0);
-        (count(command.keys.first), last, count(command.keys.step))
+        (to_i64(command.keys.first), last, to_i64(command.keys.step))
     };
     reply.array(10);
     reply.bulk(command.name.as_bytes());
     reply.integer(i64::from(command.arity));
     let flags = command.flags.iter().filter_map(|flag| flag.name());
     // For these commands, clients find the keys with `COMMAND GETKEYS`.
-    let flags: Vec<_> = flags.chain(is_counted.then_some("movablekeys")).collect();
+    let flags: Vec<_> = flags.chain(has_numkeys.then_some("movablekeys")).collect();
     reply.set(flags.len());
     flags.into_iter().for_each(|flag| reply.simple(flag));
     reply.integer(first);
@@ -150,7 +150,7 @@ fn write_info(reply: &mut Reply<'_>, command: &Command) {
     }
     let all_series = command.key_series();
     reply.set(all_series.len());
-    all_series.iter().for_each(|series| write_series(reply, command, series));
+    all_series.iter().for_each(|series| write_key_spec(reply, command, series));
     reply.array(subcommands(command.name).count());
     for subcommand in subcommands(command.name) {
         write_info(reply, subcommand);
@@ -159,20 +159,20 @@ fn write_info(reply: &mut Reply<'_>, command: &Command) {
 
 /// Writes a key specification: the positions of a series of keys, and how the command accesses
 /// them.
-fn write_series(reply: &mut Reply<'_>, command: &Command, series: &KeySeries) {
+fn write_key_spec(reply: &mut Reply<'_>, command: &Command, series: &KeySeries) {
     reply.map(3);
     reply.bulk(b"flags");
     let variable_flag = command.uses.by_args.is_some().then_some(&"variable_flags");
     let flags = series.key_use.flags.iter().chain(variable_flag);
     reply.set(flags.clone().count());
     flags.for_each(|flag| reply.simple(flag));
-    let step = ("keystep", count(command.keys.step));
-    if command.keys.last == Keys::COUNTED {
-        write_search(reply, "begin_search", "index", &[("index", count(series.first) - 1)]);
+    let step = ("keystep", to_i64(command.keys.step));
+    if command.keys.last == KeySpec::COUNTED {
+        write_search(reply, "begin_search", "index", &[("index", to_i64(series.first) - 1)]);
         write_search(reply, "find_keys", "keynum", &[("keynumidx", 0), ("firstkey", 1), step]);
     } else {
         let last = i64::try_from(series.last).unwrap_or(0);
-        write_search(reply, "begin_search", "index", &[("index", count(series.first))]);
+        write_search(reply, "begin_search", "index", &[("index", to_i64(series.first))]);
         write_search(reply, "find_keys", "range", &[("lastkey", last), step, ("limit", 0)]);
     }
 }
@@ -223,7 +223,7 @@ fn write_docs(reply: &mut Reply<'_>, command: &Command) {
 pub(crate) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
     let filter = match call.arguments[2..] {
         [] => None,
-        [arg, kind, value] if is_word(arg, "FILTERBY") => {
+        [arg, kind, value] if is_keyword(arg, "FILTERBY") => {
             Some((kind, checked_pattern(value)?.to_ascii_lowercase()))
         }
         _ => return Err(Failure::Syntax),
@@ -231,12 +231,12 @@ pub(crate) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
     let is_selected = |command: &&'static Command| -> Result<bool> {
         let Some((kind, value)) = &filter else { return Ok(true) };
         match kind {
-            _ if is_word(kind, "MODULE") => Ok(false),
-            _ if is_word(kind, "ACLCAT") => {
+            _ if is_keyword(kind, "MODULE") => Ok(false),
+            _ if is_keyword(kind, "ACLCAT") => {
                 let name = format!("@{}", text(value));
                 Ok(categories(command).contains(&name.as_str()))
             }
-            _ if is_word(kind, "PATTERN") => Ok(glob::matches(value, command.name.as_bytes())),
+            _ if is_keyword(kind, "PATTERN") => Ok(glob::matches(value, command.name.as_bytes())),
             _ => Err(Failure::Syntax),
         }
     };
@@ -252,7 +252,7 @@ pub(crate) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `COMMAND GETKEYS command [argument ...]`
 pub(crate) fn command_get_keys(call: &mut SessionCall<'_, '_>) -> Result {
-    let (_, keys) = keys_of(&call.arguments[2..])?;
+    let (_, keys) = resolve_keys(&call.arguments[2..])?;
     call.reply.bulk_array(&keys);
     Ok(())
 }
@@ -260,9 +260,9 @@ pub(crate) fn command_get_keys(call: &mut SessionCall<'_, '_>) -> Result {
 /// `COMMAND GETKEYSANDFLAGS command [arg ...]`
 pub(crate) fn command_get_keys_and_flags(call: &mut SessionCall<'_, '_>) -> Result {
     let request = &call.arguments[2..];
-    let (command, keys) = keys_of(request)?;
+    let (command, keys) = resolve_keys(request)?;
     call.reply.array(keys.len());
-    for (key, key_use) in command.uses_of(request) {
+    for (key, key_use) in command.key_uses(request) {
         call.reply.array(2);
         call.reply.bulk(key);
         call.reply.set(key_use.flags.len());
@@ -272,7 +272,7 @@ pub(crate) fn command_get_keys_and_flags(call: &mut SessionCall<'_, '_>) -> Resu
 }
 
 /// Returns the command of a request and its key arguments.
-fn keys_of<'a>(request: &[&'a [u8]]) -> Result<(&'static Command, Vec<&'a [u8]>)> {
+fn resolve_keys<'a>(request: &[&'a [u8]]) -> Result<(&'static Command, Vec<&'a [u8]>)> {
     let found = find(request[0]);
     let subcommand = |container: &'static Command| {
         let name = text(request.get(1)?).to_ascii_lowercase();
@@ -283,11 +283,11 @@ fn keys_of<'a>(request: &[&'a [u8]]) -> Result<(&'static Command, Vec<&'a [u8]>)
         found => found,
     };
     let command = command.ok_or_else(|| Failure::text("ERR Invalid command specified"))?;
-    if !command.takes(request.len()) {
+    if !command.accepts_arity(request.len()) {
         let text = "ERR Invalid number of arguments specified for command";
         return Err(Failure::text(text));
     }
-    let keys = command.keys_of(request);
+    let keys = command.key_args(request);
     if keys.is_empty() {
         return Err(Failure::text("ERR The command has no key arguments"));
     }
@@ -295,12 +295,11 @@ fn keys_of<'a>(request: &[&'a [u8]]) -> Result<(&'static Command, Vec<&'a [u8]>)
 }
 
 /// Handles the `HELP` subcommand of a container such as `CLIENT`, and rejects unknown subcommands.
-pub(crate) fn container(call: &mut SessionCall<'_, '_>) -> Result {
-    let command =
-        command_of(call.arguments[0], || None).expect("a container was found by its name");
+pub(crate) fn container_help(call: &mut SessionCall<'_, '_>) -> Result {
+    let command = resolve(call.arguments[0], || None).expect("a container was found by its name");
     let name = command.name.to_ascii_uppercase();
     let requested = call.arguments[1];
-    if !is_word(requested, "HELP") {
+    if !is_keyword(requested, "HELP") {
         let requested = text(&requested[..requested.len().min(128)]);
         return Err(Failure::text(format!(
             "ERR unknown subcommand '{requested}'. Try {name} HELP."

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{integer, is_word};
+use gridkv_core::commands::{integer, is_keyword};
 use gridkv_core::error::Error;
 use gridkv_core::shard::Key;
 
@@ -14,7 +14,7 @@ use crate::api::handle::Handle;
 use crate::server::driver::ServerCore;
 use crate::telemetry::requests::hot_keys::HotKey;
 
-const COUNT: usize = 10;
+const DEFAULT_COUNT: usize = 10;
 
 /// Returns the keys that this node's clients request most often.
 pub(crate) async fn hot_keys(handle: &Handle, count: usize) -> Result<Vec<HotKey>, Error> {
@@ -23,11 +23,11 @@ pub(crate) async fn hot_keys(handle: &Handle, count: usize) -> Result<Vec<HotKey
     for HotKey { key, per_second } in handle.on_all_cores(hot).await?.into_iter().flatten() {
         *by_key.entry(key).or_default() += per_second;
     }
-    let mut all: Vec<HotKey> =
+    let mut keys: Vec<HotKey> =
         by_key.into_iter().map(|(key, per_second)| HotKey { key, per_second }).collect();
-    all.sort_by(|a, b| b.per_second.total_cmp(&a.per_second));
-    all.truncate(count);
-    Ok(all)
+    keys.sort_by(|a, b| b.per_second.total_cmp(&a.per_second));
+    keys.truncate(count);
+    Ok(keys)
 }
 
 /// Returns the largest keys that this node's clients have requested, with their record sizes in
@@ -50,7 +50,7 @@ pub(crate) async fn big_keys(
         for bytes in &candidates {
             let key = Key::new(shards.token_key(), bytes);
             if shards.owns(key.token) {
-                sizes.push((bytes.clone(), shards.of(key.token).record_bytes(key)));
+                sizes.push((bytes.clone(), shards.by_token(key.token).record_bytes(key)));
             }
         }
         sizes
@@ -77,16 +77,16 @@ pub(crate) async fn big_keys(
         };
         handle.on_all_cores(remove_deleted).await?;
     }
-    let mut all: Vec<_> = by_key.into_iter().collect();
-    all.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
-    all.truncate(count);
-    Ok(all)
+    let mut keys: Vec<_> = by_key.into_iter().collect();
+    keys.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+    keys.truncate(count);
+    Ok(keys)
 }
 
-fn count_of(call: &TaskCall) -> Result<usize> {
+fn parse_count(call: &TaskCall) -> Result<usize> {
     match &call.arguments[2..] {
-        [] => Ok(COUNT),
-        [arg, count] if is_word(arg, "COUNT") => {
+        [] => Ok(DEFAULT_COUNT),
+        [arg, count] if is_keyword(arg, "COUNT") => {
             usize::try_from(integer(count)?).map_err(|_| Failure::NotAnInteger)
         }
         _ => Err(Failure::Syntax),
@@ -94,8 +94,8 @@ fn count_of(call: &TaskCall) -> Result<usize> {
 }
 
 /// `GRIDKV HOTKEYS [COUNT count]`: keys with their requests per second, estimated from samples.
-pub(crate) async fn hot(call: TaskCall) -> Result {
-    let keys = hot_keys(&call.handle, count_of(&call)?).await?;
+pub(crate) async fn hot_keys_command(call: TaskCall) -> Result {
+    let keys = hot_keys(&call.handle, parse_count(&call)?).await?;
     call.reply(|reply| {
         reply.array(keys.len());
         for HotKey { key, per_second } in &keys {
@@ -108,8 +108,8 @@ pub(crate) async fn hot(call: TaskCall) -> Result {
 }
 
 /// `GRIDKV BIGKEYS [COUNT count]`: keys with the sizes of their records in bytes.
-pub(crate) async fn big(call: TaskCall) -> Result {
-    let keys = big_keys(&call.handle, count_of(&call)?).await?;
+pub(crate) async fn big_keys_command(call: TaskCall) -> Result {
+    let keys = big_keys(&call.handle, parse_count(&call)?).await?;
     call.reply(|reply| {
         reply.array(keys.len());
         for (key, bytes) in &keys {

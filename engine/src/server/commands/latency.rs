@@ -24,7 +24,7 @@ pub(crate) async fn request_stats(handle: &Handle) -> Result<RequestStats, Error
     Ok(all)
 }
 
-async fn spikes(handle: &Handle) -> Result<Spikes, Error> {
+async fn collect_spikes(handle: &Handle) -> Result<Spikes, Error> {
     let read = |host: &mut ServerCore| host.state.recorder.stalls.spikes.borrow().clone();
     let cores = handle.on_all_cores(read).await?;
     let mut all = Spikes::default();
@@ -47,12 +47,12 @@ pub(crate) async fn histogram(call: TaskCall) -> Result {
         request_stats.commands().filter(|(command, _)| is_requested(command.name)).collect();
     call.reply(|reply| {
         reply.map(commands.len());
-        for (command, times) in &commands {
+        for (command, latency) in &commands {
             reply.bulk(command.name.as_bytes());
             reply.map(2);
-            reply.number_entry("calls", times.histogram.len());
+            reply.number_entry("calls", latency.histogram.len());
             reply.bulk(b"histogram_usec");
-            write_buckets(reply, times);
+            write_buckets(reply, latency);
         }
     });
     Ok(())
@@ -60,16 +60,16 @@ pub(crate) async fn histogram(call: TaskCall) -> Result {
 
 /// Writes the cumulative counts of requests that took up to 1, 2, 4, ... microseconds, from the
 /// first non-empty bucket to the one that includes all requests.
-fn write_buckets(reply: &mut Reply<'_>, times: &CommandLatency) {
+fn write_buckets(reply: &mut Reply<'_>, latency: &CommandLatency) {
     const EXPONENT_MAX: u32 = 40;
     let mut buckets: Vec<(u64, u64)> = Vec::new();
     for exponent in 0..=EXPONENT_MAX {
         let micros = 1_u64 << exponent;
-        let count = times.histogram.count_between(0, micros * 1_000);
+        let count = latency.histogram.count_between(0, micros * 1_000);
         if count > 0 {
             buckets.push((micros, count));
         }
-        if count == times.histogram.len() {
+        if count == latency.histogram.len() {
             break;
         }
     }
@@ -82,7 +82,7 @@ fn write_buckets(reply: &mut Reply<'_>, times: &CommandLatency) {
 
 /// `LATENCY LATEST`
 pub(crate) async fn latest(call: TaskCall) -> Result {
-    let Spikes(events) = spikes(&call.handle).await?;
+    let Spikes(events) = collect_spikes(&call.handle).await?;
     call.reply(|reply| {
         reply.array(events.len());
         for (cause, spikes) in events {
@@ -100,7 +100,7 @@ pub(crate) async fn latest(call: TaskCall) -> Result {
 
 /// `LATENCY HISTORY event`
 pub(crate) async fn history(call: TaskCall) -> Result {
-    let spikes = spikes(&call.handle).await?;
+    let spikes = collect_spikes(&call.handle).await?;
     let event = text(&call.arguments[2]);
     let found = spikes.0.get(event.as_str());
     call.reply(|reply| {
@@ -133,7 +133,7 @@ pub(crate) async fn reset(call: TaskCall) -> Result {
 
 /// `LATENCY DOCTOR`
 pub(crate) async fn doctor(call: TaskCall) -> Result {
-    let spikes = spikes(&call.handle).await?;
+    let spikes = collect_spikes(&call.handle).await?;
     let threshold = |host: &mut ServerCore| host.state.settings.latency_threshold;
     let threshold = call.handle.on_core(call.core, threshold).await?;
     let mut report = String::new();
@@ -171,7 +171,7 @@ fn advice(cause: &str) -> &'static str {
     }
 }
 
-fn kind_of(arg: &[u8]) -> Result<LogKind> {
+fn parse_log_kind(arg: &[u8]) -> Result<LogKind> {
     let kind = LogKind::ALL.into_iter().find(|it| arg.eq_ignore_ascii_case(it.name().as_bytes()));
     let message = "ERR type should be one of the following: slow, large-request, large-reply";
     kind.ok_or_else(|| Failure::text(message))
@@ -181,7 +181,7 @@ fn kind_of(arg: &[u8]) -> Result<LogKind> {
 pub(crate) async fn slowlog_get(call: TaskCall) -> Result {
     let count = match &call.arguments[2..] {
         [] => 10,
-        [count] => entry_count(count)?,
+        [count] => parse_count(count)?,
         _ => {
             return Err(Failure::text(
                 "ERR unknown subcommand or wrong number of arguments for 'GET'. Try SLOWLOG HELP.",
@@ -193,11 +193,11 @@ pub(crate) async fn slowlog_get(call: TaskCall) -> Result {
 
 /// `COMMANDLOG GET count type`
 pub(crate) async fn commandlog_get(call: TaskCall) -> Result {
-    let (count, kind) = (entry_count(&call.arguments[2])?, kind_of(&call.arguments[3])?);
+    let (count, kind) = (parse_count(&call.arguments[2])?, parse_log_kind(&call.arguments[3])?);
     write_entries(&call, kind, count).await
 }
 
-fn entry_count(arg: &[u8]) -> Result<usize> {
+fn parse_count(arg: &[u8]) -> Result<usize> {
     let invalid_count = || Failure::text("ERR count should be greater than or equal to -1");
     match integer(arg).map_err(|_| invalid_count())? {
         -1 => Ok(usize::MAX),
@@ -209,12 +209,12 @@ async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result {
     let read = move |host: &mut ServerCore| {
         host.state.recorder.requests.slowlog.entries(kind).cloned().collect::<Vec<_>>()
     };
-    let mut all = call.handle.on_all_cores(read).await?.concat();
-    all.sort_by_key(|entry| std::cmp::Reverse((entry.at, entry.id)));
-    all.truncate(count);
+    let mut entries = call.handle.on_all_cores(read).await?.concat();
+    entries.sort_by_key(|entry| std::cmp::Reverse((entry.at, entry.id)));
+    entries.truncate(count);
     call.reply(|reply| {
-        reply.array(all.len());
-        for entry in &all {
+        reply.array(entries.len());
+        for entry in &entries {
             reply.array(6);
             reply.number(entry.id);
             reply.number(entry.at.as_millis() / 1_000);
@@ -229,7 +229,7 @@ async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result {
 
 /// `SLOWLOG LEN`, `COMMANDLOG LEN type`
 pub(crate) async fn log_len(call: TaskCall) -> Result {
-    let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| kind_of(arg))?;
+    let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| parse_log_kind(arg))?;
     let len = move |host: &mut ServerCore| host.state.recorder.requests.slowlog.len(kind);
     let total: usize = call.handle.on_all_cores(len).await?.into_iter().sum();
     call.reply(|reply| reply.number(total));
@@ -238,7 +238,7 @@ pub(crate) async fn log_len(call: TaskCall) -> Result {
 
 /// `SLOWLOG RESET`, `COMMANDLOG RESET type`
 pub(crate) async fn log_reset(call: TaskCall) -> Result {
-    let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| kind_of(arg))?;
+    let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| parse_log_kind(arg))?;
     call.handle
         .on_all_cores(move |host: &mut ServerCore| host.state.recorder.requests.slowlog.clear(kind))
         .await?;
@@ -249,16 +249,16 @@ pub(crate) async fn log_reset(call: TaskCall) -> Result {
 /// Writes the lines of `INFO commandstats`. Durations run until the reply has been sent.
 #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
 pub(crate) fn write_command_stats(report: &mut String, request_stats: &RequestStats) {
-    for (command, times) in request_stats.commands() {
-        let (name, calls) = (command.name, times.histogram.len());
-        let micros = times.nanos / 1_000;
-        let average = times.nanos as f64 / 1_000.0 / calls.max(1) as f64;
+    for (command, latency) in request_stats.commands() {
+        let (name, calls) = (command.name, latency.histogram.len());
+        let micros = latency.nanos / 1_000;
+        let average = latency.nanos as f64 / 1_000.0 / calls.max(1) as f64;
         // Writing to a `String` cannot fail.
         let _ = write!(
             report,
             "cmdstat_{name}:calls={calls},usec={micros},usec_per_call={average:.2},\
              rejected_calls=0,failed_calls={}\r\n",
-            times.failed_count
+            latency.failed_count
         );
     }
 }
@@ -266,8 +266,8 @@ pub(crate) fn write_command_stats(report: &mut String, request_stats: &RequestSt
 /// Writes the lines of `INFO latencystats`.
 #[expect(clippy::cast_precision_loss, reason = "latencies are printed with three decimals")]
 pub(crate) fn write_latency_stats(report: &mut String, request_stats: &RequestStats) {
-    for (command, times) in request_stats.commands() {
-        let micros = |quantile| times.histogram.value_at_quantile(quantile) as f64 / 1_000.0;
+    for (command, latency) in request_stats.commands() {
+        let micros = |quantile| latency.histogram.value_at_quantile(quantile) as f64 / 1_000.0;
         let (p50, p99, p999) = (micros(0.5), micros(0.99), micros(0.999));
         let name = command.name;
         let _ = write!(

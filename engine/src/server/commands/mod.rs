@@ -28,29 +28,29 @@ use std::rc::Rc;
 
 use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{is_word, text};
+use gridkv_core::commands::{is_keyword, text};
 use gridkv_core::reply_to::ReplySlot;
 use gridkv_core::resp::{Protocol, Reply};
 
-use self::scope::Caller;
+use self::scope::TaskClient;
 use super::session::Client;
 use crate::api::handle::Handle;
 use crate::runtime::executor::Priority;
-use crate::runtime::tasks::Pieces;
+use crate::runtime::tasks::ReplyChunks;
 use crate::server::state::ServerState;
 
 type Result<T = (), E = Failure> = std::result::Result<T, E>;
 
 /// The handler of a command that runs synchronously on the connection.
-pub(crate) type RunSession = fn(&mut SessionCall<'_, '_>) -> Result;
+pub(crate) type SessionHandler = fn(&mut SessionCall<'_, '_>) -> Result;
 /// The handler of a multi-step command that runs as a task.
-pub(crate) type RunTask = fn(TaskCall) -> Pin<Box<dyn Future<Output = Result>>>;
+pub(crate) type TaskHandler = fn(TaskCall) -> Pin<Box<dyn Future<Output = Result>>>;
 
 /// The handler of a command that the core state machine does not run itself.
 #[derive(Clone, Copy)]
 pub(crate) enum Handler {
-    Session(RunSession),
-    Task(RunTask, Priority),
+    Session(SessionHandler),
+    Task(TaskHandler, Priority),
 }
 
 /// The context of a connection or node command, which runs on the client's own core.
@@ -69,11 +69,11 @@ pub(crate) struct TaskCall {
     pub(crate) arguments: Vec<Vec<u8>>,
     pub(crate) protocol: Protocol,
     pub(crate) client_id: u64,
-    pub(crate) client: Caller,
+    pub(crate) client: TaskClient,
     pub(crate) handle: Handle,
     pub(crate) out: Rc<RefCell<Vec<u8>>>,
     /// The earlier part of a large reply, as separate buffers.
-    pub(crate) pieces: Rc<RefCell<Pieces>>,
+    pub(crate) chunks: Rc<RefCell<ReplyChunks>>,
 }
 
 impl TaskCall {
@@ -86,18 +86,18 @@ impl TaskCall {
     }
 
     /// Runs the command and returns its reply, which may be an error.
-    pub(crate) async fn reply_of(self, run: RunTask) -> Pieces {
-        let (out, pieces) = (Rc::clone(&self.out), Rc::clone(&self.pieces));
+    pub(crate) async fn execute(self, run: TaskHandler) -> ReplyChunks {
+        let (out, chunks) = (Rc::clone(&self.out), Rc::clone(&self.chunks));
         let protocol = self.protocol;
         let result = run(self).await;
-        let (mut reply, mut pieces) = (out.take(), pieces.take());
+        let (mut reply, mut chunks) = (out.take(), chunks.take());
         if let Err(failure) = result {
             reply.clear();
-            pieces.clear();
+            chunks.clear();
             Reply::new(&mut reply, protocol).error(failure);
         }
-        pieces.push(reply);
-        pieces
+        chunks.push(reply);
+        chunks
     }
 }
 
@@ -105,10 +105,10 @@ impl TaskCall {
 pub(crate) fn parse_level(arg: &[u8]) -> Result<Level> {
     let count = || text(arg).parse::<u8>().ok().filter(|count| (1..=16).contains(count));
     Ok(match arg {
-        _ if is_word(arg, "one") => Level::One,
-        _ if is_word(arg, "quorum") => Level::Quorum,
-        _ if is_word(arg, "all") => Level::All,
-        _ if is_word(arg, "linearizable") => Level::Linearizable,
+        _ if is_keyword(arg, "one") => Level::One,
+        _ if is_keyword(arg, "quorum") => Level::Quorum,
+        _ if is_keyword(arg, "all") => Level::All,
+        _ if is_keyword(arg, "linearizable") => Level::Linearizable,
         _ => Level::Count(count().ok_or_else(|| {
             Failure::text("ERR expected one, quorum, all, linearizable or a number of replicas")
         })?),

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{integer, is_word, text};
+use gridkv_core::commands::{integer, is_keyword, text};
 use gridkv_storage::Durability;
 
 use super::reply::ReplyExt as _;
-use super::session::describe;
+use super::session::describe_client;
 use super::{Result, SessionCall, TaskCall};
-use crate::api::settings::{ChangeError, NewValues};
+use crate::api::settings::{OptionChanges, ReconfigureError};
 use crate::config::{ClientAddress, Config};
 use crate::server::driver::ServerCore;
 use crate::server::session::{Client, Session};
@@ -31,12 +31,12 @@ pub(super) fn redis_settings(
         Durability::Interval(_) => "everysec",
         Durability::None => "no",
     };
-    let has_log = settings.is_on_disk();
+    let has_wal = settings.is_on_disk();
     let has_changes = settings.change_log.is_some();
     let is_in_cluster = settings.cluster.address.is_some();
     vec![
         ("appendfsync", sync.to_owned()),
-        ("appendonly", if has_log { "yes" } else { "no" }.to_owned()),
+        ("appendonly", if has_wal { "yes" } else { "no" }.to_owned()),
         ("bind", listen.map_or_else(String::new, |address| address.ip().to_string())),
         ("cluster-enabled", if is_in_cluster { "yes" } else { "no" }.to_owned()),
         ("cluster-secret", if settings.cluster.secret.is_empty() { "" } else { "***" }.to_owned()),
@@ -55,10 +55,10 @@ pub(super) fn redis_settings(
         ("commandlog-execution-slower-than", threshold.clone()),
         ("commandlog-large-reply-max-len", settings.slowlog_len.to_string()),
         ("commandlog-large-request-max-len", settings.slowlog_len.to_string()),
-        ("commandlog-reply-larger-than", bytes_or_never(settings.large_reply)),
-        ("commandlog-request-larger-than", bytes_or_never(settings.large_request)),
+        ("commandlog-reply-larger-than", to_redis_limit(settings.large_reply)),
+        ("commandlog-request-larger-than", to_redis_limit(settings.large_request)),
         ("commandlog-slow-execution-max-len", settings.slowlog_len.to_string()),
-        ("loglevel", level_of(&settings.log).to_owned()),
+        ("loglevel", redis_log_level(&settings.log).to_owned()),
         ("latency-monitor-threshold", latency.as_millis().to_string()),
         ("slowlog-log-slower-than", threshold),
         ("slowlog-max-len", settings.slowlog_len.to_string()),
@@ -71,7 +71,7 @@ pub(super) fn redis_settings(
 }
 
 /// Redis log levels and their GridKV equivalents.
-const LEVELS: [(&str, &str); 5] = [
+const LOG_LEVELS: [(&str, &str); 5] = [
     ("debug", "trace"),
     ("verbose", "debug"),
     ("notice", "info"),
@@ -80,25 +80,25 @@ const LEVELS: [(&str, &str); 5] = [
 ];
 
 /// Returns the Redis name of a filter's level. Any other filter is returned unchanged.
-fn level_of(filter: &str) -> &str {
-    LEVELS.iter().find(|(_, gridkv)| *gridkv == filter).map_or(filter, |(redis, _)| redis)
+fn redis_log_level(filter: &str) -> &str {
+    LOG_LEVELS.iter().find(|(_, gridkv)| *gridkv == filter).map_or(filter, |(redis, _)| redis)
 }
 
 /// Converts a Redis setting to the name and value text of a GridKV option.
 fn to_gridkv_setting(name: &str, value: &str) -> Option<(&'static str, String)> {
     Some(match name {
         "appendfsync" => {
-            let own = match value {
+            let durability = match value {
                 "always" => "commit",
                 "everysec" => "interval:1s",
                 "no" => "none",
                 other => other,
             };
-            ("durability", own.to_owned())
+            ("durability", durability.to_owned())
         }
         "cluster-secret" => ("cluster_secret", value.to_owned()),
         "maxmemory" if value == "0" => ("max_memory", "none".to_owned()),
-        "maxmemory" => ("max_memory", redis_bytes(value)),
+        "maxmemory" => ("max_memory", from_redis_size(value)),
         "maxmemory-policy" => ("eviction", value.to_owned()),
         "maxclients" => ("max_clients", value.to_owned()),
         "timeout" => ("client_timeout", format!("{value}s")),
@@ -111,9 +111,9 @@ fn to_gridkv_setting(name: &str, value: &str) -> Option<(&'static str, String)> 
         "slowlog-max-len" | "commandlog-slow-execution-max-len" => {
             ("slowlog_len", value.to_owned())
         }
-        "commandlog-reply-larger-than" => ("large_reply", bytes_or_off(value)),
-        "commandlog-request-larger-than" => ("large_request", bytes_or_off(value)),
-        "loglevel" => ("log", LEVELS.iter().find(|(redis, _)| *redis == value)?.1.to_owned()),
+        "commandlog-reply-larger-than" => ("large_reply", from_redis_limit(value)),
+        "commandlog-request-larger-than" => ("large_request", from_redis_limit(value)),
+        "loglevel" => ("log", LOG_LEVELS.iter().find(|(redis, _)| *redis == value)?.1.to_owned()),
         "latency-monitor-threshold" if value == "0" => ("latency_threshold", "off".to_owned()),
         "latency-monitor-threshold" => ("latency_threshold", format!("{value}ms")),
         "trace-sample" => ("trace_sample", value.to_owned()),
@@ -123,17 +123,17 @@ fn to_gridkv_setting(name: &str, value: &str) -> Option<(&'static str, String)> 
 }
 
 /// Formats an optional size as Redis does, with -1 for off.
-fn bytes_or_never(bytes: Option<usize>) -> String {
+fn to_redis_limit(bytes: Option<usize>) -> String {
     bytes.map_or_else(|| "-1".to_owned(), |bytes| bytes.to_string())
 }
 
 /// Converts a Redis size, where a negative value means off, to GridKV's syntax.
-fn bytes_or_off(value: &str) -> String {
-    if value.starts_with('-') { "off".to_owned() } else { redis_bytes(value) }
+fn from_redis_limit(value: &str) -> String {
+    if value.starts_with('-') { "off".to_owned() } else { from_redis_size(value) }
 }
 
 /// Converts a size from Redis units, in which `100mb` is 100 MiB and `100m` is 100 million bytes.
-fn redis_bytes(value: &str) -> String {
+fn from_redis_size(value: &str) -> String {
     let lower = value.to_ascii_lowercase();
     match lower.strip_suffix('b') {
         Some(number) if number.ends_with(['k', 'm', 'g']) => format!("{number}ib"),
@@ -150,7 +150,7 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
         let prefix = "ERR CONFIG SET failed (possibly related to argument";
         Failure::text(format!("{prefix} '{name}') - {reason}"))
     };
-    let (mut names, mut changes) = (Vec::new(), NewValues::new());
+    let (mut names, mut changes) = (Vec::new(), OptionChanges::new());
     for pair in call.arguments[2..].chunks_exact(2) {
         let (name, value) = (text(&pair[0]).to_ascii_lowercase(), text(&pair[1]));
         let Some(change) = to_gridkv_setting(&name, &value) else {
@@ -165,11 +165,11 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
         names.push(name);
         changes.push(change);
     }
-    call.handle.change(changes.clone()).await.map_err(|error| match error {
-        ChangeError::Failed(error) => Failure::from(error),
-        ChangeError::Refused(index, reason) => rejected(&names[index], &reason),
+    call.handle.reconfigure(changes.clone()).await.map_err(|error| match error {
+        ReconfigureError::Failed(error) => Failure::from(error),
+        ReconfigureError::Rejected(index, reason) => rejected(&names[index], &reason),
     })?;
-    call.handle.node().server().changed.note(&changes);
+    call.handle.node().server().config_overrides.record(&changes);
     call.reply_ok();
     Ok(())
 }
@@ -179,7 +179,8 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
 pub(super) async fn config_rewrite(call: TaskCall) -> Result {
     let node = call.handle.node();
     let no_file = || Failure::text("ERR The server is running without a config file");
-    let written = node.server().changed.write(node.config.file.as_ref().ok_or_else(no_file)?);
+    let written =
+        node.server().config_overrides.write(node.config.file.as_ref().ok_or_else(no_file)?);
     written.map_err(|reason| Failure::text(format!("ERR Rewriting config file: {reason}")))?;
     call.reply_ok();
     Ok(())
@@ -198,20 +199,20 @@ pub(super) async fn client_list(call: TaskCall) -> Result {
     let mut expected = None;
     match call.arguments[2..].split_first() {
         None => {}
-        Some((arg, rest)) if is_word(arg, "ID") && !rest.is_empty() => {
+        Some((arg, rest)) if is_keyword(arg, "ID") && !rest.is_empty() => {
             let parsed: Result<Vec<i64>, _> = rest.iter().map(|id| integer(id)).collect();
             ids = Some(parsed.map_err(|_| Failure::text("ERR Invalid client ID"))?);
         }
-        Some((arg, [kind])) if is_word(arg, "TYPE") => expected = Some(parse_client_type(kind)?),
+        Some((arg, [kind])) if is_keyword(arg, "TYPE") => expected = Some(parse_client_type(kind)?),
         Some(_) => return Err(Failure::Syntax),
     }
     let list = move |host: &mut ServerCore| {
         let mut lines = Vec::new();
         for session in host.server.sessions() {
             let client = &session.client;
-            if expected.is_none_or(|kind| kind == type_of(client)) {
+            if expected.is_none_or(|kind| kind == client_type(client)) {
                 let (memory, unread) = (session.memory_bytes(), session.unread_bytes());
-                lines.push((client.id, describe(client, &host.state, memory, unread)));
+                lines.push((client.id, describe_client(client, &host.state, memory, unread)));
             }
         }
         lines
@@ -229,12 +230,13 @@ pub(super) async fn client_list(call: TaskCall) -> Result {
 
 /// Parses a Redis client type. Only `normal` and `pubsub` clients exist here.
 fn parse_client_type(arg: &[u8]) -> Result<&'static str> {
-    let known =
-        ["normal", "pubsub", "master", "replica", "slave"].into_iter().find(|it| is_word(arg, it));
+    let known = ["normal", "pubsub", "master", "replica", "slave"]
+        .into_iter()
+        .find(|it| is_keyword(arg, it));
     known.ok_or_else(|| Failure::text(format!("ERR Unknown client type '{}'", text(arg))))
 }
 
-const fn type_of(client: &Client) -> &'static str {
+const fn client_type(client: &Client) -> &'static str {
     if client.is_subscribed() { "pubsub" } else { "normal" }
 }
 
@@ -256,28 +258,28 @@ fn parse_kill(call: &TaskCall) -> Result<KillFilter> {
     for pair in call.arguments[2..].chunks(2) {
         let [arg, value] = pair else { return Err(Failure::Syntax) };
         match arg {
-            _ if is_word(arg, "ID") => {
+            _ if is_keyword(arg, "ID") => {
                 let id = integer(value).ok().and_then(|id| u64::try_from(id).ok());
                 let text = "ERR client-id should be greater than 0";
                 filter.id = Some(id.filter(|id| *id > 0).ok_or_else(|| Failure::text(text))?);
             }
-            _ if is_word(arg, "ADDR") => filter.address = Some(value.clone()),
-            _ if is_word(arg, "LADDR") => filter.local_address = Some(value.clone()),
-            _ if is_word(arg, "TYPE") => filter.client_type = Some(parse_client_type(value)?),
-            _ if is_word(arg, "USER") => {
+            _ if is_keyword(arg, "ADDR") => filter.address = Some(value.clone()),
+            _ if is_keyword(arg, "LADDR") => filter.local_address = Some(value.clone()),
+            _ if is_keyword(arg, "TYPE") => filter.client_type = Some(parse_client_type(value)?),
+            _ if is_keyword(arg, "USER") => {
                 let name = text(value);
                 if call.handle.node().server().users.get(&name).is_none() {
                     return Err(Failure::text(format!("ERR No such user '{name}'")));
                 }
                 filter.user = Some(name);
             }
-            _ if is_word(arg, "MAXAGE") => {
+            _ if is_keyword(arg, "MAXAGE") => {
                 let age = u64::try_from(integer(value)?).map_err(|_| Failure::Syntax)?;
                 filter.age_min = Some(Duration::from_secs(age));
             }
-            _ if is_word(arg, "SKIPME") => match value {
-                _ if is_word(value, "yes") => filter.skipped_client = Some(call.client_id),
-                _ if is_word(value, "no") => filter.skipped_client = None,
+            _ if is_keyword(arg, "SKIPME") => match value {
+                _ if is_keyword(value, "yes") => filter.skipped_client = Some(call.client_id),
+                _ if is_keyword(value, "no") => filter.skipped_client = None,
                 _ => return Err(Failure::Syntax),
             },
             _ => return Err(Failure::Syntax),
@@ -288,16 +290,16 @@ fn parse_kill(call: &TaskCall) -> Result<KillFilter> {
 
 /// `CLIENT KILL addr:port`, `CLIENT KILL [ID id] [ADDR addr] [LADDR addr] [SKIPME yes|no] ...`
 pub(super) async fn client_kill(call: TaskCall) -> Result {
-    let is_old_form = call.arguments.len() == 3;
-    let filter = if is_old_form {
+    let is_legacy_form = call.arguments.len() == 3;
+    let filter = if is_legacy_form {
         KillFilter { address: Some(call.arguments[2].clone()), ..KillFilter::default() }
     } else {
         parse_kill(&call)?
     };
-    let own = call.client_id;
-    let kill = move |host: &mut ServerCore| kill_on_core(host, &filter, own);
+    let caller = call.client_id;
+    let kill = move |host: &mut ServerCore| kill_on_core(host, &filter, caller);
     let killed: usize = call.handle.on_all_cores(kill).await?.into_iter().sum();
-    match (is_old_form, killed) {
+    match (is_legacy_form, killed) {
         (true, 0) => return Err(Failure::text("ERR No such client")),
         (true, _) => call.reply_ok(),
         (false, _) => call.reply(|reply| reply.number(killed)),
@@ -307,7 +309,7 @@ pub(super) async fn client_kill(call: TaskCall) -> Result {
 
 /// Closes the selected clients. The client that sent the command is closed after it receives the
 /// reply.
-fn kill_on_core(host: &mut ServerCore, filter: &KillFilter, own: u64) -> usize {
+fn kill_on_core(host: &mut ServerCore, filter: &KillFilter, caller: u64) -> usize {
     let now = host.state.now;
     let address_matches = |expected: &Option<Vec<u8>>, address: Option<&ClientAddress>| {
         expected.is_none() || *expected == address.map(|it| it.to_redis_format().into_bytes())
@@ -315,7 +317,7 @@ fn kill_on_core(host: &mut ServerCore, filter: &KillFilter, own: u64) -> usize {
     let is_selected = |session: &&Session| {
         let client = &session.client;
         let age = now.saturating_duration_since(client.connected_at);
-        filter.client_type.is_none_or(|expected| expected == type_of(client))
+        filter.client_type.is_none_or(|expected| expected == client_type(client))
             && filter.user.as_ref().is_none_or(|name| *name == client.user.name)
             && filter.skipped_client != Some(client.id)
             && filter.id.is_none_or(|id| id == client.id)
@@ -325,22 +327,24 @@ fn kill_on_core(host: &mut ServerCore, filter: &KillFilter, own: u64) -> usize {
     };
     let selected: Vec<u64> =
         host.server.sessions().filter(is_selected).map(|session| session.client.id).collect();
-    let kill = |id: &u64| if *id == own { host.server.finish(*id) } else { host.server.kill(*id) };
+    let kill = |id: &u64| {
+        if *id == caller { host.server.close_after_replies(*id) } else { host.server.kill(*id) }
+    };
     selected.into_iter().filter(kill).count()
 }
 
 /// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE]`: requests a graceful shutdown, like SIGTERM.
 #[expect(clippy::unused_async, reason = "task handlers are async")]
 pub(super) async fn shutdown(call: TaskCall) -> Result {
-    let has_flag = |name: &str| call.arguments[1..].iter().any(|arg| is_word(arg, name));
+    let has_flag = |name: &str| call.arguments[1..].iter().any(|arg| is_keyword(arg, name));
     if has_flag("SAVE") && has_flag("NOSAVE") {
         return Err(Failure::Syntax);
     }
     for arg in &call.arguments[1..] {
-        if is_word(arg, "ABORT") {
+        if is_keyword(arg, "ABORT") {
             return Err(Failure::text("ERR No shutdown in progress."));
         }
-        if !["NOSAVE", "SAVE", "NOW", "FORCE"].iter().any(|known| is_word(arg, known)) {
+        if !["NOSAVE", "SAVE", "NOW", "FORCE"].iter().any(|known| is_keyword(arg, known)) {
             return Err(Failure::Syntax);
         }
     }
@@ -373,7 +377,7 @@ pub(super) async fn debug_sleep(call: TaskCall) -> Result {
     let seconds = text(&call.arguments[2]).parse::<f64>().ok();
     let duration = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());
     let duration = duration.ok_or(Failure::NotAFloat)?;
-    crate::runtime::executor::pause(duration.min(Duration::from_secs(3_600))).await;
+    crate::runtime::executor::sleep(duration.min(Duration::from_secs(3_600))).await;
     call.reply_ok();
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Snapshots: BGSAVE, SAVE, LASTSAVE, GRIDKV SNAPSHOT.
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{is_word, text};
+use gridkv_core::commands::{is_keyword, text};
 
 use super::reply::ReplyExt as _;
 use super::{Result, TaskCall};
@@ -24,7 +24,7 @@ pub(super) async fn background_save(call: TaskCall) -> Result {
     match &call.arguments[1..] {
         [] => {}
         // `SCHEDULE` has no effect, because a snapshot never waits for another kind of job.
-        [arg] if is_word(arg, "SCHEDULE") => {}
+        [arg] if is_keyword(arg, "SCHEDULE") => {}
         _ => return Err(Failure::Syntax),
     }
     // The result is available through LASTSAVE and INFO.

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{integer, is_word, text};
+use gridkv_core::commands::{integer, is_keyword, text};
 use gridkv_core::glob;
 use gridkv_core::pubsub::TopicKind;
-use gridkv_core::pubsub::router::ClientAt;
+use gridkv_core::pubsub::router::ClientRef;
 use gridkv_core::pubsub::tracking::{Mode, Options};
 use gridkv_core::shard::KEY_BYTES_MAX;
 
@@ -20,7 +20,7 @@ use crate::server::feed::invalidations::PREFIX_COUNT_MAX;
 const LIST_STEPS_MAX: u64 = 50_000_000;
 
 /// Returns the topic kind of a `PUBSUB` subcommand. Those for shard channels start with `S`.
-fn kind_of(call: &SessionCall<'_, '_>) -> TopicKind {
+fn topic_kind(call: &SessionCall<'_, '_>) -> TopicKind {
     if call.arguments[1][0].eq_ignore_ascii_case(&b's') {
         TopicKind::Shard
     } else {
@@ -43,7 +43,7 @@ pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
     // Becomes `None` when the steps run out.
     let mut names = Some(Vec::new());
     let mut steps = LIST_STEPS_MAX;
-    call.state.node.pubsub.directory.visit(kind_of(call), |name| {
+    call.state.node.pubsub.directory.for_each_topic(topic_kind(call), |name| {
         let Some(matching) = &mut names else { return };
         match glob::matches_within(pattern, name, &mut steps) {
             Some(is_match) => matching.extend(is_match.then(|| name.to_vec())),
@@ -61,7 +61,7 @@ pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn subscriber_counts(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(2 * (call.arguments.len() - 2));
     for name in &call.arguments[2..] {
-        let count = call.state.node.pubsub.directory.count(kind_of(call), name);
+        let count = call.state.node.pubsub.directory.subscriber_count(topic_kind(call), name);
         call.reply.bulk(name);
         call.reply.number(count);
     }
@@ -78,16 +78,16 @@ pub(super) fn pattern_count(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) async fn tracking(call: TaskCall) -> Result {
     let (mut options, redirect) = parse_tracking(&call.arguments[2..])?;
     if let Some(id) = redirect.map(i64::cast_unsigned) {
-        let find = move |host: &mut ServerCore| host.server.find_target(&mut host.state, id);
-        let core = call.handle.on_all_cores(find).await?.into_iter().position(|is_here| is_here);
+        let find = move |host: &mut ServerCore| host.server.register_redirect(&mut host.state, id);
+        let core = call.handle.on_all_cores(find).await?.into_iter().position(|is_found| is_found);
         let core = core.ok_or_else(|| {
             Failure::text("ERR The client ID you want redirect to does not exist")
         })?;
-        options.iter_mut().for_each(|it| it.redirect = Some(ClientAt { id, core }));
+        options.iter_mut().for_each(|it| it.redirect = Some(ClientRef { id, core }));
     }
     let connection = call.reply_slot.connection.into();
     let track =
-        move |host: &mut ServerCore| host.server.track(&mut host.state, connection, options);
+        move |host: &mut ServerCore| host.server.set_tracking(&mut host.state, connection, options);
     call.handle.on_core(call.core, track).await??;
     call.reply_ok();
     Ok(())
@@ -102,18 +102,22 @@ fn parse_tracking(args: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
     let mut redirect = None;
     let mut rest = args[1..].iter();
     while let Some(arg) = rest.next() {
-        if let Some(index) = FLAGS.iter().position(|flag| is_word(arg, flag)) {
+        if let Some(index) = FLAGS.iter().position(|flag| is_keyword(arg, flag)) {
             flags[index] = true;
-        } else if is_word(arg, "PREFIX") {
+        } else if is_keyword(arg, "PREFIX") {
             prefixes.push(&rest.next().ok_or(Failure::Syntax)?[..]);
-        } else if !is_word(arg, "REDIRECT") {
+        } else if !is_keyword(arg, "REDIRECT") {
             return Err(Failure::Syntax);
         } else if redirect.replace(integer(rest.next().ok_or(Failure::Syntax)?)?).is_some() {
             return Err(Failure::text("ERR A client can only redirect to a single other client"));
         }
     }
-    if !is_word(&args[0], "ON") {
-        return if is_word(&args[0], "OFF") { Ok((None, redirect)) } else { Err(Failure::Syntax) };
+    if !is_keyword(&args[0], "ON") {
+        return if is_keyword(&args[0], "OFF") {
+            Ok((None, redirect))
+        } else {
+            Err(Failure::Syntax)
+        };
     }
     let [is_broadcast, opts_in, opts_out, skips_own_writes] = flags;
     let mode = match (is_broadcast, opts_in, opts_out) {
@@ -164,22 +168,24 @@ pub(super) fn caching(call: &mut SessionCall<'_, '_>) -> Result {
         ));
     };
     let choices = [("YES", Mode::OptIn, "OPTIN"), ("NO", Mode::OptOut, "OPTOUT")];
-    let (arg, mode, name) =
-        choices.into_iter().find(|it| is_word(call.arguments[2], it.0)).ok_or(Failure::Syntax)?;
+    let (arg, mode, name) = choices
+        .into_iter()
+        .find(|it| is_keyword(call.arguments[2], it.0))
+        .ok_or(Failure::Syntax)?;
     if tracking.mode != mode {
         let text = format!(
             "ERR CLIENT CACHING {arg} is only valid when tracking is enabled in {name} mode."
         );
         return Err(Failure::text(text));
     }
-    tracking.is_exception = true;
+    tracking.has_caching_override = true;
     call.reply.ok();
     Ok(())
 }
 
 /// `CLIENT GETREDIR`
-pub(super) fn redirect(call: &mut SessionCall<'_, '_>) -> Result {
-    call.reply.integer(call.client.redirect());
+pub(super) fn get_redirect(call: &mut SessionCall<'_, '_>) -> Result {
+    call.reply.integer(call.client.redirect_id());
     Ok(())
 }
 
@@ -192,9 +198,9 @@ pub(super) fn tracking_info(call: &mut SessionCall<'_, '_>) -> Result {
             ("on", true),
             ("bcast", tracking.mode == Mode::Broadcast),
             ("optin", tracking.mode == Mode::OptIn),
-            ("caching-yes", tracking.mode == Mode::OptIn && tracking.is_exception),
+            ("caching-yes", tracking.mode == Mode::OptIn && tracking.has_caching_override),
             ("optout", tracking.mode == Mode::OptOut),
-            ("caching-no", tracking.mode == Mode::OptOut && tracking.is_exception),
+            ("caching-no", tracking.mode == Mode::OptOut && tracking.has_caching_override),
             ("noloop", options.skips_own_writes),
             ("broken_redirect", tracking.is_redirect_broken),
         ],
@@ -204,7 +210,7 @@ pub(super) fn tracking_info(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.bulk(b"flags");
     call.reply.set(flags.len());
     flags.iter().for_each(|(name, _)| call.reply.bulk(name.as_bytes()));
-    call.reply.number_entry("redirect", call.client.redirect());
+    call.reply.number_entry("redirect", call.client.redirect_id());
     call.reply.bulk(b"prefixes");
     call.reply.array(options.map_or(0, |it| it.prefixes.len()));
     options.iter().flat_map(|it| &it.prefixes).for_each(|prefix| call.reply.bulk(prefix));

@@ -17,7 +17,7 @@ pub(super) async fn get_any(handle: &Handle, key: &[u8]) -> Result<Option<Versio
 /// Returns `None` if the key does not exist.
 pub(super) async fn type_of(handle: &Handle, key: &[u8]) -> Result<Option<ValueType>, Error> {
     let inspect = |shard: &mut Shard, key: &[u8]| {
-        Ok(shard.inspect(shard.key(key))?.map(|record| record.value_type))
+        Ok(shard.peek(shard.key(key))?.map(|record| record.value_type))
     };
     handle.on_owner(Access::Read, key.to_vec(), inspect).await
 }

@@ -6,32 +6,33 @@ use std::time::Instant;
 
 use gridkv_cluster::{ShardRange, Token, ValueType};
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::is_word;
+use gridkv_core::commands::is_keyword;
 use gridkv_core::error::Error;
 use gridkv_core::scan::STEP_SLOTS;
-use gridkv_core::scan::listing::{Listing, NextStep};
+use gridkv_core::scan::listing::{ScanCommand, StepRequest};
 use gridkv_core::shards::Shards;
 
 use super::reads::type_of;
 use super::reply::ReplyExt as _;
-use super::scope::leaders_of;
-use super::sync::all;
+use super::scope::scope_leaders;
+use super::sync::join_all;
 use super::{Result, TaskCall};
 use crate::api::handle::Handle;
 use crate::api::scan::step_local;
 use crate::peers::redis_view::Leaders;
 use crate::peers::scan as replicated;
 
-/// `SCAN`, `CLUSTERSCAN` and `KEYS`: see [`Listing`].
-pub(super) async fn list(call: TaskCall) -> Result {
+/// `SCAN`, `CLUSTERSCAN` and `KEYS`: see [`ScanCommand`].
+pub(super) async fn list_keys(call: TaskCall) -> Result {
     let handle = &call.handle;
-    let mut listing = Listing::parse(&call.arguments, handle.node().config.output_limit)?;
-    let leaders = if listing.ignores_scope() { None } else { leaders_of(&call).await? };
-    let enter = |from| leaders.as_ref().map_or(Some(from), |it| it.next_own(from));
-    while let Some(NextStep { from, budget, pattern }) = listing.poll_step(enter) {
-        check_client(&call)?;
+    let mut listing = ScanCommand::parse(&call.arguments, handle.node().config.output_limit)?;
+    let leaders = if listing.ignores_scope() { None } else { scope_leaders(&call).await? };
+    let next_in_scope = |from| leaders.as_ref().map_or(Some(from), |it| it.next_local(from));
+    while let Some(StepRequest { from, budget, pattern }) = listing.poll_step(next_in_scope) {
+        check_connected(&call)?;
         let ((keys, next), cost) = if handle.is_replicated() {
-            let (mut keys, next) = replicated::step(handle, from, budget, leaders.as_ref()).await?;
+            let (mut keys, next) =
+                replicated::step_by_token(handle, from, budget, leaders.as_ref()).await?;
             // The step stops at the first slot that another node leads, so charge only for the
             // keys it returned.
             let cost = keys.len().clamp(1, budget);
@@ -40,12 +41,12 @@ pub(super) async fn list(call: TaskCall) -> Result {
         } else {
             (step_local(handle, from, budget, move |key| pattern.matches(key)).await?, budget)
         };
-        let keys = filter_by_type(handle, keys, listing.wanted_type()).await?;
+        let keys = filter_by_type(handle, keys, listing.type_filter()).await?;
         listing.on_step((keys, next), cost)?;
     }
-    let mut pieces = listing.into_reply();
-    call.out.replace(pieces.pop().unwrap_or_default());
-    call.pieces.replace(pieces);
+    let mut chunks = listing.into_reply();
+    call.out.replace(chunks.pop().unwrap_or_default());
+    call.chunks.replace(chunks);
     Ok(())
 }
 
@@ -62,7 +63,7 @@ async fn filter_by_type(
     }
     let mut matching = Vec::new();
     for keys in keys.chunks(READ_COUNT) {
-        let types = all(keys.iter().map(|key| type_of(handle, key)).collect()).await;
+        let types = join_all(keys.iter().map(|key| type_of(handle, key)).collect()).await;
         for (key, found) in keys.iter().zip(types) {
             matching.extend((found? == value_type).then(|| key.clone()));
         }
@@ -71,8 +72,8 @@ async fn filter_by_type(
 }
 
 /// Aborts a scan whose client has disconnected.
-fn check_client(call: &TaskCall) -> Result {
-    if call.client.presence.is_abandoned(Instant::now()) {
+fn check_connected(call: &TaskCall) -> Result {
+    if call.client.liveness.is_abandoned(Instant::now()) {
         return Err(Failure::text("ERR the client has closed its connection"));
     }
     Ok(())
@@ -110,8 +111,8 @@ async fn random_local_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
     for shard in (chosen..counts.len()).chain(0..chosen) {
         let shard = u16::try_from(shard).expect("shard indexes fit in 16 bits");
         let first = ShardRange::new(shard, layout.shard_count).first();
-        let work = move |shards: &mut Shards| shards.of(first).random_key();
-        if let Some(key) = handle.retry_on(layout.core_of(first), work).await? {
+        let work = move |shards: &mut Shards| shards.by_token(first).random_key();
+        if let Some(key) = handle.run_retryable(layout.core_of(first), work).await? {
             return Ok(Some(key));
         }
     }
@@ -120,8 +121,8 @@ async fn random_local_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
 
 /// `DBSIZE`
 pub(super) async fn db_size(call: TaskCall) -> Result {
-    let key_count = if let Some(leaders) = leaders_of(&call).await? {
-        led_key_count(&call, &leaders).await?
+    let key_count = if let Some(leaders) = scope_leaders(&call).await? {
+        leader_key_count(&call, &leaders).await?
     } else if call.handle.is_replicated() {
         replicated::key_count(&call.handle).await?
     } else {
@@ -133,18 +134,19 @@ pub(super) async fn db_size(call: TaskCall) -> Result {
 
 /// Returns the number of keys in the slots that this node leads. Small counts are exact. Larger
 /// ones are estimated as the node's share of the total, so that the results of all nodes add up.
-async fn led_key_count(call: &TaskCall, leaders: &Leaders) -> Result<u64> {
+async fn leader_key_count(call: &TaskCall, leaders: &Leaders) -> Result<u64> {
     const EXACT_COUNT_MAX: u64 = 20_000;
-    let all = replicated::key_count(&call.handle).await?;
-    if all > EXACT_COUNT_MAX {
-        return Ok(leaders.part_of(all));
+    let total = replicated::key_count(&call.handle).await?;
+    if total > EXACT_COUNT_MAX {
+        return Ok(leaders.local_share(total));
     }
     let (mut next, mut count) = (Some(Token::MIN), 0);
-    while let Some(from) = next.and_then(|token| leaders.next_own(token)) {
-        check_client(call)?;
-        let (keys, after) = replicated::step(&call.handle, from, STEP_SLOTS, Some(leaders)).await?;
+    while let Some(from) = next.and_then(|token| leaders.next_local(token)) {
+        check_connected(call)?;
+        let (keys, resume_at) =
+            replicated::step_by_token(&call.handle, from, STEP_SLOTS, Some(leaders)).await?;
         count += keys.len() as u64;
-        next = after;
+        next = resume_at;
     }
     Ok(count)
 }
@@ -157,7 +159,7 @@ async fn led_key_count(call: &TaskCall, leaders: &Leaders) -> Result<u64> {
 pub(super) async fn flush(call: TaskCall) -> Result {
     match &call.arguments[1..] {
         [] => {}
-        [arg] if is_word(arg, "ASYNC") || is_word(arg, "SYNC") => {}
+        [arg] if is_keyword(arg, "ASYNC") || is_keyword(arg, "SYNC") => {}
         _ => return Err(Failure::Syntax),
     }
     if !call.handle.is_replicated() || !replicated::is_empty(&call.handle).await? {

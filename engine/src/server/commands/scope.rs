@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use gridkv_core::account::Owner;
+use gridkv_core::account::ClientAccounts;
 use gridkv_core::commands::failure::Failure;
 
 use super::TaskCall;
@@ -26,49 +26,49 @@ use crate::peers::redis_view::Leaders;
 /// The keys that these commands cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    All,
+    Cluster,
     /// The keys in slots that this node leads.
-    Led,
+    Node,
 }
 
 /// How a connection's scope is determined.
 #[derive(Clone, Debug, Default)]
-enum Choice {
+enum ScopeMode {
     #[default]
     Undetermined,
     /// The client is cluster-aware. Holds the leaders that it last saw, or `None` if it has not
     /// seen any yet.
     ClusterAware(Option<Leaders>),
     /// Set explicitly with `GRIDKV SCOPE`.
-    Fixed(Scope),
+    Explicit(Scope),
 }
 
 /// A connection's scope, shared by its session and its tasks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ScopeCell(Rc<RefCell<Choice>>);
+pub(crate) struct ScopeCell(Rc<RefCell<ScopeMode>>);
 
 impl ScopeCell {
     /// Returns the scope, or `None` if it has not been determined.
     pub(crate) fn effective(&self) -> Option<Scope> {
         match *self.0.borrow() {
-            Choice::Undetermined => None,
-            Choice::ClusterAware(_) => Some(Scope::Led),
-            Choice::Fixed(scope) => Some(scope),
+            ScopeMode::Undetermined => None,
+            ScopeMode::ClusterAware(_) => Some(Scope::Node),
+            ScopeMode::Explicit(scope) => Some(scope),
         }
     }
 
     /// Called when the client sends a command that marks it as cluster-aware.
     pub(crate) fn mark_cluster_aware(&self, known_leaders: Option<Leaders>) {
-        let mut choice = self.0.borrow_mut();
-        let is_update = known_leaders.is_some() || matches!(*choice, Choice::Undetermined);
-        if is_update && !matches!(*choice, Choice::Fixed(_)) {
-            *choice = Choice::ClusterAware(known_leaders);
+        let mut mode = self.0.borrow_mut();
+        let is_update = known_leaders.is_some() || matches!(*mode, ScopeMode::Undetermined);
+        if is_update && !matches!(*mode, ScopeMode::Explicit(_)) {
+            *mode = ScopeMode::ClusterAware(known_leaders);
         }
     }
 
     /// Sets the scope explicitly, or resets it with `None`.
     pub(crate) fn set_explicit(&self, scope: Option<Scope>) {
-        self.0.replace(scope.map_or(Choice::Undetermined, Choice::Fixed));
+        self.0.replace(scope.map_or(ScopeMode::Undetermined, ScopeMode::Explicit));
     }
 }
 
@@ -87,16 +87,16 @@ enum ConnectionState {
 
 /// A client's connection state, shared by its session and its tasks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Presence(Rc<Cell<ConnectionState>>);
+pub(crate) struct Liveness(Rc<Cell<ConnectionState>>);
 
-impl Presence {
+impl Liveness {
     /// Records that the client has closed its sending side. A client that has exited is
     /// indistinguishable from one that is still reading.
     pub(crate) fn mark_half_closed(&self, now: Instant) {
         self.0.set(ConnectionState::HalfClosed(now));
     }
 
-    pub(crate) fn leave(&self) {
+    pub(crate) fn mark_disconnected(&self) {
         self.0.set(ConnectionState::Disconnected);
     }
 
@@ -114,30 +114,30 @@ impl Presence {
 
 /// The client properties available to commands that run as tasks.
 #[derive(Clone, Debug)]
-pub(crate) struct Caller {
+pub(crate) struct TaskClient {
     /// The address that the client connected to.
     pub(crate) local_address: Option<SocketAddr>,
     pub(crate) scope: ScopeCell,
     pub(crate) watches: Watches,
-    pub(crate) presence: Presence,
+    pub(crate) liveness: Liveness,
     /// The accounts charged for the keys that it watches.
-    pub(crate) owner: Owner,
+    pub(crate) owner: ClientAccounts,
 }
 
 /// Returns the slot leaders if the client sees only the slots that this node leads, or `None` if it
 /// sees all keys.
-pub(crate) async fn leaders_of(call: &TaskCall) -> Result<Option<Leaders>, Failure> {
+pub(crate) async fn scope_leaders(call: &TaskCall) -> Result<Option<Leaders>, Failure> {
     if !call.handle.is_replicated() {
         return Ok(None);
     }
-    let choice = call.client.scope.0.borrow().clone();
-    let known_leaders = match choice {
-        Choice::Undetermined | Choice::Fixed(Scope::All) => return Ok(None),
-        Choice::Fixed(Scope::Led) => None,
-        Choice::ClusterAware(known_leaders) => known_leaders,
+    let mode = call.client.scope.0.borrow().clone();
+    let known_leaders = match mode {
+        ScopeMode::Undetermined | ScopeMode::Explicit(Scope::Cluster) => return Ok(None),
+        ScopeMode::Explicit(Scope::Node) => None,
+        ScopeMode::ClusterAware(known_leaders) => known_leaders,
     };
     let current = crate::peers::redis_view::leaders(&call.handle).await?;
-    if known_leaders.as_ref().is_some_and(|known_leaders| !known_leaders.are_same(&current)) {
+    if known_leaders.as_ref().is_some_and(|known_leaders| !known_leaders.same_as(&current)) {
         return Ok(None);
     }
     call.client.scope.mark_cluster_aware(Some(current.clone()));

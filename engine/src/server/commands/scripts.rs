@@ -7,22 +7,22 @@ use super::{Result, SessionCall, TaskCall};
 
 /// Rejects a multi-key `EVAL` in a cluster, where the keys cannot be modified atomically.
 #[expect(clippy::unused_async, reason = "task handlers are async")]
-pub(super) async fn eval_in_steps(_: TaskCall) -> Result {
+pub(super) async fn eval_in_cluster(_: TaskCall) -> Result {
     Err(Failure::text("ERR in a cluster a script may use only one key"))
 }
 
 /// `SCRIPT LOAD script`
 pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
-    let text = call.arguments[2];
+    let source = call.arguments[2];
     #[cfg(feature = "scripts")]
-    gridkv_core::scripts::lua::check(call.state.core.effort().clock(), text)?;
-    call.state.scripts.add(&call.state.shared.scripts, text);
-    call.reply.bulk(digest(text).as_bytes());
+    gridkv_core::scripts::lua::check(call.state.core.budget().clock(), source)?;
+    call.state.scripts.add(&call.state.shared.scripts, source);
+    call.reply.bulk(digest(source).as_bytes());
     Ok(())
 }
 
 /// `SCRIPT EXISTS digest [digest ...]`
-pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn exists(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(call.arguments.len() - 2);
     for digest in &call.arguments[2..] {
         let is_cached = call.state.scripts.find(&call.state.shared.scripts, digest).is_ok();

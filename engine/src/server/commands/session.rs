@@ -1,9 +1,9 @@
 //! Connection commands, and others that the client's own core can serve immediately.
 
-use gridkv_core::acl::DEFAULT;
-use gridkv_core::acl::denied::Denied;
+use gridkv_core::acl::DEFAULT_USER;
+use gridkv_core::acl::denied::Denial;
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{REDIS_VERSION, integer, is_word, text};
+use gridkv_core::commands::{REDIS_VERSION, integer, is_keyword, text};
 use gridkv_core::pubsub::tracking::Mode;
 use gridkv_core::resp::Protocol;
 use rustix::time::{ClockId, clock_gettime};
@@ -18,7 +18,7 @@ use crate::server::state::ServerState;
 /// `PING [message]`
 pub(super) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[1..] {
-        [] | [_] if call.client.only_listens() => {
+        [] | [_] if call.client.is_resp2_subscriber() => {
             call.reply.array(2);
             call.reply.bulk(b"pong");
             call.reply.bulk(call.arguments.get(1).copied().unwrap_or_default());
@@ -64,17 +64,17 @@ pub(super) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.protocol = Protocol::Resp2;
     let users = &call.state.shared.users;
-    let certified = call.client.certified.as_ref().and_then(|name| users.get(name));
-    let certified = certified.filter(|user| user.is_on);
-    call.client.is_authenticated = certified.is_some() || users.allow_anonymous();
-    call.client.user = certified.or_else(|| users.get(DEFAULT)).unwrap_or_default();
+    let certificate_user = call.client.certificate_user.as_ref().and_then(|name| users.get(name));
+    let certificate_user = certificate_user.filter(|user| user.is_enabled);
+    call.client.is_authenticated = certificate_user.is_some() || users.allows_anonymous();
+    call.client.user = certificate_user.or_else(|| users.get(DEFAULT_USER)).unwrap_or_default();
     call.client.reply_mode = ReplyMode::On;
     call.client.name.clear();
     call.client.no_evict = false;
     call.client.no_touch = false;
     call.client.scope.set_explicit(None);
     call.state.feed.reset(call.client.id);
-    call.client.subscriptions = [0; 3];
+    call.client.subscription_counts = [0; 3];
     call.client.tracking = None;
     call.client.multi = None;
     call.client.watches.take();
@@ -86,7 +86,7 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[1..] {
         [password] => {
-            if call.state.shared.users.allow_anonymous() {
+            if call.state.shared.users.allows_anonymous() {
                 return Err(Failure::text(
                     "ERR AUTH <password> called without any password configured for the default \
                      user. Are you sure your configuration is correct?",
@@ -106,8 +106,8 @@ fn authenticate(client: &mut Client, state: &ServerState, user: &[u8], password:
     let Some(found) = state.shared.users.authenticate(user, password) else {
         let named_user = state.shared.users.get(&text(user));
         let address = client.address.to_redis_format();
-        let log = &state.shared.users.refusals;
-        log.note(Denied::login(), "toplevel", named_user.as_deref(), address, state.now);
+        let log = &state.shared.users.acl_log;
+        log.record(Denial::login(), "toplevel", named_user.as_deref(), address, state.now);
         return Err(Failure::WrongPassword);
     };
     client.user = found;
@@ -136,10 +136,10 @@ pub(super) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
         while let Some(arg) = rest.next() {
             let syntax_error =
                 || Failure::text(format!("ERR Syntax error in HELLO option '{}'", text(arg)));
-            if is_word(arg, "AUTH") {
+            if is_keyword(arg, "AUTH") {
                 let user = rest.next().ok_or_else(syntax_error)?;
                 credentials = Some((*user, *rest.next().ok_or_else(syntax_error)?));
-            } else if is_word(arg, "SETNAME") {
+            } else if is_keyword(arg, "SETNAME") {
                 name = Some(checked_name(rest.next().ok_or_else(syntax_error)?, "Client names")?);
             } else {
                 return Err(syntax_error());
@@ -185,14 +185,14 @@ pub(super) fn client_id(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `CLIENT INFO`
 pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
-    let line = describe(call.client, call.state, 0, 0);
+    let line = describe_client(call.client, call.state, 0, 0);
     call.reply.verbatim(*b"txt", line.as_bytes());
     Ok(())
 }
 
 /// Formats a client as one line of `CLIENT LIST`. `memory_bytes` is its total memory use, and
 /// `unread_bytes` the size of its unread replies.
-pub(super) fn describe(
+pub(super) fn describe_client(
     client: &Client,
     state: &ServerState,
     memory_bytes: usize,
@@ -201,7 +201,7 @@ pub(super) fn describe(
     let seconds = |then| state.now.saturating_duration_since(then).as_secs();
     let local =
         client.local_address.as_ref().map_or_else(String::new, ClientAddress::to_redis_format);
-    let [sub, psub, ssub] = client.subscriptions;
+    let [sub, psub, ssub] = client.subscription_counts;
     let mut flags = String::new();
     flags.extend(client.no_evict.then_some('e'));
     flags.extend(client.no_touch.then_some('T'));
@@ -226,7 +226,7 @@ pub(super) fn describe(
         seconds(client.active_at),
         client.last_command,
         client.user.name,
-        client.redirect(),
+        client.redirect_id(),
         if client.protocol == Protocol::Resp3 { 3 } else { 2 },
         text(&client.library_name),
         text(&client.library_version),
@@ -269,9 +269,9 @@ fn checked_name(name: &[u8], subject: &str) -> Result<Vec<u8>> {
 /// `CLIENT SETINFO LIB-NAME name`, `CLIENT SETINFO LIB-VER version`
 pub(super) fn set_client_info(call: &mut SessionCall<'_, '_>) -> Result {
     let (attribute, value) = (call.arguments[2], call.arguments[3]);
-    let (target, name) = if is_word(attribute, "LIB-NAME") {
+    let (target, name) = if is_keyword(attribute, "LIB-NAME") {
         (&mut call.client.library_name, "lib-name")
-    } else if is_word(attribute, "LIB-VER") {
+    } else if is_keyword(attribute, "LIB-VER") {
         (&mut call.client.library_version, "lib-ver")
     } else {
         let text = format!("ERR Unrecognized option '{}'", text(attribute));
@@ -282,24 +282,24 @@ pub(super) fn set_client_info(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-fn on_or_off(arg: &[u8]) -> Result<bool> {
+fn parse_on_off(arg: &[u8]) -> Result<bool> {
     match arg {
-        _ if is_word(arg, "ON") => Ok(true),
-        _ if is_word(arg, "OFF") => Ok(false),
+        _ if is_keyword(arg, "ON") => Ok(true),
+        _ if is_keyword(arg, "OFF") => Ok(false),
         _ => Err(Failure::Syntax),
     }
 }
 
 /// `CLIENT NO-EVICT ON | OFF`
 pub(super) fn set_no_evict(call: &mut SessionCall<'_, '_>) -> Result {
-    call.client.no_evict = on_or_off(call.arguments[2])?;
+    call.client.no_evict = parse_on_off(call.arguments[2])?;
     call.reply.ok();
     Ok(())
 }
 
 /// `CLIENT NO-TOUCH ON | OFF`
 pub(super) fn set_no_touch(call: &mut SessionCall<'_, '_>) -> Result {
-    call.client.no_touch = on_or_off(call.arguments[2])?;
+    call.client.no_touch = parse_on_off(call.arguments[2])?;
     call.reply.ok();
     Ok(())
 }
@@ -308,11 +308,11 @@ pub(super) fn set_no_touch(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
     let arg = call.arguments[2];
     call.client.reply_mode = match arg {
-        _ if is_word(arg, "ON") => ReplyMode::On,
-        _ if is_word(arg, "OFF") => ReplyMode::Off,
+        _ if is_keyword(arg, "ON") => ReplyMode::On,
+        _ if is_keyword(arg, "OFF") => ReplyMode::Off,
         // `SKIP` does not re-enable replies that are off.
-        _ if is_word(arg, "SKIP") && call.client.reply_mode == ReplyMode::Off => ReplyMode::Off,
-        _ if is_word(arg, "SKIP") => ReplyMode::SkipNext,
+        _ if is_keyword(arg, "SKIP") && call.client.reply_mode == ReplyMode::Off => ReplyMode::Off,
+        _ if is_keyword(arg, "SKIP") => ReplyMode::SkipNext,
         _ => return Err(Failure::Syntax),
     };
     if call.client.reply_mode == ReplyMode::On {
@@ -327,11 +327,12 @@ pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
     checked_pattern(&call.arguments[2..].concat())?;
     let patterns: Vec<Vec<u8>> =
         call.arguments[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
-    let all = super::node::redis_settings(&call.state.settings, call.state.shared.tcp_address());
+    let settings =
+        super::node::redis_settings(&call.state.settings, call.state.shared.tcp_address());
     let matches = |name: &str| {
         patterns.iter().any(|pattern| gridkv_core::glob::matches(pattern, name.as_bytes()))
     };
-    let found: Vec<_> = all.into_iter().filter(|(name, _)| matches(name)).collect();
+    let found: Vec<_> = settings.into_iter().filter(|(name, _)| matches(name)).collect();
     call.reply.map(found.len());
     for (name, value) in found {
         call.reply.bulk_entry(name, &value);

@@ -14,18 +14,18 @@ use std::time::Duration;
 
 use gridkv_cluster::Token;
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{is_word, text};
+use gridkv_core::commands::{is_keyword, text};
 use gridkv_core::error::Error;
 use gridkv_core::rdb::Writer;
 use gridkv_core::scan::Cursor;
 use gridkv_core::shard::{Key, Versioned};
-use gridkv_core::shards::{Shards, for_all};
+use gridkv_core::shards::{Shards, try_map_all};
 
 use super::reads::get_any;
 use super::{Result, SessionCall, TaskCall};
 use crate::api::handle::Handle;
 use crate::runtime::clock::wall_time;
-use crate::runtime::executor::pause;
+use crate::runtime::executor::sleep;
 use crate::server::driver::ServerCore;
 
 /// The scan pauses while the client has this many unread bytes.
@@ -33,7 +33,7 @@ const UNREAD_BYTES_MAX: usize = 1 << 20;
 /// Interval at which a paused scan checks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of keys read from other nodes concurrently.
-const READ_COUNT: usize = 8;
+const READ_CONCURRENCY: usize = 8;
 /// Length of the end-of-file marker, fixed by the Redis replication protocol.
 const MARK_LEN: usize = 40;
 
@@ -48,33 +48,33 @@ pub(super) async fn sync(call: TaskCall) -> Result {
         let page = call.handle.scan(from, "").await?;
         let mut keys = page.keys;
         while !keys.is_empty() {
-            let found = read(&call.handle, &mut keys).await?;
+            let found = read_batch(&call.handle, &mut keys).await?;
             for (key, record) in &found {
                 if let Some(record) = record {
                     writer.entry(&mut out, key, record, wall_time());
                 }
             }
-            send(&call, std::mem::take(&mut out)).await?;
+            send_chunk(&call, std::mem::take(&mut out)).await?;
         }
         next = page.next;
     }
-    writer.end(&mut out);
+    writer.finish(&mut out);
     out.extend_from_slice(mark.as_bytes());
-    send(&call, out).await?;
+    send_chunk(&call, out).await?;
     let client_id = call.client_id;
-    let close = move |host: &mut ServerCore| host.server.finish(client_id);
+    let close = move |host: &mut ServerCore| host.server.close_after_replies(client_id);
     call.handle.on_core(call.core, close).await?;
     Ok(())
 }
 
 /// Removes some keys from the end of `keys` and reads them.
-async fn read(
+async fn read_batch(
     handle: &Handle,
     keys: &mut Vec<Vec<u8>>,
 ) -> Result<Vec<(Vec<u8>, Option<Versioned>)>, Error> {
     if handle.is_replicated() {
-        let keys = keys.split_off(keys.len().saturating_sub(READ_COUNT));
-        let records = all(keys.iter().map(|key| get_any(handle, key)).collect()).await;
+        let keys = keys.split_off(keys.len().saturating_sub(READ_CONCURRENCY));
+        let records = join_all(keys.iter().map(|key| get_any(handle, key)).collect()).await;
         let records: Result<Vec<_>, Error> = records.into_iter().collect();
         return Ok(keys.into_iter().zip(records?).collect());
     }
@@ -85,21 +85,21 @@ async fn read(
     let mut local_keys = keys.split_off(keys.len() - count);
     // Read at least one key, and as many as fit in one iteration. Disk reads are issued together.
     let read = move |shards: &mut Shards| {
-        let (effort, rest) = (shards.effort().clone(), local_keys.iter().enumerate());
+        let (effort, rest) = (shards.budget().clone(), local_keys.iter().enumerate());
         let within_budget = rest.take_while(|(at, _)| *at == 0 || !effort.is_spent());
-        let records = for_all(within_budget, |(_, key)| {
+        let records = try_map_all(within_budget, |(_, key)| {
             let key = Key::new(shards.token_key(), key);
-            Ok(shards.of(key.token).inspect(key)?.map(Versioned::from))
+            Ok(shards.by_token(key.token).peek(key)?.map(Versioned::from))
         })?;
         Ok((std::mem::take(&mut local_keys), records))
     };
-    let (mut local_keys, records) = handle.retry_on(core, read).await?;
+    let (mut local_keys, records) = handle.run_retryable(core, read).await?;
     keys.extend(local_keys.split_off(records.len()));
     Ok(local_keys.into_iter().zip(records).collect())
 }
 
 /// Runs the futures concurrently and returns their results in order.
-pub(super) async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
+pub(super) async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
     let mut futures: Vec<_> = futures.into_iter().map(|it| (Box::pin(it), None)).collect();
     std::future::poll_fn(|context| {
         let mut all_ready = true;
@@ -118,24 +118,24 @@ pub(super) async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
 }
 
 /// Sends a chunk of the reply and waits until the client has read most of the earlier data.
-async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result {
+async fn send_chunk(call: &TaskCall, mut chunk: Vec<u8>) -> Result {
     loop {
         let reply_slot = call.reply_slot;
         let stream =
-            move |host: &mut ServerCore| host.server.stream(&mut host.state, reply_slot, piece);
+            move |host: &mut ServerCore| host.server.stream(&mut host.state, reply_slot, chunk);
         match call.handle.on_core(call.core, stream).await? {
             None => return Err(Failure::text("ERR the client has disconnected")),
             Some(unread_bytes) if unread_bytes < UNREAD_BYTES_MAX => return Ok(()),
-            Some(_) => pause(POLL_INTERVAL).await,
+            Some(_) => sleep(POLL_INTERVAL).await,
         }
-        piece = Vec::new();
+        chunk = Vec::new();
     }
 }
 
 /// `REPLCONF option value`: accepts the options that `redis-cli --rdb` sends before `SYNC`.
-pub(super) fn replica_option(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn replconf(call: &mut SessionCall<'_, '_>) -> Result {
     let arg = call.arguments[1];
-    if !["capa", "rdb-only"].iter().any(|option| is_word(arg, option)) {
+    if !["capa", "rdb-only"].iter().any(|option| is_keyword(arg, option)) {
         let text = format!("ERR '{}' is for Redis replication, which is not supported", text(arg));
         return Err(Failure::text(text));
     }

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use gridkv_core::account::{ENTRY_BYTES, Owner, Share};
+use gridkv_core::account::{ClientAccounts, ClientCharge, ENTRY_BYTES};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{Command, Run};
 use gridkv_core::error::Error;
@@ -22,9 +22,9 @@ use crate::api::handle::Handle;
 pub(crate) struct Multi {
     pub(crate) transaction: Transaction,
     /// True if a request was rejected, so that `EXEC` aborts.
-    pub(crate) is_broken: bool,
+    pub(crate) is_aborted: bool,
     /// Accounts for the memory of the queued requests.
-    pub(crate) share: Share,
+    pub(crate) memory: ClientCharge,
     /// Number of keys in the queued requests. A request without keys counts as one.
     pub(crate) key_count: usize,
 }
@@ -38,13 +38,13 @@ const WATCH_COUNT_MAX: usize = 10_000;
 
 /// The keys that a client watches, shared by its session and its tasks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Watches(Rc<RefCell<Watched>>);
+pub(crate) struct Watches(Rc<RefCell<WatchSet>>);
 
 #[derive(Debug, Default)]
-struct Watched {
+struct WatchSet {
     keys: BTreeMap<Vec<u8>, Watch>,
     /// Accounts for the memory of the watched keys.
-    share: Option<Share>,
+    memory: Option<ClientCharge>,
 }
 
 impl Watches {
@@ -52,18 +52,18 @@ impl Watches {
         self.0.take().keys.into_values().collect()
     }
 
-    fn has(&self, key: &[u8]) -> bool {
+    fn contains(&self, key: &[u8]) -> bool {
         self.0.borrow().keys.contains_key(key)
     }
 
     /// Checks the limits and accounts for one more key.
-    fn reserve(&self, key: &[u8], owner: &Owner) -> Result {
+    fn reserve(&self, key: &[u8], owner: &ClientAccounts) -> Result {
         let mut watched = self.0.borrow_mut();
         if watched.keys.len() >= WATCH_COUNT_MAX {
             let text = format!("ERR a client can watch at most {WATCH_COUNT_MAX} keys");
             return Err(Failure::text(text));
         }
-        let share = watched.share.get_or_insert_with(|| owner.share());
+        let share = watched.memory.get_or_insert_with(|| owner.charge());
         // The key is stored twice: in the map and in its `Watch`.
         share.add(2 * key.len() + ENTRY_BYTES).map_err(|holder| {
             Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
@@ -76,9 +76,9 @@ pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
     if call.client.multi.is_some() {
         return Err(Failure::text("ERR MULTI calls can not be nested"));
     }
-    let share = call.state.owner(&call.client.user).share();
+    let share = call.state.accounts_for(&call.client.user).charge();
     let multi =
-        Multi { transaction: Transaction::of_multi(), is_broken: false, share, key_count: 0 };
+        Multi { transaction: Transaction::multi(), is_aborted: false, memory: share, key_count: 0 };
     call.client.multi = Some(Box::new(multi));
     call.reply.ok();
     Ok(())
@@ -104,10 +104,10 @@ pub(crate) fn unwatch(call: &mut SessionCall<'_, '_>) -> Result {
 /// `WATCH key [key ...]`
 pub(crate) async fn watch(call: TaskCall) -> Result {
     let (watches, owner) = (&call.client.watches, &call.client.owner);
-    let mut new: BTreeSet<&Vec<u8>> = call.arguments[1..].iter().collect();
-    new.retain(|key| !watches.has(key));
-    new.iter().try_for_each(|key| watches.reserve(key, owner))?;
-    let captured = capture(&call.handle, new.into_iter().cloned().collect()).await?;
+    let mut new_keys: BTreeSet<&Vec<u8>> = call.arguments[1..].iter().collect();
+    new_keys.retain(|key| !watches.contains(key));
+    new_keys.iter().try_for_each(|key| watches.reserve(key, owner))?;
+    let captured = capture(&call.handle, new_keys.into_iter().cloned().collect()).await?;
     watches.0.borrow_mut().keys.extend(captured.into_iter().map(|it| (it.key.clone(), it)));
     call.reply_ok();
     Ok(())
@@ -132,16 +132,16 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Erro
             let (mut captured, mut on_disk) = (Vec::new(), Vec::new());
             for bytes in &keys {
                 let key = Key::new(shards.token_key(), bytes);
-                let shard = shards.of(key.token);
+                let shard = shards.by_token(key.token);
                 if shard.is_on_disk(key) {
                     on_disk.push(bytes.clone());
                 } else {
-                    captured.push(Watch::of(shard, key)?);
+                    captured.push(Watch::capture(shard, key)?);
                 }
             }
             Ok((captured, on_disk))
         };
-        pending_results.push(handle.start_retry_on(core, find).await?);
+        pending_results.push(handle.post_retryable(core, find).await?);
     }
     for pending in pending_results {
         let (captured, on_disk) = handle.wait_for(pending).await??;
@@ -150,7 +150,7 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Erro
     }
     for key in remaining {
         let watch =
-            handle.on_owner(Access::Read, key, |shard, key| Watch::of(shard, shard.key(key)));
+            handle.on_owner(Access::Read, key, |shard, key| Watch::capture(shard, shard.key(key)));
         watches.push(watch.await?);
     }
     Ok(watches)
@@ -159,13 +159,13 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Erro
 /// Returns true if the command may be queued in a transaction.
 pub(crate) fn may_be_queued(command: &Command) -> bool {
     !matches!(command.name, "shutdown" | "save" | "sync" | "gridkv|snapshot")
-        && !matches!(command.run, Run::Subscribe(_) | Run::Unsubscribe(_) | Run::With | Run::Once)
+        && !matches!(command.run, Run::Subscribe(_) | Run::Unsubscribe(_) | Run::WithLevel | Run::Once)
         // A transaction has one user, one protocol and one reply.
         && !matches!(command.name, "auth" | "hello" | "client|reply")
 }
 
 /// Returns true if the command runs immediately, instead of being queued, between `MULTI` and
 /// `EXEC`.
-pub(crate) fn is_run_within(command: &Command) -> bool {
+pub(crate) fn bypasses_queue(command: &Command) -> bool {
     matches!(command.name, "exec" | "discard" | "multi" | "quit" | "reset")
 }

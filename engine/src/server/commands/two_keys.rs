@@ -17,16 +17,17 @@
 use std::collections::BTreeSet;
 
 use gridkv_cluster::{Token, ValueType, Version};
-use gridkv_core::commands::bits::{Combined, Operation};
+use gridkv_core::commands::bits::{BitAccumulator, BitOp};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::multi_key::{
-    Move, Moved, RENAME, RENAME_IF_ABSENT, parse_copy, reply_renamed, reply_renamed_if_absent,
+    MoveOptions, MoveOutcome, RENAME, RENAME_IF_ABSENT, parse_copy, reply_renamed,
+    reply_renamed_if_absent,
 };
-use gridkv_core::commands::table::command_of;
-use gridkv_core::commands::{integer, is_word};
+use gridkv_core::commands::table::resolve;
+use gridkv_core::commands::{integer, is_keyword};
 use gridkv_core::job::Access;
 use gridkv_core::resp::{Reply, Value, parse_reply};
-use gridkv_core::shard::overlay::{KeyRecord, Written};
+use gridkv_core::shard::overlay::{KeyRecord, KeyWrite};
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use gridkv_core::shards::Shards;
 use gridkv_core::transaction::Transaction;
@@ -37,31 +38,36 @@ use super::{Result, TaskCall};
 use crate::api::handle::Handle;
 
 /// `RENAME key newkey`, in a cluster.
-pub(super) async fn rename_in_steps(call: TaskCall) -> Result {
+pub(super) async fn rename(call: TaskCall) -> Result {
     let (source, target) = (&call.arguments[1], &call.arguments[2]);
-    let moved = move_in_steps(&call.handle, source, target, RENAME).await?;
+    let moved = move_key(&call.handle, source, target, RENAME).await?;
     reply_renamed(moved, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
 }
 
 /// `RENAMENX key newkey`, in a cluster.
-pub(super) async fn rename_if_absent_in_steps(call: TaskCall) -> Result {
+pub(super) async fn renamenx(call: TaskCall) -> Result {
     let (source, target) = (&call.arguments[1], &call.arguments[2]);
-    let moved = move_in_steps(&call.handle, source, target, RENAME_IF_ABSENT).await?;
+    let moved = move_key(&call.handle, source, target, RENAME_IF_ABSENT).await?;
     reply_renamed_if_absent(moved, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
 }
 
 /// `COPY source destination [DB 0] [REPLACE]`, in a cluster.
-pub(super) async fn copy_in_steps(call: TaskCall) -> Result {
+pub(super) async fn copy(call: TaskCall) -> Result {
     let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
     let mode = parse_copy(&args)?;
-    let moved = move_in_steps(&call.handle, args[1], args[2], mode).await?;
-    call.reply(|reply| reply.integer(i64::from(moved == Moved::Done)));
+    let moved = move_key(&call.handle, args[1], args[2], mode).await?;
+    call.reply(|reply| reply.integer(i64::from(moved == MoveOutcome::Done)));
     Ok(())
 }
 
 /// Copies `source` to `target`, then deletes `source` if `mode` requires it and it is unchanged.
-async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], mode: Move) -> Result<Moved> {
-    let Some(found) = get_any(handle, source).await? else { return Ok(Moved::NoSource) };
+async fn move_key(
+    handle: &Handle,
+    source: &[u8],
+    target: &[u8],
+    mode: MoveOptions,
+) -> Result<MoveOutcome> {
+    let Some(found) = get_any(handle, source).await? else { return Ok(MoveOutcome::NoSource) };
     let Versioned { value, value_type, expires_at, .. } = found;
     let is_written = if value_type == ValueType::String {
         let condition = if mode.replaces_target { Condition::Always } else { Condition::Absent };
@@ -71,7 +77,7 @@ async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], mode: Move
     } else {
         let write = move |shard: &mut Shard, key: &[u8]| {
             let key = shard.key(key);
-            let can_write = shard.inspect(key)?.is_none() || mode.replaces_target;
+            let can_write = shard.peek(key)?.is_none() || mode.replaces_target;
             if can_write {
                 shard.write_as(key, value_type, &value, expires_at)?;
             }
@@ -80,16 +86,16 @@ async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], mode: Move
         handle.on_owner(Access::Write, target.to_vec(), write).await?
     };
     if !is_written {
-        return Ok(Moved::TargetExists);
+        return Ok(MoveOutcome::TargetExists);
     }
     if mode.removes_source {
         handle.compare_and_delete(source, found.version).await?;
     }
-    Ok(Moved::Done)
+    Ok(MoveOutcome::Done)
 }
 
 /// `MSETNX key value [key value ...]` in a cluster: one conditional write per key.
-pub(super) async fn set_all_if_absent_in_steps(call: TaskCall) -> Result {
+pub(super) async fn msetnx(call: TaskCall) -> Result {
     if call.arguments.len().is_multiple_of(2) {
         return Err(Failure::Arity("msetnx".to_owned()));
     }
@@ -120,10 +126,10 @@ pub(super) async fn set_all_if_absent_in_steps(call: TaskCall) -> Result {
 }
 
 /// `BITOP` in a cluster: each source is read separately, and then the result is written.
-pub(super) async fn combine_bits_in_steps(call: TaskCall) -> Result {
+pub(super) async fn bitop(call: TaskCall) -> Result {
     let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
-    let operation = Operation::parse(&args)?;
-    let mut combined = Combined::default();
+    let operation = BitOp::parse(&args)?;
+    let mut combined = BitAccumulator::default();
     for (index, key) in args[3..].iter().enumerate() {
         let value = call.handle.get(key).await?.unwrap_or_default();
         combined.add(operation, index, &value);
@@ -140,22 +146,22 @@ pub(super) async fn combine_bits_in_steps(call: TaskCall) -> Result {
 
 /// `MSETEX` in a cluster: any existence condition is checked for all keys before the first is
 /// written.
-pub(super) async fn set_all_in_steps(call: TaskCall) -> Result {
+pub(super) async fn msetex(call: TaskCall) -> Result {
     let mut found = Vec::new();
     let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
-    let command = command_of(args[0], || None).expect("the command is in the table");
+    let command = resolve(args[0], || None).expect("the command is in the table");
     let mut keys = BTreeSet::new();
-    for key in command.keys_of(&args).into_iter().filter(|key| keys.insert(*key)) {
+    for key in command.key_args(&args).into_iter().filter(|key| keys.insert(*key)) {
         let record = get_any(&call.handle, key).await?;
         found.push(KeyRecord { token: call.handle.token_of(key), key: key.to_vec(), record });
     }
     let token = found.first().map_or(Token::MIN, |found| found.token);
-    let mut transaction = Transaction::of(command, &args);
+    let mut transaction = Transaction::single(command, &args);
     transaction.protocol = call.protocol;
-    let run = move |shards: &mut Shards| transaction.run_on_copies(shards.of(token), found);
+    let run = move |shards: &mut Shards| transaction.run_on_copies(shards.by_token(token), found);
     let (reply, written) =
         call.handle.on_shards(call.handle.node().layout.core_of(token), run).await??;
-    for Written { key, value, expires_at, .. } in written {
+    for KeyWrite { key, value, expires_at, .. } in written {
         let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
         match value {
             Some(value) => {
@@ -187,11 +193,11 @@ struct Match {
 }
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`: the longest common subsequence.
-pub(super) async fn longest_common_subsequence(call: TaskCall) -> Result {
+pub(super) async fn lcs(call: TaskCall) -> Result {
     /// Maximum number of 4-byte cells in the table, which stays allocated until the command
     /// completes.
     const CELL_COUNT_MAX: usize = 16 << 20;
-    let options = parse_lcs(&call.arguments[3..])?;
+    let options = parse_lcs_options(&call.arguments[3..])?;
     let [a, b] = read_both(&call).await?;
     if (a.len() + 1).saturating_mul(b.len() + 1) > CELL_COUNT_MAX {
         return Err(Failure::text(format!(
@@ -224,9 +230,12 @@ async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
     if handle.is_replicated() {
         return Ok([handle.get(a).await?, handle.get(b).await?].map(Option::unwrap_or_default));
     }
-    let mget =
-        Transaction::of(command_of(b"mget", || None).expect("MGET is a command"), &[b"mget", a, b]);
-    let reply = handle.transact(call.core, |core, on_end| core.begin_with(mget, on_end)).await?;
+    let mget = Transaction::single(
+        resolve(b"mget", || None).expect("MGET is a command"),
+        &[b"mget", a, b],
+    );
+    let reply =
+        handle.transact(call.core, |core, on_end| core.begin_with_callback(mget, on_end)).await?;
     let Ok(Some((Value::Array(mut values), _))) = parse_reply(&reply) else {
         return Err(Failure::text("ERR the values are too long to compare"));
     };
@@ -236,15 +245,15 @@ async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
     }))
 }
 
-fn parse_lcs(args: &[Vec<u8>]) -> Result<LcsOptions> {
+fn parse_lcs_options(args: &[Vec<u8>]) -> Result<LcsOptions> {
     let mut options = LcsOptions::default();
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
         match arg {
-            _ if is_word(arg, "LEN") => options.wants_len = true,
-            _ if is_word(arg, "IDX") => options.wants_matches = true,
-            _ if is_word(arg, "WITHMATCHLEN") => options.wants_match_len = true,
-            _ if is_word(arg, "MINMATCHLEN") => {
+            _ if is_keyword(arg, "LEN") => options.wants_len = true,
+            _ if is_keyword(arg, "IDX") => options.wants_matches = true,
+            _ if is_keyword(arg, "WITHMATCHLEN") => options.wants_match_len = true,
+            _ if is_keyword(arg, "MINMATCHLEN") => {
                 let len = integer(rest.next().ok_or(Failure::Syntax)?)?;
                 options.match_len_min = usize::try_from(len).unwrap_or(0);
             }

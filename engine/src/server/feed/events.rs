@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::ValueType;
 
-use super::messages::limits;
-use super::{Feed, Notified};
+use super::messages::fanout_limits;
+use super::{Feed, FlushList};
 use crate::api::changes::ChangeItem;
 use crate::server::Server;
 use crate::server::state::ServerState;
@@ -23,7 +23,7 @@ use crate::server::state::ServerState;
 /// Maximum number of changes sent, and maximum time spent, per event loop iteration, so that other
 /// clients are still served.
 const CHANGE_COUNT_MAX: usize = 256;
-const TIME_MAX: Duration = Duration::from_micros(500);
+const TIME_BUDGET: Duration = Duration::from_micros(500);
 
 /// The part of a [`ChangeItem`] that subscribers need, copied out of the change log.
 enum KeyspaceEvent {
@@ -35,13 +35,13 @@ enum KeyspaceEvent {
 impl Server {
     /// Passes pending changes to the fan-out as keyspace events, within the limits of one
     /// iteration.
-    pub(super) fn send_events(&mut self, state: &mut ServerState, notified: &mut Notified) {
-        let (now, limits) = (state.instant(), limits(state));
+    pub(super) fn send_events(&mut self, state: &mut ServerState, notified: &mut FlushList) {
+        let (now, limits) = (state.instant(), fanout_limits(state));
         let Feed { changes: Some(changes), fanout, .. } = &mut state.feed else { return };
-        let mut queues = self.queues(&mut state.base.counters, state.base.now, notified);
+        let mut queues = self.output_queues(&mut state.base.counters, state.base.now, notified);
         let started_at = Instant::now();
-        for _ in (0..CHANGE_COUNT_MAX).take_while(|_| started_at.elapsed() < TIME_MAX) {
-            let item = changes.find(|item| match item {
+        for _ in (0..CHANGE_COUNT_MAX).take_while(|_| started_at.elapsed() < TIME_BUDGET) {
+            let item = changes.try_next_with(|item| match item {
                 ChangeItem::Changed(change) => {
                     let name: &[u8] = match (change.value, change.value_type) {
                         (None, _) => b"del",

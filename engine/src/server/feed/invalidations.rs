@@ -3,22 +3,22 @@
 //! An invalidation is queued behind the replies to all requests that have started. Even if it
 //! overtakes a read on another core, it therefore reaches the client after the value.
 
-use gridkv_core::account::{ENTRY_BYTES, Share};
+use gridkv_core::account::{ClientCharge, ENTRY_BYTES};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::text;
 use gridkv_core::pubsub::directory::Subscriber;
-use gridkv_core::pubsub::router::{ClientAt, Redirect};
+use gridkv_core::pubsub::router::{ClientRef, Redirect};
 use gridkv_core::pubsub::tracking::{Mode, Options};
 use gridkv_core::pubsub::{Entry, Topic, TopicKind};
 use gridkv_core::resp::{Protocol, Reply};
 use gridkv_net::ring::ConnectionId;
 
-use super::{Feed, Notified, serving_session};
+use super::{Feed, FlushList, serving_session};
 use crate::server::Server;
 use crate::server::session::Session;
 use crate::server::state::ServerState;
 
-const CHANGES: Topic = Topic { kind: TopicKind::Changes, name: Vec::new() };
+const CHANGES_TOPIC: Topic = Topic { kind: TopicKind::Changes, name: Vec::new() };
 /// Maximum number of prefixes per client. Each batch of changes is matched against all of them.
 pub(crate) const PREFIX_COUNT_MAX: usize = 1_024;
 
@@ -36,21 +36,21 @@ pub(crate) struct Tracking {
     pub(crate) redirect: Option<u64>,
     pub(crate) is_redirect_broken: bool,
     /// Set by `CLIENT CACHING` for the next request or transaction.
-    pub(crate) is_exception: bool,
+    pub(crate) has_caching_override: bool,
     /// Accounts for the memory of the prefixes.
-    _share: Share,
+    _share: ClientCharge,
 }
 
 impl Feed {
-    pub(crate) fn end_tracking(&mut self, client: u64) {
+    pub(crate) fn disable_tracking(&mut self, client: u64) {
         if self.trackers.remove(client) {
-            self.directory.remove(&CHANGES, &Subscriber::Client(self.core));
+            self.directory.remove(&CHANGES_TOPIC, &Subscriber::Client(self.core));
         }
     }
 }
 
 /// Adds the prefixes of `previous` to `options`, or fails if the two are incompatible.
-fn merge(previous: &Options, options: &mut Options) -> Result<(), Failure> {
+fn merge_options(previous: &Options, options: &mut Options) -> Result<(), Failure> {
     let switched = match (previous.mode, options.mode) {
         (from, to) if (from == Mode::Broadcast) != (to == Mode::Broadcast) => {
             Some("BCAST mode on/off")
@@ -84,7 +84,7 @@ fn invalidate(
     session: &mut Session,
     keys: Option<&[impl AsRef<[u8]>]>,
     is_redirected: bool,
-    notified: &mut Notified,
+    notified: &mut FlushList,
 ) {
     let protocol = session.client.protocol;
     let header: &[&[u8]] = match protocol {
@@ -94,7 +94,7 @@ fn invalidate(
         }
         Protocol::Resp2 => return,
     };
-    let mut reply = Reply::new(session.pushes(), protocol);
+    let mut reply = Reply::new(session.push_buffer(), protocol);
     reply.push(header.len() + 1);
     header.iter().for_each(|part| reply.bulk(part));
     match keys {
@@ -109,14 +109,14 @@ fn invalidate(
 
 impl Server {
     /// Registers a client as a redirect target. Returns true if it is on this core.
-    pub(crate) fn find_target(&self, state: &mut ServerState, client: u64) -> bool {
+    pub(crate) fn register_redirect(&self, state: &mut ServerState, client: u64) -> bool {
         let Some(session) = self.sessions().find(|it| it.client.id == client) else { return false };
-        state.feed.targets.insert(client, session.connection);
+        state.feed.redirect_targets.insert(client, session.connection);
         true
     }
 
     /// Enables or updates tracking for a client, or disables it if `options` is `None`.
-    pub(crate) fn track(
+    pub(crate) fn set_tracking(
         &mut self,
         state: &mut ServerState,
         id: ConnectionId,
@@ -125,18 +125,18 @@ impl Server {
         let Some(Session { client, .. }) = self.session_mut(id) else { return Ok(()) };
         let Some(mut options) = options else {
             client.tracking = None;
-            state.feed.end_tracking(client.id);
+            state.feed.disable_tracking(client.id);
             return Ok(());
         };
         if let Some((previous, _)) = state.feed.trackers.get(client.id) {
-            merge(previous, &mut options)?;
+            merge_options(previous, &mut options)?;
         }
         if options.prefixes.len() > PREFIX_COUNT_MAX {
             return Err(Failure::text(format!(
                 "ERR a client can track at most {PREFIX_COUNT_MAX} prefixes"
             )));
         }
-        let mut share = state.owner(&client.user).share();
+        let mut share = state.accounts_for(&client.user).charge();
         let bytes = options.prefixes.iter().map(|it| 2 * (it.len() + ENTRY_BYTES)).sum();
         share.add(bytes).map_err(|holder| {
             Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
@@ -147,12 +147,12 @@ impl Server {
             skips_own_writes: options.skips_own_writes && !state.is_replicated(),
             redirect: options.redirect.map(|to| to.id),
             is_redirect_broken: false,
-            is_exception: false,
+            has_caching_override: false,
             _share: share,
         };
         if client.tracking.replace(Box::new(tracking)).is_none() {
-            state.feed.directory.add(&CHANGES, Subscriber::Client(state.base.id));
-            state.base.node.announce_interest();
+            state.feed.directory.add(&CHANGES_TOPIC, Subscriber::Client(state.base.id));
+            state.base.node.announce_subscriptions();
         }
         state.feed.trackers.insert(client.id, options, id);
         Ok(())
@@ -164,11 +164,11 @@ impl Server {
         &mut self,
         state: &mut ServerState,
         entries: Option<&[u8]>,
-        notified: &mut Notified,
+        notified: &mut FlushList,
     ) {
         let mut flushed = Vec::new();
         let entries = entries.unwrap_or_else(|| {
-            Entry::Flushed.push(&mut flushed);
+            Entry::Flushed.encode(&mut flushed);
             &flushed
         });
         let mut budget = KEY_LIST_BYTES_MAX;
@@ -176,7 +176,8 @@ impl Server {
             let Some(session) = serving_session(&mut self.sessions, *connection) else { return };
             let user = &session.client.user;
             // A broadcast may name keys that the client has never read, and may not read.
-            let unchecked = keys.filter(|_| options.mode == Mode::Broadcast && !user.is_free());
+            let unchecked =
+                keys.filter(|_| options.mode == Mode::Broadcast && !user.is_unrestricted());
             let readable: Option<Vec<_>> =
                 unchecked.map(|all| all.iter().copied().filter(|key| user.may_read(key)).collect());
             let keys = readable.as_deref().or(keys);
@@ -189,7 +190,7 @@ impl Server {
                 None => invalidate(session, keys, false, notified),
                 Some(to) => {
                     let keys = keys.map(|keys| keys.iter().map(|key| key.to_vec()).collect());
-                    let from = ClientAt { id, core: state.base.id };
+                    let from = ClientRef { id, core: state.base.id };
                     let redirect = Redirect::Keys { from, to: to.id, keys };
                     state.base.routing.router.redirect(to.core, redirect);
                 }
@@ -202,11 +203,11 @@ impl Server {
         &mut self,
         state: &mut ServerState,
         redirect: Redirect,
-        notified: &mut Notified,
+        notified: &mut FlushList,
     ) {
         match redirect {
             Redirect::Keys { from, to, keys } => {
-                let target = state.feed.targets.get(&to).copied();
+                let target = state.feed.redirect_targets.get(&to).copied();
                 match target.and_then(|id| serving_session(&mut self.sessions, id)) {
                     Some(session) => invalidate(session, keys.as_deref(), true, notified),
                     None => state.routing.router.redirect(from.core, Redirect::Broken(from.id)),
@@ -218,7 +219,7 @@ impl Server {
                 let Some(session) = serving_session(&mut self.sessions, *id) else { return };
                 session.client.tracking.iter_mut().for_each(|it| it.is_redirect_broken = true);
                 if session.client.protocol == Protocol::Resp3 {
-                    let mut reply = Reply::new(session.pushes(), Protocol::Resp3);
+                    let mut reply = Reply::new(session.push_buffer(), Protocol::Resp3);
                     reply.push(2);
                     reply.bulk(b"tracking-redir-broken");
                     reply.integer(to.id.cast_signed());

@@ -4,14 +4,14 @@
 use std::time::Instant;
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::pubsub::fanout::{Connections, Disconnect, Limits, Outlet};
+use gridkv_core::pubsub::fanout::{Connections, Disconnect, Limits, OutputState};
 use gridkv_core::pubsub::published;
 use gridkv_core::pubsub::router::{Delivery, Publisher};
 use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
 use gridkv_core::reply_to::ReplySlot;
 use gridkv_net::ring::ConnectionId;
 
-use super::{Notified, serving_session};
+use super::{FlushList, serving_session};
 use crate::server::Server;
 use crate::server::session::Session;
 use crate::server::state::ServerState;
@@ -20,7 +20,7 @@ use crate::telemetry::counters::Counters;
 /// The shared frames may hold this many maximum-size messages, however low `waiting_limit` is.
 const SHARED_MESSAGE_COUNT_MIN: usize = 4;
 
-pub(super) fn limits(state: &ServerState) -> Limits {
+pub(super) fn fanout_limits(state: &ServerState) -> Limits {
     let settings = &state.base.settings;
     Limits {
         backlog_bytes: settings.output_limit,
@@ -29,28 +29,31 @@ pub(super) fn limits(state: &ServerState) -> Limits {
 }
 
 /// The output queues of a server's sessions. Sessions that receive output are added to `notified`.
-pub(super) struct Queues<'a> {
+pub(super) struct OutputQueues<'a> {
     server: &'a mut Server,
     counters: &'a mut Counters,
     now: Instant,
-    notified: &'a mut Notified,
+    notified: &'a mut FlushList,
 }
 
-impl Queues<'_> {
+impl OutputQueues<'_> {
     /// Returns a session that is about to receive output, and marks it for flushing.
     fn session_for_write(&mut self, id: ConnectionId) -> &mut Session {
         let session =
             self.server.sessions[id.slot()].as_deref_mut().expect("the connection has a session");
-        session.replies.lend(&mut self.server.pool);
+        session.replies.acquire_buffer(&mut self.server.buffer_pool);
         self.notified.add(session);
         session
     }
 }
 
-impl Connections<ConnectionId> for Queues<'_> {
-    fn outlet(&mut self, id: ConnectionId) -> Option<Outlet> {
+impl Connections<ConnectionId> for OutputQueues<'_> {
+    fn output_state(&mut self, id: ConnectionId) -> Option<OutputState> {
         let session = serving_session(&mut self.server.sessions, id)?;
-        Some(Outlet { protocol: session.client.protocol, backlog_bytes: session.queued_bytes() })
+        Some(OutputState {
+            protocol: session.client.protocol,
+            backlog_bytes: session.queued_bytes(),
+        })
     }
 
     fn may_read(&mut self, id: ConnectionId, key: &[u8]) -> bool {
@@ -59,11 +62,11 @@ impl Connections<ConnectionId> for Queues<'_> {
     }
 
     fn write(&mut self, id: ConnectionId, bytes: &[u8]) {
-        self.session_for_write(id).pushes().extend_from_slice(bytes);
+        self.session_for_write(id).push_buffer().extend_from_slice(bytes);
     }
 
     fn share(&mut self, id: ConnectionId, frame: &SharedFrame) {
-        self.session_for_write(id).share(frame);
+        self.session_for_write(id).push_shared(frame);
     }
 
     fn disconnect(&mut self, id: ConnectionId, reason: Disconnect) {
@@ -86,13 +89,13 @@ impl Connections<ConnectionId> for Queues<'_> {
 }
 
 impl Server {
-    pub(super) const fn queues<'a>(
+    pub(super) const fn output_queues<'a>(
         &'a mut self,
         counters: &'a mut Counters,
         now: Instant,
-        notified: &'a mut Notified,
-    ) -> Queues<'a> {
-        Queues { server: self, counters, now, notified }
+        notified: &'a mut FlushList,
+    ) -> OutputQueues<'a> {
+        OutputQueues { server: self, counters, now, notified }
     }
 
     /// Publishes the messages attached to a transaction's reply, even if its client has
@@ -117,10 +120,10 @@ impl Server {
     /// Handles a batch from a router. Invalidations are sent immediately instead of queueing behind
     /// messages.
     pub(crate) fn on_delivery(&mut self, state: &mut ServerState, mut delivery: Delivery) {
-        let mut notified = Notified::default();
-        if delivery.is_flushed || !delivery.changes.is_empty() {
+        let mut notified = FlushList::default();
+        if delivery.invalidates_all || !delivery.changes.is_empty() {
             let changes = std::mem::take(&mut delivery.changes);
-            let entries = (!delivery.is_flushed).then_some(&changes[..]);
+            let entries = (!delivery.invalidates_all).then_some(&changes[..]);
             self.send_invalidations(state, entries, &mut notified);
         }
         for redirect in delivery.redirects.drain(..) {
@@ -132,14 +135,14 @@ impl Server {
 
     /// Delivers queued messages to subscribers. Wakes all cores if publishers may have been
     /// throttled.
-    pub(super) fn send_messages(&mut self, state: &mut ServerState, notified: &mut Notified) {
-        let (now, limits) = (state.instant(), limits(state));
+    pub(super) fn send_messages(&mut self, state: &mut ServerState, notified: &mut FlushList) {
+        let (now, limits) = (state.instant(), fanout_limits(state));
         let was_backlogged = state.base.routing.router.is_backlogged();
-        state.base.core.effort().renew();
-        let mut queues = self.queues(&mut state.base.counters, state.base.now, notified);
+        state.base.core.budget().reset();
+        let mut queues = self.output_queues(&mut state.base.counters, state.base.now, notified);
         state.feed.fanout.deliver(now, limits, &mut queues);
         if was_backlogged {
-            state.base.node.ports.iter().for_each(|port| port.bell().ring());
+            state.base.node.ports.iter().for_each(|port| port.doorbell().ring());
         }
     }
 }

@@ -13,8 +13,8 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::pubsub::TopicKind;
 use gridkv_core::pubsub::directory::Directory;
 use gridkv_core::pubsub::fanout::Fanout;
-use gridkv_core::pubsub::subscriptions::{SubscribingClient, is_for_events};
-use gridkv_core::pubsub::tracking::Trackers;
+use gridkv_core::pubsub::subscriptions::{SubscribingClient, may_match_events};
+use gridkv_core::pubsub::tracking::TrackingTable;
 use gridkv_net::ring::ConnectionId;
 
 use super::Server;
@@ -30,27 +30,27 @@ pub(crate) struct Feed {
     pub(crate) fanout: Fanout<ConnectionId>,
     /// The change stream, consumed while any subscription can match keyspace events.
     changes: Option<Changes>,
-    pub(crate) trackers: Trackers<ConnectionId>,
+    pub(crate) trackers: TrackingTable<ConnectionId>,
     /// Clients that are the redirect target of other clients' invalidations.
-    targets: BTreeMap<u64, ConnectionId>,
+    redirect_targets: BTreeMap<u64, ConnectionId>,
 }
 
 impl Feed {
-    pub(crate) fn new(core: usize, directory: Arc<Directory>, effort: WorkBudget) -> Self {
+    pub(crate) fn new(core: usize, directory: Arc<Directory>, budget: WorkBudget) -> Self {
         Self {
             core,
-            fanout: Fanout::new(core, Arc::clone(&directory), effort),
+            fanout: Fanout::new(core, Arc::clone(&directory), budget),
             directory,
             changes: None,
-            trackers: Trackers::new(fastrand::u64(..)),
-            targets: BTreeMap::new(),
+            trackers: TrackingTable::new(fastrand::u64(..)),
+            redirect_targets: BTreeMap::new(),
         }
     }
 
     #[inline]
-    pub(crate) fn has_more(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.fanout.has_work()
-            || self.trackers.is_overfull()
+            || self.trackers.is_over_limit()
             || self.changes.as_ref().is_some_and(Changes::has_more)
     }
 
@@ -62,9 +62,9 @@ impl Feed {
         kind: TopicKind,
         name: &[u8],
     ) -> Result<(), Failure> {
-        let (owner, now) = (state.owner(&client.user), state.instant());
+        let (owner, now) = (state.accounts_for(&client.user), state.instant());
         let feed = &mut state.feed;
-        if is_for_events(kind, name) && feed.changes.is_none() {
+        if may_match_events(kind, name) && feed.changes.is_none() {
             match Changes::on_core(&state.base.node, state.base.id) {
                 Ok(changes) => feed.changes = Some(changes),
                 // A client that explicitly subscribes to events would never receive any.
@@ -72,40 +72,43 @@ impl Feed {
                 Err(_) => {}
             }
         }
-        let user = (!client.user.is_free()).then_some(&client.user.name[..]);
-        let subscriber = SubscribingClient { client: client.id, connection, user, owner };
-        let subscribed = feed.fanout.subscriptions.subscribe(now, &subscriber, kind, name);
-        feed.drop_unused_changes();
-        subscribed
+        let user = (!client.user.is_unrestricted()).then_some(&client.user.name[..]);
+        let subscriber = SubscribingClient { client: client.id, connection, user, accounts: owner };
+        let result = feed.fanout.subscriptions.subscribe(now, &subscriber, kind, name);
+        feed.drop_unused_stream();
+        result
     }
 
     pub(crate) fn unsubscribe(&mut self, client: u64, kind: TopicKind, name: &[u8]) {
         self.fanout.subscriptions.unsubscribe(client, kind, name);
-        self.drop_unused_changes();
+        self.drop_unused_stream();
     }
 
-    fn drop_unused_changes(&mut self) {
+    fn drop_unused_stream(&mut self) {
         self.changes.take_if(|_| !self.fanout.subscriptions.wants_events());
     }
 
     /// Removes a client's subscriptions and disables its tracking.
     pub(crate) fn reset(&mut self, client: u64) {
         self.fanout.subscriptions.unsubscribe_all(client);
-        self.drop_unused_changes();
-        self.end_tracking(client);
+        self.drop_unused_stream();
+        self.disable_tracking(client);
     }
 
     /// Removes a disconnected client.
     pub(crate) fn remove(&mut self, client: u64) {
         self.reset(client);
-        self.targets.remove(&client);
+        self.redirect_targets.remove(&client);
     }
 
     /// Returns true if the client's user has permission for all of its subscriptions.
     pub(crate) fn permits_subscriptions(&self, client: &Client) -> bool {
         let Client { id, user, .. } = client;
         user.has_all_permissions()
-            || self.fanout.subscriptions.all(*id, |kind, name| user.may_subscribe(kind, name))
+            || self
+                .fanout
+                .subscriptions
+                .all_allowed(*id, |kind, name| user.may_subscribe(kind, name))
     }
 }
 
@@ -121,9 +124,9 @@ fn serving_session(
 
 /// The connections that received pushes in this iteration, without duplicates.
 #[derive(Debug, Default)]
-struct Notified(Vec<ConnectionId>);
+struct FlushList(Vec<ConnectionId>);
 
-impl Notified {
+impl FlushList {
     #[inline]
     fn add(&mut self, session: &mut Session) {
         if !std::mem::replace(&mut session.is_notified, true) {
@@ -151,18 +154,18 @@ impl Server {
         }
         for id in disconnected {
             let session = self.take(id).expect("the session was just listed");
-            self.put_bounded(state, session, 0);
+            self.put_back_or_close(state, session, 0);
         }
     }
 
     /// Sends pending pushes, up to the limits of one iteration.
     #[inline]
     pub(crate) fn notify_subscribers(&mut self, state: &mut ServerState) {
-        if state.feed.has_more() {
-            let mut notified = Notified::default();
+        if state.feed.has_work() {
+            let mut notified = FlushList::default();
             self.send_messages(state, &mut notified);
             self.send_events(state, &mut notified);
-            if state.feed.trackers.is_overfull() {
+            if state.feed.trackers.is_over_limit() {
                 self.send_invalidations(state, None, &mut notified);
             }
             self.flush_notified(state, notified);
@@ -171,12 +174,12 @@ impl Server {
 
     /// Queues the output of these connections for sending, and closes those with too much unread
     /// output.
-    fn flush_notified(&mut self, state: &mut ServerState, notified: Notified) {
+    fn flush_notified(&mut self, state: &mut ServerState, notified: FlushList) {
         for id in notified.0 {
             let mut session = self.take(id).expect("the subscriber has a session");
             session.is_notified = false;
             let unread_bytes = session.queued_bytes();
-            self.put_bounded(state, session, unread_bytes);
+            self.put_back_or_close(state, session, unread_bytes);
         }
     }
 }

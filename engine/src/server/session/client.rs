@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use gridkv_cluster::quorum::Level;
-use gridkv_core::account::Owner;
+use gridkv_core::account::ClientAccounts;
 use gridkv_core::acl::User;
 use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
-use crate::server::commands::scope::{Caller, Presence, ScopeCell};
+use crate::server::commands::scope::{Liveness, ScopeCell, TaskClient};
 use crate::server::commands::transactions::{Multi, Watches};
 use crate::server::feed::invalidations::Tracking;
 
@@ -40,7 +40,7 @@ pub(crate) struct Client {
     pub(crate) user: Arc<User>,
     pub(crate) users_version: u64,
     /// The user named in the client's certificate.
-    pub(crate) certified: Option<String>,
+    pub(crate) certificate_user: Option<String>,
     pub(crate) wrong_password_count: u32,
     pub(crate) reply_mode: ReplyMode,
     pub(crate) no_evict: bool,
@@ -50,42 +50,42 @@ pub(crate) struct Client {
     pub(crate) last_command: &'static str,
     /// True if the connection must be closed once its replies are sent.
     pub(crate) wants_close: bool,
-    pub(crate) level: Level,
+    pub(crate) consistency: Level,
     /// The scope of its `SCAN`, `KEYS` and `DBSIZE` commands.
     pub(crate) scope: ScopeCell,
     /// The numbers of channels, patterns and shard channels that it subscribes to.
-    pub(crate) subscriptions: [usize; 3],
+    pub(crate) subscription_counts: [usize; 3],
     /// Set while client-side caching is enabled.
     pub(crate) tracking: Option<Box<Tracking>>,
     /// The requests that it has queued since MULTI.
     pub(crate) multi: Option<Box<Multi>>,
     pub(crate) watches: Watches,
-    pub(crate) presence: Presence,
+    pub(crate) liveness: Liveness,
 }
 
 impl Client {
     /// Returns the ID of the client that receives its invalidations: 0 for itself, or -1 if
     /// tracking is off.
-    pub(crate) fn redirect(&self) -> i64 {
+    pub(crate) fn redirect_id(&self) -> i64 {
         self.tracking.as_ref().map_or(-1, |it| it.redirect.unwrap_or(0).cast_signed())
     }
 
     pub(crate) const fn is_subscribed(&self) -> bool {
-        !matches!(self.subscriptions, [0, 0, 0])
+        !matches!(self.subscription_counts, [0, 0, 0])
     }
 
     /// Returns true in RESP2 subscriber mode, where messages cannot be distinguished from replies.
-    pub(crate) fn only_listens(&self) -> bool {
+    pub(crate) fn is_resp2_subscriber(&self) -> bool {
         self.is_subscribed() && self.protocol == Protocol::Resp2
     }
 
     /// Returns the client properties that tasks need.
-    pub(crate) fn caller(&self, owner: Owner) -> Caller {
-        Caller {
+    pub(crate) fn for_task(&self, owner: ClientAccounts) -> TaskClient {
+        TaskClient {
             local_address: self.local_address.as_ref().and_then(ClientAddress::tcp),
             scope: self.scope.clone(),
             watches: self.watches.clone(),
-            presence: self.presence.clone(),
+            liveness: self.liveness.clone(),
             owner,
         }
     }

@@ -24,11 +24,11 @@ use std::time::Instant;
 use gridkv_cluster::Token;
 use gridkv_core::account::WorkBudget;
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag};
 use gridkv_core::pubsub::router::Publisher;
-use gridkv_core::replies::shared::Deferred;
-use gridkv_core::replies::{Complete, Replies};
+use gridkv_core::replies::shared::DeferredPushes;
+use gridkv_core::replies::{CompletedReply, ReplyQueue};
 use gridkv_core::reply_to::ReplyPart;
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
 use gridkv_core::shard::KEY_BYTES_MAX;
@@ -36,11 +36,11 @@ use gridkv_core::wait::DurablePoint;
 use gridkv_net::ring::ConnectionId;
 use smallvec::SmallVec;
 
-use self::reads::Reads;
-use self::run::Piecewise;
-use self::transaction::Steps;
-use crate::runtime::sockets::tls::Secure;
-use crate::server::state::{ServerState, Sizes};
+use self::reads::ReadBatch;
+use self::run::IncrementalCommand;
+use self::transaction::Replay;
+use crate::runtime::sockets::tls::TlsConnection;
+use crate::server::state::{RequestSizes, ServerState};
 use crate::telemetry::requests::{HeldRequests, RequestStart};
 
 pub(crate) use self::client::{Client, ReplyMode};
@@ -49,7 +49,7 @@ pub(crate) use self::client::{Client, ReplyMode};
 const BATCH_COUNT: usize = 32;
 
 /// Number of keys, and bytes of keys and values, that a command handles before it yields.
-const KEY_COUNT_MAX: usize = 256;
+const STEP_KEYS_MAX: usize = 256;
 const STEP_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of arguments of a command without keys, which runs in one step.
@@ -60,19 +60,19 @@ const ATOMIC_ARGUMENT_COUNT_MAX: usize = 32_768;
 const HASH_ARGUMENT_COUNT_MAX: usize = 262_144;
 
 /// Initial and maximum number of replies from other cores that one connection may wait for.
-const WINDOW_START: usize = 16;
+const WINDOW_INITIAL: usize = 16;
 const WINDOW_MAX: usize = 1_024;
 /// Maximum expected total size of those replies, in bytes.
 const WINDOW_BYTES: usize = 4 << 20;
 
 /// Requests that are parsed together, with their keys' tokens.
 #[derive(Default)]
-pub(crate) struct ParsedRequests {
-    requests: Vec<Parsed>,
+pub(crate) struct RequestBatch {
+    requests: Vec<ParsedRequest>,
 }
 
 /// A parsed request and its position in the input.
-struct Parsed {
+struct ParsedRequest {
     arguments: Arguments,
     start: usize,
     end: usize,
@@ -80,9 +80,9 @@ struct Parsed {
     token: Token,
 }
 
-impl ParsedRequests {
+impl RequestBatch {
     pub(crate) fn new() -> Self {
-        let parsed = || Parsed {
+        let parsed = || ParsedRequest {
             arguments: Arguments::new(),
             start: 0,
             end: 0,
@@ -98,7 +98,7 @@ impl ParsedRequests {
 pub(super) enum Phase {
     Serving,
     /// No more requests are served; the connection is closed when the replies are sent.
-    Finishing,
+    Closing,
     /// All replies are sent and the sending side is shut down. Input is discarded until the client
     /// disconnects or this deadline passes.
     Lingering(Instant),
@@ -108,13 +108,13 @@ pub(super) enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pause {
     /// All input was served.
-    Input,
+    NeedsInput,
     /// Replies must first be sent, or arrive from other cores or tasks.
-    Replies,
+    AwaitsReplies,
     /// A link to another core is full, the client publishes too fast, or clients are paused.
     Blocked,
     /// Too many requests are waiting in the core.
-    Full,
+    CoreFull,
     /// Unread replies exceed the core's limit, and this client has more than its share.
     UnreadLimit,
     /// The session has more to do, and yields to other connections.
@@ -126,9 +126,9 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     pub(super) connection: ConnectionId,
     pub(super) phase: Phase,
-    pub(super) seal: Option<Box<Secure>>,
+    pub(super) tls: Option<Box<TlsConnection>>,
     pub(super) input: Vec<u8>,
-    pub(super) input_ended: bool,
+    pub(super) is_eof: bool,
     /// True if reading is suspended until the buffered input has been served.
     pub(super) is_paused: bool,
     /// Membership in the server's `flush_queue`, `ready` and `stalled` lists.
@@ -138,28 +138,28 @@ pub(crate) struct Session {
     /// True if the session received pushes in this iteration.
     pub(super) is_notified: bool,
     /// Pushes that are waiting for the end of a reply.
-    deferred: Deferred,
+    deferred_pushes: DeferredPushes,
     pub(super) publisher: Publisher,
     /// Bytes of the output that is being sent.
     pub(super) sending_bytes: usize,
     /// Bytes of unread replies that the core has accounted to this session.
-    pub(super) counted_bytes: usize,
+    pub(super) charged_bytes: usize,
     /// Set while it counts as unauthenticated, and the input bytes accounted as such.
     pub(super) is_pre_auth: bool,
     pub(super) pre_auth_bytes: usize,
     /// Bytes of the output being sent that the kernel had not accepted at the last check.
     pub(super) unsent_bytes: usize,
     /// The time when unsent replies last made progress.
-    pub(super) output_moved_at: Instant,
-    pub(super) replies: Replies<RequestStart, HeldRequests>,
+    pub(super) output_progress_at: Instant,
+    pub(super) replies: ReplyQueue<RequestStart, HeldRequests>,
     /// The WAL sync that the output is waiting for, as registered with the core.
-    pub(super) held_for: Option<DurablePoint>,
+    pub(super) awaited_sync: Option<DurablePoint>,
     parser: Parser,
-    piecewise: Option<Box<Piecewise>>,
+    incremental: Option<Box<IncrementalCommand>>,
     /// Requests to serve before further input, and a flag set while one of them is being served.
-    steps: Option<Steps>,
-    is_in_steps: bool,
-    reads: Reads,
+    replay: Option<Replay>,
+    is_replaying: bool,
+    reads: ReadBatch,
     /// The reply that must be complete before the next request starts.
     barrier: Option<u64>,
     /// True if all replies must be complete before the next request starts.
@@ -172,39 +172,39 @@ impl Session {
     pub(super) fn new(
         client: Client,
         connection: ConnectionId,
-        seal: Option<Box<Secure>>,
+        tls: Option<Box<TlsConnection>>,
         now: Instant,
     ) -> Self {
         Self {
             client,
             connection,
             phase: Phase::Serving,
-            seal,
+            tls,
             input: Vec::new(),
-            input_ended: false,
+            is_eof: false,
             is_paused: false,
             is_queued: false,
             is_ready: false,
             is_stalled: false,
             is_notified: false,
-            deferred: Deferred::default(),
+            deferred_pushes: DeferredPushes::default(),
             publisher: Publisher::default(),
             sending_bytes: 0,
-            counted_bytes: 0,
+            charged_bytes: 0,
             is_pre_auth: false,
             pre_auth_bytes: 0,
             unsent_bytes: 0,
-            output_moved_at: now,
-            replies: Replies::default(),
-            held_for: None,
+            output_progress_at: now,
+            replies: ReplyQueue::default(),
+            awaited_sync: None,
             parser: Parser::new(),
-            piecewise: None,
-            steps: None,
-            is_in_steps: false,
-            reads: Reads::None,
+            incremental: None,
+            replay: None,
+            is_replaying: false,
+            reads: ReadBatch::Empty,
             barrier: None,
             awaits_all: false,
-            window: WINDOW_START,
+            window: WINDOW_INITIAL,
         }
     }
 
@@ -214,23 +214,26 @@ impl Session {
         let mut consumed = 0;
         loop {
             // The remaining requests of a transaction come before newer input.
-            if let Some(mut steps) = self.steps.take() {
-                self.is_in_steps = true;
-                let level = std::mem::replace(&mut self.client.level, steps.level);
-                let (served_bytes, pause) = self.serve(state, &steps.bytes[steps.at..]);
-                self.client.level = level;
-                self.is_in_steps = false;
-                steps.at += served_bytes;
+            if let Some(mut replay) = self.replay.take() {
+                self.is_replaying = true;
+                let level = std::mem::replace(&mut self.client.consistency, replay.level);
+                let (served_bytes, pause) = self.serve(state, &replay.bytes[replay.offset..]);
+                self.client.consistency = level;
+                self.is_replaying = false;
+                replay.offset += served_bytes;
                 // The last one may be declined and rerun, and no push may precede its reply.
-                if steps.at < steps.bytes.len() || self.barrier.is_some() {
-                    self.steps = Some(steps);
-                    return (consumed, if self.barrier.is_some() { Pause::Replies } else { pause });
+                if replay.offset < replay.bytes.len() || self.barrier.is_some() {
+                    self.replay = Some(replay);
+                    return (
+                        consumed,
+                        if self.barrier.is_some() { Pause::AwaitsReplies } else { pause },
+                    );
                 }
                 self.end_request();
             }
             let (served_bytes, pause) = self.serve(state, &input[consumed..]);
             consumed += served_bytes;
-            if self.steps.is_none() {
+            if self.replay.is_none() {
                 return (consumed, pause);
             }
         }
@@ -240,28 +243,28 @@ impl Session {
     fn serve(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
         let mut consumed = 0;
         loop {
-            if self.steps.is_some() {
+            if self.replay.is_some() {
                 return (consumed, Pause::Yield);
             }
             // A command that changes users ends its batch.
             if self.phase != Phase::Serving || !self.refresh_user(state) {
-                return (input.len(), Pause::Input);
+                return (input.len(), Pause::NeedsInput);
             }
             // With no input left, avoid pausing the socket, which costs two ring operations.
             if consumed == input.len() && self.barrier.is_some() {
-                return (consumed, Pause::Input);
+                return (consumed, Pause::NeedsInput);
             }
             if let Some(pause) = self.pause_reason(state) {
                 self.parser = Parser::new();
                 return (consumed, pause);
             }
-            if let Some(piecewise) = &self.piecewise {
-                let (command, key) = piecewise.next(&input[consumed..]);
+            if let Some(incremental) = &self.incremental {
+                let (command, key) = incremental.next(&input[consumed..]);
                 let token = state.core.shards.token_key().token(key);
                 if let Some(pause) = state.admission_pause(command, token) {
                     return (consumed, pause);
                 }
-                let Some(len) = self.advance_piecewise(state, &input[consumed..]) else {
+                let Some(len) = self.advance_incremental(state, &input[consumed..]) else {
                     return (consumed, Pause::Yield);
                 };
                 consumed += len;
@@ -272,7 +275,7 @@ impl Session {
             let (count, parsed_to, stop) = self.parse(state, input, consumed, &mut batch);
             let served = self.execute(state, input, &mut batch.requests[..count]);
             state.batch = batch;
-            self.send_reads(state);
+            self.flush_reads(state);
             if let Some((served_to, pause)) = served {
                 // Only part of the batch has run. The rest is parsed again when it can proceed.
                 self.parser = Parser::new();
@@ -284,9 +287,9 @@ impl Session {
             }
             consumed = parsed_to;
             match stop {
-                Stop::BatchFull => {}
-                Stop::Incomplete => return (consumed, Pause::Input),
-                Stop::Failed(failure) => {
+                ParseEnd::BatchFull => {}
+                ParseEnd::Incomplete => return (consumed, Pause::NeedsInput),
+                ParseEnd::Failed(failure) => {
                     state.counters.protocol_errors += 1;
                     self.fail_connection(&failure);
                 }
@@ -297,14 +300,14 @@ impl Session {
     /// Returns the reason why no request of any kind may start now.
     #[inline]
     fn pause_reason(&self, state: &ServerState) -> Option<Pause> {
-        if self.piecewise.as_ref().is_some_and(|it| it.has_one_reply()) {
+        if self.incremental.as_ref().is_some_and(|it| it.has_shared_reply()) {
             // A command must not wait for its own reply, which is short.
             return None;
         }
         let waiting_count = self.replies.waiting_count();
         let must_wait = self.barrier.is_some() || (self.awaits_all && waiting_count > 0);
         if must_wait || self.is_full(state) {
-            return Some(Pause::Replies);
+            return Some(Pause::AwaitsReplies);
         }
         let limit = state.settings.waiting_limit;
         let exceeds_share = state.unread.must_pause(self.private_bytes(), limit);
@@ -319,7 +322,7 @@ impl Session {
     /// Returns true if the buffered and outstanding replies allow no further request.
     #[inline]
     fn is_full(&self, state: &ServerState) -> bool {
-        let expected_bytes = state.bytes_of_values(self.replies.waiting_value_count());
+        let expected_bytes = state.value_bytes_max(self.replies.waiting_value_count());
         self.replies.waiting_count() >= self.window
             || self.unread_bytes().saturating_add(expected_bytes) >= state.settings.output_limit
     }
@@ -331,15 +334,15 @@ impl Session {
         state: &ServerState,
         input: &[u8],
         mut consumed: usize,
-        batch: &mut ParsedRequests,
-    ) -> (usize, usize, Stop) {
+        batch: &mut RequestBatch,
+    ) -> (usize, usize, ParseEnd) {
         let limits = self.limits(state);
         let token_key = state.core.shards.token_key();
         let mut count = 0;
         let mut tokens: SmallVec<[Token; BATCH_COUNT]> = SmallVec::new();
         let stop = loop {
             if count == BATCH_COUNT {
-                break Stop::BatchFull;
+                break ParseEnd::BatchFull;
             }
             let parsed = &mut batch.requests[count];
             match self.parser.parse(&input[consumed..], &limits, &mut parsed.arguments) {
@@ -351,29 +354,29 @@ impl Session {
                     count += 1;
                     let arguments = &parsed.arguments;
                     let subcommand = || (arguments.len() > 1).then(|| arguments.get(1, request));
-                    parsed.command = command_of(arguments.get(0, request), subcommand);
+                    parsed.command = resolve(arguments.get(0, request), subcommand);
                     match parsed.command {
                         Some(command) if !command.is_barrier() => {
                             let argument_count = parsed.arguments.len();
-                            if !command.takes(argument_count) {
+                            if !command.accepts_arity(argument_count) {
                                 continue;
                             }
                             let key = parsed.arguments.get(command.keys.first, request);
                             parsed.token = token_key.token(key);
                             tokens.push(parsed.token);
-                            if argument_count > KEY_COUNT_MAX {
-                                break Stop::BatchFull;
+                            if argument_count > STEP_KEYS_MAX {
+                                break ParseEnd::BatchFull;
                             }
                         }
-                        _ => break Stop::BatchFull,
+                        _ => break ParseEnd::BatchFull,
                     }
                 }
                 Ok(Step::Empty { consumed: len }) => consumed += len,
                 Ok(Step::Incomplete { .. }) => {
                     let rest = &input[consumed..];
-                    break self.oversized_key(rest).map_or(Stop::Incomplete, Stop::Failed);
+                    break self.oversized_key(rest).map_or(ParseEnd::Incomplete, ParseEnd::Failed);
                 }
-                Err(error) => break Stop::Failed(Failure::text(format!("ERR {error}"))),
+                Err(error) => break ParseEnd::Failed(Failure::text(format!("ERR {error}"))),
             }
         };
         if tokens.len() > 1 {
@@ -395,11 +398,11 @@ impl Session {
 
     /// Returns an error if an incomplete request announces a key that is too long.
     fn oversized_key(&self, rest: &[u8]) -> Option<Failure> {
-        let (index, len, name) = self.parser.pending(rest)?;
+        let (index, len, name) = self.parser.pending_argument(rest)?;
         if len <= KEY_BYTES_MAX || index == 0 {
             return None;
         }
-        let command = command_of(name, || None)?;
+        let command = resolve(name, || None)?;
         let is_key =
             command.key_indexes(usize::MAX / 2).take_while(|it| *it <= index).any(|it| it == index);
         is_key.then(|| {
@@ -415,17 +418,18 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         input: &[u8],
-        requests: &mut [Parsed],
+        requests: &mut [ParsedRequest],
     ) -> Option<(usize, Option<Pause>)> {
         for parsed in requests {
             if self.phase != Phase::Serving {
                 return None;
             }
-            let joins_reads = self.joins_reads(state, parsed.command, parsed.arguments.len());
+            let joins_reads =
+                self.join_or_flush_reads(state, parsed.command, parsed.arguments.len());
             if self.pause_reason(state).is_some() {
                 return Some((parsed.start, None));
             }
-            if state.core.effort().is_spent() {
+            if state.core.budget().is_spent() {
                 return Some((parsed.start, Some(Pause::Yield)));
             }
             if let Some(command) = parsed.command
@@ -445,10 +449,10 @@ impl Session {
             let request = &input[parsed.start..parsed.end];
             let arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
             state.counters.commands += 1;
-            state.core.effort().add(WorkBudget::REQUEST + request.len());
+            state.core.budget().add(WorkBudget::REQUEST + request.len());
             self.replies.begin();
             let Some(command) = parsed.command.filter(|it| !it.has(Flag::Internal)) else {
-                self.refuse_unknown(state, &arguments);
+                self.reject_unknown(state, &arguments);
                 self.end_request();
                 continue;
             };
@@ -458,7 +462,7 @@ impl Session {
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
             let has_failed = state.counters.errors.total > errors_before;
             state.recorder.requests.end(request.len(), reply_bytes, has_failed);
-            let sizes = Sizes { request_bytes: request.len(), reply_bytes };
+            let sizes = RequestSizes { request_bytes: request.len(), reply_bytes };
             state.log_if_large(sizes, &arguments, &self.client);
             if let Some(key) = arguments.get(command.keys.first).filter(|_| command.keys.first > 0)
             {
@@ -468,11 +472,11 @@ impl Session {
                     reply_bytes.max(request.len()),
                 );
             }
-            if let Some(piecewise) = &mut self.piecewise {
+            if let Some(incremental) = &mut self.incremental {
                 // The request stays at the front of the input until it is complete.
                 drop(arguments);
-                piecewise.request = std::mem::take(&mut parsed.arguments);
-                piecewise.len = parsed.end - parsed.start;
+                incremental.request = std::mem::take(&mut parsed.arguments);
+                incremental.len = parsed.end - parsed.start;
                 return Some((parsed.start, None));
             }
             self.end_request();
@@ -490,8 +494,8 @@ impl Session {
         request_bytes: usize,
     ) {
         if let Some(failure) = self.precheck(command, arguments.len()) {
-            self.refuse(state, &failure);
-        } else if (!self.client.user.is_free() || command.has_channels())
+            self.reject(state, &failure);
+        } else if (!self.client.user.is_unrestricted() || command.has_channels())
             && let Err(denied) = self.client.user.check(command, arguments)
         {
             self.deny(state, denied);
@@ -509,28 +513,28 @@ impl Session {
     /// Returns true if all earlier requests must complete first. Tasks and transactions reach other
     /// cores by separate paths and could otherwise overtake them.
     #[inline]
-    fn must_await_all(&self, state: &ServerState, parsed: &Parsed) -> bool {
+    fn must_await_all(&self, state: &ServerState, parsed: &ParsedRequest) -> bool {
         let may_overtake = |command: &Command| {
             command.may_overtake() || reads::is_isolated(state, command, parsed.arguments.len())
         };
         self.replies.waiting_count() > 0
-            && (self.is_in_steps || parsed.command.is_some_and(may_overtake))
+            && (self.is_replaying || parsed.command.is_some_and(may_overtake))
     }
 
     /// Called when all parts of a request have started.
     fn end_request(&mut self) {
-        if matches!(self.reads, Reads::Declined) {
-            self.reads = Reads::None;
+        if matches!(self.reads, ReadBatch::Declined) {
+            self.reads = ReadBatch::Empty;
         }
         // To the client, all replayed requests are one request.
-        if self.is_in_steps || self.steps.is_some() {
+        if self.is_replaying || self.replay.is_some() {
             return;
         }
-        if !self.deferred.is_empty() {
-            self.deferred.release(&mut self.replies);
+        if !self.deferred_pushes.is_empty() {
+            self.deferred_pushes.release(&mut self.replies);
         }
         if let Some(tracking) = &mut self.client.tracking {
-            tracking.is_exception &=
+            tracking.has_caching_override &=
                 self.client.multi.is_some() || self.client.last_command == "client|caching";
         }
         match self.client.reply_mode {
@@ -539,7 +543,7 @@ impl Session {
             ReplyMode::On | ReplyMode::Off => {}
         }
         if self.client.wants_close && self.phase == Phase::Serving {
-            self.phase = Phase::Finishing;
+            self.phase = Phase::Closing;
         }
     }
 
@@ -549,7 +553,7 @@ impl Session {
         sequence: u64,
         part: ReplyPart,
         bytes: &[u8],
-    ) -> Option<Complete<RequestStart>> {
+    ) -> Option<CompletedReply<RequestStart>> {
         let expected = WINDOW_BYTES / bytes.len().max(1);
         self.window = (self.window + 1).min(WINDOW_MAX).min(expected.max(1));
         let complete = self.replies.deliver(sequence, part, bytes);
@@ -560,15 +564,15 @@ impl Session {
     }
 
     /// Delivers the complete reply of a task.
-    pub(super) fn deliver_pieces(
+    pub(super) fn deliver_chunks(
         &mut self,
         sequence: u64,
-        pieces: Vec<Vec<u8>>,
-    ) -> Complete<RequestStart> {
+        chunks: Vec<Vec<u8>>,
+    ) -> CompletedReply<RequestStart> {
         if self.barrier == Some(sequence) {
             self.barrier = None;
         }
-        self.replies.deliver_pieces(sequence, pieces)
+        self.replies.deliver_chunks(sequence, chunks)
     }
 
     /// Reloads the client's user if the user table has changed. Returns `false` if the client is
@@ -576,16 +580,16 @@ impl Session {
     #[inline]
     pub(super) fn refresh_user(&mut self, state: &ServerState) -> bool {
         if state.shared.users.version() != self.client.users_version {
-            self.look_up_user(state);
+            self.reload_user(state);
         }
         self.phase == Phase::Serving
     }
 
     #[cold]
-    fn look_up_user(&mut self, state: &ServerState) {
+    fn reload_user(&mut self, state: &ServerState) {
         self.client.users_version = state.shared.users.version();
         match state.shared.users.get(&self.client.user.name) {
-            Some(user) if user.is_on => {
+            Some(user) if user.is_enabled => {
                 self.client.user = user;
                 if !state.feed.permits_subscriptions(&self.client) {
                     let message = "NOPERM the user no longer has access to a channel";
@@ -599,23 +603,23 @@ impl Session {
         }
     }
 
-    fn is_mute(&self) -> bool {
+    fn is_muted(&self) -> bool {
         matches!(self.client.reply_mode, ReplyMode::Off | ReplyMode::Skip)
     }
 
     /// Writes a reply, unless `CLIENT REPLY` suppresses it.
     #[inline]
     fn reply(&mut self, write: impl FnOnce(&mut Reply<'_>)) {
-        if !self.is_mute() {
+        if !self.is_muted() {
             write(&mut Reply::new(self.replies.buffer(), self.client.protocol));
         }
     }
 
     /// Stops starting new requests. A multi-step request in progress completes first.
-    pub(super) fn finish(&mut self) {
+    pub(super) fn begin_close(&mut self) {
         self.client.wants_close = true;
-        if self.phase == Phase::Serving && self.steps.is_none() && self.piecewise.is_none() {
-            self.phase = Phase::Finishing;
+        if self.phase == Phase::Serving && self.replay.is_none() && self.incremental.is_none() {
+            self.phase = Phase::Closing;
         }
     }
 
@@ -624,21 +628,21 @@ impl Session {
         Reply::new(self.replies.buffer(), self.client.protocol).error(failure);
         self.parser = Parser::new();
         // An incomplete reply could never be sent, and would block the error behind it.
-        let is_stuck = self.piecewise.take().is_some_and(|it| it.has_one_reply());
-        self.steps = None;
+        let is_stuck = self.incremental.take().is_some_and(|it| it.has_shared_reply());
+        self.replay = None;
         self.phase =
-            if is_stuck { Phase::Lingering(self.client.active_at) } else { Phase::Finishing };
+            if is_stuck { Phase::Lingering(self.client.active_at) } else { Phase::Closing };
     }
 
     /// Returns true if no request is running and all output has been sent.
-    pub(super) fn is_finished(&self) -> bool {
-        self.piecewise.is_none() && self.steps.is_none() && self.replies.is_drained()
+    pub(super) fn is_drained(&self) -> bool {
+        self.incremental.is_none() && self.replay.is_none() && self.replies.is_drained()
     }
 
     /// Returns the time since which the client has neither read nor sent anything. Sending counts
     /// because a pipelining client may read no replies until it has sent everything.
     pub(super) fn inactive_since(&self) -> Instant {
-        self.output_moved_at.max(self.client.active_at)
+        self.output_progress_at.max(self.client.active_at)
     }
 
     /// Returns the bytes of replies that the client has not read.
@@ -648,25 +652,27 @@ impl Session {
 
     /// Returns the unread bytes that are not being sent yet.
     pub(super) fn queued_bytes(&self) -> usize {
-        self.replies.len() + self.deferred.len()
+        self.replies.len() + self.deferred_pushes.len()
     }
 
     /// Like [`Session::unread_bytes`], excluding frames shared with other subscribers.
     pub(super) fn private_bytes(&self) -> usize {
-        self.replies.private_bytes() + self.deferred.private_bytes() + self.sending_bytes
+        self.replies.private_bytes() + self.deferred_pushes.private_bytes() + self.sending_bytes
     }
 
     /// Returns the memory held for the client, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let steps_bytes = self.steps.as_ref().map_or(0, |steps| steps.bytes.len());
-        let session_bytes =
-            size_of::<Self>() + self.input.capacity() + self.deferred.private_bytes() + steps_bytes;
+        let replay_bytes = self.replay.as_ref().map_or(0, |replay| replay.bytes.len());
+        let session_bytes = size_of::<Self>()
+            + self.input.capacity()
+            + self.deferred_pushes.private_bytes()
+            + replay_bytes;
         session_bytes + self.replies.memory_bytes() + self.sending_bytes
     }
 }
 
 /// The reason why parsing a batch stopped.
-enum Stop {
+enum ParseEnd {
     BatchFull,
     Incomplete,
     Failed(Failure),

@@ -2,12 +2,12 @@
 //! however often a client retries it.
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::key_transaction::{parse_sequence, words_of};
-use gridkv_core::commands::table::command_of;
-use gridkv_core::commands::{Command, Flag, Run, is_word};
+use gridkv_core::commands::key_transaction::{encode, parse_sequence};
+use gridkv_core::commands::table::resolve;
+use gridkv_core::commands::{Command, Flag, Run, is_keyword};
 use gridkv_core::reply_to::{ReplyPart, ReplyTo};
-use gridkv_core::transaction::{Transaction, Words};
-use gridkv_core::wait::Done;
+use gridkv_core::transaction::{Args, Transaction};
+use gridkv_core::wait::Completed;
 
 use super::Session;
 use crate::server::state::ServerState;
@@ -18,28 +18,28 @@ impl Session {
     pub(super) fn run_once(&mut self, state: &mut ServerState, args: &[&[u8]]) {
         let (sequence, inner, request) = match self.parse_once(args) {
             Ok(parsed) => parsed,
-            Err(failure) => return self.refuse(state, &failure),
+            Err(failure) => return self.reject(state, &failure),
         };
         if let Err(denied) = self.client.user.check(inner, request) {
             return self.deny(state, denied);
         }
-        let transaction = if matches!(inner.run, Run::Digest) {
+        let transaction = if matches!(inner.run, Run::EvalSha) {
             let script = match state.scripts.find(&state.shared.scripts, request[1]) {
                 Ok(script) => script,
-                Err(failure) => return self.refuse(state, &failure),
+                Err(failure) => return self.reject(state, &failure),
             };
-            let mut request: Words<'_> = request.into();
+            let mut request: Args<'_> = request.into();
             (request[0], request[1]) = (b"EVAL", &script);
-            Transaction::of(command_of(b"eval", || None).expect("EVAL is a command"), &request)
+            Transaction::single(resolve(b"eval", || None).expect("EVAL is a command"), &request)
         } else {
             if inner.is_script() {
                 state.scripts.add(&state.shared.scripts, request[1]);
             }
-            Transaction::of(inner, request)
+            Transaction::single(inner, request)
         };
-        let key = inner.keys_of(request)[0];
-        let encoded = words_of(&transaction, key, &self.client.user, Some((args[2], sequence)));
-        self.run_key_transaction(state, &encoded.iter().map(Vec::as_slice).collect::<Words<'_>>());
+        let key = inner.key_args(request)[0];
+        let encoded = encode(&transaction, key, &self.client.user, Some((args[2], sequence)));
+        self.run_key_transaction(state, &encoded.iter().map(Vec::as_slice).collect::<Args<'_>>());
     }
 
     /// Returns the sequence number, and the wrapped command and its arguments.
@@ -48,20 +48,20 @@ impl Session {
         args: &'a [&'w [u8]],
     ) -> Result<(u64, &'static Command, &'a [&'w [u8]]), Failure> {
         let (sequence, request) = match &args[3..] {
-            [arg, number, request @ ..] if is_word(arg, "seq") => {
+            [arg, number, request @ ..] if is_keyword(arg, "seq") => {
                 (parse_sequence(number)?, request)
             }
             request => (0, request),
         };
         let unsupported = || Failure::text("ERR GRIDKV ONCE takes a command that writes one key");
-        let command = request.first().and_then(|name| command_of(name, || request.get(1).copied()));
+        let command = request.first().and_then(|name| resolve(name, || request.get(1).copied()));
         let command = command.filter(|it| it.has(Flag::Write) && !it.has(Flag::Internal));
         let command = command.ok_or_else(unsupported)?;
         if let Some(failure) = self.precheck(command, request.len()) {
             return Err(failure);
         }
-        let is_atomic = command.runs_in_transaction() || matches!(command.run, Run::Digest);
-        if !is_atomic || command.keys_of(request).len() != 1 {
+        let is_atomic = command.runs_in_transaction() || matches!(command.run, Run::EvalSha);
+        if !is_atomic || command.key_args(request).len() != 1 {
             return Err(unsupported());
         }
         Ok((sequence, command, request))
@@ -70,21 +70,21 @@ impl Session {
     /// Runs a single-key transaction that is encoded as a command on that key. Later requests wait
     /// for its reply.
     fn run_key_transaction(&mut self, state: &mut ServerState, args: &[&[u8]]) {
-        let command = command_of(args[0], || Some(args[1])).expect("the command is in the table");
+        let command = resolve(args[0], || Some(args[1])).expect("the command is in the table");
         let header = self.header(command, state.core.shards.token_key().token(args[2]));
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let out = self.replies.buffer();
         let reply_start = out.len();
-        let Some(Done { result, hold }) =
+        let Some(Completed { result, hold }) =
             state.core.run(header, args, ReplyTo::Client(reply_slot), out)
         else {
-            return assert_eq!(self.wait_with_barrier(state, args), reply_slot);
+            return assert_eq!(self.defer_barrier(state, args), reply_slot);
         };
         if result == ReplyPart::Reply {
             let reply_len = state.publish_attached(&mut self.publisher, &out[reply_start..]).len();
             out.truncate(reply_start + reply_len);
             state.counters.errors.count_reply(&out[reply_start..]);
         }
-        self.end_local(state, reply_start, result, hold);
+        self.complete_local(state, reply_start, result, hold);
     }
 }

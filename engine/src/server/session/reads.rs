@@ -12,9 +12,9 @@ use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{ReplyPart, ReplySlot};
 use gridkv_core::resp::Parser;
 use gridkv_core::transaction::Transaction;
-use gridkv_core::wait::Done;
+use gridkv_core::wait::Completed;
 
-use super::transaction::Steps;
+use super::transaction::Replay;
 use super::{ATOMIC_ARGUMENT_COUNT_MAX, ReplyMode, Session};
 use crate::server::state::ServerState;
 
@@ -22,11 +22,11 @@ use crate::server::state::ServerState;
 const VALUE_BYTES_MAX: usize = 8 << 20;
 
 /// The state of a session's isolated multi-key reads.
-pub(super) enum Reads {
-    None,
+pub(super) enum ReadBatch {
+    Empty,
     /// Requests of the current batch that have not been sent yet, and the slot reserved for all
     /// their replies.
-    Collected(Box<Transaction>, ReplySlot),
+    Pending(Box<Transaction>, ReplySlot),
     /// The next request is served key by key.
     Declined,
 }
@@ -34,7 +34,7 @@ pub(super) enum Reads {
 /// Returns whether a request is a multi-key read that runs as a transaction.
 #[inline]
 pub(super) fn is_isolated(state: &ServerState, command: &Command, argument_count: usize) -> bool {
-    command.reads_each()
+    command.is_per_key_read()
         && (3..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&argument_count)
         && !state.is_replicated()
 }
@@ -43,20 +43,20 @@ impl Session {
     /// Returns whether the next request can be added to the collected reads. If it cannot, sends
     /// the collected reads.
     #[inline]
-    pub(super) fn joins_reads(
+    pub(super) fn join_or_flush_reads(
         &mut self,
         state: &mut ServerState,
         command: Option<&Command>,
         argument_count: usize,
     ) -> bool {
-        if !matches!(self.reads, Reads::Collected(..)) {
+        if !matches!(self.reads, ReadBatch::Pending(..)) {
             return false;
         }
         // A permission error could not be inserted between the replies of the transaction.
         let joins = command.is_some_and(|command| is_isolated(state, command, argument_count))
-            && self.client.user.is_free();
+            && self.client.user.is_unrestricted();
         if !joins {
-            self.send_reads(state);
+            self.flush_reads(state);
         }
         joins
     }
@@ -67,15 +67,15 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         command: &'static Command,
-        words: &[&[u8]],
+        args: &[&[u8]],
     ) -> bool {
         match &mut self.reads {
-            Reads::None => {}
-            Reads::Collected(reads, _) => {
-                reads.push(command, command, words);
+            ReadBatch::Empty => {}
+            ReadBatch::Pending(reads, _) => {
+                reads.push(command, command, args);
                 return true;
             }
-            Reads::Declined => return false,
+            ReadBatch::Declined => return false,
         }
         if self.client.reply_mode != ReplyMode::On {
             return false;
@@ -85,20 +85,23 @@ impl Session {
         let protocol = self.client.protocol;
         let out = self.replies.buffer();
         let reply_start = out.len();
-        let request = AtomicRequest { command, words, protocol, permissions: None };
-        match state.core.attempt_atomic(request, out) {
+        let request = AtomicRequest { command, args, protocol, permissions: None };
+        match state.core.try_run_atomic(request, out) {
             Some(_) if out.len() - reply_start > bytes_max => {
                 out.truncate(reply_start);
                 return false;
             }
-            Some(Done { hold, .. }) => self.end_local(state, reply_start, ReplyPart::Reply, hold),
+            Some(Completed { hold, .. }) => {
+                self.complete_local(state, reply_start, ReplyPart::Reply, hold)
+            }
             None => {
-                let mut reads = Box::new(Transaction::of(command, words));
+                let mut reads = Box::new(Transaction::single(command, args));
                 reads.protocol = protocol;
-                reads.declined_above = Some(bytes_max);
-                self.reads = Reads::Collected(reads, self.wait(state, Gather::One, 1, &words[1..]));
-                if self.is_in_steps {
-                    self.send_reads(state);
+                reads.fallback_bytes = Some(bytes_max);
+                self.reads =
+                    ReadBatch::Pending(reads, self.defer_reply(state, Gather::One, 1, &args[1..]));
+                if self.is_replaying {
+                    self.flush_reads(state);
                 }
             }
         }
@@ -107,10 +110,10 @@ impl Session {
 
     /// Sends the collected reads. Later requests wait for their replies.
     #[inline]
-    pub(super) fn send_reads(&mut self, state: &mut ServerState) {
-        if matches!(self.reads, Reads::Collected(..))
-            && let Reads::Collected(reads, reply_slot) =
-                std::mem::replace(&mut self.reads, Reads::None)
+    pub(super) fn flush_reads(&mut self, state: &mut ServerState) {
+        if matches!(self.reads, ReadBatch::Pending(..))
+            && let ReadBatch::Pending(reads, reply_slot) =
+                std::mem::replace(&mut self.reads, ReadBatch::Empty)
         {
             self.barrier = Some(reply_slot.sequence);
             state.core.begin(*reads, reply_slot);
@@ -124,14 +127,14 @@ impl Session {
         sequence: u64,
         reads: &Transaction,
     ) {
-        self.deliver_pieces(sequence, Vec::new());
+        self.deliver_chunks(sequence, Vec::new());
         if reads.request_count() == 1 {
-            self.reads = Reads::Declined;
+            self.reads = ReadBatch::Declined;
         }
         // The parser may have consumed part of a later request.
         self.parser = Parser::new();
         let mut bytes = reads.encode();
-        bytes.extend(self.steps.iter().flat_map(|steps| &steps.bytes[steps.at..]));
-        self.steps = Some(Steps::new(state, bytes, self.client.level));
+        bytes.extend(self.replay.iter().flat_map(|steps| &steps.bytes[steps.offset..]));
+        self.replay = Some(Replay::new(state, bytes, self.client.consistency));
     }
 }

@@ -1,8 +1,8 @@
 //! Admission control: delays or rejects requests before they run.
 
 use gridkv_cluster::Token;
-use gridkv_core::acl::denied::Denied;
-use gridkv_core::commands::absent::family_of;
+use gridkv_core::acl::denied::Denial;
+use gridkv_core::commands::absent::data_type_of;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{Command, Flag, Run, text};
 
@@ -20,14 +20,14 @@ impl ServerState {
     /// held back by load, so a core with a slow disk or neighbour still reports its state.
     #[inline]
     pub(super) fn admission_pause(&self, command: &Command, token: Token) -> Option<Pause> {
-        if self.paused.is_some_and(|pause| pause.delays(command)) {
+        if self.client_pause.is_some_and(|pause| pause.delays(command)) {
             return Some(Pause::Blocked);
         }
         if command.keys.first == 0 {
             return None;
         }
         if self.is_full() {
-            return Some(Pause::Full);
+            return Some(Pause::CoreFull);
         }
         if command.is_barrier() || self.core.shards.layout().core_count == 1 {
             return None;
@@ -45,7 +45,7 @@ impl Session {
         if !self.client.is_authenticated && !command.has(Flag::NoAuth) {
             return Some(Failure::text("NOAUTH Authentication required."));
         }
-        let has_keys = command.keys.first > 0 || matches!(command.run, Run::With | Run::Once);
+        let has_keys = command.keys.first > 0 || matches!(command.run, Run::WithLevel | Run::Once);
         if !has_keys && argument_count > ARGUMENT_COUNT_MAX {
             let text =
                 format!("ERR a command without keys has at most {ARGUMENT_COUNT_MAX} arguments");
@@ -56,48 +56,43 @@ impl Session {
         {
             return Some(failure);
         }
-        if !command.takes(argument_count) {
+        if !command.accepts_arity(argument_count) {
             return Some(Failure::Arity(command.name.to_owned()));
         }
         let is_disallowed =
-            self.client.only_listens() && !subscribing::is_allowed_when_subscribed(command);
+            self.client.is_resp2_subscriber() && !subscribing::is_allowed_when_subscribed(command);
         is_disallowed.then(|| subscribing::subscribed_mode_error(command))
     }
 
-    pub(super) fn refuse_unknown(&mut self, state: &mut ServerState, arguments: &[&[u8]]) {
+    pub(super) fn reject_unknown(&mut self, state: &mut ServerState, arguments: &[&[u8]]) {
         if is_http(arguments[0]) {
             // Close the connection: the following lines may be commands chosen by a web page
             // (cross-protocol scripting).
             self.fail_connection(&Failure::text("ERR this address speaks RESP, not HTTP"));
         } else {
-            self.refuse(state, &unknown_command(arguments));
+            self.reject(state, &unknown_command(arguments));
         }
     }
 
     /// Replies to a request for which the client's user lacks permission.
     #[cold]
-    pub(super) fn deny(&mut self, state: &mut ServerState, denied: Denied) {
+    pub(super) fn deny(&mut self, state: &mut ServerState, denied: Denial) {
         let failure = denied.failure(&self.client.user);
-        self.record_refusal(state, denied, "toplevel");
-        self.refuse(state, &failure);
+        self.log_denial(state, denied, "toplevel");
+        self.reject(state, &failure);
     }
 
-    pub(super) fn record_refusal(
-        &self,
-        state: &ServerState,
-        denied: Denied,
-        context: &'static str,
-    ) {
+    pub(super) fn log_denial(&self, state: &ServerState, denied: Denial, context: &'static str) {
         let address = self.client.address.to_redis_format();
         let user = Some(&*self.client.user);
-        state.shared.users.refusals.note(denied, context, user, address, state.now);
+        state.shared.users.acl_log.record(denied, context, user, address, state.now);
     }
 
     /// Replies with an error, and marks an open transaction as aborted.
-    pub(super) fn refuse(&mut self, state: &mut ServerState, failure: &Failure) {
+    pub(super) fn reject(&mut self, state: &mut ServerState, failure: &Failure) {
         state.counters.errors.count(failure.to_string());
         if let Some(multi) = &mut self.client.multi {
-            multi.is_broken = true;
+            multi.is_aborted = true;
         }
         self.reply(|reply| reply.error(failure));
     }
@@ -107,8 +102,8 @@ impl Session {
 #[cold]
 fn check_argument_count(command: &Command, argument_count: usize) -> Option<Failure> {
     let (subject, max) = match command.run {
-        // The inner command of `With` and `Once` is checked once it has been parsed.
-        Run::Each(_) | Run::With | Run::Once => return None,
+        // The inner command of `WithLevel` and `Once` is checked once it has been parsed.
+        Run::PerKey(_) | Run::WithLevel | Run::Once => return None,
         _ if command.group == "hash" => ("a hash command", HASH_ARGUMENT_COUNT_MAX),
         _ => ("an atomic command", ATOMIC_ARGUMENT_COUNT_MAX),
     };
@@ -124,7 +119,7 @@ fn is_http(name: &[u8]) -> bool {
 /// Builds the Redis error for an unknown command.
 fn unknown_command(arguments: &[&[u8]]) -> Failure {
     let name = text(&arguments[0][..arguments[0].len().min(PREVIEW_BYTES_MAX)]);
-    if let Some(family) = family_of(&name) {
+    if let Some(family) = data_type_of(&name) {
         return Failure::text(format!(
             "ERR unknown command '{name}': GridKV supports strings and hashes, but no {family} \
              (see engine/docs/clients.md)"

@@ -4,21 +4,21 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
-use gridkv_cluster::quorum::Why;
+use gridkv_cluster::quorum::OpError;
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::table::place_of;
-use gridkv_core::commands::{Command, Each, Flag, Run, text};
+use gridkv_core::commands::table::index_of;
+use gridkv_core::commands::{Command, Flag, KeyOp, Run, text};
 use gridkv_core::error::Error;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{ReplyPart, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Arguments, Reply};
-use gridkv_core::wait::{Done, DurablePoint};
+use gridkv_core::wait::{Completed, DurablePoint};
 use smallvec::SmallVec;
 
-use super::{BATCH_COUNT, KEY_COUNT_MAX, STEP_BYTES_MAX, Session, reads};
+use super::{BATCH_COUNT, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, reads};
 use crate::api::handle::Handle;
-use crate::runtime::executor::{Priority, pause};
+use crate::runtime::executor::{Priority, sleep};
 use crate::server::commands::{Handler, SessionCall, TaskCall};
 use crate::server::state::ServerState;
 
@@ -33,7 +33,7 @@ const WRONG_PASSWORD_COUNT_MAX: u32 = 20;
 
 /// A command with very many or very large keys that runs incrementally. The request stays at the
 /// front of its connection's input until the command completes.
-pub(super) struct Piecewise {
+pub(super) struct IncrementalCommand {
     command: &'static Command,
     /// The offsets of the request's arguments, and the request's length.
     pub(super) request: Arguments,
@@ -44,71 +44,66 @@ pub(super) struct Piecewise {
     sequence: Option<u64>,
 }
 
-impl Piecewise {
+impl IncrementalCommand {
     /// Returns the command and the next key. `input` must start with the request.
     pub(super) fn next<'i>(&'i self, input: &'i [u8]) -> (&'static Command, &'i [u8]) {
         (self.command, self.request.get(self.next, input))
     }
 
     /// Returns whether all keys share a single reply, whose slot is already reserved.
-    pub(super) fn has_one_reply(&self) -> bool {
+    pub(super) fn has_shared_reply(&self) -> bool {
         self.sequence.is_some()
     }
 }
 
 impl Session {
     /// Runs one request, and times it if it can be slow.
-    pub(super) fn begin(
+    pub(super) fn run_timed(
         &mut self,
         state: &mut ServerState,
         header: RequestHeader,
-        arguments: &[&[u8]],
+        args: &[&[u8]],
         request_bytes: usize,
     ) {
         let command = header.command;
         if request_bytes < TIMED_REQUEST_BYTES && command.has(Flag::Fast) {
-            return self.run(state, header, arguments);
+            return self.run(state, header, args);
         }
         let start = Instant::now();
-        self.run(state, header, arguments);
-        let took = start.elapsed();
-        state.core.effort().add_time(took);
-        state.recorder.stalls.record_command(command.name, took);
-        state.log_if_slow(took, arguments, &self.client);
+        self.run(state, header, args);
+        let elapsed = start.elapsed();
+        state.core.budget().add_time(elapsed);
+        state.recorder.stalls.record_command(command.name, elapsed);
+        state.log_if_slow(elapsed, args, &self.client);
     }
 
     /// Dispatches a request by the kind of its command.
-    pub(super) fn run(
-        &mut self,
-        state: &mut ServerState,
-        header: RequestHeader,
-        arguments: &[&[u8]],
-    ) {
+    pub(super) fn run(&mut self, state: &mut ServerState, header: RequestHeader, args: &[&[u8]]) {
         let command = header.command;
         match command.run {
-            Run::Key(_) => self.run_key(state, header, arguments),
-            Run::Each(each) => self.run_each(state, command, each, arguments),
+            Run::Key(_) => self.run_key(state, header, args),
+            Run::PerKey(each) => self.run_each(state, command, each, args),
             Run::Container | Run::Session | Run::Task => {
-                self.run_handler(state, command, arguments);
+                self.run_handler(state, command, args);
             }
             Run::Exec => self.exec(state),
-            Run::With => self.run_with(state, arguments),
-            Run::Once => self.run_once(state, arguments),
+            Run::WithLevel => self.run_with(state, args),
+            Run::Once => self.run_once(state, args),
             Run::Subscribe(kind) => {
-                self.subscribe(state, command, kind, arguments);
+                self.subscribe(state, command, kind, args);
             }
             Run::Unsubscribe(kind) => {
-                self.unsubscribe(state, command, kind, arguments);
+                self.unsubscribe(state, command, kind, args);
             }
-            Run::Publish(kind) => self.publish(state, kind, arguments),
-            Run::Digest => unreachable!("a digest is replaced by its script before it runs"),
-            Run::MultiKey(_) => self.run_atomic(state, command, arguments),
+            Run::Publish(kind) => self.publish(state, kind, args),
+            Run::EvalSha => unreachable!("a digest is replaced by its script before it runs"),
+            Run::MultiKey(_) => self.run_atomic(state, command, args),
         }
     }
 
     /// Reserves a slot for a deferred reply to the current request, which arrives in `part_count`
     /// parts. `args` are the arguments of the request or of one of its parts.
-    pub(super) fn wait(
+    pub(super) fn defer_reply(
         &mut self,
         state: &mut ServerState,
         gather: Gather,
@@ -118,17 +113,13 @@ impl Session {
         let protocol = self.client.protocol;
         let request_start = state.recorder.requests.defer_reply(args);
         let sequence =
-            self.replies.wait(gather, protocol, part_count, self.is_mute(), request_start);
+            self.replies.reserve(gather, protocol, part_count, self.is_muted(), request_start);
         self.reply_slot(sequence)
     }
 
     /// Reserves a slot for a deferred reply that acts as a barrier: later requests wait for it.
-    pub(super) fn wait_with_barrier(
-        &mut self,
-        state: &mut ServerState,
-        args: &[&[u8]],
-    ) -> ReplySlot {
-        let reply_slot = self.wait(state, Gather::One, 1, args);
+    pub(super) fn defer_barrier(&mut self, state: &mut ServerState, args: &[&[u8]]) -> ReplySlot {
+        let reply_slot = self.defer_reply(state, Gather::One, 1, args);
         self.barrier = Some(reply_slot.sequence);
         reply_slot
     }
@@ -148,9 +139,9 @@ impl Session {
             command,
             protocol: self.client.protocol,
             token,
-            level: self.client.level,
+            level: self.client.consistency,
             client: self.client.id,
-            writer,
+            noloop_client: writer,
         }
     }
 
@@ -159,40 +150,40 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         command: &'static Command,
-        arguments: &[&[u8]],
+        args: &[&[u8]],
     ) {
-        let handler = state.shared.handlers[place_of(command)];
+        let handler = state.shared.handlers[index_of(command)];
         let (run, priority) = match handler.expect("every session or task command has a handler") {
-            Handler::Session(run) => return self.run_session(state, arguments, run),
+            Handler::Session(run) => return self.run_session(state, args, run),
             Handler::Task(run, priority) => (run, priority),
         };
         let protocol = self.client.protocol;
-        let reply_slot = self.wait_with_barrier(state, arguments);
+        let reply_slot = self.defer_barrier(state, args);
         let call = TaskCall {
             reply_slot,
             core: state.id,
-            arguments: arguments.iter().map(|argument| argument.to_vec()).collect(),
+            arguments: args.iter().map(|argument| argument.to_vec()).collect(),
             protocol,
             client_id: self.client.id,
-            client: self.client.caller(state.owner(&self.client.user)),
-            handle: Handle::for_command(&state.node).at_level(self.client.level),
+            client: self.client.for_task(state.accounts_for(&self.client.user)),
+            handle: Handle::for_command(&state.node).with_level(self.client.consistency),
             out: Rc::default(),
-            pieces: Rc::default(),
+            chunks: Rc::default(),
         };
-        state.tasks.spawn(reply_slot, priority, command.name, call.reply_of(run));
+        state.tasks.spawn(reply_slot, priority, command.name, call.execute(run));
     }
 
     /// Replies to a failed authentication, with a delay that grows with each failure.
-    fn refuse_later(&mut self, state: &mut ServerState, failure: &Failure) {
+    fn reject_login(&mut self, state: &mut ServerState, failure: &Failure) {
         let delay =
             WRONG_PASSWORD_DELAY * self.client.wrong_password_count.min(WRONG_PASSWORD_COUNT_MAX);
         self.client.wrong_password_count += 1;
         let protocol = self.client.protocol;
-        let reply_slot = self.wait_with_barrier(state, &[]);
+        let reply_slot = self.defer_barrier(state, &[]);
         let mut reply = Vec::new();
         Reply::new(&mut reply, protocol).error(failure);
         state.tasks.spawn(reply_slot, Priority::Client, "auth", async move {
-            pause(delay).await;
+            sleep(delay).await;
             vec![reply]
         });
     }
@@ -201,42 +192,42 @@ impl Session {
     fn run_session(
         &mut self,
         state: &mut ServerState,
-        arguments: &[&[u8]],
+        args: &[&[u8]],
         run: impl FnOnce(&mut SessionCall<'_, '_>) -> Result<(), Failure>,
     ) {
         let out = self.replies.buffer();
         let start = out.len();
         let reply = Reply::new(out, self.client.protocol);
-        let call = &mut SessionCall { client: &mut self.client, state, arguments, reply };
+        let call = &mut SessionCall { client: &mut self.client, state, arguments: args, reply };
         if let Err(failure) = run(call) {
             let out = self.replies.buffer();
             out.truncate(start);
             if failure == Failure::WrongPassword {
-                return self.refuse_later(state, &failure);
+                return self.reject_login(state, &failure);
             }
             state.counters.errors.count(failure.to_string());
             Reply::new(out, self.client.protocol).error(failure);
         }
-        if self.is_mute() {
+        if self.is_muted() {
             self.replies.buffer().truncate(start);
         }
     }
 
     /// Runs a single-key request, or a part of a request that has its own reply.
     #[inline]
-    fn run_key(&mut self, state: &mut ServerState, header: RequestHeader, arguments: &[&[u8]]) {
+    fn run_key(&mut self, state: &mut ServerState, header: RequestHeader, args: &[&[u8]]) {
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let out = self.replies.buffer();
         let start = out.len();
-        if let Some(Done { result, hold }) =
-            state.core.run(header, arguments, ReplyTo::Client(reply_slot), out)
+        if let Some(Completed { result, hold }) =
+            state.core.run(header, args, ReplyTo::Client(reply_slot), out)
         {
-            return self.end_local(state, start, result, hold);
+            return self.complete_local(state, start, result, hold);
         }
         state.counters.forwarded += u64::from(!state.core.shards.owns(header.token));
-        let reserved = self.wait(state, header.command.gather_of(arguments), 1, arguments);
+        let reserved = self.defer_reply(state, header.command.gather(args), 1, args);
         assert_eq!(reserved, reply_slot, "a deferred reply uses the slot passed to the core");
-        if header.command.may_outgrow_values(arguments) {
+        if header.command.may_outgrow_values(args) {
             self.barrier = Some(reserved.sequence);
         }
     }
@@ -246,16 +237,16 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         header: RequestHeader,
-        arguments: &[&[u8]],
+        args: &[&[u8]],
         sequence: u64,
     ) {
         let reply_to = ReplyTo::Client(self.reply_slot(sequence));
         let mut out = Vec::new();
-        match state.core.run(header, arguments, reply_to, &mut out) {
+        match state.core.run(header, args, reply_to, &mut out) {
             None => state.counters.forwarded += u64::from(!state.core.shards.owns(header.token)),
-            Some(Done { result, hold: None }) => {
+            Some(Completed { result, hold: None }) => {
                 if let Some((start, reply_bytes)) = self.replies.deliver(sequence, result, &out) {
-                    state.complete(start, reply_bytes, &self.client);
+                    state.record_completion(start, reply_bytes, &self.client);
                 }
             }
             Some(done) => state.core.reply_when_durable(reply_to, &done, &out),
@@ -265,7 +256,7 @@ impl Session {
     /// Completes the reply of a part that ran on this core. The reply starts at offset `start` in
     /// the buffer.
     #[inline]
-    pub(super) fn end_local(
+    pub(super) fn complete_local(
         &mut self,
         state: &mut ServerState,
         start: usize,
@@ -279,7 +270,7 @@ impl Session {
             out.truncate(start);
             Reply::new(out, self.client.protocol).error(failure);
         }
-        if self.is_mute() {
+        if self.is_muted() {
             self.replies.buffer().truncate(start);
         }
         if let Some(hold) = hold {
@@ -292,64 +283,65 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         command: &'static Command,
-        each: Each,
-        arguments: &[&[u8]],
+        each: KeyOp,
+        args: &[&[u8]],
     ) {
-        if reads::is_isolated(state, command, arguments.len())
-            && self.read_isolated(state, command, arguments)
+        if reads::is_isolated(state, command, args.len())
+            && self.read_isolated(state, command, args)
         {
             return;
         }
-        let key_count = command.key_indexes(arguments.len()).count();
-        if matches!(each, Each::Set) && arguments.len().is_multiple_of(2) {
-            return self.refuse(state, &Failure::Arity(command.name.to_owned()));
+        let key_count = command.key_indexes(args.len()).count();
+        if matches!(each, KeyOp::Set) && args.len().is_multiple_of(2) {
+            return self.reject(state, &Failure::Arity(command.name.to_owned()));
         }
         let sequence = match each {
             // Clients retry after this error, but not after an array of such errors.
-            Each::Values if state.is_joining() => {
-                return self.refuse(state, &Error::NotApplied { why: Why::NoCluster }.into());
+            KeyOp::Get if state.is_joining() => {
+                return self.reject(state, &Error::NotApplied { why: OpError::NoCluster }.into());
             }
-            Each::Values => {
+            KeyOp::Get => {
                 self.reply(|reply| reply.array(key_count));
                 None
             }
-            Each::Count(_) | Each::Set => {
-                let gather = if matches!(each, Each::Set) { Gather::Done } else { Gather::Count };
+            KeyOp::Count(_) | KeyOp::Set => {
+                let gather = if matches!(each, KeyOp::Set) { Gather::Ok } else { Gather::Count };
                 let parts = u32::try_from(key_count).expect("bounded by the parser");
-                Some(self.wait(state, gather, parts, &arguments[1..]).sequence)
+                Some(self.defer_reply(state, gather, parts, &args[1..]).sequence)
             }
         };
         let mut next = 1;
-        if key_count <= KEY_COUNT_MAX {
-            next += self.process_keys(state, command, &arguments[1..], sequence);
-            if next == arguments.len() {
+        if key_count <= STEP_KEYS_MAX {
+            next += self.process_keys(state, command, &args[1..], sequence);
+            if next == args.len() {
                 return;
             }
         }
         // `execute` fills these in from the parsed request.
         let (request, len) = (Arguments::new(), 0);
-        self.piecewise = Some(Box::new(Piecewise { command, request, len, next, sequence }));
+        self.incremental =
+            Some(Box::new(IncrementalCommand { command, request, len, next, sequence }));
     }
 
     /// Processes the next keys of an incremental command, whose request is at the front of `input`.
     /// Returns the length of the request once all keys are done.
-    pub(super) fn advance_piecewise(
+    pub(super) fn advance_incremental(
         &mut self,
         state: &mut ServerState,
         input: &[u8],
     ) -> Option<usize> {
-        let mut piecewise = self.piecewise.take()?;
-        let Piecewise { command, next, sequence, len, .. } = *piecewise;
-        let keys = piecewise.request.len() - next;
-        let count = keys.min(KEY_COUNT_MAX * command.keys.step);
-        let arguments: Vec<&[u8]> =
-            (next..next + count).map(|index| piecewise.request.get(index, input)).collect();
-        let processed = self.process_keys(state, command, &arguments, sequence);
-        if processed == keys {
+        let mut incremental = self.incremental.take()?;
+        let IncrementalCommand { command, next, sequence, len, .. } = *incremental;
+        let remaining = incremental.request.len() - next;
+        let count = remaining.min(STEP_KEYS_MAX * command.keys.step);
+        let args: Vec<&[u8]> =
+            (next..next + count).map(|index| incremental.request.get(index, input)).collect();
+        let processed = self.process_keys(state, command, &args, sequence);
+        if processed == remaining {
             return Some(len);
         }
-        piecewise.next += processed;
-        self.piecewise = Some(piecewise);
+        incremental.next += processed;
+        self.incremental = Some(incremental);
         None
     }
 
@@ -360,12 +352,12 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         command: &'static Command,
-        arguments: &[&[u8]],
+        args: &[&[u8]],
         sequence: Option<u64>,
     ) -> usize {
         let step = command.keys.step;
         let (mut next, mut bytes) = (0, 0);
-        for keys in arguments.chunks(step * BATCH_COUNT) {
+        for keys in args.chunks(step * BATCH_COUNT) {
             let tokens: SmallVec<[Token; BATCH_COUNT]> =
                 keys.chunks(step).map(|it| state.core.shards.token_key().token(it[0])).collect();
             state.core.shards.prefetch(&tokens);
@@ -374,7 +366,7 @@ impl Session {
                 // limits.
                 let core = state.core.shards.core_of(token);
                 let must_yield = bytes >= STEP_BYTES_MAX
-                    || state.core.effort().is_spent()
+                    || state.core.budget().is_spent()
                     || state.is_full()
                     || !state.core.has_capacity_for(core);
                 if next > 0 && (must_yield || (sequence.is_none() && self.is_full(state))) {

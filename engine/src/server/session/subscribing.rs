@@ -4,13 +4,13 @@
 use std::time::Instant;
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::strings::len_integer;
+use gridkv_core::commands::strings::len_to_i64;
 use gridkv_core::commands::{Command, Flag, Run, check_channel};
 use gridkv_core::pubsub::TopicKind;
-use gridkv_core::pubsub::router::Intent;
+use gridkv_core::pubsub::router::PublishIntent;
 use gridkv_core::pubsub::tracking::Mode;
 use gridkv_core::replies::Gather;
-use gridkv_core::replies::shared::{Deferred, SharedBacklog, SharedFrame};
+use gridkv_core::replies::shared::{DeferredPushes, SharedBacklog, SharedFrame};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::Reply;
 
@@ -44,10 +44,10 @@ impl Session {
         state: &mut ServerState,
         command: &Command,
         kind: TopicKind,
-        words: &[&[u8]],
+        args: &[&[u8]],
     ) {
         let mut replies = Vec::new();
-        let subscribed = words[1..].iter().try_for_each(|name| {
+        let result = args[1..].iter().try_for_each(|name| {
             Feed::subscribe(state, &self.client, self.connection, kind, name)?;
             self.confirm_subscription(state, command, kind, Some(name), &mut replies);
             Ok(())
@@ -55,14 +55,14 @@ impl Session {
         // In a cluster, an empty deferred reply holds back the confirmations until the other nodes
         // know of the subscriptions.
         if state.node.pubsub.has_unconfirmed() {
-            let reply_slot = self.wait(state, Gather::One, 1, words);
+            let reply_slot = self.defer_reply(state, Gather::One, 1, args);
             state.when_confirmed(Box::new(move |host: &mut ServerCore| {
-                host.server.deliver_pieces(&mut host.state, reply_slot, Vec::new());
+                host.server.deliver_chunks(&mut host.state, reply_slot, Vec::new());
             }));
         }
         self.replies.buffer().extend(replies);
-        if let Err(failure) = subscribed {
-            self.refuse(state, &failure);
+        if let Err(failure) = result {
+            self.reject(state, &failure);
         }
     }
 
@@ -73,11 +73,11 @@ impl Session {
         state: &mut ServerState,
         command: &Command,
         kind: TopicKind,
-        words: &[&[u8]],
+        args: &[&[u8]],
     ) {
-        let names = match words {
+        let names = match args {
             [_] => state.feed.fanout.subscriptions.names(self.client.id, kind),
-            _ => words[1..].iter().map(|name| name.to_vec()).collect(),
+            _ => args[1..].iter().map(|name| name.to_vec()).collect(),
         };
         let mut replies = Vec::new();
         if names.is_empty() {
@@ -100,8 +100,8 @@ impl Session {
         name: Option<&[u8]>,
         out: &mut Vec<u8>,
     ) {
-        self.client.subscriptions = state.feed.fanout.subscriptions.counts(self.client.id);
-        let [channels, patterns, shard_channels] = self.client.subscriptions;
+        self.client.subscription_counts = state.feed.fanout.subscriptions.counts(self.client.id);
+        let [channels, patterns, shard_channels] = self.client.subscription_counts;
         let mut reply = Reply::new(out, self.client.protocol);
         reply.push(3);
         reply.bulk(command.name.as_bytes());
@@ -110,47 +110,51 @@ impl Session {
             None => reply.null(),
         }
         let count = if kind == TopicKind::Shard { shard_channels } else { channels + patterns };
-        reply.integer(len_integer(count));
+        reply.integer(len_to_i64(count));
     }
 
     /// `PUBLISH channel message`, `SPUBLISH channel message`
-    pub(super) fn publish(&mut self, state: &mut ServerState, kind: TopicKind, words: &[&[u8]]) {
-        if let Err(failure) = check_channel(words[1]) {
-            return self.refuse(state, &failure);
+    pub(super) fn publish(&mut self, state: &mut ServerState, kind: TopicKind, args: &[&[u8]]) {
+        if let Err(failure) = check_channel(args[1]) {
+            return self.reject(state, &failure);
         }
-        let count = state.routing.router.publish(&mut self.publisher, kind, words[1], words[2]);
-        self.reply(|reply| reply.integer(len_integer(count)));
+        let count = state.routing.router.publish(&mut self.publisher, kind, args[1], args[2]);
+        self.reply(|reply| reply.integer(len_to_i64(count)));
     }
 
     /// Returns the buffer for one push message. The message is deferred if it would otherwise land
     /// between the parts of a reply.
     #[inline]
-    pub(in crate::server) fn pushes(&mut self) -> &mut Vec<u8> {
+    pub(in crate::server) fn push_buffer(&mut self) -> &mut Vec<u8> {
         if self.is_within_reply() {
-            return self.deferred.buffer();
+            return self.deferred_pushes.buffer();
         }
         self.replies.begin();
         self.replies.buffer()
     }
 
-    /// Like [`Session::pushes`], for a frame that is queued by reference.
-    pub(crate) fn share(&mut self, frame: &SharedFrame) {
-        if self.is_within_reply() { self.deferred.share(frame) } else { self.replies.share(frame) }
+    /// Like [`Session::push_buffer`], for a frame that is queued by reference.
+    pub(crate) fn push_shared(&mut self, frame: &SharedFrame) {
+        if self.is_within_reply() {
+            self.deferred_pushes.share(frame)
+        } else {
+            self.replies.share(frame)
+        }
     }
 
     const fn is_within_reply(&self) -> bool {
-        self.piecewise.is_some() || self.steps.is_some()
+        self.incremental.is_some() || self.replay.is_some()
     }
 
     pub(crate) fn shared_backlog(&self) -> Option<SharedBacklog> {
-        self.deferred.shared_backlog(&self.replies)
+        self.deferred_pushes.shared_backlog(&self.replies)
     }
 
     /// Stops serving and releases the queued messages. The caller must close the connection before
     /// any more output is sent.
     pub(crate) fn abort(&mut self, now: Instant) {
         self.phase = Phase::Lingering(now);
-        self.deferred = Deferred::default();
+        self.deferred_pushes = DeferredPushes::default();
         self.replies.discard_shared();
     }
 
@@ -159,9 +163,9 @@ impl Session {
     #[cold]
     pub(super) fn is_throttled(&self, state: &ServerState, command: &Command) -> bool {
         let intent = match command.run {
-            Run::Publish(_) => Intent::Publishes,
-            Run::Exec | Run::Digest | Run::Once => Intent::MayPublish,
-            _ if command.is_script() => Intent::MayPublish,
+            Run::Publish(_) => PublishIntent::Certain,
+            Run::Exec | Run::EvalSha | Run::Once => PublishIntent::Possible,
+            _ if command.is_script() => PublishIntent::Possible,
             _ => return false,
         };
         state.routing.router.must_wait(self.publisher, intent)
@@ -174,7 +178,7 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         header: RequestHeader,
-        words: &[&[u8]],
+        args: &[&[u8]],
         request_bytes: usize,
     ) {
         let (command, id) = (header.command, self.client.id);
@@ -183,35 +187,39 @@ impl Session {
         let mut is_cached = match tracking.mode {
             Mode::Broadcast => false,
             Mode::Reads => true,
-            Mode::OptIn => tracking.is_exception || self.is_in_steps,
-            Mode::OptOut => !tracking.is_exception || self.is_in_steps,
+            Mode::OptIn => tracking.has_caching_override || self.is_replaying,
+            Mode::OptOut => !tracking.has_caching_override || self.is_replaying,
         };
-        let mut track_reads = |command: &Command, words: &[&[u8]]| {
+        let mut track_reads = |command: &Command, args: &[&[u8]]| {
             is_cached |= command.name == "client|caching" && tracking.mode == Mode::OptIn;
             if is_cached && (command.has(Flag::ReadOnly) || command.is_script()) {
-                command.keys_of(words).iter().for_each(|key| state.feed.trackers.on_read(id, key));
+                command.key_args(args).iter().for_each(|key| state.feed.trackers.on_read(id, key));
             }
         };
         match self.client.multi.as_ref().map(|multi| &multi.transaction) {
             None if matches!(command.run, Run::Once) => {
-                if let Ok((_, inner, inner_args)) = self.parse_once(words) {
+                if let Ok((_, inner, inner_args)) = self.parse_once(args) {
                     track_reads(inner, inner_args);
                 }
             }
-            None => track_reads(command, words),
+            None => track_reads(command, args),
             Some(queued) if matches!(command.run, Run::Exec) => {
                 for index in 0..queued.request_count() {
-                    track_reads(queued.command(index), &queued.words(index));
+                    track_reads(queued.command(index), &queued.args(index));
                 }
             }
             Some(_) => {}
         }
         // Completing a transaction may run the writes of other clients, which must not be
         // attributed to this one.
-        let is_direct_write = matches!(command.run, Run::Key(_) | Run::Each(_) | Run::Once);
-        state.core.shards.changed().set_writer(if is_direct_write { header.writer } else { 0 });
-        self.admit(state, header, command, words, request_bytes);
-        state.core.shards.changed().set_writer(0);
+        let is_direct_write = matches!(command.run, Run::Key(_) | Run::PerKey(_) | Run::Once);
+        state.core.shards.changed_keys().set_noloop_client(if is_direct_write {
+            header.noloop_client
+        } else {
+            0
+        });
+        self.admit(state, header, command, args, request_bytes);
+        state.core.shards.changed_keys().set_noloop_client(0);
     }
 }
 

@@ -7,21 +7,21 @@ use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::account::ChargeGuard;
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::key_transaction::words_of;
+use gridkv_core::commands::key_transaction::encode;
 use gridkv_core::commands::scope::PermissionCheck;
-use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag, Run};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::reply_to::ReplyPart;
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Reply, encode_command};
-use gridkv_core::transaction::{Transaction, Words};
-use gridkv_core::wait::Done;
+use gridkv_core::transaction::{Args, Transaction};
+use gridkv_core::wait::Completed;
 use smallvec::SmallVec;
 
 use super::Session;
 use crate::server::commands::parse_level;
-use crate::server::commands::transactions::{MULTI_KEY_COUNT_MAX, is_run_within, may_be_queued};
+use crate::server::commands::transactions::{MULTI_KEY_COUNT_MAX, bypasses_queue, may_be_queued};
 use crate::server::state::ServerState;
 
 /// CPU time budget for the slow keyless requests of one transaction. One `COMMAND` takes a
@@ -32,19 +32,19 @@ const REQUEST_OVERHEAD_BYTES: usize = 64;
 
 /// Requests that are fed back to the parser, such as those of a non-atomic transaction. Each starts
 /// when the previous one has been answered.
-pub(super) struct Steps {
+pub(super) struct Replay {
     /// The requests, encoded as a client would send them.
     pub(super) bytes: Vec<u8>,
-    pub(super) at: usize,
+    pub(super) offset: usize,
     pub(super) level: Level,
     /// Accounts for the memory of the requests.
     _charge: ChargeGuard,
 }
 
-impl Steps {
+impl Replay {
     pub(super) fn new(state: &ServerState, bytes: Vec<u8>, level: Level) -> Self {
-        let charge = state.client_memory.all.charge(bytes.len());
-        Self { bytes, at: 0, level, _charge: charge }
+        let charge = state.client_memory.total.charge(bytes.len());
+        Self { bytes, offset: 0, level, _charge: charge }
     }
 }
 
@@ -55,57 +55,57 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         header: RequestHeader,
-        named: &'static Command,
-        words: &[&[u8]],
+        original: &'static Command,
+        args: &[&[u8]],
         request_bytes: usize,
     ) {
         let command = header.command;
-        if matches!(command.run, Run::Digest) {
-            let script = match state.scripts.find(&state.shared.scripts, words[1]) {
+        if matches!(command.run, Run::EvalSha) {
+            let script = match state.scripts.find(&state.shared.scripts, args[1]) {
                 Ok(script) => script,
-                Err(failure) => return self.refuse(state, &failure),
+                Err(failure) => return self.reject(state, &failure),
             };
             let name: &[u8] = if command.has(Flag::ReadOnly) { b"EVAL_RO" } else { b"EVAL" };
-            let eval = command_of(name, || None).expect("the command is in the table");
-            let mut words: Words<'_> = words.into();
-            (words[0], words[1]) = (name, &script);
+            let eval = resolve(name, || None).expect("the command is in the table");
+            let mut args: Args<'_> = args.into();
+            (args[0], args[1]) = (name, &script);
             let header = RequestHeader { command: eval, ..header };
-            return self.admit(state, header, named, &words, request_bytes);
+            return self.admit(state, header, original, &args, request_bytes);
         }
         // A script that was invoked by its digest is already cached.
-        if command.is_script() && !matches!(named.run, Run::Digest) {
-            state.scripts.add(&state.shared.scripts, words[1]);
+        if command.is_script() && !matches!(original.run, Run::EvalSha) {
+            state.scripts.add(&state.shared.scripts, args[1]);
         }
-        if self.client.multi.is_some() && !is_run_within(command) {
-            self.queue(state, command, named, words);
+        if self.client.multi.is_some() && !bypasses_queue(command) {
+            self.enqueue(state, command, original, args);
         } else {
-            self.begin(state, header, words, request_bytes);
+            self.run_timed(state, header, args, request_bytes);
         }
     }
 
     /// `GRIDKV WITH level command ...`
-    pub(super) fn run_with(&mut self, state: &mut ServerState, words: &[&[u8]]) {
-        let level = match parse_level(words[2]) {
+    pub(super) fn run_with(&mut self, state: &mut ServerState, args: &[&[u8]]) {
+        let level = match parse_level(args[2]) {
             Ok(level) => level,
-            Err(failure) => return self.refuse(state, &failure),
+            Err(failure) => return self.reject(state, &failure),
         };
-        let command = command_of(words[3], || words.get(4).copied());
-        if command.is_some_and(|it| is_run_within(it) || matches!(it.run, Run::With)) {
+        let command = resolve(args[3], || args.get(4).copied());
+        if command.is_some_and(|it| bypasses_queue(it) || matches!(it.run, Run::WithLevel)) {
             let text = "ERR this command cannot be used with GRIDKV WITH";
-            return self.refuse(state, &Failure::text(text));
+            return self.reject(state, &Failure::text(text));
         }
         let mut bytes = Vec::new();
-        encode_command(&mut bytes, &words[3..]);
-        self.steps = Some(Steps::new(state, bytes, level));
+        encode_command(&mut bytes, &args[3..]);
+        self.replay = Some(Replay::new(state, bytes, level));
     }
 
     /// Adds a request to the open `MULTI` transaction, within the memory and key limits.
-    fn queue(
+    fn enqueue(
         &mut self,
         state: &mut ServerState,
         command: &'static Command,
-        named: &'static Command,
-        words: &[&[u8]],
+        original: &'static Command,
+        args: &[&[u8]],
     ) {
         if command.name == "watch" {
             // This error does not abort the transaction.
@@ -113,18 +113,18 @@ impl Session {
         }
         if !may_be_queued(command) {
             let text = "ERR Command not allowed inside a transaction";
-            return self.refuse(state, &Failure::text(text));
+            return self.reject(state, &Failure::text(text));
         }
         if command.name == "script|load" {
             // Load the script now, because the digest in a later queued request is resolved at
             // queue time.
-            state.scripts.add(&state.shared.scripts, words[2]);
+            state.scripts.add(&state.shared.scripts, args[2]);
         }
         let multi = self.client.multi.as_mut().expect("the client is in MULTI");
-        let bytes: usize = words.iter().map(|arg| arg.len() + size_of::<usize>()).sum();
-        if !multi.is_broken {
-            multi.key_count += command.keys_of(words).len().max(1);
-            let refusal = match multi.share.add(bytes + REQUEST_OVERHEAD_BYTES) {
+        let bytes: usize = args.iter().map(|arg| arg.len() + size_of::<usize>()).sum();
+        if !multi.is_aborted {
+            multi.key_count += command.key_args(args).len().max(1);
+            let error = match multi.memory.add(bytes + REQUEST_OVERHEAD_BYTES) {
                 Err(holder) => Some(format!(
                     "ERR too many bytes are queued for EXEC for {holder} (input_limit)"
                 )),
@@ -132,12 +132,12 @@ impl Session {
                     format!("ERR a transaction has at most {MULTI_KEY_COUNT_MAX} requests or keys")
                 }),
             };
-            if let Some(text) = refusal {
-                multi.transaction = Transaction::of_multi();
-                multi.share = state.owner(&self.client.user).share();
-                return self.refuse(state, &Failure::text(text));
+            if let Some(text) = error {
+                multi.transaction = Transaction::multi();
+                multi.memory = state.accounts_for(&self.client.user).charge();
+                return self.reject(state, &Failure::text(text));
             }
-            multi.transaction.push(command, named, words);
+            multi.transaction.push(command, original, args);
         }
         self.reply(|reply| reply.simple("QUEUED"));
     }
@@ -145,21 +145,21 @@ impl Session {
     /// `EXEC`
     pub(super) fn exec(&mut self, state: &mut ServerState) {
         let Some(mut multi) = self.client.multi.take() else {
-            return self.refuse(state, &Failure::text("ERR EXEC without MULTI"));
+            return self.reject(state, &Failure::text("ERR EXEC without MULTI"));
         };
         multi.transaction.watches = self.client.watches.take();
-        if multi.is_broken {
+        if multi.is_aborted {
             let text = "EXECABORT Transaction discarded because of previous errors.";
-            return self.refuse(state, &Failure::text(text));
+            return self.reject(state, &Failure::text(text));
         }
         // Keyless requests run before the watched keys are checked.
         let mut commands =
             (0..multi.transaction.request_count()).map(|it| multi.transaction.command(it));
-        let changes_node = |it: &Command| it.has(Flag::Admin) || it.name == "script|flush";
-        if !multi.transaction.watches.is_empty() && commands.any(changes_node) {
+        let is_admin = |it: &Command| it.has(Flag::Admin) || it.name == "script|flush";
+        if !multi.transaction.watches.is_empty() && commands.any(is_admin) {
             let text = "EXECABORT Transaction discarded because of: ERR WATCH cannot be used with \
                         administrative commands";
-            return self.refuse(state, &Failure::text(text));
+            return self.reject(state, &Failure::text(text));
         }
         if !self.client.user.has_all_permissions() {
             self.recheck_permissions(state, &mut multi.transaction);
@@ -170,13 +170,15 @@ impl Session {
     /// Rejects the queued requests for which the client's user has since lost permission.
     fn recheck_permissions(&self, state: &ServerState, transaction: &mut Transaction) {
         for index in 0..transaction.request_count() {
-            let result =
-                self.client.user.check(transaction.named(index), &transaction.words(index));
+            let result = self
+                .client
+                .user
+                .check(transaction.original_command(index), &transaction.args(index));
             let Err(denied) = result else { continue };
-            let mut refusal = Vec::new();
-            Reply::new(&mut refusal, self.client.protocol).error(denied.failure_at_exec());
-            self.record_refusal(state, denied, "multi");
-            transaction.set_reply(index, refusal);
+            let mut error = Vec::new();
+            Reply::new(&mut error, self.client.protocol).error(denied.failure_at_exec());
+            self.log_denial(state, denied, "multi");
+            transaction.set_reply(index, error);
         }
     }
 
@@ -185,29 +187,33 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         command: &'static Command,
-        words: &[&[u8]],
+        args: &[&[u8]],
     ) {
         if state.is_replicated() {
-            return self.run_transaction(state, Transaction::of(command, words));
+            return self.run_transaction(state, Transaction::single(command, args));
         }
         let (permissions, protocol) = (self.permissions(), self.client.protocol);
         let request =
-            AtomicRequest { command, words, protocol, permissions: permissions.as_deref() };
-        state.core.shards.changed().set_writer(self.header(command, Token::MIN).writer);
+            AtomicRequest { command, args, protocol, permissions: permissions.as_deref() };
+        state
+            .core
+            .shards
+            .changed_keys()
+            .set_noloop_client(self.header(command, Token::MIN).noloop_client);
         let out = self.replies.buffer();
         let reply_start = out.len();
-        let done = state.core.attempt_atomic(request, out);
-        state.core.shards.changed().set_writer(0);
-        if let Some(Done { hold, .. }) = done {
+        let done = state.core.try_run_atomic(request, out);
+        state.core.shards.changed_keys().set_noloop_client(0);
+        if let Some(Completed { hold, .. }) = done {
             let reply_len = state.publish_attached(&mut self.publisher, &out[reply_start..]).len();
             out.truncate(reply_start + reply_len);
             state.counters.errors.count_reply(&out[reply_start..]);
-            return self.end_local(state, reply_start, ReplyPart::Reply, hold);
+            return self.complete_local(state, reply_start, ReplyPart::Reply, hold);
         }
-        let mut transaction = Transaction::of(command, words);
+        let mut transaction = Transaction::single(command, args);
         transaction.permissions = permissions;
         transaction.protocol = protocol;
-        let reply_slot = self.wait_with_barrier(state, &[]);
+        let reply_slot = self.defer_barrier(state, &[]);
         state.core.begin(transaction, reply_slot);
     }
 
@@ -228,14 +234,14 @@ impl Session {
         self.run_keyless(state, &mut transaction);
         transaction.protocol = self.client.protocol;
         let reply_slot = self.reply_slot(self.replies.next_sequence());
-        let Some(Done { result, hold }) = state.core.transact(transaction, reply_slot) else {
-            return assert_eq!(self.wait_with_barrier(state, &[]), reply_slot);
+        let Some(Completed { result, hold }) = state.core.transact(transaction, reply_slot) else {
+            return assert_eq!(self.defer_barrier(state, &[]), reply_slot);
         };
         let result = state.publish_attached(&mut self.publisher, &result);
         state.counters.errors.count_reply(result);
         let reply_start = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(result);
-        self.end_local(state, reply_start, ReplyPart::Reply, hold);
+        self.complete_local(state, reply_start, ReplyPart::Reply, hold);
     }
 
     /// Runs the keyless requests of a transaction within one event loop iteration. Slow requests
@@ -253,14 +259,14 @@ impl Session {
             let reply_start = self.replies.buffer().len();
             // Reading this clock is a system call, which costs more than a fast request.
             if !command.has(Flag::Fast) && !is_over_budget {
-                let cpu_used = state.core.effort().clock().cpu_time();
+                let cpu_used = state.core.budget().clock().cpu_time();
                 is_over_budget = cpu_used > *deadline.get_or_insert(cpu_used + KEYLESS_TIME_MAX);
             }
             if is_over_budget && !command.has(Flag::Fast) {
                 let text = "ERR not run: the keyless commands of this transaction take too long";
                 Reply::new(self.replies.buffer(), self.client.protocol).error(text);
             } else {
-                self.run(state, self.header(command, Token::MIN), &transaction.words(index));
+                self.run(state, self.header(command, Token::MIN), &transaction.args(index));
             }
             let reply = self.replies.buffer().split_off(reply_start);
             transaction.set_reply(index, reply);
@@ -271,15 +277,15 @@ impl Session {
     /// single-key transaction runs as one read-modify-write; any other runs request by request.
     fn run_non_atomic(&mut self, state: &mut ServerState, transaction: Transaction) {
         if state.is_replicated()
-            && let Some(key) = only_key(&transaction)
+            && let Some(key) = single_key(&transaction)
         {
             let key = key.to_vec();
             return self.run_as_read_modify_write(state, transaction, &key);
         }
         if !transaction.is_multi() {
-            return self.run_handler(state, transaction.command(0), &transaction.words(0));
+            return self.run_handler(state, transaction.command(0), &transaction.args(0));
         }
-        let refusal = if !transaction.watches.is_empty() && !transaction.is_atomic() {
+        let error = if !transaction.watches.is_empty() && !transaction.is_atomic() {
             "WATCH cannot be used in a transaction with multi-step commands, such as DBSIZE, KEYS, \
              SCAN or INFO"
         } else if !transaction.watches.is_empty() {
@@ -289,11 +295,11 @@ impl Session {
         } else {
             state.counters.unisolated += 1;
             self.reply(|reply| reply.array(transaction.request_count()));
-            self.steps = Some(Steps::new(state, transaction.encode(), self.client.level));
+            self.replay = Some(Replay::new(state, transaction.encode(), self.client.consistency));
             return;
         };
-        let text = format!("EXECABORT Transaction discarded because of: ERR {refusal}");
-        self.refuse(state, &Failure::text(text));
+        let text = format!("EXECABORT Transaction discarded because of: ERR {error}");
+        self.reject(state, &Failure::text(text));
     }
 
     /// Runs a single-key transaction as one read-modify-write of that key.
@@ -304,17 +310,16 @@ impl Session {
         key: &[u8],
     ) {
         self.run_keyless(state, &mut transaction);
-        let words = words_of(&transaction, key, &self.client.user, None);
-        let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
-        let command =
-            command_of(b"gridkv", || Some(b"block")).expect("the command is in the table");
+        let args = encode(&transaction, key, &self.client.user, None);
+        let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+        let command = resolve(b"gridkv", || Some(b"block")).expect("the command is in the table");
         let token = state.core.shards.token_key().token(key);
-        self.run(state, self.header(command, token), &words);
+        self.run(state, self.header(command, token), &args);
     }
 }
 
 /// Returns the key of a transaction that uses exactly one key, including its watched keys.
-fn only_key(transaction: &Transaction) -> Option<&[u8]> {
+fn single_key(transaction: &Transaction) -> Option<&[u8]> {
     if !transaction.is_atomic() {
         return None;
     }

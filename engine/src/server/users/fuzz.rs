@@ -14,7 +14,7 @@ fn fuzz_files_of_users_are_refused_or_kept() {
             || users.all().iter().map(|it| (it.name.clone(), it.describe())).collect::<Vec<_>>();
         let before = snapshot();
         users.save().unwrap();
-        users.load().unwrap();
+        users.reload().unwrap();
         assert_eq!(snapshot(), before);
     });
 }

@@ -17,11 +17,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use gridkv_core::acl::rules::{Selector, group, has_blanks};
-use gridkv_core::acl::{DEFAULT, PasswordDigest, User, password_digest};
+use gridkv_core::acl::rules::{Selector, has_whitespace, join_selectors};
+use gridkv_core::acl::{DEFAULT_USER, PasswordDigest, User, password_digest};
 use gridkv_core::commands::text;
 
-pub(crate) use self::refusals::Refusals;
+pub(crate) use self::refusals::AclLog;
 
 /// The user table, shared by all cores. Errors are messages for the client or the operator.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct Users {
     /// The configured password. It applies to the default user unless the ACL file defines that
     /// user.
     password: Mutex<Option<PasswordDigest>>,
-    pub(crate) refusals: Refusals,
+    pub(crate) acl_log: AclLog,
     /// The ACL file, if one is configured.
     file: Option<PathBuf>,
 }
@@ -44,9 +44,9 @@ fn configured_digest(password: &str) -> Option<PasswordDigest> {
 
 /// Logs a single warning for all rules that name commands or categories that exist only in Redis or
 /// Valkey.
-fn warn_of_foreign_rules<'u>(users: impl Iterator<Item = &'u User>) {
+fn warn_unsupported_rules<'u>(users: impl Iterator<Item = &'u User>) {
     let selectors = users.flat_map(|user| user.selectors.iter().chain([&user.root]));
-    let names: BTreeSet<&str> = selectors.flat_map(Selector::foreign_names).collect();
+    let names: BTreeSet<&str> = selectors.flat_map(Selector::unsupported_names).collect();
     if !names.is_empty() {
         tracing::warn!(?names, "ACL rules have no effect: GridKV has no such commands");
     }
@@ -57,14 +57,16 @@ impl Users {
     pub(crate) fn new(password: &str, file: Option<&Path>) -> Result<Self, String> {
         let password = configured_digest(password);
         let users = match file {
-            Some(file) => read(file, password)?,
-            None => BTreeMap::from([(DEFAULT.to_owned(), Arc::new(User::first(password)))]),
+            Some(file) => read_acl_file(file, password)?,
+            None => {
+                BTreeMap::from([(DEFAULT_USER.to_owned(), Arc::new(User::default_user(password)))])
+            }
         };
         Ok(Self {
             users: RwLock::new(users),
             version: AtomicU64::new(1),
             password: Mutex::new(password),
-            refusals: Refusals::default(),
+            acl_log: AclLog::default(),
             file: file.map(Path::to_path_buf),
         })
     }
@@ -83,31 +85,31 @@ impl Users {
     }
 
     /// Returns whether connections may send commands without authenticating.
-    pub(crate) fn allow_anonymous(&self) -> bool {
-        self.get(DEFAULT).is_some_and(|user| user.is_on && user.needs_no_password)
+    pub(crate) fn allows_anonymous(&self) -> bool {
+        self.get(DEFAULT_USER).is_some_and(|user| user.is_enabled && user.is_nopass)
     }
 
     /// Returns the user with this name if the password matches.
     pub(crate) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         let user = self.get(&text(name));
         // An unknown name must take as long to check as a known one.
-        let nobody = User::new("");
-        let is_valid = user.as_deref().unwrap_or(&nobody).accepts(password);
+        let dummy = User::new("");
+        let is_valid = user.as_deref().unwrap_or(&dummy).verify_password(password);
         user.filter(|_| is_valid)
     }
 
     /// Creates or modifies a user. Either all rules are applied or none.
     pub(crate) fn set(&self, name: &str, rules: &[&str]) -> Result<(), String> {
-        if name.is_empty() || has_blanks(name) {
+        if name.is_empty() || has_whitespace(name) {
             return Err("Usernames can't contain spaces or null characters".to_owned());
         }
         let mut users = self.users.write().unwrap_or_else(PoisonError::into_inner);
         let mut user = users.get(name).map_or_else(|| User::new(name), |user| User::clone(user));
-        for rule in &group(rules.iter().copied())? {
+        for rule in &join_selectors(rules.iter().copied())? {
             user.apply(rule)
                 .map_err(|problem| format!("Error in ACL SETUSER modifier '{rule}': {problem}"))?;
         }
-        warn_of_foreign_rules([&user].into_iter());
+        warn_unsupported_rules([&user].into_iter());
         users.insert(name.to_owned(), Arc::new(user));
         self.version.fetch_add(1, Ordering::Release);
         Ok(())
@@ -120,7 +122,7 @@ impl Users {
         let mut stored = self.password.lock().unwrap_or_else(PoisonError::into_inner);
         *stored = password;
         let mut users = self.users.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(user) = users.get_mut(DEFAULT) {
+        if let Some(user) = users.get_mut(DEFAULT_USER) {
             Arc::make_mut(user).set_password(password);
             self.version.fetch_add(1, Ordering::Release);
         }
@@ -134,11 +136,11 @@ impl Users {
 
     /// Reloads the ACL file atomically. The resulting users are the same as after a restart with
     /// this file and the currently configured password.
-    pub(crate) fn load(&self) -> Result<(), String> {
+    pub(crate) fn reload(&self) -> Result<(), String> {
         // Hold the lock until the users are replaced, so that a concurrent password change is not
         // lost.
         let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
-        let loaded = read(self.file()?, *password)?;
+        let loaded = read_acl_file(self.file()?, *password)?;
         *self.users.write().unwrap_or_else(PoisonError::into_inner) = loaded;
         self.version.fetch_add(1, Ordering::Release);
         Ok(())
@@ -174,7 +176,7 @@ impl Users {
 }
 
 /// Parses an ACL file, which consists of `user NAME RULE ...` lines.
-fn read(
+fn read_acl_file(
     file: &Path,
     password: Option<PasswordDigest>,
 ) -> Result<BTreeMap<String, Arc<User>>, String> {
@@ -193,16 +195,16 @@ fn read(
         }
         let name = tokens.next().ok_or_else(|| line_error("expected a user name"))?;
         let mut user = User::new(name);
-        for rule in &group(tokens).map_err(|problem| line_error(&problem))? {
+        for rule in &join_selectors(tokens).map_err(|problem| line_error(&problem))? {
             user.apply(rule).map_err(|problem| line_error(&format!("{rule}: {problem}")))?;
         }
         if users.insert(name.to_owned(), user).is_some() {
             return Err(line_error(&format!("duplicate user {name}")));
         }
     }
-    warn_of_foreign_rules(users.values());
-    if !users.contains_key(DEFAULT) {
-        users.insert(DEFAULT.to_owned(), User::first(password));
+    warn_unsupported_rules(users.values());
+    if !users.contains_key(DEFAULT_USER) {
+        users.insert(DEFAULT_USER.to_owned(), User::default_user(password));
     } else if password.is_some() {
         let file = file.display();
         tracing::warn!(%file, "the ACL file defines the default user: `password` is ignored");
@@ -224,16 +226,17 @@ mod tests {
 
     /// Generates rules of every kind, containing arbitrary text.
     fn any_rule() -> impl Strategy<Value = String> {
-        let signs = ["~", "%R~", "%W~", "%RW~", "&", "+", "-", ">", "<", "#", "!", "+@", "-@", ""];
+        let prefixes =
+            ["~", "%R~", "%W~", "%RW~", "&", "+", "-", ">", "<", "#", "!", "+@", "-@", ""];
         let tokens =
             ["get", "set", "config|get", "config", "read", "all", "on", "nopass", "resetkeys"];
-        let old = (select(signs.to_vec()), select(tokens.to_vec()));
+        let known = (select(prefixes.to_vec()), select(tokens.to_vec()));
         prop_oneof![
             "\\(((~|\\+get|-json\\.|&)[a() ]{0,2} ){0,3}\\)",
-            old.prop_map(|(sign, token)| format!("{sign}{token}")),
-            (select(signs.to_vec()), any::<String>())
+            known.prop_map(|(sign, token)| format!("{sign}{token}")),
+            (select(prefixes.to_vec()), any::<String>())
                 .prop_map(|(sign, text)| sign.to_owned() + &text),
-            (select(signs.to_vec()), "[#~* \n\r\t\u{b}\u{c}\u{85}\u{a0}a%]{0,6}")
+            (select(prefixes.to_vec()), "[#~* \n\r\t\u{b}\u{c}\u{85}\u{a0}a%]{0,6}")
                 .prop_map(|(sign, text)| sign.to_owned() + &text),
         ]
     }
@@ -261,7 +264,7 @@ mod tests {
             let snapshot = || users.all().iter().map(describe).collect::<Vec<_>>();
             let before = snapshot();
             users.save().unwrap();
-            users.load().unwrap();
+            users.reload().unwrap();
             assert_eq!(snapshot(), before);
         }
     }

@@ -18,7 +18,7 @@ pub(crate) mod slowlog;
 
 use std::time::{Duration, Instant};
 
-use gridkv_core::commands::table::{all, place_of};
+use gridkv_core::commands::table::{all, index_of};
 use gridkv_core::commands::{Command, Flag, Run};
 use hdrhistogram::Histogram;
 use smallvec::SmallVec;
@@ -226,7 +226,7 @@ impl Requests {
         self.stats.requests.record(request_bytes);
         let Some(command) = self.current.take() else { return };
         self.stats.replies.record(reply_bytes);
-        let index = place_of(command);
+        let index = index_of(command);
         let count = &mut self.counts[index];
         if *count == 0 {
             self.counted.push(index);
@@ -240,7 +240,7 @@ impl Requests {
     /// Called when the reply to the current request is written but held until a WAL sync.
     #[inline]
     pub(crate) fn held(&mut self) -> HeldRequests {
-        HeldRequests { index: self.current.take().map(place_of), at: self.now }
+        HeldRequests { index: self.current.take().map(index_of), at: self.now }
     }
 
     /// Called when the reply to the current request is deferred. `arguments` are the arguments of the
@@ -250,7 +250,7 @@ impl Requests {
         // The arguments of a command without keys could be anything, including a password.
         let loggable = command.filter(|it| it.keys.first > 0 || it.has(Flag::ReadOnly));
         let index = |it: &Command| match it.run {
-            Run::Each(_) => 0,
+            Run::PerKey(_) => 0,
             // Skip the command and subcommand names.
             _ => it.keys.first.max(1 + it.name.matches('|').count()),
         };
@@ -271,7 +271,7 @@ impl Requests {
     pub(crate) fn complete(&mut self, current: &RequestStart, reply_bytes: usize) {
         if let Some(command) = current.command {
             self.stats.replies.record(reply_bytes);
-            self.deferred.push((place_of(command), current.at, 1));
+            self.deferred.push((index_of(command), current.at, 1));
         }
     }
 
@@ -297,12 +297,12 @@ impl Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gridkv_core::commands::table::command_of;
+    use gridkv_core::commands::table::resolve;
 
     const MILLI: Duration = Duration::from_millis(1);
 
     fn command(name: &str) -> &'static Command {
-        command_of(name.as_bytes(), || None).unwrap()
+        resolve(name.as_bytes(), || None).unwrap()
     }
 
     /// Counts the requests of a command whose latency was between half and twice `elapsed`.

@@ -1,6 +1,6 @@
 //! Redacts passwords, scripts, values and message payloads from requests for logging.
 
-use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Flag, Run};
 
 /// The placeholder for a redacted argument.
@@ -9,7 +9,7 @@ const REDACTED: &[u8] = b"(redacted)";
 /// Returns the arguments of a request with passwords, scripts, values and message payloads
 /// redacted.
 pub(crate) fn redacted_arguments<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
-    let command = arguments.first().and_then(|name| command_of(name, || arguments.get(1).copied()));
+    let command = arguments.first().and_then(|name| resolve(name, || arguments.get(1).copied()));
     let Some(command) = command else { return arguments[..arguments.len().min(1)].to_vec() };
     let has_payload = matches!(command.run, Run::Publish(_))
         || command.is_script()
@@ -19,7 +19,7 @@ pub(crate) fn redacted_arguments<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
         return arguments.to_vec();
     }
     let mut indexes = command.name_and_key_positions(arguments);
-    indexes.extend(1..=command.channels_of(arguments).1.len());
+    indexes.extend(1..=command.channels(arguments).1.len());
     let mut redacted = vec![REDACTED; arguments.len()];
     indexes.into_iter().for_each(|index| redacted[index] = arguments[index]);
     redacted
@@ -27,7 +27,7 @@ pub(crate) fn redacted_arguments<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
 
 /// Returns only the command name and the keys of a logged request.
 pub(crate) fn name_and_keys<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
-    let command = arguments.first().and_then(|name| command_of(name, || arguments.get(1).copied()));
+    let command = arguments.first().and_then(|name| resolve(name, || arguments.get(1).copied()));
     let indexes =
         command.map_or_else(|| vec![0], |command| command.name_and_key_positions(arguments));
     indexes.into_iter().filter_map(|index| arguments.get(index).copied()).collect()

@@ -14,7 +14,7 @@ use rustix::net::{RecvFlags, SendFlags, Shutdown};
 use super::ERROR_CODE;
 
 /// Maximum number of chunks that one stream copies per iteration before it yields to the others.
-const PIECE_COUNT_MAX: usize = 8;
+const CHUNK_COUNT_MAX: usize = 8;
 
 /// When a bridge must be polled again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(super) enum Progress {
     /// When the socket or the stream is ready.
     Wait,
     /// In the next iteration.
-    Again,
+    Yield,
     /// Never. Both directions have ended, and the bridge can be dropped.
     Done,
 }
@@ -83,7 +83,7 @@ impl Bridge {
         if self.has_sent_all && self.has_delivered_all {
             Progress::Done
         } else if has_more_to_send || has_more_to_deliver {
-            Progress::Again
+            Progress::Yield
         } else {
             Progress::Wait
         }
@@ -91,10 +91,10 @@ impl Bridge {
 
     /// Moves bytes from the socket to the stream. Returns whether there may be more.
     fn pump_out(&mut self, connection: &mut Connection, buffer: &mut [u8]) -> bool {
-        for _ in 0..PIECE_COUNT_MAX {
+        for _ in 0..CHUNK_COUNT_MAX {
             if !self.outgoing.is_empty() {
                 let mut pending = std::mem::take(&mut self.outgoing);
-                pending.advance(self.send(connection, &pending));
+                pending.advance(self.write_stream(connection, &pending));
                 self.outgoing = pending;
             }
             if self.has_sent_all || !self.outgoing.is_empty() || !self.is_readable {
@@ -102,7 +102,7 @@ impl Bridge {
             }
             match rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::DONTWAIT) {
                 Ok((len @ 1.., _)) => {
-                    let sent = self.send(connection, &buffer[..len]);
+                    let sent = self.write_stream(connection, &buffer[..len]);
                     self.outgoing = Bytes::copy_from_slice(&buffer[sent..len]);
                 }
                 Err(Errno::AGAIN) => self.is_readable = false,
@@ -115,7 +115,7 @@ impl Bridge {
     }
 
     /// Writes bytes to the stream. Returns the number accepted.
-    fn send(&mut self, connection: &mut Connection, bytes: &[u8]) -> usize {
+    fn write_stream(&mut self, connection: &mut Connection, bytes: &[u8]) -> usize {
         match connection.send_stream(self.stream).write(bytes) {
             Ok(len) => len,
             // A `Writable` event follows when the stream accepts more.
@@ -148,10 +148,10 @@ impl Bridge {
 
     /// Moves bytes from the stream to the socket. Returns whether there may be more.
     fn pump_in(&mut self, connection: &mut Connection, buffer: &mut [u8]) -> bool {
-        for _ in 0..PIECE_COUNT_MAX {
+        for _ in 0..CHUNK_COUNT_MAX {
             if !self.incoming.is_empty() {
                 let mut pending = std::mem::take(&mut self.incoming);
-                pending.advance(self.deliver(&pending));
+                pending.advance(self.write_socket(&pending));
                 self.incoming = pending;
             }
             if self.is_socket_closed && !self.has_delivered_all {
@@ -167,13 +167,13 @@ impl Bridge {
                 let _ = rustix::net::shutdown(&self.socket, Shutdown::Write);
                 return false;
             }
-            let len = self.take(connection, buffer);
+            let len = self.read_stream(connection, buffer);
             if len == 0 && !self.has_received_eof {
                 return false;
             }
             let skipped = self.greeting_len.min(len);
             self.greeting_len -= skipped;
-            let delivered = skipped + self.deliver(&buffer[skipped..len]);
+            let delivered = skipped + self.write_socket(&buffer[skipped..len]);
             self.incoming = Bytes::copy_from_slice(&buffer[delivered..len]);
         }
         true
@@ -181,7 +181,7 @@ impl Bridge {
 
     /// Reads from the stream, which grants the peer flow control credit for those bytes. Returns
     /// their number.
-    fn take(&mut self, connection: &mut Connection, buffer: &mut [u8]) -> usize {
+    fn read_stream(&mut self, connection: &mut Connection, buffer: &mut [u8]) -> usize {
         let mut stream = connection.recv_stream(self.stream);
         let Ok(mut chunks) = stream.read(true) else {
             self.has_received_eof = true;
@@ -207,7 +207,7 @@ impl Bridge {
     }
 
     /// Writes bytes to the socket. Returns the number accepted.
-    fn deliver(&mut self, bytes: &[u8]) -> usize {
+    fn write_socket(&mut self, bytes: &[u8]) -> usize {
         let mut delivered = 0;
         while delivered < bytes.len() {
             let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;

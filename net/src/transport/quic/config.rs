@@ -11,7 +11,7 @@ use quinn_proto::{
 use ring::hmac;
 
 use super::super::Options;
-use crate::tls::Nodes;
+use crate::tls::NodeTls;
 
 /// Maximum number of open streams per peer. A peer opens one per pair of its cores and this node's
 /// shards.
@@ -19,11 +19,11 @@ const STREAM_COUNT_MAX: u32 = 4_096;
 /// Maximum number of in-flight datagrams that exceed the path MTU, each of which uses a stream.
 const LONG_DATAGRAM_COUNT_MAX: u32 = 16;
 /// The receive window of a stream in bytes, which bounds its bandwidth-delay product.
-const STREAM_BYTES_MAX: u32 = 2 << 20;
+const RECEIVE_WINDOW: u32 = 2 << 20;
 /// The send window of a connection: the bytes that are unsent or unacknowledged.
-const SEND_BYTES_MAX: u64 = 16 << 20;
+const SEND_WINDOW: u64 = 16 << 20;
 /// The size of a connection's datagram buffers, in bytes.
-const DATAGRAM_BYTES: usize = 64 << 10;
+const DATAGRAM_BUFFER_BYTES: usize = 64 << 10;
 
 /// Maximum packet size, that of Ethernet with jumbo frames. MTU discovery finds the limit of each
 /// path.
@@ -52,8 +52,8 @@ impl Configs {
             .max_udp_payload_size(PACKET_BYTES_MAX)
             .expect("the packet size is above QUIC's minimum");
 
-        let transport = Arc::new(transport(options.peer_timeout));
-        let (server, client) = Nodes::new(identity.secret(), &identity.public().0).quic();
+        let transport = Arc::new(transport_config(options.peer_timeout));
+        let (server, client) = NodeTls::new(identity.secret(), &identity.public().0).quic_configs();
         let suite = "the crypto provider supports the cipher suite of Initial packets";
         let server = Arc::new(QuicServerConfig::try_from(server).expect(suite));
         let mut server = ServerConfig::with_crypto(server);
@@ -66,19 +66,19 @@ impl Configs {
     }
 }
 
-fn transport(peer_timeout: Duration) -> TransportConfig {
+fn transport_config(peer_timeout: Duration) -> TransportConfig {
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(PACKET_BYTES_MAX);
-    let longest = IdleTimeout::from(VarInt::MAX);
+    let timeout_max = IdleTimeout::from(VarInt::MAX);
     let mut transport = TransportConfig::default();
     transport
         .max_concurrent_bidi_streams(STREAM_COUNT_MAX.into())
         .max_concurrent_uni_streams(LONG_DATAGRAM_COUNT_MAX.into())
-        .max_idle_timeout(Some(peer_timeout.try_into().unwrap_or(longest)))
-        .stream_receive_window(STREAM_BYTES_MAX.into())
-        .send_window(SEND_BYTES_MAX)
-        .datagram_receive_buffer_size(Some(DATAGRAM_BYTES))
-        .datagram_send_buffer_size(DATAGRAM_BYTES)
+        .max_idle_timeout(Some(peer_timeout.try_into().unwrap_or(timeout_max)))
+        .stream_receive_window(RECEIVE_WINDOW.into())
+        .send_window(SEND_WINDOW)
+        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
+        .datagram_send_buffer_size(DATAGRAM_BUFFER_BYTES)
         .mtu_discovery_config(Some(mtu));
     transport
 }

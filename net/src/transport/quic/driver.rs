@@ -19,15 +19,16 @@ use rustix::event::{Timespec, epoll};
 use super::super::mismatch::MismatchLog;
 use super::bridge::{Bridge, Progress};
 use super::config::Configs;
-use super::name::Name;
-use super::packets::{Origin, Packets};
+use super::name::SocketName;
+use super::packets::{PacketMeta, PacketSocket};
 use super::peer::{GREETING, Peer, fail_dial};
 use super::{
-    ACCEPTED_COUNT_MAX, CONNECTED, Command, DATAGRAM_COUNT_MAX, ERROR_CODE, Options, Shared, pair,
+    ACCEPTED_COUNT_MAX, CONNECTED, Command, DATAGRAM_COUNT_MAX, ERROR_CODE, Options, Shared,
+    socket_pair,
 };
 
 /// The epoll tokens of the descriptors that do not belong to a bridge.
-const PACKETS: u64 = 0;
+const UDP_SOCKET: u64 = 0;
 const COMMANDS: u64 = 1;
 const TCP_LISTENER: u64 = 2;
 const FIRST_BRIDGE: u64 = 16;
@@ -48,7 +49,7 @@ const MISMATCH_MESSAGE: &str = "a node without QUIC is refused";
 /// The QUIC endpoint with its sockets and connections.
 pub(super) struct Driver {
     shared: Arc<Shared>,
-    packets: Packets,
+    udp: PacketSocket,
     /// Accepts connections from nodes that use TCP, only to log the mismatch.
     tcp: TcpListener,
     mismatch: MismatchLog,
@@ -65,30 +66,30 @@ pub(super) struct Driver {
     by_address: BTreeMap<SocketAddr, ConnectionHandle>,
     /// The bridges between streams and local sockets, by epoll token.
     bridges: BTreeMap<u64, (ConnectionHandle, Bridge)>,
-    next_number: u64,
+    next_token: u64,
     /// The connections that need processing.
     due: BTreeSet<ConnectionHandle>,
     /// The bridges that need processing.
     ready: BTreeSet<u64>,
     /// Bridges that have more work, which resumes in the next iteration.
-    unfinished: BTreeSet<u64>,
+    yielded: BTreeSet<u64>,
     copy_buffer: Vec<u8>,
-    pub(super) out: Vec<u8>,
+    pub(super) send_buffer: Vec<u8>,
 }
 
 impl Driver {
     pub(super) fn new(options: &Options, shared: Arc<Shared>) -> io::Result<Self> {
         let tcp = TcpListener::bind(options.address)?;
         tcp.set_nonblocking(true)?;
-        let packets = Packets::bind(options.address)?;
+        let udp = PacketSocket::bind(options.address)?;
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        for (descriptor, name) in [
-            (packets.as_fd(), PACKETS),
+        for (descriptor, token) in [
+            (udp.as_fd(), UDP_SOCKET),
             (shared.commands.descriptor().as_fd(), COMMANDS),
             (tcp.as_fd(), TCP_LISTENER),
         ] {
-            let name = epoll::EventData::new_u64(name);
-            epoll::add(&epoll, descriptor, name, epoll::EventFlags::IN)?;
+            let token = epoll::EventData::new_u64(token);
+            epoll::add(&epoll, descriptor, token, epoll::EventFlags::IN)?;
         }
         let Configs { endpoint, server, client } = Configs::new(options);
         let mut random = [0; 8];
@@ -98,8 +99,8 @@ impl Driver {
             tcp,
             mismatch: MismatchLog::default(),
             epoll,
-            endpoint: Endpoint::new(endpoint, Some(server), packets.is_unfragmented(), None),
-            packets,
+            endpoint: Endpoint::new(endpoint, Some(server), udp.is_unfragmented(), None),
+            udp,
             client,
             endpoint_id: u64::from_le_bytes(random),
             probe_interval: options.keepalive.min(options.peer_timeout / 3),
@@ -107,35 +108,35 @@ impl Driver {
             peers: BTreeMap::new(),
             by_address: BTreeMap::new(),
             bridges: BTreeMap::new(),
-            next_number: FIRST_BRIDGE,
+            next_token: FIRST_BRIDGE,
             due: BTreeSet::new(),
             ready: BTreeSet::new(),
-            unfinished: BTreeSet::new(),
+            yielded: BTreeSet::new(),
             copy_buffer: vec![0; COPY_BUFFER_BYTES],
-            out: Vec::new(),
+            send_buffer: Vec::new(),
         })
     }
 
-    /// Runs until [`Command::Quit`].
+    /// Runs until [`Command::Shutdown`].
     pub(super) fn run(mut self) {
         let mut events = Vec::with_capacity(256);
-        let mut must_quit = false;
-        while !must_quit {
+        let mut is_stopping = false;
+        while !is_stopping {
             self.wait(&mut events);
             for event in events.drain(..) {
                 match event.data.u64() {
-                    PACKETS => self.receive(),
-                    COMMANDS => must_quit |= self.run_commands(),
+                    UDP_SOCKET => self.receive(),
+                    COMMANDS => is_stopping |= self.run_commands(),
                     TCP_LISTENER => self.refuse_tcp_peers(),
-                    number => {
-                        if let Some((_, bridge)) = self.bridges.get_mut(&number) {
+                    token => {
+                        if let Some((_, bridge)) = self.bridges.get_mut(&token) {
                             bridge.on_ready(event.flags);
-                            self.ready.insert(number);
+                            self.ready.insert(token);
                         }
                     }
                 }
             }
-            self.work();
+            self.process_pending();
         }
         self.close();
     }
@@ -144,24 +145,24 @@ impl Driver {
     fn wait(&mut self, events: &mut Vec<epoll::Event>) {
         let now = Instant::now();
         let next = self.peers.values().filter_map(|peer| peer.due_at).min();
-        let limit = match next {
-            _ if !self.unfinished.is_empty() => Some(Duration::ZERO),
+        let timeout = match next {
+            _ if !self.yielded.is_empty() => Some(Duration::ZERO),
             next => next.map(|at| at.saturating_duration_since(now)),
         };
-        let limit = limit.and_then(|limit| Timespec::try_from(limit).ok());
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         // This fails only if a signal interrupts it.
-        let _ = epoll::wait(&self.epoll, spare_capacity(events), limit.as_ref());
+        let _ = epoll::wait(&self.epoll, spare_capacity(events), timeout.as_ref());
         let now = Instant::now();
         let is_due = |peer: &Peer| peer.due_at.is_some_and(|at| at <= now);
         self.due.extend(self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(id, _)| *id));
-        self.ready.append(&mut self.unfinished);
+        self.ready.append(&mut self.yielded);
     }
 
     /// Processes all connections and bridges with pending events, until no further work results.
-    pub(super) fn work(&mut self) {
+    pub(super) fn process_pending(&mut self) {
         while !self.ready.is_empty() || !self.due.is_empty() {
-            for number in std::mem::take(&mut self.ready) {
-                self.pump(number);
+            for token in std::mem::take(&mut self.ready) {
+                self.pump(token);
             }
             for handle in std::mem::take(&mut self.due) {
                 self.drive(handle);
@@ -170,18 +171,18 @@ impl Driver {
     }
 
     /// Copies data between a bridge's socket and its stream.
-    fn pump(&mut self, number: u64) {
-        let Some((handle, bridge)) = self.bridges.get_mut(&number) else { return };
+    fn pump(&mut self, token: u64) {
+        let Some((handle, bridge)) = self.bridges.get_mut(&token) else { return };
         let peer = self.peers.get_mut(handle).expect("a bridge is removed with its connection");
         self.due.insert(*handle);
         match bridge.pump(&mut peer.connection, &mut self.copy_buffer) {
             Progress::Wait => {}
-            Progress::Again => {
-                self.unfinished.insert(number);
+            Progress::Yield => {
+                self.yielded.insert(token);
             }
             Progress::Done => {
                 peer.bridges.remove(&bridge.stream());
-                self.bridges.remove(&number);
+                self.bridges.remove(&token);
             }
         }
     }
@@ -194,7 +195,7 @@ impl Driver {
             peer.connection.close(now, ERROR_CODE, Bytes::new());
             self.due.insert(*handle);
         }
-        self.work();
+        self.process_pending();
     }
 }
 
@@ -203,8 +204,8 @@ impl Driver {
     fn receive(&mut self) {
         let mut packets = Vec::new();
         for _ in 0..RECEIVE_COUNT_MAX {
-            let mut take = |origin, packet: &[u8]| packets.push((origin, BytesMut::from(packet)));
-            if !self.packets.receive(&mut take) {
+            let mut push = |origin, packet: &[u8]| packets.push((origin, BytesMut::from(packet)));
+            if !self.udp.receive(&mut push) {
                 break;
             }
         }
@@ -214,22 +215,22 @@ impl Driver {
     }
 
     /// Handles an untrusted incoming packet.
-    pub(super) fn on_packet(&mut self, origin: Origin, packet: BytesMut) {
+    pub(super) fn on_packet(&mut self, origin: PacketMeta, packet: BytesMut) {
         let now = Instant::now();
         let is_plain = is_datagram(&packet);
-        self.out.clear();
-        let Origin { from, to, mark } = origin;
-        match self.endpoint.handle(now, from, to, mark, packet, &mut self.out) {
+        self.send_buffer.clear();
+        let PacketMeta { from, to, ecn } = origin;
+        match self.endpoint.handle(now, from, to, ecn, packet, &mut self.send_buffer) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
                 if let Some(peer) = self.peers.get_mut(&handle) {
-                    peer.on_heard(now, self.probe_interval);
+                    peer.on_packet(now, self.probe_interval);
                     peer.connection.handle_event(event);
                     self.due.insert(handle);
                 }
             }
             Some(DatagramEvent::NewConnection(incoming)) => self.on_incoming(now, incoming),
             _ if is_plain => self.mismatch.report(from, MISMATCH_MESSAGE),
-            Some(DatagramEvent::Response(transmit)) => self.packets.send(&transmit, &self.out),
+            Some(DatagramEvent::Response(transmit)) => self.udp.send(&transmit, &self.send_buffer),
             None => {}
         }
     }
@@ -237,11 +238,11 @@ impl Driver {
     /// Handles a request for a new connection.
     fn on_incoming(&mut self, now: Instant, incoming: Incoming) {
         let from = incoming.remote_address();
-        self.out.clear();
+        self.send_buffer.clear();
         if !incoming.remote_address_validated() {
             // Send a Retry, so that the peer first proves that it can receive at its address.
-            match self.endpoint.retry(incoming, &mut self.out) {
-                Ok(transmit) => self.packets.send(&transmit, &self.out),
+            match self.endpoint.retry(incoming, &mut self.send_buffer) {
+                Ok(transmit) => self.udp.send(&transmit, &self.send_buffer),
                 Err(error) => self.endpoint.ignore(error.into_incoming()),
             }
             return;
@@ -252,20 +253,20 @@ impl Driver {
             if is_full {
                 self.close_unused();
             }
-            let transmit = self.endpoint.refuse(incoming, &mut self.out);
-            self.packets.send(&transmit, &self.out);
+            let transmit = self.endpoint.refuse(incoming, &mut self.send_buffer);
+            self.udp.send(&transmit, &self.send_buffer);
             return;
         }
-        match self.endpoint.accept(incoming, now, &mut self.out, None) {
+        match self.endpoint.accept(incoming, now, &mut self.send_buffer, None) {
             Ok((handle, connection)) => {
-                let number = self.next_number();
+                let token = self.next_token();
                 let deadline = now + self.handshake_timeout;
-                self.peers.insert(handle, Peer::new(connection, canonical(from), number, deadline));
+                self.peers.insert(handle, Peer::new(connection, canonical(from), token, deadline));
                 self.due.insert(handle);
             }
             Err(error) => {
                 if let Some(transmit) = error.response {
-                    self.packets.send(&transmit, &self.out);
+                    self.udp.send(&transmit, &self.send_buffer);
                 }
             }
         }
@@ -276,7 +277,7 @@ impl Driver {
         while let Some(command) = self.shared.commands.pop() {
             match command {
                 Command::Dial(address, socket) => match self.connection_to(address) {
-                    Ok(peer) => peer.dial(socket),
+                    Ok(peer) => peer.queue_dial(socket),
                     Err(reason) => fail_dial(&socket, &reason),
                 },
                 Command::Send(address, bytes) => {
@@ -285,7 +286,7 @@ impl Driver {
                         peer.send_datagram(bytes);
                     }
                 }
-                Command::Quit => return true,
+                Command::Shutdown => return true,
             }
         }
         false
@@ -297,13 +298,13 @@ impl Driver {
         let handle = match self.by_address.get(&address) {
             Some(handle) => *handle,
             None => {
-                let (now, to) = (Instant::now(), self.packets.socket_form(address));
+                let (now, to) = (Instant::now(), self.udp.map_address(address));
                 // The server name is a placeholder that is never sent.
                 let connecting = self.endpoint.connect(now, self.client.clone(), to, "node");
                 let (handle, connection) = connecting.map_err(|error| error.to_string())?;
-                let number = self.next_number();
+                let token = self.next_token();
                 let deadline = now + self.handshake_timeout;
-                self.peers.insert(handle, Peer::new(connection, address, number, deadline));
+                self.peers.insert(handle, Peer::new(connection, address, token, deadline));
                 self.by_address.insert(address, handle);
                 handle
             }
@@ -318,9 +319,9 @@ impl Driver {
         }
     }
 
-    fn next_number(&mut self) -> u64 {
-        self.next_number += 1;
-        self.next_number
+    fn next_token(&mut self) -> u64 {
+        self.next_token += 1;
+        self.next_token
     }
 }
 
@@ -346,23 +347,22 @@ impl Driver {
                 peer.connection.handle_event(event);
             }
         }
-        let count_max = self.packets.count_max(peer.connection.current_mtu());
+        let count_max = self.udp.segment_count_max(peer.connection.current_mtu());
         loop {
-            self.out.clear();
-            let transmit = peer.connection.poll_transmit(now, count_max, &mut self.out);
+            self.send_buffer.clear();
+            let transmit = peer.connection.poll_transmit(now, count_max, &mut self.send_buffer);
             let Some(transmit) = transmit else { break };
-            self.packets.send(&transmit, &self.out);
+            self.udp.send(&transmit, &self.send_buffer);
         }
-        peer.set_timer();
-        let mut round_trips =
-            self.shared.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        peer.update_timer();
+        let mut rtts = self.shared.rtts.lock().unwrap_or_else(PoisonError::into_inner);
         if peer.connection.is_drained() {
-            round_trips.remove(&peer.number);
-            drop(round_trips);
+            rtts.remove(&peer.id);
+            drop(rtts);
             self.on_connection_lost(handle, "the QUIC connection is closed");
             self.peers.remove(&handle);
         } else if peer.key.is_some() {
-            round_trips.insert(peer.number, peer.connection.rtt());
+            rtts.insert(peer.id, peer.connection.rtt());
         }
     }
 
@@ -392,7 +392,7 @@ impl Driver {
                     self.shared.datagrams.try_push((bytes, peer.address), DATAGRAM_COUNT_MAX);
                 }
             }
-            Event::Stream(StreamEvent::Opened { dir: Dir::Bi }) => self.accept(handle),
+            Event::Stream(StreamEvent::Opened { dir: Dir::Bi }) => self.accept_streams(handle),
             Event::Stream(StreamEvent::Readable { id }) if id.dir() == Dir::Uni => {
                 if let Some(bytes) = peer.read_stream_datagram(id) {
                     self.shared.datagrams.try_push((bytes, peer.address), DATAGRAM_COUNT_MAX);
@@ -402,10 +402,10 @@ impl Driver {
                 self.ready.extend(peer.bridges.get(&id));
             }
             Event::Stream(StreamEvent::Stopped { id, .. }) => {
-                let Some(number) = peer.bridges.get(&id) else { return };
-                if let Some((_, bridge)) = self.bridges.get_mut(number) {
+                let Some(token) = peer.bridges.get(&id) else { return };
+                if let Some((_, bridge)) = self.bridges.get_mut(token) {
                     bridge.stop_sending(&mut peer.connection);
-                    self.ready.insert(*number);
+                    self.ready.insert(*token);
                 }
             }
             // Pending streams are opened after all events have been handled.
@@ -416,13 +416,13 @@ impl Driver {
     }
 
     /// Accepts the streams that a peer has opened.
-    fn accept(&mut self, handle: ConnectionHandle) {
+    fn accept_streams(&mut self, handle: ConnectionHandle) {
         while let Some(peer) = self.peers.get_mut(&handle) {
             let Some(id) = peer.connection.streams().accept(Dir::Bi) else { break };
             let address = peer.address;
             // The stream is refused if no descriptor is available or the accept queue is full.
-            let Ok((socket, bridge_socket)) = pair() else {
-                refuse(peer, id);
+            let Ok((socket, bridge_socket)) = socket_pair() else {
+                refuse_stream(peer, id);
                 continue;
             };
             if self.attach_bridge(handle, id, bridge_socket) {
@@ -433,31 +433,31 @@ impl Driver {
 
     /// Bridges a stream to a socket. If that is impossible, refuses the stream and returns `false`.
     fn attach_bridge(&mut self, handle: ConnectionHandle, id: StreamId, socket: OwnedFd) -> bool {
-        let number = self.next_number();
+        let token = self.next_token();
         let peer = self.peers.get_mut(&handle).expect("the connection exists");
         let Some(key) = peer.key else {
-            refuse(peer, id);
+            refuse_stream(peer, id);
             return false;
         };
-        let name = Name { key, run: self.endpoint_id, connection: peer.number, number };
+        let name = SocketName { key, endpoint: self.endpoint_id, connection: peer.id, token };
         let flags = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::ET;
-        let watched = name.bind(&socket).and_then(|()| {
-            Ok(epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(number), flags)?)
+        let registered = name.bind(&socket).and_then(|()| {
+            Ok(epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(token), flags)?)
         });
         let is_dialled = id.initiator() == peer.connection.side();
         if is_dialled {
             // The dialling core may have abandoned the attempt.
             let _ = rustix::io::write(&socket, &[CONNECTED]);
         }
-        if let Err(error) = watched {
+        if let Err(error) = registered {
             tracing::warn!(%error, "cannot set up the socket for a QUIC stream; refusing the stream");
-            refuse(peer, id);
+            refuse_stream(peer, id);
             return false;
         }
-        peer.bridges.insert(id, number);
+        peer.bridges.insert(id, token);
         let greeting_len = if is_dialled { 0 } else { GREETING.len() };
-        self.bridges.insert(number, (handle, Bridge::new(socket, id, greeting_len)));
-        self.ready.insert(number);
+        self.bridges.insert(token, (handle, Bridge::new(socket, id, greeting_len)));
+        self.ready.insert(token);
         true
     }
 
@@ -481,9 +481,9 @@ impl Driver {
     /// Cleans up a lost or drained connection: ends its streams and fails its pending dials.
     fn on_connection_lost(&mut self, handle: ConnectionHandle, reason: &str) {
         let peer = self.peers.get_mut(&handle).expect("the connection exists");
-        peer.fail(reason);
-        for number in std::mem::take(&mut peer.bridges).into_values() {
-            self.bridges.remove(&number);
+        peer.fail_dials(reason);
+        for token in std::mem::take(&mut peer.bridges).into_values() {
+            self.bridges.remove(&token);
         }
         if self.by_address.get(&peer.address) == Some(&handle) {
             self.by_address.remove(&peer.address);
@@ -492,7 +492,7 @@ impl Driver {
 }
 
 /// Rejects a stream by ending both of its directions.
-fn refuse(peer: &mut Peer, id: StreamId) {
+fn refuse_stream(peer: &mut Peer, id: StreamId) {
     // Either direction may have ended already.
     let _ = peer.connection.recv_stream(id).stop(ERROR_CODE);
     let _ = peer.connection.send_stream(id).reset(ERROR_CODE);

@@ -10,18 +10,18 @@ use rustix::event::{EventfdFlags, eventfd};
 /// The eventfd counter always equals the number of items, because both change under the lock.
 pub(super) struct Inbox<T> {
     items: Mutex<VecDeque<T>>,
-    waiting: Arc<OwnedFd>,
+    event: Arc<OwnedFd>,
 }
 
 impl<T> Inbox<T> {
     pub(super) fn new() -> io::Result<Self> {
         let flags = EventfdFlags::SEMAPHORE | EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC;
-        Ok(Self { items: Mutex::default(), waiting: Arc::new(eventfd(0, flags)?) })
+        Ok(Self { items: Mutex::default(), event: Arc::new(eventfd(0, flags)?) })
     }
 
     /// Returns a descriptor that is readable while the queue is not empty.
     pub(super) const fn descriptor(&self) -> &Arc<OwnedFd> {
-        &self.waiting
+        &self.event
     }
 
     fn items(&self) -> MutexGuard<'_, VecDeque<T>> {
@@ -42,7 +42,7 @@ impl<T> Inbox<T> {
         items.push_back(item);
         // This fails only if the counter overflows, which would take more items than fit into
         // memory.
-        let _ = rustix::io::write(&self.waiting, &1_u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
         true
     }
 
@@ -50,7 +50,7 @@ impl<T> Inbox<T> {
         let mut items = self.items();
         let item = items.pop_front()?;
         // This cannot fail, because every item has incremented the counter.
-        let _ = rustix::io::read(&self.waiting, &mut [0; 8]);
+        let _ = rustix::io::read(&self.event, &mut [0; 8]);
         Some(item)
     }
 }

@@ -44,8 +44,8 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use self::driver::Driver;
 use self::inbox::Inbox;
-use self::name::Name;
-use super::{Datagrams, Dialled, Endpoint, Options, Streams};
+use self::name::SocketName;
+use super::{Connecting, Datagrams, Endpoint, Options, Streams};
 use crate::ring::Interest;
 
 /// Maximum number of accepted streams queued for the node. Further streams are refused.
@@ -75,7 +75,7 @@ enum Command {
     /// Sends a datagram.
     Send(SocketAddr, Vec<u8>),
     /// Closes all connections and stops the thread.
-    Quit,
+    Shutdown,
 }
 
 /// The state that the thread shares with the cores.
@@ -84,7 +84,7 @@ struct Shared {
     accepted: Inbox<(OwnedFd, SocketAddr)>,
     datagrams: Inbox<(Vec<u8>, SocketAddr)>,
     /// The smoothed round-trip time of each connection, by its number.
-    round_trips: Mutex<BTreeMap<u64, Duration>>,
+    rtts: Mutex<BTreeMap<u64, Duration>>,
 }
 
 /// Listens at an address, over UDP.
@@ -93,7 +93,7 @@ pub(super) fn open(options: &Options) -> io::Result<Endpoint> {
         commands: Inbox::new()?,
         accepted: Inbox::new()?,
         datagrams: Inbox::new()?,
-        round_trips: Mutex::default(),
+        rtts: Mutex::default(),
     });
     let driver = Driver::new(options, Arc::clone(&shared))?;
     let thread = std::thread::Builder::new().name("gridkv-quic".to_owned());
@@ -106,7 +106,7 @@ pub(super) fn open(options: &Options) -> io::Result<Endpoint> {
 }
 
 /// Creates a connected pair of Unix sockets: one for the node, and one for the thread.
-fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
+fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     Ok(socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?)
 }
@@ -119,20 +119,20 @@ struct Quic {
 
 impl Drop for Quic {
     fn drop(&mut self) {
-        self.shared.commands.push(Command::Quit);
+        self.shared.commands.push(Command::Shutdown);
         // The thread has already logged any panic.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
 impl Streams for Quic {
-    fn dial(&self, address: SocketAddr) -> io::Result<Dialled> {
-        let (socket, bridge_socket) = pair()?;
+    fn dial(&self, address: SocketAddr) -> io::Result<Connecting> {
+        let (socket, bridge_socket) = socket_pair()?;
         self.shared.commands.push(Command::Dial(address, bridge_socket));
-        Ok(Dialled { socket: Arc::new(socket), ready: Interest::Readable })
+        Ok(Connecting { socket: Arc::new(socket), interest: Interest::Readable })
     }
 
-    fn finish(&self, socket: &OwnedFd) -> io::Result<()> {
+    fn finish_dial(&self, socket: &OwnedFd) -> io::Result<()> {
         let mut first = [0];
         match rustix::io::read(socket, &mut first)? {
             0 => Err(io::ErrorKind::ConnectionAborted.into()),
@@ -145,7 +145,7 @@ impl Streams for Quic {
         }
     }
 
-    fn peer_waiting(&self) -> &Arc<OwnedFd> {
+    fn accept_fd(&self) -> &Arc<OwnedFd> {
         self.shared.accepted.descriptor()
     }
 
@@ -153,13 +153,13 @@ impl Streams for Quic {
         Ok(self.shared.accepted.pop())
     }
 
-    fn proven_key(&self, stream: BorrowedFd<'_>) -> Option<[u8; 32]> {
-        Name::of_other_end(stream).map(|name| name.key)
+    fn peer_key(&self, stream: BorrowedFd<'_>) -> Option<[u8; 32]> {
+        SocketName::from_peer(stream).map(|name| name.key)
     }
 
-    fn round_trip(&self, stream: BorrowedFd<'_>) -> Option<Duration> {
-        let name = Name::of_other_end(stream)?;
-        let by_connection = self.shared.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+    fn rtt(&self, stream: BorrowedFd<'_>) -> Option<Duration> {
+        let name = SocketName::from_peer(stream)?;
+        let by_connection = self.shared.rtts.lock().unwrap_or_else(PoisonError::into_inner);
         by_connection.get(&name.connection).copied()
     }
 }

@@ -15,30 +15,30 @@ use rustix::net::{SocketAddrUnix, bind, getpeername};
 
 /// The proven key and the stream identity that are encoded in a socket's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Name {
+pub(super) struct SocketName {
     /// The Ed25519 key that the peer has proven to own.
     pub(super) key: [u8; 32],
-    pub(super) run: u64,
+    pub(super) endpoint: u64,
     /// The connection that carries the stream.
     pub(super) connection: u64,
     /// The bridge's epoll token.
-    pub(super) number: u64,
+    pub(super) token: u64,
 }
 
-impl Name {
+impl SocketName {
     /// Binds `socket` to this name.
     pub(super) fn bind(self, socket: &OwnedFd) -> io::Result<()> {
-        let numbers = [self.run, self.connection, self.number].map(u64::to_le_bytes);
+        let numbers = [self.endpoint, self.connection, self.token].map(u64::to_le_bytes);
         let bytes = [&self.key[..], numbers.as_flattened()].concat();
         Ok(bind(socket, &SocketAddrUnix::new_abstract_name(&bytes)?)?)
     }
 
     /// Returns the name of the other end of a socket pair, or `None` if it has none.
-    pub(super) fn of_other_end(socket: BorrowedFd<'_>) -> Option<Self> {
+    pub(super) fn from_peer(socket: BorrowedFd<'_>) -> Option<Self> {
         let address = SocketAddrUnix::try_from(getpeername(socket).ok()??).ok()?;
         let (key, rest) = address.abstract_name()?.split_first_chunk::<32>()?;
         let (&[endpoint, connection, token], []) = rest.as_chunks::<8>() else { return None };
         let [endpoint, connection, token] = [endpoint, connection, token].map(u64::from_le_bytes);
-        Some(Self { key: *key, run: endpoint, connection, number: token })
+        Some(Self { key: *key, endpoint, connection, token })
     }
 }

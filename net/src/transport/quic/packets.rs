@@ -24,72 +24,72 @@ const SEND_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
 /// The addresses and congestion mark of a received packet.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Origin {
+pub(super) struct PacketMeta {
     pub(super) from: SocketAddr,
     /// The local address to which the packet was sent.
     pub(super) to: Option<std::net::IpAddr>,
-    pub(super) mark: Option<EcnCodepoint>,
+    pub(super) ecn: Option<EcnCodepoint>,
 }
 
-pub(super) struct Packets {
+pub(super) struct PacketSocket {
     socket: UdpSocket,
-    kernel: UdpSocketState,
+    state: UdpSocketState,
     is_v6: bool,
     buffer: Vec<u8>,
 }
 
-impl AsFd for Packets {
+impl AsFd for PacketSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 }
 
-impl Packets {
+impl PacketSocket {
     pub(super) fn bind(address: SocketAddr) -> io::Result<Self> {
         let socket = UdpSocket::bind(address)?;
-        let kernel = UdpSocketState::new((&socket).into())?;
-        kernel.set_recv_buffer_size((&socket).into(), SOCKET_BYTES)?;
-        kernel.set_send_buffer_size((&socket).into(), SOCKET_BYTES)?;
+        let state = UdpSocketState::new((&socket).into())?;
+        state.set_recv_buffer_size((&socket).into(), SOCKET_BYTES)?;
+        state.set_send_buffer_size((&socket).into(), SOCKET_BYTES)?;
         let buffer = vec![0; BUFFER_COUNT * BUFFER_BYTES];
-        Ok(Self { socket, kernel, is_v6: address.is_ipv6(), buffer })
+        Ok(Self { socket, state, is_v6: address.is_ipv6(), buffer })
     }
 
     /// Returns true if packets cannot be fragmented, which MTU discovery requires.
     pub(super) fn is_unfragmented(&self) -> bool {
-        !self.kernel.may_fragment()
+        !self.state.may_fragment()
     }
 
     /// Returns `address` in the form that the socket reports. An IPv6 socket reports IPv4 addresses
     /// as IPv4-mapped.
-    pub(super) fn socket_form(&self, address: SocketAddr) -> SocketAddr {
+    pub(super) fn map_address(&self, address: SocketAddr) -> SocketAddr {
         match address {
-            SocketAddr::V4(it) if self.is_v6 => {
-                SocketAddrV6::new(it.ip().to_ipv6_mapped(), it.port(), 0, 0).into()
+            SocketAddr::V4(v4) if self.is_v6 => {
+                SocketAddrV6::new(v4.ip().to_ipv6_mapped(), v4.port(), 0, 0).into()
             }
             address => address,
         }
     }
 
     /// Returns the number of packets of `packet_bytes` bytes that one call can send.
-    pub(super) fn count_max(&self, packet_bytes: u16) -> usize {
+    pub(super) fn segment_count_max(&self, packet_bytes: u16) -> usize {
         let count = SEND_BYTES_MAX / usize::from(packet_bytes.max(1));
-        count.clamp(1, self.kernel.max_gso_segments().max(1))
+        count.clamp(1, self.state.max_gso_segments().max(1))
     }
 
     /// Receives one batch of packets. Returns true if there were any.
-    pub(super) fn receive(&mut self, mut take: impl FnMut(Origin, &[u8])) -> bool {
+    pub(super) fn receive(&mut self, mut on_packet: impl FnMut(PacketMeta, &[u8])) -> bool {
         let mut buffers = self.buffer.chunks_exact_mut(BUFFER_BYTES);
         let mut slices: [IoSliceMut<'_>; BUFFER_COUNT] = std::array::from_fn(|_| {
             IoSliceMut::new(buffers.next().expect("each slice has a buffer"))
         });
         let mut metas = [RecvMeta::default(); BUFFER_COUNT];
         // Treat an error as no packets. The kernel reports it only once.
-        let count = self.kernel.recv((&self.socket).into(), &mut slices, &mut metas).unwrap_or(0);
+        let count = self.state.recv((&self.socket).into(), &mut slices, &mut metas).unwrap_or(0);
         for (meta, slice) in metas.iter().zip(&slices).take(count) {
-            let mark = meta.ecn.and_then(|mark| EcnCodepoint::from_bits(mark as u8));
-            let origin = Origin { from: meta.addr, to: meta.dst_ip, mark };
+            let ecn = meta.ecn.and_then(|ecn| EcnCodepoint::from_bits(ecn as u8));
+            let origin = PacketMeta { from: meta.addr, to: meta.dst_ip, ecn };
             for packet in slice[..meta.len].chunks(meta.stride.max(1)) {
-                take(origin, packet);
+                on_packet(origin, packet);
             }
         }
         count > 0
@@ -105,9 +105,9 @@ impl Packets {
             src_ip: transmit.src_ip,
         };
         // Sending fails only if the socket is full.
-        while self.kernel.send((&self.socket).into(), &transmit).is_err() {
-            let mut waiting = [PollFd::new(&self.socket, PollFlags::OUT)];
-            if !poll(&mut waiting, Some(&SEND_TIMEOUT)).is_ok_and(|count| count > 0) {
+        while self.state.send((&self.socket).into(), &transmit).is_err() {
+            let mut fds = [PollFd::new(&self.socket, PollFlags::OUT)];
+            if !poll(&mut fds, Some(&SEND_TIMEOUT)).is_ok_and(|count| count > 0) {
                 return;
             }
         }

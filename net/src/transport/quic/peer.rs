@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quinn_proto::{Connection, Dir, ReadError, StreamId};
 
 use super::{ERROR_CODE, FAILED, REASON_BYTES_MAX};
-use crate::tls::quic_key;
+use crate::tls::quic_peer_key;
 use crate::transport::DATAGRAM_BYTES_MAX;
 
 /// Maximum number of datagrams queued until a connection is open. Further datagrams are dropped.
@@ -24,7 +24,7 @@ pub(super) struct Peer {
     /// The peer's address, as the node knows it.
     pub(super) address: SocketAddr,
     /// Unique within the endpoint. Unlike a connection handle, it is never reused.
-    pub(super) number: u64,
+    pub(super) id: u64,
     /// The Ed25519 key that the peer has proven; `None` until the connection is open.
     pub(super) key: Option<[u8; 32]>,
     /// Sockets that wait for a stream.
@@ -46,13 +46,13 @@ impl Peer {
     pub(super) fn new(
         connection: Connection,
         address: SocketAddr,
-        number: u64,
+        id: u64,
         handshake_deadline: Instant,
     ) -> Self {
         Self {
             connection,
             address,
-            number,
+            id,
             key: None,
             dials: VecDeque::new(),
             queued_datagrams: Vec::new(),
@@ -65,11 +65,11 @@ impl Peer {
     }
 
     /// Postpones the keepalive probe.
-    pub(super) fn on_heard(&mut self, now: Instant, probe_interval: Duration) {
+    pub(super) fn on_packet(&mut self, now: Instant, probe_interval: Duration) {
         self.probe_at = now + probe_interval;
     }
 
-    /// Runs the timers that are due. [`Self::set_timer`] must follow.
+    /// Runs the timers that are due. [`Self::update_timer`] must follow.
     pub(super) fn run_timers(&mut self, now: Instant, probe_interval: Duration) {
         if self.connection.poll_timeout().is_some_and(|at| at <= now) {
             self.connection.handle_timeout(now);
@@ -91,22 +91,22 @@ impl Peer {
         self.key.is_none() && !self.connection.is_closed()
     }
 
-    pub(super) fn set_timer(&mut self) {
-        let test = (!self.bridges.is_empty()).then_some(self.probe_at);
+    pub(super) fn update_timer(&mut self) {
+        let probe_at = (!self.bridges.is_empty()).then_some(self.probe_at);
         let handshake_deadline = self.is_handshaking().then_some(self.handshake_deadline);
-        let timers = [self.connection.poll_timeout(), test, handshake_deadline];
+        let timers = [self.connection.poll_timeout(), probe_at, handshake_deadline];
         self.due_at = timers.into_iter().flatten().min();
     }
 
     pub(super) fn on_connected(&mut self) {
-        self.key = self.connection.crypto_session().peer_identity().and_then(quic_key);
+        self.key = self.connection.crypto_session().peer_identity().and_then(quic_peer_key);
         for bytes in std::mem::take(&mut self.queued_datagrams) {
             self.send_datagram(bytes);
         }
     }
 
     /// Queues a socket that needs a stream.
-    pub(super) fn dial(&mut self, socket: OwnedFd) {
+    pub(super) fn queue_dial(&mut self, socket: OwnedFd) {
         self.dials.push_back(socket);
     }
 
@@ -121,7 +121,7 @@ impl Peer {
         Some((id, self.dials.pop_front()?))
     }
 
-    pub(super) fn fail(&mut self, reason: &str) {
+    pub(super) fn fail_dials(&mut self, reason: &str) {
         for socket in self.dials.drain(..) {
             fail_dial(&socket, reason);
         }

@@ -5,7 +5,7 @@ use gridkv_cluster::identity::Identity;
 use quinn_proto::{Endpoint as Protocol, VarInt};
 
 use super::config::Configs;
-use super::packets::Origin;
+use super::packets::PacketMeta;
 use super::*;
 
 fn options() -> Options {
@@ -22,13 +22,13 @@ fn driver() -> Driver {
         commands: Inbox::new().unwrap(),
         accepted: Inbox::new().unwrap(),
         datagrams: Inbox::new().unwrap(),
-        round_trips: Mutex::default(),
+        rtts: Mutex::default(),
     };
     Driver::new(&options(), Arc::new(shared)).unwrap()
 }
 
 /// Returns the Initial packet of a connecting node.
-fn first_packet() -> Vec<u8> {
+fn initial_packet() -> Vec<u8> {
     let Configs { endpoint, client, .. } = Configs::new(&options());
     let mut protocol = Protocol::new(endpoint, None, true, None);
     let now = std::time::Instant::now();
@@ -44,28 +44,31 @@ fn first_packet() -> Vec<u8> {
 #[test]
 fn unvalidated_peer_gets_no_state_or_amplification() {
     let mut driver = driver();
-    let mut random = fastrand::Rng::with_seed(1);
-    let first = first_packet();
-    assert!(first.len() >= 1_200, "{}", first.len());
+    let mut rng = fastrand::Rng::with_seed(1);
+    let initial = initial_packet();
+    assert!(initial.len() >= 1_200, "{}", initial.len());
     for number in 0..3_000_u16 {
         let packet = match number % 3 {
             // A sender that spoofs a different address each time.
-            0 => first.clone(),
+            0 => initial.clone(),
             1 => {
-                let mut damaged = first.clone();
-                (0..3).for_each(|_| damaged[random.usize(..first.len().min(60))] = random.u8(..));
-                damaged.truncate(random.usize(..=first.len()));
+                let mut damaged = initial.clone();
+                (0..3).for_each(|_| damaged[rng.usize(..initial.len().min(60))] = rng.u8(..));
+                damaged.truncate(rng.usize(..=initial.len()));
                 damaged
             }
             _ => {
-                let len = random.usize(..1_500);
-                (0..len).map(|_| random.u8(..)).collect()
+                let len = rng.usize(..1_500);
+                (0..len).map(|_| rng.u8(..)).collect()
             }
         };
         let from = SocketAddr::from((Ipv4Addr::LOCALHOST, 1_024 + number));
-        driver.on_packet(Origin { from, to: None, mark: None }, BytesMut::from(&packet[..]));
-        driver.work();
-        assert!(driver.out.len() <= 3 * packet.len(), "the amplification limit is exceeded");
+        driver.on_packet(PacketMeta { from, to: None, ecn: None }, BytesMut::from(&packet[..]));
+        driver.process_pending();
+        assert!(
+            driver.send_buffer.len() <= 3 * packet.len(),
+            "the amplification limit is exceeded"
+        );
         assert!(driver.peers.is_empty(), "a peer with an unvalidated address has a connection");
     }
 }

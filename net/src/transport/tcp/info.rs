@@ -4,7 +4,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 
 /// Returns the smoothed round-trip time, or `None` if the descriptor is not a connected TCP socket.
-pub(super) fn round_trip(socket: BorrowedFd<'_>) -> Option<Duration> {
+pub(super) fn rtt(socket: BorrowedFd<'_>) -> Option<Duration> {
     let mut info = std::mem::MaybeUninit::<libc::tcp_info>::zeroed();
     let mut len = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).ok()?;
     let (fd, pointer) = (socket.as_raw_fd(), info.as_mut_ptr().cast());

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::mismatch::MismatchLog;
-use super::{Datagrams, Dialled, Endpoint, Options, Streams};
+use super::{Connecting, Datagrams, Endpoint, Options, Streams};
 use crate::ring::Interest;
 
 const BACKLOG: i32 = 4_096;
@@ -25,9 +25,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) fn open(options: &Options) -> io::Result<Endpoint> {
     let timeouts = Timeouts { peer_timeout: options.peer_timeout, keepalive: options.keepalive };
     let listener = listen(options.address)?;
-    let waiting = Arc::new(listener.as_fd().try_clone_to_owned()?);
+    let accept_fd = Arc::new(listener.as_fd().try_clone_to_owned()?);
     let datagrams = Udp::bind(options.address)?;
-    let streams = Tcp { listener, waiting, timeouts };
+    let streams = Tcp { listener, accept_fd, timeouts };
     Ok(Endpoint { streams: Arc::new(streams), datagrams: Box::new(datagrams) })
 }
 
@@ -69,27 +69,27 @@ impl Timeouts {
 
 struct Tcp {
     listener: TcpListener,
-    waiting: Arc<OwnedFd>,
+    accept_fd: Arc<OwnedFd>,
     timeouts: Timeouts,
 }
 
 impl Streams for Tcp {
-    fn dial(&self, address: SocketAddr) -> io::Result<Dialled> {
+    fn dial(&self, address: SocketAddr) -> io::Result<Connecting> {
         let socket = new_socket(address)?;
         self.timeouts.apply(&socket)?;
         match rustix::net::connect(&socket, &address) {
             Ok(()) | Err(Errno::INPROGRESS) => {}
             Err(error) => return Err(error.into()),
         }
-        Ok(Dialled { socket: Arc::new(socket), ready: Interest::Writable })
+        Ok(Connecting { socket: Arc::new(socket), interest: Interest::Writable })
     }
 
-    fn finish(&self, socket: &OwnedFd) -> io::Result<()> {
+    fn finish_dial(&self, socket: &OwnedFd) -> io::Result<()> {
         Ok(sockopt::socket_error(socket)??)
     }
 
-    fn peer_waiting(&self) -> &Arc<OwnedFd> {
-        &self.waiting
+    fn accept_fd(&self) -> &Arc<OwnedFd> {
+        &self.accept_fd
     }
 
     fn accept(&self) -> io::Result<Option<(OwnedFd, SocketAddr)>> {
@@ -104,8 +104,8 @@ impl Streams for Tcp {
         }
     }
 
-    fn round_trip(&self, stream: BorrowedFd<'_>) -> Option<Duration> {
-        info::round_trip(stream)
+    fn rtt(&self, stream: BorrowedFd<'_>) -> Option<Duration> {
+        info::rtt(stream)
     }
 }
 

@@ -42,8 +42,8 @@ pub(super) struct NewFile {
 enum Step {
     UnlinkExisting,
     Open,
-    Reserve,
-    Zeros { offset: u64 },
+    Allocate,
+    WriteZeros { offset: u64 },
     SyncFile,
     SyncDirectory,
     Remove,
@@ -52,7 +52,7 @@ enum Step {
 
 /// The result of a step.
 #[derive(Debug)]
-pub(super) enum CreationProgress {
+pub(super) enum Progress {
     /// The next operation to submit.
     Next(Work),
     /// The file exists and is durable.
@@ -103,7 +103,7 @@ impl Creation {
     }
 
     /// Returns the first operation, which unlinks any existing file with this name.
-    pub(super) fn clear(&self) -> Work {
+    pub(super) fn unlink(&self) -> Work {
         assert_eq!(self.step, Step::UnlinkExisting);
         Work::Unlink { directory: Rc::clone(&self.directory), name: self.name.clone() }
     }
@@ -116,12 +116,12 @@ impl Creation {
         Work::Open { directory, name, flags, opened: None }
     }
 
-    pub(super) fn on_completed(&mut self, work: Work, result: io::Result<()>) -> CreationProgress {
+    pub(super) fn on_completed(&mut self, work: Work, result: io::Result<()>) -> Progress {
         if let Work::Open { opened: Some(opened), .. } = work {
             self.fd = Some(Rc::new(opened));
-            self.step = Step::Reserve;
-            let fd = self.open_descriptor();
-            return CreationProgress::Next(Work::Reserve { fd, bytes: self.bytes });
+            self.step = Step::Allocate;
+            let fd = self.shared_fd();
+            return Progress::Next(Work::Allocate { fd, bytes: self.bytes });
         }
         match result {
             Ok(()) => self.on_success(work),
@@ -129,13 +129,13 @@ impl Creation {
         }
     }
 
-    fn on_success(&mut self, work: Work) -> CreationProgress {
+    fn on_success(&mut self, work: Work) -> Progress {
         match self.step {
-            Step::UnlinkExisting => CreationProgress::Next(self.open()),
+            Step::UnlinkExisting => Progress::Next(self.open()),
             Step::Open => unreachable!("a successful open is handled by the caller"),
-            Step::Reserve if self.write_zeros => self.write_zero_chunk(0, zeroed(0)),
-            Step::Reserve => self.sync_file(),
-            Step::Zeros { offset } => {
+            Step::Allocate if self.write_zeros => self.write_zero_chunk(0, zeroed(0)),
+            Step::Allocate => self.sync_file(),
+            Step::WriteZeros { offset } => {
                 let Work::Write { buffer, .. } = work else { unreachable!("the step is a write") };
                 let offset = offset + buffer.len() as u64;
                 if offset == self.bytes {
@@ -148,9 +148,7 @@ impl Creation {
                 self.step = Step::SyncDirectory;
                 self.sync_directory()
             }
-            Step::SyncDirectory => {
-                CreationProgress::Created(self.fd.take().expect("the file is open"))
-            }
+            Step::SyncDirectory => Progress::Created(self.fd.take().expect("the file is open")),
             Step::Remove => {
                 self.step = Step::SyncRemoval;
                 self.sync_directory()
@@ -159,63 +157,61 @@ impl Creation {
         }
     }
 
-    fn on_failure(&mut self, error: io::Error) -> CreationProgress {
+    fn on_failure(&mut self, error: io::Error) -> Progress {
         let errno = Errno::from_io_error(&error);
         match self.step {
-            Step::UnlinkExisting if errno == Some(Errno::NOENT) => {
-                CreationProgress::Next(self.open())
-            }
+            Step::UnlinkExisting if errno == Some(Errno::NOENT) => Progress::Next(self.open()),
             // An existing file that cannot be removed is left untouched.
-            Step::UnlinkExisting => CreationProgress::Failed(error, None),
+            Step::UnlinkExisting => Progress::Failed(error, None),
             Step::Open if self.is_direct && errno == Some(Errno::INVAL) => {
                 self.is_direct = false;
-                CreationProgress::Next(self.open())
+                Progress::Next(self.open())
             }
-            Step::Reserve if matches!(errno, Some(Errno::OPNOTSUPP | Errno::NOSYS)) => {
+            Step::Allocate if matches!(errno, Some(Errno::OPNOTSUPP | Errno::NOSYS)) => {
                 self.write_zero_chunk(0, zeroed(0))
             }
             // Report the original error, not the failure of the cleanup.
             Step::Remove | Step::SyncRemoval => self.fail(),
             Step::Open
-            | Step::Reserve
-            | Step::Zeros { .. }
+            | Step::Allocate
+            | Step::WriteZeros { .. }
             | Step::SyncFile
             | Step::SyncDirectory => {
                 self.failure = Some(error);
                 self.step = Step::Remove;
                 let (directory, name) = (Rc::clone(&self.directory), self.name.clone());
-                CreationProgress::Next(Work::Unlink { directory, name })
+                Progress::Next(Work::Unlink { directory, name })
             }
         }
     }
 
-    fn fail(&mut self) -> CreationProgress {
+    fn fail(&mut self) -> Progress {
         let failure = self.failure.take().expect("a file is removed after a failure");
-        CreationProgress::Failed(failure, self.fd.take())
+        Progress::Failed(failure, self.fd.take())
     }
 
-    fn open_descriptor(&self) -> Rc<OwnedFd> {
+    fn shared_fd(&self) -> Rc<OwnedFd> {
         Rc::clone(self.fd.as_ref().expect("the file is open"))
     }
 
     /// Writes the next chunk of zeros, reusing the previous chunk's buffer.
-    fn write_zero_chunk(&mut self, offset: u64, mut buffer: Buffer) -> CreationProgress {
+    fn write_zero_chunk(&mut self, offset: u64, mut buffer: Buffer) -> Progress {
         assert!(offset < self.bytes);
-        self.step = Step::Zeros { offset };
+        self.step = Step::WriteZeros { offset };
         let len = (self.bytes - offset).min(ZERO_CHUNK_BYTES);
         buffer.resize(usize::try_from(len).expect("a chunk length fits in usize"), 0);
-        let fd = self.open_descriptor();
-        CreationProgress::Next(Work::Write { fd, offset, buffer, durable: Some(self.method) })
+        let fd = self.shared_fd();
+        Progress::Next(Work::Write { fd, offset, buffer, durable: Some(self.method) })
     }
 
-    fn sync_file(&mut self) -> CreationProgress {
+    fn sync_file(&mut self) -> Progress {
         self.step = Step::SyncFile;
-        CreationProgress::Next(Work::Sync { fd: self.open_descriptor(), is_data_only: false })
+        Progress::Next(Work::Sync { fd: self.shared_fd(), is_data_only: false })
     }
 
-    fn sync_directory(&self) -> CreationProgress {
+    fn sync_directory(&self) -> Progress {
         let fd = Rc::clone(&self.directory);
-        CreationProgress::Next(Work::Sync { fd, is_data_only: false })
+        Progress::Next(Work::Sync { fd, is_data_only: false })
     }
 }
 
@@ -227,37 +223,37 @@ mod tests {
         std::fs::File::open("/dev/null").unwrap().into()
     }
 
-    fn creation(bytes: u64, write_zeros: bool) -> Creation {
+    fn new_creation(bytes: u64, write_zeros: bool) -> Creation {
         let file = NewFile { file: FileId(1), bytes, write_zeros };
         Creation::new(file, Rc::new(null_fd()), c"1.log".into(), true, SyncMethod::Dsync)
     }
 
     /// Drives the creation until the file is open, with no existing file of the same name.
-    fn opened(it: &mut Creation) -> Work {
-        let work = it.clear();
+    fn opened(creation: &mut Creation) -> Work {
+        let work = creation.unlink();
         assert!(matches!(work, Work::Unlink { .. }));
-        let work = next(it.on_completed(work, Err(Errno::NOENT.into())));
+        let work = next(creation.on_completed(work, Err(Errno::NOENT.into())));
         let Work::Open { directory, name, flags, .. } = work else { panic!("expected an open") };
         assert!(flags.contains(OFlags::EXCL));
         assert!(!flags.contains(OFlags::TRUNC));
         Work::Open { directory, name, flags, opened: Some(null_fd()) }
     }
 
-    fn next(progress: CreationProgress) -> Work {
-        let CreationProgress::Next(work) = progress else { panic!("ended early: {progress:?}") };
+    fn next(progress: Progress) -> Work {
+        let Progress::Next(work) = progress else { panic!("ended early: {progress:?}") };
         work
     }
 
     #[test]
     fn zeros_are_written_in_chunks() {
         let bytes = 2 * ZERO_CHUNK_BYTES + 4096;
-        let mut it = creation(bytes, true);
-        let open = opened(&mut it);
-        let mut work = next(it.on_completed(open, Ok(())));
-        assert!(matches!(work, Work::Reserve { bytes: len, .. } if len == bytes));
+        let mut creation = new_creation(bytes, true);
+        let open = opened(&mut creation);
+        let mut work = next(creation.on_completed(open, Ok(())));
+        assert!(matches!(work, Work::Allocate { bytes: len, .. } if len == bytes));
         let mut written = Vec::new();
         loop {
-            work = next(it.on_completed(work, Ok(())));
+            work = next(creation.on_completed(work, Ok(())));
             let Work::Write { offset, buffer, durable: Some(_), .. } = &work else { break };
             assert!(buffer.iter().all(|byte| *byte == 0));
             written.push((*offset, buffer.len() as u64));
@@ -265,22 +261,22 @@ mod tests {
         let chunk = ZERO_CHUNK_BYTES;
         assert_eq!(written, [(0, chunk), (chunk, chunk), (2 * chunk, 4096)]);
         assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
-        work = next(it.on_completed(work, Ok(())));
+        work = next(creation.on_completed(work, Ok(())));
         assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
-        assert!(matches!(it.on_completed(work, Ok(())), CreationProgress::Created(_)));
+        assert!(matches!(creation.on_completed(work, Ok(())), Progress::Created(_)));
     }
 
     /// A file that does not fit on the disk is removed, and the original error is reported.
     #[test]
     fn file_without_space_is_removed_and_reported() {
-        let mut it = creation(4096, false);
-        let open = opened(&mut it);
-        let work = next(it.on_completed(open, Ok(())));
-        let work = next(it.on_completed(work, Err(Errno::NOSPC.into())));
+        let mut creation = new_creation(4096, false);
+        let open = opened(&mut creation);
+        let work = next(creation.on_completed(open, Ok(())));
+        let work = next(creation.on_completed(work, Err(Errno::NOSPC.into())));
         assert!(matches!(work, Work::Unlink { .. }));
-        let work = next(it.on_completed(work, Ok(())));
+        let work = next(creation.on_completed(work, Ok(())));
         assert!(matches!(work, Work::Sync { .. }));
-        let CreationProgress::Failed(error, Some(_)) = it.on_completed(work, Err(Errno::IO.into()))
+        let Progress::Failed(error, Some(_)) = creation.on_completed(work, Err(Errno::IO.into()))
         else {
             panic!("expected a failure with a descriptor to close");
         };
@@ -289,9 +285,9 @@ mod tests {
 
     #[test]
     fn creation_leaves_an_unremovable_file_alone() {
-        let mut it = creation(4096, true);
-        let clear = it.clear();
-        let CreationProgress::Failed(error, None) = it.on_completed(clear, Err(Errno::BUSY.into()))
+        let mut creation = new_creation(4096, true);
+        let unlink = creation.unlink();
+        let Progress::Failed(error, None) = creation.on_completed(unlink, Err(Errno::BUSY.into()))
         else {
             panic!("expected a failure without a descriptor");
         };
@@ -302,16 +298,16 @@ mod tests {
     /// with zeros.
     #[test]
     fn creation_falls_back_to_buffered_writes() {
-        let mut it = creation(4096, false);
-        let clear = it.clear();
-        let open = next(it.on_completed(clear, Ok(())));
-        let work = next(it.on_completed(open, Err(Errno::INVAL.into())));
+        let mut creation = new_creation(4096, false);
+        let unlink = creation.unlink();
+        let open = next(creation.on_completed(unlink, Ok(())));
+        let work = next(creation.on_completed(open, Err(Errno::INVAL.into())));
         assert!(matches!(&work, Work::Open { flags, .. } if !flags.contains(OFlags::DIRECT)));
-        assert!(!it.is_direct);
+        assert!(!creation.is_direct);
         let Work::Open { directory, name, flags, .. } = work else { panic!("expected an open") };
         let open = Work::Open { directory, name, flags, opened: Some(null_fd()) };
-        let work = next(it.on_completed(open, Ok(())));
-        let work = next(it.on_completed(work, Err(Errno::OPNOTSUPP.into())));
+        let work = next(creation.on_completed(open, Ok(())));
+        let work = next(creation.on_completed(work, Err(Errno::OPNOTSUPP.into())));
         assert!(matches!(work, Work::Write { .. }));
     }
 }

@@ -1,6 +1,6 @@
 //! A disk backed by the files of a real directory, using direct I/O to bypass the page cache.
 //!
-//! Once the directory is open, no call blocks except [`Disk::read_now`] and [`Disk::wait`]. Each
+//! Once the directory is open, no call blocks except [`Disk::read_blocking`] and [`Disk::wait`]. Each
 //! operation goes through the [`IoPort`] as a series of submissions.
 //!
 //! # Invariants
@@ -29,7 +29,7 @@ use std::rc::Rc;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use self::creation::{Creation, CreationProgress, NewFile};
+use self::creation::{Creation, NewFile, Progress};
 use super::port::{CompletedWork, Inbox, IoPort, Work};
 use super::{BLOCK_BYTES, Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, is_out_of_space};
 
@@ -46,12 +46,12 @@ struct OpenFile {
     /// Writes and syncs in flight.
     write_count: u32,
     read_count: u32,
-    is_being_removed: bool,
+    is_removing: bool,
 }
 
 impl OpenFile {
     fn new(fd: Rc<OwnedFd>, bytes: u64) -> Self {
-        Self { fd, bytes, write_count: 0, read_count: 0, is_being_removed: false }
+        Self { fd, bytes, write_count: 0, read_count: 0, is_removing: false }
     }
 
     fn contains_range(&self, offset: u64, len: usize) -> bool {
@@ -61,7 +61,7 @@ impl OpenFile {
 
 /// The step of an operation that is in flight, which determines how its completion is handled.
 #[derive(Debug)]
-enum Purpose {
+enum PendingOp {
     Read(FileId),
     Write(FileId),
     Create(Box<Creation>),
@@ -82,13 +82,13 @@ pub struct DirectDisk {
     inbox: Inbox,
     path: PathBuf,
     directory: Rc<OwnedFd>,
-    method: SyncMethod,
+    sync_method: SyncMethod,
     /// True unless the file system has rejected direct I/O.
     is_direct: bool,
     /// The files that existed when the directory was opened, with their sizes in bytes.
     initial_files: Vec<(FileId, u64)>,
     files: BTreeMap<FileId, OpenFile>,
-    in_progress: BTreeMap<OpId, Purpose>,
+    in_flight: BTreeMap<OpId, PendingOp>,
     completed: VecDeque<Completion>,
     /// Unlinked files that have no other hard link and still occupy space, each with its remaining
     /// size in bytes.
@@ -115,11 +115,11 @@ impl DirectDisk {
             inbox: Inbox::default(),
             path: directory.to_owned(),
             directory: Rc::new(fd),
-            method,
+            sync_method: method,
             is_direct: true,
             initial_files: Vec::new(),
             files: BTreeMap::new(),
-            in_progress: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             completed: VecDeque::new(),
             removed: VecDeque::new(),
             is_copy_on_write: false,
@@ -128,7 +128,7 @@ impl DirectDisk {
         };
         for entry in std::fs::read_dir(directory).map_err(|error| with_path(error, directory))? {
             let name = entry.map_err(|error| with_path(error, directory))?.file_name();
-            if let Some(file) = name.to_str().and_then(file_of) {
+            if let Some(file) = name.to_str().and_then(parse_file_name) {
                 disk.open_file(file).map_err(|error| with_path(error, &directory.join(&name)))?;
             }
         }
@@ -172,20 +172,20 @@ impl DirectDisk {
 
     /// Returns the file if it exists and is not being removed.
     fn usable_file(&mut self, file: FileId) -> Option<&mut OpenFile> {
-        self.files.get_mut(&file).filter(|it| !it.is_being_removed)
+        self.files.get_mut(&file).filter(|it| !it.is_removing)
     }
 
     fn c_name(&self, file: FileId) -> CString {
         CString::new(self.name(file)).expect("a file name contains no NUL byte")
     }
 
-    fn submit(&mut self, id: OpId, purpose: Purpose, work: Work) {
-        self.in_progress.insert(id, purpose);
+    fn submit_step(&mut self, id: OpId, pending: PendingOp, work: Work) {
+        self.in_flight.insert(id, pending);
         self.port.start(&self.inbox, id.0, work);
     }
 
     /// Completes the operation `id`, making its result available to `Disk::poll`.
-    fn end(&mut self, id: OpId, result: io::Result<()>, buffer: Option<Buffer>) {
+    fn complete(&mut self, id: OpId, result: io::Result<()>, buffer: Option<Buffer>) {
         self.completed.push_back(Completion { id, result, buffer });
     }
 
@@ -195,19 +195,20 @@ impl DirectDisk {
     }
 
     fn start_create(&mut self, id: OpId, file: FileId, bytes: u64, write_zeros: bool) {
-        let is_creating = |it: &Purpose| matches!(it, Purpose::Create(other) if other.file == file);
-        assert!(!self.in_progress.values().any(is_creating), "the file is already being created");
+        let is_creating =
+            |it: &PendingOp| matches!(it, PendingOp::Create(other) if other.file == file);
+        assert!(!self.in_flight.values().any(is_creating), "the file is already being created");
         if let Some(old) = self.files.remove(&file) {
             assert_eq!(old.read_count + old.write_count, 0, "cannot replace a file that is in use");
-            assert!(!old.is_being_removed, "cannot replace a file that is being removed");
+            assert!(!old.is_removing, "cannot replace a file that is being removed");
             self.pending_close.push(old.fd);
         }
         let (directory, name) = (Rc::clone(&self.directory), self.c_name(file));
         let new_file = NewFile { file, bytes, write_zeros };
-        let creation = Creation::new(new_file, directory, name, self.is_direct, self.method);
-        let work = creation.clear();
-        self.submit(id, Purpose::Create(Box::new(creation)), work);
-        self.close_unused_descriptors();
+        let creation = Creation::new(new_file, directory, name, self.is_direct, self.sync_method);
+        let work = creation.unlink();
+        self.submit_step(id, PendingOp::Create(Box::new(creation)), work);
+        self.close_unused_fds();
     }
 
     fn start_write(
@@ -219,58 +220,58 @@ impl DirectDisk {
         is_durable: bool,
     ) {
         assert_aligned(offset, &buffer);
-        let durable = is_durable.then_some(self.method);
+        let durable = is_durable.then_some(self.sync_method);
         let Some(entry) = self.usable_file(file) else {
-            return self.end(id, Err(Errno::NOENT.into()), Some(buffer));
+            return self.complete(id, Err(Errno::NOENT.into()), Some(buffer));
         };
         assert!(entry.contains_range(offset, buffer.len()), "a write must not extend its file");
         entry.write_count += 1;
         let fd = Rc::clone(&entry.fd);
         let work = Work::Write { fd, offset, buffer, durable };
-        self.submit(id, Purpose::Write(file), work);
+        self.submit_step(id, PendingOp::Write(file), work);
     }
 
     fn start_sync(&mut self, id: OpId, file: FileId) {
         let Some(entry) = self.usable_file(file) else {
-            return self.end(id, Err(Errno::NOENT.into()), None);
+            return self.complete(id, Err(Errno::NOENT.into()), None);
         };
         entry.write_count += 1;
         let fd = Rc::clone(&entry.fd);
-        self.submit(id, Purpose::Write(file), Work::Sync { fd, is_data_only: true });
+        self.submit_step(id, PendingOp::Write(file), Work::Sync { fd, is_data_only: true });
     }
 
     fn start_read(&mut self, id: OpId, file: FileId, offset: u64, buffer: Buffer) {
         assert_aligned(offset, &buffer);
         let Some(entry) = self.usable_file(file) else {
-            return self.end(id, Err(Errno::NOENT.into()), Some(buffer));
+            return self.complete(id, Err(Errno::NOENT.into()), Some(buffer));
         };
         if !entry.contains_range(offset, buffer.len()) {
-            return self.end(id, Err(io::ErrorKind::UnexpectedEof.into()), Some(buffer));
+            return self.complete(id, Err(io::ErrorKind::UnexpectedEof.into()), Some(buffer));
         }
         entry.read_count += 1;
         let fd = Rc::clone(&entry.fd);
-        self.submit(id, Purpose::Read(file), Work::Read { fd, offset, buffer });
+        self.submit_step(id, PendingOp::Read(file), Work::Read { fd, offset, buffer });
     }
 
     fn start_delete(&mut self, id: OpId, file: FileId) {
         let Some(entry) = self.usable_file(file) else {
-            return self.end(id, Err(Errno::NOENT.into()), None);
+            return self.complete(id, Err(Errno::NOENT.into()), None);
         };
         assert_eq!(entry.write_count, 0, "cannot remove a file that is being written");
-        entry.is_being_removed = true;
+        entry.is_removing = true;
         let (directory, name) = (Rc::clone(&self.directory), self.c_name(file));
-        self.submit(id, Purpose::Unlink(file), Work::Unlink { directory, name });
+        self.submit_step(id, PendingOp::Unlink(file), Work::Unlink { directory, name });
     }
 
     /// Processes all operations that the port has completed.
-    fn advance(&mut self) {
+    fn drain_inbox(&mut self) {
         loop {
             // The inbox must not be borrowed while its entry is handled.
             let completed = self.inbox.borrow_mut().pop_front();
             let Some(completed) = completed else { return };
             self.on_completed(completed);
             if !self.pending_close.is_empty() {
-                self.close_unused_descriptors();
+                self.close_unused_fds();
             }
         }
     }
@@ -278,9 +279,9 @@ impl DirectDisk {
     fn on_completed(&mut self, completed: CompletedWork) {
         let CompletedWork { tag, work, result } = completed;
         let id = OpId(tag);
-        let purpose = self.in_progress.remove(&id).expect("an operation completes only once");
-        match purpose {
-            Purpose::Read(file) => {
+        let pending = self.in_flight.remove(&id).expect("an operation completes only once");
+        match pending {
+            PendingOp::Read(file) => {
                 // In the meantime, the file may have been removed and another one created with the
                 // same name.
                 if let Some(entry) = self.files.get_mut(&file)
@@ -289,19 +290,19 @@ impl DirectDisk {
                 {
                     entry.read_count -= 1;
                 }
-                self.end(id, result, buffer_of(work));
+                self.complete(id, result, into_buffer(work));
             }
-            Purpose::Write(file) => {
+            PendingOp::Write(file) => {
                 let entry = self.files.get_mut(&file).expect("a file outlives its operations");
                 entry.write_count -= 1;
                 self.is_copy_on_write |= result.as_ref().is_err_and(is_out_of_space);
-                self.end(id, result, buffer_of(work));
+                self.complete(id, result, into_buffer(work));
             }
-            Purpose::Create(creation) => self.on_creation(id, creation, work, result),
-            Purpose::Unlink(file) => self.on_unlinked(id, file, result),
-            Purpose::SyncUnlinked(file) => self.on_removed(id, file, result),
-            Purpose::Truncate => self.on_truncated(work, &result),
-            Purpose::SyncTruncated | Purpose::Close => {}
+            PendingOp::Create(creation) => self.on_creation(id, creation, work, result),
+            PendingOp::Unlink(file) => self.on_unlinked(id, file, result),
+            PendingOp::SyncUnlinked(file) => self.on_removed(id, file, result),
+            PendingOp::Truncate => self.on_truncated(work, &result),
+            PendingOp::SyncTruncated | PendingOp::Close => {}
         }
     }
 
@@ -317,14 +318,14 @@ impl DirectDisk {
             self.on_direct_io_rejected();
         }
         match progress {
-            CreationProgress::Next(work) => self.submit(id, Purpose::Create(creation), work),
-            CreationProgress::Created(fd) => {
+            Progress::Next(work) => self.submit_step(id, PendingOp::Create(creation), work),
+            Progress::Created(fd) => {
                 self.files.insert(creation.file, OpenFile::new(fd, creation.bytes));
-                self.end(id, Ok(()), None);
+                self.complete(id, Ok(()), None);
             }
-            CreationProgress::Failed(error, fd) => {
+            Progress::Failed(error, fd) => {
                 self.pending_close.extend(fd);
-                self.end(id, Err(error), None);
+                self.complete(id, Err(error), None);
             }
         }
     }
@@ -334,19 +335,19 @@ impl DirectDisk {
             Ok(()) => {
                 let fd = Rc::clone(&self.directory);
                 let work = Work::Sync { fd, is_data_only: false };
-                self.submit(id, Purpose::SyncUnlinked(file), work);
+                self.submit_step(id, PendingOp::SyncUnlinked(file), work);
             }
             Err(error) => {
                 let entry = self.files.get_mut(&file).expect("a file outlives its operations");
-                entry.is_being_removed = false;
-                self.end(id, Err(error), None);
+                entry.is_removing = false;
+                self.complete(id, Err(error), None);
             }
         }
     }
 
     fn on_removed(&mut self, id: OpId, file: FileId, result: io::Result<()>) {
         let entry = self.files.remove(&file).expect("a file is removed once");
-        assert!(entry.is_being_removed);
+        assert!(entry.is_removing);
         // A file that is still hard-linked from a snapshot must not be truncated.
         let is_unlinked = rustix::fs::fstat(&entry.fd).is_ok_and(|stat| stat.st_nlink == 0);
         if is_unlinked {
@@ -354,7 +355,7 @@ impl DirectDisk {
         } else {
             self.pending_close.push(entry.fd);
         }
-        self.end(id, result, None);
+        self.complete(id, result, None);
     }
 
     fn on_truncated(&mut self, work: Work, result: &io::Result<()>) {
@@ -364,7 +365,7 @@ impl DirectDisk {
                 // Without this sync, the file system would pass many truncation steps to the device
                 // in one batch, several seconds later.
                 let work = Work::Sync { fd, is_data_only: false };
-                self.submit(id, Purpose::SyncTruncated, work);
+                self.submit_step(id, PendingOp::SyncTruncated, work);
             }
             // The kernel is too old to truncate through io_uring, so all space is released at once.
             _ => self.removed.front_mut().expect("the file is being removed").1 = 0,
@@ -373,13 +374,13 @@ impl DirectDisk {
 
     /// Closes the descriptors that no operation uses. The last close of a removed file frees its
     /// space, which is slow, so the close is submitted asynchronously.
-    fn close_unused_descriptors(&mut self) {
+    fn close_unused_fds(&mut self) {
         for fd in std::mem::take(&mut self.pending_close) {
             match Rc::try_unwrap(fd) {
                 Ok(fd) => {
                     let id = self.next_id();
                     let work = Work::Close { fd: Some(fd) };
-                    self.submit(id, Purpose::Close, work);
+                    self.submit_step(id, PendingOp::Close, work);
                 }
                 Err(in_use) => self.pending_close.push(in_use),
             }
@@ -388,7 +389,7 @@ impl DirectDisk {
 }
 
 impl Disk for DirectDisk {
-    fn start(&mut self, op: Op) -> OpId {
+    fn submit(&mut self, op: Op) -> OpId {
         let id = self.next_id();
         match op {
             Op::Create { file, bytes, write_zeros } => {
@@ -405,13 +406,13 @@ impl Disk for DirectDisk {
     }
 
     fn poll(&mut self) -> Option<Completion> {
-        self.advance();
+        self.drain_inbox();
         self.completed.pop_front()
     }
 
     fn wait(&mut self) -> io::Result<()> {
         loop {
-            self.advance();
+            self.drain_inbox();
             if !self.completed.is_empty() {
                 return Ok(());
             }
@@ -419,7 +420,7 @@ impl Disk for DirectDisk {
         }
     }
 
-    fn read_now(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
+    fn read_blocking(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
         assert_aligned(offset, buffer);
         let Some(entry) = self.usable_file(file) else { return Err(Errno::NOENT.into()) };
         if !entry.contains_range(offset, buffer.len()) {
@@ -442,7 +443,7 @@ impl Disk for DirectDisk {
         self.initial_files.clone()
     }
 
-    fn free_some(&mut self, bytes: u64) -> bool {
+    fn release_space(&mut self, bytes: u64) -> bool {
         assert!(bytes > 0, "a step must free at least one byte");
         let Some((fd, remaining_bytes)) = self.removed.front_mut() else { return false };
         // The file is still used by in-flight reads or by the previous truncation step.
@@ -453,11 +454,11 @@ impl Disk for DirectDisk {
             *remaining_bytes -= bytes;
             let work = Work::Truncate { fd: Rc::clone(fd), bytes: *remaining_bytes };
             let id = self.next_id();
-            self.submit(id, Purpose::Truncate, work);
+            self.submit_step(id, PendingOp::Truncate, work);
             return true;
         }
         self.pending_close.extend(self.removed.pop_front().map(|(fd, _)| fd));
-        self.close_unused_descriptors();
+        self.close_unused_fds();
         !self.removed.is_empty()
     }
 
@@ -467,7 +468,7 @@ impl Disk for DirectDisk {
         self.is_copy_on_write && space().is_ok_and(is_low)
     }
 
-    fn is_shared(&self, file: FileId) -> bool {
+    fn is_hard_linked(&self, file: FileId) -> bool {
         let open = self.files.get(&file);
         // If the link count cannot be read, assume that the file is shared so that it is not
         // overwritten.
@@ -481,7 +482,7 @@ fn assert_aligned(offset: u64, buffer: &Buffer) {
     assert!(!buffer.is_empty());
 }
 
-fn buffer_of(work: Work) -> Option<Buffer> {
+fn into_buffer(work: Work) -> Option<Buffer> {
     match work {
         Work::Read { buffer, .. } | Work::Write { buffer, .. } => Some(buffer),
         _ => None,
@@ -489,7 +490,7 @@ fn buffer_of(work: Work) -> Option<Buffer> {
 }
 
 /// Parses the name of a WAL segment or checkpoint file. Returns `None` for other names.
-pub(crate) fn file_of(name: &str) -> Option<FileId> {
+pub(crate) fn parse_file_name(name: &str) -> Option<FileId> {
     if name == FileId::CHECKPOINT.name() {
         return Some(FileId::CHECKPOINT);
     }

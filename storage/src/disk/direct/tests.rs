@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use rustix::event::{EventfdFlags, eventfd};
 
 use super::*;
-use crate::disk::contract::{self, FILE, create, done, read, run, wait_all, write};
+use crate::disk::contract::{self, FILE, create, read, run, run_ok, wait_all, write};
 
 const METHODS: [SyncMethod; 2] = [SyncMethod::Fdatasync, SyncMethod::Dsync];
 
@@ -14,9 +14,9 @@ fn open(directory: &Path, method: SyncMethod) -> DirectDisk {
 
 /// Runs all steps in flight, including those that produce no completion.
 fn drain(disk: &mut DirectDisk) {
-    while !disk.in_progress.is_empty() {
+    while !disk.in_flight.is_empty() {
         disk.port.drive(true).unwrap();
-        disk.advance();
+        disk.drain_inbox();
     }
 }
 
@@ -45,16 +45,16 @@ fn writes_survive_reopening() {
         std::fs::write(directory.path().join("9999999999.log"), "not a log").unwrap();
         let mut disk = open(directory.path(), method);
         assert_eq!(disk.files(), []);
-        done(&mut disk, create(3, true));
-        done(&mut disk, write(1, 1, 8, true));
+        run_ok(&mut disk, create(3, true));
+        run_ok(&mut disk, write(1, 1, 8, true));
         assert_eq!(disk.files(), [], "only files that existed at open are listed");
         drop(disk);
         let mut disk = open(directory.path(), method);
         assert_eq!(disk.files(), [(FILE, 3 * BLOCK_BYTES as u64)]);
-        let bytes = done(&mut disk, read(0, 3)).unwrap();
+        let bytes = run_ok(&mut disk, read(0, 3)).unwrap();
         let firsts: Vec<u8> = bytes.chunks(BLOCK_BYTES).map(|it| it[0]).collect();
         assert_eq!(firsts, [0, 8, 0]);
-        done(&mut disk, Op::Delete { file: FILE });
+        run_ok(&mut disk, Op::Delete { file: FILE });
         drop(disk);
         assert_eq!(open(directory.path(), method).files(), []);
         assert!(directory.path().join("7.log").exists());
@@ -68,25 +68,25 @@ fn file_that_does_not_fit_leaves_nothing_behind() {
     let too_much = Op::Create { file: FILE, bytes: 1 << 60, write_zeros: true };
     assert!(run(&mut disk, too_much).result.is_err());
     assert!(std::fs::read_dir(directory.path()).unwrap().next().is_none());
-    assert!(disk.read_now(FILE, 0, &mut crate::disk::zeroed(BLOCK_BYTES)).is_err());
-    done(&mut disk, create(1, false));
+    assert!(disk.read_blocking(FILE, 0, &mut crate::disk::zeroed(BLOCK_BYTES)).is_err());
+    run_ok(&mut disk, create(1, false));
 }
 
 #[test]
 fn removed_file_is_freed_in_steps() {
     let directory = tempfile::tempdir().unwrap();
     let mut disk = open(directory.path(), SyncMethod::Fdatasync);
-    done(&mut disk, create(64, true));
+    run_ok(&mut disk, create(64, true));
     let number = disk.files[&FILE].fd.as_raw_fd();
     let link = format!("/proc/self/fd/{number}");
     let target = std::fs::read_link(&link).unwrap();
     assert!(target.starts_with(directory.path()));
-    let reading = disk.start(read(0, 64));
-    let deleting = disk.start(Op::Delete { file: FILE });
+    let reading = disk.submit(read(0, 64));
+    let deleting = disk.submit(Op::Delete { file: FILE });
     wait_all(&mut disk, &[reading, deleting]);
     let blocks = || std::fs::metadata(&link).unwrap().blocks();
     let mut remaining = blocks();
-    while disk.free_some(16 * BLOCK_BYTES as u64) {
+    while disk.release_space(16 * BLOCK_BYTES as u64) {
         drain(&mut disk);
         assert!(disk.completed.is_empty(), "truncation produces no completions");
         remaining -= 16 * BLOCK_BYTES as u64 / 512;
@@ -102,14 +102,14 @@ fn removed_file_is_freed_in_steps() {
 fn removed_file_stays_intact_through_hard_link() {
     let (directory, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut disk = open(directory.path(), SyncMethod::Fdatasync);
-    done(&mut disk, create(64, true));
-    done(&mut disk, write(0, 64, 3, true));
+    run_ok(&mut disk, create(64, true));
+    run_ok(&mut disk, write(0, 64, 3, true));
     let copy = other.path().join("copy");
     std::fs::hard_link(directory.path().join(disk.name(FILE)), &copy).unwrap();
-    done(&mut disk, Op::Delete { file: FILE });
-    while disk.free_some(BLOCK_BYTES as u64) || !disk.in_progress.is_empty() {
-        disk.port.drive(!disk.in_progress.is_empty()).unwrap();
-        disk.advance();
+    run_ok(&mut disk, Op::Delete { file: FILE });
+    while disk.release_space(BLOCK_BYTES as u64) || !disk.in_flight.is_empty() {
+        disk.port.drive(!disk.in_flight.is_empty()).unwrap();
+        disk.drain_inbox();
     }
     assert!(std::fs::read(copy).unwrap() == [3; 64 * BLOCK_BYTES]);
 }
@@ -122,11 +122,11 @@ fn disks_on_one_port_get_own_completions() {
         .each_ref()
         .map(|it| DirectDisk::open(it.path(), port.clone(), SyncMethod::Dsync).unwrap());
     for disk in &mut disks {
-        done(disk, create(8, false));
+        run_ok(disk, create(8, false));
     }
     let ids = disks
         .each_mut()
-        .map(|disk| (0..8).map(|block| disk.start(write(block, 1, 1, true))).collect::<Vec<_>>());
+        .map(|disk| (0..8).map(|block| disk.submit(write(block, 1, 1, true))).collect::<Vec<_>>());
     for (disk, ids) in disks.iter_mut().zip(ids) {
         assert_eq!(wait_all(disk, &ids).len(), 8);
     }
@@ -143,21 +143,21 @@ fn dropped_busy_disk_leaves_the_port_usable() {
         DirectDisk::open(path, port.clone(), SyncMethod::Fdatasync).unwrap()
     };
     let mut disk = open(0);
-    done(&mut disk, create(64, true));
-    disk.start(write(0, 32, 1, true));
+    run_ok(&mut disk, create(64, true));
+    disk.submit(write(0, 32, 1, true));
     port.drive(false).unwrap();
-    disk.start(write(32, 32, 1, true));
-    disk.start(Op::Create { file: FileId(8), bytes: 1 << 20, write_zeros: true });
+    disk.submit(write(32, 32, 1, true));
+    disk.submit(Op::Create { file: FileId(8), bytes: 1 << 20, write_zeros: true });
     drop(disk);
     let mut other = open(1);
-    done(&mut other, create(1, true));
-    port.stop_driving();
+    run_ok(&mut other, create(1, true));
+    port.close_private_ring();
     assert_eq!(port.in_flight(), 0);
     assert!(port.next_submission().is_none());
 }
 
 #[test]
-fn missing_directory_is_refused_by_name() {
+fn missing_directory_error_names_the_path() {
     let path = Path::new("/nowhere/at/all");
     let error = DirectDisk::open(path, IoPort::new(), SyncMethod::Dsync).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::NotFound);
@@ -165,16 +165,16 @@ fn missing_directory_is_refused_by_name() {
 }
 
 #[test]
-fn recreated_file_spares_the_snapshots_link() {
+fn recreating_file_preserves_hard_linked_copy() {
     for method in METHODS {
         let directory = tempfile::tempdir().unwrap();
         let mut disk = open(directory.path(), method);
-        done(&mut disk, create(1, true));
-        done(&mut disk, write(0, 1, 8, true));
+        run_ok(&mut disk, create(1, true));
+        run_ok(&mut disk, write(0, 1, 8, true));
         let snapshot_link = directory.path().join("link");
         std::fs::hard_link(directory.path().join(FILE.name()), &snapshot_link).unwrap();
-        done(&mut disk, create(1, true));
-        let bytes = done(&mut disk, read(0, 1)).unwrap();
+        run_ok(&mut disk, create(1, true));
+        let bytes = run_ok(&mut disk, read(0, 1)).unwrap();
         assert!(bytes.iter().all(|byte| *byte == 0), "the new file is zeroed");
         assert!(std::fs::read(snapshot_link).unwrap().iter().all(|byte| *byte == 8));
     }
@@ -182,5 +182,5 @@ fn recreated_file_spares_the_snapshots_link() {
 
 #[test]
 fn disk_without_io_uring_satisfies_the_contract() {
-    check_contract(|| IoPort::with_threads(eventfd(0, EventfdFlags::CLOEXEC).unwrap()));
+    check_contract(|| IoPort::with_workers(eventfd(0, EventfdFlags::CLOEXEC).unwrap()));
 }

@@ -11,11 +11,11 @@ const MODE: libc::mode_t = 0o640;
 
 /// A system call with raw arguments. It owns neither its memory nor its descriptors.
 #[derive(Clone, Copy)]
-pub(super) enum Call {
+pub(super) enum Syscall {
     Read { fd: RawFd, bytes: *mut u8, len: u32, offset: u64 },
     Write { fd: RawFd, bytes: *const u8, len: u32, offset: u64, flags: i32 },
     Sync { fd: RawFd, is_data_only: bool },
-    Reserve(RawFd, u64),
+    Allocate(RawFd, u64),
     Truncate(RawFd, u64),
     Open(RawFd, *const c_char, i32),
     Unlink(RawFd, *const c_char),
@@ -23,10 +23,10 @@ pub(super) enum Call {
 }
 
 // SAFETY: the pointers are dereferenced only by `execute`, whose caller guarantees their validity.
-unsafe impl Send for Call {}
+unsafe impl Send for Syscall {}
 
-impl Call {
-    pub(super) fn entry(self) -> squeue::Entry {
+impl Syscall {
+    pub(super) fn to_sqe(self) -> squeue::Entry {
         match self {
             Self::Read { fd, bytes, len, offset } => {
                 opcode::Read::new(Fd(fd), bytes, len).offset(offset).build()
@@ -38,7 +38,7 @@ impl Call {
                 let flags = if is_data_only { FsyncFlags::DATASYNC } else { FsyncFlags::empty() };
                 opcode::Fsync::new(Fd(fd)).flags(flags).build()
             }
-            Self::Reserve(fd, bytes) => opcode::Fallocate::new(Fd(fd), bytes).build(),
+            Self::Allocate(fd, bytes) => opcode::Fallocate::new(Fd(fd), bytes).build(),
             Self::Truncate(fd, bytes) => opcode::Ftruncate::new(Fd(fd), bytes).build(),
             Self::Open(fd, name, flags) => {
                 opcode::OpenAt::new(Fd(fd), name).flags(flags).mode(MODE).build()
@@ -68,7 +68,7 @@ impl Call {
                 }
                 Self::Sync { fd, is_data_only: true } => libc::fdatasync(fd),
                 Self::Sync { fd, is_data_only: false } => libc::fsync(fd),
-                Self::Reserve(fd, bytes) => libc::fallocate(fd, 0, 0, bytes.cast_signed()),
+                Self::Allocate(fd, bytes) => libc::fallocate(fd, 0, 0, bytes.cast_signed()),
                 Self::Truncate(fd, bytes) => libc::ftruncate(fd, bytes.cast_signed()),
                 Self::Open(fd, name, flags) => libc::openat(fd, name, flags, MODE),
                 Self::Unlink(fd, name) => libc::unlinkat(fd, name, 0),

@@ -42,7 +42,7 @@ use std::sync::Arc;
 use io_uring::{IoUring, squeue};
 use rustix::fs::OFlags;
 
-use self::call::Call;
+use self::call::Syscall;
 use self::workers::Workers;
 use super::{Buffer, SyncMethod};
 
@@ -52,7 +52,7 @@ const TRANSFER_BYTES_MAX: usize = 1 << 30;
 /// Sector size in bytes. Direct I/O can resume a short transfer only at a sector boundary.
 const SECTOR_BYTES: usize = 512;
 
-const SUBMISSION_COUNT: u32 = 64;
+const PRIVATE_RING_ENTRIES: u32 = 64;
 
 /// Limits a slot's generation to 24 bits, so that a token fits in 56 bits.
 const GENERATION_MASK: u32 = (1 << 24) - 1;
@@ -67,7 +67,7 @@ pub(super) enum Work {
     /// Syncs a file. With `is_data_only`, only the metadata needed to read the data back is synced.
     Sync { fd: Rc<OwnedFd>, is_data_only: bool },
     /// Preallocates space from the start of a file.
-    Reserve { fd: Rc<OwnedFd>, bytes: u64 },
+    Allocate { fd: Rc<OwnedFd>, bytes: u64 },
     /// Truncates a file.
     Truncate { fd: Rc<OwnedFd>, bytes: u64 },
     /// Opens a file in a directory.
@@ -108,43 +108,45 @@ struct Job {
     /// The inbox of the issuing disk, which may have been dropped.
     inbox: Weak<RefCell<VecDeque<CompletedWork>>>,
     /// Number of bytes transferred so far.
-    transferred_len: usize,
+    transferred: usize,
     is_submitted: bool,
 }
 
 impl Job {
     /// Returns the next system call of this operation.
-    fn call(&mut self) -> Call {
-        let transferred_len = self.transferred_len;
-        let len = |buffer: &[u8]| (buffer.len() - transferred_len).min(TRANSFER_BYTES_MAX) as u32;
+    fn next_syscall(&mut self) -> Syscall {
+        let transferred = self.transferred;
+        let len = |buffer: &[u8]| (buffer.len() - transferred).min(TRANSFER_BYTES_MAX) as u32;
         match &mut self.work {
-            Work::Read { fd, offset, buffer } => Call::Read {
+            Work::Read { fd, offset, buffer } => Syscall::Read {
                 fd: fd.as_raw_fd(),
                 len: len(buffer),
-                bytes: buffer[transferred_len..].as_mut_ptr(),
-                offset: *offset + transferred_len as u64,
+                bytes: buffer[transferred..].as_mut_ptr(),
+                offset: *offset + transferred as u64,
             },
-            Work::Write { fd, buffer, .. } if transferred_len == buffer.len() => {
-                Call::Sync { fd: fd.as_raw_fd(), is_data_only: true }
+            Work::Write { fd, buffer, .. } if transferred == buffer.len() => {
+                Syscall::Sync { fd: fd.as_raw_fd(), is_data_only: true }
             }
-            Work::Write { fd, offset, buffer, durable } => Call::Write {
+            Work::Write { fd, offset, buffer, durable } => Syscall::Write {
                 fd: fd.as_raw_fd(),
                 len: len(buffer),
-                bytes: buffer[transferred_len..].as_ptr(),
-                offset: *offset + transferred_len as u64,
+                bytes: buffer[transferred..].as_ptr(),
+                offset: *offset + transferred as u64,
                 flags: if *durable == Some(SyncMethod::Dsync) { libc::RWF_DSYNC } else { 0 },
             },
             Work::Sync { fd, is_data_only } => {
-                Call::Sync { fd: fd.as_raw_fd(), is_data_only: *is_data_only }
+                Syscall::Sync { fd: fd.as_raw_fd(), is_data_only: *is_data_only }
             }
-            Work::Reserve { fd, bytes } => Call::Reserve(fd.as_raw_fd(), *bytes),
-            Work::Truncate { fd, bytes } => Call::Truncate(fd.as_raw_fd(), *bytes),
+            Work::Allocate { fd, bytes } => Syscall::Allocate(fd.as_raw_fd(), *bytes),
+            Work::Truncate { fd, bytes } => Syscall::Truncate(fd.as_raw_fd(), *bytes),
             Work::Open { directory, name, flags, .. } => {
-                Call::Open(directory.as_raw_fd(), name.as_ptr(), flags.bits().cast_signed())
+                Syscall::Open(directory.as_raw_fd(), name.as_ptr(), flags.bits().cast_signed())
             }
-            Work::Unlink { directory, name } => Call::Unlink(directory.as_raw_fd(), name.as_ptr()),
+            Work::Unlink { directory, name } => {
+                Syscall::Unlink(directory.as_raw_fd(), name.as_ptr())
+            }
             Work::Close { fd } => {
-                Call::Close(fd.as_ref().expect("the descriptor is still open").as_raw_fd())
+                Syscall::Close(fd.as_ref().expect("the descriptor is still open").as_raw_fd())
             }
         }
     }
@@ -153,7 +155,7 @@ impl Job {
     ///
     /// # Safety
     ///
-    /// `result` must be the kernel's result for this job's [`Job::call`], and must be passed only
+    /// `result` must be the kernel's result for this job's [`Job::next_syscall`], and must be passed only
     /// once.
     unsafe fn on_result(&mut self, result: i32) -> Option<io::Result<()>> {
         if let Work::Close { fd } = &mut self.work {
@@ -171,13 +173,13 @@ impl Job {
         };
         match &mut self.work {
             Work::Read { buffer, .. } => {
-                let end = advance_transfer(&mut self.transferred_len, count, buffer.len());
+                let end = advance_transfer(&mut self.transferred, count, buffer.len());
                 end.map(|it| it.map_err(|()| io::ErrorKind::UnexpectedEof.into()))
             }
             // This is the result of the sync that follows the write.
-            Work::Write { buffer, .. } if self.transferred_len == buffer.len() => Some(Ok(())),
+            Work::Write { buffer, .. } if self.transferred == buffer.len() => Some(Ok(())),
             Work::Write { buffer, durable, .. } => {
-                match advance_transfer(&mut self.transferred_len, count, buffer.len())? {
+                match advance_transfer(&mut self.transferred, count, buffer.len())? {
                     Ok(()) if *durable == Some(SyncMethod::Fdatasync) => None,
                     Ok(()) => Some(Ok(())),
                     Err(()) => Some(Err(io::ErrorKind::WriteZero.into())),
@@ -190,7 +192,7 @@ impl Job {
                 Some(Ok(()))
             }
             Work::Sync { .. }
-            | Work::Reserve { .. }
+            | Work::Allocate { .. }
             | Work::Truncate { .. }
             | Work::Unlink { .. }
             | Work::Close { .. } => Some(Ok(())),
@@ -200,24 +202,20 @@ impl Job {
 
 /// Records `count` more bytes as transferred. Returns `None` if bytes remain, or an error if the
 /// transfer made no progress.
-fn advance_transfer(
-    transferred_len: &mut usize,
-    count: usize,
-    len: usize,
-) -> Option<Result<(), ()>> {
-    assert!(*transferred_len + count <= len, "the kernel transferred more bytes than requested");
-    if *transferred_len + count == len {
-        *transferred_len = len;
+fn advance_transfer(transferred: &mut usize, count: usize, len: usize) -> Option<Result<(), ()>> {
+    assert!(*transferred + count <= len, "the kernel transferred more bytes than requested");
+    if *transferred + count == len {
+        *transferred = len;
         return Some(Ok(()));
     }
     let count = count - count % SECTOR_BYTES;
-    *transferred_len += count;
+    *transferred += count;
     if count == 0 { Some(Err(())) } else { None }
 }
 
 /// A slot of the table. Its generation changes on reuse, so that stale tokens are detected.
 #[derive(Default)]
-struct OperationSlot {
+struct JobSlot {
     generation: u32,
     job: Option<Job>,
 }
@@ -225,7 +223,7 @@ struct OperationSlot {
 /// All incomplete operations, and their submission order.
 #[derive(Default)]
 struct JobTable {
-    slots: Vec<OperationSlot>,
+    slots: Vec<JobSlot>,
     free: Vec<u32>,
     queue: VecDeque<u32>,
     in_flight: usize,
@@ -234,7 +232,7 @@ struct JobTable {
 impl JobTable {
     fn insert(&mut self, job: Job) {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(OperationSlot::default());
+            self.slots.push(JobSlot::default());
             u32::try_from(self.slots.len() - 1).expect("memory runs out before slots do")
         });
         let entry = &mut self.slots[slot as usize];
@@ -253,13 +251,13 @@ impl JobTable {
     }
 
     fn next_submission(&mut self) -> Option<Submission> {
-        self.next_call().map(|(token, call)| Submission { entry: call.entry(), token })
+        self.next_syscall().map(|(token, call)| Submission { entry: call.to_sqe(), token })
     }
 
     /// Executes all queued operations on this thread. Returns true if there were any.
     fn execute_all(&mut self) -> bool {
         let has_work = !self.queue.is_empty();
-        while let Some((token, call)) = self.next_call() {
+        while let Some((token, call)) = self.next_syscall() {
             // SAFETY: the table keeps the call's memory alive until completion, which is reported
             // right here.
             unsafe { self.complete(token, call.execute()) };
@@ -268,7 +266,7 @@ impl JobTable {
     }
 
     /// Dequeues the next job, marks it as submitted, and returns its token and its system call.
-    fn next_call(&mut self) -> Option<(u64, Call)> {
+    fn next_syscall(&mut self) -> Option<(u64, Syscall)> {
         while let Some(slot) = self.queue.pop_front() {
             let entry = &mut self.slots[slot as usize];
             let job = entry.job.as_mut().expect("a queued slot has a job");
@@ -281,7 +279,7 @@ impl JobTable {
             job.is_submitted = true;
             self.in_flight += 1;
             let token = (u64::from(entry.generation) << 32) | u64::from(slot);
-            return Some((token, job.call()));
+            return Some((token, job.next_syscall()));
         }
         None
     }
@@ -332,7 +330,7 @@ struct PrivateRing {
 
 impl PrivateRing {
     fn new() -> io::Result<Self> {
-        let uring = IoUring::builder().setup_clamp().dontfork().build(SUBMISSION_COUNT)?;
+        let uring = IoUring::builder().setup_clamp().dontfork().build(PRIVATE_RING_ENTRIES)?;
         Ok(Self { uring, in_flight: 0 })
     }
 
@@ -379,7 +377,7 @@ fn is_transient(error: &io::Error) -> bool {
 struct PortState {
     // Must be the first field, so that the ring is closed before the table checks for operations
     // still in flight.
-    driver: RefCell<Option<PrivateRing>>,
+    ring: RefCell<Option<PrivateRing>>,
     workers: Option<RefCell<Workers>>,
     is_ringless: Cell<bool>,
     table: RefCell<JobTable>,
@@ -403,20 +401,20 @@ impl IoPort {
         Self::default()
     }
 
-    /// Creates a port that uses worker threads instead of io_uring; see [`IoPort::run_threads`].
+    /// Creates a port that uses worker threads instead of io_uring; see [`IoPort::dispatch_to_workers`].
     /// Each completion is signalled by a write to `eventfd`.
     #[must_use]
-    pub fn with_threads(bell: OwnedFd) -> Self {
-        let workers = Some(RefCell::new(Workers::new(bell)));
+    pub fn with_workers(eventfd: OwnedFd) -> Self {
+        let workers = Some(RefCell::new(Workers::new(eventfd)));
         Self(Rc::new(PortState { workers, is_ringless: Cell::new(true), ..PortState::default() }))
     }
 
     /// Dispatches the queued operations to the port's worker threads, if it has any.
     #[inline]
-    pub fn run_threads(&self) {
+    pub fn dispatch_to_workers(&self) {
         let Some(workers) = &self.0.workers else { return };
         let mut table = self.0.table.borrow_mut();
-        while let Some((token, call)) = table.next_call() {
+        while let Some((token, call)) = table.next_syscall() {
             // SAFETY: the table keeps the call's memory alive until `reap_workers` reports the
             // completion, and otherwise leaks it.
             unsafe { workers.borrow_mut().start(token, call, table.in_flight) };
@@ -425,7 +423,7 @@ impl IoPort {
 
     /// Handles the operations that the worker threads have completed.
     #[inline]
-    pub fn reap_threads(&self) {
+    pub fn reap_workers(&self) {
         let Some(workers) = &self.0.workers else { return };
         while let Some((token, result)) = workers.borrow().poll() {
             // SAFETY: the workers receive only this port's calls, and report each completion once.
@@ -434,8 +432,8 @@ impl IoPort {
     }
 
     /// Returns the eventfd that wakes the core, if the port uses worker threads.
-    pub(super) fn bell(&self) -> Option<Arc<OwnedFd>> {
-        self.0.workers.as_ref().map(|workers| Arc::clone(&workers.borrow().bell))
+    pub(super) fn eventfd(&self) -> Option<Arc<OwnedFd>> {
+        self.0.workers.as_ref().map(|workers| Arc::clone(&workers.borrow().eventfd))
     }
 
     /// Returns the next operation for the kernel. The caller submits it to an io_uring and calls
@@ -483,29 +481,29 @@ impl IoPort {
     /// Fails if the kernel rejects the submissions, or if `wait` is true and no operation is in
     /// flight.
     pub fn drive(&self, wait: bool) -> io::Result<()> {
-        let mut driver = self.0.driver.borrow_mut();
-        if driver.is_none() && !self.0.is_ringless.get() {
-            *driver = PrivateRing::new().ok();
-            self.0.is_ringless.set(driver.is_none());
+        let mut ring = self.0.ring.borrow_mut();
+        if ring.is_none() && !self.0.is_ringless.get() {
+            *ring = PrivateRing::new().ok();
+            self.0.is_ringless.set(ring.is_none());
         }
         let idle_error = || io::Error::other("cannot wait for I/O: no operation is in flight");
-        let Some(driver) = &mut *driver else {
+        let Some(ring) = &mut *ring else {
             let had_work = self.0.table.borrow_mut().execute_all();
             return if wait && !had_work { Err(idle_error()) } else { Ok(()) };
         };
-        driver.fill(&mut self.0.table.borrow_mut());
-        if wait && driver.in_flight == 0 {
+        ring.fill(&mut self.0.table.borrow_mut());
+        if wait && ring.in_flight == 0 {
             return Err(idle_error());
         }
-        driver.submit_and_reap(&self.0.table, wait)
+        ring.submit_and_reap(&self.0.table, wait)
     }
 
     /// Waits for the operations on the private ring to complete, and closes that ring. Later
     /// operations go through [`IoPort::next_submission`].
-    pub fn stop_driving(&self) {
-        let Some(mut driver) = self.0.driver.borrow_mut().take() else { return };
-        while driver.in_flight > 0 {
-            if let Err(error) = driver.submit_and_reap(&self.0.table, true) {
+    pub fn close_private_ring(&self) {
+        let Some(mut ring) = self.0.ring.borrow_mut().take() else { return };
+        while ring.in_flight > 0 {
+            if let Err(error) = ring.submit_and_reap(&self.0.table, true) {
                 tracing::error!(%error, "I/O polling failed; abandoning in-flight disk operations");
                 break;
             }
@@ -515,7 +513,7 @@ impl IoPort {
     /// Queues an operation whose completion is delivered to `inbox`.
     pub(super) fn start(&self, inbox: &Inbox, tag: u64, work: Work) {
         let inbox = Rc::downgrade(inbox);
-        let job = Job { tag, work, inbox, transferred_len: 0, is_submitted: false };
+        let job = Job { tag, work, inbox, transferred: 0, is_submitted: false };
         self.0.table.borrow_mut().insert(job);
     }
 }

@@ -2,13 +2,13 @@ use super::*;
 use crate::disk::zeroed;
 
 /// A port, the inbox of a disk, and a file of 64 KiB.
-struct World {
+struct Fixture {
     port: IoPort,
     inbox: Inbox,
     file: Rc<OwnedFd>,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let file = tempfile::tempfile().unwrap();
         file.set_len(1 << 16).unwrap();
@@ -49,112 +49,112 @@ impl World {
 
 #[test]
 fn callers_ring_runs_the_ports_operations() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let mut buffer = zeroed(8192);
     buffer.fill(7);
-    let fd = Rc::clone(&world.file);
+    let fd = Rc::clone(&fixture.file);
     let durable = Some(SyncMethod::Fdatasync);
-    world.start(1, Work::Write { fd, offset: 4096, buffer, durable });
+    fixture.start(1, Work::Write { fd, offset: 4096, buffer, durable });
     let mut uring = IoUring::new(8).unwrap();
     let mut submission_count = 0;
-    while let Some(Submission { entry, token }) = world.port.next_submission() {
+    while let Some(Submission { entry, token }) = fixture.port.next_submission() {
         // SAFETY: the port keeps the entry's memory alive until the completion is reported.
         unsafe { uring.submission().push(&entry.user_data(token << 8)).unwrap() };
-        assert_eq!(world.port.in_flight(), 1);
+        assert_eq!(fixture.port.in_flight(), 1);
         uring.submit_and_wait(1).unwrap();
         let completion = uring.completion().next().unwrap();
         // SAFETY: the ring has just reported this completion.
-        unsafe { world.port.complete(completion.user_data() >> 8, completion.result()) };
+        unsafe { fixture.port.complete(completion.user_data() >> 8, completion.result()) };
         submission_count += 1;
     }
     assert_eq!(submission_count, 2, "a write followed by a sync");
-    let completed = world.inbox.borrow_mut().pop_front().unwrap();
+    let completed = fixture.inbox.borrow_mut().pop_front().unwrap();
     completed.result.unwrap();
     assert_eq!(completed.tag, 1);
     let mut bytes = [0; 8192];
-    rustix::io::pread(&world.file, &mut bytes, 4096).unwrap();
+    rustix::io::pread(&fixture.file, &mut bytes, 4096).unwrap();
     assert_eq!(bytes, [7; 8192]);
 }
 
 #[test]
 fn short_transfer_resumes_at_a_sector() {
-    let world = World::new();
-    world.start(1, world.write(8192, None));
-    let first = world.next();
-    assert!(world.port.next_submission().is_none());
-    assert!(world.complete(first.token, 1000).is_none());
-    assert!(world.port.has_submissions());
-    assert!(world.complete_next(8192 - 512).unwrap().result.is_ok());
+    let fixture = Fixture::new();
+    fixture.start(1, fixture.write(8192, None));
+    let first = fixture.next();
+    assert!(fixture.port.next_submission().is_none());
+    assert!(fixture.complete(first.token, 1000).is_none());
+    assert!(fixture.port.has_submissions());
+    assert!(fixture.complete_next(8192 - 512).unwrap().result.is_ok());
 }
 
 #[test]
 fn interruptions_are_retried_but_failures_are_not() {
-    let world = World::new();
-    world.start(1, world.read(4096));
+    let fixture = Fixture::new();
+    fixture.start(1, fixture.read(4096));
     for errno in [libc::EINTR, libc::EAGAIN] {
-        assert!(world.complete_next(-errno).is_none());
+        assert!(fixture.complete_next(-errno).is_none());
     }
-    let completed = world.complete_next(-libc::EIO).unwrap();
+    let completed = fixture.complete_next(-libc::EIO).unwrap();
     assert_eq!(completed.result.unwrap_err().raw_os_error(), Some(libc::EIO));
-    assert!(!world.port.has_submissions());
+    assert!(!fixture.port.has_submissions());
 }
 
 #[test]
 fn failed_sync_fails_its_write() {
-    let world = World::new();
-    world.start(1, world.write(4096, Some(SyncMethod::Fdatasync)));
-    assert!(world.complete_next(4096).is_none());
-    assert!(world.complete_next(-libc::EIO).unwrap().result.is_err());
-    assert!(!world.port.has_submissions());
+    let fixture = Fixture::new();
+    fixture.start(1, fixture.write(4096, Some(SyncMethod::Fdatasync)));
+    assert!(fixture.complete_next(4096).is_none());
+    assert!(fixture.complete_next(-libc::EIO).unwrap().result.is_err());
+    assert!(!fixture.port.has_submissions());
 }
 
 #[test]
 fn empty_transfer_ends_the_operation() {
-    let world = World::new();
-    world.start(1, world.read(4096));
-    let completed = world.complete_next(0).unwrap();
+    let fixture = Fixture::new();
+    fixture.start(1, fixture.read(4096));
+    let completed = fixture.complete_next(0).unwrap();
     assert_eq!(completed.result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
-    world.start(2, world.write(4096, None));
-    let completed = world.complete_next(100).unwrap();
+    fixture.start(2, fixture.write(4096, None));
+    let completed = fixture.complete_next(100).unwrap();
     assert_eq!(completed.result.unwrap_err().kind(), io::ErrorKind::WriteZero);
 }
 
 #[test]
 fn dropped_port_frees_nothing_that_kernel_may_use() {
-    let world = World::new();
-    world.start(1, world.read(4096));
-    world.start(2, world.read(4096));
-    let file = Rc::downgrade(&world.file);
-    let _in_flight = world.next();
-    drop(world);
+    let fixture = Fixture::new();
+    fixture.start(1, fixture.read(4096));
+    fixture.start(2, fixture.read(4096));
+    let file = Rc::downgrade(&fixture.file);
+    let _in_flight = fixture.next();
+    drop(fixture);
     assert_eq!(file.strong_count(), 1, "only the submitted job is leaked");
 }
 
 #[test]
 #[should_panic(expected = "an operation completes only once")]
 fn token_completes_only_once() {
-    let world = World::new();
-    world.start(1, world.read(4096));
-    let token = world.next().token;
-    world.complete(token, 4096);
-    world.start(2, world.read(4096));
-    let next = world.next();
+    let fixture = Fixture::new();
+    fixture.start(1, fixture.read(4096));
+    let token = fixture.next().token;
+    fixture.complete(token, 4096);
+    fixture.start(2, fixture.read(4096));
+    let next = fixture.next();
     assert_ne!(token, next.token, "a reused slot has a new token");
-    world.complete(token, 4096);
+    fixture.complete(token, 4096);
 }
 
 #[test]
 fn port_takes_more_work_than_its_ring() {
-    let world = World::new();
+    let fixture = Fixture::new();
     for tag in 0..500 {
-        world.start(tag, world.read(4096));
+        fixture.start(tag, fixture.read(4096));
     }
-    while world.inbox.borrow().len() < 500 {
-        world.port.drive(true).unwrap();
+    while fixture.inbox.borrow().len() < 500 {
+        fixture.port.drive(true).unwrap();
     }
-    assert!(world.inbox.borrow().iter().all(|it| it.result.is_ok()));
-    assert!(world.port.drive(true).is_err(), "there is nothing left to wait for");
-    world.port.drive(false).unwrap();
-    world.port.stop_driving();
-    world.port.stop_driving();
+    assert!(fixture.inbox.borrow().iter().all(|it| it.result.is_ok()));
+    assert!(fixture.port.drive(true).is_err(), "there is nothing left to wait for");
+    fixture.port.drive(false).unwrap();
+    fixture.port.close_private_ring();
+    fixture.port.close_private_ring();
 }

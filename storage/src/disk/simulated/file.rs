@@ -23,7 +23,7 @@ const SECTOR_BYTES: usize = 512;
 const VERSION_COUNT_MAX: usize = 16;
 
 /// The content of a block after a write.
-struct Version {
+struct BlockVersion {
     bytes: Box<[u8]>,
     completed_at: u64,
     is_doomed: bool,
@@ -32,7 +32,7 @@ struct Version {
 /// A simulated file. The volatile versions are keyed by block index, oldest first.
 pub(super) struct File {
     durable: Vec<u8>,
-    volatile: BTreeMap<usize, Vec<Version>>,
+    volatile: BTreeMap<usize, Vec<BlockVersion>>,
 }
 
 impl File {
@@ -56,7 +56,7 @@ impl File {
         bytes
     }
 
-    fn block(&self, index: usize) -> Range<usize> {
+    fn block_range(&self, index: usize) -> Range<usize> {
         let start = index * BLOCK_BYTES;
         start..(start + BLOCK_BYTES).min(self.len())
     }
@@ -104,7 +104,13 @@ impl File {
     }
 
     /// Applies some blocks of a write whose process was killed.
-    pub(super) fn write_some(&mut self, offset: usize, bytes: &[u8], now: u64, rng: &mut Rng) {
+    pub(super) fn write_interrupted(
+        &mut self,
+        offset: usize,
+        bytes: &[u8],
+        now: u64,
+        rng: &mut Rng,
+    ) {
         assert!(offset + bytes.len() <= self.len());
         for (chunk, index) in bytes.chunks_exact(BLOCK_BYTES).zip(offset / BLOCK_BYTES..) {
             if rng.bool() {
@@ -115,9 +121,9 @@ impl File {
 
     fn push_version(&mut self, index: usize, bytes: Box<[u8]>, now: u64, is_doomed: bool) {
         assert_eq!(bytes.len(), BLOCK_BYTES);
-        let block = self.block(index);
+        let block = self.block_range(index);
         let versions = self.volatile.entry(index).or_default();
-        versions.push(Version { bytes, completed_at: now, is_doomed });
+        versions.push(BlockVersion { bytes, completed_at: now, is_doomed });
         if versions.len() > VERSION_COUNT_MAX {
             let oldest = versions.remove(0);
             if !oldest.is_doomed {
@@ -136,9 +142,9 @@ impl File {
 
     /// Makes the newest version covered by the sync durable; newer ones stay as they are.
     fn sync_block(&mut self, index: usize, started_at: u64) {
-        let block = self.block(index);
+        let block = self.block_range(index);
         let versions = self.volatile.get_mut(&index).expect("the block has volatile versions");
-        let is_covered = |it: &Version| it.completed_at <= started_at && !it.is_doomed;
+        let is_covered = |it: &BlockVersion| it.completed_at <= started_at && !it.is_doomed;
         if let Some(newest) = versions.iter().rposition(is_covered) {
             self.durable[block].copy_from_slice(&versions[newest].bytes);
             versions.drain(..=newest);
@@ -170,7 +176,7 @@ impl File {
     /// Applies a crash. Each block that is not durable is independently kept, lost or torn.
     pub(super) fn crash(&mut self, rng: &mut Rng, counts: &mut Counts) {
         for (index, mut versions) in std::mem::take(&mut self.volatile) {
-            let block = self.block(index);
+            let block = self.block_range(index);
             let newest = versions.last().expect("a block without versions is removed");
             let newest = newest.bytes.clone();
             versions.retain(|it| !it.is_doomed);
@@ -199,7 +205,7 @@ impl File {
     }
 
     /// Flips one bit in the durable contents and in all volatile versions.
-    pub(super) fn flip(&mut self, offset: usize, bit: u8) {
+    pub(super) fn flip_bit(&mut self, offset: usize, bit: u8) {
         self.durable[offset] ^= 1 << bit;
         for version in self.volatile.get_mut(&(offset / BLOCK_BYTES)).into_iter().flatten() {
             version.bytes[offset % BLOCK_BYTES] ^= 1 << bit;
@@ -215,10 +221,10 @@ impl File {
 }
 
 /// Copies each sector with probability one half.
-fn copy_random_sectors(into: &mut [u8], from: &[u8], rng: &mut Rng) {
-    for (into, from) in into.chunks_mut(SECTOR_BYTES).zip(from.chunks(SECTOR_BYTES)) {
+fn copy_random_sectors(target: &mut [u8], source: &[u8], rng: &mut Rng) {
+    for (target, source) in target.chunks_mut(SECTOR_BYTES).zip(source.chunks(SECTOR_BYTES)) {
         if rng.bool() {
-            into.copy_from_slice(&from[..into.len()]);
+            target.copy_from_slice(&source[..target.len()]);
         }
     }
 }

@@ -87,7 +87,7 @@ pub struct Counts {
     /// Reads.
     pub read_count: u64,
     /// Reads that blocked the caller.
-    pub read_now_count: u64,
+    pub blocking_read_count: u64,
     /// Removals.
     pub delete_count: u64,
     /// Injected sync failures.
@@ -97,7 +97,7 @@ pub struct Counts {
     /// Injected read failures.
     pub failed_read_count: u64,
     /// Operations that failed because the disk was full.
-    pub full_count: u64,
+    pub disk_full_count: u64,
     /// Injected slow operations.
     pub slow_count: u64,
     /// Dirty blocks that a failed sync marked as clean without writing them.
@@ -107,7 +107,7 @@ pub struct Counts {
     /// Processes killed.
     pub kill_count: u64,
     /// Operations interrupted by a crash or a kill.
-    pub dropped_count: u64,
+    pub interrupted_count: u64,
     /// Unsynced blocks that survived a crash with their latest contents.
     pub kept_block_count: u64,
     /// Blocks that a crash has reverted completely.
@@ -127,13 +127,13 @@ pub struct Image {
 /// A handle to a simulated disk.
 #[derive(Clone)]
 pub struct SimulatedDisk {
-    world: Rc<RefCell<DiskState>>,
+    state: Rc<RefCell<DiskState>>,
     epoch: Cell<u64>,
 }
 
 impl fmt::Debug for SimulatedDisk {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts = self.world.borrow().counts;
+        let counts = self.state.borrow().counts;
         formatter.debug_struct("SimulatedDisk").field("counts", &counts).finish_non_exhaustive()
     }
 }
@@ -149,64 +149,64 @@ impl SimulatedDisk {
     #[must_use]
     pub fn from_image(seed: u64, faults: Faults, image: &Image) -> Self {
         let files = image.files.iter().map(|(id, bytes)| (*id, File::new(bytes.clone())));
-        let world = DiskState::new(seed, faults, files.collect());
-        Self { world: Rc::new(RefCell::new(world)), epoch: Cell::new(0) }
+        let state = DiskState::new(seed, faults, files.collect());
+        Self { state: Rc::new(RefCell::new(state)), epoch: Cell::new(0) }
     }
 
     /// Returns an image of the durable data. Two disks created from one image start in the same
     /// state.
     #[must_use]
     pub fn snapshot_image(&self) -> Image {
-        let world = self.world.borrow();
-        let files = world.files.iter().map(|(id, file)| (*id, file.durable().to_vec()));
+        let state = self.state.borrow();
+        let files = state.files.iter().map(|(id, file)| (*id, file.durable().to_vec()));
         Image { files: files.collect() }
     }
 
     /// Changes the injected faults, including for operations already in flight.
     pub fn set_faults(&self, faults: Faults) {
-        self.world.borrow_mut().faults = faults;
+        self.state.borrow_mut().faults = faults;
     }
 
     /// Returns the current fault settings.
     #[must_use]
     pub fn faults(&self) -> Faults {
-        self.world.borrow().faults
+        self.state.borrow().faults
     }
 
     /// Returns the event counters.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        self.world.borrow().counts
+        self.state.borrow().counts
     }
 
     /// Returns a hash of all operations and their results. Two runs with the same seed produce the
     /// same hash.
     #[must_use]
     pub fn event_hash(&self) -> u64 {
-        self.world.borrow().event_hash
+        self.state.borrow().event_hash
     }
 
     /// Returns the number of operations in flight.
     #[must_use]
     pub fn in_flight_count(&self) -> usize {
-        self.world.borrow().in_flight_count()
+        self.state.borrow().in_flight_count()
     }
 
     /// Returns true if no operation is in flight and no completion is waiting to be polled.
     #[must_use]
-    pub fn is_quiet(&self) -> bool {
-        self.world.borrow().is_quiet()
+    pub fn is_idle(&self) -> bool {
+        self.state.borrow().is_idle()
     }
 
     /// Returns true if the next poll will return a completion.
     #[must_use]
-    pub fn is_ending(&self) -> bool {
-        self.world.borrow().is_ending()
+    pub fn has_completion(&self) -> bool {
+        self.state.borrow().has_completion()
     }
 
     /// Advances time by one poll.
-    pub fn pass(&self) {
-        self.world.borrow_mut().pass();
+    pub fn tick(&self) {
+        self.state.borrow_mut().tick();
     }
 
     /// Simulates a power failure, which may lose data that is not durable. Starts a new epoch.
@@ -217,7 +217,7 @@ impl SimulatedDisk {
     /// Schedules a power failure after `polls` polls, after which no operation completes. Call
     /// [`SimulatedDisk::crash`] to obtain the surviving data.
     pub fn lose_power_after(&self, polls: u64) {
-        self.world.borrow_mut().lose_power_after(polls);
+        self.state.borrow_mut().lose_power_after(polls);
     }
 
     /// Kills the process but not the machine. All written data remains, although a later crash may
@@ -226,16 +226,16 @@ impl SimulatedDisk {
         self.interrupt(Interruption::Kill);
     }
 
-    fn interrupt(&self, end: Interruption) {
-        let mut world = self.world.borrow_mut();
-        world.interrupt(end);
-        self.epoch.set(world.epoch);
+    fn interrupt(&self, cause: Interruption) {
+        let mut state = self.state.borrow_mut();
+        state.interrupt(cause);
+        self.epoch.set(state.epoch);
     }
 
     /// Flips one bit of a file. Panics if the file or the bit does not exist.
     pub fn flip_bit(&self, file: FileId, offset: u64, bit: u8) {
         assert!(bit < 8);
-        self.file_mut(file).flip(to_usize(offset), bit);
+        self.file_mut(file).flip_bit(to_usize(offset), bit);
     }
 
     /// Flips a random bit and returns its file and byte offset, or `None` if the disk holds no
@@ -243,13 +243,13 @@ impl SimulatedDisk {
     pub fn flip_random_bit(&self, rng: &mut Rng) -> Option<(FileId, u64)> {
         let files = self.files();
         let total_bytes: u64 = files.iter().map(|(_, bytes)| bytes).sum();
-        let mut at = (total_bytes > 0).then(|| rng.u64(..total_bytes))?;
+        let mut offset = (total_bytes > 0).then(|| rng.u64(..total_bytes))?;
         for (file, bytes) in files {
-            if at < bytes {
-                self.flip_bit(file, at, rng.u8(..8));
-                return Some((file, at));
+            if offset < bytes {
+                self.flip_bit(file, offset, rng.u8(..8));
+                return Some((file, offset));
             }
-            at -= bytes;
+            offset -= bytes;
         }
         None
     }
@@ -268,36 +268,36 @@ impl SimulatedDisk {
 
     /// Creates or replaces a file with this durable content.
     pub fn put(&self, file: FileId, bytes: Vec<u8>) {
-        self.world.borrow_mut().files.insert(file, File::new(bytes));
+        self.state.borrow_mut().files.insert(file, File::new(bytes));
     }
 
     /// Removes a file; the removal is durable.
     pub fn remove(&self, file: FileId) {
-        self.world.borrow_mut().files.remove(&file);
+        self.state.borrow_mut().files.remove(&file);
     }
 
     /// Returns the contents of a file after all completed writes.
     #[must_use]
     pub fn bytes(&self, file: FileId) -> Option<Vec<u8>> {
-        self.world.borrow().files.get(&file).map(File::visible)
+        self.state.borrow().files.get(&file).map(File::visible)
     }
 
     fn file_mut(&self, file: FileId) -> RefMut<'_, File> {
-        RefMut::map(self.world.borrow_mut(), |it| it.files.get_mut(&file).expect("the file exists"))
+        RefMut::map(self.state.borrow_mut(), |it| it.files.get_mut(&file).expect("the file exists"))
     }
 
     /// Returns the shared state if this handle belongs to the current epoch.
     fn live_state(&self) -> Option<RefMut<'_, DiskState>> {
-        let world = self.world.borrow_mut();
-        (world.epoch == self.epoch.get()).then_some(world)
+        let state = self.state.borrow_mut();
+        (state.epoch == self.epoch.get()).then_some(state)
     }
 }
 
 impl Disk for SimulatedDisk {
-    fn start(&mut self, op: Op) -> OpId {
+    fn submit(&mut self, op: Op) -> OpId {
         match self.live_state() {
-            Some(mut world) => world.start(op),
-            None => self.world.borrow_mut().new_id(),
+            Some(mut state) => state.submit(op),
+            None => self.state.borrow_mut().new_id(),
         }
     }
 
@@ -306,27 +306,27 @@ impl Disk for SimulatedDisk {
     }
 
     fn wait(&mut self) -> io::Result<()> {
-        let Some(mut world) = self.live_state() else {
+        let Some(mut state) = self.live_state() else {
             return Err(io::Error::other("the disk handle predates a simulated crash"));
         };
-        world.wait()
+        state.wait()
     }
 
-    fn read_now(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
-        let Some(mut world) = self.live_state() else { return Err(Errno::IO.into()) };
-        world.read_now(file, offset, buffer)
+    fn read_blocking(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
+        let Some(mut state) = self.live_state() else { return Err(Errno::IO.into()) };
+        state.read_blocking(file, offset, buffer)
     }
 
-    fn free_some(&mut self, bytes: u64) -> bool {
-        self.live_state().is_some_and(|mut world| {
-            world.unfreed_bytes = world.unfreed_bytes.saturating_sub(bytes);
-            world.unfreed_bytes > 0
+    fn release_space(&mut self, bytes: u64) -> bool {
+        self.live_state().is_some_and(|mut state| {
+            state.unfreed_bytes = state.unfreed_bytes.saturating_sub(bytes);
+            state.unfreed_bytes > 0
         })
     }
 
     fn files(&self) -> Vec<(FileId, u64)> {
-        let world = self.world.borrow();
-        world.files.iter().map(|(id, file)| (*id, file.len() as u64)).collect()
+        let state = self.state.borrow();
+        state.files.iter().map(|(id, file)| (*id, file.len() as u64)).collect()
     }
 }
 

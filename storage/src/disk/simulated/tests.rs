@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::disk::contract::{self, BLOCK, FILE, create, done, read, run, wait_all, write};
+use crate::disk::contract::{self, BLOCK, FILE, create, read, run, run_ok, wait_all, write};
 use crate::disk::{BLOCK_BYTES, zeroed};
 
 const SEED_COUNT: u64 = 200;
@@ -11,11 +11,11 @@ const DELETE: Op = Op::Delete { file: FILE };
 /// Returns a disk with one file of `block_count` blocks.
 fn disk(seed: u64, block_count: u64) -> SimulatedDisk {
     let mut disk = SimulatedDisk::new(seed, Faults::NONE);
-    done(&mut disk, create(block_count, true));
+    run_ok(&mut disk, create(block_count, true));
     disk
 }
 
-fn error_of(completion: &Completion) -> Option<i32> {
+fn errno(completion: &Completion) -> Option<i32> {
     completion.result.as_ref().err().and_then(io::Error::raw_os_error)
 }
 
@@ -29,7 +29,7 @@ fn operations_complete_in_any_order() {
     let mut orders = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 4);
-        let ids: Vec<OpId> = (0..3).map(|block| disk.start(write(block, 1, 1, false))).collect();
+        let ids: Vec<OpId> = (0..3).map(|block| disk.submit(write(block, 1, 1, false))).collect();
         let mut order = Vec::new();
         while order.len() < 3 {
             if let Some(completion) = disk.poll() {
@@ -44,10 +44,10 @@ fn operations_complete_in_any_order() {
 }
 
 #[test]
-fn waiting_for_nothing_is_refused() {
+fn wait_fails_when_idle() {
     let mut disk = disk(1, 1);
     assert!(disk.wait().is_err());
-    disk.start(read(0, 1));
+    disk.submit(read(0, 1));
     disk.wait().unwrap();
     // A completion that has not been polled makes the next wait return immediately.
     disk.wait().unwrap();
@@ -60,13 +60,13 @@ fn waiting_for_nothing_is_refused() {
 fn read_sees_completed_writes() {
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 4);
-        done(&mut disk, write(1, 2, 7, false));
-        done(&mut disk, write(2, 1, 8, true));
-        let bytes = done(&mut disk, read(0, 4)).unwrap();
+        run_ok(&mut disk, write(1, 2, 7, false));
+        run_ok(&mut disk, write(2, 1, 8, true));
+        let bytes = run_ok(&mut disk, read(0, 4)).unwrap();
         let seen: Vec<u8> = bytes.chunks(BLOCK_BYTES).map(|it| it[0]).collect();
         assert_eq!(seen, [0, 7, 8, 0]);
         let mut buffer = zeroed(2 * BLOCK_BYTES);
-        disk.read_now(FILE, BLOCK, &mut buffer).unwrap();
+        disk.read_blocking(FILE, BLOCK, &mut buffer).unwrap();
         assert_eq!((buffer[0], buffer[BLOCK_BYTES]), (7, 8));
     }
 }
@@ -76,9 +76,9 @@ fn read_may_see_a_partial_write() {
     let mut seen = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
-        disk.start(write(0, 2, 5, true));
+        disk.submit(write(0, 2, 5, true));
         let mut buffer = zeroed(2 * BLOCK_BYTES);
-        disk.read_now(FILE, 0, &mut buffer).unwrap();
+        disk.read_blocking(FILE, 0, &mut buffer).unwrap();
         seen.insert((buffer[0], buffer[BLOCK_BYTES]));
     }
     assert_eq!(seen, BTreeSet::from([(0, 0), (0, 5), (5, 0), (5, 5)]));
@@ -89,7 +89,7 @@ fn unsynced_write_is_kept_lost_or_torn() {
     let (mut kept, mut lost, mut torn) = (0, 0, 0);
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 8);
-        done(&mut disk, write(0, 8, 3, false));
+        run_ok(&mut disk, write(0, 8, 3, false));
         assert_eq!(first_bytes(&disk), [3; 8]);
         disk.crash();
         for block in disk.bytes(FILE).unwrap().chunks(BLOCK_BYTES) {
@@ -115,8 +115,8 @@ fn rewritten_block_may_show_either_write() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
-        done(&mut disk, write(0, 1, 1, false));
-        done(&mut disk, write(0, 1, 2, false));
+        run_ok(&mut disk, write(0, 1, 1, false));
+        run_ok(&mut disk, write(0, 1, 2, false));
         disk.crash();
         let bytes = disk.bytes(FILE).unwrap();
         if bytes.iter().all(|it| *it == bytes[0]) {
@@ -131,9 +131,9 @@ fn sync_covers_writes_completed_before_it() {
     let mut later_was_lost = false;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
-        done(&mut disk, write(0, 1, 1, false));
-        let sync = disk.start(SYNC);
-        let later = disk.start(write(1, 1, 2, false));
+        run_ok(&mut disk, write(0, 1, 1, false));
+        let sync = disk.submit(SYNC);
+        let later = disk.submit(write(1, 1, 2, false));
         assert!(wait_all(&mut disk, &[sync, later]).values().all(|it| it.result.is_ok()));
         disk.crash();
         assert!(disk.bytes(FILE).unwrap()[..BLOCK_BYTES].iter().all(|it| *it == 1));
@@ -148,9 +148,9 @@ fn sync_keeps_its_version_of_rewritten_block() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
-        done(&mut disk, write(0, 1, 1, false));
-        disk.start(SYNC);
-        disk.start(write(0, 1, 2, false));
+        run_ok(&mut disk, write(0, 1, 1, false));
+        disk.submit(SYNC);
+        disk.submit(write(0, 1, 2, false));
         while disk.in_flight_count() > 0 {
             disk.poll();
         }
@@ -165,8 +165,8 @@ fn durable_write_makes_itself_durable_and_nothing_else() {
     let mut neighbour_was_lost = false;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
-        done(&mut disk, write(0, 1, 1, false));
-        done(&mut disk, write(1, 1, 2, true));
+        run_ok(&mut disk, write(0, 1, 1, false));
+        run_ok(&mut disk, write(1, 1, 2, true));
         disk.crash();
         assert!(disk.bytes(FILE).unwrap()[BLOCK_BYTES..].iter().all(|it| *it == 2));
         neighbour_was_lost |= first_bytes(&disk)[0] == 0;
@@ -179,14 +179,14 @@ fn crash_tears_in_flight_writes_by_sectors() {
     let mut mixed = 0;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
-        disk.start(write(0, 1, 9, true));
+        disk.submit(write(0, 1, 9, true));
         disk.crash();
         let bytes = disk.bytes(FILE).unwrap();
         for sector in bytes.chunks(512) {
             assert!(sector.iter().all(|it| *it == sector[0]));
         }
         mixed += u64::from(bytes.contains(&0) && bytes.contains(&9));
-        assert_eq!(disk.counts().dropped_count, 1);
+        assert_eq!(disk.counts().interrupted_count, 1);
     }
     assert!(mixed > SEED_COUNT / 2);
 }
@@ -195,22 +195,22 @@ fn crash_tears_in_flight_writes_by_sectors() {
 fn crash_drops_in_flight_operations() {
     let mut disk = disk(3, 1);
     let mut store = disk.clone();
-    store.start(write(0, 1, 9, true));
+    store.submit(write(0, 1, 9, true));
     disk.crash();
     assert!(disk.wait().is_err());
     assert!(disk.poll().is_none());
     // The store from before the crash has no effect.
     let before = disk.bytes(FILE);
-    store.start(write(0, 1, 4, true));
-    store.start(DELETE);
+    store.submit(write(0, 1, 4, true));
+    store.submit(DELETE);
     assert!(store.wait().is_err());
     assert!(store.poll().is_none());
-    assert!(store.read_now(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
+    assert!(store.read_blocking(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
     assert_eq!(disk.in_flight_count(), 0);
     assert_eq!(disk.bytes(FILE), before);
     // A handle cloned after the crash works.
     let mut next = disk.clone();
-    done(&mut next, write(0, 1, 4, true));
+    run_ok(&mut next, write(0, 1, 4, true));
     assert_eq!(first_bytes(&disk), [4]);
 }
 
@@ -219,7 +219,7 @@ fn crash_leaves_new_file_absent_short_or_whole() {
     let mut lengths = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = SimulatedDisk::new(seed, Faults::NONE);
-        disk.start(create(2, true));
+        disk.submit(create(2, true));
         assert_eq!(disk.files(), []);
         disk.crash();
         lengths.insert(disk.files().first().map(|(_, bytes)| *bytes));
@@ -233,11 +233,11 @@ fn crash_undoes_only_unfinished_removals() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
-        disk.start(DELETE);
+        disk.submit(DELETE);
         disk.crash();
         outcomes.insert(disk.files().len());
         if disk.files().len() == 1 {
-            done(&mut disk, DELETE);
+            run_ok(&mut disk, DELETE);
         }
         disk.crash();
         assert_eq!(disk.files(), []);
@@ -248,8 +248,8 @@ fn crash_undoes_only_unfinished_removals() {
 #[test]
 fn replaced_file_is_empty_and_durable() {
     let mut disk = disk(5, 1);
-    done(&mut disk, write(0, 1, 9, true));
-    done(&mut disk, create(3, true));
+    run_ok(&mut disk, write(0, 1, 9, true));
+    run_ok(&mut disk, create(3, true));
     disk.crash();
     assert_eq!(disk.files(), [(FILE, 3 * BLOCK)]);
     assert_eq!(first_bytes(&disk), [0; 3]);
@@ -259,22 +259,22 @@ fn replaced_file_is_empty_and_durable() {
 fn operations_on_a_missing_file_fail() {
     let mut disk = SimulatedDisk::new(1, Faults::NONE);
     for op in [read(0, 1), write(0, 1, 1, false), SYNC, DELETE] {
-        assert_eq!(error_of(&run(&mut disk, op)), Some(libc::ENOENT));
+        assert_eq!(errno(&run(&mut disk, op)), Some(libc::ENOENT));
     }
-    done(&mut disk, create(1, true));
+    run_ok(&mut disk, create(1, true));
     let late = run(&mut disk, read(1, 1));
     assert_eq!(late.result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     // Operations fail while the file is still being created or is already being removed.
-    let ids = [disk.start(DELETE), disk.start(SYNC)];
-    assert_eq!(error_of(&wait_all(&mut disk, &ids)[&ids[1]]), Some(libc::ENOENT));
+    let ids = [disk.submit(DELETE), disk.submit(SYNC)];
+    assert_eq!(errno(&wait_all(&mut disk, &ids)[&ids[1]]), Some(libc::ENOENT));
 }
 
 #[test]
 fn read_outlives_removal_of_its_file() {
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
-        done(&mut disk, write(0, 1, 6, false));
-        let ids = [disk.start(read(0, 1)), disk.start(DELETE)];
+        run_ok(&mut disk, write(0, 1, 6, false));
+        let ids = [disk.submit(read(0, 1)), disk.submit(DELETE)];
         assert_eq!(wait_all(&mut disk, &ids)[&ids[0]].buffer.as_ref().unwrap()[0], 6);
     }
 }
@@ -285,11 +285,11 @@ fn failed_sync_loses_its_blocks_permanently() {
     let mut lost = 0;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 8);
-        done(&mut disk, write(0, 8, 4, false));
+        run_ok(&mut disk, write(0, 8, 4, false));
         disk.set_faults(Faults { sync_failure: 1.0, ..Faults::NONE });
-        assert_eq!(error_of(&run(&mut disk, SYNC)), Some(libc::EIO));
+        assert_eq!(errno(&run(&mut disk, SYNC)), Some(libc::EIO));
         disk.set_faults(Faults::NONE);
-        done(&mut disk, SYNC);
+        run_ok(&mut disk, SYNC);
         assert_eq!(first_bytes(&disk), [4; 8]);
         let doomed = disk.counts().doomed_block_count;
         disk.crash();
@@ -312,7 +312,7 @@ fn failed_write_may_be_partially_applied() {
         let mut disk = disk(seed, 1);
         disk.set_faults(faults[usize::from(seed % 2 == 0)]);
         let failed = run(&mut disk, write(0, 1, 4, true));
-        assert_eq!(error_of(&failed), Some(libc::EIO));
+        assert_eq!(errno(&failed), Some(libc::EIO));
         assert!(failed.buffer.is_some());
         assert_eq!(disk.counts().failed_write_count, 1);
         let seen = first_bytes(&disk)[0];
@@ -327,9 +327,9 @@ fn read_failures_are_injected() {
     let mut disk = disk(1, 1);
     disk.set_faults(Faults { read_failure: 1.0, ..Faults::NONE });
     let failed = run(&mut disk, read(0, 1));
-    assert_eq!(error_of(&failed), Some(libc::EIO));
+    assert_eq!(errno(&failed), Some(libc::EIO));
     assert!(failed.buffer.is_some());
-    assert!(disk.read_now(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
+    assert!(disk.read_blocking(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
     assert_eq!(disk.counts().failed_read_count, 2);
 }
 
@@ -339,10 +339,10 @@ fn file_without_space_is_refused() {
     disk.set_faults(Faults { capacity_bytes: Some(3 * BLOCK), ..Faults::NONE });
     let other = FileId(FILE.0 + 1);
     let refused = run(&mut disk, Op::Create { file: other, bytes: 2 * BLOCK, write_zeros: false });
-    assert_eq!(error_of(&refused), Some(libc::ENOSPC));
-    assert_eq!(disk.counts().full_count, 1);
+    assert_eq!(errno(&refused), Some(libc::ENOSPC));
+    assert_eq!(disk.counts().disk_full_count, 1);
     assert_eq!(disk.files(), [(FILE, 2 * BLOCK)]);
-    done(&mut disk, Op::Create { file: other, bytes: BLOCK, write_zeros: false });
+    run_ok(&mut disk, Op::Create { file: other, bytes: BLOCK, write_zeros: false });
     assert_eq!(disk.files(), [(FILE, 2 * BLOCK), (other, BLOCK)]);
 }
 
@@ -352,7 +352,7 @@ fn slow_operation_takes_many_polls() {
     disk.set_faults(Faults { slow_operation: 1.0, ..Faults::NONE });
     let mut poll_count_max = 0;
     for _ in 0..10 {
-        disk.start(read(0, 1));
+        disk.submit(read(0, 1));
         let mut poll_count = 0;
         while disk.poll().is_none() {
             poll_count += 1;
@@ -368,8 +368,8 @@ fn killed_process_keeps_unsynced_writes() {
     let (mut in_flight_seen, mut lost_later) = (false, false);
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
-        done(&mut disk, write(0, 1, 1, false));
-        disk.start(write(1, 1, 2, true));
+        run_ok(&mut disk, write(0, 1, 1, false));
+        disk.submit(write(1, 1, 2, true));
         disk.kill();
         assert!(disk.wait().is_err());
         assert_eq!(first_bytes(&disk)[0], 1);
@@ -384,10 +384,10 @@ fn killed_process_keeps_unsynced_writes() {
 #[test]
 fn damage_is_seen_by_reads_and_survives_crash() {
     let mut disk = disk(1, 2);
-    done(&mut disk, write(0, 1, 0xf0, false));
+    run_ok(&mut disk, write(0, 1, 0xf0, false));
     disk.flip_bit(FILE, 5, 0);
-    assert_eq!(done(&mut disk, read(0, 1)).unwrap()[5], 0xf1);
-    done(&mut disk, SYNC);
+    assert_eq!(run_ok(&mut disk, read(0, 1)).unwrap()[5], 0xf1);
+    run_ok(&mut disk, SYNC);
     let before = disk.bytes(FILE).unwrap();
     let (file, at) = disk.flip_random_bit(&mut Rng::with_seed(1)).unwrap();
     assert_eq!(file, FILE);
@@ -406,8 +406,8 @@ fn damage_is_seen_by_reads_and_survives_crash() {
 #[test]
 fn image_reproduces_the_durable_disk() {
     let mut disk = disk(1, 2);
-    done(&mut disk, write(0, 1, 1, true));
-    done(&mut disk, write(1, 1, 2, false));
+    run_ok(&mut disk, write(0, 1, 1, true));
+    run_ok(&mut disk, write(1, 1, 2, false));
     let image = disk.snapshot_image();
     let disks: Vec<SimulatedDisk> =
         (0..2).map(|seed| SimulatedDisk::from_image(seed, Faults::NONE, &image)).collect();
@@ -440,7 +440,7 @@ fn random_run(seed: u64) -> (u64, Counts, Image) {
             1 => read(block, 2),
             _ => write(block, 2, rng.u8(..), rng.bool()),
         };
-        disk.start(op);
+        disk.submit(op);
         disk.poll();
         if rng.u8(..50) == 0 {
             disk.crash();
@@ -450,7 +450,7 @@ fn random_run(seed: u64) -> (u64, Counts, Image) {
 }
 
 #[test]
-fn same_seed_is_the_same_run() {
+fn same_seed_is_deterministic() {
     let first = random_run(42);
     assert_eq!(first, random_run(42));
     assert_ne!(first.0, random_run(43).0);
@@ -462,21 +462,21 @@ fn same_seed_is_the_same_run() {
     assert!(counts.slow_count > 0);
     assert!(counts.torn_block_count > 0);
     assert!(counts.lost_sector_count > 0);
-    assert!(counts.dropped_count > 0);
+    assert!(counts.interrupted_count > 0);
 }
 
 #[test]
 #[should_panic(expected = "cannot create a file with operations in flight")]
 fn create_during_read_panics() {
     let mut disk = disk(1, 1);
-    disk.start(read(0, 1));
-    disk.start(create(1, true));
+    disk.submit(read(0, 1));
+    disk.submit(create(1, true));
 }
 
 #[test]
 #[should_panic(expected = "must not extend its file")]
 fn write_past_end_of_file_panics() {
-    disk(1, 1).start(write(1, 1, 1, false));
+    disk(1, 1).submit(write(1, 1, 1, false));
 }
 
 #[test]

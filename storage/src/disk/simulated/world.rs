@@ -56,7 +56,7 @@ pub(super) struct DiskState {
     rng: Rng,
     /// Number of polls so far.
     now: u64,
-    next_id: u64,
+    last_id: u64,
     /// In-flight operations, ordered by the poll at which they complete, with random tie-breaking.
     in_flight: BTreeMap<(u64, u64, OpId), InFlight>,
     completed: VecDeque<Completion>,
@@ -74,15 +74,15 @@ impl DiskState {
             event_hash: seed,
             rng: Rng::with_seed(seed),
             now: 0,
-            next_id: 0,
+            last_id: 0,
             in_flight: BTreeMap::new(),
             completed: VecDeque::new(),
         }
     }
 
     pub(super) const fn new_id(&mut self) -> OpId {
-        self.next_id += 1;
-        OpId(self.next_id)
+        self.last_id += 1;
+        OpId(self.last_id)
     }
 
     pub(super) fn in_flight_count(&self) -> usize {
@@ -90,21 +90,21 @@ impl DiskState {
     }
 
     /// Returns true if no operation is in flight or waiting to be polled.
-    pub(super) fn is_quiet(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && self.completed.is_empty()
     }
 
     /// Returns true if a completion is ready, or is due at the next poll.
-    pub(super) fn is_ending(&self) -> bool {
+    pub(super) fn has_completion(&self) -> bool {
         let next = self.in_flight.first_key_value();
         !self.completed.is_empty()
             || next.is_some_and(|((completes_at, ..), _)| *completes_at <= self.now + 1)
     }
 
     /// Submits an operation, and picks the poll at which it completes.
-    pub(super) fn start(&mut self, op: Op) -> OpId {
+    pub(super) fn submit(&mut self, op: Op) -> OpId {
         let id = self.new_id();
-        self.assert_order(&op);
+        self.assert_preconditions(&op);
         self.count(&op);
         let rejection = self.rejection(&op);
         let mut item = InFlight { id, op, started_at: self.now, rejection, is_filled: false };
@@ -129,7 +129,7 @@ impl DiskState {
     }
 
     pub(super) fn poll(&mut self) -> Option<Completion> {
-        self.pass();
+        self.tick();
         self.completed.pop_front()
     }
 
@@ -141,18 +141,18 @@ impl DiskState {
             if self.in_flight.is_empty() {
                 return Err(io::Error::other("cannot wait for I/O: no operation is in flight"));
             }
-            self.pass();
+            self.tick();
         }
         Ok(())
     }
 
-    pub(super) fn read_now(
+    pub(super) fn read_blocking(
         &mut self,
         file: FileId,
         offset: u64,
         buffer: &mut Buffer,
     ) -> io::Result<()> {
-        self.counts.read_now_count += 1;
+        self.counts.blocking_read_count += 1;
         if self.is_power_lost() {
             return Err(Errno::IO.into());
         }
@@ -167,29 +167,29 @@ impl DiskState {
 
     /// Interrupts all in-flight operations, applying each partially. For a crash, also drops
     /// unsynced data.
-    pub(super) fn interrupt(&mut self, end: Interruption) {
+    pub(super) fn interrupt(&mut self, cause: Interruption) {
         self.completed.clear();
-        if end == Interruption::Crash {
+        if cause == Interruption::Crash {
             for file in self.files.values_mut() {
                 file.crash(&mut self.rng, &mut self.counts);
             }
         }
         for item in std::mem::take(&mut self.in_flight).into_values() {
-            self.counts.dropped_count += 1;
+            self.counts.interrupted_count += 1;
             if item.rejection.is_none() {
-                self.interrupt_one(item.op, end);
+                self.interrupt_one(item.op, cause);
             }
         }
         self.epoch += 1;
         self.unfreed_bytes = 0;
         self.power_lost_at = None;
-        self.counts.crash_count += u64::from(end == Interruption::Crash);
-        self.counts.kill_count += u64::from(end == Interruption::Kill);
+        self.counts.crash_count += u64::from(cause == Interruption::Crash);
+        self.counts.kill_count += u64::from(cause == Interruption::Kill);
         self.hash_values(&[self.epoch, self.counts.lost_sector_count]);
     }
 
     /// Applies a random part of an operation that was interrupted.
-    fn interrupt_one(&mut self, op: Op, end: Interruption) {
+    fn interrupt_one(&mut self, op: Op, cause: Interruption) {
         match op {
             Op::Create { file, bytes, .. } => {
                 let block_count = to_usize(bytes) / BLOCK_BYTES;
@@ -208,10 +208,10 @@ impl DiskState {
             }
             Op::Write { file, offset, buffer, .. } => {
                 let Some(file) = self.files.get_mut(&file) else { return };
-                match end {
+                match cause {
                     Interruption::Crash => file.tear(to_usize(offset), &buffer, &mut self.rng),
                     Interruption::Kill => {
-                        file.write_some(to_usize(offset), &buffer, self.now, &mut self.rng);
+                        file.write_interrupted(to_usize(offset), &buffer, self.now, &mut self.rng);
                     }
                 }
             }
@@ -228,7 +228,7 @@ impl DiskState {
     }
 
     /// Advances time by one poll, and completes the operations that are due.
-    pub(super) fn pass(&mut self) {
+    pub(super) fn tick(&mut self) {
         if self.is_power_lost() {
             return;
         }
@@ -238,12 +238,12 @@ impl DiskState {
                 break;
             }
             let item = entry.remove();
-            self.end(item);
+            self.complete(item);
         }
     }
 
     /// Executes an operation that is due, and queues its completion.
-    fn end(&mut self, mut item: InFlight) {
+    fn complete(&mut self, mut item: InFlight) {
         let result = match item.rejection.take() {
             Some(rejection) => Err(rejection),
             None => self.execute(&mut item),
@@ -271,7 +271,7 @@ impl DiskState {
                 Ok(())
             }
             Op::Delete { file } => {
-                self.fill_reads_of(*file);
+                self.fill_pending_reads(*file);
                 let removed = self.files.remove(file);
                 self.unfreed_bytes += removed.map_or(0, |file| file.len() as u64);
                 Ok(())
@@ -291,7 +291,7 @@ impl DiskState {
         self.files.remove(&file);
         let used_bytes: u64 = self.files.values().map(|it| it.len() as u64).sum();
         if self.faults.capacity_bytes.is_some_and(|capacity| used_bytes + bytes > capacity) {
-            self.counts.full_count += 1;
+            self.counts.disk_full_count += 1;
             return Err(Errno::NOSPC.into());
         }
         self.files.insert(file, File::new(vec![0; to_usize(bytes)]));
@@ -311,7 +311,7 @@ impl DiskState {
             return Err(Errno::IO.into());
         }
         if self.faults.is_copy_on_write && is_full {
-            self.counts.full_count += 1;
+            self.counts.disk_full_count += 1;
             file.write_failed(offset, bytes, self.now, &mut self.rng);
             return Err(Errno::NOSPC.into());
         }
@@ -357,7 +357,7 @@ impl DiskState {
     }
 
     /// Fills the buffers of reads that were submitted before their file was removed.
-    fn fill_reads_of(&mut self, id: FileId) {
+    fn fill_pending_reads(&mut self, id: FileId) {
         let mut in_flight = std::mem::take(&mut self.in_flight);
         for item in in_flight.values_mut().filter(|it| it.rejection.is_none() && !it.is_filled) {
             if let Op::Read { file, offset, buffer } = &mut item.op
@@ -407,15 +407,15 @@ impl DiskState {
     }
 
     /// Checks that the caller has waited for operations that must come first.
-    fn assert_order(&self, op: &Op) {
+    fn assert_preconditions(&self, op: &Op) {
         match op {
             Op::Create { file, bytes, .. } => {
                 assert!(*bytes > 0);
                 assert!(bytes.is_multiple_of(BLOCK_BYTES as u64));
                 // A read of a removed file does not conflict with a new file of the same name.
                 let is_removed = !self.files.contains_key(file);
-                let is_quiet = self.operations_on(*file).all(|item| is_removed && item.is_filled);
-                assert!(is_quiet, "cannot create a file with operations in flight");
+                let is_idle = self.operations_on(*file).all(|item| is_removed && item.is_filled);
+                assert!(is_idle, "cannot create a file with operations in flight");
             }
             Op::Delete { file } => {
                 let only_reads =

@@ -4,34 +4,34 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 
-impl Run {
+impl Simulation {
     pub(super) fn write_batch(&mut self) {
-        let keys: BTreeSet<Vec<u8>> = (0..self.rng.u32(2..12)).map(|_| self.key()).collect();
+        let keys: BTreeSet<Vec<u8>> = (0..self.rng.u32(2..12)).map(|_| self.random_key()).collect();
         let mut written = Vec::new();
         for key in keys {
             let len = self.rng.usize(..self.value_bytes_max);
             let value = std::iter::repeat_with(|| self.rng.u8(..)).take(len).collect();
             let version = self.next_version();
-            written.push((key, Written { version, value: Some(value), expires_at: None }));
+            written.push((key, KeyState { version, value: Some(value), expires_at: None }));
         }
         let mutations = written.iter().map(|(key, written)| {
             let (value, version) = (written.value.as_deref(), written.version);
             (contract::token_of(key), Mutation::new(key, value, version))
         });
         let mutations: Vec<_> = mutations.collect();
-        self.tally.writes += 1;
+        self.coverage.writes += 1;
         match self.store.admit(&mutations, self.now) {
             Ok(()) => self.store.apply_all(&mutations, self.now),
             // Segments are small in these tests.
-            Err(Error::TooLarge { .. }) => return self.tally.refused += 1,
+            Err(Error::TooLarge { .. }) => return self.coverage.rejected += 1,
             Err(error) => return self.on_rejected(error),
         }
         let position = self.store.appended();
         self.batches.push((written[0].1.version, written.iter().map(|it| it.0.clone()).collect()));
         for (key, written) in written {
-            self.model.entry(key).or_default().later.push((position, written));
+            self.model.entry(key).or_default().pending.push((position, written));
         }
-        self.tally.batches += 1;
+        self.coverage.batches += 1;
     }
 
     /// Checks that each batch is present completely or not at all, ignoring keys deleted since.

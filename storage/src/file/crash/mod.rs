@@ -27,7 +27,7 @@ const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 
 /// The state of a key after one write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Written {
+struct KeyState {
     version: Version,
     value: Option<Vec<u8>>,
     expires_at: Option<WallTime>,
@@ -36,42 +36,42 @@ struct Written {
 /// The states that a key may be in.
 #[derive(Clone, Debug, Default)]
 struct History {
-    acknowledged: Option<Written>,
+    acknowledged: Option<KeyState>,
     /// Unacknowledged writes that may have survived an earlier crash.
-    maybe: Vec<Written>,
+    in_doubt: Vec<KeyState>,
     /// Writes since the last crash that are not durable yet.
-    later: Vec<(LogPosition, Written)>,
+    pending: Vec<(LogPosition, KeyState)>,
 }
 
 impl History {
     /// Returns the states that the key may have now, newest last.
-    fn possible(&self) -> Vec<Option<Written>> {
-        if let Some((_, newest)) = self.later.last() {
+    fn possible(&self) -> Vec<Option<KeyState>> {
+        if let Some((_, newest)) = self.pending.last() {
             return vec![Some(newest.clone())];
         }
-        let maybe = self.maybe.iter().cloned().map(Some);
-        [self.acknowledged.clone()].into_iter().chain(maybe).collect()
+        let in_doubt = self.in_doubt.iter().cloned().map(Some);
+        [self.acknowledged.clone()].into_iter().chain(in_doubt).collect()
     }
 
     /// Returns the states that the key may have after a crash.
-    fn possible_after_crash(&self) -> Vec<Option<Written>> {
-        let later = self.later.iter().map(|(_, written)| written);
-        let uncertain = self.maybe.iter().chain(later).cloned().map(Some);
+    fn possible_after_crash(&self) -> Vec<Option<KeyState>> {
+        let pending = self.pending.iter().map(|(_, written)| written);
+        let uncertain = self.in_doubt.iter().chain(pending).cloned().map(Some);
         [self.acknowledged.clone()].into_iter().chain(uncertain).collect()
     }
 }
 
 /// Event counters, used to fail a run that exercised nothing.
 #[derive(Clone, Copy, Debug, Default)]
-struct Tally {
+struct Coverage {
     writes: u64,
     batches: u64,
-    refused: u64,
+    rejected: u64,
     reads: u64,
     loads: u64,
     crashes: u64,
-    blind: u64,
-    cut_short: u64,
+    unchecked: u64,
+    aborted_opens: u64,
     promised: u64,
     acknowledged: u64,
     lost: u64,
@@ -79,19 +79,19 @@ struct Tally {
     full: u64,
     damaged: u64,
     compacted: u64,
-    purge: u64,
+    purged: u64,
 }
 
-impl Tally {
+impl Coverage {
     fn add(&mut self, other: &Self) {
         self.writes += other.writes;
         self.batches += other.batches;
-        self.refused += other.refused;
+        self.rejected += other.rejected;
         self.reads += other.reads;
         self.loads += other.loads;
         self.crashes += other.crashes;
-        self.blind += other.blind;
-        self.cut_short += other.cut_short;
+        self.unchecked += other.unchecked;
+        self.aborted_opens += other.aborted_opens;
         self.promised += other.promised;
         self.acknowledged += other.acknowledged;
         self.lost += other.lost;
@@ -99,21 +99,21 @@ impl Tally {
         self.full += other.full;
         self.damaged += other.damaged;
         self.compacted += other.compacted;
-        self.purge += other.purge;
+        self.purged += other.purged;
     }
 }
 
 /// The store of one seed, and the model that it is checked against.
-struct Run {
+struct Simulation {
     rng: Rng,
     disk: SimulatedDisk,
     store: FileStorage<SimulatedDisk>,
-    setup: Setup,
+    file_options: FileOptions,
     options: Options,
     model: BTreeMap<Vec<u8>, History>,
     /// The highest durable promise, the highest that may have survived a crash, and pending ones.
     promised: Version,
-    promised_maybe: Version,
+    promised_in_doubt: Version,
     promises: Vec<(LogPosition, Version)>,
     /// Atomic batches: the first version of each, and its keys.
     batches: Vec<(Version, Vec<Vec<u8>>)>,
@@ -122,11 +122,11 @@ struct Run {
     version: u64,
     key_count: u32,
     value_bytes_max: usize,
-    flips: bool,
-    tally: Tally,
+    flips_bits: bool,
+    coverage: Coverage,
 }
 
-impl Run {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         let durability = match rng.u8(..10) {
@@ -134,7 +134,7 @@ impl Run {
             7 | 8 => Durability::Interval(Duration::from_millis(rng.u64(1..50))),
             _ => Durability::None,
         };
-        let setup = Setup {
+        let setup = FileOptions {
             cache_bytes_max: if rng.bool() { 8 << 10 } else { 1 << 20 },
             durability,
             segment_bytes: 1 << rng.u32(16..19),
@@ -154,22 +154,22 @@ impl Run {
             rng,
             disk,
             store,
-            setup,
+            file_options: setup,
             options,
             model: BTreeMap::new(),
             promised: Version::ZERO,
-            promised_maybe: Version::ZERO,
+            promised_in_doubt: Version::ZERO,
             promises: Vec::new(),
             batches: Vec::new(),
             now: START,
             clock: 0,
             version: 0,
-            flips,
-            tally: Tally::default(),
+            flips_bits: flips,
+            coverage: Coverage::default(),
         }
     }
 
-    fn run(mut self) -> Tally {
+    fn run(mut self) -> Coverage {
         for _ in 0..self.rng.u8(1..6) {
             self.choose_faults();
             // Some crashes occur before the recovered segment is sealed, which takes longer after a
@@ -185,11 +185,11 @@ impl Run {
             if self.rng.bool() {
                 // Crash while a multi-block commit is in flight.
                 self.write(4_000..12_000);
-                self.turn();
+                self.tick();
             }
             self.crash();
         }
-        self.tally
+        self.coverage
     }
 
     fn choose_faults(&mut self) {
@@ -208,12 +208,12 @@ impl Run {
         }
         if self.rng.u8(..5) == 0 {
             let files = self.rng.u64(2..6);
-            faults.capacity_bytes = Some(files * u64::from(self.setup.segment_bytes));
+            faults.capacity_bytes = Some(files * u64::from(self.file_options.segment_bytes));
         }
         self.disk.set_faults(faults);
     }
 
-    fn key(&mut self) -> Vec<u8> {
+    fn random_key(&mut self) -> Vec<u8> {
         format!("key-{}", self.rng.u32(..self.key_count)).into_bytes()
     }
 
@@ -223,10 +223,10 @@ impl Run {
             9 => self.write_batch(),
             10..12 => self.delete(),
             12..15 => self.read(),
-            15..19 => (0..self.rng.u32(1..12)).for_each(|_| self.turn()),
+            15..19 => (0..self.rng.u32(1..12)).for_each(|_| self.tick()),
             _ => match self.rng.u8(..10) {
                 0 => self.clear(),
-                4 => self.forget(),
+                4 => self.purge(),
                 2 => self.promise(),
                 // Roll the segment, as a snapshot does.
                 3 if self.rng.bool() => drop(self.store.roll()),
@@ -249,29 +249,29 @@ impl Run {
 
     fn write(&mut self, value_lens: Range<usize>) {
         let len = self.rng.usize(value_lens);
-        let key = self.key();
+        let key = self.random_key();
         let value: Vec<u8> = std::iter::repeat_with(|| self.rng.u8(..)).take(len).collect();
         let ttl = Duration::from_millis(self.rng.u64(1..500));
         let expires_at = (self.rng.u8(..6) == 0).then(|| self.now + ttl);
         let version = self.next_version();
-        self.apply(key, Written { version, value: Some(value), expires_at });
+        self.apply(key, KeyState { version, value: Some(value), expires_at });
     }
 
     fn delete(&mut self) {
-        let key = self.key();
+        let key = self.random_key();
         let version = self.next_version();
-        self.apply(key, Written { version, value: None, expires_at: None });
+        self.apply(key, KeyState { version, value: None, expires_at: None });
     }
 
-    fn apply(&mut self, key: Vec<u8>, written: Written) {
+    fn apply(&mut self, key: Vec<u8>, written: KeyState) {
         let mutation = Mutation::new(&key, written.value.as_deref(), written.version)
             .with_expiry(written.expires_at);
-        self.tally.writes += 1;
+        self.coverage.writes += 1;
         match self.store.apply(contract::token_of(&key), &mutation, self.now) {
             Ok(applied) => {
                 assert!(matches!(applied, Applied::Won { .. }), "a new version wins");
                 let position = self.store.appended();
-                self.model.entry(key).or_default().later.push((position, written));
+                self.model.entry(key).or_default().pending.push((position, written));
             }
             Err(error) => self.on_rejected(error),
         }
@@ -279,8 +279,8 @@ impl Run {
 
     fn on_rejected(&mut self, error: Error) {
         match error {
-            Error::Busy(_) => self.tally.refused += 1,
-            Error::DiskFull => self.tally.full += 1,
+            Error::Busy(_) => self.coverage.rejected += 1,
+            Error::DiskFull => self.coverage.full += 1,
             Error::LogFailed => assert!(self.store.has_failed()),
             Error::OutOfMemory { .. } | Error::TooLarge { .. } => panic!("{error}"),
         }
@@ -291,8 +291,8 @@ impl Run {
         if self.store.clear(version).is_ok() {
             let position = self.store.appended();
             for history in self.model.values_mut() {
-                let deleted = Written { version, value: None, expires_at: None };
-                history.later.push((position, deleted));
+                let deleted = KeyState { version, value: None, expires_at: None };
+                history.pending.push((position, deleted));
             }
         }
     }
@@ -309,9 +309,9 @@ impl Run {
         assert!(self.store.promised() >= self.promised);
     }
 
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         self.clock += self.rng.u64(..20_000_000);
-        self.store.turn(Instant::from_nanos(self.clock));
+        self.store.tick(Instant::from_nanos(self.clock));
         while let Some((ticket, _)) = self.store.poll_ready() {
             self.store.release(ticket);
         }
@@ -319,28 +319,28 @@ impl Run {
         let count = self.promises.iter().take_while(|(at, _)| *at <= durable).count();
         for (_, through) in self.promises.drain(..count) {
             self.promised = self.promised.max(through);
-            self.tally.promised += 1;
+            self.coverage.promised += 1;
         }
         for history in self.model.values_mut() {
-            let count = history.later.iter().take_while(|(at, _)| *at <= durable).count();
-            for (_, written) in history.later.drain(..count) {
+            let count = history.pending.iter().take_while(|(at, _)| *at <= durable).count();
+            for (_, written) in history.pending.drain(..count) {
                 history.acknowledged = Some(written);
-                history.maybe.clear();
-                self.tally.acknowledged += 1;
+                history.in_doubt.clear();
+                self.coverage.acknowledged += 1;
             }
         }
     }
 
     /// Reads a key through the store, waiting for the disk.
-    fn value(&mut self, key: &[u8]) -> Result<Option<(Version, Vec<u8>)>, ReadError> {
+    fn get(&mut self, key: &[u8]) -> Result<Option<(Version, Vec<u8>)>, ReadError> {
         let token = contract::token_of(key);
         let to_owned = |record: Record<'_>| (record.version, record.value.to_vec());
         loop {
-            self.tally.reads += 1;
+            self.coverage.reads += 1;
             if let Ok(record) = self.store.get(token, key, self.now).record() {
                 return Ok(record.map(to_owned));
             }
-            self.tally.loads += 1;
+            self.coverage.loads += 1;
             let ticket = self.store.load(token, key);
             let result = self.wait_for(ticket);
             let found = self.store.get(token, key, self.now).record().map(|it| it.map(to_owned));
@@ -357,7 +357,7 @@ impl Run {
         let mut result = None;
         while result.is_none() {
             self.clock += 1_000_000;
-            self.store.turn(Instant::from_nanos(self.clock));
+            self.store.tick(Instant::from_nanos(self.clock));
             while let Some((ready, outcome)) = self.store.poll_ready() {
                 if ready == ticket {
                     result = Some(outcome);
@@ -369,44 +369,44 @@ impl Run {
         result.expect("the ticket is ready")
     }
 
-    fn live(&self, written: Option<&Written>) -> Option<(Version, Vec<u8>)> {
+    fn live_value(&self, written: Option<&KeyState>) -> Option<(Version, Vec<u8>)> {
         let written = written?;
         let value = written.value.as_ref()?;
-        (!is_past(written.expires_at, self.now)).then(|| (written.version, value.clone()))
+        (!is_expired(written.expires_at, self.now)).then(|| (written.version, value.clone()))
     }
 
     fn read(&mut self) {
-        let key = self.key();
+        let key = self.random_key();
         // Reading takes time, in which earlier writes become durable.
-        let found = self.value(&key);
+        let found = self.get(&key);
         let history = self.model.entry(key.clone()).or_default().clone();
         let possible = history.possible();
         if let Ok(found) = found {
-            let state = possible.iter().rev().find(|it| self.live(it.as_ref()) == found);
+            let state = possible.iter().rev().find(|it| self.live_value(it.as_ref()) == found);
             let state = state.unwrap_or_else(|| {
                 let key = String::from_utf8_lossy(&key);
                 panic!("{key} during the run: {found:?}, not one of {possible:?}")
             });
-            if history.later.is_empty() {
+            if history.pending.is_empty() {
                 // A state that was exposed to a client must survive.
                 let exposed = History { acknowledged: state.clone(), ..History::default() };
                 self.model.insert(key, exposed);
             }
         } else {
-            let can_fail = self.disk.faults().read_failure > 0.0 || self.flips;
+            let can_fail = self.disk.faults().read_failure > 0.0 || self.flips_bits;
             assert!(can_fail, "a read failed without an injected fault");
         }
     }
 
     fn crash(&mut self) {
         let stats = self.store.log_stats().expect("a file store has a WAL");
-        self.tally.compacted += stats.compacted_bytes;
-        self.tally.failed_logs += stats.failed_count;
-        self.tally.crashes += 1;
+        self.coverage.compacted += stats.compacted_bytes;
+        self.coverage.failed_logs += stats.failed_count;
+        self.coverage.crashes += 1;
         if self.rng.u8(..6) == 0 {
             self.disk.set_faults(Faults::NONE);
             self.store.close();
-            self.turn();
+            self.tick();
         }
         // The data of a failed write may stay readable until the machine crashes, without ever
         // becoming durable. A process restarted in between would be misled, so do not kill then.
@@ -416,7 +416,7 @@ impl Run {
             self.disk.crash();
         }
         let mut is_flipped = false;
-        if self.flips {
+        if self.flips_bits {
             for _ in 0..self.rng.u8(1..4) {
                 is_flipped |= self.disk.flip_random_bit(&mut self.rng).is_some();
             }
@@ -424,7 +424,9 @@ impl Run {
         let (store, recovered) = match self.reopen(is_flipped) {
             Ok(opened) => opened,
             // The corruption hit the format version, or a blank file that was being created.
-            Err(OpenFailure::UnknownFormat { .. } | OpenFailure::Size { .. }) if is_flipped => {
+            Err(RecoveryError::UnknownFormat { .. } | RecoveryError::SizeMismatch { .. })
+                if is_flipped =>
+            {
                 return self.reset();
             }
             Err(error) => panic!("{error}: {:?}", std::error::Error::source(&error)),
@@ -436,9 +438,9 @@ impl Run {
             return self.continue_unchecked();
         }
         // A flipped bit in the last commit is indistinguishable from a torn write.
-        let is_cut = is_flipped && recovered.torn_bytes > 0;
-        let is_damaged = !recovered.damages.is_empty() || is_cut;
-        self.tally.damaged += u64::from(is_damaged);
+        let is_truncated = is_flipped && recovered.torn_bytes > 0;
+        let is_damaged = !recovered.damages.is_empty() || is_truncated;
+        self.coverage.damaged += u64::from(is_damaged);
         self.check_promise(is_damaged);
         self.check_keys(is_damaged, is_flipped);
         if !is_flipped {
@@ -446,15 +448,15 @@ impl Run {
         }
     }
 
-    fn open(&self) -> Result<(FileStorage<SimulatedDisk>, Recovered), OpenFailure> {
-        FileStorage::open(self.disk.clone(), self.setup.clone(), &self.options, self.now)
+    fn open(&self) -> Result<(FileStorage<SimulatedDisk>, RecoveryReport), RecoveryError> {
+        FileStorage::open(self.disk.clone(), self.file_options.clone(), &self.options, self.now)
     }
 
     /// Opens the store, possibly after some attempts that are aborted by faults or a crash.
     fn reopen(
         &mut self,
         is_flipped: bool,
-    ) -> Result<(FileStorage<SimulatedDisk>, Recovered), OpenFailure> {
+    ) -> Result<(FileStorage<SimulatedDisk>, RecoveryReport), RecoveryError> {
         self.disk.set_faults(Faults::NONE);
         if !is_flipped {
             for _ in 0..self.rng.u8(..3) {
@@ -465,7 +467,7 @@ impl Run {
                     self.disk.set_faults(Faults { sync_failure, write_failure, ..Faults::NONE });
                 }
                 let opened = self.open();
-                self.tally.cut_short += u64::from(opened.is_err());
+                self.coverage.aborted_opens += u64::from(opened.is_err());
                 // Operations from before the crash may still run, but have no effect.
                 self.disk.crash();
                 self.disk.set_faults(Faults::NONE);
@@ -476,35 +478,35 @@ impl Run {
 
     /// Records unacknowledged writes as possible states, without reading anything.
     fn continue_unchecked(&mut self) {
-        self.tally.blind += 1;
+        self.coverage.unchecked += 1;
         for history in self.model.values_mut() {
-            let later = std::mem::take(&mut history.later);
-            history.maybe.extend(later.into_iter().map(|(_, written)| written));
+            let pending = std::mem::take(&mut history.pending);
+            history.in_doubt.extend(pending.into_iter().map(|(_, written)| written));
         }
         let latest = self.promises.drain(..).map(|(_, through)| through).max();
-        self.promised_maybe = self.promised_maybe.max(latest.unwrap_or_default());
+        self.promised_in_doubt = self.promised_in_doubt.max(latest.unwrap_or_default());
     }
 
     fn check_promise(&mut self, is_damaged: bool) {
         let promised = self.store.promised();
         assert!(is_damaged || promised >= self.promised, "{promised}, not {}", self.promised);
         let latest = self.promises.drain(..).map(|(_, through)| through).max();
-        let bound = self.promised.max(self.promised_maybe).max(latest.unwrap_or_default());
+        let bound = self.promised.max(self.promised_in_doubt).max(latest.unwrap_or_default());
         assert!(promised <= bound, "{promised}");
-        (self.promised, self.promised_maybe) = (promised, Version::ZERO);
+        (self.promised, self.promised_in_doubt) = (promised, Version::ZERO);
     }
 
     fn reset(&mut self) {
         self.disk = SimulatedDisk::new(self.rng.u64(..), Faults::NONE);
         self.store = self.open().expect("an empty, fault-free disk can be opened").0;
         self.model.clear();
-        (self.promised, self.promised_maybe) = (Version::ZERO, Version::ZERO);
+        (self.promised, self.promised_in_doubt) = (Version::ZERO, Version::ZERO);
     }
 
     fn check_keys(&mut self, is_damaged: bool, is_flipped: bool) {
         let mut versions = BTreeMap::new();
         for key in self.model.keys().cloned().collect::<Vec<_>>() {
-            let found = self.value(&key);
+            let found = self.get(&key);
             let history = &self.model[&key];
             let states = history.possible_after_crash();
             let Ok(found) = found else {
@@ -513,7 +515,7 @@ impl Run {
                 continue;
             };
             let chosen =
-                states.iter().rev().find(|state| self.live(state.as_ref()) == found).cloned();
+                states.iter().rev().find(|state| self.live_value(state.as_ref()) == found).cloned();
             let Some(chosen) = chosen else {
                 assert!(
                     is_damaged,
@@ -521,13 +523,13 @@ impl Run {
                     String::from_utf8_lossy(&key),
                     found.map(|(version, value)| (version, value.len())),
                     history.acknowledged.as_ref().map(|it| (it.version, it.expires_at)),
-                    history.maybe.iter().map(|it| it.version).collect::<Vec<_>>(),
-                    history.later.iter().map(|(at, it)| (at, it.version)).collect::<Vec<_>>(),
+                    history.in_doubt.iter().map(|it| it.version).collect::<Vec<_>>(),
+                    history.pending.iter().map(|(at, it)| (at, it.version)).collect::<Vec<_>>(),
                 );
                 self.model.remove(&key);
                 continue;
             };
-            self.tally.lost += u64::from(Some(&chosen) != states.last());
+            self.coverage.lost += u64::from(Some(&chosen) != states.last());
             if let Some((version, _)) = found {
                 versions.insert(key.clone(), version);
             }
@@ -548,7 +550,9 @@ impl Run {
         let mut expected: Vec<_> = self
             .model
             .iter()
-            .filter_map(|(key, history)| Some((key, self.live(history.acknowledged.as_ref())?.1)))
+            .filter_map(|(key, history)| {
+                Some((key, self.live_value(history.acknowledged.as_ref())?.1))
+            })
             .map(|(key, value)| (contract::token_of(key), key.clone(), value))
             .collect();
         expected.sort();
@@ -563,8 +567,8 @@ impl Run {
 
     fn check_live_bytes(&self) {
         let mut live: BTreeMap<u32, u64> = BTreeMap::new();
-        self.store.index.walk(0, u64::MAX, usize::MAX, &mut |_, indexed| {
-            *live.entry(indexed.location.file.0).or_default() += indexed.record_bytes();
+        self.store.index.scan(0, u64::MAX, usize::MAX, &mut |_, meta| {
+            *live.entry(meta.location.file.0).or_default() += meta.record_bytes();
         });
         for (number, file) in self.store.log.files.iter().enumerate() {
             let expected = live.get(&(number as u32)).copied().unwrap_or(0);
@@ -573,8 +577,8 @@ impl Run {
     }
 }
 
-fn run_seed(seed: u64) -> Tally {
-    let outcome = std::panic::catch_unwind(|| Run::new(seed).run());
+fn run_seed(seed: u64) -> Coverage {
+    let outcome = std::panic::catch_unwind(|| Simulation::new(seed).run());
     outcome.unwrap_or_else(|panic| {
         let commit = option_env!("GITHUB_SHA").unwrap_or("this commit");
         eprintln!(
@@ -586,61 +590,61 @@ fn run_seed(seed: u64) -> Tally {
 }
 
 /// Parses a decimal or hexadecimal number from an environment variable.
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     let hex = text.strip_prefix("0x").map(|hex| u64::from_str_radix(hex, 16));
     hex.unwrap_or_else(|| text.parse()).ok()
 }
 
 pub(super) fn seed_count() -> u64 {
-    number("SEEDS").unwrap_or(SEED_COUNT)
+    env_number("SEEDS").unwrap_or(SEED_COUNT)
 }
 
 #[test]
 fn acknowledged_writes_survive_crashes() {
-    if let Some(seed) = number("SEED") {
+    if let Some(seed) = env_number("SEED") {
         println!("{:?}", run_seed(seed));
         return;
     }
     let count = seed_count();
-    let first = number("FIRST_SEED").unwrap_or(0);
+    let first = env_number("FIRST_SEED").unwrap_or(0);
     let threads = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-    let tally = std::thread::scope(|scope| {
+    let coverage = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..threads)
             .map(|thread| {
                 scope.spawn(move || {
-                    let mut tally = Tally::default();
+                    let mut coverage = Coverage::default();
                     let seeds = (first..first + count).filter(|seed| seed % threads == thread);
-                    seeds.for_each(|seed| tally.add(&run_seed(seed)));
-                    tally
+                    seeds.for_each(|seed| coverage.add(&run_seed(seed)));
+                    coverage
                 })
             })
             .collect();
-        let mut tally = Tally::default();
+        let mut coverage = Coverage::default();
         for worker in workers {
             match worker.join() {
-                Ok(part) => tally.add(&part),
+                Ok(part) => coverage.add(&part),
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         }
-        tally
+        coverage
     });
-    println!("{count} seeds: {tally:?}");
-    assert!(tally.crashes >= count);
+    println!("{count} seeds: {coverage:?}");
+    assert!(coverage.crashes >= count);
     if count >= 1_000 {
         for (event, amount) in [
-            ("acknowledged", tally.acknowledged),
-            ("lost without being acknowledged", tally.lost),
-            ("promises", tally.promised),
-            ("atomic batches", tally.batches),
-            ("loads", tally.loads),
-            ("failed logs", tally.failed_logs),
-            ("full disks", tally.full),
-            ("damaged logs", tally.damaged),
-            ("compacted bytes", tally.compacted),
-            ("purged keys", tally.purge),
-            ("crashes before anything was read", tally.blind),
-            ("aborted opens", tally.cut_short),
+            ("acknowledged", coverage.acknowledged),
+            ("lost without being acknowledged", coverage.lost),
+            ("promises", coverage.promised),
+            ("atomic batches", coverage.batches),
+            ("loads", coverage.loads),
+            ("failed logs", coverage.failed_logs),
+            ("full disks", coverage.full),
+            ("damaged logs", coverage.damaged),
+            ("compacted bytes", coverage.compacted),
+            ("purged keys", coverage.purged),
+            ("crashes before anything was read", coverage.unchecked),
+            ("aborted opens", coverage.aborted_opens),
         ] {
             assert!(amount >= count / 100, "{event}: {amount}");
         }
@@ -651,7 +655,7 @@ fn acknowledged_writes_survive_crashes() {
 fn same_seed_produces_the_same_run() {
     for seed in 0..20 {
         let hash = || {
-            let mut run = Run::new(seed);
+            let mut run = Simulation::new(seed);
             for _ in 0..300 {
                 run.step();
             }

@@ -2,16 +2,16 @@
 
 use super::*;
 
-impl Run {
+impl Simulation {
     /// Purges a random token range, then rewrites some of its keys with older versions.
-    pub(super) fn forget(&mut self) {
-        let (one, other) = (self.key(), self.key());
+    pub(super) fn purge(&mut self) {
+        let (one, other) = (self.random_key(), self.random_key());
         let (one, other) = (contract::token_of(&one), contract::token_of(&other));
         let (first, last) = (one.min(other), one.max(other));
         let budget = self.rng.usize(1..20);
         let mut from = Some(first);
         while let Some(at) = from {
-            from = self.store.forget(at, last, budget);
+            from = self.store.purge_range(at, last, budget);
             if from == Some(at) {
                 // The WAL is out of space, so only part of the range was purged.
                 break;
@@ -32,10 +32,11 @@ impl Run {
             }
             let previous = history.possible().pop().flatten();
             let version = previous.as_ref().map_or(Version::ZERO, |previous| previous.version);
-            history.later.push((position, Written { version, value: None, expires_at: None }));
-            self.tally.purge += 1;
-            let is_older = |it: &Written| it.version.timestamp.0 > floor.timestamp.0 + 1;
-            rewritten.extend(previous.filter(is_older).map(|previous| (key.clone(), previous)));
+            history.pending.push((position, KeyState { version, value: None, expires_at: None }));
+            self.coverage.purged += 1;
+            let is_above_floor = |it: &KeyState| it.version.timestamp.0 > floor.timestamp.0 + 1;
+            rewritten
+                .extend(previous.filter(is_above_floor).map(|previous| (key.clone(), previous)));
         }
         for (key, previous) in rewritten {
             if self.rng.bool() {
@@ -43,7 +44,7 @@ impl Run {
                 version.timestamp.0 -= 1;
                 version.node.0 += 1;
                 let value = Some(b"back".to_vec());
-                self.apply(key, Written { version, value, expires_at: None });
+                self.apply(key, KeyState { version, value, expires_at: None });
             }
         }
     }

@@ -12,7 +12,7 @@
 //! position space. A dump is invalid if the partitions do not tile that space, or if entries are
 //! unsorted or outside their partition's prefix.
 
-use super::entry::{ENTRY_DUMP_BYTES, EXTRA_DUMP_BYTES, Entry, Extra, ROOT_BITS};
+use super::entry::{ENTRY_BYTES, EXTRA_BYTES, Entry, Extra, ROOT_BITS};
 use super::partition::Partition;
 use super::{DEPTH_MAX, Index};
 use crate::file::format::u32_at;
@@ -26,8 +26,8 @@ impl Index {
     pub(crate) fn dump_bytes(&self) -> u64 {
         let bytes = self.partitions.iter().map(|partition| {
             HEADER_BYTES
-                + partition.entries().len() * ENTRY_DUMP_BYTES
-                + partition.extras().len() * EXTRA_DUMP_BYTES
+                + partition.entries().len() * ENTRY_BYTES
+                + partition.extras().len() * EXTRA_BYTES
         });
         bytes.sum::<usize>() as u64
     }
@@ -45,8 +45,8 @@ impl Index {
                 let count = u32::try_from(count).expect("the counts of a partition fit in u32");
                 out.extend_from_slice(&count.to_le_bytes());
             }
-            partition.entries().iter().for_each(|entry| entry.dump(&mut out));
-            partition.extras().iter().for_each(|extra| extra.dump(&mut out));
+            partition.entries().iter().for_each(|entry| entry.encode(&mut out));
+            partition.extras().iter().for_each(|extra| extra.encode(&mut out));
             write(&out)?;
             position = partition.end(position);
             if position == 0 {
@@ -61,18 +61,18 @@ impl Index {
 pub(crate) struct DumpReader {
     index: Index,
     /// Position at which the next partition starts; `None` after the last one.
-    next: Option<u64>,
+    next_position: Option<u64>,
     /// Bytes of a partition that is not complete yet.
     leftover: Vec<u8>,
 }
 
 impl DumpReader {
     pub(crate) fn new() -> Self {
-        Self { index: Index::without_partitions(), next: Some(0), leftover: Vec::new() }
+        Self { index: Index::without_partitions(), next_position: Some(0), leftover: Vec::new() }
     }
 
     /// Consumes the next chunk. Returns `None` if the dump is invalid.
-    pub(crate) fn take(&mut self, chunk: &[u8]) -> Option<()> {
+    pub(crate) fn feed(&mut self, chunk: &[u8]) -> Option<()> {
         let mut bytes = std::mem::take(&mut self.leftover);
         bytes.extend_from_slice(chunk);
         let mut unparsed = &bytes[..];
@@ -85,14 +85,14 @@ impl DumpReader {
             if !is_plausible {
                 return None;
             }
-            let entries_end = HEADER_BYTES + entries * ENTRY_DUMP_BYTES;
-            let end = entries_end + extras * EXTRA_DUMP_BYTES;
+            let entries_end = HEADER_BYTES + entries * ENTRY_BYTES;
+            let end = entries_end + extras * EXTRA_BYTES;
             if unparsed.len() < end {
                 break;
             }
-            let entries = unparsed[HEADER_BYTES..entries_end].chunks_exact(ENTRY_DUMP_BYTES);
-            let extras = unparsed[entries_end..end].chunks_exact(EXTRA_DUMP_BYTES);
-            self.add(depth, entries.map(Entry::read), extras.map(Extra::read))?;
+            let entries = unparsed[HEADER_BYTES..entries_end].chunks_exact(ENTRY_BYTES);
+            let extras = unparsed[entries_end..end].chunks_exact(EXTRA_BYTES);
+            self.add_partition(depth, entries.map(Entry::decode), extras.map(Extra::decode))?;
             unparsed = &unparsed[end..];
         }
         self.leftover = unparsed.to_vec();
@@ -100,28 +100,28 @@ impl DumpReader {
     }
 
     /// Adds the next partition, provided that its position is aligned to its depth.
-    fn add(
+    fn add_partition(
         &mut self,
         depth: u8,
         entries: impl ExactSizeIterator<Item = Entry>,
         extras: impl Iterator<Item = Extra>,
     ) -> Option<()> {
-        let position = self.next?;
+        let position = self.next_position?;
         if position.trailing_zeros() < 64 - u32::from(depth) {
             return None;
         }
-        let partition = Partition::of(position, depth, entries, extras)?;
-        for indexed in partition.all_indexed() {
-            self.index.totals.add(&indexed);
+        let partition = Partition::from_dump(position, depth, entries, extras)?;
+        for meta in partition.metas() {
+            self.index.totals.add(&meta);
         }
         self.index.timestamp_max = self.index.timestamp_max.max(partition.timestamp_max());
-        self.next = Some(partition.end(position)).filter(|end| *end != 0);
-        self.index.add(position, partition);
+        self.next_position = Some(partition.end(position)).filter(|end| *end != 0);
+        self.index.add_partition(position, partition);
         Some(())
     }
 
     /// Returns the index if the dump is complete.
     pub(crate) fn finish(self) -> Option<Index> {
-        (self.next.is_none() && self.leftover.is_empty()).then_some(self.index)
+        (self.next_position.is_none() && self.leftover.is_empty()).then_some(self.index)
     }
 }

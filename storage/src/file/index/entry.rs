@@ -29,9 +29,9 @@ use crate::disk::FileId;
 use crate::file::format::{self, GRANULE_BYTES, SEGMENT_BYTES_MAX, u64_at};
 
 /// Size of an entry, both in a dump and in memory.
-pub(super) const ENTRY_DUMP_BYTES: usize = 26;
+pub(super) const ENTRY_BYTES: usize = 26;
 /// Size of an extra in a dump.
-pub(super) const EXTRA_DUMP_BYTES: usize = 40;
+pub(super) const EXTRA_BYTES: usize = 40;
 
 /// Number of leading position bits that entries do not store.
 pub(super) const ROOT_BITS: u32 = 8;
@@ -63,7 +63,7 @@ const HAS_EXTRA: u64 = 1;
 /// Maximum number of files that entries can refer to.
 pub(crate) const FILE_COUNT_MAX: u32 = 1 << FILE_BITS;
 
-const _: () = assert!(size_of::<Entry>() == ENTRY_DUMP_BYTES);
+const _: () = assert!(size_of::<Entry>() == ENTRY_BYTES);
 const _: () = assert!(HIGH_BITS + MIDDLE_BITS + LOW_BITS == FINGERPRINT_BITS);
 const _: () = assert!(format::FINGERPRINT_BITS <= FINGERPRINT_BITS);
 const _: () = assert!(FILE_SHIFT + FILE_BITS == u64::BITS);
@@ -88,7 +88,7 @@ pub(crate) struct Location {
 
 /// The metadata that the index holds for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Indexed {
+pub(crate) struct RecordMeta {
     pub(crate) location: Location,
     pub(crate) version: Version,
     /// Expiry of the value; for a tombstone, the expiry of the value that was freed.
@@ -98,7 +98,7 @@ pub(crate) struct Indexed {
     pub(crate) is_tombstone: bool,
 }
 
-impl Indexed {
+impl RecordMeta {
     /// Returns true if the record has a value that has not expired.
     #[inline]
     pub(crate) fn is_live(&self, now: WallTime) -> bool {
@@ -136,7 +136,7 @@ pub(super) struct SortKey {
 
 impl SortKey {
     #[inline]
-    pub(super) const fn of(key_id: KeyId) -> Self {
+    pub(super) const fn new(key_id: KeyId) -> Self {
         debug_assert!(key_id.fingerprint >> FINGERPRINT_BITS == 0);
         Self {
             high: key_id.position << ROOT_BITS
@@ -158,7 +158,7 @@ impl SortKey {
 /// Overflow storage for the fields that do not fit into an entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extra {
-    pub(super) sort: SortKey,
+    pub(super) sort_key: SortKey,
     version: Version,
     expires_at: Option<WallTime>,
     payload_bytes: u32,
@@ -168,40 +168,40 @@ pub(super) struct Extra {
 
 /// The packed metadata of a record. See the module documentation for its layout.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Entry([u8; ENTRY_DUMP_BYTES]);
+pub(super) struct Entry([u8; ENTRY_BYTES]);
 
 impl Entry {
     /// Placeholder for an entry that is about to be written.
-    pub(super) const ZERO: Self = Self([0; ENTRY_DUMP_BYTES]);
+    pub(super) const ZERO: Self = Self([0; ENTRY_BYTES]);
 
     /// Packs a record's metadata into an entry and, if it does not fit, an extra.
     // Inlined for the same reason as its caller, `LoadBatch::add`.
     #[inline(always)]
-    pub(super) fn new(sort: SortKey, indexed: &Indexed) -> (Self, Option<Extra>) {
-        let mut middle = u64::from(sort.low >> LOW_BITS);
-        let mut rest = location_bits(indexed.location);
-        rest |= if indexed.is_tombstone { TOMBSTONE } else { 0 };
+    pub(super) fn new(sort_key: SortKey, meta: &RecordMeta) -> (Self, Option<Extra>) {
+        let mut word1 = u64::from(sort_key.low >> LOW_BITS);
+        let mut word2 = location_bits(meta.location);
+        word2 |= if meta.is_tombstone { TOMBSTONE } else { 0 };
         let mut extra = None;
-        if indexed.fits_inline() {
-            middle |= indexed.version.timestamp.0 << TIMESTAMP_SHIFT;
-            rest |= u64::from(indexed.payload_bytes) << PAYLOAD_SHIFT
-                | u64::from(indexed.version.node.0) << NODE_SHIFT;
+        if meta.fits_inline() {
+            word1 |= meta.version.timestamp.0 << TIMESTAMP_SHIFT;
+            word2 |= u64::from(meta.payload_bytes) << PAYLOAD_SHIFT
+                | u64::from(meta.version.node.0) << NODE_SHIFT;
         } else {
-            rest |= HAS_EXTRA;
+            word2 |= HAS_EXTRA;
             extra = Some(Extra {
-                sort,
-                version: indexed.version,
-                expires_at: indexed.expires_at,
-                payload_bytes: indexed.payload_bytes,
-                is_value_freed: indexed.is_tombstone,
+                sort_key,
+                version: meta.version,
+                expires_at: meta.expires_at,
+                payload_bytes: meta.payload_bytes,
+                is_value_freed: meta.is_tombstone,
             });
         }
-        let mut bytes = [0; ENTRY_DUMP_BYTES];
-        bytes[..8].copy_from_slice(&sort.high.to_le_bytes());
-        bytes[8..16].copy_from_slice(&middle.to_le_bytes());
-        bytes[16..24].copy_from_slice(&rest.to_le_bytes());
+        let mut bytes = [0; ENTRY_BYTES];
+        bytes[..8].copy_from_slice(&sort_key.high.to_le_bytes());
+        bytes[8..16].copy_from_slice(&word1.to_le_bytes());
+        bytes[16..24].copy_from_slice(&word2.to_le_bytes());
         #[expect(clippy::cast_possible_truncation, reason = "keeps the low half intentionally")]
-        bytes[24..].copy_from_slice(&(sort.low as u16).to_le_bytes());
+        bytes[24..].copy_from_slice(&(sort_key.low as u16).to_le_bytes());
         (Self(bytes), extra)
     }
 
@@ -211,7 +211,7 @@ impl Entry {
     }
 
     #[inline]
-    pub(super) fn sort(&self) -> SortKey {
+    pub(super) fn sort_key(&self) -> SortKey {
         let middle = (self.word(1) & MIDDLE_MASK) as u32;
         let half = u16::from_le_bytes([self.0[24], self.0[25]]);
         SortKey { high: self.word(0), low: middle << LOW_BITS | u32::from(half) }
@@ -225,10 +225,10 @@ impl Entry {
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "the fields are masked to their bits")]
     pub(super) fn location(&self) -> Location {
-        let rest = self.word(2);
+        let word2 = self.word(2);
         Location {
-            file: FileId((rest >> FILE_SHIFT) as u32),
-            offset: (rest >> GRANULE_SHIFT & GRANULE_MASK) as u32 * GRANULE_BYTES as u32,
+            file: FileId((word2 >> FILE_SHIFT) as u32),
+            offset: (word2 >> GRANULE_SHIFT & GRANULE_MASK) as u32 * GRANULE_BYTES as u32,
         }
     }
 
@@ -238,26 +238,26 @@ impl Entry {
     }
 
     #[inline]
-    pub(super) fn indexed(&self, extra: Option<&Extra>) -> Indexed {
+    pub(super) fn unpack(&self, extra: Option<&Extra>) -> RecordMeta {
         let location = self.location();
-        let rest = self.word(2);
-        let is_tombstone = rest & TOMBSTONE != 0;
+        let word2 = self.word(2);
+        let is_tombstone = word2 & TOMBSTONE != 0;
         if let Some(Extra { version, expires_at, payload_bytes, .. }) = extra.copied() {
-            return Indexed { location, version, expires_at, payload_bytes, is_tombstone };
+            return RecordMeta { location, version, expires_at, payload_bytes, is_tombstone };
         }
         let version = Version {
             timestamp: Timestamp(self.word(1) >> TIMESTAMP_SHIFT),
-            node: NodeId((rest >> NODE_SHIFT & NODE_MASK) as u16),
+            node: NodeId((word2 >> NODE_SHIFT & NODE_MASK) as u16),
         };
-        let payload_bytes = (rest >> PAYLOAD_SHIFT & PAYLOAD_MASK) as u32;
-        Indexed { location, version, expires_at: None, payload_bytes, is_tombstone }
+        let payload_bytes = (word2 >> PAYLOAD_SHIFT & PAYLOAD_MASK) as u32;
+        RecordMeta { location, version, expires_at: None, payload_bytes, is_tombstone }
     }
 
-    pub(super) fn dump(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.0);
     }
 
-    pub(super) fn read(bytes: &[u8]) -> Self {
+    pub(super) fn decode(bytes: &[u8]) -> Self {
         Self(bytes.try_into().expect("the slice holds exactly one entry"))
     }
 }
@@ -278,11 +278,11 @@ impl Extra {
 
     /// Appends five little-endian words: the high part of the sort key, the expiry (0 for none),
     /// the timestamp, the packed node id, flag and low part of the sort key, and the payload size.
-    pub(super) fn dump(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let node = u64::from(self.version.node.0)
             | u64::from(self.is_value_freed) << 16
-            | u64::from(self.sort.low) << 32;
-        out.extend_from_slice(&self.sort.high.to_le_bytes());
+            | u64::from(self.sort_key.low) << 32;
+        out.extend_from_slice(&self.sort_key.high.to_le_bytes());
         out.extend_from_slice(&self.expires_at.map_or(0, WallTime::as_millis).to_le_bytes());
         out.extend_from_slice(&self.version.timestamp.0.to_le_bytes());
         out.extend_from_slice(&node.to_le_bytes());
@@ -290,10 +290,10 @@ impl Extra {
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "the fields were written from these types")]
-    pub(super) fn read(bytes: &[u8]) -> Self {
+    pub(super) fn decode(bytes: &[u8]) -> Self {
         let (expires_at, node) = (u64_at(bytes, 8), u64_at(bytes, 24));
         Self {
-            sort: SortKey { high: u64_at(bytes, 0), low: (node >> 32) as u32 },
+            sort_key: SortKey { high: u64_at(bytes, 0), low: (node >> 32) as u32 },
             version: Version { timestamp: Timestamp(u64_at(bytes, 16)), node: NodeId(node as u16) },
             expires_at: (expires_at != 0).then(|| WallTime::from_millis(expires_at)),
             payload_bytes: u64_at(bytes, 32) as u32,

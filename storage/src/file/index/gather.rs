@@ -5,7 +5,7 @@
 //! by the first byte of their position. Each group is then sorted and merged into its partitions
 //! while it fits in the cache, and each partition allocates an array of the right size once.
 
-use super::entry::{Entry, Extra, Indexed, KeyId, ROOT_BITS, SortKey};
+use super::entry::{Entry, Extra, KeyId, ROOT_BITS, RecordMeta, SortKey};
 
 /// Records for [`Index::merge`](super::Index::merge), in compact form.
 pub(crate) struct LoadBatch {
@@ -25,9 +25,9 @@ pub(super) struct Group {
 /// A change made by a merge.
 pub(crate) enum MergeEvent<'a> {
     /// The index now refers to this record.
-    Added(&'a Indexed),
+    Added(&'a RecordMeta),
     /// The index no longer refers to this record, which was previously reported as added.
-    Outdated(&'a Indexed),
+    Superseded(&'a RecordMeta),
 }
 
 impl LoadBatch {
@@ -45,8 +45,8 @@ impl LoadBatch {
 
     // Recovery calls this for every record. Inlining keeps the record in registers.
     #[inline(always)]
-    pub(crate) fn add(&mut self, key_id: KeyId, indexed: &Indexed) {
-        let (entry, extra) = Entry::new(SortKey::of(key_id), indexed);
+    pub(crate) fn add(&mut self, key_id: KeyId, meta: &RecordMeta) {
+        let (entry, extra) = Entry::new(SortKey::new(key_id), meta);
         let group = &mut self.groups[(key_id.position >> (64 - ROOT_BITS)) as usize];
         group.entries.push(entry);
         group.extras.extend(extra);
@@ -54,15 +54,15 @@ impl LoadBatch {
     }
 
     /// Removes and returns the groups, with their first bytes.
-    pub(super) fn take(&mut self) -> impl Iterator<Item = (u8, Group)> {
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = (u8, Group)> {
         self.len = 0;
         (0..=u8::MAX).zip(self.groups.iter_mut().map(std::mem::take))
     }
 }
 
 impl Group {
-    fn indexed(&self, entry: &Entry, extra: Option<usize>) -> Indexed {
-        entry.indexed(extra.map(|at| &self.extras[at]))
+    fn unpack(&self, entry: &Entry, extra: Option<usize>) -> RecordMeta {
+        entry.unpack(extra.map(|at| &self.extras[at]))
     }
 
     /// Fills this group with the newest record of each key in `unsorted`, in sorted order. If two
@@ -84,16 +84,16 @@ impl Group {
             let entry = &unsorted.entries[at];
             let extra = extra_of(at).filter(|_| entry.has_extra());
             if let Some(latest) = latest
-                && unsorted.entries[latest].sort() == entry.sort()
+                && unsorted.entries[latest].sort_key() == entry.sort_key()
             {
                 let previous = &unsorted.entries[latest];
                 let previous =
-                    unsorted.indexed(previous, extra_of(latest).filter(|_| previous.has_extra()));
-                if unsorted.indexed(entry, extra).version < previous.version {
+                    unsorted.unpack(previous, extra_of(latest).filter(|_| previous.has_extra()));
+                if unsorted.unpack(entry, extra).version < previous.version {
                     continue;
                 }
                 notify(MergeEvent::Added(&previous));
-                notify(MergeEvent::Outdated(&previous));
+                notify(MergeEvent::Superseded(&previous));
                 if self.entries.pop().is_some_and(|entry| entry.has_extra()) {
                     self.extras.pop();
                 }
@@ -118,13 +118,14 @@ impl Group {
     fn sort_indices(&self, order: &mut Vec<u64>) {
         let mask = self.index_mask();
         order.clear();
-        order.extend((0..).zip(&self.entries).map(|(at, entry)| entry.sort().high & !mask | at));
+        order
+            .extend((0..).zip(&self.entries).map(|(at, entry)| entry.sort_key().high & !mask | at));
         order.sort_unstable();
         // Few entries share these bits, unless they belong to the same key.
         for ties in order.chunk_by_mut(|element, next| (element ^ next) & !mask == 0) {
             if ties.len() > 1 {
                 ties.sort_unstable_by_key(|element| {
-                    (self.entries[(element & mask) as usize].sort(), *element)
+                    (self.entries[(element & mask) as usize].sort_key(), *element)
                 });
             }
         }

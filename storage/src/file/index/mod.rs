@@ -31,11 +31,11 @@ use gridkv_cluster::{Timestamp, Version, WallTime};
 
 pub(crate) use self::dump::DumpReader;
 use self::entry::{Entry, Extra, ROOT_BITS, SortKey};
-pub(crate) use self::entry::{FILE_COUNT_MAX, Indexed, KeyId, Location};
+pub(crate) use self::entry::{FILE_COUNT_MAX, KeyId, Location, RecordMeta};
 use self::gather::Group;
 pub(crate) use self::gather::{LoadBatch, MergeEvent};
 use self::partition::{ENTRY_COUNT_MAX, Partition};
-use crate::table::chunks::{Chunks, Elements};
+use crate::table::chunks::{ChunkedVec, Elements};
 use crate::table::trie::Trie;
 
 /// Maximum prefix length of a partition, in bits. Only keys with nearly equal tokens share more
@@ -49,7 +49,7 @@ const PREFETCH_BATCH: usize = 32;
 
 /// Budget charged for finding an expired entry. Removing and handling it costs as much as checking
 /// several unexpired ones.
-const FOUND_COST: usize = 8;
+const EXPIRED_COST: usize = 8;
 
 const _: () = assert!(size_of::<Partition>() <= 72);
 
@@ -65,40 +65,40 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, indexed: &Indexed) {
-        if indexed.is_tombstone {
+    fn add(&mut self, meta: &RecordMeta) {
+        if meta.is_tombstone {
             self.tombstone_count += 1;
             return;
         }
         self.key_count += 1;
-        self.expiring_key_count += u64::from(indexed.expires_at.is_some());
-        self.expiry_sum_ms += u128::from(indexed.expires_at.map_or(0, WallTime::as_millis));
-        self.payload_bytes += u64::from(indexed.payload_bytes);
+        self.expiring_key_count += u64::from(meta.expires_at.is_some());
+        self.expiry_sum_ms += u128::from(meta.expires_at.map_or(0, WallTime::as_millis));
+        self.payload_bytes += u64::from(meta.payload_bytes);
     }
 
-    fn subtract(&mut self, indexed: &Indexed) {
-        if indexed.is_tombstone {
+    fn subtract(&mut self, meta: &RecordMeta) {
+        if meta.is_tombstone {
             self.tombstone_count -= 1;
             return;
         }
         self.key_count -= 1;
-        self.expiring_key_count -= u64::from(indexed.expires_at.is_some());
-        self.expiry_sum_ms -= u128::from(indexed.expires_at.map_or(0, WallTime::as_millis));
-        self.payload_bytes -= u64::from(indexed.payload_bytes);
+        self.expiring_key_count -= u64::from(meta.expires_at.is_some());
+        self.expiry_sum_ms -= u128::from(meta.expires_at.map_or(0, WallTime::as_millis));
+        self.payload_bytes -= u64::from(meta.payload_bytes);
     }
 }
 
 /// Maps the id of each key to the metadata of its newest record.
 pub(crate) struct Index {
     trie: Trie,
-    partitions: Chunks<Partition, CHUNK_LEN>,
+    partitions: ChunkedVec<Partition, CHUNK_LEN>,
     totals: Totals,
     /// Memory used by the arrays of all partitions, in bytes.
     partition_bytes: u64,
     /// An upper bound on all timestamps in the index.
     timestamp_max: Timestamp,
     /// Number of the partition at which the expiry sweep resumes.
-    sweep: u32,
+    sweep_cursor: u32,
     /// Partition and array index of the most recent search. An entry is usually looked up just
     /// before it is changed.
     last_search: Cell<(u32, usize)>,
@@ -137,7 +137,7 @@ impl Index {
         let mut index = Self::without_partitions();
         for root in 0..1_u64 << ROOT_BITS {
             let position = root << (64 - ROOT_BITS);
-            index.add(position, Partition::new(position, ROOT_BITS as u8));
+            index.add_partition(position, Partition::new(position, ROOT_BITS as u8));
         }
         index
     }
@@ -146,18 +146,18 @@ impl Index {
     pub(crate) fn without_partitions() -> Self {
         Self {
             trie: Trie::new(),
-            partitions: Chunks::new(),
+            partitions: ChunkedVec::new(),
             totals: Totals::default(),
             partition_bytes: 0,
             timestamp_max: Timestamp::ZERO,
-            sweep: 0,
+            sweep_cursor: 0,
             last_search: Cell::new((0, 0)),
             retired: VecDeque::new(),
         }
     }
 
     /// Adds a partition for the prefix of `position`, taking it over from a single other partition.
-    fn add(&mut self, position: u64, partition: Partition) {
+    fn add_partition(&mut self, position: u64, partition: Partition) {
         self.partition_bytes += partition.bytes();
         let depth = partition.depth();
         let number = self.partitions.push(partition);
@@ -165,25 +165,25 @@ impl Index {
     }
 
     fn partition(&self, position: u64) -> &Partition {
-        self.partitions.at(self.trie.leaf(position))
+        self.partitions.get(self.trie.leaf(position))
     }
 
     #[inline]
-    pub(crate) fn find(&self, key_id: KeyId) -> Option<Indexed> {
+    pub(crate) fn find(&self, key_id: KeyId) -> Option<RecordMeta> {
         let number = self.trie.leaf(key_id.position);
-        let partition = self.partitions.at(number);
-        let found = partition.search(SortKey::of(key_id));
+        let partition = self.partitions.get(number);
+        let found = partition.search(SortKey::new(key_id));
         let (Ok(at) | Err(at)) = found;
         self.last_search.set((number, at));
-        found.ok().map(|at| partition.indexed(at))
+        found.ok().map(|at| partition.meta(at))
     }
 
     /// Like [`Partition::search`], but starts at the result of the last search if possible.
-    fn search(&self, number: u32, sort: SortKey) -> Result<usize, usize> {
-        let partition = self.partitions.at(number);
+    fn search(&self, number: u32, sort_key: SortKey) -> Result<usize, usize> {
+        let partition = self.partitions.get(number);
         match self.last_search.get() {
-            (last_search, at) if last_search == number => partition.search_from(at, sort),
-            _ => partition.search(sort),
+            (last_search, at) if last_search == number => partition.search_from(at, sort_key),
+            _ => partition.search(sort_key),
         }
     }
 
@@ -203,34 +203,34 @@ impl Index {
     }
 
     /// Sets the metadata of a key and returns the previous metadata.
-    pub(crate) fn put(&mut self, key_id: KeyId, indexed: &Indexed) -> Option<Indexed> {
-        let sort = SortKey::of(key_id);
+    pub(crate) fn put(&mut self, key_id: KeyId, meta: &RecordMeta) -> Option<RecordMeta> {
+        let sort_key = SortKey::new(key_id);
         let mut number = self.trie.leaf(key_id.position);
-        let mut found = self.search(number, sort);
+        let mut found = self.search(number, sort_key);
         if found.is_err() {
-            while let Some(depth) = split_depth(self.partitions.at(number)) {
-                self.split(number, self.partitions.at(number).key_id(0).position, depth);
+            while let Some(depth) = split_depth(self.partitions.get(number)) {
+                self.split(number, self.partitions.get(number).key_id(0).position, depth);
                 number = self.trie.leaf(key_id.position);
-                found = self.partitions.at(number).search(sort);
+                found = self.partitions.get(number).search(sort_key);
             }
         }
-        self.timestamp_max = self.timestamp_max.max(indexed.version.timestamp);
-        let partition = self.partitions.at_mut(number);
+        self.timestamp_max = self.timestamp_max.max(meta.version.timestamp);
+        let partition = self.partitions.get_mut(number);
         self.partition_bytes -= partition.bytes();
         let previous = match found {
             Ok(at) => {
-                let previous = partition.indexed(at);
-                partition.overwrite(at, indexed);
+                let previous = partition.meta(at);
+                partition.overwrite(at, meta);
                 self.totals.subtract(&previous);
                 Some(previous)
             }
             Err(at) => {
-                partition.insert(at, sort, indexed);
+                partition.insert(at, sort_key, meta);
                 None
             }
         };
         self.partition_bytes += partition.bytes();
-        self.totals.add(indexed);
+        self.totals.add(meta);
         previous
     }
 
@@ -242,7 +242,7 @@ impl Index {
         notify: &mut dyn FnMut(MergeEvent<'_>),
     ) {
         let (mut sorted, mut order) = (Group::default(), Vec::new());
-        for (root, group) in load_batch.take() {
+        for (root, group) in load_batch.drain() {
             sorted.fill_sorted(&group, &mut order, notify);
             drop(group);
             self.merge_sorted(root, &sorted.entries, &sorted.extras, notify);
@@ -257,10 +257,10 @@ impl Index {
         mut extras: &[Extra],
         notify: &mut dyn FnMut(MergeEvent<'_>),
     ) {
-        let position = |entry: &Entry| entry.sort().key_id(root).position;
+        let position = |entry: &Entry| entry.sort_key().key_id(root).position;
         while let Some(first) = entries.first() {
             let number = self.trie.leaf(position(first));
-            let partition = self.partitions.at_mut(number);
+            let partition = self.partitions.get_mut(number);
             let end = partition.end(position(first));
             let count = entries.partition_point(|entry| end == 0 || position(entry) < end);
             let batch = &entries[..count];
@@ -275,12 +275,12 @@ impl Index {
             (batch_extras, extras) = extras.split_at(extra_count);
             self.partition_bytes -= partition.bytes();
             let totals = &mut self.totals;
-            partition.merge(batch, batch_extras, &mut |merged| {
-                match &merged {
-                    MergeEvent::Added(indexed) => totals.add(indexed),
-                    MergeEvent::Outdated(indexed) => totals.subtract(indexed),
+            partition.merge(batch, batch_extras, &mut |event| {
+                match &event {
+                    MergeEvent::Added(meta) => totals.add(meta),
+                    MergeEvent::Superseded(meta) => totals.subtract(meta),
                 }
-                notify(merged);
+                notify(event);
             });
             self.partition_bytes += partition.bytes();
             self.timestamp_max = self.timestamp_max.max(partition.timestamp_max());
@@ -305,8 +305,8 @@ impl Index {
     /// Changes the location of a key's record, provided that it is still `from`.
     pub(crate) fn relocate(&mut self, key_id: KeyId, from: Location, to: Location) -> bool {
         let number = self.trie.leaf(key_id.position);
-        let found = self.search(number, SortKey::of(key_id));
-        let partition = self.partitions.at_mut(number);
+        let found = self.search(number, SortKey::new(key_id));
+        let partition = self.partitions.get_mut(number);
         match found {
             Ok(at) if partition.entries()[at].location() == from => {
                 partition.set_location(at, to);
@@ -316,22 +316,22 @@ impl Index {
         }
     }
 
-    pub(crate) fn remove(&mut self, key_id: KeyId) -> Option<Indexed> {
+    pub(crate) fn remove(&mut self, key_id: KeyId) -> Option<RecordMeta> {
         let number = self.trie.leaf(key_id.position);
-        let at = self.search(number, SortKey::of(key_id)).ok()?;
-        let partition = self.partitions.at_mut(number);
-        let indexed = partition.indexed(at);
+        let at = self.search(number, SortKey::new(key_id)).ok()?;
+        let partition = self.partitions.get_mut(number);
+        let meta = partition.meta(at);
         self.partition_bytes -= partition.bytes();
         partition.remove(at);
         self.partition_bytes += partition.bytes();
-        self.totals.subtract(&indexed);
-        Some(indexed)
+        self.totals.subtract(&meta);
+        Some(meta)
     }
 
     /// Frees the spare capacity of the partition that contains `position`, so that it does not
     /// count against the memory limit.
     pub(crate) fn shrink(&mut self, position: u64) {
-        let partition = self.partitions.at_mut(self.trie.leaf(position));
+        let partition = self.partitions.get_mut(self.trie.leaf(position));
         self.partition_bytes -= partition.bytes();
         partition.shrink();
         self.partition_bytes += partition.bytes();
@@ -341,37 +341,37 @@ impl Index {
     /// bit and share the others with the position `inside`. If the original prefix was more than
     /// one bit shorter, the prefixes in between get empty partitions.
     fn split(&mut self, number: u32, inside: u64, depth: u8) {
-        let partition = self.partitions.at_mut(number);
-        let previous = partition.depth();
+        let partition = self.partitions.get_mut(number);
+        let old_depth = partition.depth();
         self.partition_bytes -= partition.bytes();
         let upper = partition.split(depth);
         self.partition_bytes += partition.bytes();
         // Add the longest prefix first, so that each trie node is allocated at its final size.
-        self.add(inside | last_bit(depth), upper);
-        for depth in (previous + 1..depth).rev() {
-            let other = inside ^ last_bit(depth);
-            self.add(other, Partition::new(other, depth));
+        self.add_partition(inside | last_bit(depth), upper);
+        for depth in (old_depth + 1..depth).rev() {
+            let sibling = inside ^ last_bit(depth);
+            self.add_partition(sibling, Partition::new(sibling, depth));
         }
     }
 
     /// Visits entries in position order from `from` to `to`, until about `budget` have been
     /// visited. Always finishes a partition, so it may visit entries past `to`. Returns the
     /// position at which to resume, or `None` at the end.
-    pub(crate) fn walk(
+    pub(crate) fn scan(
         &self,
         from: u64,
         to: u64,
         budget: usize,
-        visit: &mut dyn FnMut(KeyId, Indexed),
+        visit: &mut dyn FnMut(KeyId, RecordMeta),
     ) -> Option<u64> {
         let mut position = from;
         let mut examined = 0;
         loop {
             let partition = self.partition(position);
-            let start = SortKey::of(KeyId { position, fingerprint: 0 });
+            let start = SortKey::new(KeyId { position, fingerprint: 0 });
             let first = partition.search(start).unwrap_or_else(|at| at);
             for at in first..partition.len() {
-                visit(partition.key_id(at), partition.indexed(at));
+                visit(partition.key_id(at), partition.meta(at));
             }
             examined += partition.len() - first + 1;
             position = partition.end(position);
@@ -387,10 +387,10 @@ impl Index {
     /// Samples an entry using two random numbers. Returns `None` if the chosen slot is empty. This
     /// is rejection sampling: every partition is chosen equally often and a sparse one usually
     /// yields nothing, so all entries are equally likely however the positions cluster.
-    pub(crate) fn draw(&self, partition_choice: u64, choice: u64) -> Option<(KeyId, Indexed)> {
-        let partition = self.partitions.at(self.random_partition(partition_choice));
+    pub(crate) fn sample(&self, partition_choice: u64, choice: u64) -> Option<(KeyId, RecordMeta)> {
+        let partition = self.partitions.get(self.random_partition(partition_choice));
         let at = usize::try_from(choice % partition.len().max(ENTRY_COUNT_MAX) as u64).ok()?;
-        (at < partition.len()).then(|| (partition.key_id(at), partition.indexed(at)))
+        (at < partition.len()).then(|| (partition.key_id(at), partition.meta(at)))
     }
 
     /// Returns the number of a uniformly random partition.
@@ -403,26 +403,26 @@ impl Index {
     /// partitions. `partition_choice` selects the first partition and `choice` the first entry. The
     /// search wraps around and examines at most `budget` entries. If the partitions cover the
     /// entire index and every entry is accepted, the choice is uniform.
-    pub(crate) fn entry_from(
+    pub(crate) fn find_random(
         &self,
         partition_choice: u64,
         choice: u64,
         budget: usize,
-        accept: impl Fn(&Indexed) -> bool,
-    ) -> Option<(KeyId, Indexed)> {
+        accept: impl Fn(&RecordMeta) -> bool,
+    ) -> Option<(KeyId, RecordMeta)> {
         let (first, count) = (self.random_partition(partition_choice), self.partitions.len());
         let numbers = (first..count).chain(0..first).take(budget);
         let partitions: Vec<&Partition> =
-            numbers.map(|number| self.partitions.at(number)).collect();
+            numbers.map(|number| self.partitions.get(number)).collect();
         let entry_count: usize = partitions.iter().map(|partition| partition.len()).sum();
         let mut skipped = usize::try_from(choice.checked_rem(entry_count as u64)?).ok()?;
         let mut remaining = budget.min(entry_count);
         for partition in partitions.iter().chain(&partitions) {
             for at in skipped..partition.len().min(skipped.saturating_add(remaining)) {
                 remaining -= 1;
-                let indexed = partition.indexed(at);
-                if accept(&indexed) {
-                    return Some((partition.key_id(at), indexed));
+                let meta = partition.meta(at);
+                if accept(&meta) {
+                    return Some((partition.key_id(at), meta));
                 }
             }
             skipped = skipped.saturating_sub(partition.len());
@@ -431,47 +431,47 @@ impl Index {
     }
 
     /// Returns an expired key. Deducts from `budget` roughly the number of entries examined, plus
-    /// [`FOUND_COST`] for the key. Repeated calls cycle through the entire index.
-    pub(crate) fn next_due(&mut self, budget: &mut usize, now: WallTime) -> Option<KeyId> {
+    /// [`EXPIRED_COST`] for the key. Repeated calls cycle through the entire index.
+    pub(crate) fn next_expired(&mut self, budget: &mut usize, now: WallTime) -> Option<KeyId> {
         if self.totals.expiring_key_count == 0 {
             return None;
         }
         while *budget > 0 {
-            let number = self.sweep % self.partitions.len();
-            let partition = self.partitions.at_mut(number);
-            let due_count = partition.due_count(now);
-            if due_count > 0
-                && let Some(key_id) = partition.due(now)
+            let number = self.sweep_cursor % self.partitions.len();
+            let partition = self.partitions.get_mut(number);
+            let candidates = partition.expiry_candidates(now);
+            if candidates > 0
+                && let Some(key_id) = partition.find_expired(now)
             {
-                *budget = budget.saturating_sub(FOUND_COST);
+                *budget = budget.saturating_sub(EXPIRED_COST);
                 return Some(key_id);
             }
-            *budget = budget.saturating_sub(1 + due_count);
-            self.sweep = number + 1;
+            *budget = budget.saturating_sub(1 + candidates);
+            self.sweep_cursor = number + 1;
         }
         None
     }
 
     /// Returns true if any entry has a version up to `version`. May examine all entries.
-    pub(crate) fn has_through(&self, version: Version) -> bool {
-        self.partitions.iter().flat_map(Partition::all_indexed).any(|it| it.version <= version)
+    pub(crate) fn has_version_up_to(&self, version: Version) -> bool {
+        self.partitions.iter().flat_map(Partition::metas).any(|it| it.version <= version)
     }
 
     /// Removes all entries with versions up to `version` and returns the remaining ones, whose
     /// number also bounds the running time. The memory of the removed entries is freed later by
-    /// [`Index::free_some`].
+    /// [`Index::free_retired`].
     ///
     /// Only partitions that may contain newer entries are searched, and none at all if the index
     /// has no newer entry.
-    pub(crate) fn clear(&mut self, version: Version) -> Vec<(KeyId, Indexed)> {
+    pub(crate) fn clear(&mut self, version: Version) -> Vec<(KeyId, RecordMeta)> {
         let mut previous = std::mem::replace(self, Self::new());
         let mut remaining = Vec::new();
         if previous.timestamp_max >= version.timestamp {
             let may_have_newer = |it: &&Partition| it.timestamp_max() >= version.timestamp;
             for partition in previous.partitions.iter().filter(may_have_newer) {
-                let indexed =
-                    (0..partition.len()).map(|at| (partition.key_id(at), partition.indexed(at)));
-                remaining.extend(indexed.filter(|(_, indexed)| indexed.version > version));
+                let meta =
+                    (0..partition.len()).map(|at| (partition.key_id(at), partition.meta(at)));
+                remaining.extend(meta.filter(|(_, meta)| meta.version > version));
             }
         }
         self.retired = std::mem::take(&mut previous.retired);
@@ -479,14 +479,14 @@ impl Index {
         let Self { trie, partitions, partition_bytes, .. } = previous;
         let partitions = partitions.into_elements();
         self.retired.push_back(RetiredIndex { trie, partitions, list_bytes, partition_bytes });
-        for (key_id, indexed) in &remaining {
-            self.put(*key_id, indexed);
+        for (key_id, meta) in &remaining {
+            self.put(*key_id, meta);
         }
         remaining
     }
 
     /// Frees about `budget` partitions of cleared indexes.
-    pub(crate) fn free_some(&mut self, budget: usize) {
+    pub(crate) fn free_retired(&mut self, budget: usize) {
         for _ in 0..budget {
             let Some(retired) = self.retired.front_mut() else { return };
             if retired.step() {
@@ -506,11 +506,11 @@ impl Index {
 
     /// Returns the memory used by the index in bytes, including cleared memory not yet freed.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.bytes() + self.retired.iter().map(RetiredIndex::bytes).sum::<u64>()
+        self.live_bytes() + self.retired.iter().map(RetiredIndex::bytes).sum::<u64>()
     }
 
     /// Returns the memory used by the index in bytes, excluding cleared memory.
-    pub(crate) const fn bytes(&self) -> u64 {
+    pub(crate) const fn live_bytes(&self) -> u64 {
         self.trie.bytes() + self.partitions.bytes() + self.partition_bytes
     }
 }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use gridkv_cluster::{Timestamp, WallTime};
 
 use super::DEPTH_MAX;
-use super::entry::{Entry, Extra, Indexed, KeyId, Location, ROOT_BITS, SortKey};
+use super::entry::{Entry, Extra, KeyId, Location, ROOT_BITS, RecordMeta, SortKey};
 use super::gather::MergeEvent;
 use crate::cpu::prefetch_line;
 use crate::table::heap::allocation_bytes;
@@ -19,7 +19,7 @@ pub(super) const ENTRY_COUNT_MAX: usize = 256;
 
 /// A search scans this many entries linearly and then falls back to binary search. The fallback is
 /// needed because the positions of one hash tag can cluster within a partition.
-const STEPS_MAX: usize = 12;
+const LINEAR_STEPS_MAX: usize = 12;
 
 /// Nine out of ten entries are within this distance of the second guess.
 const PREFETCH_RADIUS: usize = 3;
@@ -32,7 +32,7 @@ pub(super) struct Partition {
     /// An upper bound on all timestamps in the partition.
     timestamp_max: Timestamp,
     /// A lower bound on all expiries in the partition.
-    expiry_next: WallTime,
+    expiry_min: WallTime,
     /// Number of bits that the positions share.
     depth: u8,
     /// First byte of the positions.
@@ -47,14 +47,14 @@ impl Partition {
             entries: Vec::new(),
             extras: Vec::new(),
             timestamp_max: Timestamp::ZERO,
-            expiry_next: WallTime::MAX,
+            expiry_min: WallTime::MAX,
             depth,
             root: (position >> (64 - ROOT_BITS)) as u8,
         }
     }
 
     /// Returns `None` if the entries are unsorted or out of range, or if an extra is missing.
-    pub(super) fn of(
+    pub(super) fn from_dump(
         position: u64,
         depth: u8,
         entries: impl ExactSizeIterator<Item = Entry>,
@@ -69,8 +69,8 @@ impl Partition {
         if !partition.is_consistent(position) {
             return None;
         }
-        partition.expiry_next = partition.earliest_expiry();
-        let timestamps = partition.all_indexed().map(|indexed| indexed.version.timestamp);
+        partition.expiry_min = partition.earliest_expiry();
+        let timestamps = partition.metas().map(|meta| meta.version.timestamp);
         partition.timestamp_max = timestamps.max().unwrap_or(Timestamp::ZERO);
         Some(partition)
     }
@@ -79,10 +79,11 @@ impl Partition {
         let with_extra = self.entries.iter().filter(|entry| entry.has_extra());
         let ends = [self.entries.first(), self.entries.last()].into_iter().flatten();
         let prefix = position << ROOT_BITS;
-        let mut shared = ends.map(|entry| (entry.sort().high ^ prefix).leading_zeros() + ROOT_BITS);
+        let mut shared =
+            ends.map(|entry| (entry.sort_key().high ^ prefix).leading_zeros() + ROOT_BITS);
         shared.all(|bits| bits >= u32::from(self.depth))
-            && self.entries.is_sorted_by(|incoming, next| incoming.sort() < next.sort())
-            && with_extra.map(Entry::sort).eq(self.extras.iter().map(|extra| extra.sort))
+            && self.entries.is_sorted_by(|entry, next| entry.sort_key() < next.sort_key())
+            && with_extra.map(Entry::sort_key).eq(self.extras.iter().map(|extra| extra.sort_key))
     }
 
     pub(super) const fn depth(&self) -> u8 {
@@ -97,11 +98,11 @@ impl Partition {
     }
 
     pub(super) fn key_id(&self, at: usize) -> KeyId {
-        self.entries[at].sort().key_id(self.root)
+        self.entries[at].sort_key().key_id(self.root)
     }
 
-    pub(super) fn all_indexed(&self) -> impl Iterator<Item = Indexed> {
-        (0..self.len()).map(|at| self.indexed(at))
+    pub(super) fn metas(&self) -> impl Iterator<Item = RecordMeta> {
+        (0..self.len()).map(|at| self.meta(at))
     }
 
     pub(super) fn extras(&self) -> &[Extra] {
@@ -129,20 +130,20 @@ impl Partition {
 
     /// Returns the index that an entry would have if positions were perfectly uniform.
     #[inline]
-    pub(super) fn first_guess(&self, sort: SortKey) -> usize {
-        self.expected_count(sort.high)
+    pub(super) fn first_guess(&self, sort_key: SortKey) -> usize {
+        self.expected_count(sort_key.high)
     }
 
     /// Refines a guess by interpolating from the entry at `guess`. Most of the first guess's error
     /// is accumulated from distant entries.
     #[inline]
-    pub(super) fn second_guess(&self, guess: usize, sort: SortKey) -> usize {
+    pub(super) fn second_guess(&self, guess: usize, sort_key: SortKey) -> usize {
         let Some(entry) = self.entries.get(guess) else { return guess };
-        let guessed_high = entry.sort().high;
-        if sort.high < guessed_high {
-            guess.saturating_sub(self.expected_count(guessed_high - sort.high))
+        let guessed_high = entry.sort_key().high;
+        if sort_key.high < guessed_high {
+            guess.saturating_sub(self.expected_count(guessed_high - sort_key.high))
         } else {
-            (guess + self.expected_count(sort.high - guessed_high)).min(self.entries.len() - 1)
+            (guess + self.expected_count(sort_key.high - guessed_high)).min(self.entries.len() - 1)
         }
     }
 
@@ -158,7 +159,7 @@ impl Partition {
     /// Prefetches the first entry that a search for `position` reads, and returns its index.
     #[inline]
     pub(super) fn prefetch_first(&self, position: u64) -> usize {
-        let guess = self.first_guess(SortKey::of(KeyId { position, fingerprint: 0 }));
+        let guess = self.first_guess(SortKey::new(KeyId { position, fingerprint: 0 }));
         self.prefetch_entries(guess..guess + 1);
         guess
     }
@@ -166,7 +167,7 @@ impl Partition {
     /// Prefetches the entries around the second guess.
     #[inline]
     pub(super) fn prefetch_second(&self, guess: usize, position: u64) {
-        let guess = self.second_guess(guess, SortKey::of(KeyId { position, fingerprint: 0 }));
+        let guess = self.second_guess(guess, SortKey::new(KeyId { position, fingerprint: 0 }));
         self.prefetch_entries(guess.saturating_sub(PREFETCH_RADIUS)..guess + PREFETCH_RADIUS + 1);
     }
 
@@ -185,61 +186,61 @@ impl Partition {
 
     /// Returns the index of a key in the array, or the index at which it would be inserted.
     #[inline]
-    pub(super) fn search(&self, sort: SortKey) -> Result<usize, usize> {
-        self.search_from(self.second_guess(self.first_guess(sort), sort), sort)
+    pub(super) fn search(&self, sort_key: SortKey) -> Result<usize, usize> {
+        self.search_from(self.second_guess(self.first_guess(sort_key), sort_key), sort_key)
     }
 
     /// Like [`Partition::search`], starting at the index `guess`.
     #[inline]
-    pub(super) fn search_from(&self, guess: usize, sort: SortKey) -> Result<usize, usize> {
+    pub(super) fn search_from(&self, guess: usize, sort_key: SortKey) -> Result<usize, usize> {
         let entries = &self.entries;
         let guess = guess.min(entries.len());
         let mut at = guess;
-        while at < entries.len() && entries[at].sort() < sort {
+        while at < entries.len() && entries[at].sort_key() < sort_key {
             at += 1;
-            if at == guess + STEPS_MAX {
-                at += entries[at..].partition_point(|entry| entry.sort() < sort);
+            if at == guess + LINEAR_STEPS_MAX {
+                at += entries[at..].partition_point(|entry| entry.sort_key() < sort_key);
                 break;
             }
         }
-        while at > 0 && entries[at - 1].sort() >= sort {
+        while at > 0 && entries[at - 1].sort_key() >= sort_key {
             at -= 1;
-            if at + STEPS_MAX == guess {
-                at = entries[..at].partition_point(|entry| entry.sort() < sort);
+            if at + LINEAR_STEPS_MAX == guess {
+                at = entries[..at].partition_point(|entry| entry.sort_key() < sort_key);
                 break;
             }
         }
-        if at < entries.len() && entries[at].sort() == sort { Ok(at) } else { Err(at) }
+        if at < entries.len() && entries[at].sort_key() == sort_key { Ok(at) } else { Err(at) }
     }
 
-    fn extra_index(&self, sort: SortKey) -> Result<usize, usize> {
-        self.extras.binary_search_by_key(&sort, |extra| extra.sort)
+    fn extra_index(&self, sort_key: SortKey) -> Result<usize, usize> {
+        self.extras.binary_search_by_key(&sort_key, |extra| extra.sort_key)
     }
 
     #[inline]
-    pub(super) fn indexed(&self, at: usize) -> Indexed {
+    pub(super) fn meta(&self, at: usize) -> RecordMeta {
         let entry = &self.entries[at];
         if !entry.has_extra() {
-            return entry.indexed(None);
+            return entry.unpack(None);
         }
-        let index = self.extra_index(entry.sort()).expect("every flagged entry has an extra");
-        entry.indexed(Some(&self.extras[index]))
+        let index = self.extra_index(entry.sort_key()).expect("every flagged entry has an extra");
+        entry.unpack(Some(&self.extras[index]))
     }
 
     pub(super) fn set_location(&mut self, at: usize, location: Location) {
         self.entries[at].set_location(location);
     }
 
-    pub(super) fn overwrite(&mut self, at: usize, indexed: &Indexed) {
-        let sort = self.entries[at].sort();
+    pub(super) fn overwrite(&mut self, at: usize, meta: &RecordMeta) {
+        let sort_key = self.entries[at].sort_key();
         self.remove_extra(at);
-        let (entry, extra) = Entry::new(sort, indexed);
+        let (entry, extra) = Entry::new(sort_key, meta);
         self.entries[at] = entry;
-        self.track_entry(indexed, extra);
+        self.track_entry(meta, extra);
     }
 
     /// Returns the size of the next larger array, in bytes.
-    const fn array_bytes_next(&self) -> usize {
+    const fn grown_bytes(&self) -> usize {
         let count = self.entries.len() + self.entries.len() / 8 + 1;
         allocation_bytes(count * size_of::<Entry>())
     }
@@ -248,18 +249,18 @@ impl Partition {
     pub(super) const fn growth_bytes(&self) -> u64 {
         let is_full = self.entries.len() == self.entries.capacity();
         let bytes = allocation_bytes(self.entries.capacity() * size_of::<Entry>());
-        if is_full { (self.array_bytes_next() - bytes) as u64 } else { 0 }
+        if is_full { (self.grown_bytes() - bytes) as u64 } else { 0 }
     }
 
     /// Inserts an entry at the index returned by its search.
-    pub(super) fn insert(&mut self, at: usize, sort: SortKey, indexed: &Indexed) {
+    pub(super) fn insert(&mut self, at: usize, sort_key: SortKey, meta: &RecordMeta) {
         if self.entries.len() == self.entries.capacity() {
-            let count = self.array_bytes_next() / size_of::<Entry>();
+            let count = self.grown_bytes() / size_of::<Entry>();
             self.entries.reserve_exact(count - self.entries.len());
         }
-        let (entry, extra) = Entry::new(sort, indexed);
+        let (entry, extra) = Entry::new(sort_key, meta);
         self.entries.insert(at, entry);
-        self.track_entry(indexed, extra);
+        self.track_entry(meta, extra);
     }
 
     /// Merges sorted entries with distinct keys, together with their extras. An existing entry for
@@ -284,26 +285,26 @@ impl Partition {
         let mut extras = extras.iter().rev();
         for incoming in new.iter().rev() {
             let extra = if incoming.has_extra() { extras.next() } else { None };
-            let (sort, indexed) = (incoming.sort(), incoming.indexed(extra));
+            let (sort_key, meta) = (incoming.sort_key(), incoming.unpack(extra));
             let mut at = from;
-            while at > 0 && self.entries[at - 1].sort() > sort {
+            while at > 0 && self.entries[at - 1].sort_key() > sort_key {
                 at -= 1;
             }
             self.entries.copy_within(at..from, to - (from - at));
             (from, to) = (at, to - (from - at));
-            if at > 0 && self.entries[at - 1].sort() == sort {
-                let previous = self.indexed(at - 1);
-                if indexed.version >= previous.version {
-                    notify(MergeEvent::Outdated(&previous));
-                    self.overwrite(at - 1, &indexed);
-                    notify(MergeEvent::Added(&indexed));
+            if at > 0 && self.entries[at - 1].sort_key() == sort_key {
+                let previous = self.meta(at - 1);
+                if meta.version >= previous.version {
+                    notify(MergeEvent::Superseded(&previous));
+                    self.overwrite(at - 1, &meta);
+                    notify(MergeEvent::Added(&meta));
                 }
                 continue;
             }
             to -= 1;
             self.entries[to] = *incoming;
-            self.track_entry(&indexed, extra.copied());
-            notify(MergeEvent::Added(&indexed));
+            self.track_entry(&meta, extra.copied());
+            notify(MergeEvent::Added(&meta));
         }
         assert!(from <= to, "every new entry has a slot");
         assert!(extras.next().is_none(), "each extra has an entry");
@@ -311,21 +312,21 @@ impl Partition {
     }
 
     /// Updates the timestamp and expiry bounds for a new entry, and stores its extra.
-    fn track_entry(&mut self, indexed: &Indexed, extra: Option<Extra>) {
-        self.timestamp_max = self.timestamp_max.max(indexed.version.timestamp);
-        if indexed.can_expire() {
-            self.expiry_next = self.expiry_next.min(indexed.expires_at.unwrap_or(WallTime::MAX));
+    fn track_entry(&mut self, meta: &RecordMeta, extra: Option<Extra>) {
+        self.timestamp_max = self.timestamp_max.max(meta.version.timestamp);
+        if meta.can_expire() {
+            self.expiry_min = self.expiry_min.min(meta.expires_at.unwrap_or(WallTime::MAX));
         }
         if let Some(extra) = extra {
-            let at = self.extra_index(extra.sort).expect_err("an entry has one extra");
+            let at = self.extra_index(extra.sort_key).expect_err("an entry has one extra");
             self.extras.insert(at, extra);
         }
     }
 
     fn remove_extra(&mut self, at: usize) {
         if self.entries[at].has_extra() {
-            let sort = self.entries[at].sort();
-            let index = self.extra_index(sort).expect("every flagged entry has an extra");
+            let sort_key = self.entries[at].sort_key();
+            let index = self.extra_index(sort_key).expect("every flagged entry has an extra");
             self.extras.remove(index);
         }
     }
@@ -351,8 +352,8 @@ impl Partition {
     pub(super) fn split_depth(&self, more: &[Entry]) -> Option<u8> {
         let firsts = [self.entries.first(), more.first()].into_iter().flatten();
         let lasts = [self.entries.last(), more.last()].into_iter().flatten();
-        let first = firsts.map(|entry| entry.sort().high).min()?;
-        let last = lasts.map(|entry| entry.sort().high).max()?;
+        let first = firsts.map(|entry| entry.sort_key().high).min()?;
+        let last = lasts.map(|entry| entry.sort_key().high).max()?;
         let depth = (first ^ last).leading_zeros() + ROOT_BITS + 1;
         u8::try_from(depth).ok().filter(|depth| *depth <= DEPTH_MAX)
     }
@@ -362,16 +363,16 @@ impl Partition {
     pub(super) fn split(&mut self, depth: u8) -> Self {
         assert!(depth > self.depth, "a split must lengthen the prefix");
         let bit = 64 - (u32::from(depth) - ROOT_BITS);
-        let is_lower = |sort: SortKey| sort.high >> bit & 1 == 0;
+        let is_lower = |sort_key: SortKey| sort_key.high >> bit & 1 == 0;
         self.depth = depth;
         let mut upper = Self::new(u64::from(self.root) << (64 - ROOT_BITS), depth);
-        let at = self.entries.partition_point(|entry| is_lower(entry.sort()));
+        let at = self.entries.partition_point(|entry| is_lower(entry.sort_key()));
         upper.entries = self.entries.split_off(at);
-        let at = self.extras.partition_point(|extra| is_lower(extra.sort));
+        let at = self.extras.partition_point(|extra| is_lower(extra.sort_key));
         upper.extras = self.extras.split_off(at);
         for partition in [&mut *self, &mut upper] {
             partition.shrink();
-            partition.expiry_next = partition.earliest_expiry();
+            partition.expiry_min = partition.earliest_expiry();
         }
         upper.timestamp_max = self.timestamp_max;
         upper
@@ -382,17 +383,17 @@ impl Partition {
     }
 
     /// Returns the number of extras that a sweep must examine, or 0 if none can have expired.
-    pub(super) fn due_count(&self, now: WallTime) -> usize {
-        if self.expiry_next <= now { self.extras.len() } else { 0 }
+    pub(super) fn expiry_candidates(&self, now: WallTime) -> usize {
+        if self.expiry_min <= now { self.extras.len() } else { 0 }
     }
 
     /// Returns an expired entry. If none exists, updates the partition's earliest expiry.
-    pub(super) fn due(&mut self, now: WallTime) -> Option<KeyId> {
-        let is_due = |extra: &&Extra| extra.expires_at().is_some_and(|at| at <= now);
-        let found = self.extras.iter().find(is_due).map(|extra| extra.sort);
+    pub(super) fn find_expired(&mut self, now: WallTime) -> Option<KeyId> {
+        let is_expired = |extra: &&Extra| extra.expires_at().is_some_and(|at| at <= now);
+        let found = self.extras.iter().find(is_expired).map(|extra| extra.sort_key);
         if found.is_none() {
-            self.expiry_next = self.earliest_expiry();
+            self.expiry_min = self.earliest_expiry();
         }
-        found.map(|sort| sort.key_id(self.root))
+        found.map(|sort_key| sort_key.key_id(self.root))
     }
 }

@@ -8,19 +8,19 @@ use super::*;
 use crate::disk::FileId;
 use crate::file::format::GRANULE_BYTES;
 
-fn indexed(rng: &mut Rng) -> Indexed {
-    let is_odd = rng.u8(..8) == 0;
-    Indexed {
+fn random_meta(rng: &mut Rng) -> RecordMeta {
+    let needs_extra = rng.u8(..8) == 0;
+    RecordMeta {
         location: Location {
             file: FileId(rng.u32(..FILE_COUNT_MAX)),
             offset: rng.u32(..1 << 23) * GRANULE_BYTES as u32,
         },
         version: Version {
-            timestamp: Timestamp(if is_odd { rng.u64(..) } else { rng.u64(..1 << 58) }),
-            node: NodeId(if is_odd { rng.u16(..) } else { rng.u16(..64) }),
+            timestamp: Timestamp(if needs_extra { rng.u64(..) } else { rng.u64(..1 << 58) }),
+            node: NodeId(if needs_extra { rng.u16(..) } else { rng.u16(..64) }),
         },
-        expires_at: is_odd.then(|| WallTime::from_millis(rng.u64(1..1_000))),
-        payload_bytes: if is_odd { rng.u32(..1 << 28) } else { rng.u32(..1 << 14) },
+        expires_at: needs_extra.then(|| WallTime::from_millis(rng.u64(1..1_000))),
+        payload_bytes: if needs_extra { rng.u32(..1 << 28) } else { rng.u32(..1 << 14) },
         is_tombstone: rng.u8(..10) == 0,
     }
 }
@@ -29,27 +29,27 @@ fn indexed(rng: &mut Rng) -> Indexed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Clustering {
     /// Spread over the index, few of them equal.
-    None,
+    Uniform,
     /// Sharing the 14-bit prefix of one hash tag.
     HashTag,
     /// Adjacent, so that no split separates them.
-    Neighbours,
+    Adjacent,
     Mixed,
 }
 
 const CLUSTERINGS: [Clustering; 4] =
-    [Clustering::None, Clustering::HashTag, Clustering::Neighbours, Clustering::Mixed];
+    [Clustering::Uniform, Clustering::HashTag, Clustering::Adjacent, Clustering::Mixed];
 /// The 14 leading position bits of one hash tag.
 const TAG_PREFIX: u64 = 0x2a51 << 50;
 
-fn key_id(rng: &mut Rng, clustering: Clustering) -> KeyId {
+fn random_key_id(rng: &mut Rng, clustering: Clustering) -> KeyId {
     let position = match clustering {
-        Clustering::None => rng.u64(..3_000) << 52 ^ rng.u64(..2),
+        Clustering::Uniform => rng.u64(..3_000) << 52 ^ rng.u64(..2),
         Clustering::HashTag => TAG_PREFIX | rng.u64(..3_000) << 34,
-        Clustering::Neighbours => u64::MAX - rng.u64(..900),
+        Clustering::Adjacent => u64::MAX - rng.u64(..900),
         Clustering::Mixed => {
             let clustering = *rng.choice(&CLUSTERINGS[..3]).unwrap();
-            return key_id(rng, clustering);
+            return random_key_id(rng, clustering);
         }
     };
     // Exercises each of the three fields in which an entry stores fingerprint bits.
@@ -57,10 +57,14 @@ fn key_id(rng: &mut Rng, clustering: Clustering) -> KeyId {
     KeyId { position, fingerprint }
 }
 
-fn plain(rng: &mut Rng) -> Indexed {
-    let indexed =
-        Indexed { expires_at: None, is_tombstone: false, payload_bytes: 116, ..indexed(rng) };
-    Indexed { version: Version::ZERO, ..indexed }
+fn inline_meta(rng: &mut Rng) -> RecordMeta {
+    let meta = RecordMeta {
+        expires_at: None,
+        is_tombstone: false,
+        payload_bytes: 116,
+        ..random_meta(rng)
+    };
+    RecordMeta { version: Version::ZERO, ..meta }
 }
 
 /// Returns a position that is uniform within one hash tag, or else within the entire index.
@@ -70,7 +74,7 @@ fn random_position(rng: &mut Rng, clustering: Clustering) -> u64 {
 
 fn filled(count: usize, clustering: Clustering) -> Index {
     let mut rng = Rng::with_seed(3);
-    let (mut index, plain) = (Index::new(), plain(&mut rng));
+    let (mut index, plain) = (Index::new(), inline_meta(&mut rng));
     for _ in 0..count {
         let position = random_position(&mut rng, clustering);
         index.put(KeyId { position, fingerprint: 0 }, &plain);
@@ -86,28 +90,28 @@ impl Index {
         let mut partition_bytes = 0;
         for (number, partition) in (0..).zip(self.partitions.iter()) {
             partition_bytes += partition.bytes();
-            for (at, indexed) in partition.all_indexed().enumerate() {
+            for (at, meta) in partition.metas().enumerate() {
                 assert_eq!(self.trie.leaf(partition.key_id(at).position), number);
-                assert!(indexed.version.timestamp <= partition.timestamp_max());
-                assert!(indexed.version.timestamp <= self.timestamp_max);
+                assert!(meta.version.timestamp <= partition.timestamp_max());
+                assert!(meta.version.timestamp <= self.timestamp_max);
             }
         }
         assert_eq!(partition_bytes, self.partition_bytes);
     }
 }
 
-fn read_dump(bytes: &[u8], piece_len: usize) -> Option<Index> {
-    let mut dumped = DumpReader::new();
-    for piece in bytes.chunks(piece_len) {
-        dumped.take(piece)?;
+fn read_dump(bytes: &[u8], chunk_len: usize) -> Option<Index> {
+    let mut reader = DumpReader::new();
+    for chunk in bytes.chunks(chunk_len) {
+        reader.feed(chunk)?;
     }
-    dumped.finish()
+    reader.finish()
 }
 
 fn dump(index: &Index) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let written = index.dump(&mut |piece| -> Result<(), std::convert::Infallible> {
-        bytes.extend_from_slice(piece);
+    let written = index.dump(&mut |chunk| -> Result<(), std::convert::Infallible> {
+        bytes.extend_from_slice(chunk);
         Ok(())
     });
     assert_eq!(written, Ok(()));
@@ -115,18 +119,18 @@ fn dump(index: &Index) -> Vec<u8> {
     bytes
 }
 
-fn assert_agrees(index: &Index, model: &BTreeMap<KeyId, Indexed>, budget: usize) {
+fn assert_matches_model(index: &Index, model: &BTreeMap<KeyId, RecordMeta>, budget: usize) {
     index.assert_invariants();
     let mut totals = Totals::default();
-    model.values().for_each(|indexed| totals.add(indexed));
+    model.values().for_each(|meta| totals.add(meta));
     assert_eq!(*index.totals(), totals);
     let (mut seen, mut from) = (Vec::new(), Some(0));
     while let Some(position) = from {
-        from = index
-            .walk(position, u64::MAX, budget, &mut |key_id, indexed| seen.push((key_id, indexed)));
+        from =
+            index.scan(position, u64::MAX, budget, &mut |key_id, meta| seen.push((key_id, meta)));
         assert!(from.is_none_or(|next| next > position));
     }
-    assert!(seen.iter().copied().eq(model.iter().map(|(key_id, indexed)| (*key_id, *indexed))));
+    assert!(seen.iter().copied().eq(model.iter().map(|(key_id, meta)| (*key_id, *meta))));
 }
 
 #[test]
@@ -137,31 +141,31 @@ fn index_matches_a_map_model() {
         let (mut index, mut model) = (Index::new(), BTreeMap::new());
         let growth = rng.u8(1..10);
         for step in 0..6_000 {
-            let key_id = key_id(&mut rng, clustering);
+            let key_id = random_key_id(&mut rng, clustering);
             if rng.u8(..10) <= growth {
-                let indexed = indexed(&mut rng);
-                assert_eq!(index.put(key_id, &indexed), model.insert(key_id, indexed));
+                let meta = random_meta(&mut rng);
+                assert_eq!(index.put(key_id, &meta), model.insert(key_id, meta));
             } else {
                 assert_eq!(index.remove(key_id), model.remove(&key_id));
             }
             assert_eq!(index.find(key_id), model.get(&key_id).copied());
             if step % 1_000 == 0 {
-                assert_agrees(&index, &model, rng.usize(..500));
+                assert_matches_model(&index, &model, rng.usize(..500));
             }
         }
-        let again = read_dump(&dump(&index), rng.usize(1..9_000)).unwrap();
-        assert_agrees(&again, &model, 1_000);
+        let reloaded = read_dump(&dump(&index), rng.usize(1..9_000)).unwrap();
+        assert_matches_model(&reloaded, &model, 1_000);
         let version = Version { timestamp: Timestamp(1 << 57), node: NodeId(0) };
         let remaining = index.clear(version);
-        model.retain(|_, indexed| indexed.version > version);
+        model.retain(|_, meta| meta.version > version);
         assert_eq!(remaining.len(), model.len());
-        assert_agrees(&index, &model, 100);
+        assert_matches_model(&index, &model, 100);
         while index.is_freeing() {
             let previous = index.memory_bytes();
-            index.free_some(3);
+            index.free_retired(3);
             assert!(index.memory_bytes() <= previous);
         }
-        assert_agrees(&index, &model, 100);
+        assert_matches_model(&index, &model, 100);
     }
 }
 
@@ -169,13 +173,13 @@ fn index_matches_a_map_model() {
 fn hash_tagged_keys_need_no_extra_memory() {
     const COUNT: usize = 200_000;
     let [uniform, clustered] =
-        [Clustering::None, Clustering::HashTag].map(|clustering| filled(COUNT, clustering));
+        [Clustering::Uniform, Clustering::HashTag].map(|clustering| filled(COUNT, clustering));
     for index in [&uniform, &clustered] {
         index.assert_invariants();
         assert!(index.trie.node_len_max() <= 4_096);
         let mut positions = Vec::new();
         let end =
-            index.walk(0, u64::MAX, usize::MAX, &mut |key_id, _| positions.push(key_id.position));
+            index.scan(0, u64::MAX, usize::MAX, &mut |key_id, _| positions.push(key_id.position));
         assert_eq!((end, positions.len()), (None, COUNT));
         assert!(positions.is_sorted());
     }
@@ -187,10 +191,10 @@ fn hash_tagged_keys_need_no_extra_memory() {
 }
 
 #[test]
-fn new_key_grows_the_index_as_announced() {
-    for clustering in [Clustering::None, Clustering::HashTag] {
+fn new_key_stays_within_growth_bound() {
+    for clustering in [Clustering::Uniform, Clustering::HashTag] {
         let mut rng = Rng::with_seed(9);
-        let (mut index, plain) = (Index::new(), plain(&mut rng));
+        let (mut index, plain) = (Index::new(), inline_meta(&mut rng));
         for number in 0..60_000 {
             let position = random_position(&mut rng, clustering);
             let bound = index.memory_bytes() + index.growth_bytes_max(position);
@@ -203,12 +207,12 @@ fn new_key_grows_the_index_as_announced() {
 /// A search starts near its target in a partition of any depth.
 #[test]
 fn search_begins_near_its_entry() {
-    for clustering in [Clustering::None, Clustering::HashTag] {
+    for clustering in [Clustering::Uniform, Clustering::HashTag] {
         let index = filled(100_000, clustering);
         let (mut distance, mut count) = (0, 0);
         for partition in index.partitions.iter() {
             for at in 0..partition.len() {
-                let sort = partition.entries()[at].sort();
+                let sort = partition.entries()[at].sort_key();
                 let guess = partition.second_guess(partition.first_guess(sort), sort);
                 distance += guess.abs_diff(at);
                 count += 1;
@@ -222,13 +226,13 @@ fn search_begins_near_its_entry() {
 #[test]
 fn search_succeeds_far_from_its_guess() {
     let mut rng = Rng::with_seed(8);
-    let plain = plain(&mut rng);
+    let plain = inline_meta(&mut rng);
     for (cluster_len, other_len) in [(0, 5), (200, 30), (100, 100), (30, 200)] {
         let (mut partition, mut sorts) = (Partition::new(0, 8), std::collections::BTreeSet::new());
         for number in 0..cluster_len + other_len {
             let bits = if number < cluster_len { 40 } else { 56 };
             let position = 3 << 40 | rng.u64(..1 << bits);
-            sorts.insert(SortKey::of(KeyId { position, fingerprint: 0 }));
+            sorts.insert(SortKey::new(KeyId { position, fingerprint: 0 }));
         }
         for (at, sort) in sorts.iter().enumerate() {
             partition.insert(at, *sort, &plain);
@@ -237,15 +241,15 @@ fn search_succeeds_far_from_its_guess() {
             assert_eq!(partition.search(*sort), Ok(at));
             let key_id = sort.key_id(0);
             let next = KeyId { fingerprint: 1, ..key_id };
-            assert_eq!(partition.search(SortKey::of(next)), Err(at + 1));
+            assert_eq!(partition.search(SortKey::new(next)), Err(at + 1));
             for guess in 0..=sorts.len() + 1 {
                 assert_eq!(partition.search_from(guess, *sort), Ok(at));
-                assert_eq!(partition.search_from(guess, SortKey::of(next)), Err(at + 1));
+                assert_eq!(partition.search_from(guess, SortKey::new(next)), Err(at + 1));
             }
         }
         let ends =
             [KeyId { position: 0, fingerprint: 0 }, KeyId { position: !0 >> 8, fingerprint: 0 }];
-        assert_eq!(ends.map(|end| partition.search(SortKey::of(end))), [Err(0), Err(sorts.len())]);
+        assert_eq!(ends.map(|end| partition.search(SortKey::new(end))), [Err(0), Err(sorts.len())]);
     }
 }
 
@@ -253,21 +257,24 @@ fn search_succeeds_far_from_its_guess() {
 fn sampling_is_uniform_in_clustered_partitions() {
     const DRAWS_PER_KEY: usize = 40;
     for (count, clustering) in [3, 200, 1_000, 20_000].into_iter().flat_map(|count| {
-        [Clustering::None, Clustering::HashTag].map(|clustering| (count, clustering))
+        [Clustering::Uniform, Clustering::HashTag].map(|clustering| (count, clustering))
     }) {
         let index = filled(count, clustering);
         let mut rng = Rng::with_seed(1);
-        let mut drawn = BTreeMap::new();
+        let mut counts = BTreeMap::new();
         for _ in 0..count * DRAWS_PER_KEY {
-            let tries = (0..64).find_map(|_| index.draw(rng.u64(..), rng.u64(..)));
+            let tries = (0..64).find_map(|_| index.sample(rng.u64(..), rng.u64(..)));
             let found = tries
-                .or_else(|| index.entry_from(rng.u64(..), rng.u64(..), 4_096, |_| true))
+                .or_else(|| index.find_random(rng.u64(..), rng.u64(..), 4_096, |_| true))
                 .unwrap();
-            *drawn.entry(found.0).or_insert(0) += 1;
+            *counts.entry(found.0).or_insert(0) += 1;
         }
-        assert_eq!(drawn.len(), count);
+        assert_eq!(counts.len(), count);
         let bounds = DRAWS_PER_KEY / 4..DRAWS_PER_KEY * 5 / 2;
-        assert!(drawn.values().all(|times| bounds.contains(times)), "{count} keys, {clustering:?}");
+        assert!(
+            counts.values().all(|times| bounds.contains(times)),
+            "{count} keys, {clustering:?}"
+        );
     }
 }
 
@@ -275,32 +282,32 @@ fn sampling_is_uniform_in_clustered_partitions() {
 fn search_wraps_and_stops_at_its_bound() {
     let mut index = filled(3_000, Clustering::HashTag);
     let one = KeyId { position: TAG_PREFIX | 12_345, fingerprint: 9 };
-    let indexed = Indexed { is_tombstone: true, ..plain(&mut Rng::with_seed(1)) };
-    index.put(one, &indexed);
+    let meta = RecordMeta { is_tombstone: true, ..inline_meta(&mut Rng::with_seed(1)) };
+    index.put(one, &meta);
     let mut rng = Rng::with_seed(2);
     for _ in 0..100 {
         let (partition, choice) = (rng.u64(..), rng.u64(..));
-        let found = index.entry_from(partition, choice, 5_000, |indexed| indexed.is_tombstone);
-        assert_eq!(found, Some((one, indexed)));
+        let found = index.find_random(partition, choice, 5_000, |meta| meta.is_tombstone);
+        assert_eq!(found, Some((one, meta)));
         let examined = Cell::new(0);
-        let refuse = |_: &Indexed| {
+        let refuse = |_: &RecordMeta| {
             examined.set(examined.get() + 1);
             false
         };
-        assert_eq!(index.entry_from(partition, choice, 300, refuse), None);
+        assert_eq!(index.find_random(partition, choice, 300, refuse), None);
         assert!(examined.get() <= 300);
     }
-    assert_eq!(Index::new().entry_from(7, 7, 300, |_| true), None);
+    assert_eq!(Index::new().find_random(7, 7, 300, |_| true), None);
 }
 
 #[test]
-fn damaged_dump_is_refused_or_sound() {
+fn corrupt_dump_is_rejected_or_valid() {
     let mut rng = Rng::with_seed(5);
     let mut index = Index::new();
     for _ in 0..3_000 {
-        let key_id = key_id(&mut rng, Clustering::Mixed);
-        let indexed = indexed(&mut rng);
-        index.put(key_id, &indexed);
+        let key_id = random_key_id(&mut rng, Clustering::Mixed);
+        let meta = random_meta(&mut rng);
+        index.put(key_id, &meta);
     }
     let bytes = dump(&index);
     assert!(read_dump(&bytes[..bytes.len() - 1], 777).is_none());
@@ -321,17 +328,18 @@ fn damaged_dump_is_refused_or_sound() {
     assert!(valid_count < 600, "misplaced positions are rejected");
 }
 
-fn partition_bytes(depth: u32, entries: &[Entry]) -> Vec<u8> {
+fn encode_partition(depth: u32, entries: &[Entry]) -> Vec<u8> {
     let mut bytes: Vec<u8> =
         [depth, entries.len() as u32, 0, 0].iter().flat_map(|it| it.to_le_bytes()).collect();
-    entries.iter().for_each(|entry| entry.dump(&mut bytes));
+    entries.iter().for_each(|entry| entry.encode(&mut bytes));
     bytes
 }
 
 #[test]
 fn dump_with_inconsistent_partitions_is_rejected() {
     let read = |depths: &[u32]| {
-        let bytes: Vec<u8> = depths.iter().flat_map(|depth| partition_bytes(*depth, &[])).collect();
+        let bytes: Vec<u8> =
+            depths.iter().flat_map(|depth| encode_partition(*depth, &[])).collect();
         let read = read_dump(&bytes, 100);
         read.iter().for_each(Index::assert_invariants);
         read.is_some()
@@ -343,12 +351,12 @@ fn dump_with_inconsistent_partitions_is_rejected() {
     assert!(!read(&[&[9, 8, 9][..], &[8; 254]].concat()), "one is misaligned");
     assert!(!read(&[7; 128]));
     assert!(!read(&[49; 256]));
-    let plain = plain(&mut Rng::with_seed(1));
+    let plain = inline_meta(&mut Rng::with_seed(1));
     for (upper, is_valid) in [(0, true), (1, false)] {
         let position = upper << 55 | 77;
-        let entry = Entry::new(SortKey::of(KeyId { position, fingerprint: 0 }), &plain).0;
-        let others = [8; 255].map(|depth| partition_bytes(depth, &[])).concat();
-        let bytes = [partition_bytes(9, &[entry]), partition_bytes(9, &[]), others].concat();
+        let entry = Entry::new(SortKey::new(KeyId { position, fingerprint: 0 }), &plain).0;
+        let others = [8; 255].map(|depth| encode_partition(depth, &[])).concat();
+        let bytes = [encode_partition(9, &[entry]), encode_partition(9, &[]), others].concat();
         assert_eq!(read_dump(&bytes, 100).is_some(), is_valid, "an entry of another part");
     }
 }
@@ -356,7 +364,7 @@ fn dump_with_inconsistent_partitions_is_rejected() {
 /// An index loaded from a dump can be cleared without examining its entries.
 #[test]
 fn partly_loaded_dump_is_cleared_unread() {
-    let index = filled(10_000, Clustering::None);
+    let index = filled(10_000, Clustering::Uniform);
     let mut read = read_dump(&dump(&index), 5_000).unwrap();
     assert_eq!(read.timestamp_max, Timestamp::ZERO);
     let full = read.memory_bytes();
@@ -368,7 +376,7 @@ fn partly_loaded_dump_is_cleared_unread() {
     let mut steps = 0;
     while read.is_freeing() {
         let previous = read.memory_bytes();
-        read.free_some(8);
+        read.free_retired(8);
         let freed = previous - read.memory_bytes();
         assert!(freed <= 8 * 26 * 256 * 5 / 4 || !read.is_freeing());
         steps += 1;
@@ -378,28 +386,27 @@ fn partly_loaded_dump_is_cleared_unread() {
 }
 
 #[test]
-fn due_entries_are_found_once_and_cheaply() {
+fn expired_entries_are_found_once_within_budget() {
     let mut rng = Rng::with_seed(7);
     let (mut index, mut model) = (Index::new(), BTreeMap::new());
     for _ in 0..50_000 {
         let key_id = KeyId { position: rng.u64(..), fingerprint: 0 };
-        let indexed = indexed(&mut rng);
-        index.put(key_id, &indexed);
-        model.insert(key_id, indexed);
+        let meta = random_meta(&mut rng);
+        index.put(key_id, &meta);
+        model.insert(key_id, meta);
     }
     let now = WallTime::from_millis(500);
     // A freed value does not expire again.
-    let is_due = |indexed: &&Indexed| {
-        !indexed.is_tombstone && indexed.expires_at.is_some_and(|at| at <= now)
-    };
+    let is_due =
+        |meta: &&RecordMeta| !meta.is_tombstone && meta.expires_at.is_some_and(|at| at <= now);
     let due = model.values().filter(is_due).count();
     let mut found = 0;
     for _ in 0..2_000 {
         let mut budget = 100;
-        while let Some(key_id) = index.next_due(&mut budget, now) {
+        while let Some(key_id) = index.next_expired(&mut budget, now) {
             assert!(budget < 100, "an expired key costs budget");
-            let indexed = index.remove(key_id).unwrap();
-            assert!(indexed.expires_at.unwrap() <= now);
+            let meta = index.remove(key_id).unwrap();
+            assert!(meta.expires_at.unwrap() <= now);
             found += 1;
         }
     }
@@ -411,18 +418,18 @@ fn relocate_requires_the_current_location() {
     let mut rng = Rng::with_seed(1);
     let mut index = Index::new();
     let key_id = KeyId { position: 1, fingerprint: 9 };
-    let indexed = indexed(&mut rng);
-    index.put(key_id, &indexed);
+    let meta = random_meta(&mut rng);
+    index.put(key_id, &meta);
     let to = Location { file: FileId(3), offset: 16 };
-    assert!(!index.relocate(key_id, to, indexed.location));
-    assert!(index.relocate(key_id, indexed.location, to));
-    assert_eq!(index.find(key_id), Some(Indexed { location: to, ..indexed }));
+    assert!(!index.relocate(key_id, to, meta.location));
+    assert!(index.relocate(key_id, meta.location, to));
+    assert_eq!(index.find(key_id), Some(RecordMeta { location: to, ..meta }));
 }
 
 #[test]
 fn key_costs_less_than_32_bytes() {
     let mut rng = Rng::with_seed(1);
-    let (mut index, plain) = (Index::new(), plain(&mut rng));
+    let (mut index, plain) = (Index::new(), inline_meta(&mut rng));
     let mut largest = 0.0_f64;
     for count in 1..=1_000_000_u64 {
         index.put(KeyId { position: rng.u64(..), fingerprint: 0 }, &plain);
@@ -440,43 +447,43 @@ fn key_costs_less_than_32_bytes() {
 fn bulk_merge_keeps_the_newest_records() {
     for clustering in CLUSTERINGS {
         let mut rng = Rng::with_seed(8);
-        let (mut index, mut model) = (Index::new(), BTreeMap::<KeyId, Indexed>::new());
+        let (mut index, mut model) = (Index::new(), BTreeMap::<KeyId, RecordMeta>::new());
         let mut live = Vec::new();
-        let mut gathered = LoadBatch::with_capacity(100);
+        let mut batch = LoadBatch::with_capacity(100);
         for _ in 0..40 {
             let existing: Vec<KeyId> = model.keys().copied().collect();
             for _ in 0..rng.usize(1..600) {
                 let is_old = rng.u8(..3) == 0;
-                let again = rng.choice(&existing).filter(|_| is_old);
-                let key_id = again.copied().unwrap_or_else(|| key_id(&mut rng, clustering));
-                let mut indexed = indexed(&mut rng);
+                let reused = rng.choice(&existing).filter(|_| is_old);
+                let key_id = reused.copied().unwrap_or_else(|| random_key_id(&mut rng, clustering));
+                let mut meta = random_meta(&mut rng);
                 if let Some(previous) = model.get(&key_id) {
-                    indexed.version = if rng.bool() { previous.version } else { indexed.version };
+                    meta.version = if rng.bool() { previous.version } else { meta.version };
                 }
-                gathered.add(key_id, &indexed);
-                if model.get(&key_id).is_none_or(|previous| indexed.version >= previous.version) {
-                    model.insert(key_id, indexed);
+                batch.add(key_id, &meta);
+                if model.get(&key_id).is_none_or(|previous| meta.version >= previous.version) {
+                    model.insert(key_id, meta);
                 }
             }
-            index.merge(&mut gathered, &mut |merged| match merged {
-                MergeEvent::Added(indexed) => live.push(*indexed),
-                MergeEvent::Outdated(indexed) => {
-                    let at = live.iter().rposition(|one| one == indexed);
+            index.merge(&mut batch, &mut |event| match event {
+                MergeEvent::Added(meta) => live.push(*meta),
+                MergeEvent::Superseded(meta) => {
+                    let at = live.iter().rposition(|one| one == meta);
                     live.swap_remove(at.expect("it was added"));
                 }
             });
             index.assert_invariants();
-            assert!(model.iter().all(|(key_id, indexed)| index.find(*key_id) == Some(*indexed)));
+            assert!(model.iter().all(|(key_id, meta)| index.find(*key_id) == Some(*meta)));
             let totals = index.totals();
             assert_eq!(totals.key_count + totals.tombstone_count, model.len() as u64);
         }
         let mut all = Vec::new();
-        index.walk(0, u64::MAX, usize::MAX, &mut |key_id, indexed| all.push((key_id, indexed)));
+        index.scan(0, u64::MAX, usize::MAX, &mut |key_id, meta| all.push((key_id, meta)));
         assert!(all.into_iter().eq(model.clone()));
-        let places = |indexed: &Indexed| (indexed.location, indexed.version);
-        live.sort_unstable_by_key(places);
-        let mut expected: Vec<Indexed> = model.into_values().collect();
-        expected.sort_unstable_by_key(places);
+        let sort_key = |meta: &RecordMeta| (meta.location, meta.version);
+        live.sort_unstable_by_key(sort_key);
+        let mut expected: Vec<RecordMeta> = model.into_values().collect();
+        expected.sort_unstable_by_key(sort_key);
         assert_eq!(live, expected);
     }
 }

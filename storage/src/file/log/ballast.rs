@@ -4,16 +4,16 @@
 //! garbage-collected and no space is reclaimed. Repairs and deletions may therefore release the
 //! ballast, and client writes are held back until it is restored.
 
-use super::{Log, Priority};
+use super::{Priority, Wal};
 use crate::disk::Disk;
 
-impl<D: Disk> Log<D> {
+impl<D: Disk> Wal<D> {
     pub(super) fn is_ballast_missing(&self) -> bool {
         self.keeps_ballast && self.ballast.is_none()
     }
 
     /// Reserves the largest free file as the ballast, once the next segment is ready.
-    pub(super) fn take_ballast(&mut self) {
+    pub(super) fn reserve_ballast(&mut self) {
         if !self.keeps_ballast || self.spare.is_none() {
             return;
         }
@@ -27,7 +27,7 @@ impl<D: Disk> Log<D> {
 
     /// Returns the ballast to the free list if an append needs it and no file can be created.
     pub(super) fn release_ballast(&mut self, priority: Priority) {
-        if priority != Priority::Ordinary && self.cannot_create_file() && !self.may_roll(priority) {
+        if priority != Priority::Client && self.cannot_create_file() && !self.may_roll(priority) {
             self.free.extend(self.ballast.take());
         }
     }

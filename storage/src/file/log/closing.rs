@@ -3,67 +3,67 @@
 use std::collections::VecDeque;
 use std::io;
 
-use super::{Active, File, Log, Purpose, State};
+use super::{ActiveSegment, FileMeta, FileState, Purpose, Wal};
 use crate::backend::LogPosition;
 use crate::disk::{Buffer, Disk, FileId, Op, is_out_of_space};
-use crate::file::contents::Contents;
-use crate::file::format::{Entry, SegmentId, contents_bytes};
+use crate::file::contents::TocBuilder;
+use crate::file::format::{SegmentId, TocEntry, toc_bytes};
 
 /// A segment that is being sealed.
-pub(super) struct Closing {
+pub(super) struct SealJob {
     pub(super) id: SegmentId,
     file: FileId,
     data_end: usize,
     /// All commits of the segment are durable once the WAL is durable up to this position.
-    pub(super) after: LogPosition,
-    progress: ClosingProgress,
+    pub(super) last_commit: LogPosition,
+    stage: SealStage,
     is_writing: bool,
 }
 
-enum ClosingProgress {
+enum SealStage {
     /// Some commits may not be durable yet.
-    AwaitingSync(Contents),
+    AwaitingSync(TocBuilder),
     /// The unwritten chunks of the table of contents, and the offset of the next one.
     Writing { chunks: VecDeque<Buffer>, offset: u64 },
 }
 
-impl Closing {
-    pub(super) fn bytes(&self) -> usize {
-        match &self.progress {
-            ClosingProgress::AwaitingSync(contents) => contents.bytes(),
-            ClosingProgress::Writing { chunks, .. } => chunks.iter().map(Buffer::capacity).sum(),
+impl SealJob {
+    pub(super) fn memory_bytes(&self) -> usize {
+        match &self.stage {
+            SealStage::AwaitingSync(toc) => toc.memory_bytes(),
+            SealStage::Writing { chunks, .. } => chunks.iter().map(Buffer::capacity).sum(),
         }
     }
 }
 
-impl<D: Disk> Log<D> {
+impl<D: Disk> Wal<D> {
     /// Queues the formerly active segment to be sealed once its commits are durable.
-    pub(super) fn start_sealing(&mut self, active: Active) {
+    pub(super) fn start_sealing(&mut self, active: ActiveSegment) {
         assert!(self.open.is_none(), "the open commit must be closed before its segment");
-        assert_eq!(self.file(active.file).state, State::Active);
-        self.file_mut(active.file).state = State::Closing;
-        self.closing.push_back(Closing {
+        assert_eq!(self.file(active.file).state, FileState::Active);
+        self.file_mut(active.file).state = FileState::Sealing;
+        self.sealing.push_back(SealJob {
             id: active.id,
             file: active.file,
             data_end: active.end,
-            after: self.position,
-            progress: ClosingProgress::AwaitingSync(active.contents),
+            last_commit: self.position,
+            stage: SealStage::AwaitingSync(active.toc),
             is_writing: false,
         });
     }
 
     /// Starts sealing a segment that recovery found unsealed, using its recovered entries.
-    pub(in crate::file) fn close_recovered(&mut self, file: FileId, entries: &[Entry]) {
-        let File { id, data_end, bytes, .. } = *self.file(file);
-        let mut contents = Contents::new(bytes as usize);
-        entries.iter().for_each(|entry| contents.push(entry));
-        self.file_mut(file).state = State::Closing;
-        self.closing.push_back(Closing {
+    pub(in crate::file) fn seal_recovered(&mut self, file: FileId, entries: &[TocEntry]) {
+        let FileMeta { id, data_end, bytes, .. } = *self.file(file);
+        let mut toc = TocBuilder::new(bytes as usize);
+        entries.iter().for_each(|entry| toc.push(entry));
+        self.file_mut(file).state = FileState::Sealing;
+        self.sealing.push_back(SealJob {
             id,
             file,
             data_end: data_end as usize,
-            after: LogPosition(0),
-            progress: ClosingProgress::AwaitingSync(contents),
+            last_commit: LogPosition(0),
+            stage: SealStage::AwaitingSync(toc),
             is_writing: false,
         });
     }
@@ -73,59 +73,58 @@ impl<D: Disk> Log<D> {
         &mut self,
         file: FileId,
         commit_index: u32,
-        entries: impl Iterator<Item = &'e Entry>,
+        entries: impl Iterator<Item = &'e TocEntry>,
     ) {
         assert!(self.active.is_none());
-        assert!(self.closing.is_empty());
-        let File { id, data_end, bytes, .. } = *self.file(file);
-        let mut contents = Contents::new(bytes as usize);
-        entries.for_each(|entry| contents.push(entry));
-        self.file_mut(file).state = State::Active;
+        assert!(self.sealing.is_empty());
+        let FileMeta { id, data_end, bytes, .. } = *self.file(file);
+        let mut toc = TocBuilder::new(bytes as usize);
+        entries.for_each(|entry| toc.push(entry));
+        self.file_mut(file).state = FileState::Active;
         // This run continues the previous run's segment, so no header needs to record its end.
-        self.before = None;
+        self.prior_end = None;
         let (bytes, end) = (bytes as usize, data_end as usize);
-        self.active = Some(Active { file, id, bytes, end, commit_index, contents });
+        self.active = Some(ActiveSegment { file, id, bytes, end, commit_index, toc });
     }
 
     /// Returns true if the WAL cannot make progress: no operation is in flight, and either writes
     /// are blocked or all segments are sealed and no file is free.
     pub(in crate::file) fn is_stuck(&self) -> bool {
-        let is_exhausted = self.closing.is_empty() && self.free.is_empty();
+        let is_exhausted = self.sealing.is_empty() && self.free.is_empty();
         (is_exhausted || self.is_blocked()) && !self.is_busy()
     }
 
     /// Writes the next chunk of the table of contents of a segment whose records are durable.
-    pub(super) fn write_contents(&mut self) {
+    pub(super) fn write_toc(&mut self) {
         let version_max = self.version_max;
-        let Some(closing) = self.closing.front_mut() else { return };
-        if closing.is_writing || closing.after > self.durable {
+        let Some(job) = self.sealing.front_mut() else { return };
+        if job.is_writing || job.last_commit > self.durable {
             return;
         }
-        if let ClosingProgress::AwaitingSync(contents) = &mut closing.progress {
+        if let SealStage::AwaitingSync(toc) = &mut job.stage {
             let file_bytes =
-                self.files[closing.file.0 as usize].expect("the segment has a file").bytes as usize;
-            let contents = std::mem::take(contents);
-            let data_end = u32::try_from(closing.data_end).expect("a segment has at most 64 MiB");
-            let trailer = contents.trailer(data_end, version_max);
-            let offset = (file_bytes - contents_bytes(contents.count() as usize)) as u64;
-            let chunks = contents.close(closing.id, &trailer);
-            closing.progress = ClosingProgress::Writing { chunks, offset };
+                self.files[job.file.0 as usize].expect("the segment has a file").bytes as usize;
+            let toc = std::mem::take(toc);
+            let data_end = u32::try_from(job.data_end).expect("a segment has at most 64 MiB");
+            let trailer = toc.trailer(data_end, version_max);
+            let offset = (file_bytes - toc_bytes(toc.count() as usize)) as u64;
+            let chunks = toc.finish(job.id, &trailer);
+            job.stage = SealStage::Writing { chunks, offset };
         }
-        let ClosingProgress::Writing { chunks, offset } = &mut closing.progress else { return };
+        let SealStage::Writing { chunks, offset } = &mut job.stage else { return };
         let buffer = chunks.pop_front().expect("a segment that is being sealed has a chunk left");
-        let (file, at) = (closing.file, *offset);
+        let (file, at) = (job.file, *offset);
         *offset += buffer.len() as u64;
-        closing.is_writing = true;
-        self.start(Purpose::Contents, Op::Write { file, offset: at, buffer, is_durable: true });
+        job.is_writing = true;
+        self.submit(Purpose::Toc, Op::Write { file, offset: at, buffer, is_durable: true });
     }
 
-    pub(super) fn complete_contents(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
-        let closing = self.closing.front_mut().expect("a segment is being sealed");
-        assert!(closing.is_writing);
-        closing.is_writing = false;
+    pub(super) fn complete_toc(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
+        let job = self.sealing.front_mut().expect("a segment is being sealed");
+        assert!(job.is_writing);
+        job.is_writing = false;
         if let Err(error) = result {
-            if let (ClosingProgress::Writing { chunks, offset }, Some(buffer)) =
-                (&mut closing.progress, buffer)
+            if let (SealStage::Writing { chunks, offset }, Some(buffer)) = (&mut job.stage, buffer)
                 && is_out_of_space(error)
             {
                 *offset -= buffer.len() as u64;
@@ -134,13 +133,12 @@ impl<D: Disk> Log<D> {
             }
             return self.fail(error);
         }
-        if matches!(&closing.progress, ClosingProgress::Writing { chunks, .. } if chunks.is_empty())
-        {
-            let file = closing.file;
-            self.closing.pop_front();
+        if matches!(&job.stage, SealStage::Writing { chunks, .. } if chunks.is_empty()) {
+            let file = job.file;
+            self.sealing.pop_front();
             let file = self.file_mut(file);
-            if file.state == State::Closing {
-                file.state = State::Sealed;
+            if file.state == FileState::Sealing {
+                file.state = FileState::Sealed;
             }
         }
         self.on_writable();

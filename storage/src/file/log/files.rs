@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gridkv_cluster::Instant;
 
-use super::{FIRST_FILE_BYTES, FULL_RETRY, Log, Purpose, fits};
+use super::{DISK_FULL_RETRY, FIRST_FILE_BYTES, Purpose, Wal, fits};
 use crate::disk::{Disk, FileId, Op, is_out_of_space};
 use crate::file::format::{SegmentHeader, SegmentId};
 use crate::file::index::FILE_COUNT_MAX;
@@ -19,7 +19,7 @@ const DELETE_INTERVAL_SHORT: Duration = Duration::from_millis(5);
 
 /// The lifecycle state of a WAL file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::file) enum State {
+pub(in crate::file) enum FileState {
     /// The file can be recycled, and its header durably marks it as free.
     #[default]
     Free,
@@ -31,7 +31,7 @@ pub(in crate::file) enum State {
     Active,
     /// The segment accepts no more records. Some may not be durable, or the table of contents is
     /// not written yet.
-    Closing,
+    Sealing,
     /// The segment is complete, including its table of contents.
     Sealed,
     /// Part of the file was unreadable, during recovery or later. The file is kept unchanged.
@@ -44,8 +44,8 @@ pub(in crate::file) enum State {
 
 /// The in-memory metadata of a WAL file.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::file) struct File {
-    pub(in crate::file) state: State,
+pub(in crate::file) struct FileMeta {
+    pub(in crate::file) state: FileState,
     pub(in crate::file) id: SegmentId,
     /// Size in bytes.
     pub(in crate::file) bytes: u32,
@@ -63,19 +63,19 @@ pub(in crate::file) struct File {
     pub(in crate::file) reader_count: u32,
 }
 
-impl File {
+impl FileMeta {
     /// Creates the state of a file of `bytes` bytes that holds no records.
-    pub(in crate::file) fn new(state: State, id: SegmentId, bytes: u32) -> Self {
+    pub(in crate::file) fn new(state: FileState, id: SegmentId, bytes: u32) -> Self {
         Self { state, id, bytes, ..Self::default() }
     }
 
     /// Returns the approximate size of the live records after compaction.
-    pub(in crate::file) const fn kept_bytes(&self) -> u64 {
+    pub(in crate::file) const fn compacted_bytes(&self) -> u64 {
         self.live_bytes.saturating_sub(self.expired_bytes)
     }
 
     pub(in crate::file) const fn has_records(&self) -> bool {
-        !matches!(self.state, State::Free | State::Preparing | State::Spare)
+        !matches!(self.state, FileState::Free | FileState::Preparing | FileState::Spare)
     }
 }
 
@@ -100,17 +100,17 @@ impl OldestSegments {
     }
 }
 
-impl<D: Disk> Log<D> {
+impl<D: Disk> Wal<D> {
     /// Prepares a spare file for the next segment, plus one free file.
     pub(super) fn prepare_files(&mut self) {
         if self.is_closed || self.is_preparing {
             return;
         }
-        self.take_ballast();
+        self.reserve_ballast();
         let (needs_spare, needs_free) = self.needed_files();
         if needs_spare && let Some(file) = self.take_free() {
             if let Some(undersized) = self.spare.take() {
-                self.set_free(undersized);
+                self.push_free(undersized);
             }
             return self.write_header(file);
         }
@@ -160,12 +160,12 @@ impl<D: Disk> Log<D> {
                 return None;
             }
             self.free.swap_remove(largest);
-            if !self.disk.is_shared(file) {
+            if !self.disk.is_hard_linked(file) {
                 return Some(file);
             }
             // A snapshot linked this file before it was freed, so it must not be overwritten.
-            self.file_mut(file).state = State::Releasing;
-            self.discard(file);
+            self.file_mut(file).state = FileState::Releasing;
+            self.delete(file);
         }
     }
 
@@ -173,14 +173,14 @@ impl<D: Disk> Log<D> {
     fn create(&mut self) {
         assert!(!self.is_preparing, "only one file is prepared at a time");
         let wait_until = self.full_until.or(self.create_retry_at);
-        if wait_until.is_some_and(|until| self.now < until) {
+        if wait_until.is_some_and(|deadline| self.now < deadline) {
             return;
         }
         self.create_retry_at = None;
         let vacant = self.files.iter().position(Option::is_none).unwrap_or(self.files.len());
         let file = FileId(u32::try_from(vacant).expect("fewer files than 2^32"));
         if file.0 >= FILE_COUNT_MAX {
-            self.full_until = Some(self.now + FULL_RETRY);
+            self.full_until = Some(self.now + DISK_FULL_RETRY);
             return;
         }
         if vacant == self.files.len() {
@@ -199,10 +199,10 @@ impl<D: Disk> Log<D> {
         }
         self.next_file_bytes = (bytes * 2).min(self.segment_bytes);
         let size = u32::try_from(bytes).expect("a segment has at most 64 MiB");
-        self.files[vacant] = Some(File::new(State::Preparing, SegmentId(0), size));
+        self.files[vacant] = Some(FileMeta::new(FileState::Preparing, SegmentId(0), size));
         self.is_preparing = true;
         let op = Op::Create { file, bytes: bytes as u64, write_zeros: true };
-        self.start(Purpose::Create(file), op);
+        self.submit(Purpose::Create(file), op);
     }
 
     fn on_space_available(&mut self) {
@@ -212,10 +212,10 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    pub(in crate::file) fn set_free(&mut self, file: FileId) {
-        let File { bytes, reader_count, .. } = *self.file(file);
+    pub(in crate::file) fn push_free(&mut self, file: FileId) {
+        let FileMeta { bytes, reader_count, .. } = *self.file(file);
         assert_eq!(reader_count, 0, "a reused file has no readers");
-        *self.file_mut(file) = File::new(State::Free, SegmentId(0), bytes);
+        *self.file_mut(file) = FileMeta::new(FileState::Free, SegmentId(0), bytes);
         assert!(!self.free.contains(&file), "the file is already on the free list");
         self.free.push(file);
     }
@@ -224,19 +224,19 @@ impl<D: Disk> Log<D> {
         self.is_preparing = false;
         match result {
             Ok(()) => {
-                self.set_free(file);
+                self.push_free(file);
                 self.on_space_available();
             }
             Err(error) => {
                 self.files[file.0 as usize] = None;
-                if is_out_of_space(error) && self.awaits_space() {
+                if is_out_of_space(error) && self.try_wait_for_space() {
                     self.full_until = None;
                     return;
                 }
                 if self.full_until.is_none() {
                     tracing::error!(%error, "cannot create a WAL segment; the disk may be full");
                 }
-                self.full_until = Some(self.now + FULL_RETRY);
+                self.full_until = Some(self.now + DISK_FULL_RETRY);
             }
         }
     }
@@ -244,22 +244,22 @@ impl<D: Disk> Log<D> {
     /// Starts a new segment in a free file by writing its header.
     fn write_header(&mut self, file: FileId) {
         assert!(!self.is_preparing, "only one file is prepared at a time");
-        assert_eq!(self.file(file).state, State::Free);
+        assert_eq!(self.file(file).state, FileState::Free);
         self.is_preparing = true;
-        let id = self.next_id;
-        self.next_id.0 += 1;
+        let id = self.next_segment;
+        self.next_segment.0 += 1;
         let bytes = self.file(file).bytes;
-        *self.file_mut(file) = File::new(State::Preparing, id, bytes);
+        *self.file_mut(file) = FileMeta::new(FileState::Preparing, id, bytes);
         self.pending_marks = (self.floor, self.promised);
         let buffer = self.header(Some(id), bytes).encode();
         let op = Op::Write { file, offset: 0, buffer, is_durable: true };
-        self.start(Purpose::Header(file), op);
+        self.submit(Purpose::Header(file), op);
     }
 
     const fn header(&self, segment: Option<SegmentId>, file_bytes: u32) -> SegmentHeader {
-        let Self { version_max, floor, promised, token_key, before, .. } = *self;
-        let before = if segment.is_some() { before } else { None };
-        SegmentHeader { segment, version_max, floor, promised, token_key, file_bytes, before }
+        let Self { version_max, floor, promised, token_key_id, prior_end, .. } = *self;
+        let prior_end = if segment.is_some() { prior_end } else { None };
+        SegmentHeader { segment, version_max, floor, promised, token_key_id, file_bytes, prior_end }
     }
 
     /// Handles the completion of a header write. The file becomes the active one or the spare.
@@ -267,7 +267,7 @@ impl<D: Disk> Log<D> {
         self.is_preparing = false;
         if let Err(error) = result {
             if is_out_of_space(error) {
-                self.set_free(file);
+                self.push_free(file);
                 return self.on_out_of_space(error);
             }
             return self.fail(error);
@@ -276,11 +276,11 @@ impl<D: Disk> Log<D> {
         self.durable_marks = self.pending_marks;
         if self.active.is_none() {
             // This first header of the run has recorded where the preceding WAL ends.
-            self.before = None;
+            self.prior_end = None;
             return self.activate(file);
         }
         assert!(self.spare.is_none(), "only one spare file exists at a time");
-        self.file_mut(file).state = State::Spare;
+        self.file_mut(file).state = FileState::Spare;
         self.spare = Some(file);
         if !self.free.is_empty() {
             self.on_space_available();
@@ -290,7 +290,7 @@ impl<D: Disk> Log<D> {
     /// Returns true if a file may be freed. A file shared with a snapshot is deleted without
     /// writing a final header, so another header must already carry the floor and the promise.
     pub(in crate::file) fn may_free(&self, file: FileId) -> bool {
-        !self.disk.is_shared(file) || self.are_marks_durable()
+        !self.disk.is_hard_linked(file) || self.are_marks_durable()
     }
 
     /// Returns true if a durable header carries the current floor and promise.
@@ -303,21 +303,21 @@ impl<D: Disk> Log<D> {
     pub(in crate::file) fn free(&mut self, file: FileId) {
         assert_eq!(self.file(file).reader_count, 0);
         assert_eq!(self.file(file).live_bytes, 0);
-        self.file_mut(file).state = State::Releasing;
-        if self.disk.is_shared(file) {
+        self.file_mut(file).state = FileState::Releasing;
+        if self.disk.is_hard_linked(file) {
             // A snapshot links to this file, so it must not be overwritten.
-            return self.discard(file);
+            return self.delete(file);
         }
-        self.mark_free(file);
+        self.write_free_header(file);
     }
 
-    pub(in crate::file) fn mark_free(&mut self, file: FileId) {
+    pub(in crate::file) fn write_free_header(&mut self, file: FileId) {
         let buffer = self.header(None, self.file(file).bytes).encode();
-        self.start(Purpose::Free(file), Op::Write { file, offset: 0, buffer, is_durable: true });
+        self.submit(Purpose::Free(file), Op::Write { file, offset: 0, buffer, is_durable: true });
     }
 
     pub(super) fn complete_free(&mut self, file: FileId, result: &io::Result<()>) {
-        assert!(!self.file(file).has_records() || self.file(file).state == State::Releasing);
+        assert!(!self.file(file).has_records() || self.file(file).state == FileState::Releasing);
         if let Err(error) = result {
             if !is_out_of_space(error) {
                 return self.fail(error);
@@ -325,12 +325,12 @@ impl<D: Disk> Log<D> {
             self.on_out_of_space(error);
             if self.are_marks_durable() && self.has_active() {
                 // Removing the file frees space.
-                return self.discard(file);
+                return self.delete(file);
             }
-            return self.half_free.push(file);
+            return self.pending_free.push(file);
         }
         self.on_writable();
-        self.set_free(file);
+        self.push_free(file);
         self.last_freed = Some(file);
         if self.free.len() > 1 || self.spare.is_some() {
             self.on_space_available();
@@ -354,7 +354,7 @@ impl<D: Disk> Log<D> {
     /// When due, releases space of the last removed file or removes a surplus free file. The most
     /// recently freed file is kept for the next segment, because its header has the highest
     /// version.
-    pub(super) fn delete_free(&mut self) {
+    pub(super) fn release_surplus(&mut self) {
         if self.delete_due_at().is_none_or(|at| self.now < at) {
             return;
         }
@@ -362,19 +362,19 @@ impl<D: Disk> Log<D> {
         if self.has_unreleased_space {
             let is_urgent = self.is_idle || self.needs_space();
             let bytes = if is_urgent { u64::MAX } else { RELEASE_STEP_BYTES };
-            self.has_unreleased_space = self.disk.free_some(bytes);
+            self.has_unreleased_space = self.disk.release_space(bytes);
             return;
         }
         let others = (0..self.free.len()).filter(|at| Some(self.free[*at]) != self.last_freed);
         if let Some(at) = others.min_by_key(|at| self.file(self.free[*at]).bytes) {
             let file = self.free.swap_remove(at);
-            self.file_mut(file).state = State::Releasing;
-            self.discard(file);
+            self.file_mut(file).state = FileState::Releasing;
+            self.delete(file);
         }
     }
 
-    pub(in crate::file) fn discard(&mut self, file: FileId) {
-        self.start(Purpose::Delete(file), Op::Delete { file });
+    pub(in crate::file) fn delete(&mut self, file: FileId) {
+        self.submit(Purpose::Delete(file), Op::Delete { file });
     }
 
     pub(in crate::file) fn oldest_segments(&self) -> OldestSegments {

@@ -51,13 +51,13 @@ use std::time::Duration;
 use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
-use self::closing::Closing;
-pub(super) use self::files::{File, OldestSegments, State};
+use self::closing::SealJob;
+pub(super) use self::files::{FileMeta, FileState, OldestSegments};
 use self::space::fits;
 use self::writing::{Commit, InFlight};
-use super::contents::Contents;
+use super::contents::TocBuilder;
 use super::format::{
-    COMMIT_HEADER_BYTES, DATA_START, Entry, Kind, LogLocation, RecordHeader, SegmentId,
+    COMMIT_HEADER_BYTES, DATA_START, Kind, LogLocation, RecordHeader, SegmentId, TocEntry,
     append_record, record_bytes, record_bytes_max,
 };
 use super::index::Location;
@@ -71,14 +71,14 @@ const COMMIT_BYTES_LAZY: usize = 128 << 10;
 /// Approximate memory limit for closed commits that are waiting to be written.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// Delay before retrying after the disk was found full.
-const FULL_RETRY: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY: Duration = Duration::from_millis(500);
 /// Time after which a commit of any size is written even if no client is waiting.
 const LAZY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a directory's first file.
 const FIRST_FILE_BYTES: usize = 4 << 20;
 
 /// The segment to which records are appended.
-struct Active {
+struct ActiveSegment {
     file: FileId,
     id: SegmentId,
     /// Size of the file, in bytes.
@@ -86,14 +86,14 @@ struct Active {
     /// Offset of the next commit.
     end: usize,
     commit_index: u32,
-    contents: Contents,
+    toc: TocBuilder,
 }
 
 /// The purpose of an in-flight operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    Log,
-    Contents,
+    Commit,
+    Toc,
     Create(FileId),
     Header(FileId),
     Free(FileId),
@@ -102,7 +102,7 @@ pub(super) enum Purpose {
 
 /// The reason why a record was not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum AppendError {
     /// Space will become available later.
     Busy,
     /// The disk is full.
@@ -116,7 +116,7 @@ pub(super) enum Refusal {
 /// last segment is reserved for deletions, and an entire file for compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
-    Ordinary,
+    Client,
     /// A value from another replica. It may use the [`ballast`].
     Repair,
     Deletion,
@@ -127,7 +127,7 @@ pub(super) enum Priority {
 impl Priority {
     /// Returns true for records that can increase the live data.
     const fn adds_data(self) -> bool {
-        matches!(self, Self::Ordinary | Self::Repair)
+        matches!(self, Self::Client | Self::Repair)
     }
 }
 
@@ -156,8 +156,8 @@ pub(super) struct Counters {
 }
 
 /// The state of a WAL as determined by recovery.
-pub(super) struct FoundLog {
-    pub(super) files: Vec<Option<File>>,
+pub(super) struct RecoveredWal {
+    pub(super) files: Vec<Option<FileMeta>>,
     /// The highest segment number in any file header.
     pub(super) segment_max: SegmentId,
     pub(super) version_max: Version,
@@ -165,27 +165,27 @@ pub(super) struct FoundLog {
 }
 
 /// The write-ahead log of one shard.
-pub(super) struct Log<D> {
+pub(super) struct Wal<D> {
     pub(super) disk: D,
     pub(super) segment_bytes: usize,
     durability: Durability,
     /// Indexed by file number.
-    pub(super) files: Vec<Option<File>>,
+    pub(super) files: Vec<Option<FileMeta>>,
     operations: BTreeMap<OpId, Purpose>,
-    active: Option<Active>,
+    active: Option<ActiveSegment>,
     /// The file that is prepared for the next segment.
     spare: Option<FileId>,
     /// Files that can be recycled.
     free: Vec<FileId>,
     /// Free files whose headers are not yet marked as free.
-    pub(super) half_free: Vec<FileId>,
+    pub(super) pending_free: Vec<FileId>,
     /// True while a file is being created or its segment header is being written.
     is_preparing: bool,
     /// Size of a record that did not fit and needs the next segment.
     waiting_record_bytes: Option<usize>,
     /// Size of the next new file.
     next_file_bytes: usize,
-    next_id: SegmentId,
+    next_segment: SegmentId,
     /// The commit to which records are appended.
     open: Option<Commit>,
     /// Closed commits that are waiting to be written, oldest first.
@@ -193,7 +193,7 @@ pub(super) struct Log<D> {
     queue_bytes: usize,
     in_flight: Option<InFlight>,
     /// Segments that are being sealed, oldest first.
-    closing: VecDeque<Closing>,
+    sealing: VecDeque<SealJob>,
     /// Position of the last commit that was opened.
     position: LogPosition,
     written: LogPosition,
@@ -206,16 +206,16 @@ pub(super) struct Log<D> {
     /// Position up to which the WAL should become durable as soon as possible.
     sync_target: LogPosition,
     /// Time since which written data has been waiting to become durable.
-    written_since: Option<Instant>,
+    unsynced_since: Option<Instant>,
     pub(super) version_max: Version,
     pub(super) floor: Version,
     pub(super) promised: Version,
     /// The segment that contains the latest promise.
     promise_segment: SegmentId,
     /// Id of the hash key used to compute tokens.
-    pub(super) token_key: u64,
+    pub(super) token_key_id: u64,
     /// End of the WAL before this run. Cleared once a header records it durably.
-    pub(super) before: Option<LogLocation>,
+    pub(super) prior_end: Option<LogLocation>,
     /// The floor and promise in the header being written, and in the last durable header.
     pending_marks: (Version, Version),
     durable_marks: (Version, Version),
@@ -244,7 +244,7 @@ pub(super) struct Log<D> {
     is_closed: bool,
     now: Instant,
     pub(super) counters: Counters,
-    pool: Vec<Buffer>,
+    buffer_pool: Vec<Buffer>,
     /// The file that was last marked as free.
     last_freed: Option<FileId>,
     /// Time of the last removal of a free file.
@@ -255,18 +255,18 @@ pub(super) struct Log<D> {
     has_unreleased_space: bool,
 }
 
-impl<D: Disk> Log<D> {
+impl<D: Disk> Wal<D> {
     /// Creates a WAL from the files found by recovery. It has no active segment yet.
     pub(super) fn new(
         disk: D,
         segment_bytes: usize,
         durability: Durability,
-        found: FoundLog,
-        token_key: u64,
+        recovered: RecoveredWal,
+        token_key_id: u64,
     ) -> Self {
-        let FoundLog { files, segment_max, version_max, floor } = found;
+        let RecoveredWal { files, segment_max, version_max, floor } = recovered;
         let numbered = (0..).map(FileId).zip(&files);
-        let is_free = |file: &Option<File>| file.is_some_and(|it| it.state == State::Free);
+        let is_free = |file: &Option<FileMeta>| file.is_some_and(|it| it.state == FileState::Free);
         let free = numbered.filter(|(_, file)| is_free(file)).map(|(number, _)| number).collect();
         let largest = files.iter().flatten().map(|file| file.bytes as usize).max();
         let next_file_bytes = largest.map_or(FIRST_FILE_BYTES, |bytes| bytes * 2);
@@ -279,16 +279,16 @@ impl<D: Disk> Log<D> {
             active: None,
             spare: None,
             free,
-            half_free: Vec::new(),
+            pending_free: Vec::new(),
             is_preparing: false,
             waiting_record_bytes: None,
             next_file_bytes: next_file_bytes.min(segment_bytes),
-            next_id: SegmentId(segment_max.0 + 1),
+            next_segment: SegmentId(segment_max.0 + 1),
             open: None,
             queue: VecDeque::new(),
             queue_bytes: 0,
             in_flight: None,
-            closing: VecDeque::new(),
+            sealing: VecDeque::new(),
             position: LogPosition(0),
             written: LogPosition(0),
             durable: LogPosition(0),
@@ -296,13 +296,13 @@ impl<D: Disk> Log<D> {
             written_end: (SegmentId(0), 0),
             unsynced: Vec::new(),
             sync_target: LogPosition(0),
-            written_since: None,
+            unsynced_since: None,
             version_max,
             floor,
             promised: Version::ZERO,
             promise_segment: SegmentId(0),
-            token_key,
-            before: None,
+            token_key_id,
+            prior_end: None,
             pending_marks: (Version::ZERO, Version::ZERO),
             durable_marks: (Version::ZERO, Version::ZERO),
             is_in_batch: false,
@@ -320,7 +320,7 @@ impl<D: Disk> Log<D> {
             is_closed: false,
             now: Instant::ZERO,
             counters: Counters::default(),
-            pool: Vec::new(),
+            buffer_pool: Vec::new(),
             last_freed: None,
             deleted_at: Instant::ZERO,
             is_idle: false,
@@ -349,15 +349,15 @@ impl<D: Disk> Log<D> {
         self.full_until.is_some()
     }
 
-    pub(super) fn file(&self, file: FileId) -> &File {
+    pub(super) fn file(&self, file: FileId) -> &FileMeta {
         self.files[file.0 as usize].as_ref().expect("a location refers to an existing file")
     }
 
-    pub(super) fn file_mut(&mut self, file: FileId) -> &mut File {
+    pub(super) fn file_mut(&mut self, file: FileId) -> &mut FileMeta {
         self.files[file.0 as usize].as_mut().expect("a location refers to an existing file")
     }
 
-    pub(super) fn numbered_files(&self) -> impl Iterator<Item = (FileId, &File)> {
+    pub(super) fn numbered_files(&self) -> impl Iterator<Item = (FileId, &FileMeta)> {
         (0..).zip(&self.files).filter_map(|(number, file)| Some((FileId(number), file.as_ref()?)))
     }
 
@@ -367,7 +367,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Appends a record and returns its location.
-    pub(super) fn append(&mut self, append: &Append<'_>) -> Result<Location, Refusal> {
+    pub(super) fn append(&mut self, append: &Append<'_>) -> Result<Location, AppendError> {
         let payload = payload_bytes(append.mutation);
         let bytes = match append.origin {
             Some(_) => record_bytes_max(payload),
@@ -377,7 +377,7 @@ impl<D: Disk> Log<D> {
             self.admit(bytes, append.priority)?;
         }
         if self.open.is_none() {
-            self.open_commit();
+            self.begin_commit();
         }
         let active = self.active.as_mut().expect("the log has an active file");
         let open = self.open.as_mut().expect("a commit is open");
@@ -389,7 +389,7 @@ impl<D: Disk> Log<D> {
         let offset = u32::try_from(offset).expect("a segment has at most 64 MiB");
         let payload = u32::try_from(payload).expect("a record fits a segment");
         let Mutation { version, expires_at, .. } = *append.mutation;
-        active.contents.push(&Entry {
+        active.toc.push(&TocEntry {
             token: append.token,
             fingerprint: append.fingerprint,
             version,
@@ -407,7 +407,7 @@ impl<D: Disk> Log<D> {
             self.version_max = self.version_max.max(version);
         }
         let location = Location { file: active.file, offset };
-        if append.kind.covers() {
+        if append.kind.shadows_older() {
             let file = self.file_mut(location.file);
             file.tombstone_bytes += bytes as u64;
             file.tombstone_origin = file.tombstone_origin.max(origin);
@@ -423,22 +423,23 @@ impl<D: Disk> Log<D> {
     }
 
     /// Opens a new commit at the end of the active segment.
-    fn open_commit(&mut self) {
+    fn begin_commit(&mut self) {
         let active = self.active.as_ref().expect("a commit is opened in the active segment");
         assert!(active.end.is_multiple_of(BLOCK_BYTES), "a commit starts at a block boundary");
-        let mut bytes = self.pool.pop().unwrap_or_else(|| Buffer::with_capacity(BLOCK_BYTES * 4));
+        let mut bytes =
+            self.buffer_pool.pop().unwrap_or_else(|| Buffer::with_capacity(BLOCK_BYTES * 4));
         bytes.clear();
         bytes.resize(COMMIT_HEADER_BYTES, 0);
         self.position.0 += 1;
         self.open = Some(Commit {
             file: active.file,
-            id: active.id,
+            segment: active.id,
             offset: active.end,
             index: active.commit_index,
             record_count: 0,
             bytes,
             position: self.position,
-            since: self.now,
+            opened_at: self.now,
         });
     }
 
@@ -459,7 +460,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Rolls over to the next segment to make space for a record of `bytes` bytes.
-    fn roll(&mut self, priority: Priority, bytes: usize) -> Result<(), Refusal> {
+    fn roll(&mut self, priority: Priority, bytes: usize) -> Result<(), AppendError> {
         self.release_ballast(priority);
         let spare = self.spare.filter(|_| self.may_roll(priority));
         let fits = |spare: &FileId| fits(self.file(*spare).bytes as usize, bytes);
@@ -468,13 +469,13 @@ impl<D: Disk> Log<D> {
             // A deletion waits for the space that compaction is about to free.
             let should_wait = !priority.adds_data() && self.expects_space;
             let is_full = self.full_until.is_some() && !should_wait;
-            return Err(if is_full { Refusal::Full } else { Refusal::Busy });
+            return Err(if is_full { AppendError::Full } else { AppendError::Busy });
         };
         self.spare = None;
         self.waiting_record_bytes = None;
         self.close_commit();
-        if let Some(before) = self.active.take() {
-            self.start_sealing(before);
+        if let Some(previous) = self.active.take() {
+            self.start_sealing(previous);
         }
         self.activate(spare);
         Ok(())
@@ -483,16 +484,16 @@ impl<D: Disk> Log<D> {
     /// Makes a prepared file the active segment.
     fn activate(&mut self, file: FileId) {
         assert!(self.active.is_none() && self.open.is_none(), "only one segment is active");
-        let File { id, bytes, .. } = *self.file(file);
-        *self.file_mut(file) = File::new(State::Active, id, bytes);
+        let FileMeta { id, bytes, .. } = *self.file(file);
+        *self.file_mut(file) = FileMeta::new(FileState::Active, id, bytes);
         self.file_mut(file).data_end = DATA_START as u32;
-        self.active = Some(Active {
+        self.active = Some(ActiveSegment {
             file,
             id,
             bytes: bytes as usize,
             end: DATA_START,
             commit_index: 0,
-            contents: Contents::new(bytes as usize),
+            toc: TocBuilder::new(bytes as usize),
         });
     }
 
@@ -503,13 +504,13 @@ impl<D: Disk> Log<D> {
     }
 
     /// Rolls over even if the active segment has space, so that it no longer changes.
-    pub(super) fn force_roll(&mut self) -> Result<(), Refusal> {
+    pub(super) fn force_roll(&mut self) -> Result<(), AppendError> {
         if self.has_failed {
-            return Err(Refusal::Failed);
+            return Err(AppendError::Failed);
         }
         match &self.active {
-            Some(active) if active.contents.count() == 0 => Ok(()),
-            _ => self.roll(Priority::Ordinary, 0),
+            Some(active) if active.toc.count() == 0 => Ok(()),
+            _ => self.roll(Priority::Client, 0),
         }
     }
 
@@ -519,12 +520,12 @@ impl<D: Disk> Log<D> {
     }
 
     /// Closes the WAL to appends and starts sealing the last segment.
-    pub(super) fn end(&mut self) {
+    pub(super) fn close(&mut self) {
         self.is_closed = true;
         self.close_commit();
         if let Some(active) = self.active.take() {
-            if active.contents.count() == 0 {
-                self.file_mut(active.file).state = State::Spare;
+            if active.toc.count() == 0 {
+                self.file_mut(active.file).state = FileState::Spare;
             } else {
                 self.start_sealing(active);
             }
@@ -537,20 +538,20 @@ impl<D: Disk> Log<D> {
     }
 
     /// Starts the disk operations that are due.
-    pub(super) fn turn(&mut self, now: Instant) {
+    pub(super) fn tick(&mut self, now: Instant) {
         self.now = now;
         if self.has_failed {
             return;
         }
         self.recheck_space();
         if self.is_backing_off() {
-            return self.delete_free();
+            return self.release_surplus();
         }
         self.prepare_files();
-        self.delete_free();
-        self.write_contents();
-        for file in std::mem::take(&mut self.half_free) {
-            self.mark_free(file);
+        self.release_surplus();
+        self.write_toc();
+        for file in std::mem::take(&mut self.pending_free) {
+            self.write_free_header(file);
         }
         if self.in_flight.is_some() {
             return;
@@ -571,8 +572,8 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    fn start(&mut self, purpose: Purpose, op: Op) {
-        let id = self.disk.start(op);
+    fn submit(&mut self, purpose: Purpose, op: Op) {
+        let id = self.disk.submit(op);
         self.operations.insert(id, purpose);
     }
 
@@ -585,8 +586,8 @@ impl<D: Disk> Log<D> {
     ) -> bool {
         let Some(purpose) = self.operations.remove(&id) else { return false };
         match purpose {
-            Purpose::Log => self.complete_log(result, buffer),
-            Purpose::Contents => self.complete_contents(result, buffer),
+            Purpose::Commit => self.complete_commit(result, buffer),
+            Purpose::Toc => self.complete_toc(result, buffer),
             Purpose::Create(file) => self.complete_create(file, result),
             Purpose::Header(file) => self.complete_header(file, result),
             Purpose::Free(file) => self.complete_free(file, result),
@@ -622,8 +623,8 @@ impl<D: Disk> Log<D> {
 
     /// Returns true if the WAL has nothing left to do: it has failed, or no operation is in flight
     /// and either all records are durable and all closed segments sealed, or writes are blocked.
-    pub(super) fn is_quiet(&self) -> bool {
-        let is_written = self.durable == self.position && self.closing.is_empty();
+    pub(super) fn is_quiescent(&self) -> bool {
+        let is_written = self.durable == self.position && self.sealing.is_empty();
         self.has_failed || ((is_written || self.is_blocked()) && !self.is_busy())
     }
 

@@ -10,13 +10,13 @@
 
 use gridkv_cluster::Instant;
 
-use super::closing::Closing;
-use super::{COMMIT_BYTES_LAZY, LAZY_INTERVAL, Log};
+use super::closing::SealJob;
+use super::{COMMIT_BYTES_LAZY, LAZY_INTERVAL, Wal};
 use crate::backend::Durability;
 use crate::disk::Disk;
 
-impl<D: Disk> Log<D> {
-    /// Returns the time at which [`Log::turn`] next has work, if no other event occurs first.
+impl<D: Disk> Wal<D> {
+    /// Returns the time at which [`Wal::tick`] next has work, if no other event occurs first.
     pub(in crate::file) fn due_at(&self) -> Option<Instant> {
         if self.has_failed {
             return None;
@@ -25,40 +25,40 @@ impl<D: Disk> Log<D> {
             return [self.blocked_until, self.delete_due_at()].into_iter().flatten().min();
         }
         let is_idle = self.in_flight.is_none();
-        let commit = self.overdue_at().filter(|_| is_idle);
+        let commit = self.flush_deadline().filter(|_| is_idle);
         [self.create_due_at(), commit, self.delete_due_at()].into_iter().flatten().min()
     }
 
     /// Returns the time since which the oldest unwritten record has been waiting.
     pub(super) fn unwritten_since(&self) -> Option<Instant> {
-        self.queue.front().or(self.open.as_ref()).map(|commit| commit.since)
+        self.queue.front().or(self.open.as_ref()).map(|commit| commit.opened_at)
     }
 
     /// Returns the time since which the oldest non-durable record has been waiting.
-    pub(super) fn undurable_since(&self) -> Option<Instant> {
+    pub(super) fn pending_since(&self) -> Option<Instant> {
         let oldest = self.closed_commits().chain(&self.open).next();
-        self.written_since.or_else(|| oldest.map(|commit| commit.since))
+        self.unsynced_since.or_else(|| oldest.map(|commit| commit.opened_at))
     }
 
     /// Returns the deadline for writing the waiting records and, if the durability mode requires
     /// it, for syncing them.
-    pub(super) fn overdue_at(&self) -> Option<Instant> {
+    pub(super) fn flush_deadline(&self) -> Option<Instant> {
         match self.durability {
-            Durability::Commit => self.undurable_since(),
-            Durability::Interval(interval) => Some(self.undurable_since()? + interval / 2),
+            Durability::Commit => self.pending_since(),
+            Durability::Interval(interval) => Some(self.pending_since()? + interval / 2),
             Durability::None => Some(self.unwritten_since()? + LAZY_INTERVAL),
         }
     }
 
-    pub(super) fn is_overdue(&self) -> bool {
-        self.overdue_at().is_some_and(|at| at <= self.now)
+    pub(super) fn is_flush_due(&self) -> bool {
+        self.flush_deadline().is_some_and(|at| at <= self.now)
     }
 
     /// Returns true if acknowledged records have missed their durability deadline. No further write
     /// is acknowledged until they are durable.
-    pub(super) fn is_late(&self) -> bool {
+    pub(super) fn is_sync_overdue(&self) -> bool {
         let Durability::Interval(interval) = self.durability else { return false };
-        self.undurable_since().is_some_and(|since| since + interval <= self.now)
+        self.pending_since().is_some_and(|since| since + interval <= self.now)
     }
 
     /// Returns true if a commit should be written as soon as the disk is free.
@@ -69,7 +69,7 @@ impl<D: Disk> Log<D> {
         let Some(open) = &self.open else { return false };
         self.sync_target >= open.position
             || open.bytes.len() >= COMMIT_BYTES_LAZY
-            || self.is_overdue()
+            || self.is_flush_due()
     }
 
     /// Returns true if written records must be made durable as soon as possible.
@@ -80,10 +80,11 @@ impl<D: Disk> Log<D> {
     /// Returns true if written records must be synced before more is written. Under heavy load
     /// another commit is always waiting, and the sync would otherwise starve.
     pub(super) fn needs_sync_first(&self) -> bool {
-        let is_overdue = matches!(self.durability, Durability::Interval(_))
-            && self.written_since.is_some()
-            && self.is_overdue();
-        let awaits_sync = |it: &Closing| it.after > self.durable && it.after <= self.written;
-        is_overdue || self.closing.front().is_some_and(awaits_sync)
+        let is_due = matches!(self.durability, Durability::Interval(_))
+            && self.unsynced_since.is_some()
+            && self.is_flush_due();
+        let awaits_sync =
+            |it: &SealJob| it.last_commit > self.durable && it.last_commit <= self.written;
+        is_due || self.sealing.front().is_some_and(awaits_sync)
     }
 }

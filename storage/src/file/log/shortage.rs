@@ -16,7 +16,7 @@
 use std::io;
 use std::time::Duration;
 
-use super::{FULL_RETRY, Log, Priority, Purpose};
+use super::{DISK_FULL_RETRY, Priority, Purpose, Wal};
 use crate::disk::{Disk, SharedSpace, SpaceHandle};
 
 /// Interval between attempts to create a file while other files are being removed.
@@ -24,7 +24,7 @@ const CREATE_RETRY: Duration = Duration::from_millis(20);
 /// Maximum time that writes wait for space that is about to be released.
 const SPACE_WAIT_MAX: Duration = Duration::from_secs(10);
 
-impl<D: Disk> Log<D> {
+impl<D: Disk> Wal<D> {
     /// Connects this WAL to the free space state shared by the node's WALs.
     pub(in crate::file) fn set_shared_space(&mut self, shared: SharedSpace) {
         self.space = SpaceHandle::new(shared);
@@ -48,7 +48,7 @@ impl<D: Disk> Log<D> {
 
     /// Handles a failure to create a file. Returns true if space will be available soon, in which
     /// case writes wait for it.
-    pub(super) fn awaits_space(&mut self) -> bool {
+    pub(super) fn try_wait_for_space(&mut self) -> bool {
         let since = *self.space_wait_started_at.get_or_insert(self.now);
         // Startup does not wait, because reads can be served without an active segment.
         let is_space_expected = self.has_active()
@@ -63,7 +63,7 @@ impl<D: Disk> Log<D> {
         if self.blocked_until.is_none() {
             tracing::error!(%error, "the disk is full; rejecting writes until space is freed");
         }
-        self.blocked_until = Some(self.now + FULL_RETRY);
+        self.blocked_until = Some(self.now + DISK_FULL_RETRY);
     }
 
     /// Handles a successful write, which ends any out-of-space condition.
@@ -98,8 +98,8 @@ impl<D: Disk> Log<D> {
     fn has_pending_writes(&self) -> bool {
         let commits = self.queue.len() + usize::from(self.open.is_some());
         let (needs_spare, needs_free) = self.needed_files();
-        let needs_file = needs_spare || needs_free || !self.half_free.is_empty();
-        commits > 0 || !self.closing.is_empty() || needs_file || self.is_busy()
+        let needs_file = needs_spare || needs_free || !self.pending_free.is_empty();
+        commits > 0 || !self.sealing.is_empty() || needs_file || self.is_busy()
     }
 
     /// Returns true if a record must be rejected because it could not be written.

@@ -1,26 +1,26 @@
 //! Admission control for the WAL: how much each priority may append, and when to roll over.
 
-use super::{COMMIT_BYTES_MAX, Log, Priority, Purpose, QUEUE_BYTES_MAX, Refusal};
+use super::{AppendError, COMMIT_BYTES_MAX, Priority, Purpose, QUEUE_BYTES_MAX, Wal};
 use crate::disk::{BLOCK_BYTES, Disk};
-use crate::file::format::{COMMIT_HEADER_BYTES, DATA_START, contents_bytes};
+use crate::file::format::{COMMIT_HEADER_BYTES, DATA_START, toc_bytes};
 
-impl<D: Disk> Log<D> {
+impl<D: Disk> Wal<D> {
     /// Ensures that the active segment has space for `bytes` bytes of records in one commit.
-    pub(super) fn admit(&mut self, bytes: usize, priority: Priority) -> Result<(), Refusal> {
+    pub(super) fn admit(&mut self, bytes: usize, priority: Priority) -> Result<(), AppendError> {
         if self.has_failed {
-            return Err(Refusal::Failed);
+            return Err(AppendError::Failed);
         }
         if self.is_unwritable(priority) {
             // Compaction can retry later.
             let is_compaction = priority == Priority::Compaction;
-            return Err(if is_compaction { Refusal::Busy } else { Refusal::Unwritable });
+            return Err(if is_compaction { AppendError::Busy } else { AppendError::Unwritable });
         }
-        if priority != Priority::Compaction && self.is_late() {
-            return Err(Refusal::Busy);
+        if priority != Priority::Compaction && self.is_sync_overdue() {
+            return Err(AppendError::Busy);
         }
         if priority.adds_data() {
             if self.queue_bytes > QUEUE_BYTES_MAX || self.credit == Some(0) {
-                return Err(Refusal::Busy);
+                return Err(AppendError::Busy);
             }
             if let Some(credit) = &mut self.credit {
                 *credit = credit.saturating_sub(bytes as u64);
@@ -35,15 +35,15 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Like [`Log::admit`], for an atomic batch of `count` records. The batch goes into a single
+    /// Like [`Wal::admit`], for an atomic batch of `count` records. The batch goes into a single
     /// commit, which is recovered either completely or not at all.
-    pub(in crate::file) fn admit_all(
+    pub(in crate::file) fn admit_batch(
         &mut self,
         bytes: usize,
         count: usize,
         priority: Priority,
-    ) -> Result<(), Refusal> {
-        self.admit(bytes + contents_bytes(count), priority)
+    ) -> Result<(), AppendError> {
+        self.admit(bytes + toc_bytes(count), priority)
     }
 
     /// Sets whether the following records belong to an admitted batch.
@@ -57,8 +57,8 @@ impl<D: Disk> Log<D> {
         let Some(active) = &self.active else { return false };
         let open_bytes = self.open.as_ref().map_or(COMMIT_HEADER_BYTES, |open| open.bytes.len());
         let end = (active.end + open_bytes + bytes).next_multiple_of(BLOCK_BYTES);
-        let contents = contents_bytes(active.contents.count() as usize + 1);
-        end + contents + self.reserved_for_others(active.bytes, priority) <= active.bytes
+        let toc = toc_bytes(active.toc.count() as usize + 1);
+        end + toc + self.reserved_for_others(active.bytes, priority) <= active.bytes
     }
 
     /// Returns the bytes of the active segment that are reserved for higher priorities.
@@ -72,10 +72,10 @@ impl<D: Disk> Log<D> {
             Priority::Deletion if is_last_segment && self.expects_space => bytes,
             Priority::Deletion if is_last_segment => bytes - reserve_bytes(bytes),
             Priority::Deletion => 0,
-            Priority::Ordinary if self.is_ballast_missing() && self.cannot_create_file() => bytes,
-            Priority::Ordinary | Priority::Repair if is_last_segment => bytes,
-            Priority::Ordinary | Priority::Repair if self.may_roll(priority) => 0,
-            Priority::Ordinary | Priority::Repair => reserve_bytes(bytes),
+            Priority::Client if self.is_ballast_missing() && self.cannot_create_file() => bytes,
+            Priority::Client | Priority::Repair if is_last_segment => bytes,
+            Priority::Client | Priority::Repair if self.may_roll(priority) => 0,
+            Priority::Client | Priority::Repair => reserve_bytes(bytes),
         }
     }
 
@@ -95,11 +95,11 @@ impl<D: Disk> Log<D> {
     pub(super) fn may_roll(&self, priority: Priority) -> bool {
         self.spare.is_some()
             && (priority == Priority::Compaction || !self.free.is_empty())
-            && (priority != Priority::Ordinary || !self.is_ballast_missing())
+            && (priority != Priority::Client || !self.is_ballast_missing())
     }
 
     /// Returns true if even deletions have no space, and only compaction can free some.
-    pub(in crate::file) fn is_starving(&self) -> bool {
+    pub(in crate::file) fn is_exhausted(&self) -> bool {
         self.cannot_create_file()
             && self.waiting_record_bytes.is_some()
             && !self.may_roll(Priority::Deletion)
@@ -109,8 +109,8 @@ impl<D: Disk> Log<D> {
     /// into it. Half of the free space is left for their table of contents entries.
     pub(in crate::file) fn last_segment_space(&self) -> Option<u64> {
         let active = self.active.as_ref().filter(|_| self.is_last_segment())?;
-        let contents = contents_bytes(active.contents.count() as usize);
-        let used = active.end + contents + 4 * BLOCK_BYTES;
+        let toc = toc_bytes(active.toc.count() as usize);
+        let used = active.end + toc + 4 * BLOCK_BYTES;
         Some(active.bytes.saturating_sub(used) as u64 / 2)
     }
 
@@ -124,11 +124,11 @@ impl<D: Disk> Log<D> {
         let is_space_expected = self.is_preparing
             || self.create_retry_at.is_some()
             || (self.cannot_create_file() && self.expects_space);
-        let has_space = self.may_roll(Priority::Ordinary) || !is_space_expected;
+        let has_space = self.may_roll(Priority::Client) || !is_space_expected;
         let can_accept = has_space
             && self.queue_bytes <= QUEUE_BYTES_MAX / 2
             && self.credit != Some(0)
-            && !self.is_late();
+            && !self.is_sync_overdue();
         // After a failure, waiting clients must retry so that they receive the error.
         self.has_failed || self.is_blocked() || can_accept
     }
@@ -138,7 +138,7 @@ impl<D: Disk> Log<D> {
         self.expects_space = expects_space;
     }
 
-    /// Limits the bytes that clients may append until [`Log::add_credit`] is called. `None` removes
+    /// Limits the bytes that clients may append until [`Wal::add_credit`] is called. `None` removes
     /// the limit.
     pub(in crate::file) fn set_credit(&mut self, credit: Option<u64>) {
         self.credit = credit.map(|credit| self.credit.unwrap_or(credit));
@@ -163,5 +163,5 @@ pub(super) const fn reserve_bytes(bytes: usize) -> usize {
 /// Returns true if a record fits into an otherwise empty file.
 pub(super) fn fits(file_bytes: usize, bytes: usize) -> bool {
     let end = (DATA_START + COMMIT_HEADER_BYTES + bytes).next_multiple_of(BLOCK_BYTES);
-    end + contents_bytes(1) + reserve_bytes(file_bytes) <= file_bytes
+    end + toc_bytes(1) + reserve_bytes(file_bytes) <= file_bytes
 }

@@ -1,12 +1,12 @@
 //! Access to records that are still in memory on their way to disk.
 
-use super::closing::Closing;
-use super::{Commit, InFlight, Log};
+use super::closing::SealJob;
+use super::{Commit, InFlight, Wal};
 use crate::backend::LogPosition;
 use crate::disk::{Buffer, Disk};
 use crate::file::index::Location;
 
-impl<D: Disk> Log<D> {
+impl<D: Disk> Wal<D> {
     /// Returns the commits that are in flight or queued, oldest first.
     pub(super) fn closed_commits(&self) -> impl Iterator<Item = &Commit> {
         let in_flight = match &self.in_flight {
@@ -18,12 +18,12 @@ impl<D: Disk> Log<D> {
 
     /// Returns the bytes of a record that has not been written yet.
     pub(in crate::file) fn staged(&self, location: Location) -> Option<&[u8]> {
-        let commit = self.commit_of(location)?;
+        let commit = self.find_commit(location)?;
         Some(&commit.bytes[location.offset as usize - commit.offset..])
     }
 
     /// Returns the commit that contains a record, if it has not been written yet.
-    fn commit_of(&self, location: Location) -> Option<&Commit> {
+    fn find_commit(&self, location: Location) -> Option<&Commit> {
         let offset = location.offset as usize;
         self.closed_commits().chain(&self.open).find(|commit| {
             commit.file == location.file
@@ -32,23 +32,23 @@ impl<D: Disk> Log<D> {
     }
 
     /// Returns the WAL position at which a record becomes durable, or `None` if it already is.
-    pub(in crate::file) fn unsettled(&self, location: Location) -> Option<LogPosition> {
+    pub(in crate::file) fn pending_position(&self, location: Location) -> Option<LogPosition> {
         if self.durable == self.position
             || (self.file(location.file).id, location.offset) < self.durable_end
         {
             return None;
         }
         // A record outside the in-memory commits has been written and is waiting for a sync.
-        Some(self.commit_of(location).map_or(self.written, |commit| commit.position))
+        Some(self.find_commit(location).map_or(self.written, |commit| commit.position))
     }
 
     /// Returns the memory used by write buffers, in bytes.
     pub(in crate::file) fn buffer_bytes(&self) -> u64 {
-        let contents = self.active.as_ref().map_or(0, |active| active.contents.bytes());
-        let closing: usize = self.closing.iter().map(Closing::bytes).sum();
+        let toc = self.active.as_ref().map_or(0, |active| active.toc.memory_bytes());
+        let sealing: usize = self.sealing.iter().map(SealJob::memory_bytes).sum();
         let commits = self.queue.iter().chain(&self.open);
         let commits: usize = commits.map(|commit| commit.bytes.capacity()).sum();
-        let pool: usize = self.pool.iter().map(Buffer::capacity).sum();
-        (contents + closing + commits + pool) as u64
+        let pool: usize = self.buffer_pool.iter().map(Buffer::capacity).sum();
+        (toc + sealing + commits + pool) as u64
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::contract::version;
 use crate::disk::{Faults, SimulatedDisk};
-use crate::file::format::contents_bytes;
+use crate::file::format::toc_bytes;
 
 const SEGMENT_BYTES: usize = 256 << 10;
 /// Time between two event loop iterations.
@@ -11,32 +11,33 @@ const TICK: Duration = Duration::from_micros(100);
 /// Upper bound on the iterations that any wait in these tests needs.
 const TICKS_MAX: usize = 20_000;
 
-struct Rig {
-    log: Log<SimulatedDisk>,
+struct Fixture {
+    log: Wal<SimulatedDisk>,
     disk: SimulatedDisk,
     now: Instant,
-    number: u64,
+    version: u64,
 }
 
-impl Rig {
+impl Fixture {
     /// Creates a WAL with free files of the given sizes, ready for appends.
     fn with_files(segment_bytes: usize, durability: Durability, free: &[usize]) -> Self {
         let disk = SimulatedDisk::new(1, Faults::NONE);
         for (number, bytes) in (0..).zip(free) {
             disk.put(FileId(number), vec![0; *bytes]);
         }
-        let file = |bytes: &usize| Some(File::new(State::Free, SegmentId(0), *bytes as u32));
-        let found = FoundLog {
+        let file =
+            |bytes: &usize| Some(FileMeta::new(FileState::Free, SegmentId(0), *bytes as u32));
+        let found = RecoveredWal {
             files: free.iter().map(file).collect(),
             segment_max: SegmentId(7),
             version_max: Version::ZERO,
             floor: Version::ZERO,
         };
-        let log = Log::new(disk.clone(), segment_bytes, durability, found, 1);
+        let log = Wal::new(disk.clone(), segment_bytes, durability, found, 1);
         assert_eq!(log.due_at(), None, "a free file may hold the only copy of the promise");
-        let mut rig = Self { log, disk, now: Instant::ZERO, number: 0 };
-        rig.run_until(|log| log.has_active() && !log.is_busy());
-        rig
+        let mut fx = Self { log, disk, now: Instant::ZERO, version: 0 };
+        fx.run_until(|log| log.has_active() && !log.is_busy());
+        fx
     }
 
     fn new(segment_bytes: usize, durability: Durability) -> Self {
@@ -45,37 +46,37 @@ impl Rig {
 
     /// Creates a WAL on a disk with space for `file_count` segments.
     fn with_capacity(file_count: u64) -> Self {
-        let rig = Self::new(SEGMENT_BYTES, Durability::Commit);
+        let fx = Self::new(SEGMENT_BYTES, Durability::Commit);
         let capacity_bytes = Some(file_count * SEGMENT_BYTES as u64);
-        rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
-        rig
+        fx.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
+        fx
     }
 
-    fn turn(&mut self, time: Duration) {
+    fn tick(&mut self, time: Duration) {
         self.now = self.now + time;
         self.log.set_now(self.now);
         while let Some(done) = self.disk.poll() {
             assert!(self.log.complete(done.id, &done.result, done.buffer));
         }
-        self.log.turn(self.now);
+        self.log.tick(self.now);
     }
 
-    fn run_until(&mut self, condition: impl Fn(&Log<SimulatedDisk>) -> bool) {
+    fn run_until(&mut self, condition: impl Fn(&Wal<SimulatedDisk>) -> bool) {
         for _ in 0..TICKS_MAX {
             if condition(&self.log) {
                 return;
             }
-            self.turn(TICK);
+            self.tick(TICK);
         }
         panic!("the condition is not met after {TICKS_MAX} ticks");
     }
 
-    fn append(&mut self, value_len: usize, priority: Priority) -> Result<Location, Refusal> {
-        self.number += 1;
+    fn append(&mut self, value_len: usize, priority: Priority) -> Result<Location, AppendError> {
+        self.version += 1;
         self.log.append(&Append {
             kind: Kind::Value,
             origin: None,
-            mutation: &Mutation::new(b"key", Some(&vec![7; value_len]), version(self.number)),
+            mutation: &Mutation::new(b"key", Some(&vec![7; value_len]), version(self.version)),
             token: Token(0),
             fingerprint: 0,
             priority,
@@ -84,21 +85,21 @@ impl Rig {
 
     /// Appends until a record is rejected as full, or stays rejected as busy for 1,000 iterations.
     /// Returns the used share of the active file, in 32nds, and the rejection.
-    fn fill(&mut self, priority: Priority) -> (usize, Refusal) {
+    fn fill(&mut self, priority: Priority) -> (usize, AppendError) {
         let mut tries = 0;
         loop {
             match self.append(500, priority) {
                 Ok(_) => tries = 0,
-                Err(Refusal::Busy) if tries < 1_000 => {
+                Err(AppendError::Busy) if tries < 1_000 => {
                     tries += 1;
-                    self.turn(TICK);
+                    self.tick(TICK);
                 }
-                Err(refusal) => {
+                Err(error) => {
                     let active = self.log.active.as_ref().unwrap();
                     let open_bytes = self.log.open.as_ref().map_or(0, |open| open.bytes.len());
-                    let contents = contents_bytes(active.contents.count() as usize);
+                    let contents = toc_bytes(active.toc.count() as usize);
                     let used = active.end + open_bytes + contents;
-                    return (used.div_ceil(active.bytes / 32), refusal);
+                    return (used.div_ceil(active.bytes / 32), error);
                 }
             }
         }
@@ -108,26 +109,26 @@ impl Rig {
 /// On a full disk, an eighth of a file is reserved for deletions and an entire file for compaction.
 #[test]
 fn full_disk_reserves_space_for_deletions_and_compaction() {
-    let mut rig = Rig::with_capacity(4);
-    assert_eq!(rig.fill(Priority::Ordinary), (28, Refusal::Full));
-    assert!(rig.log.accepts_writes(), "waiters are notified that the disk is full");
-    assert_eq!(rig.fill(Priority::Deletion), (32, Refusal::Full));
-    assert_eq!(rig.log.last_segment_space(), None, "there is a file after this one");
-    assert!(rig.log.is_starving());
+    let mut fx = Fixture::with_capacity(4);
+    assert_eq!(fx.fill(Priority::Client), (28, AppendError::Full));
+    assert!(fx.log.accepts_writes(), "waiters are notified that the disk is full");
+    assert_eq!(fx.fill(Priority::Deletion), (32, AppendError::Full));
+    assert_eq!(fx.log.last_segment_space(), None, "there is a file after this one");
+    assert!(fx.log.is_exhausted());
     // A deletion waits for the space that compaction is about to free.
-    rig.log.set_expects_space(true);
-    assert_eq!(rig.fill(Priority::Deletion), (32, Refusal::Busy));
-    assert!(!rig.log.accepts_writes());
-    assert_eq!(rig.fill(Priority::Ordinary), (32, Refusal::Full));
-    rig.append(500, Priority::Compaction).unwrap();
-    assert_eq!(rig.log.create_due_at(), None, "another file is not needed yet");
-    let space = rig.log.last_segment_space().unwrap() as usize;
+    fx.log.set_expects_space(true);
+    assert_eq!(fx.fill(Priority::Deletion), (32, AppendError::Busy));
+    assert!(!fx.log.accepts_writes());
+    assert_eq!(fx.fill(Priority::Client), (32, AppendError::Full));
+    fx.append(500, Priority::Compaction).unwrap();
+    assert_eq!(fx.log.create_due_at(), None, "another file is not needed yet");
+    let space = fx.log.last_segment_space().unwrap() as usize;
     assert!((SEGMENT_BYTES * 3 / 8..SEGMENT_BYTES / 2).contains(&space), "{space}");
-    assert_eq!(rig.fill(Priority::Deletion), (2, Refusal::Busy), "all of it is needed");
-    rig.log.set_expects_space(false);
-    assert_eq!(rig.fill(Priority::Ordinary), (2, Refusal::Full));
-    assert_eq!(rig.fill(Priority::Deletion), (4, Refusal::Full));
-    assert_eq!(rig.fill(Priority::Compaction), (32, Refusal::Full));
+    assert_eq!(fx.fill(Priority::Deletion), (2, AppendError::Busy), "all of it is needed");
+    fx.log.set_expects_space(false);
+    assert_eq!(fx.fill(Priority::Client), (2, AppendError::Full));
+    assert_eq!(fx.fill(Priority::Deletion), (4, AppendError::Full));
+    assert_eq!(fx.fill(Priority::Compaction), (32, AppendError::Full));
 }
 
 /// The first freed file is reserved for compaction, so the disk counts as full until a second is
@@ -135,27 +136,28 @@ fn full_disk_reserves_space_for_deletions_and_compaction() {
 #[test]
 fn freed_spare_file_ends_the_shortage() {
     for has_next in [true, false] {
-        let mut rig = Rig::with_capacity(4);
-        rig.fill(Priority::Deletion);
-        rig.append(500, Priority::Compaction).unwrap();
-        rig.run_until(Log::is_quiet);
-        let free_one = |rig: &mut Rig| {
-            let is_sealed = |file: &Option<File>| file.is_some_and(|it| it.state == State::Sealed);
-            let sealed = rig.log.files.iter().position(is_sealed).unwrap();
-            rig.log.free(FileId(sealed as u32));
-            assert!(rig.log.is_freeing());
-            rig.run_until(|log| !log.is_busy());
-            assert!(!rig.log.is_freeing());
+        let mut fx = Fixture::with_capacity(4);
+        fx.fill(Priority::Deletion);
+        fx.append(500, Priority::Compaction).unwrap();
+        fx.run_until(Wal::is_quiescent);
+        let free_one = |fx: &mut Fixture| {
+            let is_sealed =
+                |file: &Option<FileMeta>| file.is_some_and(|it| it.state == FileState::Sealed);
+            let sealed = fx.log.files.iter().position(is_sealed).unwrap();
+            fx.log.free(FileId(sealed as u32));
+            assert!(fx.log.is_freeing());
+            fx.run_until(|log| !log.is_busy());
+            assert!(!fx.log.is_freeing());
         };
-        free_one(&mut rig);
-        assert!(rig.log.is_full());
-        while has_next && rig.log.spare.is_none() {
-            rig.append(500, Priority::Compaction).unwrap();
-            rig.turn(TICK);
+        free_one(&mut fx);
+        assert!(fx.log.is_full());
+        while has_next && fx.log.spare.is_none() {
+            fx.append(500, Priority::Compaction).unwrap();
+            fx.tick(TICK);
         }
-        assert!(rig.log.is_full());
-        free_one(&mut rig);
-        assert!(!rig.log.is_full());
+        assert!(fx.log.is_full());
+        free_one(&mut fx);
+        assert!(!fx.log.is_full());
     }
 }
 
@@ -170,36 +172,36 @@ fn file_fits_record_headers_contents_and_reserve() {
 /// After the disk was full, file creation is retried after a delay, and only if a file is needed.
 #[test]
 fn full_disk_is_retried_only_when_needed() {
-    let mut rig = Rig::with_capacity(2);
-    assert_eq!(rig.log.create_due_at(), None);
-    rig.fill(Priority::Ordinary);
-    rig.run_until(Log::is_quiet);
-    let due = rig.log.create_due_at().expect("it is needed");
-    assert_eq!(rig.log.due_at(), Some(due));
-    let tried = rig.disk.counts().full_count;
-    while rig.now + TICK < due {
-        rig.turn(TICK);
+    let mut fx = Fixture::with_capacity(2);
+    assert_eq!(fx.log.create_due_at(), None);
+    fx.fill(Priority::Client);
+    fx.run_until(Wal::is_quiescent);
+    let due = fx.log.create_due_at().expect("it is needed");
+    assert_eq!(fx.log.due_at(), Some(due));
+    let tried = fx.disk.counts().disk_full_count;
+    while fx.now + TICK < due {
+        fx.tick(TICK);
     }
-    assert_eq!(rig.disk.counts().full_count, tried, "no retry before the deadline");
-    rig.disk.set_faults(Faults::NONE);
-    rig.turn(due.saturating_since(rig.now));
-    assert!(rig.log.is_busy());
-    rig.run_until(|log| !log.is_busy() && !log.is_full());
-    assert_eq!(rig.log.create_due_at(), None);
-    rig.append(500, Priority::Ordinary).unwrap();
+    assert_eq!(fx.disk.counts().disk_full_count, tried, "no retry before the deadline");
+    fx.disk.set_faults(Faults::NONE);
+    fx.tick(due.saturating_since(fx.now));
+    assert!(fx.log.is_busy());
+    fx.run_until(|log| !log.is_busy() && !log.is_full());
+    assert_eq!(fx.log.create_due_at(), None);
+    fx.append(500, Priority::Client).unwrap();
 }
 
 /// The next file is created once the active one starts to fill, and another when it is half full.
 #[test]
 fn spare_files_are_made_ahead_of_need() {
-    let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
+    let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Commit);
     let mut created_at = Vec::new();
     for _ in 0..SEGMENT_BYTES * 3 / 4 / BLOCK_BYTES {
-        let count = rig.log.files.len();
-        rig.append(500, Priority::Ordinary).unwrap();
-        rig.run_until(Log::is_quiet);
-        if rig.log.files.len() > count {
-            created_at.push(rig.log.active.as_ref().unwrap().end / BLOCK_BYTES);
+        let count = fx.log.files.len();
+        fx.append(500, Priority::Client).unwrap();
+        fx.run_until(Wal::is_quiescent);
+        if fx.log.files.len() > count {
+            created_at.push(fx.log.active.as_ref().unwrap().end / BLOCK_BYTES);
         }
     }
     assert_eq!(created_at, [9, 33], "of 64 blocks");
@@ -209,13 +211,13 @@ fn spare_files_are_made_ahead_of_need() {
 #[test]
 fn files_are_no_larger_than_the_live_data() {
     for (live_bytes, largest) in [(0, 4), (20 << 20, 16), (1 << 30, 32)] {
-        let mut rig = Rig::new(32 << 20, Durability::Commit);
-        rig.log.file_mut(FileId(0)).live_bytes = live_bytes;
+        let mut fx = Fixture::new(32 << 20, Durability::Commit);
+        fx.log.file_mut(FileId(0)).live_bytes = live_bytes;
         for _ in 0..200 {
-            rig.append(400 << 10, Priority::Ordinary).unwrap();
-            rig.run_until(Log::is_quiet);
+            fx.append(400 << 10, Priority::Client).unwrap();
+            fx.run_until(Wal::is_quiescent);
         }
-        let sizes = rig.log.files.iter().flatten().map(|file| file.bytes >> 20);
+        let sizes = fx.log.files.iter().flatten().map(|file| file.bytes >> 20);
         assert_eq!(sizes.max(), Some(largest));
     }
 }
@@ -223,31 +225,31 @@ fn files_are_no_larger_than_the_live_data() {
 /// File sizes double up to the segment size limit, or until a waiting record fits.
 #[test]
 fn file_sizes_double_up_to_the_limit() {
-    let mut rig = Rig::new(64 << 20, Durability::None);
-    rig.log.file_mut(FileId(0)).live_bytes = 1 << 30;
-    let sizes = |rig: &Rig| -> Vec<u32> {
-        rig.log.files.iter().flatten().map(|file| file.bytes >> 20).collect()
+    let mut fx = Fixture::new(64 << 20, Durability::None);
+    fx.log.file_mut(FileId(0)).live_bytes = 1 << 30;
+    let sizes = |fx: &Fixture| -> Vec<u32> {
+        fx.log.files.iter().flatten().map(|file| file.bytes >> 20).collect()
     };
-    assert_eq!(sizes(&rig), [4]);
-    assert_eq!(rig.append(9 << 20, Priority::Ordinary), Err(Refusal::Busy));
-    assert!(!rig.log.is_starving(), "space will be freed");
-    rig.run_until(|log| log.may_roll(Priority::Ordinary));
-    assert_eq!(sizes(&rig), [4, 16, 32]);
-    rig.append(9 << 20, Priority::Ordinary).unwrap();
-    assert_eq!(rig.append(33 << 20, Priority::Ordinary), Err(Refusal::Busy));
-    rig.run_until(|log| log.files.len() == 4 && !log.is_busy());
-    assert_eq!(sizes(&rig), [4, 16, 32, 64]);
+    assert_eq!(sizes(&fx), [4]);
+    assert_eq!(fx.append(9 << 20, Priority::Client), Err(AppendError::Busy));
+    assert!(!fx.log.is_exhausted(), "space will be freed");
+    fx.run_until(|log| log.may_roll(Priority::Client));
+    assert_eq!(sizes(&fx), [4, 16, 32]);
+    fx.append(9 << 20, Priority::Client).unwrap();
+    assert_eq!(fx.append(33 << 20, Priority::Client), Err(AppendError::Busy));
+    fx.run_until(|log| log.files.len() == 4 && !log.is_busy());
+    assert_eq!(sizes(&fx), [4, 16, 32, 64]);
 }
 
 /// A spare file that is too small for the waiting record is replaced by a larger one.
 #[test]
 fn small_spare_file_yields_to_larger_one() {
-    let mut rig = Rig::with_files(32 << 20, Durability::None, &[4 << 20; 2]);
-    rig.append(600 << 10, Priority::Ordinary).unwrap();
-    rig.run_until(|log| log.spare.is_some());
-    assert_eq!(rig.append(5 << 20, Priority::Ordinary), Err(Refusal::Busy));
-    rig.run_until(|log| log.spare.is_some_and(|spare| log.file(spare).bytes > 5 << 20));
-    rig.append(5 << 20, Priority::Ordinary).unwrap();
+    let mut fx = Fixture::with_files(32 << 20, Durability::None, &[4 << 20; 2]);
+    fx.append(600 << 10, Priority::Client).unwrap();
+    fx.run_until(|log| log.spare.is_some());
+    assert_eq!(fx.append(5 << 20, Priority::Client), Err(AppendError::Busy));
+    fx.run_until(|log| log.spare.is_some_and(|spare| log.file(spare).bytes > 5 << 20));
+    fx.append(5 << 20, Priority::Client).unwrap();
 }
 
 /// Space is released gradually, because a device may stall client I/O while it processes discards.
@@ -255,16 +257,16 @@ fn small_spare_file_yields_to_larger_one() {
 fn surplus_files_are_removed_singly_smallest_first() {
     let sizes = [1, 2, 3, 4, 5, 6].map(|size| size << 20);
     for is_idle in [false, true] {
-        let mut rig = Rig::with_files(8 << 20, Durability::Commit, &sizes);
-        rig.log.set_idle(is_idle);
+        let mut fx = Fixture::with_files(8 << 20, Durability::Commit, &sizes);
+        fx.log.set_idle(is_idle);
         let mut steps = Vec::new();
-        while let Some(due) = rig.log.due_at() {
-            rig.turn(due.saturating_since(rig.now) - Duration::from_nanos(1));
-            assert!(!rig.log.is_busy());
-            rig.turn(Duration::from_nanos(1));
-            assert!(rig.log.due_at().is_none_or(|next| next == due + Duration::from_millis(100)));
-            rig.run_until(|log| !log.is_busy());
-            steps.push(rig.log.files.iter().flatten().map(|file| file.bytes >> 20).min());
+        while let Some(due) = fx.log.due_at() {
+            fx.tick(due.saturating_since(fx.now) - Duration::from_nanos(1));
+            assert!(!fx.log.is_busy());
+            fx.tick(Duration::from_nanos(1));
+            assert!(fx.log.due_at().is_none_or(|next| next == due + Duration::from_millis(100)));
+            fx.run_until(|log| !log.is_busy());
+            steps.push(fx.log.files.iter().flatten().map(|file| file.bytes >> 20).min());
         }
         let expected = if is_idle { [2, 2, 2, 2, 2] } else { [2, 3, 4, 5, 6] };
         let steps: Vec<usize> =
@@ -276,40 +278,40 @@ fn surplus_files_are_removed_singly_smallest_first() {
 /// Clients wait while the queue is full, and may retry once half of it is written.
 #[test]
 fn full_queue_blocks_clients_until_half_drains() {
-    let mut rig = Rig::with_files(64 << 20, Durability::Commit, &[64 << 20]);
+    let mut fx = Fixture::with_files(64 << 20, Durability::Commit, &[64 << 20]);
     let (mut accepted, len) = (0, 100 << 10);
-    while rig.append(len, Priority::Ordinary).is_ok() {
+    while fx.append(len, Priority::Client).is_ok() {
         accepted += len;
     }
     assert!((16 << 20..17 << 20).contains(&accepted), "{accepted}");
-    assert!(rig.log.queue.iter().all(|commit| commit.bytes.len() <= 512 << 10));
-    rig.append(len, Priority::Deletion).unwrap();
-    rig.run_until(Log::accepts_writes);
-    let written = rig.log.counters.written_bytes as usize;
+    assert!(fx.log.queue.iter().all(|commit| commit.bytes.len() <= 512 << 10));
+    fx.append(len, Priority::Deletion).unwrap();
+    fx.run_until(Wal::accepts_writes);
+    let written = fx.log.counters.written_bytes as usize;
     assert!((7 << 20..10 << 20).contains(&written), "{written}");
-    assert!(rig.log.has_backlog());
-    rig.run_until(Log::is_quiet);
-    assert!(!rig.log.has_backlog());
+    assert!(fx.log.has_backlog());
+    fx.run_until(Wal::is_quiescent);
+    assert!(!fx.log.has_backlog());
 }
 
 /// While compaction is lagging, clients may append only as much as their credit allows.
 #[test]
 fn lagging_compaction_throttles_clients() {
-    let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
-    let accepted = |rig: &mut Rig| {
-        (0..100).take_while(|_| rig.append(1_000, Priority::Ordinary).is_ok()).count()
+    let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Commit);
+    let accepted = |fx: &mut Fixture| {
+        (0..100).take_while(|_| fx.append(1_000, Priority::Client).is_ok()).count()
     };
-    rig.log.set_credit(Some(5_000));
-    assert_eq!(accepted(&mut rig), 5);
-    assert!(!rig.log.accepts_writes());
-    rig.append(1_000, Priority::Deletion).unwrap();
-    rig.log.set_credit(Some(5_000));
-    assert_eq!(accepted(&mut rig), 0, "the credit is not renewed");
-    rig.log.add_credit(3_000);
-    assert!(rig.log.accepts_writes());
-    assert_eq!(accepted(&mut rig), 3);
-    rig.log.set_credit(None);
-    assert_eq!(accepted(&mut rig), 100);
+    fx.log.set_credit(Some(5_000));
+    assert_eq!(accepted(&mut fx), 5);
+    assert!(!fx.log.accepts_writes());
+    fx.append(1_000, Priority::Deletion).unwrap();
+    fx.log.set_credit(Some(5_000));
+    assert_eq!(accepted(&mut fx), 0, "the credit is not renewed");
+    fx.log.add_credit(3_000);
+    assert!(fx.log.accepts_writes());
+    assert_eq!(accepted(&mut fx), 3);
+    fx.log.set_credit(None);
+    assert_eq!(accepted(&mut fx), 100);
 }
 
 /// Data is synced after half of the interval, and clients wait if it is not durable after the full
@@ -317,65 +319,70 @@ fn lagging_compaction_throttles_clients() {
 #[test]
 fn interval_syncs_at_half_and_blocks_at_whole() {
     let interval = Duration::from_millis(100);
-    let mut rig = Rig::new(SEGMENT_BYTES, Durability::Interval(interval));
-    let start = rig.now;
-    rig.append(500, Priority::Ordinary).unwrap();
-    assert_eq!(rig.log.due_at(), Some(start + interval / 2));
-    rig.turn(interval / 2 - Duration::from_nanos(1));
-    assert!(!rig.log.is_busy());
+    let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Interval(interval));
+    let start = fx.now;
+    fx.append(500, Priority::Client).unwrap();
+    assert_eq!(fx.log.due_at(), Some(start + interval / 2));
+    fx.tick(interval / 2 - Duration::from_nanos(1));
+    assert!(!fx.log.is_busy());
     // From here on, no disk operation completes.
     let (half, late) = (start + interval / 2, start + interval);
-    rig.log.turn(half);
-    assert!(rig.log.is_busy());
-    rig.log.turn(start + (interval - Duration::from_nanos(1)));
-    rig.append(500, Priority::Ordinary).unwrap();
-    rig.log.turn(late);
-    for priority in [Priority::Ordinary, Priority::Deletion] {
-        assert_eq!(rig.append(500, priority), Err(Refusal::Busy));
+    fx.log.tick(half);
+    assert!(fx.log.is_busy());
+    fx.log.tick(start + (interval - Duration::from_nanos(1)));
+    fx.append(500, Priority::Client).unwrap();
+    fx.log.tick(late);
+    for priority in [Priority::Client, Priority::Deletion] {
+        assert_eq!(fx.append(500, priority), Err(AppendError::Busy));
     }
-    assert!(!rig.log.accepts_writes());
-    rig.append(500, Priority::Compaction).unwrap();
-    rig.now = late;
-    rig.run_until(Log::is_quiet);
-    assert!(rig.log.accepts_writes());
-    rig.append(500, Priority::Ordinary).unwrap();
+    assert!(!fx.log.accepts_writes());
+    fx.append(500, Priority::Compaction).unwrap();
+    fx.now = late;
+    fx.run_until(Wal::is_quiescent);
+    assert!(fx.log.accepts_writes());
+    fx.append(500, Priority::Client).unwrap();
 }
 
 /// The scrub does not read beyond `written_end`.
 #[test]
 fn written_prefix_ends_at_first_unfinished_commit() {
-    let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
-    while rig.log.spare.is_none() || rig.log.free.is_empty() {
-        rig.append(500, Priority::Ordinary).unwrap();
-        rig.run_until(Log::is_quiet);
+    let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Commit);
+    while fx.log.spare.is_none() || fx.log.free.is_empty() {
+        fx.append(500, Priority::Client).unwrap();
+        fx.run_until(Wal::is_quiescent);
     }
-    let first = rig.log.active.as_ref().unwrap().file;
-    let end = rig.log.active.as_ref().unwrap().end;
-    assert_eq!(rig.log.written_end(first), end);
-    rig.append(500, Priority::Ordinary).unwrap();
-    rig.log.force_roll().unwrap();
-    rig.log.force_roll().unwrap();
-    let second = rig.log.active.as_ref().unwrap().file;
+    let first = fx.log.active.as_ref().unwrap().file;
+    let end = fx.log.active.as_ref().unwrap().end;
+    assert_eq!(fx.log.written_end(first), end);
+    fx.append(500, Priority::Client).unwrap();
+    fx.log.force_roll().unwrap();
+    fx.log.force_roll().unwrap();
+    let second = fx.log.active.as_ref().unwrap().file;
     assert_ne!(first, second);
-    rig.append(500, Priority::Ordinary).unwrap();
-    rig.log.close_commit();
-    let written = |rig: &Rig| (rig.log.written_end(first), rig.log.written_end(second));
-    assert_eq!(written(&rig), (end, DATA_START));
-    rig.log.turn(rig.now);
-    assert!(rig.log.in_flight.is_some());
-    assert_eq!(written(&rig), (end, DATA_START));
-    rig.run_until(Log::is_quiet);
-    assert_eq!(written(&rig), (end + BLOCK_BYTES, DATA_START + BLOCK_BYTES));
+    fx.append(500, Priority::Client).unwrap();
+    fx.log.close_commit();
+    let written = |fx: &Fixture| (fx.log.written_end(first), fx.log.written_end(second));
+    assert_eq!(written(&fx), (end, DATA_START));
+    fx.log.tick(fx.now);
+    assert!(fx.log.in_flight.is_some());
+    assert_eq!(written(&fx), (end, DATA_START));
+    fx.run_until(Wal::is_quiescent);
+    assert_eq!(written(&fx), (end + BLOCK_BYTES, DATA_START + BLOCK_BYTES));
 }
 
 #[test]
 fn oldest_segment_can_exclude_any_file() {
     for ids in [[3, 5, 4, 9], [5, 3, 9, 4], [9, 5, 4, 3], [4, 9, 3, 5]] {
-        let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
-        let file = |id: u32| Some(File::new(State::Sealed, SegmentId(id), SEGMENT_BYTES as u32));
-        rig.log.files = ids.map(file).to_vec();
-        rig.log.files.push(Some(File::new(State::Spare, SegmentId(1), SEGMENT_BYTES as u32)));
-        let oldest_segments = rig.log.oldest_segments();
+        let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Commit);
+        let file =
+            |id: u32| Some(FileMeta::new(FileState::Sealed, SegmentId(id), SEGMENT_BYTES as u32));
+        fx.log.files = ids.map(file).to_vec();
+        fx.log.files.push(Some(FileMeta::new(
+            FileState::Spare,
+            SegmentId(1),
+            SEGMENT_BYTES as u32,
+        )));
+        let oldest_segments = fx.log.oldest_segments();
         for (number, id) in (0..).zip(ids) {
             let oldest = if id == 3 { SegmentId(4) } else { SegmentId(3) };
             assert_eq!(oldest_segments.oldest_except(FileId(number)), oldest);
@@ -386,132 +393,133 @@ fn oldest_segment_can_exclude_any_file() {
 /// With `Durability::None`, written data becomes durable when its segment is closed.
 #[test]
 fn closed_segment_is_durable_with_durability_none() {
-    let mut rig = Rig::with_files(1 << 20, Durability::None, &[1 << 20; 3]);
-    let start = rig.now;
-    rig.append(200 << 10, Priority::Ordinary).unwrap();
-    rig.run_until(|log| log.written == log.position && log.spare.is_some() && !log.is_busy());
-    assert!(rig.now < start + LAZY_INTERVAL, "a large batch is written immediately");
-    rig.append(500, Priority::Ordinary).unwrap();
-    assert_eq!(rig.log.due_at(), Some(rig.now + LAZY_INTERVAL));
-    rig.turn(LAZY_INTERVAL);
-    rig.run_until(|log| !log.is_busy());
-    rig.turn(LAZY_INTERVAL * 10);
-    assert_eq!((rig.log.written, rig.log.durable), (rig.log.position, LogPosition(0)));
-    assert_eq!((rig.log.due_at(), rig.log.is_busy()), (None, false));
-    let first = rig.log.active.as_ref().unwrap().file;
-    rig.log.force_roll().unwrap();
-    rig.log.write_contents();
-    assert!(!rig.log.is_busy(), "the TOC waits until its records are durable");
-    rig.run_until(Log::is_quiet);
-    assert_eq!(rig.log.file(first).state, State::Sealed);
-    assert_eq!(rig.log.counters.sync_count, 1);
+    let mut fx = Fixture::with_files(1 << 20, Durability::None, &[1 << 20; 3]);
+    let start = fx.now;
+    fx.append(200 << 10, Priority::Client).unwrap();
+    fx.run_until(|log| log.written == log.position && log.spare.is_some() && !log.is_busy());
+    assert!(fx.now < start + LAZY_INTERVAL, "a large batch is written immediately");
+    fx.append(500, Priority::Client).unwrap();
+    assert_eq!(fx.log.due_at(), Some(fx.now + LAZY_INTERVAL));
+    fx.tick(LAZY_INTERVAL);
+    fx.run_until(|log| !log.is_busy());
+    fx.tick(LAZY_INTERVAL * 10);
+    assert_eq!((fx.log.written, fx.log.durable), (fx.log.position, LogPosition(0)));
+    assert_eq!((fx.log.due_at(), fx.log.is_busy()), (None, false));
+    let first = fx.log.active.as_ref().unwrap().file;
+    fx.log.force_roll().unwrap();
+    fx.log.write_toc();
+    assert!(!fx.log.is_busy(), "the TOC waits until its records are durable");
+    fx.run_until(Wal::is_quiescent);
+    assert_eq!(fx.log.file(first).state, FileState::Sealed);
+    assert_eq!(fx.log.counters.sync_count, 1);
 }
 
 /// Under heavy writes another commit is always waiting, which must not delay syncs.
 #[test]
 fn steady_writes_do_not_starve_syncs() {
-    let turn = Duration::from_millis(1);
-    let durability = Durability::Interval(turn * 60);
-    let mut rig = Rig::with_files(32 << 20, durability, &[32 << 20]);
+    let tick = Duration::from_millis(1);
+    let durability = Durability::Interval(tick * 60);
+    let mut fx = Fixture::with_files(32 << 20, durability, &[32 << 20]);
     for _ in 0..150 {
-        rig.append(60 << 10, Priority::Ordinary).expect("no client waits");
-        rig.turn(turn);
+        fx.append(60 << 10, Priority::Client).expect("no client waits");
+        fx.tick(tick);
     }
-    let mut rig = Rig::with_files(4 << 20, Durability::None, &[4 << 20; 3]);
-    let first = rig.log.active.as_ref().unwrap().file;
-    while rig.log.file(first).state != State::Sealed {
-        rig.append(60 << 10, Priority::Ordinary).expect("the second file is not full");
-        rig.turn(turn);
+    let mut fx = Fixture::with_files(4 << 20, Durability::None, &[4 << 20; 3]);
+    let first = fx.log.active.as_ref().unwrap().file;
+    while fx.log.file(first).state != FileState::Sealed {
+        fx.append(60 << 10, Priority::Client).expect("the second file is not full");
+        fx.tick(tick);
     }
 }
 
 #[test]
 fn sync_latency_is_measured_until_completion() {
-    let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
+    let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Commit);
     let (mut last, mut longest) = (0, 0);
     for millis in [3, 1] {
-        rig.append(500, Priority::Ordinary).unwrap();
-        rig.turn(TICK);
-        let start = rig.now;
-        while rig.log.durable < rig.log.position {
-            rig.turn(Duration::from_millis(millis));
+        fx.append(500, Priority::Client).unwrap();
+        fx.tick(TICK);
+        let start = fx.now;
+        while fx.log.durable < fx.log.position {
+            fx.tick(Duration::from_millis(millis));
         }
-        last = rig.now.saturating_since(start).as_nanos() as u64;
+        last = fx.now.saturating_since(start).as_nanos() as u64;
         longest = last.max(longest);
     }
-    let counters = rig.log.counters;
+    let counters = fx.log.counters;
     assert_eq!((counters.sync_nanos_last, counters.sync_nanos_max), (last, longest));
 }
 
 #[test]
 fn log_reports_its_buffered_memory() {
-    let mut rig = Rig::with_files(16 << 20, Durability::Commit, &[16 << 20; 3]);
-    let idle = rig.log.buffer_bytes();
+    let mut fx = Fixture::with_files(16 << 20, Durability::Commit, &[16 << 20; 3]);
+    let idle = fx.log.buffer_bytes();
     for _ in 0..10_000 {
-        rig.append(500, Priority::Ordinary).unwrap();
+        fx.append(500, Priority::Client).unwrap();
     }
-    let reported = |rig: &Rig| rig.log.buffer_bytes() - idle;
+    let reported = |fx: &Fixture| fx.log.buffer_bytes() - idle;
     let all = 5 << 20..16 << 20;
-    assert!(all.contains(&reported(&rig)), "{}", reported(&rig));
-    rig.run_until(|log| log.durable == log.position && log.spare.is_some());
+    assert!(all.contains(&reported(&fx)), "{}", reported(&fx));
+    fx.run_until(|log| log.durable == log.position && log.spare.is_some());
     let contents = 200 << 10..5 << 20;
-    assert!(contents.contains(&reported(&rig)), "{}", reported(&rig));
-    let before = reported(&rig);
-    rig.log.force_roll().unwrap();
+    assert!(contents.contains(&reported(&fx)), "{}", reported(&fx));
+    let before = reported(&fx);
+    fx.log.force_roll().unwrap();
     let all = before..before + (2 << 20);
-    assert!(all.contains(&reported(&rig)), "the contents are not written yet");
-    rig.log.write_contents();
-    assert!(contents.contains(&reported(&rig)), "{}", reported(&rig));
-    rig.run_until(Log::is_quiet);
-    assert!(reported(&rig) + (300 << 10) < before);
+    assert!(all.contains(&reported(&fx)), "the contents are not written yet");
+    fx.log.write_toc();
+    assert!(contents.contains(&reported(&fx)), "{}", reported(&fx));
+    fx.run_until(Wal::is_quiescent);
+    assert!(reported(&fx) + (300 << 10) < before);
 }
 
 #[test]
 fn record_waits_for_the_write_that_carries_it() {
-    let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
-    let first = rig.append(500, Priority::Ordinary).unwrap();
-    rig.turn(TICK);
-    let second = rig.append(500, Priority::Ordinary).unwrap();
-    let waits =
-        |rig: &Rig| [first, second].map(|location| rig.log.unsettled(location).map(|it| it.0));
-    assert_eq!(waits(&rig), [Some(1), Some(2)]);
-    rig.run_until(|log| log.durable == LogPosition(1));
-    assert_eq!(waits(&rig), [None, Some(2)]);
-    rig.run_until(Log::is_quiet);
-    assert_eq!(waits(&rig), [None, None]);
+    let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Commit);
+    let first = fx.append(500, Priority::Client).unwrap();
+    fx.tick(TICK);
+    let second = fx.append(500, Priority::Client).unwrap();
+    let waits = |fx: &Fixture| {
+        [first, second].map(|location| fx.log.pending_position(location).map(|it| it.0))
+    };
+    assert_eq!(waits(&fx), [Some(1), Some(2)]);
+    fx.run_until(|log| log.durable == LogPosition(1));
+    assert_eq!(waits(&fx), [None, Some(2)]);
+    fx.run_until(Wal::is_quiescent);
+    assert_eq!(waits(&fx), [None, None]);
 
-    let mut rig = Rig::new(SEGMENT_BYTES, Durability::None);
-    let location = rig.append(500, Priority::Ordinary).unwrap();
-    rig.turn(LAZY_INTERVAL);
-    rig.run_until(|log| log.written == log.position);
-    assert_eq!(rig.log.unsettled(location), Some(LogPosition(1)), "it was not synced");
+    let mut fx = Fixture::new(SEGMENT_BYTES, Durability::None);
+    let location = fx.append(500, Priority::Client).unwrap();
+    fx.tick(LAZY_INTERVAL);
+    fx.run_until(|log| log.written == log.position);
+    assert_eq!(fx.log.pending_position(location), Some(LogPosition(1)), "it was not synced");
 }
 
 /// A batch must be in one commit so that a crash keeps all of it or none.
 #[test]
 fn admitted_writes_share_one_commit() {
-    let mut rig = Rig::with_files(4 << 20, Durability::Commit, &[4 << 20]);
-    rig.append(400 << 10, Priority::Ordinary).unwrap();
-    rig.log.admit_all(601 << 10, 6, Priority::Ordinary).unwrap();
-    rig.log.set_in_batch(true);
+    let mut fx = Fixture::with_files(4 << 20, Durability::Commit, &[4 << 20]);
+    fx.append(400 << 10, Priority::Client).unwrap();
+    fx.log.admit_batch(601 << 10, 6, Priority::Client).unwrap();
+    fx.log.set_in_batch(true);
     for _ in 0..6 {
-        rig.append(100 << 10, Priority::Ordinary).unwrap();
+        fx.append(100 << 10, Priority::Client).unwrap();
     }
-    rig.log.set_in_batch(false);
-    rig.log.close_commit();
-    let counts: Vec<u32> = rig.log.queue.iter().map(|commit| commit.record_count).collect();
+    fx.log.set_in_batch(false);
+    fx.log.close_commit();
+    let counts: Vec<u32> = fx.log.queue.iter().map(|commit| commit.record_count).collect();
     assert_eq!(counts, [1, 6]);
 }
 
 #[test]
 fn buffer_pool_keeps_few_and_small_ones() {
-    let mut rig = Rig::with_files(32 << 20, Durability::Commit, &[32 << 20]);
+    let mut fx = Fixture::with_files(32 << 20, Durability::Commit, &[32 << 20]);
     for _ in 0..10 {
-        rig.append(600 << 10, Priority::Ordinary).unwrap();
+        fx.append(600 << 10, Priority::Client).unwrap();
     }
-    rig.run_until(|log| log.durable == log.position);
-    assert_eq!(rig.log.pool.len(), 4);
-    rig.append(9 << 20, Priority::Ordinary).unwrap();
-    rig.run_until(|log| log.durable == log.position);
-    assert!(rig.log.pool.iter().all(|buffer| buffer.capacity() <= 1 << 20));
+    fx.run_until(|log| log.durable == log.position);
+    assert_eq!(fx.log.buffer_pool.len(), 4);
+    fx.append(9 << 20, Priority::Client).unwrap();
+    fx.run_until(|log| log.durable == log.position);
+    assert!(fx.log.buffer_pool.iter().all(|buffer| buffer.capacity() <= 1 << 20));
 }

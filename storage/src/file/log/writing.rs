@@ -4,7 +4,7 @@ use std::io;
 
 use gridkv_cluster::Instant;
 
-use super::{COMMIT_BYTES_MAX, Log, Purpose};
+use super::{COMMIT_BYTES_MAX, Purpose, Wal};
 use crate::backend::{Durability, LogPosition};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, is_out_of_space};
 use crate::file::format::{CommitHeader, LogLocation, SegmentId};
@@ -15,13 +15,13 @@ const POOL_LEN_MAX: usize = 4;
 /// A group commit: records that are written to disk together.
 pub(super) struct Commit {
     pub(super) file: FileId,
-    pub(super) id: SegmentId,
+    pub(super) segment: SegmentId,
     pub(super) offset: usize,
     pub(super) index: u32,
     pub(super) record_count: u32,
     pub(super) bytes: Buffer,
     pub(super) position: LogPosition,
-    pub(super) since: Instant,
+    pub(super) opened_at: Instant,
 }
 
 /// The write or sync that the WAL is waiting for.
@@ -30,7 +30,7 @@ pub(super) enum InFlight {
     Sync { covers: LogPosition, started_at: Instant },
 }
 
-impl<D: Disk> Log<D> {
+impl<D: Disk> Wal<D> {
     /// Adds the header and the padding to a commit, and submits its write.
     pub(super) fn write_commit(&mut self, mut commit: Commit) {
         assert!(self.in_flight.is_none(), "one commit is written at a time");
@@ -41,22 +41,22 @@ impl<D: Disk> Log<D> {
             index: commit.index,
             bytes,
             record_count: commit.record_count,
-            durable: self.durable_end,
+            durable_end: self.durable_end,
             version_max: self.version_max,
-            sealed_before: self.closing.front().map_or(commit.id, |closing| closing.id),
+            sealed_before: self.sealing.front().map_or(commit.segment, |job| job.id),
         };
-        header.write(commit.id, &mut commit.bytes);
+        header.write(commit.segment, &mut commit.bytes);
         commit.bytes.resize(commit.bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         // If earlier writes are still unsynced, a later sync covers them together with this one.
         let is_durable = self.durability == Durability::Commit && self.unsynced.is_empty();
         // The disk takes a copy, because the records must stay readable during the write.
-        let mut copy = self.pool.pop().unwrap_or_default();
+        let mut copy = self.buffer_pool.pop().unwrap_or_default();
         copy.clear();
         copy.extend_from_slice(&commit.bytes);
         let (file, offset) = (commit.file, commit.offset as u64);
         self.counters.commit_count += 1;
         self.counters.written_bytes += copy.len() as u64;
-        self.start(Purpose::Log, Op::Write { file, offset, buffer: copy, is_durable });
+        self.submit(Purpose::Commit, Op::Write { file, offset, buffer: copy, is_durable });
         let started_at = self.now;
         self.in_flight = Some(InFlight::Commit { commit, is_durable, started_at });
     }
@@ -67,12 +67,12 @@ impl<D: Disk> Log<D> {
         // Sync the oldest file first. Only the sync of the last advances the durable position.
         let file = self.unsynced[0];
         let covers = if self.unsynced.len() == 1 { self.written } else { self.durable };
-        self.start(Purpose::Log, Op::Sync { file });
+        self.submit(Purpose::Commit, Op::Sync { file });
         self.in_flight = Some(InFlight::Sync { covers, started_at: self.now });
     }
 
     /// Handles the completion of a commit write or a sync.
-    pub(super) fn complete_log(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
+    pub(super) fn complete_commit(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
         let in_flight = self.in_flight.take().expect("a WAL write or sync is in flight");
         if let Err(error) = result {
             return self.on_failed(in_flight, error);
@@ -82,11 +82,11 @@ impl<D: Disk> Log<D> {
             InFlight::Commit { commit, is_durable, started_at } => {
                 self.written = commit.position;
                 let end = (commit.offset + commit.bytes.len()) as u32;
-                self.written_end = (commit.id, end);
+                self.written_end = (commit.segment, end);
                 if is_durable {
                     self.set_durable(commit.position, self.written_end);
                 } else {
-                    self.written_since.get_or_insert(commit.since);
+                    self.unsynced_since.get_or_insert(commit.opened_at);
                     if !self.unsynced.contains(&commit.file) {
                         self.unsynced.push(commit.file);
                     }
@@ -118,7 +118,7 @@ impl<D: Disk> Log<D> {
         match in_flight {
             // None of the commit was acknowledged, and a full rewrite leaves no part undefined.
             InFlight::Commit { mut commit, .. } if is_out_of_space(error) => {
-                commit.bytes.resize(CommitHeader::bytes_of(&commit.bytes), 0);
+                commit.bytes.resize(CommitHeader::unpadded_len(&commit.bytes), 0);
                 self.queue_bytes += commit.bytes.len();
                 self.queue.push_front(commit);
                 self.on_out_of_space(error);
@@ -131,8 +131,8 @@ impl<D: Disk> Log<D> {
     }
 
     fn recycle(&mut self, buffer: Buffer) {
-        if self.pool.len() < POOL_LEN_MAX && buffer.capacity() <= COMMIT_BYTES_MAX * 2 {
-            self.pool.push(buffer);
+        if self.buffer_pool.len() < POOL_LEN_MAX && buffer.capacity() <= COMMIT_BYTES_MAX * 2 {
+            self.buffer_pool.push(buffer);
         }
     }
 
@@ -143,6 +143,6 @@ impl<D: Disk> Log<D> {
         self.durable_end = end;
         // Only one write is in flight at a time, so all written data is now either durable or still
         // tracked as unsynced.
-        self.written_since = None;
+        self.unsynced_since = None;
     }
 }

@@ -34,23 +34,23 @@ use std::time::Duration;
 
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
-use self::chunk::{Chunk, Part};
-pub(super) use self::window::Content;
-use self::window::{ScanWindow, Unread};
+use self::chunk::{Chunk, ChunkRecord};
+pub(super) use self::window::ScanMode;
+use self::window::{PendingRead, ScanWindow};
 use super::FileStorage;
-use super::accepted::Visit;
+use super::accepted::ScanItem;
 use super::format::{RECORD_HEADER_BYTES, SegmentId, read_key, read_record, record_bytes_max};
-use super::index::{Indexed, KeyId};
+use super::index::{KeyId, RecordMeta};
 use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
 use crate::table::item::KEY_LEN_MAX;
 
 /// Maximum number of keys in a window.
-const COUNT_MAX: usize = 32 << 10;
+const WINDOW_KEYS_MAX: usize = 32 << 10;
 /// Keys selected for a window per event loop iteration, which takes less than a millisecond.
-const COUNT_PER_TICK: usize = 4 << 10;
-/// Growth factor from one window of a scan to the next, up to [`COUNT_MAX`] keys.
-const GROWTH: usize = 8;
+const KEYS_PER_TICK: usize = 4 << 10;
+/// Growth factor from one window of a scan to the next, up to [`WINDOW_KEYS_MAX`] keys.
+const WINDOW_GROWTH: usize = 8;
 /// A WAL up to this size is cheap to read in full, so its windows start at the maximum size.
 const SMALL_LOG_BYTES: u64 = 64 << 20;
 /// With this many unread windows, further windows are only as long as a step.
@@ -75,7 +75,7 @@ const CURSOR_ALIGNMENT: u64 = 1 << 11;
 pub(super) struct ScanReads {
     /// The windows, in the order in which they were requested.
     windows: Vec<ScanWindow>,
-    last_number: u64,
+    last_id: u64,
     in_flight: BTreeMap<OpId, Chunk>,
     in_flight_bytes: usize,
     /// The id of the window that each ready ticket holds in memory.
@@ -88,16 +88,16 @@ impl ScanReads {
         !self.in_flight.is_empty()
     }
 
-    pub(super) fn is_for(&self, id: OpId) -> bool {
+    pub(super) fn owns_op(&self, id: OpId) -> bool {
         self.in_flight.contains_key(&id)
     }
 
     /// Returns true if the next event loop iteration has keys to select.
     pub(super) fn is_selecting(&self) -> bool {
-        self.windows.iter().any(|it| it.selecting.is_some())
+        self.windows.iter().any(|it| it.select_from.is_some())
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         let buffers: usize = self.buffers.iter().map(Buffer::capacity).sum();
         let windows: usize = self.windows.iter().map(ScanWindow::memory_bytes).sum();
         self.in_flight_bytes + buffers + windows
@@ -110,34 +110,34 @@ impl ScanReads {
 
     /// Returns the record with this version, without its expiry, if a scan has read it.
     pub(super) fn record(&self, key_id: KeyId, version: Version) -> Option<Mutation<'_>> {
-        let with_values = self.windows.iter().filter(|it| it.content == Content::Records);
+        let with_values = self.windows.iter().filter(|it| it.mode == ScanMode::Records);
         let mut found = with_values.filter_map(|it| it.find(key_id));
         found.find(|found| found.version == version).filter(|found| found.value.is_some())
     }
 
     /// Returns the end of the range that has been read starting at position `from`, or `None` if
     /// `from` has not been read.
-    fn read_until(&self, content: Content, from: u64) -> Option<u64> {
-        let read = self.windows.iter().filter(|it| it.content == content && it.is_read());
-        read.filter(|it| it.spans(from)).map(|it| it.end.unwrap_or(u64::MAX)).max()
+    fn loaded_end(&self, mode: ScanMode, from: u64) -> Option<u64> {
+        let read = self.windows.iter().filter(|it| it.mode == mode && it.is_loaded());
+        read.filter(|it| it.contains(from)).map(|it| it.end.unwrap_or(u64::MAX)).max()
     }
 
     /// Registers a new window, with `ticket` as its first waiter.
     fn add(&mut self, mut window: ScanWindow, ticket: Ticket) {
-        self.last_number += 1;
-        window.number = self.last_number;
-        window.waiting.push(ticket);
+        self.last_id += 1;
+        window.id = self.last_id;
+        window.waiters.push(ticket);
         self.windows.push(window);
     }
 
-    fn has_space(&self) -> bool {
+    fn can_submit(&self) -> bool {
         self.in_flight_bytes < IN_FLIGHT_BYTES_MAX && self.in_flight.len() < IN_FLIGHT_COUNT_MAX
     }
 
     /// Unpins a ticket's window. Returns false if the ticket does not belong to a scan.
     pub(super) fn release(&mut self, ticket: Ticket, now: Instant) -> bool {
-        let Some(number) = self.pinned.remove(&ticket) else { return false };
-        let window = self.windows.iter_mut().find(|it| it.number == number);
+        let Some(id) = self.pinned.remove(&ticket) else { return false };
+        let window = self.windows.iter_mut().find(|it| it.id == id);
         let window = window.expect("a window outlives its tickets");
         window.pin_count -= 1;
         window.used_at = now;
@@ -165,7 +165,7 @@ impl ScanReads {
     /// Cancels all reads that have not started. No scan may continue afterwards.
     pub(super) fn cancel(&mut self) {
         for window in &mut self.windows {
-            window.selecting = None;
+            window.select_from = None;
             window.unread.clear();
         }
     }
@@ -174,17 +174,17 @@ impl ScanReads {
 impl<D: Disk> FileStorage<D> {
     /// Requests the keys from position `from` onwards. The caller needs at least the key `first`.
     pub(super) fn fetch_keys(&mut self, from: u64, first: KeyId, budget: usize) -> Ticket {
-        let ticket = self.reads.ticket();
+        let ticket = self.reads.new_ticket();
         let being_read = |window: &&mut ScanWindow| {
-            window.content == Content::Keys && !window.is_read() && window.has_selected(first)
+            window.mode == ScanMode::Keys && !window.is_loaded() && window.has_selected(first)
         };
         if let Some(window) = self.scan_reads.windows.iter_mut().find(being_read) {
-            window.waiting.push(ticket);
+            window.waiters.push(ticket);
             return ticket;
         }
-        let count_max = self.count_max(from, budget.clamp(1, COUNT_MAX));
-        let mut window = ScanWindow::new(Content::Keys, from, count_max);
-        window.selecting = Some(from);
+        let count_max = self.window_size(from, budget.clamp(1, WINDOW_KEYS_MAX));
+        let mut window = ScanWindow::new(ScanMode::Keys, from, count_max);
+        window.select_from = Some(from);
         self.scan_reads.add(window, ticket);
         self.select_keys();
         self.submit_scan_reads();
@@ -196,13 +196,13 @@ impl<D: Disk> FileStorage<D> {
         &mut self,
         from: u64,
         end: Option<u64>,
-        visits: &[Visit],
+        items: &[ScanItem],
     ) -> Ticket {
-        let ticket = self.reads.ticket();
-        let mut window = ScanWindow::new(Content::Records, from, COUNT_MAX);
-        for visit in visits {
-            window.add(visit.key_id, visit.indexed.location);
-            if let Some(mutation) = self.mutation_of(visit) {
+        let ticket = self.reads.new_ticket();
+        let mut window = ScanWindow::new(ScanMode::Records, from, WINDOW_KEYS_MAX);
+        for item in items {
+            window.add(item.key_id, item.meta.location);
+            if let Some(mutation) = self.resident_mutation(item) {
                 window.put_last(&mutation);
             }
         }
@@ -213,41 +213,41 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns the number of keys for a window that starts at position `from`.
-    fn count_max(&self, from: u64, budget: usize) -> usize {
+    fn window_size(&self, from: u64, budget: usize) -> usize {
         let windows = &self.scan_reads.windows;
-        if windows.iter().filter(|it| !it.is_read()).count() >= LONG_WINDOW_COUNT_MAX {
+        if windows.iter().filter(|it| !it.is_loaded()).count() >= LONG_WINDOW_COUNT_MAX {
             return budget;
         }
         let files = self.log.files.iter().flatten();
         if files.map(|file| u64::from(file.data_end)).sum::<u64>() <= SMALL_LOG_BYTES {
-            return COUNT_MAX;
+            return WINDOW_KEYS_MAX;
         }
         // A scan that has consumed the previous window will probably continue.
         let previous = windows.iter().find(|it| it.end == Some(from));
-        previous.map_or(budget, |it| it.count_max * GROWTH).clamp(budget, COUNT_MAX)
+        previous.map_or(budget, |it| it.count_max * WINDOW_GROWTH).clamp(budget, WINDOW_KEYS_MAX)
     }
 
     /// Shortens a step so that it ends before a record that is not in memory. Returns the number of
     /// records to visit and the token at which to resume, or `None` if the step must wait for a
     /// read first.
-    pub(super) fn cut_before<T>(
+    pub(super) fn truncate_step<T>(
         &self,
-        content: Content,
+        mode: ScanMode,
         from: u64,
         found: &[T],
         missing: usize,
         position: impl Fn(&T) -> u64,
     ) -> Option<(usize, Token)> {
-        let read_until = self.scan_reads.read_until(content, from)?;
+        let loaded_end = self.scan_reads.loaded_end(mode, from)?;
         let missing = position(&found[missing]);
         // Keys with the same position are visited together.
         let count = found.partition_point(|it| position(it) < missing);
         let last = position(found[..count].last()?);
-        let end = if read_until > last { missing.min(read_until) } else { missing };
+        let end = if loaded_end > last { missing.min(loaded_end) } else { missing };
         let token = self.range.token_at(end)?;
-        let stop = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
-        let is_between = stop >= self.range.first() && self.range.position(stop) > last;
-        Some((count, if is_between { stop } else { token }))
+        let aligned = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
+        let is_between = aligned >= self.range.first() && self.range.position(aligned) > last;
+        Some((count, if is_between { aligned } else { token }))
     }
 
     /// Advances the read-ahead of all scans. Called once per event loop iteration.
@@ -262,22 +262,23 @@ impl<D: Disk> FileStorage<D> {
 
     /// Selects the next keys for one window.
     fn select_keys(&mut self) {
-        let Some(at) = self.scan_reads.windows.iter().position(|it| it.selecting.is_some()) else {
+        let Some(at) = self.scan_reads.windows.iter().position(|it| it.select_from.is_some())
+        else {
             return;
         };
         let mut window = self.scan_reads.windows.remove(at);
-        let from = window.selecting.take().expect("the window is being selected");
-        let budget = (window.count_max - window.count()).min(COUNT_PER_TICK);
-        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, indexed| {
-            if self.is_scannable(&indexed) {
-                window.add(key_id, indexed.location);
-                if let Some(key) = self.key_of(key_id, &indexed) {
-                    window.put_last(&Mutation::new(key, None, indexed.version));
+        let from = window.select_from.take().expect("the window is being selected");
+        let budget = (window.count_max - window.count()).min(KEYS_PER_TICK);
+        let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {
+            if self.is_scannable(&meta) {
+                window.add(key_id, meta.location);
+                if let Some(key) = self.resident_key(key_id, &meta) {
+                    window.put_last(&Mutation::new(key, None, meta.version));
                 }
             }
         });
         if next.is_some() && window.can_select_more() {
-            window.selecting = next;
+            window.select_from = next;
         } else {
             window.end_selection(next);
         }
@@ -285,13 +286,13 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns true if a key scan includes the record.
-    pub(super) fn is_scannable(&self, indexed: &Indexed) -> bool {
-        indexed.is_live(self.now) && !self.damaged_locations.contains(&indexed.location)
+    pub(super) fn is_scannable(&self, meta: &RecordMeta) -> bool {
+        meta.is_live(self.now) && !self.damaged_locations.contains(&meta.location)
     }
 
     /// Submits reads, oldest window first, and makes the tickets of completed windows ready.
     fn submit_scan_reads(&mut self) {
-        while self.scan_reads.has_space() {
+        while self.scan_reads.can_submit() {
             let mut windows = self.scan_reads.windows.iter();
             let Some(at) = windows.position(ScanWindow::has_unread) else { break };
             let mut window = self.scan_reads.windows.remove(at);
@@ -300,10 +301,10 @@ impl<D: Disk> FileStorage<D> {
             }
             self.scan_reads.windows.insert(at, window);
         }
-        for window in self.scan_reads.windows.iter_mut().filter(|it| it.is_read()) {
-            for ticket in window.waiting.drain(..) {
+        for window in self.scan_reads.windows.iter_mut().filter(|it| it.is_loaded()) {
+            for ticket in window.waiters.drain(..) {
                 window.pin_count += 1;
-                self.scan_reads.pinned.insert(ticket, window.number);
+                self.scan_reads.pinned.insert(ticket, window.id);
                 let result = window.error.clone().map_or(Ok(()), Err);
                 self.reads.set_ready(ticket, result);
             }
@@ -311,13 +312,13 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn start_chunk(&mut self, window: &mut ScanWindow, mut chunk: Chunk) {
-        chunk.window = window.number;
-        window.reading_count += 1;
+        chunk.window_id = window.id;
+        window.reads_in_flight += 1;
         self.log.file_mut(chunk.file).reader_count += 1;
         let mut buffer = self.scan_reads.buffers.pop().unwrap_or_default();
         buffer.resize(chunk.len(), 0);
         let op = Op::Read { file: chunk.file, offset: chunk.offset as u64, buffer };
-        let id = self.log.disk.start(op);
+        let id = self.log.disk.submit(op);
         self.reads.count += 1;
         self.scan_reads.in_flight_bytes += chunk.len();
         self.scan_reads.in_flight.insert(id, chunk);
@@ -327,27 +328,27 @@ impl<D: Disk> FileStorage<D> {
     /// records are in memory or gone.
     fn next_chunk(&self, window: &mut ScanWindow) -> Option<Chunk> {
         let mut chunk: Option<Chunk> = None;
-        while let Some(Unread { item, full_len, .. }) = window.unread.last().copied() {
-            let indexed =
+        while let Some(PendingRead { item, full_len, .. }) = window.unread.last().copied() {
+            let meta =
                 window.key_id(item).and_then(|key_id| Some((key_id, self.index.find(key_id)?)));
             // The key may have been deleted since it was selected, or the window shortened.
-            let Some((key_id, indexed)) = indexed else {
+            let Some((key_id, meta)) = meta else {
                 window.unread.pop();
                 continue;
             };
-            let needs_value = window.content == Content::Records && !indexed.is_tombstone;
+            let needs_value = window.mode == ScanMode::Records && !meta.is_tombstone;
             let is_solo_read = full_len.is_some();
             let bytes = match full_len {
                 Some(bytes) => bytes,
-                None if needs_value => record_bytes_max(indexed.payload_bytes as usize),
-                None => record_bytes_max(indexed.payload_bytes as usize).min(KEY_BYTES_GUESS),
+                None if needs_value => record_bytes_max(meta.payload_bytes as usize),
+                None => record_bytes_max(meta.payload_bytes as usize).min(KEY_BYTES_GUESS),
             };
-            let part = Part { item, key_id, indexed, bytes, needs_value };
-            if let Some(staged) = self.log.staged(indexed.location) {
-                let segment = self.log.file(indexed.location.file).id;
-                self.take(window, segment, &part, staged);
+            let part = ChunkRecord { item, key_id, meta, bytes, needs_value };
+            if let Some(staged) = self.log.staged(meta.location) {
+                let segment = self.log.file(meta.location.file).id;
+                self.extract(window, segment, &part, staged);
             } else if let Some(chunk) = &mut chunk {
-                if is_solo_read || !chunk.add(part) {
+                if is_solo_read || !chunk.try_add(part) {
                     break;
                 }
             } else {
@@ -363,8 +364,14 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Copies a key or record into the window. Returns false if `bytes` do not contain it.
-    fn take(&self, window: &mut ScanWindow, segment: SegmentId, part: &Part, bytes: &[u8]) -> bool {
-        let version = part.indexed.version;
+    fn extract(
+        &self,
+        window: &mut ScanWindow,
+        segment: SegmentId,
+        part: &ChunkRecord,
+        bytes: &[u8],
+    ) -> bool {
+        let version = part.meta.version;
         let record = if part.needs_value {
             read_record(segment, bytes).map(|it| it.mutation).filter(|it| it.version == version)
         } else {
@@ -388,21 +395,21 @@ impl<D: Disk> FileStorage<D> {
         self.log.file_mut(chunk.file).reader_count -= 1;
         let segment = self.log.file(chunk.file).id;
         let mut windows = self.scan_reads.windows.iter();
-        let at = windows.position(|it| it.number == chunk.window);
+        let at = windows.position(|it| it.id == chunk.window_id);
         let at = at.expect("a window outlives its reads");
         let mut window = self.scan_reads.windows.remove(at);
-        window.reading_count -= 1;
+        window.reads_in_flight -= 1;
         let bytes = buffer.filter(|_| result.is_ok());
-        for part in &chunk.parts {
-            let found = bytes.as_ref().map(|bytes| &bytes[chunk.position_of(part)..]);
-            if found.is_some_and(|found| self.take(&mut window, segment, part, found)) {
+        for part in &chunk.records {
+            let found = bytes.as_ref().map(|bytes| &bytes[chunk.offset_of(part)..]);
+            if found.is_some_and(|found| self.extract(&mut window, segment, part, found)) {
                 continue;
             }
-            let full_len = record_bytes_max(part.indexed.payload_bytes as usize);
+            let full_len = record_bytes_max(part.meta.payload_bytes as usize);
             let full_len = if part.needs_value { full_len } else { full_len.min(KEY_BYTES_MAX) };
             // Retry the record on its own: the error may be due to another record in the chunk, or
             // the key may be long.
-            if chunk.parts.len() > 1 || part.bytes < full_len {
+            if chunk.records.len() > 1 || part.bytes < full_len {
                 window.requeue(part, full_len);
             } else if let Some(error) = self.read_error(part, result) {
                 window.error.get_or_insert(error);
@@ -417,13 +424,13 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns the error for an unreadable record, or `None` if the record is no longer needed.
-    fn read_error(&mut self, part: &Part, result: &io::Result<()>) -> Option<ReadError> {
-        self.index.find(part.key_id).filter(|it| it.location == part.indexed.location)?;
+    fn read_error(&mut self, part: &ChunkRecord, result: &io::Result<()>) -> Option<ReadError> {
+        self.index.find(part.key_id).filter(|it| it.location == part.meta.location)?;
         if let Err(error) = result {
-            return Some(self.unreadable(part.indexed.location, error));
+            return Some(self.report_read_error(part.meta.location, error));
         }
-        let error = self.damaged(part.indexed.location);
-        self.repair_from_cache(part.key_id, &part.indexed);
+        let error = self.report_corruption(part.meta.location);
+        self.repair_from_cache(part.key_id, &part.meta);
         Some(error)
     }
 }

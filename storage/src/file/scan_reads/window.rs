@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use gridkv_cluster::{Instant, Mutation, ValueType, Version};
 
-use super::chunk::Part;
+use super::chunk::ChunkRecord;
 use crate::backend::{ReadError, Ticket};
 use crate::file::index::{KeyId, Location};
 
@@ -13,7 +13,7 @@ const BYTES_MAX: usize = 2 << 20;
 
 /// Selects what a window retains of each record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::file) enum Content {
+pub(in crate::file) enum ScanMode {
     #[default]
     Keys,
     Records,
@@ -24,12 +24,12 @@ pub(in crate::file) enum Content {
 struct Item {
     key_id: KeyId,
     /// The key and value; `None` until they are read.
-    bytes: Option<Bytes>,
+    span: Option<Span>,
 }
 
 /// The location of a key and value within the window's buffer.
 #[derive(Clone, Copy, Debug)]
-struct Bytes {
+struct Span {
     start: u32,
     key_len: u32,
     value_len: Option<u32>,
@@ -38,7 +38,7 @@ struct Bytes {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Unread {
+pub(super) struct PendingRead {
     pub(super) item: u32,
     /// The record's location at the time it was selected.
     location: Location,
@@ -49,22 +49,22 @@ pub(super) struct Unread {
 /// A range of index positions, with the keys or records read for it.
 #[derive(Default)]
 pub(super) struct ScanWindow {
-    pub(super) number: u64,
-    pub(super) content: Content,
+    pub(super) id: u64,
+    pub(super) mode: ScanMode,
     from: u64,
     /// The position after the window; `None` if it extends to the end of the index.
     pub(super) end: Option<u64>,
     /// The position from which more keys are to be selected.
-    pub(super) selecting: Option<u64>,
+    pub(super) select_from: Option<u64>,
     pub(super) count_max: usize,
     /// The records, in index order.
     items: Vec<Item>,
     bytes: Vec<u8>,
     /// The records still to be read, with the next one last.
-    pub(super) unread: Vec<Unread>,
-    pub(super) reading_count: usize,
+    pub(super) unread: Vec<PendingRead>,
+    pub(super) reads_in_flight: usize,
     /// Tickets that become ready once the entire window is read.
-    pub(super) waiting: Vec<Ticket>,
+    pub(super) waiters: Vec<Ticket>,
     /// Number of tickets that are ready and not yet released.
     pub(super) pin_count: usize,
     pub(super) error: Option<ReadError>,
@@ -72,8 +72,8 @@ pub(super) struct ScanWindow {
 }
 
 impl ScanWindow {
-    pub(super) fn new(content: Content, from: u64, count_max: usize) -> Self {
-        Self { content, from, count_max, ..Self::default() }
+    pub(super) fn new(mode: ScanMode, from: u64, count_max: usize) -> Self {
+        Self { mode, from, count_max, ..Self::default() }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -85,39 +85,39 @@ impl ScanWindow {
     }
 
     pub(super) fn has_unread(&self) -> bool {
-        self.selecting.is_none() && !self.unread.is_empty()
+        self.select_from.is_none() && !self.unread.is_empty()
     }
 
-    pub(super) fn is_read(&self) -> bool {
-        self.selecting.is_none() && self.unread.is_empty() && self.reading_count == 0
+    pub(super) fn is_loaded(&self) -> bool {
+        self.select_from.is_none() && self.unread.is_empty() && self.reads_in_flight == 0
     }
 
     /// Returns true if the window is fully read and no ticket waits for it or holds it.
     pub(super) fn is_unreferenced(&self) -> bool {
-        self.is_read() && self.waiting.is_empty() && self.pin_count == 0
+        self.is_loaded() && self.waiters.is_empty() && self.pin_count == 0
     }
 
-    pub(super) fn spans(&self, position: u64) -> bool {
+    pub(super) fn contains(&self, position: u64) -> bool {
         self.from <= position && self.end.is_none_or(|end| position < end)
     }
 
     pub(super) fn has_selected(&self, key_id: KeyId) -> bool {
-        self.position_of(key_id).is_some()
+        self.index_of(key_id).is_some()
     }
 
     pub(super) fn key_id(&self, item: u32) -> Option<KeyId> {
         self.items.get(item as usize).map(|item| item.key_id)
     }
 
-    fn position_of(&self, key_id: KeyId) -> Option<usize> {
-        let spans = self.spans(key_id.position);
+    fn index_of(&self, key_id: KeyId) -> Option<usize> {
+        let spans = self.contains(key_id.position);
         spans.then(|| self.items.binary_search_by_key(&key_id, |it| it.key_id).ok()).flatten()
     }
 
     /// Returns what has been read of a record. It never has an expiry, and may lack the value.
     pub(super) fn find(&self, key_id: KeyId) -> Option<Mutation<'_>> {
-        let Bytes { start, key_len, value_len, value_type, version } =
-            self.items[self.position_of(key_id)?].bytes?;
+        let Span { start, key_len, value_len, value_type, version } =
+            self.items[self.index_of(key_id)?].span?;
         let (key, rest) = self.bytes[start as usize..].split_at(key_len as usize);
         let value = value_len.map(|len| &rest[..len as usize]);
         Some(Mutation { key, value, value_type, version, expires_at: None })
@@ -125,7 +125,7 @@ impl ScanWindow {
 
     pub(super) fn memory_bytes(&self) -> usize {
         self.items.capacity() * size_of::<Item>()
-            + self.unread.capacity() * size_of::<Unread>()
+            + self.unread.capacity() * size_of::<PendingRead>()
             + self.bytes.capacity()
     }
 
@@ -133,8 +133,8 @@ impl ScanWindow {
     pub(super) fn add(&mut self, key_id: KeyId, location: Location) {
         assert!(self.items.last().is_none_or(|last| last.key_id < key_id));
         let item = u32::try_from(self.items.len()).expect("a window has fewer than 2^32 records");
-        self.items.push(Item { key_id, bytes: None });
-        self.unread.push(Unread { item, location, full_len: None });
+        self.items.push(Item { key_id, span: None });
+        self.unread.push(PendingRead { item, location, full_len: None });
     }
 
     /// Stores the most recently added record, which was already in memory and needs no read.
@@ -159,19 +159,19 @@ impl ScanWindow {
             self.bytes.extend_from_slice(key);
             self.bytes.extend_from_slice(value.unwrap_or_default());
             let (key_len, value_len) = (len(key), value.map(len));
-            item.bytes = Some(Bytes { start, key_len, value_len, value_type, version });
+            item.span = Some(Span { start, key_len, value_len, value_type, version });
         }
     }
 
     /// Requeues a record to be read on its own.
-    pub(super) fn requeue(&mut self, part: &Part, full_len: usize) {
-        let (item, location) = (part.item, part.indexed.location);
-        self.unread.push(Unread { item, location, full_len: Some(full_len) });
+    pub(super) fn requeue(&mut self, part: &ChunkRecord, full_len: usize) {
+        let (item, location) = (part.item, part.meta.location);
+        self.unread.push(PendingRead { item, location, full_len: Some(full_len) });
     }
 
     /// Halves a key window repeatedly until its keys fit the memory limit.
     pub(super) fn shrink_to_limit(&mut self) {
-        while self.content == Content::Keys && self.bytes.len() > BYTES_MAX {
+        while self.mode == ScanMode::Keys && self.bytes.len() > BYTES_MAX {
             let middle = self.items[self.items.len() / 2].key_id.position;
             let count = self.items.partition_point(|it| it.key_id.position < middle);
             if count == 0 {
@@ -181,7 +181,7 @@ impl ScanWindow {
             self.end = Some(middle);
             let bytes = std::mem::take(&mut self.bytes);
             for item in &mut self.items {
-                if let Some(Bytes { start, key_len, .. }) = &mut item.bytes {
+                if let Some(Span { start, key_len, .. }) = &mut item.span {
                     let key = &bytes[*start as usize..][..*key_len as usize];
                     *start = u32::try_from(self.bytes.len()).expect("the buffer has shrunk");
                     self.bytes.extend_from_slice(key);
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn long_keys_shorten_their_window() {
-        let mut window = ScanWindow::new(Content::Keys, 100, 1_000);
+        let mut window = ScanWindow::new(ScanMode::Keys, 100, 1_000);
         for number in 0..64 {
             window.add(key_id(100 + number), Location { file: FileId(0), offset: 0 });
         }

@@ -6,21 +6,21 @@ const VALUE: [u8; 100] = [7; 100];
 
 #[test]
 fn largest_accepted_value_survives_a_crash() {
-    let (mut rig, disk) = Rig::new(1);
-    let is_refused = |rig: &mut Rig<_>, len| {
+    let (mut fx, disk) = Fixture::new(1);
+    let is_rejected = |fx: &mut Fixture<_>, len| {
         let value = vec![7; len as usize];
-        matches!(rig.write(b"key", Some(&value), None), Err(Error::TooLarge { .. }))
+        matches!(fx.write(b"key", Some(&value), None), Err(Error::TooLarge { .. }))
     };
-    let len = (0..SEGMENT_BYTES).rev().find(|len| !is_refused(&mut rig, *len)).unwrap();
+    let len = (0..SEGMENT_BYTES).rev().find(|len| !is_rejected(&mut fx, *len)).unwrap();
     assert!(len > SEGMENT_BYTES / 2);
     let value = vec![8; len as usize];
-    rig.set(b"key", &value);
-    rig.commit();
-    assert_eq!(rig.crash(&disk).read(b"key").unwrap(), Some(value));
+    fx.set(b"key", &value);
+    fx.commit();
+    assert_eq!(fx.crash(&disk).read(b"key").unwrap(), Some(value));
 }
 
 fn filled(disk: &SimulatedDisk, count: u64) -> FileStorage<SimulatedDisk> {
-    let (mut store, _) = open(disk, &setup(1 << 20, 256 << 20));
+    let (mut store, _) = open(disk, &file_options(1 << 20, 256 << 20));
     for number in 1..=count {
         set(&mut store, &number.to_be_bytes(), &VALUE, number);
     }
@@ -28,10 +28,10 @@ fn filled(disk: &SimulatedDisk, count: u64) -> FileStorage<SimulatedDisk> {
 }
 
 /// Ticks until memory reclamation is done, at most `count` times. Returns the number of ticks.
-fn ticks(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
+fn run_reclaim(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
     let now = Instant::from_nanos(1 << 40);
     for done in 0..count {
-        store.turn(now);
+        store.tick(now);
         if store.reclaim_due_at().is_none() {
             return done + 1;
         }
@@ -40,61 +40,61 @@ fn ticks(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
 }
 
 #[test]
-fn lowered_bound_is_reached_without_writes() {
+fn lowered_limit_is_reached_without_writes() {
     let mut store = filled(&SimulatedDisk::new(1, Faults::NONE), 30_000);
-    ticks(&mut store, 10);
+    run_reclaim(&mut store, 10);
     assert_eq!(store.reclaim_due_at(), None);
-    let bound = 3 << 20;
-    store.set_memory_limit(Some(bound), Eviction::Lfu);
+    let limit = 3 << 20;
+    store.set_memory_limit(Some(limit), Eviction::Lfu);
     assert_eq!(store.cache.stats().key_count, 30_000, "nothing was evicted yet");
-    assert!(store.turn_due_at().is_some());
+    assert!(store.next_tick_at().is_some());
     set(&mut store, b"new", &VALUE, 50_000);
     let cached = store.cache.stats().key_count;
     assert!((27_000..30_000).contains(&cached), "{cached} keys are left after one write");
-    assert!(store.memory_bytes() > bound, "a write is not rejected while the cache shrinks");
-    let count = ticks(&mut store, 1_000);
+    assert!(store.memory_bytes() > limit, "a write is not rejected while the cache shrinks");
+    let count = run_reclaim(&mut store, 1_000);
     assert!((5..1_000).contains(&count), "{count} ticks");
-    assert!(store.memory_bytes() <= bound);
+    assert!(store.memory_bytes() <= limit);
     assert_eq!(store.reclaim_due_at(), None);
     assert_eq!(store.stats().key_count, 30_001);
 }
 
 #[test]
-fn bound_below_the_index_refuses_without_spinning() {
+fn limit_below_index_size_rejects_without_spinning() {
     let mut store = filled(&SimulatedDisk::new(2, Faults::NONE), 5_000);
-    let bound = store.index.memory_bytes() - 1;
-    store.set_memory_limit(Some(bound), Eviction::Lfu);
+    let limit = store.index.memory_bytes() - 1;
+    store.set_memory_limit(Some(limit), Eviction::Lfu);
     let version = contract::version(9_000);
     let mutation = Mutation::new(b"new", Some(&VALUE), version);
-    let refused = store.apply(contract::token_of(b"new"), &mutation, START);
-    assert!(matches!(refused, Err(Error::OutOfMemory { .. })), "{refused:?}");
-    assert!(ticks(&mut store, 1_000) < 1_000, "reclamation stops when nothing can be freed");
+    let rejected = store.apply(contract::token_of(b"new"), &mutation, START);
+    assert!(matches!(rejected, Err(Error::OutOfMemory { .. })), "{rejected:?}");
+    assert!(run_reclaim(&mut store, 1_000) < 1_000, "reclamation stops when nothing can be freed");
     assert_eq!(store.cache.stats().key_count, 0);
 }
 
 #[test]
 fn cleared_store_is_freed_during_new_writes() {
     let mut store = filled(&SimulatedDisk::new(3, Faults::NONE), 30_000);
-    ticks(&mut store, 10);
+    run_reclaim(&mut store, 10);
     store.set_memory_limit(Some(6 << 20), Eviction::Lfu);
-    ticks(&mut store, 1_000);
+    run_reclaim(&mut store, 1_000);
     let full = store.memory_bytes();
     assert!(full > 4 << 20);
     store.clear(contract::version(40_000)).unwrap();
     assert!(store.memory_bytes() >= full, "nothing was freed yet");
-    assert!(store.turn_due_at().is_some());
+    assert!(store.next_tick_at().is_some());
     set(&mut store, b"new", &VALUE, 50_000);
     assert_eq!(store.stats().key_count, 1);
     assert!(store.memory_bytes() > full / 2, "a write frees a little");
-    let count = ticks(&mut store, 10_000);
+    let count = run_reclaim(&mut store, 10_000);
     assert!((5..10_000).contains(&count), "{count} ticks");
     assert!(store.memory_bytes() < 1 << 18, "{} bytes are left", store.memory_bytes());
 }
 
 #[test]
-fn expiry_collection_keeps_its_budget() {
+fn expiry_sweep_stays_within_budget() {
     let disk = SimulatedDisk::new(4, Faults::NONE);
-    let (mut store, _) = open(&disk, &setup(1 << 20, 256 << 20));
+    let (mut store, _) = open(&disk, &file_options(1 << 20, 256 << 20));
     let expires_at = Some(START + Duration::from_millis(1));
     for number in 1..=20_000_u64 {
         let (key, version) = (number.to_be_bytes(), contract::version(number));

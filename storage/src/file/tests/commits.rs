@@ -13,18 +13,18 @@ use crate::file::format::DATA_START;
 #[test]
 fn writes_during_a_commit_are_grouped() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
-    let mut rig = Rig::open(disk.clone(), setup(1 << 20, 0));
+    let mut fx = Fixture::open(disk.clone(), file_options(1 << 20, 0));
     for round in 0..50_u32 {
-        rig.settle(&disk);
-        let before = rig.stats();
-        rig.set(b"first", &round.to_be_bytes());
-        rig.turn();
+        fx.run_until_idle(&disk);
+        let before = fx.stats();
+        fx.set(b"first", &round.to_be_bytes());
+        fx.tick();
         assert_eq!(disk.in_flight_count(), 1, "the first commit is in flight");
         for number in 0..50_u32 {
-            rig.set(&number.to_be_bytes(), &round.to_be_bytes());
+            fx.set(&number.to_be_bytes(), &round.to_be_bytes());
         }
-        rig.commit();
-        let after = rig.stats();
+        fx.commit();
+        let after = fx.stats();
         assert_eq!(after.commit_count - before.commit_count, 2);
         assert_eq!(after.sync_count - before.sync_count, 2);
         assert_eq!(after.record_count - before.record_count, 51);
@@ -34,34 +34,34 @@ fn writes_during_a_commit_are_grouped() {
 #[test]
 fn client_waits_for_two_commits_at_most() {
     let disk = SimulatedDisk::new(2, Faults { slow_operation: 0.05, ..Faults::NONE });
-    let mut rig = Rig::open(disk, setup(16 << 20, 0));
+    let mut fx = Fixture::open(disk, file_options(16 << 20, 0));
     let mut rng = Rng::with_seed(2);
     let mut waiting: VecDeque<(LogPosition, u64)> = VecDeque::new();
     for number in 0..6_000_u32 {
         for _ in 0..rng.u32(0..5) {
-            rig.set(&number.to_be_bytes(), &[7; 100]);
-            waiting.push_back((rig.store.appended(), rig.stats().sync_count));
+            fx.set(&number.to_be_bytes(), &[7; 100]);
+            waiting.push_back((fx.store.appended(), fx.stats().sync_count));
         }
-        rig.turn();
-        let (durable, sync_count) = (rig.store.durable(), rig.stats().sync_count);
+        fx.tick();
+        let (durable, sync_count) = (fx.store.durable(), fx.stats().sync_count);
         while let Some((_, before)) = waiting.pop_front_if(|(position, _)| *position <= durable) {
             assert!(sync_count <= before + 2, "it waited for {} syncs", sync_count - before);
         }
         let oldest = waiting.front().map_or(sync_count, |(_, before)| *before);
         assert!(sync_count < oldest + 2, "it still waits after {} syncs", sync_count - oldest);
     }
-    assert!(rig.stats().sync_count > 100, "{} syncs", rig.stats().sync_count);
+    assert!(fx.stats().sync_count > 100, "{} syncs", fx.stats().sync_count);
 }
 
 /// The blocks written since their file's header, each flagged if it belongs to the TOC.
 #[derive(Debug, Default)]
-struct Written {
+struct WrittenBlocks {
     blocks: BTreeMap<(FileId, u64), bool>,
     header_count: u64,
     block_count: u64,
 }
 
-impl Written {
+impl WrittenBlocks {
     fn clear_file(&mut self, file: FileId) {
         self.blocks.retain(|(other, _), _| *other != file);
     }
@@ -84,13 +84,13 @@ impl Written {
 }
 
 /// A disk wrapper which checks that no block with records is rewritten.
-struct Recorder {
+struct WriteOnceDisk {
     disk: SimulatedDisk,
-    written: Rc<RefCell<Written>>,
+    written: Rc<RefCell<WrittenBlocks>>,
 }
 
-impl Disk for Recorder {
-    fn start(&mut self, op: Op) -> OpId {
+impl Disk for WriteOnceDisk {
+    fn submit(&mut self, op: Op) -> OpId {
         let mut written = self.written.borrow_mut();
         match &op {
             Op::Create { file, .. } | Op::Delete { file } => written.clear_file(*file),
@@ -99,7 +99,7 @@ impl Disk for Recorder {
             }
             Op::Read { .. } | Op::Sync { .. } => {}
         }
-        self.disk.start(op)
+        self.disk.submit(op)
     }
 
     fn poll(&mut self) -> Option<Completion> {
@@ -110,8 +110,8 @@ impl Disk for Recorder {
         self.disk.wait()
     }
 
-    fn read_now(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
-        self.disk.read_now(file, offset, buffer)
+    fn read_blocking(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
+        self.disk.read_blocking(file, offset, buffer)
     }
 
     fn files(&self) -> Vec<(FileId, u64)> {
@@ -125,30 +125,30 @@ fn blocks_are_written_once_per_file() {
     let mut compacted_bytes = 0;
     for seed in 0..8 {
         let disk = SimulatedDisk::new(seed, Faults { slow_operation: 0.02, ..Faults::NONE });
-        let written = Rc::new(RefCell::new(Written::default()));
-        let recorder = || Recorder { disk: disk.clone(), written: Rc::clone(&written) };
+        let written = Rc::new(RefCell::new(WrittenBlocks::default()));
+        let recorder = || WriteOnceDisk { disk: disk.clone(), written: Rc::clone(&written) };
         let durability = match seed % 3 {
             0 => Durability::Commit,
             1 => Durability::Interval(Duration::from_millis(3)),
             _ => Durability::None,
         };
-        let mut rig = Rig::open(recorder(), Setup { durability, ..small() });
+        let mut fx = Fixture::open(recorder(), FileOptions { durability, ..small_options() });
         let mut rng = Rng::with_seed(seed);
         for _ in 0..4 {
             for _ in 0..2_000 {
                 let key = rng.u32(..150).to_be_bytes();
                 match rng.u8(..10) {
-                    0..2 => rig.delete(&key),
-                    _ => rig.set(&key, &vec![7; rng.usize(..3_000)]),
+                    0..2 => fx.delete(&key),
+                    _ => fx.set(&key, &vec![7; rng.usize(..3_000)]),
                 }
-                (0..rng.u32(..3)).for_each(|_| rig.turn());
+                (0..rng.u32(..3)).for_each(|_| fx.tick());
                 if rng.u8(..100) == 0 {
-                    (0..20).for_each(|_| rig.turn_after(Duration::from_millis(60)));
+                    (0..20).for_each(|_| fx.tick_after(Duration::from_millis(60)));
                 }
             }
-            compacted_bytes += rig.stats().compacted_bytes;
+            compacted_bytes += fx.stats().compacted_bytes;
             disk.crash();
-            rig = rig.reopen(recorder());
+            fx = fx.reopen(recorder());
         }
         let written = written.borrow();
         assert!(written.header_count > 50, "files are used again: {}", written.header_count);
@@ -158,43 +158,44 @@ fn blocks_are_written_once_per_file() {
 }
 
 /// A client that writes once per millisecond and tracks which of its writes are not durable.
-struct Steady {
-    rig: Rig,
+struct SteadyWriter {
+    fx: Fixture,
     now: Duration,
     /// Position and time of accepted writes that are not durable.
-    waiting: VecDeque<(LogPosition, Duration)>,
+    pending: VecDeque<(LogPosition, Duration)>,
     rng: Rng,
     accepted_count: u64,
-    refused_count: u64,
+    rejected_count: u64,
 }
 
-impl Steady {
+impl SteadyWriter {
     const TICK: Duration = Duration::from_millis(1);
 
     fn new(seed: u64, interval: Duration, faults: Faults) -> Self {
         let disk = SimulatedDisk::new(seed, Faults::NONE);
         let durability = Durability::Interval(interval);
-        let mut rig = Rig::open(disk.clone(), Setup { durability, ..setup(16 << 20, 0) });
-        rig.settle(&disk);
+        let mut fx =
+            Fixture::open(disk.clone(), FileOptions { durability, ..file_options(16 << 20, 0) });
+        fx.run_until_idle(&disk);
         disk.set_faults(faults);
         let rng = Rng::with_seed(seed);
-        let (waiting, now) = (VecDeque::new(), Duration::ZERO);
-        Self { rig, now, waiting, rng, accepted_count: 0, refused_count: 0 }
+        let (pending, now) = (VecDeque::new(), Duration::ZERO);
+        Self { fx, now, pending, rng, accepted_count: 0, rejected_count: 0 }
     }
 
     /// Returns the age of the oldest accepted write that is not durable.
-    fn oldest(&self) -> Duration {
-        self.waiting.front().map_or(Duration::ZERO, |(_, at)| self.now - *at)
+    fn pending_age(&self) -> Duration {
+        self.pending.front().map_or(Duration::ZERO, |(_, at)| self.now - *at)
     }
 
     /// Writes or deletes a key. Returns false if the write was rejected.
     fn write(&mut self) -> bool {
         let key = self.rng.u32(..500).to_be_bytes();
         let value = (self.rng.u8(..5) > 0).then_some(&[7; 100][..]);
-        match self.rig.write(&key, value, None) {
-            Ok(_) => self.waiting.push_back((self.rig.store.appended(), self.now)),
+        match self.fx.write(&key, value, None) {
+            Ok(_) => self.pending.push_back((self.fx.store.appended(), self.now)),
             Err(Error::Busy(_)) => {
-                self.refused_count += 1;
+                self.rejected_count += 1;
                 return false;
             }
             Err(error) => panic!("{error}"),
@@ -203,11 +204,11 @@ impl Steady {
         true
     }
 
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         self.now += Self::TICK;
-        self.rig.turn_after(Self::TICK);
-        let durable = self.rig.store.durable();
-        while self.waiting.pop_front_if(|(position, _)| *position <= durable).is_some() {}
+        self.fx.tick_after(Self::TICK);
+        let durable = self.fx.store.durable();
+        while self.pending.pop_front_if(|(position, _)| *position <= durable).is_some() {}
     }
 }
 
@@ -216,13 +217,18 @@ fn steady_load_is_durable_within_the_interval() {
     let interval = Duration::from_millis(100);
     for seed in 0..8 {
         // No operation takes longer than eight iterations, so half of the interval is enough.
-        let mut steady = Steady::new(seed, interval, Faults::NONE);
+        let mut writer = SteadyWriter::new(seed, interval, Faults::NONE);
         for _ in 0..5_000 {
-            assert!(steady.write(), "no client waits");
-            steady.turn();
-            assert!(steady.oldest() < interval, "{:?} at {:?}", steady.oldest(), steady.now);
+            assert!(writer.write(), "no client waits");
+            writer.tick();
+            assert!(
+                writer.pending_age() < interval,
+                "{:?} at {:?}",
+                writer.pending_age(),
+                writer.now
+            );
         }
-        let sync_count = steady.rig.stats().sync_count;
+        let sync_count = writer.fx.stats().sync_count;
         assert!((50..200).contains(&sync_count), "{sync_count} syncs in 50 intervals");
     }
 }
@@ -233,14 +239,19 @@ fn slow_disk_blocks_writes_past_the_interval() {
     let interval = Duration::from_millis(100);
     let faults = Faults { slow_operation: 1.0, ..Faults::NONE };
     for seed in 0..8 {
-        let mut steady = Steady::new(seed, interval, faults);
+        let mut writer = SteadyWriter::new(seed, interval, faults);
         for _ in 0..30_000 {
-            if steady.write() {
-                assert!(steady.oldest() < interval, "{:?} at {:?}", steady.oldest(), steady.now);
+            if writer.write() {
+                assert!(
+                    writer.pending_age() < interval,
+                    "{:?} at {:?}",
+                    writer.pending_age(),
+                    writer.now
+                );
             }
-            steady.turn();
+            writer.tick();
         }
-        assert!(steady.accepted_count > 1_000, "{} were taken", steady.accepted_count);
-        assert!(steady.refused_count > 1_000, "{} had to wait", steady.refused_count);
+        assert!(writer.accepted_count > 1_000, "{} were taken", writer.accepted_count);
+        assert!(writer.rejected_count > 1_000, "{} had to wait", writer.rejected_count);
     }
 }

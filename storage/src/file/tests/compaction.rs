@@ -2,36 +2,36 @@
 
 use super::*;
 
-const KEYS: u32 = 400;
+const KEY_COUNT: u32 = 400;
 const VALUE_BYTES: usize = 1_000;
 
-fn assert_is_bounded(rig: &Rig) {
-    let stats = rig.stats();
+fn assert_is_bounded(fx: &Fixture) {
+    let stats = fx.stats();
     let bound = stats.live_bytes * 3 / 2 + 4 * u64::from(SEGMENT_BYTES);
     assert!(stats.disk_bytes <= bound, "{} bytes on disk, {stats:?}", stats.disk_bytes);
 }
 
 /// Checks that the data survives a crash, and that disk usage is still bounded afterwards.
-fn assert_survives(mut rig: Rig, disk: &SimulatedDisk, model: &Model) {
-    rig.assert_holds(model);
-    rig.commit();
-    let mut rig = rig.crash(disk);
-    assert_eq!(rig.recovered.damages, []);
-    rig.assert_holds(model);
-    rig.settle(disk);
-    assert_is_bounded(&rig);
-    rig.assert_holds(model);
+fn assert_survives(mut fx: Fixture, disk: &SimulatedDisk, model: &Model) {
+    fx.assert_contents(model);
+    fx.commit();
+    let mut fx = fx.crash(disk);
+    assert_eq!(fx.recovered.damages, []);
+    fx.assert_contents(model);
+    fx.run_until_idle(disk);
+    assert_is_bounded(&fx);
+    fx.assert_contents(model);
 }
 
-fn overwrite(rig: &mut Rig, model: &mut Model, rounds: u32) {
+fn overwrite(fx: &mut Fixture, model: &mut Model, rounds: u32) {
     for round in 0..rounds {
-        for number in 0..KEYS {
+        for number in 0..KEY_COUNT {
             let key = key(number);
             let value = vec![(round + number) as u8; VALUE_BYTES];
-            rig.set(&key, &value);
+            fx.set(&key, &value);
             model.insert(key, value);
             if number % 4 == 0 {
-                rig.turn();
+                fx.tick();
             }
         }
     }
@@ -39,51 +39,51 @@ fn overwrite(rig: &mut Rig, model: &mut Model, rounds: u32) {
 
 #[test]
 fn overwrites_keep_space_amplification_bounded() {
-    let (mut rig, disk) = Rig::new(1);
+    let (mut fx, disk) = Fixture::new(1);
     let mut model = Model::new();
-    overwrite(&mut rig, &mut model, 20);
-    rig.settle(&disk);
-    assert_is_bounded(&rig);
-    assert_survives(rig, &disk, &model);
+    overwrite(&mut fx, &mut model, 20);
+    fx.run_until_idle(&disk);
+    assert_is_bounded(&fx);
+    assert_survives(fx, &disk, &model);
 }
 
 /// Compaction keeps scheduling itself until it has caught up.
 #[test]
 fn compaction_catches_up_by_itself() {
-    let (mut rig, disk) = Rig::new(2);
+    let (mut fx, disk) = Fixture::new(2);
     let mut model = Model::new();
-    overwrite(&mut rig, &mut model, 20);
-    rig.settle_by_due_times(&disk);
-    assert_is_bounded(&rig);
-    assert_survives(rig, &disk, &model);
+    overwrite(&mut fx, &mut model, 20);
+    fx.run_by_deadlines(&disk);
+    assert_is_bounded(&fx);
+    assert_survives(fx, &disk, &model);
 }
 
 /// Returns compaction's throughput in live bytes per second under light write load, with or without
 /// readers and a full disk.
 fn light_load_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
     let disk = SimulatedDisk::new(9, Faults::NONE);
-    let mut rig = Rig::open(disk, setup(1 << 20, 0));
+    let mut fx = Fixture::open(disk, file_options(1 << 20, 0));
     for number in 0..30_000 {
         // Overwrite a third, which is too little to trigger compaction under heavy writes.
-        rig.set(&key(if number < 20_000 { number } else { number * 2 % 20_000 }), &[7; 1_000]);
-        rig.turn();
+        fx.set(&key(if number < 20_000 { number } else { number * 2 % 20_000 }), &[7; 1_000]);
+        fx.tick();
     }
-    let compacted = |rig: &Rig| rig.stats().compacted_bytes;
-    let before = compacted(&rig);
+    let compacted = |fx: &Fixture| fx.stats().compacted_bytes;
+    let before = compacted(&fx);
     let mut started_at = None;
     loop {
         if has_readers {
-            rig.store.get(contract::token_of(b"nothing"), b"nothing", rig.now);
+            fx.store.get(contract::token_of(b"nothing"), b"nothing", fx.now);
         }
-        rig.turn_after(Duration::from_micros(10));
-        if compacted(&rig) > before {
+        fx.tick_after(Duration::from_micros(10));
+        if compacted(&fx) > before {
             if is_full {
                 // Simulate a failure to create a file.
-                rig.store.log.full_until = Some(Instant::from_nanos(u64::MAX));
+                fx.store.log.full_until = Some(Instant::from_nanos(u64::MAX));
             }
-            let nanos = rig.clock - *started_at.get_or_insert(rig.clock);
+            let nanos = fx.clock - *started_at.get_or_insert(fx.clock);
             if nanos > 20_000_000 {
-                return (compacted(&rig) - before) as f64 / nanos as f64 * 1e9;
+                return (compacted(&fx) - before) as f64 / nanos as f64 * 1e9;
             }
         }
     }
@@ -104,103 +104,103 @@ fn compaction_yields_to_readers_under_light_writes() {
 fn live_segment_is_not_rewritten() {
     for (segment_bytes, value_bytes, count) in [(64 << 10, 1_000, 1_000), (1 << 20, 16, 60_000)] {
         let disk = SimulatedDisk::new(8, Faults::NONE);
-        let mut rig = Rig::open(disk.clone(), setup(segment_bytes, 0));
+        let mut fx = Fixture::open(disk.clone(), file_options(segment_bytes, 0));
         for number in 0..count {
-            rig.set(&key(number), &vec![7; value_bytes]);
+            fx.set(&key(number), &vec![7; value_bytes]);
             if number % 100 == 0 {
-                rig.turn();
+                fx.tick();
             }
         }
-        rig.settle(&disk);
-        let stats = rig.stats();
+        fx.run_until_idle(&disk);
+        let stats = fx.stats();
         assert!(stats.compacted_bytes < stats.live_bytes / 10, "{value_bytes}: {stats:?}");
     }
 }
 
 #[test]
 fn deleting_everything_leaves_a_few_segments() {
-    let (mut rig, disk) = Rig::new(3);
-    overwrite(&mut rig, &mut Model::new(), 2);
-    for number in 0..KEYS {
-        rig.delete(&key(number));
-        rig.turn();
+    let (mut fx, disk) = Fixture::new(3);
+    overwrite(&mut fx, &mut Model::new(), 2);
+    for number in 0..KEY_COUNT {
+        fx.delete(&key(number));
+        fx.tick();
     }
-    rig.settle(&disk);
-    assert!(rig.stats().segment_count <= 4, "{:?}", rig.stats());
-    assert_survives(rig, &disk, &Model::new());
+    fx.run_until_idle(&disk);
+    assert!(fx.stats().segment_count <= 4, "{:?}", fx.stats());
+    assert_survives(fx, &disk, &Model::new());
 }
 
 #[test]
 fn queue_of_keys_used_once_stays_small() {
-    let (mut rig, disk) = Rig::new(4);
+    let (mut fx, disk) = Fixture::new(4);
     let mut segment_count_max = 0;
     for number in 0..20_000_u32 {
-        rig.set(format!("job-{number}").as_bytes(), &[7; 100]);
+        fx.set(format!("job-{number}").as_bytes(), &[7; 100]);
         if let Some(done) = number.checked_sub(50) {
-            rig.delete(format!("job-{done}").as_bytes());
+            fx.delete(format!("job-{done}").as_bytes());
         }
         if number % 4 == 0 {
-            rig.turn();
+            fx.tick();
         }
         if number % 1_000 == 999 {
-            rig.settle(&disk);
-            segment_count_max = segment_count_max.max(rig.stats().segment_count);
+            fx.run_until_idle(&disk);
+            segment_count_max = segment_count_max.max(fx.stats().segment_count);
         }
     }
     assert!(segment_count_max <= 6, "{segment_count_max} segments");
     let live = (19_950..20_000).map(|number| (format!("job-{number}").into(), vec![7; 100]));
-    assert_survives(rig, &disk, &live.collect());
+    assert_survives(fx, &disk, &live.collect());
 }
 
 #[test]
 fn expired_records_leave_the_disk() {
-    let (mut rig, disk) = Rig::new(5);
-    rig.set(b"stays", b"here");
-    let expires_at = rig.now + Duration::from_secs(1);
+    let (mut fx, disk) = Fixture::new(5);
+    fx.set(b"stays", b"here");
+    let expires_at = fx.now + Duration::from_secs(1);
     for number in 0..1_000_u32 {
-        rig.apply(&number.to_be_bytes(), Some(&[7; 500]), Some(expires_at));
-        rig.turn();
+        fx.apply(&number.to_be_bytes(), Some(&[7; 500]), Some(expires_at));
+        fx.tick();
     }
-    rig.settle(&disk);
-    assert!(rig.stats().segment_count >= 8, "{:?}", rig.stats());
-    rig.now = expires_at;
-    rig.store.collect_expired(10_000, expires_at);
-    rig.settle(&disk);
-    assert!(rig.stats().segment_count <= 4, "{:?}", rig.stats());
-    assert_survives(rig, &disk, &Model::from([(b"stays".to_vec(), b"here".to_vec())]));
+    fx.run_until_idle(&disk);
+    assert!(fx.stats().segment_count >= 8, "{:?}", fx.stats());
+    fx.now = expires_at;
+    fx.store.collect_expired(10_000, expires_at);
+    fx.run_until_idle(&disk);
+    assert!(fx.stats().segment_count <= 4, "{:?}", fx.stats());
+    assert_survives(fx, &disk, &Model::from([(b"stays".to_vec(), b"here".to_vec())]));
 }
 
 /// Restarts a store repeatedly, with some load before each restart. Returns the largest segment
 /// count observed after a restart.
-fn segments_over_restarts(seed: u64, keys_a_round: u32, ticks: u32, is_crash: bool) -> u64 {
-    let (mut rig, disk) = Rig::new(seed);
+fn segments_over_restarts(seed: u64, keys_per_round: u32, ticks: u32, is_crash: bool) -> u64 {
+    let (mut fx, disk) = Fixture::new(seed);
     let (mut model, mut segment_count_max) = (Model::new(), 0);
     for round in 0..30_u32 {
-        for number in 0..keys_a_round {
+        for number in 0..keys_per_round {
             let key = key((round * 7 + number) % 60);
             if number % 3 == 2 {
-                rig.delete(&key);
+                fx.delete(&key);
                 model.remove(&key);
             } else {
                 let value = vec![round as u8; VALUE_BYTES];
-                rig.set(&key, &value);
+                fx.set(&key, &value);
                 model.insert(key, value);
             }
-            (0..ticks).for_each(|_| rig.turn());
+            (0..ticks).for_each(|_| fx.tick());
         }
-        rig.commit();
+        fx.commit();
         if is_crash {
             disk.crash();
         } else {
             disk.kill();
         }
-        rig = rig.reopen(disk.clone());
-        assert_eq!(rig.recovered.damages, []);
-        segment_count_max = segment_count_max.max(rig.stats().segment_count);
+        fx = fx.reopen(disk.clone());
+        assert_eq!(fx.recovered.damages, []);
+        segment_count_max = segment_count_max.max(fx.stats().segment_count);
     }
-    rig.assert_holds(&model);
-    rig.settle(&disk);
-    assert_survives(rig, &disk, &model);
+    fx.assert_contents(&model);
+    fx.run_until_idle(&disk);
+    assert_survives(fx, &disk, &model);
     segment_count_max
 }
 

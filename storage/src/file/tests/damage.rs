@@ -3,40 +3,40 @@
 
 use super::*;
 use crate::disk::BLOCK_BYTES;
-use crate::file::contents::Contents;
+use crate::file::contents::TocBuilder;
 use crate::file::format::{
-    COMMIT_HEADER_BYTES, DATA_START, Entry, SegmentId, contents_bytes, read_contents, read_trailer,
+    COMMIT_HEADER_BYTES, DATA_START, SegmentId, TocEntry, read_toc, read_trailer, toc_bytes,
 };
 
 /// Writes keys with 1 kB values, five per commit.
-fn fill(rig: &mut Rig, model: &mut Model, numbers: std::ops::Range<u32>, byte: u8) {
+fn fill(fx: &mut Fixture, model: &mut Model, numbers: std::ops::Range<u32>, byte: u8) {
     for number in numbers {
-        rig.set(&key(number), &[byte; 1_000]);
+        fx.set(&key(number), &[byte; 1_000]);
         model.insert(key(number), vec![byte; 1_000]);
         if number % 5 == 4 {
-            rig.commit();
+            fx.commit();
         }
     }
-    rig.commit();
+    fx.commit();
 }
 
 /// Creates a WAL of five segments, the last of which is not sealed.
-pub(super) fn written(seed: u64) -> (Rig, SimulatedDisk, Model) {
-    let (mut rig, disk) = Rig::new(seed);
+pub(super) fn five_segment_log(seed: u64) -> (Fixture, SimulatedDisk, Model) {
+    let (mut fx, disk) = Fixture::new(seed);
     let mut model = Model::new();
-    fill(&mut rig, &mut model, 0..190, 1);
-    (0..200).for_each(|_| rig.turn());
+    fill(&mut fx, &mut model, 0..190, 1);
+    (0..200).for_each(|_| fx.tick());
     // The earlier segments are sealed by now, and these commits record that.
-    fill(&mut rig, &mut model, 190..200, 1);
-    (rig, disk, model)
+    fill(&mut fx, &mut model, 190..200, 1);
+    (fx, disk, model)
 }
 
 /// Creates a WAL of one unsealed segment with several commits.
-fn unsealed_log(seed: u64) -> (Rig, SimulatedDisk, Model) {
-    let (mut rig, disk) = Rig::new(seed);
+fn unsealed_log(seed: u64) -> (Fixture, SimulatedDisk, Model) {
+    let (mut fx, disk) = Fixture::new(seed);
     let mut model = Model::new();
-    fill(&mut rig, &mut model, 0..30, 1);
-    (rig, disk, model)
+    fill(&mut fx, &mut model, 0..30, 1);
+    (fx, disk, model)
 }
 
 fn only_damage(damages: &[Damage]) -> &Damage {
@@ -48,19 +48,19 @@ fn flip_headers(disk: &SimulatedDisk, file: FileId) {
     [0, BLOCK_BYTES as u64].into_iter().for_each(|at| disk.flip_bit(file, at + 24, 0));
 }
 
-fn segment_of(rig: &Rig, file: FileId) -> u32 {
-    rig.store.log.file(file).id.0
+fn segment_of(fx: &Fixture, file: FileId) -> u32 {
+    fx.store.log.file(file).id.0
 }
 
 /// Returns the damage found by an offline check of all values.
 fn check_offline(disk: &SimulatedDisk) -> Vec<Damage> {
     let options = contract::options(Tombstones::Drop);
     let cut = gridkv_cluster::Timestamp(u64::MAX);
-    let extent = recover::Extent { cut, is_offline: true };
+    let extent = recover::RecoveryOptions { cut, is_offline: true };
     let (mut store, recovered) =
-        FileStorage::view(disk.clone(), small(), &options, extent).unwrap();
+        FileStorage::open_read_only(disk.clone(), small_options(), &options, extent).unwrap();
     let mut report = ShardReport { damages: recovered.damages, ..ShardReport::default() };
-    for file in store.file_numbers() {
+    for file in store.segment_files() {
         store.check_file(file, &mut report).unwrap();
     }
     report.damages
@@ -68,73 +68,73 @@ fn check_offline(disk: &SimulatedDisk) -> Vec<Damage> {
 
 #[test]
 fn sealed_segment_with_damaged_contents_is_scanned() {
-    let (rig, disk, model) = written(1);
-    let (file, _) = rig.location_of(&key(0));
-    let segment = segment_of(&rig, file);
+    let (fx, disk, model) = five_segment_log(1);
+    let (file, _) = fx.location_of(&key(0));
+    let segment = segment_of(&fx, file);
     disk.crash();
     disk.flip_bit(file, u64::from(SEGMENT_BYTES) - BLOCK_BYTES as u64 + 5, 0);
-    let mut rig = rig.reopen(disk);
+    let mut fx = fx.reopen(disk);
     let part = "the table of contents of the segment";
     let damage =
         Damage::new(file.name(), Some(SegmentId(segment)), SEGMENT_BYTES as usize, 0, part);
-    assert_eq!(rig.recovered.damages, [damage]);
-    assert_eq!(rig.stats().damaged_count, 1);
-    assert_eq!(rig.stats().lost_count, 0);
-    rig.assert_holds(&model);
+    assert_eq!(fx.recovered.damages, [damage]);
+    assert_eq!(fx.stats().damaged_count, 1);
+    assert_eq!(fx.stats().lost_count, 0);
+    fx.assert_contents(&model);
 }
 
 #[test]
 fn damaged_value_fails_its_reads_and_no_others() {
-    let (rig, disk, mut model) = written(2);
-    let (file, offset) = rig.location_of(&key(3));
+    let (fx, disk, mut model) = five_segment_log(2);
+    let (file, offset) = fx.location_of(&key(3));
     disk.crash();
     disk.flip_bit(file, offset + 500, 3);
     let found = check_offline(&disk);
     let found = only_damage(&found);
-    assert_eq!((&found.file, found.offset, found.what), (&file.name(), offset, "records"));
-    let mut rig = rig.reopen(disk);
-    assert_eq!(rig.recovered.damages, [], "values are not read at the start");
-    let error = rig.read(&key(3)).unwrap_err();
+    assert_eq!((&found.file, found.offset, found.part), (&file.name(), offset, "records"));
+    let mut fx = fx.reopen(disk);
+    assert_eq!(fx.recovered.damages, [], "values are not read at the start");
+    let error = fx.read(&key(3)).unwrap_err();
     assert_eq!(error, ReadError::Damaged { file: file.name(), offset });
     // Compaction may also have detected the corruption.
-    assert!((1..=2).contains(&rig.stats().damaged_count));
+    assert!((1..=2).contains(&fx.stats().damaged_count));
     model.remove(&key(3));
     for (key, value) in &model {
-        assert_eq!(rig.read(key).unwrap().as_ref(), Some(value));
+        assert_eq!(fx.read(key).unwrap().as_ref(), Some(value));
     }
 }
 
 /// Corruption in the middle of an unsealed segment is reported, and the other records survive.
 #[test]
 fn damage_in_open_segment_spares_the_rest() {
-    let (rig, disk, mut model) = unsealed_log(3);
-    let (file, offset) = rig.location_of(&key(7));
-    let segment = segment_of(&rig, file);
+    let (fx, disk, mut model) = unsealed_log(3);
+    let (file, offset) = fx.location_of(&key(7));
+    let segment = segment_of(&fx, file);
     disk.crash();
     disk.flip_bit(file, offset + 100, 1);
-    let mut rig = rig.reopen(disk);
-    let found = only_damage(&rig.recovered.damages);
+    let mut fx = fx.reopen(disk);
+    let found = only_damage(&fx.recovered.damages);
     assert_eq!((&found.file, found.segment, found.offset), (&file.name(), Some(segment), offset));
-    assert_eq!((found.what, rig.recovered.torn_bytes), ("records", 0));
-    assert_eq!(rig.stats().lost_count, 1);
+    assert_eq!((found.part, fx.recovered.torn_bytes), ("records", 0));
+    assert_eq!(fx.stats().lost_count, 1);
     model.remove(&key(7));
-    rig.assert_holds(&model);
+    fx.assert_contents(&model);
 }
 
 #[test]
 fn damaged_header_of_durable_commit_costs_that_commit() {
-    let (rig, disk, mut model) = unsealed_log(4);
-    let (file, offset) = rig.location_of(&key(5));
+    let (fx, disk, mut model) = unsealed_log(4);
+    let (file, offset) = fx.location_of(&key(5));
     disk.crash();
     let commit_at = offset - COMMIT_HEADER_BYTES as u64;
     assert!(commit_at.is_multiple_of(BLOCK_BYTES as u64), "it is the first of its commit");
     disk.flip_bit(file, commit_at + 20, 1);
-    let mut rig = rig.reopen(disk);
-    let found = only_damage(&rig.recovered.damages);
-    assert_eq!((found.offset, rig.recovered.torn_bytes), (commit_at, 0));
-    assert_eq!(rig.stats().lost_count, 1);
+    let mut fx = fx.reopen(disk);
+    let found = only_damage(&fx.recovered.damages);
+    assert_eq!((found.offset, fx.recovered.torn_bytes), (commit_at, 0));
+    assert_eq!(fx.stats().lost_count, 1);
     (5..10).for_each(|number| assert!(model.remove(&key(number)).is_some()));
-    rig.assert_holds(&model);
+    fx.assert_contents(&model);
 }
 
 /// Regression test for seed 0x604bb2. Segments started after a clear carry its floor in their
@@ -142,33 +142,33 @@ fn damaged_header_of_durable_commit_costs_that_commit() {
 #[test]
 fn damaged_clear_record_is_detected() {
     let disk = SimulatedDisk::new(11, Faults::NONE);
-    let (mut rig, mut model) = (Rig::open_keeping(disk.clone()), Model::new());
-    rig.set(&key(0), &[1; 1_000]);
-    rig.commit();
-    let (file, offset) = rig.location_of(&key(0));
+    let (mut fx, mut model) = (Fixture::open_replica(disk.clone()), Model::new());
+    fx.set(&key(0), &[1; 1_000]);
+    fx.commit();
+    let (file, offset) = fx.location_of(&key(0));
     let removed = contract::version(1);
-    rig.store.clear(removed).unwrap();
-    rig.commit();
-    fill(&mut rig, &mut model, 1..190, 1);
-    (0..200).for_each(|_| rig.turn());
-    assert_eq!((rig.read(&key(0)), rig.store.cleared()), (Ok(None), removed));
+    fx.store.clear(removed).unwrap();
+    fx.commit();
+    fill(&mut fx, &mut model, 1..190, 1);
+    (0..200).for_each(|_| fx.tick());
+    assert_eq!((fx.read(&key(0)), fx.store.cleared()), (Ok(None), removed));
     disk.crash();
     // Corrupt the commit that follows the key's commit, and the segment's table of contents.
     disk.flip_bit(file, offset + BLOCK_BYTES as u64 - COMMIT_HEADER_BYTES as u64 + 20, 1);
     disk.flip_bit(file, u64::from(SEGMENT_BYTES) - BLOCK_BYTES as u64 + 5, 0);
-    let mut rig = rig.reopen(disk);
-    assert!(rig.store.floor() >= removed && rig.store.cleared() < removed);
-    assert_eq!(rig.read(&key(0)), Ok(Some(vec![1; 1_000])));
-    rig.store.clear(removed).unwrap();
-    assert_eq!((rig.read(&key(0)), rig.store.cleared()), (Ok(None), removed));
-    rig.assert_holds(&model);
+    let mut fx = fx.reopen(disk);
+    assert!(fx.store.floor() >= removed && fx.store.cleared() < removed);
+    assert_eq!(fx.read(&key(0)), Ok(Some(vec![1; 1_000])));
+    fx.store.clear(removed).unwrap();
+    assert_eq!((fx.read(&key(0)), fx.store.cleared()), (Ok(None), removed));
+    fx.assert_contents(&model);
 }
 
 #[test]
 fn one_damaged_header_is_reported_and_costs_nothing() {
     for (copy, is_wiped) in [(0, false), (1, false), (0, true), (1, true)] {
-        let (rig, disk, mut model) = written(5);
-        let (file, _) = rig.location_of(&key(0));
+        let (fx, disk, mut model) = five_segment_log(5);
+        let (file, _) = fx.location_of(&key(0));
         disk.crash();
         let at = copy * BLOCK_BYTES as u64;
         if is_wiped {
@@ -179,91 +179,96 @@ fn one_damaged_header_is_reported_and_costs_nothing() {
         let part = "one of the two headers of the segment";
         let damage = Damage::new(file.name(), Some(SegmentId(1)), 0, BLOCK_BYTES, part);
         assert_eq!(check_offline(&disk), std::slice::from_ref(&damage));
-        let mut rig = rig.reopen(disk.clone());
-        assert_eq!(rig.recovered.damages, [damage]);
-        assert_eq!(rig.stats().lost_count, 0);
-        rig.assert_holds(&model);
+        let mut fx = fx.reopen(disk.clone());
+        assert_eq!(fx.recovered.damages, [damage]);
+        assert_eq!(fx.stats().lost_count, 0);
+        fx.assert_contents(&model);
         for round in 2..6 {
-            fill(&mut rig, &mut model, 0..200, round);
-            rig.settle(&disk);
+            fill(&mut fx, &mut model, 0..200, round);
+            fx.run_until_idle(&disk);
         }
-        let mut rig = rig.crash(&disk);
-        assert_eq!(rig.recovered.damages, [], "the file was used again");
-        rig.assert_holds(&model);
+        let mut fx = fx.crash(&disk);
+        assert_eq!(fx.recovered.damages, [], "the file was used again");
+        fx.assert_contents(&model);
     }
 }
 
 /// Without a header, the file's data cannot be distinguished from that of an earlier segment, so
 /// its keys are absent or have older values. `gridkv check` and the server log name the file.
 #[test]
-fn segment_without_headers_is_set_aside() {
-    let (rig, disk, mut model) = written(5);
-    let (file, _) = rig.location_of(&key(0));
-    let lost: Vec<u32> = (0..200).filter(|it| rig.location_of(&key(*it)).0 == file).collect();
+fn segment_without_headers_is_quarantined() {
+    let (fx, disk, mut model) = five_segment_log(5);
+    let (file, _) = fx.location_of(&key(0));
+    let lost: Vec<u32> = (0..200).filter(|it| fx.location_of(&key(*it)).0 == file).collect();
     assert!((30..80).contains(&lost.len()));
     disk.crash();
     flip_headers(&disk, file);
     let quarantined_bytes = disk.bytes(file);
-    let mut rig = rig.reopen(disk.clone());
+    let mut fx = fx.reopen(disk.clone());
     let damage = Damage::new(file.name(), None, 0, DATA_START, "the header of the segment");
-    assert_eq!(rig.recovered.damages, [damage]);
-    assert_eq!(rig.stats().lost_count, 1);
+    assert_eq!(fx.recovered.damages, [damage]);
+    assert_eq!(fx.stats().lost_count, 1);
     lost.iter().for_each(|number| assert!(model.remove(&key(*number)).is_some()));
-    rig.assert_holds(&model);
+    fx.assert_contents(&model);
     for round in 2..6 {
-        fill(&mut rig, &mut model, 0..200, round);
-        rig.settle(&disk);
-        rig = rig.crash(&disk);
+        fill(&mut fx, &mut model, 0..200, round);
+        fx.run_until_idle(&disk);
+        fx = fx.crash(&disk);
         assert_eq!(disk.bytes(file), quarantined_bytes, "it is not written to");
-        assert_eq!(rig.recovered.damages.len(), 1);
-        rig.assert_holds(&model);
+        assert_eq!(fx.recovered.damages.len(), 1);
+        fx.assert_contents(&model);
     }
 }
 
 #[test]
 fn torn_tail_is_truncated_without_damage_report() {
-    let (mut rig, disk) = Rig::new(6);
+    let (mut fx, disk) = Fixture::new(6);
     let mut model = Model::new();
-    fill(&mut rig, &mut model, 0..30, 1);
-    rig.set(b"torn", &[7; 10_000]);
-    rig.commit();
-    let (file, offset) = rig.location_of(b"torn");
+    fill(&mut fx, &mut model, 0..30, 1);
+    fx.set(b"torn", &[7; 10_000]);
+    fx.commit();
+    let (file, offset) = fx.location_of(b"torn");
     disk.crash();
     let torn_at = offset - COMMIT_HEADER_BYTES as u64 + BLOCK_BYTES as u64;
     disk.corrupt(file, torn_at, &[0; BLOCK_BYTES]);
-    let mut rig = rig.reopen(disk.clone());
-    assert_eq!(rig.recovered.damages, []);
-    assert_eq!(rig.recovered.torn_bytes, 3 * BLOCK_BYTES as u64);
-    assert_eq!(rig.stats().damaged_count, 0);
-    rig.assert_holds(&model);
+    let mut fx = fx.reopen(disk.clone());
+    assert_eq!(fx.recovered.damages, []);
+    assert_eq!(fx.recovered.torn_bytes, 3 * BLOCK_BYTES as u64);
+    assert_eq!(fx.stats().damaged_count, 0);
+    fx.assert_contents(&model);
     assert_eq!(check_offline(&disk), []);
 }
 
 /// Creates a WAL whose table of contents spans many chunks, for tests that tear its last commit.
 /// Returns the store, the disk, the active segment and the acknowledged data.
-fn torn(durability: Durability) -> (Rig, SimulatedDisk, SegmentId, Model) {
+fn log_with_large_toc(durability: Durability) -> (Fixture, SimulatedDisk, SegmentId, Model) {
     let disk = SimulatedDisk::new(13, Faults::NONE);
-    let mut rig = Rig::open(disk.clone(), Setup { durability, ..small() });
+    let mut fx = Fixture::open(disk.clone(), FileOptions { durability, ..small_options() });
     let mut model = Model::new();
     for number in 0..600 {
-        rig.set(&key(number), b"v");
+        fx.set(&key(number), b"v");
         model.insert(key(number), b"v".to_vec());
     }
-    rig.store.request_commit();
-    rig.commit();
-    let segment = segment_of(&rig, rig.location_of(&key(599)).0);
-    (rig, disk, SegmentId(segment), model)
+    fx.store.request_commit();
+    fx.commit();
+    let segment = segment_of(&fx, fx.location_of(&key(599)).0);
+    (fx, disk, SegmentId(segment), model)
 }
 
 /// Writes the key `after` and crashes as soon as it is durable.
-fn acknowledge_and_crash(rig: &mut Rig, disk: &SimulatedDisk, model: &mut Model, torn: SegmentId) {
-    rig.set(b"after", b"acknowledged");
+fn acknowledge_and_crash(
+    fx: &mut Fixture,
+    disk: &SimulatedDisk,
+    model: &mut Model,
+    torn: SegmentId,
+) {
+    fx.set(b"after", b"acknowledged");
     model.insert(b"after".to_vec(), b"acknowledged".to_vec());
-    rig.store.request_commit();
-    rig.commit();
-    let mut files = rig.store.log.files.iter().flatten();
+    fx.store.request_commit();
+    fx.commit();
+    let mut files = fx.store.log.files.iter().flatten();
     let state = files.find(|file| file.id == torn).expect("the segment exists").state;
-    assert_eq!(state, State::Closing, "the recovered segment is not sealed yet");
+    assert_eq!(state, FileState::Sealing, "the recovered segment is not sealed yet");
     disk.crash();
 }
 
@@ -271,58 +276,60 @@ fn acknowledge_and_crash(rig: &mut Rig, disk: &SimulatedDisk, model: &mut Model,
 /// torn segment is sealed.
 #[test]
 fn write_after_a_torn_tail_survives_crashes() {
-    let (mut rig, disk, segment, mut model) = torn(Durability::Commit);
-    rig.set(b"torn", &[7; 10_000]);
-    rig.commit();
-    let (file, offset) = rig.location_of(b"torn");
+    let (mut fx, disk, segment, mut model) = log_with_large_toc(Durability::Commit);
+    fx.set(b"torn", &[7; 10_000]);
+    fx.commit();
+    let (file, offset) = fx.location_of(b"torn");
     disk.crash();
     let torn_at = offset - COMMIT_HEADER_BYTES as u64 + BLOCK_BYTES as u64;
     disk.corrupt(file, torn_at, &[0; BLOCK_BYTES]);
-    let mut rig = rig.reopen(disk.clone());
-    assert_eq!(rig.recovered.torn_bytes, 3 * BLOCK_BYTES as u64);
+    let mut fx = fx.reopen(disk.clone());
+    assert_eq!(fx.recovered.torn_bytes, 3 * BLOCK_BYTES as u64);
     for _ in 0..3 {
-        acknowledge_and_crash(&mut rig, &disk, &mut model, segment);
-        rig = rig.reopen(disk.clone());
-        assert_eq!((rig.recovered.damages.as_slice(), rig.recovered.torn_bytes), (&[][..], 0));
+        acknowledge_and_crash(&mut fx, &disk, &mut model, segment);
+        fx = fx.reopen(disk.clone());
+        assert_eq!((fx.recovered.damages.as_slice(), fx.recovered.torn_bytes), (&[][..], 0));
     }
-    rig.assert_holds(&model);
+    fx.assert_contents(&model);
     assert_eq!(check_offline(&disk), []);
 }
 
 /// If writes are not synced one by one, valid commits may follow a hole.
 #[test]
 fn records_after_a_hole_stay_absent() {
-    let (mut rig, disk, segment, mut model) = torn(Durability::None);
-    rig.set(b"lost", b"v");
-    let (file, offset) = rig.location_of(b"lost");
-    rig.turn_after(Duration::from_secs(3_600));
-    (0..200).for_each(|_| rig.turn());
-    rig.set(b"behind", b"v");
-    rig.turn_after(Duration::from_secs(3_600));
-    (0..200).for_each(|_| rig.turn());
+    let (mut fx, disk, segment, mut model) = log_with_large_toc(Durability::None);
+    fx.set(b"lost", b"v");
+    let (file, offset) = fx.location_of(b"lost");
+    fx.tick_after(Duration::from_secs(3_600));
+    (0..200).for_each(|_| fx.tick());
+    fx.set(b"behind", b"v");
+    fx.tick_after(Duration::from_secs(3_600));
+    (0..200).for_each(|_| fx.tick());
     disk.kill();
     disk.corrupt(file, offset - COMMIT_HEADER_BYTES as u64, &[0; BLOCK_BYTES]);
-    let mut rig = rig.reopen(disk.clone());
-    assert_eq!(rig.recovered.damages, []);
+    let mut fx = fx.reopen(disk.clone());
+    assert_eq!(fx.recovered.damages, []);
     for _ in 0..3 {
-        acknowledge_and_crash(&mut rig, &disk, &mut model, segment);
-        rig = rig.reopen(disk.clone());
-        assert_eq!(rig.recovered.damages, []);
+        acknowledge_and_crash(&mut fx, &disk, &mut model, segment);
+        fx = fx.reopen(disk.clone());
+        assert_eq!(fx.recovered.damages, []);
     }
-    rig.assert_holds(&model);
+    fx.assert_contents(&model);
 }
 
 fn open_error(disk: &SimulatedDisk) -> String {
     let before = disk.snapshot_image();
-    let Err(error) = Rig::try_open(disk.clone(), small()) else { panic!("opening must fail") };
+    let Err(error) = Fixture::try_open(disk.clone(), small_options()) else {
+        panic!("opening must fail")
+    };
     assert_eq!(disk.snapshot_image(), before, "nothing was changed");
     error.to_string()
 }
 
 #[test]
 fn truncated_file_is_refused() {
-    let (rig, disk, _) = written(7);
-    let (file, _) = rig.location_of(&key(0));
+    let (fx, disk, _) = five_segment_log(7);
+    let (file, _) = fx.location_of(&key(0));
     disk.crash();
     disk.truncate(file, u64::from(SEGMENT_BYTES) - 4_096);
     let expected =
@@ -332,8 +339,8 @@ fn truncated_file_is_refused() {
 
 #[test]
 fn file_of_another_format_is_refused() {
-    let (rig, disk, _) = written(8);
-    let (file, _) = rig.location_of(&key(0));
+    let (fx, disk, _) = five_segment_log(8);
+    let (file, _) = fx.location_of(&key(0));
     disk.crash();
     [0, BLOCK_BYTES as u64]
         .into_iter()
@@ -347,105 +354,105 @@ fn file_of_another_format_is_refused() {
 /// compare them.
 #[test]
 fn check_finds_mismatched_contents() {
-    let (rig, disk, _) = written(14);
-    let (file, _) = rig.location_of(&key(0));
-    let (other, _) = rig.location_of(&key(100));
+    let (fx, disk, _) = five_segment_log(14);
+    let (file, _) = fx.location_of(&key(0));
+    let (other, _) = fx.location_of(&key(100));
     assert_ne!(file, other);
     disk.crash();
     assert_eq!(check_offline(&disk), []);
     let mut bytes = disk.bytes(file).unwrap();
-    let segment = SegmentId(segment_of(&rig, file));
+    let segment = SegmentId(segment_of(&fx, file));
     let trailer = read_trailer(segment, &bytes).unwrap();
-    let at = bytes.len() - contents_bytes(trailer.count as usize);
-    let entries: Vec<Entry> = read_contents(segment, &aligned(&bytes[at..])).unwrap().collect();
-    let mut contents = Contents::new(bytes.len());
+    let at = bytes.len() - toc_bytes(trailer.count as usize);
+    let entries: Vec<TocEntry> = read_toc(segment, &aligned(&bytes[at..])).unwrap().collect();
+    let mut contents = TocBuilder::new(bytes.len());
     // Give one entry the offset of another record.
-    let moved = |(number, entry): (usize, &Entry)| match number {
-        3 => Entry { offset: entries[4].offset, ..*entry },
+    let moved = |(number, entry): (usize, &TocEntry)| match number {
+        3 => TocEntry { offset: entries[4].offset, ..*entry },
         _ => *entry,
     };
     entries.iter().enumerate().map(moved).for_each(|entry| contents.push(&entry));
     let written: Vec<u8> =
-        contents.close(segment, &trailer).iter().flat_map(|it| it.to_vec()).collect();
+        contents.finish(segment, &trailer).iter().flat_map(|it| it.to_vec()).collect();
     bytes[at..].copy_from_slice(&written);
     disk.put(file, bytes);
     let found = check_offline(&disk);
     let damage = only_damage(&found);
     assert_eq!(damage.file, file.name());
-    assert_eq!(damage.what, "the table of contents, which does not match the segment's records");
+    assert_eq!(damage.part, "the table of contents, which does not match the segment's records");
 }
 
 #[test]
 fn file_with_live_damage_is_never_reused() {
-    let (rig, disk, mut model) = written(9);
-    let (file, offset) = rig.location_of(&key(0));
+    let (fx, disk, mut model) = five_segment_log(9);
+    let (file, offset) = fx.location_of(&key(0));
     disk.crash();
     disk.flip_bit(file, offset + 500, 3);
     let original_bytes = disk.bytes(file);
-    let mut rig = rig.reopen(disk.clone());
+    let mut fx = fx.reopen(disk.clone());
     model.remove(&key(0));
     for round in 2..6 {
-        fill(&mut rig, &mut model, 1..200, round);
-        (0..500).for_each(|_| rig.turn_after(Duration::from_millis(10)));
+        fill(&mut fx, &mut model, 1..200, round);
+        (0..500).for_each(|_| fx.tick_after(Duration::from_millis(10)));
         assert_eq!(disk.bytes(file), original_bytes, "round {round}");
-        assert!(rig.read(&key(0)).is_err(), "its value is nowhere else");
-        rig = rig.crash(&disk);
+        assert!(fx.read(&key(0)).is_err(), "its value is nowhere else");
+        fx = fx.crash(&disk);
     }
-    model.keys().for_each(|key| assert!(rig.read(key).unwrap().is_some()));
+    model.keys().for_each(|key| assert!(fx.read(key).unwrap().is_some()));
 }
 
 #[test]
 fn segment_with_damaged_contents_is_never_used_again() {
-    let (rig, disk, mut model) = written(10);
-    let (file, _) = rig.location_of(&key(0));
+    let (fx, disk, mut model) = five_segment_log(10);
+    let (file, _) = fx.location_of(&key(0));
     disk.crash();
     disk.flip_bit(file, u64::from(SEGMENT_BYTES) - 10, 0);
     let original_bytes = disk.bytes(file);
-    let mut rig = rig.reopen(disk.clone());
+    let mut fx = fx.reopen(disk.clone());
     for round in 2..6 {
-        assert_eq!(rig.recovered.damages.len(), 1);
-        fill(&mut rig, &mut model, 0..200, round);
-        rig.settle(&disk);
+        assert_eq!(fx.recovered.damages.len(), 1);
+        fill(&mut fx, &mut model, 0..200, round);
+        fx.run_until_idle(&disk);
         assert_eq!(disk.bytes(file), original_bytes, "round {round}");
-        rig = rig.crash(&disk);
-        rig.assert_holds(&model);
+        fx = fx.crash(&disk);
+        fx.assert_contents(&model);
     }
 }
 
 #[test]
-fn file_set_aside_does_not_keep_compaction_busy() {
-    let (rig, disk, _) = written(11);
-    let (file, _) = rig.location_of(&key(0));
+fn quarantined_file_does_not_keep_compaction_busy() {
+    let (fx, disk, _) = five_segment_log(11);
+    let (file, _) = fx.location_of(&key(0));
     disk.crash();
     flip_headers(&disk, file);
-    let mut rig = rig.reopen(disk.clone());
+    let mut fx = fx.reopen(disk.clone());
     for number in 0..4_000 {
-        rig.set(&key(number), &[7; 100]);
-        rig.delete(&key(number));
+        fx.set(&key(number), &[7; 100]);
+        fx.delete(&key(number));
         if number % 4 == 0 {
-            rig.turn();
+            fx.tick();
         }
     }
-    rig.settle(&disk);
-    let before = rig.stats().compacted_bytes;
-    (0..1_000).for_each(|_| rig.turn_after(Duration::from_millis(10)));
-    assert_eq!(rig.stats().compacted_bytes, before);
+    fx.run_until_idle(&disk);
+    let before = fx.stats().compacted_bytes;
+    (0..1_000).for_each(|_| fx.tick_after(Duration::from_millis(10)));
+    assert_eq!(fx.stats().compacted_bytes, before);
 }
 
 #[test]
 fn duplicate_segment_is_harmless() {
     for is_sealed in [true, false] {
-        let (mut rig, disk, model) = written(12);
-        let file = rig.location_of(&key(if is_sealed { 0 } else { 199 })).0;
-        rig.commit();
+        let (mut fx, disk, model) = five_segment_log(12);
+        let file = fx.location_of(&key(if is_sealed { 0 } else { 199 })).0;
+        fx.commit();
         disk.crash();
         let (bytes, copy) = (disk.bytes(file).unwrap(), FileId(20));
         disk.put(copy, bytes.clone());
-        let mut rig = rig.reopen(disk.clone());
-        let found = only_damage(&rig.recovered.damages);
+        let mut fx = fx.reopen(disk.clone());
+        let found = only_damage(&fx.recovered.damages);
         assert_eq!(found.file, copy.name());
-        assert_eq!(found.what, "the segment number, which another file also has");
-        rig.assert_holds(&model);
+        assert_eq!(found.part, "the segment number, which another file also has");
+        fx.assert_contents(&model);
         disk.crash();
         assert_eq!(disk.bytes(copy), Some(bytes), "it is kept");
     }

@@ -27,7 +27,7 @@ const EXPIRES_AFTER: Duration = Duration::from_secs(3_600);
 
 const PROMISED: Version = contract::version(40);
 
-fn path(format: u32) -> PathBuf {
+fn fixture_path(format: u32) -> PathBuf {
     let name = format!("tests/fixtures/format-{format}.txt");
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(name)
 }
@@ -38,31 +38,31 @@ fn long_key() -> Vec<u8> {
 
 /// Creates a directory with one sealed and one unsealed segment.
 fn write_directory() -> SimulatedDisk {
-    let (mut rig, disk) = Rig::new(1);
-    rig.set(b"cleared", b"gone");
-    rig.commit();
+    let (mut fx, disk) = Fixture::new(1);
+    fx.set(b"cleared", b"gone");
+    fx.commit();
     let cleared = contract::version(2);
-    rig.store.clear(cleared).unwrap();
-    rig.commit();
-    rig.skip_version();
-    rig.set(b"value", b"kept");
-    rig.set(b"overwritten", b"before");
-    rig.set(b"deleted", b"gone");
-    let expires_at = rig.now + EXPIRES_AFTER;
-    rig.apply(b"expiring", Some(b"for an hour"), Some(expires_at));
-    rig.commit();
-    rig.set(&long_key(), &[0xa5; 3_000]);
-    rig.store.promise(PROMISED).unwrap();
-    rig.commit();
-    rig.roll();
-    rig.set(b"overwritten", b"after");
-    rig.set(b"empty", b"");
-    rig.commit();
-    rig.delete(b"deleted");
-    rig.set(b"unsealed", b"in the last segment");
-    rig.commit();
-    while rig.store.log.file(FileId(0)).state != State::Sealed {
-        rig.turn();
+    fx.store.clear(cleared).unwrap();
+    fx.commit();
+    fx.skip_version();
+    fx.set(b"value", b"kept");
+    fx.set(b"overwritten", b"before");
+    fx.set(b"deleted", b"gone");
+    let expires_at = fx.now + EXPIRES_AFTER;
+    fx.apply(b"expiring", Some(b"for an hour"), Some(expires_at));
+    fx.commit();
+    fx.set(&long_key(), &[0xa5; 3_000]);
+    fx.store.promise(PROMISED).unwrap();
+    fx.commit();
+    fx.roll();
+    fx.set(b"overwritten", b"after");
+    fx.set(b"empty", b"");
+    fx.commit();
+    fx.delete(b"deleted");
+    fx.set(b"unsealed", b"in the last segment");
+    fx.commit();
+    while fx.store.log.file(FileId(0)).state != FileState::Sealed {
+        fx.tick();
     }
     disk.crash();
     disk
@@ -85,7 +85,7 @@ fn dump(disk: &SimulatedDisk) -> String {
 
 /// Returns a disk with the files of a format's fixture.
 fn fixture(format: u32) -> SimulatedDisk {
-    let text = std::fs::read_to_string(path(format)).expect("the fixture is checked in");
+    let text = std::fs::read_to_string(fixture_path(format)).expect("the fixture is checked in");
     let disk = SimulatedDisk::new(2, Faults::NONE);
     let (mut file, mut bytes) = (FileId(0), Vec::new());
     for line in text.lines() {
@@ -110,10 +110,11 @@ fn fixture(format: u32) -> SimulatedDisk {
 fn written_log_matches_the_fixture() {
     let found = dump(&write_directory());
     if std::env::var_os("UPDATE_FIXTURE").is_some() {
-        std::fs::create_dir_all(path(FORMAT).parent().unwrap()).unwrap();
-        std::fs::write(path(FORMAT), &found).unwrap();
+        std::fs::create_dir_all(fixture_path(FORMAT).parent().unwrap()).unwrap();
+        std::fs::write(fixture_path(FORMAT), &found).unwrap();
     }
-    let expected = std::fs::read_to_string(path(FORMAT)).expect("the fixture is checked in");
+    let expected =
+        std::fs::read_to_string(fixture_path(FORMAT)).expect("the fixture is checked in");
     let mut lines = expected.lines().zip(found.lines());
     let difference = lines.find(|(expected, found)| expected != found);
     assert!(
@@ -132,8 +133,8 @@ fn fixtures_of_all_formats_are_read() {
 }
 
 fn read_fixture(format: u32) {
-    let mut rig = Rig::open(fixture(format), small());
-    let expected = Recovered {
+    let mut fx = Fixture::open(fixture(format), small_options());
+    let expected = RecoveryReport {
         has_checkpoint: false,
         segment_count: 2,
         scanned_count: 1,
@@ -141,9 +142,9 @@ fn read_fixture(format: u32) {
         torn_bytes: 0,
         damages: Vec::new(),
     };
-    assert_eq!(rig.recovered, expected);
+    assert_eq!(fx.recovered, expected);
     let long_key = long_key();
-    let expires_at = rig.now + EXPIRES_AFTER;
+    let expires_at = fx.now + EXPIRES_AFTER;
     let records: [Expected<'_>; 6] = [
         (b"value", b"kept", 3, None),
         (b"expiring", b"for an hour", 6, Some(expires_at)),
@@ -153,17 +154,17 @@ fn read_fixture(format: u32) {
         (b"unsealed", b"in the last segment", 11, None),
     ];
     for (key, value, version, expires_at) in records {
-        let ticket = rig.store.load_now(contract::token_of(key), key).unwrap();
-        let found = rig.store.peek(contract::token_of(key), key, rig.now).record().unwrap();
+        let ticket = fx.store.load_blocking(contract::token_of(key), key).unwrap();
+        let found = fx.store.peek(contract::token_of(key), key, fx.now).record().unwrap();
         let version = contract::version(version);
         let expected = Record { value, version, expires_at, value_type: ValueType::String };
         assert_eq!(found, Some(expected));
-        rig.store.release(ticket);
+        fx.store.release(ticket);
     }
     let model = records.map(|(key, value, ..)| (key.to_vec(), value.to_vec()));
-    rig.assert_holds(&model.into());
-    assert_eq!(rig.store.version_max(), contract::version(11));
-    assert_eq!(rig.store.promised(), PROMISED);
-    rig.now = expires_at;
-    assert_eq!(rig.read(b"expiring").unwrap(), None);
+    fx.assert_contents(&model.into());
+    assert_eq!(fx.store.version_max(), contract::version(11));
+    assert_eq!(fx.store.promised(), PROMISED);
+    fx.now = expires_at;
+    assert_eq!(fx.read(b"expiring").unwrap(), None);
 }

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::disk::{BLOCK_BYTES, Buffer};
 use crate::file::format::{
-    CommitHeader, DATA_START, ENTRY_BYTES, GRANULE_BYTES, SegmentId, first_block, read_contents,
-    read_key, read_record, read_trailer,
+    CommitHeader, DATA_START, ENTRY_BYTES, GRANULE_BYTES, SegmentId, parse_header, read_key,
+    read_record, read_toc, read_trailer,
 };
 use crate::file::scan::scan;
 
@@ -25,18 +25,18 @@ fn valid_files() -> Vec<Vec<u8>> {
 }
 
 fn write_files() -> Vec<Vec<u8>> {
-    let (mut rig, disk) = Rig::new(1);
+    let (mut fx, disk) = Fixture::new(1);
     for number in 0..150_u32 {
         if number == 20 {
-            rig.store.clear(contract::version(10)).unwrap();
+            fx.store.clear(contract::version(10)).unwrap();
         }
-        rig.set(&(number % 100).to_be_bytes(), &[7; 1_000]);
-        rig.delete(&(number * 3 % 100).to_be_bytes());
+        fx.set(&(number % 100).to_be_bytes(), &[7; 1_000]);
+        fx.delete(&(number * 3 % 100).to_be_bytes());
         if number % 4 == 0 {
-            rig.commit();
+            fx.commit();
         }
     }
-    rig.commit();
+    fx.commit();
     disk.crash();
     let files = disk.files();
     assert!(files.len() >= FILES as usize);
@@ -44,13 +44,13 @@ fn write_files() -> Vec<Vec<u8>> {
 }
 
 /// Passes the bytes to every parser.
-fn read_as_all(segment: SegmentId, bytes: &Buffer) {
-    first_block(bytes);
+fn run_parsers(segment: SegmentId, bytes: &Buffer) {
+    parse_header(bytes);
     CommitHeader::read(segment, bytes);
     CommitHeader::is_corrupt_header(segment, 0, bytes);
     read_key(bytes);
     read_trailer(segment, bytes);
-    let entry_count = read_contents(segment, bytes).map_or(0, Iterator::count);
+    let entry_count = read_toc(segment, bytes).map_or(0, Iterator::count);
     assert!(entry_count <= bytes.len() / ENTRY_BYTES);
     for at in (0..bytes.len()).step_by(GRANULE_BYTES) {
         if let Some(record) = read_record(segment, &bytes[at..]) {
@@ -81,36 +81,36 @@ fn patch(bytes: &mut [u8], patches: &[(prop::sample::Index, Vec<u8>)]) {
 
 /// Opens a store on arbitrary files, reads all its data, and writes to it.
 fn open_and_use(disk: &SimulatedDisk) {
-    let Ok(mut rig) = Rig::try_open(disk.clone(), small()) else { return };
+    let Ok(mut fx) = Fixture::try_open(disk.clone(), small_options()) else { return };
     let mut from = Some(Token::MIN);
     for _ in 0..SCAN_STEPS_MAX {
         let Some(token) = from else { break };
-        match rig.store.walk(token, 50, START, &mut |entry| assert!(entry.token >= token)) {
+        match fx.store.scan(token, 50, START, &mut |entry| assert!(entry.token >= token)) {
             Step::Done(next) => from = next,
             Step::Loading(ticket) => {
-                let is_bad = rig.wait_for(ticket).is_err();
-                let next = rig.store.walk(token, 50, START, &mut |_| {});
-                rig.store.release(ticket);
+                let has_failed = fx.wait_for(ticket).is_err();
+                let next = fx.store.scan(token, 50, START, &mut |_| {});
+                fx.store.release(ticket);
                 match next {
                     Step::Done(next) => from = next,
-                    Step::Loading(again) => {
-                        rig.wait_for(again).ok();
-                        rig.store.release(again);
+                    Step::Loading(retry) => {
+                        fx.wait_for(retry).ok();
+                        fx.store.release(retry);
                         // A scan cannot continue past an unreadable record.
-                        from = from.filter(|_| !is_bad);
+                        from = from.filter(|_| !has_failed);
                     }
                 }
             }
         }
     }
     for number in 0..100_u32 {
-        rig.read(&number.to_be_bytes()).ok();
+        fx.read(&number.to_be_bytes()).ok();
     }
     for number in 0..100_u32 {
-        if let Err(Error::Busy(ticket)) = rig.write(&number.to_be_bytes(), Some(&[8; 900]), None) {
-            rig.wait_for(ticket).ok();
+        if let Err(Error::Busy(ticket)) = fx.write(&number.to_be_bytes(), Some(&[8; 900]), None) {
+            fx.wait_for(ticket).ok();
         }
-        rig.turn_after(Duration::from_millis(10));
+        fx.tick_after(Duration::from_millis(10));
     }
 }
 
@@ -122,7 +122,7 @@ proptest! {
         bytes in vec(any::<u8>(), 0..9_000),
         segment in 0..4_u32,
     ) {
-        read_as_all(SegmentId(segment), &aligned(&bytes));
+        run_parsers(SegmentId(segment), &aligned(&bytes));
     }
 
     #[test]
@@ -139,7 +139,7 @@ proptest! {
         if !bytes.is_empty() {
             patch(&mut bytes, &patches);
         }
-        read_as_all(SegmentId(file + 1), &aligned(&bytes));
+        run_parsers(SegmentId(file + 1), &aligned(&bytes));
     }
 
     #[test]

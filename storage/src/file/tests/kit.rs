@@ -35,23 +35,24 @@ pub(super) fn create_directory(path: &Path, shard_count: u16) -> Directory {
 }
 
 pub(super) fn open_shard(directory: &Directory, index: u16) -> FileStorage<DirectDisk> {
-    let disk = DirectDisk::open(&directory.shard(index), IoPort::new(), SyncMethod::Dsync).unwrap();
+    let disk =
+        DirectDisk::open(&directory.shard_path(index), IoPort::new(), SyncMethod::Dsync).unwrap();
     let range = ShardRange::new(index, directory.shard_count());
     let token_key = directory.token_key();
     let options = Options { range, token_key, ..contract::options(Tombstones::Keep) };
-    FileStorage::open(disk, setup(directory.segment_bytes(), 0), &options, START).unwrap().0
+    FileStorage::open(disk, file_options(directory.segment_bytes(), 0), &options, START).unwrap().0
 }
 
 /// Returns options with small segments and almost no cache, so that reads go to the WAL.
-pub(super) fn small() -> Setup {
-    setup(SEGMENT_BYTES, 0)
+pub(super) fn small_options() -> FileOptions {
+    file_options(SEGMENT_BYTES, 0)
 }
 
 /// A store with its clocks and its next version.
-pub(super) struct Rig<D = SimulatedDisk> {
+pub(super) struct Fixture<D = SimulatedDisk> {
     pub(super) store: FileStorage<D>,
-    pub(super) setup: Setup,
-    pub(super) recovered: Recovered,
+    pub(super) config: FileOptions,
+    pub(super) recovered: RecoveryReport,
     pub(super) now: WallTime,
     tombstones: Tombstones,
     pub(super) clock: u64,
@@ -59,30 +60,34 @@ pub(super) struct Rig<D = SimulatedDisk> {
     ready: BTreeMap<Ticket, Result<(), ReadError>>,
 }
 
-impl<D: Disk> Rig<D> {
-    pub(super) fn open(disk: D, setup: Setup) -> Self {
-        Self::try_open(disk, setup).unwrap()
+impl<D: Disk> Fixture<D> {
+    pub(super) fn open(disk: D, config: FileOptions) -> Self {
+        Self::try_open(disk, config).unwrap()
     }
 
-    pub(super) fn try_open(disk: D, setup: Setup) -> Result<Self, OpenFailure> {
-        Self::try_open_with(disk, setup, Tombstones::Drop)
+    pub(super) fn try_open(disk: D, config: FileOptions) -> Result<Self, RecoveryError> {
+        Self::try_open_with(disk, config, Tombstones::Drop)
     }
 
-    fn try_open_with(disk: D, setup: Setup, tombstones: Tombstones) -> Result<Self, OpenFailure> {
+    fn try_open_with(
+        disk: D,
+        config: FileOptions,
+        tombstones: Tombstones,
+    ) -> Result<Self, RecoveryError> {
         let options = contract::options(tombstones);
-        let (store, recovered) = FileStorage::open(disk, setup.clone(), &options, START)?;
+        let (store, recovered) = FileStorage::open(disk, config.clone(), &options, START)?;
         let ready = BTreeMap::new();
-        Ok(Self { store, setup, recovered, now: START, tombstones, clock: 0, version: 0, ready })
+        Ok(Self { store, config, recovered, now: START, tombstones, clock: 0, version: 0, ready })
     }
 
     /// Opens a store that keeps tombstones.
-    pub(super) fn open_keeping(disk: D) -> Self {
-        Self::try_open_with(disk, small(), Tombstones::Keep).unwrap()
+    pub(super) fn open_replica(disk: D) -> Self {
+        Self::try_open_with(disk, small_options(), Tombstones::Keep).unwrap()
     }
 
     /// Reopens the store from the data on its disk.
     pub(super) fn reopen(self, disk: D) -> Self {
-        let opened = Self::try_open_with(disk, self.setup, self.tombstones).unwrap();
+        let opened = Self::try_open_with(disk, self.config, self.tombstones).unwrap();
         Self { now: self.now, version: self.version, ..opened }
     }
 
@@ -131,19 +136,19 @@ impl<D: Disk> Rig<D> {
     }
 
     /// Runs an event loop iteration, 100 microseconds after the previous one.
-    pub(super) fn turn(&mut self) {
-        self.turn_after(Duration::from_micros(100));
+    pub(super) fn tick(&mut self) {
+        self.tick_after(Duration::from_micros(100));
     }
 
-    pub(super) fn turn_after(&mut self, time: Duration) {
+    pub(super) fn tick_after(&mut self, time: Duration) {
         self.clock += u64::try_from(time.as_nanos()).unwrap();
-        self.store.turn(Instant::from_nanos(self.clock));
+        self.store.tick(Instant::from_nanos(self.clock));
         self.ready.extend(std::iter::from_fn(|| self.store.poll_ready()));
     }
 
     /// Runs an iteration and returns the tickets that are ready after it.
-    pub(super) fn turn_for_tickets(&mut self) -> Vec<Ticket> {
-        self.turn();
+    pub(super) fn poll_tickets(&mut self) -> Vec<Ticket> {
+        self.tick();
         std::mem::take(&mut self.ready).into_keys().collect()
     }
 
@@ -152,7 +157,7 @@ impl<D: Disk> Rig<D> {
             if let Some(result) = self.ready.remove(&ticket) {
                 return result;
             }
-            self.turn();
+            self.tick();
         }
         panic!("a ticket never becomes ready");
     }
@@ -163,7 +168,7 @@ impl<D: Disk> Rig<D> {
             if self.store.durable() == self.store.appended() {
                 return;
             }
-            self.turn();
+            self.tick();
         }
         panic!("the writes never become durable");
     }
@@ -204,7 +209,7 @@ impl<D: Disk> Rig<D> {
         Ok(record.map(|record| record.value.to_vec()))
     }
 
-    pub(super) fn assert_holds(&mut self, expected: &Model) {
+    pub(super) fn assert_contents(&mut self, expected: &Model) {
         let found = contract::scan_all(&mut self.store, 100, self.now);
         let found: BTreeMap<_, _> = found.into_iter().map(|(_, key, value)| (key, value)).collect();
         assert_eq!(found.len(), expected.len(), "keys");
@@ -214,11 +219,11 @@ impl<D: Disk> Rig<D> {
     }
 }
 
-impl Rig {
+impl Fixture {
     /// Creates a store on a new disk, and returns it with a second handle to that disk.
     pub(super) fn new(seed: u64) -> (Self, SimulatedDisk) {
         let disk = SimulatedDisk::new(seed, Faults::NONE);
-        (Self::open(disk.clone(), small()), disk)
+        (Self::open(disk.clone(), small_options()), disk)
     }
 
     /// Simulates a power failure and recovers the store.
@@ -230,15 +235,15 @@ impl Rig {
     /// Returns true if an operation is in flight or work is due now.
     pub(super) fn is_active(&self, disk: &SimulatedDisk) -> bool {
         let now = Instant::from_nanos(self.clock);
-        disk.in_flight_count() > 0 || self.store.turn_due_at().is_some_and(|due| due <= now)
+        disk.in_flight_count() > 0 || self.store.next_tick_at().is_some_and(|due| due <= now)
     }
 
     /// Runs iterations until no operation is in flight and no work is scheduled.
-    pub(super) fn settle(&mut self, disk: &SimulatedDisk) {
+    pub(super) fn run_until_idle(&mut self, disk: &SimulatedDisk) {
         let mut idle = 0;
         for _ in 0..TICKS_MAX {
-            self.turn_after(Duration::from_millis(10));
-            let is_busy = disk.in_flight_count() > 0 || self.store.turn_due_at().is_some();
+            self.tick_after(Duration::from_millis(10));
+            let is_busy = disk.in_flight_count() > 0 || self.store.next_tick_at().is_some();
             idle = if is_busy { 0 } else { idle + 1 };
             if idle == IDLE_TICKS {
                 return;
@@ -249,13 +254,13 @@ impl Rig {
 
     /// Runs iterations as a node does: only after disk completions and at the store's deadlines.
     /// Returns when neither is pending.
-    pub(super) fn settle_by_due_times(&mut self, disk: &SimulatedDisk) {
+    pub(super) fn run_by_deadlines(&mut self, disk: &SimulatedDisk) {
         for _ in 0..TICKS_MAX {
             let at = Instant::from_nanos(self.clock);
-            let wait = self.store.turn_due_at().map(|due| due.saturating_since(at));
+            let wait = self.store.next_tick_at().map(|due| due.saturating_since(at));
             match wait {
-                _ if disk.in_flight_count() > 0 => self.turn(),
-                Some(wait) => self.turn_after(wait),
+                _ if disk.in_flight_count() > 0 => self.tick(),
+                Some(wait) => self.tick_after(wait),
                 None => return,
             }
         }

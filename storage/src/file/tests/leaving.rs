@@ -15,7 +15,7 @@ struct Links {
     /// Files that are also hard-linked elsewhere.
     shared: BTreeSet<FileId>,
     /// Files that are being deleted, or whose header is being written.
-    leaving: BTreeMap<OpId, FileId>,
+    releasing: BTreeMap<OpId, FileId>,
     deleted_shared_count: u64,
 }
 
@@ -26,7 +26,7 @@ struct LinkedDisk {
 }
 
 impl Disk for LinkedDisk {
-    fn start(&mut self, op: Op) -> OpId {
+    fn submit(&mut self, op: Op) -> OpId {
         let file = op.file();
         let mut links = self.links.borrow_mut();
         let is_shared = links.shared.contains(&file);
@@ -41,16 +41,16 @@ impl Disk for LinkedDisk {
             Op::Write { offset, .. } => *offset == 0,
             Op::Create { .. } | Op::Sync { .. } | Op::Read { .. } => false,
         };
-        let id = self.disk.start(op);
+        let id = self.disk.submit(op);
         if is_release {
-            links.leaving.insert(id, file);
+            links.releasing.insert(id, file);
         }
         id
     }
 
     fn poll(&mut self) -> Option<Completion> {
         let completion = self.disk.poll()?;
-        self.links.borrow_mut().leaving.remove(&completion.id);
+        self.links.borrow_mut().releasing.remove(&completion.id);
         Some(completion)
     }
 
@@ -58,22 +58,22 @@ impl Disk for LinkedDisk {
         self.disk.wait()
     }
 
-    fn read_now(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
-        self.disk.read_now(file, offset, buffer)
+    fn read_blocking(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
+        self.disk.read_blocking(file, offset, buffer)
     }
 
     fn files(&self) -> Vec<(FileId, u64)> {
         self.disk.files()
     }
 
-    fn is_shared(&self, file: FileId) -> bool {
+    fn is_hard_linked(&self, file: FileId) -> bool {
         self.links.borrow().shared.contains(&file)
     }
 }
 
 /// A store that keeps overwriting its keys, so that files are freed and deleted.
 struct Churn {
-    rig: Rig<LinkedDisk>,
+    fx: Fixture<LinkedDisk>,
     links: Rc<RefCell<Links>>,
     rng: Rng,
     releasing_count: u64,
@@ -83,31 +83,31 @@ impl Churn {
     fn new(seed: u64) -> Self {
         let disk = SimulatedDisk::new(seed, Faults { slow_operation: 0.05, ..Faults::NONE });
         let links = Rc::new(RefCell::new(Links::default()));
-        let rig = Rig::open(LinkedDisk { disk, links: Rc::clone(&links) }, small());
-        Self { rig, links, rng: Rng::with_seed(seed), releasing_count: 0 }
+        let fx = Fixture::open(LinkedDisk { disk, links: Rc::clone(&links) }, small_options());
+        Self { fx, links, rng: Rng::with_seed(seed), releasing_count: 0 }
     }
 
     /// Overwrites a key, and checks the files.
     fn step(&mut self) {
         let key = self.rng.u32(..100).to_be_bytes();
-        self.rig.set(&key, &vec![7; self.rng.usize(..3_000)]);
-        self.rig.turn();
+        self.fx.set(&key, &vec![7; self.rng.usize(..3_000)]);
+        self.fx.tick();
         if self.rng.u8(..50) == 0 {
-            self.rig.turn_after(Duration::from_secs(5));
+            self.fx.tick_after(Duration::from_secs(5));
         }
-        let listed = self.rig.store.record_files().unwrap();
-        for file in self.links.borrow().leaving.values() {
+        let listed = self.fx.store.closed_segments().unwrap();
+        for file in self.links.borrow().releasing.values() {
             assert!(!listed.contains(&file.name()), "file {} is listed during release", file.0);
-            let is_releasing = self.rig.store.log.file(*file).state == State::Releasing;
+            let is_releasing = self.fx.store.log.file(*file).state == FileState::Releasing;
             self.releasing_count += u64::from(is_releasing);
         }
     }
 
     /// Hard-links a file that is in one of these states.
-    fn share_one(&mut self, states: &[State]) -> Option<FileId> {
-        let log = &self.rig.store.log;
+    fn link_one(&mut self, states: &[FileState]) -> Option<FileId> {
+        let log = &self.fx.store.log;
         let (file, _) = log.numbered_files().find(|(_, file)| states.contains(&file.state))?;
-        let is_quiet = !self.links.borrow().leaving.values().any(|it| *it == file);
+        let is_quiet = !self.links.borrow().releasing.values().any(|it| *it == file);
         (is_quiet && self.links.borrow_mut().shared.insert(file)).then_some(file)
     }
 }
@@ -125,13 +125,13 @@ fn free_or_deleted_file_is_not_listed() {
 
 #[test]
 fn linked_free_file_is_deleted_not_reused() {
-    for states in [&[State::Free][..], &[State::Sealed, State::Emptied]] {
+    for states in [&[FileState::Free][..], &[FileState::Sealed, FileState::Emptied]] {
         let mut churn = Churn::new(9);
         let mut shared_count = 0;
         for _ in 0..6_000 {
             churn.step();
             if churn.rng.u8(..20) == 0 {
-                shared_count += u64::from(churn.share_one(states).is_some());
+                shared_count += u64::from(churn.link_one(states).is_some());
             }
         }
         let links = churn.links.borrow();
@@ -149,7 +149,7 @@ fn linked_file_waits_for_floor_and_promise() {
     for (floor, promised) in
         [(initial, initial), (later, initial), (initial, later), (later, later)]
     {
-        let log = &mut churn.rig.store.log;
+        let log = &mut churn.fx.store.log;
         (log.floor, log.promised) = (floor, promised);
         churn.links.borrow_mut().shared.clear();
         assert!(log.may_free(file));

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use self::kit::*;
-use super::log::State;
+use super::log::FileState;
 use super::*;
 use crate::backend::parts::*;
 use crate::contract;
@@ -29,8 +29,8 @@ use crate::disk::{Faults, FileId, SharedSpace, SimulatedDisk};
 
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 
-fn setup(segment_bytes: u32, cache_bytes_max: u64) -> Setup {
-    Setup {
+fn file_options(segment_bytes: u32, cache_bytes_max: u64) -> FileOptions {
+    FileOptions {
         cache_bytes_max,
         durability: Durability::Commit,
         segment_bytes,
@@ -57,9 +57,9 @@ fn check_contract(segment_bytes: u32, cache_bytes: u64) {
     contract::check(&|options| {
         seed.set(seed.get() + 1);
         let disk = SimulatedDisk::new(seed.get(), Faults::NONE);
-        let setup = setup(segment_bytes, cache_bytes);
-        let (store, recovered) = FileStorage::open(disk, setup, options, START).unwrap();
-        assert_eq!(recovered, Recovered::default());
+        let config = file_options(segment_bytes, cache_bytes);
+        let (store, recovered) = FileStorage::open(disk, config, options, START).unwrap();
+        assert_eq!(recovered, RecoveryReport::default());
         Box::new(store)
     });
 }
@@ -68,8 +68,8 @@ fn check_contract(segment_bytes: u32, cache_bytes: u64) {
 #[test]
 fn largest_segment_is_addressable_to_its_end() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
-    let setup = setup(SEGMENT_BYTES_MAX as u32, 0);
-    let (mut store, _) = open(&disk, &setup);
+    let config = file_options(SEGMENT_BYTES_MAX as u32, 0);
+    let (mut store, _) = open(&disk, &config);
     let key = |number: u64| number.to_be_bytes();
     let value = |number: u64| vec![number as u8; 500 << 10];
     // Files grow with the data, so write enough to fill one of the maximum size.
@@ -81,7 +81,7 @@ fn largest_segment_is_addressable_to_its_end() {
     let end_max = store.log.files.iter().flatten().map(|file| file.data_end).max().unwrap();
     assert!(end_max > SEGMENT_BYTES_MAX as u32 - (1 << 20), "{end_max} bytes in a file");
     disk.crash();
-    let (mut store, recovered) = open(&disk, &setup);
+    let (mut store, recovered) = open(&disk, &config);
     assert_eq!(recovered.damages, []);
     for number in 0..key_count {
         let found = contract::value_of(&mut store, &key(number), START);
@@ -95,9 +95,12 @@ fn largest_segment_is_addressable_to_its_end() {
     }
 }
 
-fn open(disk: &SimulatedDisk, setup: &Setup) -> (FileStorage<SimulatedDisk>, Recovered) {
+fn open(
+    disk: &SimulatedDisk,
+    config: &FileOptions,
+) -> (FileStorage<SimulatedDisk>, RecoveryReport) {
     let options = contract::options(Tombstones::Drop);
-    FileStorage::open(disk.clone(), setup.clone(), &options, START).unwrap()
+    FileStorage::open(disk.clone(), config.clone(), &options, START).unwrap()
 }
 
 fn set(store: &mut FileStorage<SimulatedDisk>, key: &[u8], value: &[u8], number: u64) {
@@ -109,14 +112,14 @@ fn set(store: &mut FileStorage<SimulatedDisk>, key: &[u8], value: &[u8], number:
 #[test]
 fn recovery_scans_at_most_the_last_segment() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
-    let setup = setup(1 << 17, 1 << 20);
-    let (mut store, _) = open(&disk, &setup);
+    let config = file_options(1 << 17, 1 << 20);
+    let (mut store, _) = open(&disk, &config);
     for number in 1..=10_000_u64 {
         set(&mut store, &number.to_be_bytes(), &[7; 100], number);
     }
     store.close();
     disk.crash();
-    let (mut store, recovered) = open(&disk, &setup);
+    let (mut store, recovered) = open(&disk, &config);
     assert!(recovered.has_checkpoint);
     assert_eq!((recovered.scanned_count, recovered.torn_bytes), (0, 0));
     assert!(recovered.segment_count > 10);
@@ -124,7 +127,7 @@ fn recovery_scans_at_most_the_last_segment() {
     set(&mut store, b"new", b"v", 20_000);
     contract::wait_until_durable(&mut store);
     disk.crash();
-    let (store, recovered) = open(&disk, &setup);
+    let (store, recovered) = open(&disk, &config);
     assert!(!recovered.has_checkpoint, "the checkpoint is stale");
     assert_eq!((recovered.scanned_count, recovered.torn_bytes), (1, 0));
     assert_eq!(store.stats().key_count, 10_001);

@@ -6,8 +6,8 @@ use gridkv_cluster::Slot;
 
 use super::*;
 use crate::disk::SyncMethod;
-use crate::file::portions::{Portion, restore_portions};
-use crate::file::{Restored, Window, restore};
+use crate::file::portions::{SlotSource, restore_slots};
+use crate::file::{RestoreStats, RestoreWindow, restore};
 
 /// One member missed a flush, and the others no longer have a record of it (seed 0x817d6).
 #[test]
@@ -15,17 +15,17 @@ fn restore_omits_flushed_records() {
     let root = tempfile::tempdir().unwrap();
     let make = |name: &str| create_directory(&root.path().join(name), 1);
     let from = [make("late"), make("flushed")];
-    let mut late = open_shard(&from[0], 0);
+    let mut lagging = open_shard(&from[0], 0);
     for number in [1, 3] {
         let (key, version) = ([number as u8], contract::version(number));
         let mutation = Mutation::new(&key, Some(b"v"), version);
-        late.apply(late.token_key.token(&key), &mutation, START).unwrap();
+        lagging.apply(lagging.token_key.token(&key), &mutation, START).unwrap();
     }
-    late.close();
-    drop(late);
+    lagging.close();
+    drop(lagging);
     let cut = contract::version(3).timestamp;
     for (flushed, key_count) in [(2, 1), (3, 0), (4, 2)] {
-        let window = Window::up_to(cut).after_flush(contract::version(flushed));
+        let window = RestoreWindow::up_to(cut).after_flush(contract::version(flushed));
         let restored = restore(&from, window, &make(&flushed.to_string()), SyncMethod::Dsync);
         assert_eq!(restored.unwrap().key_count, key_count, "flush at {flushed}");
     }
@@ -34,11 +34,12 @@ fn restore_omits_flushed_records() {
 /// One member missed a deletion. The other has two shards, and only the first contains wanted
 /// slots.
 #[test]
-fn portions_combine_the_wanted_slots_only() {
+fn slot_restore_merges_only_selected_slots() {
     let root = tempfile::tempdir().unwrap();
     let make = |name: &str, shard_count| create_directory(&root.path().join(name), shard_count);
     let keys = (0..=u8::MAX).map(|byte| [byte]);
-    let low: Vec<[u8; 1]> = keys.filter(|key| Slot::of(key).number() < 8_192).take(3).collect();
+    let low: Vec<[u8; 1]> =
+        keys.filter(|key| Slot::for_key(key).number() < 8_192).take(3).collect();
     let [deleted, kept, foreign] = &low[..] else { panic!("half of all keys are low") };
     let from = [make("late", 1), make("current", 2)];
     for directory in &from {
@@ -50,12 +51,12 @@ fn portions_combine_the_wanted_slots_only() {
         }
         shard.close();
     }
-    let slots = &BTreeSet::from([Slot::of(deleted), Slot::of(kept)]);
-    assert!(!slots.contains(&Slot::of(foreign)));
-    let portions = from.each_ref().map(|snapshot| Portion { snapshot, slots });
+    let slots = &BTreeSet::from([Slot::for_key(deleted), Slot::for_key(kept)]);
+    assert!(!slots.contains(&Slot::for_key(foreign)));
+    let sources = from.each_ref().map(|snapshot| SlotSource { snapshot, slots });
     let fetch = |_, shard| if shard == 0 { Ok(()) } else { Err("not wanted".to_owned()) };
-    let window = Window::up_to(contract::version(2).timestamp);
-    let restored = restore_portions(&portions, &fetch, window, &make("new", 1), SyncMethod::Dsync);
-    let Restored { key_count, missing_count, read_shard_count, .. } = restored.unwrap();
+    let window = RestoreWindow::up_to(contract::version(2).timestamp);
+    let restored = restore_slots(&sources, &fetch, window, &make("new", 1), SyncMethod::Dsync);
+    let RestoreStats { key_count, missing_count, read_shard_count, .. } = restored.unwrap();
     assert_eq!((key_count, missing_count, read_shard_count), (1, 0, 2));
 }

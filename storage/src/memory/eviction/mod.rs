@@ -35,7 +35,7 @@ const SAMPLE_BUCKETS_MAX: usize = 16;
 /// Number of slots searched linearly when random sampling finds no key.
 const SEARCH_SLOTS: usize = 4_096;
 /// The window covers at least one in this many keys.
-const WINDOW_SHARE: u64 = 10;
+const WINDOW_DIVISOR: u64 = 10;
 /// Number of steps in which the window slides over its own length.
 const WINDOW_STEP_COUNT: usize = 8;
 
@@ -48,32 +48,32 @@ const fn is_volatile(eviction: Eviction) -> bool {
 pub(super) struct Lfu {
     pub(super) sketch: Sketch,
     /// The latest timestamp at the end of each step of the window, oldest first.
-    steps: [Timestamp; WINDOW_STEP_COUNT + 1],
+    window: [Timestamp; WINDOW_STEP_COUNT + 1],
     latest: Timestamp,
     /// Number of new keys in the current step.
-    new_count: u64,
+    step_key_count: u64,
 }
 
 impl Lfu {
     /// Returns the state for a new memory limit. The counts are preserved if the sketch keeps its
     /// size.
     pub(super) fn resized(previous: Option<Self>, memory_bytes_max: Option<u64>) -> Self {
-        previous.filter(|lfu| lfu.sketch.fits(memory_bytes_max)).unwrap_or_else(|| Self {
+        previous.filter(|lfu| lfu.sketch.is_sized_for(memory_bytes_max)).unwrap_or_else(|| Self {
             sketch: Sketch::new(memory_bytes_max),
-            steps: [Timestamp::ZERO; WINDOW_STEP_COUNT + 1],
+            window: [Timestamp::ZERO; WINDOW_STEP_COUNT + 1],
             latest: Timestamp::ZERO,
-            new_count: 0,
+            step_key_count: 0,
         })
     }
 
     /// Adds a new key to the window of a store with `key_count` keys.
     pub(super) fn admit(&mut self, timestamp: Timestamp, key_count: u64) {
         self.latest = self.latest.max(timestamp);
-        self.new_count += 1;
-        if self.new_count * WINDOW_SHARE * WINDOW_STEP_COUNT as u64 >= key_count {
-            self.steps.rotate_left(1);
-            self.steps[WINDOW_STEP_COUNT] = self.latest;
-            self.new_count = 0;
+        self.step_key_count += 1;
+        if self.step_key_count * WINDOW_DIVISOR * WINDOW_STEP_COUNT as u64 >= key_count {
+            self.window.rotate_left(1);
+            self.window[WINDOW_STEP_COUNT] = self.latest;
+            self.step_key_count = 0;
         }
     }
 }
@@ -83,7 +83,7 @@ impl Lfu {
 pub(super) struct Waiters {
     queue: VecDeque<Waiter>,
     pub(super) ready: VecDeque<Ticket>,
-    ticket_count: u64,
+    last_ticket: u64,
 }
 
 struct Waiter {
@@ -114,13 +114,13 @@ impl MemoryStorage {
             return Ok(slot);
         }
         let needed_bytes = self.needed_bytes(token, mutation, slot);
-        let has_evicted = self.free(needed_bytes, self.limit(), &[token], now)?;
+        let has_evicted = self.evict_to_fit(needed_bytes, self.write_limit(), &[token], now)?;
         Ok(if has_evicted { slot.and_then(|_| self.table.find(token, mutation.key)) } else { slot })
     }
 
     /// Like [`Self::reserve_memory`], for a batch of mutations. None of the batch's keys is
     /// evicted, and its deletions count as freed memory.
-    pub(super) fn reserve_memory_for_all(
+    pub(super) fn reserve_batch_memory(
         &mut self,
         mutations: &[(Token, Mutation<'_>)],
         now: WallTime,
@@ -143,7 +143,8 @@ impl MemoryStorage {
         }
         let mut protected: Vec<Token> = mutations.iter().map(|(token, _)| *token).collect();
         protected.sort_unstable();
-        let result = self.free(added.saturating_sub(freed), self.limit(), &protected, now);
+        let result =
+            self.evict_to_fit(added.saturating_sub(freed), self.write_limit(), &protected, now);
         result.map(drop).map_err(|error| self.wait_for_space(error, &protected, now))
     }
 
@@ -161,14 +162,14 @@ impl MemoryStorage {
 
     /// Returns the memory limit for a write. It excludes the memory already freed for waiting
     /// writes.
-    fn limit(&self) -> u64 {
+    fn write_limit(&self) -> u64 {
         let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
         if self.waiters.queue.is_empty() { max_bytes } else { max_bytes.min(self.memory_bytes()) }
     }
 
     /// Evicts until `needed_bytes` fit below `limit`, up to the per-call bound. Returns true if any
     /// record was evicted.
-    fn free(
+    fn evict_to_fit(
         &mut self,
         needed_bytes: u64,
         limit: u64,
@@ -199,19 +200,19 @@ impl MemoryStorage {
     /// Returns true if anything can still be freed, and `needed_bytes` would fit if only the
     /// `protected` records remained.
     fn can_free(&self, needed_bytes: u64, protected: &[Token]) -> bool {
-        let (mut protected_bytes, mut spared_count) = (0, 0);
+        let (mut protected_bytes, mut protected_count) = (0, 0);
         for slot in protected.iter().filter_map(|token| self.table.find_token(*token)) {
             protected_bytes += self.table.bytes_at(slot);
-            spared_count += u64::from(self.is_candidate(self.table.item(slot)));
+            protected_count += u64::from(self.is_candidate(self.table.item(slot)));
         }
         let sketch_bytes = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
-        let lowest = needed_bytes + sketch_bytes + protected_bytes;
+        let bytes_min = needed_bytes + sketch_bytes + protected_bytes;
         let totals = self.table.totals();
         let count =
             if is_volatile(self.eviction) { totals.volatile_key_count } else { totals.key_count };
         self.eviction != Eviction::Refuse
-            && self.memory_bytes_max.is_none_or(|max_bytes| lowest < max_bytes)
-            && (count > spared_count || !self.teardowns.is_empty())
+            && self.memory_bytes_max.is_none_or(|max_bytes| bytes_min < max_bytes)
+            && (count > protected_count || !self.teardowns.is_empty())
     }
 
     /// Converts an out-of-memory error into a ticket if later event loop iterations can free enough
@@ -227,8 +228,8 @@ impl MemoryStorage {
         if !self.can_free(needed_bytes, protected) {
             return error;
         }
-        self.waiters.ticket_count += 1;
-        let ticket = Ticket(self.waiters.ticket_count);
+        self.waiters.last_ticket += 1;
+        let ticket = Ticket(self.waiters.last_ticket);
         self.waiters.queue.push_back(Waiter {
             ticket,
             needed_bytes,
@@ -243,7 +244,7 @@ impl MemoryStorage {
         let Some(waiter) = self.waiters.queue.pop_front() else { return };
         let Waiter { ticket, needed_bytes, ref protected, requested_at } = waiter;
         let limit = self.memory_bytes_max.unwrap_or(u64::MAX);
-        if self.free(needed_bytes, limit, protected, requested_at).is_ok()
+        if self.evict_to_fit(needed_bytes, limit, protected, requested_at).is_ok()
             || !self.can_free(needed_bytes, protected)
         {
             self.waiters.ready.push_back(ticket);
@@ -285,11 +286,13 @@ impl MemoryStorage {
     /// Ranks a record according to the policy. The lowest rank is evicted first.
     fn rank(&self, token: Token, slot: SlotRef, now: WallTime) -> (u64, u64) {
         let item = self.table.item(slot);
-        let written = item.version().timestamp;
+        let timestamp = item.version().timestamp;
         match (&self.lfu, self.eviction) {
-            (Some(lfu), _) => ((written > lfu.steps[0]).into(), lfu.sketch.frequency(token).into()),
+            (Some(lfu), _) => {
+                ((timestamp > lfu.window[0]).into(), lfu.sketch.frequency(token).into())
+            }
             (None, Eviction::Lru | Eviction::VolatileLru) => {
-                ((STAMP_AGE_MAX - stamp_age(Table::stamp(slot), now)).into(), written.0)
+                ((STAMP_AGE_MAX - stamp_age(Table::stamp(slot), now)).into(), timestamp.0)
             }
             (None, Eviction::VolatileTtl) => (item.key_expiry().map_or(0, WallTime::as_millis), 0),
             (None, _) => (0, 0),
@@ -301,7 +304,7 @@ impl MemoryStorage {
         let mut lowest: Option<((u64, u64), SlotRef)> = None;
         let mut sampled = 0;
         for _ in 0..SAMPLE_BUCKETS_MAX {
-            for slot in self.table.draw_neighbours(&mut self.rng) {
+            for slot in self.table.sample_bucket(&mut self.rng) {
                 let item = self.table.item(slot);
                 let token = self.is_candidate(item).then(|| self.table.token_of(item));
                 let Some(token) = token.filter(|token| protected.binary_search(token).is_err())

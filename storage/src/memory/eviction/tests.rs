@@ -39,16 +39,16 @@ impl Cache {
     fn write(&mut self, number: u64, len: usize) -> Result<(), Error> {
         loop {
             match self.try_write(number, len) {
-                Err(Error::Busy(_)) => while self.turn().is_none() {},
+                Err(Error::Busy(_)) => while self.tick().is_none() {},
                 result => return result,
             }
         }
     }
 
-    fn turn(&mut self) -> Option<Ticket> {
-        assert!(self.store.turn_due_at().is_some(), "the core would sleep");
+    fn tick(&mut self) -> Option<Ticket> {
+        assert!(self.store.next_tick_at().is_some(), "the core would sleep");
         let before = self.store.stats().evicted_count;
-        self.store.turn(Instant::ZERO);
+        self.store.tick(Instant::ZERO);
         assert!(self.store.stats().evicted_count - before <= EVICTIONS_PER_CALL as u64);
         self.store.poll_ready().map(|(ticket, _)| ticket)
     }
@@ -62,7 +62,7 @@ impl Cache {
         self.store.get(token_of(key), key, self.now) != Lookup::Absent
     }
 
-    fn percent_left(&self, numbers: Range<u64>) -> usize {
+    fn percent_retained(&self, numbers: Range<u64>) -> usize {
         let is_present =
             |key: &[u8; 8]| self.store.peek(token_of(key), key, self.now) != Lookup::Absent;
         numbers.clone().map(u64::to_le_bytes).filter(is_present).count() * 100 / numbers.count()
@@ -82,7 +82,7 @@ fn new_keys_outlive_later_writes() {
             [(0..500, 92), (500..2_000, 90), (2_000..5_000, 80), (5_000..20_000, 51)]
         {
             cache.fill(300_000 + later.start..300_000 + later.end, 62);
-            let left = cache.percent_left(200_000..202_000);
+            let left = cache.percent_retained(200_000..202_000);
             assert!(left >= percent_min, "{eviction:?}: {left} % after {} writes", later.end);
         }
     }
@@ -91,7 +91,7 @@ fn new_keys_outlive_later_writes() {
 /// For comparison, Redis 8.2.3 reaches a 77% hit rate in the hundredth round with 10,000-byte
 /// values.
 #[test]
-fn hot_keys_change_as_fast_at_any_size() {
+fn lfu_adapts_to_new_hot_set_at_any_value_size() {
     for len in [1_000, 10_000, 100_000] {
         let mut cache = Cache::new(8 << 20, Eviction::Lfu);
         let count = (6 << 20) / len as u64;
@@ -102,7 +102,7 @@ fn hot_keys_change_as_fast_at_any_size() {
                 }
             }
         }
-        assert!(cache.percent_left(count..2 * count) >= 95, "values of {len} bytes");
+        assert!(cache.percent_retained(count..2 * count) >= 95, "values of {len} bytes");
     }
 }
 
@@ -113,8 +113,8 @@ fn lru_keeps_records_that_were_read() {
     cache.now = cache.now + Duration::from_secs(2);
     assert!((0..1_000).all(|number| cache.read(number)));
     cache.fill(7_000..10_000, 100);
-    assert!(cache.percent_left(0..1_000) >= 98);
-    assert!(cache.percent_left(1_000..2_000) < 50);
+    assert!(cache.percent_retained(0..1_000) >= 98);
+    assert!(cache.percent_retained(1_000..2_000) < 50);
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn volatile_ttl_evicts_earliest_expiry_first() {
         cache.ttl = Some(Duration::from_secs(seconds));
         cache.fill(numbers, 100);
     }
-    assert!(cache.percent_left(0..2_000) >= 99);
+    assert!(cache.percent_retained(0..2_000) >= 99);
 }
 
 /// The large write succeeds even though small writes continue, more per iteration than one
@@ -148,9 +148,9 @@ fn large_write_waits_for_eviction() {
     let mut cache = Cache::new(4 << 20, Eviction::Lfu);
     cache.fill(1..100_000, 20);
     let Err(Error::Busy(ticket)) = cache.try_write(0, 2 << 20) else { panic!("it has to wait") };
-    let ready = (100..200).find_map(|turn| {
-        cache.fill(turn * 2_000..(turn + 1) * 2_000, 20);
-        cache.turn()
+    let ready = (100..200).find_map(|tick| {
+        cache.fill(tick * 2_000..(tick + 1) * 2_000, 20);
+        cache.tick()
     });
     assert_eq!((ready, cache.try_write(0, 2 << 20)), (Some(ticket), Ok(())));
     assert!((3 << 20..=4 << 20).contains(&cache.store.stats().memory_bytes));
@@ -161,7 +161,7 @@ fn oversized_write_evicts_nothing() {
     let mut cache = Cache::new(1 << 20, Eviction::Lfu);
     cache.fill(0..5_000, 100);
     assert!(matches!(cache.try_write(1, 1 << 20), Err(Error::OutOfMemory { .. })));
-    assert_eq!(cache.percent_left(0..5_000), 100);
+    assert_eq!(cache.percent_retained(0..5_000), 100);
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn cleared_memory_is_freed_before_any_record() {
     let version = Version { timestamp: Timestamp(cache.write_count), node: NodeId(2) };
     cache.store.clear(version).unwrap();
     cache.fill(0..30, 100_000);
-    assert_eq!(cache.percent_left(0..30), 100);
+    assert_eq!(cache.percent_retained(0..30), 100);
 }
 
 /// Growing values leave free blocks in every smaller size class, and large values that evict small

@@ -14,10 +14,10 @@ use gridkv_cluster::{Instant, NodeId, WallTime};
 
 use super::*;
 use crate::backend::Tombstones;
-use crate::changes::{Seen, change_log};
+use crate::changes::{ChangeRead, change_log};
 use crate::contract::{self, token_of, version};
 use crate::disk::{Faults, SharedSpace, SimulatedDisk};
-use crate::file::{FileStorage, Setup};
+use crate::file::{FileOptions, FileStorage};
 
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 const EPOCH: u64 = 1;
@@ -27,16 +27,16 @@ const TICK_COUNT_MAX: usize = 100_000;
 
 fn context(view: &View) -> Context<'_> {
     Context {
-        started: WallTime::EPOCH,
+        started_at: WallTime::EPOCH,
         view,
         replica_state: ReplicaState::Serving,
-        is_complete: &|_| false,
+        is_recovered: &|_| false,
         wall: START,
     }
 }
 
-struct World {
-    shard: Replicated<u32>,
+struct Fixture {
+    shard: ReplicaStore<u32>,
     disk: SimulatedDisk,
     clock: HybridClock,
     view: View,
@@ -45,14 +45,14 @@ struct World {
     replies: Vec<(u32, ReplyKind, Option<AlignedVec>)>,
 }
 
-impl World {
+impl Fixture {
     fn new(durability: Durability) -> Self {
         Self::with_cache(durability, CACHE_BYTES)
     }
 
     fn with_cache(durability: Durability, cache_bytes_max: u64) -> Self {
         let disk = SimulatedDisk::new(1, Faults::NONE);
-        let setup = Setup {
+        let setup = FileOptions {
             cache_bytes_max,
             durability,
             segment_bytes: 1 << 20,
@@ -69,62 +69,69 @@ impl World {
             key: [0; 32],
             name: "a".to_owned(),
             address: ([127, 0, 0, 1], 7_000).into(),
-            clients: None,
+            client_endpoint: None,
             zone: String::new(),
             weight: 1,
-            place: 1,
+            ring_seed: 1,
             shard_count: 1,
             store: 1,
             version: VERSION,
         };
-        let topology = Topology::first(1, contract::token_key().secret(), 1, member);
+        let topology = Topology::bootstrap(1, contract::token_key().secret(), 1, member);
         assert_eq!(topology.epoch, EPOCH);
         let placement = Placement::new(&topology);
-        let own = Some(topology.members[0].node());
+        let local = Some(topology.members[0].node());
         Self {
-            shard: Replicated::new(Box::new(store), durability),
+            shard: ReplicaStore::new(Box::new(store), durability),
             disk,
             clock: HybridClock::new(NodeId(1), version(0).timestamp, Duration::from_secs(1)),
-            view: View::new(Arc::new(topology), Arc::new(placement), own),
+            view: View::new(Arc::new(topology), Arc::new(placement), local),
             now: Instant::ZERO,
             replies: Vec::new(),
         }
     }
 
-    fn ask(
+    fn request(
         &mut self,
         source: u32,
         kind: PeerRequestKind,
-        request: u64,
+        request_id: u64,
         key: &[u8],
         value: Option<&[u8]>,
-        number: u64,
+        timestamp: u64,
     ) {
         let context = context(&self.view);
-        let mutation = Mutation::new(key, value, version(number));
-        let ask = PeerRequest { request, epoch: EPOCH, kind };
-        self.shard.ask(&mut self.clock, &context, source, token_of(key), ask, &mutation);
+        let mutation = Mutation::new(key, value, version(timestamp));
+        let peer_request = PeerRequest { id: request_id, epoch: EPOCH, kind };
+        self.shard.on_request(
+            &mut self.clock,
+            &context,
+            source,
+            token_of(key),
+            peer_request,
+            &mutation,
+        );
         self.take_replies();
     }
 
-    fn write(&mut self, source: u32, key: &[u8], value: &[u8], number: u64) {
-        self.ask(source, PeerRequestKind::Write, 1, key, Some(value), number);
+    fn write(&mut self, source: u32, key: &[u8], value: &[u8], timestamp: u64) {
+        self.request(source, PeerRequestKind::Write, 1, key, Some(value), timestamp);
     }
 
     fn read(&mut self, source: u32, key: &[u8]) {
-        self.ask(source, PeerRequestKind::Read, 1, key, None, 0);
+        self.request(source, PeerRequestKind::Read, 1, key, None, 0);
     }
 
     fn take_replies(&mut self) {
         while let Some(Response { source, reply, record, .. }) = self.shard.poll_reply() {
-            assert_ne!(reply.request, 0, "a one-way request gets no reply");
+            assert_ne!(reply.id, 0, "a one-way request gets no reply");
             self.replies.push((source, reply.kind, record));
         }
     }
 
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         self.now = self.now + Duration::from_micros(10);
-        self.shard.store_mut().turn(self.now);
+        self.shard.store_mut().tick(self.now);
         while let Some((ticket, result)) = self.shard.store_mut().poll_ready() {
             if !self.shard.on_ready(&mut self.clock, &context(&self.view), ticket, &result) {
                 // The anti-entropy reply was sent without waiting for this ticket.
@@ -132,29 +139,29 @@ impl World {
             }
             self.take_replies();
         }
-        self.shard.settle();
+        self.shard.release_durable();
         self.take_replies();
     }
 
     /// Drives the store until nothing is waiting, and returns the new replies in order.
-    fn settled(&mut self) -> Vec<(u32, ReplyKind, Option<AlignedVec>)> {
+    fn run_until_idle(&mut self) -> Vec<(u32, ReplyKind, Option<AlignedVec>)> {
         for _ in 0..TICK_COUNT_MAX {
-            if self.shard.is_settled() {
+            if self.shard.is_idle() {
                 return std::mem::take(&mut self.replies);
             }
-            self.turn();
+            self.tick();
         }
         panic!("the replica never became idle");
     }
 
     /// Writes more data than the cache holds, and waits until it is on disk.
     fn with_values_on_disk() -> Self {
-        let mut world = Self::new(Durability::Commit);
+        let mut fixture = Self::new(Durability::Commit);
         for number in 0..500_u32 {
-            world.write(0, format!("key:{number}").as_bytes(), &[7; 500], u64::from(number) + 1);
+            fixture.write(0, format!("key:{number}").as_bytes(), &[7; 500], u64::from(number) + 1);
         }
-        assert_eq!(world.settled().len(), 500);
-        world
+        assert_eq!(fixture.run_until_idle().len(), 500);
+        fixture
     }
 
     /// Returns the first key whose value is, or is not, in memory.
@@ -171,15 +178,15 @@ fn value_of(record: Option<&AlignedVec>) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn write_is_answered_only_when_durable() {
-    let mut world = World::new(Durability::Commit);
-    world.write(1, b"key", b"value", 1);
-    world.read(2, b"key");
-    assert!(world.replies.is_empty(), "no reply is sent before the write is durable");
-    assert_eq!((world.shard.held_count(), world.shard.waiting_count()), (2, 0));
-    let appended_at = world.shard.store().appended();
-    let replies = world.settled();
-    assert!(world.shard.store().durable() >= appended_at);
+fn write_is_acknowledged_only_when_durable() {
+    let mut fixture = Fixture::new(Durability::Commit);
+    fixture.write(1, b"key", b"value", 1);
+    fixture.read(2, b"key");
+    assert!(fixture.replies.is_empty(), "no reply is sent before the write is durable");
+    assert_eq!((fixture.shard.held_count(), fixture.shard.waiting_count()), (2, 0));
+    let appended_at = fixture.shard.store().appended();
+    let replies = fixture.run_until_idle();
+    assert!(fixture.shard.store().durable() >= appended_at);
     assert!(matches!(replies[0], (1, ReplyKind::Written { replaced: false }, None)));
     assert!(matches!(replies[1], (2, ReplyKind::Found { .. }, Some(_))));
     assert_eq!(value_of(replies[1].2.as_ref()), Some(b"value".to_vec()));
@@ -187,174 +194,174 @@ fn write_is_answered_only_when_durable() {
 
 #[test]
 fn promise_reply_waits_for_durable_watermark() {
-    let mut world = World::new(Durability::Commit);
-    world.ask(1, PeerRequestKind::Prepare, 1, b"key", None, 5);
-    assert!(world.replies.is_empty());
-    assert!(world.shard.store().promised() >= version(5));
-    assert!(matches!(world.settled()[..], [(1, ReplyKind::Promised { .. }, None)]));
-    world.ask(2, PeerRequestKind::Prepare, 1, b"other", None, 6);
+    let mut fixture = Fixture::new(Durability::Commit);
+    fixture.request(1, PeerRequestKind::Prepare, 1, b"key", None, 5);
+    assert!(fixture.replies.is_empty());
+    assert!(fixture.shard.store().promised() >= version(5));
+    assert!(matches!(fixture.run_until_idle()[..], [(1, ReplyKind::Promised { .. }, None)]));
+    fixture.request(2, PeerRequestKind::Prepare, 1, b"other", None, 6);
     // The durable watermark already covers this ballot, so the reply is not held.
-    assert!(matches!(world.replies[..], [(2, ReplyKind::Promised { .. }, None)]));
-    assert_eq!(world.shard.promise_count(), 2);
+    assert!(matches!(fixture.replies[..], [(2, ReplyKind::Promised { .. }, None)]));
+    assert_eq!(fixture.shard.promise_count(), 2);
 }
 
 #[test]
-fn weak_durability_holds_no_answer() {
-    let mut world = World::new(Durability::None);
-    world.write(1, b"key", b"value", 1);
-    assert!(matches!(world.replies[..], [(1, ReplyKind::Written { .. }, None)]));
-    assert!(world.shard.is_settled());
-    (0..1_000).for_each(|_| world.turn());
-    let durable = world.shard.store().durable();
-    assert!(durable < world.shard.store().appended(), "the commit is deferred");
+fn weak_durability_holds_no_reply() {
+    let mut fixture = Fixture::new(Durability::None);
+    fixture.write(1, b"key", b"value", 1);
+    assert!(matches!(fixture.replies[..], [(1, ReplyKind::Written { .. }, None)]));
+    assert!(fixture.shard.is_idle());
+    (0..1_000).for_each(|_| fixture.tick());
+    let durable = fixture.shard.store().durable();
+    assert!(durable < fixture.shard.store().appended(), "the commit is deferred");
 }
 
 #[test]
 fn changed_durability_applies_to_an_open_store() {
-    let mut world = World::new(Durability::None);
-    world.shard.set_durability(Durability::Commit);
-    world.write(1, b"key", b"value", 1);
-    assert!(world.replies.is_empty());
+    let mut fixture = Fixture::new(Durability::None);
+    fixture.shard.set_durability(Durability::Commit);
+    fixture.write(1, b"key", b"value", 1);
+    assert!(fixture.replies.is_empty());
     // Without a commit request, the store would write only after a second.
-    let started_at = world.now;
-    assert_eq!(world.settled().len(), 1);
-    assert!(world.now.saturating_since(started_at) < Duration::from_millis(500));
+    let started_at = fixture.now;
+    assert_eq!(fixture.run_until_idle().len(), 1);
+    assert!(fixture.now.saturating_since(started_at) < Duration::from_millis(500));
 }
 
 /// Messages about one key are processed in order, while messages about other keys overtake them.
 #[test]
 fn messages_keep_their_order_per_key() {
-    let mut world = World::with_values_on_disk();
-    let (key, cached) = (world.key(false), world.key(true));
-    world.read(1, &key);
-    world.write(2, &key, b"new", 1_000);
-    world.read(3, &key);
-    assert_eq!((world.shard.waiting_count(), world.replies.len()), (3, 0));
-    assert!(world.shard.waiting_bytes() > 0);
-    world.read(4, &cached);
-    assert_eq!(world.replies.len(), 1, "a cached read does not wait");
-    let replies = world.settled();
+    let mut fixture = Fixture::with_values_on_disk();
+    let (key, cached) = (fixture.key(false), fixture.key(true));
+    fixture.read(1, &key);
+    fixture.write(2, &key, b"new", 1_000);
+    fixture.read(3, &key);
+    assert_eq!((fixture.shard.waiting_count(), fixture.replies.len()), (3, 0));
+    assert!(fixture.shard.waiting_bytes() > 0);
+    fixture.read(4, &cached);
+    assert_eq!(fixture.replies.len(), 1, "a cached read does not wait");
+    let replies = fixture.run_until_idle();
     let sources: Vec<u32> = replies.iter().map(|(source, ..)| *source).collect();
     assert_eq!(sources, [4, 1, 2, 3]);
     assert_eq!(value_of(replies[1].2.as_ref()), Some(vec![7; 500]));
     assert_eq!(value_of(replies[3].2.as_ref()), Some(b"new".to_vec()));
-    assert_eq!((world.shard.waiting_count(), world.shard.waiting_bytes()), (0, 0));
+    assert_eq!((fixture.shard.waiting_count(), fixture.shard.waiting_bytes()), (0, 0));
 }
 
 #[test]
 fn repeated_waits_for_space_keep_order() {
     const COUNT: u32 = 400;
-    let mut world = World::new(Durability::Commit);
+    let mut fixture = Fixture::new(Durability::Commit);
     for source in 0..COUNT {
-        world.write(source, b"key", &[7; 200 << 10], u64::from(source) + 1);
+        fixture.write(source, b"key", &[7; 200 << 10], u64::from(source) + 1);
     }
-    let waiting_count = world.shard.waiting_count();
+    let waiting_count = fixture.shard.waiting_count();
     assert!(waiting_count > 100, "the WAL applies backpressure");
     let value_bytes = waiting_count * (200 << 10);
-    assert!((value_bytes..value_bytes * 2).contains(&world.shard.waiting_bytes()));
-    let sources: Vec<u32> = world.settled().iter().map(|(source, ..)| *source).collect();
+    assert!((value_bytes..value_bytes * 2).contains(&fixture.shard.waiting_bytes()));
+    let sources: Vec<u32> = fixture.run_until_idle().iter().map(|(source, ..)| *source).collect();
     assert_eq!(sources, (0..COUNT).collect::<Vec<_>>());
 }
 
 #[test]
 fn queue_reads_its_record_once() {
-    let mut world = World::new(Durability::Commit);
-    world.write(0, b"larger than the cache", &[7; 2 * CACHE_BYTES as usize], 1);
-    world.settled();
-    let before = world.disk.counts().read_count;
-    (0..100).for_each(|source| world.read(source, b"larger than the cache"));
-    assert_eq!(world.shard.waiting_count(), 100);
-    assert_eq!(world.settled().len(), 100);
-    assert_eq!(world.disk.counts().read_count, before + 1);
+    let mut fixture = Fixture::new(Durability::Commit);
+    fixture.write(0, b"larger than the cache", &[7; 2 * CACHE_BYTES as usize], 1);
+    fixture.run_until_idle();
+    let before = fixture.disk.counts().read_count;
+    (0..100).for_each(|source| fixture.read(source, b"larger than the cache"));
+    assert_eq!(fixture.shard.waiting_count(), 100);
+    assert_eq!(fixture.run_until_idle().len(), 100);
+    assert_eq!(fixture.disk.counts().read_count, before + 1);
 }
 
 /// A write that waits for space retains the records loaded for the messages before it.
 #[test]
 fn loaded_record_is_released_after_its_waiters() {
-    let mut world = World::new(Durability::Commit);
+    let mut fixture = Fixture::new(Durability::Commit);
     let (key, value) = (b"larger than the cache", [7; 2 * CACHE_BYTES as usize]);
-    world.write(0, key, &value, 1);
-    world.settled();
+    fixture.write(0, key, &value, 1);
+    fixture.run_until_idle();
     for number in 0..300_u64 {
-        world.write(0, &number.to_be_bytes(), &[7; 200 << 10], number + 2);
+        fixture.write(0, &number.to_be_bytes(), &[7; 200 << 10], number + 2);
     }
-    world.read(1, key);
-    world.write(2, key, &value, 1_000);
-    world.settled();
-    world.read(3, key);
-    assert_eq!(value_of(world.settled()[0].2.as_ref()), Some(value.to_vec()));
-    assert!(world.shard.store().peek(token_of(key), key, START).record().is_err());
+    fixture.read(1, key);
+    fixture.write(2, key, &value, 1_000);
+    fixture.run_until_idle();
+    fixture.read(3, key);
+    assert_eq!(value_of(fixture.run_until_idle()[0].2.as_ref()), Some(value.to_vec()));
+    assert!(fixture.shard.store().peek(token_of(key), key, START).record().is_err());
 }
 
 /// A message whose record cannot be read is rejected, and the next message proceeds.
 #[test]
 fn unreadable_record_fails_one_message() {
-    let mut world = World::with_values_on_disk();
-    world.disk.set_faults(Faults { read_failure: 1.0, ..Faults::NONE });
-    let key = world.key(false);
-    world.read(1, &key);
-    world.write(2, &key, b"new", 1_000);
-    world.ask(3, PeerRequestKind::Repair, 0, &key, Some(b"old"), 1);
-    let replies = world.settled();
+    let mut fixture = Fixture::with_values_on_disk();
+    fixture.disk.set_faults(Faults { read_failure: 1.0, ..Faults::NONE });
+    let key = fixture.key(false);
+    fixture.read(1, &key);
+    fixture.write(2, &key, b"new", 1_000);
+    fixture.request(3, PeerRequestKind::Repair, 0, &key, Some(b"old"), 1);
+    let replies = fixture.run_until_idle();
     let refused = ReplyKind::Refused { epoch: EPOCH, reason: Reason::Failed };
     assert_eq!((replies[0].0, replies[0].1), (1, refused));
     assert!(matches!(replies[1..], [(2, ReplyKind::Written { .. }, None)]), "a repair is one-way");
 }
 
 #[test]
-fn failed_log_releases_no_answer() {
-    let mut world = World::new(Durability::Commit);
-    world.disk.set_faults(Faults { sync_failure: 1.0, ..Faults::NONE });
-    world.write(1, b"key", b"value", 1);
-    world.read(2, b"key");
-    assert!(world.settled().is_empty());
-    assert!(world.shard.store().has_failed());
-    world.write(3, b"key", b"later", 2);
+fn failed_wal_releases_no_reply() {
+    let mut fixture = Fixture::new(Durability::Commit);
+    fixture.disk.set_faults(Faults { sync_failure: 1.0, ..Faults::NONE });
+    fixture.write(1, b"key", b"value", 1);
+    fixture.read(2, b"key");
+    assert!(fixture.run_until_idle().is_empty());
+    assert!(fixture.shard.store().has_failed());
+    fixture.write(3, b"key", b"later", 2);
     let refused = ReplyKind::Refused { epoch: EPOCH, reason: Reason::Failed };
-    assert_eq!(world.replies.pop().map(|(source, kind, _)| (source, kind)), Some((3, refused)));
+    assert_eq!(fixture.replies.pop().map(|(source, kind, _)| (source, kind)), Some((3, refused)));
 }
 
 /// Only a node without any data may join a cluster.
 #[test]
 fn empty_store_has_neither_values_nor_tombstones() {
-    let mut world = World::new(Durability::None);
-    assert!(world.shard.is_empty());
+    let mut fixture = Fixture::new(Durability::None);
+    assert!(fixture.shard.is_empty());
     for (value, number) in [(Some(&b"value"[..]), 1), (None, 2)] {
-        world.ask(1, PeerRequestKind::Write, 1, b"key", value, number);
-        assert!(!world.shard.is_empty());
+        fixture.request(1, PeerRequestKind::Write, 1, b"key", value, number);
+        assert!(!fixture.shard.is_empty());
     }
     for (through, is_empty) in [(1, false), (2, true)] {
-        world.shard.clear_through(version(through)).unwrap();
-        assert_eq!(world.shard.is_empty(), is_empty);
+        fixture.shard.clear_through(version(through)).unwrap();
+        assert_eq!(fixture.shard.is_empty(), is_empty);
     }
 }
 
 #[test]
 fn new_versions_exceed_writes_promises_and_flushes() {
-    let mut world = World::new(Durability::None);
-    world.write(1, b"key", b"value", 5);
-    assert_eq!(world.shard.resume_after(), version(5));
-    world.ask(1, PeerRequestKind::Prepare, 1, b"key", None, 7);
-    let promised = world.shard.store().promised();
+    let mut fixture = Fixture::new(Durability::None);
+    fixture.write(1, b"key", b"value", 5);
+    assert_eq!(fixture.shard.version_watermark(), version(5));
+    fixture.request(1, PeerRequestKind::Prepare, 1, b"key", None, 7);
+    let promised = fixture.shard.store().promised();
     assert!(promised >= version(7));
-    assert_eq!(world.shard.resume_after(), promised);
+    assert_eq!(fixture.shard.version_watermark(), promised);
     let later = version(promised.timestamp.0 + 1);
-    world.shard.clear(later).unwrap();
-    assert_eq!(world.shard.resume_after(), later);
+    fixture.shard.clear(later).unwrap();
+    assert_eq!(fixture.shard.version_watermark(), later);
 }
 
 /// Otherwise consensus could choose a write that is immediately removed.
 #[test]
 fn promises_exceed_accepted_and_flushed_versions() {
-    let mut world = World::new(Durability::None);
-    world.write(1, b"key", b"value", 5);
-    world.shard.clear(version(3)).unwrap();
+    let mut fixture = Fixture::new(Durability::None);
+    fixture.write(1, b"key", b"value", 5);
+    fixture.shard.clear(version(3)).unwrap();
     let ballots =
         [(&b"key"[..], 5, false), (b"key", 6, true), (b"other", 3, false), (b"other", 4, true)];
     for (key, ballot, is_above) in ballots {
-        world.replies.clear();
-        world.ask(1, PeerRequestKind::Prepare, 1, key, None, ballot);
-        let [(1, kind, _)] = world.replies[..] else { panic!("{:?}", world.replies) };
+        fixture.replies.clear();
+        fixture.request(1, PeerRequestKind::Prepare, 1, key, None, ballot);
+        let [(1, kind, _)] = fixture.replies[..] else { panic!("{:?}", fixture.replies) };
         assert_eq!(matches!(kind, ReplyKind::Promised { .. }), is_above, "{kind:?}");
     }
 }
@@ -363,32 +370,32 @@ fn promises_exceed_accepted_and_flushed_versions() {
 #[test]
 fn followers_see_changes_at_their_durability() {
     for durability in [Durability::None, Durability::Commit] {
-        let mut world = World::new(durability);
+        let mut fixture = Fixture::new(durability);
         let (log, reader) = change_log(0);
         let mut next = reader.next();
-        assert!(!world.shard.publish_changes(), "there are no followers");
-        world.shard.set_changes(log);
+        assert!(!fixture.shard.publish_changes(), "there are no followers");
+        fixture.shard.set_change_log(log);
         let set =
             |key, number| (token_of(key), Mutation::new(key, Some(b"value"), version(number)));
-        world.write(1, b"a", b"value", 3);
+        fixture.write(1, b"a", b"value", 3);
         for (token, mutation) in [set(b"a", 2), set(b"b", 4)] {
-            world.shard.apply(token, &mutation, START).unwrap();
+            fixture.shard.apply(token, &mutation, START).unwrap();
         }
-        let joined = [set(b"c", 5), set(b"d", 6)];
-        world.shard.store_mut().admit(&joined, START).unwrap();
-        world.shard.apply_all(&joined, START);
-        world.shard.clear(version(9)).unwrap();
-        assert_eq!(world.shard.publish_changes(), durability == Durability::None);
-        while world.shard.store().durable() < world.shard.store().appended() {
-            world.shard.store_mut().request_commit();
-            world.turn();
+        let batch = [set(b"c", 5), set(b"d", 6)];
+        fixture.shard.store_mut().admit(&batch, START).unwrap();
+        fixture.shard.apply_all(&batch, START);
+        fixture.shard.clear(version(9)).unwrap();
+        assert_eq!(fixture.shard.publish_changes(), durability == Durability::None);
+        while fixture.shard.store().durable() < fixture.shard.store().appended() {
+            fixture.shard.store_mut().request_commit();
+            fixture.tick();
         }
-        assert_eq!(world.shard.publish_changes(), durability == Durability::Commit);
+        assert_eq!(fixture.shard.publish_changes(), durability == Durability::Commit);
         let (mut seen, mut buffer) = (Vec::new(), AlignedVec::new());
         while next < reader.next() {
             seen.push(match reader.read(next, &mut buffer) {
-                Seen::Changed(mutation) => mutation.version,
-                Seen::Cleared(through) => through,
+                ChangeRead::Changed(mutation) => mutation.version,
+                ChangeRead::Cleared(through) => through,
                 other => panic!("{other:?}"),
             });
             next = next.next();

@@ -41,7 +41,7 @@ use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_proven
 use gridkv_cluster::Mutation;
 
 use super::arena::{Arena, UNIT_BYTES};
-use super::item::{Item, VALUE_ALIGNMENT, patch_item, used_bytes, write_item};
+use super::item::{Item, VALUE_ALIGNMENT, encoded_len, patch_item, write_item};
 use crate::backend::Patch;
 use crate::cpu::prefetch_line;
 
@@ -75,9 +75,9 @@ const CLASS_STEPS: usize = 32;
 const CLASS_COUNT: usize = class_of(CELL_BYTES_MAX) + 1;
 
 /// A size class is sparse when more than one in this many of its cells are holes.
-const HOLE_SHARE_MAX: usize = 32;
+const SPARSE_DIVISOR: usize = 32;
 /// Items of a sparse class are moved until at most one in this many cells is a hole.
-const HOLE_SHARE: usize = 64;
+const COMPACTED_DIVISOR: usize = 64;
 /// An overwritten item keeps its cell if at most this fraction of the cell is unused.
 const SLACK_DIVISOR: usize = 16;
 
@@ -105,7 +105,7 @@ pub(crate) const fn allocation_bytes(size: usize) -> usize {
 
 /// Returns the cell size for an item of `bytes` bytes, as a count of power-of-two units and the
 /// base-2 logarithm of the unit.
-const fn units_of(bytes: usize) -> (usize, u32) {
+const fn cell_units(bytes: usize) -> (usize, u32) {
     let last = if bytes < CELL_BYTES_MIN { CELL_BYTES_MIN - 1 } else { bytes - 1 };
     let shift = last.ilog2().saturating_sub(CLASS_STEPS.ilog2());
     let shift = if shift < CELL_UNIT.ilog2() { CELL_UNIT.ilog2() } else { shift };
@@ -114,7 +114,7 @@ const fn units_of(bytes: usize) -> (usize, u32) {
 
 /// Returns the size class for an item of `bytes` bytes.
 const fn class_of(bytes: usize) -> usize {
-    let (count, shift) = units_of(bytes);
+    let (count, shift) = cell_units(bytes);
     (shift - CELL_UNIT.ilog2()) as usize * CLASS_STEPS + count - 1
 }
 
@@ -123,14 +123,14 @@ const fn cell_bytes(bytes: usize) -> usize {
     if bytes > CELL_BYTES_MAX {
         return bytes.next_multiple_of(UNIT_BYTES);
     }
-    let (count, shift) = units_of(bytes);
+    let (count, shift) = cell_units(bytes);
     count << shift
 }
 
 /// Returns the memory used by the item of `mutation`, in bytes.
 #[must_use]
 pub(super) const fn item_bytes(mutation: &Mutation<'_>) -> usize {
-    cell_bytes(used_bytes(mutation))
+    cell_bytes(encoded_len(mutation))
 }
 
 /// Returns true if an item of `bytes` bytes may stay in a cell, because it fits and wastes little.
@@ -234,7 +234,7 @@ impl Page {
 
 /// An item with its own extent. Both fields are 0 if the number is unused.
 #[derive(Clone, Copy)]
-struct Large {
+struct Extent {
     address: usize,
     bytes: usize,
 }
@@ -253,7 +253,7 @@ struct SizeClass {
 
 impl SizeClass {
     /// Returns the last cell that has been allocated.
-    fn last(&self) -> Option<u32> {
+    fn last_cell(&self) -> Option<u32> {
         self.pages.last().map(|(page, _)| page << INDEX_BITS | (self.allocated - 1))
     }
 
@@ -265,11 +265,11 @@ impl SizeClass {
 
 /// The next action needed to defragment a heap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HeapStep {
+pub(super) enum CompactionStep {
     /// No action, because few holes remain.
     Done,
     /// Some work was done; call again.
-    Again,
+    Continue,
     /// Call [`Heap::relocate`] for the item in this cell.
     Move(u32),
 }
@@ -279,10 +279,10 @@ pub(crate) struct Heap {
     arena: Arena,
     pages: Vec<Page>,
     /// Unused page numbers.
-    free_numbers: Vec<u32>,
+    free_pages: Vec<u32>,
     classes: Box<[SizeClass]>,
     sparse_classes: Vec<usize>,
-    large: Vec<Large>,
+    large: Vec<Extent>,
     free_large: Vec<u32>,
 }
 
@@ -291,7 +291,7 @@ impl Heap {
         Self {
             arena: Arena::default(),
             pages: Vec::new(),
-            free_numbers: Vec::new(),
+            free_pages: Vec::new(),
             classes: std::iter::repeat_with(SizeClass::default).take(CLASS_COUNT).collect(),
             sparse_classes: Vec::new(),
             large: Vec::new(),
@@ -323,7 +323,7 @@ impl Heap {
     pub(crate) fn item(&self, slot: HeapSlot) -> Item<'_> {
         // SAFETY: the slot's cell holds an item, which can change only while the heap is borrowed
         // exclusively.
-        unsafe { Item::at(self.address(slot)) }
+        unsafe { Item::from_address(self.address(slot)) }
     }
 
     /// Prefetches up to the first three cache lines of an item.
@@ -347,7 +347,7 @@ impl Heap {
 
     /// Adds an item with stamp 0.
     pub(super) fn insert(&mut self, mutation: &Mutation<'_>) -> HeapSlot {
-        let bytes = used_bytes(mutation);
+        let bytes = encoded_len(mutation);
         let slot = match self.allocate_cell(bytes) {
             Some(cell) => HeapSlot(u64::from(cell)),
             None => HeapSlot(u64::from(self.add_large(bytes)) | IS_LARGE),
@@ -357,7 +357,7 @@ impl Heap {
 
     #[inline]
     fn write(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
-        assert!(used_bytes(mutation) <= self.bytes_of(slot), "an item fits its cell");
+        assert!(encoded_len(mutation) <= self.bytes_of(slot), "an item fits its cell");
         let base = with_exposed_provenance_mut(self.address(slot));
         // SAFETY: only this slot refers to the cell, and the item fits. The heap is borrowed
         // exclusively, so the mutation cannot borrow from it.
@@ -367,7 +367,7 @@ impl Heap {
 
     /// Replaces an item, in place if it fits its cell with little slack. The stamp is preserved.
     pub(super) fn overwrite(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
-        if fits_cell(used_bytes(mutation), self.bytes_of(slot)) {
+        if fits_cell(encoded_len(mutation), self.bytes_of(slot)) {
             return self.write(slot, mutation);
         }
         self.free(slot);
@@ -386,7 +386,7 @@ impl Heap {
     pub(super) fn free(&mut self, slot: HeapSlot) {
         let number = slot.cell();
         if slot.is_large() {
-            let free = Large { address: 0, bytes: 0 };
+            let free = Extent { address: 0, bytes: 0 };
             let large = std::mem::replace(&mut self.large[number as usize], free);
             self.free_large.push(number);
             // SAFETY: this extent was allocated by `add_large`, and its only reference was just
@@ -399,7 +399,7 @@ impl Heap {
         let class = &mut self.classes[class_of(cell_bytes)];
         class.holes.push(number);
         let hole_count = class.holes.len();
-        let is_sparse = hole_count > class.cell_count / HOLE_SHARE_MAX + 1;
+        let is_sparse = hole_count > class.cell_count / SPARSE_DIVISOR + 1;
         if is_sparse && !class.is_sparse {
             class.is_sparse = true;
             self.sparse_classes.push(class_of(cell_bytes));
@@ -440,13 +440,13 @@ impl Heap {
         }
         let class = &mut self.classes[class_of(bytes)];
         class.allocated += 1;
-        class.last()
+        class.last_cell()
     }
 
     /// Adds a page to the size class of `cell_bytes`. Returns `None` if all page numbers are in
     /// use.
     fn add_page(&mut self, cell_bytes: usize) -> Option<()> {
-        let number = match self.free_numbers.pop() {
+        let number = match self.free_pages.pop() {
             Some(number) => number,
             None if self.pages.len() < PAGE_COUNT_MAX => {
                 self.pages.push(Page::NONE);
@@ -467,7 +467,7 @@ impl Heap {
     /// Allocates an extent for a large item, and returns its number.
     fn add_large(&mut self, bytes: usize) -> u32 {
         let bytes = bytes.next_multiple_of(UNIT_BYTES);
-        let large = Large { address: self.arena.allocate(bytes), bytes };
+        let large = Extent { address: self.arena.allocate(bytes), bytes };
         if let Some(number) = self.free_large.pop() {
             self.large[number as usize] = large;
             return number;
@@ -479,7 +479,7 @@ impl Heap {
 
     /// Shrinks a size class by its last cell, which must be neither an item nor in the hole list.
     /// Frees the last page if it becomes empty.
-    fn drop_last(&mut self, class: usize) {
+    fn pop_cell(&mut self, class: usize) {
         let class = &mut self.classes[class];
         assert!(class.allocated > 0, "a size class with pages has cells");
         class.allocated -= 1;
@@ -490,7 +490,7 @@ impl Heap {
         class.cell_count -= len as usize;
         class.allocated = class.last_page_len();
         let page = std::mem::replace(&mut self.pages[number as usize], Page::NONE);
-        self.free_numbers.push(number);
+        self.free_pages.push(number);
         let bytes = page_bytes(len as usize, page.cell_bytes());
         // SAFETY: this extent was allocated by `add_page`, it holds no items, and its only
         // reference was just removed.
@@ -503,13 +503,13 @@ impl Heap {
     }
 
     /// Returns true if any size class has many holes.
-    pub(super) const fn is_sparse(&self) -> bool {
+    pub(super) const fn needs_compaction(&self) -> bool {
         !self.sparse_classes.is_empty()
     }
 
     /// Returns true if [`Heap::purge_step`] has work to do.
-    pub(super) const fn has_excess(&self) -> bool {
-        self.arena.has_excess()
+    pub(super) const fn needs_purge(&self) -> bool {
+        self.arena.needs_purge()
     }
 
     /// Releases some free memory to the kernel, with one system call.
@@ -519,50 +519,55 @@ impl Heap {
 
     /// Performs or returns the next step of defragmentation.
     #[inline]
-    pub(super) fn next_step(&mut self) -> HeapStep {
-        let Some(class) = self.sparse_classes.last() else { return HeapStep::Done };
-        self.step_class(*class)
+    pub(super) fn compaction_step(&mut self) -> CompactionStep {
+        let Some(class) = self.sparse_classes.last() else { return CompactionStep::Done };
+        self.compact_class(*class)
     }
 
-    fn step_class(&mut self, class: usize) -> HeapStep {
+    fn compact_class(&mut self, class: usize) -> CompactionStep {
         let cells = &self.classes[class];
-        let last = cells.last().filter(|_| cells.holes.len() > cells.cell_count / HOLE_SHARE);
+        let last =
+            cells.last_cell().filter(|_| cells.holes.len() > cells.cell_count / COMPACTED_DIVISOR);
         let Some(last) = last else {
             self.classes[class].is_sparse = false;
             self.sparse_classes.pop();
-            return HeapStep::Again;
+            return CompactionStep::Continue;
         };
-        let Some(index) = self.hole_index(last) else { return HeapStep::Move(last) };
+        let Some(index) = self.hole_index(last) else { return CompactionStep::Move(last) };
         let holes = &mut self.classes[class].holes;
         holes.swap_remove(index);
         if let Some(moved) = holes.get(index).copied() {
             self.mark_hole(moved, index);
         }
-        self.drop_last(class);
-        HeapStep::Again
+        self.pop_cell(class);
+        CompactionStep::Continue
     }
 
-    /// Returns the item in the cell that [`Heap::next_step`] just returned.
+    /// Returns the item in the cell that [`Heap::compaction_step`] just returned.
     pub(super) fn item_to_move(&self, cell: u32) -> Item<'_> {
         self.item(HeapSlot(u64::from(cell)))
     }
 
-    pub(super) const fn is_in(slot: HeapSlot, cell: u32) -> bool {
+    pub(super) const fn refers_to(slot: HeapSlot, cell: u32) -> bool {
         !slot.is_large() && slot.cell() == cell
     }
 
-    /// Moves the item that [`Heap::next_step`] just returned into a hole, and returns its new slot.
+    /// Moves the item that [`Heap::compaction_step`] just returned into a hole, and returns its new slot.
     pub(super) fn relocate(&mut self, slot: HeapSlot) -> HeapSlot {
         let cell_bytes = self.bytes_of(slot);
         let class = class_of(cell_bytes);
-        assert_eq!(self.classes[class].last(), Some(slot.cell()), "only the last item is moved");
+        assert_eq!(
+            self.classes[class].last_cell(),
+            Some(slot.cell()),
+            "only the last item is moved"
+        );
         let hole = self.classes[class].holes.pop().expect("a sparse size class has holes");
         let from = with_exposed_provenance::<u8>(self.address(slot));
         let to = with_exposed_provenance_mut(self.cell_address(hole));
         // SAFETY: both cells have the same size, and they are distinct because only one holds an
         // item.
         unsafe { copy_nonoverlapping(from, to, cell_bytes) };
-        self.drop_last(class);
+        self.pop_cell(class);
         HeapSlot(slot.0 & !CELL_MASK | u64::from(hole))
     }
 
@@ -590,7 +595,7 @@ impl RetiredHeap {
     pub(super) fn step(&mut self) -> Option<usize> {
         self.credit_bytes += PAGE_BYTES;
         // SAFETY: the heap is gone, so no slot can be resolved to an address any more.
-        let bytes = unsafe { self.arena.dismantle(self.credit_bytes) }?;
+        let bytes = unsafe { self.arena.teardown_step(self.credit_bytes) }?;
         self.credit_bytes -= bytes;
         Some(PAGE_BYTES)
     }

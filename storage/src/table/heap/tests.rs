@@ -7,17 +7,17 @@ use proptest::{collection, option};
 use super::*;
 
 impl Heap {
-    /// Performs every move that [`Heap::next_step`] requests, updating a model that maps each key
+    /// Performs every move that [`Heap::compaction_step`] requests, updating a model that maps each key
     /// to its slot.
     fn compact(&mut self, slots: &mut BTreeMap<Vec<u8>, HeapSlot>) {
         loop {
-            match self.next_step() {
-                HeapStep::Done => return,
-                HeapStep::Again => {}
-                HeapStep::Move(cell) => {
+            match self.compaction_step() {
+                CompactionStep::Done => return,
+                CompactionStep::Continue => {}
+                CompactionStep::Move(cell) => {
                     let key = self.item_to_move(cell).key().to_vec();
                     let slot = slots.get_mut(&key).expect("the item to move has a slot");
-                    assert!(Self::is_in(*slot, cell));
+                    assert!(Self::refers_to(*slot, cell));
                     *slot = self.relocate(*slot);
                 }
             }
@@ -59,7 +59,7 @@ fn assert_holds(heap: &Heap, slot: HeapSlot, mutation: &Mutation<'_>) {
     assert_eq!(heap.item(slot).is_tombstone(), mutation.value.is_none());
     let payload_bytes = mutation.key.len() + mutation.value.map_or(0, <[u8]>::len);
     assert_eq!(heap.item(slot).payload_bytes(), payload_bytes as u64);
-    assert!(heap.bytes_of(slot) >= used_bytes(mutation));
+    assert!(heap.bytes_of(slot) >= encoded_len(mutation));
     assert_eq!(slot.has_expiry(), mutation.expires_at.is_some() && mutation.value.is_some());
 }
 
@@ -159,10 +159,10 @@ fn overwrite_of_nearly_same_length_stays_in_place() {
         let next = mutation(b"key", Some(&value), expires);
         let slot = heap.overwrite(first, &next);
         assert_holds(&heap, slot, &next);
-        assert!(Heap::is_in(slot, first.cell()));
+        assert!(Heap::refers_to(slot, first.cell()));
     }
     let shorter = heap.overwrite(first, &mutation(b"key", Some(&[1; 20]), None));
-    assert!(!Heap::is_in(shorter, first.cell()));
+    assert!(!Heap::refers_to(shorter, first.cell()));
 }
 
 #[test]

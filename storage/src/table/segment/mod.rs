@@ -26,7 +26,7 @@ use std::sync::Arc;
 use gridkv_cluster::{Mutation, ShardRange, Timestamp, Token, WallTime};
 
 use super::bucket::{Bucket, SLOT_COUNT, Tag};
-use super::directory::JUMP_MAX;
+use super::directory::SPLIT_BITS_MAX;
 use super::heap::{Heap, HeapSlot, STAMP_COUNT, allocation_bytes};
 use super::item::Item;
 
@@ -57,14 +57,14 @@ const PREFETCH_AHEAD: usize = 3;
 const _: () = assert!(SLOT_COUNT < 1 << SLOT_BITS);
 
 /// Function that computes the token of a key.
-pub(crate) type TokenOf = Arc<dyn Fn(&[u8]) -> Token + Send + Sync>;
+pub(crate) type TokenFn = Arc<dyn Fn(&[u8]) -> Token + Send + Sync>;
 
 /// Computes the positions of keys.
 #[derive(Clone)]
 pub(crate) struct Locator {
     /// The token range that the table covers.
     pub(crate) range: ShardRange,
-    pub(crate) token_of: TokenOf,
+    pub(crate) token_of: TokenFn,
 }
 
 /// The heap that stores a table's items, and the locator that computes their positions.
@@ -137,9 +137,9 @@ const fn array_len_for(count: usize) -> usize {
 /// A bucket index and a slot index packed into one integer, so that a lookup returns its result in
 /// a register. Returning it through memory causes a store-forwarding stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Cell(pub(super) NonZeroU32);
+pub(super) struct Location(pub(super) NonZeroU32);
 
-impl Cell {
+impl Location {
     #[inline]
     pub(super) fn new(bucket: usize, slot: usize) -> Self {
         debug_assert!(slot < SLOT_COUNT && bucket < 1 << (u32::BITS - SLOT_BITS));
@@ -228,8 +228,8 @@ impl Segment {
 
     /// Returns the first position whose home is `bucket` or a later bucket, or 0 at the end of the
     /// position space. `position` is any position in this segment, and supplies the prefix.
-    pub(super) const fn first_position(&self, bucket: usize, inside: u64) -> u64 {
-        let base = inside & !(u64::MAX >> self.depth);
+    pub(super) const fn first_position(&self, bucket: usize, position: u64) -> u64 {
+        let base = position & !(u64::MAX >> self.depth);
         if bucket >= self.buckets.len() {
             return base.wrapping_add(1_u64.unbounded_shl(64 - self.depth as u32));
         }
@@ -247,14 +247,14 @@ impl Segment {
         tag: Tag,
         key: &[u8],
         heap: &Heap,
-    ) -> Option<(Cell, HeapSlot)> {
+    ) -> Option<(Location, HeapSlot)> {
         let mut index = self.home(position);
         for _ in 0..self.buckets.len() {
             let bucket = &self.buckets[index];
             for slot in bucket.candidates(tag) {
                 let found = bucket.slot(slot);
                 if heap.item(found).key() == key {
-                    return Some((Cell::new(index, slot), found));
+                    return Some((Location::new(index, slot), found));
                 }
             }
             if bucket.overflow_count() == 0 {
@@ -275,7 +275,7 @@ impl Segment {
     }
 
     /// Iterates over the probe sequence of `home`: all buckets that may hold items with that home.
-    pub(super) fn chain(&self, home: usize) -> impl Iterator<Item = &Bucket> {
+    pub(super) fn probe_sequence(&self, home: usize) -> impl Iterator<Item = &Bucket> {
         let mut index = home;
         let mut remaining = self.buckets.len();
         std::iter::from_fn(move || {
@@ -329,19 +329,20 @@ impl Segment {
     }
 
     /// Decides after a rehash whether the segment is clustered.
-    const fn update_clustering(&mut self, sum: usize) {
+    const fn update_clustering(&mut self, distance_sum: usize) {
         let is_large = self.buckets.len() >= CLUSTERED_BUCKETS_MIN;
-        self.is_clustered = is_large && sum > self.item_count as usize * CLUSTERED_DISTANCE;
+        self.is_clustered =
+            is_large && distance_sum > self.item_count as usize * CLUSTERED_DISTANCE;
     }
 
     /// Removes an item from the index and returns its slot. The caller frees the item.
-    pub(super) fn remove(&mut self, cell: Cell, items: &Items) -> HeapSlot {
-        let mut index = self.home(items.position_of(self.slot(cell)));
-        while index != cell.bucket() {
+    pub(super) fn remove(&mut self, location: Location, items: &Items) -> HeapSlot {
+        let mut index = self.home(items.position_of(self.slot(location)));
+        while index != location.bucket() {
             self.buckets[index].decrement_overflow();
             index = self.next_bucket(index);
         }
-        let (_, slot) = self.buckets[cell.bucket()].take(cell.slot());
+        let (_, slot) = self.buckets[location.bucket()].take(location.slot());
         self.item_count -= 1;
         self.expiring_count -= u32::from(slot.has_expiry());
         slot
@@ -350,14 +351,14 @@ impl Segment {
     /// Replaces a record with another of the same key.
     pub(super) fn overwrite(
         &mut self,
-        cell: Cell,
+        location: Location,
         mutation: &Mutation<'_>,
         heap: &mut Heap,
     ) -> HeapSlot {
-        let previous = self.slot(cell);
+        let previous = self.slot(location);
         let slot = heap.overwrite(previous, mutation);
         if slot != previous {
-            self.set_slot(cell, slot);
+            self.set_slot(location, slot);
         }
         self.expiring_count -= u32::from(previous.has_expiry());
         self.expiring_count += u32::from(slot.has_expiry());
@@ -371,14 +372,14 @@ impl Segment {
         self.timestamp_max = self.timestamp_max.max(timestamp);
     }
 
-    const fn array_len_next(&self) -> usize {
+    const fn next_array_len(&self) -> usize {
         let len = self.buckets.len();
         array_len(len + len / 8 + 1)
     }
 
     /// Rehashes the items into the next larger array.
     pub(super) fn grow(&mut self, items: &Items) {
-        self.rebuild(self.array_len_next(), items);
+        self.rehash(self.next_array_len(), items);
     }
 
     /// Rehashes the items into a smaller array if at least three quarters of the slots are unused.
@@ -389,12 +390,12 @@ impl Segment {
         }
         let len = array_len_for(count);
         if len < self.buckets.len() {
-            self.rebuild(len, items);
+            self.rehash(len, items);
         }
     }
 
     /// Rehashes the items into a new array of `len` buckets.
-    fn rebuild(&mut self, len: usize, items: &Items) {
+    fn rehash(&mut self, len: usize, items: &Items) {
         let mut rebuilt = Self::with_array(self.depth, len);
         rebuilt.stamps_swept_at = self.stamps_swept_at;
         let mut distance_sum = 0;
@@ -410,7 +411,7 @@ impl Segment {
     /// Moves items to new segments with longer prefixes until few enough remain. See [`Split`].
     pub(super) fn split(&mut self, depth_max: u8, items: &Items) -> Split {
         let mut positions = Vec::with_capacity(self.item_count as usize);
-        visit(&self.buckets, &items.heap, |slot| positions.push(items.position_of(slot)));
+        for_each_slot(&self.buckets, &items.heap, |slot| positions.push(items.position_of(slot)));
         let (path, counts) = heavy_path(&positions, self.depth, depth_max);
         let first = self.depth + 1;
         let mut new_segments: Vec<_> = (first..)
@@ -424,10 +425,10 @@ impl Segment {
         let mut positions = positions.into_iter();
         drain(&mut self.buckets, &items.heap, |tag, slot| {
             let position = positions.next().expect("a position was computed for every item");
-            let shared = u64::leading_zeros(position ^ path) as usize;
-            let at = (shared - usize::from(first - 1)).min(new_segments.len());
-            let segment = new_segments.get_mut(at).unwrap_or(&mut retained);
-            distance_sums[at] += segment.insert(position, tag, slot, &items.heap);
+            let shared_bits = u64::leading_zeros(position ^ path) as usize;
+            let target = (shared_bits - usize::from(first - 1)).min(new_segments.len());
+            let segment = new_segments.get_mut(target).unwrap_or(&mut retained);
+            distance_sums[target] += segment.insert(position, tag, slot, &items.heap);
         });
         for (segment, sum) in new_segments.iter_mut().chain([&mut retained]).zip(distance_sums) {
             segment.stamps_swept_at = self.stamps_swept_at;
@@ -442,13 +443,13 @@ impl Segment {
     /// Returns an upper bound on the memory that [`Segment::split`] or [`Segment::grow`] adds, in
     /// bytes.
     pub(super) fn growth_bytes_max(&self) -> u64 {
-        let now = array_bytes(self.buckets.len());
-        let grown = array_bytes(self.array_len_next());
+        let current = array_bytes(self.buckets.len());
+        let grown = array_bytes(self.next_array_len());
         // The new arrays are sized for a load factor of 4/5, rounded up to a whole bucket. Rounding
         // up to a size class adds another quarter.
-        let split = (usize::from(JUMP_MAX) + 1) * 2 * array_bytes(1)
+        let split = (usize::from(SPLIT_BITS_MAX) + 1) * 2 * array_bytes(1)
             + self.item_count as usize * BUCKET_BYTES * 2 / SLOT_COUNT;
-        (grown.max(split) - now) as u64
+        (grown.max(split) - current) as u64
     }
 
     /// Clamps old access stamps before they wrap around and appear recent. Returns true if a sweep
@@ -477,28 +478,28 @@ impl Segment {
         if index < self.buckets.len() { Some(&self.buckets[index]) } else { None }
     }
 
-    pub(super) fn cells(&self) -> impl Iterator<Item = Cell> {
-        self.cells_from(0)
+    pub(super) fn locations(&self) -> impl Iterator<Item = Location> {
+        self.locations_from(0)
     }
 
     /// Iterates over the occupied slots, starting at bucket `choice` (modulo the bucket count) and
     /// wrapping around.
-    pub(super) fn cells_from(&self, choice: usize) -> impl Iterator<Item = Cell> {
+    pub(super) fn locations_from(&self, choice: usize) -> impl Iterator<Item = Location> {
         let count = self.buckets.len();
         let first = choice % count.max(1);
         (first..count).chain(0..first).flat_map(|bucket| {
-            self.buckets[bucket].occupied().map(move |slot| Cell::new(bucket, slot))
+            self.buckets[bucket].occupied().map(move |slot| Location::new(bucket, slot))
         })
     }
 
     #[inline]
-    pub(super) fn slot(&self, cell: Cell) -> HeapSlot {
-        self.buckets[cell.bucket()].slot(cell.slot())
+    pub(super) fn slot(&self, location: Location) -> HeapSlot {
+        self.buckets[location.bucket()].slot(location.slot())
     }
 
     #[inline]
-    pub(super) fn set_slot(&mut self, cell: Cell, slot: HeapSlot) {
-        self.buckets[cell.bucket()].set_slot(cell.slot(), slot);
+    pub(super) fn set_slot(&mut self, location: Location, slot: HeapSlot) {
+        self.buckets[location.bucket()].set_slot(location.slot(), slot);
     }
 
     pub(super) const fn bucket_count(&self) -> usize {
@@ -525,12 +526,12 @@ impl Segment {
         self.timestamp_max
     }
 
-    pub(super) fn is_due(&self, now: WallTime) -> bool {
+    pub(super) fn may_have_expired(&self, now: WallTime) -> bool {
         self.expiring_count != 0 && self.expiry_next <= now
     }
 
     /// Resets `expiry_next` when the expiry sweep enters the segment.
-    pub(super) const fn start_search(&mut self) {
+    pub(super) const fn start_sweep(&mut self) {
         self.expiry_next = WallTime::MAX;
     }
 
@@ -604,7 +605,7 @@ fn prefetch_items(buckets: &[Bucket], index: usize, heap: &Heap) {
 }
 
 /// Calls `callback` for every item, in the same order as [`drain`].
-fn visit(buckets: &[Bucket], heap: &Heap, mut callback: impl FnMut(HeapSlot)) {
+fn for_each_slot(buckets: &[Bucket], heap: &Heap, mut callback: impl FnMut(HeapSlot)) {
     for (index, bucket) in buckets.iter().enumerate() {
         prefetch_items(buckets, index + PREFETCH_AHEAD, heap);
         for slot in bucket.occupied() {

@@ -10,15 +10,16 @@ impl Segment {
     pub(in crate::table) fn assert_invariants(&self, items: &Items) {
         let mut overflow_count = vec![0_u64; self.buckets.len()];
         let mut counts = (0, 0);
-        for location in self.cells() {
+        for location in self.locations() {
             let slot = self.slot(location);
             let item = items.heap.item(slot);
             let token = items.token_of(item);
             let position = items.position_of(slot);
-            let found = self.find(position, Tag::of(token.0), item.key(), &items.heap);
+            let found = self.find(position, Tag::from_token(token.0), item.key(), &items.heap);
             assert_eq!(found, Some((location, slot)));
-            let last = self.probed(position, Tag::of(token.0), &items.heap);
-            let has_candidate = self.buckets[last].candidates(Tag::of(token.0)).next().is_some();
+            let last = self.probe_end(position, Tag::from_token(token.0), &items.heap);
+            let has_candidate =
+                self.buckets[last].candidates(Tag::from_token(token.0)).next().is_some();
             assert!(last == location.bucket() || has_candidate, "the prefetch probe stopped early");
             let mut index = self.home(position);
             while index != location.bucket() {
@@ -38,7 +39,7 @@ impl Segment {
     }
 
     /// Returns the bucket at which a prefetch-only lookup stops.
-    fn probed(&self, position: u64, tag: Tag, heap: &Heap) -> usize {
+    fn probe_end(&self, position: u64, tag: Tag, heap: &Heap) -> usize {
         let mut probe = self.start_probe(position).expect("the segment has buckets");
         while let Some(next) = probe.advance(tag, heap) {
             probe = next;
@@ -49,7 +50,7 @@ impl Segment {
     /// Checks that no item expires before `expiry_next`. Holds only while no sweep is in the
     /// segment.
     pub(in crate::table) fn assert_expiry_is_covered(&self, heap: &Heap) {
-        for location in self.cells() {
+        for location in self.locations() {
             let expires_at = heap.item(self.slot(location)).expires_at();
             assert!(expires_at.is_none_or(|expires_at| expires_at >= self.expiry_next));
         }
@@ -61,7 +62,7 @@ fn leading_bytes(key: &[u8]) -> Token {
     Token(u64::from_be_bytes(key[..8].try_into().unwrap()))
 }
 
-fn no_items() -> Items {
+fn empty_items() -> Items {
     let locator = Locator { range: ShardRange::WHOLE, token_of: Arc::new(leading_bytes) };
     Items { heap: Heap::new(), locator }
 }
@@ -72,7 +73,7 @@ fn insert(segment: &mut Segment, items: &mut Items, token: u64, expires_at: Opti
     let (key, version) = (&token.to_be_bytes(), Version::ZERO);
     let mutation = Mutation::new(key, Some(b"v"), version).with_expiry(expires_at);
     let slot = items.heap.insert(&mutation);
-    segment.insert(token, Tag::of(token), slot, &items.heap)
+    segment.insert(token, Tag::from_token(token), slot, &items.heap)
 }
 
 proptest! {
@@ -80,13 +81,13 @@ proptest! {
     fn lookups_work_for_any_token_spacing(
         changes in proptest::collection::vec((any::<bool>(), 0_u64..60, 0..3_u32), 1..400),
     ) {
-        let mut items = no_items();
+        let mut items = empty_items();
         let mut segment = Segment::new(0);
         let mut model = BTreeMap::new();
         for (is_insertion, number, spread) in changes {
             // The tokens are adjacent, share a home bucket, or are spread out.
             let token = number << (spread * 28);
-            let (key, tag) = (token.to_be_bytes(), Tag::of(token));
+            let (key, tag) = (token.to_be_bytes(), Tag::from_token(token));
             let found = segment.find(token, tag, &key, &items.heap);
             prop_assert_eq!(found.is_some(), model.contains_key(&token));
             match found {
@@ -118,7 +119,7 @@ proptest! {
         for (depth, other) in (1..).zip(&new_segments) {
             prop_assert_eq!(other.depth, depth);
             other.assert_invariants(&items);
-            for location in other.cells() {
+            for location in other.locations() {
                 let position = items.position_of(other.slot(location));
                 prop_assert_eq!((position ^ path).leading_zeros(), u32::from(depth) - 1);
             }
@@ -183,7 +184,7 @@ fn arrays_fill_the_size_classes_of_the_allocator() {
 
 #[test]
 fn growth_stays_within_its_bound() {
-    let mut items = no_items();
+    let mut items = empty_items();
     let mut segment = Segment::new(0);
     let mut number = 0_u64;
     while segment.bucket_count() < 600 {
@@ -206,11 +207,12 @@ fn growth_stays_within_its_bound() {
 #[test]
 fn age_saturates_and_never_wraps() {
     let start = WallTime::from_millis(1_700_000_000_000);
-    let mut items = no_items();
+    let mut items = empty_items();
     let mut segment = Segment::new(0);
     segment.grow(&items);
     assert_eq!(insert(&mut segment, &mut items, 7, None), 0);
-    let (location, _) = segment.find(7, Tag::of(7), &7_u64.to_be_bytes(), &items.heap).unwrap();
+    let (location, _) =
+        segment.find(7, Tag::from_token(7), &7_u64.to_be_bytes(), &items.heap).unwrap();
     segment.set_slot(location, segment.slot(location).with_stamp(stamp_at(start)));
     for minutes in 0..60 * 24 {
         let now = start + Duration::from_secs(minutes * 60);

@@ -29,33 +29,33 @@
 #[cfg(test)]
 mod tests;
 
-use super::chunks::list_bytes;
+use super::chunks::vec_bytes;
 
 /// Maximum number of position bits that index the root.
 const ROOT_BITS_MAX: u32 = 12;
 /// Maximum number of position bits that index any other node.
 const NODE_BITS_MAX: u32 = 8;
 /// Flag bit of an entry that refers to a child node.
-const NODE: u32 = 1 << 31;
+const CHILD_FLAG: u32 = 1 << 31;
 
 /// The value for a prefix: a leaf, or a child node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Entry(u32);
 
 impl Entry {
-    fn of_leaf(leaf: u32) -> Self {
-        assert!(leaf < NODE);
+    fn from_leaf(leaf: u32) -> Self {
+        assert!(leaf < CHILD_FLAG);
         Self(leaf)
     }
 
-    fn of_child(child: usize) -> Self {
-        Self(NODE | u32::try_from(child).expect("the number of children fits in a u32"))
+    fn from_child(child: usize) -> Self {
+        Self(CHILD_FLAG | u32::try_from(child).expect("the number of children fits in a u32"))
     }
 
     /// Returns the index of the child node, or `None` for a leaf.
     #[inline]
     const fn child(self) -> Option<usize> {
-        if self.0 & NODE == 0 { None } else { Some((self.0 & !NODE) as usize) }
+        if self.0 & CHILD_FLAG == 0 { None } else { Some((self.0 & !CHILD_FLAG) as usize) }
     }
 }
 
@@ -87,11 +87,11 @@ impl Node {
 
     /// Returns the memory used by this node alone, in bytes.
     const fn bytes(&self) -> u64 {
-        list_bytes::<Entry>(self.entries.len()) + list_bytes::<Self>(self.children.capacity())
+        vec_bytes::<Entry>(self.entries.len()) + vec_bytes::<Self>(self.children.capacity())
     }
 
-    fn bytes_below(&self) -> u64 {
-        self.bytes() + self.children.iter().map(Self::bytes_below).sum::<u64>()
+    fn subtree_bytes(&self) -> u64 {
+        self.bytes() + self.children.iter().map(Self::subtree_bytes).sum::<u64>()
     }
 
     /// Widens the node to at least `bits` bits.
@@ -120,13 +120,13 @@ impl Node {
     }
 
     /// Returns the child node at an entry. A leaf entry is first replaced by a node of `bits` bits.
-    fn child(&mut self, rest: u64, bits: u32) -> &mut Self {
-        let at = (rest >> self.shift) as usize;
-        let child = self.entries[at].child().unwrap_or_else(|| {
-            self.children.push(Self::new(bits, self.entries[at]));
+    fn child_or_insert(&mut self, rest: u64, bits: u32) -> &mut Self {
+        let index = (rest >> self.shift) as usize;
+        let child = self.entries[index].child().unwrap_or_else(|| {
+            self.children.push(Self::new(bits, self.entries[index]));
             self.children.len() - 1
         });
-        self.entries[at] = Entry::of_child(child);
+        self.entries[index] = Entry::from_child(child);
         &mut self.children[child]
     }
 }
@@ -140,7 +140,7 @@ pub(crate) struct Trie {
 impl Trie {
     /// Creates a trie that maps all positions to leaf 0.
     pub(crate) fn new() -> Self {
-        let root = Node::new(1, Entry::of_leaf(0));
+        let root = Node::new(1, Entry::from_leaf(0));
         let bytes = root.bytes();
         Self { root, bytes }
     }
@@ -162,7 +162,7 @@ impl Trie {
     /// Assigns to `leaf` all positions that share the first `depth` bits of `position`. They must
     /// currently belong to a single leaf whose prefix is no longer than that.
     pub(crate) fn set(&mut self, position: u64, depth: u8, leaf: u32) {
-        let leaf = Entry::of_leaf(leaf);
+        let leaf = Entry::from_leaf(leaf);
         let (mut node, mut bytes) = (&mut self.root, self.bytes);
         let (mut rest, mut bits_left, mut bits_max) = (position, u32::from(depth), ROOT_BITS_MAX);
         while bits_left > bits_max {
@@ -170,10 +170,10 @@ impl Trie {
             node.widen(bits_max);
             let child_count = node.children.len();
             // Two lookups: the first may grow this node, which must be accounted before descending.
-            node.child(rest, (bits_left - bits_max).min(NODE_BITS_MAX));
+            node.child_or_insert(rest, (bits_left - bits_max).min(NODE_BITS_MAX));
             bytes += node.bytes();
             let is_new = node.children.len() > child_count;
-            node = node.child(rest, NODE_BITS_MAX);
+            node = node.child_or_insert(rest, NODE_BITS_MAX);
             bytes += if is_new { node.bytes() } else { 0 };
             rest <<= bits_max;
             bits_left -= bits_max;
@@ -197,12 +197,12 @@ impl Trie {
             bits_max = NODE_BITS_MAX;
         }
         let bits = bits_left.min(bits_max);
-        let mut bytes = if bits > node.bits() { list_bytes::<Entry>(1 << bits) } else { 0 };
+        let mut bytes = if bits > node.bits() { vec_bytes::<Entry>(1 << bits) } else { 0 };
         let mut capacity = node.children.capacity();
         while bits_left > bits_max {
             (bits_left, bits_max) = (bits_left - bits_max, NODE_BITS_MAX);
-            bytes += list_bytes::<Node>((capacity + 4) * 2);
-            bytes += list_bytes::<Entry>(1 << bits_left.min(NODE_BITS_MAX));
+            bytes += vec_bytes::<Node>((capacity + 4) * 2);
+            bytes += vec_bytes::<Entry>(1 << bits_left.min(NODE_BITS_MAX));
             capacity = 0;
         }
         bytes
@@ -216,7 +216,7 @@ impl Trie {
     /// true once only the root is left.
     pub(crate) fn free_subtree(&mut self) -> bool {
         if let Some(node) = self.root.children.pop() {
-            self.bytes -= node.bytes_below();
+            self.bytes -= node.subtree_bytes();
         }
         self.root.children.is_empty()
     }

@@ -13,7 +13,7 @@ impl Trie {
     }
 
     pub(crate) fn assert_invariants(&self) {
-        assert_eq!(self.bytes, self.root.bytes_below());
+        assert_eq!(self.bytes, self.root.subtree_bytes());
         assert_node(&self.root, ROOT_BITS_MAX);
     }
 }
@@ -77,7 +77,7 @@ proptest! {
             }
         }
         while !trie.free_subtree() {
-            prop_assert_eq!(trie.bytes(), trie.root.bytes_below());
+            prop_assert_eq!(trie.bytes(), trie.root.subtree_bytes());
         }
         prop_assert_eq!(trie.bytes(), trie.root.bytes());
     }

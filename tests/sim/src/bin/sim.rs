@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use clap::Parser;
 use gridkv_sim::report::Report;
-use gridkv_sim::shrink::{Reduction, kind_of};
+use gridkv_sim::shrink::{Reduction, failure_kind};
 use gridkv_sim::{
     Failure, RunSummary, assert_coverage, eprint_line, histories, parse_seed, run, run_reduced,
     standalone,
@@ -68,7 +68,7 @@ fn main() -> ExitCode {
         }
         let reduction = Reduction {
             without: cli.without.unwrap_or_default(),
-            trouble_ms: cli.fault_duration_ms,
+            fault_duration_ms: cli.fault_duration_ms,
             key_count: cli.keys,
             client_count: cli.clients,
         };
@@ -95,7 +95,7 @@ fn main() -> ExitCode {
     }
     let mut by_reason = BTreeMap::<String, Vec<u64>>::new();
     for failure in failed {
-        by_reason.entry(kind_of(&failure.reason)).or_default().push(failure.seed);
+        by_reason.entry(failure_kind(&failure.reason)).or_default().push(failure.seed);
     }
     for (reason, seeds) in by_reason {
         let examples = &seeds[..seeds.len().min(5)];

@@ -20,7 +20,7 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, WallTime};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::history::{KeyState, Kind, OpOutcome, Operation, text};
+use super::history::{KeyState, OpKind, OpOutcome, Operation, abbreviate_value};
 use super::world::WALL_START;
 
 /// Maximum number of states per search. A limit 15 times higher would decide one more history in
@@ -59,9 +59,9 @@ fn instant_of(wall: WallTime) -> Instant {
 /// An operation and the interval in which it may take effect.
 struct Call<'a> {
     operation: &'a Operation,
-    invoked: Instant,
+    invoked_at: Instant,
     /// `None` for an operation that may take effect at any time, or never.
-    completed: Option<Instant>,
+    completed_at: Option<Instant>,
 }
 
 /// Returns the operations that the search must consider, in invocation order. Writes of unknown
@@ -72,7 +72,7 @@ fn relevant_calls<'a>(operations: &[&'a Operation], include_unobserved: bool) ->
         let observed = match &operation.outcome {
             OpOutcome::Found(Some((_, value))) => value.as_deref(),
             OpOutcome::Acknowledged(_) => {
-                let before = operation.before.as_ref().and_then(|it| it.exactly());
+                let before = operation.old_value.as_ref().and_then(|it| it.exactly());
                 before.and_then(|it| it.as_deref())
             }
             _ => None,
@@ -84,24 +84,24 @@ fn relevant_calls<'a>(operations: &[&'a Operation], include_unobserved: bool) ->
     for operation in operations {
         let completed = match operation.outcome {
             OpOutcome::NotApplied => continue,
-            OpOutcome::None | OpOutcome::Unknown => {
+            OpOutcome::Pending | OpOutcome::Unknown => {
                 let is_value = matches!(
                     operation.kind,
-                    Kind::Write | Kind::Append | Kind::SetIfAbsent | Kind::CompareAndSet
+                    OpKind::Write | OpKind::Append | OpKind::SetIfAbsent | OpKind::CompareAndSet
                 );
                 let id = operation.value.split(|byte| *byte == b',').next().unwrap_or_default();
                 let is_unseen = is_value && !seen.contains(id) && !include_unobserved;
-                if operation.kind == Kind::Read || is_unseen {
+                if operation.kind == OpKind::Read || is_unseen {
                     // No read observed the operation, so it can be omitted.
                     continue;
                 }
                 None
             }
-            _ => operation.completed,
+            _ => operation.completed_at,
         };
-        calls.push(Call { operation, invoked: operation.invoked, completed });
+        calls.push(Call { operation, invoked_at: operation.invoked_at, completed_at: completed });
     }
-    calls.sort_by_key(|call| call.invoked);
+    calls.sort_by_key(|call| call.invoked_at);
     calls
 }
 
@@ -116,7 +116,7 @@ struct Step {
 struct Search<'a> {
     calls: Vec<Call<'a>>,
     /// Bit set of the operations already linearized.
-    done: Vec<u64>,
+    linearized: Vec<u64>,
     state: KeyState,
     drift_max: Option<Duration>,
     /// All operations before this index are linearized.
@@ -130,10 +130,10 @@ struct Search<'a> {
 
 impl<'a> Search<'a> {
     fn new(calls: Vec<Call<'a>>, drift_max: Option<Duration>) -> Self {
-        let remaining = calls.iter().filter(|call| call.completed.is_some()).count();
+        let remaining = calls.iter().filter(|call| call.completed_at.is_some()).count();
         let done = vec![0; calls.len().div_ceil(64)];
         let (state, visited) = (KeyState::default(), HashSet::new());
-        Self { calls, done, state, drift_max, first: 0, remaining, visited }
+        Self { calls, linearized: done, state, drift_max, first: 0, remaining, visited }
     }
 
     fn state_hash(&self) -> u128 {
@@ -142,15 +142,15 @@ impl<'a> Search<'a> {
         bytes.push(u8::from(self.state.value.is_some()));
         let expiry = self.state.expires_at.map_or(0, WallTime::as_millis);
         bytes.extend_from_slice(&expiry.to_le_bytes());
-        for word in &self.done[self.first / 64..] {
+        for word in &self.linearized[self.first / 64..] {
             bytes.extend_from_slice(&word.to_le_bytes());
         }
         bytes.extend_from_slice(self.state.value.as_deref().unwrap_or_default());
         xxh3_128(&bytes)
     }
 
-    fn is_done(&self, index: usize) -> bool {
-        self.done[index / 64] >> (index % 64) & 1 == 1
+    fn is_linearized(&self, index: usize) -> bool {
+        self.linearized[index / 64] >> (index % 64) & 1 == 1
     }
 
     /// Runs a depth-first search. It keeps its steps in `path` instead of recursing, so that long
@@ -165,7 +165,7 @@ impl<'a> Search<'a> {
             }
             if let Some(index) = self.next_candidate(next) {
                 let step = Step { index, state: self.state.clone(), first: self.first };
-                self.take(index);
+                self.linearize(index);
                 if self.visited.insert(self.state_hash()) {
                     if self.visited.len() > STATE_COUNT_MAX {
                         return Verdict::Undecided;
@@ -189,55 +189,55 @@ impl<'a> Search<'a> {
 
     /// Describes the state after `steps`: the last few steps, and the candidates for the next one.
     fn describe(mut self, steps: &[usize]) -> String {
-        steps.iter().for_each(|index| self.take(*index));
+        steps.iter().for_each(|index| self.linearize(*index));
         let last = steps.iter().rev().take(4).rev();
         let last = last.map(|index| match self.calls.get(*index) {
             Some(call) => format!("\n  {:?}", call.operation),
             None => "\n  expiry".to_owned(),
         });
         let remaining =
-            (self.first..self.calls.len()).filter(|index| !self.is_done(*index)).take(8);
+            (self.first..self.calls.len()).filter(|index| !self.is_linearized(*index)).take(8);
         let remaining = remaining.map(|index| format!("\n  {:?}", self.calls[index].operation));
-        let value = self.state.value.as_deref().map(text);
+        let value = self.state.value.as_deref().map(abbreviate_value);
         let (last, remaining): (String, String) = (last.collect(), remaining.collect());
-        let until = self.state.expires_at;
-        format!("after{last}\nthe value is {value:?} with expiry {until:?}; remaining:{remaining}")
+        let expiry = self.state.expires_at;
+        format!("after{last}\nthe value is {value:?} with expiry {expiry:?}; remaining:{remaining}")
     }
 
     /// Returns the first call at or after `next` that can be linearized now. The index after the
     /// last call represents the key's expiry.
     fn next_candidate(&self, next: usize) -> Option<usize> {
-        let bound = self.bound();
+        let deadline = self.next_step_deadline();
         let call = (next.max(self.first)..self.calls.len())
-            .take_while(|index| self.calls[*index].invoked <= bound)
-            .find(|index| !self.is_done(*index) && self.is_consistent(*index));
+            .take_while(|index| self.calls[*index].invoked_at <= deadline)
+            .find(|index| !self.is_linearized(*index) && self.is_consistent(*index));
         call.or_else(|| {
-            (next <= self.calls.len() && self.may_expire_by(bound)).then_some(self.calls.len())
+            (next <= self.calls.len() && self.may_expire_by(deadline)).then_some(self.calls.len())
         })
     }
 
     /// Returns the latest time at which the next step can take effect.
-    fn bound(&self) -> Instant {
+    fn next_step_deadline(&self) -> Instant {
         // A call cannot be next if it started after the return of a call that is not yet
         // linearized.
-        let mut bound = Instant::from_nanos(u64::MAX);
+        let mut deadline = Instant::from_nanos(u64::MAX);
         for index in self.first..self.calls.len() {
             let call = &self.calls[index];
-            if call.invoked > bound {
+            if call.invoked_at > deadline {
                 break;
             }
-            if !self.is_done(index)
-                && let Some(completed) = call.completed
+            if !self.is_linearized(index)
+                && let Some(completed) = call.completed_at
             {
-                bound = bound.min(completed);
+                deadline = deadline.min(completed);
             }
         }
-        bound
+        deadline
     }
 
-    fn may_expire_by(&self, bound: Instant) -> bool {
+    fn may_expire_by(&self, deadline: Instant) -> bool {
         let Some(expires_at) = self.state.expires_at else { return false };
-        self.drift_max.is_none_or(|drift_max| instant_of(expires_at - drift_max) <= bound)
+        self.drift_max.is_none_or(|drift_max| instant_of(expires_at - drift_max) <= deadline)
     }
 
     /// Returns `true` if a read that started at `invoked` may see the value.
@@ -252,10 +252,10 @@ impl<'a> Search<'a> {
         match &operation.outcome {
             OpOutcome::Found(found) => {
                 let value = found.as_ref().and_then(|it| it.1.as_ref());
-                value == self.state.value.as_ref() && self.may_be_seen(operation.invoked)
+                value == self.state.value.as_ref() && self.may_be_seen(operation.invoked_at)
             }
-            OpOutcome::Acknowledged(_) => operation.before.as_ref().is_none_or(|before| {
-                before.is_consistent(&self.state.value) && self.may_be_seen(operation.invoked)
+            OpOutcome::Acknowledged(_) => operation.old_value.as_ref().is_none_or(|before| {
+                before.is_consistent(&self.state.value) && self.may_be_seen(operation.invoked_at)
             }),
             // An operation that would have no effect can be treated as never applied.
             _ => operation.apply_to(&self.state).is_some_and(|after| after != self.state),
@@ -264,25 +264,25 @@ impl<'a> Search<'a> {
 
     /// Linearizes the call at `index` as the next step. The index after the last call expires the
     /// key.
-    fn take(&mut self, index: usize) {
+    fn linearize(&mut self, index: usize) {
         if index == self.calls.len() {
             self.state = KeyState::default();
             return;
         }
-        self.done[index / 64] |= 1 << (index % 64);
-        self.remaining -= usize::from(self.calls[index].completed.is_some());
+        self.linearized[index / 64] |= 1 << (index % 64);
+        self.remaining -= usize::from(self.calls[index].completed_at.is_some());
         if let Some(after) = self.calls[index].operation.apply_to(&self.state) {
             self.state = after;
         }
-        while self.first < self.calls.len() && self.is_done(self.first) {
+        while self.first < self.calls.len() && self.is_linearized(self.first) {
             self.first += 1;
         }
     }
 
     fn undo(&mut self, Step { index, state, first }: Step) {
         if let Some(call) = self.calls.get(index) {
-            self.done[index / 64] &= !(1 << (index % 64));
-            self.remaining += usize::from(call.completed.is_some());
+            self.linearized[index / 64] &= !(1 << (index % 64));
+            self.remaining += usize::from(call.completed_at.is_some());
         }
         self.state = state;
         self.first = first;

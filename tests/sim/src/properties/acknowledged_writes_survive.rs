@@ -3,20 +3,20 @@
 
 use gridkv_cluster::Version;
 
-use super::{cleared, must_survive, newest_collected, operations_on};
-use crate::clients::key_of;
+use super::{flush_cutoff, must_survive, newest_collected, operations_on};
+use crate::clients::key_name;
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {
     let mut checked = 0;
     for key in 0..world.options.key_count {
-        let name = key_of(key);
+        let name = key_name(key);
         let token = crate::token_of(&name);
         let mut newest = Version::ZERO;
         let Some(placement) = world.placement() else { return };
         for node in &mut world.nodes {
             let Some(process) = &mut node.process else { continue };
-            if process.own().is_some_and(|own| placement.replicas(token).contains(&own)) {
+            if process.node_id().is_some_and(|id| placement.replicas(token).contains(&id)) {
                 let version = process.store_mut(token).accepted(token, &name).version();
                 newest = newest.max(version.unwrap_or_default());
             }
@@ -26,8 +26,11 @@ pub(super) fn check(world: &mut World) {
             newest = newest_collected(world, &operations);
         }
         for write in operations {
-            let Some(version) = write.written().filter(|it| *it > cleared(world)) else { continue };
-            if must_survive(world, write, write.needed) {
+            let Some(version) = write.written_version().filter(|it| *it > flush_cutoff(world))
+            else {
+                continue;
+            };
+            if must_survive(world, write, write.quorum) {
                 checked += 1;
                 assert!(newest >= version, "key-{key} has {newest:?} only: {write:?}");
             }

@@ -1,8 +1,8 @@
 //! A cluster-wide backup contains every write acknowledged before the backup started, or a newer
 //! one. It contains nothing written after the backup completed.
 
-use super::{cleared, completed_before, majority, may_delete, must_survive, operations_on};
-use crate::clients::key_of;
+use super::{completed_before, flush_cutoff, majority, may_delete, must_survive, operations_on};
+use crate::clients::key_name;
 use crate::history::{OpOutcome, Operation, wall_at};
 use crate::world::World;
 
@@ -13,14 +13,14 @@ pub(super) fn check(world: &mut World) {
         return;
     }
     let mut checked = 0;
-    for backup in std::mem::take(&mut world.backups.done) {
+    for backup in std::mem::take(&mut world.backups.completed) {
         let restored = backup.restore();
         for key in 0..world.options.key_count {
-            let found = restored.get(&key_of(key));
+            let found = restored.get(&key_name(key));
             let operations = operations_on(world, key);
             if let Some((version, value)) = found {
-                let mut later = operations.iter().filter(|it| it.invoked > backup.completed_at);
-                let late = later.find(|it| it.written() == Some(*version));
+                let mut later = operations.iter().filter(|it| it.invoked_at > backup.completed_at);
+                let late = later.find(|it| it.written_version() == Some(*version));
                 assert!(
                     late.is_none() && version.timestamp <= backup.cut,
                     "a later write: {late:?}"
@@ -37,8 +37,10 @@ pub(super) fn check(world: &mut World) {
             let acknowledged = operations
                 .iter()
                 .filter(|it| completed_before(it, backup.started_at))
-                .filter(|it| it.needed >= majority(world) && must_survive(world, it, it.needed));
-            let Some(newest) = acknowledged.filter_map(|it| it.written()).max() else { continue };
+                .filter(|it| it.quorum >= majority(world) && must_survive(world, it, it.quorum));
+            let Some(newest) = acknowledged.filter_map(|it| it.written_version()).max() else {
+                continue;
+            };
             checked += 1;
             // Values can expire or be deleted, and a flush may occur during the backup.
             let end = backup.cut.wall().max(wall_at(backup.completed_at + world.options.drift_max));
@@ -47,7 +49,7 @@ pub(super) fn check(world: &mut World) {
                 op.may_have_written() && (may_expire || may_delete(op, newest))
             };
             let is_present = found.map_or_else(
-                || cleared(world) >= newest || operations.iter().any(may_remove),
+                || flush_cutoff(world) >= newest || operations.iter().any(may_remove),
                 |(version, _)| *version >= newest,
             );
             assert!(is_present, "the backup of key-{key} is missing {newest:?}, and has {found:?}");

@@ -2,10 +2,10 @@
 //! found a value.
 
 use super::later_writes_win;
-use crate::history::Kind;
+use crate::history::OpKind;
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {
-    let checked = later_writes_win::check_reads(world, Kind::Delete);
+    let checked = later_writes_win::check_reads(world, OpKind::Delete);
     world.report.add("checked: deletions", checked);
 }

@@ -10,10 +10,10 @@ pub(super) fn check(world: &mut World) {
         return;
     }
     let mut checked = 0;
-    for (replied, epoch) in world.monitor.flushes.iter().filter_map(|it| it.done()) {
-        let cleared = world.monitor.topologies[&epoch.0].cleared();
-        for write in world.history.operations.iter().filter(|it| it.invoked > replied) {
-            let Some(version) = write.written() else { continue };
+    for (replied, epoch) in world.monitor.flushes.iter().filter_map(|it| it.success()) {
+        let cleared = world.monitor.topologies[&epoch.0].flush_cutoff();
+        for write in world.history.operations.iter().filter(|it| it.invoked_at > replied) {
+            let Some(version) = write.written_version() else { continue };
             checked += 1;
             assert!(version > cleared, "an earlier flush covers this write: {write:?}");
         }

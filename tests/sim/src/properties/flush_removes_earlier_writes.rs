@@ -13,7 +13,7 @@ use crate::world::World;
 pub(super) fn check(world: &mut World) {
     let mut checked = 0;
     for flush in &world.monitor.flushes {
-        let Some((_, Epoch(epoch))) = flush.done() else { continue };
+        let Some((_, Epoch(epoch))) = flush.success() else { continue };
         let Some(installed_at) = world.installed_everywhere_at(epoch) else { continue };
         for key in 0..world.options.key_count {
             if world.may_outlive_flush(key, epoch, flush.started_at) {
@@ -22,14 +22,14 @@ pub(super) fn check(world: &mut World) {
             }
             world.report.count("checked: flushed keys");
             let mut operations = operations_on(world, key);
-            operations.retain(|it| it.needed >= majority(world));
+            operations.retain(|it| it.quorum >= majority(world));
             let flushed: BTreeSet<&[u8]> = operations
                 .iter()
                 .filter(|it| it.has_written() && !it.value.is_empty())
                 .filter(|it| completed_before(it, flush.started_at))
                 .map(|it| it.value.strip_suffix(b",").unwrap_or(&it.value))
                 .collect();
-            for read in operations.iter().filter(|it| it.invoked > installed_at) {
+            for read in operations.iter().filter(|it| it.invoked_at > installed_at) {
                 let OpOutcome::Found(Some((_, Some(value)))) = &read.outcome else { continue };
                 checked += 1;
                 let old = value.split(|byte| *byte == b',').find(|part| flushed.contains(part));

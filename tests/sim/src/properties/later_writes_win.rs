@@ -6,18 +6,18 @@
 
 use gridkv_cluster::quorum::Level;
 
-use super::{completed_before, must_intersect, must_survive, operations_on, reach};
-use crate::history::{Kind, OpOutcome, Operation};
+use super::{completed_before, must_intersect, must_survive, operations_on, quorum_weight};
+use crate::history::{OpKind, OpOutcome, Operation};
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {
-    let checked = check_reads(world, Kind::Write);
+    let checked = check_reads(world, OpKind::Write);
     world.report.add("checked: reads after overwrites", checked);
 }
 
 /// Checks each read against the last acknowledged operation of this kind that precedes it. Returns
 /// the number of reads checked.
-pub(super) fn check_reads(world: &World, kind: Kind) -> u64 {
+pub(super) fn check_reads(world: &World, kind: OpKind) -> u64 {
     let mut checked = 0;
     for key in 0..world.options.key_count {
         let operations = operations_on(world, key);
@@ -25,12 +25,13 @@ pub(super) fn check_reads(world: &World, kind: Kind) -> u64 {
         overwrites.retain(|it| it.kind == kind && is_visible_to(world, it, it));
         for read in &operations {
             let OpOutcome::Found(found) = &read.outcome else { continue };
-            let mut completed = overwrites.iter().filter(|it| completed_before(it, read.invoked));
+            let mut completed =
+                overwrites.iter().filter(|it| completed_before(it, read.invoked_at));
             let Some(later) = completed.rfind(|it| intersect(world, it, read)) else { continue };
             checked += 1;
             match found.as_ref().and_then(|(_, value)| value.as_deref()) {
                 Some(value) => check_value(world, &operations, later, read, value),
-                None if kind == Kind::Write => check_absence(world, &operations, later, read),
+                None if kind == OpKind::Write => check_absence(world, &operations, later, read),
                 None => {}
             }
         }
@@ -59,13 +60,14 @@ fn check_value(
 
 /// Checks that some operation could have removed the value that `later` wrote.
 fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Operation) {
-    let end = read.completed.unwrap_or(read.invoked);
+    let end = read.completed_at.unwrap_or(read.invoked_at);
     let may_remove = |op: &&Operation| {
-        let removes = op.kind == Kind::Delete || op.expires_at.is_some();
-        removes && op.may_have_written() && op.invoked <= end && !precedes(world, op, later)
+        let removes = op.kind == OpKind::Delete || op.expires_at.is_some();
+        removes && op.may_have_written() && op.invoked_at <= end && !precedes(world, op, later)
     };
     let may_be_flushed = world.monitor.flushes.iter().any(|flush| {
-        flush.started_at <= end && flush.done().is_none_or(|(replied, _)| replied >= later.invoked)
+        flush.started_at <= end
+            && flush.success().is_none_or(|(replied, _)| replied >= later.invoked_at)
     });
     let has_wild_jumps = world.options.faults.wild_jump.is_some();
     assert!(
@@ -79,12 +81,12 @@ fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Op
 /// Returns `true` if `consistency.md` guarantees that `later` wins over `earlier`.
 fn precedes(world: &World, earlier: &Operation, later: &Operation) -> bool {
     if is_visible_to(world, earlier, later) {
-        return completed_before(earlier, later.invoked);
+        return completed_before(earlier, later.invoked_at);
     }
     // A plain write with an unknown outcome, or on too few replicas, is ordered by timestamp.
-    let is_plain = earlier.kind == Kind::Write && earlier.level != Level::Linearizable;
+    let is_plain = earlier.kind == OpKind::Write && earlier.level != Level::Linearizable;
     let is_long_before =
-        earlier.completed.is_some_and(|at| at + world.options.drift_max < later.invoked);
+        earlier.completed_at.is_some_and(|at| at + world.options.drift_max < later.invoked_at);
     is_plain
         && is_long_before
         && world.options.faults.wild_jump.is_none()
@@ -96,9 +98,9 @@ fn precedes(world: &World, earlier: &Operation, later: &Operation) -> bool {
 fn is_visible_to(world: &World, write: &Operation, other: &Operation) -> bool {
     matches!(write.outcome, OpOutcome::Acknowledged(_))
         && intersect(world, write, other)
-        && must_survive(world, write, write.needed)
+        && must_survive(world, write, write.quorum)
 }
 
 fn intersect(world: &World, a: &Operation, b: &Operation) -> bool {
-    must_intersect(world, reach(world, a), reach(world, b))
+    must_intersect(world, quorum_weight(world, a), quorum_weight(world, b))
 }

@@ -7,7 +7,7 @@ use gridkv_cluster::quorum::Level;
 
 use super::monitor::AppliedFlush;
 use super::{majority, must_survive, operations_on};
-use crate::history::{Class, Kind, OpOutcome, Operation};
+use crate::history::{KeyClass, OpKind, OpOutcome, Operation};
 use crate::linear::{self, Verdict};
 use crate::world::World;
 
@@ -17,7 +17,7 @@ pub(super) fn check(world: &mut World) {
     let drift_max = (!has_wild_jumps).then_some(world.options.drift_max);
     let (mut checked, mut flushed, mut undecided) = (0, 0, 0);
     for key in 0..world.options.key_count {
-        if world.clients.classes[key] == Class::Mixed {
+        if world.clients.classes[key] == KeyClass::Mixed {
             continue;
         }
         let mut linearizable = operations_on(world, key);
@@ -50,25 +50,25 @@ pub(super) fn check(world: &mut World) {
 
 /// Returns all flushes as operations on one key.
 pub(crate) fn flushes(world: &World, key: usize) -> Vec<Operation> {
-    let flush = |removal: AppliedFlush| {
-        let is_certain = removal.replied.is_some()
-            && !world.may_outlive_flush(key, removal.epoch, removal.started_at);
-        let completed = removal.installed_at.filter(|_| is_certain);
+    let flush = |applied: AppliedFlush| {
+        let is_certain = applied.replied_at.is_some()
+            && !world.may_outlive_flush(key, applied.epoch, applied.started_at);
+        let completed = applied.installed_at.filter(|_| is_certain);
         Operation {
             client: usize::MAX,
             node: 0,
             key,
-            kind: Kind::Flush,
+            kind: OpKind::Flush,
             level: Level::Linearizable,
-            needed: 0,
+            quorum: 0,
             value: Vec::new(),
             expected: None,
             expires_at: None,
-            invoked: removal.started_at,
-            completed,
-            before: None,
+            invoked_at: applied.started_at,
+            completed_at: completed,
+            old_value: None,
             outcome: completed.map_or(OpOutcome::Unknown, |_| OpOutcome::Acknowledged(None)),
         }
     };
-    world.removals().into_iter().map(flush).collect()
+    world.applied_flushes().into_iter().map(flush).collect()
 }

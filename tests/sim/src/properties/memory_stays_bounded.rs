@@ -15,9 +15,9 @@ pub(super) fn check(world: &mut World) {
     assert!(peak.promises <= PROMISE_COUNT_MAX, "{peak:?}");
     assert!(peak.parked <= HELD_MAX, "{peak:?}");
     assert!(peak.held_replies <= HELD_MAX, "{peak:?}");
-    world.report.raise("most operations held", peak.ops as u64);
-    world.report.raise("most promises held", peak.promises as u64);
-    world.report.raise("most messages parked", peak.parked as u64);
-    world.report.raise("most answers held", peak.held_replies as u64);
+    world.report.record_max("most operations held", peak.ops as u64);
+    world.report.record_max("most promises held", peak.promises as u64);
+    world.report.record_max("most messages parked", peak.parked as u64);
+    world.report.record_max("most answers held", peak.held_replies as u64);
     world.report.count("checked: memory");
 }

@@ -20,13 +20,13 @@ pub(super) fn check(monitor: &Monitor, topology: &Topology) {
     if zone_count(&staying) < count {
         return;
     }
-    for run in topology.slots.iter().filter(|run| run.since == topology.epoch) {
+    for run in topology.slots.iter().filter(|run| run.epoch == topology.epoch) {
         // A migration that started while a zone was missing completes first (seed 0x52889).
         let earlier = previous.slots.iter().find(|earlier| earlier.last >= run.last);
         if earlier.is_none_or(|earlier| earlier.next != run.next)
             && run.next.len() == count
-            && run.present.len() == count
-            && zone_count(&run.present) == count
+            && run.current.len() == count
+            && zone_count(&run.current) == count
         {
             assert!(
                 zone_count(&run.next) == count,

@@ -43,7 +43,7 @@ pub(super) use self::replicas_converge_after_healing::replicas_match_before_read
 pub(super) use self::replicas_keep_acknowledged_writes::replicas_keep_acknowledged_writes;
 pub(super) use self::tombstones_are_collected::tombstones_are_collected;
 use super::clients::token_of_key;
-use super::history::{Kind, OpOutcome, Operation};
+use super::history::{OpKind, OpOutcome, Operation};
 use super::world::World;
 
 /// Checks that the cluster is healthy after the faults have stopped. The error says why it is not.
@@ -74,31 +74,31 @@ pub(super) fn check(world: &mut World) {
 }
 
 /// Returns the version of the last flush. All older data has been removed.
-fn cleared(world: &World) -> Version {
+fn flush_cutoff(world: &World) -> Version {
     let topologies = world.running().filter_map(|(_, process)| process.topology());
-    topologies.map(|it| it.cleared()).max().unwrap_or_default()
+    topologies.map(|it| it.flush_cutoff()).max().unwrap_or_default()
 }
 
 /// Returns the version up to which all replicas are identical and tombstones have been collected.
-fn collected(world: &World) -> Version {
+fn gc_horizon(world: &World) -> Version {
     let topologies = world.running().filter_map(|(_, process)| process.topology());
-    topologies.map(|it| it.collection.collected()).max().unwrap_or_default()
+    topologies.map(|it| it.gc.horizon()).max().unwrap_or_default()
 }
 
 /// Returns the version of the newest tombstone that may have been collected. A missing record is
 /// treated as having this version.
 fn newest_collected(world: &World, operations: &[&Operation]) -> Version {
-    let collected = collected(world);
-    let leaves_tombstone = |it: &&&Operation| it.kind == Kind::Delete || it.expires_at.is_some();
+    let horizon = gc_horizon(world);
+    let leaves_tombstone = |it: &&&Operation| it.kind == OpKind::Delete || it.expires_at.is_some();
     let deletions = operations.iter().filter(leaves_tombstone).filter(|it| it.may_have_written());
     // Operations with an unknown outcome have no known version.
-    let versions = deletions.map(|it| it.written().unwrap_or(collected));
+    let versions = deletions.map(|it| it.written_version().unwrap_or(horizon));
     // A linearizable read that finds an expired key writes a tombstone with a new version.
     let expired = operations.iter().filter_map(|it| match &it.outcome {
         OpOutcome::Found(Some((version, None))) => Some(*version),
         _ => None,
     });
-    versions.chain(expired).filter(|version| *version <= collected).max().unwrap_or_default()
+    versions.chain(expired).filter(|version| *version <= horizon).max().unwrap_or_default()
 }
 
 /// Returns `true` if fewer than `needed` of the key's replicas lost data simultaneously since the
@@ -110,8 +110,8 @@ fn must_survive(world: &World, operation: &Operation, needed: usize) -> bool {
     // A cluster that was found empty may have admitted other nodes since, so count every node that
     // ever stored the key.
     let placements = &world.monitor.placements;
-    let is_replica = |own| placements.values().any(|it| it.replicas(token).contains(&own));
-    let lost = world.loss_tracker.max_simultaneous(operation.invoked, is_replica);
+    let is_replica = |node| placements.values().any(|it| it.replicas(token).contains(&node));
+    let lost = world.loss_tracker.max_simultaneous(operation.invoked_at, is_replica);
     let is_guaranteed = world.options.is_within_tolerance && needed > world.tolerated_losses();
     assert!(lost < needed || !is_guaranteed, "{lost} losses exceed the fault tolerance");
     lost < needed
@@ -121,21 +121,22 @@ fn must_survive(world: &World, operation: &Operation, needed: usize) -> bool {
 /// if their sum exceeds twice the replication factor. A migrating slot has one extra replica:
 /// majority operations include it, operations with a fixed count do not, and reads with a fixed
 /// count may query former replicas.
-fn reach(world: &World, operation: &Operation) -> usize {
+fn quorum_weight(world: &World, operation: &Operation) -> usize {
     let is_fixed_count = matches!(operation.level, Level::One | Level::Count(_));
     let options = &world.options;
-    let has_migrations =
-        options.faults.change.is_some() || options.has_early_clients || options.has_early_faults;
-    if is_fixed_count && has_migrations && operation.kind == Kind::Read {
+    let has_migrations = options.faults.membership_change.is_some()
+        || options.has_early_clients
+        || options.has_early_faults;
+    if is_fixed_count && has_migrations && operation.kind == OpKind::Read {
         return 0;
     }
     let may_miss = is_fixed_count && has_migrations;
-    2 * operation.needed - usize::from(may_miss)
+    2 * operation.quorum - usize::from(may_miss)
 }
 
 /// Returns `true` if the quorums of two operations must intersect.
-fn must_intersect(world: &World, one: usize, other: usize) -> bool {
-    one + other > 2 * usize::from(world.options.replica_count)
+fn must_intersect(world: &World, weight: usize, other_weight: usize) -> bool {
+    weight + other_weight > 2 * usize::from(world.options.replica_count)
 }
 
 /// Returns the size of a majority of a key's replicas.
@@ -144,13 +145,13 @@ fn majority(world: &World) -> usize {
 }
 
 fn completed_before(operation: &Operation, time: Instant) -> bool {
-    operation.completed.is_some_and(|at| at < time)
+    operation.completed_at.is_some_and(|at| at < time)
 }
 
 /// Returns `true` if the operation may have deleted the record with this version.
 fn may_delete(operation: &Operation, version: Version) -> bool {
-    operation.kind == Kind::Delete
-        && operation.written().map_or_else(|| operation.is_uncertain(), |it| it >= version)
+    operation.kind == OpKind::Delete
+        && operation.written_version().map_or_else(|| operation.is_uncertain(), |it| it >= version)
 }
 
 /// Returns the operations on a key, in invocation order.

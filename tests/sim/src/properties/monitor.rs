@@ -22,7 +22,7 @@ pub(crate) struct Monitor {
     pub(super) topologies: BTreeMap<u64, Topology>,
     pub(super) placements: BTreeMap<u64, Placement>,
     /// All flush requests, in chronological order.
-    pub(super) flushes: Vec<Flush>,
+    pub(super) flushes: Vec<FlushRequest>,
     /// For each node, the topologies that it installed, in increasing epoch order.
     installs: BTreeMap<usize, Vec<Install>>,
     /// The (epoch, node) pairs for which the node sent or received a request to accept that
@@ -42,7 +42,7 @@ struct Install {
 }
 
 /// A request to remove all data.
-pub(super) struct Flush {
+pub(super) struct FlushRequest {
     /// The node that received the request. Nodes that are not yet members may use identical
     /// versions.
     node: usize,
@@ -52,9 +52,9 @@ pub(super) struct Flush {
     reply: Option<(Instant, Result<Epoch, Failure>)>,
 }
 
-impl Flush {
+impl FlushRequest {
     /// Returns the reply time and the epoch if the flush succeeded.
-    pub(super) fn done(&self) -> Option<(Instant, Epoch)> {
+    pub(super) fn success(&self) -> Option<(Instant, Epoch)> {
         self.reply.and_then(|(at, result)| Some((at, result.ok()?)))
     }
 
@@ -77,7 +77,7 @@ pub(super) struct AppliedFlush {
     pub(super) started_at: Instant,
     /// Time of the reply to the corresponding request. `None` if there was no reply, in which case
     /// some keys may be unaffected.
-    pub(super) replied: Option<Instant>,
+    pub(super) replied_at: Option<Instant>,
     /// Time by which all running nodes had applied the flush.
     pub(super) installed_at: Option<Instant>,
 }
@@ -92,7 +92,7 @@ impl Monitor {
     }
 
     /// Returns the time at which a node first had this epoch or a later one.
-    pub(super) fn installed(&self, node: usize, epoch: u64) -> Option<Instant> {
+    pub(super) fn installed_at(&self, node: usize, epoch: u64) -> Option<Instant> {
         self.install(node, epoch).map(|it| it.at)
     }
 
@@ -105,7 +105,8 @@ impl World {
     /// Returns the time by which all running nodes knew of an epoch, or `None` if one still does
     /// not.
     pub(super) fn installed_everywhere_at(&self, epoch: u64) -> Option<Instant> {
-        let mut installed_at = self.running().map(|(node, _)| self.monitor.installed(node, epoch));
+        let mut installed_at =
+            self.running().map(|(node, _)| self.monitor.installed_at(node, epoch));
         installed_at.try_fold(Instant::ZERO, |all, it| Some(all.max(it?)))
     }
 
@@ -116,16 +117,17 @@ impl World {
     pub(super) fn may_outlive_flush(&self, key: usize, epoch: u64, started_at: Instant) -> bool {
         // If members are unreachable, the cut is set ahead by the maximum drift. Two clocks differ
         // by up to two thirds of that drift.
-        let cut_passed_at = started_at + self.options.drift_max / 3;
-        let replicas = self.monitor.placements[&epoch].set(token_of_key(key)).present();
+        let cutoff_passed_at = started_at + self.options.drift_max / 3;
+        let replicas = self.monitor.placements[&epoch].replica_set(token_of_key(key)).current();
         let served_until = |replica: &NodeId| {
             let node = node_of(self.monitor.topologies[&epoch].by_node(*replica)?.id());
             Some(self.monitor.install(node, epoch)?.served_at + self.options.mail.delay_max)
         };
         let is_served = |op: &Operation| {
             let uninformed = replicas.iter().filter_map(served_until);
-            let uninformed = uninformed.filter(|until| *until >= cut_passed_at.max(op.invoked));
-            op.completed.is_none_or(|at| at >= cut_passed_at)
+            let uninformed =
+                uninformed.filter(|until| *until >= cutoff_passed_at.max(op.invoked_at));
+            op.completed_at.is_none_or(|at| at >= cutoff_passed_at)
                 && uninformed.count() * 2 > replicas.len()
         };
         let operations = self.history.operations.iter();
@@ -134,34 +136,36 @@ impl World {
 
     /// Returns the flushes that took effect, in order. A node removes nothing until it has
     /// installed the flush's topology, and its cores learn of that topology slightly later.
-    pub(super) fn removals(&self) -> Vec<AppliedFlush> {
-        let mut removals = Vec::new();
-        let mut last_cleared = Version::ZERO;
+    pub(super) fn applied_flushes(&self) -> Vec<AppliedFlush> {
+        let mut applied = Vec::new();
+        let mut last_cutoff = Version::ZERO;
         for (epoch, topology) in &self.monitor.topologies {
-            let cleared = topology.cleared();
-            if cleared <= last_cleared {
+            let cutoff = topology.flush_cutoff();
+            if cutoff <= last_cutoff {
                 continue;
             }
-            last_cleared = cleared;
+            last_cutoff = cutoff;
             let flushes = &self.monitor.flushes;
-            let done = flushes.iter().filter(|it| it.done().is_some_and(|(_, of)| of.0 == *epoch));
-            let candidates = flushes.iter().filter(|it| it.may_have_caused(cleared.node, *epoch));
+            let done = flushes
+                .iter()
+                .filter(|it| it.success().is_some_and(|(_, chosen)| chosen.0 == *epoch));
+            let candidates = flushes.iter().filter(|it| it.may_have_caused(cutoff.node, *epoch));
             // A single flush serves all requests that preceded it.
             let started_at = done.clone().map(|it| it.started_at).max();
             let started_at = started_at.or_else(|| candidates.map(|it| it.started_at).min());
             // A request may be executed again after its reply if its node did not know that it had
             // completed.
-            let from_node = flushes.iter().filter(|it| it.version.node == cleared.node);
+            let from_node = flushes.iter().filter(|it| it.version.node == cutoff.node);
             let started_at = started_at.or_else(|| from_node.map(|it| it.started_at).min());
             let propagation_delay = self.options.mail.delay_max + Duration::from_millis(1);
-            removals.push(AppliedFlush {
+            applied.push(AppliedFlush {
                 epoch: *epoch,
                 started_at: started_at.expect("the operation was requested"),
-                replied: done.filter_map(|it| Some(it.done()?.0)).min(),
+                replied_at: done.filter_map(|it| Some(it.success()?.0)).min(),
                 installed_at: self.installed_everywhere_at(*epoch).map(|at| at + propagation_delay),
             });
         }
-        removals
+        applied
     }
 
     /// Records that a node has installed a topology.
@@ -195,8 +199,13 @@ impl World {
     }
 
     /// Records that a node has requested a flush.
-    pub(crate) fn on_flushing(&mut self, node: usize, version: Version) {
-        self.monitor.flushes.push(Flush { node, version, started_at: self.now, reply: None });
+    pub(crate) fn on_flush_requested(&mut self, node: usize, version: Version) {
+        self.monitor.flushes.push(FlushRequest {
+            node,
+            version,
+            started_at: self.now,
+            reply: None,
+        });
     }
 
     /// Records the result of a flush request.
@@ -212,13 +221,13 @@ impl World {
             Err(Failure::Refused(_)) => "flushes refused",
         });
         let is_match =
-            |it: &&mut Flush| (it.node, it.version) == (node, version) && it.reply.is_none();
+            |it: &&mut FlushRequest| (it.node, it.version) == (node, version) && it.reply.is_none();
         let flush =
             self.monitor.flushes.iter_mut().rfind(is_match).expect("the flush was requested");
         flush.reply = Some((self.now, result));
         for node in 0..self.options.node_count {
-            if self.network.deaf[node] > 0 {
-                self.after(Duration::from_millis(1), Event::WriteLate(node));
+            if self.network.control_blocks[node] > 0 {
+                self.schedule(Duration::from_millis(1), Event::WriteLate(node));
             }
         }
     }

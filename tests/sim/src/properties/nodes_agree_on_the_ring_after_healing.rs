@@ -10,10 +10,10 @@ pub(super) fn check(world: &World) -> Result<(), String> {
     let epochs = world.epochs();
     let newest = epochs.values().max().copied().unwrap_or(0);
     for (node, process) in world.running() {
-        if process.own().is_some() && epochs[&node] != newest {
+        if process.node_id().is_some() && epochs[&node] != newest {
             return Err(format!("the epochs are {epochs:?}"));
         }
-        if process.own().is_some() && process.member.is_frozen() {
+        if process.node_id().is_some() && process.member.is_frozen() {
             return Err(format!("n{node} waits for a change of the topology"));
         }
     }

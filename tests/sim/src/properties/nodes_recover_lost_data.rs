@@ -7,7 +7,7 @@ use crate::world::World;
 
 pub(super) fn check(world: &World) -> Result<(), String> {
     for (node, process) in world.running() {
-        if process.own().is_some() && process.replica_state() != ReplicaState::Serving {
+        if process.node_id().is_some() && process.replica_state() != ReplicaState::Serving {
             return Err(format!("n{node} is {:?}", process.replica_state()));
         }
     }

@@ -12,11 +12,11 @@ pub(super) fn check(world: &World) -> Result<(), String> {
     let mut not_serving = Vec::new();
     for (_, process) in world.running() {
         if process.replica_state() != ReplicaState::Serving {
-            not_serving.extend(process.own());
+            not_serving.extend(process.node_id());
         }
     }
     for (node, process) in world.running() {
-        if !process.is_settled() {
+        if !process.is_idle() {
             let usage = process.current_usage();
             return Err(format!("a request is pending at n{node}, which holds {usage:?}"));
         }

@@ -9,31 +9,34 @@ use gridkv_cluster::wire::message::PeerRequestKind;
 
 use super::tap::TappedRequest;
 use crate::clients::token_of_key;
-use crate::history::{Kind, OpOutcome};
+use crate::history::{OpKind, OpOutcome};
 use crate::world::World;
 
 /// Checks an operation that has just completed on a coordinator whose topology has this `epoch`.
 pub(crate) fn quorums_count_only_valid_replies(world: &mut World, index: usize, epoch: u64) {
     let (operation, monitor) = (&world.history.operations[index], &world.monitor);
     let kind = match (operation.kind, &operation.outcome) {
-        (Kind::Read, OpOutcome::Found(_)) => PeerRequestKind::Read,
+        (OpKind::Read, OpOutcome::Found(_)) => PeerRequestKind::Read,
         // A write that has already expired when it starts is a delete, which goes through
         // consensus.
-        (Kind::Write, OpOutcome::Acknowledged(_)) if operation.expires_at.is_none() => {
+        (OpKind::Write, OpOutcome::Acknowledged(_)) if operation.expires_at.is_none() => {
             PeerRequestKind::Write
         }
         _ => return,
     };
-    if !world.injector.is_on() || !matches!(operation.level, Level::Quorum | Level::All) {
+    if !world.injector.is_enabled() || !matches!(operation.level, Level::Quorum | Level::All) {
         return;
     }
-    let set = monitor.placements[&epoch].set(token_of_key(operation.key));
+    let set = monitor.placements[&epoch].replica_set(token_of_key(operation.key));
     let member = |node: usize| monitor.topologies[&epoch].member(world.nodes[node].id(node));
     let is_valid = |sent: &&TappedRequest| {
         let is_lost = sent.run < world.nodes[sent.replica].run
             && member(sent.replica).is_some_and(|member| member.store > sent.store);
-        let is_current = kind == PeerRequestKind::Write || sent.request.epoch >= set.since();
-        sent.request.kind == kind && sent.at >= operation.invoked && is_current && !is_lost
+        let is_current = kind == PeerRequestKind::Write || sent.request.epoch >= set.epoch();
+        sent.request.kind == kind
+            && sent.arrived_at >= operation.invoked_at
+            && is_current
+            && !is_lost
     };
     let replies = monitor.tap.replied.get(&(operation.node, operation.key)).into_iter().flatten();
     let mut replicas: BTreeSet<usize> = replies.filter(is_valid).map(|it| it.replica).collect();
@@ -41,9 +44,9 @@ pub(crate) fn quorums_count_only_valid_replies(world: &mut World, index: usize, 
     if member(operation.node).is_some_and(|it| set.nodes().contains(&it.node())) {
         replicas.insert(operation.node);
     }
-    let count = set.present().len();
+    let count = set.current().len();
     let needed =
-        operation.needed.min(if operation.level == Level::All { count } else { count / 2 + 1 });
+        operation.quorum.min(if operation.level == Level::All { count } else { count / 2 + 1 });
     assert!(
         replicas.len() >= needed,
         "a quorum counts stale answers: only {replicas:?} hold: {operation:?}"

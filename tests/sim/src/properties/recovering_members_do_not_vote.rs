@@ -9,18 +9,18 @@ use crate::world::World;
 
 pub(super) fn check(world: &mut World, vote: &TappedRequest) {
     let (monitor, node) = (&world.monitor, vote.replica);
-    let Some(topology) = monitor.topologies.get(&vote.installed) else { return };
+    let Some(topology) = monitor.topologies.get(&vote.epoch) else { return };
     let member = topology.member(world.nodes[node].id(node));
     let Some(member) = member.filter(|it| topology.recovering.contains(&it.node)) else { return };
-    let set = monitor.placements[&vote.installed].set(token_of_key(vote.key));
-    if set.since() != vote.request.epoch {
+    let set = monitor.placements[&vote.epoch].replica_set(token_of_key(vote.key));
+    if set.epoch() != vote.request.epoch {
         // The core's topology differed from its node's.
         return;
     }
     let peers =
-        set.present().iter().filter(|it| it.0 != member.node && !topology.gone.contains(&it.0));
-    let needed = peers.count().min(set.present().len().div_ceil(2));
-    let synced_count = monitor.tap.compared.get(&(node, vote.store)).map_or(0, BTreeSet::len);
+        set.current().iter().filter(|it| it.0 != member.node && !topology.gone.contains(&it.0));
+    let needed = peers.count().min(set.current().len().div_ceil(2));
+    let synced_count = monitor.tap.synced_peers.get(&(node, vote.store)).map_or(0, BTreeSet::len);
     assert!(synced_count >= needed, "voted after syncing with {synced_count} peers: {vote:?}");
     world.report.count("checked: votes of members that heal");
 }

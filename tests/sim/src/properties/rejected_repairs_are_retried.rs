@@ -10,9 +10,9 @@ pub(super) fn check(world: &mut World, coordinator: usize, repair: &TappedReques
     let Some(peer) = topology.member(world.nodes[repair.replica].id(repair.replica)) else {
         return;
     };
-    let set = placement.set(token_of_key(repair.key));
+    let set = placement.replica_set(token_of_key(repair.key));
     // Otherwise the write may have been addressed to a node that is no longer a replica.
-    if set.since() == repair.request.epoch && set.nodes().contains(&peer.node()) {
+    if set.epoch() == repair.request.epoch && set.nodes().contains(&peer.node()) {
         // Simulated links connect machines, so the write may be for a member that used this machine
         // earlier (seed 0x18e30).
         let mut lagging = process.lags().filter_map(|(node, _)| topology.by_node(node));

@@ -10,8 +10,8 @@ pub(super) fn check(monitor: &Monitor, topology: &Topology) {
     let Some(removed) = topology.gone.iter().find(|node| !previous.gone.contains(node)) else {
         return;
     };
-    for run in previous.slots.iter().filter(|run| run.present.contains(removed)) {
-        let gone_count = run.present.iter().filter(|node| topology.gone.contains(node)).count();
-        assert!(gone_count * 2 <= run.present.len(), "most replicas are lost: {run:?}");
+    for run in previous.slots.iter().filter(|run| run.current.contains(removed)) {
+        let gone_count = run.current.iter().filter(|node| topology.gone.contains(node)).count();
+        assert!(gone_count * 2 <= run.current.len(), "most replicas are lost: {run:?}");
     }
 }

@@ -8,8 +8,8 @@ use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_storage::Accepted;
 
-use crate::clients::key_of;
-use crate::history::{Value, text};
+use crate::clients::key_name;
+use crate::history::{Value, abbreviate_value};
 use crate::world::World;
 
 /// Checks the replicas after each key has been read from all of them.
@@ -28,17 +28,17 @@ pub(crate) fn replicas_match_before_reads(world: &mut World) {
 /// because not all replicas are serving.
 fn compare(world: &mut World, key: usize) -> bool {
     let Some(placement) = world.placement() else { return false };
-    if world.serving(key) < usize::from(world.options.replica_count) {
+    if world.serving_replica_count(key) < usize::from(world.options.replica_count) {
         return false;
     }
-    if world.is_only_replica_damaged() {
+    if world.is_sole_replica_corrupt() {
         return false;
     }
     let mut records = replica_records(world, &placement, key);
-    let collected = super::collected(world);
+    let horizon = super::gc_horizon(world);
     // One replica may have collected a tombstone that another still has.
     for (_, version, value) in &mut records {
-        if value.is_none() && *version <= collected {
+        if value.is_none() && *version <= horizon {
             *version = Version::ZERO;
         }
     }
@@ -50,7 +50,9 @@ fn compare(world: &mut World, key: usize) -> bool {
     }
     let (_, version, value) = records.first().expect("a key has a replica");
     if records.iter().any(|other| (&other.1, &other.2) != (version, value)) {
-        let shown = records.iter().map(|(node, at, value)| (node, at, value.as_deref().map(text)));
+        let shown = records
+            .iter()
+            .map(|(node, at, value)| (node, at, value.as_deref().map(abbreviate_value)));
         panic!("the replicas of key-{key} differ: {:?}", shown.collect::<Vec<_>>());
     }
     true
@@ -64,19 +66,20 @@ fn replica_records(
 ) -> Vec<(usize, Version, Value)> {
     // A time by which every expiry has passed on all nodes.
     let horizon = world.node_now(0).wall + Duration::from_secs(100);
-    let name = key_of(key);
+    let name = key_name(key);
     let token = crate::token_of(&name);
     let mut replica_records = Vec::new();
     for (number, node) in world.nodes.iter_mut().enumerate() {
         let Some(process) = &mut node.process else { continue };
-        let is_replica = process.own().is_some_and(|own| placement.replicas(token).contains(&own));
+        let is_replica =
+            process.node_id().is_some_and(|id| placement.replicas(token).contains(&id));
         if !is_replica || process.replica_state() != ReplicaState::Serving {
             continue;
         }
         let storage = process.store_mut(token);
         let mut ticket = None;
         if matches!(storage.accepted(token, &name), Accepted::OnDisk(_) | Accepted::Unknown) {
-            ticket = storage.load_now(token, &name).ok();
+            ticket = storage.load_blocking(token, &name).ok();
         }
         let (version, value) = match storage.accepted(token, &name) {
             Accepted::Nothing => (Version::ZERO, None),
@@ -85,7 +88,7 @@ fn replica_records(
                 (record.version, None)
             }
             Accepted::Value(record) => (record.version, Some(record.value.to_vec())),
-            Accepted::Deleted(version) | Accepted::Ended(version, _) => (version, None),
+            Accepted::Deleted(version) | Accepted::Expired(version, _) => (version, None),
             state @ (Accepted::OnDisk(_) | Accepted::Unknown) => {
                 panic!("key-{key}: {state:?} cannot be read")
             }

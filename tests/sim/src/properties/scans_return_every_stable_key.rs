@@ -1,16 +1,16 @@
 //! A cluster-wide scan returns no key twice. It returns every key that a majority acknowledged
 //! before the scan started and that cannot have been removed before the scan completed.
 
-use super::{cleared, completed_before, majority, may_delete, must_survive, operations_on};
-use crate::clients::key_of;
+use super::{completed_before, flush_cutoff, majority, may_delete, must_survive, operations_on};
+use crate::clients::key_name;
 use crate::history::Operation;
 use crate::scans::Scan;
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {
-    let (mut checked, key_scans) = (0, std::mem::take(&mut world.key_scans.done));
+    let (mut checked, key_scans) = (0, std::mem::take(&mut world.scans.completed));
     for key in 0..world.options.key_count {
-        let (name, operations) = (key_of(key), operations_on(world, key));
+        let (name, operations) = (key_name(key), operations_on(world, key));
         for scan in &key_scans {
             let count = scan.returned.iter().filter(|it| it.key == name).count();
             let is_stable = is_stable(world, &operations, scan);
@@ -27,18 +27,19 @@ pub(super) fn check(world: &mut World) {
 /// Returns `true` if the key must have existed throughout the scan.
 fn is_stable(world: &World, operations: &[&Operation], scan: &Scan) -> bool {
     let earlier = operations.iter().filter(|it| completed_before(it, scan.started_at));
-    let newest = earlier.filter(|it| it.needed >= majority(world)).max_by_key(|it| it.written());
-    let Some((write, version)) = newest.and_then(|it| Some((it, it.written()?))) else {
+    let newest =
+        earlier.filter(|it| it.quorum >= majority(world)).max_by_key(|it| it.written_version());
+    let Some((write, version)) = newest.and_then(|it| Some((it, it.written_version()?))) else {
         return false;
     };
     let may_remove = |op: &&Operation| {
         // A read-modify-write preserves the existing expiry time.
         let may_expire = op.may_expire_by(scan.completed_at + world.options.drift_max);
-        op.invoked < scan.completed_at
+        op.invoked_at < scan.completed_at
             && op.may_have_written()
             && (may_expire || may_delete(op, version))
     };
-    version > cleared(world)
+    version > flush_cutoff(world)
         && !operations.iter().any(may_remove)
-        && must_survive(world, write, write.needed)
+        && must_survive(world, write, write.quorum)
 }

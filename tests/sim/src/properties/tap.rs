@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gridkv_cluster::quorum::op_of;
+use gridkv_cluster::quorum::split_request_id;
 use gridkv_cluster::wire::message::{
     self, Message, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId,
 };
 use gridkv_cluster::{Instant, Mutation, Version};
 
 use super::{recovering_members_do_not_vote, rejected_repairs_are_retried};
-use crate::clients::number_of;
+use crate::clients::key_index;
 use crate::network::ConnectionId;
 use crate::world::World;
 
@@ -23,19 +23,19 @@ pub(super) struct TappedRequest {
     pub(super) request: PeerRequest,
     pub(super) key: usize,
     pub(super) version: Version,
-    pub(super) at: Instant,
+    pub(super) arrived_at: Instant,
     pub(super) replica: usize,
     /// Identifies the replica's process. It increases with each restart.
     pub(super) run: u64,
     pub(super) store: u64,
     /// The replica's topology epoch, or 0 if it had no topology.
-    pub(super) installed: u64,
+    pub(super) epoch: u64,
 }
 
 /// The requests and replies observed so far.
 #[derive(Default)]
 pub(crate) struct Tap {
-    tapped: BTreeMap<(ConnectionId, RequestId), TappedRequest>,
+    requests: BTreeMap<(ConnectionId, RequestId), TappedRequest>,
     /// Reads and writes that replicas have replied to, by coordinator and key.
     pub(super) replied: BTreeMap<(usize, usize), Vec<TappedRequest>>,
     /// The newest acknowledged write, by replica and key.
@@ -47,13 +47,13 @@ pub(crate) struct Tap {
     /// Catch-up writes that a peer rejects in the current frame.
     refused: Vec<TappedRequest>,
     /// The peers that have replied to an anti-entropy request, by node and store.
-    pub(super) compared: BTreeMap<(usize, u64), BTreeSet<usize>>,
+    pub(super) synced_peers: BTreeMap<(usize, u64), BTreeSet<usize>>,
 }
 
 impl World {
     /// Records the messages of a frame that is about to be delivered.
     pub(crate) fn tap(&mut self, conn: ConnectionId, messages: &[u8]) {
-        if !self.injector.is_on() {
+        if !self.injector.is_enabled() {
             return;
         }
         for message in message::read(messages).flatten() {
@@ -67,20 +67,28 @@ impl World {
     }
 
     fn tap_request(&mut self, conn: ConnectionId, request: PeerRequest, mutation: &Mutation<'_>) {
-        let Some(key) = number_of(mutation.key) else { return };
+        let Some(key) = key_index(mutation.key) else { return };
         let request = PeerRequest { kind: request.kind.base_kind(), ..request };
         let (replica, version) = (conn.acceptor.node, mutation.version);
         let node = &self.nodes[replica];
         let topology = node.process.as_ref().and_then(|process| process.topology());
-        let (run, store, installed) = (node.run, node.store, topology.map_or(0, |it| it.epoch));
-        let tapped =
-            TappedRequest { request, key, version, at: self.now, replica, run, store, installed };
-        self.monitor.tap.tapped.insert((conn, request.request), tapped);
+        let (run, store, epoch) = (node.run, node.store_id, topology.map_or(0, |it| it.epoch));
+        let tapped = TappedRequest {
+            request,
+            key,
+            version,
+            arrived_at: self.now,
+            replica,
+            run,
+            store,
+            epoch,
+        };
+        self.monitor.tap.requests.insert((conn, request.id), tapped);
         if request.kind == PeerRequestKind::Write {
             let newest = self.monitor.tap.newest.entry((replica, key)).or_default();
             *newest = version.max(*newest);
             if version < *newest {
-                self.aim_power_cut(replica);
+                self.arm_power_cut(replica);
             }
         }
     }
@@ -89,9 +97,9 @@ impl World {
         let (from, to) = (conn.initiator.node, conn.acceptor.node);
         let tap = &mut self.monitor.tap;
         if matches!(reply.kind, ReplyKind::Compared { .. }) {
-            tap.compared.entry((from, self.nodes[from].store)).or_default().insert(to);
+            tap.synced_peers.entry((from, self.nodes[from].store_id)).or_default().insert(to);
         }
-        let Some(tapped) = tap.tapped.get(&(conn, reply.request)).copied() else { return };
+        let Some(tapped) = tap.requests.get(&(conn, reply.id)).copied() else { return };
         if matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Found { .. }) {
             tap.replied.entry((from, tapped.key)).or_default().push(tapped);
         }
@@ -115,8 +123,8 @@ impl World {
             // only once.
             ReplyKind::Refused { .. }
                 if tapped.request.kind == PeerRequestKind::Repair
-                    && reply.request != 0
-                    && op_of(reply.request).1 == 0 =>
+                    && reply.id != 0
+                    && split_request_id(reply.id).1 == 0 =>
             {
                 self.monitor.tap.refused.push(tapped);
             }

@@ -16,7 +16,7 @@ pub(crate) fn tombstones_are_collected(world: &mut World) {
     let is_done = world.run_until(COLLECTION_TIMEOUT, |world| tombstone_count(world) == 0);
     if !is_done {
         let topologies = world.running().filter_map(|(_, process)| process.topology());
-        let collection = topologies.map(|it| &it.collection).max_by_key(|it| it.round);
+        let collection = topologies.map(|it| &it.gc).max_by_key(|it| it.round);
         panic!("{} tombstones remain: {collection:?}", tombstone_count(world));
     }
     world.report.add("checked: deletions that are forgotten", initial_count);

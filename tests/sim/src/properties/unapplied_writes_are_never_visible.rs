@@ -33,7 +33,7 @@ fn observed_value(operation: &Operation) -> &[u8] {
         // The other commands in the same round were not applied either, and this one may have seen
         // their values.
         OpOutcome::NotApplied => None,
-        _ => operation.before.as_ref().and_then(|it| it.exactly()?.as_ref()),
+        _ => operation.old_value.as_ref().and_then(|it| it.exactly()?.as_ref()),
     };
     value.map_or(&[], |value| value)
 }

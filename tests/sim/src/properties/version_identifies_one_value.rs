@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Kind, OpOutcome};
+use crate::history::{OpKind, OpOutcome};
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {
     let mut first_seen = BTreeMap::new();
     for operation in &world.history.operations {
         let (version, value) = match (operation.kind, &operation.outcome) {
-            (Kind::Read, OpOutcome::Found(Some((version, Some(value))))) => (version, value),
+            (OpKind::Read, OpOutcome::Found(Some((version, Some(value))))) => (version, value),
             // A write that has already expired when it starts is a deletion.
-            (Kind::Write, OpOutcome::Acknowledged(Some(version)))
+            (OpKind::Write, OpOutcome::Acknowledged(Some(version)))
                 if operation.expires_at.is_none() =>
             {
                 (version, &operation.value)

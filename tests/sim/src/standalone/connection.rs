@@ -8,7 +8,7 @@ use std::task::Poll;
 
 use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::Command;
-use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::table::resolve;
 use gridkv_core::error::Error;
 use gridkv_core::job::{self, Job, JobResult};
 use gridkv_core::machine::AtomicRequest;
@@ -19,7 +19,7 @@ use gridkv_core::resp::{
     Arguments, Limits, Parser, Protocol, Reply, Step, Value, encode_command, parse_reply,
 };
 use gridkv_core::scan;
-use gridkv_core::scan::listing::{Listing, NextStep};
+use gridkv_core::scan::listing::{ScanCommand, StepRequest};
 use gridkv_core::transaction::{Transaction, Watch};
 use gridkv_core::wait::DurablePoint;
 
@@ -35,14 +35,14 @@ pub(super) struct Connection {
 }
 
 /// A request as parsed by the node.
-struct Parsed {
+struct Request {
     command: &'static Command,
     bytes: Vec<u8>,
     arguments: Arguments,
 }
 
-impl Parsed {
-    fn words(&self) -> Vec<&[u8]> {
+impl Request {
+    fn args(&self) -> Vec<&[u8]> {
         self.arguments.iter(&self.bytes).collect()
     }
 }
@@ -52,7 +52,11 @@ impl Connection {
         let node = &mut *shared.borrow_mut();
         node.sockets.push(Socket::default());
         node.last_reply_at = node.iteration_count;
-        Self { node: Rc::clone(shared), core: node.any_core(), id: node.sockets.len() as u64 - 1 }
+        Self {
+            node: Rc::clone(shared),
+            core: node.random_core(),
+            id: node.sockets.len() as u64 - 1,
+        }
     }
 
     pub(super) fn node(&self) -> RefMut<'_, Node> {
@@ -61,7 +65,7 @@ impl Connection {
 
     /// Splits a line at spaces, encodes it as RESP, and feeds it to the parser in chunks of random
     /// length.
-    fn parse(&self, line: &str) -> Parsed {
+    fn parse(&self, line: &str) -> Request {
         let (mut bytes, mut arguments, mut parser) = (Vec::new(), Arguments::new(), Parser::new());
         encode_command(&mut bytes, &line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
         let (limits, mut len) = (Limits::new(1 << 20, 1 << 20), 0);
@@ -71,24 +75,24 @@ impl Connection {
                 parser.parse(&bytes[..len], &limits, &mut arguments).expect("clients send RESP");
             assert_eq!(step == Step::Request { consumed: len }, len == bytes.len(), "{line}");
         }
-        let command = command_of(arguments.get(0, &bytes), || None);
-        Parsed { command: command.expect("clients send known commands"), bytes, arguments }
+        let command = resolve(arguments.get(0, &bytes), || None);
+        Request { command: command.expect("clients send known commands"), bytes, arguments }
     }
 
     /// Sends a pipeline of single-key requests, then waits for all replies.
     pub(super) async fn pipeline(&self, lines: &[String]) -> Vec<Value> {
         for parsed in lines.iter().map(|line| self.parse(line)) {
-            let (command, words) = (parsed.command, parsed.words());
+            let (command, args) = (parsed.command, parsed.args());
             let header = RequestHeader {
                 command,
                 protocol: PROTOCOL,
-                token: crate::token_of(words[1]),
+                token: crate::token_of(args[1]),
                 level: Level::Quorum,
                 client: 0,
-                writer: 0,
+                noloop_client: 0,
             };
             self.send(|node, slot, out| {
-                let done = node.core(self.core).run(header, &words, ReplyTo::Client(slot), out)?;
+                let done = node.core(self.core).run(header, &args, ReplyTo::Client(slot), out)?;
                 if done.result == ReplyPart::Failed {
                     let text = std::mem::take(out);
                     Reply::new(out, PROTOCOL).error(String::from_utf8_lossy(&text));
@@ -104,14 +108,14 @@ impl Connection {
     /// Sends a multi-key command. Returns `None` if it is declined.
     pub(super) async fn atomic(&self, line: &str, declined_above: Option<usize>) -> Option<Value> {
         let parsed = self.parse(line);
-        let (command, words) = (parsed.command, parsed.words());
+        let (command, args) = (parsed.command, parsed.args());
         self.send(|node, slot, out| {
             let request =
-                AtomicRequest { command, words: &words, protocol: PROTOCOL, permissions: None };
-            let done = node.core(self.core).attempt_atomic(request, out);
+                AtomicRequest { command, args: &args, protocol: PROTOCOL, permissions: None };
+            let done = node.core(self.core).try_run_atomic(request, out);
             if done.is_none() {
-                let mut transaction = Transaction::of(command, &words);
-                transaction.declined_above = declined_above;
+                let mut transaction = Transaction::single(command, &args);
+                transaction.fallback_bytes = declined_above;
                 node.core(self.core).begin(transaction, slot);
             }
             Some(done?.hold)
@@ -124,10 +128,10 @@ impl Connection {
 
     /// Sends `MULTI`, the given commands, and `EXEC`.
     pub(super) async fn exec(&self, lines: &[String], watches: Vec<Watch>) -> Value {
-        let mut transaction = Transaction::of_multi();
+        let mut transaction = Transaction::multi();
         transaction.watches = watches;
         for parsed in lines.iter().map(|line| self.parse(line)) {
-            transaction.push(parsed.command, parsed.command, &parsed.words());
+            transaction.push(parsed.command, parsed.command, &parsed.args());
         }
         self.send(|node, slot, out| {
             let done = node.core(self.core).transact(transaction, slot)?;
@@ -138,10 +142,10 @@ impl Connection {
     }
 
     /// Runs `SCAN`, `CLUSTERSCAN` or `KEYS`.
-    pub(super) async fn list(&self, line: &str) -> Result<Value, Error> {
-        let mut listing = Listing::parse(&self.parse(line).words(), usize::MAX).expect(line);
-        while let Some(NextStep { from, budget, pattern }) = listing.poll_step(Some) {
-            let (job, job_result) = job::step(move |shards| {
+    pub(super) async fn scan_command(&self, line: &str) -> Result<Value, Error> {
+        let mut listing = ScanCommand::parse(&self.parse(line).args(), usize::MAX).expect(line);
+        while let Some(StepRequest { from, budget, pattern }) = listing.poll_step(Some) {
+            let (job, job_result) = job::scan_step(move |shards| {
                 scan::by_token(shards, from, budget, |key| pattern.matches(key))
             });
             let core = self.node().options.layout.core_of(from);
@@ -155,8 +159,8 @@ impl Connection {
     pub(super) async fn flush(&self) -> Value {
         let result = Rc::new(Cell::new(None));
         let sender = Rc::clone(&result);
-        self.node().core(self.core).flush(Box::new(move |end| sender.set(Some(end))));
-        let result = self.until(|_| result.take()).await;
+        self.node().core(self.core).flush_all(Box::new(move |end| sender.set(Some(end))));
+        let result = self.wait_for(|_| result.take()).await;
         result.map_or_else(|failure| Value::Error(failure.to_string().into()), Value::Simple)
     }
 
@@ -184,7 +188,7 @@ impl Connection {
         let replies = &mut node.socket(self.id).replies;
         replies.buffer().extend(out);
         match done {
-            None => assert_eq!(replies.wait(Gather::One, PROTOCOL, 1, false, ()), sequence),
+            None => assert_eq!(replies.reserve(Gather::One, PROTOCOL, 1, false, ()), sequence),
             Some(Some(hold)) => replies.hold(offset, hold, ()),
             Some(None) => {}
         }
@@ -204,7 +208,7 @@ impl Connection {
                 replies.first_hold().inspect(|hold| core.hold_connection(*hold, self.id)).is_some();
             replies.is_drained().then_some(())
         };
-        self.until(read).await;
+        self.wait_for(read).await;
         let (mut rest, mut replies) = (&bytes[..], Vec::new());
         while let Some((reply, len)) = parse_reply(rest).expect("replies are RESP") {
             replies.push(reply);
@@ -213,7 +217,7 @@ impl Connection {
         replies
     }
 
-    pub(super) async fn until<T>(&self, mut condition: impl FnMut(&mut Node) -> Option<T>) -> T {
+    pub(super) async fn wait_for<T>(&self, mut condition: impl FnMut(&mut Node) -> Option<T>) -> T {
         let found =
             poll_fn(|_| condition(&mut self.node()).map_or(Poll::Pending, Poll::Ready)).await;
         let node = &mut *self.node();

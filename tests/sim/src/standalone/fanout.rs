@@ -16,11 +16,11 @@ use gridkv_core::account::{ClientMemory, WorkBudget};
 use gridkv_core::clock::ManualClock;
 use gridkv_core::pubsub::changed::ChangedKeys;
 use gridkv_core::pubsub::directory::Directory;
-use gridkv_core::pubsub::fanout::{self, Connections, Disconnect, Fanout, Outlet};
-use gridkv_core::pubsub::router::{self, Backlog, Delivery, Intent, Publisher, Router};
+use gridkv_core::pubsub::fanout::{self, Connections, Disconnect, Fanout, OutputState};
+use gridkv_core::pubsub::router::{self, Backlog, Delivery, PublishIntent, Publisher, Router};
 use gridkv_core::pubsub::subscriptions::SubscribingClient;
 use gridkv_core::pubsub::{Entry, TopicKind};
-use gridkv_core::replies::Replies;
+use gridkv_core::replies::ReplyQueue;
 use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
 use gridkv_core::resp::{Protocol, Reply};
 use gridkv_core::wait::HoldState;
@@ -44,8 +44,8 @@ pub(super) struct Subscriber {
     /// Channels come first, then the patterns in sorted order. Each pattern is a prefix followed by
     /// `*`.
     topics: Vec<(TopicKind, &'static str)>,
-    speed: usize,
-    replies: Replies<(), ()>,
+    bytes_per_round: usize,
+    replies: ReplyQueue<(), ()>,
     pub(super) is_bystander: bool,
     /// The messages expected from each publishing core, each with the round in which it was
     /// published.
@@ -55,13 +55,13 @@ pub(super) struct Subscriber {
     pub(super) disconnect: Option<Disconnect>,
 }
 
-struct Queues<'a> {
+struct CoreConnections<'a> {
     core: usize,
     subscribers: &'a mut [Subscriber],
 }
 
 struct Core {
-    effort: WorkBudget,
+    budget: WorkBudget,
     router: Router,
     fanout: Fanout<usize>,
     mailbox: VecDeque<Delivery>,
@@ -78,10 +78,12 @@ struct World {
     message_count: u64,
 }
 
-impl Connections<usize> for Queues<'_> {
-    fn outlet(&mut self, id: usize) -> Option<Outlet> {
+impl Connections<usize> for CoreConnections<'_> {
+    fn output_state(&mut self, id: usize) -> Option<OutputState> {
         let Subscriber { protocol, replies, disconnect, .. } = &self.subscribers[id];
-        disconnect.is_none().then(|| Outlet { protocol: *protocol, backlog_bytes: replies.len() })
+        disconnect
+            .is_none()
+            .then(|| OutputState { protocol: *protocol, backlog_bytes: replies.len() })
     }
 
     fn may_read(&mut self, _: usize, _: &[u8]) -> bool {
@@ -124,8 +126,12 @@ impl Subscriber {
             core: rng.usize(..core_count),
             protocol: if rng.bool() { Protocol::Resp2 } else { Protocol::Resp3 },
             topics,
-            speed: if is_bystander { usize::MAX } else { [0, 5_000, usize::MAX][rng.usize(..3)] },
-            replies: Replies::default(),
+            bytes_per_round: if is_bystander {
+                usize::MAX
+            } else {
+                [0, 5_000, usize::MAX][rng.usize(..3)]
+            },
+            replies: ReplyQueue::default(),
             is_bystander,
             expected: vec![VecDeque::new(); core_count],
             received: Vec::new(),
@@ -155,11 +161,11 @@ impl Subscriber {
         out
     }
 
-    fn read(&mut self, piece_bytes: usize) {
+    fn read(&mut self, chunk_bytes: usize) {
         let mut remaining =
-            if self.disconnect == Some(Disconnect::Backlog) { 0 } else { self.speed };
+            if self.disconnect == Some(Disconnect::Backlog) { 0 } else { self.bytes_per_round };
         while remaining > 0 && self.replies.has_output() {
-            self.replies.fill_output(|| piece_bytes);
+            self.replies.fill_output(|| chunk_bytes);
             let output = self.replies.take_output(|_| HoldState::Durable, |(), _| {});
             remaining = remaining.saturating_sub(output.len());
             self.received.extend(output);
@@ -172,14 +178,14 @@ impl World {
         let mut rng = Rng::with_seed(seed);
         let (directory, core_count) = (Arc::new(Directory::default()), rng.usize(1..=3));
         let backlogs: Vec<Arc<Backlog>> = (0..core_count).map(|_| Arc::default()).collect();
-        let core = |number| {
-            let effort = WorkBudget::new(Rc::new(ManualClock::default()));
+        let core = |core_id| {
+            let budget = WorkBudget::new(Rc::new(ManualClock::default()));
             let changed = Rc::new(ChangedKeys::new(Arc::clone(&directory)));
-            let mut router = Router::new(number, &backlogs, changed, effort.clone(), 0);
+            let mut router = Router::new(core_id, &backlogs, changed, budget.clone(), 0);
             router.limits = ROUTER_LIMITS;
-            let fanout = Fanout::new(number, Arc::clone(&directory), effort.clone());
+            let fanout = Fanout::new(core_id, Arc::clone(&directory), budget.clone());
             let (flooder, bystander) = Default::default();
-            Core { effort, router, fanout, mailbox: VecDeque::new(), flooder, bystander }
+            Core { budget, router, fanout, mailbox: VecDeque::new(), flooder, bystander }
         };
         let cores = (0..core_count).map(core).collect();
         let subscribers =
@@ -199,9 +205,9 @@ impl World {
     }
 
     fn subscribe(&mut self, id: usize, kind: TopicKind, name: &str) {
-        let owner = ClientMemory::default().owner(None, usize::MAX);
+        let owner = ClientMemory::default().accounts(None, usize::MAX);
         let subscriber_client =
-            SubscribingClient { client: id as u64, connection: id, user: None, owner };
+            SubscribingClient { client: id as u64, connection: id, user: None, accounts: owner };
         let subscriptions = &mut self.cores[self.subscribers[id].core].fanout.subscriptions;
         subscriptions
             .subscribe(Instant::ZERO, &subscriber_client, kind, name.as_bytes())
@@ -209,7 +215,7 @@ impl World {
     }
 
     /// Encodes a unique message, and adds it to the reference model.
-    fn message(
+    fn push_message(
         &mut self,
         core: usize,
         topic: (TopicKind, &str),
@@ -226,13 +232,13 @@ impl World {
             }
         }
         Entry::Message { kind: topic.0, channel: topic.1.as_bytes(), payload: &payload }
-            .push(entries);
+            .encode(entries);
     }
 
-    fn publish(&mut self, number: usize, report: &mut Report) {
-        let Core { router, flooder, bystander, .. } = &self.cores[number];
-        let is_flooder_throttled = router.must_wait(*flooder, Intent::MayPublish);
-        let is_bystander_throttled = router.must_wait(*bystander, Intent::Publishes);
+    fn publish(&mut self, core_id: usize, report: &mut Report) {
+        let Core { router, flooder, bystander, .. } = &self.cores[core_id];
+        let is_flooder_throttled = router.must_wait(*flooder, PublishIntent::Possible);
+        let is_bystander_throttled = router.must_wait(*bystander, PublishIntent::Certain);
         let is_from_peer = self.rng.u8(..4) == 0;
         let (mut flood, mut quiet) = (Vec::new(), Vec::new());
         report.add("pub/sub: throttled publishers", is_flooder_throttled.into());
@@ -243,14 +249,14 @@ impl World {
                 topic =
                     if self.rng.u8(..4) == 0 { BUSY[self.rng.usize(..BUSY.len())] } else { topic };
                 let len = self.rng.usize(..len_max);
-                self.message(number, topic, len, &mut flood);
+                self.push_message(core_id, topic, len, &mut flood);
             }
         }
         if !is_bystander_throttled {
             let (topic, len) = (QUIET[self.rng.usize(..QUIET.len())], self.rng.usize(..700));
-            self.message(number, topic, len, &mut quiet);
+            self.push_message(core_id, topic, len, &mut quiet);
         }
-        let Core { router, flooder, bystander, .. } = &mut self.cores[number];
+        let Core { router, flooder, bystander, .. } = &mut self.cores[core_id];
         if is_from_peer {
             router.on_peer_messages(&flood);
         } else {
@@ -260,7 +266,7 @@ impl World {
     }
 
     /// One event loop iteration of a core.
-    fn tick(&mut self, number: usize) {
+    fn tick(&mut self, core_id: usize) {
         // Randomly subscribe to and unsubscribe from a pattern that matches nothing, including in
         // the middle of a delivery.
         let id = self.rng.usize(..self.subscribers.len());
@@ -271,24 +277,24 @@ impl World {
             subscriptions.unsubscribe(id as u64, TopicKind::Pattern, b"z*");
         }
         let mut posted = Vec::new();
-        self.cores[number].router.post(|to, delivery| {
-            if to != number && self.rng.u8(..8) == 0 {
+        self.cores[core_id].router.post(|to, delivery| {
+            if to != core_id && self.rng.u8(..8) == 0 {
                 return Some(delivery);
             }
             posted.push((to, delivery));
             None
         });
         posted.into_iter().for_each(|(to, delivery)| self.cores[to].mailbox.push_back(delivery));
-        let Core { effort, router, fanout, mailbox, .. } = &mut self.cores[number];
+        let Core { budget, router, fanout, mailbox, .. } = &mut self.cores[core_id];
         mailbox.drain(..).for_each(|delivery| fanout.on_delivery(delivery));
-        effort.renew();
-        effort.add(WorkBudget::PER_TICK - [1, 20_000, 1_000_000][self.rng.usize(..3)]);
-        let mut connections = Queues { core: number, subscribers: &mut self.subscribers };
+        budget.reset();
+        budget.add(WorkBudget::PER_TICK - [1, 20_000, 1_000_000][self.rng.usize(..3)]);
+        let mut connections = CoreConnections { core: core_id, subscribers: &mut self.subscribers };
         fanout.deliver(Instant::ZERO, self.limits, &mut connections);
         router.poll_decongested();
         let bytes_max = self.limits.shared_bytes;
         assert!(fanout.shared_bytes() <= bytes_max, "shared frames exceed their limit");
-        for subscriber in self.subscribers.iter_mut().filter(|it| it.core == number) {
+        for subscriber in self.subscribers.iter_mut().filter(|it| it.core == core_id) {
             subscriber.read(self.rng.usize(1_000..50_000));
             properties::subscribers_are_isolated(subscriber, self.round);
         }
@@ -303,15 +309,15 @@ pub(super) fn run(seed: u64, report: &mut Report) {
     for round in 0..=last_round {
         world.round = round;
         world.rng.shuffle(&mut order);
-        for &number in &order {
+        for &core_id in &order {
             if round < ROUND_COUNT {
-                world.publish(number, report);
+                world.publish(core_id, report);
             }
-            world.tick(number);
+            world.tick(core_id);
         }
     }
     for subscriber in &mut world.subscribers {
-        subscriber.speed = usize::MAX;
+        subscriber.bytes_per_round = usize::MAX;
         subscriber.read(PAYLOAD_BYTES_MAX);
         properties::subscribers_are_isolated(subscriber, last_round);
         let is_complete = subscriber.expected.iter().all(VecDeque::is_empty);

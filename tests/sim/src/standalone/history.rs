@@ -30,33 +30,33 @@ pub(super) enum Action {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Outcome {
     Acknowledged,
-    Refused,
+    Rejected,
     /// The operation may have been applied, possibly on only some shards.
     Unknown,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
-    pub(super) number: usize,
+pub(super) struct Operation {
+    pub(super) id: usize,
     pub(super) client: u64,
     pub(super) keys: Vec<String>,
     pub(super) action: Action,
-    pub(super) verdict: Verdict,
+    pub(super) outcome: Outcome,
     pub(super) started_at: u64,
     /// [`NEVER`] unless the operation was acknowledged or rejected.
     pub(super) completed_at: u64,
 }
 
-impl Entry {
-    pub(super) fn has(&self, key: &String) -> bool {
+impl Operation {
+    pub(super) fn touches(&self, key: &String) -> bool {
         self.keys.is_empty() || self.keys.contains(key)
     }
 
     /// Returns `true` if this operation was acknowledged before `other` started.
     pub(super) fn precedes(&self, other: &Self) -> bool {
-        self.verdict == Verdict::Acknowledged && self.completed_at < other.started_at
+        self.outcome == Outcome::Acknowledged && self.completed_at < other.started_at
     }
 
     /// Returns the keys that the operation read, with their values.
@@ -70,7 +70,7 @@ impl Entry {
 }
 
 pub(super) struct History {
-    pub(super) entries: Vec<Entry>,
+    pub(super) operations: Vec<Operation>,
     pub(super) layout: Layout,
     /// If set, any key may be evicted at any time.
     pub(super) evicts: bool,
@@ -79,60 +79,65 @@ pub(super) struct History {
 
 impl History {
     pub(super) const fn new(layout: Layout, evicts: bool) -> Self {
-        Self { entries: Vec::new(), layout, evicts, now: 0 }
+        Self { operations: Vec::new(), layout, evicts, now: 0 }
     }
 
     /// Records the start of an operation and returns its number.
     pub(super) fn begin(&mut self, client: u64, keys: &[String], action: Action) -> usize {
         self.now += 1;
-        let number = self.entries.len();
-        self.entries.push(Entry {
-            number,
+        let id = self.operations.len();
+        self.operations.push(Operation {
+            id,
             client,
             keys: keys.to_vec(),
             action,
-            verdict: Verdict::Unknown,
+            outcome: Outcome::Unknown,
             started_at: self.now,
             completed_at: NEVER,
         });
-        number
+        id
     }
 
-    pub(super) fn end(&mut self, number: usize, verdict: Verdict) {
+    pub(super) fn complete(&mut self, id: usize, outcome: Outcome) {
         self.now += 1;
-        let entry = &mut self.entries[number];
-        entry.verdict = verdict;
-        entry.completed_at = if verdict == Verdict::Unknown { NEVER } else { self.now };
+        let entry = &mut self.operations[id];
+        entry.outcome = outcome;
+        entry.completed_at = if outcome == Outcome::Unknown { NEVER } else { self.now };
     }
 
-    pub(super) fn found(&mut self, number: usize, action: Action) {
-        self.entries[number].action = action;
-        self.end(number, Verdict::Acknowledged);
+    pub(super) fn complete_read(&mut self, id: usize, action: Action) {
+        self.operations[id].action = action;
+        self.complete(id, Outcome::Acknowledged);
     }
 
     /// Returns the operations that may have removed a key before `read` completed.
-    pub(super) fn removals(&self, key: &String, read: &Entry) -> impl Iterator<Item = &Entry> {
-        let removes = |it: &&Entry| matches!(it.action, Action::Remove | Action::AppendExpiring);
-        let earlier = self.entries.iter().take_while(|it| it.started_at < read.completed_at);
-        earlier.filter(removes).filter(|it| it.verdict != Verdict::Refused && it.has(key))
+    pub(super) fn removals(
+        &self,
+        key: &String,
+        read: &Operation,
+    ) -> impl Iterator<Item = &Operation> {
+        let removes =
+            |it: &&Operation| matches!(it.action, Action::Remove | Action::AppendExpiring);
+        let earlier = self.operations.iter().take_while(|it| it.started_at < read.completed_at);
+        earlier.filter(removes).filter(|it| it.outcome != Outcome::Rejected && it.touches(key))
     }
 
     /// Returns the writes to a key that cannot have been removed before `read` completed.
     pub(super) fn surviving_writes(
         &self,
         key: &String,
-        read: &Entry,
-    ) -> impl Iterator<Item = &Entry> {
+        read: &Operation,
+    ) -> impl Iterator<Item = &Operation> {
         let ends = self
             .removals(key, read)
             .map(|it| if it.action == Action::Remove { it.completed_at } else { NEVER });
         let since = if self.evicts { NEVER } else { ends.max().unwrap_or(0) };
-        let later = self.entries[..read.number].iter().filter(move |it| it.started_at > since);
-        later.filter(|it| it.action == Action::Append && it.has(key))
+        let later = self.operations[..read.id].iter().filter(move |it| it.started_at > since);
+        later.filter(|it| it.action == Action::Append && it.touches(key))
     }
 
     pub(super) fn hash(&self) -> u64 {
-        let times = self.entries.iter().flat_map(|entry| entry.completed_at.to_le_bytes());
+        let times = self.operations.iter().flat_map(|entry| entry.completed_at.to_le_bytes());
         xxh3_64(&times.collect::<Vec<u8>>())
     }
 }

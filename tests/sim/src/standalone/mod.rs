@@ -34,7 +34,7 @@ type SharedNode = Rc<RefCell<Node>>;
 
 /// Runs one seed. On failure, prints the command that reproduces it.
 pub fn run(seed: u64) -> Result<RunSummary, Failure> {
-    let options = NodeOptions::of(seed);
+    let options = NodeOptions::from_seed(seed);
     catch_unwind(AssertUnwindSafe(|| simulate(seed, options))).map_err(|panic| {
         let reason = panic_message(&*panic);
         let command = format!("cargo run --release -p gridkv-sim -- --standalone --seed {seed:#x}");
@@ -51,7 +51,7 @@ fn simulate(seed: u64, options: NodeOptions) -> RunSummary {
     properties::work_is_bounded(node);
     for _ in 0..options.lifetime_count {
         node.borrow_mut().start_faults();
-        serve(node, options.client_count, workload::client);
+        serve(node, options.client_count, workload::run_client);
         node.borrow_mut().restart();
         serve(node, 1, workload::read_all);
     }

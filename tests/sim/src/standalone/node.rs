@@ -11,8 +11,8 @@ use gridkv_core::account::WorkBudget;
 use gridkv_core::clock::ManualClock;
 use gridkv_core::core_forwarding::Mail;
 use gridkv_core::job::Job;
-use gridkv_core::machine::{Core, CoreOutput, Setup};
-use gridkv_core::replies::Replies;
+use gridkv_core::machine::{Core, CoreOutput, CoreSetup};
+use gridkv_core::replies::ReplyQueue;
 use gridkv_core::shard::ShardOptions;
 use gridkv_core::shards::Layout;
 use gridkv_storage::disk::{Faults, SimulatedDisk};
@@ -26,7 +26,7 @@ use crate::store;
 use crate::stream::stream;
 
 /// Simulated time between two event loop iterations.
-const PER_TICK: Duration = Duration::from_micros(100);
+const TICK: Duration = Duration::from_micros(100);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NodeOptions {
@@ -53,7 +53,7 @@ pub(super) struct NodeOptions {
 }
 
 impl NodeOptions {
-    pub(super) fn of(seed: u64) -> Self {
+    pub(super) fn from_seed(seed: u64) -> Self {
         let mut rng = stream(seed, "standalone options");
         let has_disks = rng.u8(..3) > 0;
         Self {
@@ -86,8 +86,8 @@ pub(super) enum Envelope {
 /// The replies of a connection.
 #[derive(Default)]
 pub(super) struct Socket {
-    pub(super) replies: Replies<(), ()>,
-    /// Set from the time [`CoreOutput::Decided`] is requested until it arrives.
+    pub(super) replies: ReplyQueue<(), ()>,
+    /// Set from the time [`CoreOutput::HoldResolved`] is requested until it arrives.
     pub(super) is_held: bool,
     pub(super) is_declined: bool,
 }
@@ -146,13 +146,13 @@ impl Node {
             durability: Durability::Commit,
             value_bytes_max: 1 << 20,
             longest_value: Arc::default(),
-            changed: Rc::default(),
+            changed_keys: Rc::default(),
         };
         let core = |id| {
-            let stores = layout.shards_of(id).map(|index| self.open(index)).collect();
+            let stores = layout.shards_of(id).map(|index| self.open_store(index)).collect();
             let clock =
                 Rc::new(ManualClock { step: self.options.clock_step, ..ManualClock::default() });
-            Some(Core::new(Setup {
+            Some(Core::new(CoreSetup {
                 id,
                 layout,
                 stores,
@@ -170,9 +170,9 @@ impl Node {
         self.is_in_snapshot = false;
     }
 
-    fn open(&self, index: u16) -> Box<dyn Storage> {
+    fn open_store(&self, index: u16) -> Box<dyn Storage> {
         let shard =
-            store::Shard { index, count: self.options.layout.shard_count, has_own_key: false };
+            store::Shard { index, count: self.options.layout.shard_count, has_local_key: false };
         let options =
             Options { tombstones: Tombstones::Drop, ..store::options(shard, self.options.seed) };
         let Some(disk) = self.disks.get(usize::from(index)) else {
@@ -213,7 +213,7 @@ impl Node {
         self.cores[id].as_mut().expect("the core is running")
     }
 
-    pub(super) fn any_core(&mut self) -> usize {
+    pub(super) fn random_core(&mut self) -> usize {
         loop {
             let id = self.rng.usize(..self.cores.len());
             if self.cores[id].is_some() {
@@ -225,19 +225,19 @@ impl Node {
     /// Chooses a core and delivers some of its messages. Returns `None` if the machine crashes.
     pub(super) fn begin_iteration(&mut self) -> Option<usize> {
         self.iteration_count += 1;
-        self.now.at = self.now.at + PER_TICK;
+        self.now.at = self.now.at + TICK;
         if self.iteration_count.is_multiple_of(10) {
-            self.now.wall = self.now.wall + PER_TICK * 10;
+            self.now.wall = self.now.wall + TICK * 10;
         }
         if self.has_faults {
-            self.draw_fault()?;
+            self.inject_fault()?;
         }
-        let (id, wall) = (self.any_core(), self.now.wall);
+        let (id, wall) = (self.random_core(), self.now.wall);
         let spent = if self.has_faults && self.rng.u8(..8) == 0 { WorkBudget::PER_TICK } else { 0 };
         let core = self.core(id);
         core.shards.set_now(wall);
-        core.effort().renew();
-        core.effort().add(spent);
+        core.budget().reset();
+        core.budget().add(spent);
         for from in 0..self.cores.len() {
             while self.rng.u8(..4) > 0
                 && let Some(envelope) = self.mailboxes[id][from].pop_front()
@@ -251,17 +251,17 @@ impl Node {
     fn deliver(&mut self, from: usize, to: usize, envelope: Envelope) {
         let core = self.core(to);
         match envelope {
-            Envelope::Job(job) => core.start(job),
-            Envelope::Stopped => core.on_stopped(from),
-            Envelope::Mail(Mail::Steps(steps)) => core.take_steps(steps),
-            Envelope::Mail(Mail::RequestBatch(mut batch)) => {
-                core.serve(&mut batch);
-                if batch.count() > 0 {
-                    self.mailboxes[to][from].push_front(Envelope::Mail(Mail::RequestBatch(batch)));
+            Envelope::Job(job) => core.start_job(job),
+            Envelope::Stopped => core.on_core_stopped(from),
+            Envelope::Mail(Mail::Transactions(steps)) => core.on_transaction_batch(steps),
+            Envelope::Mail(Mail::Requests(mut batch)) => {
+                core.serve_batch(&mut batch);
+                if batch.remaining() > 0 {
+                    self.mailboxes[to][from].push_front(Envelope::Mail(Mail::Requests(batch)));
                 }
             }
-            Envelope::Mail(Mail::ReplyBatch(batch)) => {
-                for (slot, part, bytes) in core.take_replies(&batch) {
+            Envelope::Mail(Mail::Replies(batch)) => {
+                for (slot, part, bytes) in core.match_replies(&batch) {
                     self.socket(slot.connection).replies.deliver(slot.sequence, part, bytes);
                 }
             }
@@ -274,7 +274,7 @@ impl Node {
         if self.options.has_expiry && self.rng.u8(..16) == 0 {
             self.core(id).collect_expired(now, 16);
         }
-        self.shared_reads[id].step(self.cores[id].as_mut().expect("the core is running"));
+        self.shared_reads[id].check_next_key(self.cores[id].as_mut().expect("the core is running"));
         self.core(id).run_iteration(now);
         while let Some(output) = self.core(id).poll_output() {
             match output {
@@ -282,13 +282,13 @@ impl Node {
                     self.socket(slot.connection).replies.deliver(slot.sequence, part, &bytes);
                 }
                 CoreOutput::Reply(slot, reply) => {
-                    self.socket(slot.connection).replies.deliver_pieces(slot.sequence, vec![reply]);
+                    self.socket(slot.connection).replies.deliver_chunks(slot.sequence, vec![reply]);
                 }
                 CoreOutput::Declined(slot, _) => {
                     self.socket(slot.connection).is_declined = true;
-                    self.socket(slot.connection).replies.deliver_pieces(slot.sequence, Vec::new());
+                    self.socket(slot.connection).replies.deliver_chunks(slot.sequence, Vec::new());
                 }
-                CoreOutput::Decided(connection) => self.socket(connection).is_held = false,
+                CoreOutput::HoldResolved(connection) => self.socket(connection).is_held = false,
                 CoreOutput::Cluster(_) => unreachable!("the node is standalone"),
             }
         }
@@ -310,7 +310,7 @@ impl Node {
     }
 
     /// Randomly injects a fault. Returns `None` if the machine crashes.
-    fn draw_fault(&mut self) -> Option<()> {
+    fn inject_fault(&mut self) -> Option<()> {
         match self.rng.u32(..20_000) {
             // Stopping a core would resolve a deadlock before it is detected.
             0..6 if self.iteration_count > self.last_reply_at + 500 => {}
@@ -320,7 +320,7 @@ impl Node {
             }
             4..6 if self.cores.iter().flatten().count() > 1 => {
                 self.report.count("stopped cores");
-                let id = self.any_core();
+                let id = self.random_core();
                 self.cores[id] = None;
                 self.mailboxes.iter_mut().for_each(|inbox| inbox[id].push_back(Envelope::Stopped));
             }

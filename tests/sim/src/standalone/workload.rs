@@ -12,10 +12,10 @@ use gridkv_core::shard::{Key, Shard};
 use gridkv_core::shards::{Shards, roll_logs};
 use gridkv_core::transaction::Watch;
 use gridkv_storage::KeyRange;
-use gridkv_storage::file::{Window, read_copies};
+use gridkv_storage::file::{RestoreWindow, read_copies};
 
 use super::connection::Connection;
-use super::history::{Action, List, Verdict};
+use super::history::{Action, List, Outcome};
 use crate::backup::copy_files;
 use crate::{store, token_of};
 
@@ -48,23 +48,23 @@ fn line_per_key(keys: &[String], line: impl Fn(&str) -> String) -> Vec<String> {
     keys.iter().map(|key| line(key)).collect()
 }
 
-fn list_of(value: &[u8]) -> List {
+fn parse_list(value: &[u8]) -> List {
     let numbers = std::str::from_utf8(value).expect("values are text").split_terminator(',');
     numbers.map(|number| number.parse().expect("a value is a list")).collect()
 }
 
-fn bytes_in(reply: &Value) -> Vec<u8> {
+fn bulk_bytes(reply: &Value) -> Vec<u8> {
     let Value::Bulk(bytes) = reply else { panic!("expected a bulk string: {reply:?}") };
     bytes.clone()
 }
 
 /// Returns the lists in a reply, or `None` if the reply contains an error.
-fn lists_in(reply: &Value) -> Option<Vec<List>> {
+fn parse_lists(reply: &Value) -> Option<Vec<List>> {
     match reply {
         Value::Null => Some(vec![List::new()]),
-        Value::Bulk(value) => Some(vec![list_of(value)]),
+        Value::Bulk(value) => Some(vec![parse_list(value)]),
         Value::Array(values) => {
-            Some(values.iter().map(lists_in).collect::<Option<Vec<_>>>()?.concat())
+            Some(values.iter().map(parse_lists).collect::<Option<Vec<_>>>()?.concat())
         }
         Value::Error(_) => None,
         other => panic!("unexpected reply to a read: {other:?}"),
@@ -89,32 +89,32 @@ pub(super) async fn read_all(client: Connection) {
 }
 
 /// Runs one client's sequence of random operations.
-pub(super) async fn client(client: Connection) {
+pub(super) async fn run_client(client: Connection) {
     let options = client.node().options;
     for _ in 0..OPERATION_COUNT {
-        let keys = &group(client.draw(options.group_count));
+        let keys = &group(client.random(options.group_count));
         client.read_shared(keys);
-        match client.draw(100) {
+        match client.random(100) {
             0..25 => client.append(keys).await,
             25..45 => client.single_key_pipeline(keys).await,
             45..52 => client.append_watched(keys).await,
-            52..57 => client.append_in_closure(&keys[client.draw(keys.len())]).await,
+            52..57 => client.append_in_closure(&keys[client.random(keys.len())]).await,
             57..65 => client.rename().await,
             65..67 => client.scan_keys().await,
             67..69 if options.has_disks => client.snapshot(keys).await,
             69..71 if options.has_flushes => {
                 let number = client.begin(&[], Action::Remove);
-                client.end(number, &client.flush().await);
+                client.complete_write(number, &client.flush().await);
             }
             71..73 => {
                 let number = client.begin(keys, Action::Remove);
                 let line = format!("DEL {}", keys.join(" "));
-                client.end(number, &client.exec(&[line], Vec::new()).await);
+                client.complete_write(number, &client.exec(&[line], Vec::new()).await);
             }
             73..80 if options.has_expiry => client.append_expiring(keys).await,
             // Puts pressure on caches, logs and memory.
             80..83 => drop(
-                client.pipeline(&[format!("SET ballast-{} {:03000}", client.draw(8), 0)]).await,
+                client.pipeline(&[format!("SET ballast-{} {:03000}", client.random(8), 0)]).await,
             ),
             _ => client.read(keys).await,
         }
@@ -122,7 +122,7 @@ pub(super) async fn client(client: Connection) {
 }
 
 impl Connection {
-    fn draw(&self, count: usize) -> usize {
+    fn random(&self, count: usize) -> usize {
         self.node().rng.usize(..count)
     }
 
@@ -135,26 +135,26 @@ impl Connection {
     }
 
     /// Records the outcome of a write.
-    fn end(&self, number: usize, reply: &Value) {
+    fn complete_write(&self, number: usize, reply: &Value) {
         let (verdict, event) = match reply {
             Value::Error(text) => {
                 let text = String::from_utf8_lossy(text);
                 let torn = "UNKNOWN the operation was only partially applied: out of memory";
                 assert!(!text.starts_with(torn), "a full store applied part of a transaction");
                 let code = text.split(' ').next().unwrap_or_default();
-                let verdict = if code == "UNKNOWN" { Verdict::Unknown } else { Verdict::Refused };
+                let verdict = if code == "UNKNOWN" { Outcome::Unknown } else { Outcome::Rejected };
                 (verdict, format!("errors: {code}"))
             }
-            Value::Null => (Verdict::Refused, "aborts by WATCH".to_owned()),
-            _ => (Verdict::Acknowledged, "writes".to_owned()),
+            Value::Null => (Outcome::Rejected, "aborts by WATCH".to_owned()),
+            _ => (Outcome::Acknowledged, "writes".to_owned()),
         };
         self.node().report.count(&event);
-        self.node().history.end(number, verdict);
+        self.node().history.complete(number, verdict);
     }
 
     fn complete_read(&self, number: usize, reply: &Value) {
-        if let Some(lists) = lists_in(reply) {
-            self.node().history.found(number, Action::Read(lists));
+        if let Some(lists) = parse_lists(reply) {
+            self.node().history.complete_read(number, Action::Read(lists));
         }
     }
 
@@ -164,7 +164,7 @@ impl Connection {
 
     async fn append(&self, keys: &[String]) {
         let number = self.begin(keys, Action::Append);
-        let reply = match self.draw(3) {
+        let reply = match self.random(3) {
             0 => {
                 let line = format!("EVAL {APPEND_ALL} {} {} {number},", keys.len(), keys.join(" "));
                 self.command(line).await
@@ -178,14 +178,14 @@ impl Connection {
                 self.exec(&lines, Vec::new()).await
             }
         };
-        self.end(number, &reply);
+        self.complete_write(number, &reply);
     }
 
     async fn append_expiring(&self, keys: &[String]) {
-        let (number, millis) = (self.begin(keys, Action::AppendExpiring), 1 + self.draw(10));
+        let (number, millis) = (self.begin(keys, Action::AppendExpiring), 1 + self.random(10));
         let appends = line_per_key(keys, |key| format!("APPEND {key} {number},"));
         let lines = [appends, line_per_key(keys, |key| format!("PEXPIRE {key} {millis}"))].concat();
-        self.end(number, &self.exec(&lines, Vec::new()).await);
+        self.complete_write(number, &self.exec(&lines, Vec::new()).await);
     }
 
     /// Appends as a client without scripts would: `WATCH`, a read, and a transaction that sets the
@@ -194,13 +194,14 @@ impl Connection {
         let mut watches = Vec::new();
         for key in keys {
             let (token, name) = (token_of(key.as_bytes()), key.clone());
-            let (job, job_result) = job::repeatable(move |shards| {
-                Watch::of(shards.of(token), Key { bytes: name.as_bytes(), token })
+            let (job, job_result) = job::retryable(move |shards| {
+                Watch::capture(shards.by_token(token), Key { bytes: name.as_bytes(), token })
             });
             let Ok(watch) = self.call(self.core_of(token), job, job_result).await else { return };
             watches.push(watch);
         }
-        let Some(lists) = lists_in(&self.command(format!("MGET {}", keys.join(" "))).await) else {
+        let Some(lists) = parse_lists(&self.command(format!("MGET {}", keys.join(" "))).await)
+        else {
             return;
         };
         // `WATCH` does not detect a key that is created and then deleted again.
@@ -212,7 +213,7 @@ impl Connection {
             list.iter().chain([&number]).map(|it| format!("{it},")).collect::<String>()
         };
         let lines = keys.iter().zip(&lists).map(|(key, list)| format!("SET {key} {}", text(list)));
-        self.end(number, &self.exec(&lines.collect::<Vec<_>>(), watches).await);
+        self.complete_write(number, &self.exec(&lines.collect::<Vec<_>>(), watches).await);
     }
 
     /// Appends through a closure, as `Handle::transaction` does, so the core does not know in
@@ -223,23 +224,23 @@ impl Connection {
         let token = token_of(key.as_bytes());
         let append =
             move |shard: &mut Shard| shard.append(key.as_bytes(), format!("{number},").as_bytes());
-        let work = move |shards: &mut Shards| shards.of(token).transaction(&append);
-        let (job, job_result) = job::repeatable_with_key(
-            JobHeader::ANYTHING,
+        let work = move |shards: &mut Shards| shards.by_token(token).transaction(&append);
+        let (job, job_result) = job::retryable_with_key(
+            JobHeader::ANY_KEY,
             Some(token.slot().first()),
             work,
             ReplicationHooks::default(),
         );
         let refusal = |error: Error| Value::Error(Failure::from(error).to_string().into());
         let result = self.call(self.core_of(token), job, job_result).await;
-        self.end(number, &result.map_or_else(refusal, |_| Value::Integer(1)));
+        self.complete_write(number, &result.map_or_else(refusal, |_| Value::Integer(1)));
     }
 
     /// Sends a pipeline of single-key writes and reads.
     async fn single_key_pipeline(&self, keys: &[String]) {
         let (mut numbers, mut lines) = (Vec::new(), Vec::new());
-        for _ in 0..=self.draw(6) {
-            let (key, is_write) = (&keys[self.draw(keys.len())..][..1], self.draw(2) == 0);
+        for _ in 0..=self.random(6) {
+            let (key, is_write) = (&keys[self.random(keys.len())..][..1], self.random(2) == 0);
             let number =
                 self.begin(key, if is_write { Action::Append } else { Action::Read(Vec::new()) });
             lines.push(if is_write {
@@ -251,7 +252,7 @@ impl Connection {
         }
         for ((number, is_write), reply) in numbers.into_iter().zip(self.pipeline(&lines).await) {
             if is_write {
-                self.end(number, &reply);
+                self.complete_write(number, &reply);
             } else {
                 self.complete_read(number, &reply);
             }
@@ -260,8 +261,8 @@ impl Connection {
 
     async fn read(&self, keys: &[String]) {
         let (number, all) = (self.begin(keys, Action::Read(Vec::new())), keys.join(" "));
-        let reply = match self.draw(3) {
-            0 => self.atomic(&format!("MGET {all}"), Some(self.draw(1_000))).await,
+        let reply = match self.random(3) {
+            0 => self.atomic(&format!("MGET {all}"), Some(self.random(1_000))).await,
             1 => self.atomic(&format!("EVAL_RO {READ_ALL} {} {all}", keys.len()), None).await,
             _ => Some(self.exec(&line_per_key(keys, |key| format!("GET {key}")), Vec::new()).await),
         };
@@ -285,25 +286,25 @@ impl Connection {
                 && (found.is_empty() || !node.options.has_flushes)
             {
                 found.push(key.clone());
-                lists.push(list_of(&hit.value().flatten().unwrap_or_default()));
+                lists.push(parse_list(&hit.value().flatten().unwrap_or_default()));
             }
         }
         if !found.is_empty() {
             node.report.count("shared reads");
             let number = node.history.begin(self.id, &found, Action::Read(Vec::new()));
-            node.history.found(number, Action::Read(lists));
+            node.history.complete_read(number, Action::Read(lists));
         }
     }
 
     /// Renames one of two keys to the other, then counts how many of them exist.
     async fn rename(&self) {
         let mut keys = ["left", "right"].map(str::to_owned);
-        keys.rotate_left(self.draw(2));
+        keys.rotate_left(self.random(2));
         let number = self.begin(&keys, Action::Rename);
-        self.end(number, &self.command(format!("RENAME {}", keys.join(" "))).await);
+        self.complete_write(number, &self.command(format!("RENAME {}", keys.join(" "))).await);
         let number = self.begin(&keys, Action::Read(Vec::new()));
         if let Value::Integer(count) = self.command("EXISTS left right".to_owned()).await {
-            self.node().history.found(number, Action::Count(count));
+            self.node().history.complete_read(number, Action::Count(count));
         }
     }
 
@@ -311,35 +312,36 @@ impl Connection {
     pub(super) async fn scan_keys(&self) {
         let number = self.begin(&[filler(0)], Action::Read(Vec::new()));
         let is_ordered = self.node().options.is_ordered;
-        let budget = [10, 256][self.draw(2)];
-        let keys = if is_ordered && self.draw(2) == 0 {
+        let budget = [10, 256][self.random(2)];
+        let keys = if is_ordered && self.random(2) == 0 {
             self.scan_range(budget).await
         } else {
             self.scan_tokens(budget).await
         };
         let Ok(keys) = keys else { return };
         let mut counts = vec![0; self.node().options.filler_count];
-        keys.iter().for_each(|key| counts[list_of(&key[FILLER.len()..])[0]] += 1);
-        self.node().history.found(number, Action::Scan(counts));
+        keys.iter().for_each(|key| counts[parse_list(&key[FILLER.len()..])[0]] += 1);
+        self.node().history.complete_read(number, Action::Scan(counts));
     }
 
     /// Scans with `KEYS`, `SCAN` or `CLUSTERSCAN`.
     async fn scan_tokens(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
         let keys_in = |reply: &Value| match reply {
-            Value::Array(keys) => keys.iter().map(bytes_in).collect::<Vec<_>>(),
+            Value::Array(keys) => keys.iter().map(bulk_bytes).collect::<Vec<_>>(),
             other => panic!("expected an array of keys: {other:?}"),
         };
-        let name = match self.draw(4) {
-            0 => return Ok(keys_in(&self.list(&format!("KEYS {FILLER}*")).await?)),
+        let name = match self.random(4) {
+            0 => return Ok(keys_in(&self.scan_command(&format!("KEYS {FILLER}*")).await?)),
             1 => "CLUSTERSCAN",
             _ => "SCAN",
         };
         let (mut all, mut cursor) = (Vec::new(), "0".to_owned());
         loop {
-            let reply =
-                self.list(&format!("{name} {cursor} MATCH {FILLER}* COUNT {budget}")).await?;
+            let reply = self
+                .scan_command(&format!("{name} {cursor} MATCH {FILLER}* COUNT {budget}"))
+                .await?;
             let Value::Array(parts) = reply else { panic!("expected an array from {name}") };
-            cursor = String::from_utf8(bytes_in(&parts[0])).expect("a cursor is text");
+            cursor = String::from_utf8(bulk_bytes(&parts[0])).expect("a cursor is text");
             all.extend(keys_in(&parts[1]));
             if cursor == "0" {
                 return Ok(all);
@@ -349,14 +351,14 @@ impl Connection {
 
     /// Scans by prefix, in key order.
     async fn scan_range(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
-        let (mut all, mut range) = (Vec::new(), KeyRange::of_prefix(FILLER.into()));
+        let (mut all, mut range) = (Vec::new(), KeyRange::from_prefix(FILLER.into()));
         let shard_count = self.node().options.layout.shard_count;
         loop {
             let mut steps = Vec::new();
             for first in (0..shard_count).map(|it| ShardRange::new(it, shard_count).first()) {
                 let range = range.clone();
                 let (job, job_result) =
-                    job::step(move |shards| scan::by_key(shards, first, &range, budget));
+                    job::scan_step(move |shards| scan::by_key(shards, first, &range, budget));
                 let step = self.call(self.core_of(first), job, job_result).await?;
                 steps.push(step.expect("shards keep the order of keys"));
             }
@@ -381,39 +383,40 @@ impl Connection {
             return;
         }
         let number = self.begin(keys, Action::Read(Vec::new()));
-        let latest = self.on_all_shards(Shard::pin).into_iter().max().unwrap_or_default();
+        let latest = self.on_all_shards(Shard::pin_files).into_iter().max().unwrap_or_default();
         let cut = Timestamp::last_of(self.node().now.wall.max(latest.wall()));
         let limit = self.node().iteration_count + 200;
-        self.until(|node| {
+        self.wait_for(|node| {
             (node.now.wall > cut.wall() || node.iteration_count > limit).then_some(())
         })
         .await;
-        self.node().cores.iter_mut().flatten().for_each(|core| core.pass(cut));
-        self.node().history.end(number, Verdict::Acknowledged);
+        self.node().cores.iter_mut().flatten().for_each(|core| core.advance_clocks(cut));
+        self.node().history.complete(number, Outcome::Acknowledged);
         if let Some(mut records) = self.restore(cut).await {
-            let lists =
-                keys.iter().map(|key| list_of(&records.remove(key.as_bytes()).unwrap_or_default()));
-            self.node().history.entries[number].action = Action::Restore(lists.collect());
+            let lists = keys
+                .iter()
+                .map(|key| parse_list(&records.remove(key.as_bytes()).unwrap_or_default()));
+            self.node().history.operations[number].action = Action::Restore(lists.collect());
         }
-        self.on_all_shards(Shard::unpin);
+        self.on_all_shards(Shard::unpin_files);
         self.node().is_in_snapshot = false;
     }
 
     async fn restore(&self, cut: Timestamp) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
         let (layout, mut copies) = (self.node().options.layout, Vec::new());
         for core in 0..layout.core_count {
-            let (job, job_result) = job::repeatable(roll_logs());
+            let (job, job_result) = job::retryable(roll_logs());
             let files = self.call(core, job, job_result).await.ok()?.files?;
             for (index, names) in layout.shards_of(core).zip(files) {
-                let shard = store::Shard { index, count: layout.shard_count, has_own_key: false };
+                let shard = store::Shard { index, count: layout.shard_count, has_local_key: false };
                 let disk = copy_files(&self.node().disks[usize::from(index)], &names);
-                copies.push(store::copy(shard, disk));
+                copies.push(store::shard_copy(shard, disk));
             }
         }
         let mut records = BTreeMap::new();
         // Restore each shard separately, because the shards are not replicas of each other.
         for shard in copies.chunks(1) {
-            let restored = read_copies(shard, Window::up_to(cut), &mut |mutation| {
+            let restored = read_copies(shard, RestoreWindow::up_to(cut), &mut |mutation| {
                 if mutation.expires_at.is_none_or(|at| at > cut.wall()) {
                     records
                         .insert(mutation.key.to_vec(), mutation.value.unwrap_or_default().to_vec());

@@ -26,37 +26,39 @@ pub struct Detections {
 #[must_use]
 pub fn detections(options: Options, count: usize, kill_count: usize) -> Detections {
     assert!(count > 1);
-    let mut simulation = Simulation::cluster(options, count);
+    let mut sim = Simulation::cluster(options, count);
     let mut rng = fastrand::Rng::with_seed(options.seed);
-    let mut found = Detections { first: Vec::new(), last: Vec::new() };
+    let mut times_by_kill = Detections { first: Vec::new(), last: Vec::new() };
     for _ in 0..kill_count {
-        simulation.run_for(Duration::from_millis(rng.u64(5_000..15_000)));
-        simulation.take_observations();
-        let killed = rng.usize(..count);
-        let (id, killed_at) = (simulation.own(killed).id, simulation.now());
-        simulation.kill(killed);
-        let is_detected =
-            |it: &Simulation| it.running().all(|node| it.sees(node, killed) == Some(State::Dead));
-        let detected = simulation.run_until(TIMEOUT, is_detected);
+        sim.run_for(Duration::from_millis(rng.u64(5_000..15_000)));
+        sim.take_observations();
+        let victim = rng.usize(..count);
+        let (id, killed_at) = (sim.local(victim).id, sim.now());
+        sim.kill(victim);
+        let is_detected = |it: &Simulation| {
+            it.running().all(|node| it.state_seen_by(node, victim) == Some(State::Dead))
+        };
+        let detected = sim.run_until(TIMEOUT, is_detected);
         assert!(detected.is_some(), "seed {:#x}: death of {id} went undetected", options.seed);
         let is_death = |observation: &&Observation| match observation.output {
             SwimOutput::Changed(member) => member.id == id && member.state == State::Dead,
             _ => false,
         };
-        let observations = simulation.take_observations();
+        let observations = sim.take_observations();
         let times =
             observations.iter().filter(is_death).map(|it| it.at.saturating_since(killed_at));
-        found.first.push(times.clone().min().expect("a node detected the failure"));
-        found.last.push(times.max().expect("a node detected the failure"));
-        simulation.start(killed, Simulation::address(killed));
-        simulation.input(killed, Input::Join(&[Simulation::address((killed + 1) % count)]));
-        let has_rejoined =
-            |it: &Simulation| it.running().all(|node| it.sees(node, killed) == Some(State::Alive));
-        assert!(simulation.run_until(TIMEOUT, has_rejoined).is_some(), "{id} did not rejoin");
+        times_by_kill.first.push(times.clone().min().expect("a node detected the failure"));
+        times_by_kill.last.push(times.max().expect("a node detected the failure"));
+        sim.start(victim, Simulation::address(victim));
+        sim.input(victim, Input::Join(&[Simulation::address((victim + 1) % count)]));
+        let has_rejoined = |it: &Simulation| {
+            it.running().all(|node| it.state_seen_by(node, victim) == Some(State::Alive))
+        };
+        assert!(sim.run_until(TIMEOUT, has_rejoined).is_some(), "{id} did not rejoin");
     }
-    found.first.sort_unstable();
-    found.last.sort_unstable();
-    found
+    times_by_kill.first.sort_unstable();
+    times_by_kill.last.sort_unstable();
+    times_by_kill
 }
 
 /// Number of times that running nodes were declared dead.
@@ -77,18 +79,18 @@ pub struct FalsePositives {
 /// datagrams.
 #[must_use]
 pub fn false_positives(options: Options, count: usize, time: Duration) -> FalsePositives {
-    let mut simulation = Simulation::cluster(Options { loss_percent: 0, ..options }, count);
-    simulation.run_for(Duration::from_secs(10));
-    simulation.take_observations();
-    simulation.set_loss(options.loss_percent);
-    let failed_before = simulation.total(|it| it.failed_probe_count);
-    let sent_before = simulation.total(|it| it.datagram_out_count);
+    let mut sim = Simulation::cluster(Options { loss_percent: 0, ..options }, count);
+    sim.run_for(Duration::from_secs(10));
+    sim.take_observations();
+    sim.set_loss(options.loss_percent);
+    let failed_before = sim.total(|it| it.failed_probe_count);
+    let sent_before = sim.total(|it| it.datagram_out_count);
     let mut totals = FalsePositives::default();
     let mut last_declared = std::collections::BTreeMap::new();
-    let end = simulation.now() + time;
-    while simulation.now() < end {
-        simulation.run_for(Duration::from_secs(1));
-        for observation in simulation.take_observations() {
+    let end = sim.now() + time;
+    while sim.now() < end {
+        sim.run_for(Duration::from_secs(1));
+        for observation in sim.take_observations() {
             let SwimOutput::Changed(member) = observation.output else { continue };
             if member.state != State::Dead {
                 continue;
@@ -100,8 +102,8 @@ pub fn false_positives(options: Options, count: usize, time: Duration) -> FalseP
             totals.death_count += usize::from(!is_same);
         }
     }
-    totals.failed_probe_count = simulation.total(|it| it.failed_probe_count) - failed_before;
-    totals.datagram_count = simulation.total(|it| it.datagram_out_count) - sent_before;
+    totals.failed_probe_count = sim.total(|it| it.failed_probe_count) - failed_before;
+    totals.datagram_count = sim.total(|it| it.datagram_out_count) - sent_before;
     totals
 }
 
@@ -125,18 +127,18 @@ pub struct Join {
 /// Panics if the nodes do not converge within ten minutes.
 #[must_use]
 pub fn join(options: Options, count: usize) -> Join {
-    let mut simulation = Simulation::new(options);
+    let mut sim = Simulation::new(options);
     let seeds = [0, 1, 2].map(Simulation::address);
     for _ in 0..count {
-        let node = simulation.add();
-        simulation.input(node, Input::Join(&seeds));
+        let node = sim.add_node();
+        sim.input(node, Input::Join(&seeds));
     }
-    let converged = simulation.run_until(TIMEOUT * 5, Simulation::has_converged);
-    let datagram_count = simulation.total(|it| it.datagram_out_count);
-    let exchange_count = simulation.total(|it| it.exchange_out_count);
-    let joiner = simulation.add();
-    simulation.input(joiner, Input::Join(&seeds));
-    let joined = simulation.run_until(TIMEOUT * 5, Simulation::has_converged);
+    let converged = sim.run_until(TIMEOUT * 5, Simulation::has_converged);
+    let datagram_count = sim.total(|it| it.datagram_out_count);
+    let exchange_count = sim.total(|it| it.exchange_out_count);
+    let joiner = sim.add_node();
+    sim.input(joiner, Input::Join(&seeds));
+    let joined = sim.run_until(TIMEOUT * 5, Simulation::has_converged);
     Join {
         converged_after: converged.expect("the nodes converge"),
         datagram_count,

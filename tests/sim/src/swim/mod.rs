@@ -20,7 +20,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use gridkv_cluster::identity::Sender;
-use gridkv_cluster::swim::{Config, Input, Member, Own, State, Stats, Swim, SwimOutput};
+use gridkv_cluster::swim::{Config, Input, LocalNode, Member, State, Stats, Swim, SwimOutput};
 use gridkv_cluster::{Instant, MemberId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -87,7 +87,7 @@ pub struct Simulation {
 
 #[derive(Debug)]
 struct Node {
-    own: Own,
+    local: LocalNode,
     swim: Option<Swim>,
     start_count: u64,
     side: u8,
@@ -99,12 +99,12 @@ struct Node {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Event {
     at: Instant,
-    number: u64,
-    kind: Kind,
+    sequence: u64,
+    kind: EventKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum EventKind {
     Timer { node: usize },
     Datagram { from: usize, to: usize, source: SocketAddr, bytes: Vec<u8> },
     Exchange { from: usize, to: usize, bytes: Vec<u8> },
@@ -138,7 +138,7 @@ impl Simulation {
     pub fn cluster(options: Options, count: usize) -> Self {
         let mut simulation = Self::new(options);
         for _ in 0..count {
-            let node = simulation.add();
+            let node = simulation.add_node();
             simulation.input(node, Input::Join(&[Self::address(0)]));
         }
         let converged = simulation.run_until(Duration::from_secs(120), Self::has_converged);
@@ -154,16 +154,16 @@ impl Simulation {
     }
 
     /// Starts a new node that knows no other nodes. Returns its index.
-    pub fn add(&mut self) -> usize {
-        self.add_as(MemberId(self.nodes.len() as u64 + 1))
+    pub fn add_node(&mut self) -> usize {
+        self.add_node_with_id(MemberId(self.nodes.len() as u64 + 1))
     }
 
     /// Starts a new node with the given ID, which may duplicate another node's.
-    pub fn add_as(&mut self, id: MemberId) -> usize {
+    pub fn add_node_with_id(&mut self, id: MemberId) -> usize {
         let node = self.nodes.len();
-        let own = Own { id, address: Self::address(node), run: 0, cluster: 1 };
+        let local = LocalNode { id, address: Self::address(node), started_ms: 0, cluster: 1 };
         self.nodes.push(Node {
-            own,
+            local,
             swim: None,
             start_count: 0,
             side: 0,
@@ -171,7 +171,7 @@ impl Simulation {
             backlog: Vec::new(),
             timer_at: None,
         });
-        self.start(node, own.address);
+        self.start(node, local.address);
         node
     }
 
@@ -182,7 +182,7 @@ impl Simulation {
         node.swim = None;
         node.is_paused = false;
         node.backlog.clear();
-        self.by_address.remove(&node.own.address);
+        self.by_address.remove(&node.local.address);
     }
 
     /// Restarts a killed node at an unused address, with no knowledge of other nodes.
@@ -193,16 +193,16 @@ impl Simulation {
 
     /// Like [`Simulation::start`], but with the given wall clock time.
     pub fn start_at_wall(&mut self, node: usize, address: SocketAddr, wall_ms: u64) {
-        let it = &mut self.nodes[node];
-        assert!(it.swim.is_none(), "the node is already running");
+        let host = &mut self.nodes[node];
+        assert!(host.swim.is_none(), "the node is already running");
         let previous = self.by_address.insert(address, node);
         assert_eq!(previous, None, "the address is in use");
-        it.own = Own { address, run: wall_ms, ..it.own };
-        it.start_count += 1;
-        let name = [node as u64, it.start_count].map(u64::to_le_bytes).concat();
+        host.local = LocalNode { address, started_ms: wall_ms, ..host.local };
+        host.start_count += 1;
+        let name = [node as u64, host.start_count].map(u64::to_le_bytes).concat();
         let seed = xxh3_64_with_seed(&name, self.options.seed);
-        it.swim = Some(Swim::new(self.options.config, it.own, seed, self.now));
-        it.timer_at = None;
+        host.swim = Some(Swim::new(self.options.config, host.local, seed, self.now));
+        host.timer_at = None;
         self.drain_outputs(node);
     }
 
@@ -218,7 +218,7 @@ impl Simulation {
         self.nodes[node].is_paused = false;
         self.fire_timer(node);
         for event in std::mem::take(&mut self.nodes[node].backlog) {
-            self.perform(event.kind);
+            self.deliver(event.kind);
         }
     }
 
@@ -281,29 +281,29 @@ impl Simulation {
         assert!(event.at >= self.now);
         self.now = event.at;
         let node = match &event.kind {
-            Kind::Timer { node } => {
-                let it = &mut self.nodes[*node];
-                if it.timer_at == Some(event.at) {
-                    it.timer_at = None;
+            EventKind::Timer { node } => {
+                let host = &mut self.nodes[*node];
+                if host.timer_at == Some(event.at) {
+                    host.timer_at = None;
                     self.fire_timer(*node);
                 }
                 return;
             }
-            Kind::Datagram { to, .. } | Kind::Exchange { to, .. } => &mut self.nodes[*to],
+            EventKind::Datagram { to, .. } | EventKind::Exchange { to, .. } => &mut self.nodes[*to],
         };
         if !node.is_paused {
-            self.perform(event.kind);
+            self.deliver(event.kind);
         } else if node.backlog.len() < BACKLOG_MAX {
             node.backlog.push(event);
         }
     }
 
     fn fire_timer(&mut self, node: usize) {
-        let it = &mut self.nodes[node];
-        if it.is_paused {
+        let host = &mut self.nodes[node];
+        if host.is_paused {
             return;
         }
-        let Some(swim) = &mut it.swim else { return };
+        let Some(swim) = &mut host.swim else { return };
         if swim.poll_timeout().is_some_and(|at| at <= self.now) {
             self.record(&[0, node as u64]);
             let swim = self.nodes[node].swim.as_mut().expect("the node is running");
@@ -312,15 +312,15 @@ impl Simulation {
         self.drain_outputs(node);
     }
 
-    fn perform(&mut self, kind: Kind) {
+    fn deliver(&mut self, kind: EventKind) {
         let (from, to, input) = match &kind {
-            Kind::Timer { .. } => unreachable!("timers fire elsewhere"),
-            Kind::Datagram { from, to, source, bytes } => {
-                let sender = Sender::Proven(self.nodes[*from].own.id);
+            EventKind::Timer { .. } => unreachable!("timers fire elsewhere"),
+            EventKind::Datagram { from, to, source, bytes } => {
+                let sender = Sender::Verified(self.nodes[*from].local.id);
                 (*from, *to, Input::Datagram { from: *source, sender, bytes })
             }
-            Kind::Exchange { from, to, bytes } => {
-                let sender = Sender::Proven(self.nodes[*from].own.id);
+            EventKind::Exchange { from, to, bytes } => {
+                let sender = Sender::Verified(self.nodes[*from].local.id);
                 (*from, *to, Input::Exchange { sender, bytes })
             }
         };
@@ -343,13 +343,13 @@ impl Simulation {
                     let Some(&index) = self.by_address.get(&to).filter(|_| !is_lost) else {
                         continue;
                     };
-                    let source = self.nodes[node].own.address;
-                    self.send(Kind::Datagram { from: node, to: index, source, bytes });
+                    let source = self.nodes[node].local.address;
+                    self.send(EventKind::Datagram { from: node, to: index, source, bytes });
                 }
                 SwimOutput::Exchange { to, bytes } => {
                     self.record(&[2, node as u64, xxh3_64_with_seed(&bytes, 0)]);
                     let Some(&to) = self.by_address.get(&to) else { continue };
-                    self.send(Kind::Exchange { from: node, to, bytes });
+                    self.send(EventKind::Exchange { from: node, to, bytes });
                 }
                 output => {
                     self.record(&[3, node as u64]);
@@ -357,25 +357,25 @@ impl Simulation {
                 }
             }
         }
-        let it = &mut self.nodes[node];
-        let timeout = it.swim.as_ref().and_then(Swim::poll_timeout);
+        let host = &mut self.nodes[node];
+        let timeout = host.swim.as_ref().and_then(Swim::poll_timeout);
         if let Some(at) = timeout.map(|at| at.max(self.now))
-            && it.timer_at.is_none_or(|set| at < set)
+            && host.timer_at.is_none_or(|armed_at| at < armed_at)
         {
-            it.timer_at = Some(at);
-            self.push(at, Kind::Timer { node });
+            host.timer_at = Some(at);
+            self.push(at, EventKind::Timer { node });
         }
     }
 
-    fn send(&mut self, kind: Kind) {
+    fn send(&mut self, kind: EventKind) {
         let spread = self.options.delay_max - self.options.delay_min;
         let delay = self.options.delay_min + spread * self.rng.u32(0..1_000) / 1_000;
         self.push(self.now + delay, kind);
     }
 
-    fn push(&mut self, at: Instant, kind: Kind) {
+    fn push(&mut self, at: Instant, kind: EventKind) {
         self.event_count += 1;
-        self.queue.push(Reverse(Event { at, number: self.event_count, kind }));
+        self.queue.push(Reverse(Event { at, sequence: self.event_count, kind }));
     }
 
     fn record(&mut self, numbers: &[u64]) {
@@ -408,8 +408,8 @@ impl Simulation {
 
     /// Returns the identity of a node in its latest run.
     #[must_use]
-    pub fn own(&self, node: usize) -> Own {
-        self.nodes[node].own
+    pub fn local(&self, node: usize) -> LocalNode {
+        self.nodes[node].local
     }
 
     /// Returns the outputs recorded since the last call.
@@ -419,8 +419,8 @@ impl Simulation {
 
     /// Returns the state of `other` as seen by a running node.
     #[must_use]
-    pub fn sees(&self, node: usize, other: usize) -> Option<State> {
-        let id = self.nodes[other].own.id;
+    pub fn state_seen_by(&self, node: usize, other: usize) -> Option<State> {
+        let id = self.nodes[other].local.id;
         self.swim(node)?.member(id).map(|it| it.state)
     }
 
@@ -433,8 +433,8 @@ impl Simulation {
     /// its current run and address.
     #[must_use]
     pub fn has_converged(&self) -> bool {
-        let own_entry = |node: &Node| node.swim.as_ref()?.member(node.own.id).copied();
-        let expected: Vec<_> = self.nodes.iter().filter_map(own_entry).collect();
+        let local_entry = |node: &Node| node.swim.as_ref()?.member(node.local.id).copied();
+        let expected: Vec<_> = self.nodes.iter().filter_map(local_entry).collect();
         self.nodes.iter().filter_map(|it| it.swim.as_ref()).all(|swim| {
             let is_live = |it: &&Member| it.state.is_live();
             swim.members().filter(is_live).count() == expected.len()

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use gridkv_core::resp::Value;
 
-use super::mark::Mark;
-use super::write_op::{Keys, WriteOp, key_name};
+use super::mark::WriteId;
+use super::write_op::{KeyLayout, WriteOp, key_name};
 use crate::client::{encode, ok};
 
 /// Maximum difference between the node's clock and the test's, including rounding.
@@ -38,68 +38,68 @@ enum State {
     Expired,
     Number(i64),
     /// A text value and its expiry interval.
-    Text(Mark, Option<Span>),
+    Text(WriteId, Option<Span>),
 }
 
 /// The result of reading a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Observed {
-    Nothing,
+    Absent,
     Number(i64),
-    Text(Mark),
+    Text(WriteId),
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct PendingWrite {
     key: usize,
     write_op: WriteOp,
     sequence: u64,
-    at: Duration,
+    sent_at: Duration,
 }
 
 /// The writes of one client, with their outcomes.
 #[derive(Clone, Debug)]
 pub struct Ledger {
     client: u16,
-    keys: Keys,
+    keys: KeyLayout,
     sequence: u64,
-    settled: Vec<State>,
+    known: Vec<State>,
     /// Writes without a reply, oldest first.
-    unanswered: VecDeque<Sent>,
+    pending: VecDeque<PendingWrite>,
 }
 
 /// The result of checking all keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Verified {
+pub struct CheckReport {
     /// Number of keys that were read.
     pub key_count: usize,
     /// Number of writes without a reply.
-    pub unanswered_count: usize,
+    pub pending_count: usize,
     /// Number of those writes that were applied.
-    pub kept_count: usize,
+    pub applied_count: usize,
     /// Number of keys that exist and do not expire.
-    pub lasting_count: usize,
+    pub persistent_count: usize,
     /// Upper bound on the node's key count, which includes expired keys not yet collected.
-    pub counted_max: usize,
+    pub db_size_max: usize,
 }
 
-impl Verified {
+impl CheckReport {
     /// Adds the result for another client.
     pub fn add(&mut self, other: &Self) {
         self.key_count += other.key_count;
-        self.unanswered_count += other.unanswered_count;
-        self.kept_count += other.kept_count;
-        self.lasting_count += other.lasting_count;
-        self.counted_max += other.counted_max;
+        self.pending_count += other.pending_count;
+        self.applied_count += other.applied_count;
+        self.persistent_count += other.persistent_count;
+        self.db_size_max += other.db_size_max;
     }
 }
 
 impl Ledger {
     /// Creates the ledger of a client that has written nothing yet.
     #[must_use]
-    pub fn new(client: u16, keys: Keys) -> Self {
-        let settled = vec![State::Absent; keys.count()];
-        Self { client, keys, sequence: 0, settled, unanswered: VecDeque::new() }
+    pub fn new(client: u16, keys: KeyLayout) -> Self {
+        let known = vec![State::Absent; keys.count()];
+        Self { client, keys, sequence: 0, known, pending: VecDeque::new() }
     }
 
     /// Returns the client's ID.
@@ -110,26 +110,26 @@ impl Ledger {
 
     /// Returns the client's keys.
     #[must_use]
-    pub fn keys(&self) -> Keys {
+    pub fn keys(&self) -> KeyLayout {
         self.keys
     }
 
     /// Records a write and returns the request to send.
     pub fn send(&mut self, key: usize, write_op: WriteOp, now: Duration) -> Vec<u8> {
         match write_op {
-            WriteOp::Increment => assert!(self.keys.is_number(key)),
-            WriteOp::Set { .. } => assert!(!self.keys.is_number(key)),
+            WriteOp::Increment => assert!(self.keys.is_counter(key)),
+            WriteOp::Set { .. } => assert!(!self.keys.is_counter(key)),
             WriteOp::Delete => {}
         }
         self.sequence += 1;
         let sequence = self.sequence;
-        self.unanswered.push_back(Sent { key, write_op, sequence, at: now });
+        self.pending.push_back(PendingWrite { key, write_op, sequence, sent_at: now });
         let name = key_name(self.client, key);
         match write_op {
             WriteOp::Delete => encode(&[b"DEL", name.as_slice()]),
             WriteOp::Increment => encode(&[b"INCR", name.as_slice()]),
             WriteOp::Set { filler_len, ttl } => {
-                let value = Mark { client: self.client, sequence, filler_len }.value();
+                let value = WriteId { client: self.client, sequence, filler_len }.value();
                 let Some(ttl) = ttl else { return encode(&[b"SET", name.as_slice(), &value]) };
                 let millis = ttl.as_millis().to_string();
                 encode(&[b"SET", name.as_slice(), &value, b"PX", millis.as_bytes()])
@@ -146,12 +146,12 @@ impl Ledger {
     /// # Panics
     ///
     /// Panics if no write is outstanding.
-    pub fn answer(&mut self, reply: &Value, now: Duration) -> Result<(), String> {
-        let sent = self.unanswered.pop_front().expect("a write is outstanding");
-        let previous = self.settled[sent.key];
-        let applied = Span { from: sent.at, to: now };
-        let after = self.state_after(previous, &sent, applied);
-        let is_expected = match (sent.write_op, after) {
+    pub fn on_reply(&mut self, reply: &Value, now: Duration) -> Result<(), String> {
+        let write = self.pending.pop_front().expect("a write is outstanding");
+        let previous = self.known[write.key];
+        let applied = Span { from: write.sent_at, to: now };
+        let after = self.state_after(previous, &write, applied);
+        let is_expected = match (write.write_op, after) {
             (WriteOp::Increment, State::Number(number)) => *reply == Value::Integer(number),
             (WriteOp::Delete, _) => {
                 *reply == Value::Integer(1) && previous.may_exist(applied)
@@ -159,31 +159,30 @@ impl Ledger {
             }
             _ => *reply == ok(),
         };
-        self.settled[sent.key] = after;
+        self.known[write.key] = after;
         if is_expected {
             return Ok(());
         }
         Err(format!(
             "{}: {:?} was answered with {reply:?}, although it held {previous}",
-            self.name(sent.key),
-            sent.write_op
+            self.name(write.key),
+            write.write_op
         ))
     }
 
     /// Records that another client has read this write, which proves that it and all earlier writes
     /// to the key were applied.
-    pub fn see(&mut self, key: usize, sequence: u64, now: Duration) {
-        let is_unanswered =
-            self.unanswered.iter().any(|it| it.key == key && it.sequence == sequence);
-        if !is_unanswered {
+    pub fn on_observed(&mut self, key: usize, sequence: u64, now: Duration) {
+        let is_pending = self.pending.iter().any(|it| it.key == key && it.sequence == sequence);
+        if !is_pending {
             return;
         }
-        for sent in std::mem::take(&mut self.unanswered) {
-            if sent.key == key && sent.sequence <= sequence {
-                let applied = Span { from: sent.at, to: now };
-                self.settled[key] = self.state_after(self.settled[key], &sent, applied);
+        for write in std::mem::take(&mut self.pending) {
+            if write.key == key && write.sequence <= sequence {
+                let applied = Span { from: write.sent_at, to: now };
+                self.known[key] = self.state_after(self.known[key], &write, applied);
             } else {
-                self.unanswered.push_back(sent);
+                self.pending.push_back(write);
             }
         }
     }
@@ -198,42 +197,42 @@ impl Ledger {
         &mut self,
         values: &[Option<Vec<u8>>],
         read_span: Span,
-    ) -> Result<Verified, String> {
+    ) -> Result<CheckReport, String> {
         assert_eq!(values.len(), self.keys.count());
-        let mut unanswered = vec![Vec::new(); values.len()];
-        let mut verified = Verified {
+        let mut pending = vec![Vec::new(); values.len()];
+        let mut report = CheckReport {
             key_count: values.len(),
-            unanswered_count: self.unanswered.len(),
-            ..Verified::default()
+            pending_count: self.pending.len(),
+            ..CheckReport::default()
         };
-        for sent in self.unanswered.drain(..) {
-            unanswered[sent.key].push(sent);
+        for write in self.pending.drain(..) {
+            pending[write.key].push(write);
         }
         for (key, value) in values.iter().enumerate() {
-            let observed = self.read(key, value.as_deref())?;
-            let mut states = vec![self.settled[key]];
-            for sent in &unanswered[key] {
-                let applied = Span { from: sent.at, to: read_span.from };
-                states.push(self.state_after(states[states.len() - 1], sent, applied));
+            let observed = self.parse_value(key, value.as_deref())?;
+            let mut states = vec![self.known[key]];
+            for write in &pending[key] {
+                let applied = Span { from: write.sent_at, to: read_span.from };
+                states.push(self.state_after(states[states.len() - 1], write, applied));
             }
             // If several states match, choose the latest.
             let Some(outcome) = states.iter().rposition(|it| it.allows(observed, read_span)) else {
                 return Err(self.describe_mismatch(key, &states, observed));
             };
-            verified.kept_count += outcome;
-            self.settled[key] = match (states[outcome], observed) {
-                (State::Text(..), Observed::Nothing) => State::Expired,
+            report.applied_count += outcome;
+            self.known[key] = match (states[outcome], observed) {
+                (State::Text(..), Observed::Absent) => State::Expired,
                 (state, _) => state,
             };
-            let is_lasting = matches!(self.settled[key], State::Number(_) | State::Text(_, None));
-            verified.lasting_count += usize::from(is_lasting);
-            verified.counted_max += usize::from(self.settled[key] != State::Absent);
+            let is_persistent = matches!(self.known[key], State::Number(_) | State::Text(_, None));
+            report.persistent_count += usize::from(is_persistent);
+            report.db_size_max += usize::from(self.known[key] != State::Absent);
         }
-        Ok(verified)
+        Ok(report)
     }
 
-    fn state_after(&self, previous: State, sent: &Sent, applied: Span) -> State {
-        match (sent.write_op, previous) {
+    fn state_after(&self, previous: State, write: &PendingWrite, applied: Span) -> State {
+        match (write.write_op, previous) {
             // Deleting an expired value may be a no-op that leaves it to be collected later.
             (WriteOp::Delete, State::Expired) => State::Expired,
             (WriteOp::Delete, State::Text(..)) if previous.may_be_absent(applied) => State::Expired,
@@ -241,21 +240,21 @@ impl Ledger {
             (WriteOp::Increment, State::Number(number)) => State::Number(number + 1),
             (WriteOp::Increment, _) => State::Number(1),
             (WriteOp::Set { filler_len, ttl }, _) => {
-                let mark = Mark { client: self.client, sequence: sent.sequence, filler_len };
+                let id = WriteId { client: self.client, sequence: write.sequence, filler_len };
                 let expiry = ttl.map(|ttl| Span { from: applied.from + ttl, to: applied.to + ttl });
-                State::Text(mark, expiry)
+                State::Text(id, expiry)
             }
         }
     }
 
-    fn read(&self, key: usize, value: Option<&[u8]>) -> Result<Observed, String> {
-        let Some(value) = value else { return Ok(Observed::Nothing) };
-        let observed = if self.keys.is_number(key) {
+    fn parse_value(&self, key: usize, value: Option<&[u8]>) -> Result<Observed, String> {
+        let Some(value) = value else { return Ok(Observed::Absent) };
+        let observed = if self.keys.is_counter(key) {
             let text = std::str::from_utf8(value).ok();
             let number = text.and_then(|it| it.parse().ok()).map(Observed::Number);
             number.ok_or_else(|| format!("no number: {}", value.escape_ascii()))
         } else {
-            Mark::read(value).map(Observed::Text)
+            WriteId::parse(value).map(Observed::Text)
         };
         observed.map_err(|error| format!("{}: torn write: holds {error}", self.name(key)))
     }
@@ -277,10 +276,10 @@ impl Ledger {
 impl State {
     fn allows(self, observed: Observed, read_span: Span) -> bool {
         match (self, observed) {
-            (_, Observed::Nothing) => self.may_be_absent(read_span),
+            (_, Observed::Absent) => self.may_be_absent(read_span),
             (Self::Number(stored), Observed::Number(number)) => stored == number,
-            (Self::Text(stored, _), Observed::Text(mark)) => {
-                stored == mark && self.may_exist(read_span)
+            (Self::Text(stored, _), Observed::Text(id)) => {
+                stored == id && self.may_exist(read_span)
             }
             _ => false,
         }
@@ -311,9 +310,9 @@ impl fmt::Display for State {
             Self::Absent => f.write_str("nothing"),
             Self::Expired => f.write_str("nothing, as it had expired,"),
             Self::Number(number) => write!(f, "{number}"),
-            Self::Text(mark, None) => write!(f, "{mark}"),
-            Self::Text(mark, Some(expiry)) => {
-                write!(f, "{mark}, which expires between {:?} and {:?},", expiry.from, expiry.to)
+            Self::Text(id, None) => write!(f, "{id}"),
+            Self::Text(id, Some(expiry)) => {
+                write!(f, "{id}, which expires between {:?} and {:?},", expiry.from, expiry.to)
             }
         }
     }
@@ -322,9 +321,9 @@ impl fmt::Display for State {
 impl fmt::Display for Observed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Nothing => f.write_str("nothing"),
+            Self::Absent => f.write_str("nothing"),
             Self::Number(number) => write!(f, "{number}"),
-            Self::Text(mark) => write!(f, "{mark}"),
+            Self::Text(id) => write!(f, "{id}"),
         }
     }
 }

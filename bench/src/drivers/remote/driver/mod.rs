@@ -33,9 +33,9 @@ use rustix::io::Errno;
 
 use self::reconnecting::RetryState;
 use super::address::Address;
-use super::connection::{Connection, Received, Sent, Stage};
+use super::connection::{Connection, InFlight, ReadResult, Stage};
 use super::lanes::Lanes;
-use crate::drivers::{Failure, ThreadTime, thread_cpu_time};
+use crate::drivers::{TargetError, ThreadTime, thread_cpu_time};
 use crate::pace::Schedule;
 use crate::proc::thread_cpu_wait;
 use crate::record::{Recorder, RequestOutcome, Sample};
@@ -65,9 +65,9 @@ const INDEX_MASK: u64 = u32::MAX as u64;
 
 /// The condition under which a thread stops sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
-    At(Instant),
-    After(u64),
+pub(super) enum Limit {
+    Deadline(Instant),
+    Requests(u64),
 }
 
 /// The work of one thread.
@@ -80,7 +80,7 @@ pub(super) struct Plan {
     pub(super) schedule: Option<Schedule>,
     pub(super) requests: Generator,
     pub(super) measure_at: Instant,
-    pub(super) end: End,
+    pub(super) limit: Limit,
     /// The run fails if no reply arrives for this long.
     pub(super) reply_timeout: Duration,
     /// A connection is closed when its oldest request exceeds this age.
@@ -91,9 +91,9 @@ pub(super) struct Plan {
 }
 
 /// The results of one thread.
-pub(super) struct Outcome {
+pub(super) struct ThreadResult {
     pub(super) recorder: Recorder,
-    pub(super) failure: Option<Failure>,
+    pub(super) failure: Option<TargetError>,
     /// The time of the last reply to a measured request, or of the failure.
     pub(super) finished_at: Instant,
     pub(super) time: ThreadTime,
@@ -106,7 +106,7 @@ struct Completion {
     started_at: Instant,
     sent_at: Instant,
     operation: Operation,
-    answer: RequestOutcome,
+    outcome: RequestOutcome,
 }
 
 pub(super) struct Driver<'a> {
@@ -124,30 +124,30 @@ pub(super) struct Driver<'a> {
     unflushed: Vec<usize>,
     in_flight: usize,
     /// Number of requests whose intended start is within the measurement window.
-    measured: u64,
+    measured_count: u64,
     /// Time spent polling without finding work.
-    polled: Duration,
+    spin_time: Duration,
     /// The last time at which a reply arrived or nothing was in flight.
     progress_at: Instant,
     finished_at: Instant,
     /// The time of the last check for connections that have timed out or need replacing.
     checked_at: Instant,
     /// The latest group of completed requests and its size, not yet recorded.
-    ended: Option<(Completion, u32)>,
+    completed: Option<(Completion, u32)>,
     recorder: Recorder,
 }
 
 impl<'a> Driver<'a> {
-    pub(super) fn new(mut plan: Plan, stop: &'a AtomicBool) -> Result<Self, Failure> {
-        let epoll = epoll::create(CreateFlags::CLOEXEC).map_err(generator("epoll_create"))?;
+    pub(super) fn new(mut plan: Plan, stop: &'a AtomicBool) -> Result<Self, TargetError> {
+        let epoll = epoll::create(CreateFlags::CLOEXEC).map_err(syscall_error("epoll_create"))?;
         let now = Instant::now();
         let mut driver = Self {
             lanes: Lanes::new(&plan.address),
             unflushed: Vec::with_capacity(plan.connections.len()),
             in_flight: 0,
-            measured: 0,
-            ended: None,
-            polled: Duration::ZERO,
+            measured_count: 0,
+            completed: None,
+            spin_time: Duration::ZERO,
             progress_at: now,
             finished_at: now,
             checked_at: now,
@@ -159,13 +159,13 @@ impl<'a> Driver<'a> {
             epoll,
         };
         for index in 0..driver.plan.connections.len() {
-            driver.watch(index)?;
+            driver.register(index)?;
         }
         Ok(driver)
     }
 
     /// Runs the load until the plan is complete.
-    pub(super) fn run(mut self) -> Outcome {
+    pub(super) fn run(mut self) -> ThreadResult {
         let (start, cpu_before) = (Instant::now(), thread_cpu_time());
         let cpu_wait_before = thread_cpu_wait();
         let failure = self.drive().err();
@@ -179,22 +179,22 @@ impl<'a> Driver<'a> {
         for index in 0..self.plan.connections.len() {
             self.abandon_requests(index, now);
         }
-        self.count_unsent(now);
+        self.record_unsent(now);
         self.recorder.flush();
         let time = ThreadTime {
-            cpu: thread_cpu_time().saturating_sub(cpu_before + self.polled),
+            cpu: thread_cpu_time().saturating_sub(cpu_before + self.spin_time),
             cpu_wait: thread_cpu_wait().saturating_sub(cpu_wait_before),
             wall: now - start,
         };
-        Outcome { recorder: self.recorder, failure, finished_at: self.finished_at, time }
+        ThreadResult { recorder: self.recorder, failure, finished_at: self.finished_at, time }
     }
 
-    fn drive(&mut self) -> Result<(), Failure> {
+    fn drive(&mut self) -> Result<(), TargetError> {
         let mut events = Vec::with_capacity(EVENTS_MAX);
         let mut idle_since = None;
         while !self.stop.load(Ordering::Relaxed) {
             let (now, in_flight) = (Instant::now(), self.in_flight);
-            self.polled += idle_since.map_or(Duration::ZERO, |since| now - since);
+            self.spin_time += idle_since.map_or(Duration::ZERO, |since| now - since);
             let is_sending = self.is_sending(now);
             if is_sending {
                 self.send(now)?;
@@ -205,13 +205,13 @@ impl<'a> Driver<'a> {
                 }
                 self.progress_at = now; // Nothing to wait for.
             } else if now - self.progress_at > self.plan.reply_timeout {
-                return Err(Failure::Unresponsive {
+                return Err(TargetError::Unresponsive {
                     target: self.plan.address.name(),
                     seconds: (now - self.progress_at).as_secs_f64(),
                     requests: self.in_flight,
                 });
             }
-            let sleep = self.sleep(now, is_sending);
+            let sleep = self.poll_timeout(now, is_sending);
             self.wait(&mut events, sleep)?;
             idle_since = (sleep.is_zero() && events.is_empty() && self.in_flight == in_flight)
                 .then_some(now);
@@ -233,18 +233,18 @@ impl<'a> Driver<'a> {
 
     fn is_sending(&self, now: Instant) -> bool {
         let has_queued = self.lanes.queued_count() > 0;
-        match (self.plan.end, &self.plan.schedule) {
-            (End::After(count), None) => self.measured < count,
-            (End::After(count), Some(_)) => self.measured < count || has_queued,
-            (End::At(end), None) => now < end,
-            (End::At(end), Some(schedule)) => {
+        match (self.plan.limit, &self.plan.schedule) {
+            (Limit::Requests(count), None) => self.measured_count < count,
+            (Limit::Requests(count), Some(_)) => self.measured_count < count || has_queued,
+            (Limit::Deadline(end), None) => now < end,
+            (Limit::Deadline(end), Some(schedule)) => {
                 let has_backlog = has_queued || schedule.next_at() < end;
                 now < end || (has_backlog && now < end + BACKLOG_DRAIN_MAX)
             }
         }
     }
 
-    fn sleep(&self, now: Instant, is_sending: bool) -> Duration {
+    fn poll_timeout(&self, now: Instant, is_sending: bool) -> Duration {
         match &self.plan.schedule {
             Some(schedule) if is_sending && self.lanes.has_ready() => {
                 let gap = schedule.next_at().saturating_duration_since(now);
@@ -254,21 +254,21 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn wait(&self, events: &mut Vec<Event>, sleep: Duration) -> Result<(), Failure> {
+    fn wait(&self, events: &mut Vec<Event>, sleep: Duration) -> Result<(), TargetError> {
         let timeout = Timespec::try_from(sleep).expect("the sleep time fits in a Timespec");
         match epoll::wait(&self.epoll, spare_capacity(events), Some(&timeout)) {
             Ok(_) | Err(Errno::INTR) => Ok(()),
-            Err(error) => Err(generator("epoll_wait")(error)),
+            Err(error) => Err(syscall_error("epoll_wait")(error)),
         }
     }
 
-    fn send(&mut self, now: Instant) -> Result<(), Failure> {
+    fn send(&mut self, now: Instant) -> Result<(), TargetError> {
         if self.plan.schedule.is_some() {
             return self.send_due(now);
         }
         for lane in 0..self.lanes.count() {
             while let Some(&index) = self.lanes.ready(lane).front() {
-                let batch = self.draw_batch(lane, now);
+                let batch = self.fill_batch(lane, now);
                 if batch == 0 {
                     break;
                 }
@@ -276,15 +276,17 @@ impl<'a> Driver<'a> {
                 let connection = &mut self.plan.connections[index];
                 connection.is_ready = false;
                 for _ in 0..batch {
-                    let pick =
-                        self.lanes.take(lane).map_or_else(|| self.plan.requests.pick(), |it| it.0);
-                    connection.push(Sent::new(pick, now, now), &mut self.plan.requests);
+                    let spec = self
+                        .lanes
+                        .dequeue(lane)
+                        .map_or_else(|| self.plan.requests.next_spec(), |it| it.0);
+                    connection.push(InFlight::new(spec, now, now), &mut self.plan.requests);
                 }
                 self.in_flight += batch;
                 let start = Instant::now();
-                connection.start_batch(batch, start);
+                connection.stamp_batch(batch, start);
                 if start >= self.plan.measure_at {
-                    self.measured += batch as u64;
+                    self.measured_count += batch as u64;
                 }
                 self.flush(index)?;
             }
@@ -295,41 +297,43 @@ impl<'a> Driver<'a> {
     /// Generates requests until `lane` has a full batch, and returns the batch size. Returns 0
     /// while the other lanes' backlog prevents that. Only the last batches of a fixed request count
     /// are smaller than the pipeline depth.
-    fn draw_batch(&mut self, lane: usize, now: Instant) -> usize {
-        let left = match self.plan.end {
+    fn fill_batch(&mut self, lane: usize, now: Instant) -> usize {
+        let remaining = match self.plan.limit {
             // A batch generated during warm-up may still fall into the measurement, so the limit
             // also applies to it.
-            End::After(count) => usize::try_from(count - self.measured).unwrap_or(usize::MAX),
-            End::At(end) if now >= end => 0,
-            End::At(_) => usize::MAX,
+            Limit::Requests(count) => {
+                usize::try_from(count - self.measured_count).unwrap_or(usize::MAX)
+            }
+            Limit::Deadline(end) if now >= end => 0,
+            Limit::Deadline(_) => usize::MAX,
         };
         let pipeline = self.plan.pipeline;
         // A single lane needs no queue: its requests are generated as they are sent.
         if self.lanes.count() == 1 {
-            return pipeline.min(left);
+            return pipeline.min(remaining);
         }
-        let queued_max = left.min(pipeline.saturating_mul(self.plan.connections.len()));
+        let queued_max = remaining.min(pipeline.saturating_mul(self.plan.connections.len()));
         while self.lanes.queued_in(lane) < pipeline && self.lanes.queued_count() < queued_max {
-            self.lanes.draw(&mut self.plan.requests, now);
+            self.lanes.enqueue_next(&mut self.plan.requests, now);
         }
-        let found = self.lanes.queued_in(lane).min(pipeline).min(left);
-        if found == pipeline || left <= self.lanes.queued_count() { found } else { 0 }
+        let available = self.lanes.queued_in(lane).min(pipeline).min(remaining);
+        if available == pipeline || remaining <= self.lanes.queued_count() { available } else { 0 }
     }
 
-    fn send_due(&mut self, now: Instant) -> Result<(), Failure> {
+    fn send_due(&mut self, now: Instant) -> Result<(), TargetError> {
         while let Some(intended_at) = self.next_start(now)
             && self.lanes.queued_count() < QUEUED_MAX
         {
-            self.lanes.draw(&mut self.plan.requests, intended_at);
-            self.measured += u64::from(intended_at >= self.plan.measure_at);
+            self.lanes.enqueue_next(&mut self.plan.requests, intended_at);
+            self.measured_count += u64::from(intended_at >= self.plan.measure_at);
             self.advance_schedule();
         }
         for lane in 0..self.lanes.count() {
             while let Some(&index) = self.lanes.ready(lane).front()
-                && let Some((pick, intended_at)) = self.lanes.take(lane)
+                && let Some((spec, intended_at)) = self.lanes.dequeue(lane)
             {
                 self.lanes.ready(lane).pop_front();
-                self.push(index, Sent::new(pick, intended_at, now));
+                self.push(index, InFlight::new(spec, intended_at, now));
                 self.in_flight += 1;
                 let connection = &mut self.plan.connections[index];
                 connection.is_ready = connection.in_flight.len() < self.plan.pipeline;
@@ -346,15 +350,15 @@ impl<'a> Driver<'a> {
 
     /// Appends a request to a connection, to be written by [`Self::flush_pushed`].
     #[inline]
-    fn push(&mut self, index: usize, sent: Sent) {
+    fn push(&mut self, index: usize, request: InFlight) {
         let connection = &mut self.plan.connections[index];
         if connection.is_flushed() {
             self.unflushed.push(index);
         }
-        connection.push(sent, &mut self.plan.requests);
+        connection.push(request, &mut self.plan.requests);
     }
 
-    fn flush_pushed(&mut self) -> Result<(), Failure> {
+    fn flush_pushed(&mut self) -> Result<(), TargetError> {
         while let Some(index) = self.unflushed.pop() {
             self.flush(index)?;
         }
@@ -364,9 +368,9 @@ impl<'a> Driver<'a> {
     /// Returns the intended start of the next open-loop request, if it is due and within the plan.
     fn next_start(&self, now: Instant) -> Option<Instant> {
         let next = self.plan.schedule.as_ref()?.next_at();
-        let is_planned = match self.plan.end {
-            End::At(end) => next < end,
-            End::After(count) => self.measured < count,
+        let is_planned = match self.plan.limit {
+            Limit::Deadline(end) => next < end,
+            Limit::Requests(count) => self.measured_count < count,
         };
         (next <= now && is_planned).then_some(next)
     }
@@ -376,9 +380,9 @@ impl<'a> Driver<'a> {
     }
 
     /// Records the requests that were due but not sent, with their waiting time so far.
-    fn count_unsent(&mut self, now: Instant) {
+    fn record_unsent(&mut self, now: Instant) {
         for lane in (0..self.lanes.count()).filter(|_| self.plan.schedule.is_some()) {
-            while let Some((_, intended_at)) = self.lanes.take(lane) {
+            while let Some((_, intended_at)) = self.lanes.dequeue(lane) {
                 if intended_at >= self.plan.measure_at {
                     self.recorder.record_unsent(now - intended_at);
                 }
@@ -386,38 +390,38 @@ impl<'a> Driver<'a> {
         }
         while let Some(intended_at) = self.next_start(now) {
             if intended_at >= self.plan.measure_at {
-                self.measured += 1;
+                self.measured_count += 1;
                 self.recorder.record_unsent(now - intended_at);
             }
             self.advance_schedule();
         }
     }
 
-    fn flush(&mut self, index: usize) -> Result<(), Failure> {
+    fn flush(&mut self, index: usize) -> Result<(), TargetError> {
         let connection = &mut self.plan.connections[index];
         match connection.flush() {
             // Watch for writability exactly while output is pending.
-            Ok(is_done) if is_done == connection.awaits_writable => {
-                connection.awaits_writable = !is_done;
+            Ok(is_flushed) if is_flushed == connection.awaits_writable => {
+                connection.awaits_writable = !is_flushed;
                 let data = event_data(index, self.generations[index]);
                 epoll::modify(&self.epoll, &connection.stream.socket, data, interest(connection))
-                    .map_err(generator("epoll_ctl"))
+                    .map_err(syscall_error("epoll_ctl"))
             }
             Ok(_) => Ok(()),
             Err(error) => self.on_connection_lost(index, &error.to_string()),
         }
     }
 
-    fn on_event(&mut self, event: Event) -> Result<(), Failure> {
+    fn on_event(&mut self, event: Event) -> Result<(), TargetError> {
         let (data, flags) = (event.data.u64(), event.flags);
         let (index, generation) = ((data & INDEX_MASK) as usize, data >> INDEX_BITS);
         if generation != u64::from(self.generations[index]) {
             return Ok(());
         }
         if self.plan.connections[index].is_connecting {
-            return match self.plan.connections[index].finish_connecting() {
+            return match self.plan.connections[index].finish_connect() {
                 Ok(()) => {
-                    self.offer(index);
+                    self.mark_ready(index);
                     self.flush(index)
                 }
                 Err(error) => self.on_connection_lost(index, &error.to_string()),
@@ -431,55 +435,55 @@ impl<'a> Driver<'a> {
         }
         loop {
             match self.plan.connections[index].receive() {
-                Received::Nothing => return Ok(()),
-                Received::Bytes => self.take_replies(index)?,
-                Received::End(cause) => return self.on_connection_lost(index, &cause),
+                ReadResult::WouldBlock => return Ok(()),
+                ReadResult::Data => self.process_replies(index)?,
+                ReadResult::Closed(cause) => return self.on_connection_lost(index, &cause),
             }
             // Epoll is level-triggered, so it reports the socket again if more data is available.
-            if !self.plan.connections[index].stream.may_hold_more() {
+            if !self.plan.connections[index].stream.may_buffer_input() {
                 return Ok(());
             }
         }
     }
 
-    fn take_replies(&mut self, index: usize) -> Result<(), Failure> {
+    fn process_replies(&mut self, index: usize) -> Result<(), TargetError> {
         let now = Instant::now();
         loop {
             let connection = &mut self.plan.connections[index];
-            let reply = match connection.take_reply() {
+            let reply = match connection.next_reply() {
                 Ok(Some(reply)) => reply,
                 Ok(None) => break,
-                Err(error) => return Err(self.protocol(error)),
+                Err(error) => return Err(self.protocol_error(error)),
             };
-            let answer = match reply.kind {
+            let outcome = match reply.kind {
                 ReplyKind::Push => continue,
-                ReplyKind::Value => RequestOutcome::Done,
-                ReplyKind::Null => RequestOutcome::Missing,
-                ReplyKind::Error => RequestOutcome::Refused,
+                ReplyKind::Value => RequestOutcome::Success,
+                ReplyKind::Null => RequestOutcome::Miss,
+                ReplyKind::Error => RequestOutcome::Error,
             };
-            let Some(sent) = connection.in_flight.pop_front() else {
+            let Some(request) = connection.in_flight.pop_front() else {
                 let cause = format!("unsolicited reply: {}", connection.reply_text(reply));
-                return Err(self.protocol(cause));
+                return Err(self.protocol_error(cause));
             };
             if !connection.has_replied {
                 connection.has_replied = true;
                 self.retry_states[index] = RetryState::default();
             }
-            if answer == RequestOutcome::Refused {
+            if outcome == RequestOutcome::Error {
                 let text = connection.reply_text(reply);
-                if sent.stage == Stage::Greeting {
-                    return Err(Failure::Refused { target: self.plan.address.name(), text });
+                if request.stage == Stage::Handshake {
+                    return Err(TargetError::Refused { target: self.plan.address.name(), text });
                 }
-                if self.follow_redirect(sent, &text) {
+                if self.follow_redirect(request, &text) {
                     continue;
                 }
                 self.recorder.errors.first_error_reply.get_or_insert(text);
             }
-            self.on_reply(index, sent, answer, now);
+            self.on_reply(index, request, outcome, now);
         }
-        self.record_ended(now);
+        self.record_completed(now);
         self.progress_at = now;
-        self.offer(index);
+        self.mark_ready(index);
         self.flush_pushed()?;
         // The TLS session may have produced output of its own.
         if self.plan.connections[index].is_flushed() { Ok(()) } else { self.flush(index) }
@@ -487,62 +491,65 @@ impl<'a> Driver<'a> {
 
     /// Resends a request to another node if `error` is a redirect. The request keeps its original
     /// start time.
-    fn follow_redirect(&mut self, sent: Sent, error: &str) -> bool {
-        let Some(redirect) = self.lanes.redirect(error, &self.plan.address) else { return false };
+    fn follow_redirect(&mut self, request: InFlight, error: &str) -> bool {
+        let Some(redirect) = self.lanes.apply_redirect(error, &self.plan.address) else {
+            return false;
+        };
         let is_eligible = |it: &Connection| it.endpoint == redirect.endpoint && it.is_usable();
-        let found = self.plan.connections.iter().position(is_eligible);
-        let Some(index) = found.filter(|it| !self.is_backing_off(*it)) else { return false };
-        if sent.redirect_count == REDIRECT_COUNT_MAX {
+        let candidate = self.plan.connections.iter().position(is_eligible);
+        let Some(index) = candidate.filter(|it| !self.is_backing_off(*it)) else { return false };
+        if request.redirect_count == REDIRECT_COUNT_MAX {
             return false;
         }
         if redirect.is_ask {
-            self.push(index, Sent { stage: Stage::Asking, ..sent });
+            self.push(index, InFlight { stage: Stage::Asking, ..request });
         }
-        self.push(index, Sent { redirect_count: sent.redirect_count + 1, ..sent });
+        self.push(index, InFlight { redirect_count: request.redirect_count + 1, ..request });
         true
     }
 
     #[inline]
-    fn on_reply(&mut self, index: usize, sent: Sent, answer: RequestOutcome, now: Instant) {
-        match sent.stage {
-            Stage::Greeting | Stage::Asking => {}
-            Stage::Read if answer != RequestOutcome::Refused => {
-                self.push(index, Sent { stage: Stage::Write, ..sent });
+    fn on_reply(&mut self, index: usize, request: InFlight, outcome: RequestOutcome, now: Instant) {
+        match request.stage {
+            Stage::Handshake | Stage::Asking => {}
+            Stage::Read if outcome != RequestOutcome::Error => {
+                self.push(index, InFlight { stage: Stage::Write, ..request });
             }
-            Stage::Single | Stage::Read | Stage::Write => self.end(&sent, answer, now),
+            Stage::Single | Stage::Read | Stage::Write => self.complete(&request, outcome, now),
         }
     }
 
     #[inline]
-    fn end(&mut self, sent: &Sent, answer: RequestOutcome, now: Instant) {
-        let Sent { started_at, sent_at, .. } = *sent;
-        let completion = Completion { started_at, sent_at, operation: sent.pick.operation, answer };
+    fn complete(&mut self, request: &InFlight, outcome: RequestOutcome, now: Instant) {
+        let InFlight { started_at, sent_at, .. } = *request;
+        let completion =
+            Completion { started_at, sent_at, operation: request.spec.operation, outcome };
         self.in_flight -= 1;
-        match &mut self.ended {
+        match &mut self.completed {
             Some((earlier, count)) if *earlier == completion => *count += 1,
             _ => {
-                self.record_ended(now);
-                self.ended = Some((completion, 1));
+                self.record_completed(now);
+                self.completed = Some((completion, 1));
             }
         }
     }
 
     /// Records the requests that [`Self::end`] has grouped as completed at `now`.
-    fn record_ended(&mut self, now: Instant) {
-        let Some((completion, count)) = self.ended.take() else { return };
-        let Completion { started_at, sent_at, operation, answer } = completion;
+    fn record_completed(&mut self, now: Instant) {
+        let Some((completion, count)) = self.completed.take() else { return };
+        let Completion { started_at, sent_at, operation, outcome } = completion;
         let service = self.plan.schedule.as_ref().map(|_| now.saturating_duration_since(sent_at));
         let sample =
             Sample { ended_at: now, response: now.saturating_duration_since(started_at), service };
         if started_at < self.plan.measure_at {
-            return self.recorder.record_completions(sample, answer, count);
+            return self.recorder.record_completions(sample, outcome, count);
         }
-        self.recorder.record_samples(operation, sample, answer, count);
+        self.recorder.record_samples(operation, sample, outcome, count);
         self.finished_at = now;
     }
 
     /// Adds a connection to the ready queue if it can take more requests.
-    fn offer(&mut self, index: usize) {
+    fn mark_ready(&mut self, index: usize) {
         let is_server_ready = self.is_server_ready(index);
         let connection = &mut self.plan.connections[index];
         let has_capacity = match self.plan.schedule {
@@ -555,29 +562,29 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn protocol(&self, cause: String) -> Failure {
-        Failure::Protocol { target: self.plan.address.name(), cause }
+    fn protocol_error(&self, cause: String) -> TargetError {
+        TargetError::Protocol { target: self.plan.address.name(), cause }
     }
 
     /// Records the in-flight requests of a connection as unanswered.
     fn abandon_requests(&mut self, index: usize, now: Instant) {
         let in_flight = std::mem::take(&mut self.plan.connections[index].in_flight);
-        for sent in in_flight.iter().filter(|it| it.is_counted()) {
-            self.end(sent, RequestOutcome::Unanswered, now);
+        for request in in_flight.iter().filter(|it| it.is_workload()) {
+            self.complete(request, RequestOutcome::Unanswered, now);
         }
-        self.record_ended(now);
+        self.record_completed(now);
     }
 
     /// Registers the new connection `index` with epoll.
-    fn watch(&mut self, index: usize) -> Result<(), Failure> {
+    fn register(&mut self, index: usize) -> Result<(), TargetError> {
         let connection = &mut self.plan.connections[index];
         // A connecting socket becomes writable when the connect completes.
         connection.awaits_writable = connection.is_connecting || !connection.is_flushed();
         self.generations[index] = self.generations[index].wrapping_add(1);
         let data = event_data(index, self.generations[index]);
         epoll::add(&self.epoll, &connection.stream.socket, data, interest(connection))
-            .map_err(generator("epoll_ctl"))?;
-        self.offer(index);
+            .map_err(syscall_error("epoll_ctl"))?;
+        self.mark_ready(index);
         Ok(())
     }
 }
@@ -591,6 +598,6 @@ fn event_data(index: usize, generation: u32) -> EventData {
     EventData::new_u64(index as u64 | u64::from(generation) << INDEX_BITS)
 }
 
-fn generator(context: &'static str) -> impl Fn(Errno) -> Failure {
-    move |error| Failure::Generator { context, source: error.into() }
+fn syscall_error(context: &'static str) -> impl Fn(Errno) -> TargetError {
+    move |error| TargetError::Generator { context, source: error.into() }
 }

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use rustix::event::epoll;
 
-use super::{Address, Connection, Driver, Failure};
+use super::{Address, Connection, Driver, TargetError};
 
 /// Timeout for a connection to become usable.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Backoff after all servers have been tried without success.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The retry state of a connection whose server was unreachable or closed it.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct RetryState {
     /// Number of attempts since the last reply.
     attempts: usize,
     /// The time and message of the first error.
-    first: Option<(Instant, String)>,
+    first_error: Option<(Instant, String)>,
     /// The time of the next attempt, set after all servers have been tried.
     retry_at: Option<Instant>,
 }
@@ -26,7 +26,7 @@ pub(super) struct RetryState {
 impl Driver<'_> {
     /// Closes connections that have timed out, moves idle ones away from servers that are not
     /// ready, and retries those whose backoff has expired.
-    pub(super) fn check_connections(&mut self, now: Instant) -> Result<(), Failure> {
+    pub(super) fn check_connections(&mut self, now: Instant) -> Result<(), TargetError> {
         for index in 0..self.plan.connections.len() {
             let connection = &self.plan.connections[index];
             let age = |since: Instant| now.saturating_duration_since(since);
@@ -37,7 +37,7 @@ impl Driver<'_> {
             } else if is_idle && !self.is_server_ready(index) {
                 self.deregister(index);
                 self.reconnect(index)?;
-            } else if is_opening && age(connection.opened_at) > GREETING_TIMEOUT {
+            } else if is_opening && age(connection.opened_at) > HANDSHAKE_TIMEOUT {
                 self.on_connection_lost(index, "timed out during connection setup")?;
             } else if let Some(limit) = self.plan.request_timeout
                 && connection.in_flight.front().is_some_and(|oldest| age(oldest.sent_at) > limit)
@@ -56,31 +56,35 @@ impl Driver<'_> {
     /// Returns true if the server of connection `index` is ready, or if no server is.
     pub(super) fn is_server_ready(&self, index: usize) -> bool {
         let Address { readiness, endpoints, .. } = &*self.plan.address;
-        readiness.is_set(self.plan.connections[index].endpoint)
-            || !(0..endpoints.len()).any(|it| readiness.is_set(it))
+        readiness.is_ready(self.plan.connections[index].endpoint)
+            || !(0..endpoints.len()).any(|it| readiness.is_ready(it))
     }
 
     /// Replaces a lost connection with one to the next server. A connection that never received a
     /// reply counts as a failed attempt.
-    pub(super) fn on_connection_lost(&mut self, index: usize, cause: &str) -> Result<(), Failure> {
+    pub(super) fn on_connection_lost(
+        &mut self,
+        index: usize,
+        cause: &str,
+    ) -> Result<(), TargetError> {
         let now = Instant::now();
         self.recorder.errors.lost_connections += 1;
         self.abandon_requests(index, now);
-        self.fail(index, cause, now)
+        self.retry(index, cause, now)
     }
 
     /// Tries the next server at once. After all servers have failed, backs off, or gives up if
     /// `reconnect_for` has elapsed.
-    fn fail(&mut self, index: usize, cause: &str, now: Instant) -> Result<(), Failure> {
+    fn retry(&mut self, index: usize, cause: &str, now: Instant) -> Result<(), TargetError> {
         self.deregister(index);
         let connection = &self.plan.connections[index];
-        let retry_state = &mut self.retry_states[index];
-        let is_first = retry_state.first.is_none();
-        let (since, first) =
-            retry_state.first.get_or_insert_with(|| (now, cause.to_owned())).clone();
-        retry_state.attempts += usize::from(!is_first || !connection.has_replied);
-        let server_count = self.plan.address.alternative_count();
-        if retry_state.attempts > 0 && retry_state.attempts.is_multiple_of(server_count) {
+        let state = &mut self.retry_states[index];
+        let is_first = state.first_error.is_none();
+        let (since, first_error) =
+            state.first_error.get_or_insert_with(|| (now, cause.to_owned())).clone();
+        state.attempts += usize::from(!is_first || !connection.has_replied);
+        let server_count = self.plan.address.failover_count();
+        if state.attempts > 0 && state.attempts.is_multiple_of(server_count) {
             if now - since >= self.plan.reconnect_for {
                 let retry_error = if is_first {
                     "the server closes connections without replying".to_owned()
@@ -88,9 +92,13 @@ impl Driver<'_> {
                     cause.to_owned()
                 };
                 let target = self.plan.address.name();
-                return Err(Failure::ConnectionLost { target, cause: first, retry_error });
+                return Err(TargetError::ConnectionLost {
+                    target,
+                    cause: first_error,
+                    retry_error,
+                });
             }
-            retry_state.retry_at = Some(now + RETRY_PAUSE);
+            state.retry_at = Some(now + RETRY_BACKOFF);
             return Ok(());
         }
         self.reconnect(index)
@@ -107,24 +115,25 @@ impl Driver<'_> {
     }
 
     /// Connects to the next server that is ready.
-    fn reconnect(&mut self, index: usize) -> Result<(), Failure> {
+    fn reconnect(&mut self, index: usize) -> Result<(), TargetError> {
         self.retry_states[index].retry_at = None;
         let Address { readiness, endpoints, .. } = &*self.plan.address;
-        let before = self.plan.connections[index].endpoint;
+        let previous = self.plan.connections[index].endpoint;
         let steps =
-            if self.plan.address.alternative_count() == 1 { 0..=0 } else { 1..=endpoints.len() };
-        let mut others = steps.map(|step| (before + step) % endpoints.len());
-        let endpoint = others.clone().find(|it| readiness.is_set(*it)).or_else(|| others.next());
+            if self.plan.address.failover_count() == 1 { 0..=0 } else { 1..=endpoints.len() };
+        let mut candidates = steps.map(|step| (previous + step) % endpoints.len());
+        let endpoint =
+            candidates.clone().find(|it| readiness.is_ready(*it)).or_else(|| candidates.next());
         let endpoint = endpoint.expect("an address has at least one server");
-        match Connection::start(&self.plan.address, &self.plan.commands, endpoint) {
+        match Connection::start_connect(&self.plan.address, &self.plan.commands, endpoint) {
             Ok(connection) => {
                 self.plan.connections[index] = connection;
-                self.watch(index)
+                self.register(index)
             }
             Err(error) => {
                 self.plan.connections[index].endpoint = endpoint;
                 self.plan.connections[index].has_replied = false;
-                self.fail(index, &error.to_string(), Instant::now())
+                self.retry(index, &error.to_string(), Instant::now())
             }
         }
     }

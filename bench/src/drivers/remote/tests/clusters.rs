@@ -8,22 +8,22 @@ use gridkv_core::rdb::Commands;
 use super::*;
 
 #[derive(Default)]
-struct Cluster {
+struct FakeCluster {
     ports: [u16; 2],
     /// The first slot of the second node. `CLUSTER SLOTS` always reports 8192.
-    border: u16,
+    split_slot: u16,
     /// True if the first node's slots from 8192 on are still migrating to it.
-    is_moving: AtomicBool,
+    is_migrating: AtomicBool,
     redirect_count: AtomicU64,
     /// The keys that each node has served.
     served: Mutex<[Vec<Vec<u8>>; 2]>,
 }
 
-impl Cluster {
-    fn start(border: u16) -> Arc<Self> {
+impl FakeCluster {
+    fn start(split_slot: u16) -> Arc<Self> {
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let ports = listeners.each_ref().map(|it| it.local_addr().unwrap().port());
-        let cluster = Arc::new(Self { ports, border, ..Self::default() });
+        let cluster = Arc::new(Self { ports, split_slot, ..Self::default() });
         for (node, listener) in listeners.into_iter().enumerate() {
             let cluster = Arc::clone(&cluster);
             thread::spawn(move || {
@@ -44,18 +44,18 @@ impl Cluster {
             stream.write_all(b"+PONG\r\n")?;
         }
         let mut is_asking = false;
-        for words in Commands::new(input) {
-            let words = words?;
-            stream.write_all(self.reply(node, &words, is_asking).as_bytes())?;
-            is_asking = words[0] == b"ASKING";
+        for arguments in Commands::new(input) {
+            let arguments = arguments?;
+            stream.write_all(self.reply(node, &arguments, is_asking).as_bytes())?;
+            is_asking = arguments[0] == b"ASKING";
         }
         Ok(())
     }
 
-    fn reply(&self, node: usize, words: &[Vec<u8>], is_asking: bool) -> String {
+    fn reply(&self, node: usize, arguments: &[Vec<u8>], is_asking: bool) -> String {
         let range =
             |first, last, port| format!("*3\r\n:{first}\r\n:{last}\r\n*2\r\n$0\r\n\r\n:{port}\r\n");
-        match &words[0][..] {
+        match &arguments[0][..] {
             b"INFO" => return "$17\r\ncluster_enabled:1\r\n".to_owned(),
             b"CLUSTER" => {
                 let [first, second] = self.ports;
@@ -64,15 +64,15 @@ impl Cluster {
             b"GET" | b"SET" => {}
             _ => return "+OK\r\n".to_owned(),
         }
-        let slot = Slot::of(&words[1]).number();
-        let owner = usize::from(slot >= self.border);
-        let is_moving = self.is_moving.load(Ordering::Relaxed) && owner == 0 && slot >= 8192;
-        if node == owner && (is_asking || !is_moving) {
-            self.served.lock().unwrap()[node].push(words[1].clone());
+        let slot = Slot::for_key(&arguments[1]).number();
+        let owner = usize::from(slot >= self.split_slot);
+        let is_migrating = self.is_migrating.load(Ordering::Relaxed) && owner == 0 && slot >= 8192;
+        if node == owner && (is_asking || !is_migrating) {
+            self.served.lock().unwrap()[node].push(arguments[1].clone());
             return "+OK\r\n".to_owned();
         }
         self.redirect_count.fetch_add(1, Ordering::Relaxed);
-        let kind = if is_moving && node == 1 { "ASK" } else { "MOVED" };
+        let kind = if is_migrating && node == 1 { "ASK" } else { "MOVED" };
         format!("-{kind} {slot} 127.0.0.1:{}\r\n", self.ports[1 - node])
     }
 
@@ -83,7 +83,7 @@ impl Cluster {
 
 #[test]
 fn each_key_is_loaded_once_at_its_primary() {
-    let cluster = Cluster::start(8192);
+    let cluster = FakeCluster::start(8192);
     let mut target = open_url(&cluster.url(), "--load --keys 1001 -c 1 --threads 3").unwrap();
     assert_eq!(target.prepare().unwrap().primaries, Some(2));
     let mut keys = cluster.served.lock().unwrap().concat();
@@ -96,9 +96,9 @@ fn each_key_is_loaded_once_at_its_primary() {
 
 #[test]
 fn custom_command_is_routed_by_its_key() {
-    let cluster = Cluster::start(8192);
+    let cluster = FakeCluster::start(8192);
     let mut options = parse_measure("in-core", "-n 200 -c 2 --warmup 0s --mix own=1");
-    options.workload.own_commands.push(CustomCommand::parse("own=GET other:{key}").unwrap());
+    options.workload.custom_commands.push(CustomCommand::parse("own=GET other:{key}").unwrap());
     let workload = options.workload.workload().unwrap();
     RemoteTarget::open(&cluster.url(), workload, options).unwrap().measure().unwrap();
     assert_eq!(cluster.redirect_count.load(Ordering::Relaxed), 0);
@@ -106,7 +106,7 @@ fn custom_command_is_routed_by_its_key() {
 
 #[test]
 fn hot_key_makes_a_hot_node() {
-    let cluster = Cluster::start(8192);
+    let cluster = FakeCluster::start(8192);
     let recorder = measure(&cluster.url(), "--keys 1 -n 500 -c 4 -P 8").recorder;
     let counts = cluster.served.lock().unwrap().each_ref().map(Vec::len);
     assert!(recorder.completed == 500 && counts.contains(&500), "{counts:?}");
@@ -114,13 +114,15 @@ fn hot_key_makes_a_hot_node() {
 
 #[test]
 fn moved_and_moving_slots_are_followed() {
-    for (is_moving, pace) in [(false, "-P 4"), (true, "-P 4"), (true, "--rate 50000 --mix rmw=1")] {
-        let cluster = Cluster::start(12_000);
-        cluster.is_moving.store(is_moving, Ordering::Relaxed);
+    for (is_migrating, pace) in
+        [(false, "-P 4"), (true, "-P 4"), (true, "--rate 50000 --mix rmw=1")]
+    {
+        let cluster = FakeCluster::start(12_000);
+        cluster.is_migrating.store(is_migrating, Ordering::Relaxed);
         let recorder = measure(&cluster.url(), &format!("--keys 20 -n 2000 -c 4 {pace}")).recorder;
         assert_eq!((recorder.completed, recorder.errors.failed_requests()), (2000, 0), "{pace}");
         let redirect_count = cluster.redirect_count.load(Ordering::Relaxed);
         assert!(redirect_count > 0);
-        assert_eq!(redirect_count > 100, is_moving, "only MOVED is cached: {redirect_count}");
+        assert_eq!(redirect_count > 100, is_migrating, "only MOVED is cached: {redirect_count}");
     }
 }

@@ -13,25 +13,25 @@ use crate::workload::Operation;
 /// The number of requests for each command.
 type Counts = Arc<Mutex<BTreeMap<Vec<u8>, u64>>>;
 
-fn counting() -> (Responder, Counts) {
+fn counting_server() -> (FakeServer, Counts) {
     let counts = Counts::default();
     let shared = Arc::clone(&counts);
-    let responder = Responder::start(move |_, name| {
+    let server = FakeServer::start(move |_, name| {
         *shared.lock().unwrap().entry(name.to_vec()).or_default() += 1;
         default_reply(name)
     });
-    (responder, counts)
+    (server, counts)
 }
 
 #[test]
 fn read_modify_write_counts_as_one_request() {
     for pace in ["-P 16", "-P 4 --rate 50000"] {
-        let (responder, counts) = counting();
+        let (server, counts) = counting_server();
         let options = format!("-n 3001 -c 3 --warmup 0s --mix rmw=0.5,get=0.5 {pace}");
-        let measurement = responder.target(&options).measure().unwrap();
+        let measurement = server.target(&options).measure().unwrap();
         let recorder = &measurement.recorder;
         assert_eq!(recorder.completed, 3001, "{pace}");
-        let count = |operation| recorder.of(operation).unwrap().count();
+        let count = |operation| recorder.latencies(operation).unwrap().count();
         let (rmw, get) = (count(Operation::ReadModifyWrite), count(Operation::Get));
         assert_eq!(rmw + get, 3001);
         let counts = counts.lock().unwrap();
@@ -41,19 +41,19 @@ fn read_modify_write_counts_as_one_request() {
 
 #[test]
 fn refused_read_is_not_followed_by_a_write() {
-    let responder = Responder::start(|_, name| match name {
+    let server = FakeServer::start(|_, name| match name {
         b"GET" => Reaction::Reply(b"-ERR no\r\n"),
         _ => Reaction::Close,
     });
-    let measurement = responder.measure("-n 100 -c 2 --mix rmw=1");
-    assert_eq!(measurement.partial, None);
+    let measurement = server.measure("-n 100 -c 2 --mix rmw=1");
+    assert_eq!(measurement.abort_reason, None);
     assert_eq!(measurement.recorder.errors.error_replies, 100);
 }
 
 #[test]
 fn scans_and_custom_commands_are_sent_verbatim() {
-    let (responder, counts) = counting();
-    responder.measure("-n 1000 -c 2 --mix scan=0.5,push=0.5 --command push=LPUSH_{key}");
+    let (server, counts) = counting_server();
+    server.measure("-n 1000 -c 2 --mix scan=0.5,push=0.5 --command push=LPUSH_{key}");
     let counts = counts.lock().unwrap();
     let pushes: u64 =
         counts.iter().filter(|it| it.0.starts_with(b"LPUSH_key:")).map(|it| it.1).sum();
@@ -62,10 +62,10 @@ fn scans_and_custom_commands_are_sent_verbatim() {
 
 #[test]
 fn each_connection_begins_with_its_greeting() {
-    let (responder, counts) = counting();
-    let url = format!("resp://me:secret@{}?resp=3&consistency=all", responder.address);
+    let (server, counts) = counting_server();
+    let url = format!("resp://me:secret@{}?resp=3&consistency=all", server.address);
     let measurement = measure(&url, "-n 1000 -c 7");
-    assert_eq!((measurement.recorder.completed, measurement.partial), (1000, None));
+    assert_eq!((measurement.recorder.completed, measurement.abort_reason), (1000, None));
     let counts = counts.lock().unwrap();
     // Seven load connections and the initial probe.
     assert_eq!((counts[&b"HELLO"[..]], counts[&b"GRIDKV"[..]]), (8, 8));
@@ -73,27 +73,26 @@ fn each_connection_begins_with_its_greeting() {
 
 #[test]
 fn missing_password_differs_from_a_dead_server() {
-    let responder =
-        Responder::start(|_, _| Reaction::Reply(b"-NOAUTH Authentication required.\r\n"));
+    let server = FakeServer::start(|_, _| Reaction::Reply(b"-NOAUTH Authentication required.\r\n"));
     // The responder handles `PING` itself, so a handshake command is needed to trigger the error.
-    let text = open_error(&format!("{}?consistency=one", responder.url()));
+    let text = open_error(&format!("{}?consistency=one", server.url()));
     assert!(text.contains("rejected the connection: NOAUTH"), "{text}");
     assert!(text.contains("resp://USER:PASSWORD@HOST:PORT"), "{text}");
 }
 
 #[test]
 fn refused_greeting_quotes_the_server() {
-    let responder = Responder::start(|_, name| match name {
+    let server = FakeServer::start(|_, name| match name {
         b"AUTH" => Reaction::Reply(b"-WRONGPASS invalid\r\n"),
         _ => OK,
     });
-    let text = open_error(&format!("resp://:no@{}", responder.address));
-    assert_eq!(text, format!("{} rejected the connection: WRONGPASS invalid", responder.address));
+    let text = open_error(&format!("resp://:no@{}", server.address));
+    assert_eq!(text, format!("{} rejected the connection: WRONGPASS invalid", server.address));
 }
 
 #[test]
 fn connections_are_spread_over_all_servers() {
-    let servers: Vec<(Responder, Counts)> = (0..3).map(|_| counting()).collect();
+    let servers: Vec<(FakeServer, Counts)> = (0..3).map(|_| counting_server()).collect();
     let addresses: Vec<String> = servers.iter().map(|it| it.0.address.to_string()).collect();
     let url = format!("resp://{}", addresses.join(","));
     assert_eq!(measure(&url, "-n 3000 -c 6 --reads 1").recorder.completed, 3000);
@@ -104,12 +103,16 @@ fn connections_are_spread_over_all_servers() {
 
 #[test]
 fn lost_connections_fail_over_to_another_server() {
-    let (good, _) = counting();
+    let (healthy, _) = counting_server();
     // Accept one connection for the probe and three for the load, then stop listening.
-    let gone = Responder::accepting(4, |_, name| if name == b"GET" { Reaction::Close } else { OK });
-    let url = format!("resp://{},{}", good.address, gone.address);
+    let failing =
+        FakeServer::start_with_limit(
+            4,
+            |_, name| if name == b"GET" { Reaction::Close } else { OK },
+        );
+    let url = format!("resp://{},{}", healthy.address, failing.address);
     let measurement = measure(&url, "-n 20000 -c 6 --reads 1");
-    assert_eq!(measurement.partial, None);
+    assert_eq!(measurement.abort_reason, None);
     let errors = &measurement.recorder.errors;
     assert!(errors.lost_connections >= 3, "{errors:?}");
     assert_eq!(measurement.recorder.completed + errors.unanswered, 20_000);
@@ -117,19 +120,19 @@ fn lost_connections_fail_over_to_another_server() {
 
 #[test]
 fn hanging_server_triggers_failover() {
-    let (good, _) = counting();
-    let hanging = Responder::start(|_, _| Reaction::Reply(b""));
-    let url = format!("resp://{},{}", good.address, hanging.address);
+    let (healthy, _) = counting_server();
+    let hanging = FakeServer::start(|_, _| Reaction::Reply(b""));
+    let url = format!("resp://{},{}", healthy.address, hanging.address);
     let options = "-n 5000 -c 4 --reads 1 --request-timeout 300ms --reconnect-for 20s";
     let measurement = measure(&url, options);
-    assert_eq!(measurement.partial, None);
+    assert_eq!(measurement.abort_reason, None);
     let errors = &measurement.recorder.errors;
     // On a busy machine, the healthy server may also time out.
     assert!(errors.lost_connections >= 2, "{errors:?}");
     assert!(errors.unanswered >= 2, "{errors:?}");
     assert_eq!(measurement.recorder.completed + errors.unanswered, 5000);
     // The abandoned requests waited at least this long.
-    assert!(measurement.recorder.all().count_above(Duration::from_millis(299)) >= 2);
+    assert!(measurement.recorder.merged_latencies().count_above(Duration::from_millis(299)) >= 2);
 }
 
 #[test]
@@ -138,13 +141,13 @@ fn load_resumes_on_a_restarted_server() {
     let address = listener.local_addr().unwrap();
     let serve_some = |listener: TcpListener, count: usize, number_max: u64| {
         let requests = AtomicU64::new(0);
-        let react = move |number: u64, name: &[u8]| {
+        let handler = move |number: u64, name: &[u8]| {
             if number > number_max { Reaction::Close } else { default_reply(name) }
         };
         thread::scope(|scope| {
             for _ in 0..count {
                 let (stream, _) = listener.accept().unwrap();
-                scope.spawn(|| serve(stream, &react, &requests));
+                scope.spawn(|| serve(stream, &handler, &requests));
             }
             drop(listener);
         });
@@ -158,7 +161,7 @@ fn load_resumes_on_a_restarted_server() {
     });
     let options = "-n 2000 -c 2 --reads 1 --reconnect-for 20s";
     let measurement = measure(&format!("resp://{address}"), options);
-    assert_eq!(measurement.partial, None);
+    assert_eq!(measurement.abort_reason, None);
     let errors = &measurement.recorder.errors;
     assert_eq!(measurement.recorder.completed + errors.unanswered, 2000);
     assert!(errors.lost_connections >= 2, "{errors:?}");
@@ -204,7 +207,7 @@ fn tls_carries_requests_and_replies_of_any_length() {
     ] {
         let mut target = open_url(&url, options).unwrap();
         let measurement = target.measure().unwrap();
-        assert_eq!(measurement.partial, None, "{options}");
+        assert_eq!(measurement.abort_reason, None, "{options}");
         assert_eq!(measurement.recorder.completed, target.options.requests.unwrap(), "{options}");
     }
 }
@@ -273,7 +276,7 @@ fn memcached_target_uses_the_text_protocol() {
     let mut target = open_url(&url, &options).unwrap();
     assert_eq!(target.prepare().unwrap().loading.unwrap().keys, 1000);
     let recorder = target.measure().unwrap().recorder;
-    let count = |operation| recorder.of(operation).unwrap().count();
+    let count = |operation| recorder.latencies(operation).unwrap().count();
     assert_eq!(recorder.missing, count(Operation::Delete));
     assert_eq!(recorder.errors.error_replies, count(Operation::Increment));
     assert_eq!(recorder.completed + recorder.errors.error_replies, 5000);

@@ -16,10 +16,10 @@
 
 use serde_json::{Value, json};
 
-use super::escape::{escaped, quoted};
+use super::escape::{escape_html, escape_single_quoted};
 use super::marks::{self, LabelLayout, Mark};
-use super::scale::{Axis, Range, Scale, Tick};
-use super::thin::{self, Place};
+use super::scale::{Axis, AxisRange, Scale, Tick};
+use super::thin::{self, PlotPoint};
 
 /// A line plot.
 #[derive(Clone, Debug, PartialEq)]
@@ -67,8 +67,8 @@ const BOTTOM_MARGIN: f64 = 46.0;
 const TOP_MARGIN: f64 = 30.0;
 const MARK_ROW_HEIGHT: f64 = 17.0;
 /// Upper bound on the average character width in any of the page's fonts.
-const LETTER_WIDTH: f64 = 7.4;
-const LETTER_HEIGHT: f64 = 15.0;
+const CHAR_WIDTH: f64 = 7.4;
+const CHAR_HEIGHT: f64 = 15.0;
 const TICK_COUNT_X: usize = 8;
 const TICK_COUNT_Y: usize = 6;
 
@@ -87,81 +87,82 @@ struct Frame {
     right: f64,
     top: f64,
     bottom: f64,
-    x: Range,
-    y: Range,
+    x: AxisRange,
+    y: AxisRange,
     y_ticks: Vec<Tick>,
     label_layout: LabelLayout,
 }
 
 impl Frame {
     /// Computes the layout. Returns `None` if no point can be plotted.
-    fn of(plot: &Plot, lines: &[Vec<Place>], width: f64) -> Option<Self> {
+    fn new(plot: &Plot, lines: &[Vec<PlotPoint>], width: f64) -> Option<Self> {
         let points = || lines.iter().flatten().flatten();
         // A linear y axis includes zero, so that heights are proportional to values.
         let zero = (plot.y.scale == Scale::Linear).then_some(0.0);
-        let y = Range::around(plot.y.scale, points().map(|it| it.1))?;
-        let y = Range::around(plot.y.scale, points().map(|it| it.1).chain(zero)).unwrap_or(y);
-        let mark_places = plot.marks.iter().map(|it| it.at);
-        let x_places = points().map(|it| it.0).chain(mark_places);
-        let x = Range::around(plot.x.scale, x_places.clone())?;
+        let y = AxisRange::enclosing(plot.y.scale, points().map(|it| it.1))?;
+        let y =
+            AxisRange::enclosing(plot.y.scale, points().map(|it| it.1).chain(zero)).unwrap_or(y);
+        let mark_values = plot.marks.iter().map(|it| it.at);
+        let x_values = points().map(|it| it.0).chain(mark_values);
+        let x = AxisRange::enclosing(plot.x.scale, x_values.clone())?;
         // So does a linear x axis. Other scales show parameter values, which may be far from zero.
         let zero = (plot.x.scale == Scale::Linear).then_some(0.0);
-        let x = Range::around(plot.x.scale, x_places.chain(zero)).unwrap_or(x);
+        let x = AxisRange::enclosing(plot.x.scale, x_values.chain(zero)).unwrap_or(x);
         let y = y.rounded();
         let y_ticks = y.ticks(TICK_COUNT_Y);
         let label_len = y_ticks.iter().map(|it| it.label.len()).max().unwrap_or(0);
-        let left = (label_len as f64 * LETTER_WIDTH + 14.0).max(40.0);
+        let left = (label_len as f64 * CHAR_WIDTH + 14.0).max(40.0);
         let right = width - RIGHT_MARGIN;
         let lines = plot.marks.iter().filter_map(|mark| {
-            Some((left + x.place(mark.at)? * (right - left), mark.label.as_str()))
+            Some((left + x.position(mark.at)? * (right - left), mark.label.as_str()))
         });
-        let label_layout = marks::lay_out_labels(lines.collect(), width, LETTER_WIDTH);
+        let label_layout = marks::lay_out_labels(lines.collect(), width, CHAR_WIDTH);
         let top = TOP_MARGIN + label_layout.row_count as f64 * MARK_ROW_HEIGHT;
         Some(Self { left, right, top, bottom: top + PLOT_HEIGHT, x, y, y_ticks, label_layout })
     }
 
-    fn across(&self, at: f64) -> f64 {
+    fn x_at(&self, at: f64) -> f64 {
         self.left + at * (self.right - self.left)
     }
 
-    fn up(&self, at: f64) -> f64 {
+    fn y_at(&self, at: f64) -> f64 {
         self.bottom - at * (self.bottom - self.top)
     }
 
-    fn point(&self, (x, y): (f64, f64)) -> Option<(f64, f64)> {
-        Some((self.across(self.x.place(x)?), self.up(self.y.place(y)?)))
+    fn project(&self, (x, y): (f64, f64)) -> Option<(f64, f64)> {
+        Some((self.x_at(self.x.position(x)?), self.y_at(self.y.position(y)?)))
     }
 }
 
 /// Appends the plot to `out` as a figure element.
 pub(super) fn draw(plot: &Plot, (class, width): Size, out: &mut String) {
-    let sample = |series: &Series| thin::thinned(&series.points, plot.x.scale, plot.y.scale);
-    let lines: Vec<Vec<Place>> = plot.series.iter().map(sample).collect();
-    let caption = format!("<figcaption>{}</figcaption>\n", escaped(&plot.title));
-    let Some(frame) = Frame::of(plot, &lines, width) else {
+    let sample = |series: &Series| thin::downsample(&series.points, plot.x.scale, plot.y.scale);
+    let lines: Vec<Vec<PlotPoint>> = plot.series.iter().map(sample).collect();
+    let caption = format!("<figcaption>{}</figcaption>\n", escape_html(&plot.title));
+    let Some(frame) = Frame::new(plot, &lines, width) else {
         append!(out, "<figure class=\"plot {class}\">\n{caption}");
         out.push_str("<p class=\"empty\">no data</p>\n</figure>\n");
         return;
     };
-    let data = quoted(&data(plot, &frame, &lines).to_string());
+    let data = escape_single_quoted(&tooltip_data(plot, &frame, &lines).to_string());
     append!(out, "<figure class=\"plot {class}\" data-plot='{data}'>\n{caption}");
-    legend(plot, &lines, out);
-    let about = escaped(&description(plot));
+    write_legend(plot, &lines, out);
+    let alt_text = escape_html(&description(plot));
     append_line!(
         out,
         "<div class=\"scroll canvas\" tabindex=\"0\" role=\"group\" aria-label=\"{}\">\
-         <svg viewBox=\"0 0 {width} {}\" role=\"img\" aria-label=\"{about}\">",
-        escaped(&plot.title),
+         <svg viewBox=\"0 0 {width} {}\" role=\"img\" aria-label=\"{alt_text}\">",
+        escape_html(&plot.title),
         frame.bottom + BOTTOM_MARGIN
     );
-    axes(plot, &frame, out);
-    mark_lines(&frame, out);
-    for (index, (series, places)) in plot.series.iter().zip(&lines).enumerate() {
-        line(index, series.style, &frame, places, out);
+    write_axes(plot, &frame, out);
+    write_mark_lines(&frame, out);
+    for (index, (series, samples)) in plot.series.iter().zip(&lines).enumerate() {
+        write_series(index, series.style, &frame, samples, out);
     }
-    mark_labels(&frame, out);
+    write_mark_labels(&frame, out);
     out.push_str("</svg></div>\n");
-    mark_list(&frame.label_layout, out);
+    write_mark_list(&frame.label_layout, out);
     out.push_str("</figure>\n");
 }
 
@@ -180,20 +181,20 @@ fn axis_title(axis: &Axis) -> String {
 }
 
 /// Returns the axis title, truncated to the width of the plot.
-fn edge_title(axis: &Axis, frame: &Frame) -> String {
-    marks::shortened(&axis_title(axis), ((frame.right - frame.left) / LETTER_WIDTH) as usize)
+fn truncated_title(axis: &Axis, frame: &Frame) -> String {
+    marks::truncate_label(&axis_title(axis), ((frame.right - frame.left) / CHAR_WIDTH) as usize)
 }
 
 /// Builds the data for the tooltip script. A point is its position, followed by its values.
-fn data(plot: &Plot, frame: &Frame, lines: &[Vec<Place>]) -> Value {
+fn tooltip_data(plot: &Plot, frame: &Frame, lines: &[Vec<PlotPoint>]) -> Value {
     let axis = |it: &Axis| json!({ "label": it.label, "unit": it.unit, "scale": it.scale.name() });
-    let place = |point: (f64, f64)| {
-        let (x, y) = frame.point(point)?;
+    let to_json = |point: (f64, f64)| {
+        let (x, y) = frame.project(point)?;
         let [x, y] = [x, y].map(|it| (it * 10.0).round() / 10.0);
-        Some(json!([x, y, point.0, digits(point.1)]))
+        Some(json!([x, y, point.0, round_significant(point.1)]))
     };
-    let series = plot.series.iter().zip(lines).enumerate().map(|(index, (series, places))| {
-        let points: Vec<Value> = places.iter().flatten().filter_map(|it| place(*it)).collect();
+    let series = plot.series.iter().zip(lines).enumerate().map(|(index, (series, samples))| {
+        let points: Vec<Value> = samples.iter().flatten().filter_map(|it| to_json(*it)).collect();
         json!({ "name": series.name, "color": index % COLOR_COUNT, "points": points })
     });
     json!({
@@ -206,16 +207,16 @@ fn data(plot: &Plot, frame: &Frame, lines: &[Vec<Place>]) -> Value {
 }
 
 /// Rounds a value to six significant digits.
-fn digits(value: f64) -> f64 {
+fn round_significant(value: f64) -> f64 {
     format!("{value:.5e}").parse().unwrap_or(value)
 }
 
-fn legend(plot: &Plot, lines: &[Vec<Place>], out: &mut String) {
+fn write_legend(plot: &Plot, lines: &[Vec<PlotPoint>], out: &mut String) {
     out.push_str("<ul class=\"legend\">\n");
-    for (index, (series, places)) in plot.series.iter().zip(lines).enumerate() {
+    for (index, (series, samples)) in plot.series.iter().zip(lines).enumerate() {
         let dashes = dashes(index, series.style);
         let color = index % COLOR_COUNT;
-        let count = places.iter().flatten().count();
+        let count = samples.iter().flatten().count();
         let marker =
             if count <= MARKED_POINTS_MAX { marker(index, 23.0, 6.0) } else { String::new() };
         let note = if count == 0 { " (no data)" } else { "" };
@@ -224,7 +225,7 @@ fn legend(plot: &Plot, lines: &[Vec<Place>], out: &mut String) {
             "<li><svg class=\"swatch\" viewBox=\"0 0 46 12\" aria-hidden=\"true\"><g \
              class=\"s{color}\"><path class=\"line\" stroke-dasharray=\"{dashes}\" d=\"M0 6H46\"/>\
              <path class=\"marker\" d=\"{marker}\"/></g></svg>{}{note}</li>",
-            escaped(&series.name)
+            escape_html(&series.name)
         );
     }
     out.push_str("</ul>\n");
@@ -248,30 +249,42 @@ fn marker(index: usize, x: f64, y: f64) -> String {
     }
 }
 
-fn axes(plot: &Plot, frame: &Frame, out: &mut String) {
+fn write_axes(plot: &Plot, frame: &Frame, out: &mut String) {
     let Frame { left, right, top, bottom, x, y_ticks, .. } = frame;
     let x_ticks = x.ticks(TICK_COUNT_X);
-    let width = |tick: &Tick| tick.label.len() as f64 * LETTER_WIDTH + 8.0;
-    let x_labels = fitting(&x_ticks, |tick| (frame.across(tick.at), width(tick)));
-    let y_labels = fitting(y_ticks, |tick| (frame.up(tick.at), LETTER_HEIGHT));
+    let width = |tick: &Tick| tick.label.len() as f64 * CHAR_WIDTH + 8.0;
+    let x_labels = non_overlapping(&x_ticks, |tick| (frame.x_at(tick.position), width(tick)));
+    let y_labels = non_overlapping(y_ticks, |tick| (frame.y_at(tick.position), CHAR_HEIGHT));
     let mut grid = String::new();
     let mut labels = String::new();
     for tick in y_ticks {
-        append!(grid, "M{left:.1} {:.1}H{right:.1}", frame.up(tick.at));
+        append!(grid, "M{left:.1} {:.1}H{right:.1}", frame.y_at(tick.position));
     }
     for tick in &x_ticks {
-        append!(grid, "M{:.1} {top:.1}V{bottom:.1}", frame.across(tick.at));
+        append!(grid, "M{:.1} {top:.1}V{bottom:.1}", frame.x_at(tick.position));
     }
     for tick in y_labels {
-        let (x, y) = (left - 8.0, frame.up(tick.at) + 4.0);
-        label(&mut labels, "tick end", x, y, &tick.label);
+        let (x, y) = (left - 8.0, frame.y_at(tick.position) + 4.0);
+        write_label(&mut labels, "tick end", x, y, &tick.label);
     }
     for tick in x_labels {
-        label(&mut labels, "tick middle", frame.across(tick.at), bottom + 18.0, &tick.label);
+        write_label(
+            &mut labels,
+            "tick middle",
+            frame.x_at(tick.position),
+            bottom + 18.0,
+            &tick.label,
+        );
     }
-    label(&mut labels, "axis", 2.0, 16.0, &edge_title(&plot.y, frame));
+    write_label(&mut labels, "axis", 2.0, 16.0, &truncated_title(&plot.y, frame));
     let center = (left + right) / 2.0;
-    label(&mut labels, "axis middle", center, bottom + 39.0, &edge_title(&plot.x, frame));
+    write_label(
+        &mut labels,
+        "axis middle",
+        center,
+        bottom + 39.0,
+        &truncated_title(&plot.x, frame),
+    );
     append_line!(
         out,
         "<path class=\"grid\" d=\"{grid}\"/>\n<path class=\"frame\" d=\"M{left:.1} \
@@ -281,7 +294,7 @@ fn axes(plot: &Plot, frame: &Frame, out: &mut String) {
 
 /// Selects ticks whose labels do not overlap, preferring major ticks. `extent` returns the center
 /// and the length of a label.
-fn fitting(ticks: &[Tick], extent: impl Fn(&Tick) -> (f64, f64)) -> Vec<&Tick> {
+fn non_overlapping(ticks: &[Tick], extent: impl Fn(&Tick) -> (f64, f64)) -> Vec<&Tick> {
     let mut chosen: Vec<&Tick> = Vec::new();
     for is_major in [true, false] {
         for tick in ticks.iter().filter(|it| it.is_major == is_major) {
@@ -298,12 +311,22 @@ fn fitting(ticks: &[Tick], extent: impl Fn(&Tick) -> (f64, f64)) -> Vec<&Tick> {
     chosen
 }
 
-fn label(out: &mut String, class: &str, x: f64, y: f64, text: &str) {
-    append_line!(out, "<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{}</text>", escaped(text));
+fn write_label(out: &mut String, class: &str, x: f64, y: f64, text: &str) {
+    append_line!(
+        out,
+        "<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{}</text>",
+        escape_html(text)
+    );
 }
 
-fn line(index: usize, style: SeriesStyle, frame: &Frame, places: &[Place], out: &mut String) {
-    let points: Vec<Option<(f64, f64)>> = places.iter().map(|&it| frame.point(it?)).collect();
+fn write_series(
+    index: usize,
+    style: SeriesStyle,
+    frame: &Frame,
+    samples: &[PlotPoint],
+    out: &mut String,
+) {
+    let points: Vec<Option<(f64, f64)>> = samples.iter().map(|&it| frame.project(it?)).collect();
     let is_sparse = points.iter().flatten().count() <= MARKED_POINTS_MAX;
     let (mut path, mut markers) = (String::new(), String::new());
     for run in points.split(Option::is_none) {
@@ -329,7 +352,7 @@ fn mark_baseline(row: usize) -> f64 {
     TOP_MARGIN + row as f64 * MARK_ROW_HEIGHT + 9.0
 }
 
-fn mark_lines(frame: &Frame, out: &mut String) {
+fn write_mark_lines(frame: &Frame, out: &mut String) {
     for mark in &frame.label_layout.marks {
         let top = mark_baseline(mark.row) - 8.0;
         append_line!(
@@ -337,25 +360,25 @@ fn mark_lines(frame: &Frame, out: &mut String) {
             "<path class=\"mark\" d=\"M{:.1} {top:.1}V{:.1}\"><title>{}</title></path>",
             mark.x,
             frame.bottom,
-            escaped(&mark.label)
+            escape_html(&mark.label)
         );
     }
 }
 
-fn mark_labels(frame: &Frame, out: &mut String) {
+fn write_mark_labels(frame: &Frame, out: &mut String) {
     for mark in frame.label_layout.marks.iter().filter(|it| !it.text.is_empty()) {
-        label(out, "mark-label", mark.left, mark_baseline(mark.row), &mark.text);
+        write_label(out, "mark-label", mark.left, mark_baseline(mark.row), &mark.text);
     }
 }
 
 /// Writes the list of labels for numbered marker lines.
-fn mark_list(label_layout: &LabelLayout, out: &mut String) {
+fn write_mark_list(label_layout: &LabelLayout, out: &mut String) {
     if !label_layout.is_numbered {
         return;
     }
     out.push_str("<ol class=\"marks\">\n");
     for mark in &label_layout.marks {
-        append_line!(out, "<li>{}</li>", escaped(&mark.label));
+        append_line!(out, "<li>{}</li>", escape_html(&mark.label));
     }
     out.push_str("</ol>\n");
 }

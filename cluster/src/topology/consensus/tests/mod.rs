@@ -13,7 +13,7 @@ use crate::topology::tests::{member, topology};
 const EMPTY: Survey = Survey { is_empty: true, latest: 0 };
 
 /// Starts a node without persisted state.
-fn new_node(config: Own) -> Consensus {
+fn new_node(config: LocalConfig) -> Consensus {
     Consensus::new(config, None, 7, 1, Instant::ZERO).unwrap()
 }
 
@@ -41,27 +41,28 @@ fn outputs(consensus: &mut Consensus) -> Vec<Output> {
 }
 
 /// Fires the next timeout and returns the outputs.
-fn next(consensus: &mut Consensus, now: &mut Instant) -> Vec<Output> {
+fn fire_timeout(consensus: &mut Consensus, now: &mut Instant) -> Vec<Output> {
     *now = consensus.poll_timeout().expect("something is due").max(*now);
     consensus.handle(*now, WallTime::EPOCH, Input::Timeout);
     outputs(consensus)
 }
 
 /// Returns the change to propose for a change request and the resulting topology.
-fn after(base: &Topology, change: &Change) -> Result<Option<(Change, Topology)>, Refusal> {
+fn resolve(base: &Topology, change: &Change) -> Result<Option<(Change, Topology)>, Refusal> {
     let change = change.clone();
-    let (tag, until) = (None, Instant::ZERO);
-    ChangeRequest { tag, change, accepts_loss: false, until, has_sent_accept: false }.after(base)
+    let (tag, deadline) = (None, Instant::ZERO);
+    ChangeRequest { tag, change, accepts_loss: false, deadline, has_sent_accept: false }
+        .resolve(base)
 }
 
 /// Returns a prepare request for the epoch after `base`.
 fn prepare(base: &Topology, ballot: Ballot) -> Request {
-    let update = TopologyUpdate::Nothing;
-    Request::Prepare { update, base: Stamp::of(base), ballot, is_barrier: true }
+    let update = TopologyUpdate::UpToDate;
+    Request::Prepare { update, base: Stamp::new(base), ballot, must_freeze: true }
 }
 
 fn accept(base: &Topology, ballot: Ballot, change: Change) -> Request {
-    Request::Accept { update: TopologyUpdate::Nothing, base: Stamp::of(base), ballot, change }
+    Request::Accept { update: TopologyUpdate::UpToDate, base: Stamp::new(base), ballot, change }
 }
 
 /// Returns a join request from an empty node.
@@ -72,20 +73,20 @@ fn join(number: u16) -> Request {
 
 #[test]
 fn newer_topology_is_requested_until_it_arrives() {
-    let mut consensus = new_node(net::own(1));
+    let mut consensus = new_node(net::config(1));
     outputs(&mut consensus);
     let (other, wall) = (member(2).address, WallTime::from_millis(1_000_000));
-    let known = Stamp::of(consensus.current().unwrap());
-    let ask = Output::PeerRequest(other, Request::Fetch(known));
-    consensus.handle(Instant::ZERO, wall, Input::Heard(other, Epoch(2)));
-    assert_eq!(outputs(&mut consensus), std::slice::from_ref(&ask));
+    let known = Stamp::new(consensus.current().unwrap());
+    let fetch = Output::PeerRequest(other, Request::Fetch(known));
+    consensus.handle(Instant::ZERO, wall, Input::NewerEpoch(other, Epoch(2)));
+    assert_eq!(outputs(&mut consensus), std::slice::from_ref(&fetch));
     for _ in 0..3 {
         let due = consensus.poll_timeout().unwrap();
         consensus.handle(due, wall, Input::Timeout);
-        assert_eq!(outputs(&mut consensus), std::slice::from_ref(&ask), "no answer has come");
+        assert_eq!(outputs(&mut consensus), std::slice::from_ref(&fetch), "no answer has come");
     }
     let newer = consensus.current().unwrap().with(&Change::Join(member(2)));
-    let (changes, latest) = (vec![Change::Join(member(2))], Stamp::of(&newer));
+    let (changes, latest) = (vec![Change::Join(member(2))], Stamp::new(&newer));
     let response = Response::Update(TopologyUpdate::Changes { base: known, changes, latest });
     let due = consensus.poll_timeout().unwrap();
     consensus.handle(due, wall, Input::Response(other, response));
@@ -95,7 +96,7 @@ fn newer_topology_is_requested_until_it_arrives() {
 
 #[test]
 fn endless_prepares_cost_a_bounded_amount() {
-    let mut consensus = new_node(net::own(1));
+    let mut consensus = new_node(net::config(1));
     outputs(&mut consensus);
     let base = consensus.current().unwrap().clone();
     let wall = WallTime::from_millis(1_000_000);
@@ -126,28 +127,28 @@ fn endless_prepares_cost_a_bounded_amount() {
 /// The member asks its seeds first, because one of them may have a newer topology.
 #[test]
 fn lone_moved_member_agrees_on_its_address() {
-    let mut before = new_node(net::own(1));
+    let mut before = new_node(net::config(1));
     let durable = outputs(&mut before).into_iter().find_map(|it| match it {
         Output::Persist(bytes) => Some(bytes),
         _ => None,
     });
-    let (mut own, joiner) = (net::own(1), net::own(1).member.address);
-    own.seeds = vec![joiner];
-    own.member.address.set_port(4_711);
-    let here = own.member.address;
-    let mut moved = Consensus::new(own, durable.as_deref(), 7, 2, Instant::ZERO).unwrap();
+    let (mut config, joiner) = (net::config(1), net::config(1).member.address);
+    config.seeds = vec![joiner];
+    config.member.address.set_port(4_711);
+    let here = config.member.address;
+    let mut moved = Consensus::new(config, durable.as_deref(), 7, 2, Instant::ZERO).unwrap();
     let mut now = Instant::ZERO;
-    let asked: Vec<Output> = (0..2).flat_map(|_| next(&mut moved, &mut now)).collect();
-    let asked = asked.iter().filter_map(|it| match it {
+    let sent: Vec<Output> = (0..2).flat_map(|_| fire_timeout(&mut moved, &mut now)).collect();
+    let sent = sent.iter().filter_map(|it| match it {
         Output::PeerRequest(to, Request::Join { .. }) => Some(*to),
         _ => None,
     });
-    assert_eq!(asked.collect::<Vec<_>>(), [joiner, here]);
+    assert_eq!(sent.collect::<Vec<_>>(), [joiner, here]);
 }
 
 /// Returns the second of two members and their topology.
 fn second_of_two() -> (Consensus, Topology) {
-    let mut consensus = new_node(net::own(2));
+    let mut consensus = new_node(net::config(2));
     let base = topology(2, 3);
     let learn = Request::Learn(TopologyUpdate::snapshot(&base));
     step(&mut consensus, Input::Request(ReplyTo(1), learn));
@@ -162,7 +163,7 @@ fn accepted_by(number: u16, ballot: Ballot) -> Response {
     Response::Accepted { voter: member(number).id, ballot }
 }
 
-const REMOVAL: Change = Change::Clear(77, 1);
+const FLUSH: Change = Change::Flush(77, 1);
 
 const EARLY: Ballot = Ballot { timestamp: 5, proposer: 1 };
 const LATE: Ballot = Ballot { timestamp: 6, proposer: 1 };
@@ -175,19 +176,19 @@ fn finishing_an_accepted_change_does_not_spin() {
     let (wall, mut now) = (WallTime::EPOCH, Instant::ZERO);
     consensus.handle(now, wall, Input::Request(ReplyTo(2), prepare(&base, EARLY)));
     consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), EMPTY));
-    consensus.handle(now, wall, Input::Request(ReplyTo(3), accept(&base, EARLY, REMOVAL)));
+    consensus.handle(now, wall, Input::Request(ReplyTo(3), accept(&base, EARLY, FLUSH)));
     let accepted = outputs(&mut consensus);
     let [.., Output::Persist(durable), Output::Response(ReplyTo(3), response)] = &accepted[..]
     else {
         panic!("{accepted:?}");
     };
     assert_eq!(response, &accepted_by(2, EARLY));
-    let started = Consensus::new(net::own(2), Some(durable), 7, 1, now).unwrap();
+    let started = Consensus::new(net::config(2), Some(durable), 7, 1, now).unwrap();
     assert!(started.is_frozen(), "the accepted flush may be chosen");
     let end = now + FREEZE_TIME * 20;
     while now < end {
         let before = now;
-        next(&mut consensus, &mut now);
+        fire_timeout(&mut consensus, &mut now);
         assert!(now > before, "a timeout stays due after it was handled");
         assert!(consensus.is_frozen(), "it may be decided");
     }
@@ -209,7 +210,7 @@ fn survey_expires_with_its_freeze() {
     assert_eq!(outputs(&mut consensus), [Output::Survey(ReplyTo(3))]);
     consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), EMPTY));
     assert_eq!(outputs(&mut consensus), [], "it was answered");
-    consensus.handle(now, wall, Input::Request(ReplyTo(4), accept(&base, EARLY, REMOVAL)));
+    consensus.handle(now, wall, Input::Request(ReplyTo(4), accept(&base, EARLY, FLUSH)));
     let refused = Output::Response(ReplyTo(4), Response::Nack(Ballot::default()));
     assert_eq!(outputs(&mut consensus), [refused]);
 }
@@ -217,12 +218,12 @@ fn survey_expires_with_its_freeze() {
 /// The joining node ran standalone before, or its directory was restored.
 #[test]
 fn joining_node_with_keys_is_refused_harmlessly() {
-    let mut net = Net::of(3);
+    let mut net = Net::new(3);
     let joiner = member(4).address;
-    net.full.push(joiner);
+    net.nonempty.push(joiner);
     net.start(4);
-    let heard = Input::Heard(member(1).address, Epoch(3));
-    net.handle(4, heard);
+    let newer_epoch = Input::NewerEpoch(member(1).address, Epoch(3));
+    net.handle(4, newer_epoch);
     for _ in 0..50 {
         net.run(Duration::from_millis(100));
         assert!((1..=3).all(|number| !net.node(number).is_frozen()));
@@ -231,7 +232,7 @@ fn joining_node_with_keys_is_refused_harmlessly() {
     assert_eq!(net.node(4).current(), None, "a refused node installs no topology");
     assert_eq!(net.node(1).current().map(|it| it.epoch), Some(3));
     // The same node is admitted when it is empty.
-    net.full.clear();
+    net.nonempty.clear();
     net.start(4);
     net.run(Duration::from_secs(1));
     assert_eq!(net.node(4).current().map(|it| it.members.len()), Some(4));
@@ -243,18 +244,18 @@ fn joining_node_with_keys_is_refused_harmlessly() {
 fn joining_node_accepts_admission_only_while_empty() {
     let base = topology(2, 3);
     for is_empty in [true, false] {
-        let mut consensus = new_node(net::own(3));
+        let mut consensus = new_node(net::config(3));
         let (wall, now) = (WallTime::EPOCH, Instant::ZERO);
         consensus.handle(now, wall, Input::Timeout);
-        assert_eq!(outputs(&mut consensus), [Output::Survey(ReplyTo::OWN_SURVEY)]);
+        assert_eq!(outputs(&mut consensus), [Output::Survey(ReplyTo::LOCAL_SURVEY)]);
         let survey = Survey { is_empty, latest: 0 };
-        consensus.handle(now, wall, Input::Surveyed(ReplyTo::OWN_SURVEY, survey));
+        consensus.handle(now, wall, Input::Surveyed(ReplyTo::LOCAL_SURVEY, survey));
         let join =
             Request::Join { member: member(3), cluster: 0, is_empty, replaces: String::new() };
         assert_eq!(outputs(&mut consensus), [Output::PeerRequest(member(1).address, join)]);
         let accept = Request::Accept {
             update: TopologyUpdate::snapshot(&base),
-            base: Stamp::of(&base),
+            base: Stamp::new(&base),
             ballot: EARLY,
             change: Change::Join(member(3)),
         };
@@ -267,15 +268,15 @@ fn joining_node_accepts_admission_only_while_empty() {
 
 /// Returns a node that may be the first of its cluster.
 fn listening_node() -> (Consensus, WallTime) {
-    let own = Own { forming: Forming::AfterListening, ..net::own(1) };
-    let consensus = new_node(own);
+    let config = LocalConfig { bootstrap: BootstrapMode::AfterListening, ..net::config(1) };
+    let consensus = new_node(config);
     assert_eq!((consensus.current(), consensus.is_listening()), (None, true));
     (consensus, WallTime::EPOCH)
 }
 
 /// Runs until `to`. Returns all outputs and the time at which the node first had a topology.
 fn run(consensus: &mut Consensus, from: Instant, to: Instant) -> (Vec<Output>, Option<Instant>) {
-    let (mut now, mut seen, mut had_at) = (from, Vec::new(), None);
+    let (mut now, mut seen, mut installed_at) = (from, Vec::new(), None);
     loop {
         consensus.handle(now, WallTime::EPOCH, Input::Timeout);
         while let Some(output) = consensus.poll_output() {
@@ -284,10 +285,10 @@ fn run(consensus: &mut Consensus, from: Instant, to: Instant) -> (Vec<Output>, O
             }
             seen.push(output);
         }
-        had_at = had_at.or_else(|| consensus.current().map(|_| now));
+        installed_at = installed_at.or_else(|| consensus.current().map(|_| now));
         match consensus.poll_timeout() {
             Some(due) if due < to => now = due.max(now),
-            _ => return (seen, had_at),
+            _ => return (seen, installed_at),
         }
     }
 }
@@ -299,7 +300,7 @@ fn first_node_listens_before_forming_a_cluster() {
     let start = Instant::ZERO + Duration::from_secs(3);
     let (seen, formed_at) = run(&mut consensus, start, start + Duration::from_secs(10));
     assert_eq!(formed_at, Some(start + LISTEN_TIME), "counted from the first timeout");
-    let first = Topology::first(7, [7; 16], 3, member(1));
+    let first = Topology::bootstrap(7, [7; 16], 3, member(1));
     let [Output::Survey(_), Output::Persist(_), Output::Install(installed)] = &seen[..] else {
         panic!("{seen:?}");
     };
@@ -309,19 +310,19 @@ fn first_node_listens_before_forming_a_cluster() {
 
 #[test]
 fn cluster_takes_its_first_nodes_settings() {
-    let own = Own { copies_min: 2, ..net::own(1) };
-    let consensus = new_node(own);
-    let first = Topology { copies_min: 2, ..Topology::first(7, [7; 16], 3, member(1)) };
+    let config = LocalConfig { acks_min: 2, ..net::config(1) };
+    let consensus = new_node(config);
+    let first = Topology { acks_min: 2, ..Topology::bootstrap(7, [7; 16], 3, member(1)) };
     assert_eq!(consensus.current(), Some(&first));
-    assert_eq!(persisted_token_secret(&durable_state_of(&first)), Some([7; 16]));
+    assert_eq!(persisted_token_secret(&encode_durable_state(&first)), Some([7; 16]));
 }
 
 /// A node configured to bootstrap does so immediately, and a joining node never does.
 #[test]
 fn only_configured_node_bootstraps_immediately() {
-    let consensus = new_node(net::own(1));
+    let consensus = new_node(net::config(1));
     assert_eq!(consensus.current().map(|it| it.epoch), Some(1));
-    let mut consensus = new_node(net::own(2));
+    let mut consensus = new_node(net::config(2));
     let end = Instant::ZERO + Duration::from_secs(3_600);
     assert_eq!(run(&mut consensus, Instant::ZERO, end).1, None);
 }
@@ -332,21 +333,21 @@ fn only_configured_node_bootstraps_immediately() {
 fn live_cluster_is_joined_instead_of_formed() {
     let (mut consensus, wall) = listening_node();
     let now = Instant::ZERO + Duration::from_millis(1_400);
-    let (_, had_at) = run(&mut consensus, Instant::ZERO, now);
-    assert_eq!(had_at, None);
+    let (_, installed_at) = run(&mut consensus, Instant::ZERO, now);
+    assert_eq!(installed_at, None);
     let (other, lost) = (member(2).address, Member { id: 99, ..member(1) });
-    consensus.handle(now, wall, Input::Heard(other, Epoch(2)));
+    consensus.handle(now, wall, Input::NewerEpoch(other, Epoch(2)));
     let received = Output::Rejected(other, Refusal::ClusterLives);
     assert_eq!(
         outputs(&mut consensus),
         [received.clone(), Output::PeerRequest(other, Request::Fetch(Stamp::NONE))]
     );
     let end = now + Duration::from_secs(3_600);
-    let (seen, had_at) = run(&mut consensus, now, end);
-    assert_eq!(had_at, None);
+    let (seen, installed_at) = run(&mut consensus, now, end);
+    assert_eq!(installed_at, None);
     assert!(!seen.contains(&received), "it is reported once");
     // The node asks to join the cluster in which a member has its address.
-    let topology = Topology::first(5, [5; 16], 3, lost);
+    let topology = Topology::bootstrap(5, [5; 16], 3, lost);
     let topology = topology.with(&Change::Join(member(2)));
     let response = snapshot_of(&topology);
     consensus.handle(end, wall, Input::Response(other, response));
@@ -367,7 +368,7 @@ fn process_pause_does_not_count_as_listening() {
         now = now + LISTEN_TIME;
     }
     assert!(consensus.is_listening());
-    consensus.handle(now, wall, Input::Heard(member(2).address, Epoch(2)));
+    consensus.handle(now, wall, Input::NewerEpoch(member(2).address, Epoch(2)));
     assert!(!consensus.is_listening());
 }
 
@@ -375,19 +376,19 @@ fn process_pause_does_not_count_as_listening() {
 #[test]
 fn other_joining_nodes_do_not_prevent_bootstrap() {
     let (mut consensus, wall) = listening_node();
-    consensus.handle(Instant::ZERO, wall, Input::Heard(member(2).address, Epoch(0)));
+    consensus.handle(Instant::ZERO, wall, Input::NewerEpoch(member(2).address, Epoch(0)));
     consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(1), join(2)));
-    for response in [Response::Update(TopologyUpdate::Nothing), Response::Lagging(Stamp::NONE)] {
+    for response in [Response::Update(TopologyUpdate::UpToDate), Response::Lagging(Stamp::NONE)] {
         consensus.handle(Instant::ZERO, wall, Input::Response(member(2).address, response));
     }
-    let (_, had_at) = run(&mut consensus, Instant::ZERO, Instant::ZERO + LISTEN_TIME * 2);
-    assert_eq!(had_at, Some(Instant::ZERO + LISTEN_TIME));
+    let (_, installed_at) = run(&mut consensus, Instant::ZERO, Instant::ZERO + LISTEN_TIME * 2);
+    assert_eq!(installed_at, Some(Instant::ZERO + LISTEN_TIME));
 }
 
 /// A non-member replies with the topology, which lists the members.
 #[test]
 fn nonmember_redirects_joining_node_to_members() {
-    let mut consensus = new_node(net::own(3));
+    let mut consensus = new_node(net::config(3));
     run(&mut consensus, Instant::ZERO, Instant::ZERO + REQUEST_INTERVAL);
     let snapshot = snapshot_of(&topology(2, 3));
     deliver(&mut consensus, 1, snapshot.clone());
@@ -410,11 +411,11 @@ fn exhausted_ballot_is_malformed() {
     assert!(Request::decode(&Request::Learn(TopologyUpdate::snapshot(&last)).encode()).is_err());
 
     // Once the maximum ballot has been used, a node reports that no change can be chosen.
-    let mut consensus = new_node(net::own(1));
+    let mut consensus = new_node(net::config(1));
     outputs(&mut consensus);
     let (wall, refused) = (WallTime::EPOCH, Response::Nack(highest_valid));
     consensus.handle(Instant::ZERO, wall, Input::Response(member(2).address, refused));
-    consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(1, 1)));
+    consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Flush(1, 1)));
     let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
     assert_eq!(outputs(&mut consensus), [done]);
 }
@@ -424,7 +425,7 @@ fn exhausted_ballot_is_malformed() {
 fn votes_need_the_current_base() {
     let (mut consensus, base) = second_of_two();
     let forged = Topology { replica_count: 1, ..base.clone() };
-    let requests = [prepare(&forged, EARLY), accept(&forged, EARLY, REMOVAL)];
+    let requests = [prepare(&forged, EARLY), accept(&forged, EARLY, FLUSH)];
     for (reply_to, request) in (10..).map(ReplyTo).zip(requests) {
         consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(reply_to, request));
         let current = snapshot_of(&base);
@@ -441,11 +442,11 @@ fn lagging_voter_catches_up_within_the_attempt() {
     let next = base.with(&join);
     let early = Input::Request(ReplyTo(2), prepare(&next, EARLY));
     consensus.handle(Instant::ZERO, wall, early);
-    let lagging = Response::Lagging(Stamp::of(&base));
+    let lagging = Response::Lagging(Stamp::new(&base));
     assert_eq!(outputs(&mut consensus), [Output::Response(ReplyTo(2), lagging)]);
-    let (changes, latest) = (vec![join], Stamp::of(&next));
-    let update = TopologyUpdate::Changes { base: Stamp::of(&base), changes, latest };
-    let again = Request::Prepare { update, base: latest, ballot: EARLY, is_barrier: false };
+    let (changes, latest) = (vec![join], Stamp::new(&next));
+    let update = TopologyUpdate::Changes { base: Stamp::new(&base), changes, latest };
+    let again = Request::Prepare { update, base: latest, ballot: EARLY, must_freeze: false };
     consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(3), again));
     assert_eq!(consensus.current(), Some(&next));
     let promised = promised_by(2, EARLY);
@@ -456,10 +457,10 @@ fn lagging_voter_catches_up_within_the_attempt() {
 /// traffic.
 #[test]
 fn lagging_voter_is_updated_once() {
-    let mut net = Net::of(3);
+    let mut net = Net::new(3);
     let second = member(2).address;
     let base = net.node(1).current().unwrap().clone();
-    net.handle(1, Input::ChangeRequest(Tag(1), Change::Replicas(2, 0)));
+    net.handle(1, Input::ChangeRequest(Tag(1), Change::SetReplicas(2, 0)));
     net.packets.clear();
     for _ in 0..3 {
         net.handle(1, Input::Response(second, Response::Lagging(Stamp::NONE)));
@@ -480,7 +481,7 @@ fn mismatched_changes_fetch_the_whole_topology() {
     let (from, wall) = (member(1).address, WallTime::EPOCH);
     let latest = Stamp { epoch: base.epoch + 1, hash: 1 };
     let update =
-        TopologyUpdate::Changes { base: Stamp::of(&base), changes: vec![Change::Nothing], latest };
+        TopologyUpdate::Changes { base: Stamp::new(&base), changes: vec![Change::Noop], latest };
     let received = Input::Response(from, Response::Update(update));
     consensus.handle(Instant::ZERO, wall, received.clone());
     assert_eq!(outputs(&mut consensus), [Output::PeerRequest(from, Request::Fetch(Stamp::NONE))]);
@@ -493,11 +494,11 @@ fn mismatched_changes_fetch_the_whole_topology() {
 /// request to admit it.
 #[test]
 fn stale_join_readmits_no_departed_member() {
-    let mut net = Net::of(3);
+    let mut net = Net::new(3);
     let (fourth, reply_to) = (member(4), ReplyTo(u64::MAX - 1));
     let join = join(4);
     let mut base = net.node(2).current().unwrap().clone();
-    let first = Stamp::of(&base);
+    let first = Stamp::new(&base);
     let consensus = net.nodes.get_mut(&member(2).address).unwrap();
     consensus.handle(net.now, WallTime::EPOCH, Input::Request(reply_to, join));
     outputs(consensus);
@@ -507,7 +508,7 @@ fn stale_join_readmits_no_departed_member() {
         base = base.with(change);
     }
     assert_eq!(base.members.len(), 3, "the node held no replicas");
-    let update = TopologyUpdate::Changes { base: first, changes, latest: Stamp::of(&base) };
+    let update = TopologyUpdate::Changes { base: first, changes, latest: Stamp::new(&base) };
     for number in 1..=3 {
         let received =
             Input::Response(member(number % 3 + 1).address, Response::Update(update.clone()));
@@ -520,13 +521,13 @@ fn stale_join_readmits_no_departed_member() {
 
 /// Returns the queued changes in order.
 fn queued(consensus: &Consensus) -> Vec<&Change> {
-    consensus.requested.iter().map(|change_request| &change_request.change).collect()
+    consensus.queue.iter().map(|request| &request.change).collect()
 }
 
 /// A core repeats its reports until the other members know them.
 #[test]
 fn repeated_report_is_queued_once() {
-    let mut net = Net::of(3);
+    let mut net = Net::new(3);
     let (second, id) = (member(2).address, member(2).id);
     // The node has a new store.
     let (now, consensus) = (net.now, net.nodes.get_mut(&second).unwrap());
@@ -535,32 +536,32 @@ fn repeated_report_is_queued_once() {
     net.run(Duration::from_secs(1));
     assert_eq!(net.node(1).current().unwrap().recovering, [2]);
     assert!(!net.node(2).must_join());
-    let round = net.node(2).current().unwrap().collection.round;
-    net.cut.push(second);
-    for _ in 0..REQUESTED_COUNT_MAX {
+    let round = net.node(2).current().unwrap().gc.round;
+    net.isolated.push(second);
+    for _ in 0..QUEUE_LEN_MAX {
         net.handle(2, Input::CaughtUp);
-        net.handle(2, Input::Settled(round, Timestamp(5)));
-        net.handle(2, Input::Settled(round + 1, Timestamp(6)));
+        net.handle(2, Input::GcReport(round, Timestamp(5)));
+        net.handle(2, Input::GcReport(round + 1, Timestamp(6)));
     }
     // The report of a recovering member does not count.
     assert_eq!(queued(net.node(2)), [&Change::Recovered { id, store: 77 }]);
-    net.cut.clear();
+    net.isolated.clear();
     net.run(Duration::from_secs(3));
     assert_eq!(net.node(1).current().unwrap().recovering, [0; 0]);
-    assert_eq!(queued(net.node(2)), [&Change::Nothing; 0]);
+    assert_eq!(queued(net.node(2)), [&Change::Noop; 0]);
 
-    let round = net.node(2).current().unwrap().collection.round;
-    net.cut.push(second);
+    let round = net.node(2).current().unwrap().gc.round;
+    net.isolated.push(second);
     for _ in 0..2 {
-        net.handle(2, Input::Settled(round, Timestamp(7)));
+        net.handle(2, Input::GcReport(round, Timestamp(7)));
     }
-    let settled = Change::Settled { id, round, floor: 7 };
+    let settled = Change::GcReport { id, round, floor: 7 };
     assert_eq!(queued(net.node(2)), [&settled]);
-    net.cut.clear();
+    net.isolated.clear();
     net.run(Duration::from_secs(3));
     let known = net.node(1).current().unwrap().clone();
-    assert_eq!((known.after(&settled), queued(net.node(2)).len()), (Ok(None), 0));
-    net.handle(2, Input::Settled(round, Timestamp(7)));
+    assert_eq!((known.apply(&settled), queued(net.node(2)).len()), (Ok(None), 0));
+    net.handle(2, Input::GcReport(round, Timestamp(7)));
     assert_eq!(queued(net.node(2)).len(), 0, "the report is already recorded");
 }
 
@@ -570,35 +571,35 @@ fn replacement_follows_the_topology() {
     let base = topology(2, 3);
     let replaces = Change::Replace(member(3), member(2).id);
     let topology = base.with(&replaces);
-    assert_ne!(topology.member(member(3).id()).map(|it| it.place), Some(member(3).place));
-    let durable = durable_state_of(&topology);
-    let consensus = Consensus::new(net::own(3), Some(&durable), 7, 1, Instant::ZERO).unwrap();
+    assert_ne!(topology.member(member(3).id()).map(|it| it.ring_seed), Some(member(3).ring_seed));
+    let durable = encode_durable_state(&topology);
+    let consensus = Consensus::new(net::config(3), Some(&durable), 7, 1, Instant::ZERO).unwrap();
     assert!(!consensus.must_join());
 }
 
 /// The node has learned of the cluster without asking to join it.
 #[test]
 fn joining_node_with_keys_reports_refusal() {
-    let mut consensus = new_node(net::own(3));
+    let mut consensus = new_node(net::config(3));
     let (from, wall) = (member(1).address, WallTime::EPOCH);
     let full = Survey { is_empty: false, latest: 0 };
-    consensus.handle(Instant::ZERO, wall, Input::Surveyed(ReplyTo::OWN_SURVEY, full));
-    consensus.handle(Instant::ZERO, wall, Input::Heard(from, Epoch(2)));
+    consensus.handle(Instant::ZERO, wall, Input::Surveyed(ReplyTo::LOCAL_SURVEY, full));
+    consensus.handle(Instant::ZERO, wall, Input::NewerEpoch(from, Epoch(2)));
     outputs(&mut consensus);
     let snapshot = TopologyUpdate::Snapshot(Box::new(topology(2, 3)));
     consensus.handle(Instant::ZERO, wall, Input::Response(from, Response::Update(snapshot)));
     let received = Output::Rejected(from, Refusal::HoldsOwnData);
     assert!(outputs(&mut consensus).contains(&received));
-    assert!(consensus.current().is_none() && consensus.heard.is_none());
+    assert!(consensus.current().is_none() && consensus.fetch.is_none());
 }
 
 /// Returns the first `count` requests that the node sends while it gets no replies.
-fn asked(consensus: &mut Consensus, count: usize) -> Vec<(SocketAddr, Request)> {
-    let (mut asked, mut now) = (Vec::new(), Instant::ZERO);
-    while asked.len() < count {
-        for output in next(consensus, &mut now) {
+fn sent_requests(consensus: &mut Consensus, count: usize) -> Vec<(SocketAddr, Request)> {
+    let (mut sent, mut now) = (Vec::new(), Instant::ZERO);
+    while sent.len() < count {
+        for output in fire_timeout(consensus, &mut now) {
             match output {
-                Output::PeerRequest(to, request) => asked.push((to, request)),
+                Output::PeerRequest(to, request) => sent.push((to, request)),
                 Output::Survey(reply_to) => {
                     consensus.handle(now, WallTime::EPOCH, Input::Surveyed(reply_to, EMPTY));
                 }
@@ -606,25 +607,25 @@ fn asked(consensus: &mut Consensus, count: usize) -> Vec<(SocketAddr, Request)> 
             }
         }
     }
-    asked
+    sent
 }
 
 /// The first candidate may be unreachable.
 #[test]
 fn seeds_and_members_are_contacted_round_robin() {
     let seeds: Vec<SocketAddr> = (1..=3).map(|number| member(number).address).collect();
-    let own = Own { seeds: seeds.clone(), ..net::own(9) };
-    let mut joiner = new_node(own);
-    let order = |asked: Vec<(SocketAddr, Request)>| -> Vec<SocketAddr> {
-        asked.into_iter().map(|(to, _)| to).collect()
+    let config = LocalConfig { seeds: seeds.clone(), ..net::config(9) };
+    let mut joiner = new_node(config);
+    let order = |sent: Vec<(SocketAddr, Request)>| -> Vec<SocketAddr> {
+        sent.into_iter().map(|(to, _)| to).collect()
     };
-    assert_eq!(order(asked(&mut joiner, 6)), [&seeds[..], &seeds[..]].concat());
+    assert_eq!(order(sent_requests(&mut joiner, 6)), [&seeds[..], &seeds[..]].concat());
 
-    let durable = durable_state_of(&topology(3, 3));
-    let mut third = Consensus::new(net::own(3), Some(&durable), 7, 1, Instant::ZERO).unwrap();
+    let durable = encode_durable_state(&topology(3, 3));
+    let mut third = Consensus::new(net::config(3), Some(&durable), 7, 1, Instant::ZERO).unwrap();
     outputs(&mut third);
-    step(&mut third, Input::Heard(seeds[0], Epoch(9)));
-    let order = order(asked(&mut third, 6));
+    step(&mut third, Input::NewerEpoch(seeds[0], Epoch(9)));
+    let order = order(sent_requests(&mut third, 6));
     assert!(order.contains(&seeds[0]) && order.contains(&seeds[1]), "{order:?}");
 }
 
@@ -633,7 +634,7 @@ fn seeds_and_members_are_contacted_round_robin() {
 fn member_with_another_store_identifies_itself() {
     let (mut consensus, _) = second_of_two();
     consensus.on_data_loss_suspected(Instant::ZERO, 77);
-    let (_, request) = asked(&mut consensus, 1).remove(0);
+    let (_, request) = sent_requests(&mut consensus, 1).remove(0);
     let Request::Join { member: received, .. } = request else { panic!("{request:?}") };
     assert_eq!(received, Member { node: 2, store: 77, ..member(2) });
 }
@@ -642,17 +643,17 @@ fn member_with_another_store_identifies_itself() {
 #[test]
 fn join_rejects_nonempty_node_and_queues_once() {
     let (mut consensus, base) = second_of_two();
-    let mut ask = |cluster, is_empty| {
+    let mut try_join = |cluster, is_empty| {
         let replaces = String::new();
         let join = Request::Join { member: member(3), cluster, is_empty, replaces };
         consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join));
         let is_response = |it: &Output| matches!(it, Output::Response(..));
         let response = outputs(&mut consensus).into_iter().find(is_response);
-        (response, consensus.requested.len())
+        (response, consensus.queue.len())
     };
     let rejected = |refusal| Some(Output::Response(ReplyTo(1), Response::Rejected(refusal)));
-    assert_eq!(ask(0, false), (rejected(Refusal::HoldsOwnData), 0));
-    assert_eq!(ask(base.cluster, false), (rejected(Refusal::WasRemoved), 0));
+    assert_eq!(try_join(0, false), (rejected(Refusal::HoldsOwnData), 0));
+    assert_eq!(try_join(base.cluster, false), (rejected(Refusal::WasRemoved), 0));
     let pending = || Some(Output::Response(ReplyTo(1), Response::Pending));
-    assert_eq!((ask(0, true), ask(0, true)), ((pending(), 1), (pending(), 1)));
+    assert_eq!((try_join(0, true), try_join(0, true)), ((pending(), 1), (pending(), 1)));
 }

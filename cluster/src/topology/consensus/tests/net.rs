@@ -11,7 +11,7 @@ pub(super) enum Packet {
 
 /// A packet with its source and destination.
 #[derive(Clone, Debug)]
-pub(super) struct Sent {
+pub(super) struct Envelope {
     pub(super) from: SocketAddr,
     pub(super) to: SocketAddr,
     pub(super) packet: Packet,
@@ -21,20 +21,20 @@ pub(super) struct Sent {
 #[derive(Default)]
 pub(super) struct Net {
     pub(super) nodes: BTreeMap<SocketAddr, Consensus>,
-    pub(super) packets: VecDeque<Sent>,
+    pub(super) packets: VecDeque<Envelope>,
     pub(super) done: Vec<(Tag, Result<Epoch, Failure>)>,
     /// Rejected nodes with the reasons.
     pub(super) rejected: Vec<(SocketAddr, Refusal)>,
     /// Nodes that have left and may shut down.
     pub(super) left: Vec<SocketAddr>,
     /// Nodes that hold data.
-    pub(super) full: Vec<SocketAddr>,
+    pub(super) nonempty: Vec<SocketAddr>,
     /// Pending surveys; `None` if surveys complete immediately.
     pub(super) surveys: Option<Vec<(SocketAddr, ReplyTo)>>,
     /// The latest timestamp that the nodes have issued.
     pub(super) latest: u64,
     /// Nodes that are partitioned from all others.
-    pub(super) cut: Vec<SocketAddr>,
+    pub(super) isolated: Vec<SocketAddr>,
     pub(super) now: Instant,
     requesters: BTreeMap<ReplyTo, SocketAddr>,
     request_count: u64,
@@ -42,16 +42,16 @@ pub(super) struct Net {
 
 pub(super) const DRIFT_MAX: Duration = Duration::from_millis(500);
 
-pub(super) fn own(number: u16) -> Own {
+pub(super) fn config(number: u16) -> LocalConfig {
     let is_first = number == 1;
     let seeds = if is_first { Vec::new() } else { vec![member(1).address] };
-    let forming = if is_first { Forming::Immediately } else { Forming::Never };
-    Own {
+    let bootstrap = if is_first { BootstrapMode::Immediately } else { BootstrapMode::Never };
+    LocalConfig {
         member: member(number),
         seeds,
-        forming,
+        bootstrap,
         replica_count: 3,
-        copies_min: 0,
+        acks_min: 0,
         token_secret: [7; 16],
         replaces: String::new(),
         drift_max: DRIFT_MAX,
@@ -59,7 +59,7 @@ pub(super) fn own(number: u16) -> Own {
 }
 
 impl Net {
-    pub(super) fn of(count: u16) -> Self {
+    pub(super) fn new(count: u16) -> Self {
         let mut net = Self::default();
         for number in 1..=count {
             net.start(number);
@@ -73,7 +73,7 @@ impl Net {
 
     pub(super) fn start(&mut self, number: u16) {
         let seed = u64::from(number);
-        let node = Consensus::new(own(number), None, 7, seed, self.now).unwrap();
+        let node = Consensus::new(config(number), None, 7, seed, self.now).unwrap();
         self.nodes.insert(member(number).address, node);
         self.drain(member(number).address);
     }
@@ -104,12 +104,12 @@ impl Net {
                     let reply_to = ReplyTo(self.request_count);
                     self.requesters.insert(reply_to, at);
                     let packet = Packet::Request(reply_to, request);
-                    self.packets.push_back(Sent { from: at, to, packet });
+                    self.packets.push_back(Envelope { from: at, to, packet });
                 }
                 Output::Response(reply_to, response) => {
                     let to = self.requesters.remove(&reply_to).expect("a request has one response");
                     let packet = Packet::Response(response);
-                    self.packets.push_back(Sent { from: at, to, packet });
+                    self.packets.push_back(Envelope { from: at, to, packet });
                 }
                 Output::Survey(reply_to) => match &mut self.surveys {
                     Some(surveys) => surveys.push((at, reply_to)),
@@ -124,15 +124,16 @@ impl Net {
     }
 
     pub(super) fn survey(&mut self, at: SocketAddr, reply_to: ReplyTo) {
-        let is_empty = !self.full.contains(&at);
+        let is_empty = !self.nonempty.contains(&at);
         self.send_input(at, Input::Surveyed(reply_to, Survey { is_empty, latest: self.latest }));
     }
 
     /// Delivers a packet if both ends are connected.
-    pub(super) fn deliver(&mut self, sent: Sent) {
-        let Sent { from, to, packet } = sent;
-        let is_cut = from != to && (self.cut.contains(&from) || self.cut.contains(&to));
-        if is_cut || !self.nodes.contains_key(&to) {
+    pub(super) fn deliver(&mut self, sent: Envelope) {
+        let Envelope { from, to, packet } = sent;
+        let is_partitioned =
+            from != to && (self.isolated.contains(&from) || self.isolated.contains(&to));
+        if is_partitioned || !self.nodes.contains_key(&to) {
             return;
         }
         match packet {
@@ -145,7 +146,7 @@ impl Net {
 
     /// Delivers packets in order until one matches `is_wanted`. That packet stays at the front of
     /// the queue.
-    pub(super) fn deliver_until(&mut self, is_wanted: impl Fn(&Sent) -> bool) {
+    pub(super) fn deliver_until(&mut self, is_wanted: impl Fn(&Envelope) -> bool) {
         for _ in 0..1_000 {
             if self.packets.front().is_some_and(&is_wanted) {
                 return;

@@ -1,9 +1,9 @@
 //! Tests of the results of change requests.
 
-use super::net::{Net, Packet, Sent};
+use super::net::{Envelope, Net, Packet};
 use super::*;
 
-fn is_accept(sent: &Sent) -> bool {
+fn is_accept(sent: &Envelope) -> bool {
     matches!(sent.packet, Packet::Request(_, Request::Accept { .. }))
 }
 
@@ -11,14 +11,14 @@ fn is_accept(sent: &Sent) -> bool {
 /// the vote exists and is found when the partition heals.
 #[test]
 fn voted_request_times_out_as_unknown() {
-    let mut net = Net::of(3);
+    let mut net = Net::new(3);
     let (first, tag) = (member(1).address, Tag(1));
-    net.handle(1, Input::ChangeRequest(tag, Change::Clear(77, 1)));
+    net.handle(1, Input::ChangeRequest(tag, Change::Flush(77, 1)));
     net.deliver_until(|sent| is_accept(sent) && sent.to == first);
-    net.cut.push(first);
+    net.isolated.push(first);
     net.run(Duration::from_secs(10));
     assert_eq!(net.done, [(tag, Err(Failure::Unknown(Refusal::NoMajority)))]);
-    net.cut.clear();
+    net.isolated.clear();
     net.run(Duration::from_secs(10));
     // Whatever the outcome, all nodes agree on it and none is still waiting.
     let current = net.node(1).current().unwrap();
@@ -29,31 +29,31 @@ fn voted_request_times_out_as_unknown() {
 /// A change request that never reached phase 2 is refused.
 #[test]
 fn unvoted_request_is_refused() {
-    let mut net = Net::of(3);
+    let mut net = Net::new(3);
     let (first, tag) = (member(1).address, Tag(1));
-    net.cut.push(first);
-    net.handle(1, Input::ChangeRequest(tag, Change::Clear(77, 1)));
+    net.isolated.push(first);
+    net.handle(1, Input::ChangeRequest(tag, Change::Flush(77, 1)));
     net.run(Duration::from_secs(10));
     assert_eq!(net.done, [(tag, Err(Failure::Refused(Refusal::NoMajority)))]);
-    net.cut.clear();
+    net.isolated.clear();
     net.run(Duration::from_secs(10));
-    assert_eq!(net.node(2).current().map(|it| it.cleared_timestamp), Some(0));
+    assert_eq!(net.node(2).current().map(|it| it.flush_timestamp), Some(0));
 }
 
 /// One epoch serves all flushes requested before the members froze. A later request must also
 /// remove the writes made since.
 #[test]
 fn concurrent_flushes_are_served_together() {
-    let mut net = Net::of(3);
+    let mut net = Net::new(3);
     for number in 1..=20 {
-        net.handle(1, Input::ChangeRequest(Tag(number), Change::Clear(number, 1)));
+        net.handle(1, Input::ChangeRequest(Tag(number), Change::Flush(number, 1)));
     }
     // The first proposal started with only one request queued. Wait until the others reach phase 2.
     net.deliver_until(|sent| match &sent.packet {
         Packet::Request(_, Request::Accept { base, .. }) => base.epoch == 4,
         _ => false,
     });
-    net.handle(1, Input::ChangeRequest(Tag(21), Change::Clear(21, 1)));
+    net.handle(1, Input::ChangeRequest(Tag(21), Change::Flush(21, 1)));
     net.run(Duration::from_secs(10));
     let epochs: Vec<u64> = net.done.iter().map(|(_, done)| done.unwrap().0).collect();
     assert_eq!(epochs, [vec![4], vec![5; 19], vec![6]].concat());
@@ -62,37 +62,37 @@ fn concurrent_flushes_are_served_together() {
 /// A second flush removes the writes made since the first.
 #[test]
 fn second_flush_removes_the_writes_since() {
-    let cleared = topology(2, 3).with(&REMOVAL);
-    let (change, next) = after(&cleared, &Change::Clear(1, 1)).unwrap().unwrap();
-    assert_eq!((change, next.cleared_timestamp), (Change::Clear(78, 1), 78));
+    let flushed = topology(2, 3).with(&FLUSH);
+    let (change, next) = resolve(&flushed, &Change::Flush(1, 1)).unwrap().unwrap();
+    assert_eq!((change, next.flush_timestamp), (Change::Flush(78, 1), 78));
 }
 
 /// A member that misses the flush keeps accepting writes, possibly with a slow clock.
 #[test]
 fn flush_ends_after_all_clocks_pass_it() {
     for (is_third_silent, expected) in [(false, 0..=20), (true, 1_000..=1_020)] {
-        let mut net = Net::of(3);
-        net.cut.extend(is_third_silent.then_some(member(3).address));
+        let mut net = Net::new(3);
+        net.isolated.extend(is_third_silent.then_some(member(3).address));
         let started_at = net.now;
-        net.handle(1, Input::ChangeRequest(Tag(1), Change::Clear(77, 1)));
+        net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush(77, 1)));
         while net.done.is_empty() {
             net.run(Duration::from_millis(10));
         }
         assert!(net.done[0].1.is_ok());
         let elapsed = net.now.saturating_since(started_at);
         assert!(expected.contains(&elapsed.as_millis()), "{elapsed:?}");
-        let cut = net.node(1).current().unwrap().cleared_timestamp;
+        let cutoff = net.node(1).current().unwrap().flush_timestamp;
         let slowest = Timestamp::from_wall(net.wall() - net::DRIFT_MAX).0;
-        assert!(slowest > cut);
+        assert!(slowest > cutoff);
     }
 }
 
 #[test]
 fn flush_ignores_a_clock_wrong_by_hours() {
-    let mut net = Net::of(3);
-    net.cut.push(member(3).address);
+    let mut net = Net::new(3);
+    net.isolated.push(member(3).address);
     net.latest = Timestamp::from_wall(net.wall() + Duration::from_secs(3_600)).0;
-    net.handle(1, Input::ChangeRequest(Tag(1), Change::Clear(77, 1)));
+    net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush(77, 1)));
     net.run(Duration::from_secs(1));
     assert_eq!(net.done, [(Tag(1), Err(Failure::Unknown(Refusal::ClocksApart)))]);
 }
@@ -101,7 +101,7 @@ fn flush_ignores_a_clock_wrong_by_hours() {
 #[test]
 fn own_change_is_requested_once() {
     let (mut consensus, _) = second_of_two();
-    let (one, other) = (Change::Replicas(1, 0), Change::Replicas(2, 0));
+    let (one, other) = (Change::SetReplicas(1, 0), Change::SetReplicas(2, 0));
     for change in [&one, &other, &one] {
         consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Propose(change.clone()));
     }
@@ -112,13 +112,13 @@ fn own_change_is_requested_once() {
 /// finds no majority, it is refused.
 #[test]
 fn vote_expires_with_its_epoch() {
-    let mut net = Net::of(3);
+    let mut net = Net::new(3);
     let (first, second) = (member(1).address, member(2).address);
-    net.handle(1, Input::ChangeRequest(Tag(1), Change::Clear(1 << 40, 1)));
+    net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush(1 << 40, 1)));
     // Only the proposer accepts, and no other member learns of the change.
     net.deliver_until(|sent| is_accept(sent) && sent.to == first);
-    net.cut.push(first);
-    net.handle(2, Input::ChangeRequest(Tag(2), Change::Replicas(2, 0)));
+    net.isolated.push(first);
+    net.handle(2, Input::ChangeRequest(Tag(2), Change::SetReplicas(2, 0)));
     net.run(Duration::from_secs(2));
     assert_eq!(net.done, [(Tag(2), Ok(Epoch(4)))]);
     let chosen = snapshot_of(net.node(2).current().unwrap());
@@ -126,23 +126,23 @@ fn vote_expires_with_its_epoch() {
     net.handle(1, Input::Response(second, chosen));
     net.run(Duration::from_secs(10));
     assert_eq!(net.done[1..], [(Tag(1), Err(Failure::Refused(Refusal::NoMajority)))]);
-    net.cut.clear();
+    net.isolated.clear();
     net.run(Duration::from_secs(10));
     for number in 1..=3 {
-        assert_eq!(net.node(number).current().map(|it| it.cleared_timestamp), Some(0));
+        assert_eq!(net.node(number).current().map(|it| it.flush_timestamp), Some(0));
     }
 }
 
 /// A non-member's change request is refused when it times out.
 #[test]
 fn nonmembers_request_is_refused_in_time() {
-    let mut consensus = new_node(net::own(2));
+    let mut consensus = new_node(net::config(2));
     let wall = WallTime::from_millis(1_000_000);
-    consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(77, 1)));
+    consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Flush(77, 1)));
     let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
     let (mut now, mut done_at) = (Instant::ZERO, Vec::new());
     while now < Instant::ZERO + Duration::from_secs(10) {
-        if next(&mut consensus, &mut now).contains(&done) {
+        if fire_timeout(&mut consensus, &mut now).contains(&done) {
             done_at.push(now);
         }
     }
@@ -160,10 +160,10 @@ fn proposer_backs_off_until_value_is_chosen() {
         let mut now = Instant::ZERO;
         consensus.handle(now, wall, Input::Request(ReplyTo(2), prepare(&base, EARLY)));
         consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), EMPTY));
-        consensus.handle(now, wall, Input::ChangeRequest(Tag(1), Change::Replicas(1, 0)));
+        consensus.handle(now, wall, Input::ChangeRequest(Tag(1), Change::SetReplicas(1, 0)));
         assert!(!has_proposed(&mut consensus));
         if is_notified {
-            let (_, next) = after(&base, &REMOVAL).unwrap().unwrap();
+            let (_, next) = resolve(&base, &FLUSH).unwrap().unwrap();
             let update = TopologyUpdate::snapshot(&next);
             consensus.handle(now, wall, Input::Request(ReplyTo(3), Request::Learn(update)));
         }
@@ -185,17 +185,17 @@ fn proposer_backs_off_until_value_is_chosen() {
 /// it has delivered the result.
 #[test]
 fn leaving_voter_stays_until_the_other_knows() {
-    let mut net = Net::of(2);
+    let mut net = Net::new(2);
     net.handle(
         2,
         Input::ChangeRequest(Tag(1), Change::Leave { id: member(2).id, is_forced: true }),
     );
     net.deliver_until(|sent| matches!(sent.packet, Packet::Request(_, Request::Learn(_))));
-    net.cut.push(member(1).address);
+    net.isolated.push(member(1).address);
     net.run(Duration::from_secs(10));
     let member_counts = |net: &Net| [1, 2].map(|it| net.node(it).current().unwrap().members.len());
     assert_eq!((member_counts(&net), &net.left[..]), ([2, 1], &[][..]));
-    net.cut.clear();
+    net.isolated.clear();
     net.run(Duration::from_secs(1));
     assert_eq!((member_counts(&net), &net.left[..]), ([1, 1], &[member(2).address][..]));
 }
@@ -203,7 +203,7 @@ fn leaving_voter_stays_until_the_other_knows() {
 /// Seed 0x4ffae: the member had accepted the join and waited forever for the second vote.
 #[test]
 fn sole_member_survives_joiner_that_never_votes() {
-    let mut net = Net::of(1);
+    let mut net = Net::new(1);
     net.start(2);
     net.deliver_until(is_accept);
     net.nodes.remove(&member(2).address);
@@ -216,15 +216,15 @@ fn sole_member_survives_joiner_that_never_votes() {
 /// Seed 0x54ce2: the node heard from the only member it knew, but could not send requests to it.
 #[test]
 fn newer_topology_is_fetched_from_an_unknown_member() {
-    let mut net = Net::of(2);
+    let mut net = Net::new(2);
     net.start(3);
     net.deliver_until(|sent| matches!(sent.packet, Packet::Request(_, Request::Learn(_))));
-    net.cut.push(member(2).address);
+    net.isolated.push(member(2).address);
     net.run(Duration::from_millis(100));
-    net.cut = vec![member(1).address];
+    net.isolated = vec![member(1).address];
     let gossip = BTreeMap::from([(member(3).id(), member(3).address)]);
-    net.nodes.get_mut(&member(2).address).unwrap().set_moved(gossip);
-    net.handle(2, Input::Heard(member(1).address, net.node(1).current().unwrap().epoch()));
+    net.nodes.get_mut(&member(2).address).unwrap().set_address_overrides(gossip);
+    net.handle(2, Input::NewerEpoch(member(1).address, net.node(1).current().unwrap().epoch()));
     net.run(Duration::from_secs(5));
     assert_eq!(net.node(2).current(), net.node(1).current());
 }

@@ -5,11 +5,11 @@ use super::*;
 /// Returns a member that has sent prepare requests for a flush, with its topology and ballot.
 fn proposer(wall: WallTime) -> (Consensus, Topology, Ballot) {
     let (mut consensus, base) = second_of_two();
-    let change_request = Input::ChangeRequest(Tag(1), Change::Clear(1 << 40, 1));
+    let change_request = Input::ChangeRequest(Tag(1), Change::Flush(1 << 40, 1));
     consensus.handle(Instant::ZERO, wall, change_request);
-    let asked = outputs(&mut consensus);
-    let [Output::PeerRequest(_, Request::Prepare { ballot, .. }), _] = asked[..] else {
-        panic!("{asked:?}");
+    let sent = outputs(&mut consensus);
+    let [Output::PeerRequest(_, Request::Prepare { ballot, .. }), _] = sent[..] else {
+        panic!("{sent:?}");
     };
     (consensus, base, ballot)
 }
@@ -51,8 +51,8 @@ fn joining_node_inherits_no_vote_by_address() {
     let (mut consensus, _, ballot) = proposer(WallTime::EPOCH);
     deliver(&mut consensus, 2, promised_by(2, ballot));
     assert_eq!(deliver(&mut consensus, 1, promised_by(3, ballot)), []);
-    let asked = deliver(&mut consensus, 1, promised_by(1, ballot));
-    assert!(matches!(asked[..], [.., Output::PeerRequest(_, Request::Accept { .. })]), "{asked:?}");
+    let sent = deliver(&mut consensus, 1, promised_by(1, ballot));
+    assert!(matches!(sent[..], [.., Output::PeerRequest(_, Request::Accept { .. })]), "{sent:?}");
     deliver(&mut consensus, 2, accepted_by(2, ballot));
     assert_eq!(deliver(&mut consensus, 1, accepted_by(3, ballot)), []);
     let decided = deliver(&mut consensus, 1, accepted_by(1, ballot));
@@ -79,12 +79,12 @@ fn superseded_flush_is_unknown() {
     for from in [1, 2] {
         deliver(&mut consensus, from, promised_by(from, ballot));
     }
-    let (_, cleared) = after(&base, &REMOVAL).unwrap().unwrap();
-    deliver(&mut consensus, 1, snapshot_of(&cleared));
+    let (_, flushed) = resolve(&base, &FLUSH).unwrap().unwrap();
+    deliver(&mut consensus, 1, snapshot_of(&flushed));
     let (mut now, mut done) = (Instant::ZERO, None);
     while done.is_none() {
         let is_done = |output: &Output| matches!(output, Output::Done(..));
-        done = next(&mut consensus, &mut now).into_iter().find(is_done);
+        done = fire_timeout(&mut consensus, &mut now).into_iter().find(is_done);
     }
     assert_eq!(done, Some(Output::Done(Tag(1), Err(Failure::Unknown(Refusal::NoMajority)))));
 }
@@ -93,19 +93,19 @@ fn superseded_flush_is_unknown() {
 #[test]
 fn unvoted_request_is_refused_after_a_flush() {
     let (mut consensus, base) = second_of_two();
-    step(&mut consensus, Input::ChangeRequest(Tag(1), Change::Replicas(1, 0)));
-    let (_, cleared) = after(&base, &REMOVAL).unwrap().unwrap();
-    deliver(&mut consensus, 1, snapshot_of(&cleared));
-    assert!(!consensus.requested[0].has_sent_accept);
+    step(&mut consensus, Input::ChangeRequest(Tag(1), Change::SetReplicas(1, 0)));
+    let (_, flushed) = resolve(&base, &FLUSH).unwrap().unwrap();
+    deliver(&mut consensus, 1, snapshot_of(&flushed));
+    assert!(!consensus.queue[0].has_sent_accept);
 }
 
 /// This node does not know the changes that led to the topology.
 #[test]
 fn snapshot_is_forwarded_as_snapshot() {
     let (mut consensus, base) = second_of_two();
-    let change = Change::Replicas(1, 0);
+    let change = Change::SetReplicas(1, 0);
     let next = base.with(&change);
-    let (before, latest) = (Stamp::of(&base), Stamp::of(&next));
+    let (before, latest) = (Stamp::new(&base), Stamp::new(&next));
     let update = TopologyUpdate::Changes { base: before, changes: vec![change], latest };
     deliver(&mut consensus, 1, Response::Update(update.clone()));
     let fetch = Input::Request(ReplyTo(1), Request::Fetch(before));
@@ -121,9 +121,9 @@ fn snapshot_is_forwarded_as_snapshot() {
 fn queued_join_survives_other_changes() {
     let (mut consensus, base) = second_of_two();
     consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join(3)));
-    let change = Change::Replicas(1, 0);
-    let latest = Stamp::of(&base.with(&change));
-    let update = TopologyUpdate::Changes { base: Stamp::of(&base), changes: vec![change], latest };
+    let change = Change::SetReplicas(1, 0);
+    let latest = Stamp::new(&base.with(&change));
+    let update = TopologyUpdate::Changes { base: Stamp::new(&base), changes: vec![change], latest };
     deliver(&mut consensus, 1, Response::Update(update));
     assert_eq!(consensus.stamp, latest);
     assert_eq!(queued(&consensus), [&Change::Join(member(3))]);
@@ -134,38 +134,41 @@ fn queued_join_survives_other_changes() {
 fn admission_timeout_is_explained_once() {
     let (mut consensus, _) = second_of_two();
     let mut now = Instant::ZERO;
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for _ in 0..3 {
         consensus.handle(now, WallTime::EPOCH, Input::Request(ReplyTo(1), join(3)));
         let is_response = |it: &Output| matches!(it, Output::Response(..));
-        answers.extend(outputs(&mut consensus).into_iter().filter(is_response));
-        while answers.len() == 1 && !consensus.requested.is_empty() {
-            next(&mut consensus, &mut now);
+        responses.extend(outputs(&mut consensus).into_iter().filter(is_response));
+        while responses.len() == 1 && !consensus.queue.is_empty() {
+            fire_timeout(&mut consensus, &mut now);
         }
     }
-    let (pending, why) = (Response::Pending, Response::Rejected(Refusal::NoMajority));
-    assert_eq!(answers, [pending.clone(), why, pending].map(|it| Output::Response(ReplyTo(1), it)));
+    let (pending, refused) = (Response::Pending, Response::Rejected(Refusal::NoMajority));
+    assert_eq!(
+        responses,
+        [pending.clone(), refused, pending].map(|it| Output::Response(ReplyTo(1), it))
+    );
 }
 
 /// The joining node restarted at another address after the sole member had accepted its admission,
 /// which also needs the joining node's vote.
 #[test]
 fn moved_joining_node_votes_at_new_address() {
-    let mut consensus = new_node(net::own(1));
+    let mut consensus = new_node(net::config(1));
     let elsewhere = member(9).address;
     consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join(2)));
     let ballot = outputs(&mut consensus).into_iter().find_map(|output| match output {
         Output::PeerRequest(_, Request::Prepare { ballot, .. }) => Some(ballot),
         _ => None,
     });
-    consensus.set_moved([(member(2).id(), elsewhere)].into());
+    consensus.set_address_overrides([(member(2).id(), elsewhere)].into());
     let promised = promised_by(1, ballot.expect("an attempt was begun"));
     consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Response(member(1).address, promised));
-    let asked = outputs(&mut consensus).into_iter().filter_map(|output| match output {
+    let sent = outputs(&mut consensus).into_iter().filter_map(|output| match output {
         Output::PeerRequest(to, Request::Accept { .. }) => Some(to),
         _ => None,
     });
-    assert_eq!(asked.collect::<Vec<_>>(), [member(1).address, elsewhere]);
+    assert_eq!(sent.collect::<Vec<_>>(), [member(1).address, elsewhere]);
 }
 
 /// Both kinds of requests are sent at the same interval, so a shared counter would always select
@@ -173,22 +176,22 @@ fn moved_joining_node_votes_at_new_address() {
 #[test]
 fn joining_node_contacts_every_seed() {
     let seeds = vec![member(1).address, member(3).address];
-    let own = Own { seeds: seeds.clone(), ..net::own(2) };
+    let config = LocalConfig { seeds: seeds.clone(), ..net::config(2) };
     let (mut now, wall) = (Instant::ZERO, WallTime::EPOCH);
-    let mut consensus = Consensus::new(own, None, 7, 1, now).unwrap();
-    consensus.handle(now, wall, Input::Surveyed(ReplyTo::OWN_SURVEY, EMPTY));
-    consensus.handle(now, wall, Input::Heard(member(9).address, Epoch(1)));
+    let mut consensus = Consensus::new(config, None, 7, 1, now).unwrap();
+    consensus.handle(now, wall, Input::Surveyed(ReplyTo::LOCAL_SURVEY, EMPTY));
+    consensus.handle(now, wall, Input::NewerEpoch(member(9).address, Epoch(1)));
     now = now + REQUEST_INTERVAL;
     consensus.handle(now, wall, Input::Timeout);
     outputs(&mut consensus);
-    let mut asked = BTreeSet::new();
+    let mut sent = BTreeSet::new();
     for _ in 0..4 {
         now = now + REQUEST_INTERVAL;
         consensus.handle(now, wall, Input::Timeout);
-        asked.extend(outputs(&mut consensus).into_iter().filter_map(|output| match output {
+        sent.extend(outputs(&mut consensus).into_iter().filter_map(|output| match output {
             Output::PeerRequest(to, Request::Join { .. }) => Some(to),
             _ => None,
         }));
     }
-    assert_eq!(Vec::from_iter(asked), seeds);
+    assert_eq!(Vec::from_iter(sent), seeds);
 }

@@ -7,9 +7,9 @@ use gridkv_cluster::hash::{Edit, Field};
 
 use super::{ReplyBudget, Result, reply_with_fields};
 use crate::commands::failure::Failure;
-use crate::commands::keys::{TTL_ABSENT, TTL_NO_EXPIRY, parse_only_if};
-use crate::commands::strings::Unit;
-use crate::commands::{KeyCall, integer, is_word, text};
+use crate::commands::keys::{TTL_ABSENT, TTL_NO_EXPIRY, parse_expiry_condition};
+use crate::commands::strings::TimeUnit;
+use crate::commands::{KeyCall, integer, is_keyword, text};
 use crate::resp::Reply;
 use crate::shard::Expiry;
 
@@ -20,7 +20,7 @@ type Args<'w> = &'w [&'w [u8]];
 fn split_fields(args: Args<'_>, step: usize) -> Result<(Args<'_>, Args<'_>)> {
     let message = "ERR numfields should be greater than 0 and match the provided number of fields";
     let invalid_count = || Failure::text(message);
-    let at = args.iter().position(|arg| is_word(arg, "FIELDS")).ok_or_else(invalid_count)?;
+    let at = args.iter().position(|arg| is_keyword(arg, "FIELDS")).ok_or_else(invalid_count)?;
     let (count, fields) = args[at + 1..].split_first().ok_or_else(invalid_count)?;
     let len = usize::try_from(integer(count)?).ok().and_then(|count| count.checked_mul(step));
     if len == Some(fields.len()) && !fields.is_empty() {
@@ -37,10 +37,11 @@ fn only_fields(args: Args<'_>) -> Result<Args<'_>> {
 }
 
 /// Parses a non-negative time. `name` is the command name as the client sent it.
-fn parse_time(unit: Unit, amount: &[u8], now: WallTime, name: &[u8]) -> Result<WallTime> {
-    let instant =
-        Some(integer(amount)?).filter(|it| *it >= 0).and_then(|amount| unit.instant(amount, now));
-    instant.ok_or_else(|| Failure::InvalidExpire(text(name).to_ascii_lowercase()))
+fn parse_time(unit: TimeUnit, amount: &[u8], now: WallTime, name: &[u8]) -> Result<WallTime> {
+    let time = Some(integer(amount)?)
+        .filter(|it| *it >= 0)
+        .and_then(|amount| unit.to_wall_time(amount, now));
+    time.ok_or_else(|| Failure::InvalidExpire(text(name).to_ascii_lowercase()))
 }
 
 /// Calls `visit` to write the reply for each field name, and applies the expiries that it returns.
@@ -82,13 +83,13 @@ fn update_each_field(
 /// `HEXPIRE key seconds [NX | XX | GT | LT] FIELDS count field ...` and its variants for other
 /// units. Replies for each field with -2 if it is absent, 0 if the condition fails, 1 if the expiry
 /// was set, or 2 if the time has passed.
-fn expire_in(call: &mut KeyCall<'_, '_>, unit: Unit) -> Result {
-    let (args, now) = (call.arguments, call.shard.now());
+fn set_expiries(call: &mut KeyCall<'_, '_>, unit: TimeUnit) -> Result {
+    let (args, now) = (call.args, call.shard.now());
     let (options, names) = split_fields(&args[3..], 1)?;
-    let only_if = parse_only_if(options)?;
+    let condition = parse_expiry_condition(options)?;
     let at = parse_time(unit, args[2], now, args[0])?;
     update_each_field(call, names, |reply, field| {
-        let holds = field.is_some_and(|field| only_if.holds(field.expires_at, at));
+        let holds = field.is_some_and(|field| condition.holds(field.expires_at, at));
         reply.integer(match field {
             None => TTL_ABSENT,
             Some(_) if holds && at <= now => 2,
@@ -99,24 +100,24 @@ fn expire_in(call: &mut KeyCall<'_, '_>, unit: Unit) -> Result {
 }
 
 pub(in crate::commands) fn expire(call: &mut KeyCall<'_, '_>) -> Result {
-    expire_in(call, Unit::Seconds)
+    set_expiries(call, TimeUnit::Seconds)
 }
 
 pub(in crate::commands) fn expire_millis(call: &mut KeyCall<'_, '_>) -> Result {
-    expire_in(call, Unit::Millis)
+    set_expiries(call, TimeUnit::Millis)
 }
 
 pub(in crate::commands) fn expire_at(call: &mut KeyCall<'_, '_>) -> Result {
-    expire_in(call, Unit::SecondsAt)
+    set_expiries(call, TimeUnit::UnixSeconds)
 }
 
 pub(in crate::commands) fn expire_at_millis(call: &mut KeyCall<'_, '_>) -> Result {
-    expire_in(call, Unit::MillisAt)
+    set_expiries(call, TimeUnit::UnixMillis)
 }
 
 /// `HPERSIST key FIELDS count field ...`: -2 if a field is absent, -1 if it has no expiry, else 1.
 pub(in crate::commands) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
-    update_each_field(call, only_fields(&call.arguments[2..])?, |reply, field| {
+    update_each_field(call, only_fields(&call.args[2..])?, |reply, field| {
         reply.integer(field.map_or(TTL_ABSENT, |it| it.expires_at.map_or(TTL_NO_EXPIRY, |_| 1)));
         Ok(Expiry::Never)
     })
@@ -126,18 +127,18 @@ pub(in crate::commands) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
 /// `convert(expires_at, now)`, whose arguments are Unix times in milliseconds.
 fn reply_expiries(call: &mut KeyCall<'_, '_>, convert: fn(u64, u64) -> u64) -> Result {
     let now = call.shard.now().as_millis();
-    update_each_field(call, only_fields(&call.arguments[2..])?, |reply, field| {
+    update_each_field(call, only_fields(&call.args[2..])?, |reply, field| {
         let convert = |at: WallTime| convert(at.as_millis(), now).cast_signed();
         reply.integer(field.map_or(TTL_ABSENT, |it| it.expires_at.map_or(TTL_NO_EXPIRY, convert)));
         Ok(Expiry::Keep)
     })
 }
 
-pub(in crate::commands) fn time_to_live(call: &mut KeyCall<'_, '_>) -> Result {
+pub(in crate::commands) fn ttl(call: &mut KeyCall<'_, '_>) -> Result {
     reply_expiries(call, |at, now| (at - now + 500) / 1_000)
 }
 
-pub(in crate::commands) fn time_to_live_millis(call: &mut KeyCall<'_, '_>) -> Result {
+pub(in crate::commands) fn ttl_millis(call: &mut KeyCall<'_, '_>) -> Result {
     reply_expiries(call, |at, now| at - now)
 }
 
@@ -151,25 +152,25 @@ pub(in crate::commands) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Res
 
 /// Replies with the values of the named fields, and applies `expiry` to them.
 fn get_and_expire(call: &mut KeyCall<'_, '_>, names: Args<'_>, expiry: Expiry) -> Result {
-    let mut budget = ReplyBudget::for_names(&call.shard.read_hash(call.key)?, call.arguments.len());
-    update_each_field(call, names, |reply, field| budget.value(reply, field).map(|()| expiry))
+    let mut budget = ReplyBudget::for_names(&call.shard.read_hash(call.key)?, call.args.len());
+    update_each_field(call, names, |reply, field| budget.write_value(reply, field).map(|()| expiry))
 }
 
 /// `HGETDEL key FIELDS count field ...`
 pub(in crate::commands) fn get_delete(call: &mut KeyCall<'_, '_>) -> Result {
-    get_and_expire(call, only_fields(&call.arguments[2..])?, Expiry::At(WallTime::EPOCH))?;
-    call.shard.record_nothing_deleted();
+    get_and_expire(call, only_fields(&call.args[2..])?, Expiry::At(WallTime::EPOCH))?;
+    call.shard.note_noop_delete();
     Ok(())
 }
 
 /// `HGETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST] FIELDS count field ...`
 pub(in crate::commands) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
-    let (options, names) = split_fields(&call.arguments[2..], 1)?;
+    let (options, names) = split_fields(&call.args[2..], 1)?;
     let expiry = match options {
         [] => Expiry::Keep,
-        [arg] if is_word(arg, "PERSIST") => Expiry::Never,
+        [arg] if is_keyword(arg, "PERSIST") => Expiry::Never,
         [arg, amount] => {
-            let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
+            let unit = TimeUnit::from_option(arg).ok_or(Failure::Syntax)?;
             Expiry::At(parse_time(unit, amount, call.shard.now(), b"hgetex")?)
         }
         _ => return Err(Failure::Syntax),
@@ -181,23 +182,24 @@ pub(in crate::commands) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
 #[derive(Default)]
 struct SetOptions {
     /// `Some(true)` if the key must exist, `Some(false)` if it must not.
-    needs_key: Option<bool>,
+    key_exists: Option<bool>,
     /// The same for each of the fields.
-    needs_fields: Option<bool>,
+    fields_exist: Option<bool>,
     expiry: Option<Expiry>,
 }
 
 fn parse_set_options(args: Args<'_>, now: WallTime) -> Result<SetOptions> {
     let (mut options, mut rest) = (SetOptions::default(), args.iter());
     while let Some(arg) = rest.next() {
-        let is_repeated = if is_word(arg, "NX") || is_word(arg, "XX") {
-            options.needs_key.replace(is_word(arg, "XX")).is_some()
-        } else if is_word(arg, "FNX") || is_word(arg, "FXX") {
-            options.needs_fields.replace(is_word(arg, "FXX")).is_some()
-        } else if is_word(arg, "KEEPTTL") {
+        let is_repeated = if is_keyword(arg, "NX") || is_keyword(arg, "XX") {
+            options.key_exists.replace(is_keyword(arg, "XX")).is_some()
+        } else if is_keyword(arg, "FNX") || is_keyword(arg, "FXX") {
+            options.fields_exist.replace(is_keyword(arg, "FXX")).is_some()
+        } else if is_keyword(arg, "KEEPTTL") {
             options.expiry.replace(Expiry::Keep).is_some()
         } else {
-            let (unit, amount) = Unit::of_option(arg).zip(rest.next()).ok_or(Failure::Syntax)?;
+            let (unit, amount) =
+                TimeUnit::from_option(arg).zip(rest.next()).ok_or(Failure::Syntax)?;
             options.expiry.replace(Expiry::At(parse_time(unit, amount, now, b"hsetex")?)).is_some()
         };
         if is_repeated {
@@ -213,12 +215,12 @@ fn parse_set_options(args: Args<'_>, now: WallTime) -> Result<SetOptions> {
 /// Replies with 1 if all fields were set, or 0 if none was.
 pub(in crate::commands) fn set_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
-    let (options, pairs) = split_fields(&call.arguments[2..], 2)?;
-    let SetOptions { needs_key, needs_fields, expiry } = parse_set_options(options, now)?;
+    let (options, pairs) = split_fields(&call.args[2..], 2)?;
+    let SetOptions { key_exists, fields_exist, expiry } = parse_set_options(options, now)?;
     let (pairs, _) = pairs.as_chunks::<2>();
     let fields = call.shard.read_hash(call.key)?;
-    let holds = needs_key.is_none_or(|must_exist| must_exist == (fields.live_count(now) > 0))
-        && needs_fields.is_none_or(|must_exist| {
+    let holds = key_exists.is_none_or(|must_exist| must_exist == (fields.live_count(now) > 0))
+        && fields_exist.is_none_or(|must_exist| {
             pairs.iter().all(|[name, _]| must_exist == fields.get(name, now).is_some())
         });
     if holds {

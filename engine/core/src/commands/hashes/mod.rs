@@ -10,8 +10,8 @@ use smallvec::smallvec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::failure::{Failure, Result};
-use super::strings::{add_floats, len_integer, parse_float};
-use super::{KeyCall, integer, is_word, text};
+use super::strings::{add_floats, len_to_i64, parse_float};
+use super::{KeyCall, integer, is_keyword, text};
 use crate::error::Error;
 use crate::glob;
 use crate::resp::{Protocol, Reply};
@@ -38,7 +38,7 @@ fn reply_with_fields(
 ) -> Result {
     let (now, start_len) = (call.shard.now(), call.reply.buffer().len());
     let result = reply(&mut call.reply, call.shard.read_hash(call.key)?, now);
-    call.shard.effort().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
+    call.shard.budget().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
     result
 }
 
@@ -46,7 +46,7 @@ fn reply_with_fields(
 struct ReplyBudget(usize);
 
 impl ReplyBudget {
-    fn of(call: &KeyCall<'_, '_>) -> Self {
+    fn for_call(call: &KeyCall<'_, '_>) -> Self {
         Self(call.shard.value_bytes_max().saturating_mul(2).max(1 << 20))
     }
 
@@ -56,7 +56,7 @@ impl ReplyBudget {
         Self(2 * fields.stored_bytes() + FIELD_WORK * name_count + (64 << 10))
     }
 
-    fn take(&mut self, bytes: usize) -> Result {
+    fn charge(&mut self, bytes: usize) -> Result {
         let remaining = self.0.checked_sub(bytes.saturating_add(FIELD_WORK));
         self.0 = remaining.ok_or_else(|| {
             Failure::text("ERR the reply would be too long because it repeats fields")
@@ -64,18 +64,18 @@ impl ReplyBudget {
         Ok(())
     }
 
-    fn value(&mut self, reply: &mut Reply<'_>, field: Option<Field<'_>>) -> Result {
+    fn write_value(&mut self, reply: &mut Reply<'_>, field: Option<Field<'_>>) -> Result {
         let Some(field) = field else {
             reply.null();
             return Ok(());
         };
-        self.take(field.value.len()).map(|()| reply.bulk(field.value))
+        self.charge(field.value.len()).map(|()| reply.bulk(field.value))
     }
 }
 
 /// Sets the field-value pairs of a request and returns the number of new fields.
 fn set_pairs(call: &mut KeyCall<'_, '_>, name: &str) -> Result<usize> {
-    let (pairs, []) = call.arguments[2..].as_chunks() else {
+    let (pairs, []) = call.args[2..].as_chunks() else {
         return Err(Failure::Arity(name.to_owned()));
     };
     let set = |&[name, value]: &[_; 2]| Edit::Set(Field { name, value, expires_at: None });
@@ -84,7 +84,7 @@ fn set_pairs(call: &mut KeyCall<'_, '_>, name: &str) -> Result<usize> {
 
 /// `HSET key field value [field value ...]`
 pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
-    set_pairs(call, "hset").map(|new_count| call.reply.integer(len_integer(new_count)))
+    set_pairs(call, "hset").map(|new_count| call.reply.integer(len_to_i64(new_count)))
 }
 
 /// `HMSET key field value [field value ...]`
@@ -95,7 +95,7 @@ pub(super) fn set_many(call: &mut KeyCall<'_, '_>) -> Result {
 /// `HSETNX key field value`
 pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
-    if call.shard.read_hash(call.key)?.get(call.arguments[2], now).is_some() {
+    if call.shard.read_hash(call.key)?.get(call.args[2], now).is_some() {
         call.reply.integer(0);
         return Ok(());
     }
@@ -104,27 +104,27 @@ pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HDEL key field [field ...]`
 pub(super) fn delete(call: &mut KeyCall<'_, '_>) -> Result {
-    let mut edits = call.arguments[2..].iter().map(|name| Edit::Remove(name)).collect();
+    let mut edits = call.args[2..].iter().map(|name| Edit::Remove(name)).collect();
     let count = call.shard.edit_hash(call.key, &mut edits)?;
-    call.reply.integer(len_integer(count));
+    call.reply.integer(len_to_i64(count));
     Ok(())
 }
 
 /// `HGET key field`
 pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
-    let field = call.shard.read_hash(call.key)?.get(call.arguments[2], now);
+    let field = call.shard.read_hash(call.key)?.get(call.args[2], now);
     call.reply.bulk_or_null(field.map(|field| field.value));
     Ok(())
 }
 
 /// `HMGET key field [field ...]`
 pub(super) fn get_many(call: &mut KeyCall<'_, '_>) -> Result {
-    let names = &call.arguments[2..];
+    let names = &call.args[2..];
     reply_with_fields(call, |reply, fields, now| {
         let mut budget = ReplyBudget::for_names(&fields, names.len());
         reply.array(names.len());
-        names.iter().try_for_each(|name| budget.value(reply, fields.get(name, now)))
+        names.iter().try_for_each(|name| budget.write_value(reply, fields.get(name, now)))
     })
 }
 
@@ -133,13 +133,13 @@ fn reply_number(
     number: impl FnOnce(Fields<'_>, WallTime) -> usize,
 ) -> Result {
     let now = call.shard.now();
-    call.reply.integer(len_integer(number(call.shard.read_hash(call.key)?, now)));
+    call.reply.integer(len_to_i64(number(call.shard.read_hash(call.key)?, now)));
     Ok(())
 }
 
 /// `HEXISTS key field`
 pub(super) fn exists(call: &mut KeyCall<'_, '_>) -> Result {
-    let name = call.arguments[2];
+    let name = call.args[2];
     reply_number(call, |fields, now| fields.get(name, now).is_some().into())
 }
 
@@ -150,12 +150,12 @@ pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HSTRLEN key field`
 pub(super) fn value_len(call: &mut KeyCall<'_, '_>) -> Result {
-    let name = call.arguments[2];
+    let name = call.args[2];
     reply_number(call, |fields, now| fields.get(name, now).map_or(0, |field| field.value.len()))
 }
 
 /// `HGETALL key`
-pub(super) fn all(call: &mut KeyCall<'_, '_>) -> Result {
+pub(super) fn get_all(call: &mut KeyCall<'_, '_>) -> Result {
     reply_with_fields(call, |reply, fields, now| {
         reply.map(fields.live_count(now));
         for field in fields.live(now) {
@@ -166,7 +166,7 @@ pub(super) fn all(call: &mut KeyCall<'_, '_>) -> Result {
     })
 }
 
-fn list(call: &mut KeyCall<'_, '_>, part: impl Fn(Field<'_>) -> &[u8]) -> Result {
+fn reply_list(call: &mut KeyCall<'_, '_>, part: impl Fn(Field<'_>) -> &[u8]) -> Result {
     reply_with_fields(call, |reply, fields, now| {
         reply.array(fields.live_count(now));
         fields.live(now).for_each(|field| reply.bulk(part(field)));
@@ -176,17 +176,17 @@ fn list(call: &mut KeyCall<'_, '_>, part: impl Fn(Field<'_>) -> &[u8]) -> Result
 
 /// `HKEYS key`
 pub(super) fn names(call: &mut KeyCall<'_, '_>) -> Result {
-    list(call, |field| field.name)
+    reply_list(call, |field| field.name)
 }
 
 /// `HVALS key`
 pub(super) fn values(call: &mut KeyCall<'_, '_>) -> Result {
-    list(call, |field| field.value)
+    reply_list(call, |field| field.value)
 }
 
 /// `HINCRBY key field increment`
 pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
-    match call.shard.add_to_field(call.key, call.arguments[2], integer(call.arguments[3])?) {
+    match call.shard.increment_field(call.key, call.args[2], integer(call.args[3])?) {
         Err(Error::NotAnInteger) => return Err(Failure::text("ERR hash value is not an integer")),
         sum => call.reply.integer(sum?),
     }
@@ -195,7 +195,7 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HINCRBYFLOAT key field increment`
 pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
-    let (name, delta, now) = (call.arguments[2], call.arguments[3], call.shard.now());
+    let (name, delta, now) = (call.args[2], call.args[3], call.shard.now());
     if text(delta).parse().is_ok_and(f64::is_infinite) {
         return Err(Failure::text("ERR value is NaN or Infinity"));
     }
@@ -218,7 +218,7 @@ fn parse_random(args: &[&[u8]]) -> Result<Option<(i64, bool)>> {
     let has_values = match rest {
         _ if count == i64::MIN => return Err(Failure::text("ERR value is out of range")),
         [] => false,
-        [arg] if is_word(arg, "WITHVALUES") => true,
+        [arg] if is_keyword(arg, "WITHVALUES") => true,
         _ => return Err(Failure::Syntax),
     };
     if has_values && count.abs() > i64::MAX / 2 {
@@ -229,21 +229,22 @@ fn parse_random(args: &[&[u8]]) -> Result<Option<(i64, bool)>> {
 
 /// `HRANDFIELD key [count [WITHVALUES]]`: a negative count allows repeats.
 pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
-    let options = parse_random(&call.arguments[2..])?;
-    let mut budget = ReplyBudget::of(call);
+    let options = parse_random(&call.args[2..])?;
+    let mut budget = ReplyBudget::for_call(call);
     let mut rng = call.shard.fork_rng();
     reply_with_fields(call, |reply, fields, now| {
         let len = fields.live_count(now);
         let live: Option<Vec<_>> =
             (len < fields.stored_count()).then(|| fields.live(now).collect());
-        let at = |index| live.as_ref().map_or_else(|| fields.at(index), |live| live[index]);
+        let field_at =
+            |index| live.as_ref().map_or_else(|| fields.field_at(index), |live| live[index]);
         let Some((count, has_values)) = options else {
-            reply.bulk_or_null((len > 0).then(|| at(rng.usize(..len)).name));
+            reply.bulk_or_null((len > 0).then(|| field_at(rng.usize(..len)).name));
             return Ok(());
         };
         let sample_size = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
         let indexes: Vec<usize> = if count < 0 && len > 0 {
-            ReplyBudget(budget.0).take(sample_size.saturating_mul(FIELD_WORK))?;
+            ReplyBudget(budget.0).charge(sample_size.saturating_mul(FIELD_WORK))?;
             std::iter::repeat_with(|| rng.usize(..len)).take(sample_size).collect()
         } else if sample_size >= len {
             (0..len).collect()
@@ -259,9 +260,9 @@ pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
         };
         let is_nested = has_values && reply.protocol() == Protocol::Resp3;
         reply.array(indexes.len() * if has_values && !is_nested { 2 } else { 1 });
-        for field in indexes.into_iter().map(at) {
+        for field in indexes.into_iter().map(field_at) {
             if count < 0 {
-                budget.take(field.name.len() + if has_values { field.value.len() } else { 0 })?;
+                budget.charge(field.name.len() + if has_values { field.value.len() } else { 0 })?;
             }
             if is_nested {
                 reply.array(2);
@@ -286,11 +287,11 @@ fn parse_scan<'a>(args: &[&'a [u8]]) -> Result<ScanOptions<'a>> {
     let mut scan = ScanOptions { pattern: None, count: 0, has_values: true };
     let mut rest = args.iter().copied();
     while let Some(arg) = rest.next() {
-        if is_word(arg, "NOVALUES") {
+        if is_keyword(arg, "NOVALUES") {
             scan.has_values = false;
-        } else if is_word(arg, "MATCH") {
+        } else if is_keyword(arg, "MATCH") {
             scan.pattern = Some(rest.next().ok_or(Failure::Syntax)?);
-        } else if is_word(arg, "COUNT") {
+        } else if is_keyword(arg, "COUNT") {
             let count = usize::try_from(integer(rest.next().ok_or(Failure::Syntax)?)?).ok();
             scan.count = count.filter(|count| *count > 0).ok_or(Failure::Syntax)?;
         } else {
@@ -307,10 +308,10 @@ fn parse_scan<'a>(args: &[&'a [u8]]) -> Result<ScanOptions<'a>> {
 /// throughout the scan is returned exactly once.
 pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
     const END: u64 = 1 << 32;
-    let cursor = text(call.arguments[2]).parse::<u64>();
+    let cursor = text(call.args[2]).parse::<u64>();
     let cursor = cursor.map_err(|_| Failure::text("ERR invalid cursor"))?;
-    let options = &call.arguments[3..];
-    let effort = call.shard.effort().clone();
+    let options = &call.args[3..];
+    let budget = call.shard.budget().clone();
     reply_with_fields(call, |reply, fields, now| {
         let scan = parse_scan(if fields.stored_count() == 0 { &[] } else { options })?;
         let page_count = fields.stored_count() / scan.count.max(SCAN_FIELD_COUNT_MIN);
@@ -328,7 +329,7 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
             }
         }
         let match_work = usize::try_from(MATCH_STEPS_MAX.saturating_sub(steps)).unwrap_or(0);
-        effort.add(FIELD_WORK * fields.stored_count() + match_work);
+        budget.add(FIELD_WORK * fields.stored_count() + match_work);
         reply.array(2);
         reply.bulk(itoa::Buffer::new().format(if end >= END { 0 } else { end }).as_bytes());
         reply.array(matched.len() * (1 + usize::from(scan.has_values)));

@@ -23,10 +23,10 @@ const LINE_BYTES_MAX: usize = 64 * 1024;
 const TAGS: &[u8] = b"+-:$*_,#!=(~%>|";
 
 /// Appends a command as a request.
-pub fn encode_command(out: &mut Vec<u8>, arguments: &[&[u8]]) {
-    write_header(out, b'*', arguments.len());
-    for argument in arguments {
-        write_bulk(out, argument);
+pub fn encode_command(out: &mut Vec<u8>, args: &[&[u8]]) {
+    write_header(out, b'*', args.len());
+    for arg in args {
+        write_bulk(out, arg);
     }
 }
 
@@ -126,8 +126,8 @@ impl ReplyScanner {
         }
         while self.values_left > 0 {
             let element = match Element::read(input, self.position, self.line_end_min)? {
-                Parsed::Complete(element) => element,
-                Parsed::Incomplete { input_len_min, line_end_min } => {
+                ReadOutcome::Complete(element) => element,
+                ReadOutcome::Incomplete { input_len_min, line_end_min } => {
                     self.input_len_min = input_len_min;
                     self.line_end_min = line_end_min;
                     return Ok(None);
@@ -148,7 +148,7 @@ impl ReplyScanner {
             self.kind = Some(element.kind());
         }
         self.values_left = (self.values_left - u64::from(element.tag != b'|'))
-            .checked_add(element.children)
+            .checked_add(element.child_count)
             .ok_or(ReplyError::InvalidLength)?;
         self.position = element.end;
         self.line_end_min = element.end;
@@ -166,13 +166,13 @@ pub(super) struct Element {
     /// True for a null bulk string or null array.
     pub(super) is_null: bool,
     /// The number of nested values.
-    pub(super) children: u64,
+    pub(super) child_count: u64,
     /// The start of the next element.
     pub(super) end: usize,
 }
 
 /// The result of reading an element that may be incomplete.
-pub(super) enum Parsed {
+pub(super) enum ReadOutcome {
     Complete(Element),
     Incomplete {
         /// Input shorter than this is also incomplete.
@@ -189,14 +189,18 @@ impl Element {
         input: &[u8],
         position: usize,
         line_end_min: usize,
-    ) -> Result<Parsed, ReplyError> {
+    ) -> Result<ReadOutcome, ReplyError> {
         if let Some((header_len, bulk_len)) = parse_short_bulk_header(&input[position..]) {
             return Self::bulk(input, b'$', position + header_len, bulk_len, position);
         }
         Self::read_line(input, position, line_end_min)
     }
 
-    fn read_line(input: &[u8], position: usize, line_end_min: usize) -> Result<Parsed, ReplyError> {
+    fn read_line(
+        input: &[u8],
+        position: usize,
+        line_end_min: usize,
+    ) -> Result<ReadOutcome, ReplyError> {
         if let Some(&tag) = input.get(position)
             && !TAGS.contains(&tag)
         {
@@ -209,22 +213,23 @@ impl Element {
             if input.len() > window.len() {
                 return Err(ReplyError::Unterminated);
             }
-            return Ok(Parsed::Incomplete { input_len_min, line_end_min: window.len() });
+            return Ok(ReadOutcome::Incomplete { input_len_min, line_end_min: window.len() });
         };
         match input.get(line_end + 1) {
-            None => return Ok(Parsed::Incomplete { input_len_min, line_end_min: line_end }),
+            None => return Ok(ReadOutcome::Incomplete { input_len_min, line_end_min: line_end }),
             Some(b'\n') => {}
             Some(_) => return Err(ReplyError::Unterminated),
         }
         let (tag, start, end) = (input[position], position + 1, line_end + 2);
         let text = start..line_end;
-        let aggregate = |children| Self { tag, text: end..end, is_null: false, children, end };
+        let aggregate =
+            |child_count| Self { tag, text: end..end, is_null: false, child_count, end };
         let element = match tag {
             b'+' | b'-' | b':' | b',' | b'(' | b'#' | b'_' => {
-                Self { tag, text, is_null: tag == b'_', children: 0, end }
+                Self { tag, text, is_null: tag == b'_', child_count: 0, end }
             }
             b'$' | b'*' if &input[text.clone()] == b"-1" => {
-                Self { tag, text: end..end, is_null: true, children: 0, end }
+                Self { tag, text: end..end, is_null: true, child_count: 0, end }
             }
             b'$' | b'!' | b'=' => {
                 let bulk_len = parse_length(&input[text])?;
@@ -238,7 +243,7 @@ impl Element {
             }
             other => return Err(ReplyError::UnknownType(other)),
         };
-        Ok(Parsed::Complete(element))
+        Ok(ReadOutcome::Complete(element))
     }
 
     /// Reads a bulk element whose text of `bulk_len` bytes starts at `start`.
@@ -249,14 +254,14 @@ impl Element {
         start: usize,
         bulk_len: usize,
         position: usize,
-    ) -> Result<Parsed, ReplyError> {
+    ) -> Result<ReadOutcome, ReplyError> {
         let text_end = start.checked_add(bulk_len).ok_or(ReplyError::InvalidLength)?;
         let end = text_end.checked_add(2).ok_or(ReplyError::InvalidLength)?;
         match input.get(text_end..end) {
-            None => Ok(Parsed::Incomplete { input_len_min: end, line_end_min: position }),
+            None => Ok(ReadOutcome::Incomplete { input_len_min: end, line_end_min: position }),
             Some(b"\r\n") => {
                 let text = start..text_end;
-                Ok(Parsed::Complete(Self { tag, text, is_null: false, children: 0, end }))
+                Ok(ReadOutcome::Complete(Self { tag, text, is_null: false, child_count: 0, end }))
             }
             Some(_) => Err(ReplyError::Unterminated),
         }

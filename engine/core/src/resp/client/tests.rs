@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::resp::{Protocol, Reply, Value, parse_reply};
 
-fn value_of(input: &str) -> Result<Option<(Value, usize)>, ReplyError> {
+fn parse(input: &str) -> Result<Option<(Value, usize)>, ReplyError> {
     parse_reply(input.as_bytes())
 }
 
@@ -43,7 +43,7 @@ fn every_type_is_read() {
         ("|1\r\n+ttl\r\n:9\r\n$1\r\nx\r\n", bulk("x")),
         ("*1\r\n|1\r\n+ttl\r\n:9\r\n:3\r\n", Value::Array(vec![Value::Integer(3)])),
     ] {
-        assert_eq!(value_of(input), Ok(Some((value, input.len()))), "{input:?}");
+        assert_eq!(parse(input), Ok(Some((value, input.len()))), "{input:?}");
     }
 }
 
@@ -87,7 +87,7 @@ fn malformed_replies_are_refused() {
         ("#x\r\n", ReplyError::InvalidValue),
         ("=2\r\nab\r\n", ReplyError::InvalidValue),
     ] {
-        assert_eq!(value_of(input), Err(error), "{input:?}");
+        assert_eq!(parse(input), Err(error), "{input:?}");
     }
     let endless = vec![b'+'; LINE_BYTES_MAX + 1];
     assert_eq!(scan_reply(&endless), Err(ReplyError::Unterminated));
@@ -98,16 +98,16 @@ fn nesting_is_bounded_only_for_values() {
     let nested = |depth: usize| format!("{}:1\r\n", "*1\r\n".repeat(depth));
     let deep = nested(1_000_000);
     assert_eq!(scan_reply(deep.as_bytes()).unwrap().unwrap().len, deep.len());
-    assert_eq!(value_of(&deep), Err(ReplyError::TooDeep));
-    assert!(value_of(&nested(63)).is_ok());
-    assert_eq!(value_of(&nested(64)), Err(ReplyError::TooDeep));
+    assert_eq!(parse(&deep), Err(ReplyError::TooDeep));
+    assert!(parse(&nested(63)).is_ok());
+    assert_eq!(parse(&nested(64)), Err(ReplyError::TooDeep));
 }
 
 #[test]
 fn huge_announced_lengths_are_merely_incomplete() {
     for input in ["$9223372036854775000\r\nx", "*9223372036854775807\r\n", "%1000000\r\n:1\r\n"] {
         assert_eq!(scan_reply(input.as_bytes()), Ok(None), "{input:?}");
-        assert_eq!(value_of(input), Ok(None), "{input:?}");
+        assert_eq!(parse(input), Ok(None), "{input:?}");
     }
 }
 
@@ -121,14 +121,14 @@ fn scan_resumes_without_rescanning() {
         reply.integer(number);
         reply.bulk(&vec![b'v'; 300]);
     }
-    let mut seen = stream.clone();
+    let mut scrambled = stream.clone();
     let mut scanner = ReplyScanner::new();
     for end in 0..stream.len() {
-        assert_eq!(scanner.scan(&seen[..end]), Ok(None));
-        seen[scanner.position.saturating_sub(5)..scanner.position].fill(b'?');
+        assert_eq!(scanner.scan(&scrambled[..end]), Ok(None));
+        scrambled[scanner.position.saturating_sub(5)..scanner.position].fill(b'?');
     }
     let scanned = ScannedReply { len: stream.len(), kind: ReplyKind::Value };
-    assert_eq!(scanner.scan(&seen), Ok(Some(scanned)));
+    assert_eq!(scanner.scan(&scrambled), Ok(Some(scanned)));
 }
 
 #[test]

@@ -49,14 +49,14 @@ pub enum Step {
 /// The parser for one connection's requests.
 #[derive(Debug, Default)]
 pub struct Parser {
-    partial: Option<Box<Partial>>,
+    partial: Option<Box<PartialRequest>>,
 }
 
 const _: () = assert!(size_of::<Parser>() == size_of::<usize>());
 
 /// A partially received request.
 #[derive(Debug)]
-struct Partial {
+struct PartialRequest {
     cursor: Cursor,
     arguments: Arguments,
     /// Input shorter than this cannot change the result.
@@ -87,7 +87,7 @@ impl Parser {
     /// command name. Returns `None` until both the name and the length have arrived. `input` must
     /// be the input of the last call of [`Parser::parse`].
     #[must_use]
-    pub fn pending<'a>(&'a self, input: &'a [u8]) -> Option<(usize, usize, &'a [u8])> {
+    pub fn pending_argument<'a>(&'a self, input: &'a [u8]) -> Option<(usize, usize, &'a [u8])> {
         let partial = self.partial.as_ref()?;
         let len = partial.cursor.bulk_len?;
         let index = partial.arguments.len();
@@ -132,7 +132,7 @@ impl Parser {
         if let Step::Incomplete { bytes_needed_min } = step
             && !input.is_empty()
         {
-            self.partial = Some(Box::new(Partial {
+            self.partial = Some(Box::new(PartialRequest {
                 cursor,
                 arguments: std::mem::take(arguments),
                 input_len_min: input.len() + bytes_needed_min,

@@ -10,9 +10,9 @@ type Outcome = (Vec<Vec<Vec<u8>>>, Option<ProtocolError>);
 
 /// Parses a stream that is fragmented at `cuts`, dropping the bytes of complete requests. Also
 /// checks that no request is reported earlier than `bytes_needed_min` promised.
-pub(crate) fn parse_pieces(stream: &[u8], cuts: &[usize], limits: &Limits) -> Outcome {
+pub(crate) fn parse_chunks(stream: &[u8], cuts: &[usize], limits: &Limits) -> Outcome {
     let (mut parser, mut arguments) = (Parser::new(), Arguments::new());
-    let (mut requests, mut start, mut quiet_until) = (Vec::new(), 0, 0);
+    let (mut requests, mut start, mut input_len_min) = (Vec::new(), 0, 0);
     let mut ends = cuts.iter().map(|&it| it.min(stream.len())).collect::<Vec<_>>();
     ends.push(stream.len());
     ends.sort_unstable();
@@ -20,7 +20,7 @@ pub(crate) fn parse_pieces(stream: &[u8], cuts: &[usize], limits: &Limits) -> Ou
         loop {
             let input = &stream[start..end];
             let step = parser.parse(input, limits, &mut arguments);
-            if end < quiet_until {
+            if end < input_len_min {
                 assert!(matches!(step, Ok(Step::Incomplete { .. })), "{step:?}");
             }
             match step {
@@ -31,7 +31,7 @@ pub(crate) fn parse_pieces(stream: &[u8], cuts: &[usize], limits: &Limits) -> Ou
                 Ok(Step::Empty { consumed }) => start += consumed,
                 Ok(Step::Incomplete { bytes_needed_min }) => {
                     assert!(bytes_needed_min > 0);
-                    quiet_until = end + bytes_needed_min;
+                    input_len_min = end + bytes_needed_min;
                     break;
                 }
                 Err(error) => return (requests, Some(error)),
@@ -43,10 +43,10 @@ pub(crate) fn parse_pieces(stream: &[u8], cuts: &[usize], limits: &Limits) -> Ou
 }
 
 fn parse_all(stream: &[u8], limits: &Limits) -> Outcome {
-    parse_pieces(stream, &[], limits)
+    parse_chunks(stream, &[], limits)
 }
 
-fn error_of(stream: &[u8], limits: &Limits) -> String {
+fn error_message(stream: &[u8], limits: &Limits) -> String {
     let (requests, error) = parse_all(stream, limits);
     assert_eq!(requests, Vec::<Vec<Vec<u8>>>::new());
     error.map_or_else(|| "none".to_owned(), |it| it.to_string())
@@ -87,10 +87,10 @@ fn protocol_errors_match_redis() {
         ("*1\r\n\r\n", "Protocol error: expected '$', got '\\x0d'"),
         ("GET \"key\r\n", "Protocol error: unbalanced quotes in request"),
     ] {
-        assert_eq!(error_of(stream.as_bytes(), &LIMITS), text, "{stream:?}");
+        assert_eq!(error_message(stream.as_bytes(), &LIMITS), text, "{stream:?}");
     }
     assert_eq!(
-        error_of(b"*1\r\n$1\r\nab\r\n", &LIMITS),
+        error_message(b"*1\r\n$1\r\nab\r\n", &LIMITS),
         "Protocol error: expected a line end after a bulk of the announced length"
     );
 }
@@ -104,7 +104,7 @@ fn lines_without_end_are_refused_at_64_kib() {
         (b"*1\r\n$\0", "Protocol error: too big bulk count string"),
     ] {
         let stream = [start, &long].concat();
-        assert_eq!(error_of(&stream, &LIMITS), text);
+        assert_eq!(error_message(&stream, &LIMITS), text);
         assert_eq!(parse_all(&stream[..65_536], &LIMITS), (Vec::new(), None));
     }
     let longest = [&long[..], b"\n"].concat();
@@ -117,7 +117,7 @@ fn hostile_numbers_fail_at_their_line_end() {
         ["+1", " 1", "1 ", "01", "00", "-0", "", "99999999999999999999", "0x1", "1e3", "1,0"]
     {
         for (prefix, noun) in [("*", "multibulk"), ("*1\r\n$", "bulk")] {
-            let error = error_of(format!("{prefix}{number}\r\n").as_bytes(), &LIMITS);
+            let error = error_message(format!("{prefix}{number}\r\n").as_bytes(), &LIMITS);
             assert_eq!(error, format!("Protocol error: invalid {noun} length"), "{number:?}");
         }
     }
@@ -150,7 +150,7 @@ fn unauthenticated_requests_have_stricter_limits() {
         ("*1048577\r\n", "Protocol error: invalid multibulk length"),
         ("*1\r\n$536870913\r\n", "Protocol error: invalid bulk length"),
     ] {
-        assert_eq!(error_of(stream.as_bytes(), &limits), text, "{stream:?}");
+        assert_eq!(error_message(stream.as_bytes(), &limits), text, "{stream:?}");
     }
 }
 
@@ -159,7 +159,7 @@ fn unauthenticated_requests_have_stricter_limits() {
 fn unaddressable_lengths_are_always_refused() {
     let limits = Limits::new(usize::MAX, usize::MAX);
     for length in ["2147483647", "9223372036854775807"] {
-        let text = error_of(format!("*1\r\n${length}\r\n").as_bytes(), &limits);
+        let text = error_message(format!("*1\r\n${length}\r\n").as_bytes(), &limits);
         assert_eq!(text, "Protocol error: too big request");
     }
 }
@@ -188,17 +188,17 @@ fn announced_numbers_allocate_nothing() {
 fn parser_resumes_without_rereading() {
     let value = vec![b'v'; 100_000];
     let stream = encode(&[b"SET", &b"key"[..], &value, b"PX", b"1000"]);
-    let mut seen = stream.clone();
+    let mut scrambled = stream.clone();
     let (mut parser, mut arguments) = (Parser::new(), Arguments::new());
     for end in 1..stream.len() {
-        let step = parser.parse(&seen[..end], &LIMITS, &mut arguments).unwrap();
+        let step = parser.parse(&scrambled[..end], &LIMITS, &mut arguments).unwrap();
         assert!(matches!(step, Step::Incomplete { .. }));
         let read = parser.partial.as_ref().unwrap().cursor.position;
-        seen[read.saturating_sub(5)..read].fill(b'?');
+        scrambled[read.saturating_sub(5)..read].fill(b'?');
     }
-    let step = parser.parse(&seen, &LIMITS, &mut arguments).unwrap();
+    let step = parser.parse(&scrambled, &LIMITS, &mut arguments).unwrap();
     assert_eq!(step, Step::Request { consumed: stream.len() });
-    let lens: Vec<usize> = arguments.iter(&seen).map(<[u8]>::len).collect();
+    let lens: Vec<usize> = arguments.iter(&scrambled).map(<[u8]>::len).collect();
     assert_eq!(lens, [3, 3, 100_000, 2, 4]);
 }
 
@@ -285,9 +285,9 @@ proptest! {
     ) {
         let whole = parse_all(&stream, &LIMITS);
         prop_assert_eq!(&whole.1, &None);
-        prop_assert_eq!(&parse_pieces(&stream, &cuts, &LIMITS), &whole);
+        prop_assert_eq!(&parse_chunks(&stream, &cuts, &LIMITS), &whole);
         let every_byte: Vec<usize> = (0..stream.len()).collect();
-        prop_assert_eq!(&parse_pieces(&stream, &every_byte, &LIMITS), &whole);
+        prop_assert_eq!(&parse_chunks(&stream, &every_byte, &LIMITS), &whole);
     }
 
     #[test]
@@ -307,9 +307,9 @@ proptest! {
     ) {
         let limits = Limits { inline_bytes_max: 24, ..Limits::new(2000, 5000) };
         let whole = parse_all(&stream, &limits);
-        prop_assert_eq!(&parse_pieces(&stream, &cuts, &limits), &whole);
+        prop_assert_eq!(&parse_chunks(&stream, &cuts, &limits), &whole);
         let every_byte: Vec<usize> = (0..stream.len()).collect();
-        prop_assert_eq!(&parse_pieces(&stream, &every_byte, &limits), &whole);
+        prop_assert_eq!(&parse_chunks(&stream, &every_byte, &limits), &whole);
     }
 
     #[test]

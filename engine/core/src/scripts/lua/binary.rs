@@ -3,17 +3,17 @@
 
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 
-use super::native::{Call, Natives, RESULT_COUNT_MAX, number_of, truncate};
+use super::native::{Call, RESULT_COUNT_MAX, Registrar, as_number, truncate};
 
 /// Returns an argument rounded to the nearest integer, modulo 2^32.
 #[expect(clippy::cast_possible_truncation, reason = "keeps the low 32 bits")]
-fn bits(call: &Call<'_>, position: usize) -> Result<i32> {
+fn bit_argument(call: &Call<'_>, position: usize) -> Result<i32> {
     /// Adding 2^52 + 2^51 leaves the integer in the low bits of the mantissa.
     const BIAS: f64 = 6_755_399_441_055_744.0;
     Ok((call.number(position)? + BIAS).to_bits() as i32)
 }
 
-pub(super) fn bit_library(lua: &Lua, natives: &Natives) -> Result<Table> {
+pub(super) fn bit_library(lua: &Lua, natives: &Registrar) -> Result<Table> {
     type Unary = fn(i32) -> i32;
     type Fold = fn(i32, i32) -> i32;
     type Shift = fn(i32, u32) -> i32;
@@ -30,31 +30,31 @@ pub(super) fn bit_library(lua: &Lua, natives: &Natives) -> Result<Table> {
     ];
     let library = lua.create_table()?;
     for (name, apply) in unary {
-        natives.add(lua, &library, name, move |call| bits(call, 1).map(apply))?;
+        natives.add(lua, &library, name, move |call| bit_argument(call, 1).map(apply))?;
     }
     for (name, apply) in folds {
         natives.add(lua, &library, name, move |call| {
             let next = |result, position| {
-                call.context.check().and_then(|()| Ok(apply(result, bits(call, position)?)))
+                call.context.check().and_then(|()| Ok(apply(result, bit_argument(call, position)?)))
             };
-            (2..=call.arguments.len()).try_fold(bits(call, 1)?, next)
+            (2..=call.args.len()).try_fold(bit_argument(call, 1)?, next)
         })?;
     }
     for (name, apply) in shifts {
         natives.add(lua, &library, name, move |call| {
-            Ok(apply(bits(call, 1)?, bits(call, 2)?.cast_unsigned() & 31))
+            Ok(apply(bit_argument(call, 1)?, bit_argument(call, 2)?.cast_unsigned() & 31))
         })?;
     }
     natives.add(lua, &library, "tohex", |call| {
-        let number = bits(call, 1)?;
-        let width = if call.arguments.len() < 2 { 8 } else { bits(call, 2)? };
+        let number = bit_argument(call, 1)?;
+        let width = if call.args.len() < 2 { 8 } else { bit_argument(call, 2)? };
         let digits = if width < 0 { format!("{number:08X}") } else { format!("{number:08x}") };
         Ok(digits[8 - width.unsigned_abs().min(8) as usize..].to_owned())
     })?;
     Ok(library)
 }
 
-pub(super) fn struct_library(lua: &Lua, natives: &Natives) -> Result<Table> {
+pub(super) fn struct_library(lua: &Lua, natives: &Registrar) -> Result<Table> {
     let library = lua.create_table()?;
     natives.add(lua, &library, "pack", pack)?;
     natives.add(lua, &library, "unpack", unpack)?;
@@ -66,7 +66,7 @@ pub(super) fn struct_library(lua: &Lua, natives: &Natives) -> Result<Table> {
 const INTEGER_BYTES_MAX: usize = 32;
 
 /// Reads the format string, which is the first argument.
-struct Format<'a> {
+struct FormatParser<'a> {
     call: &'a Call<'a>,
     rest: &'a [u8],
     is_big_endian: bool,
@@ -81,7 +81,7 @@ struct Item {
     padding: usize,
 }
 
-impl<'a> Format<'a> {
+impl<'a> FormatParser<'a> {
     const fn new(call: &'a Call<'a>, format: &'a [u8]) -> Self {
         Self { call, rest: format, is_big_endian: cfg!(target_endian = "big"), alignment: 1 }
     }
@@ -98,7 +98,7 @@ impl<'a> Format<'a> {
     }
 
     /// Returns the next item, which would start at `offset` without padding.
-    fn next(&mut self, offset: usize) -> Result<Option<Item>> {
+    fn next_item(&mut self, offset: usize) -> Result<Option<Item>> {
         while let Some(&option) = self.rest.split_off_first().filter(|it| **it != 0) {
             self.call.context.check()?;
             let size = match option {
@@ -151,10 +151,10 @@ impl<'a> Format<'a> {
 
 fn pack(call: &Call<'_>) -> Result<LuaString> {
     let format = call.string(1)?.as_bytes();
-    let mut format = Format::new(call, &format);
+    let mut format = FormatParser::new(call, &format);
     let mut out = Vec::new();
     let mut position = 1;
-    while let Some(Item { option, size, padding }) = format.next(out.len())? {
+    while let Some(Item { option, size, padding }) = format.next_item(out.len())? {
         out.resize(out.len() + padding, 0);
         position += usize::from(option != b'x');
         let start = out.len();
@@ -193,15 +193,15 @@ fn unpack(call: &Call<'_>) -> Result<MultiValue> {
     let (format, data) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
     let first = usize::try_from(call.integer_or(3, 1)?).ok().and_then(|first| first.checked_sub(1));
     let mut offset = first.ok_or_else(|| call.bad_argument(3, "offset must be 1 or greater"))?;
-    let (mut format, mut values) = (Format::new(call, &format), MultiValue::new());
+    let (mut format, mut values) = (FormatParser::new(call, &format), MultiValue::new());
     let too_short = || call.bad_argument(2, "data string too short");
-    while let Some(Item { option, mut size, padding }) = format.next(offset)? {
+    while let Some(Item { option, mut size, padding }) = format.next_item(offset)? {
         let rest = data.get(offset + padding..).ok_or_else(too_short)?;
         if option == b's' {
             size = memchr::memchr(0, rest)
                 .ok_or_else(|| Error::runtime("unfinished string in data"))?;
         } else if option == b'c' && size == 0 {
-            let previous = values.pop_back().as_ref().and_then(number_of);
+            let previous = values.pop_back().as_ref().and_then(as_number);
             let previous =
                 previous.ok_or_else(|| Error::runtime("format 'c0' needs a previous size"))?;
             size = usize::try_from(truncate(previous)).map_err(|_| too_short())?;
@@ -238,8 +238,8 @@ fn read_number(option: u8, bytes: &[u8], is_big_endian: bool) -> f64 {
 
 fn size(call: &Call<'_>) -> Result<f64> {
     let format = call.string(1)?.as_bytes();
-    let (mut format, mut total) = (Format::new(call, &format), 0);
-    while let Some(Item { option, size, padding }) = format.next(total)? {
+    let (mut format, mut total) = (FormatParser::new(call, &format), 0);
+    while let Some(Item { option, size, padding }) = format.next_item(total)? {
         match (option, size) {
             (b's', _) => return Err(call.bad_argument(1, "option 's' has no fixed size")),
             (b'c', 0) => return Err(call.bad_argument(1, "option 'c0' has no fixed size")),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::context::MEMORY_BYTES_MAX;
 use crate::commands::failure::{Failure, Result};
-use crate::commands::scope::{TransactionScope, run_request};
+use crate::commands::scope::{TxnScope, run_request};
 use crate::commands::table::lookup;
 use crate::commands::{Command, Flag, integer};
 use crate::error::Error;
@@ -13,7 +13,7 @@ use crate::job::Access;
 use crate::resp::{Protocol, Reply};
 
 /// Up to this many keys, a linear search is cheaper than building a set.
-const SEARCHED_KEY_COUNT_MAX: usize = 8;
+const LINEAR_SEARCH_MAX: usize = 8;
 
 /// The keys that a script has declared.
 struct DeclaredKeys<'a, K: ?Sized> {
@@ -26,7 +26,7 @@ impl<K: Ord + ?Sized> DeclaredKeys<'_, K> {
     /// Returns true if `key` was declared. Takes `O(log n)` comparisons, after `O(n log n)` in the
     /// first call.
     fn contains(&mut self, key: &K) -> bool {
-        if self.keys.len() <= SEARCHED_KEY_COUNT_MAX {
+        if self.keys.len() <= LINEAR_SEARCH_MAX {
             return self.keys.contains(&key);
         }
         self.sorted.get_or_insert_with(|| self.keys.iter().copied().collect()).contains(key)
@@ -34,8 +34,8 @@ impl<K: Ord + ?Sized> DeclaredKeys<'_, K> {
 }
 
 /// Executes the commands of one script run.
-pub(super) struct Commands<'a, 's> {
-    pub(super) scope: &'a mut TransactionScope<'s>,
+pub(super) struct CommandRunner<'a, 's> {
+    pub(super) scope: &'a mut TxnScope<'s>,
     keys: DeclaredKeys<'a, [u8]>,
     access: Access,
     /// The result of `TIME`, which does not change during a script.
@@ -46,7 +46,7 @@ pub(super) struct Commands<'a, 's> {
     pub(super) must_wait: bool,
 }
 
-/// The interface of [`Commands`] for the interpreter, without its lifetimes.
+/// The interface of [`CommandRunner`] for the interpreter, without its lifetimes.
 pub(super) trait Host {
     /// Runs a command, and replaces `out` with its reply. Returns false if the writes of the script
     /// have become too large.
@@ -57,12 +57,8 @@ pub(super) trait Host {
     fn is_permitted(&self, args: &[&[u8]]) -> Result<bool>;
 }
 
-impl<'a, 's> Commands<'a, 's> {
-    pub(super) fn new(
-        scope: &'a mut TransactionScope<'s>,
-        keys: &'a [&'a [u8]],
-        access: Access,
-    ) -> Self {
+impl<'a, 's> CommandRunner<'a, 's> {
+    pub(super) fn new(scope: &'a mut TxnScope<'s>, keys: &'a [&'a [u8]], access: Access) -> Self {
         // A script can always rename or copy a value of the maximum size.
         let script_bytes_max = MEMORY_BYTES_MAX.max(scope.value_bytes_max().saturating_mul(2));
         let write_set_bytes_max = scope.write_set_bytes().saturating_add(script_bytes_max);
@@ -77,7 +73,7 @@ impl<'a, 's> Commands<'a, 's> {
         let command = lookup(args).filter(|command| !command.has(Flag::Internal));
         let command =
             command.ok_or_else(|| Failure::text("ERR Unknown command called from script"))?;
-        if !command.takes(args.len()) {
+        if !command.accepts_arity(args.len()) {
             return Err(Failure::text("ERR Wrong number of args calling command from script"));
         }
         if !command.runs_in_transaction() || command.is_script() {
@@ -88,7 +84,7 @@ impl<'a, 's> Commands<'a, 's> {
                 "ERR Write commands are not allowed from read-only scripts.",
             ));
         }
-        if !command.keys_of(args).iter().all(|key| self.keys.contains(key)) {
+        if !command.key_args(args).iter().all(|key| self.keys.contains(key)) {
             return Err(Failure::text(
                 "ERR Script attempted to access a key that is not among its KEYS",
             ));
@@ -101,8 +97,8 @@ impl<'a, 's> Commands<'a, 's> {
         if !matches!(command.name, "ping" | "echo" | "select" | "time") {
             return Err(Failure::text("ERR This command is not allowed from script"));
         }
-        if let Some(refusal) = self.scope.refusal(command, args) {
-            return Err(refusal);
+        if let Some(failure) = self.scope.script_denial(command, args) {
+            return Err(failure);
         }
         match (command.name, &args[1..]) {
             ("ping", []) => reply.simple("PONG"),
@@ -111,7 +107,7 @@ impl<'a, 's> Commands<'a, 's> {
             ("select", _) => return Err(Failure::text("ERR DB index is out of range")),
             ("time", _) => {
                 let time =
-                    self.time.get_or_insert_with(|| self.scope.effort().clock().since_epoch());
+                    self.time.get_or_insert_with(|| self.scope.budget().clock().since_epoch());
                 reply.array(2);
                 for part in [time.as_secs(), time.subsec_micros().into()] {
                     reply.bulk(itoa::Buffer::new().format(part).as_bytes());
@@ -123,7 +119,7 @@ impl<'a, 's> Commands<'a, 's> {
     }
 }
 
-impl Host for Commands<'_, '_> {
+impl Host for CommandRunner<'_, '_> {
     fn call(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool {
         out.clear();
         if let Err(failure) = self.run(args, protocol, out) {
@@ -136,7 +132,7 @@ impl Host for Commands<'_, '_> {
 
     fn is_permitted(&self, args: &[&[u8]]) -> Result<bool> {
         match lookup(args) {
-            Some(command) if command.takes(args.len()) => {
+            Some(command) if command.accepts_arity(args.len()) => {
                 Ok(self.scope.is_permitted(command, args))
             }
             Some(_) => Err(Failure::text("ERR Wrong number of args for server.acl_check_cmd()")),
@@ -154,22 +150,22 @@ mod tests {
 
     /// A key that counts its comparisons.
     #[derive(Eq)]
-    struct Counted<'a>(usize, &'a Cell<usize>);
+    struct CountingKey<'a>(usize, &'a Cell<usize>);
 
-    impl Ord for Counted<'_> {
+    impl Ord for CountingKey<'_> {
         fn cmp(&self, other: &Self) -> Ordering {
             self.1.set(self.1.get() + 1);
             self.0.cmp(&other.0)
         }
     }
 
-    impl PartialOrd for Counted<'_> {
+    impl PartialOrd for CountingKey<'_> {
         fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
             Some(self.cmp(other))
         }
     }
 
-    impl PartialEq for Counted<'_> {
+    impl PartialEq for CountingKey<'_> {
         fn eq(&self, other: &Self) -> bool {
             self.cmp(other).is_eq()
         }
@@ -180,11 +176,11 @@ mod tests {
         const COUNT: usize = 5_000;
         let comparisons = Cell::new(0);
         let keys: Vec<_> =
-            (0..COUNT).map(|index| Counted(index * 7 % COUNT, &comparisons)).collect();
+            (0..COUNT).map(|index| CountingKey(index * 7 % COUNT, &comparisons)).collect();
         let keys: Vec<_> = keys.iter().collect();
         let mut declared = DeclaredKeys { keys: &keys, sorted: None };
         assert!(keys.iter().all(|key| declared.contains(key)));
-        assert!(!declared.contains(&Counted(COUNT, &comparisons)));
+        assert!(!declared.contains(&CountingKey(COUNT, &comparisons)));
         assert!(comparisons.get() < 100 * COUNT, "{}", comparisons.get());
     }
 }

@@ -21,8 +21,8 @@ pub(super) const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// Maximum total size in bytes of a script's command arguments and its reply.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
-pub(super) const TOO_MUCH_MEMORY: &str = "ERR the script needs too much memory";
-const TOO_SLOW: &str = "ERR the script exceeded its time limit and was rolled back";
+pub(super) const MEMORY_EXCEEDED: &str = "ERR the script needs too much memory";
+const TIME_EXCEEDED: &str = "ERR the script exceeded its time limit and was rolled back";
 
 #[derive(Debug)]
 pub(super) struct Context {
@@ -31,7 +31,7 @@ pub(super) struct Context {
     output_bytes_left: Cell<usize>,
     /// The error for the limit that the script has exceeded. The script fails with it even if it
     /// catches the error.
-    exceeded: Cell<Option<&'static str>>,
+    limit_error: Cell<Option<&'static str>>,
     /// The protocol of the replies that the script receives (`redis.setresp`).
     pub(super) protocol: Cell<Protocol>,
     /// The state of `math.random` after `math.randomseed`.
@@ -46,7 +46,7 @@ impl Context {
             clock: RefCell::new(Rc::clone(clock)),
             time_limit: Rc::new(TimeLimit::new(TIME_MAX)),
             output_bytes_left: Cell::new(0),
-            exceeded: Cell::new(None),
+            limit_error: Cell::new(None),
             protocol: Cell::new(Protocol::Resp2),
             random_state: Cell::new(None),
             run_count: Cell::new(0),
@@ -58,7 +58,7 @@ impl Context {
         self.clock.replace(Rc::clone(clock));
         self.time_limit.start(&**clock);
         self.output_bytes_left.set(OUTPUT_BYTES_MAX);
-        self.exceeded.set(None);
+        self.limit_error.set(None);
         self.protocol.set(Protocol::Resp2);
         self.random_state.set(None);
         self.run_count.set(self.run_count.get() + 1);
@@ -68,36 +68,38 @@ impl Context {
         self.clock.borrow().cpu_time()
     }
 
-    pub(super) fn exceeded(&self) -> Option<&'static str> {
-        self.exceeded.get()
+    pub(super) fn limit_error(&self) -> Option<&'static str> {
+        self.limit_error.get()
     }
 
     /// Aborts the script: every later [`Context::check`] fails.
     pub(super) fn abort(&self, error: &'static str) -> Error {
-        self.exceeded.set(self.exceeded.get().or(Some(error)));
+        self.limit_error.set(self.limit_error.get().or(Some(error)));
         Error::runtime(error)
     }
 
     /// Counts bytes that are copied out of the interpreter. Aborts the script beyond
     /// [`OUTPUT_BYTES_MAX`].
-    pub(super) fn count_output(&self, len: usize) -> Result<()> {
+    pub(super) fn charge_output(&self, len: usize) -> Result<()> {
         let remaining = self.output_bytes_left.get().checked_sub(len);
-        self.output_bytes_left.set(remaining.ok_or_else(|| self.abort(TOO_MUCH_MEMORY))?);
+        self.output_bytes_left.set(remaining.ok_or_else(|| self.abort(MEMORY_EXCEEDED))?);
         Ok(())
     }
 
     /// Fails if the script has exceeded a limit. Reads the coarse clock.
     pub(super) fn check(&self) -> Result<()> {
-        match self.exceeded.get() {
+        match self.limit_error.get() {
             Some(error) => Err(Error::runtime(error)),
-            None if self.time_limit.is_reached(&**self.clock.borrow()) => Err(self.abort(TOO_SLOW)),
+            None if self.time_limit.is_reached(&**self.clock.borrow()) => {
+                Err(self.abort(TIME_EXCEEDED))
+            }
             None => Ok(()),
         }
     }
 
     /// Like [`Context::check`], for a function that is about to use a result buffer of `len` bytes.
     pub(super) fn check_buffer(&self, len: usize) -> Result<()> {
-        if len > MEMORY_BYTES_MAX { Err(self.abort(TOO_MUCH_MEMORY)) } else { self.check() }
+        if len > MEMORY_BYTES_MAX { Err(self.abort(MEMORY_EXCEEDED)) } else { self.check() }
     }
 }
 
@@ -116,8 +118,8 @@ mod tests {
             assert_eq!((1..99).find(|_| context.check().is_err()), Some(50));
             assert!(context.check().is_err(), "a script may catch the first error");
             context.reset(&clock);
-            assert!(context.count_output(OUTPUT_BYTES_MAX).is_ok());
-            assert!(context.count_output(1).is_err() && context.check().is_err());
+            assert!(context.charge_output(OUTPUT_BYTES_MAX).is_ok());
+            assert!(context.charge_output(1).is_err() && context.check().is_err());
         }
     }
 }

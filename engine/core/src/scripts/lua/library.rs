@@ -9,12 +9,12 @@ use std::rc::Rc;
 use mlua::{Error, Function, IntoLuaMulti, Lua, Result, Table, Value};
 
 use super::context::Context;
-use super::native::{Call, Natives, RESULT_COUNT_MAX, message_of};
+use super::native::{Call, RESULT_COUNT_MAX, Registrar, error_message};
 use super::{binary, json, msgpack, server, source};
 
 /// Returns the globals, and the function that runs a script: see the end of `prelude.luau`.
 pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<(Table, Function)> {
-    let (natives, globals) = (Natives::new(lua, context)?, lua.create_table()?);
+    let (natives, globals) = (Registrar::new(lua, context)?, lua.create_table()?);
     globals.raw_set("redis", server::library(lua, &natives)?)?;
     globals.raw_set("cjson", json::library(lua, &natives)?)?;
     globals.raw_set("cmsgpack", msgpack::library(lua, &natives)?)?;
@@ -57,7 +57,7 @@ fn load_string(call: &Call<'_>, globals: &Table) -> Result<mlua::MultiValue> {
         name.as_bytes().iter().copied().take_while(|it| *it != 0).take(256).collect();
     match source::compile(call.lua, &text.as_bytes(), &String::from_utf8_lossy(&name), globals) {
         Ok(function) => function.into_lua_multi(call.lua),
-        Err(error) => (Value::Nil, message_of(&error)).into_lua_multi(call.lua),
+        Err(error) => (Value::Nil, error_message(&error)).into_lua_multi(call.lua),
     }
 }
 

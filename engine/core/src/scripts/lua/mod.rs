@@ -31,17 +31,17 @@ use std::rc::Rc;
 
 use mlua::{Function, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
 
-use self::commands::Commands;
-use self::context::{Context, MEMORY_BYTES_MAX, TOO_MUCH_MEMORY};
-use self::native::{DIGIT_COUNT, OUT_OF_MEMORY, format_number, message_of, number_of, type_name};
-use self::server::{GARBAGE_BYTES_MAX, HOST, copy_in};
+use self::commands::CommandRunner;
+use self::context::{Context, MEMORY_BYTES_MAX, MEMORY_EXCEEDED};
+use self::native::{OUT_OF_MEMORY, PRECISION, as_number, error_message, format_number, type_name};
+use self::server::{GARBAGE_BYTES_MAX, HOST, allocate};
 use self::source::split_shebang;
-use self::values::{field, write};
+use self::values::{string_field, write_reply};
 use super::Result;
 use super::cache::digest;
 use crate::clock::Clock;
 use crate::commands::failure::Failure;
-use crate::commands::scope::TransactionScope;
+use crate::commands::scope::TxnScope;
 use crate::commands::text;
 use crate::error::Error;
 use crate::resp::Reply;
@@ -61,16 +61,16 @@ struct Interpreter {
     /// Read-only while a script runs.
     globals: Table,
     /// `KEYS` and `ARGV`.
-    names: [LuaString; 2],
+    argument_names: [LuaString; 2],
     /// Scripts by their source, without the shebang.
     compiled: BTreeMap<Box<[u8]>, Function>,
     compiled_bytes: usize,
     context: Rc<Context>,
 }
 
-fn failure(error: &mlua::Error) -> Failure {
-    match (error, message_of(error)) {
-        (_, message) if message == OUT_OF_MEMORY => Failure::text(TOO_MUCH_MEMORY),
+fn to_failure(error: &mlua::Error) -> Failure {
+    match (error, error_message(error)) {
+        (_, message) if message == OUT_OF_MEMORY => Failure::text(MEMORY_EXCEEDED),
         (mlua::Error::SyntaxError { .. }, message) => {
             Failure::text(format!("ERR Error compiling script (new function): {message}"))
         }
@@ -80,22 +80,22 @@ fn failure(error: &mlua::Error) -> Failure {
 
 /// Returns the failure for a script that raised `error`, which may be any Lua value, at `line`.
 fn raised_failure(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Result<Failure> {
-    let message = match (error, number_of(error)) {
-        (Value::Error(error), _) => return Ok(failure(error)),
+    let message = match (error, as_number(error)) {
+        (Value::Error(error), _) => return Ok(to_failure(error)),
         (Value::String(message), _) if message.as_bytes().ends_with(OUT_OF_MEMORY.as_bytes()) => {
-            return Ok(Failure::text(TOO_MUCH_MEMORY));
+            return Ok(Failure::text(MEMORY_EXCEEDED));
         }
         (Value::String(message), _) => {
             let message = text(&message.as_bytes())
                 .replace("attempt to modify a readonly", "Attempt to modify a readonly");
             format!("ERR {message}")
         }
-        (Value::Table(table), _) => match field(table, "err")? {
+        (Value::Table(table), _) => match string_field(table, "err")? {
             Some(message) => text(&message.as_bytes()),
             None => "ERR unknown error".to_owned(),
         },
         (Value::Boolean(value), _) => format!("ERR {value}"),
-        (_, Some(number)) => format!("ERR {}", format_number(number, DIGIT_COUNT)),
+        (_, Some(number)) => format!("ERR {}", format_number(number, PRECISION)),
         _ => format!("ERR {}", type_name(error)),
     };
     Ok(Failure::text(match line {
@@ -119,7 +119,15 @@ impl Interpreter {
         let checked = Rc::clone(&context);
         lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
         let compiled = BTreeMap::new();
-        Ok(Self { lua, runner, globals, names, compiled, compiled_bytes: 0, context })
+        Ok(Self {
+            lua,
+            runner,
+            globals,
+            argument_names: names,
+            compiled,
+            compiled_bytes: 0,
+            context,
+        })
     }
 
     fn compile(&mut self, source: &[u8]) -> mlua::Result<Function> {
@@ -139,7 +147,7 @@ impl Interpreter {
     /// Sets `KEYS` and `ARGV`.
     fn set_arguments(&self, values: [Value; 2]) -> mlua::Result<()> {
         self.globals.set_readonly(false);
-        let mut globals = self.names.iter().zip(values);
+        let mut globals = self.argument_names.iter().zip(values);
         let result = globals.try_for_each(|(name, value)| self.globals.raw_set(name, value));
         self.globals.set_readonly(true);
         result
@@ -154,12 +162,12 @@ fn with_lua<T>(
     LUA.with_borrow_mut(|slot| {
         let mut interpreter = match slot.take() {
             Some(interpreter) => interpreter,
-            None => Interpreter::new(clock).map_err(|error| failure(&error))?,
+            None => Interpreter::new(clock).map_err(|error| to_failure(&error))?,
         };
         interpreter.context.reset(clock);
-        let result = work(&mut interpreter).map_err(|error| failure(&error));
+        let result = work(&mut interpreter).map_err(|error| to_failure(&error));
         let result =
-            interpreter.context.exceeded().map_or(result, |error| Err(Failure::text(error)));
+            interpreter.context.limit_error().map_or(result, |error| Err(Failure::text(error)));
         if interpreter.lua.used_memory() > GARBAGE_BYTES_MAX {
             let released = interpreter.set_arguments([Value::Nil, Value::Nil]);
             // If that does not free the memory, the next script gets a new interpreter.
@@ -185,15 +193,15 @@ pub fn check(clock: &Rc<dyn Clock>, script: &[u8]) -> Result {
 
 /// Runs a script. Its only lasting effects are its writes and its reply or error.
 pub(super) fn run(
-    scope: &mut TransactionScope<'_>,
+    scope: &mut TxnScope<'_>,
     script: &[u8],
     keys: &[&[u8]],
     arguments: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
     let (access, source) = split_shebang(script)?;
-    let clock = Rc::clone(scope.effort().clock());
-    let mut commands = Commands::new(scope, keys, access);
+    let clock = Rc::clone(scope.budget().clock());
+    let mut commands = CommandRunner::new(scope, keys, access);
     let result = with_lua(&clock, |interpreter| {
         let function = interpreter.compile(source)?;
         let Interpreter { lua, runner, context, .. } = &*interpreter;
@@ -201,13 +209,13 @@ pub(super) fn run(
             lua.create_sequence_from(args.iter().map(LuaString::wrap)).map(Value::Table)
         };
         let bytes = keys.iter().chain(arguments).map(|arg| arg.len() + 1).sum();
-        copy_in(lua, bytes, || interpreter.set_arguments([list(keys)?, list(arguments)?]))?;
+        allocate(lua, bytes, || interpreter.set_arguments([list(keys)?, list(arguments)?]))?;
         commands.scope.script_time_limit = Some(Rc::clone(&context.time_limit));
         let (has_succeeded, value, line): (bool, Value, _) =
             HOST.set(&mut commands, || runner.call(function))?;
         if has_succeeded {
             // Writing the reply allocates only the names of the fields that it looks up.
-            copy_in(lua, 0, || write(reply, &value, 0, context)).map(Ok)
+            allocate(lua, 0, || write_reply(reply, &value, 0, context)).map(Ok)
         } else {
             raised_failure(script, &value, line).map(Err)
         }

@@ -3,13 +3,13 @@
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 use rmp::{Marker, encode};
 
-use super::native::{Call, Natives, RESULT_COUNT_MAX, number_of, truncate};
+use super::native::{Call, RESULT_COUNT_MAX, Registrar, as_number, truncate};
 
 /// Tables at this depth are packed as nil, which also ends cycles.
 const PACK_DEPTH_MAX: usize = 16;
 const UNPACK_DEPTH_MAX: usize = 128;
 
-pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
+pub(super) fn library(lua: &Lua, natives: &Registrar) -> Result<Table> {
     let library =
         lua.create_table_from([("_NAME", "cmsgpack"), ("_VERSION", "lua-cmsgpack 0.4.0")])?;
     natives.add(lua, &library, "pack", pack)?;
@@ -22,11 +22,11 @@ pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
 }
 
 fn pack(call: &Call<'_>) -> Result<LuaString> {
-    if call.arguments.is_empty() {
+    if call.args.is_empty() {
         return Err(call.bad_argument(0, "MessagePack pack needs input."));
     }
     let mut out = Vec::new();
-    call.arguments.iter().try_for_each(|value| pack_value(call, value, 0, &mut out))?;
+    call.args.iter().try_for_each(|value| pack_value(call, value, 0, &mut out))?;
     call.lua.create_string(out)
 }
 
@@ -34,18 +34,18 @@ fn expect_written<T, E: std::fmt::Debug>(result: std::result::Result<T, E>) {
     result.expect("writing to a vector cannot fail");
 }
 
-fn length(len: usize) -> u32 {
+fn len_to_u32(len: usize) -> u32 {
     u32::try_from(len).expect("the memory of a script is far below 4 GiB")
 }
 
 fn pack_value(call: &Call<'_>, value: &Value, depth: usize, out: &mut Vec<u8>) -> Result<()> {
     call.context.check_buffer(out.len())?;
-    match (value, number_of(value)) {
+    match (value, as_number(value)) {
         (_, Some(number)) => pack_number(number, out),
         (Value::Boolean(value), _) => expect_written(encode::write_bool(out, *value)),
         // Use `str` even for invalid UTF-8, because lua-cmsgpack cannot read the `bin` type.
         (Value::String(text), _) => {
-            expect_written(encode::write_str_len(out, length(text.as_bytes().len())));
+            expect_written(encode::write_str_len(out, len_to_u32(text.as_bytes().len())));
             out.extend_from_slice(&text.as_bytes());
         }
         (Value::Table(table), _) if depth < PACK_DEPTH_MAX => {
@@ -69,13 +69,13 @@ fn pack_number(number: f64, out: &mut Vec<u8>) {
 }
 
 fn pack_table(call: &Call<'_>, table: &Table, depth: usize, out: &mut Vec<u8>) -> Result<()> {
-    let shape = call.shape_of(table)?;
+    let shape = call.table_shape(table)?;
     if shape.last_index == Some(shape.count) {
-        expect_written(encode::write_array_len(out, length(shape.count)));
+        expect_written(encode::write_array_len(out, len_to_u32(shape.count)));
         return (1..=shape.count)
             .try_for_each(|index| pack_value(call, &table.raw_get(index)?, depth, out));
     }
-    expect_written(encode::write_map_len(out, length(shape.count)));
+    expect_written(encode::write_map_len(out, len_to_u32(shape.count)));
     table.pairs::<Value, Value>().try_for_each(|pair| {
         let (key, value) = pair?;
         pack_value(call, &key, depth, out).and_then(|()| pack_value(call, &value, depth, out))
@@ -97,7 +97,7 @@ fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
         return Err(Error::runtime(message));
     };
     let unpacks_all = limit == 0 && offset == 0;
-    let mut input = Input { call, rest };
+    let mut input = Decoder { call, rest };
     let mut values = MultiValue::new();
     while !input.rest.is_empty() && (unpacks_all || values.len() < limit) {
         if values.len() == RESULT_COUNT_MAX {
@@ -115,12 +115,12 @@ fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
     Ok(values)
 }
 
-struct Input<'a> {
+struct Decoder<'a> {
     call: &'a Call<'a>,
     rest: &'a [u8],
 }
 
-impl<'a> Input<'a> {
+impl<'a> Decoder<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8]> {
         self.rest.split_off(..len).ok_or_else(|| Error::runtime("Missing bytes in input."))
     }
@@ -178,7 +178,7 @@ impl<'a> Input<'a> {
         let table = self.call.lua.create_table()?;
         for index in 1..=count {
             let key = if is_array { Value::Number(index as f64) } else { self.value(depth + 1)? };
-            if key.is_nil() || number_of(&key).is_some_and(f64::is_nan) {
+            if key.is_nil() || as_number(&key).is_some_and(f64::is_nan) {
                 return Err(Error::runtime("table index is nil or NaN"));
             }
             table.raw_set(key, self.value(depth + 1)?)?;

@@ -23,12 +23,12 @@ const WRAPPER: &str = "
 
 /// Adds native functions to Lua libraries.
 #[derive(Clone)]
-pub(super) struct Natives {
+pub(super) struct Registrar {
     wrap: Function,
     pub(super) context: Rc<Context>,
 }
 
-impl Natives {
+impl Registrar {
     pub(super) fn new(lua: &Lua, context: &Rc<Context>) -> Result<Self> {
         let wrap = lua.load(WRAPPER).set_name("=native").call(())?;
         Ok(Self { wrap, context: Rc::clone(context) })
@@ -46,24 +46,24 @@ impl Natives {
         library.raw_set(name, self.create(lua, name, Box::new(function))?)
     }
 
-    fn create(&self, lua: &Lua, name: &'static str, function: Body) -> Result<Function> {
+    fn create(&self, lua: &Lua, name: &'static str, function: NativeFn) -> Result<Function> {
         let context = Rc::clone(&self.context);
-        let native = lua.create_function(move |lua, arguments: MultiValue| {
-            match function(&Call { lua, context: &context, name, arguments }) {
+        let native = lua.create_function(move |lua, args: MultiValue| {
+            match function(&Call { lua, context: &context, name, args }) {
                 Ok(results) => (true, results).into_lua_multi(lua),
-                Err(error) => (false, message_of(&error)).into_lua_multi(lua),
+                Err(error) => (false, error_message(&error)).into_lua_multi(lua),
             }
         })?;
         self.wrap.call(native)
     }
 }
 
-type Body = Box<dyn Fn(&Call<'_>) -> Result<MultiValue>>;
+type NativeFn = Box<dyn Fn(&Call<'_>) -> Result<MultiValue>>;
 
 /// The message of an error, without a stack trace.
-pub(super) fn message_of(error: &Error) -> String {
+pub(super) fn error_message(error: &Error) -> String {
     let message = match error {
-        Error::CallbackError { cause, .. } => return message_of(cause),
+        Error::CallbackError { cause, .. } => return error_message(cause),
         Error::MemoryError(_) => return OUT_OF_MEMORY.to_owned(),
         Error::RuntimeError(message) | Error::SyntaxError { message, .. } => message.clone(),
         other => other.to_string(),
@@ -76,13 +76,13 @@ pub(super) struct Call<'a> {
     pub(super) lua: &'a Lua,
     pub(super) context: &'a Context,
     name: &'static str,
-    pub(super) arguments: MultiValue,
+    pub(super) args: MultiValue,
 }
 
 impl Call<'_> {
     /// Returns the argument, unless it is missing or nil.
     pub(super) fn get(&self, position: usize) -> Option<&Value> {
-        self.arguments.get(position - 1).filter(|value| !value.is_nil())
+        self.args.get(position - 1).filter(|value| !value.is_nil())
     }
 
     pub(super) fn bad_argument(&self, position: usize, problem: &str) -> Error {
@@ -90,15 +90,15 @@ impl Call<'_> {
     }
 
     fn wrong_type(&self, position: usize, expected: &str) -> Error {
-        let found = self.arguments.get(position - 1).map_or("no value", type_name);
+        let found = self.args.get(position - 1).map_or("no value", type_name);
         self.bad_argument(position, &format!("{expected} expected, got {found}"))
     }
 
     /// Returns a string argument, converting a number if necessary.
     pub(super) fn string(&self, position: usize) -> Result<LuaString> {
-        match (self.get(position), self.get(position).and_then(number_of)) {
+        match (self.get(position), self.get(position).and_then(as_number)) {
             (Some(Value::String(string)), _) => Ok(string.clone()),
-            (_, Some(number)) => self.lua.create_string(format_number(number, DIGIT_COUNT)),
+            (_, Some(number)) => self.lua.create_string(format_number(number, PRECISION)),
             _ => Err(self.wrong_type(position, "string")),
         }
     }
@@ -107,7 +107,7 @@ impl Call<'_> {
     pub(super) fn number(&self, position: usize) -> Result<f64> {
         let number = match self.get(position) {
             Some(string @ Value::String(_)) => self.lua.coerce_number(string.clone())?,
-            other => other.and_then(number_of),
+            other => other.and_then(as_number),
         };
         number.ok_or_else(|| self.wrong_type(position, "number"))
     }
@@ -122,8 +122,8 @@ impl Call<'_> {
     }
 
     /// Scans the keys of a table, within the time limit.
-    pub(super) fn shape_of(&self, table: &Table) -> Result<Shape> {
-        let mut shape = Shape { count: 0, last_index: Some(0) };
+    pub(super) fn table_shape(&self, table: &Table) -> Result<TableShape> {
+        let mut shape = TableShape { count: 0, last_index: Some(0) };
         table.for_each(|key: Value, _: Value| {
             let index =
                 key.as_integer().and_then(|it| usize::try_from(it).ok()).filter(|it| *it > 0);
@@ -136,7 +136,7 @@ impl Call<'_> {
 }
 
 /// The keys of a table.
-pub(super) struct Shape {
+pub(super) struct TableShape {
     pub(super) count: usize,
     /// The largest key, or 0 for an empty table, if all keys are positive integers.
     pub(super) last_index: Option<usize>,
@@ -144,7 +144,7 @@ pub(super) struct Shape {
 
 /// Returns the value of a Lua number. All numbers are doubles, but mlua presents integral ones as
 /// integers.
-pub(super) const fn number_of(value: &Value) -> Option<f64> {
+pub(super) const fn as_number(value: &Value) -> Option<f64> {
     match value {
         Value::Integer(number) => Some(*number as f64),
         Value::Number(number) => Some(*number),
@@ -168,7 +168,7 @@ pub(super) fn type_name(value: &Value) -> &'static str {
 }
 
 /// The significant digits with which Lua 5.1 converts a number to a string.
-pub(super) const DIGIT_COUNT: usize = 14;
+pub(super) const PRECISION: usize = 14;
 
 /// Formats like `%.*g` in C. `digit_count` is at least 1.
 pub(super) fn format_number(number: f64, digit_count: usize) -> String {
@@ -199,7 +199,7 @@ mod tests {
         #[test]
         fn numbers_are_formatted_as_in_c(
             number in prop_oneof![any::<f64>(), -1e16..1e16, -1e-3..1e-3, Just(f64::NEG_INFINITY), Just(1e14)],
-            digit_count in 1..=DIGIT_COUNT,
+            digit_count in 1..=PRECISION,
         ) {
             let lua = Lua::new();
             let format: Function = lua.load("return string.format").call(()).unwrap();

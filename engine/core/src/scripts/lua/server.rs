@@ -9,8 +9,8 @@ use scoped_tls_hkt::scoped_thread_local;
 use smallvec::SmallVec;
 
 use super::commands::Host;
-use super::context::{Context, MEMORY_BYTES_MAX, TOO_MUCH_MEMORY};
-use super::native::{Call, Natives, RESULT_COUNT_MAX, number_of};
+use super::context::{Context, MEMORY_BYTES_MAX, MEMORY_EXCEEDED};
+use super::native::{Call, RESULT_COUNT_MAX, Registrar, as_number};
 use super::values::{tagged, to_lua};
 use crate::commands::{REDIS_VERSION, text};
 use crate::resp::reply::write_double;
@@ -24,7 +24,7 @@ pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
 const ARG_COUNT_MAX: usize = 4 * RESULT_COUNT_MAX;
 /// Maximum logged length of a `redis.log` message, in bytes.
 const LOG_BYTES_MAX: usize = 1 << 10;
-/// The largest input for which [`copy_in`] lifts the memory limit, in bytes.
+/// The largest input for which [`allocate`] lifts the memory limit, in bytes.
 const UNCHECKED_BYTES_MAX: usize = 4 << 10;
 /// The capacity that the reply buffer keeps between commands, in bytes.
 const RETAINED_BYTES_MAX: usize = 4 << 10;
@@ -35,7 +35,7 @@ scoped_thread_local!(pub(super) static mut HOST: for<'a> &'a mut (dyn Host + 'a)
 /// Runs `make`, which creates Lua values from `bytes` bytes of input. Under a memory limit, mlua
 /// wraps each allocation in a protected call, which costs more than a short script. The limit is
 /// therefore lifted for values that cannot reach it.
-pub(super) fn copy_in<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(super) fn allocate<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> Result<T>) -> Result<T> {
     if bytes > UNCHECKED_BYTES_MAX || lua.used_memory() > GARBAGE_BYTES_MAX {
         return make();
     }
@@ -52,13 +52,13 @@ enum CommandArg {
 }
 
 impl CommandArg {
-    fn of(value: &LuaValue) -> Option<Self> {
+    fn from_lua(value: &LuaValue) -> Option<Self> {
         if let LuaValue::String(string) = value {
             return Some(Self::String(string.as_bytes()));
         }
         let mut digits = Vec::new();
         // Adding 0 turns -0 into 0.
-        write_double(&mut digits, number_of(value)? + 0.0);
+        write_double(&mut digits, as_number(value)? + 0.0);
         Some(Self::Number(digits))
     }
 
@@ -78,7 +78,8 @@ fn with_args<T>(
     if arguments.len() > ARG_COUNT_MAX {
         return Err("ERR Too many arguments for a command in a script");
     }
-    let args: Option<SmallVec<[CommandArg; 4]>> = arguments.iter().map(CommandArg::of).collect();
+    let args: Option<SmallVec<[CommandArg; 4]>> =
+        arguments.iter().map(CommandArg::from_lua).collect();
     let args = args.ok_or("ERR Command arguments must be strings or integers")?;
     Ok(visit(&args.iter().map(CommandArg::bytes).collect::<SmallVec<[&[u8]; 8]>>()))
 }
@@ -90,9 +91,9 @@ pub(super) fn call_function(lua: &Lua, context: Rc<Context>) -> Result<Function>
     lua.create_function(move |lua, arguments: MultiValue| {
         let mut out = buffer.take();
         let outcome = with_args(&arguments, |args| {
-            context.count_output(args.iter().map(|arg| arg.len()).sum())?;
+            context.charge_output(args.iter().map(|arg| arg.len()).sum())?;
             let fits = HOST.with(|host| host.call(args, context.protocol.get(), &mut out));
-            if fits { context.check() } else { Err(context.abort(TOO_MUCH_MEMORY)) }
+            if fits { context.check() } else { Err(context.abort(MEMORY_EXCEEDED)) }
         });
         match outcome {
             Ok(result) => result?,
@@ -107,15 +108,15 @@ pub(super) fn call_function(lua: &Lua, context: Rc<Context>) -> Result<Function>
         let converted = match value {
             // These values use no interpreter memory.
             Value::Integer(_) | Value::Null => to_lua(lua, value, &context),
-            _ => copy_in(lua, bytes, || to_lua(lua, value, &context)),
+            _ => allocate(lua, bytes, || to_lua(lua, value, &context)),
         };
         // mlua would raise a userdata, which the script could catch but not inspect.
-        converted.map(|value| (value, is_error)).map_err(|_| context.abort(TOO_MUCH_MEMORY))
+        converted.map(|value| (value, is_error)).map_err(|_| context.abort(MEMORY_EXCEEDED))
     })
 }
 
 /// Creates the table with its constants and native functions.
-pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
+pub(super) fn library(lua: &Lua, natives: &Registrar) -> Result<Table> {
     let version =
         REDIS_VERSION.split('.').flat_map(str::parse::<u32>).fold(0, |all, part| all << 8 | part);
     let library = lua.create_table_from([
@@ -132,12 +133,12 @@ pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
     ])?;
     library.raw_set("REDIS_VERSION", REDIS_VERSION)?;
     library.raw_set("SERVER_NAME", "gridkv")?;
-    natives.add(lua, &library, "sha1hex", |call| match call.arguments.len() {
+    natives.add(lua, &library, "sha1hex", |call| match call.args.len() {
         1 => Ok(call.string(1).map_or_else(|_| digest(b""), |text| digest(&text.as_bytes()))),
         _ => Err(Error::runtime("wrong number of arguments")),
     })?;
     natives.add(lua, &library, "setresp", |call| {
-        let protocol = match only_integer(call, "setresp")? {
+        let protocol = match sole_integer_arg(call, "setresp")? {
             2 => Protocol::Resp2,
             3 => Protocol::Resp3,
             _ => return Err(Error::runtime("RESP version must be 2 or 3.")),
@@ -145,14 +146,14 @@ pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
         call.context.protocol.set(protocol);
         Ok(())
     })?;
-    natives.add(lua, &library, "set_repl", |call| match only_integer(call, "set_repl")? {
+    natives.add(lua, &library, "set_repl", |call| match sole_integer_arg(call, "set_repl")? {
         0..=3 => Ok(()),
         _ => Err(Error::runtime(
             "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
         )),
     })?;
     natives.add(lua, &library, "acl_check_cmd", |call| {
-        let checked = with_args(&call.arguments, |args| HOST.with(|host| host.is_permitted(args)));
+        let checked = with_args(&call.args, |args| HOST.with(|host| host.is_permitted(args)));
         let to_error = |message: &str| Error::runtime(message.trim_start_matches("ERR "));
         checked.map_err(to_error)?.map_err(|failure| to_error(&failure.to_string()))
     })?;
@@ -160,8 +161,8 @@ pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
     Ok(library)
 }
 
-fn only_integer(call: &Call<'_>, name: &str) -> Result<i64> {
-    match call.arguments.len() {
+fn sole_integer_arg(call: &Call<'_>, name: &str) -> Result<i64> {
+    match call.args.len() {
         1 => Ok(call.integer(1).unwrap_or(0)),
         _ => Err(Error::runtime(format!("server.{name}() requires one argument."))),
     }
@@ -170,7 +171,7 @@ fn only_integer(call: &Call<'_>, name: &str) -> Result<i64> {
 /// Logs at debug level regardless of the level that the script requests, so that a client cannot
 /// flood the server log.
 fn log(call: &Call<'_>) -> Result<()> {
-    if call.arguments.len() < 2 {
+    if call.args.len() < 2 {
         return Err(Error::runtime("server.log() requires two arguments or more."));
     }
     let level = call
@@ -181,7 +182,7 @@ fn log(call: &Call<'_>) -> Result<()> {
     }
     if tracing::enabled!(tracing::Level::DEBUG) {
         let mut message = Vec::new();
-        for part in (2..=call.arguments.len()).flat_map(|position| call.string(position)) {
+        for part in (2..=call.args.len()).flat_map(|position| call.string(position)) {
             let capacity = LOG_BYTES_MAX.saturating_sub(message.len());
             message.extend(part.as_bytes().iter().chain(b" ").take(capacity));
         }

@@ -27,7 +27,7 @@ pub(super) fn compile(
             "the script exceeds the limit of {SCRIPT_BYTES_MAX} bytes"
         )));
     }
-    let source = without_new_escapes(source);
+    let source = strip_luau_escapes(source);
     let chunk = lua.load(&*source).set_name(name).set_mode(ChunkMode::Text);
     chunk.set_environment(globals.clone()).into_function()
 }
@@ -40,9 +40,9 @@ pub(super) fn split_shebang(script: &[u8]) -> Result<(Access, &[u8]), Failure> {
     }
     let invalid = |text: &str| Err(Failure::text(format!("ERR {text}")));
     let Some(end) = memchr::memchr(b'\n', script) else { return invalid("Invalid script shebang") };
-    let (first, body) = script.split_at(end);
-    let first = text(first);
-    let mut words = first.split_ascii_whitespace();
+    let (shebang, body) = script.split_at(end);
+    let shebang = text(shebang);
+    let mut words = shebang.split_ascii_whitespace();
     match words.next().unwrap_or_default() {
         "#!lua" => {}
         engine => return invalid(&format!("Unexpected engine in script shebang: {engine}")),
@@ -65,15 +65,15 @@ pub(super) fn split_shebang(script: &[u8]) -> Result<(Access, &[u8]), Failure> {
 
 /// In Lua 5.1, `\x`, `\u` and `\z` in a quoted string stand for these letters, but in Luau they
 /// begin escapes. Removes the backslash. Linear in the length of the source.
-fn without_new_escapes(source: &[u8]) -> Cow<'_, [u8]> {
-    let is_new_escape = |rest: &[u8]| matches!(rest, [b'\\', b'x' | b'u' | b'z', ..]);
-    if !source.windows(2).any(is_new_escape) {
+fn strip_luau_escapes(source: &[u8]) -> Cow<'_, [u8]> {
+    let is_luau_escape = |rest: &[u8]| matches!(rest, [b'\\', b'x' | b'u' | b'z', ..]);
+    if !source.windows(2).any(is_luau_escape) {
         return Cow::Borrowed(source);
     }
     let (mut out, mut rest, mut quote) = (Vec::with_capacity(source.len()), source, None);
     while let Some(first) = rest.first() {
         let len = match (quote, rest) {
-            (Some(_), _) if is_new_escape(rest) => {
+            (Some(_), _) if is_luau_escape(rest) => {
                 rest = &rest[1..];
                 1
             }

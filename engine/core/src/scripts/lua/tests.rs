@@ -6,7 +6,7 @@ use gridkv_storage::MemoryStorage;
 
 use crate::account::WorkBudget;
 use crate::clock::ManualClock;
-use crate::commands::scope::{TransactionScope, run_request};
+use crate::commands::scope::{TxnScope, run_request};
 use crate::commands::table::find;
 use crate::error::Error;
 use crate::machine::tests::{store_options, token_key};
@@ -25,12 +25,12 @@ fn shard(step: Duration) -> Shard {
 }
 
 /// Runs a request, and returns its reply in the notation of `cases.txt`.
-fn send(shard: &mut Shard, protocol: Protocol, words: &[&str]) -> String {
-    let words: Vec<&[u8]> = words.iter().map(|it| it.as_bytes()).collect();
+fn send(shard: &mut Shard, protocol: Protocol, args: &[&str]) -> String {
+    let args: Vec<&[u8]> = args.iter().map(|it| it.as_bytes()).collect();
     let mut out = Vec::new();
-    let command = find(words[0]).unwrap();
+    let command = find(args[0]).unwrap();
     let run = |shard: &mut Shard| {
-        run_request(command, &words, &mut TransactionScope::shard(shard), protocol, &mut out)
+        run_request(command, &args, &mut TxnScope::for_shard(shard), protocol, &mut out)
     };
     shard.transaction::<_, Error>(run).unwrap();
     let show = |byte: &u8| match byte {
@@ -44,9 +44,9 @@ fn send(shard: &mut Shard, protocol: Protocol, words: &[&str]) -> String {
 fn eval(shard: &mut Shard, script: &str, key_count: usize) -> String {
     let keys: Vec<String> = (0..key_count).map(|index| format!("k{index}")).collect();
     let key_count = key_count.to_string();
-    let words: Vec<&str> =
+    let args: Vec<&str> =
         ["EVAL", script, &key_count].into_iter().chain(keys.iter().map(|it| &it[..])).collect();
-    send(shard, Protocol::Resp2, &words)
+    send(shard, Protocol::Resp2, &args)
 }
 
 #[test]

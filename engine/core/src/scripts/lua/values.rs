@@ -10,7 +10,7 @@
 use mlua::{Error, IntoLua, Lua, LuaString, Result, Table, Value as LuaValue};
 
 use super::context::Context;
-use super::native::{number_of, truncate};
+use super::native::{as_number, truncate};
 use crate::resp::{Protocol, Reply, Value};
 
 /// Largest depth of nested tables in the result of a script.
@@ -64,18 +64,18 @@ pub(super) fn to_lua(lua: &Lua, value: Value, context: &Context) -> Result<LuaVa
 }
 
 /// Writes the result of a script, within its limits.
-pub(super) fn write(
+pub(super) fn write_reply(
     reply: &mut Reply<'_>,
     value: &LuaValue,
     depth: usize,
     context: &Context,
 ) -> Result<()> {
-    context.count_output(FRAMING_BYTES)?;
+    context.charge_output(FRAMING_BYTES)?;
     match value {
         LuaValue::Integer(number) => reply.integer(*number),
         LuaValue::Number(number) => reply.integer(truncate(*number)),
         LuaValue::String(bytes) => {
-            context.count_output(bytes.as_bytes().len())?;
+            context.charge_output(bytes.as_bytes().len())?;
             reply.bulk(&bytes.as_bytes());
         }
         LuaValue::Boolean(value) if context.protocol.get() == Protocol::Resp3 => {
@@ -96,19 +96,19 @@ pub(super) fn write(
 fn write_scalar(reply: &mut Reply<'_>, table: &Table, context: &Context) -> Result<bool> {
     let single_line = |text: &LuaString| -> Result<Vec<u8>> {
         let text = text.as_bytes();
-        context.count_output(text.len())?;
+        context.charge_output(text.len())?;
         let line = text.iter().take_while(|byte| **byte != 0);
         Ok(line.map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte }).collect())
     };
     let mut write_line =
         |kind: &[u8], text: &[u8]| reply.buffer().extend([kind, text, b"\r\n"].concat());
-    if let Some(error) = field(table, "err")? {
+    if let Some(error) = string_field(table, "err")? {
         write_line(b"-", &single_line(&error)?);
-    } else if let Some(status) = field(table, "ok")? {
+    } else if let Some(status) = string_field(table, "ok")? {
         write_line(b"+", &single_line(&status)?);
-    } else if let Some(number) = number_of(&table.raw_get("double")?) {
+    } else if let Some(number) = as_number(&table.raw_get("double")?) {
         reply.double(number);
-    } else if let Some(digits) = field(table, "big_number")? {
+    } else if let Some(digits) = string_field(table, "big_number")? {
         let digits = single_line(&digits)?;
         match reply.protocol() {
             Protocol::Resp2 => reply.bulk(&digits),
@@ -116,10 +116,10 @@ fn write_scalar(reply: &mut Reply<'_>, table: &Table, context: &Context) -> Resu
         }
     } else if let LuaValue::Table(verbatim) = table.raw_get("verbatim_string")?
         && let (Some(format), Some(text)) =
-            (field(&verbatim, "format")?, field(&verbatim, "string")?)
+            (string_field(&verbatim, "format")?, string_field(&verbatim, "string")?)
     {
         let format = single_line(&format)?;
-        context.count_output(text.as_bytes().len())?;
+        context.charge_output(text.as_bytes().len())?;
         reply.verbatim([0, 1, 2].map(|at| *format.get(at).unwrap_or(&b' ')), &text.as_bytes());
     } else {
         return Ok(false);
@@ -133,42 +133,42 @@ fn write_aggregate(
     depth: usize,
     context: &Context,
 ) -> Result<()> {
-    let element = |reply: &mut Reply<'_>, value: &LuaValue| {
-        context.check().and_then(|()| write(reply, value, depth, context))
+    let write_element = |reply: &mut Reply<'_>, value: &LuaValue| {
+        context.check().and_then(|()| write_reply(reply, value, depth, context))
     };
     // The header needs the element count, which is known only afterwards. Moving the elements is
     // cheaper than a second pass.
     let (start, mut count) = (reply.buffer().len(), 0);
-    let header = if let LuaValue::Table(map) = table.raw_get("map")? {
+    let write_header = if let LuaValue::Table(map) = table.raw_get("map")? {
         for pair in map.pairs::<LuaValue, LuaValue>() {
             let (key, value) = pair?;
-            element(reply, &key).and_then(|()| element(reply, &value))?;
+            write_element(reply, &key).and_then(|()| write_element(reply, &value))?;
             count += 1;
         }
         Reply::map
     } else if let LuaValue::Table(set) = table.raw_get("set")? {
         for pair in set.pairs::<LuaValue, LuaValue>() {
-            element(reply, &pair?.0)?;
+            write_element(reply, &pair?.0)?;
             count += 1;
         }
         Reply::set
     } else {
         for value in table.sequence_values::<LuaValue>() {
-            element(reply, &value?)?;
+            write_element(reply, &value?)?;
             count += 1;
         }
         Reply::array
     };
     context.check()?;
     let end = reply.buffer().len();
-    header(reply, count);
+    write_header(reply, count);
     let written = &mut reply.buffer()[start..];
     written.rotate_left(end - start);
     Ok(())
 }
 
 /// Returns the string in a table field, if any.
-pub(super) fn field(table: &Table, name: &str) -> Result<Option<LuaString>> {
+pub(super) fn string_field(table: &Table, name: &str) -> Result<Option<LuaString>> {
     Ok(match table.raw_get(name)? {
         LuaValue::String(text) => Some(text),
         _ => None,

@@ -27,10 +27,10 @@ impl<T: Read + Write> NodeStream for T {}
 /// `[USER@]unix:PATH`. Returns the user and the connection.
 pub(super) fn connect<'a>(
     address: &'a str,
-    scheme: &str,
+    tls_scheme: &str,
     timeout: Option<Duration>,
 ) -> Result<(&'a str, Box<dyn NodeStream>), String> {
-    let tls_address = address.strip_prefix(scheme);
+    let tls_address = address.strip_prefix(tls_scheme);
     let without_scheme = tls_address.unwrap_or(address);
     let (user, address) = without_scheme.rsplit_once('@').unwrap_or(("default", without_scheme));
     let connect_error = |error: std::io::Error| {

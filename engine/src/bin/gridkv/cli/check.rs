@@ -13,13 +13,13 @@ use std::process::ExitCode;
 use clap::{ArgMatches, Command};
 use gridkv_cluster::topology::consensus::persisted_token_secret;
 use gridkv_storage::directory::{Directory, TOPOLOGY};
-use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard, has_only_logs};
+use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard, is_file_backend};
 use serde_json::{Value, json};
 
-use super::{describe, flag, format_bytes, print_line, required, switch};
+use super::{error_chain, flag, format_bytes, print_line, required, switch};
 
-const DAMAGED: u8 = 1;
-const UNREADABLE: u8 = 2;
+const EXIT_DAMAGED: u8 = 1;
+const EXIT_UNREADABLE: u8 = 2;
 
 pub(super) fn command() -> Command {
     let data = flag("data", "DIR", "the directory, which must not be in use by a node");
@@ -33,20 +33,20 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let path = Path::new(required(matches, "data"));
-    let reports = match open(path).and_then(|directory| check_logs(&directory)) {
+    let reports = match open(path).and_then(|directory| check_directory(&directory)) {
         Ok(reports) => reports,
         Err(problem) => {
             // If stderr is closed, the error cannot be reported.
             let _ = writeln!(std::io::stderr(), "gridkv: {problem}");
-            return ExitCode::from(UNREADABLE);
+            return ExitCode::from(EXIT_UNREADABLE);
         }
     };
     if matches.get_flag("json") {
-        print_line(&as_json(&reports).to_string());
+        print_line(&to_json(&reports).to_string());
     } else {
-        as_text(&reports).iter().for_each(|line| print_line(line));
+        to_lines(&reports).iter().for_each(|line| print_line(line));
     }
-    if is_intact(&reports) { ExitCode::SUCCESS } else { ExitCode::from(DAMAGED) }
+    if is_intact(&reports) { ExitCode::SUCCESS } else { ExitCode::from(EXIT_DAMAGED) }
 }
 
 fn is_intact(reports: &[ShardReport]) -> bool {
@@ -66,14 +66,14 @@ fn open(path: &Path) -> Result<Directory, String> {
             }
         })
     };
-    opened.map_err(|error| describe(&error))
+    opened.map_err(|error| error_chain(&error))
 }
 
 /// Rejects a directory written by another backend, which would otherwise appear intact and empty.
-fn check_logs(directory: &Directory) -> Result<Vec<ShardReport>, String> {
-    let reports = check(directory)?;
+fn check_directory(directory: &Directory) -> Result<Vec<ShardReport>, String> {
+    let reports = check_shards(directory)?;
     let is_empty = |report: &ShardReport| report.segment_count == 0 && report.damages.is_empty();
-    if reports.iter().all(is_empty) && !has_only_logs(directory) {
+    if reports.iter().all(is_empty) && !is_file_backend(directory) {
         return Err(
             "cannot check this directory: it was written by a backend other than `--storage file`"
                 .to_owned(),
@@ -83,7 +83,7 @@ fn check_logs(directory: &Directory) -> Result<Vec<ShardReport>, String> {
 }
 
 /// Checks all shards in parallel, with one thread per CPU.
-fn check(directory: &Directory) -> Result<Vec<ShardReport>, String> {
+fn check_shards(directory: &Directory) -> Result<Vec<ShardReport>, String> {
     let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
     let shards: Vec<u16> = (0..directory.shard_count()).collect();
     let shards_per_thread = shards.len().div_ceil(thread_count);
@@ -95,10 +95,10 @@ fn check(directory: &Directory) -> Result<Vec<ShardReport>, String> {
         let threads: Vec<_> = chunks.map(|shards| scope.spawn(move || check(shards))).collect();
         threads.into_iter().map(|it| it.join().expect("checking does not panic")).collect()
     });
-    reports.map(|reports| reports.concat()).map_err(|error| describe(&error))
+    reports.map(|reports| reports.concat()).map_err(|error| error_chain(&error))
 }
 
-fn as_text(reports: &[ShardReport]) -> Vec<String> {
+fn to_lines(reports: &[ShardReport]) -> Vec<String> {
     let mut lines = Vec::new();
     for report in reports {
         lines.push(format!(
@@ -135,16 +135,16 @@ fn describe_torn_tail(report: &ShardReport) -> String {
 }
 
 fn describe_damage(shard: u16, damage: &Damage) -> String {
-    let Damage { file, segment, offset, bytes, what } = damage;
+    let Damage { file, segment, offset, bytes, part: what } = damage;
     let segment = segment.map_or_else(|| "unknown".to_owned(), |it| it.to_string());
     format!(
         "shard {shard}: damage in {file}, segment {segment}, offset {offset}, {bytes} bytes: {what}"
     )
 }
 
-fn as_json(reports: &[ShardReport]) -> Value {
+fn to_json(reports: &[ShardReport]) -> Value {
     let damage = |damage: &Damage| {
-        let Damage { file, segment, offset, bytes, what } = damage;
+        let Damage { file, segment, offset, bytes, part: what } = damage;
         json!({ "file": file, "segment": segment, "offset": offset, "bytes": bytes, "what": what })
     };
     let shard = |report: &ShardReport| {

@@ -70,15 +70,15 @@ impl Connection {
         if !password.is_empty() {
             hello.extend(["AUTH", user, &password]);
         }
-        connection.expect(&hello)?;
+        connection.call_ok(&hello)?;
         if let Some(level) = level {
-            connection.expect(&["GRIDKV", "CONSISTENCY", level])?;
+            connection.call_ok(&["GRIDKV", "CONSISTENCY", level])?;
         }
         Ok(connection)
     }
 
     /// Sends a command and converts an error reply into an error.
-    fn expect(&mut self, args: &[&str]) -> Result<Value, String> {
+    fn call_ok(&mut self, args: &[&str]) -> Result<Value, String> {
         match self.call(args)? {
             Value::Error(text) => Err(String::from_utf8_lossy(&text).into_owned()),
             reply => Ok(reply),
@@ -90,10 +90,10 @@ impl Connection {
         let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
         encode_command(&mut bytes, &args);
         self.stream.write_all(&bytes).map_err(|error| format!("connection failed: {error}"))?;
-        self.reply()
+        self.read_reply()
     }
 
-    fn reply(&mut self) -> Result<Value, String> {
+    fn read_reply(&mut self) -> Result<Value, String> {
         loop {
             let parsed = parse_reply(&self.input_buffer).map_err(|error| error.to_string())?;
             if let Some((value, len)) = parsed {
@@ -114,7 +114,7 @@ impl Connection {
         let reply = self.call(args)?;
         print_line(&format_reply(&reply));
         if is_subscription(args[0].as_bytes()) {
-            while let Ok(message) = self.reply() {
+            while let Ok(message) = self.read_reply() {
                 print_line(&format_reply(&message));
             }
         }
@@ -136,7 +136,7 @@ impl Connection {
         let reply = self.call(&args)?;
         print_line(&format_reply(&reply));
         while args.first().is_some_and(|name| is_subscription(name)) {
-            print_line(&format_reply(&self.reply()?));
+            print_line(&format_reply(&self.read_reply()?));
         }
         Ok(reply)
     }
@@ -186,7 +186,7 @@ impl Connection {
             if matches!(line, "exit" | "quit") {
                 break;
             }
-            if !is_secret(line) {
+            if !is_sensitive(line) {
                 // This fails only if the editor has no history.
                 let _ = editor.add_history_entry(line);
             }
@@ -205,7 +205,7 @@ fn is_subscription(name: &[u8]) -> bool {
 }
 
 /// Returns true if the line may contain a password.
-fn is_secret(line: &str) -> bool {
+fn is_sensitive(line: &str) -> bool {
     let Ok(args) = split_arguments(line) else { return true };
     args.iter().any(|arg| SENSITIVE_WORDS.iter().any(|it| arg.eq_ignore_ascii_case(it.as_bytes())))
 }
@@ -342,9 +342,9 @@ mod tests {
             "gridkv with one hello 3 auth u x",
             "auth \"x",
         ] {
-            assert!(is_secret(line), "{line}");
+            assert!(is_sensitive(line), "{line}");
         }
-        assert!(!is_secret("set author x"));
+        assert!(!is_sensitive("set author x"));
     }
 
     #[test]
@@ -356,10 +356,10 @@ mod tests {
 
     #[test]
     fn commands_and_levels_are_completed() {
-        let args = CommandNames(vec!["GET".to_owned(), "GETDEL".to_owned(), "SET".to_owned()]);
+        let names = CommandNames(vec!["GET".to_owned(), "GETDEL".to_owned(), "SET".to_owned()]);
         let history = rustyline::history::MemHistory::new();
         let context = Context::new(&history);
-        let complete = |line: &str| args.complete(line, line.len(), &context).unwrap();
+        let complete = |line: &str| names.complete(line, line.len(), &context).unwrap();
         assert_eq!(complete("ge"), (0, vec!["GET".to_owned(), "GETDEL".to_owned()]));
         assert_eq!(complete("gridkv with li"), (12, vec!["linearizable".to_owned()]));
     }

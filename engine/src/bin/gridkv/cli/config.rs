@@ -21,7 +21,7 @@ pub(crate) fn command(command: Command) -> Command {
 pub(crate) fn run(config: &Config, matches: &ArgMatches) -> ExitCode {
     if matches.get_flag("check") {
         if let Err(error) = config.check_files() {
-            return crate::fail(&super::describe(&error));
+            return crate::fail(&super::error_chain(&error));
         }
         let file = config.file.as_ref().map(|file| file.to_string_lossy());
         print_line(&format!("{}: ok", file.as_deref().unwrap_or("configuration")));
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sample_file_gives_the_defaults() {
+    fn template_yields_the_defaults() {
         let template = template();
         // Uncomment every line that sets an option.
         let is_option = |line: &&str| {

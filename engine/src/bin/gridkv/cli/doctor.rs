@@ -15,7 +15,7 @@ use super::{format_bytes, print_line};
 /// Highest latency of a durable write that is reported as ok, in microseconds.
 const SYNC_MICROS_MAX: u128 = 5_000;
 /// Lowest free disk space that is reported as ok, in bytes.
-const SPACE_BYTES_MIN: u64 = 1 << 30;
+const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Prints the result of each check.
 #[derive(Default)]
@@ -107,7 +107,7 @@ fn check_limits(report: &Report, config: &Config) {
 
 /// Returns the memory available to this process in bytes: the machine's total or the cgroup limit,
 /// whichever is lower.
-pub(super) fn allowed_memory_bytes() -> Option<u64> {
+pub(super) fn available_memory_bytes() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let total = line.split_whitespace().next()?.parse::<u64>().ok()? * 1_024;
@@ -117,7 +117,7 @@ pub(super) fn allowed_memory_bytes() -> Option<u64> {
 }
 
 fn check_memory(report: &Report, config: &Config) {
-    let Some(allowed) = allowed_memory_bytes() else { return };
+    let Some(allowed) = available_memory_bytes() else { return };
     let subject = format!("available memory: {}", format_bytes(allowed));
     match config.max_memory {
         None if config.storage == "memory" => {
@@ -140,12 +140,12 @@ fn check_disk(report: &mut Report, data: &Path) {
     let Some(directory) = absolute_path.ancestors().find(|it| it.is_dir()) else { return };
     let name = directory.display();
     match probe(directory) {
-        Ok(ProbeResult { took: None, .. }) => {
+        Ok(ProbeResult { latency: None, .. }) => {
             let remedy = "the node will serve reads and deletions, and reject other writes until \
                           space is freed";
             report.warn(format!("{name} is full"), remedy);
         }
-        Ok(ProbeResult { took: Some(took), method }) => {
+        Ok(ProbeResult { latency: Some(took), method }) => {
             let micros = took.as_micros();
             let subject = format!("a durable write in {name} takes {micros} us ({method:?})");
             let remedy =
@@ -162,7 +162,7 @@ fn check_disk(report: &mut Report, data: &Path) {
         let free = space.f_bavail * space.f_frsize;
         let subject = format!("free space in {name}: {}", format_bytes(free));
         let remedy = "writes are rejected when the disk is full";
-        report.pass_or_warn(free >= SPACE_BYTES_MIN, subject, remedy);
+        report.pass_or_warn(free >= FREE_BYTES_MIN, subject, remedy);
     }
 }
 
@@ -183,9 +183,9 @@ fn check_clock(report: &Report, config: &Config) {
         return;
     }
     let mut command = Command::new("timedatectl");
-    let query_result = command.args(["show", "--property", "NTPSynchronized", "--value"]).output();
+    let output = command.args(["show", "--property", "NTPSynchronized", "--value"]).output();
     let remedy = "cluster nodes need synchronised clocks; run chrony or systemd-timesyncd";
-    match query_result.map(|it| it.stdout) {
+    match output.map(|it| it.stdout) {
         Ok(text) if text.starts_with(b"yes") => report.pass("the clock is synchronised"),
         Ok(text) if text.starts_with(b"no") => report.warn("the clock is not synchronised", remedy),
         _ => report.warn("cannot determine if the clock is synchronised", remedy),

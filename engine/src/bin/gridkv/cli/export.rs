@@ -28,8 +28,8 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
     let file = required(matches, "file");
-    let Exported { count, bytes, expiring_count } = export(file, required(matches, "node"))?;
-    print_line(&format!("{count} keys were written to {file} ({})", format_bytes(bytes)));
+    let Totals { key_count, bytes, expiring_count } = export(file, required(matches, "node"))?;
+    print_line(&format!("{key_count} keys were written to {file} ({})", format_bytes(bytes)));
     if expiring_count > 0 {
         print_line(&format!(
             "{expiring_count} hashes have field expiry times, which `gridkv import` preserves but \
@@ -39,17 +39,17 @@ pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
     Ok(())
 }
 
-struct Exported {
-    count: usize,
+struct Totals {
+    key_count: usize,
     bytes: u64,
     /// Number of hashes with expiring fields.
     expiring_count: usize,
 }
 
-fn export(file: &str, from: &str) -> Result<Exported, String> {
+fn export(file: &str, address: &str) -> Result<Totals, String> {
     // Write to a temporary file, so that an existing file is replaced only by a complete one.
     let temp_path = format!("{file}.part");
-    let exported = export_to(&temp_path, from).and_then(|totals| {
+    let exported = export_to(&temp_path, address).and_then(|totals| {
         std::fs::rename(&temp_path, file).map_err(|error| format!("{file}: {error}"))?;
         Ok(totals)
     });
@@ -61,9 +61,9 @@ fn export(file: &str, from: &str) -> Result<Exported, String> {
 }
 
 /// Streams a dump from the node into the file at `temp_path`, then verifies the file.
-fn export_to(temp_path: &str, from: &str) -> Result<Exported, String> {
-    let mut stream = open(from)?;
-    let read_error = |error: std::io::Error| format!("{from}: {error}");
+fn export_to(temp_path: &str, address: &str) -> Result<Totals, String> {
+    let mut stream = open(address)?;
+    let read_error = |error: std::io::Error| format!("{address}: {error}");
     let file_error = |error: std::io::Error| format!("{temp_path}: {error}");
     stream.write_all(b"*1\r\n$4\r\nSYNC\r\n").map_err(read_error)?;
     let mut input = BufReader::with_capacity(CHUNK_BYTES, stream);
@@ -73,14 +73,14 @@ fn export_to(temp_path: &str, from: &str) -> Result<Exported, String> {
         input.read_exact(&mut byte).map_err(read_error)?;
         line.extend(byte);
         if line.len() > LINE_BYTES_MAX {
-            return Err(format!("{from} sent an invalid reply to SYNC"));
+            return Err(format!("{address} sent an invalid reply to SYNC"));
         }
     }
     let line = line.trim_ascii();
     let marker = line.strip_prefix(b"$EOF:").filter(|marker| marker.len() == MARKER_BYTES);
     let marker = marker.ok_or_else(|| {
         let reply = String::from_utf8_lossy(line);
-        format!("{from} refused the export: {}", reply.trim_start_matches('-'))
+        format!("{address} refused the export: {}", reply.trim_start_matches('-'))
     })?;
     let mut file = BufWriter::new(File::create(temp_path).map_err(file_error)?);
     // Hold back the last bytes, because they may be the EOF marker.
@@ -90,7 +90,7 @@ fn export_to(temp_path: &str, from: &str) -> Result<Exported, String> {
     while pending != marker {
         let len = input.read(&mut chunk).map_err(read_error)?;
         if len == 0 {
-            return Err(format!("{from} closed the connection before the dump was complete"));
+            return Err(format!("{address} closed the connection before the dump was complete"));
         }
         pending.extend_from_slice(&chunk[..len]);
         let writable_len = pending.len().saturating_sub(MARKER_BYTES);
@@ -102,12 +102,13 @@ fn export_to(temp_path: &str, from: &str) -> Result<Exported, String> {
     file.sync_all().map_err(file_error)?;
     // Read the file back to verify its format and checksum.
     let written = BufReader::with_capacity(1 << 20, File::open(temp_path).map_err(file_error)?);
-    let (mut count, mut expiring_count) = (0, 0);
+    let (mut key_count, mut expiring_count) = (0, 0);
     for entry in Entries::new(written).map_err(file_error)? {
         if let Value::Hash(hash) = entry.map_err(file_error)?.value {
-            expiring_count += usize::from(Fields::of(&hash).next_expiry(WallTime::EPOCH).is_some());
+            expiring_count +=
+                usize::from(Fields::new(&hash).next_expiry(WallTime::EPOCH).is_some());
         }
-        count += 1;
+        key_count += 1;
     }
-    Ok(Exported { count, bytes, expiring_count })
+    Ok(Totals { key_count, bytes, expiring_count })
 }

@@ -6,7 +6,7 @@ use std::io::Write;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
 
-const MANUAL_END: &str = "\
+const MANUAL_EPILOGUE: &str = "\
 Run a cache: gridkv --storage cache --max-memory 4GiB
 
 Add a node to a cluster: gridkv --cluster 10.0.0.2:7380 --join 10.0.0.1:7380
@@ -32,7 +32,7 @@ pub(super) fn commands() -> [Command; 2] {
 pub(super) fn run(name: &str, matches: &ArgMatches, mut root: Command) -> Result<(), String> {
     let mut out = Vec::new();
     if name == "man" {
-        let root = root.disable_help_subcommand(true).after_long_help(MANUAL_END);
+        let root = root.disable_help_subcommand(true).after_long_help(MANUAL_EPILOGUE);
         if let Some(directory) = matches.get_one::<String>("directory") {
             return clap_mangen::generate_to(root, directory)
                 .map_err(|error| format!("{directory}: {error}"));

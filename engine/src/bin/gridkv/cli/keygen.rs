@@ -20,7 +20,7 @@ use gridkv::identity_files::{
 };
 use gridkv_cluster::identity::{Certificate, Identity, is_cluster_name};
 
-use super::{describe, flag, optional, print_line, switch};
+use super::{error_chain, flag, optional, print_line, switch};
 
 pub(super) fn command() -> Command {
     let directory = Arg::new("directory").value_name("DIR");
@@ -56,14 +56,14 @@ pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
 }
 
 fn generate_identity(directory: &Path) -> Result<Vec<String>, String> {
-    let identity = create_key(&key_path(directory)).map_err(|error| describe(&error))?;
-    Ok(lines(&identity))
+    let identity = create_key(&key_path(directory)).map_err(|error| error_chain(&error))?;
+    Ok(describe_identity(&identity))
 }
 
 fn show(directory: &Path) -> Result<Vec<String>, String> {
-    let identity = load(&key_path(directory))?;
-    let mut lines = lines(&identity);
-    if load_certificate(directory).map_err(|error| describe(&error))?.is_some() {
+    let identity = load_existing_key(&key_path(directory))?;
+    let mut lines = describe_identity(&identity);
+    if load_certificate(directory).map_err(|error| error_chain(&error))?.is_some() {
         lines.push(format!("certificate {}", certificate_path(directory).display()));
     }
     Ok(lines)
@@ -75,29 +75,29 @@ fn issue_certificate(directory: &Path, file: &Path, name: &str) -> Result<Vec<St
             "invalid cluster name {name:?}: expected 1 to 64 visible ASCII characters"
         ));
     }
-    let cluster_key = load(file)?;
-    let identity = load_or_create(directory).map_err(|error| describe(&error))?;
+    let cluster_key = load_existing_key(file)?;
+    let identity = load_or_create(directory).map_err(|error| error_chain(&error))?;
     if identity.id() == cluster_key.id() {
         return Err(format!("{} is the node's own key, not a cluster key", file.display()));
     }
     let certificate = Certificate::issue(&cluster_key, identity.public(), name);
-    store_certificate(directory, &certificate).map_err(|error| describe(&error))?;
-    let mut lines = lines(&identity);
+    store_certificate(directory, &certificate).map_err(|error| error_chain(&error))?;
+    let mut lines = describe_identity(&identity);
     lines.push(format!("certificate {}", certificate_path(directory).display()));
     lines.push(format!("cluster key {}", cluster_key.public()));
     Ok(lines)
 }
 
 fn generate_cluster_key(file: &Path) -> Result<Vec<String>, String> {
-    let key = create_key(file).map_err(|error| describe(&error))?;
+    let key = create_key(file).map_err(|error| error_chain(&error))?;
     Ok(vec![format!("cluster key {}", key.public())])
 }
 
-fn load(file: &Path) -> Result<Identity, String> {
-    let key = load_key(file).map_err(|error| describe(&error))?;
+fn load_existing_key(file: &Path) -> Result<Identity, String> {
+    let key = load_key(file).map_err(|error| error_chain(&error))?;
     key.ok_or_else(|| format!("{} does not exist; create it with `gridkv keygen`", file.display()))
 }
 
-fn lines(identity: &Identity) -> Vec<String> {
+fn describe_identity(identity: &Identity) -> Vec<String> {
     vec![format!("public key {}", identity.public()), format!("id {}", identity.id())]
 }

@@ -14,7 +14,7 @@ use super::{flag, optional, print_line, required, switch};
 /// Interval at which progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Default time to wait for clients to disconnect from a draining node.
-const DRAIN_WAIT: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn commands() -> [Command; 8] {
     let member =
@@ -104,7 +104,7 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Result<(), String> {
     match name {
         "drain" if !is_set("undo") => {
             let timeout = matches.get_one::<Duration>("wait").copied();
-            wait_until_drained(address, timeout.unwrap_or(DRAIN_WAIT));
+            wait_until_drained(address, timeout.unwrap_or(DRAIN_TIMEOUT));
         }
         "leave" if !is_set("no-wait") => wait_until_left(address),
         _ => {}

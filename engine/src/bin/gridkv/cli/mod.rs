@@ -92,12 +92,12 @@ fn print_line(line: &str) {
 }
 
 /// Formats an error and its chain of causes as one line.
-fn describe(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-fn random<const N: usize>() -> Result<[u8; N], String> {
+fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
     let mut bytes = [0; N];
     let fill = || getrandom(&mut bytes[..], GetRandomFlags::empty());
     let len = rustix::io::retry_on_intr(fill)

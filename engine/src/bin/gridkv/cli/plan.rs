@@ -19,13 +19,13 @@ use gridkv_cluster::Slot;
 use gridkv_cluster::identity::PublicKey;
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::placement::Placement;
-use gridkv_cluster::topology::slots::Filled;
+use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::topology::{Change, Member, Topology};
 use gridkv_storage::directory::Directory;
 
-use super::plan_file::{Plan, PlannedSource, directory_id, slots_of};
+use super::plan_file::{Plan, PlannedSource, directory_id, expand_ranges};
 use super::sources::{self, Sources, write_new};
-use super::{flag, print_line, random, required};
+use super::{flag, print_line, random_bytes, required};
 
 /// The options allowed on a line of the members file.
 const MEMBER_OPTIONS: [&str; 3] = ["zone", "virtual_nodes", "shards"];
@@ -54,8 +54,8 @@ pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
     let placement = Placement::new(&plan.topology);
     for member in &plan.topology.members {
         let (name, share) = (&member.name, placement.share(member.node()) * 100.0);
-        let needs = plan.required_sources(member);
-        let names = needs.iter().map(|(source, _)| source.label()).collect::<Vec<_>>().join(", ");
+        let sources = plan.required_sources(member);
+        let names = sources.iter().map(|(source, _)| source.label()).collect::<Vec<_>>().join(", ");
         print_line(&format!(
             "{name} stores {share:.1}% of the slots, from the snapshots of {names}"
         ));
@@ -75,15 +75,16 @@ fn build_plan(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
     let sources = Sources::open(matches, out)?;
     let has_all_members = sources.check_coverage(matches)?;
     // By default, members get the shard count of the snapshots.
-    config.shards = Some(sources.all[0].directory.shard_count());
+    config.shards = Some(sources.snapshots[0].directory.shard_count());
     let file = required(matches, "members");
     let text = std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?;
-    let topology = topology(members(&text, file, &config)?, &config)?;
-    let claims = sources.all.iter().map(|it| it.info.part.as_ref().map(|part| &part.slots[..]));
-    let coverage = if has_all_members { Coverage::All } else { Coverage::Some };
+    let topology = build_topology(parse_members(&text, file, &config)?, &config)?;
+    let claims =
+        sources.snapshots.iter().map(|it| it.info.part.as_ref().map(|part| &part.slots[..]));
+    let coverage = if has_all_members { Coverage::Full } else { Coverage::Partial };
     let restore_ranges = restore_ranges(&claims.collect::<Vec<_>>(), coverage);
     let mut planned: Vec<PlannedSource> = Vec::new();
-    for (source, slots) in sources.all.iter().zip(restore_ranges) {
+    for (source, slots) in sources.snapshots.iter().zip(restore_ranges) {
         let directory = source.directory.id().to_owned();
         if planned.iter().any(|it| it.directory == directory) {
             return Err(format!("{} is specified twice", source.label));
@@ -94,7 +95,7 @@ fn build_plan(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
     Ok(Plan { window: sources.window(), topology, sources: planned })
 }
 
-fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, String> {
+fn parse_members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, String> {
     let mut members: Vec<Member> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         let fields: Vec<&str> =
@@ -102,36 +103,41 @@ fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, Str
         if fields.is_empty() {
             continue;
         }
-        let place = format!("{file}:{number}");
-        let new = member(&fields, &place, defaults.clone())?;
-        let is_duplicate =
-            |it: &&Member| it.id == new.id || it.name == new.name || it.address == new.address;
+        let location = format!("{file}:{number}");
+        let member = parse_member(&fields, &location, defaults.clone())?;
+        let is_duplicate = |it: &&Member| {
+            it.id == member.id || it.name == member.name || it.address == member.address
+        };
         if let Some(other) = members.iter().find(is_duplicate) {
-            return Err(format!("{place}: {} already has this name, address or key", other.name));
+            return Err(format!(
+                "{location}: {} already has this name, address or key",
+                other.name
+            ));
         }
-        members.push(new);
+        members.push(member);
     }
     Ok(members)
 }
 
 /// Parses one line of the members file. `location` names the line in error messages.
-fn member(fields: &[&str], place: &str, mut config: Config) -> Result<Member, String> {
+fn parse_member(fields: &[&str], location: &str, mut config: Config) -> Result<Member, String> {
     let [name, address, key, options @ ..] = fields else {
-        return Err(format!("{place}: expected NAME ADDRESS PUBLIC_KEY"));
+        return Err(format!("{location}: expected NAME ADDRESS PUBLIC_KEY"));
     };
     let mut settings = vec![("node_id", *name), ("cluster", *address)];
     for option in options {
         let setting = option.split_once('=').filter(|(name, _)| MEMBER_OPTIONS.contains(name));
         let names = MEMBER_OPTIONS.join("=, ");
         settings.push(setting.ok_or_else(|| {
-            format!("{place}: unknown option `{option}`; expected one of {names}=")
+            format!("{location}: unknown option `{option}`; expected one of {names}=")
         })?);
     }
     for (name, text) in settings {
-        config.set_from(name, text, place).map_err(|error| error.to_string())?;
+        config.set_from(name, text, location).map_err(|error| error.to_string())?;
     }
-    let key: PublicKey =
-        key.parse().map_err(|_| format!("{place}: expected a public key from `gridkv keygen`"))?;
+    let key: PublicKey = key
+        .parse()
+        .map_err(|_| format!("{location}: expected a public key from `gridkv keygen`"))?;
     let address = config.cluster.address.filter(|it| !it.ip().is_unspecified() && it.port() != 0);
     Ok(Member {
         id: key.id().0,
@@ -139,19 +145,19 @@ fn member(fields: &[&str], place: &str, mut config: Config) -> Result<Member, St
         key: key.0,
         name: config.cluster.node_name,
         address: address
-            .ok_or_else(|| format!("{place}: other nodes cannot reach that address"))?,
-        clients: None,
+            .ok_or_else(|| format!("{location}: other nodes cannot reach that address"))?,
+        client_endpoint: None,
         zone: config.cluster.zone,
         weight: config.cluster.virtual_nodes,
-        place: key.id().0,
-        shard_count: config.shards.ok_or_else(|| format!("{place}: shards= needs a number"))?,
+        ring_seed: key.id().0,
+        shard_count: config.shards.ok_or_else(|| format!("{location}: shards= needs a number"))?,
         store: 0,
         version: config.cluster.protocol,
     })
 }
 
 /// Computes the topology of a new cluster in which all slot migrations are complete.
-fn topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
+fn build_topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
     let (replica_count, copies_min) = (config.cluster.replica_count, config.cluster.copies_min);
     if members.len() < replica_count.into() {
         let count = members.len();
@@ -164,25 +170,25 @@ fn topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
         return Err("--min-copies must be at most --replicas".to_owned());
     }
     // 0 means "no cluster".
-    let cluster = u64::from_le_bytes(random()?).max(1);
+    let cluster = u64::from_le_bytes(random_bytes()?).max(1);
     let mut members = members.into_iter().map(|member| {
-        let store = first_store(&Directory::id_text(directory_id(cluster, &member)));
+        let store = first_store(&Directory::format_id(directory_id(cluster, &member)));
         Member { store, ..member }
     });
     let first = members.next().expect("there are at least as many members as replicas");
-    let mut topology = Topology::first(cluster, random()?, replica_count, first);
-    topology.copies_min = copies_min.unwrap_or(0);
-    let after = |topology: &Topology, change: Change| match topology.after(&change) {
+    let mut topology = Topology::bootstrap(cluster, random_bytes()?, replica_count, first);
+    topology.acks_min = copies_min.unwrap_or(0);
+    let apply = |topology: &Topology, change: Change| match topology.apply(&change) {
         Ok(next) => next.ok_or_else(|| "cannot place the slots on these members".to_owned()),
         Err(refusal) => Err(refusal.to_string()),
     };
     for member in members {
         let name = member.name.clone();
         topology =
-            after(&topology, Change::Join(member)).map_err(|reason| format!("{name}: {reason}"))?;
+            apply(&topology, Change::Join(member)).map_err(|reason| format!("{name}: {reason}"))?;
     }
-    while topology.moving_count() > 0 {
-        topology = after(&topology, advance_migrations(&topology))?;
+    while topology.migrating_count() > 0 {
+        topology = apply(&topology, advance_migrations(&topology))?;
     }
     Topology::decode(&topology.encode())
         .map_err(|_| "these members do not form a valid cluster".to_owned())
@@ -192,19 +198,19 @@ fn topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
 fn advance_migrations(topology: &Topology) -> Change {
     let (mut first, mut filled) = (0, Vec::new());
     for run in &topology.slots {
-        let range = Filled { first, last: run.last, since: run.since };
+        let range = Backfill { first, last: run.last, epoch: run.epoch };
         let next = run.next.iter().filter_map(|node| topology.by_node(gridkv::NodeId(*node)));
         filled.extend(next.map(|member| (member.id, range)));
         first = run.last + 1;
     }
-    Change::Fill(filled)
+    Change::Backfilled(filled)
 }
 
 /// Specifies if snapshots were supplied for all members of the old cluster or only for some.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Coverage {
-    All,
-    Some,
+    Full,
+    Partial,
 }
 
 /// Returns, for each snapshot, the slot ranges to restore from it. `claims` lists the ranges of
@@ -215,17 +221,18 @@ enum Coverage {
 /// learned of the move. Such a slot is restored from all snapshots.
 fn restore_ranges(claims: &[Option<&[(u16, u16)]>], coverage: Coverage) -> Vec<Vec<(u16, u16)>> {
     let to_slot_set = |runs: &Option<&[(u16, u16)]>| -> BTreeSet<Slot> {
-        runs.map_or_else(|| Slot::all().collect(), |runs| slots_of(runs).collect())
+        runs.map_or_else(|| Slot::all().collect(), |runs| expand_ranges(runs).collect())
     };
     let claims: Vec<BTreeSet<Slot>> = claims.iter().map(to_slot_set).collect();
     let mut counts = vec![0_usize; SLOT_COUNT.into()];
     claims.iter().flatten().for_each(|slot| counts[usize::from(slot.number())] += 1);
     let mut sorted = counts.clone();
     sorted.sort_unstable();
-    let usual_count = if coverage == Coverage::All { sorted[sorted.len() / 2].max(1) } else { 1 };
+    let expected_count =
+        if coverage == Coverage::Full { sorted[sorted.len() / 2].max(1) } else { 1 };
     let runs = |claimed: &BTreeSet<Slot>| {
         let is_restored =
-            |it: &Slot| counts[usize::from(it.number())] < usual_count || claimed.contains(it);
+            |it: &Slot| counts[usize::from(it.number())] < expected_count || claimed.contains(it);
         let numbers: Vec<u16> = Slot::all().filter(is_restored).map(Slot::number).collect();
         let runs = numbers.chunk_by(|one, next| one + 1 == *next);
         runs.map(|run| (run[0], run[run.len() - 1])).collect()
@@ -260,20 +267,22 @@ mod tests {
     #[test]
     fn planned_slots_are_fully_replicated() {
         let text: String = (1..=20).map(line).collect();
-        let planned = topology(members(&text, "f", &defaults()).unwrap(), &defaults()).unwrap();
+        let planned =
+            build_topology(parse_members(&text, "f", &defaults()).unwrap(), &defaults()).unwrap();
         let placement = Placement::new(&planned);
         assert!(Slot::all().all(|slot| placement.replicas(slot.first()).len() == 3));
         assert!(planned.members.iter().all(|member| placement.share(member.node()) > 0.0));
         // At startup, a node rejoins with its client address.
         let clients = Some("127.0.0.1:7379".parse().unwrap());
-        let back = Change::Join(Member { clients, ..planned.members[7].clone() });
-        let after = planned.after(&back).unwrap().unwrap();
-        assert_eq!((after.moving_count(), after.recovering.len()), (0, 0));
+        let rejoin =
+            Change::Join(Member { client_endpoint: clients, ..planned.members[7].clone() });
+        let after = planned.apply(&rejoin).unwrap().unwrap();
+        assert_eq!((after.migrating_count(), after.recovering.len()), (0, 0));
     }
 
     #[test]
     fn bad_member_is_named_with_its_line() {
-        let (restore_ranges, key) = (key(1), key(2));
+        let (used_key, key) = (key(1), key(2));
         for (second, reason) in [
             ("b 127.0.0.1:1".to_owned(), "NAME ADDRESS PUBLIC_KEY"),
             ("b 127.0.0.1:1 abc".to_owned(), "public key"),
@@ -283,11 +292,11 @@ mod tests {
             (format!("b 127.0.0.1:1 {key} shards=0"), "a whole number"),
             (format!("n1 127.0.0.1:1 {key}"), "already"),
             (format!("b 127.0.0.1:7001 {key}"), "already"),
-            (format!("b 127.0.0.1:1 {restore_ranges}"), "already"),
+            (format!("b 127.0.0.1:1 {used_key}"), "already"),
         ] {
             let text = format!("{} # a comment\n{second}", line(1));
-            let refused = members(&text, "f", &defaults()).unwrap_err();
-            assert!(refused.starts_with("f:3: ") && refused.contains(reason), "{refused}");
+            let error = parse_members(&text, "f", &defaults()).unwrap_err();
+            assert!(error.starts_with("f:3: ") && error.contains(reason), "{error}");
         }
     }
 
@@ -297,10 +306,10 @@ mod tests {
         let claims: [&[(u16, u16)]; 3] = [&[(0, 4), (6, 9)], &[(0, LAST)], &[(10, LAST)]];
         let claims = claims.map(Some);
         let expected = [vec![(0, 9)], vec![(0, LAST)], vec![(5, 5), (10, LAST)]];
-        assert_eq!(restore_ranges(&claims, Coverage::All), expected);
-        assert_eq!(restore_ranges(&claims, Coverage::Some)[2], [(10, LAST)]);
+        assert_eq!(restore_ranges(&claims, Coverage::Full), expected);
+        assert_eq!(restore_ranges(&claims, Coverage::Partial)[2], [(10, LAST)]);
         assert_eq!(
-            restore_ranges(&[Some(&[]), Some(&[(0, 0)])], Coverage::Some),
+            restore_ranges(&[Some(&[]), Some(&[(0, 0)])], Coverage::Partial),
             [[(1, LAST)], [(0, LAST)]]
         );
     }

@@ -26,17 +26,17 @@ use base64::engine::general_purpose::STANDARD;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Member, Topology};
 use gridkv_cluster::{NodeId, ShardRange, Slot, Timestamp, Version};
-use gridkv_storage::directory::{read_sealed, sealed};
-use gridkv_storage::file::Window;
+use gridkv_storage::directory::{from_sealed_toml, to_sealed_toml};
+use gridkv_storage::file::RestoreWindow;
 use serde::{Deserialize, Serialize};
 
-const FORMAT: u64 = 1;
+const FORMAT_VERSION: u64 = 1;
 
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The inputs that all members of a new cluster restore from.
 pub(super) struct Plan {
-    pub(super) window: Window,
+    pub(super) window: RestoreWindow,
     pub(super) topology: Topology,
     pub(super) sources: Vec<PlannedSource>,
 }
@@ -72,10 +72,10 @@ struct PlanFile {
 
 impl Plan {
     pub(super) fn to_text(&self) -> String {
-        let Window { cleared, cut } = self.window;
+        let RestoreWindow { cleared, cut } = self.window;
         let hex = |timestamp: Timestamp| format!("{:016x}", timestamp.0);
-        sealed(&PlanFile {
-            format: FORMAT,
+        to_sealed_toml(&PlanFile {
+            format: FORMAT_VERSION,
             cut: hex(cut),
             cleared: (hex(cleared.timestamp), cleared.node.0),
             topology: STANDARD.encode(self.topology.encode()),
@@ -97,7 +97,8 @@ impl Plan {
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let PlanFile { cut, cleared, topology, sources, .. } = read_sealed(bytes, FORMAT)?;
+        let PlanFile { cut, cleared, topology, sources, .. } =
+            from_sealed_toml(bytes, FORMAT_VERSION)?;
         let timestamp = |text: &str| {
             u64::from_str_radix(text, 16).map(Timestamp).map_err(|_| "invalid timestamp")
         };
@@ -105,10 +106,10 @@ impl Plan {
         let topology = STANDARD.decode(topology).ok().and_then(|it| Topology::decode(&it).ok());
         let topology = topology.filter(|topology| {
             topology.members.iter().all(|it| it.shard_count <= ShardRange::COUNT_MAX)
-                && topology.moving_count() == 0
+                && topology.migrating_count() == 0
         });
         let topology = topology.ok_or("its topology was written by another version of gridkv")?;
-        Ok(Self { window: Window { cleared, cut: timestamp(&cut)? }, topology, sources })
+        Ok(Self { window: RestoreWindow { cleared, cut: timestamp(&cut)? }, topology, sources })
     }
 
     /// Returns the snapshots that a member reads, each with the slots that it restores from it.
@@ -118,9 +119,11 @@ impl Plan {
     ) -> Vec<(&PlannedSource, BTreeSet<Slot>)> {
         let placement = Placement::new(&self.topology);
         let is_replica = |slot: &Slot| placement.replicas(slot.first()).contains(&member.node());
-        let needs =
-            self.sources.iter().map(|it| (it, slots_of(&it.slots).filter(is_replica).collect()));
-        needs.filter(|(_, slots): &(_, BTreeSet<Slot>)| !slots.is_empty()).collect()
+        let sources = self
+            .sources
+            .iter()
+            .map(|it| (it, expand_ranges(&it.slots).filter(is_replica).collect()));
+        sources.filter(|(_, slots): &(_, BTreeSet<Slot>)| !slots.is_empty()).collect()
     }
 }
 
@@ -133,6 +136,6 @@ pub(super) fn directory_id(cluster: u64, member: &Member) -> u128 {
 }
 
 /// Iterates over the slots of inclusive ranges.
-pub(super) fn slots_of(runs: &[(u16, u16)]) -> impl Iterator<Item = Slot> {
-    runs.iter().flat_map(|(first, last)| (*first..=*last).map_while(Slot::new))
+pub(super) fn expand_ranges(ranges: &[(u16, u16)]) -> impl Iterator<Item = Slot> {
+    ranges.iter().flat_map(|(first, last)| (*first..=*last).map_while(Slot::new))
 }

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counterparts_are_options() {
+    fn equivalents_are_options() {
         let names = EQUIVALENTS.iter().filter_map(|(_, equivalent)| equivalent.split(' ').next());
         for flag in names.filter_map(|name| name.strip_prefix("--")) {
             assert!(gridkv::OPTIONS.iter().any(|it| it.name.replace('_', "-") == flag), "{flag}");

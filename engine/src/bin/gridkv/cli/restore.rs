@@ -22,15 +22,15 @@ use gridkv::identity_files::{certificate_path, key_path, load_key};
 use gridkv::remote::{list_parts, owner};
 use gridkv_cluster::Slot;
 use gridkv_cluster::topology::Member;
-use gridkv_cluster::topology::consensus::durable_state_of;
+use gridkv_cluster::topology::consensus::encode_durable_state;
 use gridkv_storage::directory::{Directory, DirectoryError, DirectorySettings, TOPOLOGY};
 use gridkv_storage::disk::probe;
-use gridkv_storage::file::portions::{Portion, restore_portions};
-use gridkv_storage::file::{Restored, Window};
+use gridkv_storage::file::portions::{SlotSource, restore_slots};
+use gridkv_storage::file::{RestoreStats, RestoreWindow};
 
 use super::plan_file::{Plan, PlannedSource, directory_id};
-use super::sources::{self, Source, Sources, temporary, write_error};
-use super::{describe, flag, format_bytes, print_line, random, required};
+use super::sources::{self, Source, Sources, temp_path, write_error};
+use super::{error_chain, flag, format_bytes, print_line, random_bytes, required};
 
 pub(super) fn command() -> Command {
     let data = "the directory to create; it must not exist or must be empty";
@@ -78,33 +78,35 @@ fn restore_all(matches: &ArgMatches, destination: &Path) -> Result<(), String> {
     sources.check_coverage(matches)?;
     let job = Restore {
         sources: &sources,
-        portions: sources.all.iter().map(|source| (source, Slot::all().collect())).collect(),
+        portions: sources.snapshots.iter().map(|source| (source, Slot::all().collect())).collect(),
         window: sources.window(),
-        new: directory_settings(matches, &sources)?,
-        id: u128::from_le_bytes(random()?),
-        files: Vec::new(),
+        settings: directory_settings(matches, &sources)?,
+        id: u128::from_le_bytes(random_bytes()?),
+        extra_files: Vec::new(),
     };
-    job.make(matches, destination)
+    job.run(matches, destination)
 }
 
 /// Restores the slots of one member of a plan, and moves the member's key into the directory.
 fn restore_member(matches: &ArgMatches, plan: &Plan, destination: &Path) -> Result<(), String> {
     let identity = Path::new(required(matches, "identity"));
-    let member = member_of(plan, identity)?;
-    let needs = plan.required_sources(member);
-    let sources = match sources::store(matches)?.filter(|_| !matches.contains_id("from")) {
+    let member = find_member(plan, identity)?;
+    let planned_sources = plan.required_sources(member);
+    let sources = match sources::open_store(matches)?.filter(|_| !matches.contains_id("from")) {
         Some(store) => {
-            let owners: Vec<_> =
-                needs.iter().map(|(source, _)| owner(&source.member, &source.directory)).collect();
+            let owners: Vec<_> = planned_sources
+                .iter()
+                .map(|(source, _)| owner(&source.member, &source.directory))
+                .collect();
             let mut parts = list_parts(&*store)?;
             let cut_ms = plan.window.cut.wall().as_millis();
             parts.retain(|it| it.id.cut_ms == cut_ms && owners.contains(&it.owner));
-            Sources::of_store(store, parts, destination)?
+            Sources::from_store(store, parts, destination)?
         }
         None => Sources::open(matches, destination)?,
     };
-    let portions = portions(plan, needs, &sources)?;
-    let mut files = vec![(TOPOLOGY.into(), durable_state_of(&plan.topology))];
+    let portions = select_portions(plan, planned_sources, &sources)?;
+    let mut files = vec![(TOPOLOGY.into(), encode_durable_state(&plan.topology))];
     let mut identity_files = vec![key_path(identity), certificate_path(identity)];
     identity_files.retain(|path| path.exists());
     for path in &identity_files {
@@ -112,11 +114,11 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, destination: &Path) -> Resu
         files.push((path.file_name().expect("identity files have names").into(), bytes));
     }
     let (shard_count, token_secret) = (member.shard_count, plan.topology.token_secret);
-    let new =
+    let settings =
         DirectorySettings { shard_count, token_secret, ..directory_settings(matches, &sources)? };
     let id = directory_id(plan.topology.cluster, member);
-    Restore { sources: &sources, portions, window: plan.window, new, id, files }
-        .make(matches, destination)?;
+    Restore { sources: &sources, portions, window: plan.window, settings, id, extra_files: files }
+        .run(matches, destination)?;
     for path in &identity_files {
         std::fs::remove_file(path).map_err(write_error(path))?;
     }
@@ -132,7 +134,7 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, destination: &Path) -> Resu
 }
 
 /// Returns the member of the plan whose key is in the directory `identity`.
-fn member_of<'a>(plan: &'a Plan, identity: &Path) -> Result<&'a Member, String> {
+fn find_member<'a>(plan: &'a Plan, identity: &Path) -> Result<&'a Member, String> {
     let (path, identity_name) = (key_path(identity), identity.display());
     if !matches!(Directory::open(identity), Err(DirectoryError::Absent { .. })) {
         return Err(format!(
@@ -140,7 +142,7 @@ fn member_of<'a>(plan: &'a Plan, identity: &Path) -> Result<&'a Member, String> 
              directory from `gridkv keygen`"
         ));
     }
-    let key = load_key(&path).map_err(|error| describe(&error))?.ok_or_else(|| {
+    let key = load_key(&path).map_err(|error| error_chain(&error))?.ok_or_else(|| {
         format!(
             "{} does not exist. A member can restore only once; after that, replace it with an \
              empty node using --replace",
@@ -154,22 +156,22 @@ fn member_of<'a>(plan: &'a Plan, identity: &Path) -> Result<&'a Member, String> 
 }
 
 /// Selects the snapshots that a member needs from the supplied ones.
-fn portions<'a>(
+fn select_portions<'a>(
     plan: &Plan,
-    needs: Vec<(&PlannedSource, BTreeSet<Slot>)>,
+    planned_sources: Vec<(&PlannedSource, BTreeSet<Slot>)>,
     sources: &'a Sources,
 ) -> Result<Vec<(&'a Source, BTreeSet<Slot>)>, String> {
     let is_planned = |source: &&Source| {
         let is_listed = plan.sources.iter().any(|it| it.directory == source.directory.id());
         is_listed && source.info.cut == plan.window.cut
     };
-    if let Some(other) = sources.all.iter().find(|it| !is_planned(it)) {
+    if let Some(other) = sources.snapshots.iter().find(|it| !is_planned(it)) {
         let label = &other.label;
         return Err(format!("{label} is not one of the snapshots that the plan was created from"));
     }
     let (mut portions, mut missing) = (Vec::new(), Vec::new());
-    for (planned, slots) in needs {
-        match sources.all.iter().find(|it| it.directory.id() == planned.directory) {
+    for (planned, slots) in planned_sources {
+        match sources.snapshots.iter().find(|it| it.directory.id() == planned.directory) {
             Some(source) => portions.push((source, slots)),
             None => missing.push(planned.label()),
         }
@@ -187,7 +189,7 @@ fn directory_settings(
 ) -> Result<DirectorySettings, String> {
     let mut config = Config::default();
     // A member without slots may have no snapshot to read.
-    if let Some(Source { directory, .. }) = sources.all.first() {
+    if let Some(Source { directory, .. }) = sources.snapshots.first() {
         config.shards = Some(directory.shard_count());
         config.segment = directory.segment_bytes();
     }
@@ -198,7 +200,11 @@ fn directory_settings(
         }
     }
     let shard_count = config.shards.unwrap_or(default_shard_count);
-    Ok(DirectorySettings { shard_count, segment_bytes: config.segment, token_secret: random()? })
+    Ok(DirectorySettings {
+        shard_count,
+        segment_bytes: config.segment,
+        token_secret: random_bytes()?,
+    })
 }
 
 /// A restore job: the contents of the new directory.
@@ -206,59 +212,59 @@ struct Restore<'a> {
     sources: &'a Sources,
     /// The slots to restore from each snapshot.
     portions: Vec<(&'a Source, BTreeSet<Slot>)>,
-    window: Window,
-    new: DirectorySettings,
+    window: RestoreWindow,
+    settings: DirectorySettings,
     id: u128,
     /// Additional files to write, by name.
-    files: Vec<(std::ffi::OsString, Vec<u8>)>,
+    extra_files: Vec<(std::ffi::OsString, Vec<u8>)>,
 }
 
 impl Restore<'_> {
     /// Creates the directory and prints a summary. If a snapshot is damaged, the directory is kept
     /// although an error is returned.
-    fn make(&self, matches: &ArgMatches, destination: &Path) -> Result<(), String> {
+    fn run(&self, matches: &ArgMatches, destination: &Path) -> Result<(), String> {
         if let Some(text) = matches.get_one::<String>("scratch") {
             let size = text.parse::<bytesize::ByteSize>();
             let size = size.map_err(|_| "--scratch: expected a size such as 100GiB")?;
             self.sources.set_scratch_limit(size.as_u64());
         }
-        let partial = temporary(destination, "restoring")?;
-        let restored = self.fill(&partial).and_then(|restored| {
-            std::fs::rename(&partial, destination)
+        let temp_dir = temp_path(destination, "restoring")?;
+        let restored = self.populate(&temp_dir).and_then(|restored| {
+            std::fs::rename(&temp_dir, destination)
                 .and_then(|()| sync_parent(destination))
                 .map_err(|error| format!("cannot create {}: {error}", destination.display()))?;
             Ok(restored)
         });
         if restored.is_err() {
             // Report the original error, not a cleanup failure.
-            let _ = std::fs::remove_dir_all(&partial);
+            let _ = std::fs::remove_dir_all(&temp_dir);
         }
         self.report(&restored?, &destination.display().to_string())
     }
 
     /// Writes the records and the additional files into the temporary directory, and syncs it.
-    fn fill(&self, partial: &Path) -> Result<Restored, String> {
-        let created = Directory::create_as(partial, &self.new, self.id);
-        let directory = created.map_err(|error| describe(&error))?;
-        let method = probe(partial).map_err(write_error(partial))?.method;
+    fn populate(&self, temp_dir: &Path) -> Result<RestoreStats, String> {
+        let created = Directory::create_with_id(temp_dir, &self.settings, self.id);
+        let directory = created.map_err(|error| error_chain(&error))?;
+        let method = probe(temp_dir).map_err(write_error(temp_dir))?.method;
         let portions = self.portions.iter();
         let portions =
-            portions.map(|(source, slots)| Portion { snapshot: &source.directory, slots });
-        let portions: Vec<Portion<'_>> = portions.collect();
+            portions.map(|(source, slots)| SlotSource { snapshot: &source.directory, slots });
+        let portions: Vec<SlotSource<'_>> = portions.collect();
         let fetch = |index: usize, shard| self.sources.fetch(self.portions[index].0, shard);
-        let restored = restore_portions(&portions, &fetch, self.window, &directory, method);
-        let restored = restored.map_err(|error| describe(&error))?;
-        for (name, bytes) in &self.files {
-            sources::write_new(&partial.join(name), bytes)?;
+        let restored = restore_slots(&portions, &fetch, self.window, &directory, method);
+        let restored = restored.map_err(|error| error_chain(&error))?;
+        for (name, bytes) in &self.extra_files {
+            sources::write_new(&temp_dir.join(name), bytes)?;
         }
-        File::open(partial).and_then(|it| it.sync_all()).map_err(write_error(partial))?;
+        File::open(temp_dir).and_then(|it| it.sync_all()).map_err(write_error(temp_dir))?;
         Ok(restored)
     }
 
-    fn report(&self, restored: &Restored, destination: &str) -> Result<(), String> {
-        let Restored { key_count, damaged_count, missing_count, .. } = *restored;
+    fn report(&self, restored: &RestoreStats, destination: &str) -> Result<(), String> {
+        let RestoreStats { key_count, damaged_count, missing_count, .. } = *restored;
         let fetched_bytes = self.sources.fetched_bytes();
-        let check = match self.sources.all.first().filter(|_| fetched_bytes.is_none()) {
+        let check = match self.sources.snapshots.first().filter(|_| fetched_bytes.is_none()) {
             Some(source) => format!("`gridkv check --data {}`", source.label),
             None => "`gridkv check` on a local copy of its files".to_owned(),
         };

@@ -24,23 +24,23 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
     let result = if matches.get_flag("cluster") {
-        snapshot_all_members(matches)
+        snapshot_cluster(matches)
     } else {
-        send_request(matches)
+        snapshot_node(matches)
     };
     result.map(|output| print_line(&output))
 }
 
 /// Takes a cluster-wide snapshot. Returns one line per member, with its name and snapshot
 /// directory.
-fn snapshot_all_members(matches: &ArgMatches) -> Result<String, String> {
+fn snapshot_cluster(matches: &ArgMatches) -> Result<String, String> {
     let name = matches.get_one::<String>("name").ok_or("a cluster snapshot requires a name")?;
     let result =
         admin::send_request(&admin_address(matches)?, "POST", &format!("/snapshot?name={name}"))?;
     Ok(result.trim_end().to_owned())
 }
 
-fn send_request(matches: &ArgMatches) -> Result<String, String> {
+fn snapshot_node(matches: &ArgMatches) -> Result<String, String> {
     let address = required(matches, "node");
     let (user, mut stream) = connect(address, "tls://", None)?;
     let password = matches.get_one::<String>("password").cloned();

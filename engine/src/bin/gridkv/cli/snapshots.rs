@@ -17,7 +17,7 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
-    let store = sources::store(matches)?.expect("clap enforces required arguments");
+    let store = sources::open_store(matches)?.expect("clap enforces required arguments");
     for parts in list_parts(&*store)?.chunk_by(|previous, next| previous.id == next.id) {
         let id = &parts[0].id;
         let time = UNIX_EPOCH + Duration::from_millis(id.cut_ms.min(CUT_MS_MAX));

@@ -16,10 +16,10 @@ use clap::{Arg, ArgAction, ArgMatches};
 use gridkv::remote::{Receipt, Store, UploadedFile, UploadedPart, list_parts};
 use gridkv::{Config, SnapshotTarget};
 use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_storage::directory::{Directory, Part, SnapshotFiles, SnapshotInfo};
-use gridkv_storage::file::Window;
+use gridkv_storage::directory::{ClusterPart, Directory, SnapshotFiles, SnapshotInfo};
+use gridkv_storage::file::RestoreWindow;
 
-use super::{describe, flag, print_line, switch};
+use super::{error_chain, flag, print_line, switch};
 
 /// The name that selects the newest complete snapshot in a store.
 const LATEST: &str = "latest";
@@ -36,7 +36,7 @@ pub(super) fn flags() -> [Arg; 3] {
 }
 
 /// Opens the store named by `--at`, if given.
-pub(super) fn store(matches: &ArgMatches) -> Result<Option<Box<dyn Store>>, String> {
+pub(super) fn open_store(matches: &ArgMatches) -> Result<Option<Box<dyn Store>>, String> {
     let open = |text: &String| {
         let target: SnapshotTarget = text.trim().parse()?;
         target.open(Config::default().uploads.timeout, Arc::default())
@@ -52,29 +52,29 @@ pub(super) struct Source {
     pub(super) directory: Directory,
     pub(super) info: SnapshotInfo,
     /// Set if the snapshot is in a remote store.
-    uploaded: Option<(UploadedPart, Receipt)>,
+    remote: Option<(UploadedPart, Receipt)>,
 }
 
 /// Snapshots that were taken together.
 pub(super) struct Sources {
-    pub(super) all: Vec<Source>,
+    pub(super) snapshots: Vec<Source>,
     scratch: Option<Scratch>,
 }
 
 impl Sources {
     /// Opens the snapshots selected by the flags; there is at least one. Fetched files go into a
     /// directory next to `destination`.
-    pub(super) fn open(matches: &ArgMatches, sibling: &Path) -> Result<Self, String> {
+    pub(super) fn open(matches: &ArgMatches, destination: &Path) -> Result<Self, String> {
         let from: Vec<&String> = matches.get_many("from").into_iter().flatten().collect();
-        let sources = match (store(matches)?, &from[..]) {
+        let sources = match (open_store(matches)?, &from[..]) {
             (_, []) => return Err("specify --from, or --at with --plan".to_owned()),
             (None, paths) => {
                 let all = paths.iter().map(|path| open_local(path)).collect::<Result<_, _>>()?;
-                Self { all, scratch: None }
+                Self { snapshots: all, scratch: None }
             }
             (Some(store), [name]) => {
-                let parts = choose(&*store, name)?;
-                Self::of_store(store, parts, sibling)?
+                let parts = select_parts(&*store, name)?;
+                Self::from_store(store, parts, destination)?
             }
             (Some(_), _) => {
                 return Err(
@@ -83,8 +83,8 @@ impl Sources {
                 );
             }
         };
-        let first = &sources.all[0];
-        if let Some(other) = sources.all.iter().find(|it| it.info.cut != first.info.cut) {
+        let first = &sources.snapshots[0];
+        if let Some(other) = sources.snapshots.iter().find(|it| it.info.cut != first.info.cut) {
             return Err(format!(
                 "{} and {} were not taken together; use `gridkv snapshot NAME --cluster` to \
                  snapshot all members",
@@ -95,21 +95,22 @@ impl Sources {
     }
 
     /// Fetches the metadata of remote snapshots.
-    pub(super) fn of_store(
+    pub(super) fn from_store(
         store: Box<dyn Store>,
         parts: Vec<UploadedPart>,
-        sibling: &Path,
+        destination: &Path,
     ) -> Result<Self, String> {
-        let scratch = Scratch::make(store, sibling)?;
+        let scratch = Scratch::create(store, destination)?;
         let all = parts.into_iter().map(|part| scratch.open(part)).collect::<Result<_, _>>()?;
-        Ok(Self { all, scratch: Some(scratch) })
+        Ok(Self { snapshots: all, scratch: Some(scratch) })
     }
 
     /// Fails if the snapshots do not cover all slots, unless `--partial` is given. Returns true if
     /// every member's snapshot is present, and otherwise prints the missing members.
     pub(super) fn check_coverage(&self, matches: &ArgMatches) -> Result<bool, String> {
-        let parts: Vec<Option<&Part>> = self.all.iter().map(|it| it.info.part.as_ref()).collect();
-        let gaps = Gaps::of(&parts);
+        let parts: Vec<Option<&ClusterPart>> =
+            self.snapshots.iter().map(|it| it.info.part.as_ref()).collect();
+        let gaps = Gaps::new(&parts);
         if gaps.slot_count > 0 && !matches.get_flag("partial") {
             return Err(gaps.to_string());
         }
@@ -119,8 +120,9 @@ impl Sources {
         Ok(gaps.members.is_empty())
     }
 
-    pub(super) fn window(&self) -> Window {
-        Window::of(self.all.iter().map(|it| &it.info)).expect("a snapshot was opened")
+    pub(super) fn window(&self) -> RestoreWindow {
+        RestoreWindow::from_snapshots(self.snapshots.iter().map(|it| &it.info))
+            .expect("a snapshot was opened")
     }
 
     /// Sets how many bytes of fetched shards may stay on disk.
@@ -136,8 +138,8 @@ impl Sources {
     /// Fetches the files of a shard. May delete those of the previous shard.
     pub(super) fn fetch(&self, source: &Source, shard: u16) -> Result<(), String> {
         let Some(scratch) = &self.scratch else { return Ok(()) };
-        let Some((part, receipt)) = &source.uploaded else { return Ok(()) };
-        let path = source.directory.shard(shard);
+        let Some((part, receipt)) = &source.remote else { return Ok(()) };
+        let path = source.directory.shard_path(shard);
         if path.exists() {
             return Ok(());
         }
@@ -145,7 +147,7 @@ impl Sources {
             std::fs::remove_dir_all(&transient_shard).map_err(write_error(&transient_shard))?;
         }
         std::fs::create_dir(&path).map_err(write_error(&path))?;
-        let folder = SnapshotFiles::folder_of(shard);
+        let folder = SnapshotFiles::shard_prefix(shard);
         let mut bytes = 0;
         for file in receipt.files.iter().filter(|file| file.path.starts_with(&folder)) {
             scratch.fetch(part, file)?;
@@ -161,13 +163,13 @@ impl Sources {
 
 fn open_local(path: &str) -> Result<Source, String> {
     let opened = Directory::open_snapshot(Path::new(path));
-    let (directory, info) = opened.map_err(|error| describe(&error))?;
-    Ok(Source { label: path.to_owned(), directory, info, uploaded: None })
+    let (directory, info) = opened.map_err(|error| error_chain(&error))?;
+    Ok(Source { label: path.to_owned(), directory, info, remote: None })
 }
 
 /// Returns the parts of the snapshot selected by `selector`: an ID, the newest snapshot with that
 /// name, or the newest complete one for `latest`.
-fn choose(store: &dyn Store, selector: &str) -> Result<Vec<UploadedPart>, String> {
+fn select_parts(store: &dyn Store, selector: &str) -> Result<Vec<UploadedPart>, String> {
     let all = list_parts(store)?;
     let is_match = |it: &&UploadedPart| it.id.name == selector || it.id.to_string() == selector;
     if let Some(named) = all.iter().rfind(is_match) {
@@ -202,8 +204,8 @@ struct Scratch {
 }
 
 impl Scratch {
-    fn make(store: Box<dyn Store>, sibling: &Path) -> Result<Self, String> {
-        let path = temporary(sibling, "fetching")?;
+    fn create(store: Box<dyn Store>, destination: &Path) -> Result<Self, String> {
+        let path = temp_path(destination, "fetching")?;
         let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
         created.map_err(write_error(&path))?;
         // Leave most of the disk for the restored directory.
@@ -223,20 +225,20 @@ impl Scratch {
         let receipt = part.receipt(&*self.store)?;
         let path = self.path.join(&part.owner);
         std::fs::create_dir(&path).map_err(write_error(&path))?;
-        let is_description =
-            |file: &&UploadedFile| SnapshotFiles::DESCRIPTION.contains(&&*file.path);
-        receipt.files.iter().filter(is_description).try_for_each(|it| self.fetch(&part, it))?;
+        let is_metadata = |file: &&UploadedFile| SnapshotFiles::METADATA.contains(&&*file.path);
+        receipt.files.iter().filter(is_metadata).try_for_each(|it| self.fetch(&part, it))?;
         let label = format!("{} of {}", part.id, part.owner);
         // A shard with a missing file would otherwise appear intact.
-        let logs = SnapshotFiles::open(&path).map_err(|error| describe(&error))?.logs;
+        let logs = SnapshotFiles::open(&path).map_err(|error| error_chain(&error))?.segments;
         let uploaded: BTreeSet<_> = receipt.files.iter().map(|it| (&it.path, it.bytes)).collect();
         if let Some((file, _)) =
             logs.iter().find(|(file, bytes)| !uploaded.contains(&(file, *bytes)))
         {
             return Err(format!("the receipt of {label} does not list {file}"));
         }
-        let (directory, info) = Directory::open_description(&path).map_err(|it| describe(&it))?;
-        Ok(Source { label, directory, info, uploaded: Some((part, receipt)) })
+        let (directory, info) =
+            Directory::open_snapshot_metadata(&path).map_err(|it| error_chain(&it))?;
+        Ok(Source { label, directory, info, remote: Some((part, receipt)) })
     }
 
     fn fetch(&self, part: &UploadedPart, file: &UploadedFile) -> Result<(), String> {
@@ -255,13 +257,13 @@ impl Drop for Scratch {
 }
 
 /// Returns `destination` with `extension` appended. Fails if that path exists.
-pub(super) fn temporary(sibling: &Path, extension: &str) -> Result<PathBuf, String> {
-    let name = sibling
+pub(super) fn temp_path(destination: &Path, extension: &str) -> Result<PathBuf, String> {
+    let name = destination
         .file_name()
-        .ok_or_else(|| format!("{} is not a valid file name", sibling.display()))?;
+        .ok_or_else(|| format!("{} is not a valid file name", destination.display()))?;
     let mut name = name.to_owned();
     name.push(format!(".{extension}"));
-    let path = sibling.with_file_name(name);
+    let path = destination.with_file_name(name);
     if path.exists() {
         let path = path.display();
         return Err(format!("{path} is left over from an interrupted restore; remove it"));
@@ -290,8 +292,8 @@ struct Gaps {
 }
 
 impl Gaps {
-    fn of(parts: &[Option<&Part>]) -> Self {
-        let has_slot = |part: &Part, slot| {
+    fn new(parts: &[Option<&ClusterPart>]) -> Self {
+        let has_slot = |part: &ClusterPart, slot| {
             part.slots.iter().any(|(first, last)| (*first..=*last).contains(&slot))
         };
         let is_missing =

@@ -17,8 +17,8 @@ use super::{format_bytes, print_line, switch};
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
-const DEGRADED: u8 = 1;
-const DOWN: u8 = 2;
+const EXIT_DEGRADED: u8 = 1;
+const EXIT_DOWN: u8 = 2;
 
 pub(super) fn command() -> Command {
     Command::new("status")
@@ -36,7 +36,7 @@ pub(super) fn command() -> Command {
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     show(matches).unwrap_or_else(|error| {
         crate::fail(&error);
-        ExitCode::from(DOWN)
+        ExitCode::from(EXIT_DOWN)
     })
 }
 
@@ -65,16 +65,16 @@ fn fetch_status(address: &str) -> Result<(String, u8), String> {
         .map_err(|error| format!("{address} sent an invalid status: {error}"))?;
     let exit_status = match status["verdict"].as_str() {
         Some("ok") => 0,
-        Some("degraded") => DEGRADED,
-        _ => DOWN,
+        Some("degraded") => EXIT_DEGRADED,
+        _ => EXIT_DOWN,
     };
     Ok((format_status(&status), exit_status))
 }
 
 /// Writes the verdict and the node's main metrics.
 fn write_summary(out: &mut String, status: &Value) {
-    let reasons: Vec<String> = items(&status["reasons"]).iter().map(text).collect();
-    let verdict = text(&status["verdict"]).to_uppercase();
+    let reasons: Vec<String> = items(&status["reasons"]).iter().map(display).collect();
+    let verdict = display(&status["verdict"]).to_uppercase();
     let separator = if reasons.is_empty() { "" } else { ": " };
     // Writing to a `String` cannot fail.
     let _ = writeln!(out, "{verdict}{separator}{}", reasons.join("; "));
@@ -84,7 +84,7 @@ fn write_summary(out: &mut String, status: &Value) {
     let _ = write!(
         out,
         "gridkv {}, up {}: {} keys, {} of memory",
-        text(&status["version"]),
+        display(&status["version"]),
         humantime::format_duration(uptime),
         status["live_keys"],
         size("memory_bytes"),
@@ -114,19 +114,19 @@ fn format_status(status: &Value) -> String {
     let _ = writeln!(
         out,
         "node {}  cluster {}  epoch {}  protocol {}  replicas {}  {}",
-        text(&status["node"]),
-        text(&status["cluster"]),
-        text(&status["epoch"]),
-        text(&status["protocol"]),
-        text(&status["replicas"]),
-        text(&status["standing"]),
+        display(&status["node"]),
+        display(&status["cluster"]),
+        display(&status["epoch"]),
+        display(&status["protocol"]),
+        display(&status["replicas"]),
+        display(&status["standing"]),
     );
     if let Some(reason) = status["refused"].as_str() {
         let _ = writeln!(out, "not admitted to the cluster: {reason}");
     }
     write_members(&mut out, rows("members"));
     let select = |name: &str, columns: &[&str]| -> Vec<Vec<String>> {
-        let cells = |row: &Value| columns.iter().map(|column| text(&row[*column])).collect();
+        let cells = |row: &Value| columns.iter().map(|column| display(&row[*column])).collect();
         rows(name).iter().map(cells).collect()
     };
     let shards = select("shards", &["shard", "core", "keys", "tombstones", "takes_writes"]);
@@ -137,7 +137,7 @@ fn format_status(status: &Value) -> String {
         let ago = replica["seconds_ago"].as_u64();
         let ago = ago.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s ago"));
         let parts = format!("{} of {}", replica["compared"], replica["parts"]);
-        vec![text(&replica["id"]), text(&replica["sync"]), parts, ago]
+        vec![display(&replica["id"]), display(&replica["sync"]), parts, ago]
     });
     let compared: Vec<Vec<String>> = compared.collect();
     if !compared.is_empty() {
@@ -167,11 +167,11 @@ fn write_changes(out: &mut String, status: &Value) {
         );
     }
     for member in items(&status["leaving"]) {
-        let _ = writeln!(out, "{} is leaving", text(member));
+        let _ = writeln!(out, "{} is leaving", display(member));
     }
     for member in items(&status["members"]) {
         if member["state"] == "dead" && member["node"] != 0 {
-            let name = text(&member["id"]);
+            let name = display(&member["id"]);
             let since = member["silent_seconds"].as_u64().map_or_else(String::new, |seconds| {
                 format!(" for {}", humantime::format_duration(Duration::from_secs(seconds)))
             });
@@ -201,7 +201,7 @@ fn items(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-fn text(value: &Value) -> String {
+fn display(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => "-".to_owned(),
@@ -215,13 +215,13 @@ fn write_members(out: &mut String, members: &[Value]) {
         let mark = if member["is_self"] == Value::Bool(true) { "*" } else { "" };
         let skew = member["clock_skew_ms"].as_i64();
         vec![
-            format!("{}{mark}", text(&member["id"])),
-            text(&member["state"]),
-            text(&member["address"]),
-            text(&member["clients"]),
-            text(&member["zone"]),
+            format!("{}{mark}", display(&member["id"])),
+            display(&member["state"]),
+            display(&member["address"]),
+            display(&member["clients"]),
+            display(&member["zone"]),
             format!("{share:.1}%"),
-            text(&member["incarnation"]),
+            display(&member["incarnation"]),
             skew.map_or_else(|| "-".to_owned(), |skew| format!("{skew} ms")),
         ]
     });

@@ -8,8 +8,8 @@ use gridkv_core::resp::{ReplyScanner, Value, encode_command, parse_reply};
 use super::admin::{NodeStream, connect};
 
 /// Maximum number of requests and of bytes sent before their replies are read.
-const BATCH_COUNT: usize = 512;
-const BATCH_BYTES: usize = 1 << 20;
+const BATCH_REQUESTS_MAX: usize = 512;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Timeout of a batch, including retries after transient errors, and the interval between retries.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -22,28 +22,28 @@ const LARGE_REQUEST_BYTES: usize = 64 << 10;
 const TRANSIENT_ERRORS: [&str; 3] = ["NOQUORUM ", "LOADING ", "TRYAGAIN "];
 
 /// A connection that pipelines writes to a node and retries those that fail transiently.
-pub(super) struct Target {
+pub(super) struct Pipeline {
     address: String,
     stream: Box<dyn NodeStream>,
     /// The node's maximum value size, or `usize::MAX` if unknown.
     pub(super) value_bytes_max: usize,
     /// The encoded bytes of the pending requests.
     requests: Vec<u8>,
-    outstanding: Vec<Outstanding>,
+    pending: Vec<Request>,
     replies: Vec<u8>,
-    refused: Vec<Refused>,
+    rejections: Vec<Rejection>,
     /// Number of keys that the node has written.
     pub(super) written_count: u64,
 }
 
-struct Outstanding {
+struct Request {
     /// The offset in `requests` at which this one ends.
     end: usize,
     key: Vec<u8>,
 }
 
 /// A key that the node has rejected because of its value.
-pub(super) struct Refused {
+pub(super) struct Rejection {
     pub(super) key: Vec<u8>,
     pub(super) reason: String,
 }
@@ -51,16 +51,16 @@ pub(super) struct Refused {
 /// The rejection reason for a value that exceeds the node's limit.
 pub(super) const TOO_LARGE: &str = "larger than the node's --max-value";
 
-impl Target {
+impl Pipeline {
     pub(super) fn connect(address: &str) -> Result<Self, String> {
         let mut target = Self {
             address: address.to_owned(),
             stream: open(address)?,
             value_bytes_max: usize::MAX,
             requests: Vec::new(),
-            outstanding: Vec::new(),
+            pending: Vec::new(),
             replies: Vec::new(),
-            refused: Vec::new(),
+            rejections: Vec::new(),
             written_count: 0,
         };
         // Without permission for `CONFIG GET`, the limit stays unknown until a value exceeds it.
@@ -82,7 +82,7 @@ impl Target {
         let time = expires_at.map(|at| at.to_string());
         let mut arguments = vec![b"SET", key, value];
         arguments.extend(time.iter().flat_map(|time| [b"PXAT", time.as_bytes()]));
-        self.send(&arguments, key)
+        self.enqueue(&arguments, key)
     }
 
     /// Replaces a key with a `DUMP` payload.
@@ -93,7 +93,7 @@ impl Target {
         expires_at: Option<u64>,
     ) -> Result<(), String> {
         let time = expires_at.unwrap_or(0).to_string();
-        self.send(&[b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"], key)
+        self.enqueue(&[b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"], key)
     }
 
     /// Returns the number of keys that the node has evicted since it started, or 0 without
@@ -106,22 +106,22 @@ impl Target {
     }
 
     /// Returns the keys that the node has rejected since the last call.
-    pub(super) fn take_refused(&mut self) -> Vec<Refused> {
-        std::mem::take(&mut self.refused)
+    pub(super) fn take_rejections(&mut self) -> Vec<Rejection> {
+        std::mem::take(&mut self.rejections)
     }
 
     /// Queues a write to `key`, and flushes the batch if it is full.
-    fn send(&mut self, arguments: &[&[u8]], key: &[u8]) -> Result<(), String> {
+    fn enqueue(&mut self, arguments: &[&[u8]], key: &[u8]) -> Result<(), String> {
         let is_large = arguments.iter().map(|it| it.len()).sum::<usize>() >= LARGE_REQUEST_BYTES;
         if is_large {
             self.flush_batch()?;
         }
         encode_command(&mut self.requests, arguments);
-        self.outstanding.push(Outstanding { end: self.requests.len(), key: key.to_vec() });
+        self.pending.push(Request { end: self.requests.len(), key: key.to_vec() });
         if is_large {
             return self.flush_large();
         }
-        if self.outstanding.len() >= BATCH_COUNT || self.requests.len() >= BATCH_BYTES {
+        if self.pending.len() >= BATCH_REQUESTS_MAX || self.requests.len() >= BATCH_BYTES_MAX {
             self.flush_batch()?;
         }
         Ok(())
@@ -130,7 +130,7 @@ impl Target {
     /// Sends one large value. If the node closes the connection because of its size, the key is
     /// skipped.
     fn flush_large(&mut self) -> Result<(), String> {
-        let key = self.outstanding[0].key.clone();
+        let key = self.pending[0].key.clone();
         let Err(problem) = self.flush_batch() else { return Ok(()) };
         let is_size_error =
             problem.contains("invalid bulk length") || problem.contains("max_value");
@@ -141,23 +141,23 @@ impl Target {
         // is up and the size is taken to be the cause.
         self.stream = open(&self.address).map_err(|_| problem)?;
         self.requests.clear();
-        self.outstanding.clear();
+        self.pending.clear();
         self.replies.clear();
-        self.refused.push(Refused { key, reason: TOO_LARGE.to_owned() });
+        self.rejections.push(Rejection { key, reason: TOO_LARGE.to_owned() });
         Ok(())
     }
 
     /// Sends the remaining requests and reads all replies.
     pub(super) fn flush_batch(&mut self) -> Result<(), String> {
         let started_at = Instant::now();
-        while !self.outstanding.is_empty() {
+        while !self.pending.is_empty() {
             self.write()?;
-            let (mut requests, mut outstanding) = (Vec::new(), Vec::new());
+            let (mut requests, mut retries) = (Vec::new(), Vec::new());
             let mut start = 0;
-            for mut it in std::mem::take(&mut self.outstanding) {
-                let range = start..it.end;
-                start = it.end;
-                let Value::Error(text) = self.reply()? else {
+            for mut request in std::mem::take(&mut self.pending) {
+                let range = start..request.end;
+                start = request.end;
+                let Value::Error(text) = self.read_reply()? else {
                     self.written_count += 1;
                     continue;
                 };
@@ -165,17 +165,18 @@ impl Target {
                 let is_transient = TRANSIENT_ERRORS.iter().any(|code| text.starts_with(code));
                 if is_transient && started_at.elapsed() < TIMEOUT {
                     requests.extend_from_slice(&self.requests[range]);
-                    it.end = requests.len();
-                    outstanding.push(it);
+                    request.end = requests.len();
+                    retries.push(request);
                 } else if text.contains("(max_value)") {
-                    self.refused.push(Refused { key: it.key, reason: TOO_LARGE.to_owned() });
+                    self.rejections
+                        .push(Rejection { key: request.key, reason: TOO_LARGE.to_owned() });
                 } else {
-                    let name = it.key.escape_ascii();
+                    let name = request.key.escape_ascii();
                     return Err(format!("{} rejected {name}: {text}", self.address));
                 }
             }
-            (self.requests, self.outstanding) = (requests, outstanding);
-            if !self.outstanding.is_empty() {
+            (self.requests, self.pending) = (requests, retries);
+            if !self.pending.is_empty() {
                 std::thread::sleep(RETRY_INTERVAL);
             }
         }
@@ -192,10 +193,10 @@ impl Target {
         encode_command(&mut self.requests, arguments);
         self.write()?;
         self.requests.clear();
-        self.reply()
+        self.read_reply()
     }
 
-    fn reply(&mut self) -> Result<Value, String> {
+    fn read_reply(&mut self) -> Result<Value, String> {
         next_reply(&mut self.stream, &mut self.replies)
             .map_err(|it| format!("{}: {it}", self.address))
     }

@@ -12,36 +12,36 @@ use crate::error::{OpenError, invalid_option};
 pub(crate) enum Identity {}
 
 #[derive(Debug)]
-pub(crate) enum Secure {}
+pub(crate) enum TlsConnection {}
 
 #[derive(Clone, Debug)]
-pub(crate) enum Nodes {}
+pub(crate) enum NodeTls {}
 
-impl Nodes {
-    pub(crate) fn accept(&self) -> Secure {
+impl NodeTls {
+    pub(crate) fn accept(&self) -> TlsConnection {
         match *self {}
     }
 
-    pub(crate) fn dial(&self) -> Secure {
+    pub(crate) fn dial(&self) -> TlsConnection {
         match *self {}
     }
 }
 
 impl Identity {
-    pub(crate) fn accept(&self, _: Instant) -> Secure {
+    pub(crate) fn accept(&self, _: Instant) -> TlsConnection {
         match *self {}
     }
 
-    pub(crate) fn serve(&self, _: TcpStream) -> TcpStream {
+    pub(crate) fn accept_blocking(&self, _: TcpStream) -> TcpStream {
         match *self {}
     }
 
-    pub(crate) fn ends_at(&self) -> std::time::SystemTime {
+    pub(crate) fn expires_at(&self) -> std::time::SystemTime {
         match *self {}
     }
 }
 
-impl Secure {
+impl TlsConnection {
     pub(crate) fn is_handshaking(&self) -> bool {
         match *self {}
     }
@@ -50,7 +50,7 @@ impl Secure {
         match *self {}
     }
 
-    pub(crate) fn has_ended(&self) -> bool {
+    pub(crate) fn peer_has_closed(&self) -> bool {
         match *self {}
     }
 
@@ -58,11 +58,11 @@ impl Secure {
         match *self {}
     }
 
-    pub(crate) fn open(&mut self, _: &[u8], _: &mut Vec<u8>) -> Result<(), String> {
+    pub(crate) fn decrypt(&mut self, _: &[u8], _: &mut Vec<u8>) -> Result<(), String> {
         match *self {}
     }
 
-    pub(crate) fn seal(&mut self, _: &[u8]) -> Vec<u8> {
+    pub(crate) fn encrypt(&mut self, _: &[u8]) -> Vec<u8> {
         match *self {}
     }
 
@@ -75,14 +75,14 @@ impl Secure {
     }
 }
 
-pub(crate) fn identify(_: &TlsConfig) -> Result<Identity, String> {
+pub(crate) fn load_identity(_: &TlsConfig) -> Result<Identity, String> {
     Err("gridkv was built without TLS".to_owned())
 }
 
-pub(crate) fn names(secure: &Secure, _: CertificateUser) -> Vec<String> {
-    match *secure {}
+pub(crate) fn user_names(session: &TlsConnection, _: CertificateUser) -> Vec<String> {
+    match *session {}
 }
 
-pub(crate) fn nodes(_: &NodeIdentity) -> Result<Nodes, OpenError> {
+pub(crate) fn peer_config(_: &NodeIdentity) -> Result<NodeTls, OpenError> {
     Err(invalid_option("cluster_security", "gridkv was built without TLS"))
 }

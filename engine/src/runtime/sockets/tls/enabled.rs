@@ -1,14 +1,14 @@
 //! Builds the TLS configuration from the options.
 
 use gridkv_cluster::identity::Identity as NodeIdentity;
-use gridkv_net::tls::{Files, NameKind};
-pub(crate) use gridkv_net::tls::{Identity, Nodes, Secure};
+pub(crate) use gridkv_net::tls::{Identity, NodeTls, TlsConnection};
+use gridkv_net::tls::{NameKind, PemFiles};
 
 use crate::config::{CertificateUser, ClientCertificates, TlsConfig};
 use crate::error::OpenError;
 
 /// Loads the node's certificate and key.
-pub(crate) fn identify(config: &TlsConfig) -> Result<Identity, String> {
+pub(crate) fn load_identity(config: &TlsConfig) -> Result<Identity, String> {
     let verifies_clients = config.client_certificates != ClientCertificates::Off;
     if config.certificate.as_os_str().is_empty() || config.key.as_os_str().is_empty() {
         return Err("tls_cert and tls_key are required".to_owned());
@@ -16,25 +16,25 @@ pub(crate) fn identify(config: &TlsConfig) -> Result<Identity, String> {
     if verifies_clients && config.clients.is_none() {
         return Err("tls_clients needs tls_ca to verify client certificates".to_owned());
     }
-    Identity::open(Files {
+    Identity::open(PemFiles {
         certificate: config.certificate.clone(),
         key: config.key.clone(),
-        clients: config.clients.clone().filter(|_| verifies_clients),
+        client_ca: config.clients.clone().filter(|_| verifies_clients),
         requires_client_certificate: config.client_certificates == ClientCertificates::Required,
     })
 }
 
 /// Returns the names in a client's certificate that may identify a user.
-pub(crate) fn names(secure: &Secure, mapping: CertificateUser) -> Vec<String> {
+pub(crate) fn user_names(session: &TlsConnection, mapping: CertificateUser) -> Vec<String> {
     match mapping {
         CertificateUser::Off => Vec::new(),
-        CertificateUser::Common => secure.names(NameKind::Common),
-        CertificateUser::Uri => secure.names(NameKind::Uri),
+        CertificateUser::Common => session.peer_names(NameKind::Common),
+        CertificateUser::Uri => session.peer_names(NameKind::Uri),
     }
 }
 
 /// Builds the TLS configuration for connections between nodes.
 #[expect(clippy::unnecessary_wraps, reason = "fails in builds without TLS")]
-pub(crate) fn nodes(identity: &NodeIdentity) -> Result<Nodes, OpenError> {
-    Ok(Nodes::new(identity.secret(), &identity.public().0))
+pub(crate) fn peer_config(identity: &NodeIdentity) -> Result<NodeTls, OpenError> {
+    Ok(NodeTls::new(identity.secret(), &identity.public().0))
 }

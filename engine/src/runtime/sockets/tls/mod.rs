@@ -4,4 +4,6 @@
 #[cfg_attr(not(feature = "tls"), path = "disabled.rs")]
 mod enabled;
 
-pub(crate) use self::enabled::{Identity, Nodes, Secure, identify, names, nodes};
+pub(crate) use self::enabled::{
+    Identity, NodeTls, TlsConnection, load_identity, peer_config, user_names,
+};

@@ -9,7 +9,7 @@ pub(in crate::standalone) fn lock_without_holder_is_free(node: &mut Node) {
     for _ in 0..ITERATION_COUNT_MAX {
         let is_delivered = node.mailboxes.iter().flatten().all(|mailbox| mailbox.is_empty());
         let mut cores = node.cores.iter().flatten();
-        if is_delivered && cores.all(|core| core.is_settled() && core.waiting_bytes() == 0) {
+        if is_delivered && cores.all(|core| core.is_idle() && core.waiting_bytes() == 0) {
             return;
         }
         let Some(core) = node.begin_iteration() else { return };

@@ -20,7 +20,7 @@ use super::history::History;
 use crate::report::Report;
 
 pub(super) fn check(history: &History, report: &mut Report) {
-    for entry in &history.entries {
+    for entry in &history.operations {
         report.add(
             "checked: isolation",
             transactions_are_isolated_and_atomic::check(history, entry).into(),

@@ -1,15 +1,15 @@
 //! When a value is renamed back and forth between two keys, a read finds exactly one of them.
 
-use crate::standalone::history::{Action, Entry, History, Verdict};
+use crate::standalone::history::{Action, History, Operation, Outcome};
 
-pub(super) fn check(history: &History, read: &Entry) -> bool {
+pub(super) fn check(history: &History, read: &Operation) -> bool {
     let Action::Count(count) = read.action else { return false };
-    let is_torn = |it: &Entry| {
+    let is_torn = |it: &Operation| {
         it.action == Action::Rename
-            && it.verdict == Verdict::Unknown
+            && it.outcome == Outcome::Unknown
             && it.started_at < read.completed_at
     };
-    if history.entries.iter().any(is_torn) {
+    if history.operations.iter().any(is_torn) {
         return false;
     }
     let may_be_removed = history.evicts || history.removals(&read.keys[0], read).next().is_some();

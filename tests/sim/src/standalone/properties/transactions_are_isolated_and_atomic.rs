@@ -1,9 +1,9 @@
 //! A multi-key read sees each transaction in all of its keys or in none, even concurrently with
 //! flushes, eviction and expiry.
 
-use crate::standalone::history::{Action, Entry, History, Verdict};
+use crate::standalone::history::{Action, History, Operation, Outcome};
 
-pub(super) fn check(history: &History, read: &Entry) -> bool {
+pub(super) fn check(history: &History, read: &Operation) -> bool {
     if !matches!(&read.action, Action::Read(lists) if lists.len() > 1) {
         return false;
     }
@@ -12,18 +12,19 @@ pub(super) fn check(history: &History, read: &Entry) -> bool {
         for (other_key, other_list) in read.values().take(index) {
             // A transaction with an unknown outcome is only atomic within each shard.
             let is_atomic =
-                |it: &Entry| it.verdict != Verdict::Unknown || shard(key) == shard(other_key);
+                |it: &Operation| it.outcome != Outcome::Unknown || shard(key) == shard(other_key);
             let is_multi_key = |number: &usize| {
-                history.entries[*number].keys.len() > 1 && is_atomic(&history.entries[*number])
+                history.operations[*number].keys.len() > 1
+                    && is_atomic(&history.operations[*number])
             };
             let [a, b] = [list, other_list]
                 .map(|list| list.iter().copied().filter(is_multi_key).collect::<Vec<_>>());
-            let removals: Vec<&Entry> = history.removals(key, read).collect();
+            let removals: Vec<&Operation> = history.removals(key, read).collect();
             // A partially applied transaction may also have cleared the expiry time of one key.
             let is_torn =
-                |it: &Entry| it.action == Action::Append && it.keys.len() > 1 && !is_atomic(it);
+                |it: &Operation| it.action == Action::Append && it.keys.len() > 1 && !is_atomic(it);
             let expires_alone = removals.iter().any(|it| it.action == Action::AppendExpiring)
-                && history.entries.iter().any(is_torn);
+                && history.operations.iter().any(is_torn);
             let may_vanish_alone =
                 history.evicts || expires_alone || !removals.into_iter().all(is_atomic);
             let is_same = a == b || (may_vanish_alone && (a.ends_with(&b) || b.ends_with(&a)));

@@ -10,7 +10,7 @@ const DEPTH_MAX: usize = 100_000;
 
 enum Token {
     /// One of `{}[]:,`.
-    Mark(u8),
+    Punct(u8),
     Scalar(Value),
     End,
     Invalid(&'static str),
@@ -30,27 +30,27 @@ struct Decoder<'a> {
     text: &'a [u8],
     position: usize,
     /// The position at which the last token starts or became invalid.
-    token_at: usize,
+    token_start: usize,
 }
 
 pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Result<Value> {
     if matches!(text, [0, _, ..] | [_, 0, ..]) {
         return Err(Error::runtime("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut decoder = Decoder { call, settings, text, position: 0, token_at: 0 };
-    let mut open = Vec::<OpenTable>::new();
-    let mut token = decoder.token()?;
+    let mut decoder = Decoder { call, settings, text, position: 0, token_start: 0 };
+    let mut stack = Vec::<OpenTable>::new();
+    let mut token = decoder.next_token()?;
     loop {
         let mut value = match token {
             Token::Scalar(value) => value,
-            Token::Mark(mark @ (b'[' | b'{')) => {
-                decoder.check_depth(open.len() + 1)?;
+            Token::Punct(punct @ (b'[' | b'{')) => {
+                decoder.check_depth(stack.len() + 1)?;
                 let table = call.lua.create_table()?;
-                token = decoder.token()?;
-                let closer = if mark == b'[' { b']' } else { b'}' };
-                if !matches!(token, Token::Mark(next) if next == closer) {
-                    let key = if mark == b'{' { Some(decoder.key(&mut token)?) } else { None };
-                    open.push(OpenTable { table, key, len: 0 });
+                token = decoder.next_token()?;
+                let closer = if punct == b'[' { b']' } else { b'}' };
+                if !matches!(token, Token::Punct(next) if next == closer) {
+                    let key = if punct == b'{' { Some(decoder.key(&mut token)?) } else { None };
+                    stack.push(OpenTable { table, key, len: 0 });
                     continue;
                 }
                 Value::Table(table)
@@ -60,8 +60,8 @@ pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Resul
         // Store the value in its table. If that completes the table, repeat for the enclosing
         // table.
         loop {
-            token = decoder.token()?;
-            let Some(OpenTable { table, key, len }) = open.last_mut() else {
+            token = decoder.next_token()?;
+            let Some(OpenTable { table, key, len }) = stack.last_mut() else {
                 return if matches!(token, Token::End) {
                     Ok(value)
                 } else {
@@ -74,15 +74,15 @@ pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Resul
                 None => table.raw_seti(*len, value)?,
             }
             match (&token, &mut *key) {
-                (Token::Mark(b','), key) => {
-                    token = decoder.token()?;
+                (Token::Punct(b','), key) => {
+                    token = decoder.next_token()?;
                     if let Some(key) = key {
                         *key = decoder.key(&mut token)?;
                     }
                     break;
                 }
-                (Token::Mark(b'}'), Some(_)) | (Token::Mark(b']'), None) => {
-                    value = Value::Table(open.pop().expect("a table is open").table);
+                (Token::Punct(b'}'), Some(_)) | (Token::Punct(b']'), None) => {
+                    value = Value::Table(stack.pop().expect("a table is open").table);
                 }
                 (_, Some(_)) => return Err(decoder.expected("comma or object end", &token)),
                 (_, None) => return Err(decoder.expected("comma or array end", &token)),
@@ -108,22 +108,22 @@ impl Decoder<'_> {
         let Token::Scalar(Value::String(key)) = &*token else {
             return Err(self.expected("object key string", token));
         };
-        let (key, colon) = (key.clone(), self.token()?);
-        if !matches!(colon, Token::Mark(b':')) {
+        let (key, colon) = (key.clone(), self.next_token()?);
+        if !matches!(colon, Token::Punct(b':')) {
             return Err(self.expected("colon", &colon));
         }
-        *token = self.token()?;
+        *token = self.next_token()?;
         Ok(key)
     }
 
     fn expected(&self, expectation: &str, found: &Token) -> Error {
         let found = match found {
-            Token::Mark(b'{') => "T_OBJ_BEGIN",
-            Token::Mark(b'}') => "T_OBJ_END",
-            Token::Mark(b'[') => "T_ARR_BEGIN",
-            Token::Mark(b']') => "T_ARR_END",
-            Token::Mark(b':') => "T_COLON",
-            Token::Mark(_) => "T_COMMA",
+            Token::Punct(b'{') => "T_OBJ_BEGIN",
+            Token::Punct(b'}') => "T_OBJ_END",
+            Token::Punct(b'[') => "T_ARR_BEGIN",
+            Token::Punct(b']') => "T_ARR_END",
+            Token::Punct(b':') => "T_COLON",
+            Token::Punct(_) => "T_COMMA",
             Token::Scalar(Value::String(_)) => "T_STRING",
             Token::Scalar(Value::Number(_)) => "T_NUMBER",
             Token::Scalar(Value::Boolean(_)) => "T_BOOLEAN",
@@ -131,18 +131,18 @@ impl Decoder<'_> {
             Token::End => "T_END",
             Token::Invalid(problem) => problem,
         };
-        let position = self.token_at + 1;
+        let position = self.token_start + 1;
         Error::runtime(format!("Expected {expectation} but found {found} at character {position}"))
     }
 
-    fn token(&mut self) -> Result<Token> {
+    fn next_token(&mut self) -> Result<Token> {
         self.call.context.check()?;
         self.position +=
             self.text[self.position..].iter().take_while(|it| b" \t\n\r".contains(it)).count();
-        self.token_at = self.position;
+        self.token_start = self.position;
         let (token, len) = match &self.text[self.position..] {
             [] | [0, ..] => (Token::End, 0),
-            [mark @ (b'{' | b'}' | b'[' | b']' | b':' | b','), ..] => (Token::Mark(*mark), 1),
+            [punct @ (b'{' | b'}' | b'[' | b']' | b':' | b','), ..] => (Token::Punct(*punct), 1),
             [b'"', ..] => return self.string(),
             [b't', b'r', b'u', b'e', ..] => (Token::Scalar(Value::Boolean(true)), 4),
             [b'f', b'a', b'l', b's', b'e', ..] => (Token::Scalar(Value::Boolean(false)), 5),
@@ -157,11 +157,11 @@ impl Decoder<'_> {
     fn number(&self, text: &[u8]) -> Result<(Token, usize)> {
         let sign_len = usize::from(matches!(text[0], b'-' | b'+'));
         let unsigned = &text[sign_len..];
-        let is_word = |word: &&str| {
+        let starts_with = |word: &&str| {
             unsigned.get(..word.len()).is_some_and(|it| it.eq_ignore_ascii_case(word.as_bytes()))
         };
-        let word = ["infinity", "inf", "nan"].into_iter().find(is_word);
-        let is_hex = is_word(&"0x") && numeral_len(&unsigned[2..], 16) > 0;
+        let word = ["infinity", "inf", "nan"].into_iter().find(starts_with);
+        let is_hex = starts_with(&"0x") && numeral_len(&unsigned[2..], 16) > 0;
         let is_json = text[0] != b'+'
             && word.is_none()
             && !matches!(unsigned, [b'0', b'0'..=b'9' | b'x' | b'X', ..]);
@@ -214,7 +214,7 @@ impl Decoder<'_> {
                     self.position += len;
                 }
                 Err(problem) => {
-                    self.token_at = self.position;
+                    self.token_start = self.position;
                     return Ok(Token::Invalid(problem));
                 }
             }

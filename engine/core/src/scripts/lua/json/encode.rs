@@ -2,7 +2,7 @@
 
 use mlua::{Error, Result, Table, Value};
 
-use super::super::native::{Call, format_number, number_of, type_name};
+use super::super::native::{Call, as_number, format_number, type_name};
 use super::{Settings, Switch};
 
 /// Upper bounds on the memory that an open table and each of its keys use outside the interpreter's
@@ -45,7 +45,7 @@ impl Encoder<'_> {
     /// Writes a scalar, or opens a table.
     fn start_value(&mut self, value: &Value) -> Result<()> {
         self.call.context.check_buffer(self.out.len())?;
-        match (value, number_of(value)) {
+        match (value, as_number(value)) {
             (_, Some(number)) => self.number(number)?,
             (Value::String(text), _) => self.string(&text.as_bytes())?,
             (Value::Boolean(true), _) => self.out.extend(b"true"),
@@ -63,7 +63,7 @@ impl Encoder<'_> {
         if depth > encode_depth_max {
             return Err(Error::runtime(format!("Cannot serialise, excessive nesting ({depth})")));
         }
-        let shape = self.call.shape_of(table)?;
+        let shape = self.call.table_shape(table)?;
         let is_sparse = |len: &usize| {
             sparse_ratio > 0 && *len > sparse_safe_len.max(shape.count * sparse_ratio)
         };
@@ -105,7 +105,7 @@ impl Encoder<'_> {
         };
         let key = keys[open.written_count - 1].clone();
         let value = open.table.raw_get(&key)?;
-        match (&key, number_of(&key)) {
+        match (&key, as_number(&key)) {
             (Value::String(text), _) => self.string(&text.as_bytes())?,
             (_, Some(number)) => {
                 self.out.push(b'"');
@@ -125,7 +125,7 @@ impl Encoder<'_> {
             }
             Switch::Null if !number.is_finite() => "null".to_owned(),
             _ if number.is_nan() => "nan".to_owned(),
-            _ => format_number(number, self.settings.digit_count),
+            _ => format_number(number, self.settings.precision),
         };
         self.out.extend(text.bytes());
         Ok(())

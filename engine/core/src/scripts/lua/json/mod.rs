@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use mlua::{IntoLua, Lua, Result, Table, Value};
 
-use super::native::{Call, DIGIT_COUNT, Natives};
+use super::native::{Call, PRECISION, Registrar};
 
 const ON_OFF: &[Switch] = &[Switch::On, Switch::Off];
 const ON_OFF_NULL: &[Switch] = &[Switch::On, Switch::Off, Switch::Null];
@@ -33,7 +33,7 @@ struct Settings {
     sparse_safe_len: usize,
     encode_depth_max: usize,
     decode_depth_max: usize,
-    digit_count: usize,
+    precision: usize,
     /// Has no visible effect in Lua CJSON either.
     keeps_buffer: Switch,
     encodes_invalid_numbers: Switch,
@@ -46,7 +46,7 @@ const DEFAULTS: Settings = Settings {
     sparse_safe_len: 10,
     encode_depth_max: 1_000,
     decode_depth_max: 1_000,
-    digit_count: DIGIT_COUNT,
+    precision: PRECISION,
     keeps_buffer: Switch::On,
     encodes_invalid_numbers: Switch::Off,
     decodes_invalid_numbers: Switch::On,
@@ -76,7 +76,7 @@ const FUNCTIONS: [(&str, Function); 9] = [
         Ok(vec![integer(call, 1, &mut settings.decode_depth_max, 1..=INT_MAX)?])
     }),
     ("encode_number_precision", |call, settings| {
-        Ok(vec![integer(call, 1, &mut settings.digit_count, 1..=DIGIT_COUNT)?])
+        Ok(vec![integer(call, 1, &mut settings.precision, 1..=PRECISION)?])
     }),
     ("encode_keep_buffer", |call, settings| {
         Ok(vec![switch(call, &mut settings.keeps_buffer, ON_OFF)?])
@@ -90,7 +90,7 @@ const FUNCTIONS: [(&str, Function); 9] = [
 ];
 
 /// Creates an instance of the library. Its settings last until the script that changes them ends.
-pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
+pub(super) fn library(lua: &Lua, natives: &Registrar) -> Result<Table> {
     let library = lua.create_table_from([("_NAME", "cjson"), ("_VERSION", "2.1.0")])?;
     library.raw_set("null", Value::NULL)?;
     let stored = Rc::new(Cell::new((0, DEFAULTS)));
@@ -111,7 +111,7 @@ pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
 }
 
 fn only_argument<'a>(call: &'a Call<'_>) -> Result<&'a Value> {
-    let only = call.arguments.front().filter(|_| call.arguments.len() == 1);
+    let only = call.args.front().filter(|_| call.args.len() == 1);
     only.ok_or_else(|| call.bad_argument(1, "expected 1 argument"))
 }
 

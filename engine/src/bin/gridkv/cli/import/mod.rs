@@ -20,15 +20,15 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use gridkv::{KEY_BYTES_MAX, ValueType, WallTime};
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ShardRange, TokenKey};
-use gridkv_core::aof::{OutOfMemory, Recovered, RecoveredKey, Replay};
+use gridkv_core::aof::{OutOfMemory, RecoveredKey, Replay, ReplayResult};
 use gridkv_core::rdb::{Value, dump};
 use gridkv_storage::{Eviction, MemoryStorage, Options, Tombstones};
 
 use self::source::Source;
 use super::admin::node_flag;
-use super::doctor::allowed_memory_bytes;
-use super::target::{Refused, TOO_LARGE, Target};
-use super::{flag, print_line, random, required, switch};
+use super::doctor::available_memory_bytes;
+use super::target::{Pipeline, Rejection, TOO_LARGE};
+use super::{flag, print_line, random_bytes, required, switch};
 
 /// Maximum number of bytes printed of a skipped key.
 const PRINTED_KEY_BYTES_MAX: usize = 1 << 10;
@@ -87,18 +87,18 @@ impl Report {
 
 fn import(path: &Path, address: &str, database: Option<u64>) -> Result<Report, String> {
     let source = Source::open(path)?;
-    let value_bytes_max = Target::connect(address)?.value_bytes_max.min(VALUE_BYTES_MAX);
+    let value_bytes_max = Pipeline::connect(address)?.value_bytes_max.min(VALUE_BYTES_MAX);
     let replayed_count = source.parts.iter().map(|part| part.command_count).sum();
     let recovered = replay(&source, value_bytes_max, replayed_count)?;
-    let mut import = Import {
+    let mut import = Importer {
         // Reconnect, because the node may close a connection that is idle during a long replay.
-        target: Target::connect(address)?,
+        target: Pipeline::connect(address)?,
         database,
         now: now(),
         report: Report { replayed_count, ..Report::default() },
         log: BufWriter::new(std::io::stderr()),
     };
-    import.report_other_data(&source, &recovered);
+    import.report_non_keys(&source, &recovered);
     let result = import.write_all(&source, recovered);
     let written_count = import.target.written_count;
     result
@@ -116,13 +116,13 @@ fn replay(
     source: &Source,
     value_bytes_max: usize,
     command_count: usize,
-) -> Result<Recovered, String> {
-    let token_key = TokenKey::new(random()?);
+) -> Result<ReplayResult, String> {
+    let token_key = TokenKey::new(random_bytes()?);
     let store = MemoryStorage::new(&Options {
         range: ShardRange::new(0, 1),
         token_key: token_key.clone(),
         disk: None,
-        memory_bytes_max: allowed_memory_bytes().map(|bytes| bytes / 2),
+        memory_bytes_max: available_memory_bytes().map(|bytes| bytes / 2),
         eviction: Eviction::Refuse,
         tombstones: Tombstones::Drop,
         seed: 0,
@@ -145,8 +145,8 @@ fn replay(
 }
 
 /// Writes keys to the node and reports the skipped ones.
-struct Import {
-    target: Target,
+struct Importer {
+    target: Pipeline,
     /// The database selected with `--database`. If `None`, keys outside database 0 count as
     /// skipped.
     database: Option<u64>,
@@ -155,8 +155,8 @@ struct Import {
     log: BufWriter<Stderr>,
 }
 
-impl Import {
-    fn write_all(&mut self, source: &Source, recovered: Recovered) -> Result<(), String> {
+impl Importer {
+    fn write_all(&mut self, source: &Source, recovered: ReplayResult) -> Result<(), String> {
         let evicted_before = self.target.evicted_count()?;
         let has_commands = self.report.replayed_count > 0;
         source.for_each_entry(|entry| {
@@ -167,7 +167,7 @@ impl Import {
         })?;
         recovered.into_keys().try_for_each(|key| self.write(key))?;
         self.target.flush_batch()?;
-        for Refused { key, reason } in self.target.take_refused() {
+        for Rejection { key, reason } in self.target.take_rejections() {
             self.skip_key(&key, "too large", &reason);
         }
         let evicted_count = self.target.evicted_count()?.saturating_sub(evicted_before);
@@ -180,7 +180,7 @@ impl Import {
     fn write(&mut self, recovered: RecoveredKey) -> Result<(), String> {
         let RecoveredKey { database, key, value, expires_at } = recovered;
         let expires_at = expires_at.map(|at| WallTime::from_millis(at).as_millis());
-        let live_count = |hash: &[u8]| Fields::of(hash).live_count(self.now);
+        let live_count = |hash: &[u8]| Fields::new(hash).live_count(self.now);
         let is_expired = expires_at.is_some_and(|at| at <= self.now.as_millis())
             || matches!(&value, Ok(Value::Hash(hash)) if live_count(hash) == 0);
         match value {
@@ -211,7 +211,7 @@ impl Import {
     }
 
     /// Reports skipped data other than keys.
-    fn report_other_data(&mut self, source: &Source, recovered: &Recovered) {
+    fn report_non_keys(&mut self, source: &Source, recovered: &ReplayResult) {
         for name in recovered.libraries() {
             self.skip("function library", &format!("function library {name:?}"));
         }

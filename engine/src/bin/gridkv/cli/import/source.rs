@@ -15,7 +15,7 @@ use gridkv_core::rdb::{Commands, Entries, Entry};
 /// The validated input.
 #[derive(Default)]
 pub(super) struct Source {
-    pub(super) parts: Vec<Part>,
+    pub(super) parts: Vec<InputFile>,
     pub(super) touched: TouchedKeys,
     /// The function libraries in the dump.
     pub(super) libraries: Vec<String>,
@@ -24,7 +24,7 @@ pub(super) struct Source {
 }
 
 /// One file: an optional dump, followed by commands.
-pub(super) struct Part {
+pub(super) struct InputFile {
     path: PathBuf,
     file: File,
     len: u64,
@@ -44,7 +44,7 @@ impl Source {
     /// Fails if a file is missing or corrupt, or if `path` is only one part of a multi-part log.
     pub(super) fn open(path: &Path) -> Result<Self, String> {
         let paths = resolve(path)?;
-        let parts = paths.into_iter().map(Part::open).collect::<Result<Vec<_>, _>>()?;
+        let parts = paths.into_iter().map(InputFile::open).collect::<Result<Vec<_>, _>>()?;
         if matches!(&parts[..], [only] if only.len == 0 && only.path == path) {
             return Err(file_error(path, "the file is empty"));
         }
@@ -62,7 +62,7 @@ impl Source {
 
     /// Parses a whole file, and records its dump length, its command count and the keys that its
     /// commands name.
-    fn validate(&mut self, part: &mut Part) -> io::Result<()> {
+    fn validate(&mut self, part: &mut InputFile) -> io::Result<()> {
         let mut input = part.reader(0)?;
         let has_dump = !matches!(input.fill_buf()?.first(), None | Some(b'*' | b'#'));
         if has_dump && !self.parts.is_empty() {
@@ -73,7 +73,7 @@ impl Source {
             let mut entries = Entries::new(input)?;
             entries.by_ref().try_for_each(|entry| entry.map(drop))?;
             self.libraries = entries.libraries().to_vec();
-            input = entries.into_rest();
+            input = entries.into_inner();
             dump_len = part.len - input.get_ref().limit() - input.buffer().len() as u64;
         }
         let (mut command_count, mut is_in_transaction) = (0, false);
@@ -106,13 +106,13 @@ impl Source {
         mut visit: impl FnMut(Entry) -> Result<(), String>,
     ) -> Result<(), String> {
         let Some(part) = self.parts.first().filter(|part| part.dump_len > 0) else { return Ok(()) };
-        let unreadable = |error| file_error(&part.path, error);
-        let mut entries = part.reader(0).and_then(Entries::new).map_err(unreadable)?;
-        entries.try_for_each(|entry| visit(entry.map_err(unreadable)?))
+        let read_error = |error| file_error(&part.path, error);
+        let mut entries = part.reader(0).and_then(Entries::new).map_err(read_error)?;
+        entries.try_for_each(|entry| visit(entry.map_err(read_error)?))
     }
 }
 
-impl Part {
+impl InputFile {
     fn open(path: PathBuf) -> Result<Self, String> {
         let (file, len) = open_regular(&path).map_err(|error| file_error(&path, error))?;
         Ok(Self { path, file, len, dump_len: 0, command_count: 0 })
@@ -128,11 +128,11 @@ impl Part {
         &self,
         mut visit: impl FnMut(Vec<Vec<u8>>) -> Result<(), String>,
     ) -> Result<(), String> {
-        let unreadable = |error| file_error(&self.path, error);
-        let commands = Commands::new(self.reader(self.dump_len).map_err(unreadable)?);
+        let read_error = |error| file_error(&self.path, error);
+        let commands = Commands::new(self.reader(self.dump_len).map_err(read_error)?);
         commands
             .take(self.command_count)
-            .try_for_each(|arguments| visit(arguments.map_err(unreadable)?))
+            .try_for_each(|arguments| visit(arguments.map_err(read_error)?))
     }
 }
 
