@@ -23,7 +23,7 @@ files=("$@")
 if [ ${#files[@]} -eq 0 ]; then
     files=(
         cluster/src/quorum/{replica,round,read,write,op,unconfirmed,catch_up}.rs
-        cluster/src/quorum/coordinator/{changes,plain,settle,views,feeding,clocks,skew}.rs
+        cluster/src/quorum/coordinator/{rounds,plain,late_replies,views,hinted_handoff,clocks,skew}.rs
     )
 fi
 known=$PWD/tests/mutation.survivors

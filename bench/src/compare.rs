@@ -6,7 +6,6 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::arena::{Contender, Testbed};
 use crate::error_text;
 use crate::options::{CompareOptions, MeasureOptions, RunOptions, ServerOptions, TargetName};
 use crate::report::{BaselineReport, CompareReport, Comparison, RunReport, SCHEMA, Setup};
@@ -14,6 +13,7 @@ use crate::rounds::{Procedure, Row, run_round};
 use crate::server::{Bindings, Deployment};
 use crate::statistics::Ratio;
 use crate::summary::{Metric, Summary};
+use crate::testbed::{Contender, Testbed};
 
 /// The fields that must match for two saved reports to be comparable.
 const CONDITIONS: [&str; 6] =

@@ -33,17 +33,16 @@
 
 #![forbid(unsafe_code)]
 
-mod arena;
 pub mod cluster;
 mod compare;
 pub mod drivers;
 pub mod interrupt;
 pub mod keys;
-mod live;
 pub mod options;
 pub mod pace;
 pub mod proc;
 mod progress;
+mod prometheus;
 pub mod record;
 pub mod report;
 pub mod responder;
@@ -53,6 +52,7 @@ pub mod server;
 pub mod statistics;
 pub mod summary;
 pub mod sweep;
+mod testbed;
 pub mod threshold;
 pub mod timeline;
 mod transport;
@@ -154,7 +154,7 @@ fn run_cluster(options: &ClusterOptions, command: String) -> Result<ClusterRepor
     if !options.measure.agents.is_empty() {
         return Err("the nodes of `cluster` listen on loopback only: omit --agent".to_owned());
     }
-    live::set_target("cluster");
+    prometheus::set_target("cluster");
     let outcome = cluster::run(options, &workload).map_err(error_text)?;
     Ok(ClusterReport {
         setup: Setup::new(command, &workload, &options.measure, &[&outcome.target]),
@@ -175,7 +175,7 @@ fn run_cluster(options: &ClusterOptions, command: String) -> Result<ClusterRepor
 
 fn serve_metrics(address: Option<std::net::SocketAddr>) -> Result<(), String> {
     let Some(address) = address else { return Ok(()) };
-    live::serve(address).map_err(|error| format!("--prometheus {address}: {error}"))
+    prometheus::serve(address).map_err(|error| format!("--prometheus {address}: {error}"))
 }
 
 fn run_agent(options: &AgentOptions) -> Result<(), String> {

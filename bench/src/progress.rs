@@ -41,7 +41,7 @@ impl Progress {
         self.drawn_at = Some(now);
         let text = self.line(timeline, now);
         // The error cannot be reported if standard error is closed.
-        let _ = write!(io::stderr(), "\r{}: {text}\x1b[K", crate::live::target());
+        let _ = write!(io::stderr(), "\r{}: {text}\x1b[K", crate::prometheus::target());
     }
 
     fn line(&self, timeline: &Timeline, now: Instant) -> String {

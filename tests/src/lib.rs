@@ -11,7 +11,7 @@
 //! | run a cluster of processes and inject faults | [`cluster`] |
 //! | delay, drop and partition traffic between nodes | [`network`] |
 //! | run a cluster under all kinds of faults for hours | [`soak`] |
-//! | flood a port with unauthenticated connections | [`crowd::Flood`] |
+//! | flood a port with unauthenticated connections | [`flood::Flood`] |
 //! | give a node a disk that only makes progress on request | [`slow::Control`] |
 //! | delay the completions of a real disk | [`gated::Gate`] |
 //! | compare with a real Redis server | [`redis::Redis`] |
@@ -29,9 +29,9 @@
 
 pub mod client;
 pub mod cluster;
-pub mod crowd;
 pub mod data;
 pub mod durability;
+pub mod flood;
 pub mod fragile;
 pub mod gated;
 pub mod model;

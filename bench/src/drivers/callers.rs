@@ -57,7 +57,7 @@ pub fn run_load(
     let start = Instant::now();
     let measure_at = start + options.warmup;
     let timeline = Timeline::new(measure_at);
-    crate::live::set_timeline(&timeline);
+    crate::prometheus::set_timeline(&timeline);
     let callers = clients.into_iter().enumerate().map(|(thread, client)| {
         let share = LoadShare { index: thread, count: thread_count };
         Caller::new(client, workload, options, share, start, timeline.writer())

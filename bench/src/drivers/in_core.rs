@@ -92,7 +92,7 @@ impl Target for InCoreTarget {
             recorder: Recorder::with_timeline(timeline.writer()),
         });
         let goal = options.requests.map_or(Goal::Duration(options.duration), Goal::Requests);
-        crate::live::set_timeline(&timeline);
+        crate::prometheus::set_timeline(&timeline);
         let mut progress = Progress::new(goal);
         let on_poll = &mut || progress.tick(&timeline);
         let mut states = engine.on_each_shard(states.collect(), ShardLoad::run_slice, on_poll)?;

@@ -17,6 +17,7 @@ macro_rules! append_line {
 }
 
 mod csv;
+pub(crate) mod facts;
 pub mod hgrm;
 pub mod html;
 mod kinds;
@@ -27,7 +28,6 @@ mod publish;
 mod tables;
 mod text;
 pub(crate) mod units;
-pub(crate) mod words;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};

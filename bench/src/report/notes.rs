@@ -256,7 +256,7 @@ fn placement_findings(setup: &Setup, run: &RunMetrics) -> Vec<Finding> {
     if !shared.is_empty() {
         let text =
             "The load threads and the server were pinned to the same CPUs and competed for them.";
-        let detail = format!("CPU {}", super::words::comma_list(shared));
+        let detail = format!("CPU {}", super::facts::comma_list(shared));
         findings.push(finding(NoteCode::SharedCpus, text, Some(detail)));
     } else if is_unpinned && generator.threads as f64 + busy >= setup.machine.cpu_count as f64 {
         let text = "The load threads and the server may have shared a CPU. Separate them with \

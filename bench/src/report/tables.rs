@@ -2,7 +2,7 @@
 
 use super::html::Table;
 use super::units::{count, number, or_absent, time};
-use super::{RunMetrics, words};
+use super::{RunMetrics, facts};
 use crate::record::LatencySummary;
 use crate::rounds::Row;
 use crate::summary::Metric;
@@ -49,7 +49,7 @@ pub(super) fn runs(rows: &[&Row]) -> Table {
         let busy =
             or_absent(run.generator.as_ref(), |it| format!("{:.0} %", it.busy_share * 100.0));
         let offered = or_absent(run.offered_rate, number);
-        [name, offered].into_iter().chain(metrics).chain([busy, words::errors([run])]).collect()
+        [name, offered].into_iter().chain(metrics).chain([busy, facts::errors([run])]).collect()
     };
     let all = rows.iter().flat_map(|row| {
         row.runs.iter().zip(1..).map(|(run, number)| cells(format!("{}, {number}", row.name), run))

@@ -11,13 +11,13 @@ mod tests;
 use serde::Serialize;
 
 use self::knee::{Bound, KneeSearch, Point, SearchResult};
-use crate::arena::Testbed;
 use crate::drivers::Preparation;
 use crate::interrupt;
 use crate::report::RunMetrics;
 use crate::server::Bindings;
 use crate::statistics::{Estimate, Ratio, Verdict};
 use crate::summary::{Metric, Summary};
+use crate::testbed::Testbed;
 use crate::workload::INVERSE_GOLDEN_RATIO;
 
 /// The first search starts at this fraction of the closed-loop throughput, with the following

@@ -15,15 +15,15 @@
 //!   group are killed as orphans. A server that daemonizes is rejected, because its initial process
 //!   exits immediately.
 
+mod deployment;
 pub(crate) mod orphans;
 mod process;
-mod side;
 mod template;
 
 use std::collections::BTreeMap;
 
+pub(crate) use deployment::{Deployment, RunningServers};
 pub(crate) use process::Process;
-pub(crate) use side::{Deployment, RunningServers};
 pub use template::{CommandTemplate, TargetTemplate};
 
 /// The values of placeholders, by name.

@@ -8,18 +8,18 @@
 //!
 //! All option errors are reported before any server is started.
 
-pub(crate) mod knob;
 pub mod list;
+pub(crate) mod param;
 
 pub use list::{POINTS_MAX, SweepParam};
 
-use crate::arena::{Contender, Testbed};
 use crate::compare::{self, build_testbed};
 use crate::error_text;
 use crate::options::{CapacityOptions, CompareOptions, MeasureOptions, SweepOptions, TargetName};
-use crate::report::{Setup, SweepReport, words};
+use crate::report::{Setup, SweepReport, facts};
 use crate::rounds::{Procedure, Row, best_rows, complete_curves, run_round};
 use crate::server::{Bindings, Deployment};
+use crate::testbed::{Contender, Testbed};
 
 /// A validated set of contenders, ready to be measured.
 pub(crate) struct SweepPlan {
@@ -45,13 +45,13 @@ impl SweepPlan {
             if is_reserved(name) {
                 return Err(format!("--knob {name}: {{{name}}} is a reserved placeholder"));
             }
-            knob::check(name, &target, &options.measure, &placeholders)?;
+            param::check(name, &target, &options.measure, &placeholders)?;
         }
         let (mut testbed, mut targets) = (Testbed::new(&options.server), Vec::new());
         for params in points {
             let mut measure = options.measure.clone();
-            params.iter().try_for_each(|(name, value)| knob::apply(name, value, &mut measure))?;
-            let name = (!params.is_empty()).then(|| words::params(&params));
+            params.iter().try_for_each(|(name, value)| param::apply(name, value, &mut measure))?;
+            let name = (!params.is_empty()).then(|| facts::params(&params));
             let contender =
                 Contender { name, deployment: deployment.clone(), group: 0, params, measure };
             targets.push(testbed.add(contender)?.1);

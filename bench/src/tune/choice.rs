@@ -184,7 +184,7 @@ mod tests {
         }
         let changed = |mut options: Bindings| {
             options.retain(|name, value| defaults[name] != *value);
-            crate::report::words::params(&options)
+            crate::report::facts::params(&options)
         };
         finalists(&defaults, &trials).into_iter().map(changed).collect()
     }

@@ -12,23 +12,23 @@
 //! comparisons. A value that won by chance loses in the final.
 
 mod choice;
-mod look;
+mod machine;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 pub use self::choice::{Loss, Role, Trial};
-pub use self::look::IdleMachine;
-use crate::arena::{Contender, Testbed};
+pub use self::machine::IdleMachine;
 use crate::error_text;
 use crate::options::{
     CpuList, EngineSetting, MeasureOptions, ServerOptions, TargetName, TuneMode, TuneOptions,
 };
-use crate::report::{RunMetrics, Setup, SweepReport, TuneReport, words};
+use crate::report::{RunMetrics, Setup, SweepReport, TuneReport, facts};
 use crate::rounds::{Measure, Procedure, Row, best_rows, complete_curves, run_round};
 use crate::server::{Bindings, CommandTemplate, Deployment, TargetTemplate};
 use crate::summary::Summary;
-use crate::sweep::knob;
+use crate::sweep::param;
+use crate::testbed::{Contender, Testbed};
 
 /// The minimum number of rounds per phase, regardless of the budget, and the maximum.
 const ROUND_COUNT_MIN: usize = 3;
@@ -127,7 +127,7 @@ impl<'a> Tuner<'a> {
         if !measure.agents.is_empty() {
             return Err("the servers of `tune` listen on loopback only: omit --agent".to_owned());
         }
-        let allowed = look::allowed_cpus();
+        let allowed = machine::allowed_cpus();
         let other_cpus =
             |taken: &BTreeSet<usize>| Some(&allowed - taken).filter(|it| !it.is_empty());
         // A request costs the load generator about as much CPU time as the server.
@@ -194,7 +194,7 @@ impl<'a> Tuner<'a> {
         let name = Some(if changed.is_empty() {
             "GridKV (defaults)".to_owned()
         } else {
-            format!("GridKV ({})", words::params(&changed))
+            format!("GridKV ({})", facts::params(&changed))
         });
         let mut settings =
             vec![EngineSetting { name: "data".to_owned(), value: "{dir}/data".to_owned() }];
@@ -256,7 +256,7 @@ impl<'a> Tuner<'a> {
         for (trial, group) in trials.iter_mut().zip(1..) {
             let mut contender = self.contender(defaults, defaults, 0)?;
             if trial.role == Role::Advice {
-                knob::apply(trial.option, &trial.value, &mut contender.measure)?;
+                param::apply(trial.option, &trial.value, &mut contender.measure)?;
             } else {
                 let mut options = defaults.clone();
                 options.insert(trial.option.to_owned(), trial.value.clone());

@@ -32,10 +32,10 @@
 //! began, and compares digests afterwards.
 
 mod digest;
-mod full;
-mod old;
+mod disk_full;
+mod horizon;
 mod pass;
-mod requests;
+mod repair;
 mod rounds;
 mod section;
 mod stats;
@@ -51,7 +51,7 @@ use fastrand::Rng;
 pub use self::digest::{Digest, SUBRANGE_COUNT, TokenRange};
 use self::pass::{Pass, PassProgress};
 pub use self::pass::{RECENT_COUNT_MAX, VERSION_COUNT_MAX, compare};
-pub use self::requests::{RepairFailure, RepairProgress};
+pub use self::repair::{RepairFailure, RepairProgress};
 pub use self::rounds::GarbageStats;
 use self::rounds::Round;
 use self::section::{MergeState, Peer, Section, build_sections};
@@ -163,7 +163,7 @@ pub enum AntiEntropyOutput {
     /// completes.
     Backfilled(Vec<Backfill>),
     /// This core has compared all its sections in this round of tombstone garbage
-    /// [`gc`](crate::topology::collection). All writes up to the timestamp had arrived
+    /// [`gc`](crate::topology::gc). All writes up to the timestamp had arrived
     /// before the round. Repeated until the round ends.
     Settled(u64, Timestamp),
     /// This core's shards hold every record that peers can provide. Repeated until the topology

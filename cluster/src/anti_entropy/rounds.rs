@@ -1,5 +1,5 @@
 //! A core's participation in the rounds of [tombstone garbage
-//! collection](crate::topology::collection): when to compare all sections, and when to report
+//! collection](crate::topology::gc): when to compare all sections, and when to report
 //! completion.
 //!
 //! Without tombstones, a round lasts one repair interval and needs no extra comparisons. A core

@@ -13,6 +13,7 @@
 //! authenticated.
 
 mod certificate;
+mod credentials;
 mod datagram;
 #[cfg(test)]
 mod fuzz;
@@ -20,7 +21,6 @@ mod handshake;
 pub mod hex;
 mod introduction;
 mod key;
-mod local;
 mod public_key;
 mod refusal;
 mod secret;
@@ -29,6 +29,8 @@ mod trust;
 mod window;
 
 pub use certificate::{CERTIFICATE_BYTES, Certificate, CertificateError};
+use credentials::hash_name;
+pub use credentials::{CLUSTER_NAME_BYTES_MAX, Credentials, CredentialsError, is_cluster_name};
 pub use datagram::{
     Arrival, CLOCK_SKEW_MAX, DATAGRAM_BYTES_MAX, DatagramAuth, DatagramError, DatagramStats,
     OVERHEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, VERIFICATIONS_PER_SECOND, VERIFICATIONS_PER_SENDER,
@@ -37,8 +39,6 @@ pub use datagram::{
 pub use handshake::{Handshake, Peer, SessionKeys, Step};
 pub use introduction::{Hello, MESSAGE_BYTES_MAX};
 pub use key::{Identity, KeyError};
-use local::hash_name;
-pub use local::{CLUSTER_NAME_BYTES_MAX, Credentials, CredentialsError, is_cluster_name};
 pub use public_key::{KEY_BYTES, PublicKey};
 pub use refusal::{Reason, Refusal};
 pub use secret::cluster_key;

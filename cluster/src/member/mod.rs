@@ -41,10 +41,10 @@ use crate::quorum::ReplicaState;
 use crate::state::{ClusterState, Survey};
 use crate::swim::{self, Swim, SwimOutput};
 use crate::time::{Instant, Now};
-use crate::topology::collection::GcReport;
 use crate::topology::consensus::{
     self, Consensus, ConsensusOutput, Failure, ReplyTo, Request, Response, Tag,
 };
+use crate::topology::gc::GcReport;
 use crate::topology::placement::Placement;
 use crate::topology::slots::Backfill;
 use crate::topology::{self, Change, Epoch, Refusal, Topology, is_placeholder_address};

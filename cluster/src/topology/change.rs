@@ -45,7 +45,7 @@ pub enum Change {
     /// The members with these identities have backfilled slots.
     Backfilled(Vec<(u64, Backfill)>),
     /// The member with this identity has completed anti-entropy in this round of
-    /// [garbage collection](super::collection). All writes up to `floor` had arrived before
+    /// [garbage collection](super::gc). All writes up to `floor` had arrived before
     /// the round.
     GcReport { id: u64, round: u64, floor: u64 },
     /// Flushes all records up to the version with this timestamp and node.

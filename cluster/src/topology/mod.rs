@@ -6,10 +6,10 @@
 //! [`swim`](crate::swim).
 
 mod change;
-pub mod collection;
 #[cfg(feature = "membership")]
 pub mod consensus;
 pub mod endpoint;
+pub mod gc;
 mod layout;
 mod loss;
 pub mod placement;
@@ -26,8 +26,8 @@ use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 pub(crate) use self::change::placeholder_address;
 pub use self::change::{Change, Refusal, is_placeholder_address};
-use self::collection::GcState;
 use self::endpoint::Endpoint;
+use self::gc::GcState;
 use self::replica_set::REPLICA_COUNT_MAX;
 use self::slots::SlotRun;
 use crate::model::{MemberId, NodeId, Timestamp, Version};

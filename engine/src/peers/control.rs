@@ -1,6 +1,6 @@
 //! The control core represents its node in the cluster. It drives the membership state machine
 //! ([`gridkv_cluster::member`]), owns the sockets shared by all cores, and accepts peer connections
-//! (see [`arrivals`](super::arrivals)).
+//! (see [`arrivals`](super::acceptor)).
 //!
 //! Whenever the cluster state changes, it notifies every core, including itself, through the
 //! mailboxes.
@@ -29,7 +29,7 @@ use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::Datagrams;
 
 use super::Cluster;
-use super::arrivals::Acceptor;
+use super::acceptor::Acceptor;
 use super::host::{self, PeerHost};
 use super::link::Target;
 use super::links::Links;

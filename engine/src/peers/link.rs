@@ -21,7 +21,7 @@ use gridkv_cluster::{Instant, NodeId};
 use gridkv_core::dispatch::PeerShard;
 use gridkv_net::ring::ConnectionId;
 
-use super::batches::FrameQueue;
+use super::frame_queue::FrameQueue;
 use crate::peers::link_metrics::Traffic;
 use crate::runtime::sockets::tls::TlsConnection;
 

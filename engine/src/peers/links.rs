@@ -10,7 +10,7 @@
 //! - Queues are bounded: a message is rejected if its link [is full](Link::is_full) or the message
 //!   is too large for a frame. The sender is notified that it will not arrive.
 //! - Unauthenticated connections are read only for the handshake, last at most
-//!   [`PeerTransport::connect_timeout`], and are limited in number: see [`arrivals`](super::arrivals).
+//!   [`PeerTransport::connect_timeout`], and are limited in number: see [`arrivals`](super::acceptor).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -8,10 +8,10 @@
 //! ```
 //!
 //! - [`replicas`]: executes the outputs of [`gridkv_core::dispatch`]
-//! - [`links`], [`link`], [`batches`], [`traffic`]: peer connections and their frames
+//! - [`links`], [`link`], [`frame_queue`], [`traffic`]: peer connections and their frames
 //! - [`transport`]: the underlying transport; [`link_log`]: logging of link failures;
 //!   [`link_metrics`]: statistics per member
-//! - [`arrivals`]: incoming connections until they have authenticated
+//! - [`acceptor`]: incoming connections until they have authenticated
 //! - [`control`]: membership and failure detection; [`seeds`]: peer discovery; [`state_writer`]:
 //!   persists Paxos promises before they are sent
 //! - [`pubsub`]: published messages, and invalidations for client-side caches
@@ -26,14 +26,14 @@
 //! - Only [`Driver::drain`](crate::runtime::plugin::Driver::drain), which runs after each event,
 //!   executes the outputs of the state machine. Nothing in this module blocks.
 
-mod arrivals;
+mod acceptor;
 pub(crate) mod backup;
 mod ban;
-mod batches;
 mod calls;
 pub(crate) mod changes;
 pub(crate) mod control;
 pub(crate) mod events;
+mod frame_queue;
 pub(crate) mod host;
 // Public only for the `gridkv` binary.
 #[doc(hidden)]

@@ -12,8 +12,8 @@ use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::{NodeId, Now, ShardRange};
 use gridkv_core::machine::Core;
 use gridkv_core::pubsub::PeerMessage;
+use gridkv_core::pubsub::gaps::GapDetector;
 use gridkv_core::pubsub::router::Router;
-use gridkv_core::pubsub::streams::GapDetector;
 use gridkv_core::reply_to::LinkId;
 
 use super::Cluster;

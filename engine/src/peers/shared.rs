@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use gridkv_core::pubsub::streams::GapDetector;
+use gridkv_core::pubsub::gaps::GapDetector;
 
 use super::events::EventLog;
 use super::reports::Reports;

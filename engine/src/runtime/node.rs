@@ -14,7 +14,7 @@ use gridkv_storage::read_index::IndexReader;
 use crate::api::changes::ChangeLogs;
 use crate::api::closure::OnRemoval;
 use crate::api::keyspaces::Keyspaces;
-use crate::api::loads::SingleFlight;
+use crate::api::single_flight::SingleFlight;
 use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
 use crate::runtime::cpus::CpuClaims;

@@ -14,8 +14,8 @@
 
 pub(crate) mod accept;
 pub(crate) mod admin;
+mod batch_sizer;
 pub(crate) mod commands;
-mod demand;
 pub(crate) mod driver;
 pub(crate) mod feed;
 mod files;
@@ -25,11 +25,11 @@ mod options;
 pub(crate) mod plugin;
 mod pre_auth;
 mod rewrite;
-pub(crate) mod secure;
 pub(crate) mod session;
 mod shared;
+mod slow_clients;
 mod state;
-mod unread;
+pub(crate) mod tls;
 pub(crate) mod users;
 
 use std::collections::VecDeque;
@@ -45,7 +45,7 @@ use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
 use smallvec::SmallVec;
 
-use self::demand::BatchSizer;
+use self::batch_sizer::BatchSizer;
 use self::input::{append, discard_prefix};
 use self::session::{Pause, Phase, Session};
 use crate::peers::LinkEvent;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use gridkv_cluster::WallTime;
 use gridkv_core::error::Error;
-use gridkv_core::pubsub::streams::GapDetector;
+use gridkv_core::pubsub::gaps::GapDetector;
 use gridkv_core::scripts::cache::ScriptRegistry;
 use gridkv_net::transport::Registry;
 use gridkv_storage::Durability;
@@ -16,8 +16,8 @@ use gridkv_storage::Durability;
 use super::admin::AdminServer;
 use super::commands::handlers;
 use super::rewrite::ConfigOverrides;
-use super::secure::TlsListener;
 use super::shared::{CoreLoad, ServerNode};
+use super::tls::TlsListener;
 use crate::api::handle::Handle;
 use crate::config::Config;
 use crate::error::OpenError;

@@ -16,9 +16,9 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_net::ring::ConnectionId;
 
 use super::Server;
-use super::secure::HANDSHAKE_TIMEOUT;
 use super::session::{Client, Phase, Session};
 use super::shared::CoreLoad;
+use super::tls::HANDSHAKE_TIMEOUT;
 use crate::runtime::sockets::pre_auth::{Origin, PreAuth, PreAuthLimits};
 use crate::server::state::ServerState;
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use gridkv_core::scripts::cache::ScriptRegistry;
 
 use super::commands::Handler;
-use super::secure::TlsListener;
+use super::tls::TlsListener;
 use super::users::Users;
 use crate::runtime::node::Node;
 use crate::runtime::sockets::listen::ClientListener;

@@ -30,7 +30,7 @@
 
 pub mod contract;
 mod mismatch;
-mod opening;
+mod preamble;
 #[cfg(feature = "quic")]
 mod quic;
 mod registry;
@@ -45,7 +45,7 @@ use std::time::Duration;
 pub use gridkv_cluster::identity::{DATAGRAM_BYTES_MAX, Identity};
 pub use gridkv_cluster::registry::UnknownName;
 
-pub use self::opening::{PreambleStatus, read_preamble, send_preamble};
+pub use self::preamble::{PreambleStatus, read_preamble, send_preamble};
 pub use self::registry::{Encryption, Registry, Transport};
 pub use crate::ring::Interest;
 

@@ -10,7 +10,6 @@
 //! | [`DirectDisk`] | direct I/O on the io_uring that serves its [`IoPort`] |
 //! | [`SimulatedDisk`] | tests: seeded loss of unsynced data, torn writes, full disks and I/O errors |
 
-mod bell;
 #[cfg(test)]
 mod contract;
 mod direct;
@@ -19,12 +18,12 @@ mod port;
 mod probe;
 mod simulated;
 mod space;
+mod wakeup;
 
 use std::io;
 
 use rkyv::util::AlignedVec;
 
-pub use self::bell::{Wakeup, WakeupSender};
 pub use self::direct::DirectDisk;
 #[cfg(feature = "file")]
 pub(crate) use self::direct::parse_file_name;
@@ -34,6 +33,7 @@ pub use self::simulated::{Counts, Faults, Image, SimulatedDisk};
 pub use self::space::SharedSpace;
 #[cfg(feature = "file")]
 pub(crate) use self::space::SpaceHandle;
+pub use self::wakeup::{Wakeup, WakeupSender};
 
 /// Offsets, lengths and addresses of reads and writes are multiples of this.
 pub const BLOCK_BYTES: usize = 4096;

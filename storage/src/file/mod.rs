@@ -39,26 +39,26 @@
 //! tombstone, or converts the expired record into one, as long as an older segment may hold a
 //! record of the key.
 
-mod accepted;
 mod checkpoint;
 mod compact;
-mod contents;
-mod failure;
+mod error;
 pub(crate) mod format;
 pub(crate) mod index;
+mod inventory;
 mod log;
 mod offline;
-pub mod portions;
 mod purge;
 mod read_ahead;
 mod reads;
 mod recover;
+mod replication;
 mod scan;
 mod scan_reads;
 mod scrub;
+pub mod slot_restore;
 mod startup;
 mod store;
-mod survey;
+mod toc;
 
 #[cfg(test)]
 mod crash;
@@ -73,7 +73,7 @@ use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use self::compact::Compaction;
-pub use self::failure::RecoveryError;
+pub use self::error::RecoveryError;
 use self::format::{Kind, record_bytes};
 use self::index::{Index, KeyId, Location, RecordMeta};
 use self::log::{Append, AppendError, Priority, Wal};

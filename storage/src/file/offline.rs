@@ -8,16 +8,16 @@ use gridkv_cluster::{
     Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
 };
 
-use super::failure::RecoveryError;
+use super::error::RecoveryError;
 use super::format::{
     DATA_START, HeaderBlock, Kind, Record, SegmentId, TocEntry, parse_header, read_toc,
     read_trailer, toc_bytes,
 };
 use super::index::Location;
+use super::inventory::read;
 use super::log::FileMeta;
 use super::recover::{Damage, RECORDS, RecoveryOptions, RecoveryReport};
 use super::scan::{Scan, scan, scan_records};
-use super::survey::read;
 use super::{FileOptions, FileStorage};
 use crate::backend::{
     Durability, Error, Eviction, Keyspace as _, Log as _, Options, Records as _, Replicable as _,

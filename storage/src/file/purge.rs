@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, Version};
 
 use super::FileStorage;
-use super::failure::RecoveryError;
+use super::error::RecoveryError;
 use super::format::{Kind, LogLocation, SegmentId, TocEntry, read_toc, u32_at, u64_at};
+use super::inventory::{SegmentInfo, read};
 use super::log::{Append, AppendError, Priority};
 use super::recover::toc_range;
 use super::scan::scan;
-use super::survey::{SegmentInfo, read};
 use crate::disk::Disk;
 
 /// Length of a purge record's key, which encodes the first token and the offset.

@@ -25,12 +25,13 @@ use gridkv_cluster::{Timestamp, TokenKey, Version, WallTime};
 
 use super::checkpoint;
 use super::compact::Compaction;
-use super::failure::RecoveryError;
+use super::error::RecoveryError;
 use super::format::{
     DATA_START, FINGERPRINT_BITS, Kind, LogLocation, SegmentId, TocEntry, is_valid_segment_size,
     read_key, read_toc, record_bytes, record_bytes_max, toc_bytes,
 };
 use super::index::{Index, KeyId, LoadBatch, Location, MergeEvent, RecordMeta};
+use super::inventory::{Inventory, SegmentInfo, read, take_inventory};
 use super::log::{FileState, RecoveredWal, Wal};
 use super::purge::PurgeMap;
 use super::read_ahead::{ByteRange, ReadAhead};
@@ -38,7 +39,6 @@ use super::reads::Reads;
 use super::scan::{Hole, Scan, scan};
 use super::scan_reads::ScanReads;
 use super::scrub::Scrub;
-use super::survey::{Inventory, SegmentInfo, read, take_inventory};
 use super::{Counters, FileOptions, FileStorage};
 use crate::backend::{Eviction, Keyspace as _, LogPosition, Options, Tombstones};
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op};

@@ -5,10 +5,10 @@ use std::io;
 
 use super::FileStorage;
 use super::checkpoint::run_blocking;
-use super::failure::RecoveryError;
+use super::error::RecoveryError;
+use super::inventory::read;
 use super::log::{FileState, Wal};
 use super::scan::scan;
-use super::survey::read;
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, is_out_of_space, zeroed};
 
 const ZERO_CHUNK_BYTES: usize = 1 << 20;

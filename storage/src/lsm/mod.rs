@@ -35,7 +35,7 @@
 //! prefetch the next blocks.
 
 mod loads;
-mod names;
+mod range_scan;
 mod record;
 mod resident;
 mod scan;
@@ -55,7 +55,7 @@ use fastrand::Rng;
 use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use self::loads::Loads;
-use self::names::Listings;
+use self::range_scan::Listings;
 use self::record::{RecordMeta, StoreState, StoredRecord, expiry_key, tree_key};
 use self::resident::ResidentSet;
 use self::scan::ScannedRecord;

@@ -25,7 +25,7 @@ use fjall::{
 };
 use gridkv_cluster::Token;
 
-use super::names::{Listing, Query};
+use super::range_scan::{Listing, Query};
 use super::record::{STATE_KEY, StoreState, StoredRecord, split_tree_key};
 use crate::backend::{LogPosition, Ticket};
 use crate::disk::WakeupSender;

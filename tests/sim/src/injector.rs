@@ -10,7 +10,7 @@ use super::event::Event;
 use super::network::ConnectionId;
 use super::options::{Faults, MeanInterval, Options};
 use super::process::Process;
-use super::roll_back::NodeImage;
+use super::rollback::NodeImage;
 use super::stream::stream;
 use super::world::World;
 

@@ -37,7 +37,7 @@
 #![forbid(unsafe_code)]
 
 mod backup;
-mod changes;
+mod bit_rot;
 mod clients;
 #[cfg(test)]
 mod cuts;
@@ -47,13 +47,14 @@ mod effect;
 mod epilogue;
 mod event;
 mod history;
+mod idle;
 mod injector;
 mod lifecycle;
 mod linear;
 mod loss_tracker;
 mod mail;
 mod majority;
-mod moments;
+mod membership;
 mod network;
 pub mod options;
 mod phases;
@@ -61,9 +62,7 @@ mod process;
 pub mod properties;
 pub mod report;
 mod requests;
-mod rest;
-mod roll_back;
-mod rot;
+mod rollback;
 pub mod scale;
 mod scans;
 mod scheduling;
@@ -75,6 +74,7 @@ pub mod standalone;
 mod store;
 mod stream;
 pub mod swim;
+mod timed_faults;
 mod trace;
 mod world;
 

@@ -7,8 +7,8 @@ use fastrand::Rng;
 use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::state::{ClusterState, Survey};
-use gridkv_cluster::topology::collection::GcReport;
 use gridkv_cluster::topology::consensus::ReplyTo;
+use gridkv_cluster::topology::gc::GcReport;
 use gridkv_cluster::topology::slots::Backfill;
 use gridkv_core::core_forwarding::Mail;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use gridkv_cluster::quorum::{Level, ReplicaState};
 
-use super::changes::Departure;
 use super::history::OpKind;
+use super::membership::Departure;
 use super::world::World;
 
 /// Maximum number of attempts for each operation.

@@ -34,9 +34,9 @@ use rkyv::util::AlignedVec;
 
 use crate::driver::{Call, Core, Effect as CoreEffect};
 use crate::effect::{Completion, Effect, Frame, Route};
+use crate::idle::IdleState;
 use crate::mail::{Envelope, Inboxes, MemberUpdate};
 use crate::options::Options;
-use crate::rest::IdleState;
 use crate::world::Node;
 
 /// Maximum number of operations in flight on a core.

@@ -25,7 +25,6 @@ use gridkv_storage::disk::{Faults as DiskFaults, SimulatedDisk};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::backup::Backups;
-use super::changes::Departure;
 use super::clients::Clients;
 use super::effect::{Effect, Frame, Route};
 use super::event::{Control, Event};
@@ -33,6 +32,7 @@ use super::history::History;
 use super::injector::{FaultInjector, Heal};
 use super::lifecycle::new_disks;
 use super::loss_tracker::LossTracker;
+use super::membership::Departure;
 use super::network::{
     ConnectionId, InFlightFrame, Network, REPLIES, REQUESTS, USER_TIMEOUT, first_address,
 };

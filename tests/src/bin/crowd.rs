@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use clap::{Arg, Command, value_parser};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
-use gridkv_tests::crowd::Flood;
+use gridkv_tests::flood::Flood;
 
 fn main() {
     let port = |name: &'static str, help| {

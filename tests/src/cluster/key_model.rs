@@ -15,7 +15,7 @@
 
 use gridkv_core::resp::Value;
 
-use crate::durability::mark::WriteId;
+use crate::durability::write_id::WriteId;
 
 /// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use gridkv_core::resp::Value;
 
-use super::caller::{CallOutcome, FailoverClient};
+use super::failover::{CallOutcome, FailoverClient};
 use super::key_model::{KeyModel, WriteOutcome};
 use super::member::Endpoint;
 use crate::client::{Client, ok};

@@ -19,7 +19,7 @@
 //! was synced before it was acknowledged. The simulated disk in `storage` covers that.
 
 pub mod ledger;
-pub mod mark;
 pub mod rounds;
+pub mod write_id;
 pub mod write_op;
 pub mod writer;

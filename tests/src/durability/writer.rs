@@ -9,7 +9,7 @@ use fastrand::Rng;
 use gridkv_core::resp::Value;
 
 use super::ledger::Ledger;
-use super::mark::WriteId;
+use super::write_id::WriteId;
 use super::write_op::{key_name, random_write};
 use crate::client::{Client, encode};
 

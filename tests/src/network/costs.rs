@@ -14,7 +14,7 @@ use gridkv_core::resp::Value;
 
 use super::{Conditions, Network};
 use crate::client::{ok, text};
-use crate::cluster::caller::{CallOutcome, FailoverClient};
+use crate::cluster::failover::{CallOutcome, FailoverClient};
 use crate::cluster::key_model::{KeyModel, WriteOutcome};
 use crate::cluster::load::Counter;
 use crate::cluster::{Cluster, Endpoint, Spec};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use crate::cluster::caller::REPLY_TIMEOUT;
+use crate::cluster::failover::REPLY_TIMEOUT;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 

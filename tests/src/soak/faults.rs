@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use rustix::process::Signal;
 
-use super::board::Monitor;
 use super::certificate;
-use super::stage::{ANCHOR, Testbed};
+use super::monitor::Monitor;
+use super::testbed::{ANCHOR, Testbed};
 use crate::client::ok;
-use crate::cluster::caller::{CallOutcome, FailoverClient};
+use crate::cluster::failover::{CallOutcome, FailoverClient};
 use crate::cluster::{alive_count, free_address};
 use crate::network::Conditions;
 use crate::program;

@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use gridkv_core::resp::Value;
 
-use super::board::Monitor;
+use super::monitor::Monitor;
 use crate::client::text;
-use crate::cluster::caller::{CallOutcome, FailoverClient};
+use crate::cluster::failover::{CallOutcome, FailoverClient};
 
 /// The checker's cost is exponential in the worst case, so the clients regularly move to a new key.
 const OPERATIONS_PER_KEY: u64 = 200;

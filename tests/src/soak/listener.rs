@@ -16,10 +16,10 @@ use std::time::Instant;
 use fastrand::Rng;
 use gridkv_core::resp::Value;
 
-use super::board::Monitor;
+use super::monitor::Monitor;
 use crate::client::{Client, encode, flatten, ok, value};
 use crate::cluster::Endpoint;
-use crate::cluster::caller::{CallOutcome, FailoverClient, connect};
+use crate::cluster::failover::{CallOutcome, FailoverClient, connect};
 
 /// Large enough that a key is only rewritten after any clock difference has elapsed.
 const KEY_COUNT: u64 = 200;

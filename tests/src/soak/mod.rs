@@ -19,7 +19,6 @@
 //! happened after three minutes. Slowness alone does not fail it. Faults that the machine cannot
 //! inject are reported as skipped.
 
-mod board;
 mod certificate;
 mod clock;
 mod disk;
@@ -28,8 +27,9 @@ mod growth;
 mod history;
 mod listener;
 mod model;
+mod monitor;
 mod samples;
-mod stage;
+mod testbed;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -42,16 +42,16 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use rustix::process::Signal;
 
-use self::board::Monitor;
 use self::faults::{FAULTS, Fault, Injector};
 use self::history::Histories;
 use self::listener::Listener;
+use self::monitor::Monitor;
 use self::samples::Samples;
-use self::stage::Testbed;
+use self::testbed::Testbed;
 use self::writer::{Reader, Writer, scan_all};
 use crate::client::text;
 use crate::cluster::Endpoint;
-use crate::cluster::caller::{CallOutcome, FailoverClient};
+use crate::cluster::failover::{CallOutcome, FailoverClient};
 
 const NODE_COUNT: usize = 3;
 const WRITER_COUNT: u16 = 4;

@@ -11,9 +11,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use super::board::Monitor;
 use super::growth::{Allowance, DURATION_MIN, Point, Trend, Verdict, fit};
-use super::stage::{ANCHOR, Testbed};
+use super::monitor::Monitor;
+use super::testbed::{ANCHOR, Testbed};
 use crate::cluster::Member;
 
 const MIB: f64 = 1_048_576.0;

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use gridkv_core::resp::Value;
 
-use super::board::Monitor;
 use super::model::{Op, Register, Request};
+use super::monitor::Monitor;
 use crate::client::{bulk, encode, ok, text};
 use crate::cluster::Endpoint;
-use crate::cluster::caller::{CallOutcome, FailoverClient, connect};
+use crate::cluster::failover::{CallOutcome, FailoverClient, connect};
 use crate::cluster::key_model::{KeyModel, WriteOutcome};
 
 const QUORUM_KEY_COUNT: usize = 150;

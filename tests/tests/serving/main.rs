@@ -2,14 +2,15 @@
 
 mod bad_input;
 mod client_side_caching;
-mod coming_from_redis;
 mod commands;
+mod deep_pipelines;
 mod event_loop;
 mod fuzz;
-mod largest;
+mod import_export;
+mod large_requests;
 mod memory;
 mod messages;
-mod observing;
+mod observability;
 mod permissions;
 mod pipelines;
 mod pre_auth;
@@ -27,4 +28,3 @@ mod tls;
 mod transactions;
 mod users;
 mod waiting;
-mod write_first;

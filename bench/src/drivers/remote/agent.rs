@@ -29,7 +29,7 @@ use crate::options::MeasureOptions;
 use crate::pace::LoadShare;
 use crate::record::Recorder;
 use crate::timeline::{Timeline, WireBucket};
-use crate::{error_text, interrupt, live};
+use crate::{error_text, interrupt, prometheus};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -159,7 +159,7 @@ fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
     let workload = options.workload.workload()?;
     let mut target = RemoteTarget::open(&job.url, workload, options).map_err(error_text)?;
     target.agent_share = LoadShare { index: job.index, count: job.count };
-    live::set_target(&crate::options::mask_url_passwords(&job.url));
+    prometheus::set_target(&crate::options::mask_url_passwords(&job.url));
     let is_cancelled = AtomicBool::new(false);
     let phase = thread::scope(|scope| {
         let await_start = || {

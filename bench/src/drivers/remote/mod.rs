@@ -7,9 +7,9 @@ mod discovery;
 mod driver;
 mod encode;
 mod lanes;
-mod like;
 mod memcached;
 mod probe;
+mod profile;
 mod tls;
 
 use std::cell::RefCell;
@@ -40,7 +40,7 @@ use crate::timeline::Timeline;
 use crate::workload::{CustomCommand, Generator, Operation, Partition, Workload};
 
 pub use address::{PASSWORD_VARIABLE, Readiness};
-pub use like::WorkloadProfile;
+pub use profile::WorkloadProfile;
 
 /// Pipeline depth of the load phase.
 const LOADING_PIPELINE: usize = 64;
@@ -294,7 +294,7 @@ impl RemoteTarget {
             drivers.push(Driver::new(plan, &stop)?);
         }
         if !matches!(phase.goal, Goal::Loading(_)) {
-            crate::live::set_timeline(&timeline);
+            crate::prometheus::set_timeline(&timeline);
         }
         let is_aborted = || interrupt::is_set() || phase.is_cancelled.load(Ordering::Relaxed);
         let mut progress = Progress::new(phase.goal);

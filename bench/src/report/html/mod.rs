@@ -25,12 +25,12 @@
 //! The policy allows the page's own style and script through a random nonce that is generated at
 //! render time. Any hostile text predates the nonce and so cannot contain it.
 
+mod downsample;
 mod escape;
 mod forest;
 mod marks;
 mod plot;
 mod scale;
-mod thin;
 
 use escape::escape_html;
 use serde::Serialize;

@@ -1,16 +1,16 @@
 //! The page for `cluster`.
 
-use super::lines::{axis, latency_over_time, rate_over_time, solid, time_series};
+use super::plots::{axis, latency_over_time, rate_over_time, solid, time_series};
 use super::run;
 use crate::cluster::effects::FaultEffect;
 use crate::report::html::{Mark, Page, Plot, Scale, Table};
 use crate::report::units::{count, number, or_absent, time};
-use crate::report::{ClusterReport, NoteCode, tables, words};
+use crate::report::{ClusterReport, NoteCode, facts, tables};
 use crate::rounds::Row;
 
 pub(in crate::report) fn page(report: &ClusterReport) -> Page {
     let metrics = &report.metrics;
-    let name = format!("A cluster of {}", words::pluralize(report.nodes.into(), "node"));
+    let name = format!("A cluster of {}", facts::pluralize(report.nodes.into(), "node"));
     let row = Row {
         name: name.clone(),
         target: report.target.clone(),
@@ -29,8 +29,8 @@ pub(in crate::report) fn page(report: &ClusterReport) -> Page {
         format!("replication factor {}, consistency {level}", report.replicas),
         report.node_options.join(" "),
     ];
-    page.facts.splice(0..0, words::cpu_usage(metrics));
-    page.facts.push(words::fact("nodes", options.join("; ").trim_end_matches("; ")));
+    page.facts.splice(0..0, facts::cpu_usage(metrics));
+    page.facts.push(facts::fact("nodes", options.join("; ").trim_end_matches("; ")));
     if !report.effects.is_empty() {
         page.add_table(effects_table(&report.effects));
         let width = metrics.timeline.first().map_or(0.0, |it| it.seconds);

@@ -1,13 +1,13 @@
 //! The pages for `compare`: two interleaved targets, or two saved reports.
 
-use super::lines::{
+use super::plots::{
     axis, latency_axis, percentile_plot, rate_over_time, scale_latency_unit, solid, time_series,
 };
 use crate::report::html::{Page, Plot, Scale, Table};
 use crate::report::kinds::median_run;
 use crate::report::units::{ABSENT, estimate, factor, interval, interval_suffix, or_absent};
 use crate::report::{
-    BaselineReport, CompareReport, Comparison, NoteCode, merge_latencies, tables, words,
+    BaselineReport, CompareReport, Comparison, NoteCode, facts, merge_latencies, tables,
 };
 use crate::rounds::Row;
 use crate::statistics::{Estimate, Ratio, Verdict};
@@ -24,7 +24,7 @@ pub(in crate::report) fn page(report: &CompareReport) -> Page {
     {
         page.summary[0] = format!("{} compared with {}, at the same rate:", a.name, b.name);
     }
-    let errors = rows.map(|it| words::errors(&it.runs));
+    let errors = rows.map(|it| facts::errors(&it.runs));
     if errors != ["none"; 2] {
         page.summary
             .push(format!("ERRORS in {}: {}; in {}: {}.", a.name, errors[0], b.name, errors[1]));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::lines::{axis, dashed, latency_axis, retain_plottable, scale_latency_unit, solid};
+use super::plots::{axis, dashed, latency_axis, retain_plottable, scale_latency_unit, solid};
 use crate::report::html::{Mark, Note, Page, Plot, Scale, Section, Table};
 use crate::report::units::{ABSENT, interval, interval_suffix, number, or_absent, time};
 use crate::report::{NoteCode, RunMetrics, tables};

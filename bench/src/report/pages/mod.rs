@@ -9,7 +9,7 @@
 pub(super) mod cluster;
 pub(super) mod compare;
 mod knees;
-mod lines;
+mod plots;
 pub(super) mod run;
 pub(super) mod sweep;
 pub(super) mod tune;
@@ -18,7 +18,7 @@ pub(super) mod tune;
 mod tests;
 
 use super::html::{ForestPlot, Page, Plot, Section, Table};
-use super::{Setup, notes, tables, words};
+use super::{Setup, facts, notes, tables};
 use crate::rounds::Row;
 use crate::statistics::Ratio;
 use crate::sweep::SweepParam;
@@ -41,13 +41,13 @@ impl Page {
             } else {
                 row.preparation.program.as_ref().unwrap_or(&row.target)
             };
-            facts.push(words::target(name, &row.target, &row.preparation, row.runs.first()));
-            facts.extend(words::memory(&row.preparation));
+            facts.push(facts::target(name, &row.target, &row.preparation, row.runs.first()));
+            facts.extend(facts::memory(&row.preparation));
         }
         let first_error =
             rows.iter().flat_map(|it| &it.runs).find_map(|it| it.errors.first_error_reply.as_ref());
-        facts.extend(first_error.map(|it| words::fact("first error", it)));
-        facts.extend(words::setup(setup, params));
+        facts.extend(first_error.map(|it| facts::fact("first error", it)));
+        facts.extend(facts::setup(setup, params));
         let notes = notes::collect(setup, abort_reason, rows);
         Self { title, command: setup.command.clone(), facts, notes, ..Self::default() }
     }
@@ -75,7 +75,7 @@ impl Page {
 
     /// Adds the non-empty plots under `heading`. Adds nothing if all are empty.
     fn add_plots(&mut self, heading: &str, plots: impl IntoIterator<Item = Plot>) {
-        let shown: Vec<Plot> = plots.into_iter().filter_map(lines::retain_plottable).collect();
+        let shown: Vec<Plot> = plots.into_iter().filter_map(plots::retain_plottable).collect();
         if !shown.is_empty() {
             self.sections.push(Section::Heading(heading.to_owned()));
             self.sections.extend(shown.into_iter().map(Section::Plot));

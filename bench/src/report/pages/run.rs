@@ -1,11 +1,11 @@
 //! The page for `run`.
 
-use super::lines::{
+use super::plots::{
     dashed, latency_over_time, percentile_plot, rate_over_time, solid, time_series,
 };
 use crate::report::html::{Page, Plot};
 use crate::report::units::{estimate, interval_suffix, number, time};
-use crate::report::{RunMetrics, RunReport, tables, words};
+use crate::report::{RunMetrics, RunReport, facts, tables};
 use crate::rounds::Row;
 use crate::statistics::Estimate;
 use crate::summary::Metric;
@@ -15,7 +15,7 @@ pub(in crate::report) fn page(report: &RunReport) -> Page {
     let mut page =
         Page::new(format!("{} under load", row.name), setup, &[], abort_reason.as_ref(), &[row]);
     page.summary = summary(row, metrics);
-    page.facts.splice(0..0, words::cpu_usage(metrics));
+    page.facts.splice(0..0, facts::cpu_usage(metrics));
     let mut latencies = tables::latencies(metrics);
     if row.runs.len() > 1 {
         latencies.caption += " in the round with the median throughput";
@@ -37,7 +37,7 @@ pub(super) fn summary(row: &Row, run: &RunMetrics) -> Vec<String> {
     let rate = get(Metric::Rate).unwrap_or(Estimate::single(0.0));
     let offered =
         run.offered_rate.map(|it| format!(" of {} offered", number(it))).unwrap_or_default();
-    let errors = match words::errors(&row.runs).as_str() {
+    let errors = match facts::errors(&row.runs).as_str() {
         "none" => "without errors".to_owned(),
         counts => format!("with ERRORS: {counts}"),
     };

@@ -3,10 +3,10 @@
 
 use super::compare::rate_sentence;
 use super::knees;
-use super::lines::{axis, latency_axis, scale_latency_unit, solid};
+use super::plots::{axis, latency_axis, scale_latency_unit, solid};
 use crate::report::html::{Axis, Page, Plot, Scale, Series, Table};
 use crate::report::units::{ABSENT, interval, interval_suffix, number, or_absent};
-use crate::report::{SweepReport, tables, words};
+use crate::report::{SweepReport, facts, tables};
 use crate::rounds::{Row, rate_ratio};
 use crate::server::Bindings;
 use crate::summary::Metric;
@@ -125,7 +125,7 @@ fn points_table(report: &SweepReport) -> Table {
         let [rate, p50, p99, p99_9, cpu] = Metric::ALL.map(cell);
         let bounds =
             row.means.rate.and_then(|it| interval(it, number)).unwrap_or_else(|| ABSENT.to_owned());
-        let errors = words::errors(&row.runs);
+        let errors = facts::errors(&row.runs);
         let outcome = verdict(report, index).to_owned();
         vec![row.name.clone(), rate, bounds, p50, p99, p99_9, cpu, errors, outcome]
     });
@@ -158,7 +158,7 @@ impl<'a> SweepLines<'a> {
             let Some(at) = point.params.get(&param.name).and_then(|it| parse(it)) else { continue };
             let mut others: Bindings = point.params.clone();
             others.remove(&param.name);
-            let name = words::params(&others);
+            let name = facts::params(&others);
             match lines.iter_mut().find(|it| it.0 == name) {
                 Some(line) => line.1.push((at, point)),
                 None => lines.push((name, vec![(at, point)])),
@@ -235,7 +235,7 @@ fn saturation_plot(report: &SweepReport, lines: Option<&SweepLines<'_>>) -> Plot
         None if report.rows.len() <= SCATTER_POINTS_MAX => report
             .rows
             .iter()
-            .map(|it| solid(words::params(&it.params), vec![coordinates(it)]))
+            .map(|it| solid(facts::params(&it.params), vec![coordinates(it)]))
             .collect(),
         None => Vec::new(),
     };

@@ -1,4 +1,4 @@
-use super::lines::{percentile_plot, retain_plottable, solid};
+use super::plots::{percentile_plot, retain_plottable, solid};
 use crate::report::html::Scale;
 
 #[test]

@@ -4,7 +4,7 @@ use super::compare::{rate_sentence, verdict_label};
 use super::knees;
 use crate::report::html::{Page, Table};
 use crate::report::units::{estimate, factor, number, or_absent, percent, time};
-use crate::report::{NoteCode, TuneReport, tables, words};
+use crate::report::{NoteCode, TuneReport, facts, tables};
 use crate::rounds::{Row, rate_ratio};
 use crate::statistics::Ratio;
 use crate::tune::{Loss, Role, Trial};
@@ -87,11 +87,11 @@ fn summary(report: &TuneReport) -> Vec<String> {
         let ratio = rate_ratio(rows, winner, competitor);
         sentences.push(rate_sentence("GridKV", "sustains", &rows[competitor].name, ratio));
     }
-    sentences.extend(report.chosen.iter().map(|it| format!("Options: {}.", words::params(it))));
+    sentences.extend(report.chosen.iter().map(|it| format!("Options: {}.", facts::params(it))));
     sentences
 }
 
-fn machine_facts(report: &TuneReport) -> Vec<words::Fact> {
+fn machine_facts(report: &TuneReport) -> Vec<facts::Fact> {
     let idle = &report.idle_machine;
     let [others, stolen] = [idle.others_share, idle.stolen_share].map(|it| or_absent(it, percent));
     let governor = idle.governor.as_ref().map(|it| format!("; governor {it}")).unwrap_or_default();
@@ -102,8 +102,8 @@ fn machine_facts(report: &TuneReport) -> Vec<words::Fact> {
     );
     let limit = report
         .generator_rate
-        .map(|it| words::fact("generator", format!("{} req/s against a no-op server", number(it))));
-    [words::fact("idle machine", idle_text)].into_iter().chain(limit).collect()
+        .map(|it| facts::fact("generator", format!("{} req/s against a no-op server", number(it))));
+    [facts::fact("idle machine", idle_text)].into_iter().chain(limit).collect()
 }
 
 fn trial_verdict(report: &TuneReport, trial: &Trial) -> String {
@@ -127,7 +127,7 @@ pub(in crate::report) fn toml(report: &TuneReport) -> Option<String> {
     let comment = |text: &str| format!("# {}\n", text.replace(char::is_control, " "));
     let mut text = comment(&setup.command);
     text.extend(
-        words::setup(setup, &[]).iter().map(|(name, fact)| comment(&format!("{name}: {fact}"))),
+        facts::setup(setup, &[]).iter().map(|(name, fact)| comment(&format!("{name}: {fact}"))),
     );
     // Omit the last sentence, which lists the options that follow.
     text.extend(summary(report).iter().rev().skip(1).rev().map(|it| comment(it)));

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Integers are little-endian. The tag is the xxh3-64 of the cluster name, `sender` is a member ID,
-//! `checksum` is the xxh3-64 of the preceding bytes and the payload, and `wall` is the sender's clock
+//! `check` is the xxh3-64 of the preceding bytes and the payload, and `wall` is the sender's clock
 //! in milliseconds since the Unix epoch. The signature covers the cluster name, the preceding bytes
 //! and the payload.
 //!

@@ -22,15 +22,15 @@
 //! - An operation is removed once it is decided. Late replies from its replicas are handled
 //!   separately: see [`UnconfirmedWrites`] for writes and [`LateReads`] for reads.
 
-mod changes;
 mod clocks;
 mod hinted_handoff;
+mod late_replies;
 mod leases;
 mod ops;
 mod pipelines;
 mod plain;
 mod retries;
-mod settle;
+mod rounds;
 mod skew;
 mod stats;
 mod views;
@@ -42,13 +42,13 @@ use std::time::Duration;
 use fastrand::Rng;
 use smallvec::SmallVec;
 
-use self::changes::{Computation, RmwKind};
 use self::clocks::ClockCheck;
 pub use self::hinted_handoff::LogSlice;
+use self::late_replies::LateReads;
 use self::leases::Leases;
 use self::ops::{OpState, OpTable, QueuedOp};
 use self::retries::RetryTimers;
-use self::settle::LateReads;
+use self::rounds::{Computation, RmwKind};
 use self::skew::ClockSkew;
 pub use self::stats::Stats;
 use super::account::Account;

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use super::super::op::{OpId, OpMeta, Targets};
 use super::super::read::QuorumRead;
 use super::super::write::QuorumWrite;
-use super::changes::RmwKind;
+use super::rounds::RmwKind;
 use crate::model::NodeId;
 use crate::mutation::Draft;
 use crate::time::Instant;

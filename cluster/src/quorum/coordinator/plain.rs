@@ -6,9 +6,9 @@ use super::super::expiry;
 use super::super::op::{Level, OpError, OpId, OpMeta, Outcome, ReplicaRecord, Status, Targets};
 use super::super::read::{LeaseUse, QuorumRead, ReadProgress};
 use super::super::write::{QuorumWrite, WriteProgress};
-use super::changes::RmwKind;
+use super::late_replies::charge_for;
 use super::ops::{OpState, QueuedOp};
-use super::settle::charge_for;
+use super::rounds::RmwKind;
 use super::{
     Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, leases, refusal_status, request_id,
     split_request_id,

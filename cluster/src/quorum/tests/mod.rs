@@ -7,13 +7,13 @@ mod clocks;
 mod epochs;
 mod expiry;
 mod kit;
+mod late_replies;
 mod leases;
 mod ordering;
 mod reach;
 mod replica;
 mod rounds;
 mod script;
-mod settled;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

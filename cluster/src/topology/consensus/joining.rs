@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::proposing::ChangeOptions;
+use super::proposer::ChangeOptions;
 use super::request::{Request, Response};
 use super::update::{Stamp, TopologyUpdate};
 use super::{

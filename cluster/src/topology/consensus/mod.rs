@@ -51,8 +51,8 @@
 #![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 mod acceptor;
+mod backfill;
 mod events;
-mod filling;
 mod flush;
 #[cfg(test)]
 pub(crate) mod fuzz;
@@ -60,7 +60,7 @@ mod joining;
 mod learner;
 mod leaving;
 mod proposal;
-mod proposing;
+mod proposer;
 mod request;
 pub mod update;
 
@@ -74,7 +74,7 @@ use self::acceptor::DurableState;
 use self::flush::PendingFlush;
 use self::joining::{JoinClaim, initial_topology};
 use self::proposal::{Promise, Proposal};
-use self::proposing::ChangeOptions;
+use self::proposer::ChangeOptions;
 use self::update::{History, Stamp, TopologyUpdate};
 use super::{Change, DecodeError, Epoch, Member, Refusal, Topology};
 use crate::model::MemberId;

@@ -5,9 +5,9 @@ use std::fmt;
 
 use super::denied::{Denial, Reason};
 use super::{PasswordDigest, User, password_digest};
-use crate::commands::absent::is_unsupported;
 use crate::commands::key_use::KeyUse;
 use crate::commands::table::{all, index_of};
+use crate::commands::unsupported::is_unsupported;
 use crate::commands::{Command, Flag, Run};
 use crate::glob;
 use crate::pubsub::TopicKind;

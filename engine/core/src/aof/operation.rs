@@ -11,8 +11,8 @@ use gridkv_cluster::WallTime;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::canonical::{Args, canonicalize};
-use crate::commands::absent::{data_type_of, is_module_command};
 use crate::commands::table::lookup;
+use crate::commands::unsupported::{data_type_of, is_module_command};
 use crate::commands::{Command, Flag, is_keyword, parse_number, text};
 use crate::rdb::{RestoreError, restore};
 

@@ -15,14 +15,11 @@
 //! per key.
 
 #[cfg(feature = "commands")]
-pub mod absent;
-#[cfg(feature = "commands")]
 pub mod bits;
 #[cfg(feature = "commands")]
 pub(crate) mod conditional;
 #[cfg(feature = "commands")]
 pub(crate) mod dumps;
-pub(crate) mod each;
 pub mod failure;
 #[cfg(feature = "commands")]
 pub(crate) mod hashes;
@@ -33,11 +30,14 @@ pub mod key_use;
 pub(crate) mod keys;
 #[cfg(feature = "commands")]
 pub mod multi_key;
+pub(crate) mod per_key;
 pub mod scope;
 #[cfg(feature = "commands")]
 pub mod strings;
 pub mod table;
 pub(crate) mod time_limit;
+#[cfg(feature = "commands")]
+pub mod unsupported;
 
 use std::fmt;
 
@@ -354,7 +354,7 @@ impl Command {
                 let reply = Reply::new(out, protocol);
                 run(&mut KeyCall { shard, key, args, reply }).map(|()| ReplyPart::Reply)
             }
-            Run::PerKey(op) => each::run(op, shard, token, args, out, protocol),
+            Run::PerKey(op) => per_key::run(op, shard, token, args, out, protocol),
             _ => unreachable!("the command has no single-key parts"),
         };
         result.unwrap_or_else(|failure| {

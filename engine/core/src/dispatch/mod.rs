@@ -32,8 +32,8 @@
 //! - A reply to a coordinator is sent only when the write-ahead log is durable up to the position
 //!   that the reply depends on. See [`gridkv_storage::replica`].
 
-mod clearing;
 mod commands;
+mod flush;
 pub(crate) mod node_forwarding;
 mod output;
 mod read_barriers;
@@ -67,8 +67,8 @@ use rkyv::util::AlignedVec;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use self::clearing::FlushProgress;
 use self::commands::PendingRequest;
+use self::flush::FlushProgress;
 use self::node_forwarding::{ANNOUNCEMENT_DELAY, Forwarder};
 use self::read_barriers::ReadBarriers;
 use self::slot_cleanup::SlotCleanup;

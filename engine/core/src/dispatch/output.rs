@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use gridkv_cluster::NodeId;
 use gridkv_cluster::quorum::Archive;
-use gridkv_cluster::topology::collection::GcReport;
+use gridkv_cluster::topology::gc::GcReport;
 use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::wire::message::{PeerRequest, Reply};
 use rkyv::util::AlignedVec;

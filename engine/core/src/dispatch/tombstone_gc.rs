@@ -1,7 +1,7 @@
 //! Tombstone garbage collection. Removes tombstones once all members agree that no older write can
-//! still arrive. See [`gridkv_cluster::topology::collection`].
+//! still arrive. See [`gridkv_cluster::topology::gc`].
 
-use gridkv_cluster::topology::collection::{GcReport, GcState};
+use gridkv_cluster::topology::gc::{GcReport, GcState};
 use gridkv_cluster::{Now, Timestamp, Token, Version};
 use gridkv_storage::LogPosition;
 

@@ -14,7 +14,7 @@
 //! - [`subscriptions`]: the subscriptions of one core's clients; [`fanout`]: queues messages on
 //!   their connections
 //! - [`changed`]: keys that change or expire; [`tracking`]: the clients that have cached them;
-//!   [`streams`]: detects gaps in the invalidations from other nodes
+//!   [`gaps`]: detects gaps in the invalidations from other nodes
 //!
 //! # Invariants
 //!
@@ -26,10 +26,10 @@ pub mod announcer;
 pub mod changed;
 pub mod directory;
 pub mod fanout;
+pub mod gaps;
 pub mod published;
 mod reserve;
 pub mod router;
-pub mod streams;
 pub mod subscriptions;
 #[cfg(test)]
 mod tests;

@@ -23,8 +23,8 @@ use gridkv_cluster::{Instant, NodeId, Now, WallTime};
 
 use super::changed::ChangedKeys;
 use super::directory::{Audience, Directory};
+use super::gaps::HEARTBEAT_INTERVAL;
 use super::reserve::Reserve;
-use super::streams::HEARTBEAT_INTERVAL;
 use crate::account::WorkBudget;
 use crate::replies::shared::REFERENCE_BYTES;
 

@@ -15,10 +15,10 @@
 //! A call records the log position that must be durable before its reply may be sent. That position
 //! covers its own write and any write whose value it has read. The core holds the reply until then.
 
+mod dependencies;
 pub(crate) mod dry_run;
-mod fullness;
 mod hashes;
-mod missing;
+mod memory_pressure;
 mod once;
 pub mod overlay;
 mod records;
@@ -43,8 +43,8 @@ use gridkv_storage::{Durability, Eviction, LogPosition, LogStats, Record, Stats,
 use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
+use self::dependencies::Dependencies;
 pub use self::hashes::{FieldMap, ShardHash};
-use self::missing::Dependencies;
 pub use self::once::RequestId;
 pub use self::update::{Current, Update};
 use crate::account::WorkBudget;

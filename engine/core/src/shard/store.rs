@@ -11,7 +11,7 @@ use gridkv_storage::{
     ReadError, Step, Ticket,
 };
 
-use super::missing::Dependencies;
+use super::dependencies::Dependencies;
 use super::{KEY_BYTES_MAX, Key, Overlay, SMALL_VALUE_BYTES, Shard, parse_integer};
 use crate::account::WorkBudget;
 use crate::error::Error;

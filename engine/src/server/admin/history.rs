@@ -11,7 +11,7 @@ use futures_lite::future::block_on;
 use gridkv_core::error::Error;
 use serde::Serialize;
 
-use super::verdicts::HealthLog;
+use super::health_log::HealthLog;
 use crate::api::handle::Handle;
 use crate::peers::status::Status;
 use crate::runtime::clock::wall_time;

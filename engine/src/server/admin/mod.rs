@@ -5,7 +5,7 @@
 //! A connection serves one request. Before it is served, a connection passes through these modules:
 //!
 //! - [`pending`]: a single thread watches all connections whose request has not arrived yet.
-//! - [`unidentified`]: limits the number and lifetime of connections without a complete request,
+//! - [`pre_auth`]: limits the number and lifetime of connections without a complete request,
 //!   which also bounds the cost of a probe.
 //! - [`access`]: authentication and authorization.
 //!
@@ -15,13 +15,13 @@
 mod access;
 #[cfg(test)]
 mod fuzz;
+mod health_log;
 mod history;
 mod live;
 mod overview;
 mod pending;
+mod pre_auth;
 mod routes;
-mod unidentified;
-mod verdicts;
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -38,8 +38,8 @@ use percent_encoding::percent_decode_str;
 use self::access::{Rejection, authorize};
 use self::history::History;
 use self::pending::{PendingConnection, PendingConnections, PollResult};
+use self::pre_auth::PreAuthClients;
 use self::routes::Response;
-use self::unidentified::PreAuthClients;
 use crate::api::handle::Handle;
 use crate::error::OpenError;
 use crate::runtime::sockets::listen::listen;

@@ -2,14 +2,15 @@
 //! [`gridkv_core::commands`].
 
 mod acl;
+pub(crate) mod client_pause;
 pub(crate) mod cluster;
 pub(crate) mod docs;
 pub(crate) mod handlers;
 mod info;
 pub(crate) mod key_reports;
 pub(crate) mod latency;
+mod multi_key;
 mod node;
-pub(crate) mod pausing;
 mod persistence;
 mod pubsub;
 mod reads;
@@ -20,7 +21,6 @@ mod scripts;
 mod session;
 mod sync;
 pub(crate) mod transactions;
-mod two_keys;
 
 use std::cell::RefCell;
 use std::pin::Pin;

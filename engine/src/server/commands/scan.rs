@@ -9,7 +9,7 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::is_keyword;
 use gridkv_core::error::Error;
 use gridkv_core::scan::STEP_SLOTS;
-use gridkv_core::scan::listing::{ScanCommand, StepRequest};
+use gridkv_core::scan::command::{ScanCommand, StepRequest};
 use gridkv_core::shards::Shards;
 
 use super::reads::type_of;

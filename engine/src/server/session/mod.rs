@@ -11,12 +11,12 @@
 //! - A connection's requests are served in steps of bounded work ([`WorkBudget`]).
 //! - A malformed request closes the connection, after an error that gives the reason.
 
+mod admission;
 mod client;
 mod once;
+mod pubsub;
 mod reads;
-mod refusals;
 mod run;
-mod subscribing;
 mod transaction;
 
 use std::time::Instant;

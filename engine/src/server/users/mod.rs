@@ -5,9 +5,9 @@
 //! overhead, because its commands are not checked. When any user changes, each connection looks up
 //! its user again before it is served.
 
+mod acl_log;
 #[cfg(test)]
 mod fuzz;
-mod refusals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{OpenOptions, Permissions};
@@ -21,7 +21,7 @@ use gridkv_core::acl::rules::{Selector, has_whitespace, join_selectors};
 use gridkv_core::acl::{DEFAULT_USER, PasswordDigest, User, password_digest};
 use gridkv_core::commands::text;
 
-pub(crate) use self::refusals::AclLog;
+pub(crate) use self::acl_log::AclLog;
 
 /// The user table, shared by all cores. Errors are messages for the client or the operator.
 #[derive(Debug)]

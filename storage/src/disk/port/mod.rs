@@ -27,7 +27,7 @@
 //!   sync that failed with any other error is never retried, because the retry would succeed even
 //!   though the data is lost.
 
-mod call;
+mod syscall;
 mod workers;
 
 use std::cell::{Cell, RefCell};
@@ -42,7 +42,7 @@ use std::sync::Arc;
 use io_uring::{IoUring, squeue};
 use rustix::fs::OFlags;
 
-use self::call::Syscall;
+use self::syscall::Syscall;
 use self::workers::Workers;
 use super::{Buffer, SyncMethod};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use rustix::thread::{sched_getaffinity, sched_setaffinity};
 
-use super::call::Syscall;
+use super::syscall::Syscall;
 
 /// Large enough that reads do not queue behind the syncs of several WALs.
 const THREAD_COUNT_MAX: usize = 16;

@@ -28,7 +28,7 @@
 //! dropping a store after the crash has no effect on the disk.
 
 mod file;
-mod world;
+mod state;
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ use fastrand::Rng;
 use rustix::io::Errno;
 
 use self::file::File;
-use self::world::{DiskState, Interruption, to_usize};
+use self::state::{DiskState, Interruption, to_usize};
 use super::{Buffer, Completion, Disk, FileId, Op, OpId};
 
 /// The faults to inject. Probabilities are per operation, from 0 to 1.

@@ -16,9 +16,9 @@
 //! An insertion moves at most the entries of one splitting partition. A cleared index is freed
 //! incrementally.
 
+mod bulk_load;
 mod dump;
 mod entry;
-mod gather;
 mod partition;
 
 #[cfg(test)]
@@ -29,11 +29,11 @@ use std::collections::VecDeque;
 
 use gridkv_cluster::{Timestamp, Version, WallTime};
 
+use self::bulk_load::Group;
+pub(crate) use self::bulk_load::{LoadBatch, MergeEvent};
 pub(crate) use self::dump::DumpReader;
 use self::entry::{Entry, Extra, ROOT_BITS, SortKey};
 pub(crate) use self::entry::{FILE_COUNT_MAX, KeyId, Location, RecordMeta};
-use self::gather::Group;
-pub(crate) use self::gather::{LoadBatch, MergeEvent};
 use self::partition::{ENTRY_COUNT_MAX, Partition};
 use crate::table::chunks::{ChunkedVec, Elements};
 use crate::table::trie::Trie;

@@ -9,8 +9,8 @@ use std::ops::Range;
 use gridkv_cluster::{Timestamp, WallTime};
 
 use super::DEPTH_MAX;
+use super::bulk_load::MergeEvent;
 use super::entry::{Entry, Extra, KeyId, Location, ROOT_BITS, RecordMeta, SortKey};
-use super::gather::MergeEvent;
 use crate::cpu::prefetch_line;
 use crate::table::heap::allocation_bytes;
 

@@ -33,16 +33,16 @@
 //! writes acknowledged within one interval before the last acknowledgement, regardless of the load
 //! and the speed of the disk.
 
+mod admission;
 mod ballast;
-mod closing;
+mod commit;
+mod disk_full;
 mod files;
 mod schedule;
-mod shortage;
-mod space;
+mod seal;
 mod staged;
 #[cfg(test)]
 mod tests;
-mod writing;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -51,16 +51,16 @@ use std::time::Duration;
 use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
-use self::closing::SealJob;
+use self::admission::fits;
+use self::commit::{Commit, InFlight};
 pub(super) use self::files::{FileMeta, FileState, OldestSegments};
-use self::space::fits;
-use self::writing::{Commit, InFlight};
-use super::contents::TocBuilder;
+use self::seal::SealJob;
 use super::format::{
     COMMIT_HEADER_BYTES, DATA_START, Kind, LogLocation, RecordHeader, SegmentId, TocEntry,
     append_record, record_bytes, record_bytes_max,
 };
 use super::index::Location;
+use super::toc::TocBuilder;
 use crate::backend::{Durability, LogPosition};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId, SpaceHandle};
 

@@ -10,7 +10,7 @@
 
 use gridkv_cluster::Instant;
 
-use super::closing::SealJob;
+use super::seal::SealJob;
 use super::{COMMIT_BYTES_LAZY, LAZY_INTERVAL, Wal};
 use crate::backend::Durability;
 use crate::disk::Disk;

@@ -1,6 +1,6 @@
 //! Access to records that are still in memory on their way to disk.
 
-use super::closing::SealJob;
+use super::seal::SealJob;
 use super::{Commit, InFlight, Wal};
 use crate::backend::LogPosition;
 use crate::disk::{Buffer, Disk};

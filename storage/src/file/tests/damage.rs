@@ -3,10 +3,10 @@
 
 use super::*;
 use crate::disk::BLOCK_BYTES;
-use crate::file::contents::TocBuilder;
 use crate::file::format::{
     COMMIT_HEADER_BYTES, DATA_START, SegmentId, TocEntry, read_toc, read_trailer, toc_bytes,
 };
+use crate::file::toc::TocBuilder;
 
 /// Writes keys with 1 kB values, five per commit.
 fn fill(fx: &mut Fixture, model: &mut Model, numbers: std::ops::Range<u32>, byte: u8) {

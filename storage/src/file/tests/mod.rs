@@ -4,23 +4,23 @@ mod bounds;
 mod commits;
 mod compaction;
 mod damage;
+mod disk_full;
 mod faults;
+mod file_release;
 mod format;
 mod fuzz;
-mod kit;
-mod leaving;
+mod harness;
 mod promises;
 mod restores;
 mod scan_reads;
 mod scrub;
-mod shortage;
 mod tombstones;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use self::kit::*;
+use self::harness::*;
 use super::log::FileState;
 use super::*;
 use crate::backend::parts::*;

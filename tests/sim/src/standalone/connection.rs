@@ -19,7 +19,7 @@ use gridkv_core::resp::{
     Arguments, Limits, Parser, Protocol, Reply, Step, Value, encode_command, parse_reply,
 };
 use gridkv_core::scan;
-use gridkv_core::scan::listing::{ScanCommand, StepRequest};
+use gridkv_core::scan::command::{ScanCommand, StepRequest};
 use gridkv_core::transaction::{Transaction, Watch};
 use gridkv_core::wait::DurablePoint;
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use gridkv_core::resp::Value;
 
-use super::mark::WriteId;
+use super::write_id::WriteId;
 use super::write_op::{KeyLayout, WriteOp, key_name};
 use crate::client::{encode, ok};
 

@@ -18,7 +18,7 @@
 //! A thread that sleeps until the next start time wakes tens of microseconds late, which would be
 //! counted as latency of the target. The thread therefore polls whenever the next start is near.
 
-mod reconnecting;
+mod reconnect;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::io::Errno;
 
-use self::reconnecting::RetryState;
+use self::reconnect::RetryState;
 use super::address::Address;
 use super::connection::{Connection, InFlight, ReadResult, Stage};
 use super::lanes::Lanes;

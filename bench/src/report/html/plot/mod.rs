@@ -16,10 +16,10 @@
 
 use serde_json::{Value, json};
 
+use super::downsample::{self, PlotPoint};
 use super::escape::{escape_html, escape_single_quoted};
 use super::marks::{self, LabelLayout, Mark};
 use super::scale::{Axis, AxisRange, Scale, Tick};
-use super::thin::{self, PlotPoint};
 
 /// A line plot.
 #[derive(Clone, Debug, PartialEq)]
@@ -136,7 +136,8 @@ impl Frame {
 
 /// Appends the plot to `out` as a figure element.
 pub(super) fn draw(plot: &Plot, (class, width): Size, out: &mut String) {
-    let sample = |series: &Series| thin::downsample(&series.points, plot.x.scale, plot.y.scale);
+    let sample =
+        |series: &Series| downsample::downsample(&series.points, plot.x.scale, plot.y.scale);
     let lines: Vec<Vec<PlotPoint>> = plot.series.iter().map(sample).collect();
     let caption = format!("<figcaption>{}</figcaption>\n", escape_html(&plot.title));
     let Some(frame) = Frame::new(plot, &lines, width) else {

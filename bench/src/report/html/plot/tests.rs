@@ -110,7 +110,7 @@ fn long_series_is_thinned() {
     let points = (0..200_000).map(|it| (f64::from(it), f64::from(it % 1_000))).collect();
     let figure = render(&plot(vec![points], Scale::Linear, Scale::Linear));
     let count = parse_tooltip_data(&figure)["series"][0]["points"].as_array().unwrap().len();
-    assert!((300..=thin::POINTS_MAX).contains(&count), "{count}");
+    assert!((300..=downsample::POINTS_MAX).contains(&count), "{count}");
     assert!(figure.len() < 100_000, "{} bytes", figure.len());
 }
 

@@ -1,6 +1,6 @@
 //! Tests of topology consensus, on a single state machine and on a simulated network.
 
-mod filling;
+mod backfill;
 mod net;
 mod requested;
 mod responses;

@@ -12,10 +12,10 @@ use std::process::ExitStatus;
 use rustix::process::Signal;
 
 use super::Options;
-use super::board::Monitor;
 use super::certificate;
 use super::clock::FakeClock;
 use super::disk::Disk;
+use super::monitor::Monitor;
 use crate::cluster::{Endpoint, Member, Spec, alive_count, free_address};
 use crate::network::Network;
 

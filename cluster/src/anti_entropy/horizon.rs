@@ -1,6 +1,6 @@
 //! Rules for which peers to trust about records older than the garbage collection horizon.
 //!
-//! Up to the version that the members have agreed on ([`collected`](crate::topology::collection)),
+//! Up to the version that the members have agreed on ([`collected`](crate::topology::gc)),
 //! all replicas are equal and tombstones are purged. A store that was rolled back or lost data may
 //! therefore hold a record that all other replicas have deleted, with no tombstone left anywhere.
 //! These rules prevent such a record from being resurrected:

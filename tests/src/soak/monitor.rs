@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 
 use super::model::SharedCounter;
 use crate::client::encode;
-use crate::cluster::caller::{CallOutcome, FailoverClient, NO_CONNECTION, NO_REPLY};
+use crate::cluster::failover::{CallOutcome, FailoverClient, NO_CONNECTION, NO_REPLY};
 
 /// Time after which an expected event is considered never to happen. Even a slow machine needs far
 /// less.

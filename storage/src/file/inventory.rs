@@ -2,7 +2,7 @@
 
 use gridkv_cluster::Version;
 
-use super::failure::RecoveryError;
+use super::error::RecoveryError;
 use super::format::{
     DATA_START, HEADER_COUNT, HeaderBlock, LogLocation, SEGMENT_BYTES_MIN, SegmentHeader,
     SegmentId, Trailer, parse_header, read_trailer,

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::session::{Phase, Session};
-use super::{Server, secure};
+use super::{Server, tls};
 use crate::server::state::ServerState;
 
 /// Time after which a client that neither reads nor sends is disconnected, if the total size of
@@ -102,7 +102,7 @@ impl Server {
             let is_linger_over = matches!(session.phase, Phase::Lingering(end) if end <= now);
             let is_handshake_overdue = session.is_handshaking()
                 && now.saturating_duration_since(session.client.connected_at)
-                    > secure::HANDSHAKE_TIMEOUT;
+                    > tls::HANDSHAKE_TIMEOUT;
             if is_idle || is_handshake_overdue || is_linger_over || is_stuck {
                 expired.push(id);
             }

@@ -1,6 +1,6 @@
 //! Tests of consensus on backfilled slots.
 
-use super::super::filling::BATCH_DELAY;
+use super::super::backfill::BATCH_DELAY;
 use super::net::Net;
 use super::*;
 use crate::topology::slots::{BACKFILL_COUNT_MAX, Backfill};

@@ -14,8 +14,8 @@ use super::super::op::{
 };
 use super::super::round::{Phase, Round, RoundProgress};
 use super::RETRY_DELAY;
+use super::late_replies::charge_for;
 use super::ops::{OpState, QueuedOp};
-use super::settle::charge_for;
 use super::{
     Archive, Coordinator, CoordinatorOutput, reachable_targets, refusal_status, request_id,
 };

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::proposing::ChangeOptions;
+use super::proposer::ChangeOptions;
 use super::{Consensus, Request};
 use crate::model::NodeId;
 use crate::time::Instant;

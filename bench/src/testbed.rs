@@ -16,9 +16,9 @@ use crate::proc::ProcessSet;
 use crate::report::{NoisyNeighbor, RunMetrics};
 use crate::rounds::Measure;
 use crate::server::{Bindings, Deployment, RunningServers};
-use crate::sweep::knob;
+use crate::sweep::param;
 use crate::workload::Workload;
-use crate::{error_text, interrupt, live};
+use crate::{error_text, interrupt, prometheus};
 
 /// Limits on the servers kept between rounds: the total size of their keys and values, and their
 /// number.
@@ -144,7 +144,7 @@ impl Testbed {
         let is_managed = servers.is_managed;
         let state = TargetState { target: name.to_string(), preparation, ..TargetState::default() };
         self.slots[index].state.get_or_insert(state);
-        live::set_target(&self.name(index));
+        prometheus::set_target(&self.name(index));
         let (before, started_at) = (self.cpu_seconds(), Instant::now());
         let measurement = target.measure();
         let (after, seconds) = (self.cpu_seconds(), started_at.elapsed().as_secs_f64());
@@ -216,7 +216,7 @@ impl Testbed {
         self.servers.push(servers);
         let is_substituted = deployment.placeholders().contains("consistency");
         Ok(match params.get("consistency").filter(|_| !is_substituted) {
-            Some(level) => knob::with_consistency(target, level),
+            Some(level) => param::with_consistency(target, level),
             None => target,
         })
     }

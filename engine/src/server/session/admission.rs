@@ -2,13 +2,12 @@
 
 use gridkv_cluster::Token;
 use gridkv_core::acl::denied::Denial;
-use gridkv_core::commands::absent::data_type_of;
 use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::unsupported::data_type_of;
 use gridkv_core::commands::{Command, Flag, Run, text};
 
 use super::{
-    ARGUMENT_COUNT_MAX, ATOMIC_ARGUMENT_COUNT_MAX, HASH_ARGUMENT_COUNT_MAX, Pause, Session,
-    subscribing,
+    ARGUMENT_COUNT_MAX, ATOMIC_ARGUMENT_COUNT_MAX, HASH_ARGUMENT_COUNT_MAX, Pause, Session, pubsub,
 };
 use crate::server::state::ServerState;
 
@@ -60,8 +59,8 @@ impl Session {
             return Some(Failure::Arity(command.name.to_owned()));
         }
         let is_disallowed =
-            self.client.is_resp2_subscriber() && !subscribing::is_allowed_when_subscribed(command);
-        is_disallowed.then(|| subscribing::subscribed_mode_error(command))
+            self.client.is_resp2_subscriber() && !pubsub::is_allowed_when_subscribed(command);
+        is_disallowed.then(|| pubsub::subscribed_mode_error(command))
     }
 
     pub(super) fn reject_unknown(&mut self, state: &mut ServerState, arguments: &[&[u8]]) {
