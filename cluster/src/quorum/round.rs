@@ -103,7 +103,7 @@ pub(super) struct Round {
     pub(super) ballot: Version,
     /// The versions of intermediate results, which a later operation of the round has replaced.
     pub(super) interim_versions: BTreeMap<OpId, Version>,
-    /// Part of the request ID. It changes with each phase, so that stale replies are ignored.
+    /// Part of the request ID. Each prepare and accept increments it, to identify stale replies.
     pub(super) attempt: u8,
     pub(super) attempt_count: u32,
     /// True if the key's replica set changed while the driver was computing the new value.

@@ -62,7 +62,7 @@ impl Blocking {
 
     /// Blocks until an async call of this engine completes, such as [`Handle::publish`] or a method
     /// of [`HashHandle`](crate::HashHandle), [`Keyspace`](crate::Keyspace) or
-    /// [`Typed`](crate::Typed).
+    /// [`Typed`](crate::Typed). Fails with the error of `call`.
     pub fn wait<T, E: From<Error>>(
         &self,
         call: impl Future<Output = Result<T, E>>,
@@ -192,7 +192,7 @@ impl Blocking {
         self.wait(self.handle.append(key, suffix))
     }
 
-    /// Returns an iterator over all keys. See [`Handle::keys`].
+    /// Returns an iterator over all keys, each step of which can fail. See [`Handle::keys`].
     pub fn keys(&self) -> Result<BlockingKeys, Error> {
         self.wait(async { Ok(BlockingKeys(self.handle.keys())) })
     }

@@ -11,7 +11,7 @@ use super::host::PeerHost;
 /// A message that could not be sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Undelivered {
-    /// A request to a replica on this node.
+    /// A request to a replica on the given peer.
     Request(NodeId),
     /// The forwarded command with this ID.
     Command(u64),

@@ -3,8 +3,8 @@
 //!
 //! It reads a key on its listening connection and modifies the key on another. Once the write is
 //! acknowledged, it expects an invalidation and a keyspace event. A closed connection cancels all
-//! pending notifications, because the client then knows that it has missed something. So does the
-//! invalidation of all keys that follows most faults. That would hide a lost invalidation, so no
+//! pending notifications, because the client then knows that it has missed something. Most faults
+//! invalidate all keys, which cancels pending invalidations. That would hide a lost one, so no
 //! fault starts while an earlier notification is pending.
 //!
 //! Messages may be lost, but those of one publisher must not be duplicated or reordered.

@@ -109,6 +109,7 @@ fn slow_log_shows_waits_for_stalled_core() {
     assert!(!rows(&client.cmd("LATENCY HISTORY mailbox")).is_empty());
     assert!(text(&client.cmd("LATENCY DOCTOR")).contains("mailbox: "));
     assert_eq!(client.cmd("CONFIG SET latency-monitor-threshold 0"), ok(), "no more are added");
+    assert_eq!(client.cmd("LATENCY RESET nosuch"), Value::Integer(0));
     assert!(matches!(client.cmd("LATENCY RESET mailbox"), Value::Integer(1)));
     assert!(rows(&client.cmd("LATENCY HISTORY mailbox")).is_empty());
     node.stop();

@@ -220,6 +220,7 @@ fn scan_all(client: &mut Client, options: &str) -> Vec<String> {
         let reply = client.cmd(&format!("SCAN {cursor} {options}"));
         let Value::Array(reply) = reply else { panic!("an array") };
         let [next, Value::Array(keys)] = &reply[..] else { panic!("a cursor and keys") };
+        assert!(keys.iter().chain([next]).all(|it| matches!(it, Value::Bulk(_))));
         found.extend(keys.iter().map(text));
         cursor = text(next);
         if cursor == "0" {

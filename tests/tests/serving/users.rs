@@ -84,7 +84,8 @@ fn protected_mode_refuses_remote_clients() {
     let mut client = connect(&node);
     assert_eq!(client.cmd_error("GET k"), "NOAUTH Authentication required.");
     assert_eq!(client.cmd("AUTH secret"), ok());
-    assert_eq!(client.cmd_text("CONFIG GET requirepass"), "requirepass ***");
+    let hidden = ["requirepass", "***"].map(|it| Value::Bulk(it.into()));
+    assert_eq!(client.cmd("CONFIG GET requirepass"), Value::Array(hidden.into()));
     node.stop();
 }
 

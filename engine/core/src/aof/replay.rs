@@ -431,7 +431,7 @@ impl Replay {
                 self.libraries.insert(library_name(source));
             }
             [action, name] if is_keyword(action, "DELETE") => {
-                drop(self.libraries.remove(&text(name)))
+                self.libraries.remove(&text(name));
             }
             [action, ..] if is_keyword(action, "FLUSH") => self.libraries.clear(),
             _ => drop(self.libraries.insert("(restored)".to_owned())),

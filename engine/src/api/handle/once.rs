@@ -72,7 +72,7 @@ impl Once {
     }
 
     /// Adds `delta` to the integer in a hash field. An ID applies to the entire key, so each field
-    /// needs a different one.
+    /// needs a different one. Fails like [`HashHandle::increment`](crate::HashHandle::increment).
     pub async fn increment_field(
         &self,
         key: impl AsRef<[u8]>,

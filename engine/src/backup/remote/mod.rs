@@ -40,7 +40,8 @@ pub use self::target::{SnapshotTarget, Store};
 pub(crate) use self::uploader::{UploadMetrics, Uploader};
 
 impl SnapshotTarget {
-    /// Opens the store. Each call to it fails after `timeout`, or once `quit` is set.
+    /// Opens the store. Each call to it fails after `timeout`, or once `quit` is set. Opening
+    /// fails if the S3 client cannot be configured.
     pub fn open(&self, timeout: Duration, quit: Arc<AtomicBool>) -> Result<Box<dyn Store>, String> {
         let limits = target::CallLimits { timeout, quit };
         match &self.kind {

@@ -204,6 +204,7 @@ impl Connection {
         else {
             return;
         };
+        assert_eq!(watches.len(), lists.len());
         // `WATCH` does not detect a key that is created and then deleted again.
         if !watches.iter().map(|it| it.version.is_none()).eq(lists.iter().map(Vec::is_empty)) {
             return;

@@ -196,10 +196,10 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
 /// `HINCRBYFLOAT key field increment`
 pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
     let (name, delta, now) = (call.args[2], call.args[3], call.shard.now());
-    if text(delta).parse().is_ok_and(f64::is_infinite) {
-        return Err(Failure::text("ERR value is NaN or Infinity"));
-    }
-    parse_float(delta).ok_or(Failure::NotAFloat)?;
+    parse_float(delta).ok_or_else(|| match text(delta).parse().map(f64::is_infinite) {
+        Ok(true) => Failure::text("ERR value is NaN or Infinity"),
+        _ => Failure::NotAFloat,
+    })?;
     let field = call.shard.read_hash(call.key)?.get(name, now);
     let current = field.map_or(&b"0"[..], |field| field.value);
     parse_float(current).ok_or_else(|| Failure::text("ERR hash value is not a float"))?;
