@@ -35,7 +35,7 @@ pub trait Target {
     fn prepare(&mut self) -> Result<Preparation, TargetError>;
 
     /// Applies the load during warm-up and measurement. A failure during the run is reported in
-    /// [`Measurement::abort_reason`].
+    /// [`Measurement::abort_reason`]. May panic unless [`Target::prepare`] has succeeded.
     ///
     /// # Errors
     ///

@@ -381,10 +381,8 @@ impl AntiEntropy {
         // An incomplete peer may have lost tombstones.
         let distrusts_old = !is_complete && !needs_old;
         let ignored_up_to = if is_complete { Version::ZERO } else { ignored_up_to };
-        probe!(
-            matches!(response, ComparisonReply::Subranges(_)),
-            "copies that differ in some parts"
-        );
+        let has_subranges = matches!(response, ComparisonReply::Subranges(_));
+        probe!(has_subranges, "copies that differ in some parts");
         let merging_count = pass.on_reply(now.at, versions, is_complete, &response);
         if let ComparisonReply::Records(records) = &response
             && is_complete

@@ -53,10 +53,10 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use super::op::{OpError, OpMeta, Rank, ReplicaRecord, Status, Targets, newest};
+use super::op::{OpError, OpId, OpMeta, Rank, ReplicaRecord, Status, Targets, newest};
 use super::thresholds::Quorum;
-use super::{Archive, OpId};
 use crate::model::{NodeId, Timestamp, Version};
+use crate::mutation::Archive;
 use crate::probe;
 
 /// The phase of a round's current attempt.

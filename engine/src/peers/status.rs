@@ -456,6 +456,7 @@ impl Status {
         let lag = self.lag.iter().map(|lag| lag.writes);
         let uncompared =
             self.anti_entropy.iter().filter(|it| it.compared < it.ranges).count() as u64;
+        let recovering = self.recovering_ranges as u64;
         let comparisons = &metrics.anti_entropy;
         vec![
             ("epoch", "gauge", "Topology epoch.", self.epoch),
@@ -468,12 +469,7 @@ impl Status {
             ("lag_writes", "gauge", "Largest lag of a peer, in writes.", lag.max().unwrap_or(0)),
             ("uncompared", "gauge", "Members awaiting their first anti-entropy.", uncompared),
             ("moving_slots", "gauge", "Slots being migrated.", u64::from(self.migrating_slots)),
-            (
-                "lacking",
-                "gauge",
-                "Key ranges that may be missing writes.",
-                self.recovering_ranges as u64,
-            ),
+            ("lacking", "gauge", "Key ranges that may be missing writes.", recovering),
             ("compared_total", "counter", "Anti-entropy comparisons.", comparisons.compared),
             ("fetched_total", "counter", "Records fetched by anti-entropy.", comparisons.records),
             ("fetched_bytes_total", "counter", "Record bytes fetched.", comparisons.record_bytes),

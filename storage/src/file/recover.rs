@@ -139,9 +139,7 @@ impl<D: Disk> FileStorage<D> {
         recovery: RecoveryOptions,
     ) -> Result<(Self, RecoveryReport), RecoveryError> {
         let inventory = take_inventory(&mut disk, checked_segment_bytes(&file_options)?)?;
-        let Inventory {
-            mut files, segments: found, version_max, floor, damages, segment_max, ..
-        } = inventory;
+        let Inventory { mut files, segments, version_max, floor, segment_max, .. } = inventory;
         let token_key = options.token_key.id();
         let checkpoint = inventory.checkpoint_bytes.filter(|_| !recovery.is_offline);
         let loaded = checkpoint.and_then(|bytes| {
@@ -191,17 +189,16 @@ impl<D: Disk> FileStorage<D> {
             transient_tombstones: VecDeque::new(),
             removal_position: LogPosition(0),
         };
-        let report = RecoveryReport { damages, ..RecoveryReport::default() };
+        let report = RecoveryReport { damages: inventory.damages, ..RecoveryReport::default() };
         let report = match loaded {
             Some(loaded) => {
-                store.load_purges(found.iter())?;
+                store.load_purges(segments.iter())?;
                 store.load_checkpoint(loaded, report)
             }
-            None => Recovery::new(&mut store, report, recovery).run(found)?,
+            None => Recovery::new(&mut store, report, recovery).run(segments)?,
         };
         store.damaged_count = report.damages.len() as u64;
-        let lossy = report.damages.iter().filter(|damage| damage.loses_records());
-        store.lost_count = lossy.count() as u64;
+        store.lost_count = report.damages.iter().filter(|it| it.loses_records()).count() as u64;
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
         Ok((store, report))
     }

@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::super::account::{Account, Charge};
+use super::super::expiry;
 use super::super::op::{OpId, ReplicaRecord, Status, Targets};
 use super::super::read::{QuorumRead, ReadProgress};
-use super::super::{Archive, expiry};
 use super::{Coordinator, CoordinatorOutput, refusal_status};
 use crate::model::NodeId;
+use crate::mutation::Archive;
 use crate::mutation::{self, Mutation};
 use crate::time::{Instant, Now};
 use crate::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};

@@ -29,7 +29,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::super::OpId;
+use super::super::op::OpId;
 use crate::model::NodeId;
 use crate::time::{Instant, Now, WallTime};
 

@@ -5,10 +5,10 @@
 
 use std::rc::Rc;
 
-use super::super::View;
 use super::super::op::{OpId, OpMeta, Status, Targets};
 use super::super::read::LeaseUse;
 use super::super::round::{Phase, Round};
+use super::super::view::View;
 use super::Coordinator;
 use super::ops::OpState;
 use crate::model::{NodeId, Version};

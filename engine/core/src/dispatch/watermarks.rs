@@ -234,12 +234,8 @@ impl Replication {
                 *query_at = now.at + QUERY_INTERVAL;
                 for (node, shard) in awaited.iter() {
                     let watermark = StoreWatermark { shard: *shard, store, version: Version::ZERO };
-                    self.outputs.extend(peer_request(
-                        state,
-                        *node,
-                        PeerRequestKind::ReadWatermark,
-                        watermark,
-                    ));
+                    let kind = PeerRequestKind::ReadWatermark;
+                    self.outputs.extend(peer_request(state, *node, kind, watermark));
                 }
             }
         }
@@ -279,12 +275,8 @@ impl Replication {
                 for node in &watermarks.recipients {
                     let watermark =
                         StoreWatermark { shard: local.shard, store, version: local.durable };
-                    self.outputs.extend(peer_request(
-                        state,
-                        *node,
-                        PeerRequestKind::StoreWatermark,
-                        watermark,
-                    ));
+                    let kind = PeerRequestKind::StoreWatermark;
+                    self.outputs.extend(peer_request(state, *node, kind, watermark));
                 }
             }
         }

@@ -147,7 +147,7 @@ fn expired_record_keeps_shadowing_older_ones() {
 /// Regression test for standalone seed 0x248: a DEL found no key and replied immediately, and a
 /// crash then undid the expiry.
 #[test]
-fn expired_key_is_pending_until_its_record_is_durable() {
+fn expired_key_is_pending_until_durable() {
     let (mut fx, _disk) = Fixture::new(1);
     fx.set(b"key", b"lasting");
     fx.commit();

@@ -91,7 +91,7 @@ fn new_keys_outlive_later_writes() {
 /// For comparison, Redis 8.2.3 reaches a 77% hit rate in the hundredth round with 10,000-byte
 /// values.
 #[test]
-fn lfu_adapts_to_new_hot_set_at_any_value_size() {
+fn lfu_adapts_at_any_value_size() {
     for len in [1_000, 10_000, 100_000] {
         let mut cache = Cache::new(8 << 20, Eviction::Lfu);
         let count = (6 << 20) / len as u64;
