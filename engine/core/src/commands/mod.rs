@@ -202,6 +202,7 @@ impl fmt::Debug for Command {
 
 impl Command {
     /// Returns true if the command has `flag`.
+    #[inline]
     pub fn has(&self, flag: Flag) -> bool {
         self.flags.contains(&flag)
     }
