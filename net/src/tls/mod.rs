@@ -265,7 +265,8 @@ impl TlsConnection {
     /// Fails if the bytes are not valid TLS. The connection is then unusable, and
     /// [`TlsConnection::take_output`] returns the alert for the peer.
     pub fn decrypt(&mut self, mut bytes: &[u8], plaintext: &mut Vec<u8>) -> Result<(), String> {
-        while !bytes.is_empty() {
+        // Input after the closure alert is ignored (RFC 8446, section 6.1).
+        while !bytes.is_empty() && !self.peer_has_closed {
             // Reading from memory fails only if more is buffered than a record can hold.
             self.connection.read_tls(&mut bytes).map_err(|error| error.to_string())?;
             let state = self.connection.process_new_packets().map_err(|error| error.to_string())?;

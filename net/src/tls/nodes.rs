@@ -251,6 +251,19 @@ mod tests {
         assert_eq!(received[0], b"well");
     }
 
+    /// RFC 8446, section 6.1.
+    #[test]
+    fn input_after_closure_is_ignored() {
+        let node = NodeTls::new(&from_hex(KEYS[0].0), &from_hex(KEYS[0].1));
+        let (mut client, mut server, mut received) =
+            (node.dial(), node.accept(), Default::default());
+        exchange(&mut client, &mut server, &mut received);
+        client.close();
+        exchange(&mut client, &mut server, &mut received);
+        assert_eq!(server.decrypt(b"late", &mut received[1]), Ok(()));
+        assert!(server.peer_has_closed() && received[1].is_empty());
+    }
+
     #[test]
     fn foreign_protocol_is_refused() {
         let (secret, public) = KEYS[0];
