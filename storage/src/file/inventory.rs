@@ -5,7 +5,7 @@ use gridkv_cluster::Version;
 use super::error::RecoveryError;
 use super::format::{
     DATA_START, HEADER_COUNT, HeaderBlock, LogLocation, SEGMENT_BYTES_MIN, SegmentHeader,
-    SegmentId, Trailer, parse_header, read_trailer,
+    SegmentId, Trailer, parse_header, read_trailer, u64_at,
 };
 use super::log::{FileMeta, FileState};
 use super::recover::{Damage, ONE_HEADER};
@@ -69,6 +69,13 @@ impl HeaderState {
             // cases the file holds no needed records.
             [HeaderBlock::Valid(one), HeaderBlock::Valid(other)] => Self::Torn([one, other]),
             [HeaderBlock::Blank, HeaderBlock::Blank] => Self::Blank,
+            // Equal checksums show that both copies were written in the same, known format.
+            [HeaderBlock::Valid(header), HeaderBlock::Unknown(_)]
+            | [HeaderBlock::Unknown(_), HeaderBlock::Valid(header)]
+                if u64_at(blocks, 0) == u64_at(blocks, BLOCK_BYTES) =>
+            {
+                Self::OneCorrupt(header)
+            }
             [HeaderBlock::Unknown(format), _] | [_, HeaderBlock::Unknown(format)] => {
                 Self::UnknownFormat(format)
             }
@@ -213,4 +220,32 @@ pub(super) fn read<D: Disk>(
     disk.read_blocking(file, offset, &mut buffer)
         .map_err(|source| RecoveryError::Read { file: disk.name(file), source })?;
     Ok(buffer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_survives_any_single_bit_flip() {
+        let header = SegmentHeader {
+            segment: Some(SegmentId(1)),
+            version_max: Version::ZERO,
+            floor: Version::ZERO,
+            promised: Version::ZERO,
+            token_key_id: 7,
+            file_bytes: 1 << 20,
+            prior_end: None,
+        };
+        for bit in 0..DATA_START * 8 {
+            let mut blocks = header.encode();
+            blocks[bit / 8] ^= 1 << (bit % 8);
+            match HeaderState::parse(&blocks) {
+                HeaderState::Intact(read) | HeaderState::OneCorrupt(read) => {
+                    assert_eq!(read, header)
+                }
+                _ => panic!("bit {bit} makes the header unreadable"),
+            }
+        }
+    }
 }
