@@ -164,8 +164,10 @@ impl Creation {
             // An existing file that cannot be removed is left untouched.
             Step::UnlinkExisting => Progress::Failed(error, None),
             Step::Open if self.is_direct && errno == Some(Errno::INVAL) => {
+                // Linux rejects `O_DIRECT` only after it has created the file.
                 self.is_direct = false;
-                Progress::Next(self.open())
+                self.step = Step::UnlinkExisting;
+                Progress::Next(self.unlink())
             }
             Step::Allocate if matches!(errno, Some(Errno::OPNOTSUPP | Errno::NOSYS)) => {
                 self.write_zero_chunk(0, zeroed(0))
@@ -301,7 +303,9 @@ mod tests {
         let mut creation = new_creation(4096, false);
         let unlink = creation.unlink();
         let open = next(creation.on_completed(unlink, Ok(())));
-        let work = next(creation.on_completed(open, Err(Errno::INVAL.into())));
+        let unlink = next(creation.on_completed(open, Err(Errno::INVAL.into())));
+        assert!(matches!(unlink, Work::Unlink { .. }));
+        let work = next(creation.on_completed(unlink, Ok(())));
         assert!(matches!(&work, Work::Open { flags, .. } if !flags.contains(OFlags::DIRECT)));
         assert!(!creation.is_direct);
         let Work::Open { directory, name, flags, .. } = work else { panic!("expected an open") };
