@@ -136,11 +136,13 @@ impl SlotRun {
     /// Returns true if the run is valid in a topology with this epoch and these members.
     pub(super) fn is_valid(&self, epoch: u64, is_member: impl Fn(u16) -> bool) -> bool {
         let sets = [&self.current, &self.next, &self.backfilled];
+        let added = self.next.iter().filter(|node| !self.current.contains(node));
         (1..=epoch).contains(&self.epoch)
             && self.last < SLOT_COUNT
             && !self.current.is_empty()
             && sets.iter().all(|set| is_member_set(set, &is_member))
             && sets.iter().all(|set| set.len() < super::REPLICA_COUNT_MAX)
+            && self.current.len() + added.count() <= super::REPLICA_COUNT_MAX
             && self.backfilled.iter().all(|node| self.next.contains(node))
     }
 }
@@ -381,5 +383,12 @@ mod tests {
             |it| it.backfilled = NodeSet::from_slice(&[1, 3]),
         ];
         assert_eq!(corruptions.map(is_valid), [false; 9]);
+    }
+
+    #[test]
+    fn run_bounds_both_replica_sets_together() {
+        let nodes: Vec<u16> = (1..=32).collect();
+        assert!(run(&nodes[..16], &nodes[15..31], &[]).is_valid(5, |_| true));
+        assert!(!run(&nodes[..16], &nodes[16..], &[]).is_valid(5, |_| true));
     }
 }
