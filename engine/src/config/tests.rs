@@ -15,7 +15,8 @@ fn options_round_trip_as_text() {
 fn printed_configuration_round_trips() {
     let mut config = Config::default();
     config.set("cpus", "0,2-3").unwrap();
-    config.set("max_memory", "4GiB").unwrap();
+    config.set("max_memory", "4100MiB").unwrap();
+    config.set("output_limit", "123456789").unwrap();
     config.set("idle", "spin:50us").unwrap();
     config.set("durability", "interval:100ms").unwrap();
     config.set("segment", "1MiB").unwrap();

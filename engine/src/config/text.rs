@@ -84,8 +84,10 @@ pub(super) fn size<T: TryFrom<u64>>(text: &str, min: u64, max: u64) -> ParseResu
     invalid(format!("expected a size such as 64MiB or 4GiB, at least {min}"))
 }
 
+/// Formats a size with a unit if that is exact, and otherwise as a number of bytes.
 pub(super) fn format_size(bytes: u64) -> String {
-    ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
+    let rounded = ByteSize::b(bytes).display().iec().to_string().replace(' ', "");
+    if rounded.parse() == Ok(ByteSize::b(bytes)) { rounded } else { bytes.to_string() }
 }
 
 pub(super) fn duration(text: &str) -> ParseResult<Duration> {
