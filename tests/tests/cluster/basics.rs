@@ -77,7 +77,7 @@ const SCRIPT: [(&str, &str); 62] = [
     ("KEYS [ab]", "2"),
     ("MSETNX f 1 a 2", "0"),
     ("GET f", "-"),
-    ("MSETNX f 6 g 7", "1"),
+    ("MSETNX f 4 f 5 f 6 g 7", "1"),
     ("MGET f g", "6 7"),
     ("RENAME f h", "OK"),
     ("MGET f h", "- 6"),

@@ -102,8 +102,8 @@ pub(super) async fn msetnx(call: TaskCall) -> Result {
     let mut written: Vec<(&[u8], Version)> = Vec::new();
     let mut outcome = Ok(true);
     for pair in call.arguments[1..].chunks_exact(2) {
-        // If a key occurs twice, the later value wins.
-        let earlier = written.iter().find(|(key, _)| *key == pair[0]);
+        // If a key is repeated, the last value wins.
+        let earlier = written.iter().rfind(|(key, _)| *key == pair[0]);
         let condition = earlier.map_or(Condition::Absent, |it| Condition::Version(it.1));
         let options = SetOptions::default().with_condition(condition);
         match call.handle.set_with(&pair[0], pair[1].clone(), options).await {
