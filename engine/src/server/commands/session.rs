@@ -72,6 +72,7 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.name.clear();
     call.client.no_evict = false;
     call.client.no_touch = false;
+    call.client.consistency = crate::Consistency::Quorum;
     call.client.scope.set_explicit(None);
     call.state.feed.reset(call.client.id);
     call.client.subscription_counts = [0; 3];
