@@ -19,7 +19,7 @@ impl ConfigOverrides {
     }
 
     /// Writes the changed options to `file`, preserving its comments, order and other options.
-    /// The file is replaced atomically, so it is unchanged after an error.
+    /// The file is replaced atomically and durably.
     pub(crate) fn write(&self, file: &Path) -> Result<(), String> {
         let overrides = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let error_text = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
@@ -38,7 +38,8 @@ impl ConfigOverrides {
             std::fs::copy(file, &temporary)?;
             std::fs::write(&temporary, document.to_string())?;
             File::open(&temporary)?.sync_all()?;
-            std::fs::rename(&temporary, file)
+            std::fs::rename(&temporary, file)?;
+            File::open(file.with_file_name("."))?.sync_all()
         };
         write().map_err(|error| error_text(&error))
     }

@@ -164,7 +164,8 @@ impl Users {
             output.set_permissions(Permissions::from_mode(mode))?;
             output.write_all(text.as_bytes())?;
             output.sync_all()?;
-            std::fs::rename(&temporary, file)
+            std::fs::rename(&temporary, file)?;
+            std::fs::File::open(file.with_file_name("."))?.sync_all()
         };
         write().map_err(|error| format!("cannot write {}: {error}", file.display()))
     }
