@@ -340,7 +340,9 @@ impl Changes {
         let change_logs = self.node.change_logs.as_ref().expect("the change log is enabled");
         let shard_count = self.next.len();
         for _ in 0..shard_count {
+            // Round-robin, so that a busy shard cannot starve the others.
             let shard = self.next_shard;
+            self.next_shard = (shard + 1) % shard_count;
             let index = u16::try_from(shard).expect("shard indexes fit in 16 bits");
             let reader = change_logs.reader(shard);
             loop {
@@ -360,7 +362,6 @@ impl Changes {
                     _ => {}
                 }
             }
-            self.next_shard = (shard + 1) % shard_count;
         }
         None
     }

@@ -152,3 +152,17 @@ fn changes_fails_without_a_change_log() {
     assert_eq!(engine.handle().changes().map(|_| ()), Err(Error::ChangeLogOff));
     engine.shutdown().unwrap();
 }
+
+#[test]
+fn busy_shard_does_not_starve_the_others() {
+    let builder = Engine::builder().storage("memory").cores(1).shards(2).change_log(1 << 20);
+    let engine = builder.open().unwrap();
+    let (handle, store) = (engine.handle(), engine.handle().blocking());
+    let mut changes = store.changes().unwrap();
+    (0..100).for_each(|number| store.set(number.to_string(), "value").unwrap());
+    let mut next_shard = || match changes.next() {
+        Some(Change::Set { key, .. }) => handle.shard_of(key),
+        other => panic!("{other:?}"),
+    };
+    assert_ne!(next_shard(), next_shard());
+}
