@@ -35,6 +35,7 @@
 )]
 
 pub mod backend;
+mod built_in;
 pub mod changes;
 pub mod contract;
 #[expect(unsafe_code, reason = "intrinsics")]

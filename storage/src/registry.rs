@@ -12,7 +12,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use gridkv_cluster::registry::{self, Component};
+use gridkv_cluster::registry;
 
 use crate::backend::{Options, Storage};
 
@@ -76,29 +76,3 @@ pub enum OpenError {
 
 /// Maps names to backends.
 pub type Registry = registry::Registry<Backend>;
-
-impl Component for Backend {
-    const KIND: &str = "storage backend";
-
-    #[cfg_attr(
-        not(any(feature = "memory", feature = "file", feature = "lsm")),
-        expect(unused_variables, reason = "no backend is registered if all features are disabled")
-    )]
-    fn register_built_in(registry: &mut Registry) {
-        #[cfg(feature = "memory")]
-        for (name, retention) in [("memory", Retention::Process), ("cache", Retention::Cache)] {
-            let open = move |options: &Options| {
-                let mut options = options.clone();
-                if retention == Retention::Cache && options.eviction == crate::Eviction::Refuse {
-                    options.eviction = crate::Eviction::Lfu;
-                }
-                Ok(Box::new(crate::MemoryStorage::new(&options)) as Box<dyn Storage>)
-            };
-            registry.register(name, Self::new(retention, open));
-        }
-        #[cfg(feature = "file")]
-        registry.register("file", Self::new(Retention::Disk, crate::file::open_backend));
-        #[cfg(feature = "lsm")]
-        registry.register("lsm", crate::lsm::backend());
-    }
-}

@@ -15,7 +15,7 @@ use super::{code_lines, sources, without_tests};
 
 /// The maximum number of modules in one cycle, by package.
 const BOUNDS: [(&str, usize); 5] =
-    [("cluster", 10), ("storage", 33), ("net", 10), ("engine/core", 10), ("engine", 15)];
+    [("cluster", 10), ("storage", 12), ("net", 10), ("engine/core", 10), ("engine", 15)];
 
 type Module = Vec<String>;
 
@@ -73,7 +73,8 @@ fn largest_cycle(modules: &BTreeMap<Module, Vec<String>>) -> Vec<&Module> {
     };
     let mut needs: BTreeMap<&Module, BTreeSet<&Module>> = BTreeMap::new();
     for (module, lines) in modules {
-        let named = paths(&lines.join("\n")).into_iter();
+        // A visibility restriction is not an import.
+        let named = paths(&lines.join("\n").replace("pub(in crate", "pub(in ")).into_iter();
         needs.insert(module, named.filter_map(|path| owner(resolve(&path, module)?)).collect());
     }
     // Warshall's transitive closure.

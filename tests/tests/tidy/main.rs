@@ -98,7 +98,7 @@ fn none(what: &str, found: &[String]) {
 
 /// Returns a source file without its trailing test module.
 fn without_tests(text: &str) -> &str {
-    text.split_once("#[cfg(test)]\nmod tests {").map_or(text, |(code, _)| code)
+    text.split_once("mod tests {\n").map_or(text, |(code, _)| code)
 }
 
 fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
