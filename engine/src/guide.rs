@@ -54,7 +54,7 @@ macro_rules! links {
 [`NotAppliedReason`]: crate::NotAppliedReason
 [`Change`]: gridkv_cluster::topology::Change
 [`Config::lan`]: gridkv_cluster::swim::Config::lan
-[`Grants`]: ../../../src/gridkv_cluster/quorum/lease.rs.html
+[`LeaseGrants`]: ../../../src/gridkv_cluster/quorum/lease.rs.html
 [`HybridClock`]: gridkv_cluster::HybridClock
 [`Member`]: gridkv_cluster::member::Member
 [`Mutation`]: gridkv_cluster::Mutation
@@ -67,7 +67,7 @@ macro_rules! links {
 [token]: gridkv_cluster::token
 [`FileStorage`]: gridkv_storage::file::FileStorage
 [`MemoryStorage`]: gridkv_storage::MemoryStorage
-[`Replicated`]: gridkv_storage::replica::Replicated
+[`ReplicaStore`]: gridkv_storage::replica::Replicated
 [`Retention`]: gridkv_storage::Retention
 [`Storage`]: gridkv_storage::Storage
 [`Tombstones::Keep`]: gridkv_storage::Tombstones::Keep
