@@ -12,7 +12,9 @@
 #![expect(clippy::print_stdout, reason = "the results are the output")]
 
 use std::hint::black_box;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -20,12 +22,17 @@ use fastrand::Rng;
 use gridkv::{Engine, Handle, Shard};
 use hdrhistogram::Histogram;
 use redb::ReadableDatabase as _;
+use redb::backends::InMemoryBackend;
 use redis::Commands as _;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 const KEY_COUNT: u64 = 100_000;
 const VALUE: [u8; 64] = [7; 64];
 const ROUNDS: usize = 3;
 const DURATION: Duration = Duration::from_millis(400);
+/// Calls between clock reads when throughput is measured.
+const CLOCK_STRIDE: u32 = 64;
+const CALLS_PER_YIELD: usize = 16;
 const SHARED_BYTES: usize = 64 << 20;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -65,6 +72,7 @@ fn open_with(builder: gridkv::Builder, key_count: u64) -> Result<Engine> {
     let store = engine.handle().blocking();
     store
         .run_on("", move |shard| (0..key_count).try_for_each(|it| shard.set(&key(it), &VALUE)))??;
+    // Warm up the read path before anything is measured.
     store.get_many((0..key_count.min(1_000_000)).map(key))?;
     Ok(engine)
 }
@@ -88,10 +96,10 @@ fn gridkv(engine: &Engine) -> Store {
     store(engine.handle().blocking(), |it, key| Ok(it.get(key)?), |it, key| Ok(it.set(key, VALUE)?))
 }
 
-fn open_peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>> {
+fn open_peers(directory: &Path) -> Result<Vec<(&'static str, Store)>> {
     const TABLE: redb::TableDefinition<'_, &[u8], &[u8]> = redb::TableDefinition::new("items");
     let dashmap = store(
-        std::sync::Arc::new(dashmap::DashMap::<Vec<u8>, Vec<u8>>::new()),
+        Arc::new(dashmap::DashMap::<Vec<u8>, Vec<u8>>::new()),
         |it, key| Ok(it.get(key).map(|value| value.clone())),
         |it, key| {
             it.insert(key.to_vec(), VALUE.to_vec());
@@ -108,9 +116,7 @@ fn open_peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>>
     );
     // Each read opens a new transaction so that it sees the latest write, as in the other stores.
     let redb = store(
-        std::sync::Arc::new(
-            redb::Builder::new().create_with_backend(redb::backends::InMemoryBackend::new())?,
-        ),
+        Arc::new(redb::Builder::new().create_with_backend(InMemoryBackend::new())?),
         |db, key| Ok(db.begin_read()?.open_table(TABLE)?.get(key)?.map(|it| it.value().to_vec())),
         |db, key| {
             let transaction = db.begin_write()?;
@@ -121,8 +127,8 @@ fn open_peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>>
     let database = fjall::Database::builder(directory.join("fjall")).open()?;
     let fjall = store(
         (database.keyspace("items", Default::default)?, database),
-        |it, key| Ok(it.0.get(key)?.map(|value| value.to_vec())),
-        |it, key| Ok(it.0.insert(key, VALUE)?),
+        |(items, _database), key| Ok(items.get(key)?.map(|value| value.to_vec())),
+        |(items, _database), key| Ok(items.insert(key, VALUE)?),
     );
     let mut peers = vec![("dashmap", dashmap), ("moka", moka), ("redb", redb), ("fjall", fjall)];
     peers.extend(start_redis(&directory.join("socket")).map(|store| ("Redis", store)));
@@ -133,22 +139,29 @@ fn open_peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>>
     Ok(peers)
 }
 
-fn start_redis(socket: &std::path::Path) -> Option<Store> {
-    struct Server(Child, redis::Client);
-    impl Drop for Server {
-        fn drop(&mut self) {
-            let _ = self.0.kill().and_then(|()| self.0.wait());
-        }
+/// Kills the server on drop.
+struct RedisServer {
+    process: Child,
+    client: redis::Client,
+}
+
+impl Drop for RedisServer {
+    fn drop(&mut self) {
+        let _ = self.process.kill().and_then(|()| self.process.wait());
     }
+}
+
+/// Returns `None` if `redis-server` cannot be started.
+fn start_redis(socket: &Path) -> Option<Store> {
     let client = redis::Client::open(format!("unix://{}", socket.display())).ok()?;
     let mut command = Command::new("redis-server");
     command.args(["--port", "0", "--save", "", "--unixsocket"]).arg(socket).stdout(Stdio::null());
-    let mut server = Server(command.spawn().ok()?, client);
-    while server.1.get_connection().is_err() && server.0.try_wait().ok()?.is_none() {
+    let mut server = RedisServer { process: command.spawn().ok()?, client };
+    while server.client.get_connection().is_err() && server.process.try_wait().ok()?.is_none() {
         std::thread::sleep(Duration::from_millis(10));
     }
     Some(Box::new(move || {
-        let mut connection = server.1.get_connection()?;
+        let mut connection = server.client.get_connection()?;
         Ok(Box::new(move |key, op| match op {
             Op::Get => Ok(connection.get(key)?),
             Op::Set => Ok(connection.set(key, &VALUE[..]).map(|()| None)?),
@@ -176,14 +189,13 @@ fn print_header(title: &str, columns: &[&str]) {
 fn run_idle_and_busy(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
     print_row(name, &mut round)?;
     let stop = &AtomicBool::new(false);
-    let allowed = rustix::thread::sched_getaffinity(None)?;
+    let allowed = sched_getaffinity(None)?;
     std::thread::scope(|scope| {
-        for cpu in (0..rustix::thread::CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)) {
+        for cpu in (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)) {
             scope.spawn(move || {
-                let mut affinity = rustix::thread::CpuSet::new();
+                let mut affinity = CpuSet::new();
                 affinity.set(cpu);
-                rustix::thread::sched_setaffinity(None, &affinity)
-                    .expect("the CPU is in the affinity mask");
+                sched_setaffinity(None, &affinity).expect("the CPU is in the affinity mask");
                 while !black_box(stop.load(Ordering::Relaxed)) {}
             });
         }
@@ -205,7 +217,7 @@ fn throughput(store: &Store, load: Load) -> Result<f64> {
     let started = Instant::now();
     let run = || -> Result<f64> {
         let (mut call, mut rng, mut count) = (store()?, Rng::new(), 0_u32);
-        while count % 64 != 0 || started.elapsed() < DURATION {
+        while count % CLOCK_STRIDE != 0 || started.elapsed() < DURATION {
             let op = if rng.u8(..100) < load.write_percent { Op::Set } else { Op::Get };
             let value = black_box(call(&key(rng.u64(..load.key_count)), op)?);
             assert!(value.is_some() || op == Op::Set);
@@ -230,7 +242,7 @@ fn threads() -> Result<()> {
         ("without `shared_reads`", gridkv(&without)),
     ];
     stores.extend(open_peers(directory.path())?);
-    print_header("1,000 calls/s", &stores.iter().map(|it| it.0).collect::<Vec<_>>());
+    print_header("1,000 calls/s", &stores.iter().map(|(name, _)| *name).collect::<Vec<_>>());
     for (name, thread_count, write_percent) in
         [("1 thread reads", 1, 0), ("8 threads read", 8, 0), ("8 threads, 5 % writes", 8, 5)]
     {
@@ -253,13 +265,14 @@ enum Call {
 async fn task(mut call: Call, deadline: Instant) -> Result<Histogram<u32>> {
     let (mut rng, mut latencies) = (Rng::new(), Histogram::new(2)?);
     loop {
-        for _ in 0..16 {
+        for _ in 0..CALLS_PER_YIELD {
             let (key, started) = (key(rng.u64(..KEY_COUNT)), Instant::now());
             if started > deadline {
                 return Ok(latencies);
             }
             match &mut call {
                 Call::Get(store) => drop(black_box(store.get(key).await?)),
+                // A counter needs a key of its own, because `VALUE` is not a number.
                 Call::Increment(store) => drop(store.increment(&key[1..], 1).await?),
                 Call::Peer(get) => drop(black_box(get(&key, Op::Get)?)),
             }

@@ -32,6 +32,8 @@ const YIELD_EVERY: usize = 64;
 
 type Failure = Box<dyn std::error::Error>;
 type Latencies = Vec<u64>;
+/// Receives the name of a variant and its latencies in one round.
+type Record<'a> = &'a mut dyn FnMut(&str, Latencies);
 
 fn main() -> Result<(), Failure> {
     if !std::env::args().any(|argument| argument == "--bench") {
@@ -59,17 +61,15 @@ fn main() -> Result<(), Failure> {
             })?;
         }
         measure_other_stores(&keys, &mut |name, latencies| {
-            record(format!("{name} | -"), latencies)
+            record(format!("{name} | -"), latencies);
         })?;
     }
     let mut out = std::io::stdout().lock();
     writeln!(out, "| call | idle | p50 | p99 | p99.9 |\n| --- | --- | ---: | ---: | ---: |")?;
     for (name, rounds) in rows {
         let median = |permille: usize| {
-            let mut values: Vec<u64> = rounds
-                .iter()
-                .map(|it| it[(it.len() * permille / 1_000).min(it.len() - 1)])
-                .collect();
+            let at_rank = |sorted: &Latencies| sorted[sorted.len() * permille / 1_000];
+            let mut values: Vec<u64> = rounds.iter().map(at_rank).collect();
             values.sort_unstable();
             values[values.len() / 2]
         };
@@ -109,11 +109,7 @@ fn elapsed_ns(started: Instant) -> u64 {
     u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
-fn measure_engine(
-    idle: Idle,
-    keys: &[Vec<u8>],
-    record: &mut dyn FnMut(&str, Latencies),
-) -> Result<(), Failure> {
+fn measure_engine(idle: Idle, keys: &[Vec<u8>], record: Record<'_>) -> Result<(), Failure> {
     let engine = Engine::builder().storage("memory").cores(1).idle(idle).open()?;
     let (store, blocking) = (engine.handle(), engine.handle().blocking());
     keys.iter().try_for_each(|key| blocking.set(key, VALUE))?;
@@ -138,6 +134,7 @@ fn measure_engine(
         latencies.push(elapsed_ns(started));
     }
     record("`Batch` of 16 reads", latencies);
+    // Calls made on the core never wait for it to wake, so one idle mode is enough.
     if idle == Idle::Auto {
         let owned_keys: Vec<Vec<u8>> = keys.to_vec();
         let task = |local: gridkv::Local| async move {
@@ -164,10 +161,7 @@ fn measure_engine(
 }
 
 /// Measures calls made by the thread that drives the core.
-fn measure_local_core(
-    keys: &[Vec<u8>],
-    record: &mut dyn FnMut(&str, Latencies),
-) -> Result<(), Failure> {
+fn measure_local_core(keys: &[Vec<u8>], record: Record<'_>) -> Result<(), Failure> {
     let mut core = Engine::builder().storage("memory").cores(1).open_local()?;
     let local = core.local().clone();
     let set = |key: &[u8]| local.with(key, |shard| shard.set(key, &VALUE))?;
@@ -183,10 +177,7 @@ fn measure_local_core(
 
 /// Measures stores that run in the caller's thread. They have no dedicated core and do not order
 /// the calls of different threads.
-fn measure_other_stores(
-    keys: &[Vec<u8>],
-    record: &mut dyn FnMut(&str, Latencies),
-) -> Result<(), Failure> {
+fn measure_other_stores(keys: &[Vec<u8>], record: Record<'_>) -> Result<(), Failure> {
     let map = DashMap::new();
     keys.iter().for_each(|key| drop(map.insert(key.clone(), VALUE.to_vec())));
     let get = |key: &[u8]| drop(black_box(map.get(key).map(|value| value.clone())));

@@ -22,7 +22,7 @@ mod common;
 use std::hint::black_box;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
-use gridkv::{Mutation, NodeId, Timestamp, Version};
+use gridkv::Mutation;
 use gridkv_cluster::mutation;
 use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
 
@@ -100,7 +100,7 @@ fn parse_frames(reader: &mut FrameReader, bytes: &[u8], count: usize) {
 }
 
 fn archives(criterion: &mut Criterion) {
-    let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
+    let version = common::version(1);
     let values = BODY_BYTES.map(|bytes| vec![7; bytes]);
     let mutations =
         values.each_ref().map(|value| Mutation::new(b"key:000000000001", Some(value), version));

@@ -24,17 +24,17 @@ use std::hint::black_box;
 use std::path::Path;
 use std::time::{Duration, Instant as Clock};
 
+use common::NOW;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use gridkv::storage::disk::{Faults, IoPort, SharedSpace, SimulatedDisk, probe};
 use gridkv::storage::file::{FileOptions, FileStorage};
 use gridkv::storage::{DiskOptions, Durability, Error, Options, Storage};
-use gridkv_cluster::{Instant, Mutation, NodeId, Timestamp, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation};
 
 const MUTATION_COUNTS: [u64; 3] = [1, 16, 256];
 const KEY_COUNT: u64 = 10_000;
 /// With a 16-byte key, this makes a 100-byte mutation.
 const VALUE: [u8; 84] = [7; 84];
-const NOW: WallTime = WallTime::from_millis(1_700_000_000_000);
 const SEGMENT_BYTES: u32 = 16 << 20;
 const CACHE_BYTES: u64 = 16 << 20;
 
@@ -80,8 +80,7 @@ impl Shard {
     fn write_next(&mut self) {
         self.version += 1;
         let key = format!("key:{:012}", self.version % KEY_COUNT);
-        let version = Version { timestamp: Timestamp(self.version), node: NodeId(1) };
-        let mutation = Mutation::new(key.as_bytes(), Some(&VALUE), version);
+        let mutation = Mutation::new(key.as_bytes(), Some(&VALUE), common::version(self.version));
         let token = common::token_of(key.as_bytes());
         loop {
             match self.store.apply(token, black_box(&mutation), NOW) {

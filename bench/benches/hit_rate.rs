@@ -14,9 +14,10 @@
 
 mod common;
 
+use common::NOW;
 use fastrand::Rng;
+use gridkv::Mutation;
 use gridkv::storage::{Eviction, Lookup, Options, Storage};
-use gridkv::{Mutation, NodeId, Timestamp, Version, WallTime};
 use redis::RedisResult;
 
 const KEY_COUNT: usize = 1_000_000;
@@ -26,7 +27,6 @@ const WARM_UP: usize = 1_000_000;
 /// Cache size in bytes. About one key in ten fits.
 const CACHE_BYTES: u64 = 16 << 20;
 const VALUE: [u8; 64] = [7; 64];
-const NOW: WallTime = WallTime::from_millis(1_700_000_000_000);
 const PIPELINE_DEPTH: usize = 200;
 
 struct Pattern {
@@ -66,6 +66,7 @@ fn patterns() -> Vec<Pattern> {
             name: "Zipfian 1.0, and a scan of 200,000 keys that are used once in each 1,000,000",
             key: Box::new(move |number| {
                 let is_scan = number % 1_000_000 < 200_000;
+                // The offset keeps scanned keys apart from all others, within twelve digits.
                 if is_scan { (1 << 39) + number as u64 } else { scanned() }
             }),
         },
@@ -108,8 +109,7 @@ impl Cache {
             return true;
         }
         self.version += 1;
-        let version = Version { timestamp: Timestamp(self.version), node: NodeId(1) };
-        let mutation = Mutation::new(key, Some(&VALUE), version);
+        let mutation = Mutation::new(key, Some(&VALUE), common::version(self.version));
         self.store.apply(token, &mutation, NOW).expect("the cache evicts entries to free space");
         false
     }
@@ -132,6 +132,13 @@ impl Redis {
         Ok(Self(connection))
     }
 
+    /// Requests all keys and returns the number of hits after the warm-up.
+    fn count_hits(&mut self, keys: &[[u8; 16]]) -> RedisResult<usize> {
+        let (warm_up, measured) = keys.split_at(WARM_UP);
+        warm_up.chunks(PIPELINE_DEPTH).try_for_each(|batch| self.request(batch).map(drop))?;
+        measured.chunks(PIPELINE_DEPTH).map(|batch| self.request(batch)).sum()
+    }
+
     /// Looks up `keys`, writes the missing ones, and returns the number of hits.
     fn request(&mut self, keys: &[[u8; 16]]) -> RedisResult<usize> {
         let mut pipeline = redis::pipe();
@@ -150,8 +157,8 @@ impl Redis {
     }
 }
 
-fn hit_percent(hit_count: usize) -> f64 {
-    100.0 * hit_count as f64 / (REQUEST_COUNT - WARM_UP) as f64
+fn hit_percent(hit_count: usize) -> String {
+    format!("{:.1}", 100.0 * hit_count as f64 / (REQUEST_COUNT - WARM_UP) as f64)
 }
 
 fn main() -> RedisResult<()> {
@@ -174,21 +181,12 @@ fn main() -> RedisResult<()> {
         });
         let moka_hits = hits.skip(WARM_UP).filter(|is_hit| *is_hit).count();
 
-        let redis = port.map(|port| -> RedisResult<f64> {
-            let mut redis = Redis::connect(port)?;
-            let mut hit_count = 0;
-            for (number, keys) in keys.chunks(PIPELINE_DEPTH).enumerate() {
-                let hits = redis.request(keys)?;
-                hit_count += if number * PIPELINE_DEPTH < WARM_UP { 0 } else { hits };
-            }
-            Ok(hit_percent(hit_count))
-        });
-        let redis = redis.transpose()?.map_or_else(|| "-".to_owned(), |it| format!("{it:.1}"));
-        println!(
-            "| {name} | {:.1} | {:.1} | {redis} | {entry_count} |",
-            hit_percent(gridkv_hits),
-            hit_percent(moka_hits)
-        );
+        let redis = match port {
+            Some(port) => hit_percent(Redis::connect(port)?.count_hits(&keys)?),
+            None => "-".to_owned(),
+        };
+        let (gridkv, moka) = (hit_percent(gridkv_hits), hit_percent(moka_hits));
+        println!("| {name} | {gridkv} | {moka} | {redis} | {entry_count} |");
     }
     Ok(())
 }

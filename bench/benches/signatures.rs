@@ -37,7 +37,10 @@ const TARGET: u16 = 3;
 fn main() {
     let mut criterion = common::short_runs();
     handshakes(&mut criterion);
-    datagrams(&mut criterion);
+    for (name, nodes) in node_pairs() {
+        seal(&mut criterion, name, &nodes[0]);
+        open(&mut criterion, name, &nodes);
+    }
     criterion.final_summary();
 }
 
@@ -55,9 +58,10 @@ fn node_pairs() -> [(&'static str, [Credentials; 2]); 3] {
         })
     };
     let keys = || [1, 2].map(|seed| identity(seed).public()).to_vec();
+    let cluster_key = identity(9);
     let certified = |seed| {
-        let certificate = Certificate::issue(&identity(9), identity(seed).public(), CLUSTER);
-        Security::Sign(Trust::ClusterKeys { keys: vec![identity(9).public()], certificate })
+        let certificate = Certificate::issue(&cluster_key, identity(seed).public(), CLUSTER);
+        Security::Sign(Trust::ClusterKeys { keys: vec![cluster_key.public()], certificate })
     };
     [
         ("off", nodes(&|_| Security::Off)),
@@ -81,7 +85,6 @@ fn handshakes(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Runs both ends of a handshake.
 fn run_handshake(initiator: &Credentials, responder: &Credentials) {
     let (mut client, first) = Handshake::initiate(initiator, hello(), [11; 32], TARGET);
     let mut server = Handshake::respond(responder, hello(), [22; 32], TARGET);
@@ -96,13 +99,6 @@ fn run_handshake(initiator: &Credentials, responder: &Credentials) {
         panic!("the responder did not finish the handshake")
     };
     black_box((peer, other));
-}
-
-fn datagrams(criterion: &mut Criterion) {
-    for (name, nodes) in node_pairs() {
-        seal(criterion, name, &nodes[0]);
-        open(criterion, name, &nodes);
-    }
 }
 
 fn seal(criterion: &mut Criterion, name: &str, sender: &Credentials) {

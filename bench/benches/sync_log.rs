@@ -24,8 +24,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
+use gridkv::Mutation;
 use gridkv::storage::sync_log::{Read, Sequence, SyncReader, sync_log};
-use gridkv::{Mutation, NodeId, Timestamp, Version};
 use gridkv_cluster::mutation;
 
 const LOG_BYTES: usize = 16 << 20;
@@ -41,10 +41,8 @@ fn main() {
 
 /// Encodes a mutation as a shard's core would.
 fn archive(value_bytes: usize) -> impl std::ops::Deref<Target = [u8]> + Clone {
-    let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
     let value = vec![7; value_bytes];
-    let mutation = Mutation::new(b"key:000000000001", Some(&value), version);
-    mutation::encode(&mutation)
+    mutation::encode(&Mutation::new(b"key:000000000001", Some(&value), common::version(1)))
 }
 
 fn append(criterion: &mut Criterion) {
@@ -101,8 +99,7 @@ fn append_while_read(criterion: &mut Criterion) {
 
 /// Reads entries until `stop` is set, and returns how many were read.
 fn follow(reader: &SyncReader, stop: &AtomicBool) -> u64 {
-    let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
-    let mut buffer = mutation::encode(&Mutation::new(b"", None, version));
+    let mut buffer = mutation::encode(&Mutation::new(b"", None, common::version(1)));
     let (mut sequence, mut count) = (Sequence::FIRST, 0);
     while !stop.load(Ordering::Relaxed) {
         match reader.read(sequence, &mut buffer) {

@@ -20,9 +20,9 @@ use std::hint::black_box;
 use std::process::Command;
 use std::time::Instant;
 
-use common::token_of;
+use common::{NOW, token_of};
 use gridkv::storage::{Lookup, Record, Storage};
-use gridkv::{Mutation, NodeId, Timestamp, Token, Version, WallTime};
+use gridkv::{Mutation, Token};
 use hashbrown::HashTable;
 
 const KEY_COUNT: u64 = 1_000_000;
@@ -35,7 +35,6 @@ const TAGGED: &str = "tagged";
 const TAGGED_KEY_COUNT: u64 = 5_000_000;
 const KEY_BYTES: usize = 16;
 const VALUE: [u8; 64] = [7; 64];
-const NOW: WallTime = WallTime::from_millis(1_700_000_000_000);
 
 type Key = [u8; KEY_BYTES];
 
@@ -43,15 +42,19 @@ fn key(index: u64) -> Key {
     format!("key:{index:012}").into_bytes().try_into().expect("sixteen bytes")
 }
 
-/// The baseline: a directory indexed by the top 11 bits of the token, with key and value in one
-/// boxed slice.
+/// The baseline: a directory indexed by the top bits of the token, with key and value in one boxed
+/// slice.
 struct Baseline {
     directory: Vec<HashTable<Box<[u8]>>>,
 }
 
 impl Baseline {
+    const DIRECTORY_BITS: u32 = 11;
+
+    /// Returns the index of a token's segment and its hash within that segment.
     fn slot(token: Token) -> (usize, u64) {
-        (usize::try_from(token.0 >> 53).expect("eleven bits"), token.0.rotate_left(11))
+        let segment = token.0 >> (u64::BITS - Self::DIRECTORY_BITS);
+        (segment as usize, token.0.rotate_left(Self::DIRECTORY_BITS))
     }
 
     fn insert(&mut self, key: &Key) {
@@ -82,13 +85,12 @@ fn time(run: impl FnOnce() -> usize) -> f64 {
     let started = Instant::now();
     let checksum = run();
     let elapsed = started.elapsed();
-    assert_eq!(black_box(checksum), GET_COUNT * 7, "every key is found");
+    assert_eq!(black_box(checksum), GET_COUNT * touch(&VALUE), "every key is found");
     elapsed.as_secs_f64() * 1e9 / GET_COUNT as f64
 }
 
 fn insert(store: &mut dyn Storage, key: &Key) {
-    let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
-    let mutation = Mutation::new(key, Some(&VALUE), version);
+    let mutation = Mutation::new(key, Some(&VALUE), common::version(1));
     store.apply(token_of(key), &mutation, NOW).expect("the store has no memory limit");
 }
 
@@ -128,6 +130,7 @@ fn measure_key_set(key_of: fn(u64) -> Key) {
     println!("{insert_ns} {bytes_per_key} {get_ns}");
 }
 
+/// Returns the values that [`measure_key_set`] prints, in the same order.
 fn measure_in_child(name: &str) -> [f64; 3] {
     let program = std::env::current_exe().expect("the path of the current executable is available");
     let output = Command::new(program).arg(name).output().expect("the child process starts");
@@ -162,7 +165,8 @@ fn main() {
 
 fn compare_with_baseline() {
     let mut table = common::open("memory", &common::options());
-    let mut baseline = Baseline { directory: (0..2_048).map(|_| HashTable::new()).collect() };
+    let directory = vec![HashTable::new(); 1 << Baseline::DIRECTORY_BITS];
+    let mut baseline = Baseline { directory };
     for index in 0..KEY_COUNT {
         let key = key(index);
         insert(&mut *table, &key);

@@ -7,33 +7,28 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::error_text;
-use crate::options::{CompareOptions, MeasureOptions, RunOptions, ServerOptions, TargetName};
+use crate::options::{CompareOptions, RunOptions};
 use crate::report::{BaselineReport, CompareReport, Comparison, RunReport, SCHEMA, Setup};
 use crate::rounds::{Procedure, Row, run_round};
-use crate::server::{Bindings, Deployment};
+use crate::server::Deployment;
 use crate::statistics::Ratio;
 use crate::summary::{Metric, Summary};
-use crate::testbed::{Contender, Testbed};
+use crate::testbed::Testbed;
 
-/// The fields that must match for two saved reports to be comparable.
+/// JSON pointers to the fields that must match for two saved reports to be comparable.
 const CONDITIONS: [&str; 6] =
     ["/workload", "/load", "/bound", "/machine/cpu_model", "/machine/cpu_count", "/machine/kernel"];
 
-/// Creates a testbed with one contender per deployment, all with the same load. Also returns their
-/// targets.
-pub(crate) fn build_testbed(
-    deployments: Vec<(Deployment, Option<String>)>,
-    server: &ServerOptions,
-    measure: &MeasureOptions,
-) -> Result<(Testbed, Vec<TargetName>), String> {
-    let (mut testbed, mut targets) = (Testbed::new(server), Vec::new());
-    for (group, (deployment, name)) in deployments.into_iter().enumerate() {
-        let measure = measure.clone();
-        let (_, target) =
-            testbed.add(Contender { name, deployment, group, params: Bindings::new(), measure })?;
-        targets.push(target);
+/// A report of `run` or `capacity` that was read from a file.
+struct SavedReport {
+    json: Value,
+    rounds: Vec<Summary>,
+}
+
+impl SavedReport {
+    fn samples(&self, metric: Metric) -> Vec<f64> {
+        self.rounds.iter().filter_map(|round| round.get(metric)).collect()
     }
-    Ok((testbed, targets))
 }
 
 /// Runs the contenders in order for `round_count` rounds. Also returns the reason if the rounds
@@ -48,12 +43,9 @@ fn run_interleaved<const N: usize>(
         run_round(testbed, &mut [&mut rows[index]], 0, Procedure::default()).err()
     });
     rows.iter_mut().for_each(|it| it.copy_metadata(testbed));
+    let is_reportable = !rows[0].runs.is_empty() && rows.iter().all(|it| it.skip_reason.is_none());
     match abort_reason {
-        Some(reason)
-            if rows.iter().any(|it| it.skip_reason.is_some()) || rows[0].runs.is_empty() =>
-        {
-            Err(reason)
-        }
+        Some(reason) if !is_reportable => Err(reason),
         abort_reason => Ok((rows, abort_reason)),
     }
 }
@@ -62,61 +54,54 @@ fn run_interleaved<const N: usize>(
 pub(crate) fn run(options: &RunOptions, command: String) -> Result<RunReport, String> {
     let deployment =
         Deployment::new(&options.target, &options.commands, "", "--cmd").map_err(error_text)?;
-    let (mut testbed, targets) =
-        build_testbed(vec![(deployment, None)], &options.server, &options.measure)?;
-    let setup = Setup::from_options(command, &options.measure, &targets)?;
+    let mut testbed = Testbed::new(&options.server);
+    testbed.add_deployments([(deployment, None)], &options.measure)?;
+    let setup = Setup::from_options(command, &options.measure, &testbed.targets())?;
     let ([row], abort_reason) = run_interleaved(&mut testbed, options.rounds)?;
     Ok(RunReport::new(setup, row, abort_reason))
 }
 
-/// Returns both sides of `compare`, with their names.
-pub(crate) fn deployments(
-    options: &CompareOptions,
-) -> Result<Vec<(Deployment, Option<String>)>, String> {
+/// Creates a testbed with both sides of `compare`.
+pub(crate) fn build_testbed(options: &CompareOptions) -> Result<Testbed, String> {
     let a = Deployment::new(&options.a.target()?, &options.a_commands, " as A", "--a-cmd")
         .map_err(error_text)?;
     let b = Deployment::new(&options.b.target()?, &options.b_commands, " as B", "--b-cmd")
         .map_err(error_text)?;
-    Ok(vec![(a, options.a_name.clone()), (b, options.b_name.clone())])
+    let sides = [(a, options.a_name.clone()), (b, options.b_name.clone())];
+    let mut testbed = Testbed::new(&options.server);
+    testbed.add_deployments(sides, &options.measure)?;
+    Ok(testbed)
 }
 
 /// Executes `compare` for two targets.
 pub(crate) fn targets(options: &CompareOptions, command: String) -> Result<CompareReport, String> {
-    let (mut testbed, targets) =
-        build_testbed(deployments(options)?, &options.server, &options.measure)?;
-    let setup = Setup::from_options(command, &options.measure, &targets)?;
+    let mut testbed = build_testbed(options)?;
+    let setup = Setup::from_options(command, &options.measure, &testbed.targets())?;
     let ([a, b], abort_reason) = run_interleaved(&mut testbed, options.pairs)?;
     Ok(CompareReport { setup, comparison: Comparison::new(a, b, abort_reason) })
 }
 
 /// Executes `compare` for two saved reports of `run` or `capacity`. Ratios are new divided by old.
 pub(crate) fn files(old: &Path, new: &Path, command: String) -> Result<BaselineReport, String> {
-    let ((old_report, old_rounds), (new_report, new_rounds)) =
-        (read_report(old)?, read_report(new)?);
-    let has_changed = |field: &&str| old_report.pointer(field) != new_report.pointer(field);
-    let changes =
-        CONDITIONS.into_iter().filter(has_changed).map(|it| it[1..].replace(['/', '_'], " "));
-    let samples = |rounds: &[Summary], metric| {
-        rounds.iter().filter_map(|it| it.get(metric)).collect::<Vec<_>>()
-    };
-    let ratio = |metric| {
-        Ratio::unpaired(
-            &samples(&new_rounds, metric),
-            &samples(&old_rounds, metric),
-            Metric::ALL.len(),
-        )
-    };
+    let names = [new, old].map(|path| path.display().to_string());
+    let (old, new) = (read_report(old)?, read_report(new)?);
+    let changes = CONDITIONS
+        .into_iter()
+        .filter(|pointer| old.json.pointer(pointer) != new.json.pointer(pointer))
+        .map(|pointer| pointer.trim_start_matches('/').replace(['/', '_'], " "));
+    let ratio =
+        |metric| Ratio::unpaired(&new.samples(metric), &old.samples(metric), Metric::ALL.len());
     Ok(BaselineReport {
         schema: SCHEMA,
         command,
-        names: [new, old].map(|it| it.display().to_string()),
-        means: [Summary::means(&new_rounds), Summary::means(&old_rounds)],
+        names,
+        means: [Summary::means(&new.rounds), Summary::means(&old.rounds)],
         ratios: Summary::from_fn(ratio),
         changes: changes.collect(),
     })
 }
 
-fn read_report(path: &Path) -> Result<(Value, Vec<Summary>), String> {
+fn read_report(path: &Path) -> Result<SavedReport, String> {
     let invalid = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
     let file = std::fs::File::open(path).map_err(|error| invalid(&error))?;
     let report: Value =
@@ -128,6 +113,7 @@ fn read_report(path: &Path) -> Result<(Value, Vec<Summary>), String> {
     if let Some(note) = notes.find(|it| it["kind"] == "partial" || it["kind"] == "failure") {
         return Err(invalid(&format!("its results are not valid: {}", note["text"])));
     }
+    // `capacity` has one row per target, whereas `run` has its rounds at the top level.
     let only_row = report["rows"].as_array().filter(|it| it.len() == 1).map(|it| &it[0]);
     let rounds = Vec::<Summary>::deserialize(&only_row.unwrap_or(&report)["rounds"]);
     let mut rounds = rounds
@@ -140,5 +126,5 @@ fn read_report(path: &Path) -> Result<(Value, Vec<Summary>), String> {
     if only_row.is_some_and(|it| !it["searches"][0].is_null()) {
         rounds.iter_mut().for_each(|it| *it = Summary { rate: it.rate, ..Summary::default() });
     }
-    Ok((report, rounds))
+    Ok(SavedReport { json: report, rounds })
 }

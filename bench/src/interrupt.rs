@@ -29,13 +29,11 @@ pub fn flag() -> &'static AtomicBool {
 }
 
 /// Returns true if a termination signal has been received.
-#[must_use]
 pub fn is_set() -> bool {
     flag().load(Ordering::Relaxed)
 }
 
 /// Returns [`REASON`] if a termination signal has been received.
-#[must_use]
 pub fn reason() -> Option<String> {
     is_set().then(|| REASON.to_owned())
 }

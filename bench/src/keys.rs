@@ -105,7 +105,6 @@ impl KeySampler {
     /// # Panics
     ///
     /// Panics if `key_count` is zero or a parameter of the distribution is out of range.
-    #[must_use]
     pub fn new(key_count: u64, distribution: Distribution) -> Self {
         assert!(key_count > 0);
         let method = match distribution {
@@ -132,7 +131,6 @@ impl KeySampler {
 
     /// Returns true if [`Self::draw`] yields a key's age (0 for the newest) instead of its number.
     #[inline]
-    #[must_use]
     pub fn draws_age(&self) -> bool {
         matches!(self.method, Method::Latest { .. } | Method::Exponential { .. })
     }
@@ -158,6 +156,7 @@ impl KeySampler {
                         return age;
                     }
                 }
+                // Nearly all ages exceed the key count, so those in range are nearly uniform.
                 rng.u64(..self.key_count)
             }
         }
@@ -250,13 +249,11 @@ pub struct KeyBuffer {
 
 impl KeyBuffer {
     /// Creates a buffer for keys with the given sizes. Each key's size is derived from `seed`.
-    #[must_use]
     pub fn new(sizes: Sizes, seed: u64) -> Self {
         Self { sizes, seed, bytes: KEY_PREFIX.to_vec() }
     }
 
     /// Returns the number of distinct keys that fit in `key_bytes`.
-    #[must_use]
     pub fn key_count_max(key_bytes: usize) -> u64 {
         let digits = u32::try_from(key_bytes.saturating_sub(KEY_PREFIX.len())).unwrap_or(u32::MAX);
         if digits == 0 { 0 } else { 10_u64.checked_pow(digits).unwrap_or(u64::MAX) }
@@ -332,10 +329,8 @@ mod tests {
             [(0..1, 0.02), (1..2, 0.03), (2..10, 0.12), (10..100, 0.05), (100..1000, 0.05)]
         {
             let (share, expected) = (share(ranks.clone()), expected(ranks.clone()));
-            assert!(
-                (share / expected - 1.0).abs() < tolerance,
-                "{ranks:?}: {share} for {expected}"
-            );
+            let error = (share / expected - 1.0).abs();
+            assert!(error < tolerance, "{ranks:?}: {share} for {expected}");
         }
     }
 

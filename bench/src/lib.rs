@@ -63,7 +63,7 @@ use options::{
     AgentOptions, ClusterOptions, Command, CompareOperand, OutputOptions, RespondOptions,
     mask_argument_passwords, shell_join,
 };
-use report::{ClusterReport, Report, RunMetrics, Setup, publish};
+use report::{ClusterReport, Report, Setup, publish};
 use responder::Responder;
 use sweep::SweepPlan;
 use threshold::Basis;
@@ -155,22 +155,9 @@ fn run_cluster(options: &ClusterOptions, command: String) -> Result<ClusterRepor
         return Err("the nodes of `cluster` listen on loopback only: omit --agent".to_owned());
     }
     prometheus::set_target("cluster");
-    let outcome = cluster::run(options, &workload).map_err(error_text)?;
-    Ok(ClusterReport {
-        setup: Setup::new(command, &workload, &options.measure, &[&outcome.target]),
-        nodes: options.nodes,
-        replicas: options.replica_count(),
-        consistency: options.consistency.clone(),
-        node_options: mask_argument_passwords(&options.node_arguments()),
-        target: outcome.target.to_string(),
-        preparation: outcome.preparation,
-        metrics: RunMetrics {
-            offered_rate: options.measure.rate,
-            ..RunMetrics::new(&outcome.measurement)
-        },
-        events: outcome.events,
-        effects: outcome.effects,
-    })
+    let run = cluster::run(options, &workload).map_err(error_text)?;
+    let setup = Setup::new(command, &workload, &options.measure, std::slice::from_ref(&run.target));
+    Ok(ClusterReport::new(setup, options, run))
 }
 
 fn serve_metrics(address: Option<std::net::SocketAddr>) -> Result<(), String> {

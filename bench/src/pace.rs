@@ -109,13 +109,12 @@ mod tests {
     use super::*;
 
     fn start_times(mut schedule: Schedule, count: usize) -> Vec<f64> {
-        (0..count)
-            .map(|_| {
-                let at = schedule.next_at().duration_since(schedule.origin).as_secs_f64();
-                schedule.advance();
-                at
-            })
-            .collect()
+        let next = |_| {
+            let at = schedule.next_at().duration_since(schedule.origin).as_secs_f64();
+            schedule.advance();
+            at
+        };
+        (0..count).map(next).collect()
     }
 
     fn schedule(arrivals: Arrivals, thread: usize, thread_count: usize) -> Schedule {

@@ -1,4 +1,4 @@
-//! Reads server and machine statistics from `/proc`.
+//! Reads server and machine statistics from `/proc`, pins threads and raises resource limits.
 //!
 //! A local server is identified by its listening port: `/proc/net/tcp` gives the socket's inode,
 //! and the server's processes are those that hold a descriptor for it. Remote servers and other
@@ -13,6 +13,7 @@ use std::{fs, io};
 
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use serde::Serialize;
 
@@ -125,6 +126,7 @@ impl ProcessSet {
         let mut usage = CpuUsage { time: self.cpu_time()?, wait: Duration::ZERO };
         for id in &self.process_ids {
             for task in fs::read_dir(format!("/proc/{id}/task")).ok()?.flatten() {
+                // A thread may exit while the list is read.
                 let text = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
                 usage.wait += parse_cpu_wait(&text).unwrap_or_default();
             }
@@ -201,6 +203,12 @@ pub(crate) fn pin_thread(cpus: &BTreeSet<usize>) -> io::Result<()> {
     Ok(sched_setaffinity(None, &set)?)
 }
 
+/// Raises this process's open file limit to its maximum.
+pub(crate) fn raise_open_file_limit() -> io::Result<()> {
+    let limit = getrlimit(Resource::Nofile);
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?)
+}
+
 pub(crate) fn online_cpus() -> BTreeSet<usize> {
     let text = fs::read_to_string("/sys/devices/system/cpu/online").unwrap_or_default();
     parse_cpu_list(text.trim()).unwrap_or_default()
@@ -247,7 +255,7 @@ fn listening_inodes(text: &str, address: SocketAddr) -> BTreeSet<u64> {
         let accepts = listener.port() == address.port()
             && (listener.ip().is_unspecified()
                 || listener.ip().to_canonical() == address.ip().to_canonical());
-        inode.parse().ok().filter(|_| state == STATE_LISTEN && accepts)
+        if state == STATE_LISTEN && accepts { inode.parse().ok() } else { None }
     };
     text.lines().skip(1).filter_map(inode).collect()
 }

@@ -3,9 +3,12 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use crate::timeline::{Timeline, TimelinePoint};
+use crate::timeline::{RequestCounts, Timeline, TimelinePoint};
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The ANSI sequence that erases from the cursor to the end of the line.
+const ERASE_LINE: &str = "\x1b[K";
 
 /// The condition under which a measurement is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +44,7 @@ impl Progress {
         self.drawn_at = Some(now);
         let text = self.line(timeline, now);
         // The error cannot be reported if standard error is closed.
-        let _ = write!(io::stderr(), "\r{}: {text}\x1b[K", crate::prometheus::target());
+        let _ = write!(io::stderr(), "\r{}: {text}{ERASE_LINE}", crate::prometheus::target());
     }
 
     fn line(&self, timeline: &Timeline, now: Instant) -> String {
@@ -49,29 +52,22 @@ impl Progress {
             let remaining = timeline.origin() - now;
             return format!("warming up, {:.0} s left", remaining.as_secs_f64());
         }
-        let (completed, errors) = timeline.counts();
+        let RequestCounts { completed, errors } = timeline.counts();
         let elapsed = now - timeline.origin();
-        let latest = timeline.latest(now);
+        let metrics = timeline.latest(now).map(format_metrics).unwrap_or_default();
         let remaining = match self.goal {
             Goal::Duration(duration) => {
                 format!("{:.0} s left", duration.saturating_sub(elapsed).as_secs_f64())
             }
+            Goal::Requests(_) | Goal::Loading(_) if completed == 0 => "0 %".to_owned(),
             Goal::Requests(count) | Goal::Loading(count) => {
                 let share = completed as f64 / count as f64;
                 let remaining = elapsed.as_secs_f64() * (1.0 - share) / share;
-                let time = if remaining.is_finite() {
-                    format!(", {remaining:.0} s left")
-                } else {
-                    String::new()
-                };
-                format!("{:.0} %{time}", share * 100.0)
+                format!("{:.0} %, {remaining:.0} s left", share * 100.0)
             }
         };
         let prefix = if matches!(self.goal, Goal::Loading(_)) { "loading: " } else { "" };
-        format!(
-            "{prefix}{}{errors} errors, {remaining}",
-            latest.map(format_metrics).unwrap_or_default()
-        )
+        format!("{prefix}{metrics}{errors} errors, {remaining}")
     }
 }
 
@@ -87,7 +83,7 @@ fn format_metrics(point: TimelinePoint) -> String {
 impl Drop for Progress {
     fn drop(&mut self) {
         if self.drawn_at.is_some() {
-            let _ = write!(io::stderr(), "\r\x1b[K");
+            let _ = write!(io::stderr(), "\r{ERASE_LINE}");
         }
     }
 }

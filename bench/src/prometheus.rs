@@ -10,7 +10,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::timeline::Timeline;
+use crate::timeline::{RequestCounts, Timeline, TimelinePoint};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_BYTES_MAX: u64 = 8 << 10;
@@ -23,8 +23,8 @@ const LATENCY_AGE_SECONDS_MAX: f64 = 1.0;
 struct State {
     target: String,
     timeline: Option<Arc<Timeline>>,
-    /// Completed and failed request counts of earlier measurements, by target.
-    totals: BTreeMap<String, (u64, u64)>,
+    /// The counts of earlier measurements, by target.
+    totals: BTreeMap<String, RequestCounts>,
 }
 
 static STATE: LazyLock<Mutex<State>> = LazyLock::new(Mutex::default);
@@ -57,7 +57,7 @@ pub(crate) fn serve(address: SocketAddr) -> io::Result<()> {
     let listener = TcpListener::bind(address)?;
     // Errors are ignored because the scraper will retry.
     std::thread::spawn(move || {
-        listener.incoming().flatten().for_each(|it| drop(handle_scrape(&it)))
+        listener.incoming().flatten().for_each(|it| drop(handle_scrape(&it)));
     });
     Ok(())
 }
@@ -65,6 +65,7 @@ pub(crate) fn serve(address: SocketAddr) -> io::Result<()> {
 fn handle_scrape(mut stream: &TcpStream) -> io::Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
+    // Every path gets the same reply, so skip to the end of the request's header.
     for line in BufReader::new(stream.take(REQUEST_BYTES_MAX)).lines() {
         if line?.is_empty() {
             break;
@@ -82,13 +83,21 @@ impl State {
         self.timeline = None;
     }
 
-    fn current_totals(&self) -> BTreeMap<String, (u64, u64)> {
+    fn current_totals(&self) -> BTreeMap<String, RequestCounts> {
         let mut totals = self.totals.clone();
-        if let Some((completed, failed)) = self.timeline.as_ref().map(|it| it.counts()) {
+        if let Some(current) = self.timeline.as_ref().map(|it| it.counts()) {
             let sum = totals.entry(self.target.clone()).or_default();
-            *sum = (sum.0 + completed, sum.1 + failed);
+            sum.completed += current.completed;
+            sum.errors += current.errors;
         }
         totals
+    }
+
+    fn recent_point(&self, now: Instant) -> Option<TimelinePoint> {
+        let timeline = self.timeline.as_ref()?;
+        let elapsed = now.saturating_duration_since(timeline.origin()).as_secs_f64();
+        let point = timeline.latest(now)?;
+        (point.start_seconds + point.seconds + LATENCY_AGE_SECONDS_MAX > elapsed).then_some(point)
     }
 
     /// Formats the metrics in the Prometheus text exposition format.
@@ -106,17 +115,11 @@ impl State {
             }
         };
         let totals = self.current_totals();
-        let completed = totals.iter().map(|(name, &(count, _))| (label(name), count as f64));
+        let completed = totals.iter().map(|(name, counts)| (label(name), counts.completed as f64));
         family("requests_total", "counter", completed.collect());
-        let failed = totals.iter().map(|(name, &(_, count))| (label(name), count as f64));
+        let failed = totals.iter().map(|(name, counts)| (label(name), counts.errors as f64));
         family("errors_total", "counter", failed.collect());
-        let latest = self.timeline.as_ref().and_then(|timeline| {
-            let elapsed = now.saturating_duration_since(timeline.origin()).as_secs_f64();
-            timeline
-                .latest(now)
-                .filter(|it| it.start_seconds + it.seconds + LATENCY_AGE_SECONDS_MAX > elapsed)
-        });
-        let quantiles = latest.iter().flat_map(|it| {
+        let quantiles = self.recent_point(now).into_iter().flat_map(|it| {
             [("0.5", it.p50_us), ("0.99", it.p99_us), ("0.999", it.p99_9_us), ("1", it.max_us)]
         });
         let latencies = quantiles.filter_map(|(quantile, micros)| {

@@ -10,7 +10,7 @@ use crate::timeline::TimelineWriter;
 use crate::workload::Operation;
 
 /// The highest recordable latency. Longer ones are clamped to it.
-const LATENCY_MAX: Duration = Duration::from_secs(3600);
+pub(crate) const LATENCY_MAX: Duration = Duration::from_secs(3600);
 
 /// Precision of recorded latencies, in significant decimal digits.
 const SIGNIFICANT_DIGITS: u8 = 3;
@@ -54,7 +54,6 @@ impl Default for Latencies {
 
 impl Latencies {
     /// Creates an empty histogram.
-    #[must_use]
     pub fn new() -> Self {
         let nanoseconds = Histogram::new_with_bounds(1, nanos(LATENCY_MAX), SIGNIFICANT_DIGITS)
             .expect("the histogram bounds are valid");
@@ -78,59 +77,53 @@ impl Latencies {
     }
 
     /// Returns the number of recorded latencies.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.nanoseconds.len()
     }
 
     /// Returns the number of latencies above `bound`.
-    #[must_use]
     pub fn count_above(&self, bound: Duration) -> u64 {
         self.count() - self.nanoseconds.count_between(0, nanos(bound))
     }
 
     /// Returns the latency in microseconds at `percentile` (0 to 100), or `None` if the histogram
     /// is empty.
-    #[must_use]
     pub fn percentile_us(&self, percentile: f64) -> Option<f64> {
         let nanoseconds = self.nanoseconds.value_at_percentile(percentile);
-        (!self.nanoseconds.is_empty()).then(|| nanoseconds as f64 / 1000.0)
+        (!self.nanoseconds.is_empty()).then(|| to_micros(nanoseconds))
     }
 
     /// Returns the underlying histogram, in nanoseconds.
-    #[must_use]
     pub fn histogram(&self) -> &Histogram<u64> {
         &self.nanoseconds
     }
 
     /// Returns pairs of a quantile in `[0, 1)` and its latency in microseconds. The points are
     /// denser in the tail.
-    #[must_use]
     pub fn curve(&self) -> Vec<(f64, f64)> {
         self.nanoseconds
             .iter_quantiles(CURVE_TICKS_PER_HALF)
-            .map(|it| (it.quantile_iterated_to(), it.value_iterated_to() as f64 / 1000.0))
-            .filter(|it| it.0 < 1.0)
+            .map(|it| (it.quantile_iterated_to(), to_micros(it.value_iterated_to())))
+            .filter(|&(quantile, _)| quantile < 1.0)
             .collect()
     }
 
     /// Returns the standard percentiles, or `None` if the histogram is empty.
-    #[must_use]
     pub fn summary(&self) -> Option<LatencySummary> {
         if self.nanoseconds.is_empty() {
             return None;
         }
-        let at = |quantile| self.nanoseconds.value_at_quantile(quantile) as f64 / 1000.0;
+        let at = |quantile| to_micros(self.nanoseconds.value_at_quantile(quantile));
         Some(LatencySummary {
             count: self.count(),
             mean_us: self.nanoseconds.mean() / 1000.0,
-            min_us: self.nanoseconds.min() as f64 / 1000.0,
+            min_us: to_micros(self.nanoseconds.min()),
             p50_us: at(0.5),
             p90_us: at(0.9),
             p99_us: at(0.99),
             p99_9_us: at(0.999),
             p99_99_us: at(0.9999),
-            max_us: self.nanoseconds.max() as f64 / 1000.0,
+            max_us: to_micros(self.nanoseconds.max()),
         })
     }
 }
@@ -139,6 +132,10 @@ impl Latencies {
 #[inline]
 pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+pub(crate) fn to_micros(nanoseconds: u64) -> f64 {
+    nanoseconds as f64 / 1000.0
 }
 
 /// Latency percentiles in microseconds, with three significant digits.
@@ -191,7 +188,6 @@ impl ErrorCounts {
     }
 
     /// Returns the number of failed requests.
-    #[must_use]
     pub fn failed_requests(&self) -> u64 {
         self.error_replies + self.unanswered + self.unsent
     }
@@ -211,9 +207,13 @@ pub enum RequestOutcome {
 }
 
 impl RequestOutcome {
+    /// Returns the outcome of a successful lookup.
+    pub fn hit_or_miss(is_found: bool) -> Self {
+        if is_found { Self::Success } else { Self::Miss }
+    }
+
     /// Returns true if the request failed.
     #[inline]
-    #[must_use]
     pub fn is_error(self) -> bool {
         matches!(self, Self::Error | Self::Unanswered)
     }
@@ -250,6 +250,13 @@ pub struct ReplyCounts {
     pub refused: u64,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Window {
+    start: Instant,
+    /// `None` if the run ends after a number of requests.
+    end: Option<Instant>,
+}
+
 /// The measurements of one load thread.
 ///
 /// Latencies and errors cover the requests that *started* within the measurement window, so that
@@ -273,30 +280,27 @@ pub struct Recorder {
     pub errors: ErrorCounts,
     /// `None` if all requests start and complete within the window.
     replies: Option<ReplyCounts>,
-    /// The start of the window, and its end if that is known in advance.
+    /// Set together with `replies`, but neither merged nor sent by an agent.
     #[serde(skip)]
-    window: Option<(Instant, Option<Instant>)>,
+    window: Option<Window>,
     #[serde(skip)]
     writer: Option<TimelineWriter>,
 }
 
 impl Recorder {
     /// Creates a recorder that also writes to a timeline.
-    #[must_use]
     pub fn with_timeline(writer: TimelineWriter) -> Self {
         Self { writer: Some(writer), ..Self::default() }
     }
 
     /// Like [`Self::with_timeline`], but for requests that may complete outside the window from
     /// `start` to `end`.
-    #[must_use]
     pub fn with_window(writer: TimelineWriter, start: Instant, end: Option<Instant>) -> Self {
-        let (replies, window) = (Some(ReplyCounts::default()), Some((start, end)));
-        Self { replies, window, ..Self::with_timeline(writer) }
+        let window = Some(Window { start, end });
+        Self { replies: Some(ReplyCounts::default()), window, ..Self::with_timeline(writer) }
     }
 
     /// Returns the counts of the replies that arrived within the window.
-    #[must_use]
     pub fn replies(&self) -> ReplyCounts {
         let all = ReplyCounts { completed: self.completed, refused: self.errors.error_replies };
         self.replies.unwrap_or(all)
@@ -306,13 +310,13 @@ impl Recorder {
     /// requests that started before the window.
     #[inline]
     pub fn record_completions(&mut self, sample: Sample, outcome: RequestOutcome, count: u32) {
-        if let (Some((start, end)), Some(replies)) = (self.window, &mut self.replies) {
+        if let (Some(Window { start, end }), Some(replies)) = (self.window, &mut self.replies) {
             if sample.ended_at < start || end.is_some_and(|end| sample.ended_at >= end) {
                 return;
             }
             match outcome {
                 RequestOutcome::Success | RequestOutcome::Miss => {
-                    replies.completed += u64::from(count)
+                    replies.completed += u64::from(count);
                 }
                 RequestOutcome::Error => replies.refused += u64::from(count),
                 RequestOutcome::Unanswered => {}
@@ -428,7 +432,6 @@ impl Recorder {
     }
 
     /// Returns the latencies of all operations, including the waiting times of unsent requests.
-    #[must_use]
     pub fn merged_latencies(&self) -> Latencies {
         let mut all = self.unsent.clone();
         self.operations.iter().flatten().for_each(|it| all.merge(it));
@@ -441,7 +444,6 @@ impl Recorder {
     }
 
     /// Returns the latencies of `operation`, or `None` if it was never recorded.
-    #[must_use]
     pub fn latencies(&self, operation: Operation) -> Option<&Latencies> {
         self.operations.get(operation.index())?.as_deref()
     }

@@ -17,6 +17,7 @@ use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::io::Errno;
 
+/// Exceeds the largest request, so the buffer always has space for another read.
 const INPUT_BYTES: usize = 256 << 10;
 const BULK_BYTES_MAX: usize = 64 << 10;
 const REQUEST_BYTES_MAX: usize = 128 << 10;
@@ -41,9 +42,20 @@ pub struct Stall {
 pub struct Responder {
     listener: TcpListener,
     epoll: OwnedFd,
+    /// Indexed by epoll token.
     clients: Vec<Option<Client>>,
-    stall: Option<Stall>,
-    stall_at: Option<Instant>,
+    stall: StallState,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum StallState {
+    /// No stall was configured, or it is over.
+    Off,
+    AwaitingRequest(Stall),
+    Scheduled {
+        at: Instant,
+        duration: Duration,
+    },
 }
 
 #[derive(Debug)]
@@ -65,7 +77,8 @@ impl Responder {
         listener.set_nonblocking(true)?;
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         epoll::add(&epoll, &listener, EventData::new_u64(LISTENER_TOKEN), EventFlags::IN)?;
-        Ok(Self { listener, epoll, clients: Vec::new(), stall, stall_at: None })
+        let stall = stall.map_or(StallState::Off, StallState::AwaitingRequest);
+        Ok(Self { listener, epoll, clients: Vec::new(), stall })
     }
 
     /// Returns the listening address.
@@ -123,23 +136,20 @@ impl Responder {
     }
 
     fn on_ready(&mut self, index: usize) {
-        self.stall_if_due();
-        let Some(client) = &mut self.clients[index] else { return };
-        match client.on_ready(&self.epoll, index) {
-            Ok(has_request) if has_request && self.stall_at.is_none() => {
-                self.stall_at = self.stall.map(|stall| Instant::now() + stall.delay);
-            }
-            Ok(_) => {}
-            // Closing the socket also removes it from the epoll set.
-            Err(_) => self.clients[index] = None,
+        if let StallState::Scheduled { at, duration } = self.stall
+            && Instant::now() >= at
+        {
+            self.stall = StallState::Off;
+            thread::sleep(duration);
         }
-    }
-
-    fn stall_if_due(&mut self) {
-        let Some(stall) = self.stall else { return };
-        if self.stall_at.is_some_and(|at| Instant::now() >= at) {
-            self.stall = None;
-            thread::sleep(stall.duration);
+        let Some(client) = &mut self.clients[index] else { return };
+        let Ok(has_request) = client.on_ready(&self.epoll, index) else {
+            // Closing the socket also removes it from the epoll set.
+            self.clients[index] = None;
+            return;
+        };
+        if has_request && let StallState::AwaitingRequest(Stall { delay, duration }) = self.stall {
+            self.stall = StallState::Scheduled { at: Instant::now() + delay, duration };
         }
     }
 }
@@ -158,10 +168,11 @@ impl Client {
             }
             has_request = self.process_requests()?;
         }
-        let is_flushed = self.flush()?;
-        if is_flushed == self.awaits_writable {
-            self.awaits_writable = !is_flushed;
-            let flags = if is_flushed { EventFlags::IN } else { EventFlags::OUT };
+        // Stop reading while output is pending, which bounds the output buffer.
+        let has_output = !self.flush()?;
+        if self.awaits_writable != has_output {
+            self.awaits_writable = has_output;
+            let flags = if has_output { EventFlags::OUT } else { EventFlags::IN };
             epoll::modify(epoll, &self.stream, EventData::new_u64(index as u64), flags)?;
         }
         Ok(has_request)

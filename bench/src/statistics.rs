@@ -28,7 +28,6 @@ pub struct Spread {
 
 impl Spread {
     /// Computes the spread of `samples`. Returns `None` if it is empty.
-    #[must_use]
     pub fn new(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = samples.into_iter().collect();
         sorted.sort_by(f64::total_cmp);
@@ -73,19 +72,16 @@ pub struct Estimate {
 impl Estimate {
     /// Computes the mean and its 95 % confidence interval. Returns `None` if `samples` is empty or
     /// contains a value that is not positive.
-    #[must_use]
     pub fn new(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
         Some(LogMean::new(samples)?.estimate(1))
     }
 
     /// Wraps a single measurement, which has no confidence interval.
-    #[must_use]
     pub const fn single(sample: f64) -> Self {
         Self { count: 1, mean: sample, interval_low: None, interval_high: None }
     }
 
     /// Returns both ends of the confidence interval.
-    #[must_use]
     pub fn interval(&self) -> Option<(f64, f64)> {
         self.interval_low.zip(self.interval_high)
     }
@@ -95,8 +91,15 @@ impl Estimate {
 struct LogMean {
     count: usize,
     mean: f64,
-    /// The variance of the mean and its degrees of freedom.
-    variance_and_dof: Option<(f64, f64)>,
+    /// The variance of the mean; `None` for a single sample.
+    variance: Option<Variance>,
+}
+
+#[derive(Clone, Copy)]
+struct Variance {
+    value: f64,
+    /// Degrees of freedom.
+    dof: f64,
 }
 
 impl LogMean {
@@ -105,15 +108,16 @@ impl LogMean {
         let count = logs.len() as f64;
         let mean = logs.iter().sum::<f64>() / count;
         let squares: f64 = logs.iter().map(|it| (it - mean).powi(2)).sum();
-        let variance_and_dof =
-            (logs.len() > 1).then(|| (squares / (count - 1.0) / count, count - 1.0));
-        mean.is_finite().then_some(Self { count: logs.len(), mean, variance_and_dof })
+        let dof = count - 1.0;
+        let variance = (logs.len() > 1).then(|| Variance { value: squares / dof / count, dof });
+        // The mean is not finite if there are no samples or one is not positive.
+        mean.is_finite().then_some(Self { count: logs.len(), mean, variance })
     }
 
     fn estimate(&self, family_size: usize) -> Estimate {
         let quantile = 1.0 - SIGNIFICANCE_LEVEL / 2.0 / family_size.max(1) as f64;
-        let margin = self.variance_and_dof.and_then(|(variance, dof)| {
-            Some(StudentsT::new(0.0, 1.0, dof).ok()?.inverse_cdf(quantile) * variance.sqrt())
+        let margin = self.variance.and_then(|Variance { value, dof }| {
+            Some(StudentsT::new(0.0, 1.0, dof).ok()?.inverse_cdf(quantile) * value.sqrt())
         });
         Estimate {
             count: self.count,
@@ -137,7 +141,6 @@ pub struct Ratio {
 impl Ratio {
     /// Computes the paired ratio, corrected for `family_size` comparisons. Returns `None` if
     /// `pairs` is empty or contains a value that is not positive.
-    #[must_use]
     pub fn paired(pairs: impl IntoIterator<Item = (f64, f64)>, family_size: usize) -> Option<Self> {
         let ratios = pairs.into_iter().map(|(a, b)| if b > 0.0 { a / b } else { f64::NAN });
         Some(Self::from_estimate(LogMean::new(ratios)?.estimate(family_size)))
@@ -145,17 +148,15 @@ impl Ratio {
 
     /// Computes the ratio of runs that were not interleaved, using Welch's approximation. It cannot
     /// account for other changes on the machine between the runs.
-    #[must_use]
     pub fn unpaired(a: &[f64], b: &[f64], family_size: usize) -> Option<Self> {
         let (a, b) = (LogMean::new(a.iter().copied())?, LogMean::new(b.iter().copied())?);
-        let variance_and_dof =
-            a.variance_and_dof.zip(b.variance_and_dof).map(|((a, a_dof), (b, b_dof))| {
-                let dof = (a + b).powi(2) / (a * a / a_dof + b * b / b_dof);
-                // With zero variance the quotient is NaN, which `max` replaces with 1.
-                (a + b, dof.max(1.0))
-            });
-        let difference =
-            LogMean { count: a.count.min(b.count), mean: a.mean - b.mean, variance_and_dof };
+        let variance = a.variance.zip(b.variance).map(|(a, b)| {
+            let value = a.value + b.value;
+            let dof = value.powi(2) / (a.value.powi(2) / a.dof + b.value.powi(2) / b.dof);
+            // With zero variance the quotient is NaN, which `max` replaces with 1.
+            Variance { value, dof: dof.max(1.0) }
+        });
+        let difference = LogMean { count: a.count.min(b.count), mean: a.mean - b.mean, variance };
         Some(Self::from_estimate(difference.estimate(family_size)))
     }
 
@@ -244,12 +245,8 @@ mod tests {
     #[test]
     fn false_positive_rate_is_five_percent() {
         for pair_count in [2, 5, 20] {
-            let false_positives =
-                1.0 - share(&verdicts(pair_count, 500.0, 500.0), Verdict::NoDifference);
-            assert!(
-                (0.04..0.06).contains(&false_positives),
-                "{pair_count} pairs: {false_positives}"
-            );
+            let rate = 1.0 - share(&verdicts(pair_count, 500.0, 500.0), Verdict::NoDifference);
+            assert!((0.04..0.06).contains(&rate), "{pair_count} pairs: {rate}");
         }
     }
 

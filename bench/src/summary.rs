@@ -25,7 +25,6 @@ impl Metric {
     pub const ALL: [Self; 5] = [Self::Rate, Self::P50, Self::P99, Self::P99_9, Self::Cpu];
 
     /// Returns the name used in tables and in `--fail-if`.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Rate => "rate",
@@ -37,7 +36,6 @@ impl Metric {
     }
 
     /// Returns the value of this metric in `run`, if it was measured.
-    #[must_use]
     pub fn value_in(self, run: &RunMetrics) -> Option<f64> {
         match self {
             Self::Rate => run.rate,
@@ -74,7 +72,6 @@ impl<T: Copy> Summary<T> {
     }
 
     /// Returns the value for one metric.
-    #[must_use]
     pub const fn get(&self, metric: Metric) -> Option<T> {
         match metric {
             Metric::Rate => self.rate,
@@ -88,19 +85,16 @@ impl<T: Copy> Summary<T> {
 
 impl Summary {
     /// Extracts the metrics of a run.
-    #[must_use]
     pub fn from_run(run: &RunMetrics) -> Self {
         Self::from_fn(|metric| metric.value_in(run))
     }
 
     /// Computes the mean of each metric over the rounds in which it was measured.
-    #[must_use]
     pub fn means(rounds: &[Self]) -> Summary<Estimate> {
         Summary::from_fn(|metric| Estimate::new(rounds.iter().filter_map(|it| it.get(metric))))
     }
 
     /// Computes the paired ratios of `a` to `b`, each corrected for `family_size` comparisons.
-    #[must_use]
     pub fn ratios(a: &[Self], b: &[Self], family_size: usize) -> Summary<Ratio> {
         let pairs =
             |metric| a.iter().zip(b).filter_map(move |(a, b)| a.get(metric).zip(b.get(metric)));

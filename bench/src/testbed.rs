@@ -42,6 +42,13 @@ pub(crate) struct Contender {
     pub(crate) measure: MeasureOptions,
 }
 
+impl Contender {
+    /// Creates a contender without a name or swept parameters.
+    pub(crate) fn new(deployment: Deployment, group: usize, measure: MeasureOptions) -> Self {
+        Self { name: None, deployment, group, params: Bindings::new(), measure }
+    }
+}
+
 /// What is known about a contender's target after its first preparation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TargetState {
@@ -54,6 +61,8 @@ pub(crate) struct TargetState {
 
 struct Slot {
     contender: Contender,
+    /// The target at validation. Its servers get new ports when they are started.
+    planned_target: TargetName,
     workload: Workload,
     state: Option<TargetState>,
 }
@@ -86,19 +95,33 @@ impl Testbed {
         Self { slots: Vec::new(), options: options.clone(), servers: Vec::new() }
     }
 
-    /// Validates and adds a contender without starting anything. Returns its index and its target.
-    pub(crate) fn add(&mut self, mut contender: Contender) -> Result<(usize, TargetName), String> {
+    /// Validates and adds a contender without starting anything. Returns its index.
+    pub(crate) fn add(&mut self, mut contender: Contender) -> Result<usize, String> {
         let workload = contender.measure.workload.workload()?;
-        let target = contender
-            .deployment
-            .plan(&contender.params, &self.options)
-            .map_err(error_text)?
-            .target()
-            .clone();
-        contender.measure.check(&target)?;
+        let plan = contender.deployment.plan(&contender.params, &self.options);
+        let planned_target = plan.map_err(error_text)?.target().clone();
+        contender.measure.check(&planned_target)?;
         contender.measure.engine.directory.clone_from(&self.options.dir);
-        self.slots.push(Slot { contender, workload, state: None });
-        Ok((self.slots.len() - 1, target))
+        self.slots.push(Slot { contender, planned_target, workload, state: None });
+        Ok(self.slots.len() - 1)
+    }
+
+    /// Adds a contender for each deployment and its optional name, each in a group of its own.
+    pub(crate) fn add_deployments(
+        &mut self,
+        deployments: impl IntoIterator<Item = (Deployment, Option<String>)>,
+        measure: &MeasureOptions,
+    ) -> Result<(), String> {
+        for (deployment, name) in deployments {
+            let group = self.slots.len();
+            self.add(Contender { name, ..Contender::new(deployment, group, measure.clone()) })?;
+        }
+        Ok(())
+    }
+
+    /// Returns the planned target of each contender.
+    pub(crate) fn targets(&self) -> Vec<TargetName> {
+        self.slots.iter().map(|slot| slot.planned_target.clone()).collect()
     }
 
     pub(crate) fn contender(&self, index: usize) -> &Contender {
@@ -127,7 +150,7 @@ impl Testbed {
 
     fn try_measure(&mut self, index: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
         let name = self.activate(index)?;
-        let Slot { contender, workload, state } = &self.slots[index];
+        let Slot { contender, workload, state, .. } = &self.slots[index];
         let run_number = state.as_ref().map_or(0, |it| it.run_count);
         let workload = &Workload { run_number, ..workload.clone() };
         let servers = self.servers.last_mut().expect("the contender's servers were just resumed");
@@ -149,8 +172,10 @@ impl Testbed {
         let measurement = target.measure();
         let (after, seconds) = (self.cpu_seconds(), started_at.elapsed().as_secs_f64());
         target.release();
+
         let mut metrics = RunMetrics::new(&measurement.map_err(error_text)?);
         metrics.offered_rate = measure.rate;
+        // Only an external server keeps running between its measurements and can disturb others.
         let process = metrics.server.as_ref().filter(|it| !is_managed && !it.includes_callers);
         let process = process.map(|it| ProcessSet::new(it.process_ids.clone()));
         metrics.noisy_neighbor = (0..self.slots.len()).find_map(|other| {
@@ -194,17 +219,14 @@ impl Testbed {
             if is_managed {
                 evict_if_full(&mut self.servers, workload);
             }
-            let running = deployment
-                .plan(params, &self.options)
-                .and_then(|it| it.start())
-                .map_err(error_text)?;
+            let plan = deployment.plan(params, &self.options).map_err(error_text)?;
             ServerSet {
                 group: *group,
                 values,
                 workload: workload.clone(),
                 loaded: Vec::new(),
                 is_managed,
-                running,
+                running: plan.start().map_err(error_text)?,
             }
         };
         servers.running.resume();
@@ -215,9 +237,9 @@ impl Testbed {
         let target = deployment.target_with(&servers.running, params).map_err(error_text)?;
         self.servers.push(servers);
         let is_substituted = deployment.placeholders().contains("consistency");
-        Ok(match params.get("consistency").filter(|_| !is_substituted) {
-            Some(level) => param::with_consistency(target, level),
-            None => target,
+        Ok(match params.get("consistency") {
+            Some(level) if !is_substituted => param::with_consistency(target, level),
+            _ => target,
         })
     }
 }
@@ -230,6 +252,7 @@ impl Measure for Testbed {
         let mut with_exit_report = |error: String| {
             let exit_report = self.servers.last_mut().and_then(|it| it.running.await_exit_report());
             let Some(exit_report) = exit_report else { return error };
+            // Discard the set with the exited server, so that it is not reused.
             self.servers.pop();
             format!("{error}; {exit_report}")
         };

@@ -7,6 +7,9 @@ use crate::report::units;
 use crate::statistics::Estimate;
 use crate::summary::{Metric, Summary};
 
+const SYNTAX_HINT: &str =
+    "expected a metric (rate, p50, p99, p99.9 or cpu), < or >, and a limit, such as 'p99>5ms'";
+
 /// The kind of value with which a [`Threshold`] is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Basis {
@@ -31,25 +34,18 @@ impl FromStr for Threshold {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parse = |(name, limit): (&str, &str)| {
-            let metric =
-                Metric::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(name.trim()))?;
-            let number = limit.trim().parse().ok().filter(|it: &f64| it.is_finite());
-            let time =
-                || humantime::parse_duration(limit.trim()).ok().map(|it| it.as_secs_f64() * 1e6);
-            let (limit, fails_above) = (number.or_else(time)?, text.contains('>'));
-            Some(Self {
-                text: text.to_owned(),
-                metric,
-                fails_above,
-                limit,
-                is_duration: number.is_none(),
-            })
-        };
-        text.split_once(['<', '>']).and_then(parse).ok_or(
-            "expected a metric (rate, p50, p99, p99.9 or cpu), < or >, and a limit, such as \
-                'p99>5ms'",
-        )
+        let (name, limit) = text.split_once(['<', '>']).ok_or(SYNTAX_HINT)?;
+        let (name, limit) = (name.trim(), limit.trim());
+        let metric = Metric::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(name));
+        let number = limit.parse().ok().filter(|it: &f64| it.is_finite());
+        let micros = humantime::parse_duration(limit).ok().map(|it| it.as_secs_f64() * 1e6);
+        Ok(Self {
+            text: text.to_owned(),
+            metric: metric.ok_or(SYNTAX_HINT)?,
+            fails_above: text.contains('>'),
+            limit: number.or(micros).ok_or(SYNTAX_HINT)?,
+            is_duration: number.is_none(),
+        })
     }
 }
 
@@ -62,16 +58,16 @@ impl fmt::Display for Threshold {
 impl Threshold {
     /// Checks that the limit has the same unit as the value that it is compared with.
     pub(crate) fn check_unit(&self, basis: Basis) -> Result<(), String> {
-        let is_ratio = basis == Basis::Ratio;
-        let reason = match (self.is_duration, self.metric) {
-            (true, _) if is_ratio => "a comparison yields ratios: give a number, such as 'p99>1.2'",
-            (true, Metric::Rate) => "the limit for rate must be a number of requests per second",
-            (false, metric) if !is_ratio && metric != Metric::Rate => {
-                "the limit must be a duration, such as 'p99>5ms'"
+        let (expects_duration, reason) = match (basis, self.metric) {
+            (Basis::Ratio, _) => {
+                (false, "a comparison yields ratios: give a number, such as 'p99>1.2'")
             }
-            _ => return Ok(()),
+            (_, Metric::Rate) => {
+                (false, "the limit for rate must be a number of requests per second")
+            }
+            _ => (true, "the limit must be a duration, such as 'p99>5ms'"),
         };
-        Err(format!("{self}: {reason}"))
+        if self.is_duration == expects_duration { Ok(()) } else { Err(format!("{self}: {reason}")) }
     }
 
     /// Returns a message if the condition holds over the whole confidence interval, or for the

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{RequestOutcome, SparseHistogram, nanos};
+use crate::record::{LATENCY_MAX, RequestOutcome, SparseHistogram, nanos, to_micros};
 
 /// The initial interval width.
 const WIDTH_MIN: Duration = Duration::from_millis(100);
@@ -17,11 +17,15 @@ const WIDTH_MIN: Duration = Duration::from_millis(100);
 /// When the timeline reaches this many points, adjacent points are merged.
 const POINTS_MAX: usize = 600;
 
-/// The highest recordable latency. Longer ones are clamped to it.
-const NANOSECONDS_MAX: u64 = 3_600_000_000_000;
-
 /// Precision of recorded latencies. Two digits are enough for a plot and keep the histograms small.
 const SIGNIFICANT_DIGITS: u8 = 2;
+
+/// Numbers of requests by outcome.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RequestCounts {
+    pub(crate) completed: u64,
+    pub(crate) errors: u64,
+}
 
 /// The results of one interval.
 #[derive(Clone, Debug)]
@@ -33,7 +37,7 @@ struct Bucket {
 
 impl Bucket {
     fn new() -> Self {
-        let nanoseconds = Histogram::new_with_bounds(1, NANOSECONDS_MAX, SIGNIFICANT_DIGITS)
+        let nanoseconds = Histogram::new_with_bounds(1, nanos(LATENCY_MAX), SIGNIFICANT_DIGITS)
             .expect("the histogram bounds are valid");
         Self { nanoseconds, completed: 0, errors: 0 }
     }
@@ -51,11 +55,8 @@ impl Bucket {
     }
 
     fn to_point(&self, start: Duration, width: Duration) -> TimelinePoint {
-        let micros = |nanoseconds: u64| nanoseconds as f64 / 1000.0;
-        let at = |quantile| {
-            (!self.nanoseconds.is_empty())
-                .then(|| micros(self.nanoseconds.value_at_quantile(quantile)))
-        };
+        let latencies = (!self.nanoseconds.is_empty()).then_some(&self.nanoseconds);
+        let at = |quantile| latencies.map(|it| to_micros(it.value_at_quantile(quantile)));
         TimelinePoint {
             start_seconds: start.as_secs_f64(),
             seconds: width.as_secs_f64(),
@@ -115,7 +116,6 @@ struct Buckets {
 
 impl Timeline {
     /// Creates an empty timeline that starts at `origin`.
-    #[must_use]
     pub fn new(origin: Instant) -> Arc<Self> {
         let buckets = Mutex::new(Buckets { width: WIDTH_MIN, entries: Vec::new() });
         Arc::new(Self { origin, buckets })
@@ -126,24 +126,17 @@ impl Timeline {
     }
 
     /// Returns the start time.
-    #[must_use]
     pub fn origin(&self) -> Instant {
         self.origin
     }
 
     /// Creates a writer for a load thread.
-    #[must_use]
     pub fn writer(self: &Arc<Self>) -> TimelineWriter {
-        TimelineWriter {
-            timeline: Arc::clone(self),
-            interval_end: self.origin + WIDTH_MIN,
-            bucket: Bucket::new(),
-            is_empty: true,
-        }
+        let interval_end = self.origin + WIDTH_MIN;
+        TimelineWriter { timeline: Arc::clone(self), interval_end, bucket: Bucket::new() }
     }
 
     /// Returns the points whose intervals end within `window`, with a tolerance of 10 ms.
-    #[must_use]
     pub fn points(&self, window: Duration) -> Vec<TimelinePoint> {
         let buckets = self.lock();
         let width = buckets.width;
@@ -156,7 +149,6 @@ impl Timeline {
     }
 
     /// Aggregates roughly the last second before `now`. Returns `None` if no data is available yet.
-    #[must_use]
     pub fn latest(&self, now: Instant) -> Option<TimelinePoint> {
         let buckets = self.lock();
         let elapsed = now.checked_duration_since(self.origin)?;
@@ -171,9 +163,12 @@ impl Timeline {
     }
 
     /// Returns the counts of successful and failed requests that have been flushed so far.
-    #[must_use]
-    pub fn counts(&self) -> (u64, u64) {
-        self.lock().entries.iter().fold((0, 0), |sum, it| (sum.0 + it.completed, sum.1 + it.errors))
+    pub(crate) fn counts(&self) -> RequestCounts {
+        let buckets = self.lock();
+        RequestCounts {
+            completed: buckets.entries.iter().map(|it| it.completed).sum(),
+            errors: buckets.entries.iter().map(|it| it.errors).sum(),
+        }
     }
 
     /// Serializes all results for [`Timeline::import`] on another machine.
@@ -181,12 +176,11 @@ impl Timeline {
         let buckets = self.lock();
         let to_wire = |(bucket, index): (&Bucket, u32)| {
             let recorded = bucket.nanoseconds.iter_recorded();
+            let counts = recorded.map(|it| (it.value_iterated_to(), it.count_at_value()));
             WireBucket {
                 start: buckets.width * index,
                 width: buckets.width,
-                nanoseconds: recorded
-                    .map(|it| (it.value_iterated_to(), it.count_at_value()))
-                    .collect(),
+                nanoseconds: counts.collect(),
                 completed: bucket.completed,
                 errors: bucket.errors,
             }
@@ -198,12 +192,15 @@ impl Timeline {
     pub(crate) fn import(&self, exported: &[WireBucket]) {
         for WireBucket { start, width, nanoseconds, completed, errors } in exported {
             let mut buckets = self.lock();
-            while buckets.width < *width && buckets.width < Duration::from_nanos(NANOSECONDS_MAX) {
+            // The width comes from the network, so bound the doubling.
+            while buckets.width < LATENCY_MAX.min(*width) {
                 buckets.widen();
             }
             drop(buckets);
             let mut bucket = Bucket { completed: *completed, errors: *errors, ..Bucket::new() };
-            nanoseconds.iter().for_each(|it| bucket.nanoseconds.saturating_record_n(it.0, it.1));
+            for &(latency, count) in nanoseconds {
+                bucket.nanoseconds.saturating_record_n(latency, count);
+            }
             self.merge_at(*start, &bucket);
         }
     }
@@ -248,7 +245,6 @@ pub struct TimelineWriter {
     /// results.
     interval_end: Instant,
     bucket: Bucket,
-    is_empty: bool,
 }
 
 impl TimelineWriter {
@@ -285,7 +281,6 @@ impl TimelineWriter {
         self.bucket.nanoseconds.saturating_record_n(nanos(latency).max(1), timed_count);
         self.bucket.completed += count - errors;
         self.bucket.errors += errors;
-        self.is_empty = false;
     }
 
     /// Flushes the buffered results and moves to the interval that contains `now`.
@@ -299,13 +294,12 @@ impl TimelineWriter {
 
     /// Flushes the buffered results to the timeline.
     pub fn flush(&mut self) {
-        if self.is_empty {
+        if self.bucket.nanoseconds.is_empty() {
             return;
         }
         let at = (self.interval_end - WIDTH_MIN).saturating_duration_since(self.timeline.origin);
         self.timeline.merge_at(at, &self.bucket);
         self.bucket.clear();
-        self.is_empty = true;
     }
 }
 

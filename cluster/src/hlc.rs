@@ -37,7 +37,6 @@ pub struct HybridClock {
 impl HybridClock {
     /// Creates a clock for `node` whose readings all exceed `resume_after`, which is the highest
     /// timestamp known from an earlier run, or [`Timestamp::ZERO`].
-    #[must_use]
     pub const fn new(node: NodeId, resume_after: Timestamp, drift_max: Duration) -> Self {
         Self { node, latest: resume_after, drift_max }
     }
@@ -67,15 +66,15 @@ impl HybridClock {
     }
 
     /// Issues the next [ballot](Version::is_ballot). The `count - 1` timestamps below it are
-    /// reserved for the caller.
+    /// reserved for the caller. `count` must be positive.
     pub(crate) fn tick_ballot(&mut self, physical: Timestamp, count: usize) -> Version {
         let first = self.tick_at(physical);
+        // Rounds up to an odd timestamp, which marks a ballot.
         self.latest = Timestamp((first.timestamp.0 + count as u64 - 1) | 1);
         Version { timestamp: self.latest, ..first }
     }
 
     /// Returns the version that [`HybridClock::tick`] would issue next.
-    #[must_use]
     pub fn peek(&self, wall: WallTime) -> Version {
         let next = Timestamp(self.latest.0 + 1).max(Timestamp::from_wall(wall));
         Version { timestamp: next, node: self.node }
@@ -100,8 +99,11 @@ impl HybridClock {
     ///
     /// Returns [`DriftError`] if `remote` is more than `drift_max` ahead of `wall`.
     pub fn check(&self, remote: Timestamp, wall: WallTime) -> Result<(), DriftError> {
-        let (ahead, drift_max) = (remote.wall().saturating_since(wall), self.drift_max);
-        if ahead > drift_max { Err(DriftError { ahead, drift_max }) } else { Ok(()) }
+        let ahead = remote.wall().saturating_since(wall);
+        if ahead > self.drift_max {
+            return Err(DriftError { ahead, drift_max: self.drift_max });
+        }
+        Ok(())
     }
 
     /// Advances the clock past `issued`, a timestamp that this node issued itself. No drift limit
@@ -118,7 +120,6 @@ impl HybridClock {
     }
 
     /// Returns the highest timestamp issued or observed.
-    #[must_use]
     pub const fn latest(&self) -> Timestamp {
         self.latest
     }

@@ -8,6 +8,7 @@
 //! - [`token`]: key placement with [`Slot`], [`Token`] and [`ShardRange`]
 //! - [`mutation`]: [`Mutation`], the form in which a write is sent and stored
 //! - [`hash`]: the encoding of hash values
+//! - [`receipts`]: the saved replies of requests that must take effect exactly once
 //! - [`time`]: [`Instant`] and [`WallTime`], which callers pass in
 //! - [`topology`]: cluster members, replica placement, and Paxos consensus on both
 //! - [`wire`]: the inter-node wire format and its version
@@ -20,6 +21,7 @@
 //!   consensus
 //! - [`state`]: the state exchanged between that state machine and the cores
 //! - [`registry`]: looks up storage backends and transports by name
+//! - [`mod@probe`]: coverage counters for the simulator
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

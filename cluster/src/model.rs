@@ -27,28 +27,31 @@ pub struct Timestamp(pub u64);
 impl Timestamp {
     /// Lower than every clock reading.
     pub const ZERO: Self = Self(0);
+    /// Number of bits below the milliseconds.
+    pub(crate) const FRACTION_BITS: u32 = 16;
+    const FRACTION_MASK: u64 = (1 << Self::FRACTION_BITS) - 1;
 
     /// Returns the first timestamp of a millisecond.
     #[must_use]
     pub const fn from_wall(wall: WallTime) -> Self {
-        Self(wall.as_millis() << 16)
+        Self(wall.as_millis() << Self::FRACTION_BITS)
     }
 
     /// Returns the last timestamp of a millisecond.
     #[must_use]
     pub const fn last_of(wall: WallTime) -> Self {
-        Self(Self::from_wall(wall).0 | 0xffff)
+        Self(Self::from_wall(wall).0 | Self::FRACTION_MASK)
     }
 
     pub(crate) fn saturating_add(self, duration: Duration) -> Self {
-        let units = u64::try_from((duration.as_nanos() << 16) / 1_000_000).unwrap_or(u64::MAX);
-        Self(self.0.saturating_add(units))
+        let units = (duration.as_nanos() << Self::FRACTION_BITS) / 1_000_000;
+        Self(self.0.saturating_add(u64::try_from(units).unwrap_or(u64::MAX)))
     }
 
     /// Returns the wall time of the timestamp.
     #[must_use]
     pub const fn wall(self) -> WallTime {
-        WallTime::from_millis(self.0 >> 16)
+        WallTime::from_millis(self.0 >> Self::FRACTION_BITS)
     }
 }
 
@@ -76,6 +79,7 @@ impl Version {
 
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}+{}@{}", self.timestamp.wall(), self.timestamp.0 & 0xffff, self.node.0)
+        let fraction = self.timestamp.0 & Timestamp::FRACTION_MASK;
+        write!(f, "{}+{fraction}@{}", self.timestamp.wall(), self.node.0)
     }
 }

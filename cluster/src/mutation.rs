@@ -9,9 +9,9 @@
 //! ```
 //!
 //! A [`Mutation`] borrows its bytes. [`encode`] serializes it once, as an rkyv archive, on the core
-//! that accepts the write. The same bytes are appended to the write-ahead log, held in the sync log
-//! and sent to replicas. [`access`] validates them and returns a mutation that borrows from the
-//! archive without copying.
+//! that accepts the write. These bytes are held in the sync log and sent to replicas, and the
+//! write-ahead log uses the same encoding. [`access`] validates them and returns a mutation that
+//! borrows from the archive without copying.
 //!
 //! The archive has no checksum of its own; its container (a frame or a log record) has one and
 //! verifies it first. [`access`] is nevertheless safe on arbitrary bytes at any alignment.
@@ -22,6 +22,7 @@
 //! aligned integers and optional fields would add 56 bytes. The archive length and the key length
 //! already locate both parts.
 
+use std::mem::offset_of;
 use std::rc::Rc;
 
 use rkyv::Portable;
@@ -140,6 +141,8 @@ const ROOT_BYTES: usize = size_of::<Root>();
 const KEY_LEN_BITS: u32 = 24;
 const KEY_LEN_MASK: u32 = (1 << KEY_LEN_BITS) - 1;
 const EXPIRY_BITS: u32 = 48;
+/// Offset of the node in the root: the two bytes above the expiry.
+const NODE_OFFSET: usize = offset_of!(Root, expiry_and_node) + EXPIRY_BITS as usize / 8;
 /// Set if a value is present. Otherwise the mutation is a deletion.
 const HAS_VALUE: u32 = 1 << 31;
 /// Set if an expiry is present, even if it is zero.
@@ -152,7 +155,7 @@ const _: () = assert!(align_of::<Root>() == 1);
 const _: () = assert!(WallTime::MAX.as_millis() < 1 << EXPIRY_BITS);
 
 /// Maximum key length in an archive, in bytes. Stores and clients have lower limits.
-pub const KEY_LEN_MAX: usize = (1 << KEY_LEN_BITS) - 1;
+pub const KEY_LEN_MAX: usize = KEY_LEN_MASK as usize;
 
 /// A reference-counted serialized mutation. It is encoded once and copied only into a frame or a
 /// log.
@@ -170,7 +173,6 @@ impl Draft {
     /// # Panics
     ///
     /// Panics if the key is longer than [`KEY_LEN_MAX`].
-    #[must_use]
     pub fn new(key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>) -> Self {
         let mutation = Mutation::new(key, value, Version::ZERO).with_expiry(expires_at);
         Self(Rc::new(encode(&mutation)))
@@ -178,9 +180,8 @@ impl Draft {
 
     /// Returns the mutation with the most recently stamped version, or [`Version::ZERO`] before the
     /// first stamp.
-    #[must_use]
     pub fn mutation(&self) -> Mutation<'_> {
-        access(&self.0).expect("a local archive is valid")
+        access_local(&self.0)
     }
 
     /// Returns the archive stamped with `version`. Archives returned earlier keep their version:
@@ -191,10 +192,9 @@ impl Draft {
             return Rc::clone(&self.0);
         }
         let bytes = Rc::make_mut(&mut self.0);
-        let root = bytes.len() - ROOT_BYTES;
-        bytes[root..root + 8].copy_from_slice(&version.timestamp.0.to_le_bytes());
-        // The node occupies the two bytes above the expiry.
-        bytes[root + 14..root + 16].copy_from_slice(&version.node.0.to_le_bytes());
+        let root = bytes.last_chunk_mut::<ROOT_BYTES>().expect("an archive ends with its root");
+        root[..size_of::<Timestamp>()].copy_from_slice(&version.timestamp.0.to_le_bytes());
+        root[NODE_OFFSET..][..size_of::<NodeId>()].copy_from_slice(&version.node.0.to_le_bytes());
         Rc::clone(&self.0)
     }
 }
@@ -235,9 +235,9 @@ pub fn encode_into<const ALIGNMENT: usize>(
     let Mutation { key, value, version, expires_at, .. } = *mutation;
     assert!(key.len() <= KEY_LEN_MAX);
     let key_len = u32::try_from(key.len()).expect("a key's length has 24 bits");
-    let flags = if value.is_some() { HAS_VALUE } else { 0 }
-        | if expires_at.is_some() { HAS_EXPIRY } else { 0 }
-        | u32::from(mutation.type_number()) << KEY_LEN_BITS;
+    let value_flag = if value.is_some() { HAS_VALUE } else { 0 };
+    let expiry_flag = if expires_at.is_some() { HAS_EXPIRY } else { 0 };
+    let flags = value_flag | expiry_flag | (u32::from(mutation.type_number()) << KEY_LEN_BITS);
     let expiry = expires_at.map_or(0, WallTime::as_millis);
     bytes.reserve(encoded_bytes(payload_bytes(mutation)));
     bytes.extend_from_slice(key);
@@ -288,14 +288,20 @@ pub fn access(bytes: &[u8]) -> Result<Mutation<'_>, AccessError> {
     }
     let node = NodeId((expiry_and_node >> EXPIRY_BITS) as u16);
     let timestamp = Timestamp(root.timestamp.to_native());
+    let type_number = (flags & TYPE_MASK) >> KEY_LEN_BITS;
     Ok(Mutation {
         key,
         value: has_value.then_some(value),
-        value_type: ValueType::of_number(((flags & TYPE_MASK) >> KEY_LEN_BITS).into())
-            .ok_or(AccessError)?,
+        value_type: ValueType::of_number(type_number.into()).ok_or(AccessError)?,
         version: Version { timestamp, node },
         expires_at: has_expiry.then(|| WallTime::from_millis(expiry)),
     })
+}
+
+/// Like [`access`], for an archive that this node encoded or has already validated.
+#[inline]
+pub(crate) fn access_local(bytes: &[u8]) -> Mutation<'_> {
+    access(bytes).expect("a local archive is valid")
 }
 
 #[cfg(test)]

@@ -60,9 +60,7 @@ impl<'a> Iterator for Receipts<'a> {
             id: u128::from_le_bytes(*id),
             sequence: u64::from_le_bytes(*sequence),
             request: u64::from_le_bytes(*request),
-            expires_at: WallTime::from_millis(
-                u64::from_le_bytes(*expires_at).min(WallTime::MAX.as_millis()),
-            ),
+            expires_at: WallTime::from_millis(u64::from_le_bytes(*expires_at)),
             reply,
         })
     }
@@ -101,9 +99,9 @@ pub fn join<'a>(
     for Receipt { id, sequence, request, expires_at, reply } in receipts {
         let len = u16::try_from(reply.len()).expect("a reply's length fits u16");
         bytes.extend(id.to_le_bytes());
-        bytes.extend(
-            [sequence, request, expires_at.as_millis()].map(u64::to_le_bytes).as_flattened(),
-        );
+        bytes.extend(sequence.to_le_bytes());
+        bytes.extend(request.to_le_bytes());
+        bytes.extend(expires_at.as_millis().to_le_bytes());
         bytes.extend(len.to_le_bytes());
         bytes.extend_from_slice(reply);
     }

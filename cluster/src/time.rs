@@ -15,13 +15,11 @@ impl Instant {
     pub const ZERO: Self = Self(0);
 
     /// Returns the instant `nanos` nanoseconds after the start of the process.
-    #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
     /// Returns the nanoseconds since the start of the process.
-    #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
@@ -52,8 +50,7 @@ pub struct WallTime(u64);
 impl From<std::time::SystemTime> for WallTime {
     /// Rounds down to whole milliseconds and clamps to the range from 1970 to [`WallTime::MAX`].
     fn from(time: std::time::SystemTime) -> Self {
-        let since_epoch = time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-        Self::from_millis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
+        Self::EPOCH + time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
     }
 }
 
@@ -127,22 +124,19 @@ pub struct Now {
 
 impl Now {
     /// Creates a reading with a wall clock resolution of one millisecond.
-    #[must_use]
     pub const fn new(at: Instant, wall: WallTime) -> Self {
         Self { at, wall, fraction: 0 }
     }
 
     /// Creates a full-resolution reading whose wall time is `since_epoch` after the Unix epoch.
-    #[must_use]
     pub fn precise(at: Instant, since_epoch: Duration) -> Self {
         let nanos = u64::from(since_epoch.subsec_nanos() % 1_000_000);
-        let fraction = u16::try_from((nanos << 16) / 1_000_000).expect("below one millisecond");
+        let fraction = (nanos << Timestamp::FRACTION_BITS) / 1_000_000;
+        let fraction = u16::try_from(fraction).expect("below one millisecond");
         Self { at, wall: WallTime::EPOCH + since_epoch, fraction }
     }
 
-    /// Returns the wall time as the physical component of a version, with a resolution of about 15
-    /// ns.
-    #[must_use]
+    /// Returns the wall time as the physical component of a version, to about 15 ns.
     pub const fn timestamp(self) -> Timestamp {
         Timestamp(Timestamp::from_wall(self.wall).0 | self.fraction as u64)
     }

@@ -11,9 +11,10 @@ use crate::api::local::Local;
 use crate::api::local_core::LocalCore;
 use crate::config::{Config, ConfigError, Cores, Idle};
 use crate::error::OpenError;
+use crate::runtime::host::HostedCore;
 #[cfg(not(feature = "node"))]
 use crate::runtime::standalone::{Standalone as NodePlugin, StandaloneCore as CoreDriver};
-use crate::runtime::startup::{CoreThreads, Extensions};
+use crate::runtime::startup::{CoreThreads, Extensions, LastCore};
 #[cfg(feature = "node")]
 use crate::server::{driver::ServerCore as CoreDriver, plugin::ServerPlugin as NodePlugin};
 #[cfg(doc)]
@@ -206,6 +207,7 @@ impl Builder {
     /// Returns a [`ConfigError`] that lists the allowed values.
     pub fn set(mut self, name: &str, value: &str) -> Result<Self, ConfigError> {
         self.config.set_from(name, value, "Builder::set")?;
+        // Naming CPUs implies pinning, as in `Builder::cpus`.
         self.config.is_pinned |= name == "cpus" && matches!(self.config.cores, Cores::Cpus(_));
         Ok(self)
     }
@@ -237,13 +239,7 @@ impl Builder {
     /// Returns an [`OpenError`] that suggests a remedy. No thread is left running.
     pub fn open(self) -> Result<Engine, OpenError> {
         let admin = self.config.admin;
-        let (threads, _) = CoreThreads::start::<CoreDriver>(
-            self.config,
-            Box::new(self.plugin),
-            self.extensions,
-            false,
-        )?;
-        let mut engine = Engine { admin: None, threads };
+        let (mut engine, _) = self.start_cores(LastCore::OwnThread)?;
         engine.start_admin(admin)?;
         Ok(engine)
     }
@@ -259,15 +255,16 @@ impl Builder {
     /// Panics if the thread is already running a `glommio` executor.
     pub fn open_local(self) -> Result<LocalCore, OpenError> {
         let admin = self.config.admin;
-        let (threads, hosted) = CoreThreads::start::<CoreDriver>(
-            self.config,
-            Box::new(self.plugin),
-            self.extensions,
-            true,
-        )?;
-        let engine = Engine { admin: None, threads };
+        let (engine, hosted) = self.start_cores(LastCore::CallerThread)?;
         let mut core = LocalCore::new(engine, hosted.expect("the hosted core has started"));
         core.engine_mut().start_admin(admin)?;
         Ok(core)
+    }
+
+    fn start_cores(self, last_core: LastCore) -> Result<(Engine, Option<HostedCore>), OpenError> {
+        let Self { config, plugin, extensions } = self;
+        let (threads, hosted) =
+            CoreThreads::start::<CoreDriver>(config, Box::new(plugin), extensions, last_core)?;
+        Ok((Engine { admin: None, threads }, hosted))
     }
 }

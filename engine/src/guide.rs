@@ -67,7 +67,7 @@ macro_rules! links {
 [token]: gridkv_cluster::token
 [`FileStorage`]: gridkv_storage::file::FileStorage
 [`MemoryStorage`]: gridkv_storage::MemoryStorage
-[`ReplicaStore`]: gridkv_storage::replica::Replicated
+[`ReplicaStore`]: gridkv_storage::replica::ReplicaStore
 [`Retention`]: gridkv_storage::Retention
 [`Storage`]: gridkv_storage::Storage
 [`Tombstones::Keep`]: gridkv_storage::Tombstones::Keep

@@ -71,10 +71,8 @@ mod tests {
             [(); 2].map(|()| free_address(Ipv4Addr::LOCALHOST.into()).unwrap().port());
         assert_ne!(one, other);
         if ephemeral != (1_024..=u16::MAX) {
-            assert!(
-                !ephemeral.contains(&one) && !ephemeral.contains(&other),
-                "{one} {other} {ephemeral:?}"
-            );
+            assert!(!ephemeral.contains(&one), "{one} {ephemeral:?}");
+            assert!(!ephemeral.contains(&other), "{other} {ephemeral:?}");
         }
         assert_eq!(ports_outside(&(32_768..=60_999)).len(), 22_768 + 4_536);
         assert_eq!(ports_outside(&(1_024..=u16::MAX)).len(), 55_536);

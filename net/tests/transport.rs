@@ -50,11 +50,8 @@ impl Streams for Relay {
             let mut connecting = [PollFd::new(&dialled.socket, PollFlags::OUT)];
             poll(&mut connecting, None).expect("poll succeeds");
             if tcp.finish_dial(&dialled.socket).is_ok() && inner.write_all(b"+").is_ok() {
-                bridge(
-                    fault,
-                    inner,
-                    Arc::into_inner(dialled.socket).expect("the socket is unshared"),
-                );
+                let socket = Arc::into_inner(dialled.socket).expect("the socket is unshared");
+                bridge(fault, inner, socket);
             }
         });
         Ok(Connecting { socket: Arc::new(user.into()), interest: Interest::Readable })

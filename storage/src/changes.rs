@@ -1,7 +1,7 @@
-//! A log of the mutations applied by a store, read by followers on other threads.
+//! A log of the mutations applied by a store, read by consumers on other threads.
 //!
 //! The log is a [`sync_log`] in which each entry consists of a kind byte followed by an archived
-//! mutation. An entry becomes visible to followers only when a crash can no longer undo it.
+//! mutation. An entry becomes visible to consumers only when a crash can no longer undo it.
 //! [`ChangeLog::publish`] advances the visibility limit.
 
 use std::collections::VecDeque;
@@ -23,11 +23,16 @@ const CLEARED: u8 = 1;
 pub struct ChangeLog {
     log: SyncLog,
     scratch: AlignedVec,
-    /// Groups of entries that are not visible yet. Each pair holds the WAL position that must
-    /// become durable and the sequence number below which entries are then visible.
-    pending: VecDeque<(LogPosition, Sequence)>,
-    /// Entries with sequence numbers below this value are visible to followers.
+    /// Groups of entries that are not visible yet, oldest first.
+    pending: VecDeque<PendingGroup>,
+    /// Entries with sequence numbers below this value are visible to consumers.
     visible_end: Arc<AtomicU64>,
+}
+
+/// The entries below `end`, which become visible once the WAL is durable up to `position`.
+struct PendingGroup {
+    position: LogPosition,
+    end: Sequence,
 }
 
 /// The reading end of the change log. It has no cursor; the caller passes the position to read.
@@ -54,20 +59,11 @@ pub enum ChangeRead<'a> {
 }
 
 /// Creates an empty change log of `bytes` bytes. See [`sync_log()`].
-#[must_use]
 pub fn change_log(bytes: usize) -> (ChangeLog, ChangeReader) {
     let (log, reader) = sync_log(bytes);
-    let visible = Arc::new(AtomicU64::new(log.next().0));
-    let reader = ChangeReader { reader, visible_end: Arc::clone(&visible) };
-    (
-        ChangeLog {
-            log,
-            scratch: AlignedVec::new(),
-            pending: VecDeque::new(),
-            visible_end: visible,
-        },
-        reader,
-    )
+    let visible_end = Arc::new(AtomicU64::new(log.next().0));
+    let reader = ChangeReader { reader, visible_end: Arc::clone(&visible_end) };
+    (ChangeLog { log, scratch: AlignedVec::new(), pending: VecDeque::new(), visible_end }, reader)
 }
 
 impl ChangeLog {
@@ -90,17 +86,18 @@ impl ChangeLog {
     }
 
     /// Advances the visibility limit, given the store's appended and durable WAL positions. Returns
-    /// true if more entries became visible to followers.
+    /// true if more entries became visible to consumers.
     pub fn publish(&mut self, appended: LogPosition, durable: LogPosition) -> bool {
         let next = self.log.next();
         match self.pending.back_mut() {
-            Some((position, visible_end)) if *position == appended => *visible_end = next,
-            Some((_, visible_end)) if *visible_end == next => {}
+            Some(group) if group.position == appended => group.end = next,
+            // In these two cases, nothing was pushed since the last call.
+            Some(group) if group.end == next => {}
             None if self.visible_end.load(Ordering::Relaxed) == next.0 => {}
-            _ => self.pending.push_back((appended, next)),
+            _ => self.pending.push_back(PendingGroup { position: appended, end: next }),
         }
         let mut visible = None;
-        while let Some(&(position, end)) = self.pending.front()
+        while let Some(&PendingGroup { position, end }) = self.pending.front()
             && position <= durable
         {
             visible = Some(end);
@@ -134,7 +131,6 @@ impl ChangeReader {
     }
 
     /// Returns the sequence number of the next entry to become visible.
-    #[must_use]
     pub fn next(&self) -> Sequence {
         Sequence(self.visible_end.load(Ordering::Acquire))
     }

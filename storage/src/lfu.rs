@@ -50,6 +50,7 @@ pub(crate) struct Sketch {
     words: Box<[u64]>,
     /// Index of the first cache-line-aligned word.
     start: usize,
+    /// Number of blocks, a power of two. A block is one cache line of counters.
     block_count: usize,
     /// Number of accesses in which every word is halved once.
     period: u64,
@@ -67,7 +68,7 @@ struct Counter {
 
 impl Sketch {
     pub(crate) fn new(memory_bytes_max: Option<u64>) -> Self {
-        let block_count = Self::block_count(memory_bytes_max);
+        let block_count = Self::block_count_for(memory_bytes_max);
         // Allocate one extra block, so that the others can start at a cache line boundary.
         let words = vec![0; (block_count + 1) * WORDS_PER_BLOCK].into_boxed_slice();
         let start = words.as_ptr().align_offset(CACHE_LINE_BYTES);
@@ -99,7 +100,7 @@ impl Sketch {
         &mut self.words[self.start + index * WORDS_PER_BLOCK..][..WORDS_PER_BLOCK]
     }
 
-    fn block_count(memory_bytes_max: Option<u64>) -> usize {
+    fn block_count_for(memory_bytes_max: Option<u64>) -> usize {
         let count = memory_bytes_max
             .map_or(BLOCK_COUNT_UNBOUNDED, |bytes| bytes / RECORD_BYTES_TYPICAL / KEYS_PER_BLOCK);
         count.clamp(BLOCK_COUNT_MIN, BLOCK_COUNT_MAX).next_power_of_two() as usize
@@ -107,7 +108,7 @@ impl Sketch {
 
     /// Returns true if a sketch for this limit would have the same size.
     pub(crate) fn is_sized_for(&self, memory_bytes_max: Option<u64>) -> bool {
-        self.block_count == Self::block_count(memory_bytes_max)
+        self.block_count == Self::block_count_for(memory_bytes_max)
     }
 
     pub(crate) const fn bytes(&self) -> u64 {
@@ -116,18 +117,16 @@ impl Sketch {
 
     /// Returns the block of a token and its counters, one in each quarter of the block.
     #[inline]
-    const fn counters(&self, token: Token) -> (usize, [Counter; ROW_COUNT]) {
+    fn counters(&self, token: Token) -> (usize, [Counter; ROW_COUNT]) {
+        // The tokens of a shard share their leading bits, so mix them first. Bits 40 and up of
+        // the hash select the block, and bits 15 to 34 the counters.
         let hash = (token.0 ^ (token.0 >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let block = (hash >> 40) as usize & (self.block_count - 1);
-        let mut counters = [Counter { word: 0, shift: 0 }; ROW_COUNT];
-        let mut row = 0;
-        while row < ROW_COUNT {
+        let counters = std::array::from_fn(|row| {
             // Five hash bits per row: one selects the word, four the counter within it.
             let bits = (hash >> (15 + 5 * row)) as usize;
-            counters[row] =
-                Counter { word: 2 * row + (bits & 1), shift: ((bits >> 1) & 15) as u32 * 4 };
-            row += 1;
-        }
+            Counter { word: 2 * row + (bits & 1), shift: ((bits >> 1) & 15) as u32 * 4 }
+        });
         (block, counters)
     }
 
@@ -154,7 +153,6 @@ impl Sketch {
             self.halving_debt -= self.period;
             let word = &mut self.words[self.start + self.halving_cursor];
             *word = (*word >> 1) & HALVING_MASK;
-            // The number of words is a power of two.
             self.halving_cursor = (self.halving_cursor + 1) & (self.word_count() - 1);
         }
     }

@@ -19,6 +19,7 @@
 //! - [`sync_log`]: a ring buffer of a shard's latest mutations, for its replicas.
 //! - [`changes`]: the mutations that a store has applied, for followers.
 //! - [`read_index`]: copies of records that other threads can read.
+//! - [`disk`]: asynchronous direct I/O, on a real or a simulated disk.
 //! - [`directory`]: the layout of the data directory.
 //!
 //! [`Mutation`]: gridkv_cluster::Mutation

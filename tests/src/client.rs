@@ -35,7 +35,6 @@ pub enum ReadEnd {
 
 impl Client {
     /// Connects to a node.
-    #[must_use]
     pub fn connect(address: SocketAddr) -> Self {
         Self::try_connect(address).expect("the node is listening")
     }
@@ -54,7 +53,6 @@ impl Client {
     }
 
     /// Connects to a Unix domain socket.
-    #[must_use]
     pub fn connect_unix(path: &Path) -> Self {
         let socket = UnixStream::connect(path).expect("the node is listening");
         socket.set_read_timeout(Some(DEADLINE)).expect("the timeout is valid");
@@ -63,7 +61,6 @@ impl Client {
     }
 
     /// Returns the underlying socket.
-    #[must_use]
     pub fn stream(&self) -> &TcpStream {
         &self.stream
     }
@@ -93,12 +90,8 @@ impl Client {
     /// Returns the bytes of the next reply.
     #[must_use]
     pub fn reply_bytes(&mut self) -> Vec<u8> {
-        match self.try_reply_bytes() {
-            Ok(bytes) => bytes,
-            Err(end) => {
-                panic!("expected a reply, got {end:?} after {:?}", self.input.escape_ascii())
-            }
-        }
+        let reply = self.try_reply_bytes();
+        reply.unwrap_or_else(|end| panic!("no reply: {end:?} after {}", self.input.escape_ascii()))
     }
 
     /// Returns the bytes of the next reply.
@@ -151,11 +144,22 @@ impl Client {
         self.call(&line.split(' ').collect::<Vec<_>>())
     }
 
+    /// Like [`Client::call`], but asserts that the reply is `OK`.
+    #[track_caller]
+    pub fn call_ok<T: AsRef<[u8]>>(&mut self, arguments: &[T]) {
+        assert_eq!(self.call(arguments), ok());
+    }
+
+    /// Like [`Client::cmd`], but asserts that the reply is `OK`.
+    #[track_caller]
+    pub fn cmd_ok(&mut self, line: &str) {
+        assert_eq!(self.cmd(line), ok(), "{line:.200}");
+    }
+
     /// Runs [`Client::cmd`] for each line, using pipelines because they are much cheaper for the
     /// node.
     pub fn pipeline(&mut self, lines: impl IntoIterator<Item = String>) -> Vec<Value> {
-        let encoded = |line: String| encode(&line.split(' ').collect::<Vec<_>>());
-        let requests: Vec<Vec<u8>> = lines.into_iter().map(encoded).collect();
+        let requests: Vec<Vec<u8>> = lines.into_iter().map(|line| encode_line(&line)).collect();
         let mut replies = Vec::new();
         for batch in requests.chunks(PIPELINE_LEN) {
             self.send_raw(&batch.concat());
@@ -168,6 +172,16 @@ impl Client {
     pub fn fill(&mut self, count: usize) {
         let replies = self.pipeline((0..count).map(|key| format!("SET key:{key} value")));
         assert_eq!(replies, vec![ok(); count]);
+    }
+
+    /// Sets each key to `value`, one request at a time.
+    pub fn set_each(&mut self, keys: &[String], value: &str) {
+        keys.iter().for_each(|key| self.call_ok(&["SET", key, value]));
+    }
+
+    /// Runs `SCAN` to completion and returns the keys.
+    pub fn scan(&mut self, options: &str) -> Vec<String> {
+        scan_with(|cursor| self.cmd(&format!("SCAN {cursor} {options}")))
     }
 
     /// Runs the requests in a `MULTI`/`EXEC` transaction. Returns their replies, or `None` if a
@@ -196,17 +210,21 @@ impl Client {
         self.send_raw(&bytes);
         assert_eq!(self.reply(), ok());
         for _ in requests {
-            assert_eq!(self.reply(), Value::Simple(b"QUEUED".to_vec()));
+            assert_eq!(self.reply(), simple("QUEUED"));
         }
         self.reply()
     }
 
     /// Sends `line` and returns the text of its error reply.
     pub fn cmd_error(&mut self, line: &str) -> String {
-        match self.cmd(line) {
-            Value::Error(text) => String::from_utf8_lossy(&text).into_owned(),
-            other => panic!("expected an error, got {other:?}"),
-        }
+        error_text(&self.cmd(line))
+    }
+
+    /// Sends `line` and asserts that the reply is an error that starts with `prefix`.
+    #[track_caller]
+    pub fn assert_error(&mut self, line: &str, prefix: &str) {
+        let error = self.cmd_error(line);
+        assert!(error.starts_with(prefix), "{line:.200}: expected {prefix:?}, got {error:?}");
     }
 
     /// Reads until the connection ends. Returns all remaining bytes and how it ended.
@@ -258,7 +276,6 @@ impl Client {
     }
 
     /// Returns `true` if all received bytes have been consumed.
-    #[must_use]
     pub fn is_drained(&self) -> bool {
         self.input.is_empty()
     }
@@ -272,8 +289,37 @@ pub fn encode<T: AsRef<[u8]>>(arguments: &[T]) -> Vec<u8> {
     out
 }
 
+/// Like [`encode`], but splits `line` into arguments at spaces.
+pub fn encode_line(line: &str) -> Vec<u8> {
+    encode(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// Returns the keys `key:0` to `key:{count - 1}`.
+pub fn numbered_keys(count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("key:{number}")).collect()
+}
+
+/// Returns the arguments of a request: the words of `head`, followed by `rest`.
+pub fn variadic(head: &str, rest: impl IntoIterator<Item = impl Into<String>>) -> Vec<String> {
+    head.split(' ').map(str::to_owned).chain(rest.into_iter().map(Into::into)).collect()
+}
+
+/// Runs a scan to completion and returns the keys. `step` returns the reply for a cursor.
+pub fn scan_with(mut step: impl FnMut(&str) -> Value) -> Vec<String> {
+    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
+    loop {
+        let reply = step(&cursor);
+        let [next, page] = items(&reply) else { panic!("expected a cursor and keys: {reply:?}") };
+        assert!(items(page).iter().chain([next]).all(|it| matches!(it, Value::Bulk(_))));
+        keys.extend(items(page).iter().map(text));
+        cursor = text(next);
+        if cursor == "0" {
+            return keys;
+        }
+    }
+}
+
 /// Parses a complete reply.
-#[must_use]
 pub fn value(bytes: &[u8]) -> Value {
     let parsed = parse_reply(bytes);
     let Ok(Some((value, len))) = parsed else {
@@ -284,15 +330,45 @@ pub fn value(bytes: &[u8]) -> Value {
 }
 
 /// Returns the reply `OK`.
-#[must_use]
 pub fn ok() -> Value {
-    Value::Simple(b"OK".to_vec())
+    simple("OK")
+}
+
+/// Returns a simple string reply.
+pub fn simple(text: &str) -> Value {
+    Value::Simple(text.into())
 }
 
 /// Returns a bulk string reply.
-#[must_use]
 pub fn bulk(text: impl AsRef<[u8]>) -> Value {
     Value::Bulk(text.as_ref().to_vec())
+}
+
+/// Returns the elements of an array reply.
+#[track_caller]
+pub fn items(value: &Value) -> &[Value] {
+    let Value::Array(items) = value else { panic!("expected an array, got {value:?}") };
+    items
+}
+
+/// Returns the value of an integer reply.
+#[track_caller]
+pub fn integer<T: TryFrom<i64>>(value: &Value) -> T {
+    let Value::Integer(number) = value else { panic!("expected an integer, got {value:?}") };
+    T::try_from(*number).unwrap_or_else(|_| panic!("{number} is out of range"))
+}
+
+/// Returns the text of an error reply.
+#[track_caller]
+pub fn error_text(value: &Value) -> String {
+    let Value::Error(text) = value else { panic!("expected an error, got {value:?}") };
+    String::from_utf8(text.clone()).expect("the error is UTF-8")
+}
+
+/// Parses a field of `INFO` output, or a series on the metrics page.
+pub fn report_field<T: std::str::FromStr>(report: &str, name: &str) -> T {
+    let value = report.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix([':', ' ']));
+    value.and_then(|it| it.parse().ok()).unwrap_or_else(|| panic!("no valid {name} in {report}"))
 }
 
 /// Returns the text of a string or error reply, or an empty string for null.
@@ -300,7 +376,6 @@ pub fn bulk(text: impl AsRef<[u8]>) -> Value {
 /// # Panics
 ///
 /// Panics on any other kind of reply, such as a number or an array.
-#[must_use]
 pub fn text(value: &Value) -> String {
     match value {
         Value::Simple(text) | Value::Bulk(text) | Value::Error(text) | Value::Verbatim(_, text) => {
@@ -312,7 +387,6 @@ pub fn text(value: &Value) -> String {
 }
 
 /// Flattens a RESP2 or RESP3 message, including nested arrays, into space-separated text.
-#[must_use]
 pub fn flatten(value: &Value) -> String {
     match value {
         Value::Array(items) | Value::Push(items) => {

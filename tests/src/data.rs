@@ -6,24 +6,34 @@ use gridkv::Builder;
 use gridkv::storage::directory::{Directory, DirectorySettings};
 use gridkv::storage::disk::SyncMethod;
 use gridkv::storage::file;
+use tempfile::TempDir;
 
 use crate::node::{Shape, builder, with};
 
+/// Returns a new temporary directory, and the path of an entry in it that does not exist yet.
+pub fn temp_path(name: &str) -> (TempDir, PathBuf) {
+    let root = tempfile::tempdir().expect("a temporary directory can be created");
+    let path = root.path().join(name);
+    (root, path)
+}
+
+/// Returns a path as a command-line argument.
+pub fn utf8(path: &Path) -> &str {
+    path.to_str().expect("the path is UTF-8")
+}
+
 /// Returns a builder for a node with the given shape, its data in `data`, and small segment files.
-#[must_use]
 pub fn on_disk(shape: Shape, data: &Path) -> Builder {
-    let builder = with(builder(shape), "data", data.to_str().expect("the path is UTF-8"));
+    let builder = with(builder(shape), "data", utf8(data));
     with(with(builder, "segment", "1MiB"), "cache", "1MiB").storage("file")
 }
 
 /// Like [`on_disk`], but keeps the directory's existing number of shards.
-#[must_use]
 pub fn reopened(cores: usize, data: &Path) -> Builder {
     with(on_disk(Shape { cores, shards: 1 }, data), "shards", "cores")
 }
 
 /// Returns the WAL files in a data directory, sorted by name.
-#[must_use]
 pub fn wal_files(data: &Path) -> Vec<PathBuf> {
     let list = |path: &Path| {
         let entries = std::fs::read_dir(path).expect("the directory is readable");

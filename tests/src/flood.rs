@@ -45,7 +45,6 @@ impl Flood {
     }
 
     /// Returns the number of connections established so far.
-    #[must_use]
     pub fn connected_count(&self) -> usize {
         self.connected_count.load(Ordering::Acquire)
     }

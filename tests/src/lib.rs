@@ -15,6 +15,7 @@
 //! | give a node a disk that only makes progress on request | [`slow::Control`] |
 //! | delay the completions of a real disk | [`gated::Gate`] |
 //! | compare with a real Redis server | [`redis::Redis`] |
+//! | run the same check on a standalone node and on a cluster | [`checks`] |
 //! | parse a table of requests and replies | [`script`] |
 //! | wait for a condition | [`wait_for`] |
 //! | race against one of a node's timers | [`retry_on_stall`] |
@@ -27,6 +28,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod checks;
 pub mod client;
 pub mod cluster;
 pub mod data;
@@ -50,9 +52,25 @@ use std::time::{Duration, Instant};
 /// Time limit for any operation. It is far longer than necessary, even on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
+/// Asserts that `text` contains each of `parts`.
+#[track_caller]
+pub fn assert_contains(text: &str, parts: &[&str]) {
+    assert!(parts.iter().all(|part| text.contains(part)), "expected {parts:?} in: {text}");
+}
+
 /// Waits until `condition` holds.
 pub fn wait_for(description: &str, condition: impl FnMut() -> bool) {
     assert!(eventually(condition), "timed out waiting for: {description}");
+}
+
+/// Waits until `attempt` returns a value.
+pub fn wait_for_some<T>(description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+    let mut value = None;
+    wait_for(description, || {
+        value = attempt();
+        value.is_some()
+    });
+    value.expect("the wait succeeded")
 }
 
 /// Returns `true` if `condition` becomes true within [`DEADLINE`].
@@ -81,16 +99,17 @@ pub fn retry_on_stall(mut test: impl FnMut()) {
 }
 
 /// Returns a reproducible random seed: the `SEED` environment variable if set, otherwise `default`.
-/// A failing test prints the seed that it used.
+/// Prints the seed, so that a failure can be replayed.
 ///
 /// # Panics
 ///
 /// Panics if `SEED` is not a number.
-#[must_use]
 pub fn seed(default: u64) -> u64 {
-    std::env::var("SEED").map_or(default, |text| {
+    let seed = std::env::var("SEED").map_or(default, |text| {
         let digits = text.trim_start_matches("0x");
         let radix = if digits.len() == text.len() { 10 } else { 16 };
         u64::from_str_radix(digits, radix).expect("SEED is a number")
-    })
+    });
+    process::eprint_line(&format!("SEED={seed:#x}"));
+    seed
 }

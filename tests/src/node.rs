@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 
-use gridkv::{Builder, Engine};
+use gridkv::{Blocking, Builder, Engine, Handle, ShutdownError};
 
 use crate::client::Client;
+use crate::process::eprint_line;
 
 /// The core and shard counts of a test node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +21,6 @@ pub const SHAPES: [Shape; 3] =
     [Shape { cores: 1, shards: 1 }, Shape { cores: 2, shards: 2 }, Shape { cores: 2, shards: 5 }];
 
 /// Returns a loopback address with a kernel-assigned port.
-#[must_use]
 pub fn any_port() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
 }
@@ -29,23 +29,20 @@ pub fn any_port() -> SocketAddr {
 ///
 /// If the machine has fewer CPUs than the shape has cores, the node gets fewer cores and a note is
 /// printed.
-#[must_use]
 pub fn builder(shape: Shape) -> Builder {
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
     let cores = shape.cores.min(cpu_count);
     if cores < shape.cores {
-        crate::process::eprint_line(&format!(
-            "only {cpu_count} CPUs: {shape:?} gets {cores} cores"
-        ));
+        eprint_line(&format!("only {cpu_count} CPUs: {shape:?} gets {cores} cores"));
     }
     Engine::builder().cores(cores).shards(shape.shards).storage("memory").listen(any_port())
 }
 
-/// A running node and its client address.
+/// A running node. Dropping it shuts it down, and fails the test if a core has panicked or hangs.
 #[derive(Debug)]
 pub struct Node {
-    /// The engine.
-    pub engine: Engine,
+    /// `None` once the node has been shut down.
+    engine: Option<Engine>,
     /// The address for clients.
     pub address: SocketAddr,
 }
@@ -57,55 +54,93 @@ impl Node {
         Self::open(builder(shape))
     }
 
+    /// Starts a node with the given option names and values.
+    pub fn start_with(shape: Shape, options: &[(&str, &str)]) -> Self {
+        Self::open(options.iter().fold(builder(shape), |it, (name, value)| with(it, name, value)))
+    }
+
+    /// Starts a node of each of the [`SHAPES`], one at a time.
+    pub fn of_each_shape() -> impl Iterator<Item = Self> {
+        SHAPES.into_iter().map(Self::start)
+    }
+
     /// Starts a node on two cores.
-    #[must_use]
     pub fn on_two_cores() -> Self {
         Self::start(SHAPES[1])
     }
 
     /// Starts a node on one core.
-    #[must_use]
     pub fn on_one_core() -> Self {
         Self::start(SHAPES[0])
     }
 
     /// Starts a node from a builder.
-    #[must_use]
     pub fn open(builder: Builder) -> Self {
         let engine = builder.open().expect("the engine opens");
         let address = engine.listen_address().expect("the engine has a listener");
-        Self { engine, address }
+        Self { engine: Some(engine), address }
+    }
+
+    /// Returns the engine.
+    pub fn engine(&self) -> &Engine {
+        self.engine.as_ref().expect("only a consumed node has no engine")
+    }
+
+    /// Returns the asynchronous embedded API.
+    pub fn handle(&self) -> Handle {
+        self.engine().handle()
+    }
+
+    /// Returns the blocking embedded API.
+    pub fn blocking(&self) -> Blocking {
+        self.handle().blocking()
+    }
+
+    /// Returns the address of the admin port, which must be enabled.
+    pub fn admin(&self) -> SocketAddr {
+        self.engine().admin_address().expect("the node has an admin port")
     }
 
     /// Opens a new connection.
-    #[must_use]
     pub fn connect(&self) -> Client {
         Client::connect(self.address)
     }
 
     /// Returns one key for each shard.
-    #[must_use]
     pub fn key_per_shard(&self) -> Vec<String> {
-        (0..self.engine.handle().shard_count())
-            .map(|shard| self.shard_keys(shard, 1).remove(0))
-            .collect()
+        self.keys_per_shard(1)
+    }
+
+    /// Returns `count` keys for each shard, in shard order.
+    pub fn keys_per_shard(&self, count: usize) -> Vec<String> {
+        (0..self.handle().shard_count()).flat_map(|shard| self.shard_keys(shard, count)).collect()
     }
 
     /// Returns the first `count` of the keys `key:0`, `key:1`, ... that a shard owns.
-    #[must_use]
     pub fn shard_keys(&self, shard: u16, count: usize) -> Vec<String> {
-        let handle = self.engine.handle();
+        let handle = self.handle();
         let keys = (0..).map(|number: usize| format!("key:{number}"));
         keys.filter(|key| handle.shard_of(key) == shard).take(count).collect()
     }
 
-    /// Shuts the node down.
-    ///
-    /// # Panics
-    ///
-    /// Panics if a core has panicked or hangs.
+    /// Shuts the node down now, while its clients are still connected, and asserts success.
     pub fn stop(self) {
-        assert_eq!(self.engine.shutdown(), Ok(()));
+        assert_eq!(self.shutdown(), Ok(()));
+    }
+
+    /// Shuts the node down and returns the result of [`Engine::shutdown`].
+    pub fn shutdown(mut self) -> Result<(), ShutdownError> {
+        self.engine.take().map_or(Ok(()), Engine::shutdown)
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if !std::thread::panicking()
+            && let Some(engine) = self.engine.take()
+        {
+            assert_eq!(engine.shutdown(), Ok(()));
+        }
     }
 }
 

@@ -6,6 +6,18 @@ use std::sync::atomic::AtomicBool;
 
 use signal_hook::consts::{SIGINT, SIGTERM};
 
+/// A child process that is killed when the test ends.
+#[derive(Debug)]
+pub struct KillOnDrop(pub std::process::Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // Both calls fail only if the process has already exited.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// Prints a line on standard error.
 pub fn eprint_line(line: &str) {
     // There is nowhere to report a failure to write to standard error.
@@ -20,7 +32,6 @@ pub fn print_line(line: &str) {
 
 /// Returns a flag that is set on Ctrl-C or `SIGTERM`, for binaries that must remove namespaces or
 /// mounts before they exit.
-#[must_use]
 pub fn interrupt_flag() -> Arc<AtomicBool> {
     let flag = Arc::default();
     for signal in [SIGINT, SIGTERM] {
@@ -44,7 +55,6 @@ pub fn run_tool(args: &[&str]) -> Result<String, String> {
 }
 
 /// Returns the resident set size of a process, in bytes.
-#[must_use]
 pub fn resident_bytes(pid: u32) -> u64 {
     let status =
         std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process exists");
@@ -55,19 +65,16 @@ pub fn resident_bytes(pid: u32) -> u64 {
 
 /// Returns the number of open file descriptors of this process, excluding the one used to count
 /// them.
-#[must_use]
 pub fn descriptor_count() -> usize {
     std::fs::read_dir("/proc/self/fd").expect("/proc is mounted").count() - 1
 }
 
 /// Returns the number of threads of this process.
-#[must_use]
 pub fn thread_count() -> usize {
     std::fs::read_dir("/proc/self/task").expect("/proc is mounted").count()
 }
 
 /// Returns the CPU time that a process has used, in hundredths of a second.
-#[must_use]
 pub fn cpu_ticks(pid: u32) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process exists");
     let fields = stat.rsplit_once(')').expect("the command name is parenthesized").1;

@@ -3,14 +3,16 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, channel};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
-use crate::client::Client;
+use crate::client::{Client, report_field};
+use crate::data::utf8;
+use crate::process::KillOnDrop;
 use crate::{DEADLINE, eventually};
 
 /// The name under which this package builds the `gridkv` binary, so that cargo builds it together
@@ -56,7 +58,6 @@ pub fn path() -> &'static Path {
 
 /// Returns a command for the binary with the given arguments and without this process's `GRIDKV_*`
 /// variables. It uses the memory backend unless an argument overrides that.
-#[must_use]
 pub fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(path());
     reset_env(&mut command);
@@ -84,6 +85,33 @@ pub struct Finished {
     pub stderr: String,
 }
 
+impl Finished {
+    /// Asserts that the process succeeded, and returns its standard output.
+    #[track_caller]
+    pub fn assert_success(&self) -> &str {
+        assert!(self.status.success(), "{self:?}");
+        &self.stdout
+    }
+
+    /// Asserts that the process failed, and that its error output contains `reason`.
+    #[track_caller]
+    pub fn assert_failure(&self, reason: &str) {
+        assert!(!self.status.success() && self.stderr.contains(reason), "{reason:?}: {self:?}");
+    }
+
+    /// Asserts that the process exited with `code`.
+    #[track_caller]
+    pub fn assert_code(&self, code: i32) {
+        assert_eq!(self.status.code(), Some(code), "{self:?}");
+    }
+}
+
+/// Runs the binary with the given arguments to completion.
+#[must_use]
+pub fn run_cli(arguments: &[&str]) -> Finished {
+    run(command(arguments))
+}
+
 /// Runs a command to completion.
 #[must_use]
 pub fn run(mut command: Command) -> Finished {
@@ -95,7 +123,7 @@ pub fn run(mut command: Command) -> Finished {
 /// A running node. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Program {
-    child: Child,
+    child: KillOnDrop,
     log: Receiver<String>,
     /// The log lines read so far.
     pub lines: Vec<String>,
@@ -113,8 +141,14 @@ impl Program {
         Self::spawn(command(&[]), arguments)
     }
 
+    /// Starts a node with the `file` backend in `data`. `options` are separated by whitespace.
+    pub fn on_disk(data: impl AsRef<Path>, options: &str) -> Self {
+        let mut arguments = vec!["--storage", "file", "--data", utf8(data.as_ref())];
+        arguments.extend(options.split_whitespace());
+        Self::start(&arguments)
+    }
+
     /// Like [`Program::start`], but with a command that may wrap the binary.
-    #[must_use]
     pub fn spawn(command: Command, arguments: &[&str]) -> Self {
         let mut program = Self::launch(command, arguments);
         program.wait_until_ready().unwrap_or_else(|error| panic!("{error}"));
@@ -122,13 +156,11 @@ impl Program {
     }
 
     /// Like [`Program::spawn`], but does not wait, so the addresses are not yet known.
-    #[must_use]
     pub fn launch(command: Command, arguments: &[&str]) -> Self {
         Self::launch_on(command, Ipv4Addr::LOCALHOST.into(), arguments)
     }
 
     /// Like [`Program::launch`], but listens on `host`.
-    #[must_use]
     pub fn launch_on(mut command: Command, host: IpAddr, arguments: &[&str]) -> Self {
         reset_env(&mut command);
         let any_port = SocketAddr::new(host, 0).to_string();
@@ -142,7 +174,7 @@ impl Program {
             BufReader::new(stderr).lines().map_while(Result::ok).try_for_each(|it| sender.send(it))
         });
         let unknown = SocketAddr::from(([0, 0, 0, 0], 0));
-        Self { child, log, lines: Vec::new(), address: unknown, admin: unknown }
+        Self { child: KillOnDrop(child), log, lines: Vec::new(), address: unknown, admin: unknown }
     }
 
     /// Waits until the node serves clients, and records its addresses.
@@ -186,32 +218,35 @@ impl Program {
         self.lines.extend(self.log.try_iter());
     }
 
+    /// Returns the number of log lines that contain all `texts`.
+    pub fn count_in_log(&mut self, texts: &[&str]) -> usize {
+        self.read_log();
+        self.lines.iter().filter(|line| texts.iter().all(|text| line.contains(text))).count()
+    }
+
     /// Opens a new connection.
-    #[must_use]
     pub fn connect(&self) -> Client {
         Client::connect(self.address)
     }
 
     /// Returns the process ID.
-    #[must_use]
     pub fn id(&self) -> u32 {
-        self.child.id()
+        self.child.0.id()
     }
 
     /// Returns the resident set size, in bytes.
-    #[must_use]
     pub fn resident_bytes(&self) -> u64 {
         crate::process::resident_bytes(self.id())
     }
 
     /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("the process exists");
+        kill_process(Pid::from_child(&self.child.0), signal).expect("the process exists");
     }
 
     /// Returns the exit status if the process has exited.
     pub fn try_wait(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("the child can be waited for")
+        self.child.0.try_wait().expect("the child can be waited for")
     }
 
     /// Waits for the process to exit.
@@ -231,22 +266,18 @@ impl Program {
     }
 
     /// Fetches a page from the admin port. Returns its HTTP status and body.
-    #[must_use]
     pub fn http_get(&self, path: &str) -> (u16, String) {
         http_get(self.admin, path)
     }
-}
 
-impl Drop for Program {
-    fn drop(&mut self) {
-        // Both calls fail only if the process has already exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+    /// Returns the value of a counter or gauge, given its full name.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a count")]
+    pub fn metric(&self, name: &str) -> u64 {
+        report_field::<f64>(&self.http_get("/metrics").1, name) as u64
     }
 }
 
 /// Fetches a page. Returns its HTTP status and body.
-#[must_use]
 pub fn http_get(address: SocketAddr, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).expect("the admin port is open");
     stream.set_read_timeout(Some(DEADLINE)).expect("the timeout is valid");

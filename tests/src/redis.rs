@@ -3,18 +3,18 @@
 use std::ffi::OsStr;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use gridkv_net::free_address;
 
-use crate::client::Client;
-use crate::process::eprint_line;
+use crate::client::{Client, simple};
+use crate::process::{KillOnDrop, eprint_line};
 use crate::wait_for;
 
 /// A running `redis-server`. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Redis {
-    child: Child,
+    _process: KillOnDrop,
     /// The address on which it listens.
     pub address: SocketAddr,
 }
@@ -27,7 +27,6 @@ impl Redis {
     }
 
     /// Starts a server that loads an RDB file.
-    #[must_use]
     pub fn load(file: &Path) -> Option<Self> {
         let name =
             |it: Option<&OsStr>| it.and_then(OsStr::to_str).expect("a UTF-8 path").to_owned();
@@ -52,19 +51,10 @@ impl Redis {
         command.args(["--save", "", "--appendonly", "no", "--enable-debug-command", "yes"]);
         command.args(arguments);
         let spawned = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-        let redis = Self { child: spawned.expect("redis-server reported its version"), address };
+        let process = KillOnDrop(spawned.expect("redis-server reported its version"));
         wait_for("redis-server answers", || {
-            Client::try_connect(address)
-                .is_ok_and(|mut it| it.cmd("PING") == crate::client::value(b"+PONG\r\n"))
+            Client::try_connect(address).is_ok_and(|mut it| it.cmd("PING") == simple("PONG"))
         });
-        Some(redis)
-    }
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        // Both calls fail only if the process has already exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        Some(Self { _process: process, address })
     }
 }

@@ -75,7 +75,6 @@ pub struct Scenario {
 /// # Panics
 ///
 /// Panics if the table is malformed.
-#[must_use]
 pub fn parse(text: &str) -> Vec<Scenario> {
     let mut scenarios: Vec<Scenario> = Vec::new();
     for (index, line) in text.lines().enumerate() {
@@ -98,7 +97,7 @@ pub fn parse(text: &str) -> Vec<Scenario> {
 
 fn parse_expected(reply: &str) -> Expected {
     let (mark, text) = reply.split_once(' ').unwrap_or((reply, ""));
-    let mark = match mark {
+    let kind = match mark {
         "" => MatchKind::Exact,
         "~" => MatchKind::Pattern,
         "%" => MatchKind::AnyOrder,
@@ -107,7 +106,7 @@ fn parse_expected(reply: &str) -> Expected {
         "x" => MatchKind::Closed,
         _ => panic!("unknown marker {mark}"),
     };
-    Expected { kind: mark, text: text.to_owned() }
+    Expected { kind, text: text.to_owned() }
 }
 
 /// Splits a request line into arguments.
@@ -115,7 +114,6 @@ fn parse_expected(reply: &str) -> Expected {
 /// # Panics
 ///
 /// Panics on unbalanced quotes or braces.
-#[must_use]
 pub fn split_args(line: &str) -> Vec<Vec<u8>> {
     let mut args = Vec::new();
     let mut rest = line.trim_start();
@@ -174,7 +172,6 @@ fn expand(text: &str, arg: &mut Vec<u8>) {
 }
 
 /// Formats a reply in the notation of the tables.
-#[must_use]
 pub fn render(reply: &[u8]) -> String {
     let text = reply.escape_ascii().to_string();
     text.replace("\\r\\n", "|").replace("\\'", "'").replace("\\\"", "\"")
@@ -193,7 +190,6 @@ impl Expected {
     }
 
     /// Returns `true` if Redis must give the same reply.
-    #[must_use]
     pub fn applies_to_redis(&self) -> bool {
         !matches!(self.kind, MatchKind::GridKvExact | MatchKind::GridKvPattern)
     }

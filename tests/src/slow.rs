@@ -86,7 +86,6 @@ impl Control {
     }
 
     /// Returns the keys of all started reads, in order.
-    #[must_use]
     pub fn reads(&self) -> Vec<String> {
         let text = |key: &Vec<u8>| String::from_utf8_lossy(key).into_owned();
         self.state().reads.iter().map(text).collect()
@@ -137,31 +136,26 @@ impl Control {
     }
 
     /// Returns the number of writes that found the WAL full.
-    #[must_use]
     pub fn capacity_waiter_count(&self) -> usize {
         self.state().capacity_waiter_count
     }
 
     /// Returns the number of applied writes.
-    #[must_use]
     pub fn applied_count(&self) -> usize {
         self.state().applied_count
     }
 
     /// Returns the number of commit requests.
-    #[must_use]
     pub fn commit_requests(&self) -> usize {
         self.state().commit_requests
     }
 
     /// Returns the number of released tickets.
-    #[must_use]
     pub fn released_count(&self) -> usize {
         self.state().released_count
     }
 
     /// Returns the number of closed stores.
-    #[must_use]
     pub fn closed_count(&self) -> usize {
         self.state().closed_count
     }

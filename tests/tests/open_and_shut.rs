@@ -9,7 +9,7 @@ use gridkv_tests::wait_for;
 /// Opens a node, uses it from several clients, and stops it.
 fn open_use_and_stop(round: usize) {
     let node = Node::open(with(builder(SHAPES[round % 3]), "admin", "127.0.0.1:0"));
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     let mut clients: Vec<_> = (0..4).map(|_| node.connect()).collect();
     for (number, client) in clients.iter_mut().enumerate() {
         let value = "v".repeat(10_000);

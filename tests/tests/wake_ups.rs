@@ -40,16 +40,15 @@ fn forwarded_request_wakes_the_other_core() {
 
 #[test]
 fn multi_step_command_continues_immediately() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         let mut client = node.connect();
         let keys = node.key_per_shard();
         let (from, to) = (&keys[0], &keys[keys.len() - 1]);
         let other = format!("{from}:other");
         let to = if from == to { &other } else { to };
         assert_responsive(700, |_| {
-            assert_eq!(client.call(&["SET", from, "value"]), ok());
-            assert_eq!(client.call(&["RENAME", from, to]), ok());
+            client.call_ok(&["SET", from, "value"]);
+            client.call_ok(&["RENAME", from, to]);
             assert_eq!(client.call(&["LCS", from, to]), bulk(""));
             assert_eq!(client.call(&["MSETNX", from, "1", to, "2"]), Value::Integer(0));
         });
@@ -62,7 +61,7 @@ fn multi_step_command_continues_immediately() {
 fn embedded_call_wakes_its_core() {
     let node = Node::on_two_cores();
     let keys = node.key_per_shard();
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     assert_responsive(2_000, |number| {
         store.set(&keys[number % 2], number.to_string()).unwrap();
         assert_eq!(store.get(&keys[number % 2]).unwrap(), Some(number.to_string().into_bytes()));
@@ -75,9 +74,9 @@ fn core_awaiting_a_task_serves_its_clients() {
     let node = Node::open(with(builder(SHAPES[0]), "debug_commands", "true"));
     let (mut sleeper, mut other) = (node.connect(), node.connect());
     sleeper.send(&["DEBUG", "SLEEP", "3600"]);
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     assert_responsive(1_000, |number| {
-        assert_eq!(other.call(&["SET", "key", &number.to_string()]), ok());
+        other.call_ok(&["SET", "key", &number.to_string()]);
         assert_eq!(store.get("key").unwrap(), Some(number.to_string().into_bytes()));
     });
     assert!(sleeper.is_drained());

@@ -8,10 +8,13 @@ use std::time::Duration;
 
 use criterion::Criterion;
 use gridkv::storage::{Eviction, Options, Registry, Storage, Tombstones};
-use gridkv_cluster::{ShardRange, Token, TokenKey};
+use gridkv_cluster::{NodeId, ShardRange, Timestamp, Token, TokenKey, Version, WallTime};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// A fixed time, so that no benchmark depends on the clock.
+pub(crate) const NOW: WallTime = WallTime::from_millis(1_700_000_000_000);
 
 /// Configures 20 samples in half a second per benchmark. Command-line arguments override this.
 pub(crate) fn short_runs() -> Criterion {
@@ -41,6 +44,10 @@ pub(crate) fn options() -> Options {
 pub(crate) fn open(backend: &str, options: &Options) -> Box<dyn Storage> {
     let registry = Registry::default();
     registry.get(backend).expect("the backend is built in").open(options).expect("the store opens")
+}
+
+pub(crate) fn version(timestamp: u64) -> Version {
+    Version { timestamp: Timestamp(timestamp), node: NodeId(1) }
 }
 
 pub(crate) fn token_of(key: &[u8]) -> Token {

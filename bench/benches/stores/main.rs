@@ -86,7 +86,8 @@ struct Cli {
     #[arg(long, value_enum, value_delimiter = ',', default_value = "gridkv,redb,fjall")]
     stores: Vec<StoreKind>,
     /// Number of rounds. Each store runs once per round.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long = "pairs", value_name = "PAIRS", default_value_t = 5)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pairs: u32,
     /// Load generation options.
     #[command(flatten)]
@@ -146,9 +147,9 @@ fn execute(cli: &Cli, command: String) -> Result<(), String> {
     fs::create_dir_all(&cli.dir).map_err(|it| path_error(&cli.dir, &it))?;
     reject_tmpfs(cli)?;
     interrupt::install_handlers().map_err(|it| it.to_string())?;
-    let setting = Setup::new(command, &workload, &cli.measure, &[&TargetName::Embedded]);
+    let setup = Setup::new(command, &workload, &cli.measure, &[TargetName::Embedded]);
     let (runs, partial) = run_rounds(cli, &workload)?;
-    let report = Report::new(setting, cli, runs, partial.clone());
+    let report = Report::new(setup, cli, runs, partial.clone());
     report::print(&report).map_err(|it| format!("cannot write the report: {it}"))?;
     if let Some(path) = &cli.json {
         write_json(path, &report).map_err(|it| format!("cannot write {path}: {it}"))?;
@@ -171,14 +172,15 @@ fn reject_tmpfs(cli: &Cli) -> Result<(), String> {
 
 /// Runs all rounds. Returns the runs of each store and, if the benchmark stopped early, the reason.
 fn run_rounds(cli: &Cli, workload: &Workload) -> Result<(Vec<Vec<Run>>, Option<String>), String> {
-    let count = cli.stores.len();
-    let mut runs = vec![Vec::new(); count];
-    for run_index in 0..cli.pairs as usize * count {
-        let store_index = run_index % count;
-        match run_store(cli, workload, cli.stores[store_index]) {
-            Ok(run) => runs[store_index].push(run),
-            Err(failure) if run_index < count => return Err(failure),
-            Err(failure) => return Ok((runs, Some(failure))),
+    let mut runs = vec![Vec::new(); cli.stores.len()];
+    for round in 0..cli.pairs {
+        for (index, &kind) in cli.stores.iter().enumerate() {
+            match run_store(cli, workload, kind) {
+                Ok(run) => runs[index].push(run),
+                // A report needs at least one run of every store.
+                Err(failure) if round == 0 => return Err(failure),
+                Err(failure) => return Ok((runs, Some(failure))),
+            }
         }
     }
     Ok((runs, None))
@@ -189,6 +191,7 @@ fn run_store(cli: &Cli, workload: &Workload, kind: StoreKind) -> Result<Run, Str
     let owner = if cli.keep { "kept".to_owned() } else { std::process::id().to_string() };
     let directory = cli.dir.join(format!("stores-{owner}-{}", kind.name()));
     fs::create_dir_all(&directory).map_err(|it| path_error(&directory, &it))?;
+    // Remove the directory before reporting any error.
     let measured = measure(&mut *target(cli, workload, kind, &directory));
     let disk_bytes = disk_bytes(&directory);
     let removed = if cli.keep { Ok(()) } else { fs::remove_dir_all(&directory) };
@@ -221,8 +224,6 @@ fn target(cli: &Cli, workload: &Workload, kind: StoreKind, directory: &Path) -> 
 
 /// Returns the options with the storage settings inserted before the user's own settings.
 fn engine_options(cli: &Cli, kind: StoreKind, directory: &Path) -> MeasureOptions {
-    let setting =
-        |name: &str, value: &str| EngineSetting { name: name.to_owned(), value: value.to_owned() };
     let mut options = cli.measure.clone();
     let (storage, durability) = match (kind, cli.durability) {
         (StoreKind::Lsm, Durability::Commit) => ("lsm", "commit"),
@@ -230,11 +231,11 @@ fn engine_options(cli: &Cli, kind: StoreKind, directory: &Path) -> MeasureOption
         (_, Durability::Commit) => ("file", "commit"),
         (_, Durability::None) => ("memory", "none"),
     };
-    let defaults = vec![
-        setting("storage", storage),
-        setting("durability", durability),
-        setting("data", &directory.display().to_string()),
-        setting("cache", &format!("{}B", cli.cache_bytes)),
+    let defaults = [
+        EngineSetting::new("storage", storage),
+        EngineSetting::new("durability", durability),
+        EngineSetting::new("data", &directory.display().to_string()),
+        EngineSetting::new("cache", &format!("{}B", cli.cache_bytes)),
     ];
     options.engine.settings.splice(0..0, defaults);
     options

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write as _};
 
+use gridkv_bench::proc::Machine;
 use gridkv_bench::report::{RunMetrics, Setup};
 use gridkv_bench::statistics::Spread;
 use serde::Serialize;
@@ -27,9 +28,10 @@ pub(crate) struct Run {
 pub(crate) struct Report {
     /// The workload and the machine.
     #[serde(flatten)]
-    setting: Setup,
+    setup: Setup,
     /// The reason why the benchmark stopped early, if it did.
-    partial: Option<String>,
+    #[serde(rename = "partial")]
+    abort_reason: Option<String>,
     /// Each store's cache size for on-disk records, in bytes.
     cache_bytes: u64,
     stores: Vec<StoreReport>,
@@ -89,25 +91,20 @@ impl Summary {
         })
     }
 
+    /// Returns the values in the order of [`COLUMNS`].
     fn columns(&self) -> [Option<Spread>; 6] {
-        [
-            self.rate,
-            self.p50_us,
-            self.p99_us,
-            self.p99_9_us,
-            self.process_cpu_us_per_request,
-            self.disk_bytes,
-        ]
+        let cpu = self.process_cpu_us_per_request;
+        [self.rate, self.p50_us, self.p99_us, self.p99_9_us, cpu, self.disk_bytes]
     }
 }
 
 impl Report {
     /// Summarizes `runs`, which holds one list of runs per store.
     pub(crate) fn new(
-        setting: Setup,
+        setup: Setup,
         cli: &Cli,
         runs: Vec<Vec<Run>>,
-        partial: Option<String>,
+        abort_reason: Option<String>,
     ) -> Self {
         let first = runs[0].clone();
         let stores = cli.stores.iter().copied().zip(runs).map(|(kind, runs)| StoreReport {
@@ -119,8 +116,7 @@ impl Report {
             first_ratios: Summary::ratios(&first, &runs),
             runs,
         });
-        let stores = stores.collect();
-        Self { setting, partial, cache_bytes: cli.cache_bytes, stores }
+        Self { setup, abort_reason, cache_bytes: cli.cache_bytes, stores: stores.collect() }
     }
 }
 
@@ -129,7 +125,7 @@ fn version(kind: StoreKind) -> String {
         return env!("CARGO_PKG_VERSION").to_owned();
     }
     let head = format!("name = \"{}\"\nversion = \"", kind.name());
-    let rest = CARGO_LOCK.split_once(&head).map(|it| it.1);
+    let rest = CARGO_LOCK.split_once(&head).map(|(_, rest)| rest);
     rest.and_then(|it| it.split('"').next()).unwrap_or(ABSENT).to_owned()
 }
 
@@ -182,18 +178,13 @@ const fn read_path(kind: StoreKind) -> &'static str {
 /// Prints the report as text to standard output.
 pub(crate) fn print(report: &Report) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    let Setup { command, date, machine, workload, load, .. } = &report.setting;
+    let Setup { command, date, machine, workload, load, .. } = &report.setup;
     writeln!(out, "{command}")?;
-    writeln!(
-        out,
-        "{date}, {}, {} CPUs, Linux {}, load average {}",
-        machine.cpu_model, machine.cpu_count, machine.kernel, machine.load_average
-    )?;
-    let mix: Vec<String> = workload
-        .mix
-        .iter()
-        .map(|it| format!("{:.1} % {}", it.share * 100.0, it.operation))
-        .collect();
+    let Machine { cpu_model, cpu_count, kernel, load_average } = machine;
+    write!(out, "{date}, {cpu_model}, {cpu_count} CPUs, ")?;
+    writeln!(out, "Linux {kernel}, load average {load_average}")?;
+    let mix = workload.mix.iter().map(|it| format!("{:.1} % {}", it.share * 100.0, it.operation));
+    let mix: Vec<String> = mix.collect();
     writeln!(
         out,
         "workload  {}; {} keys of {} B, {}; {}values of {} B; no compression",
@@ -213,7 +204,7 @@ pub(crate) fn print(report: &Report) -> io::Result<()> {
         report.cache_bytes >> 20
     )?;
     print_cpus(&mut out, report)?;
-    if let Some(reason) = &report.partial {
+    if let Some(reason) = &report.abort_reason {
         writeln!(out, "PARTIAL   {reason}")?;
     }
     print_metrics(&mut out, report)?;
@@ -256,22 +247,18 @@ fn print_metrics(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
         let awaited = format_number(Spread::new(awaited).map(|it| it.median), 2);
         let [rate, p50, p99, p99_9, cpu, disk] = store.metrics.columns().map(|it| Some(it?.median));
         let disk = disk.map(|it| it / f64::from(1 << 20));
-        let cells = [
+        let cells = format_row([
             format_number(rate, 0),
             format_number(p50, 1),
             format_number(p99, 1),
             format_number(p99_9, 1),
             format_number(cpu, 2),
             format_number(disk, 1),
-        ];
+        ]);
         let sum = |count: fn(&Run) -> u64| runs.iter().map(count).sum::<u64>();
         let errors = sum(|it| it.metrics.errors.error_replies);
         let missing = sum(|it| it.metrics.missing_keys);
-        writeln!(
-            out,
-            "{name:<9}{version:<10}{}  {awaited}, {errors}, {missing}",
-            format_row(cells)
-        )?;
+        writeln!(out, "{name:<9}{version:<10}{cells}  {awaited}, {errors}, {missing}")?;
         let first = runs.iter().find_map(|run| run.metrics.errors.first_error_reply.as_ref());
         if let Some(text) = first {
             writeln!(out, "         first error: {text}")?;
@@ -285,14 +272,11 @@ fn print_ratios(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
     let first = format!("{} /", report.stores[0].name);
     writeln!(out, "\n{first:<19}{}  median of {pairs} rounds, and range", format_row(COLUMNS))?;
     for store in report.stores.iter().skip(1) {
-        let cell = |pick: fn(Spread) -> f64| {
-            format_row(
-                store.first_ratios.columns().map(|spread| format_number(spread.map(pick), 3)),
-            )
-        };
-        writeln!(out, "{:<19}{}", store.name, cell(|it| it.median))?;
-        writeln!(out, "{:<19}{}", "  min", cell(|it| it.min))?;
-        writeln!(out, "{:<19}{}", "  max", cell(|it| it.max))?;
+        let ratios = store.first_ratios.columns();
+        let row = |pick: fn(Spread) -> f64| ratios.map(|it| format_number(it.map(pick), 3));
+        writeln!(out, "{:<19}{}", store.name, format_row(row(|it| it.median)))?;
+        writeln!(out, "{:<19}{}", "  min", format_row(row(|it| it.min)))?;
+        writeln!(out, "{:<19}{}", "  max", format_row(row(|it| it.max)))?;
     }
     Ok(())
 }

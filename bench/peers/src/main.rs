@@ -46,9 +46,43 @@ enum Call {
     Read,
 }
 
+/// The results of one measurement. Failed requests count only as errors.
+struct Measurement {
+    requests_per_second: f64,
+    p50_us: f64,
+    p99_us: f64,
+    cpu_us_per_request: f64,
+    error_count: usize,
+}
+
+impl Measurement {
+    fn encode(&self) -> String {
+        let Self { requests_per_second, p50_us, p99_us, cpu_us_per_request, error_count } = self;
+        format!("{requests_per_second} {p50_us} {p99_us} {cpu_us_per_request} {error_count}")
+    }
+
+    fn decode(text: &str) -> Result<Self> {
+        let mut values = text.split(' ');
+        let mut next = || values.next().context("a result line has too few values");
+        Ok(Self {
+            requests_per_second: next()?.parse()?,
+            p50_us: next()?.parse()?,
+            p99_us: next()?.parse()?,
+            cpu_us_per_request: next()?.parse()?,
+            error_count: next()?.parse()?,
+        })
+    }
+}
+
+/// The measurements of one store, operation and task count.
+struct Row {
+    label: String,
+    rounds: Vec<Measurement>,
+}
+
 fn main() -> Result<()> {
     match &std::env::args().skip(1).collect::<Vec<_>>()[..] {
-        [dir] => compare(Path::new(dir)),
+        [dir] => run_rounds(Path::new(dir)).map(|rows| print_table(&rows)),
         [dir, name] => {
             let runtime = tokio::runtime::Runtime::new()?;
             let run = async { tokio::time::timeout(RUN_DURATION_MAX, run_store(name, dir)).await? };
@@ -60,10 +94,10 @@ fn main() -> Result<()> {
     }
 }
 
-/// Runs each store once per round, and prints the median results and the total error count.
-fn compare(dir: &Path) -> Result<()> {
+/// Runs each store in a child process once per round.
+fn run_rounds(dir: &Path) -> Result<Vec<Row>> {
     std::fs::create_dir_all(dir)?;
-    let mut rows: Vec<(String, Vec<Vec<f64>>)> = Vec::new();
+    let mut rows: Vec<Row> = Vec::new();
     for name in NAMES.repeat(ROUND_COUNT) {
         let run_dir = tempfile::tempdir_in(dir)?;
         let mut child = Command::new(std::env::current_exe()?);
@@ -72,28 +106,36 @@ fn compare(dir: &Path) -> Result<()> {
         for line in String::from_utf8(output.stdout)?.lines() {
             let Some(line) = line.strip_prefix(RESULT_PREFIX) else { continue };
             let (label, values) = line.rsplit_once(" | ").context("a result line has no values")?;
-            let values = values.split(' ').map(str::parse).collect::<Result<_, _>>()?;
-            match rows.iter_mut().find(|(known, _)| known == label) {
-                Some((_, rounds)) => rounds.push(values),
-                None => rows.push((label.to_owned(), vec![values])),
+            let measurement = Measurement::decode(values)?;
+            match rows.iter_mut().find(|row| row.label == label) {
+                Some(row) => row.rounds.push(measurement),
+                None => rows.push(Row { label: label.to_owned(), rounds: vec![measurement] }),
             }
         }
     }
+    Ok(rows)
+}
+
+/// Prints the median results and the total error count of each row.
+fn print_table(rows: &[Row]) {
     println!(
         "| store | operation | tasks | requests/s | p50 us | p99 us | CPU us/request | errors |"
     );
     println!("|---|---|---:|---:|---:|---:|---:|---:|");
-    for (label, rounds) in rows {
-        let column = |at: usize| rounds.iter().map(move |values| values[at]);
-        let [rate, p50, p99, cpu] = [0, 1, 2, 3].map(|at| median(column(at).collect()));
-        let errors: f64 = column(4).sum();
+    for Row { label, rounds } in rows {
+        let rate = median(rounds, |it| it.requests_per_second);
+        let (p50, p99) = (median(rounds, |it| it.p50_us), median(rounds, |it| it.p99_us));
+        let cpu = median(rounds, |it| it.cpu_us_per_request);
+        let errors: usize = rounds.iter().map(|it| it.error_count).sum();
         println!("| {label} | {rate:.0} | {p50:.0} | {p99:.0} | {cpu:.1} | {errors} |");
     }
-    println!("\nd-engine has a tenth of the keys, and acknowledges writes before they are on disk.");
-    Ok(())
+    println!(
+        "\nd-engine has a tenth of the keys, and acknowledges writes before they are on disk."
+    );
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
+fn median(rounds: &[Measurement], metric: fn(&Measurement) -> f64) -> f64 {
+    let mut values: Vec<f64> = rounds.iter().map(metric).collect();
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
 }
@@ -106,24 +148,23 @@ async fn run_store(name: &str, dir: &str) -> Result<()> {
     loads.join_all().await.into_iter().collect::<Result<()>>().context("loading")?;
 
     let mut operations = Vec::new();
-    if store.linearizable().is_some() {
+    // Only GridKV has a weaker consistency level, which is its default.
+    if matches!(store, Store::GridKv(_)) {
         operations.push(("write, quorum", Call::Write, store.clone()));
     }
-    let store = store.linearizable().unwrap_or(store);
+    let store = store.into_linearizable();
     operations.push(("write, linearizable", Call::Write, store.clone()));
     operations.push(("read, linearizable", Call::Read, store));
     for (operation, call, store) in operations {
         for task_count in TASK_COUNTS {
-            let values = measure(&store, call, task_count).await?.map(|it| it.to_string());
-            println!("{RESULT_PREFIX}{name} | {operation} | {task_count} | {}", values.join(" "));
+            let values = measure(&store, call, task_count).await?.encode();
+            println!("{RESULT_PREFIX}{name} | {operation} | {task_count} | {values}");
         }
     }
     Ok(())
 }
 
-/// Returns requests per second; p50, p99 and CPU time per request in microseconds; and the error
-/// count. Failed requests count only as errors.
-async fn measure(store: &Store, call: Call, task_count: usize) -> Result<[f64; 5]> {
+async fn measure(store: &Store, call: Call, task_count: usize) -> Result<Measurement> {
     let (start, cpu_start) = (Instant::now(), cpu_time()?);
     let callers: JoinSet<_> =
         (0..task_count).map(|_| call_until(store.clone(), call, start + DURATION)).collect();
@@ -140,14 +181,13 @@ async fn measure(store: &Store, call: Call, task_count: usize) -> Result<[f64; 5
         eprintln!("{} errors, first: {first:#}", errors.len());
     }
     let count = latencies_ns.len() as f64;
-    let [p50, p99] = [0.5, 0.99].map(|it| latencies_ns.value_at_quantile(it) as f64 / 1e3);
-    Ok([
-        count / elapsed.as_secs_f64(),
-        p50,
-        p99,
-        cpu.as_secs_f64() * 1e6 / count,
-        errors.len() as f64,
-    ])
+    Ok(Measurement {
+        requests_per_second: count / elapsed.as_secs_f64(),
+        p50_us: latencies_ns.value_at_quantile(0.5) as f64 / 1e3,
+        p99_us: latencies_ns.value_at_quantile(0.99) as f64 / 1e3,
+        cpu_us_per_request: cpu.as_secs_f64() * 1e6 / count,
+        error_count: errors.len(),
+    })
 }
 
 /// Runs a closed loop until `deadline`. Returns the latencies in nanoseconds and the errors.
@@ -157,9 +197,8 @@ async fn call_until(
     deadline: Instant,
 ) -> Result<(Histogram<u64>, Vec<anyhow::Error>)> {
     let (mut latencies_ns, mut errors) = (Histogram::new(3)?, Vec::new());
-    while let start = Instant::now()
-        && start < deadline
-    {
+    while Instant::now() < deadline {
+        let start = Instant::now();
         let number = fastrand::u32(..store.key_count());
         let result = match call {
             Call::Write => store.write(number).await,

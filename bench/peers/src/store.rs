@@ -13,6 +13,7 @@ use hiqlite::{LogSync, Node, NodeConfig, Params};
 use tokio::task::JoinSet;
 
 pub const NAMES: [&str; 3] = ["GridKV", "d-engine", "hiqlite"];
+const NODE_COUNT: usize = 3;
 const VALUE: [u8; 64] = [b'v'; 64];
 const TIMEOUT: Duration = Duration::from_secs(10);
 const CREATE: &str = "CREATE TABLE kv (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID";
@@ -49,11 +50,10 @@ impl Store {
         if matches!(self, Self::DEngine(_)) { 10_000 } else { 100_000 }
     }
 
-    /// Returns a linearizable client of the same store, or `None` if this one is linearizable by
-    /// default.
-    pub fn linearizable(&self) -> Option<Self> {
-        let Self::GridKv(handle) = self else { return None };
-        Some(Self::GridKv(handle.with_consistency(Consistency::Linearizable)))
+    /// Makes the client linearizable. Only GridKV's is not by default.
+    pub fn into_linearizable(self) -> Self {
+        let Self::GridKv(handle) = &self else { return self };
+        Self::GridKv(handle.with_consistency(Consistency::Linearizable))
     }
 
     pub async fn write(&self, number: u32) -> Result<()> {
@@ -106,7 +106,7 @@ fn row(number: u32) -> Params {
 }
 
 fn free_addresses() -> Result<Vec<SocketAddr>> {
-    (0..3).map(|_| Ok(gridkv_net::free_address(Ipv4Addr::LOCALHOST.into())?)).collect()
+    (0..NODE_COUNT).map(|_| Ok(gridkv_net::free_address(Ipv4Addr::LOCALHOST.into())?)).collect()
 }
 
 async fn open_gridkv(dir: &Path) -> Result<Store> {
@@ -120,7 +120,7 @@ async fn open_gridkv(dir: &Path) -> Result<Store> {
     }
     for handle in &handles {
         handle.wait_ready().await?;
-        while handle.members().await?.iter().filter(|it| it.state == "alive").count() < 3 {
+        while handle.members().await?.iter().filter(|it| it.state == "alive").count() < NODE_COUNT {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -186,7 +186,7 @@ async fn open_hiqlite(dir: &Path) -> Result<Store> {
         for client in &*clients {
             let metrics = client.metrics_db().await?;
             let voter_count = metrics.membership_config.voter_ids().count();
-            if metrics.current_leader == Some(metrics.id) && voter_count == 3 {
+            if metrics.current_leader == Some(metrics.id) && voter_count == NODE_COUNT {
                 client.execute(CREATE, Vec::new()).await?;
                 return Ok(Store::Hiqlite(client.clone()));
             }

@@ -37,7 +37,6 @@ pub struct FaultEffect {
 }
 
 /// Computes the effects of `events` from `points`.
-#[must_use]
 pub fn analyze(events: &[InjectedFault], points: &[TimelinePoint]) -> Vec<FaultEffect> {
     let ends = events.iter().skip(1).map(|it| it.at_seconds).chain([f64::INFINITY]);
     events.iter().zip(ends).map(|(event, end)| analyze_fault(event, end, points)).collect()
@@ -46,10 +45,10 @@ pub fn analyze(events: &[InjectedFault], points: &[TimelinePoint]) -> Vec<FaultE
 fn analyze_fault(event: &InjectedFault, end: f64, points: &[TimelinePoint]) -> FaultEffect {
     let at = event.at_seconds;
     let end_of = |it: &TimelinePoint| it.start_seconds + it.seconds;
-    let before = points
-        .iter()
-        .filter(|it| end_of(it) <= at && it.start_seconds >= at - BASELINE_SECONDS - it.seconds);
-    let rate_before = mean(before.map(|it| it.rate));
+    let is_baseline = |it: &&TimelinePoint| {
+        end_of(it) <= at && it.start_seconds >= at - BASELINE_SECONDS - it.seconds
+    };
+    let rate_before = mean(points.iter().filter(is_baseline).map(|it| it.rate));
     // The point that contains the fault counts as after it.
     let after: Vec<&TimelinePoint> =
         points.iter().filter(|it| end_of(it) > at && it.start_seconds < end).collect();

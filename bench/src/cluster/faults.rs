@@ -28,18 +28,26 @@ pub enum Action {
 const UPGRADE_STEP: Duration = Duration::from_secs(1);
 
 impl Action {
-    const NAMES: [(&'static str, Self); 7] = [
-        ("kill", Self::Kill),
-        ("stop", Self::Stop),
-        ("restart", Self::Restart),
-        ("pause", Self::Pause),
-        ("resume", Self::Resume),
-        ("drain", Self::Drain),
-        ("upgrade", Self::Upgrade),
+    const ALL: [Self; 7] = [
+        Self::Kill,
+        Self::Stop,
+        Self::Restart,
+        Self::Pause,
+        Self::Resume,
+        Self::Drain,
+        Self::Upgrade,
     ];
 
     fn name(self) -> &'static str {
-        Self::NAMES.iter().find(|it| it.1 == self).map_or("", |it| it.0)
+        match self {
+            Self::Kill => "kill",
+            Self::Stop => "stop",
+            Self::Restart => "restart",
+            Self::Pause => "pause",
+            Self::Resume => "resume",
+            Self::Drain => "drain",
+            Self::Upgrade => "upgrade",
+        }
     }
 }
 
@@ -77,8 +85,8 @@ impl FromStr for Fault {
         let [at, name, node, ref rest @ ..] = parts[..] else { return Err(SYNTAX_HINT.to_owned()) };
         let duration = |text| humantime::parse_duration(text).map_err(|_| SYNTAX_HINT);
         let at = duration(at)?;
-        let entry = Action::NAMES.into_iter().find(|(known, _)| *known == name);
-        let (_, action) = entry.ok_or_else(|| format!("unknown fault {name:?}: {SYNTAX_HINT}"))?;
+        let action = Action::ALL.into_iter().find(|it| it.name() == name);
+        let action = action.ok_or_else(|| format!("unknown fault {name:?}: {SYNTAX_HINT}"))?;
         let node: usize = node.parse().map_err(|_| SYNTAX_HINT)?;
         let event = |at, action| Event { at, node, action };
         let events = match (action, rest) {
@@ -119,17 +127,17 @@ impl FaultSchedule {
     /// Returns a message if an event names an unknown node, falls outside the run, or is impossible
     /// in the node's state at that time.
     pub fn new(faults: &[Fault], node_count: usize, duration: Duration) -> Result<Self, String> {
+        use NodeState::{Paused, Running, Stopped};
         let mut events: Vec<Event> =
             faults.iter().flat_map(|it| it.events.iter().copied()).collect();
         events.sort_by_key(|it| it.at);
-        let mut states = vec![NodeState::Running; node_count];
+        let mut states = vec![Running; node_count];
         for event in &events {
             let (node, at) = (event.node, event.at.as_secs_f64());
-            let Some(state) = node.checked_sub(1).and_then(|index| states.get_mut(index)) else {
-                return Err(format!(
-                    "--fault: node numbers range from 1 to {node_count}, got {node}"
-                ));
-            };
+            let state = node.checked_sub(1).and_then(|index| states.get_mut(index));
+            let state = state.ok_or_else(|| {
+                format!("--fault: node numbers range from 1 to {node_count}, got {node}")
+            })?;
             if event.at >= duration {
                 return Err(format!(
                     "--fault: {event} at {at} s is not within the {} s of the measurement",
@@ -139,16 +147,13 @@ impl FaultSchedule {
             let invalid =
                 |name: &str| format!("--fault: cannot {event} at {at} s, when it is {name}");
             *state = match (event.action, *state) {
-                (Action::Kill | Action::Stop, NodeState::Running | NodeState::Paused) => {
-                    NodeState::Stopped
-                }
-                (Action::Pause, NodeState::Running) => NodeState::Paused,
-                (Action::Restart | Action::Upgrade, NodeState::Running | NodeState::Stopped)
-                | (Action::Drain, NodeState::Running)
-                | (Action::Resume, NodeState::Paused) => NodeState::Running,
-                (_, NodeState::Running) => return Err(invalid("running")),
-                (_, NodeState::Paused) => return Err(invalid("paused")),
-                (_, NodeState::Stopped) => return Err(invalid("stopped")),
+                (Action::Kill | Action::Stop, Running | Paused) => Stopped,
+                (Action::Pause, Running) => Paused,
+                (Action::Restart | Action::Upgrade, Running | Stopped) => Running,
+                (Action::Drain, Running) | (Action::Resume, Paused) => Running,
+                (_, Running) => return Err(invalid("running")),
+                (_, Paused) => return Err(invalid("paused")),
+                (_, Stopped) => return Err(invalid("stopped")),
             };
         }
         events.reverse();
@@ -156,7 +161,6 @@ impl FaultSchedule {
     }
 
     /// Returns true if any remaining event drains a node.
-    #[must_use]
     pub fn has_drain_event(&self) -> bool {
         self.pending.iter().any(|event| event.action == Action::Drain)
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::drivers::Readiness;
 
+const READY_STATUS: &[u8] = b"HTTP/1.1 200";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A node that takes longer than this to respond counts as not ready.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,7 +52,7 @@ fn is_ready(node: &SocketAddr) -> io::Result<bool> {
     let mut stream = TcpStream::connect_timeout(node, PROBE_TIMEOUT)?;
     stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     stream.write_all(b"GET /readyz HTTP/1.1\r\nHost: gridkv\r\nConnection: close\r\n\r\n")?;
-    let mut status = [0; 12];
+    let mut status = [0; READY_STATUS.len()];
     stream.read_exact(&mut status)?;
-    Ok(status == *b"HTTP/1.1 200")
+    Ok(status == READY_STATUS)
 }

@@ -73,7 +73,7 @@ impl LocalCluster {
         let nodes = (1..=usize::from(options.nodes))
             .map(|number| Node::new(number, subnet, &binary, directory.path(), options))
             .collect();
-        let mut nodes = Self {
+        let mut cluster = Self {
             upgrade_binary: options.upgrade_to.clone().unwrap_or_else(|| binary.clone()),
             binary,
             nodes,
@@ -81,11 +81,11 @@ impl LocalCluster {
             start_timeout: options.server.server_start_timeout,
             _directory: directory,
         };
-        for index in 0..nodes.nodes.len() {
-            nodes.start_node(index)?;
+        for index in 0..cluster.nodes.len() {
+            cluster.start_node(index)?;
         }
-        nodes.await_ready()?;
-        Ok(nodes)
+        cluster.await_ready()?;
+        Ok(cluster)
     }
 
     /// Returns a target URL that lists all nodes.
@@ -196,14 +196,12 @@ impl Node {
         let log_path = directory.join(format!("node-{number}.log"));
         Self { address, argv, log_path, process: None }
     }
+
     /// Runs a `gridkv` subcommand against this node's admin port and returns its standard output.
     fn run_admin(&self, binary: &Path, arguments: &[&str]) -> Result<Vec<u8>, String> {
         let admin = format!("{}:{ADMIN_PORT}", self.address);
-        let output = Command::new(binary)
-            .args(arguments)
-            .args(["--admin", &admin])
-            .output()
-            .map_err(error_text)?;
+        let output = Command::new(binary).args(arguments).args(["--admin", &admin]).output();
+        let output = output.map_err(error_text)?;
         if !output.status.success() {
             return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
         }
@@ -261,10 +259,8 @@ fn free_subnet(node_count: usize) -> io::Result<u8> {
 
 /// Returns every subnet once, starting at a position derived from `seed`.
 fn subnets_from(seed: u32) -> impl Iterator<Item = u8> {
-    (1..=SUBNET_COUNT)
-        .cycle()
-        .skip((seed % u32::from(SUBNET_COUNT)) as usize)
-        .take(SUBNET_COUNT.into())
+    let start = (seed % u32::from(SUBNET_COUNT)) as usize;
+    (1..=SUBNET_COUNT).cycle().skip(start).take(SUBNET_COUNT.into())
 }
 
 #[cfg(test)]

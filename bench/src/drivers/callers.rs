@@ -32,6 +32,7 @@ pub struct OwnedRequest {
     pub rows: Vec<Vec<u8>>,
     /// Time to live of the written key; `None` for no expiry.
     pub time_to_live: Option<Duration>,
+    /// The intended start time.
     started_at: Instant,
 }
 
@@ -65,10 +66,8 @@ pub fn run_load(
     let duration = options.time_limit();
     let goal = options.requests.map_or(Goal::Duration(options.duration), Goal::Requests);
     let mut progress = Progress::new(goal);
-    let (outcomes, usage) =
-        run_callers(callers.collect(), cpus, measure_at, duration, &mut || {
-            progress.tick(&timeline)
-        })?;
+    let on_poll = &mut || progress.tick(&timeline);
+    let (outcomes, usage) = run_callers(callers.collect(), cpus, measure_at, duration, on_poll)?;
     drop(progress);
     let mut recorder = Recorder::default();
     let mut finished_at = measure_at;
@@ -78,8 +77,8 @@ pub fn run_load(
         finished_at = finished_at.max(outcome.finished_at);
         time.merge(outcome.time);
     }
-    let window =
-        duration.filter(|_| !crate::interrupt::is_set()).unwrap_or(finished_at - measure_at);
+    let elapsed = finished_at - measure_at;
+    let window = if crate::interrupt::is_set() { elapsed } else { duration.unwrap_or(elapsed) };
     Ok(Measurement {
         operation_names: workload.operation_names(),
         recorder,
@@ -95,7 +94,7 @@ pub fn run_load(
         }),
         generator: Some(GeneratorUsage {
             threads: thread_count,
-            cpus: cpus.clone(),
+            pinned_cpus: cpus.clone(),
             busy_share: time.busy_share(),
             starved_share: time.starved_share(),
         }),
@@ -140,11 +139,12 @@ fn run_callers(
 struct Caller {
     client: Box<dyn StoreClient>,
     generator: Generator,
+    /// `None` for a closed loop.
     schedule: Option<Schedule>,
     pipeline: usize,
     measure_at: Instant,
     deadline: Option<Instant>,
-    /// Number of requests that remain to be measured.
+    /// Number of requests that remain to be measured. A timed run starts at `u64::MAX`.
     remaining: u64,
     recorder: Recorder,
     batch: Vec<OwnedRequest>,
@@ -239,6 +239,7 @@ impl Caller {
         if is_over(now) || is_over(schedule.next_at()) {
             return None;
         }
+        // Spin, because waking late from a sleep would count as latency of the store.
         while now < schedule.next_at() {
             std::hint::spin_loop();
             now = Instant::now();

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use futures_lite::future::block_on;
 use futures_util::future::join_all;
-use gridkv::{Batch, BatchResult, Error, Expiry, Handle, SetOptions};
+use gridkv::{Batch, BatchResult, Error, Handle};
 
 use super::callers::{OwnedRequest, StoreClient, run_load};
-use super::engine::EngineSlot;
+use super::engine::{EngineSlot, ttl_options};
 use super::{Measurement, Preparation, Target, TargetError};
 use crate::error_text;
 use crate::options::{CallStyle, MeasureOptions};
@@ -22,7 +22,6 @@ pub struct EmbeddedTarget {
 
 impl EmbeddedTarget {
     /// Creates the target. The engine is opened by [`Target::prepare`].
-    #[must_use]
     pub fn new(workload: Workload, options: MeasureOptions) -> Self {
         Self { slot: EngineSlot::new(workload, options) }
     }
@@ -31,10 +30,9 @@ impl EmbeddedTarget {
 impl Target for EmbeddedTarget {
     fn prepare(&mut self) -> Result<Preparation, TargetError> {
         let (workload, style) = (&self.slot.workload, self.slot.options.engine.calls);
-        let unsupported = workload.mix.shares().iter().find(|it| !is_supported(it.0, style));
-        if let Some((operation, _)) = unsupported {
+        if let Some(operation) = workload.mix.operations().find(|&it| !is_supported(it, style)) {
             let api = if style == CallStyle::Batch { "batch" } else { "embedded" };
-            let reason = format!("the {api} API has no {}", workload.operation_name(*operation));
+            let reason = format!("the {api} API has no {}", workload.operation_name(operation));
             return Err(TargetError::Unsupported { target: "embedded".to_owned(), reason });
         }
         self.slot.prepare()
@@ -88,10 +86,10 @@ struct EngineClient {
 impl StoreClient for EngineClient {
     fn execute(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
         match self.style {
-            CallStyle::Blocking => requests
-                .iter_mut()
-                .map(|it| block_on(execute(&self.handle, it)).map_err(error_text))
-                .collect(),
+            CallStyle::Blocking => {
+                let futures = requests.iter_mut().map(|it| execute(&self.handle, it));
+                futures.map(|future| block_on(future).map_err(error_text)).collect()
+            }
             CallStyle::Async => {
                 let futures = requests.iter_mut().map(|it| execute(&self.handle, it));
                 block_on(join_all(futures)).into_iter().map(|it| it.map_err(error_text)).collect()
@@ -106,16 +104,11 @@ impl EngineClient {
         let row_counts: Vec<usize> = requests.iter().map(|it| it.rows.len().max(1)).collect();
         let batch = requests.iter_mut().fold(self.handle.batch(), add_to_batch);
         let mut results = batch.run_blocking().into_iter();
-        let next_result = |length| {
+        let next_result = |row_count| {
             // The result of a scan is its first error, or else the result of its first row.
-            let mut first = Ok(RequestOutcome::Success);
-            for (index, result) in results.by_ref().take(length).enumerate() {
-                let result = result.map(batch_outcome).map_err(error_text);
-                if index == 0 || (result.is_err() && first.is_ok()) {
-                    first = result;
-                }
-            }
-            first
+            let rows = results.by_ref().take(row_count).map(|row| row.map(batch_outcome));
+            let result = rows.reduce(|first, row| first.and_then(|outcome| row.and(Ok(outcome))));
+            result.expect("a batch has one result per operation").map_err(error_text)
         };
         row_counts.into_iter().map(next_result).collect()
     }
@@ -154,7 +147,7 @@ async fn execute(handle: &Handle, request: &mut OwnedRequest) -> Result<RequestO
     };
     let value = std::mem::take(&mut request.value);
     match request.operation {
-        Operation::Get => Ok(hit_or_miss(handle.get(key).await?.is_some())),
+        Operation::Get => Ok(RequestOutcome::hit_or_miss(handle.get(key).await?.is_some())),
         Operation::Set | Operation::Insert => write(value).await,
         Operation::ReadModifyWrite => {
             handle.get(key).await?;
@@ -164,21 +157,13 @@ async fn execute(handle: &Handle, request: &mut OwnedRequest) -> Result<RequestO
             let rows = join_all(request.rows.iter().map(|row| handle.get(row))).await;
             rows.into_iter().collect::<Result<Vec<_>, Error>>().map(|_| RequestOutcome::Success)
         }
-        Operation::Delete => Ok(hit_or_miss(handle.delete(key).await?)),
-        Operation::Exists => Ok(hit_or_miss(handle.exists(key).await?)),
+        Operation::Delete => handle.delete(key).await.map(RequestOutcome::hit_or_miss),
+        Operation::Exists => handle.exists(key).await.map(RequestOutcome::hit_or_miss),
         Operation::Increment => handle.increment(key, 1).await.map(|_| RequestOutcome::Success),
         Operation::Append | Operation::Command(_) => {
             unreachable!("rejected when the target was prepared")
         }
     }
-}
-
-fn ttl_options(ttl: std::time::Duration) -> SetOptions {
-    SetOptions::default().with_expiry(Expiry::After(ttl))
-}
-
-fn hit_or_miss(is_found: bool) -> RequestOutcome {
-    if is_found { RequestOutcome::Success } else { RequestOutcome::Miss }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use gridkv::{Engine, Error, Handle, Shard};
+use gridkv::{Engine, Error, Expiry, Handle, SetOptions, Shard};
 use tempfile::TempDir;
 
 use super::{LoadMemory, LoadPhase, Preparation, TargetError};
@@ -94,22 +94,12 @@ impl OpenEngine {
         let directory = directory.transpose().map_err(|error| failed(&error))?;
         let path = directory.as_ref().map(|it| it.path().display().to_string()).unwrap_or_default();
         for option in &options.settings {
-            builder = builder
-                .set(&option.name, &option.value.replace("{dir}", &path))
-                .map_err(|error| failed(&error))?;
+            let value = option.value.replace("{dir}", &path);
+            builder = builder.set(&option.name, &value).map_err(|error| failed(&error))?;
         }
         let engine = builder.open().map_err(|error| failed(&error))?;
         let handle = engine.handle();
-        let mut shard_keys = vec![None; usize::from(handle.shard_count())];
-        let mut key = workload.key_buffer();
-        for index in 0.. {
-            let text = key.format(index);
-            shard_keys[usize::from(handle.shard_of(text))].get_or_insert_with(|| text.to_vec());
-            if shard_keys.iter().all(Option::is_some) {
-                break;
-            }
-        }
-        let shard_keys = shard_keys.into_iter().flatten().collect();
+        let shard_keys = key_per_shard(&handle, workload);
         Ok(Self { engine, handle, shard_keys, _directory: directory })
     }
 
@@ -133,12 +123,9 @@ impl OpenEngine {
         let run = |mut state: S, key: &[u8]| {
             let blocking = self.handle.blocking();
             loop {
-                let slice = move |shard: &mut Shard| {
-                    let slice_result = work(&mut state, shard);
-                    (state, slice_result)
-                };
+                let slice = move |shard: &mut Shard| (work(&mut state, shard), state);
                 let slice_result;
-                (state, slice_result) = blocking
+                (slice_result, state) = blocking
                     .run_on(key, slice)
                     .map_err(|error| TargetError::Engine(error_chain(&error)))?;
                 if slice_result == SliceResult::Done {
@@ -147,11 +134,9 @@ impl OpenEngine {
             }
         };
         thread::scope(|scope| {
-            let threads: Vec<_> = states
-                .into_iter()
-                .zip(&self.shard_keys)
-                .map(|(state, key)| scope.spawn(move || run(state, key)))
-                .collect();
+            let shards = states.into_iter().zip(&self.shard_keys);
+            let threads: Vec<_> =
+                shards.map(|(state, key)| scope.spawn(move || run(state, key))).collect();
             while !threads.iter().all(thread::ScopedJoinHandle::is_finished) {
                 thread::sleep(POLL_INTERVAL);
                 on_poll();
@@ -175,7 +160,7 @@ impl OpenEngine {
         let start = Instant::now();
         let states = self.on_each_shard(states, ShardLoader::run_slice, &mut || ())?;
         let seconds = start.elapsed().as_secs_f64();
-        let memory = before.zip(resident()).filter(|_| options.report_rss);
+        let memory = if options.report_rss { before.zip(resident()) } else { None };
         let mut growth = Latencies::new();
         let mut errors = ErrorCounts::default();
         for state in &states {
@@ -205,6 +190,20 @@ impl OpenEngine {
     }
 }
 
+/// Returns the first key of the workload's sequence that each shard owns.
+fn key_per_shard(handle: &Handle, workload: &Workload) -> Vec<Vec<u8>> {
+    let mut buffer = workload.key_buffer();
+    let first_key = |shard| {
+        let number = (0..).find(|&number| handle.shard_of(buffer.format(number)) == shard);
+        buffer.format(number.expect("the sequence is endless")).to_vec()
+    };
+    (0..handle.shard_count()).map(first_key).collect()
+}
+
+pub(super) fn ttl_options(ttl: Duration) -> SetOptions {
+    SetOptions::default().with_expiry(Expiry::After(ttl))
+}
+
 /// One shard's part of the load phase. It iterates over all keys and writes those that the shard
 /// owns.
 struct ShardLoader {
@@ -218,7 +217,7 @@ struct ShardLoader {
 struct KeyWriter {
     latencies: Option<Latencies>,
     errors: ErrorCounts,
-    /// A write that was rejected by backpressure and must be retried.
+    /// The key and value of a write that was rejected by backpressure and must be retried.
     deferred: Option<(Vec<u8>, Vec<u8>)>,
 }
 

@@ -7,11 +7,12 @@
 //! request in [`SAMPLE_STRIDE`] is timed, so that clock reads do not dominate. Each latency
 //! includes one clock read.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use gridkv::{Error, Expiry, Handle, SetOptions, Shard};
+use gridkv::{Error, Handle, Shard};
 
-use super::engine::{EngineSlot, SliceResult, TIME_SLICE};
+use super::engine::{EngineSlot, SliceResult, TIME_SLICE, ttl_options};
 use super::{
     GeneratorUsage, Measurement, Preparation, Target, TargetError, ThreadTime, thread_cpu_time,
 };
@@ -52,7 +53,6 @@ pub struct InCoreTarget {
 
 impl InCoreTarget {
     /// Creates the target. The engine is opened by [`Target::prepare`].
-    #[must_use]
     pub fn new(workload: Workload, options: MeasureOptions) -> Self {
         Self { slot: EngineSlot::new(workload, options) }
     }
@@ -61,9 +61,8 @@ impl InCoreTarget {
 impl Target for InCoreTarget {
     fn prepare(&mut self) -> Result<Preparation, TargetError> {
         let workload = &self.slot.workload;
-        let unsupported = workload.mix.shares().iter().find(|it| !is_supported(it.0));
-        if let Some((operation, _)) = unsupported {
-            let reason = format!("the shard API has no {}", workload.operation_name(*operation));
+        if let Some(operation) = workload.mix.operations().find(|&it| !is_supported(it)) {
+            let reason = format!("the shard API has no {}", workload.operation_name(operation));
             return Err(TargetError::Unsupported { target: "in-core".to_owned(), reason });
         }
         self.slot.prepare()
@@ -79,14 +78,14 @@ impl Target for InCoreTarget {
             .collect();
         let measure_at = Instant::now() + options.warmup;
         let timeline = Timeline::new(measure_at);
-        let states = rings.into_iter().enumerate().map(|(thread, ring)| ShardLoad {
+        let share = |index| LoadShare { index, count: thread_count };
+        let states = rings.into_iter().enumerate().map(|(shard, ring)| ShardLoad {
             ring,
+            next_request: 0,
             batch_size: options.engine.batch,
             measure_at,
             duration: options.duration,
-            remaining: options
-                .requests
-                .map(|total| LoadShare { index: thread, count: thread_count }.portion(total)),
+            remaining: options.requests.map(|total| share(shard).portion(total)),
             window: None,
             time: ThreadTime::default(),
             recorder: Recorder::with_timeline(timeline.writer()),
@@ -97,19 +96,16 @@ impl Target for InCoreTarget {
         let on_poll = &mut || progress.tick(&timeline);
         let mut states = engine.on_each_shard(states.collect(), ShardLoad::run_slice, on_poll)?;
         drop(progress);
-        states.iter_mut().for_each(|it| it.recorder.flush());
         let mut recorder = Recorder::default();
         let mut time = ThreadTime::default();
-        let mut window: Option<(Instant, Instant)> = None;
-        for state in &states {
+        for state in &mut states {
+            state.recorder.flush();
             recorder.merge(&state.recorder);
-            if let Some((from, to)) = state.window {
-                time.merge(ThreadTime { wall: to - from, ..state.time });
-                let (start, end) = window.unwrap_or((from, to));
-                window = Some((start.min(from), end.max(to)));
-            }
+            time.merge(state.time);
         }
-        let window = window.map_or(Duration::ZERO, |(from, to)| to - from);
+        let windows = states.iter().filter_map(|state| state.window.clone());
+        let span = windows.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
+        let window = span.map_or(Duration::ZERO, |it| it.end - it.start);
         Ok(Measurement {
             operation_names: workload.operation_names(),
             recorder,
@@ -119,7 +115,7 @@ impl Target for InCoreTarget {
             server: None,
             generator: Some(GeneratorUsage {
                 threads: engine.cpus().len(),
-                cpus: engine.cpus().iter().copied().collect(),
+                pinned_cpus: engine.cpus().iter().copied().collect(),
                 busy_share: time.busy_share(),
                 starved_share: time.starved_share(),
             }),
@@ -143,7 +139,6 @@ struct RequestRing {
     keys: Vec<u8>,
     requests: Vec<PreparedRequest>,
     value_pool: Vec<u8>,
-    next: usize,
 }
 
 /// The operation of a request and the offsets of its key and value.
@@ -167,7 +162,7 @@ impl RequestRing {
         rng.fill(&mut value_pool);
         let mut generator =
             workload.requests(Partition { index: shard, count: shard_count, in_flight_max: 0 });
-        let mut ring = Self { keys: vec![], requests: vec![], value_pool, next: 0 };
+        let mut ring = Self { keys: vec![], requests: vec![], value_pool };
         // Bound the attempts: with very few keys, a shard may own none.
         for _ in 0..count.saturating_mul(shard_count * 8) {
             let request = generator.next_request();
@@ -192,11 +187,12 @@ impl RequestRing {
         ring
     }
 
+    /// Returns the request at `next` and advances that index. The ring must not be empty.
     #[inline]
-    fn advance(requests: &[PreparedRequest], next: &mut usize) -> PreparedRequest {
+    fn advance(&self, next: &mut usize) -> PreparedRequest {
         let index = *next;
-        *next = if index + 1 == requests.len() { 0 } else { index + 1 };
-        requests[index]
+        *next = if index + 1 == self.requests.len() { 0 } else { index + 1 };
+        self.requests[index]
     }
 
     #[inline]
@@ -213,13 +209,14 @@ impl RequestRing {
 /// The state of one shard's load, which persists across time slices.
 struct ShardLoad {
     ring: RequestRing,
+    next_request: usize,
     batch_size: usize,
     measure_at: Instant,
     duration: Duration,
     /// Number of requests that remain to be measured; `None` for a timed run.
     remaining: Option<u64>,
-    /// Start and end of the measurement, once it has started.
-    window: Option<(Instant, Instant)>,
+    /// The time measured so far; `None` during warm-up.
+    window: Option<Range<Instant>>,
     /// CPU usage of the core in measured slices.
     time: ThreadTime,
     recorder: Recorder,
@@ -281,10 +278,7 @@ fn write(
 ) -> Result<(), Error> {
     match request.time_to_live {
         None => shard.set(key, value),
-        Some(ttl) => {
-            let options = SetOptions::default().with_expiry(Expiry::After(ttl));
-            shard.set_with(key, value, &options).map(|_| ())
-        }
+        Some(ttl) => shard.set_with(key, value, &ttl_options(ttl)).map(|_| ()),
     }
 }
 
@@ -292,7 +286,8 @@ impl ShardLoad {
     fn run_slice(&mut self, shard: &mut Shard) -> SliceResult {
         let (cpu, cpu_wait) = (thread_cpu_time(), thread_cpu_wait());
         let slice_result = self.run_groups(shard);
-        if self.window.is_some() {
+        if let Some(window) = &self.window {
+            self.time.wall = window.end - window.start;
             self.time.cpu += thread_cpu_time().saturating_sub(cpu);
             self.time.cpu_wait += thread_cpu_wait().saturating_sub(cpu_wait);
         }
@@ -307,18 +302,18 @@ impl ShardLoad {
         let slice_end = start + TIME_SLICE;
         let is_measured = start >= self.measure_at;
         let groups_end = if is_measured {
-            let (from, _) = *self.window.get_or_insert((start, start));
+            let from = self.window.get_or_insert(start..start).start;
             if self.remaining.is_some() { slice_end } else { slice_end.min(from + self.duration) }
         } else {
             slice_end.min(self.measure_at)
         };
         loop {
             let now = self.run_group(shard, is_measured);
-            if is_measured && let Some((from, to)) = &mut self.window {
-                *to = now;
+            if let Some(window) = &mut self.window {
+                window.end = now;
                 let is_done = match self.remaining {
                     Some(remaining) => remaining == 0,
-                    None => now >= *from + self.duration,
+                    None => now >= window.start + self.duration,
                 };
                 if is_done {
                     return SliceResult::Done;
@@ -343,9 +338,10 @@ impl ShardLoad {
         let mut last_operation = Operation::Get;
         let mut start = Instant::now();
         let mut keys: Vec<&[u8]> = Vec::with_capacity(self.batch_size);
-        let mut next = self.ring.next;
+        let mut next = self.next_request;
         let mut remaining = count;
         while remaining > 0 {
+            // A short batch comes before the timed one, so that the timed one is full.
             let batch = if remaining > timed {
                 (remaining - timed).min(self.batch_size)
             } else {
@@ -354,7 +350,7 @@ impl ShardLoad {
             };
             remaining -= batch;
             for _ in 0..batch {
-                let request = RequestRing::advance(&self.ring.requests, &mut next);
+                let request = self.ring.advance(&mut next);
                 let key = self.ring.key(&request);
                 last_operation = request.operation;
                 if request.operation == Operation::Get && self.batch_size > 1 {
@@ -372,8 +368,7 @@ impl ShardLoad {
             }
         }
         let now = Instant::now();
-        drop(keys);
-        self.ring.next = next;
+        self.next_request = next;
         std::hint::black_box(tally.checksum);
         if is_measured {
             let group = GroupResult {

@@ -143,7 +143,6 @@ pub struct LoadMemory {
 
 impl LoadMemory {
     /// Computes the memory usage for all keys of `workload`.
-    #[must_use]
     pub fn new(
         resident_bytes_before: u64,
         resident_bytes_after: u64,
@@ -215,16 +214,17 @@ pub struct ServerUsage {
 }
 
 /// The CPU usage of the load threads.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct GeneratorUsage {
     /// Number of threads.
     pub threads: usize,
     /// The CPUs to which the threads were pinned; empty if they were unpinned.
-    pub cpus: BTreeSet<usize>,
+    pub pinned_cpus: BTreeSet<usize>,
     /// The fraction of time that the threads were busy, including warm-up. Polling for the next
     /// start time in an open loop is excluded, except when calling an in-process engine.
     pub busy_share: f64,
-    /// The fraction of time that the threads were runnable but waiting for a CPU.
+    /// The fraction of time that the threads were runnable but waiting for a CPU, which indicates
+    /// interference from other processes.
     pub starved_share: f64,
 }
 

@@ -51,7 +51,6 @@ pub struct Arguments(pub Vec<String>);
 
 impl ClusterOptions {
     /// Returns the replication factor.
-    #[must_use]
     pub fn replica_count(&self) -> u8 {
         self.replicas.unwrap_or_else(|| self.nodes.min(3))
     }

@@ -8,7 +8,8 @@ use clap::{Args, Parser, ValueEnum};
 use humantime::parse_duration;
 
 use super::{
-    TargetName, WorkloadOptions, parse_cpus, parse_fraction, parse_positive, usage_error_line,
+    TargetName, WorkloadOptions, long_options, parse_cpus, parse_fraction, parse_positive,
+    usage_error_line,
 };
 use crate::pace::{Arrivals, Pacing};
 
@@ -133,9 +134,15 @@ pub struct EngineSetting {
     pub value: String,
 }
 
+impl EngineSetting {
+    /// Creates a setting. The engine validates it when it is opened.
+    pub fn new(name: &str, value: &str) -> Self {
+        Self { name: name.to_owned(), value: value.to_owned() }
+    }
+}
+
 impl MeasureOptions {
     /// Returns the pacing mode: closed or open loop.
-    #[must_use]
     pub fn pace(&self) -> Pacing {
         self.rate.map_or(Pacing::Closed, |rate| Pacing::Open { rate, arrivals: self.arrivals })
     }
@@ -183,10 +190,8 @@ impl MeasureOptions {
             ));
         }
         if self.rate.is_some() || self.requests.is_some() {
-            return Err(
-                "the search sets the rate and runs for --duration: omit --rate and --requests"
-                    .to_owned(),
-            );
+            let conflict = "the search sets the rate and runs for --duration";
+            return Err(format!("{conflict}: omit --rate and --requests"));
         }
         Ok(())
     }
@@ -207,9 +212,7 @@ impl MeasureOptions {
             ("request-timeout", self.request_timeout.map(time)),
             ("reconnect-for", Some(time(self.reconnect_for.min(RECONNECT_FOR_MAX)))),
         ];
-        let given =
-            options.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?)));
-        given.chain(self.workload.to_arguments()).collect()
+        long_options(options).chain(self.workload.to_arguments()).collect()
     }
 
     /// Parses these options from `arguments`, without a subcommand.
@@ -232,7 +235,7 @@ pub struct CpuList(pub BTreeSet<usize>);
 
 fn parse_engine_setting(text: &str) -> Result<EngineSetting, String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
-    Ok(EngineSetting { name: name.to_owned(), value: value.to_owned() })
+    Ok(EngineSetting::new(name, value))
 }
 
 pub(super) fn parse_rate(text: &str) -> Result<f64, String> {

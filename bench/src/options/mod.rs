@@ -29,7 +29,7 @@ pub use server::ServerOptions;
 pub use sweep::SweepOptions;
 pub use target::{TargetName, mask_argument_passwords, mask_url_passwords, shell_join};
 pub use transport::{TransportOptions, TransportTarget};
-pub use workload::{DistributionName, TimeRange, WorkloadOptions};
+pub use workload::{DistributionName, WorkloadOptions};
 
 use crate::drivers::WorkloadProfile;
 use crate::proc::parse_cpu_list;
@@ -121,7 +121,6 @@ impl Command {
 }
 
 /// Formats a command-line error on one line, without the usage text.
-#[must_use]
 pub fn usage_error_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let message = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
@@ -201,7 +200,6 @@ pub struct CompareOptions {
 impl CompareOptions {
     /// Returns true if saturation points are compared instead of single runs. Unlike in `sweep`, a
     /// latency bound alone implies this.
-    #[must_use]
     pub const fn compares_knees(&self) -> bool {
         self.knee.knee.is_some() || self.search.p99.is_some() || self.search.bound.is_some()
     }
@@ -239,6 +237,13 @@ impl CompareOperand {
     }
 }
 
+/// Formats each option that has a value as `--name=value`.
+fn long_options(
+    options: impl IntoIterator<Item = (&'static str, Option<String>)>,
+) -> impl Iterator<Item = String> {
+    options.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?)))
+}
+
 fn parse_cpus(text: &str) -> Result<CpuList, String> {
     parse_cpu_list(text).map(CpuList).ok_or_else(|| "expected a CPU list such as 1,3-4".to_owned())
 }
@@ -260,12 +265,7 @@ fn parse_fraction(text: &str) -> Result<f64, String> {
 /// Parses the options of a run against `target`, for tests.
 #[cfg(test)]
 pub(crate) fn parse_measure(target: &str, line: &str) -> MeasureOptions {
-    let arguments = ["gridkv-bench", "run", target].into_iter();
-    let arguments = arguments.chain(line.split_ascii_whitespace());
-    match Cli::try_parse_from(arguments).unwrap_or_else(|error| panic!("{error}")).command {
-        Command::Run(options) => options.measure,
-        _ => unreachable!("the subcommand is `run`"),
-    }
+    tests::parse_run(target, line).unwrap_or_else(|error| panic!("{error}")).measure
 }
 
 #[cfg(test)]
@@ -278,7 +278,11 @@ mod tests {
     use crate::workload::{CustomCommand, Mix, Operation, Preset, Sizes, Workload};
 
     fn parse(line: &str) -> Result<RunOptions, String> {
-        let arguments = ["gridkv-bench", "run", "resp://[::1]:7000"];
+        parse_run("resp://[::1]:7000", line)
+    }
+
+    pub(super) fn parse_run(target: &str, line: &str) -> Result<RunOptions, String> {
+        let arguments = ["gridkv-bench", "run", target];
         let arguments = arguments.into_iter().chain(line.split_ascii_whitespace());
         match Cli::try_parse_from(arguments).map_err(|it| it.to_string())?.command {
             Command::Run(options) => Ok(options),

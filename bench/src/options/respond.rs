@@ -25,7 +25,6 @@ pub struct RespondOptions {
 
 impl RespondOptions {
     /// Returns the configured stall, if any.
-    #[must_use]
     pub fn stall(&self) -> Option<Stall> {
         self.stall.map(|duration| Stall { delay: self.stall_after, duration })
     }

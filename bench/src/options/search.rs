@@ -38,10 +38,8 @@ impl SearchOptions {
 
     fn search_within(&self, bound: Option<Bound>) -> Result<Procedure, String> {
         let bound = bound.ok_or("a latency bound is required, such as --p99 2ms")?;
-        Ok(Procedure {
-            bound: Some(bound),
-            search: Some(Search { start: self.knee_start, precision: self.knee_precision }),
-        })
+        let search = Search { start: self.knee_start, precision: self.knee_precision };
+        Ok(Procedure { bound: Some(bound), search: Some(search) })
     }
 }
 

@@ -16,7 +16,6 @@ pub enum TargetName {
 
 impl TargetName {
     /// Returns true for a RESP server without TLS.
-    #[must_use]
     pub fn is_plain_resp(&self) -> bool {
         let schemes = ["resp://", "unix://"];
         matches!(self, Self::Remote(url) if schemes.iter().any(|it| url.starts_with(it)))
@@ -32,7 +31,7 @@ impl FromStr for TargetName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if text.split_once('?').is_some_and(|it| it.1.contains('@')) {
+        if text.split_once('?').is_some_and(|(_, query)| query.contains('@')) {
             return Err(AMBIGUOUS_PASSWORD.to_owned());
         }
         if let Some(url) = from_redis_address(text) {
@@ -88,7 +87,6 @@ impl fmt::Display for TargetName {
 }
 
 /// Replaces the passwords of URLs in `text` with `***`.
-#[must_use]
 pub fn mask_url_passwords(text: &str) -> String {
     let mut masked = String::new();
     let mut rest = text;
@@ -100,7 +98,7 @@ pub fn mask_url_passwords(text: &str) -> String {
         let (servers, tail) = after.split_at(end.unwrap_or(after.len()));
         match servers.rsplit_once('@') {
             Some((user, servers)) => {
-                let name = user.split_once(':').map_or("", |it| it.0);
+                let name = user.split_once(':').map_or("", |(name, _password)| name);
                 masked.push_str(&format!("{name}:***@{servers}"));
             }
             None => masked.push_str(servers),
@@ -113,42 +111,42 @@ pub fn mask_url_passwords(text: &str) -> String {
 
 /// Replaces the passwords in a command line with `***`: in URLs, in the values of options and
 /// variables with password-like names, and in nested command lines.
-#[must_use]
 pub fn mask_argument_passwords(argv: &[String]) -> Vec<String> {
-    let is_secret = |name: &str| {
-        let name = name.to_lowercase();
-        name == "-a"
-            || ["pass", "password", "auth", "secret", "token"].iter().any(|it| name.ends_with(it))
-    };
-    let mask = |(index, word): (usize, &String)| {
-        let previous = index.checked_sub(1).map_or("", |it| argv[it].as_str());
-        // A Redis ACL rule gives a password as `>secret`.
-        let is_acl_password =
-            word.starts_with('>') && argv[..index].iter().any(|it| it == "--user");
-        if (previous.starts_with('-') && is_secret(previous)) || is_acl_password {
-            return "***".to_owned();
-        }
-        let (name, value) =
-            word.split_once('=').filter(|it| !it.0.contains([' ', '/'])).unwrap_or(("", word));
-        let prefix = &word[..word.len() - value.len()];
-        // The value may be a command line. A single bare word ends the recursion.
-        let inner = shlex::split(value)
-            .filter(|it| *it != [value] || !prefix.is_empty())
-            .unwrap_or_default();
-        let masked = mask_argument_passwords(&inner);
-        if is_secret(name) {
-            format!("{prefix}***")
-        } else if masked == inner {
-            mask_url_passwords(word)
-        } else {
-            mask_url_passwords(&format!("{prefix}{}", shell_join(&masked)))
-        }
-    };
-    argv.iter().enumerate().map(mask).collect()
+    argv.iter().enumerate().map(|(index, word)| mask_argument(word, &argv[..index])).collect()
+}
+
+fn mask_argument(word: &str, preceding: &[String]) -> String {
+    let follows_secret_option =
+        preceding.last().is_some_and(|it| it.starts_with('-') && is_secret_name(it));
+    // A Redis ACL rule gives a password as `>secret`.
+    let is_acl_password = word.starts_with('>') && preceding.iter().any(|it| it == "--user");
+    if follows_secret_option || is_acl_password {
+        return "***".to_owned();
+    }
+    // After a space or a slash, `=` belongs to a nested command line or a URL.
+    let assignment = word.split_once('=').filter(|(name, _)| !name.contains([' ', '/']));
+    let (name, value) = assignment.unwrap_or(("", word));
+    let prefix = &word[..word.len() - value.len()];
+    if is_secret_name(name) {
+        return format!("{prefix}***");
+    }
+    // The value may be a command line. A single bare word ends the recursion.
+    let nested = shlex::split(value).filter(|words| *words != [word]).unwrap_or_default();
+    let masked = mask_argument_passwords(&nested);
+    if masked == nested {
+        return mask_url_passwords(word);
+    }
+    mask_url_passwords(&format!("{prefix}{}", shell_join(&masked)))
+}
+
+fn is_secret_name(name: &str) -> bool {
+    const SUFFIXES: [&str; 5] = ["pass", "password", "auth", "secret", "token"];
+    let name = name.to_lowercase();
+    // `-a` is the password option of `redis-cli`.
+    name == "-a" || SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// Joins arguments into a shell command line, quoting them where necessary.
-#[must_use]
 pub fn shell_join(argv: &[String]) -> String {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_=:,./@+{}".contains(it);
     let quoted = |word: &String| match word.as_str() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use super::{parse_fraction, parse_positive};
+use super::{long_options, parse_fraction, parse_positive};
 use crate::keys::{Distribution, KeyBuffer};
 use crate::workload::{
     CustomCommand, Mix, Operation, PRESET_NAMES, Preset, ROW_BYTES, Sizes, Trace, Workload,
@@ -71,7 +71,7 @@ pub struct WorkloadOptions {
     pub scan_rows: (u32, u32),
     /// Time to live of written keys, such as `60s` or `30s-90s`. Default: no expiry.
     #[arg(long, value_name = "TIME", value_parser = parse_time_range)]
-    pub ttl: Option<TimeRange>,
+    pub ttl: Option<(Duration, Duration)>,
     /// Seed for all random choices.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
@@ -95,10 +95,6 @@ pub struct WorkloadOptions {
     #[arg(skip)]
     trace: Arc<OnceLock<Result<Arc<Trace>, String>>>,
 }
-
-/// A range of durations. Both ends are equal for a fixed duration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TimeRange(pub Duration, pub Duration);
 
 /// The distribution of requests over keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -159,7 +155,7 @@ impl WorkloadOptions {
                 (None, None) => Distribution::Uniform,
             },
             scan_rows: self.scan_rows,
-            time_to_live: self.ttl.map(|it| (it.0, it.1)),
+            time_to_live: self.ttl,
             seed: self.seed,
             run_number: self.run_number,
             trace: None,
@@ -172,9 +168,8 @@ impl WorkloadOptions {
         let trace = self.trace.get_or_init(|| Trace::read(&self.replay).map(Arc::new)).clone()?;
         if let Some(mix) = trace.mix() {
             if self.mix.is_some() || self.reads.is_some() {
-                return Err(
-                    "--replay: the files define the operations: omit --mix and --reads".to_owned()
-                );
+                let conflict = "the files define the operations: omit --mix and --reads";
+                return Err(format!("--replay: {conflict}"));
             }
             workload.mix = mix;
             workload.commands = trace.commands();
@@ -190,6 +185,7 @@ impl WorkloadOptions {
     pub(super) fn to_arguments(&self) -> Vec<String> {
         let is_synthetic = self.replay.is_empty();
         let distribution = self.distribution.and_then(|it| it.to_possible_value());
+        let (rows_min, rows_max) = self.scan_rows;
         let options = [
             ("workload", self.workload.as_ref().map(|it| it.name.to_owned())),
             ("keys", is_synthetic.then(|| self.keys.to_string())),
@@ -201,18 +197,19 @@ impl WorkloadOptions {
             ("zipf-theta", Some(self.zipf_theta.to_string())),
             ("hot-keys", Some(self.hot_keys.to_string())),
             ("hot-requests", Some(self.hot_requests.to_string())),
-            ("scan-rows", Some(format!("{}-{}", self.scan_rows.0, self.scan_rows.1))),
-            ("ttl", self.ttl.map(|it| format!("{}ns-{}ns", it.0.as_nanos(), it.1.as_nanos()))),
+            ("scan-rows", Some(format!("{rows_min}-{rows_max}"))),
+            (
+                "ttl",
+                self.ttl.map(|(min, max)| format!("{}ns-{}ns", min.as_nanos(), max.as_nanos())),
+            ),
             ("seed", Some(self.seed.to_string())),
             ("run-number", Some(self.run_number.to_string())),
         ];
-        let given =
-            options.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?)));
         let commands =
             self.custom_commands.iter().map(|it| format!("--command={}={}", it.name, it.text));
         let files = self.replay.iter().map(|it| format!("--replay={}", it.display()));
         let distinct = self.distinct.then(|| "--distinct".to_owned());
-        given.chain(commands).chain(files).chain(distinct).collect()
+        long_options(options).chain(commands).chain(files).chain(distinct).collect()
     }
 
     fn build_distribution(&self, name: DistributionName) -> Distribution {
@@ -233,13 +230,12 @@ impl WorkloadOptions {
                 part.split_once('=').ok_or("--mix: expected NAME=SHARE,NAME=SHARE")?;
             let weight =
                 weight.parse().map_err(|_| format!("--mix: {weight:?} is not a number"))?;
-            let built_in = Operation::BUILT_IN.iter().find(|it| it.1 == name).map(|it| it.0);
             let custom = || {
                 let index = self.custom_commands.iter().position(|it| it.name == name)?;
                 u8::try_from(index).ok().map(Operation::Command)
             };
-            let operation = built_in.or_else(custom).ok_or_else(|| {
-                let known = Operation::BUILT_IN.map(|it| it.1).join(", ");
+            let operation = Operation::from_name(name).or_else(custom).ok_or_else(|| {
+                let known = Operation::BUILT_IN.map(|(_, name)| name).join(", ");
                 format!(
                     "--mix: unknown operation {name:?}: expected {known}, or a name from --command"
                 )
@@ -278,12 +274,10 @@ fn parse_row_range(text: &str) -> Result<(u32, u32), String> {
     }
 }
 
-fn parse_time_range(text: &str) -> Result<TimeRange, String> {
+fn parse_time_range(text: &str) -> Result<(Duration, Duration), String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     match (humantime::parse_duration(min), humantime::parse_duration(max)) {
-        (Ok(min), Ok(max)) if min <= max && min >= Duration::from_millis(1) => {
-            Ok(TimeRange(min, max))
-        }
+        (Ok(min), Ok(max)) if min <= max && min >= Duration::from_millis(1) => Ok((min, max)),
         _ => Err("expected a duration such as 60s or 30s-90s, at least 1ms".to_owned()),
     }
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::units::{bytes, count, number, or_absent, percent, time};
-use super::{OperationShare, RunMetrics, Setup, WorkloadReport};
+use super::{LoopKind, OperationShare, RunMetrics, Setup, WorkloadReport};
 use crate::drivers::Preparation;
+use crate::proc::Machine;
 use crate::record::ErrorCounts;
 use crate::server::Bindings;
 use crate::sweep::SweepParam;
@@ -24,15 +25,12 @@ pub(super) fn pluralize(number: usize, noun: &str) -> String {
 /// Describes the workload, the load and the machine.
 pub(super) fn setup(setup: &Setup, params: &[SweepParam]) -> Vec<Fact> {
     let Setup { machine, workload, load, date, .. } = setup;
-    let host = format!(
-        "{}, {}, Linux {}, load average {} at {date}",
-        machine.cpu_model,
-        pluralize(machine.cpu_count, "CPU"),
-        machine.kernel,
-        machine.load_average
-    );
+    let Machine { cpu_model, cpu_count, kernel, load_average } = machine;
+    let cpus = pluralize(*cpu_count, "CPU");
+    let host =
+        format!("{cpu_model}, {cpus}, Linux {kernel}, load average {load_average} at {date}");
     let parts = [
-        Some(format!("{} loop", load.pace)),
+        Some(if load.pace == LoopKind::Open { "open loop" } else { "closed loop" }.to_owned()),
         load.offered_rate.map(|it| format!("{} req/s", number(it))),
         load.arrivals.map(|it| format!("{it} arrivals")),
         load.connections.map(|it| pluralize(it, "connection")),
@@ -44,10 +42,9 @@ pub(super) fn setup(setup: &Setup, params: &[SweepParam]) -> Vec<Fact> {
         load.duration_seconds.map(|it| format!("runs of {it} s")),
         Some(format!("warm-up {} s", load.warmup_seconds)),
     ];
-    let load = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
     let mut facts = vec![fact("workload", describe_workload(workload, params))];
     facts.extend(workload.origin.iter().map(|it| fact("derived from", it)));
-    facts.extend([fact("load", load), fact("host", host)]);
+    facts.extend([fact("load", join_present(parts, ", ")), fact("host", host)]);
     facts
 }
 
@@ -63,14 +60,18 @@ fn describe_workload(workload: &WorkloadReport, params: &[SweepParam]) -> String
     let distinct = if workload.distinct { "distinct " } else { "" };
     let parts = [
         Some(name + &workload.mix.iter().map(share).collect::<Vec<_>>().join(", ")),
-        workload.scan_rows.map(|it| format!("scans of {} to {} rows", it.0, it.1)),
+        workload.scan_rows.map(|(min, max)| format!("scans of {min} to {max} rows")),
         (!workload.is_replayed)
             .then(|| format!("{keys} of {} B, {}", workload.key_bytes, workload.distribution)),
         is_fixed("value-size").then(|| format!("{distinct}values of {} B", workload.value_bytes)),
-        workload.ttl_seconds.map(|it| format!("TTL of {} to {} s", it.0, it.1)),
+        workload.ttl_seconds.map(|(min, max)| format!("TTL of {min} to {max} s")),
         Some(format!("seed {}", workload.seed)),
     ];
-    parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+    join_present(parts, "; ")
+}
+
+fn join_present(parts: impl IntoIterator<Item = Option<String>>, separator: &str) -> String {
+    parts.into_iter().flatten().collect::<Vec<_>>().join(separator)
 }
 
 /// Describes a target: its address, the keys loaded and its CPU placement.
@@ -93,7 +94,7 @@ pub(super) fn target(
         }),
         generator.map(|it| format!("load {}", affinity(&it.pinned_cpus))),
     ];
-    fact("target", parts.into_iter().flatten().collect::<Vec<_>>().join("; "))
+    fact("target", join_present(parts, "; "))
 }
 
 /// Describes the memory and growth measurements that were requested.
@@ -104,9 +105,9 @@ pub(super) fn memory(preparation: &Preparation) -> Vec<Fact> {
             || "overhead unknown: the target was not empty".to_owned(),
             |it| format!("{} B overhead per key", number(it)),
         );
-        let [before, after, payload] =
-            [memory.resident_bytes_before, memory.resident_bytes_after, memory.payload_bytes]
-                .map(bytes);
+        let before = bytes(memory.resident_bytes_before);
+        let after = bytes(memory.resident_bytes_after);
+        let payload = bytes(memory.payload_bytes);
         let resident = format!("resident {before} before loading, {after} after");
         facts.push(fact("memory", format!("{resident}; payload {payload}, {overhead}")));
     }
@@ -121,10 +122,8 @@ pub(super) fn memory(preparation: &Preparation) -> Vec<Fact> {
             || "memory usage unknown".to_owned(),
             |it| format!("{} B resident per connection", number(it)),
         );
-        facts.push(fact(
-            "idle",
-            format!("{}, {per_connection}", pluralize(idle.connections, "connection")),
-        ));
+        let connections = pluralize(idle.connections, "connection");
+        facts.push(fact("idle", format!("{connections}, {per_connection}")));
     }
     facts
 }
@@ -139,9 +138,9 @@ pub(super) fn cpu_usage(run: &RunMetrics) -> Vec<Fact> {
         facts.push(fact("engine", text));
     }
     if let Some(server) = &run.server {
-        let [all, user, system] =
-            [server.cpu_us_per_request, server.user_us_per_request, server.system_us_per_request]
-                .map(|it| or_absent(it, time));
+        let all = or_absent(server.cpu_us_per_request, time);
+        let user = or_absent(server.user_us_per_request, time);
+        let system = or_absent(server.system_us_per_request, time);
         let busy = or_absent(server.cpus_busy, number);
         let text = format!("{all} per request (user {user}, system {system}), {busy} CPUs busy");
         facts.push(fact(if server.includes_callers { "process CPU" } else { "server CPU" }, text));
@@ -162,8 +161,8 @@ pub(super) fn errors<'a>(runs: impl IntoIterator<Item = &'a RunMetrics>) -> Stri
         (sum.unanswered, "unanswered"),
         (sum.unsent, "unsent"),
     ];
-    let parts: Vec<String> =
-        kinds.iter().filter(|it| it.0 > 0).map(|it| format!("{} {}", count(it.0), it.1)).collect();
+    let occurred = kinds.into_iter().filter(|&(total, _)| total > 0);
+    let parts: Vec<_> = occurred.map(|(total, kind)| format!("{} {kind}", count(total))).collect();
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }
 

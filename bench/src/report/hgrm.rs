@@ -24,7 +24,6 @@ pub const MICROSECONDS: f64 = 1e3;
 const TICKS_PER_HALF_DISTANCE: f64 = 5.0;
 
 /// Formats the percentile distribution. Values are divided by `unit`; see [`MICROSECONDS`].
-#[must_use]
 pub fn render(nanoseconds: &Histogram<u64>, unit: f64) -> String {
     let mut text = format!(
         "{:>12} {:>14} {:>10} {:>14}\n\n",
@@ -57,6 +56,7 @@ fn write_percentiles(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64)
         while percent < 100.0 && percent <= 100.0 * count as f64 / total as f64 {
             line(step.value_iterated_to(), percent, count);
             percent = next_percentile(percent);
+            // All further percentiles would match the last value too.
             if count == total {
                 break;
             }

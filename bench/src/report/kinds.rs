@@ -3,10 +3,11 @@
 use serde::Serialize;
 
 use super::html::Page;
-use super::{Report, RunMetrics, Setup, pages};
-use crate::cluster::InjectedFault;
+use super::{LoopKind, Report, RunMetrics, Setup, pages};
 use crate::cluster::effects::FaultEffect;
+use crate::cluster::{ClusterRun, InjectedFault};
 use crate::drivers::Preparation;
+use crate::options::{ClusterOptions, mask_argument_passwords};
 use crate::rounds::knee::Bound;
 use crate::rounds::{Row, rate_ratio};
 use crate::server::Bindings;
@@ -78,12 +79,8 @@ pub struct Comparison {
 
 impl Comparison {
     pub(crate) fn new(a: Row, b: Row, abort_reason: Option<String>) -> Self {
-        Self {
-            abort_reason,
-            ratios: Summary::ratios(&a.rounds, &b.rounds, Metric::ALL.len()),
-            a,
-            b,
-        }
+        let ratios = Summary::ratios(&a.rounds, &b.rounds, Metric::ALL.len());
+        Self { abort_reason, a, b, ratios }
     }
 }
 
@@ -127,9 +124,18 @@ pub struct SweepReport {
 impl SweepReport {
     /// Returns the latency bound if the report is of saturation point searches.
     pub(super) fn knee_bound(&self) -> Option<Bound> {
-        let is_search = self.setup.load.pace == "open" && self.setup.load.offered_rate.is_none();
-        self.bound.filter(|_| is_search && self.params.iter().all(|it| it.name != "rate"))
+        // The rate varies either in a search or as a swept parameter.
+        let load = &self.setup.load;
+        let rate_varies = load.pace == LoopKind::Open && load.offered_rate.is_none();
+        let sweeps_rate = self.params.iter().any(|it| it.name == "rate");
+        if rate_varies && !sweeps_rate { self.bound } else { None }
     }
+
+    /// Returns true if the rows are the points of a sweep, and false if they are separate targets.
+    pub(super) fn is_sweep(&self) -> bool {
+        !self.params.is_empty()
+    }
+
     fn unmet_bound_message(&self) -> Option<String> {
         self.bound.map(|bound| format!("no rate could be sustained within a {bound}"))
     }
@@ -164,7 +170,6 @@ pub struct TuneReport {
 
 impl TuneReport {
     /// Formats the chosen options and their supporting results as a fragment of `node.toml`.
-    #[must_use]
     pub fn to_toml(&self) -> Option<String> {
         pages::tune::toml(self)
     }
@@ -195,6 +200,24 @@ pub struct ClusterReport {
     pub events: Vec<InjectedFault>,
     /// The effects of the faults on the load.
     pub effects: Vec<FaultEffect>,
+}
+
+impl ClusterReport {
+    pub(crate) fn new(setup: Setup, options: &ClusterOptions, run: ClusterRun) -> Self {
+        let offered_rate = options.measure.rate;
+        Self {
+            setup,
+            nodes: options.nodes,
+            replicas: options.replica_count(),
+            consistency: options.consistency.clone(),
+            node_options: mask_argument_passwords(&options.node_arguments()),
+            target: run.target.to_string(),
+            preparation: run.preparation,
+            metrics: RunMetrics { offered_rate, ..RunMetrics::new(&run.measurement) },
+            events: run.events,
+            effects: run.effects,
+        }
+    }
 }
 
 fn runs_by_name<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Vec<(&'a str, &'a [RunMetrics])> {
@@ -275,18 +298,16 @@ impl Report for SweepReport {
     }
 
     fn failure(&self) -> Option<String> {
-        // A sweep tolerates a rejected parameter value, but every named target must be measured.
-        let skipped = self
-            .rows
-            .iter()
-            .find_map(|it| it.skip_reason.clone())
-            .filter(|_| self.params.is_empty());
-        let errors =
-            || too_many_errors(&self.setup, &self.rows).filter(|_| self.knee_bound().is_none());
-        let misses_bound = self.best.is_empty()
-            || (self.params.is_empty() && self.rows.iter().any(|it| !it.is_eligible(self.bound)));
-        let unmet_bound = self.unmet_bound_message().filter(|_| misses_bound);
-        self.abort_reason.clone().or(skipped).or_else(errors).or(unmet_bound)
+        // A sweep tolerates a bad point, but every named target must be measured within the bound.
+        let required: &[Row] = if self.is_sweep() { &[] } else { &self.rows };
+        let skipped = required.iter().find_map(|it| it.skip_reason.clone());
+        // A search overloads the target deliberately.
+        let is_search = self.knee_bound().is_some();
+        let errors = if is_search { None } else { too_many_errors(&self.setup, &self.rows) };
+        let misses_bound =
+            self.best.is_empty() || required.iter().any(|it| !it.is_eligible(self.bound));
+        let unmet_bound = if misses_bound { self.unmet_bound_message() } else { None };
+        self.abort_reason.clone().or(skipped).or(errors).or(unmet_bound)
     }
 
     fn threshold_metrics(&self, basis: Basis) -> Summary<Estimate> {
@@ -295,10 +316,10 @@ impl Report for SweepReport {
             let is_exact =
                 |row: &Row| row.means_if_complete().rate.is_some() && !row.is_lower_bound();
             let are_exact = self.rows.iter().all(is_exact);
-            let rate = rate_ratio(&self.rows, 0, 1).filter(|_| are_exact).map(|it| it.estimate);
-            return Summary { rate, ..Summary::default() };
+            let ratio = if are_exact { rate_ratio(&self.rows, 0, 1) } else { None };
+            return Summary { rate: ratio.map(|it| it.estimate), ..Summary::default() };
         }
-        let index = if self.params.is_empty() { Some(&0) } else { self.best.first() };
+        let index = if self.is_sweep() { self.best.first() } else { Some(&0) };
         index.map(|it| self.rows[*it].means_if_complete()).unwrap_or_default()
     }
 }
@@ -313,7 +334,8 @@ impl Report for TuneReport {
     }
 
     fn failure(&self) -> Option<String> {
-        let unmet_bound = self.finals.unmet_bound_message().filter(|_| self.chosen.is_none());
+        let unmet_bound =
+            if self.chosen.is_none() { self.finals.unmet_bound_message() } else { None };
         self.finals.abort_reason.clone().or(unmet_bound)
     }
 

@@ -1,6 +1,7 @@
 //! Renders a page as a Markdown section without plots or detail tables.
 
-use super::html::{NoteKind, Page, Section, Table};
+use super::html::{Page, Section, Table};
+use super::notes::NoteKind;
 
 pub(super) fn render(title: Option<&str>, page: &Page) -> String {
     let mut parts: Vec<String> = title.iter().map(|it| format!("### {}", escape(it))).collect();

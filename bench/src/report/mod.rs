@@ -34,7 +34,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
-use crate::drivers::Measurement;
+use crate::drivers::{GeneratorUsage, Measurement};
 use crate::options::{CallStyle, MeasureOptions, TargetName};
 use crate::pace::Arrivals;
 use crate::proc::Machine;
@@ -45,7 +45,7 @@ use crate::workload::{Operation, Workload};
 pub use kinds::{
     BaselineReport, ClusterReport, CompareReport, Comparison, RunReport, SweepReport, TuneReport,
 };
-pub use notes::NoteCode;
+pub use notes::{Note, NoteCode, NoteKind};
 pub use publish::{Report, print, print_failure, publish, write_json};
 
 /// The version of the JSON schema, which `bench/README.md` describes. It changes when a field is
@@ -76,17 +76,15 @@ impl Setup {
         options: &MeasureOptions,
         targets: &[TargetName],
     ) -> Result<Self, String> {
-        let targets: Vec<&TargetName> = targets.iter().collect();
-        Ok(Self::new(command, &options.workload.workload()?, options, &targets))
+        Ok(Self::new(command, &options.workload.workload()?, options, targets))
     }
 
     /// Describes a run that starts now on this machine.
-    #[must_use]
     pub fn new(
         command: String,
         workload: &Workload,
         options: &MeasureOptions,
-        targets: &[&TargetName],
+        targets: &[TargetName],
     ) -> Self {
         Self {
             schema: SCHEMA,
@@ -151,7 +149,7 @@ impl WorkloadReport {
             },
             share,
         });
-        let seconds = |time: (Duration, Duration)| (time.0.as_secs_f64(), time.1.as_secs_f64());
+        let seconds = |(min, max): (Duration, Duration)| (min.as_secs_f64(), max.as_secs_f64());
         Self {
             name: workload.name,
             origin: workload.origin.clone(),
@@ -169,11 +167,21 @@ impl WorkloadReport {
     }
 }
 
+/// The kind of pacing; see [`crate::pace`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LoopKind {
+    /// Requests start on a schedule.
+    Open,
+    /// Each request waits for the reply to the previous one.
+    Closed,
+}
+
 /// The load parameters. Options that apply to none of the targets are `None`.
 #[derive(Clone, Debug, Serialize)]
 #[expect(missing_docs, reason = "the fields mirror the command-line options")]
 pub struct LoadReport {
-    pub pace: &'static str,
+    pub pace: LoopKind,
     pub offered_rate: Option<f64>,
     pub arrivals: Option<&'static str>,
     pub connections: Option<usize>,
@@ -202,30 +210,30 @@ impl LoadReport {
 
     /// Marks the load as an open loop with a varying rate.
     pub(crate) fn mark_rate_swept(&mut self) {
-        self.pace = "open";
+        self.pace = LoopKind::Open;
         self.offered_rate = None;
     }
 
-    fn new(options: &MeasureOptions, targets: &[&TargetName]) -> Self {
-        let any = |matches: fn(&TargetName) -> bool| targets.iter().any(|&it| matches(it));
-        let has_load_threads = any(|it| *it != TargetName::InCore);
+    fn new(options: &MeasureOptions, targets: &[TargetName]) -> Self {
+        let has_remote = targets.iter().any(|it| matches!(it, TargetName::Remote(_)));
+        let has_embedded = targets.contains(&TargetName::Embedded);
+        let has_load_threads = has_remote || has_embedded;
         Self {
-            pace: if options.rate.is_some() { "open" } else { "closed" },
+            pace: if options.rate.is_some() { LoopKind::Open } else { LoopKind::Closed },
             offered_rate: options.rate,
             arrivals: options.rate.map(|_| match options.arrivals {
                 Arrivals::Fixed => "fixed",
                 Arrivals::Poisson => "poisson",
             }),
-            connections: any(|it| matches!(it, TargetName::Remote(_)))
-                .then(|| options.connections.max(options.threads)),
+            connections: has_remote.then(|| options.connections.max(options.threads)),
             pipeline: has_load_threads.then_some(options.pipeline),
             threads: has_load_threads.then_some(options.threads),
-            calls: any(|it| *it == TargetName::Embedded).then_some(match options.engine.calls {
+            calls: has_embedded.then_some(match options.engine.calls {
                 CallStyle::Blocking => "blocking",
                 CallStyle::Async => "async",
                 CallStyle::Batch => "batch",
             }),
-            batch: any(|it| *it == TargetName::InCore).then_some(options.engine.batch),
+            batch: targets.contains(&TargetName::InCore).then_some(options.engine.batch),
             agents: options.agents.len(),
             duration_seconds: options.time_limit().map(|it| it.as_secs_f64()),
             warmup_seconds: options.warmup.as_secs_f64(),
@@ -269,7 +277,7 @@ pub struct RunMetrics {
     /// The server's CPU usage.
     pub server: Option<ServerMetrics>,
     /// The load generator's CPU usage, if it is separate from the target's.
-    pub generator: Option<GeneratorMetrics>,
+    pub generator: Option<GeneratorUsage>,
     /// The CPUs of the cores of an in-process engine.
     pub engine_cpus: Vec<usize>,
     /// Throughput per engine core.
@@ -328,24 +336,9 @@ pub struct ServerMetrics {
     pub cpus_awaited: Option<f64>,
 }
 
-/// The CPU usage of the load generator during a measurement.
-#[derive(Clone, Debug, Serialize)]
-pub struct GeneratorMetrics {
-    /// Number of load threads.
-    pub threads: usize,
-    /// The CPUs to which the load threads were pinned; empty if they were unpinned.
-    pub pinned_cpus: BTreeSet<usize>,
-    /// The fraction of time that the load threads were busy. A value near 1 in a closed loop means
-    /// that the generator is the bottleneck.
-    pub busy_share: f64,
-    /// The fraction of time that the load threads were runnable but waiting for a CPU, which
-    /// indicates interference from other processes.
-    pub starved_share: f64,
-}
-
 impl RunMetrics {
-    /// Computes the results of `measurement`.
-    #[must_use]
+    /// Computes the results of `measurement`. The offered rate, the latency at the bound and the
+    /// noisy neighbor are not part of it; a caller that knows them sets them.
     pub fn new(measurement: &Measurement) -> Self {
         let Measurement { recorder, window, abort_reason, server, generator, .. } = measurement;
         let seconds = window.as_secs_f64();
@@ -381,12 +374,7 @@ impl RunMetrics {
                     cpus_awaited: per(server.cpu_wait.as_secs_f64(), seconds),
                 }
             }),
-            generator: generator.as_ref().map(|generator| GeneratorMetrics {
-                threads: generator.threads,
-                pinned_cpus: generator.cpus.clone(),
-                busy_share: generator.busy_share,
-                starved_share: generator.starved_share,
-            }),
+            generator: generator.clone(),
             engine_cpus: measurement.engine_cpus.clone(),
             rate_per_core: per(replies.completed as f64, core_seconds),
             latency_stride: measurement.latency_stride,
@@ -397,8 +385,12 @@ impl RunMetrics {
         }
     }
 
+    /// Returns true if the target was a GridKV engine in this process.
+    fn is_in_process(&self) -> bool {
+        !self.engine_cpus.is_empty()
+    }
+
     /// Returns the fraction of sent requests that failed.
-    #[must_use]
     pub fn error_share(&self) -> f64 {
         let failed = (self.errors.error_replies + self.errors.unanswered) as f64;
         if failed > 0.0 { failed / (failed + self.requests as f64) } else { 0.0 }
@@ -406,7 +398,6 @@ impl RunMetrics {
 
     /// Returns a message if more than the fraction `share` of the requests failed, which makes the
     /// results unreliable.
-    #[must_use]
     pub fn too_many_errors(&self, share: f64) -> Option<String> {
         let actual = self.error_share();
         (actual > share).then(|| {

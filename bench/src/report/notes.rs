@@ -6,11 +6,11 @@
 use clap::ValueEnum;
 use serde::Serialize;
 
-use super::html::{Note, NoteKind};
 use super::units::{number, percent, time};
-use super::{RunMetrics, Setup};
+use super::{LoopKind, OperationShare, RunMetrics, Setup};
 use crate::rounds::Row;
 use crate::statistics::Spread;
+use crate::workload::Operation;
 
 /// If the load threads of a closed loop are busy for more than this fraction of the time, the
 /// generator may be the bottleneck.
@@ -29,6 +29,46 @@ const CPU_SECONDS_MIN: f64 = 0.5;
 
 /// Maximum number of targets listed in a note.
 const NAMES_MAX: usize = 4;
+
+/// A caveat that affects the interpretation of the results.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Note {
+    /// The machine-readable code.
+    pub code: NoteCode,
+    /// The severity.
+    pub kind: NoteKind,
+    /// The message.
+    pub text: String,
+}
+
+/// The severity of a note, in the order in which notes are listed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NoteKind {
+    /// The measurement is incomplete.
+    Partial,
+    /// The run failed, and its results are unreliable.
+    Failure,
+    /// Reports whether other processes interfered.
+    Machine,
+    /// The results may be misleading.
+    Warning,
+    /// Useful information.
+    Information,
+}
+
+impl NoteKind {
+    /// Returns the label that precedes the note's text.
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Partial => "Partial",
+            Self::Failure => "Failure",
+            Self::Machine => "Machine",
+            Self::Warning => "Warning",
+            Self::Information => "Note",
+        }
+    }
+}
 
 /// The machine-readable code of a note. `bench/README.md` lists the codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
@@ -63,7 +103,6 @@ pub enum NoteCode {
 
 impl NoteCode {
     /// Creates a note with this code.
-    #[must_use]
     pub fn note(self, text: impl Into<String>) -> Note {
         let kind = match self {
             Self::Partial => NoteKind::Partial,
@@ -101,31 +140,40 @@ fn finding(code: NoteCode, text: &str, detail: Option<String>) -> Finding {
     Finding { note: code.note(text), detail }
 }
 
-/// The name of a target to which a finding applies, and the detail for that target.
-type AffectedTarget<'a> = (&'a str, Option<String>);
+/// A note and the targets to which it applies.
+struct FindingGroup<'a> {
+    note: Note,
+    targets: Vec<AffectedTarget<'a>>,
+}
+
+struct AffectedTarget<'a> {
+    name: &'a str,
+    /// The detail of the target's first affected run.
+    detail: Option<String>,
+}
 
 /// Collects the notes of all runs, most severe first.
-pub(super) fn collect(setup: &Setup, abort_reason: Option<&String>, rows: &[&Row]) -> Vec<Note> {
-    let mut notes: Vec<Note> =
-        abort_reason.map(|it| NoteCode::Partial.note(it)).into_iter().collect();
-    let mut grouped: Vec<(Note, Vec<AffectedTarget<'_>>)> = Vec::new();
+pub(super) fn collect(setup: &Setup, abort_reason: Option<&str>, rows: &[&Row]) -> Vec<Note> {
+    let mut notes = Vec::from_iter(abort_reason.map(|reason| NoteCode::Partial.note(reason)));
+    let mut groups: Vec<FindingGroup<'_>> = Vec::new();
     for row in rows {
         if let Some(reason) = &row.skip_reason {
             notes.push(NoteCode::Refused.note(format!("{} was not measured: {reason}", row.name)));
         }
         for Finding { note, detail } in row_findings(setup, row) {
-            match grouped.iter_mut().find(|it| it.0 == note) {
-                Some((_, targets)) if targets.iter().any(|it| it.0 == row.name) => {}
-                Some((_, targets)) => targets.push((&row.name, detail)),
-                None => grouped.push((note, vec![(&row.name, detail)])),
+            let target = AffectedTarget { name: &row.name, detail };
+            match groups.iter_mut().find(|group| group.note == note) {
+                Some(group) if group.targets.iter().any(|it| it.name == target.name) => {}
+                Some(group) => group.targets.push(target),
+                None => groups.push(FindingGroup { note, targets: vec![target] }),
             }
         }
     }
-    for (note, targets) in grouped {
+    for FindingGroup { note, targets } in groups {
         notes.push(Note { text: append_targets(note.text, &targets, rows.len()), ..note });
     }
     notes.extend(interference_note(rows));
-    if setup.load.pace == "closed" {
+    if setup.load.pace == LoopKind::Closed {
         notes.push(NoteCode::ClosedLoop.note(
             "A closed loop sends nothing while the target stalls, so its latencies understate \
              stalls (coordinated omission). To measure latency, use --rate or `capacity`.",
@@ -145,6 +193,7 @@ pub(super) fn collect(setup: &Setup, abort_reason: Option<&String>, rows: &[&Row
 fn interference_note(rows: &[&Row]) -> Option<Note> {
     let wait_share = |run: &RunMetrics| {
         let server_share = run.server.as_ref().and_then(|server| {
+            // The divisor is at least one CPU, so that a nearly idle server does not look starved.
             Some(server.cpus_awaited? / (server.cpus_awaited? + server.cpus_busy?).max(1.0))
         });
         run.generator.iter().map(|it| it.starved_share).chain(server_share).reduce(f64::max)
@@ -162,7 +211,7 @@ fn interference_note(rows: &[&Row]) -> Option<Note> {
 /// Appends the affected targets and their details to `text`. Names without details are omitted if
 /// the finding applies to all targets.
 fn append_targets(text: String, targets: &[AffectedTarget<'_>], row_count: usize) -> String {
-    let entries = targets.iter().filter_map(|(name, detail)| match detail {
+    let entries = targets.iter().filter_map(|AffectedTarget { name, detail }| match detail {
         None if targets.len() == row_count => None,
         None => Some((*name).to_owned()),
         Some(detail) if row_count == 1 => Some(detail.clone()),
@@ -215,9 +264,10 @@ fn generator_finding(run: &RunMetrics) -> Option<Finding> {
     // Threads that call an in-process engine also do the engine's work, so they are expected to be
     // busy.
     let busy_share = run.generator.as_ref()?.busy_share;
-    if busy_share <= BUSY_SHARE_MAX || !run.engine_cpus.is_empty() {
+    if busy_share <= BUSY_SHARE_MAX || run.is_in_process() {
         return None;
     }
+    // Only an open loop has send delays.
     let Some(delay) = &run.send_delay else {
         let text = "The load threads were busy nearly all the time, so they may be the bottleneck \
             rather than the target. To find out, add --threads on dedicated CPUs.";
@@ -243,7 +293,7 @@ fn placement_findings(setup: &Setup, run: &RunMetrics) -> Vec<Finding> {
         let detail = format!("it used {} CPUs", number(neighbor.cpus_busy));
         findings.push(finding(NoteCode::NoisyNeighbor, &text, Some(detail)));
     }
-    if !run.engine_cpus.is_empty() {
+    if run.is_in_process() {
         let text = "The engine ran in-process, so the results include no socket, protocol or \
             network overhead.";
         findings.push(finding(NoteCode::InProcess, text, None));
@@ -252,13 +302,14 @@ fn placement_findings(setup: &Setup, run: &RunMetrics) -> Vec<Finding> {
     let Some((server, generator)) = server.zip(run.generator.as_ref()) else { return findings };
     let shared: Vec<_> = server.pinned_cpus.intersection(&generator.pinned_cpus).collect();
     let is_unpinned = server.pinned_cpus.is_empty() || generator.pinned_cpus.is_empty();
-    let busy = server.cpus_busy.unwrap_or(0.0).ceil().max(1.0);
+    let server_cpus_busy = server.cpus_busy.unwrap_or(0.0).ceil().max(1.0);
+    let cpus_needed = generator.threads as f64 + server_cpus_busy;
     if !shared.is_empty() {
         let text =
             "The load threads and the server were pinned to the same CPUs and competed for them.";
         let detail = format!("CPU {}", super::facts::comma_list(shared));
         findings.push(finding(NoteCode::SharedCpus, text, Some(detail)));
-    } else if is_unpinned && generator.threads as f64 + busy >= setup.machine.cpu_count as f64 {
+    } else if is_unpinned && cpus_needed >= setup.machine.cpu_count as f64 {
         let text = "The load threads and the server may have shared a CPU. Separate them with \
             --client-cpus and --server-cpus.";
         findings.push(finding(NoteCode::SharedCpus, text, None));
@@ -272,7 +323,9 @@ fn placement_findings(setup: &Setup, run: &RunMetrics) -> Vec<Finding> {
 fn miss_finding(setup: &Setup, row: &Row, run: &RunMetrics) -> Option<Finding> {
     let workload = &setup.workload;
     // Custom commands on other data types miss until one of them has written the key.
-    let causes_misses = |it: &super::OperationShare| it.operation == "del" || it.command.is_some();
+    let causes_misses = |it: &OperationShare| {
+        it.command.is_some() || Operation::from_name(&it.operation) == Some(Operation::Delete)
+    };
     let is_expected = workload.ttl_seconds.is_some()
         || workload.is_replayed
         || workload.mix.iter().any(causes_misses);
@@ -291,14 +344,11 @@ fn miss_finding(setup: &Setup, row: &Row, run: &RunMetrics) -> Option<Finding> {
 
 fn precision_findings(run: &RunMetrics) -> impl Iterator<Item = Finding> {
     let sampled = (run.latency_stride > 1).then(|| {
-        finding(
-            NoteCode::Sampled,
-            &format!("One request in {} was timed.", run.latency_stride),
-            None,
-        )
+        let text = format!("One request in {} was timed.", run.latency_stride);
+        finding(NoteCode::Sampled, &text, None)
     });
     let cpu = match run.server.as_ref().map(|it| it.cpus_busy.unwrap_or(0.0) * run.seconds) {
-        None if run.engine_cpus.is_empty() => Some(finding(
+        None if !run.is_in_process() => Some(finding(
             NoteCode::NoCpuTime,
             "The server's CPU time was not measured: its process is not visible from here or has \
              exited.",

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::html::{self, Note, Page};
+use super::html::{self, Page};
+use super::notes::Note;
 use super::{RunMetrics, csv, hgrm, markdown, merge_latencies, text};
 use crate::options::OutputOptions;
 use crate::statistics::Estimate;

@@ -5,7 +5,8 @@ use super::units::{count, number, or_absent, time};
 use super::{RunMetrics, facts};
 use crate::record::LatencySummary;
 use crate::rounds::Row;
-use crate::summary::Metric;
+use crate::statistics::Estimate;
+use crate::summary::{Metric, Summary};
 
 pub(super) fn table(
     caption: &str,
@@ -21,17 +22,21 @@ pub(super) fn table(
     Table { caption: caption.to_owned(), header, rows }
 }
 
-pub(super) fn formatter(metric: Metric) -> fn(f64) -> String {
+pub(super) fn mean_cell(means: &Summary<Estimate>, metric: Metric) -> String {
+    or_absent(means.get(metric).map(|it| it.mean), formatter(metric))
+}
+
+fn formatter(metric: Metric) -> fn(f64) -> String {
     if metric == Metric::Rate { number } else { time }
 }
 
 /// Builds the table of a run's latency percentiles, overall and per operation.
 pub(super) fn latencies(run: &RunMetrics) -> Table {
     let all = if run.latency_service.is_some() { "response" } else { "all" };
-    let operations = run.operations.iter().map(|it| (it.operation.as_str(), Some(&it.latency)));
-    let summaries =
-        [(all, run.latency.as_ref()), ("service", run.latency_service.as_ref())].into_iter();
-    let summaries = summaries.chain(operations).chain([("send delay", run.send_delay.as_ref())]);
+    let mut summaries =
+        vec![(all, run.latency.as_ref()), ("service", run.latency_service.as_ref())];
+    summaries.extend(run.operations.iter().map(|it| (it.operation.as_str(), Some(&it.latency))));
+    summaries.push(("send delay", run.send_delay.as_ref()));
     let row = |(name, summary): (&str, Option<&LatencySummary>)| {
         let LatencySummary { mean_us, p50_us, p90_us, p99_us, p99_9_us, p99_99_us, max_us, .. } =
             *summary?;
@@ -39,7 +44,7 @@ pub(super) fn latencies(run: &RunMetrics) -> Table {
         Some([name.to_owned(), count(summary?.count)].into_iter().chain(times).collect())
     };
     let header = ["", "count", "mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"];
-    table("Latency", &header, summaries.filter_map(row))
+    table("Latency", &header, summaries.into_iter().filter_map(row))
 }
 
 /// Builds a table that lists every run in `rows`.

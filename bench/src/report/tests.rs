@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::html::NoteKind;
 use super::*;
 use crate::cluster::{InjectedFault, effects};
 use crate::drivers::{
@@ -72,7 +71,7 @@ pub(crate) fn measurement() -> Measurement {
         }),
         generator: Some(GeneratorUsage {
             threads: 1,
-            cpus: [1].into(),
+            pinned_cpus: [1].into(),
             busy_share: 0.25,
             starved_share: 0.0,
         }),
@@ -287,14 +286,8 @@ fn capacity_report() -> SweepReport {
     let mut setup = setup();
     setup.load.mark_rate_swept();
     let bound = Some(Bound::new(99.0, Duration::from_millis(2)));
-    SweepReport {
-        setup,
-        params: Vec::new(),
-        bound,
-        abort_reason: None,
-        rows: vec![row],
-        best: vec![0],
-    }
+    let rows = vec![row];
+    SweepReport { setup, params: Vec::new(), bound, abort_reason: None, rows, best: vec![0] }
 }
 
 #[test]
@@ -339,13 +332,8 @@ fn legend_names_percentiles_with_a_fixed_knob() {
         Row { params: params.into(), ..row(pipeline, &[5.0]) }
     };
     let params = vec![param("pipeline=1,4"), param("connections=10")];
-    let page = SweepReport {
-        params,
-        bound: None,
-        rows: vec![point("1"), point("4")],
-        ..capacity_report()
-    }
-    .page();
+    let rows = vec![point("1"), point("4")];
+    let page = SweepReport { params, bound: None, rows, ..capacity_report() }.page();
     let names = page.sections.iter().find_map(|section| match section {
         html::Section::Plot(plot) if plot.title == "Latency by pipeline" => {
             Some(plot.series.iter().map(|it| &*it.name))
@@ -413,7 +401,7 @@ fn each_distortion_has_one_note() {
         (NoteCode::SharedCpus, |it| it.generator.as_mut().unwrap().pinned_cpus = [0].into()),
         (NoteCode::SharedCpus, |it| it.generator.as_mut().unwrap().pinned_cpus.clear()),
         (NoteCode::NoisyNeighbor, |it| {
-            it.noisy_neighbor = Some(NoisyNeighbor { name: "other".to_owned(), cpus_busy: 0.5 })
+            it.noisy_neighbor = Some(NoisyNeighbor { name: "other".to_owned(), cpus_busy: 0.5 });
         }),
         (NoteCode::Unsent, |it| it.errors.unsent = 3),
         (NoteCode::MissingKeys, |it| it.missing_keys = 20),

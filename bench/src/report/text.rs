@@ -1,6 +1,7 @@
 //! Renders a page for a terminal: the summary first, without plots or detail tables.
 
-use super::html::{NoteKind, Page, Section, Table};
+use super::html::{Page, Section, Table};
+use super::notes::NoteKind;
 
 const LABEL_WIDTH: usize = 13;
 const LINE_WIDTH: usize = 108;
@@ -54,14 +55,15 @@ fn table_lines(table: &Table) -> impl Iterator<Item = String> {
     };
     let widths: Vec<usize> = (0..table.header.len()).map(width).collect();
     rows().map(move |row| {
-        let cell = |((column, cell), width): ((usize, &String), &usize)| {
+        let mut line = String::new();
+        for (column, (cell, &width)) in row.iter().zip(&widths).enumerate() {
             if column == 0 || table.header[column] == Table::VERDICT_COLUMN {
-                format!("  {cell:<width$}")
+                append!(line, "  {cell:<width$}");
             } else {
-                format!("  {cell:>width$}")
+                append!(line, "  {cell:>width$}");
             }
-        };
-        row.iter().enumerate().zip(&widths).map(cell).collect::<String>().trim_end().to_owned()
+        }
+        line.trim_end().to_owned()
     })
 }
 

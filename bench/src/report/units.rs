@@ -3,7 +3,7 @@
 use crate::statistics::Estimate;
 
 /// Placeholder for a value that was not measured.
-pub(crate) const ABSENT: &str = "-";
+const ABSENT: &str = "-";
 
 /// Formats a value with three significant digits, since more would be noise: `0.123`, `12.3`,
 /// `479,000`.
@@ -63,8 +63,13 @@ pub(crate) fn factor(ratio: f64) -> String {
 }
 
 /// Formats the confidence interval, if the estimate has one: `58,000 to 64,000`.
-pub(crate) fn interval(estimate: Estimate, format: fn(f64) -> String) -> Option<String> {
+fn interval(estimate: Estimate, format: fn(f64) -> String) -> Option<String> {
     estimate.interval().map(|(low, high)| format!("{} to {}", format(low), format(high)))
+}
+
+/// Formats the confidence interval for a table, with a placeholder if there is none.
+pub(crate) fn interval_cell(estimate: Option<Estimate>, format: fn(f64) -> String) -> String {
+    estimate.and_then(|it| interval(it, format)).unwrap_or_else(|| ABSENT.to_owned())
 }
 
 /// Formats a mean with its confidence interval: `61,000 (58,000 to 64,000)`.
@@ -90,10 +95,8 @@ mod tests {
     fn values_have_three_digits_and_a_unit() {
         let texts = [0.1234, 9.996, 12.34, 999.6, 479_744.0, -1234.0, -0.0].map(number);
         assert_eq!(texts, ["0.123", "10.0", "12.3", "1,000", "480,000", "-1,230", "0"]);
-        assert_eq!(
-            [0.123, 999.6, 23_887.9, 2e6].map(time),
-            ["0.123 us", "1.00 ms", "23.9 ms", "2.00 s"]
-        );
+        let times = [0.123, 999.6, 23_887.9, 2e6].map(time);
+        assert_eq!(times, ["0.123 us", "1.00 ms", "23.9 ms", "2.00 s"]);
         assert_eq!([0.5, 1.0, 0.0025].map(percent), ["50 %", "100 %", "0.25 %"]);
         assert_eq!([999, 23_502_848].map(bytes), ["999 B", "22.4 MiB"]);
         assert_eq!(count(1_002_030), "1,002,030");

@@ -95,7 +95,6 @@ pub struct Row {
 
 impl Row {
     /// Creates an empty row for a contender.
-    #[must_use]
     pub fn new(contender: usize) -> Self {
         Self { contender, ..Self::default() }
     }
@@ -109,7 +108,6 @@ impl Row {
     }
 
     /// Returns true if most searches were limited by the generator rather than by the contender.
-    #[must_use]
     pub fn is_lower_bound(&self) -> bool {
         let limits = self.searches.iter().map(|search| search.failing.as_ref());
         let inconclusive = limits.filter(|point| point.is_none_or(|it| it.is_generator_late));
@@ -118,23 +116,24 @@ impl Row {
 
     /// Returns the means, or an empty summary if any round has no throughput result, because the
     /// remaining rounds would bias them upwards.
-    #[must_use]
     pub fn means_if_complete(&self) -> Summary<Estimate> {
         if self.rounds.iter().all(|it| it.rate.is_some()) { self.means } else { Summary::default() }
     }
 
+    /// Returns true if any run had a failed request or lost a connection.
+    pub(crate) fn has_errors(&self) -> bool {
+        self.runs.iter().any(|run| run.errors.failed_requests() + run.errors.lost_connections > 0)
+    }
+
     /// Returns true if the row has a throughput result in most rounds, had no errors and meets the
     /// bound. A search has already enforced the last two conditions.
-    #[must_use]
     pub fn is_eligible(&self, bound: Option<Bound>) -> bool {
-        let has_failed =
-            |it: &RunMetrics| it.errors.failed_requests() + it.errors.lost_connections > 0;
         let latency = Estimate::new(self.runs.iter().filter_map(|it| it.bound_latency_us));
         let meets_bound =
             bound.is_none_or(|bound| latency.is_some_and(|it| it.mean <= bound.latency_us));
-        let is_valid = meets_bound && !self.runs.iter().any(has_failed);
-        self.means.rate.is_some_and(|it| it.count * 2 > self.rounds.len())
-            && (is_valid || !self.searches.is_empty())
+        let has_rate = self.means.rate.is_some_and(|it| it.count * 2 > self.rounds.len());
+        let is_search = !self.searches.is_empty();
+        has_rate && (is_search || (meets_bound && !self.has_errors()))
     }
 
     fn measure_round(
@@ -148,10 +147,11 @@ impl Row {
         };
         self.rounds.push(summary);
         self.means = Summary::means(&self.rounds);
-        let has_knee = self.searches.iter().filter(|it| it.knee.is_some());
-        let failing = Estimate::new(has_knee.filter_map(|it| Some(it.failing.as_ref()?.offered)));
-        if let Some((knee, high)) =
-            self.means.rate.as_mut().zip(failing.and_then(|it| it.interval_high))
+        // The true saturation point lies between the highest passing and the lowest failing rate.
+        let with_knee = self.searches.iter().filter(|it| it.knee.is_some());
+        let failing = Estimate::new(with_knee.filter_map(|it| Some(it.failing.as_ref()?.offered)));
+        if let Some(knee) = &mut self.means.rate
+            && let Some(high) = failing.and_then(|it| it.interval_high)
         {
             knee.interval_high = knee.interval_high.map(|it| it.max(high));
         }
@@ -172,9 +172,9 @@ impl Row {
         if rate.is_some() {
             metrics.latencies = None;
         }
-        let abort_reason = metrics.abort_reason.clone();
         self.runs.push(metrics);
-        abort_reason.map_or_else(|| Ok(self.runs.last().expect("a run was just pushed")), Err)
+        let run = self.runs.last().expect("a run was just pushed");
+        run.abort_reason.clone().map_or(Ok(run), Err)
     }
 
     fn search(
@@ -206,13 +206,12 @@ impl Row {
             knee.on_point(search_point(rate, self.run(measure, Some(rate), Some(bound))?, bound));
         }
         let outcome = knee.into_outcome();
-        let rate = outcome.knee.as_ref().map(|it| it.offered);
-        let knee_run =
-            self.runs[first..].iter().rfind(|it| rate.is_some() && it.offered_rate == rate);
-        let summary =
-            knee_run.map(|it| Summary { rate, ..Summary::from_run(it) }).unwrap_or_default();
+        let knee_rate = outcome.knee.as_ref().map(|it| it.offered);
         self.searches.push(outcome);
-        Ok(summary)
+        let Some(rate) = knee_rate else { return Ok(Summary::default()) };
+        // If the rate was retried, its last run is the one that passed.
+        let run = self.runs[first..].iter().rfind(|it| it.offered_rate == Some(rate));
+        Ok(run.map(|it| Summary { rate: Some(rate), ..Summary::from_run(it) }).unwrap_or_default())
     }
 }
 
@@ -237,7 +236,7 @@ pub fn run_round(
         }
         match row.measure_round(measure, procedure) {
             Err(reason) if row.runs.is_empty() && !interrupt::is_set() => {
-                row.skip_reason = Some(reason)
+                row.skip_reason = Some(reason);
             }
             result => result?,
         }
@@ -270,7 +269,6 @@ pub fn complete_curves(
 
 /// Returns the eligible row with the highest throughput and all that do not differ significantly
 /// from it, ordered by CPU time per request.
-#[must_use]
 pub fn best_rows(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
     let mean =
         |index: usize, metric| rows[index].means.get(metric).map_or(f64::INFINITY, |it| it.mean);
@@ -288,7 +286,6 @@ pub fn best_rows(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
 
 /// Returns the throughput ratio of row `index` to row `other`. The confidence interval is corrected
 /// for comparing every row with `other`.
-#[must_use]
 pub fn rate_ratio(rows: &[Row], index: usize, other: usize) -> Option<Ratio> {
     let family_size = rows.iter().filter(|it| it.means.rate.is_some()).count().saturating_sub(1);
     Summary::ratios(&rows[index].rounds, &rows[other].rounds, family_size).rate
@@ -307,8 +304,10 @@ fn search_point(offered: f64, metrics: &RunMetrics, bound: Bound) -> Point {
     Point {
         offered,
         achieved: metrics.rate.unwrap_or(0.0),
+        // The search divides by the duration.
         seconds: metrics.seconds.max(1e-9),
         latency_us: metrics.bound_latency_us,
+        // A lost connection counts even if it had no measured request in flight.
         failed: errors.error_replies + errors.unanswered.max(errors.lost_connections),
         unsent: errors.unsent,
         is_generator_late: is_saturated && is_late && is_separate,

@@ -109,10 +109,8 @@ fn knee_interval_contains_the_true_capacity() {
     let mut model = Model::new(&[TYPICAL, Server { latency_us: 3_000, ..TYPICAL }], 0.0);
     let rows = model.run_rounds(5, SEARCH);
     let (low, high) = rows[0].means.rate.unwrap().interval().unwrap();
-    assert!(
-        low < TYPICAL.capacity && TYPICAL.capacity < high && high / low < 1.15,
-        "{low} to {high}"
-    );
+    assert!(low < TYPICAL.capacity && TYPICAL.capacity < high, "{low} to {high}");
+    assert!(high / low < 1.15, "{low} to {high}");
     assert!(rows[0].runs.len() < 30, "later searches begin near the knee: {}", rows[0].runs.len());
     assert_eq!((rows[1].means.rate, rows[1].searches.len()), (None, FAILED_SEARCHES_MAX));
 }

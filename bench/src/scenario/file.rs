@@ -70,22 +70,23 @@ impl Scenario {
     /// Replaces the variable and all matrix lists called `name`. A value that is the `name` of a
     /// table in such a list selects that table.
     pub(super) fn apply_override(&mut self, name: &str, text: &str) -> Result<(), String> {
-        let variable = self.variables.get_mut(name).map(|it| *it = text.into());
-        let mut is_known = variable.is_some();
+        let mut is_known = self.variables.contains_key(name);
+        if is_known {
+            self.variables.insert(name.to_owned(), text.into());
+        }
         let matrices = self.sections.iter_mut().flat_map(|section| {
             section.steps.iter_mut().map(|it| &mut it.matrix).chain([&mut section.matrix])
         });
         for list in matrices.filter_map(|it| it.get_mut(name)) {
             let select = |word: &str| {
-                let table = list
-                    .iter()
-                    .find(|item| item.get("name").is_some_and(|it| unquoted(it) == word));
-                table.cloned().unwrap_or_else(|| word.into())
+                let is_named =
+                    |item: &&Value| item.get("name").is_some_and(|it| unquoted(it) == word);
+                list.iter().find(is_named).cloned().unwrap_or_else(|| word.into())
             };
             *list = text.split(',').map(select).collect();
             is_known = true;
         }
-        is_known.then_some(()).ok_or_else(|| format!("--set {name}: no such variable or matrix"))
+        if is_known { Ok(()) } else { Err(format!("--set {name}: no such variable or matrix")) }
     }
 }
 

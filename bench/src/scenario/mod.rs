@@ -15,11 +15,12 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use clap::Parser;
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::cluster::nodes::LocalCluster;
 use crate::options::{Cli, Command, ScenarioOptions, mask_url_passwords, usage_error_line};
+use crate::proc::raise_open_file_limit;
 use crate::server::{Bindings, CommandTemplate, Process};
 use crate::{error_text, interrupt, report};
 use file::{Action, Scenario, Section, Step, combinations, define, expand};
@@ -42,8 +43,7 @@ pub(crate) fn run(options: &ScenarioOptions) -> Result<(), String> {
         return Ok(());
     }
     // Children inherit the limit, and some need thousands of connections.
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).map_err(error_text)?;
+    raise_open_file_limit().map_err(error_text)?;
     let mut failure_count = 0;
     for (section, values) in &runs {
         let mut runner = Runner::new(options, Mode::Run, values)?;
@@ -146,10 +146,12 @@ impl<'a> Runner<'a> {
         let title = optional(&step.title).transpose()?;
         let name = optional(&step.name).transpose()?;
         if self.options.dry_run {
-            report::print(&format!("{action:?}: {}\n", mask_url_passwords(&line)))
-                .map_err(error_text)?;
+            let line = mask_url_passwords(&line);
+            report::print(&format!("{action:?}: {line}\n")).map_err(error_text)?;
         }
-        self.print(title.as_deref(), &format!("== {}\n", title.as_deref().unwrap_or_default()))?;
+        if let Some(title) = &title {
+            self.print(Some(title), &format!("== {title}\n"))?;
+        }
         let name = || name.ok_or("this step needs a `name`");
         let shell = || ["sh", "-c", &line].map(str::to_owned);
         let process = match action {
@@ -196,6 +198,7 @@ impl<'a> Runner<'a> {
             return Err(format!("a process called `{name}` is already running"));
         }
         let process = self.spawn(line.parse::<CommandTemplate>()?.argv())?;
+        // In `Mode::Check`, later steps only need the variable to be defined.
         let id = process.as_ref().map_or(0, Process::id);
         self.values.insert(format!("{name}.pid"), id.to_string());
         self.processes.insert(name.to_owned(), process);
@@ -246,9 +249,8 @@ impl<'a> Runner<'a> {
         let output = tempfile::NamedTempFile::new_in(directory).map_err(error_text)?;
         let output = output.into_temp_path().keep().map_err(error_text)?;
         let prefix = ["env".to_owned(), format!("TMPDIR={}", directory.display())];
-        Process::spawn(&[&prefix, argv].concat(), output, &BTreeSet::new())
-            .map(Some)
-            .map_err(error_text)
+        let argv = [&prefix, argv].concat();
+        Process::spawn(&argv, output, &BTreeSet::new()).map(Some).map_err(error_text)
     }
 
     /// Prints `output` if its step has a title.

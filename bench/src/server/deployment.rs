@@ -52,12 +52,12 @@ impl Deployment {
         role: &'static str,
         option: &'static str,
     ) -> Result<Self, Error> {
-        match (target, commands) {
-            (TargetTemplate::Auto, []) => Err(Error::NoTarget { role, option }),
-            (
-                TargetTemplate::Fixed(name @ (TargetName::InCore | TargetName::Embedded)),
-                [_, ..],
-            ) => Err(Error::InProcess { target: name.to_string() }),
+        use TargetName::{Embedded, InCore};
+        match target {
+            TargetTemplate::Auto if commands.is_empty() => Err(Error::NoTarget { role, option }),
+            TargetTemplate::Fixed(name @ (InCore | Embedded)) if !commands.is_empty() => {
+                Err(Error::InProcess { target: name.to_string() })
+            }
             _ => Ok(Self { target: target.clone(), commands: commands.to_vec() }),
         }
     }
@@ -111,7 +111,7 @@ impl Deployment {
             let mut unclaimed = ports.iter().filter(|(name, _)| {
                 placeholders.contains(name.as_str()) && !mentioned.contains(name.as_str())
             });
-            let port = unclaimed.next().map(|it| it.1);
+            let port = unclaimed.next().map(|&(_, port)| port);
             servers.push(Server { argv: command.substitute(&values)?, port });
             mentioned.extend(placeholders);
         }
@@ -153,6 +153,7 @@ pub(crate) struct LaunchPlan {
     target: TargetName,
     values: Bindings,
     servers: Vec<Server>,
+    /// `None` if there are no servers to start.
     directory: Option<TempDir>,
     options: ServerOptions,
 }
@@ -172,21 +173,15 @@ impl LaunchPlan {
     /// Starts all processes and waits until they are ready. On failure, none is left running.
     pub(crate) fn start(self) -> Result<RunningServers, Error> {
         let Self { target, values, servers, directory, .. } = self;
-        let mut running = RunningServers {
-            target,
-            values,
-            servers,
-            processes: Vec::new(),
-            is_paused: false,
-            directory,
-        };
+        let mut running =
+            RunningServers { values, servers, processes: Vec::new(), is_paused: false, directory };
         let Some(directory) = &running.directory else { return Ok(running) };
         let cpus = self.options.cpus();
         for (index, server) in running.servers.iter().enumerate() {
             let output = directory.path().join(format!("output{}", index + 1));
             running.processes.push(Process::spawn(&server.argv, output, &cpus)?);
         }
-        running.await_ready(self.options.server_start_timeout)?;
+        running.await_ready(&target, self.options.server_start_timeout)?;
         Ok(running)
     }
 }
@@ -194,9 +189,9 @@ impl LaunchPlan {
 /// Dropping this value stops the processes and removes their directory.
 #[derive(Debug)]
 pub(crate) struct RunningServers {
-    target: TargetName,
     values: Bindings,
     servers: Vec<Server>,
+    /// One per entry of `servers`.
     processes: Vec<Process>,
     is_paused: bool,
     directory: Option<TempDir>,
@@ -241,8 +236,8 @@ impl RunningServers {
         }
     }
 
-    fn await_ready(&mut self, timeout: Duration) -> Result<(), Error> {
-        let is_resp = self.target.is_plain_resp();
+    fn await_ready(&mut self, target: &TargetName, timeout: Duration) -> Result<(), Error> {
+        let is_resp = target.is_plain_resp();
         let deadline = Instant::now() + timeout;
         let ports: Vec<_> = self.servers.iter().map(|it| it.port).collect();
         for (index, port) in ports.into_iter().enumerate() {
@@ -314,17 +309,13 @@ fn create_directory(options: &ServerOptions) -> Result<TempDir, Error> {
 /// Adds `ports` to the target as `peers`, so that the CPU time of all processes is counted.
 fn with_peers(target: TargetName, ports: impl Iterator<Item = u16>) -> TargetName {
     let peers: Vec<String> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
-    match target {
-        TargetName::Remote(address)
-            if !address.starts_with("memcached:")
-                && !peers.is_empty()
-                && !address.contains("peers=") =>
-        {
-            let separator = if address.contains('?') { '&' } else { '?' };
-            TargetName::Remote(format!("{address}{separator}peers={}", peers.join(",")))
-        }
-        other => other,
+    let TargetName::Remote(url) = &target else { return target };
+    // A memcached URL takes no options, and the user's own list takes precedence.
+    if peers.is_empty() || url.starts_with("memcached:") || url.contains("peers=") {
+        return target;
     }
+    let separator = if url.contains('?') { '&' } else { '?' };
+    TargetName::Remote(format!("{url}{separator}peers={}", peers.join(",")))
 }
 
 /// Checks that a server is ready on `port`.
@@ -351,11 +342,8 @@ mod tests {
     use super::*;
 
     fn options() -> ServerOptions {
-        ServerOptions {
-            server_cpus: None,
-            dir: None,
-            server_start_timeout: Duration::from_millis(200),
-        }
+        let server_start_timeout = Duration::from_millis(200);
+        ServerOptions { server_cpus: None, dir: None, server_start_timeout }
     }
 
     fn deployment(target: &str, commands: &[&str]) -> Result<Deployment, Error> {
@@ -374,10 +362,8 @@ mod tests {
 
     #[test]
     fn commands_of_a_side_share_its_placeholders() {
-        let plan = plan(
-            "auto",
-            &["a {port} {dir}", "b {port} {port2} {dir}", "c {port}", "d {port3} {dir2}"],
-        );
+        let commands = ["a {port} {dir}", "b {port} {port2} {dir}", "c {port}", "d {port3} {dir2}"];
+        let plan = plan("auto", &commands);
         let word = |server: usize, word: usize| plan.servers[server].argv[word].as_str();
         assert_eq!(word(0, 1), word(1, 1));
         assert_eq!(word(0, 2), word(1, 3));

@@ -64,7 +64,8 @@ fn find_orphans() -> Vec<Pid> {
     let orphan = |entry: fs::DirEntry| {
         let id: i32 = entry.file_name().to_str()?.parse().ok()?;
         let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
-        (parse_parent(&stat)? == self_pid && !children.contains(&id)).then(|| Pid::from_raw(id))?
+        let is_orphan = parse_parent(&stat)? == self_pid && !children.contains(&id);
+        if is_orphan { Pid::from_raw(id) } else { None }
     };
     entries.flatten().filter_map(orphan).collect()
 }

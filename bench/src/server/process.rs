@@ -38,7 +38,6 @@ pub(crate) struct Process {
     child: Child,
     group: Pid,
     output: PathBuf,
-    status: Option<ExitStatus>,
     /// True once `SIGTERM` has been sent. Some servers skip their graceful shutdown on a second
     /// one.
     is_stopping: bool,
@@ -70,7 +69,7 @@ impl Process {
         let child = spawned.map_err(|source| Error::Spawn { command: command.clone(), source })?;
         let group = Pid::from_child(&child);
         orphans::register(group);
-        Ok(Self { command, child, group, output, status: None, is_stopping: false })
+        Ok(Self { command, child, group, output, is_stopping: false })
     }
 
     /// Returns the command line, with passwords masked.
@@ -89,10 +88,7 @@ impl Process {
 
     /// Returns the exit status if the process has exited.
     pub(crate) fn status(&mut self) -> Option<ExitStatus> {
-        if self.status.is_none() {
-            self.status = self.child.try_wait().ok().flatten();
-        }
-        self.status
+        self.child.try_wait().ok().flatten()
     }
 
     /// Fails with the exit status and the last output if the process has exited.

@@ -18,20 +18,17 @@ pub struct CommandTemplate {
 
 impl CommandTemplate {
     /// Creates a template from its arguments, the first of which is the executable.
-    #[must_use]
     pub fn new(argv: Vec<String>) -> Self {
         assert!(!argv.is_empty());
         Self { argv }
     }
 
     /// Returns the arguments, starting with the executable.
-    #[must_use]
     pub fn argv(&self) -> &[String] {
         &self.argv
     }
 
     /// Returns the file name of the executable, skipping wrappers such as `env` and `taskset`.
-    #[must_use]
     pub fn program(&self) -> &str {
         let is_wrapper = |word: &str| {
             ["env", "nice", "numactl", "taskset"].contains(&word)
@@ -80,24 +77,21 @@ impl TargetTemplate {
     pub const AUTO: &str = "resp://127.0.0.1:{port}";
 
     pub(super) fn placeholders(&self) -> BTreeSet<String> {
-        placeholders(self.text())
+        match self {
+            Self::Auto => placeholders(Self::AUTO),
+            Self::Fixed(_) => BTreeSet::new(),
+            Self::Pattern(pattern) => placeholders(pattern),
+        }
     }
 
     /// Fails if a placeholder is not in `values` or the result is not a valid target.
     pub(super) fn substitute(&self, values: &Bindings) -> Result<TargetName, Error> {
-        if let Self::Fixed(target) = self {
-            return Ok(target.clone());
-        }
-        let text = substitute(self.text(), values)?;
+        let text = match self {
+            Self::Auto => substitute(Self::AUTO, values)?,
+            Self::Fixed(target) => return Ok(target.clone()),
+            Self::Pattern(pattern) => substitute(pattern, values)?,
+        };
         text.parse().map_err(|reason| Error::Target { text: mask_url_passwords(&text), reason })
-    }
-
-    fn text(&self) -> &str {
-        match self {
-            Self::Auto => Self::AUTO,
-            Self::Fixed(_) => "",
-            Self::Pattern(text) => text,
-        }
     }
 }
 
@@ -128,11 +122,12 @@ fn segments(mut text: &str) -> Vec<Segment<'_>> {
     let mut segments = Vec::new();
     let mut from = 0;
     while let Some(open) = text[from..].find('{').map(|it| it + from) {
-        let name = text[open + 1..].split_once('}').map_or("", |it| it.0);
-        if is_name(name) {
+        if let Some((name, rest)) = text[open + 1..].split_once('}')
+            && is_name(name)
+        {
             segments.push(Segment::Literal(&text[..open]));
             segments.push(Segment::Placeholder(name));
-            text = &text[open + name.len() + 2..];
+            text = rest;
             from = 0;
         } else {
             from = open + 1;

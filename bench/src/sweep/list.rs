@@ -101,23 +101,10 @@ mod tests {
 
     #[test]
     fn impossible_lists_are_refused() {
-        for list in [
-            "",
-            "1,",
-            ",1",
-            "1..8",
-            "1..8*1",
-            "1..8*0",
-            "0..8*2",
-            "1..8+0",
-            "8..1*2",
-            "a..8*2",
-            "1..b+1",
-            "1..8*",
-            "1..1000+1",
-            "1..100+1,1..101+1",
-            "..8*2",
-        ] {
+        let malformed = ["", "1,", ",1", "1..8", "a..8*2", "1..b+1", "1..8*", "..8*2"];
+        let endless = ["1..8*1", "1..8*0", "0..8*2", "1..8+0"];
+        let wrong_length = ["8..1*2", "1..1000+1", "1..100+1,1..101+1"];
+        for list in malformed.into_iter().chain(endless).chain(wrong_length) {
             assert!(values(list).is_err(), "{list}");
         }
         assert_eq!(values("1..200+1").unwrap().len(), 200);

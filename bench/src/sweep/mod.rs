@@ -13,19 +13,16 @@ pub(crate) mod param;
 
 pub use list::{POINTS_MAX, SweepParam};
 
-use crate::compare::{self, build_testbed};
-use crate::error_text;
-use crate::options::{CapacityOptions, CompareOptions, MeasureOptions, SweepOptions, TargetName};
+use crate::options::{CapacityOptions, CompareOptions, MeasureOptions, SweepOptions};
 use crate::report::{Setup, SweepReport, facts};
 use crate::rounds::{Procedure, Row, best_rows, complete_curves, run_round};
 use crate::server::{Bindings, Deployment};
 use crate::testbed::{Contender, Testbed};
+use crate::{compare, error_text};
 
 /// A validated set of contenders, ready to be measured.
 pub(crate) struct SweepPlan {
     arena: Testbed,
-    /// The target of each contender.
-    targets: Vec<TargetName>,
     measure: MeasureOptions,
     params: Vec<SweepParam>,
     procedure: Procedure,
@@ -47,17 +44,17 @@ impl SweepPlan {
             }
             param::check(name, &target, &options.measure, &placeholders)?;
         }
-        let (mut testbed, mut targets) = (Testbed::new(&options.server), Vec::new());
+        let mut testbed = Testbed::new(&options.server);
         for params in points {
             let mut measure = options.measure.clone();
             params.iter().try_for_each(|(name, value)| param::apply(name, value, &mut measure))?;
             let name = (!params.is_empty()).then(|| facts::params(&params));
             let contender =
                 Contender { name, deployment: deployment.clone(), group: 0, params, measure };
-            targets.push(testbed.add(contender)?.1);
+            testbed.add(contender)?;
         }
         let procedure = options.knee.procedure(&options.search)?;
-        let plan = Self::new((testbed, targets), &options.measure, procedure, options.rounds)?;
+        let plan = Self::new(testbed, &options.measure, procedure, options.rounds)?;
         Ok(Self { params: options.params.clone(), ..plan })
     }
 
@@ -65,38 +62,38 @@ impl SweepPlan {
         let external = options.targets.iter().cloned().map(Deployment::from_target);
         let managed = options.commands.iter().cloned().map(Deployment::from_command);
         let names = options.names.iter().cloned().map(Some).chain(std::iter::repeat(None));
-        let deployments = external.chain(managed).zip(names).collect();
         let measure = MeasureOptions { load: !options.no_load, ..options.measure.clone() };
-        let testbed = build_testbed(deployments, &options.server, &measure)?;
+        let mut testbed = Testbed::new(&options.server);
+        testbed.add_deployments(external.chain(managed).zip(names), &measure)?;
         Self::new(testbed, &measure, options.search.procedure()?, options.rounds)
     }
 
     /// Builds the plan for `compare --knee`.
     pub(crate) fn for_comparison(options: &CompareOptions) -> Result<Self, String> {
-        let testbed =
-            build_testbed(compare::deployments(options)?, &options.server, &options.measure)?;
+        let testbed = compare::build_testbed(options)?;
         Self::new(testbed, &options.measure, options.knee.search(&options.search)?, options.pairs)
     }
 
     fn new(
-        (testbed, targets): (Testbed, Vec<TargetName>),
+        testbed: Testbed,
         measure: &MeasureOptions,
         procedure: Procedure,
         round_count: u32,
     ) -> Result<Self, String> {
         if procedure.search.is_some() {
-            targets.iter().try_for_each(|it| measure.check_search(it))?;
+            testbed.targets().iter().try_for_each(|it| measure.check_search(it))?;
         }
         let measure = measure.clone();
-        Ok(Self { arena: testbed, targets, measure, params: Vec::new(), procedure, round_count })
+        Ok(Self { arena: testbed, measure, params: Vec::new(), procedure, round_count })
     }
 
     /// Measures all contenders. A failure or a signal yields a partial report, or an error if no
     /// run has been recorded yet.
     pub(crate) fn run(mut self, command: String) -> Result<SweepReport, String> {
-        let mut setup = Setup::from_options(command, &self.measure, &self.targets)?;
+        let targets = self.arena.targets();
+        let mut setup = Setup::from_options(command, &self.measure, &targets)?;
         self.params.iter().for_each(|it| setup.load.mark_swept(&it.name));
-        let mut rows: Vec<Row> = (0..self.targets.len()).map(Row::new).collect();
+        let mut rows: Vec<Row> = (0..targets.len()).map(Row::new).collect();
         let mut result = (0..self.round_count as usize).try_for_each(|round| {
             // Rotate the order, so that no contender always runs first.
             let first = round * rows.len().div_ceil(self.round_count as usize);
@@ -108,17 +105,13 @@ impl SweepPlan {
             result = result.and_then(|()| complete_curves(&mut self.arena, &mut rows, bound));
         }
         rows.iter_mut().for_each(|it| it.copy_metadata(&self.arena));
-        match result {
-            Err(reason) if rows.iter().all(|it| it.runs.is_empty()) => Err(reason),
-            result => Ok(SweepReport {
-                setup,
-                params: self.params,
-                bound: self.procedure.bound,
-                abort_reason: result.err(),
-                best: best_rows(&rows, self.procedure.bound),
-                rows,
-            }),
-        }
+        let abort_reason = match result {
+            Err(reason) if rows.iter().all(|it| it.runs.is_empty()) => return Err(reason),
+            result => result.err(),
+        };
+        let bound = self.procedure.bound;
+        let best = best_rows(&rows, bound);
+        Ok(SweepReport { setup, params: self.params, bound, abort_reason, rows, best })
     }
 }
 

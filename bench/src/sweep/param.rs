@@ -56,14 +56,15 @@ fn is_engine_option(name: &str) -> bool {
 
 /// Applies a parameter value to the load options, if the parameter affects them.
 pub(crate) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Result<(), String> {
+    // `cores` is an engine option too, but the benchmark sets it through its own `--cores`.
     if is_engine_option(name) && name != "cores" {
-        let setting = EngineSetting { name: name.to_owned(), value: value.to_owned() };
         measure.engine.settings.retain(|it| it.name != name);
-        measure.engine.settings.push(setting);
+        measure.engine.settings.push(EngineSetting::new(name, value));
     }
     if !CLIENT_PARAMS.contains(&name) && name != "cores" {
         return Ok(());
     }
+    // Parse the value as a command-line option, so that the same validation applies.
     let parsed = MeasureOptions::from_arguments(&[format!("--{name}={value}")]);
     let parsed = parsed.map_err(|reason| format!("--knob {name}: {reason}"))?;
     match name {
@@ -74,7 +75,8 @@ pub(crate) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Re
         "keys" => measure.workload.keys = parsed.workload.keys,
         "rate" => measure.rate = parsed.rate,
         "batch" => measure.engine.batch = parsed.engine.batch,
-        _ => measure.engine.cores = parsed.engine.cores,
+        "cores" => measure.engine.cores = parsed.engine.cores,
+        _ => unreachable!("every client parameter is handled above"),
     }
     Ok(())
 }

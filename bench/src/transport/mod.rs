@@ -12,19 +12,20 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use gridkv_net::transport::{Endpoint, Identity, Options, Registry, Transport};
+use gridkv_net::transport::{Encryption, Identity, Options, Registry, Transport};
 use hdrhistogram::Histogram;
 
-use self::stream::Stream;
+use self::stream::{Peer, Stream};
 use crate::interrupt;
 use crate::options::{TransportOptions, TransportTarget};
-use crate::record::nanos;
+use crate::record::{nanos, to_micros};
 use crate::report;
 
 const LATENCY_NANOS_MAX: u64 = 60_000_000_000;
 
 /// The results for one transport and message size.
-struct TransportMetrics {
+#[derive(Clone)]
+struct Metrics {
     messages: u64,
     elapsed: Duration,
     cpu: Duration,
@@ -32,7 +33,7 @@ struct TransportMetrics {
     latencies: Histogram<u64>,
 }
 
-impl TransportMetrics {
+impl Metrics {
     fn new() -> Self {
         let latencies =
             Histogram::new_with_max(LATENCY_NANOS_MAX, 3).expect("the histogram bounds are valid");
@@ -56,8 +57,7 @@ pub(crate) fn run(options: &TransportOptions) -> Result<(), String> {
         "", "bytes", "messages/s", "MB/s", "CPU us/msg", "p50 us", "p99 us", "p99.9 us"
     ))?;
     for size in &options.sizes {
-        let mut results: Vec<TransportMetrics> =
-            pairs.iter().map(|_| TransportMetrics::new()).collect();
+        let mut results = vec![Metrics::new(); pairs.len()];
         for _ in 0..options.rounds {
             for ((pair, metrics), target) in pairs.iter().zip(&mut results).zip(&options.targets) {
                 let measured = pair.measure(*size, options.duration, metrics);
@@ -80,51 +80,43 @@ fn print(text: &str) -> Result<(), String> {
     report::print(text).map_err(|error| format!("cannot write the results: {error}"))
 }
 
-fn write_row(name: &str, size: usize, metrics: &TransportMetrics) -> Result<(), String> {
+fn write_row(name: &str, size: usize, metrics: &Metrics) -> Result<(), String> {
     let rate = metrics.messages as f64 / metrics.elapsed.as_secs_f64();
     let cpu = metrics.cpu.as_secs_f64() * 1e6 / metrics.messages.max(1) as f64;
-    let latency = |quantile| metrics.latencies.value_at_quantile(quantile) as f64 / 1e3;
+    let latency = |quantile| to_micros(metrics.latencies.value_at_quantile(quantile));
     let [p50, p99, p99_9] = [0.5, 0.99, 0.999].map(latency);
+    let megabytes = rate * size as f64 / 1e6;
+    let throughput = format!("{rate:>14.0}{megabytes:>10.1}");
     print(&format!(
-        "{name:<8}{size:>10}{rate:>14.0}{:>10.1}{cpu:>14.2}{p50:>12.1}{p99:>12.1}{p99_9:>12.1}\n",
-        rate * size as f64 / 1e6,
+        "{name:<8}{size:>10}{throughput}{cpu:>14.2}{p50:>12.1}{p99:>12.1}{p99_9:>12.1}\n"
     ))
 }
 
 struct EndpointPair {
-    transport: Transport,
-    endpoints: [(Endpoint, Options); 2],
+    server: Peer,
+    client: Peer,
+    encryption: Encryption,
 }
 
 impl EndpointPair {
     fn open(transport: &Transport, target: &TransportTarget) -> io::Result<Self> {
-        let open_endpoint = |number: u8| -> io::Result<_> {
-            let mut options = Options {
-                address: target.address,
-                identity: Identity::from_secret([number; 32]),
+        let open_peer = |address, secret_byte| -> io::Result<Peer> {
+            let options = Options {
+                address,
+                identity: Identity::from_secret([secret_byte; 32]),
                 peer_timeout: Duration::from_secs(10),
                 keepalive: Duration::from_secs(10),
             };
-            if number > 1 || options.address.port() == 0 {
-                options.address = gridkv_net::free_address(target.address.ip())?;
-            }
-            Ok((transport.open(&options)?, options))
+            Ok(Peer { endpoint: transport.open(&options)?, options })
         };
-        Ok(Self { transport: transport.clone(), endpoints: [open_endpoint(1)?, open_endpoint(2)?] })
+        let free_address = || gridkv_net::free_address(target.address.ip());
+        let address = if target.address.port() == 0 { free_address()? } else { target.address };
+        let server = open_peer(address, 1)?;
+        let client = open_peer(free_address()?, 2)?;
+        Ok(Self { server, client, encryption: transport.encryption() })
     }
 
-    /// Opens a new stream and returns its dialing and accepting ends.
-    fn connect(&self) -> io::Result<[Stream; 2]> {
-        let [(server, server_options), (client, client_options)] = &self.endpoints;
-        Stream::connect(client, client_options, server, server_options, self.transport.encryption())
-    }
-
-    fn measure(
-        &self,
-        size: usize,
-        duration: Duration,
-        metrics: &mut TransportMetrics,
-    ) -> io::Result<()> {
+    fn measure(&self, size: usize, duration: Duration, metrics: &mut Metrics) -> io::Result<()> {
         self.measure_rate(size, duration, metrics)?;
         self.measure_latency(size, duration, metrics)
     }
@@ -133,9 +125,10 @@ impl EndpointPair {
         &self,
         size: usize,
         duration: Duration,
-        metrics: &mut TransportMetrics,
+        metrics: &mut Metrics,
     ) -> io::Result<()> {
-        let [mut writer, mut reader] = self.connect()?;
+        let [mut writer, mut reader] =
+            Stream::connect(&self.client, &self.server, self.encryption)?;
         let reader_thread = thread::spawn(move || reader.read_to_end());
         let message = vec![7; size];
         let (started_at, cpu) = (Instant::now(), process_cpu_time());
@@ -156,9 +149,10 @@ impl EndpointPair {
         &self,
         size: usize,
         duration: Duration,
-        metrics: &mut TransportMetrics,
+        metrics: &mut Metrics,
     ) -> io::Result<()> {
-        let [mut client, mut echo_server] = self.connect()?;
+        let [mut client, mut echo_server] =
+            Stream::connect(&self.client, &self.server, self.encryption)?;
         let echo = thread::spawn(move || {
             let mut message = vec![0; size];
             while echo_server.read(&mut message)? {
@@ -195,7 +189,7 @@ mod tests {
             let target = TransportTarget { name: name.to_owned(), address };
             let registry = Registry::new();
             let pair = EndpointPair::open(registry.get(name).unwrap(), &target).unwrap();
-            let mut metrics = TransportMetrics::new();
+            let mut metrics = Metrics::new();
             pair.measure(1_000, Duration::from_millis(5), &mut metrics).unwrap();
             assert!(metrics.messages > 0 && metrics.latencies.max() > 0, "{name}");
         }

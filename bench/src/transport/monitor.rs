@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ type PeerMetrics = BTreeMap<String, BTreeMap<String, f64>>;
 
 /// Prints a table once per interval until a signal arrives.
 pub(super) fn run(admin: SocketAddr, interval: Duration) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("cannot fetch metrics from {admin}: {error}");
+    let failed = |error: io::Error| format!("cannot fetch metrics from {admin}: {error}");
     let (mut previous, mut read_at) = (parse(&fetch(admin).map_err(failed)?), Instant::now());
     while !interrupt::is_set() {
         thread::sleep(interval);
@@ -34,28 +34,19 @@ pub(super) fn run(admin: SocketAddr, interval: Duration) -> Result<(), String> {
     Ok(())
 }
 
-fn fetch(admin: SocketAddr) -> std::io::Result<String> {
+fn fetch(admin: SocketAddr) -> io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&admin, FETCH_TIMEOUT)?;
     stream.set_read_timeout(Some(FETCH_TIMEOUT))?;
-    let authorization = std::env::var(PASSWORD_VARIABLE).map_or_else(
-        |_| String::new(),
-        |password| {
-            let credentials = format!("default:{password}");
-            format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(credentials))
-        },
-    );
-    write!(
-        stream,
-        "GET /metrics HTTP/1.1\r\nHost: gridkv\r\n{authorization}Connection: close\r\n\r\n"
-    )?;
+    let mut request = "GET /metrics HTTP/1.1\r\nHost: gridkv\r\n".to_owned();
+    if let Ok(password) = std::env::var(PASSWORD_VARIABLE) {
+        let credentials = BASE64_STANDARD.encode(format!("default:{password}"));
+        request += &format!("Authorization: Basic {credentials}\r\n");
+    }
+    write!(stream, "{request}Connection: close\r\n\r\n")?;
     let mut page = String::new();
     stream.read_to_string(&mut page)?;
     let status_line = page.lines().next().unwrap_or_default();
-    if status_line.contains(" 200 ") {
-        Ok(page)
-    } else {
-        Err(std::io::Error::other(status_line.to_owned()))
-    }
+    if status_line.contains(" 200 ") { Ok(page) } else { Err(io::Error::other(status_line)) }
 }
 
 /// Parses lines such as `gridkv_cluster_peer_bytes_in_total{peer="b"} 17`.
@@ -80,6 +71,7 @@ fn format_table(previous: &PeerMetrics, current: &PeerMetrics, elapsed: Duration
         let value = |name: &str| values.get(name).copied().unwrap_or(0.0);
         let rate = |name: &str| {
             let earlier = previous.get(peer).and_then(|it| it.get(name)).copied().unwrap_or(0.0);
+            // Counters start from zero again when the node restarts.
             (value(name) - earlier).max(0.0) / elapsed.as_secs_f64()
         };
         let _ = writeln!(

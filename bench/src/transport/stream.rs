@@ -12,6 +12,12 @@ use rustix::net::Shutdown;
 
 const READ_BUFFER_BYTES: usize = 256 << 10;
 
+/// An endpoint and the options with which it was opened.
+pub(super) struct Peer {
+    pub(super) endpoint: Endpoint,
+    pub(super) options: Options,
+}
+
 /// One end of a stream.
 pub(super) struct Stream {
     socket: OwnedFd,
@@ -24,40 +30,38 @@ pub(super) struct Stream {
 impl Stream {
     /// Connects two endpoints. Returns the client's end and the server's.
     pub(super) fn connect(
-        client: &Endpoint,
-        client_options: &Options,
-        server: &Endpoint,
-        server_options: &Options,
+        client: &Peer,
+        server: &Peer,
         encryption: Encryption,
     ) -> io::Result<[Self; 2]> {
-        let dialed = client.streams.dial(server_options.address)?;
+        let dialed = client.endpoint.streams.dial(server.options.address)?;
         let flags = match dialed.interest {
             Interest::Readable => PollFlags::IN,
             Interest::Writable => PollFlags::OUT,
         };
         wait(&dialed.socket, flags)?;
-        client.streams.finish_dial(&dialed.socket)?;
+        client.endpoint.streams.finish_dial(&dialed.socket)?;
         let accepted = loop {
-            if let Some((socket, _)) = server.streams.accept()? {
+            if let Some((socket, _)) = server.endpoint.streams.accept()? {
                 break socket;
             }
-            wait(server.streams.accept_fd(), PollFlags::IN)?;
+            wait(server.endpoint.streams.accept_fd(), PollFlags::IN)?;
         };
         let dialed = Arc::into_inner(dialed.socket);
         let dialed =
             dialed.ok_or_else(|| io::Error::other("the transport did not release the socket"))?;
-        let is_tls = encryption == Encryption::Tls;
-        let tls_config = |it: &Options| NodeTls::new(it.identity.secret(), &it.identity.public().0);
-        let mut dialed = Self::new(dialed, is_tls.then(|| tls_config(client_options).dial()))?;
-        let mut accepted =
-            Self::new(accepted, is_tls.then(|| tls_config(server_options).accept()))?;
-        if is_tls {
-            // Alternate between the ends, because each blocks on the other's last message.
-            dialed.write(&[])?;
-            accepted.receive()?;
-            dialed.finish_handshake()?;
-            accepted.finish_handshake()?;
+        if encryption != Encryption::Tls {
+            return Ok([Self::new(dialed, None)?, Self::new(accepted, None)?]);
         }
+        let tls_config = |it: &Options| NodeTls::new(it.identity.secret(), &it.identity.public().0);
+        let mut dialed = Self::new(dialed, Some(tls_config(&client.options).dial()))?;
+        let mut accepted = Self::new(accepted, Some(tls_config(&server.options).accept()))?;
+        // An empty write sends the client's first handshake message. Then alternate between the
+        // ends, because each blocks on the other's last message.
+        dialed.write(&[])?;
+        accepted.receive()?;
+        dialed.finish_handshake()?;
+        accepted.finish_handshake()?;
         Ok([dialed, accepted])
     }
 
@@ -74,13 +78,8 @@ impl Stream {
     }
 
     pub(super) fn write(&mut self, message: &[u8]) -> io::Result<()> {
-        match &mut self.tls {
-            None => self.send(message),
-            Some(tls) => {
-                let ciphertext = tls.encrypt(message);
-                self.send(&ciphertext)
-            }
-        }
+        let ciphertext = self.tls.as_mut().map(|tls| tls.encrypt(message));
+        self.send(ciphertext.as_deref().unwrap_or(message))
     }
 
     fn send(&self, mut bytes: &[u8]) -> io::Result<()> {

@@ -9,7 +9,7 @@ use crate::server::Bindings;
 use crate::statistics::{Ratio, Verdict};
 use crate::summary::{Metric, Summary};
 
-/// The acceptable loss of acknowledged writes on power failure.
+/// The acceptable loss of acknowledged writes on power failure, ordered from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Loss {
@@ -150,6 +150,7 @@ pub(super) fn finalists(defaults: &Bindings, trials: &[Trial]) -> Vec<Bindings> 
         better.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
         let mut options = defaults.clone();
         options.extend(better.iter().map(|it| (it.option.to_owned(), it.value.clone())));
+        // These options have no effect without a disk.
         if options["storage"] == "memory" {
             options.extend(["durability", "sync"].map(|it| (it.to_owned(), defaults[it].clone())));
         }

@@ -14,11 +14,12 @@
 mod choice;
 mod machine;
 
-use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 pub use self::choice::{Loss, Role, Trial};
 pub use self::machine::IdleMachine;
+use crate::cluster::nodes::find_binary;
 use crate::error_text;
 use crate::options::{
     CpuList, EngineSetting, MeasureOptions, ServerOptions, TargetName, TuneMode, TuneOptions,
@@ -57,23 +58,25 @@ pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, 
 
     let defaults = choice::defaults(options.mode, tuner.cpu_count);
     let trials = tuner.run_trials(&defaults, started_at + options.budget.mul_f64(TRIALS_SHARE))?;
-    let mut finalists = choice::finalists(&defaults, &trials);
+    let finalists = choice::finalists(&defaults, &trials);
 
     let mut testbed = Testbed::new(&tuner.server);
     let mut rows = Vec::new();
     for (group, finalist) in finalists.iter().enumerate() {
-        rows.push(Row::new(testbed.add(tuner.contender(&defaults, finalist, group)?)?.0));
+        rows.push(Row::new(testbed.add(tuner.contender(&defaults, finalist, group)?)?));
     }
     for competitor in tuner.competitors(finalists.len()) {
-        rows.push(Row::new(testbed.add(competitor)?.0));
+        rows.push(Row::new(testbed.add(competitor)?));
     }
     let result = run_rounds_until(started_at + options.budget.mul_f64(SEARCHES_SHARE), |round| {
-        run_round(&mut testbed, &mut rows.iter_mut().collect::<Vec<_>>(), round, procedure)
-            .map(|()| true)
+        run_round(&mut testbed, &mut rows.iter_mut().collect::<Vec<_>>(), round, procedure)?;
+        Ok(ControlFlow::Continue(()))
     });
     let abort_reason = result.and_then(|()| complete_curves(&mut testbed, &mut rows, bound)).err();
     rows.iter_mut().for_each(|it| it.copy_metadata(&testbed));
     let best = best_rows(&rows[..finalists.len()], Some(bound));
+    let finals =
+        SweepReport { setup, params: Vec::new(), bound: Some(bound), abort_reason, best, rows };
     Ok(TuneReport {
         idle_machine,
         loss: options.loss,
@@ -82,28 +85,22 @@ pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, 
         server_cpu_count: tuner.cpu_count,
         trials,
         finalist_count: finalists.len(),
-        chosen: best.first().map(|it| finalists.swap_remove(*it)),
-        finals: SweepReport {
-            setup,
-            params: Vec::new(),
-            bound: Some(bound),
-            abort_reason,
-            best,
-            rows,
-        },
+        chosen: finals.best.first().map(|&winner| finalists[winner].clone()),
+        finals,
     })
 }
 
-/// Runs rounds while `round` returns true and another round as long as the last would finish before
-/// `deadline`.
+/// Runs rounds until `round` breaks or, after [`ROUND_COUNT_MIN`] rounds, another one as long as
+/// the last would miss `deadline`.
 fn run_rounds_until(
     deadline: Instant,
-    mut round: impl FnMut(usize) -> Result<bool, String>,
+    mut round: impl FnMut(usize) -> Result<ControlFlow<()>, String>,
 ) -> Result<(), String> {
     let mut last_duration = Duration::ZERO;
     for number in 0..ROUND_COUNT_MAX {
         let started_at = Instant::now();
-        if (number >= ROUND_COUNT_MIN && started_at + last_duration > deadline) || !round(number)? {
+        let is_out_of_time = number >= ROUND_COUNT_MIN && started_at + last_duration > deadline;
+        if is_out_of_time || round(number)?.is_break() {
             break;
         }
         last_duration = started_at.elapsed();
@@ -129,23 +126,21 @@ impl<'a> Tuner<'a> {
         }
         let allowed = machine::allowed_cpus();
         let other_cpus =
-            |taken: &BTreeSet<usize>| Some(&allowed - taken).filter(|it| !it.is_empty());
+            |taken: &CpuList| Some(&allowed - &taken.0).filter(|it| !it.is_empty()).map(CpuList);
         // A request costs the load generator about as much CPU time as the server.
-        let half = allowed.len().div_ceil(2);
-        let given = server.server_cpus.take().map(|it| it.0);
-        let server_cpus = given.or_else(|| other_cpus(&measure.client_cpus.as_ref()?.0));
-        let server_cpus =
-            server_cpus.unwrap_or_else(|| allowed.iter().copied().take(half).collect());
+        let half = CpuList(allowed.iter().copied().take(allowed.len().div_ceil(2)).collect());
+        let unused_by_clients = measure.client_cpus.as_ref().and_then(other_cpus);
+        let server_cpus = server.server_cpus.take().or(unused_by_clients).unwrap_or(half);
         if options.mode == TuneMode::Server {
-            measure.client_cpus =
-                measure.client_cpus.or_else(|| other_cpus(&server_cpus).map(CpuList));
+            measure.client_cpus = measure.client_cpus.or_else(|| other_cpus(&server_cpus));
+            // One thread is the default of `--threads`; use all CPUs of the load generator instead.
             if measure.threads == 1 {
                 let client_cpu_count = measure.client_cpus.as_ref().map_or(1, |it| it.0.len());
                 measure.threads = client_cpu_count.min(measure.connections);
             }
         }
-        let cpu_count = server_cpus.len();
-        server.server_cpus = Some(CpuList(server_cpus));
+        let cpu_count = server_cpus.0.len();
+        server.server_cpus = Some(server_cpus);
         let tuner = Self { options, server, measure, cpu_count };
         tuner.measure.check_search(&tuner.target())?;
         Ok(tuner)
@@ -164,21 +159,15 @@ impl<'a> Tuner<'a> {
         }
     }
 
-    fn server_contender(&self, name: Option<String>, argv: Vec<String>, group: usize) -> Contender {
+    fn server_contender(&self, argv: Vec<String>, group: usize) -> Contender {
         let deployment = Deployment::from_command(CommandTemplate::new(argv));
-        Contender {
-            name,
-            deployment,
-            group,
-            params: Bindings::new(),
-            measure: self.measure.clone(),
-        }
+        Contender::new(deployment, group, self.measure.clone())
     }
 
     /// Starts a contender, measures it once and stops it.
     fn measure_alone(&self, contender: Contender) -> Result<RunMetrics, String> {
         let mut testbed = Testbed::new(&self.server);
-        let (index, _) = testbed.add(contender)?;
+        let index = testbed.add(contender)?;
         testbed.measure(index, None)
     }
 
@@ -196,24 +185,22 @@ impl<'a> Tuner<'a> {
         } else {
             format!("GridKV ({})", facts::params(&changed))
         });
-        let mut settings =
-            vec![EngineSetting { name: "data".to_owned(), value: "{dir}/data".to_owned() }];
-        settings
-            .extend(options.clone().into_iter().map(|(name, value)| EngineSetting { name, value }));
+        let mut settings = vec![EngineSetting::new("data", "{dir}/data")];
+        settings.extend(options.iter().map(|(name, value)| EngineSetting::new(name, value)));
         settings.extend(self.measure.engine.settings.iter().cloned());
         if self.is_embedded() {
             let deployment = Deployment::from_target(TargetName::Embedded);
             let mut measure = self.measure.clone();
             measure.engine.settings = settings;
-            return Ok(Contender { name, deployment, group, params: Bindings::new(), measure });
+            return Ok(Contender { name, ..Contender::new(deployment, group, measure) });
         }
-        let program = crate::cluster::nodes::find_binary(self.options.gridkv.as_deref())
-            .map_err(error_text)?;
+        let program = find_binary(self.options.gridkv.as_deref()).map_err(error_text)?;
         let fixed = [&program.display().to_string(), "--listen=127.0.0.1:{port}", "--admin=off"]
             .map(str::to_owned);
         let flags =
             settings.iter().map(|it| format!("--{}={}", it.name.replace('_', "-"), it.value));
-        Ok(self.server_contender(name, fixed.into_iter().chain(flags).collect(), group))
+        let argv = fixed.into_iter().chain(flags).collect();
+        Ok(Contender { name, ..self.server_contender(argv, group) })
     }
 
     /// Builds the contenders for `--beside`. A bare executable name is assumed to be Redis or
@@ -231,7 +218,7 @@ impl<'a> Tuner<'a> {
                     ["--port", "{port}", "--bind", "127.0.0.1", "--dir", "{dir}", "--save", ""];
                 argv.extend(fixed.into_iter().chain(durability_args.split(' ')).map(str::to_owned));
             }
-            self.server_contender(None, argv, group)
+            self.server_contender(argv, group)
         };
         self.options.competitors.iter().zip(first_group..).map(competitor).collect()
     }
@@ -243,7 +230,7 @@ impl<'a> Tuner<'a> {
         }
         let current_exe = std::env::current_exe().map_err(error_text)?.display().to_string();
         let argv = [&current_exe, "respond", "--listen=127.0.0.1:{port}"].map(str::to_owned);
-        let mut responder = self.server_contender(None, argv.into(), 0);
+        let mut responder = self.server_contender(argv.into(), 0);
         responder.measure.load = false;
         Ok(self.measure_alone(responder)?.rate)
     }
@@ -252,18 +239,21 @@ impl<'a> Tuner<'a> {
         let (mode, loss) = (self.options.mode, self.options.loss);
         let mut trials = choice::trials(mode, self.cpu_count, self.measure.connections, loss);
         let mut testbed = Testbed::new(&self.server);
-        let mut baseline = Row::new(testbed.add(self.contender(defaults, defaults, 0)?)?.0);
+        let default_contender = self.contender(defaults, defaults, 0)?;
+        let mut baseline = Row::new(testbed.add(default_contender.clone())?);
         for (trial, group) in trials.iter_mut().zip(1..) {
-            let mut contender = self.contender(defaults, defaults, 0)?;
-            if trial.role == Role::Advice {
+            let mut contender = if trial.role == Role::Advice {
+                // Only the load differs, so this trial shares the server of the baseline.
+                let mut contender = default_contender.clone();
                 param::apply(trial.option, &trial.value, &mut contender.measure)?;
+                contender
             } else {
                 let mut options = defaults.clone();
                 options.insert(trial.option.to_owned(), trial.value.clone());
-                contender = self.contender(defaults, &options, group)?;
-            }
+                self.contender(defaults, &options, group)?
+            };
             contender.name = Some(format!("{}={}", trial.option, trial.value));
-            trial.row = Row::new(testbed.add(contender)?.0);
+            trial.row = Row::new(testbed.add(contender)?);
         }
         run_rounds_until(deadline, |round| {
             let undecided =
@@ -271,6 +261,7 @@ impl<'a> Tuner<'a> {
             let mut rows: Vec<&mut Row> = undecided.map(|it| &mut it.row).collect();
             // Run the baseline in the middle, so that it is close in time to every trial.
             rows.insert(rows.len() / 2, &mut baseline);
+            // Alternate the direction, so that drift of the machine favors no trial.
             if round % 2 == 1 {
                 rows.reverse();
             }
@@ -281,7 +272,8 @@ impl<'a> Tuner<'a> {
             for trial in &mut trials {
                 trial.ratios = Summary::ratios(&trial.row.rounds, &baseline.rounds, 1);
             }
-            Ok(round < ROUND_COUNT_MIN || trials.iter().any(Trial::is_undecided))
+            let is_settled = round >= ROUND_COUNT_MIN && !trials.iter().any(Trial::is_undecided);
+            Ok(if is_settled { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
         trials.iter_mut().for_each(|it| it.row.copy_metadata(&testbed));
         Ok(trials)

@@ -20,9 +20,8 @@ enum Segment {
 impl CustomCommand {
     /// Parses `NAME=COMMAND`, where the command's arguments are separated by whitespace.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let (name, command) = text
-            .split_once('=')
-            .ok_or("expected NAME=COMMAND, such as push=LPUSH {key} {value}")?;
+        let hint = "expected NAME=COMMAND, such as push=LPUSH {key} {value}";
+        let (name, command) = text.split_once('=').ok_or(hint)?;
         let arguments: Vec<Vec<Segment>> =
             command.split_ascii_whitespace().map(parse_segments).collect::<Result<_, _>>()?;
         if arguments.is_empty() {
@@ -32,7 +31,6 @@ impl CustomCommand {
     }
 
     /// Returns true if the command contains `{value}`.
-    #[must_use]
     pub fn has_value(&self) -> bool {
         self.arguments.iter().flatten().any(|it| *it == Segment::Value)
     }
@@ -48,7 +46,6 @@ impl CustomCommand {
     }
 
     /// Returns the arguments with `key` and `value` substituted.
-    #[must_use]
     pub fn arguments(&self, key: &[u8], value: &[u8]) -> Vec<Vec<u8>> {
         let segment = |segment: &Segment| match segment {
             Segment::Literal(text) => text.clone(),
@@ -61,6 +58,7 @@ impl CustomCommand {
 
 /// Splits one argument into literal text and placeholders.
 fn parse_segments(argument: &str) -> Result<Vec<Segment>, String> {
+    const KNOWN: &str = "{key} or {value}";
     let mut segments = Vec::new();
     let mut rest = argument;
     while let Some((literal, tail)) = rest.split_once('{') {
@@ -72,11 +70,7 @@ fn parse_segments(argument: &str) -> Result<Vec<Segment>, String> {
         segments.push(match name {
             "key" => Segment::Key,
             "value" => Segment::Value,
-            _ => {
-                return Err(format!(
-                    "unknown placeholder {{{name}}}: expected {{key}} or {{value}}"
-                ));
-            }
+            _ => return Err(format!("unknown placeholder {{{name}}}: expected {KNOWN}")),
         });
         rest = tail;
     }

@@ -91,8 +91,8 @@ pub struct Generator {
     inserted: InsertedKeys,
 }
 
-/// The keys inserted beyond the initial ones. Each thread inserts every `part.count`-th key and
-/// reads only its own, because the keys of other threads may not exist yet.
+/// The keys inserted beyond the initial ones. Each of n threads inserts every n-th key and reads
+/// only its own, because the keys of other threads may not exist yet.
 #[derive(Clone, Copy, Debug)]
 struct InsertedKeys {
     initial_count: u64,
@@ -191,7 +191,8 @@ impl Generator {
         };
         let time_to_live = match self.time_to_live {
             Some((min, max)) if min < max => Some(min + (max - min).mul_f64(self.rng.f64())),
-            fixed => fixed.map(|it| it.0),
+            Some((fixed, _)) => Some(fixed),
+            None => None,
         };
         RequestSpec { operation, key_index, value_id, row_count, step, time_to_live }
     }
@@ -204,12 +205,12 @@ impl Generator {
         if row_count > 0 {
             self.write_rows(key_index, row_count);
         }
-        let (key, recorded) = match &self.trace {
-            Some(trace) => {
-                (trace.key(key_index), spec.step.map_or(&[][..], |it| trace.command(it)))
-            }
-            None => (self.key.format(key_index), &[][..]),
+        let key = match &self.trace {
+            Some(trace) => trace.key(key_index),
+            None => self.key.format(key_index),
         };
+        let recorded = self.trace.as_ref().zip(spec.step).map(|(trace, step)| trace.command(step));
+        let recorded = recorded.unwrap_or_default();
         let value = if value_id.len == 0 { &[] } else { self.values.bytes(value_id) };
         let rows = &self.rows[..row_count];
         Request { operation, key_index, key, value, recorded, rows, time_to_live }
@@ -250,7 +251,8 @@ impl Generator {
 
     /// Draws the row count of a scan that starts at `first`, limited to the keys that exist.
     fn draw_row_count(&mut self, first: u64) -> u32 {
-        let wanted = self.rng.u32(self.scan_rows.0..=self.scan_rows.1);
+        let (rows_min, rows_max) = self.scan_rows;
+        let wanted = self.rng.u32(rows_min..=rows_max);
         let available = self.inserted.initial_count.saturating_sub(first).max(1);
         wanted.min(u32::try_from(available).unwrap_or(u32::MAX))
     }

@@ -29,7 +29,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// The built-in operations and their names.
+    /// The built-in operations and their names, in the order of [`Self::index`].
     pub const BUILT_IN: [(Self, &'static str); 9] = [
         (Self::Get, "get"),
         (Self::Set, "set"),
@@ -42,9 +42,13 @@ impl Operation {
         (Self::Append, "append"),
     ];
 
+    /// Looks up a built-in operation.
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        Self::BUILT_IN.iter().find(|(_, known)| *known == name).map(|&(operation, _)| operation)
+    }
+
     /// Returns the operation's zero-based index in per-operation tables.
     #[inline]
-    #[must_use]
     pub fn index(self) -> usize {
         match self {
             Self::Get => 0,
@@ -62,7 +66,6 @@ impl Operation {
 
     /// Returns true if requests of this kind carry a value.
     #[inline]
-    #[must_use]
     pub fn carries_value(self) -> bool {
         !matches!(self, Self::Get | Self::Scan | Self::Delete | Self::Exists | Self::Increment)
     }
@@ -82,14 +85,14 @@ impl Mix {
     ///
     /// Returns a message if a weight is negative or all are zero.
     pub fn new(weights: &[(Operation, f64)]) -> Result<Self, String> {
-        let sum: f64 = weights.iter().map(|it| it.1).sum();
-        if weights.iter().any(|it| it.1 < 0.0) || !sum.is_normal() {
-            return Err(
-                "weights must be non-negative, and at least one must be positive".to_owned()
-            );
+        let sum: f64 = weights.iter().map(|&(_, weight)| weight).sum();
+        if weights.iter().any(|&(_, weight)| weight < 0.0) || !sum.is_normal() {
+            return Err("weights must be non-negative, and at least one must be positive".into());
         }
-        let shares = weights.iter().filter(|it| it.1 > 0.0).map(|it| (it.0, it.1 / sum));
-        Ok(Self { shares: shares.collect() })
+        let positive = weights.iter().filter(|(_, weight)| *weight > 0.0);
+        Ok(Self {
+            shares: positive.map(|&(operation, weight)| (operation, weight / sum)).collect(),
+        })
     }
 
     /// Creates a mix in which the fraction `share` of the requests are reads and the rest are
@@ -98,30 +101,32 @@ impl Mix {
     /// # Panics
     ///
     /// Panics if `share` is not between 0 and 1.
-    #[must_use]
     pub fn from_read_share(share: f64) -> Self {
         Self::new(&[(Operation::Get, share), (Operation::Set, 1.0 - share)])
             .expect("the read fraction is between 0 and 1")
     }
 
     /// Returns the operations and their fractions.
-    #[must_use]
     pub fn shares(&self) -> &[(Operation, f64)] {
         &self.shares
     }
 
+    /// Returns the operations that have a share of the requests.
+    pub fn operations(&self) -> impl Iterator<Item = Operation> {
+        self.shares.iter().map(|&(operation, _)| operation)
+    }
+
     /// Returns true if the mix includes `operation`.
-    #[must_use]
     pub fn contains(&self, operation: Operation) -> bool {
-        self.shares.iter().any(|it| it.0 == operation)
+        self.operations().any(|it| it == operation)
     }
 
     /// Draws the next operation.
     #[inline]
     pub fn draw(&self, rng: &mut Rng) -> Operation {
-        let (last, others) = self.shares.split_last().expect("a mix is never empty");
+        let (&(last, _), others) = self.shares.split_last().expect("a mix is never empty");
         if others.is_empty() {
-            return last.0;
+            return last;
         }
         let mut remaining = rng.f64();
         for (operation, share) in others {
@@ -130,7 +135,7 @@ impl Mix {
             }
             remaining -= share;
         }
-        last.0
+        last
     }
 }
 

@@ -25,6 +25,7 @@ pub use mix::{Mix, Operation};
 pub use preset::{NAMES as PRESET_NAMES, Preset, ROW_BYTES};
 pub use sizes::Sizes;
 pub use trace::Trace;
+
 /// The fractional parts of its multiples are spread evenly over `[0, 1)`.
 pub(crate) const INVERSE_GOLDEN_RATIO: f64 = 0.618;
 
@@ -82,7 +83,6 @@ impl Workload {
     /// # Panics
     ///
     /// Panics if `part.index` is not less than `part.count`.
-    #[must_use]
     pub fn requests(&self, part: Partition) -> Generator {
         assert!(part.index < part.count);
         Generator::for_run(self, part)
@@ -94,7 +94,6 @@ impl Workload {
     /// # Panics
     ///
     /// Panics if `keys` extends beyond the last key.
-    #[must_use]
     pub fn load_requests(&self, keys: Range<u64>) -> Generator {
         assert!(keys.end <= self.key_count);
         Generator::for_loading(self, keys)
@@ -105,7 +104,6 @@ impl Workload {
     /// # Panics
     ///
     /// Panics if `part` is not less than `part_count`.
-    #[must_use]
     pub fn load_range(&self, part: u64, part_count: u64) -> Range<u64> {
         assert!(part < part_count);
         let bound = |part| {
@@ -116,19 +114,16 @@ impl Workload {
     }
 
     /// Returns the seed for the arrival schedule.
-    #[must_use]
     pub fn schedule_seed(&self) -> u64 {
         self.seed.wrapping_add(self.run_number.into())
     }
 
     /// Returns a buffer that formats this workload's keys.
-    #[must_use]
     pub fn key_buffer(&self) -> KeyBuffer {
         KeyBuffer::new(self.key_sizes.clone(), self.seed)
     }
 
     /// Returns the name of `operation`.
-    #[must_use]
     pub fn operation_name(&self, operation: Operation) -> &str {
         match operation {
             Operation::Command(index) => &self.commands[usize::from(index)].name,
@@ -137,14 +132,12 @@ impl Workload {
     }
 
     /// Returns the names of all operations, by index.
-    #[must_use]
     pub fn operation_names(&self) -> Vec<String> {
-        let named = Operation::BUILT_IN.iter().map(|it| it.1.to_owned());
+        let named = Operation::BUILT_IN.iter().map(|&(_, name)| name.to_owned());
         named.chain(self.commands.iter().map(|it| it.name.clone())).collect()
     }
 
     /// Estimates the total size of all keys and values in bytes, from their mean sizes.
-    #[must_use]
     pub fn payload_bytes(&self) -> f64 {
         if let Some(trace) = &self.trace {
             return trace.payload_bytes(self.value_sizes.mean());
@@ -154,10 +147,10 @@ impl Workload {
 }
 
 /// Returns the random number generator for one stream. Adjacent seeds and streams are independent.
-#[must_use]
 pub fn stream_rng(seed: u64, stream: u64) -> Rng {
     let mut root = Rng::with_seed(seed);
     let salt = root.u64(..);
+    // The odd factor, 2^64 divided by the golden ratio, spreads adjacent streams over all bits.
     Rng::with_seed(salt ^ stream.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 

@@ -31,22 +31,22 @@ pub const NAMES: [&str; 6] = ["ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-e", 
 
 impl Preset {
     /// Looks up a preset by name, ignoring case.
-    #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         use Operation::{Get, Insert, ReadModifyWrite, Scan, Set};
         let zipfian = Distribution::Zipfian { theta: THETA };
         let latest = Distribution::Latest { theta: THETA };
-        let position = NAMES.iter().position(|it| it.eq_ignore_ascii_case(name))?;
-        let (summary, weights, distribution) = match position {
-            0 => ("update heavy", [(Get, 50.0), (Set, 50.0)], zipfian),
-            1 => ("read mostly", [(Get, 95.0), (Set, 5.0)], zipfian),
-            2 => ("read only", [(Get, 100.0), (Set, 0.0)], zipfian),
-            3 => ("read latest", [(Get, 95.0), (Insert, 5.0)], latest),
-            4 => ("short ranges", [(Scan, 95.0), (Insert, 5.0)], zipfian),
-            _ => ("read-modify-write", [(Get, 50.0), (ReadModifyWrite, 50.0)], zipfian),
+        let name = NAMES.into_iter().find(|it| it.eq_ignore_ascii_case(name))?;
+        let (summary, weights, distribution) = match name {
+            "ycsb-a" => ("update heavy", [(Get, 50.0), (Set, 50.0)], zipfian),
+            "ycsb-b" => ("read mostly", [(Get, 95.0), (Set, 5.0)], zipfian),
+            "ycsb-c" => ("read only", [(Get, 100.0), (Set, 0.0)], zipfian),
+            "ycsb-d" => ("read latest", [(Get, 95.0), (Insert, 5.0)], latest),
+            "ycsb-e" => ("short ranges", [(Scan, 95.0), (Insert, 5.0)], zipfian),
+            "ycsb-f" => ("read-modify-write", [(Get, 50.0), (ReadModifyWrite, 50.0)], zipfian),
+            _ => return None,
         };
         let mix = Mix::new(&weights).expect("the preset weights are valid");
-        Some(Self { name: NAMES[position], summary, mix, distribution })
+        Some(Self { name, summary, mix, distribution })
     }
 }
 

@@ -41,6 +41,7 @@ impl Sizes {
                     remaining -= share;
                     remaining < 0.0
                 });
+                // Rounding can leave the sum of the shares just below the draw.
                 found.or_else(|| parts.last()).expect("the list is not empty").0
             }
             Self::LogNormal { median, sigma, bytes_max } => {
@@ -55,32 +56,29 @@ impl Sizes {
     }
 
     /// Returns the smallest possible size.
-    #[must_use]
     pub fn min(&self) -> usize {
         match self {
             Self::Fixed(bytes) | Self::Uniform(bytes, _) => *bytes,
-            Self::Weighted(parts) => parts.iter().map(|it| it.0).min().unwrap_or(0),
+            Self::Weighted(parts) => parts.iter().map(|&(bytes, _)| bytes).min().unwrap_or(0),
             Self::LogNormal { .. } => 1,
         }
     }
 
     /// Returns the largest possible size.
-    #[must_use]
     pub fn max(&self) -> usize {
         match self {
             Self::Fixed(bytes) | Self::Uniform(_, bytes) => *bytes,
-            Self::Weighted(parts) => parts.iter().map(|it| it.0).max().unwrap_or(0),
+            Self::Weighted(parts) => parts.iter().map(|&(bytes, _)| bytes).max().unwrap_or(0),
             Self::LogNormal { bytes_max, .. } => *bytes_max,
         }
     }
 
     /// Returns the mean size. For [`Sizes::LogNormal`], this ignores the clamping to `bytes_max`.
-    #[must_use]
     pub fn mean(&self) -> f64 {
         match self {
             Self::Fixed(bytes) => *bytes as f64,
             Self::Uniform(min, max) => (min + max) as f64 / 2.0,
-            Self::Weighted(parts) => parts.iter().map(|it| it.0 as f64 * it.1).sum(),
+            Self::Weighted(parts) => parts.iter().map(|&(bytes, share)| bytes as f64 * share).sum(),
             Self::LogNormal { median, sigma, .. } => median * (sigma * sigma / 2.0).exp(),
         }
     }
@@ -114,17 +112,15 @@ impl FromStr for Sizes {
                 let (size, weight) = part.split_once(':').ok_or(SYNTAX_HINT)?;
                 parts.push((bytes(size)?, positive(weight)?));
             }
-            let sum: f64 = parts.iter().map(|it| it.1).sum();
-            parts.iter_mut().for_each(|it| it.1 /= sum);
+            let sum: f64 = parts.iter().map(|&(_, weight)| weight).sum();
+            parts.iter_mut().for_each(|(_, weight)| *weight /= sum);
             return Ok(Self::Weighted(parts));
         }
-        match text.split_once('-') {
-            None => bytes(text).map(Self::Fixed),
-            Some((min, max)) => match (bytes(min)?, bytes(max)?) {
-                (min, max) if min < max => Ok(Self::Uniform(min, max)),
-                (min, max) if min == max => Ok(Self::Fixed(min)),
-                _ => Err(SYNTAX_HINT.to_owned()),
-            },
+        let (min, max) = text.split_once('-').unwrap_or((text, text));
+        match (bytes(min)?, bytes(max)?) {
+            (min, max) if min < max => Ok(Self::Uniform(min, max)),
+            (min, max) if min == max => Ok(Self::Fixed(min)),
+            _ => Err(SYNTAX_HINT.to_owned()),
         }
     }
 }

@@ -46,9 +46,8 @@ fn agents_share_load_and_reject_wrong_token() {
     assert_eq!([&metrics["requests"], &metrics["latency"]["count"]], [1001, 1001]);
     let key_count = engine.handle().blocking().stats().unwrap().key_count;
     assert_eq!(key_count, 1001, "no agent repeats the other's requests");
-    assert!(
-        !bench_command("short", "agent --listen 127.0.0.1:0").output().unwrap().status.success()
-    );
+    let short_token = bench_command("short", "agent --listen 127.0.0.1:0").output().unwrap();
+    assert!(!short_token.status.success());
 }
 
 #[test]

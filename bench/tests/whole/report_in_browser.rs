@@ -224,39 +224,30 @@ fn full_page() -> Page {
     let [full, empty] = tables();
     let nothing = Plot { series: Vec::new(), title: "A plot of nothing".to_owned(), ..load_plot() };
     let heading = |it: &str| Section::Heading(it.to_owned());
+    let summary = "GridKV answered 500,000 requests per second.";
+    let workload = "90 % GET, others SET; 1000000 keys of 16 B, zipfian 0.99; values of 64 to \
+                    1024 B; seed 42";
+    let warning = "Load threads were busy for 97 % of the time: they may be what was measured.";
+    let two_lines = "Each point is a fifth of a second.\nGaps are where nothing was measured.";
     Page {
         title: "GridKV under load".to_owned(),
         command: "gridkv-bench run --target resp:127.0.0.1:6379 --keys 1000000 --reads 0.9 --rate \
             500000 --connections 64 --pipeline 8 --html report.html"
             .to_owned(),
-        summary: vec![
-            "GridKV answered 500,000 requests per second.".to_owned(),
-            HOSTILE.to_owned(),
-        ],
+        summary: vec![summary.to_owned(), HOSTILE.to_owned()],
         facts: vec![
             fact("machine", "a CPU of some make, 16 CPUs, Linux 6.1, load average 0.12"),
-            fact(
-                "workload",
-                "90 % GET, others SET; 1000000 keys of 16 B, zipfian 0.99; values of \
-                64 to 1024 B; seed 42",
-            ),
+            fact("workload", workload),
             fact("first error", HOSTILE),
         ],
         notes: vec![
             NoteCode::Sampled.note("One request in 16 was timed."),
-            NoteCode::GeneratorLimit.note(
-                "Load threads were busy for 97 % of the time: they may be \
-                what was measured.",
-            ),
+            NoteCode::GeneratorLimit.note(warning),
             NoteCode::TooManyErrors.note(HOSTILE),
         ],
         sections: vec![
             heading("Over time"),
-            Section::Text(
-                "Each point is a fifth of a second.\nGaps are where nothing was \
-                measured."
-                    .to_owned(),
-            ),
+            Section::Text(two_lines.to_owned()),
             Section::Plot(timeline_plot()),
             heading("Latencies"),
             Section::Table(full),
@@ -312,9 +303,8 @@ fn content_policy_violations_are_noticed() {
         "<script>document.title = 'taken'</script>",
         "<p style=\"color: red\">red</p>",
     ] {
-        let Some(loaded) = load(&html.replace("<main>", &format!("<main>{injected}"))) else {
-            return;
-        };
+        let tampered = html.replace("<main>", &format!("<main>{injected}"));
+        let Some(loaded) = load(&tampered) else { return };
         let problems = problems(&loaded, PLOT_COUNT);
         assert!(problems.iter().any(|it| it.contains("Content Security Policy")), "{problems:?}");
         assert!(!loaded.dom.contains("taken</title>"));
@@ -378,9 +368,8 @@ fn page_fits_into_500_pixels() {
     let script = "
         const cut = [document.documentElement, ...document.querySelectorAll('.scroll')];
         document.title = innerWidth + ' ' + cut.filter((it) => it.scrollWidth > it.clientWidth).length;";
-    let Some(loaded) = load_at_width(&with_script(&render(&full_page()), script), 500) else {
-        return;
-    };
+    let html = with_script(&render(&full_page()), script);
+    let Some(loaded) = load_at_width(&html, 500) else { return };
     assert!(loaded.dom.contains("<title>500 0</title>"), "{:?}", loaded.dom.split("title>").nth(1));
 }
 

@@ -32,11 +32,8 @@ fn server_is_started_loaded_and_stopped() {
 fn cpu_time_covers_all_server_processes() {
     let first = command("several", "");
     let second = first.replace("{port}", "{port2}");
-    let run = bench(
-        "several",
-        &["run", "--cmd", &first, "--cmd", &second],
-        &format!("{SHORT_RUN} --json -"),
-    );
+    let arguments = ["run", "--cmd", &first, "--cmd", &second];
+    let run = bench("several", &arguments, &format!("{SHORT_RUN} --json -"));
     run.assert_success();
     let metrics = &run.json()["figures"];
     assert_eq!(metrics["server"]["process_ids"].as_array().unwrap().len(), 2);
@@ -177,10 +174,7 @@ fn daemonizing_server_is_refused_and_ended() {
     let (_file, line) = script_command(&format!("setsid {} &", command("daemon", "deaf")));
     let run = bench("daemon", &["run", "--cmd", &line], SHORT_RUN);
     run.assert_fails_with("exited before it was ready (exit status: 0)");
-    let twice = bench(
-        "daemon",
-        &["compare", "--a-cmd", &command("daemon", ""), "--b-cmd", &line],
-        SHORT_RUN,
-    );
+    let arguments = ["compare", "--a-cmd", &command("daemon", ""), "--b-cmd", &line];
+    let twice = bench("daemon", &arguments, SHORT_RUN);
     twice.assert_fails_with("exited before it was ready (exit status: 0)");
 }

@@ -19,13 +19,11 @@ pub struct TokenRange {
 
 impl TokenRange {
     /// Creates a range. Returns `None` if `first` is greater than `last`.
-    #[must_use]
     pub fn new(first: Token, last: Token) -> Option<Self> {
         (first <= last).then_some(Self { first, last })
     }
 
     /// Returns true if the range contains `token`.
-    #[must_use]
     pub fn contains(self, token: Token) -> bool {
         (self.first..=self.last).contains(&token)
     }
@@ -35,9 +33,8 @@ impl TokenRange {
         (self.last.0 - self.first.0) / SUBRANGE_COUNT as u64 + 1
     }
 
-    /// Returns the index, below [`SUBRANGE_COUNT`], of the subrange that contains `token`. Panics if
-    /// the token is outside the range.
-    #[must_use]
+    /// Returns the index, below [`SUBRANGE_COUNT`], of the subrange that contains `token`. Panics
+    /// if the token is outside the range.
     pub fn subrange_index(self, token: Token) -> usize {
         assert!(self.contains(token));
         let index = (token.0 - self.first.0) / self.subrange_len();
@@ -45,7 +42,6 @@ impl TokenRange {
     }
 
     /// Returns the subrange at `index`, or `None` if the range is too short to have one.
-    #[must_use]
     pub fn subrange(self, index: usize) -> Option<Self> {
         assert!(index < SUBRANGE_COUNT);
         let first = self.subrange_len().checked_mul(index as u64)?.checked_add(self.first.0)?;
@@ -70,6 +66,7 @@ pub struct Digest {
 impl Digest {
     /// Adds one record to the digest.
     pub fn add(&mut self, token: Token, version: Version) {
+        // Token, timestamp and node. Digests are sent to peers, so this is part of the protocol.
         let mut bytes = [0; 18];
         bytes[..8].copy_from_slice(&token.0.to_le_bytes());
         bytes[8..16].copy_from_slice(&version.timestamp.0.to_le_bytes());
@@ -89,13 +86,13 @@ mod tests {
         #[test]
         fn subranges_are_contiguous(first: u64, len: u64, at: u64) {
             let last = first.saturating_add(len);
-            let stretch = TokenRange::new(Token(first), Token(last)).unwrap();
-            let parts: Vec<TokenRange> = (0..SUBRANGE_COUNT).filter_map(|at| stretch.subrange(at)).collect();
-            prop_assert_eq!(parts[0].first, stretch.first);
-            prop_assert_eq!(parts.last().unwrap().last, stretch.last);
+            let range = TokenRange::new(Token(first), Token(last)).unwrap();
+            let parts: Vec<TokenRange> = (0..SUBRANGE_COUNT).filter_map(|at| range.subrange(at)).collect();
+            prop_assert_eq!(parts[0].first, range.first);
+            prop_assert_eq!(parts.last().unwrap().last, range.last);
             prop_assert!(parts.windows(2).all(|two| two[0].last.next() == Some(two[1].first)));
             let token = Token(first + at % (last - first).max(1));
-            prop_assert!(parts[stretch.subrange_index(token)].contains(token));
+            prop_assert!(parts[range.subrange_index(token)].contains(token));
         }
     }
 }

@@ -30,13 +30,15 @@ use crate::wire::message::Reason;
 
 /// A value that expires within this time is skipped, so that it does not use up the disk reserve.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
+/// Skipping is safe with up to three replicas: this node and two peers.
+const PEER_COUNT_MAX: usize = 2;
 
 impl AntiEntropy {
     /// Returns true if the current comparison may skip tombstones.
     pub(super) fn may_skip_tombstones(&self, versions: &impl Versions) -> bool {
-        let section = self.pass.as_ref().map(|(index, _)| &self.sections[*index]);
-        let has_few_peers = section.is_some_and(|it| it.is_stable() && it.peers.len() <= 2);
-        has_few_peers && !self.is_incomplete && versions.is_disk_full()
+        let Some(section) = self.compared_section() else { return false };
+        let is_safe = section.is_stable() && section.peers.len() <= PEER_COUNT_MAX;
+        is_safe && !self.is_incomplete && versions.is_disk_full()
     }
 
     /// Skips a tombstone, or a value that is about to expire, if this node has no record for its
@@ -47,7 +49,7 @@ impl AntiEntropy {
         versions: &impl Versions,
         record: &Mutation<'_>,
     ) -> bool {
-        let (Some(view), Some((index, pass))) = (&self.view, &mut self.pass) else { return false };
+        let (Some(view), Some(pass)) = (&self.view, &mut self.pass) else { return false };
         let cutoff = now.wall + EXPIRY_MARGIN;
         if record.value.is_some() && record.expires_at.is_none_or(|it| it > cutoff) {
             return false;
@@ -59,19 +61,20 @@ impl AntiEntropy {
         if !has_record {
             probe!(true, "tombstone skipped on a full disk");
             pass.refusal = Some(Reason::DiskFull);
-            let peers = self.sections[*index].peers.iter_mut();
-            peers.filter(|it| it.node == pass.peer).for_each(|it| it.has_skipped = true);
+            if let Some(peer) = self.sections[pass.section_index].peer_mut(pass.peer) {
+                peer.has_skipped = true;
+            }
         }
         !has_record
     }
 
-    /// Records that the peer sent a value at or below the fence, which a skipped tombstone may have
-    /// deleted. Called before the record is merged.
+    /// Records that the peer sent a value at or below the [fence](crate::topology::gc), which a
+    /// skipped tombstone may have deleted. Called before the record is merged.
     pub(super) fn record_old_value(&mut self, record: &Mutation<'_>) {
-        let (Some(view), Some((index, pass))) = (&self.view, &self.pass) else { return };
-        if record.value.is_some() && record.version <= view.topology.gc.fence() {
-            let peers = self.sections[*index].peers.iter_mut();
-            peers.filter(|it| it.node == pass.peer).for_each(|it| it.has_sent_old_value = true);
+        let (Some(view), Some(pass)) = (&self.view, &self.pass) else { return };
+        let is_old_value = record.value.is_some() && record.version <= view.topology.gc.fence();
+        if is_old_value && let Some(peer) = self.sections[pass.section_index].peer_mut(pass.peer) {
+            peer.has_sent_old_value = true;
         }
     }
 }
@@ -80,8 +83,8 @@ impl Section {
     /// Invalidates the comparisons that skipped tombstones if `node` sent old values. Called after
     /// a comparison with `node` succeeds.
     pub(super) fn recheck_skipped(&mut self, node: NodeId, now: Instant) {
-        let mut peers = self.peers.iter_mut();
-        if !peers.any(|it| it.node == node && std::mem::take(&mut it.has_sent_old_value)) {
+        let Some(compared) = self.peer_mut(node) else { return };
+        if !std::mem::take(&mut compared.has_sent_old_value) {
             return;
         }
         for peer in self.peers.iter_mut().filter(|it| it.node != node) {

@@ -1,6 +1,6 @@
 //! Rules for which peers to trust about records older than the garbage collection horizon.
 //!
-//! Up to the version that the members have agreed on ([`collected`](crate::topology::gc)),
+//! A record is *old* if its version is at most the [horizon](crate::topology::gc), up to which
 //! all replicas are equal and tombstones are purged. A store that was rolled back or lost data may
 //! therefore hold a record that all other replicas have deleted, with no tombstone left anywhere.
 //! These rules prevent such a record from being resurrected:
@@ -19,7 +19,7 @@ impl AntiEntropy {
     /// Returns the version up to which peers are trusted about deletions. It is zero unless the
     /// store was replaced or the compared slots are being backfilled.
     pub(super) fn trusted_deletions_through(&self) -> Version {
-        let is_new = self.pass.as_ref().is_some_and(|(index, _)| !self.sections[*index].is_replica);
+        let is_new = self.compared_section().is_some_and(|section| !section.is_replica);
         let view = self.view.as_ref().filter(|_| self.is_recovering() || is_new);
         view.map_or(Version::ZERO, |view| view.topology.gc.horizon())
     }
@@ -27,26 +27,25 @@ impl AntiEntropy {
     /// Returns the version up to which this node, while incomplete, ignores the records of a
     /// recovering peer, because another peer holds those that were not deleted.
     pub(super) fn ignored_through(&self) -> Version {
-        let view = self.view.as_ref().filter(|view| {
-            let section = self.pass.as_ref().map(|(index, _)| &self.sections[*index]);
-            self.is_incomplete && section.is_some_and(|section| section.has_intact_peer(view))
-        });
-        view.map_or(Version::ZERO, |view| view.topology.gc.horizon())
+        let Some(view) = &self.view else { return Version::ZERO };
+        let has_source = || self.compared_section().is_some_and(|it| it.has_intact_peer(view));
+        if self.is_incomplete && has_source() { view.topology.gc.horizon() } else { Version::ZERO }
     }
 
     /// Returns true if this node may have lost old records to corruption and `peer` is the best
     /// remaining source.
     pub(super) fn needs_old_records_from(&self, peer: NodeId, versions: &impl Versions) -> bool {
-        let Some((view, (index, _))) = self.view.as_ref().zip(self.pass.as_ref()) else {
-            return false;
-        };
-        versions.is_damaged() && self.sections[*index].intact_peers(view).all(|node| node == peer)
+        let Some(view) = &self.view else { return false };
+        let Some(section) = self.compared_section() else { return false };
+        versions.is_damaged() && section.intact_peers(view).all(|node| node == peer)
     }
 
     /// Returns the version up to which tombstones and expired records can be purged. It is zero
     /// while this node is missing records.
     pub(super) fn purged_through(&self) -> Version {
-        let view = self.view.as_ref().filter(|_| !self.is_incomplete);
-        view.map_or(Version::ZERO, |view| view.topology.gc.horizon())
+        match &self.view {
+            Some(view) if !self.is_incomplete => view.topology.gc.horizon(),
+            _ => Version::ZERO,
+        }
     }
 }

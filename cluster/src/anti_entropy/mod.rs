@@ -1,5 +1,5 @@
 //! Anti-entropy: synchronizes the replicas on one core with their peers after an outage, after data
-//! loss, and periodically.
+//! loss, to backfill a migrating slot, and periodically.
 //!
 //! ```text
 //!   this core                                        peer core
@@ -51,6 +51,7 @@ use fastrand::Rng;
 pub use self::digest::{Digest, SUBRANGE_COUNT, TokenRange};
 use self::pass::{Pass, PassProgress};
 pub use self::pass::{RECENT_COUNT_MAX, VERSION_COUNT_MAX, compare};
+use self::repair::Repair;
 pub use self::repair::{RepairFailure, RepairProgress};
 pub use self::rounds::GarbageStats;
 use self::rounds::Round;
@@ -128,10 +129,12 @@ pub trait Versions {
 /// Returns the version of the only record or tombstone with this token, or `None` unless exactly
 /// one exists.
 fn only_version(versions: &impl Versions, token: Token) -> Option<Version> {
-    let (mut only, mut count) = (None, 0);
-    let mut visit = |_, version| (only, count) = (Some(version), count + 1);
-    versions.scan_versions(TokenRange { first: token, last: token }, 1, &mut visit);
-    only.filter(|_| count == 1)
+    let (mut last, mut count) = (None, 0);
+    versions.scan_versions(TokenRange { first: token, last: token }, 1, &mut |_, version| {
+        last = Some(version);
+        count += 1;
+    });
+    if count == 1 { last } else { None }
 }
 
 /// An action for the driver.
@@ -162,9 +165,8 @@ pub enum AntiEntropyOutput {
     /// This node has backfilled slots that are migrating to it. Repeated until the migration
     /// completes.
     Backfilled(Vec<Backfill>),
-    /// This core has compared all its sections in this round of tombstone garbage
-    /// [`gc`](crate::topology::gc). All writes up to the timestamp had arrived
-    /// before the round. Repeated until the round ends.
+    /// This core has compared all its sections in this [garbage collection](crate::topology::gc)
+    /// round. All writes up to the timestamp had arrived before it. Repeated until the round ends.
     Settled(u64, Timestamp),
     /// This core's shards hold every record that peers can provide. Repeated until the topology
     /// reflects it.
@@ -180,19 +182,20 @@ pub struct AntiEntropy {
     config: Config,
     shards: Vec<ShardRange>,
     view: Option<Rc<View>>,
+    /// In token order.
     sections: Vec<Section>,
     /// True while this node is recovering or backfilling slots. Completing either requires a
     /// topology change.
     is_incomplete: bool,
-    /// The comparison in progress, with the index of its section.
-    pass: Option<(usize, Pass)>,
+    /// The comparison in progress.
+    pass: Option<Pass>,
     /// ID of the most recent request.
     request_id: RequestId,
     /// For each unreachable peer, a lower bound on the timestamps of the writes missed since it
     /// became unreachable.
     missed_since: BTreeMap<NodeId, Timestamp>,
-    /// Newest timestamp in the stores when they were opened. Peer records newer than this were
-    /// missed.
+    /// The [`arrival_horizon`] of the newest record in the stores when they were opened. Peer
+    /// records newer than this may have been missed.
     opened_at: Timestamp,
     /// Time of the next comparison.
     next_pass_at: Option<Instant>,
@@ -202,8 +205,8 @@ pub struct AntiEntropy {
     round: Round,
     /// While set, a comparison is due if its last successful run started before this time.
     required_since: Option<Instant>,
-    /// IDs and start times of the most recent operator-requested repairs.
-    repairs: VecDeque<(u64, Instant)>,
+    /// The most recent operator-requested repairs, newest first.
+    repairs: VecDeque<Repair>,
     rng: Rng,
     stats: Stats,
     outputs: VecDeque<AntiEntropyOutput>,
@@ -211,9 +214,7 @@ pub struct AntiEntropy {
 
 impl AntiEntropy {
     /// Creates the state machine for `shards`, whose stores had no record newer than `opened_at`.
-    #[must_use]
     pub fn new(config: Config, shards: Vec<ShardRange>, opened_at: Timestamp, seed: u64) -> Self {
-        let opened_at = arrival_horizon(opened_at, config.drift_max);
         Self {
             config,
             shards,
@@ -223,7 +224,7 @@ impl AntiEntropy {
             pass: None,
             request_id: REQUEST_ID_MIN,
             missed_since: BTreeMap::new(),
-            opened_at,
+            opened_at: arrival_horizon(opened_at, config.drift_max),
             next_pass_at: None,
             report_at: None,
             throttled_until: Instant::ZERO,
@@ -238,24 +239,21 @@ impl AntiEntropy {
 
     /// Returns true if replies with this request ID belong to [`AntiEntropy::on_reply`] or
     /// [`AntiEntropy::on_merged`].
-    #[must_use]
     #[inline]
     pub const fn owns_request(request: RequestId) -> bool {
         request >= REQUEST_ID_MIN
     }
 
     /// Returns the counters since startup. A record that was fetched twice counts twice.
-    #[must_use]
     pub const fn stats(&self) -> Stats {
         self.stats
     }
 
     /// Returns true if this node has every surviving acknowledged write for the token.
-    #[must_use]
     pub fn is_complete(&self, token: Token) -> bool {
         let index = self.sections.partition_point(|section| section.range.last < token);
         let section = self.sections.get(index).filter(|section| section.range.contains(token));
-        section.is_none_or(|section| section.is_complete(true))
+        section.is_none_or(Section::is_recovered)
     }
 
     /// Returns the next output, oldest first.
@@ -265,14 +263,13 @@ impl AntiEntropy {
     }
 
     /// Returns the time at which to call [`AntiEntropy::advance`] if no other event occurs first.
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let pass = self.pass.as_ref().map(|(_, pass)| {
-            if pass.is_waiting() { pass.deadline } else { pass.deadline.min(self.throttled_until) }
-        });
-        let next =
-            self.next_pass_at.filter(|_| pass.is_none()).map(|at| at.max(self.throttled_until));
-        [pass, next, self.report_at, self.round.check_at].into_iter().flatten().min()
+        let pass_at = match &self.pass {
+            Some(pass) if pass.is_waiting() => Some(pass.deadline),
+            Some(pass) => Some(pass.deadline.min(self.throttled_until)),
+            None => self.next_pass_at.map(|at| at.max(self.throttled_until)),
+        };
+        [pass_at, self.report_at, self.round.check_at].into_iter().flatten().min()
     }
 
     /// Handles a change of the topology or of the set of reachable members.
@@ -298,7 +295,7 @@ impl AntiEntropy {
         if let Some(previous) = &previous {
             self.schedule_new_backfills(now.at, previous, view);
         }
-        if let Some((_, pass)) = &mut self.pass
+        if let Some(pass) = &mut self.pass
             && !view.reachable.contains(&pass.peer)
         {
             pass.fail();
@@ -326,8 +323,8 @@ impl AntiEntropy {
         let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
         for peer in peers.filter(|peer| peer.node == node) {
             peer.due_at = peer.due_at.min(due_at);
-            let is_missing = peer.newer_than > Timestamp::ZERO;
-            peer.newer_than = if is_missing { peer.newer_than.min(newer_than) } else { newer_than };
+            peer.newer_than =
+                if peer.has_missed_writes() { peer.newer_than.min(newer_than) } else { newer_than };
         }
     }
 
@@ -351,9 +348,9 @@ impl AntiEntropy {
             }
         }
         self.sections.iter_mut().for_each(|section| section.retry_comparisons(view, now));
-        if let Some((index, pass)) = &mut self.pass {
-            let section = self.sections.get(*index);
-            if section.is_none_or(|it| it.epoch != pass.epoch || !pass.covers(it.range)) {
+        if let Some(pass) = &self.pass {
+            let section = self.sections.get(pass.section_index);
+            if section.is_none_or(|it| it.epoch != pass.epoch || it.range != pass.section_range) {
                 self.pass = None;
             }
         }
@@ -372,7 +369,7 @@ impl AntiEntropy {
         let ignored_up_to = self.ignored_through();
         let trusted_through = self.trusted_deletions_through();
         let needs_old = self.needs_old_records_from(from, versions);
-        let Some((_, pass)) = &mut self.pass else { return };
+        let Some(pass) = &mut self.pass else { return };
         if reply.id != self.request_id || from != pass.peer {
             return;
         }
@@ -384,9 +381,8 @@ impl AntiEntropy {
         let has_subranges = matches!(response, ComparisonReply::Subranges(_));
         probe!(has_subranges, "copies that differ in some parts");
         let merging_count = pass.on_reply(now.at, versions, is_complete, &response);
-        if let ComparisonReply::Records(records) = &response
-            && is_complete
-        {
+        let ComparisonReply::Records(records) = response else { return };
+        if is_complete {
             let is_deleted = |(token, version): &(Token, Version)| {
                 *version <= trusted_through && only_version(versions, *token) == Some(*version)
             };
@@ -402,9 +398,6 @@ impl AntiEntropy {
             self.throttled_until = self.throttled_until.max(now.at) + transfer_time(mutation, rate);
             pass.extend_deadline(self.throttled_until);
         }
-        let ComparisonReply::Records(records) = response else {
-            unreachable!("only records are merged")
-        };
         // Merge requests get their own request ID.
         self.request_id += 1;
         let request =
@@ -418,10 +411,10 @@ impl AntiEntropy {
             let is_ignored = mutation.version <= ignored_up_to;
             let is_unwanted = is_purged || is_ignored;
             if is_unwanted || may_skip && self.try_skip(now, versions, &mutation) {
-                if let Some((at, pass)) = &mut self.pass {
+                if let Some(pass) = &mut self.pass {
                     // A skipped value is fetched again until it has become a tombstone.
                     pass.on_merged(now.at, is_unwanted || mutation.value.is_none());
-                    self.sections[*at].has_ignored_old |= is_ignored;
+                    self.sections[pass.section_index].has_ignored_old |= is_ignored;
                 }
                 continue;
             }
@@ -443,8 +436,8 @@ impl AntiEntropy {
         if reply.id != self.request_id {
             return;
         }
-        let Some((index, pass)) = &mut self.pass else { return };
-        let section = &self.sections[*index];
+        let Some(pass) = &mut self.pass else { return };
+        let section = &self.sections[pass.section_index];
         let replica_count = section.peers.len() + usize::from(section.is_replica);
         // Versions that are ahead of a correct clock date from a time when it was wrong. A majority
         // of clocks may have been wrong and acknowledged such records, so a comparison may succeed
@@ -468,7 +461,7 @@ impl AntiEntropy {
 
     /// Fails the comparison with a peer that has been lost and will not reply.
     pub fn on_peer_lost(&mut self, node: NodeId) {
-        if let Some((_, pass)) = &mut self.pass
+        if let Some(pass) = &mut self.pass
             && pass.peer == node
         {
             pass.fail();
@@ -482,7 +475,7 @@ impl AntiEntropy {
             if self.pass.is_none() && next_at.is_some_and(|at| at <= now.at) {
                 self.start_pass(now.at);
             }
-            let Some((_, pass)) = &mut self.pass else { break };
+            let Some(pass) = &mut self.pass else { break };
             if pass.deadline <= now.at {
                 pass.fail();
             }
@@ -494,8 +487,8 @@ impl AntiEntropy {
                     break;
                 }
                 outcome => {
-                    let (index, pass) = self.pass.take().expect("a pass is in progress");
-                    self.finish_pass(now.at, index, &pass, outcome);
+                    let pass = self.pass.take().expect("a pass is in progress");
+                    self.finish_pass(now.at, &pass, outcome);
                 }
             }
         }
@@ -515,20 +508,20 @@ impl AntiEntropy {
         let is_recovering = self.is_recovering();
         let mut filled: Vec<Backfill> = Vec::new();
         let is_filled = |it: &&Section| it.needs_backfill(&view) && it.is_backfilled(is_recovering);
-        for Section { range, epoch: since, .. } in self.sections.iter().filter(is_filled) {
+        for &Section { range, epoch, .. } in self.sections.iter().filter(is_filled) {
             let (first, last) = (range.first.slot().number(), range.last.slot().number());
             match filled.last_mut() {
-                Some(previous) if previous.last + 1 == first && previous.epoch == *since => {
+                Some(previous) if previous.last + 1 == first && previous.epoch == epoch => {
                     previous.last = last;
                 }
-                _ => filled.push(Backfill { first, last, epoch: *since }),
+                _ => filled.push(Backfill { first, last, epoch }),
             }
         }
         if !filled.is_empty() {
             self.outputs.push_back(AntiEntropyOutput::Backfilled(filled));
         }
         let mut current = self.sections.iter().filter(|it| it.is_replica);
-        if is_recovering && current.all(|it| it.is_complete(true)) {
+        if is_recovering && current.all(Section::is_recovered) {
             let unverified_count = self.sections.iter().filter(|it| it.is_unverified()).count();
             self.outputs.push_back(AntiEntropyOutput::Recovered { unverified_count });
         }
@@ -536,24 +529,25 @@ impl AntiEntropy {
 
     /// Returns true if this node is recovering, and so may be missing writes that it acknowledged.
     fn is_recovering(&self) -> bool {
-        self.view
-            .as_ref()
-            .is_some_and(|view| view.local.is_some_and(|local| view.is_recovering(local)))
+        let Some(view) = &self.view else { return false };
+        view.local.is_some_and(|local| view.is_recovering(local))
+    }
+
+    /// Returns the section of the comparison in progress.
+    fn compared_section(&self) -> Option<&Section> {
+        self.pass.as_ref().map(|pass| &self.sections[pass.section_index])
     }
 
     fn send_request(&mut self, now: Instant, versions: &impl Versions) {
-        let (_, pass) = self.pass.as_mut().expect("a pass is in progress");
+        let pass = self.pass.as_mut().expect("a pass is in progress");
         let query = pass.next_request(now, versions);
         self.stats.requests += 1;
         self.request_id += 1;
+        let kind = PeerRequestKind::Compare;
         self.outputs.push_back(AntiEntropyOutput::PeerRequest {
             to: pass.peer,
             token: query.range.first,
-            request: PeerRequest {
-                id: self.request_id,
-                epoch: pass.epoch,
-                kind: PeerRequestKind::Compare,
-            },
+            request: PeerRequest { id: self.request_id, epoch: pass.epoch, kind },
             query: Rc::new(query.encode()),
         });
     }
@@ -577,18 +571,18 @@ impl AntiEntropy {
         let Some(((.., index), peer)) = next else { return self.schedule() };
         let Some(member) = view.topology.by_node(peer.node) else { return };
         let timeout = self.config.request_timeout * 2;
-        let pass = Pass::new(&self.sections[index], peer, member.shard_count, now, timeout);
-        self.pass = Some((index, pass));
+        let section = &self.sections[index];
+        self.pass = Some(Pass::new(index, section, peer, member.shard_count, now, timeout));
     }
 
     /// Completes a comparison and schedules the next one.
-    fn finish_pass(&mut self, now: Instant, index: usize, pass: &Pass, outcome: PassProgress) {
+    fn finish_pass(&mut self, now: Instant, pass: &Pass, outcome: PassProgress) {
         let Pass { peer: node, started_at, .. } = *pass;
         let Some(view) = self.view.clone() else { return };
         let is_recovering = self.is_recovering();
-        let section = &mut self.sections[index];
+        let section = &mut self.sections[pass.section_index];
         let is_incomplete = is_recovering || section.needs_backfill(&view);
-        let peer = section.peers.iter_mut().find(|peer| peer.node == node);
+        let peer = section.peer_mut(node);
         let peer = peer.expect("the compared peer is in its section");
         peer.refusal = pass.refusal;
         if let PassProgress::Done { is_complete } = outcome {
@@ -652,5 +646,5 @@ fn is_available(view: &View, node: NodeId) -> bool {
 fn arrival_horizon(timestamp: Timestamp, drift_max: Duration) -> Timestamp {
     let margin = u64::try_from((IN_FLIGHT_MARGIN + drift_max).as_millis())
         .expect("the margin fits 64 bits of milliseconds");
-    Timestamp(timestamp.0.saturating_sub(margin << 16))
+    Timestamp(timestamp.0.saturating_sub(margin << Timestamp::FRACTION_BITS))
 }

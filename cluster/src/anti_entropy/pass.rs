@@ -59,12 +59,13 @@ struct PendingRange {
 /// One comparison of a section with one peer.
 #[derive(Debug)]
 pub(super) struct Pass {
+    pub(super) section_index: usize,
     pub(super) peer: NodeId,
     /// The peer's shard count. Each request must stay within one of its shards.
     shard_count: u16,
     /// Epoch in which the section's replica set last changed.
     pub(super) epoch: u64,
-    section_range: TokenRange,
+    pub(super) section_range: TokenRange,
     /// Only records newer than this are compared. It is zero once all records are compared.
     newer_than: Timestamp,
     /// Stack of ranges to compare.
@@ -85,20 +86,21 @@ pub(super) struct Pass {
 
 impl Pass {
     pub(super) fn new(
+        section_index: usize,
         section: &Section,
         peer: &Peer,
         shard_count: u16,
         now: Instant,
         timeout: Duration,
     ) -> Self {
-        let differs = peer.newer_than > Timestamp::ZERO;
         Self {
+            section_index,
             peer: peer.node,
             shard_count,
             epoch: section.epoch,
             section_range: section.range,
             newer_than: peer.newer_than,
-            pending: vec![PendingRange { range: section.range, differs }],
+            pending: vec![PendingRange { range: section.range, differs: peer.has_missed_writes() }],
             in_flight: None,
             merge_count: 0,
             is_complete: true,
@@ -108,11 +110,6 @@ impl Pass {
             deadline: now + timeout,
             timeout,
         }
-    }
-
-    /// Returns true if this pass covers exactly `range`.
-    pub(super) fn covers(&self, range: TokenRange) -> bool {
-        self.section_range == range
     }
 
     /// Returns the state, after queuing the full comparison if the recent records are done.
@@ -144,6 +141,8 @@ impl Pass {
         assert!(self.in_flight.is_none(), "a pass has at most one outstanding request");
         let PendingRange { mut range, differs } =
             self.pending.pop().expect("the pass has a range left");
+        // Ends the range at `last` and queues the rest. The range must fit into one shard of the
+        // peer and into one local scan.
         let mut split = |range: &mut TokenRange, last: Token| {
             if let Some(rest) = last.next().and_then(|first| TokenRange::new(first, range.last)) {
                 self.pending.push(PendingRange { range: rest, differs });
@@ -168,14 +167,14 @@ impl Pass {
             split(&mut range, Token(next.0 - 1));
         }
         let fits = local.len() <= count_max;
-        let local = if local.is_empty() || (differs && fits) {
+        let summary = if local.is_empty() || (differs && fits) {
             Summary::Versions(local)
         } else {
             Summary::Digest(digest)
         };
         self.in_flight = Some(PendingRange { range, differs });
         self.deadline = now + self.timeout;
-        ComparisonRequest { range, newer_than: self.newer_than, summary: local }
+        ComparisonRequest { range, newer_than: self.newer_than, summary }
     }
 
     /// Handles the peer's reply and returns the number of records to merge. `is_complete` is true
@@ -196,8 +195,8 @@ impl Pass {
                 let local = subrange_digests(versions, range, self.newer_than);
                 // Push in reverse order, because `pending` is a stack.
                 for index in (0..SUBRANGE_COUNT).rev() {
-                    if let Some(range) =
-                        range.subrange(index).filter(|_| local[index] != remote[index])
+                    if let Some(range) = range.subrange(index)
+                        && local[index] != remote[index]
                     {
                         self.pending.push(PendingRange { range, differs: true });
                     }
@@ -210,9 +209,11 @@ impl Pass {
             ComparisonReply::Records(records) => {
                 if let Some(first) = records.next {
                     // A continuation must make progress and stay within the range.
-                    match TokenRange::new(first, range.last).filter(|_| first > range.first) {
-                        Some(range) => self.pending.push(PendingRange { range, differs: true }),
-                        None => self.has_failed = true,
+                    if first > range.first && range.contains(first) {
+                        let range = TokenRange { first, ..range };
+                        self.pending.push(PendingRange { range, differs: true });
+                    } else {
+                        self.has_failed = true;
                     }
                 }
                 for record in records.iter() {

@@ -37,15 +37,21 @@ pub struct RepairProgress {
     pub failures: BTreeSet<(NodeId, RepairFailure)>,
 }
 
+/// An operator-requested repair.
+pub(super) struct Repair {
+    id: u64,
+    started_at: Instant,
+}
+
 impl AntiEntropy {
     /// Starts repair `id` unless it has already started, and returns its progress. A repair
     /// compares all sections with all peers. Takes time linear in the number of sections.
     pub fn repair(&mut self, now: Instant, id: u64) -> RepairProgress {
-        let existing = self.repairs.iter().find(|(existing, _)| *existing == id).map(|(_, at)| *at);
+        let existing = self.repairs.iter().find(|it| it.id == id).map(|it| it.started_at);
         let since = existing.unwrap_or(now);
         if existing.is_none() {
             self.repairs.truncate(REPAIR_COUNT_MAX - 1);
-            self.repairs.push_front((id, now));
+            self.repairs.push_front(Repair { id, started_at: now });
             let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
             peers.for_each(|peer| peer.failed_count = 0);
         }
@@ -76,9 +82,10 @@ impl AntiEntropy {
                 None if !is_reachable => Some(RepairFailure::Unreachable),
                 None => is_stalled.then_some(RepairFailure::Failing),
             };
-            match failure {
-                Some(failure) => _ = progress.failures.insert((node, failure)),
-                None => progress.pending_count += pending_count,
+            if let Some(failure) = failure {
+                progress.failures.insert((node, failure));
+            } else {
+                progress.pending_count += pending_count;
             }
         }
         progress
@@ -93,6 +100,7 @@ impl AntiEntropy {
     }
 
     /// Makes the required comparisons due now, except those that are backing off after a failure.
+    /// Once none is left, clears the requirement and lets the garbage collection round report.
     pub(super) fn expedite(&mut self, now: Instant) {
         let Some(since) = self.required_since.take() else { return };
         let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);

@@ -1,6 +1,5 @@
-//! A core's participation in the rounds of [tombstone garbage
-//! collection](crate::topology::gc): when to compare all sections, and when to report
-//! completion.
+//! A core's participation in the rounds of [tombstone garbage collection](crate::topology::gc):
+//! when to compare all sections, and when to report completion.
 //!
 //! Without tombstones, a round lasts one repair interval and needs no extra comparisons. A core
 //! that has tombstones compares early and reports; the other cores and members join the round when
@@ -101,19 +100,21 @@ impl AntiEntropy {
     /// Starts the comparisons of the current round. Called when another core or member has finished
     /// its own.
     pub fn join_round(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.round.is_active, true) {
+        if !self.round.is_active {
+            self.round.is_active = true;
             self.require_since(now, self.round.started_at);
         }
     }
 
     /// Starts the round's comparisons when they are due, and reports once all have succeeded.
     pub(super) fn advance_round(&mut self, now: Now, versions: &impl Versions) {
-        let view = self.view.clone().filter(|view| view.local.is_some());
-        if let Some(view) = view.filter(|_| !self.is_incomplete) {
+        if let Some(view) = &self.view
+            && view.local.is_some()
+            && !self.is_incomplete
+        {
             if !self.round.is_active {
-                let delay = versions
-                    .garbage()
-                    .round_delay(self.round.last_work, view.topology.members.len());
+                let member_count = view.topology.members.len();
+                let delay = versions.garbage().round_delay(self.round.last_work, member_count);
                 let delay = delay.unwrap_or(Duration::MAX).min(self.config.interval);
                 if now.at.saturating_since(self.round.started_at) >= delay {
                     self.join_round(now.at);

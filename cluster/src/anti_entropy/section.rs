@@ -1,5 +1,9 @@
 //! Sections, the unit of anti-entropy. A section is a range of this core's tokens with one replica
 //! set, together with the comparison state of each peer.
+//!
+//! *Old* records are those up to the garbage collection [horizon](super::horizon), whose tombstones
+//! may have been purged. The [*fence*](crate::topology::gc) is the version up to which members
+//! accept no more writes.
 
 use smallvec::SmallVec;
 
@@ -8,6 +12,7 @@ use crate::model::{NodeId, Timestamp};
 use crate::quorum::{Quorums, View};
 use crate::time::Instant;
 use crate::token::{ShardRange, Slot, Token};
+use crate::topology::replica_set::majority;
 use crate::wire::message::Reason;
 
 /// How much of a peer's data this node has merged.
@@ -29,7 +34,7 @@ pub(super) struct Peer {
     /// Time of the next comparison.
     pub(super) due_at: Instant,
     /// Records newer than this are requested first, because they account for most of the
-    /// difference.
+    /// difference. It is zero unless this node may have missed writes that the peer has.
     pub(super) newer_than: Timestamp,
     pub(super) merged: MergeState,
     /// True if the peer is permanently gone.
@@ -50,6 +55,11 @@ pub(super) struct Peer {
 }
 
 impl Peer {
+    /// Returns true if this node or the peer was unreachable since their last comparison.
+    pub(super) fn has_missed_writes(&self) -> bool {
+        self.newer_than > Timestamp::ZERO
+    }
+
     /// Returns true if a successful comparison started at or after `since`.
     pub(super) fn is_compared_since(&self, since: Instant) -> bool {
         self.started_at.is_some_and(|at| at >= since)
@@ -60,7 +70,7 @@ impl Peer {
 #[derive(Clone, Debug)]
 pub(super) struct Section {
     pub(super) range: TokenRange,
-    /// See [`ReplicaSet::epoch`](crate::topology::replica_set::ReplicaSet::since).
+    /// Epoch in which the replica set last changed.
     pub(super) epoch: u64,
     pub(super) peers: SmallVec<[Peer; 4]>,
     /// Number of complete replicas needed to intersect every write quorum.
@@ -78,12 +88,20 @@ impl Section {
     /// Returns true if this node has every surviving acknowledged write. `is_recovering` is true if
     /// this node is itself recovering.
     pub(super) fn is_complete(&self, is_recovering: bool) -> bool {
-        let count = |merged| self.peers.iter().filter(|peer| peer.merged == merged).count();
         let local = usize::from(self.is_replica && !is_recovering);
         let is_pending = |peer: &Peer| peer.merged == MergeState::Pending && !peer.is_gone;
-        let has_old_records = !self.has_ignored_old || count(MergeState::Complete) > 0;
-        local + count(MergeState::Complete) >= self.required_count
-            || (has_old_records && !self.peers.iter().any(is_pending))
+        let has_old_records = !self.has_ignored_old || self.complete_peer_count() > 0;
+        let is_exhausted = has_old_records && !self.peers.iter().any(is_pending);
+        local + self.complete_peer_count() >= self.required_count || is_exhausted
+    }
+
+    /// Returns true if the section is complete without counting this node's own store.
+    pub(super) fn is_recovered(&self) -> bool {
+        self.is_complete(true)
+    }
+
+    fn complete_peer_count(&self) -> usize {
+        self.peers.iter().filter(|peer| peer.merged == MergeState::Complete).count()
     }
 
     /// Returns true if this node has backfilled the section: it is complete and has merged from all
@@ -99,7 +117,7 @@ impl Section {
         if self.needs_backfill(view) {
             self.is_backfilled(is_recovering)
         } else {
-            !is_recovering || self.is_complete(is_recovering)
+            !is_recovering || self.is_recovered()
         }
     }
 
@@ -115,7 +133,7 @@ impl Section {
             return true;
         }
         let remaining = self.next_replicas.iter().filter(|node| view.reachable.contains(node));
-        let mut backfillers = remaining.take(self.next_replicas.len() / 2 + 1);
+        let mut backfillers = remaining.take(majority(self.next_replicas.len()));
         !self.next_replicas.iter().any(is_arriving) && backfillers.any(|node| *node == local)
     }
 
@@ -148,6 +166,10 @@ impl Section {
         self.is_replica && self.next_replicas.is_empty()
     }
 
+    pub(super) fn peer_mut(&mut self, node: NodeId) -> Option<&mut Peer> {
+        self.peers.iter_mut().find(|peer| peer.node == node)
+    }
+
     fn is_peer(&self, node: NodeId) -> bool {
         self.peers.iter().any(|peer| peer.node == node)
     }
@@ -172,13 +194,12 @@ impl Section {
     /// Returns true if too few peers were known to be complete, so that the section counts as
     /// complete only because no other peers remain.
     pub(super) fn is_unverified(&self) -> bool {
-        self.peers.iter().filter(|peer| peer.merged == MergeState::Complete).count()
-            < self.required_count
+        self.complete_peer_count() < self.required_count
     }
 }
 
 /// Returns, in token order, the sections for which this node is a current or future replica. Each
-/// has at most `slots_max` slots. All peers start unmerged and due at `due_at`.
+/// has at most `slots_max` slots, a power of two. All peers start unmerged and due at `due_at`.
 pub(super) fn build_sections(
     view: &View,
     shards: &[ShardRange],
@@ -207,10 +228,14 @@ pub(super) fn build_sections(
                 next.extend(set.next());
                 next.sort_unstable();
             }
+            let has_same_replicas = |section: &Section| {
+                section.epoch == set.epoch()
+                    && section.peers.iter().map(|peer| peer.node).eq(others.iter().copied())
+                    && section.next_replicas == next
+            };
+            // Extend the previous section of this shard if it is adjacent and has room.
             if let Some(previous) = sections[shard_start..].last_mut()
-                && previous.epoch == set.epoch()
-                && previous.peers.iter().map(|peer| peer.node).eq(others.iter().copied())
-                && previous.next_replicas == next
+                && has_same_replicas(previous)
                 && previous.range.last.next() == Some(first)
                 && section_limit(previous.range.first) >= last
             {
@@ -218,7 +243,9 @@ pub(super) fn build_sections(
                 continue;
             }
             let count = set.current().len();
-            let write_quorum = (count / 2 + 1).min(quorums.write_size(count, 0));
+            // Any N - W + 1 replicas intersect every write quorum W. Consensus writes to a
+            // majority even if the configured quorum is larger.
+            let write_quorum = majority(count).min(quorums.write_size(count, 0));
             let peer = |node: NodeId| {
                 let is_gone = view.topology.gone.contains(&node.0);
                 Peer { node, due_at, is_gone, ..Peer::default() }
@@ -237,7 +264,7 @@ pub(super) fn build_sections(
     sections
 }
 
-/// Returns the highest token that a section containing `first` may extend to.
+/// Returns the last token of the aligned block of `slots_max` slots that contains `first`.
 fn section_limit(first: Token, slots_max: u16) -> Token {
     let slot = first.slot().number() | (slots_max - 1);
     Slot::new(slot).expect("a section ends at a valid slot").last()
@@ -284,15 +311,15 @@ mod tests {
     /// A section is complete once the merged peers together hold every acknowledged write.
     #[test]
     fn merged_peers_intersect_every_write_quorum() {
+        let sections = |view: View| {
+            build_sections(&view, &[ShardRange::WHOLE], Quorums::default(), 256, Instant::ZERO)
+        };
         let is_complete = |merged: &[MergeState]| {
-            let shards = [ShardRange::WHOLE];
-            let mut section =
-                build_sections(&view(5, 5, 1), &shards, Quorums::default(), 256, Instant::ZERO)
-                    .remove(0);
+            let mut section = sections(view(5, 5, 1)).remove(0);
             for (peer, merged) in section.peers.iter_mut().zip(merged) {
                 peer.merged = *merged;
             }
-            section.is_complete(true)
+            section.is_recovered()
         };
         use MergeState::{Complete, Incomplete, Pending};
         // Each write is on three of five replicas. This node may be one of them, so at least two of
@@ -301,13 +328,6 @@ mod tests {
         assert!(is_complete(&[Complete, Complete, Complete, Pending]));
         assert!(!is_complete(&[Complete, Complete, Incomplete, Pending]));
         assert!(is_complete(&[Complete, Incomplete, Incomplete, Incomplete]), "no peer is left");
-        let alone = build_sections(
-            &view(1, 3, 1),
-            &[ShardRange::WHOLE],
-            Quorums::default(),
-            256,
-            Instant::ZERO,
-        );
-        assert!(alone.iter().all(|it| it.is_complete(true)), "there are no peers");
+        assert!(sections(view(1, 3, 1)).iter().all(Section::is_recovered), "there are no peers");
     }
 }

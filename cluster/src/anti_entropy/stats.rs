@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::AntiEntropy;
-use crate::model::{NodeId, Timestamp};
+use crate::model::NodeId;
 use crate::time::Instant;
 
 /// Counters of one core since startup.
@@ -49,24 +49,21 @@ pub struct PeerProgress {
 
 impl AntiEntropy {
     /// Returns the number of complete sections and the total number of sections.
-    #[must_use]
     pub fn complete_count(&self) -> (usize, usize) {
-        (self.sections.iter().filter(|it| it.is_complete(true)).count(), self.sections.len())
+        (self.sections.iter().filter(|it| it.is_recovered()).count(), self.sections.len())
     }
 
     /// Returns the progress of the comparisons with each peer.
-    #[must_use]
     pub fn peer_progress(&self, now: Instant) -> BTreeMap<NodeId, PeerProgress> {
         let mut progress = BTreeMap::new();
         for peer in self.sections.iter().flat_map(|section| &section.peers) {
             let entry: &mut PeerProgress = progress.entry(peer.node).or_default();
             entry.section_count += 1;
             entry.due_count += usize::from(peer.due_at <= now);
-            entry.lagging_count += usize::from(peer.newer_than > Timestamp::ZERO);
+            entry.lagging_count += usize::from(peer.has_missed_writes());
             if let Some(at) = peer.compared_at {
                 entry.compared_count += 1;
-                entry.oldest_compared_at =
-                    Some(entry.oldest_compared_at.map_or(at, |it| it.min(at)));
+                entry.oldest_compared_at = Some(entry.oldest_compared_at.unwrap_or(at).min(at));
             }
         }
         progress

@@ -174,13 +174,8 @@ impl Cluster {
                 let is_complete = !self.recovering.contains(&to.0);
                 let reply = Reply::new(request.id, ReplyKind::Compared { is_complete });
                 let response = mutation::access(&response).unwrap();
-                self.local.on_reply(
-                    self.now,
-                    &self.replicas[&self.number],
-                    to,
-                    reply,
-                    Some(&response),
-                );
+                let local_data = &self.replicas[&self.number];
+                self.local.on_reply(self.now, local_data, to, reply, Some(&response));
             }
             AntiEntropyOutput::Merge { request, .. } if self.rejects_merges => {
                 let kind = ReplyKind::Refused { epoch: 1, reason: Reason::Drift };
@@ -548,7 +543,7 @@ fn caught_up_records_split_no_missing_range() {
     section.range = TokenRange { first: Token::MIN, last: Token::MAX };
     let first_summary = |newer_than| {
         let peer = Peer { node: NodeId(2), newer_than, ..Peer::default() };
-        let mut pass = Pass::new(&section, &peer, 1, Instant::ZERO, CONFIG.request_timeout);
+        let mut pass = Pass::new(0, &section, &peer, 1, Instant::ZERO, CONFIG.request_timeout);
         pass.next_request(Instant::ZERO, &local).summary
     };
     let recent = first_summary(version(5).timestamp);

@@ -11,8 +11,8 @@ use crate::hlc::HybridClock;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::quorum::{
-    Applied, Archive, Computed, Config, Context, Coordinator, CoordinatorOutput, Level, LogSlice,
-    OpId, OpKind, Quorums, RecordError, RecordStore, Replica, ReplicaState, View,
+    Applied, Archive, ClientId, Computed, Config, Context, Coordinator, CoordinatorOutput, Level,
+    LogSlice, OpId, OpKind, Quorums, RecordError, RecordStore, Replica, ReplicaState, View,
 };
 use crate::time::{Instant, Now, WallTime};
 use crate::token::{Slot, Token};
@@ -32,6 +32,7 @@ const CONFIG: Config = Config {
     op_bytes_max: 4 << 10,
 };
 
+const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 const KEYS: [&[u8]; 4] = [b"a", b"b", b"{a}c", b""];
 const REASONS: [Reason; 5] =
     [Reason::Epoch, Reason::Frozen, Reason::Drift, Reason::Failed, Reason::Overloaded];
@@ -50,7 +51,7 @@ fn next_view(source: &mut Source<'_>, previous: &View) -> View {
         0 | 1 => Change::Join(member),
         2 => Change::Remove(member.id),
         3 => Change::SetReplicas(1 + source.byte() % 4, 1),
-        4 => Change::Flush(source.number() >> 17, number),
+        4 => Change::Flush(wall_time(source).as_millis(), number),
         5 | 6 => Change::Backfilled(
             migrations(topology).map(|(filled, _)| (member.id, filled)).collect(),
         ),
@@ -69,6 +70,11 @@ fn view_with(source: &mut Source<'_>, topology: Topology) -> View {
     view
 }
 
+/// Generates a time in the lower half of the 48-bit range, so that clocks can still advance.
+fn wall_time(source: &mut Source<'_>) -> WallTime {
+    WallTime::from_millis(source.number() >> 17)
+}
+
 fn version(source: &mut Source<'_>, wall: WallTime) -> Version {
     let near = Timestamp::from_wall(wall).0.wrapping_add(source.number() % 7).wrapping_sub(3);
     let timestamp = Timestamp(if source.one_in(4) { source.number() } else { near });
@@ -85,24 +91,17 @@ fn archive(source: &mut Source<'_>, wall: WallTime) -> AlignedVec {
 }
 
 fn peer_request(source: &mut Source<'_>, epoch: u64) -> PeerRequest {
-    let request = source.number();
+    use PeerRequestKind::{Accept, Clock, Prepare, Read, Repair, Write};
+    let id = source.number();
     let epoch = if source.one_in(8) { source.number() } else { epoch };
-    let kinds = [
-        PeerRequestKind::Write,
-        PeerRequestKind::Read,
-        PeerRequestKind::Prepare,
-        PeerRequestKind::Accept,
-        PeerRequestKind::Repair,
-        PeerRequestKind::Clock,
-    ];
-    PeerRequest { id: request, epoch, kind: source.pick(&kinds) }
+    PeerRequest { id, epoch, kind: source.pick(&[Write, Read, Prepare, Accept, Repair, Clock]) }
 }
 
 fn peer_reply(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
     let kind = match source.below(7) {
         0 => ReplyKind::Written { replaced: source.flag() },
-        1 => ReplyKind::Found { is_in_order: source.flag() },
-        2 => ReplyKind::Promised { is_in_order: source.flag() },
+        1 => ReplyKind::Found { is_accepted: source.flag() },
+        2 => ReplyKind::Promised { is_accepted: source.flag() },
         3 => ReplyKind::Accepted,
         4 => ReplyKind::Preempted { by: version(source, wall).into() },
         5 => ReplyKind::Clock,
@@ -176,7 +175,8 @@ impl RecordStore for Store {
 }
 
 fn run_arbitrary_requests(source: &mut Source<'_>) {
-    let mut wall = WallTime::from_millis(1_700_000_000_000);
+    use ReplicaState::{Empty, Frozen, Serving};
+    let mut wall = START;
     let mut clock = HybridClock::new(NodeId(1), Timestamp::ZERO, CONFIG.drift_max);
     let promised = version(source, wall);
     let mut store = Store { records: BTreeMap::new(), promised, fault: None };
@@ -186,27 +186,16 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
         if source.one_in(16) {
             view = next_view(source, &view);
         }
-        wall = if source.one_in(32) {
-            WallTime::from_millis(source.number() >> 17)
-        } else {
-            wall + source.delay()
-        };
+        wall = if source.one_in(32) { wall_time(source) } else { wall + source.delay() };
         store.fault = match source.below(16) {
             0 => Some(RecordError::Busy),
             1 => Some(RecordError::Refused(Reason::DiskFull)),
             _ => None,
         };
-        let states = [
-            ReplicaState::Serving,
-            ReplicaState::Serving,
-            ReplicaState::Frozen,
-            ReplicaState::Empty,
-        ];
-        let replica_state = source.pick(&states);
         let context = Context {
             started_at: WallTime::EPOCH,
             view: &view,
-            replica_state,
+            replica_state: source.pick(&[Serving, Serving, Frozen, Empty]),
             is_recovered: &|_| false,
             wall,
         };
@@ -241,11 +230,9 @@ struct Harness {
 impl Harness {
     fn new(source: &mut Source<'_>) -> Self {
         let clock = HybridClock::new(NodeId(0), Timestamp::ZERO, CONFIG.drift_max);
-        let coordinator = Coordinator::new(CONFIG, clock, source.number());
-        let wall = WallTime::from_millis(1_700_000_000_000);
         Self {
-            coordinator,
-            now: Now::new(Instant::ZERO, wall),
+            coordinator: Coordinator::new(CONFIG, clock, source.number()),
+            now: Now::new(Instant::ZERO, START),
             requests: Vec::new(),
             log: Vec::new(),
             computing: Vec::new(),
@@ -259,7 +246,7 @@ impl Harness {
         let delay = source.delay();
         self.now = Now::new(self.now.at + delay, self.now.wall + delay);
         if source.one_in(32) {
-            self.now.wall = WallTime::from_millis(source.number() >> 17);
+            self.now.wall = wall_time(source);
         }
         let now = self.now;
         let node = NodeId(1 + u16::from(source.byte() % 5));
@@ -272,10 +259,7 @@ impl Harness {
             1..=3 => self.start_operation(source),
             4..=7 => self.deliver_reply(source, node),
             8 => self.coordinator.on_lost(now, node),
-            9 => {
-                let remote = WallTime::from_millis(source.number() >> 17);
-                self.coordinator.on_peer_clock(now, node, remote);
-            }
+            9 => self.coordinator.on_peer_clock(now, node, wall_time(source)),
             10 => {
                 let previous = self.coordinator.view().cloned();
                 let next = match previous {
@@ -307,8 +291,7 @@ impl Harness {
         };
         let token = Slot::for_key(key).first();
         // A new operation may request a computation immediately.
-        let op =
-            self.coordinator.begin(self.now, crate::quorum::ClientId(0), token, key, level, kind);
+        let op = self.coordinator.begin(self.now, ClientId(0), token, key, level, kind);
         self.keys.insert(op, key);
         self.started_count += 1;
     }

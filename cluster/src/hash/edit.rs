@@ -5,7 +5,8 @@ use std::ops::Range;
 use smallvec::SmallVec;
 
 use super::{
-    Field, Fields, HAS_EXPIRIES, HEADER_EXPIRY_COUNT, IS_WIDE, NEVER, encode_expiry, width,
+    EXPIRY_BYTES, Field, Fields, HAS_EXPIRIES, HEADER_EXPIRY_COUNT, IS_WIDE, NEVER, encode_expiry,
+    width,
 };
 use crate::time::WallTime;
 
@@ -22,7 +23,6 @@ pub enum Edit<'a> {
 
 impl<'a> Edit<'a> {
     /// Returns the name of the edited field.
-    #[must_use]
     pub const fn name(&self) -> &'a [u8] {
         match self {
             Self::Set(Field { name, .. }) | Self::Remove(name) | Self::Expire(name, _) => name,
@@ -32,6 +32,7 @@ impl<'a> Edit<'a> {
     /// Sorts edits as [`Fields::write`] requires. Of several edits to one field, only the last is
     /// kept.
     pub fn normalize<A: smallvec::Array<Item = Self>>(edits: &mut SmallVec<A>) {
+        // The sort is stable and `dedup` keeps the first, which after reversal is the last edit.
         edits.reverse();
         edits.sort_by_key(Self::name);
         edits.dedup_by_key(|edit| edit.name());
@@ -65,7 +66,10 @@ impl<'a> Plan<'a> {
         }
         let span = old.span(indexes.clone());
         let entries = old.entries.get(span.start.max(self.consumed_bytes)..span.end);
-        let entries = entries.inspect(|_| self.consumed_bytes = span.end).unwrap_or_default();
+        if entries.is_some() {
+            self.consumed_bytes = span.end;
+        }
+        let entries = entries.unwrap_or_default();
         self.count += indexes.len();
         self.entry_bytes += entries.len();
         if old.has_expiries() {
@@ -102,7 +106,8 @@ impl<'a> Plan<'a> {
     fn write_index(&self, old: &Fields<'_>, out: &mut Vec<u8>) {
         let is_wide = needs_wide_index(self.entry_bytes);
         let expiry_flag = if self.first_expiry.is_some() { HAS_EXPIRIES } else { 0 };
-        out.push(if is_wide { IS_WIDE } else { 0 } | expiry_flag);
+        let width_flag = if is_wide { IS_WIDE } else { 0 };
+        out.push(width_flag | expiry_flag);
         push_uint(out, self.count, is_wide);
         let mut end = 0;
         for segment in &self.segments {
@@ -118,9 +123,9 @@ impl<'a> Plan<'a> {
                         let width = width(is_wide);
                         out.extend(&old.ends[indexes.start * width..indexes.end * width]);
                     } else {
-                        indexes
-                            .clone()
-                            .for_each(|it| push_uint(out, old.entry_offset(it + 1), is_wide));
+                        for index in indexes.clone() {
+                            push_uint(out, old.entry_offset(index + 1), is_wide);
+                        }
                     }
                     shift_offsets(&mut out[at..], shift, is_wide);
                     end += entries.len();
@@ -138,7 +143,8 @@ impl<'a> Plan<'a> {
                 Segment::New(field) => out.extend(encode_expiry(field.expires_at).to_le_bytes()),
                 Segment::Unchanged(indexes, _) => match old.expiries.get(HEADER_EXPIRY_COUNT..) {
                     Some(times) => out.extend(times[indexes.clone()].as_flattened()),
-                    None => out.resize(out.len() + 8 * indexes.len(), 0xff),
+                    // All ones encodes `NEVER`.
+                    None => out.resize(out.len() + EXPIRY_BYTES * indexes.len(), 0xff),
                 },
             }
         }
@@ -160,6 +166,7 @@ impl<'a> Fields<'a> {
         let (mut plan, mut next) = (Plan::default(), 0);
         for edit in edits {
             let found = self.search(edit.name());
+            // The names in a corrupt value may be unsorted, so never move backwards.
             let index = found.unwrap_or_else(|index| index).max(next);
             plan.keep_live(self, next..index, now);
             next = found.map_or(index, |found| index.max(found + 1));
@@ -185,9 +192,8 @@ impl<'a> Fields<'a> {
     }
 
     fn earliest_expiry(&self, indexes: Range<usize>) -> u64 {
-        let times = self
-            .expiries
-            .get(HEADER_EXPIRY_COUNT + indexes.start..HEADER_EXPIRY_COUNT + indexes.end);
+        let range = HEADER_EXPIRY_COUNT + indexes.start..HEADER_EXPIRY_COUNT + indexes.end;
+        let times = self.expiries.get(range);
         times.unwrap_or_default().iter().map(|at| u64::from_le_bytes(*at)).fold(NEVER, u64::min)
     }
 
@@ -195,7 +201,7 @@ impl<'a> Fields<'a> {
     /// field is removed if `new` is `None`. Returns `None` if no expiry would remain or the
     /// record's own expiry might change.
     fn first_expiry_after(&self, found: Result<usize, usize>, new: Option<u64>) -> Option<u64> {
-        let first = u64::from_le_bytes(self.expiries[1]);
+        let first = self.first_expiry_ms();
         let old = found.ok().map(|index| self.expiry_ms(index));
         if old == new {
             return Some(first);
@@ -220,7 +226,8 @@ impl<'a> Fields<'a> {
         let (field, expiry_ms) = match edit {
             Edit::Set(field) => (Some(field), Some(encode_expiry(field.expires_at))),
             Edit::Remove(_) => (None, None),
-            Edit::Expire(_, at) => (None, Some(found.map(|_| encode_expiry(at)).ok()?)),
+            Edit::Expire(..) if found.is_err() => return None,
+            Edit::Expire(_, at) => (None, Some(encode_expiry(at))),
         };
         let first_expiry = match self.has_expiries() {
             true if self.has_expired(now) => return None,
@@ -232,8 +239,12 @@ impl<'a> Fields<'a> {
         let old = self.span(index..index + usize::from(found.is_ok()));
         // Rejects a corrupt index.
         self.entries.get(old.clone())?;
-        let new_len = field.as_ref().map_or_else(|| expiry_ms.map_or(0, |_| old.len()), entry_len);
-        let (is_wide, field_existed) = (self.is_wide, found.is_ok());
+        let new_len = match &edit {
+            Edit::Set(field) => entry_len(field),
+            Edit::Expire(..) => old.len(),
+            Edit::Remove(_) => 0,
+        };
+        let is_wide = self.is_wide;
         let entry_bytes = self.entries.len();
         let splice = Splice {
             field,
@@ -243,7 +254,7 @@ impl<'a> Fields<'a> {
             count: self.count,
             entry_bytes,
             index,
-            field_existed,
+            field_existed: found.is_ok(),
             old,
             new_len,
         };
@@ -273,7 +284,6 @@ pub struct Splice<'a> {
 
 impl Splice<'_> {
     /// Returns true if the field existed before the edit.
-    #[must_use]
     pub const fn field_existed(&self) -> bool {
         self.field_existed
     }
@@ -290,12 +300,12 @@ impl Splice<'_> {
     /// Returns the offset of the expiry of field `index` in a value with `count` fields. The
     /// entries start after the last expiry.
     const fn expiry_offset(&self, count: usize, index: usize) -> usize {
-        self.end_offset(count)
-            + if self.first_expiry.is_some() { 8 * (HEADER_EXPIRY_COUNT + index) } else { 0 }
+        let expiry_count =
+            if self.first_expiry.is_some() { HEADER_EXPIRY_COUNT + index } else { 0 };
+        self.end_offset(count) + EXPIRY_BYTES * expiry_count
     }
 
     /// Returns the length of the value after the edit, in bytes.
-    #[must_use]
     pub fn value_len(&self) -> usize {
         self.expiry_offset(self.new_count(), self.new_count()) + self.entry_bytes - self.old.len()
             + self.new_len
@@ -318,16 +328,13 @@ impl Splice<'_> {
         let mut cursor = self.expiry_offset(new_count, new_count) + self.old.start;
         // Three regions move: the later ends with the earlier expiries, the later expiries with the
         // earlier entries, and the later entries.
+        let front = self.end_offset(old_next)..self.expiry_offset(count, self.index);
+        let middle = self.expiry_offset(count, old_next)..entries_start + self.old.start;
+        let back = entries_start + self.old.end..entries_start + self.entry_bytes;
         let mut moves = [
-            (
-                self.end_offset(old_next)..self.expiry_offset(count, self.index),
-                self.end_offset(new_next),
-            ),
-            (
-                self.expiry_offset(count, old_next)..entries_start + self.old.start,
-                self.expiry_offset(new_count, new_next),
-            ),
-            (entries_start + self.old.end..entries_start + self.entry_bytes, cursor + self.new_len),
+            (front, self.end_offset(new_next)),
+            (middle, self.expiry_offset(new_count, new_next)),
+            (back, cursor + self.new_len),
         ];
         // An insertion moves the regions up, so the last one must move first.
         if !self.field_existed {
@@ -340,10 +347,11 @@ impl Splice<'_> {
         shift_offsets(&mut bytes[later_ends], self.new_len.wrapping_sub(self.old.len()), is_wide);
         write_uint(&mut bytes[1..], new_count, is_wide);
         if let Some(first) = self.first_expiry {
-            let expiries = &mut bytes[self.expiry_offset(new_count, 0) - 8..];
-            expiries[..8].copy_from_slice(&first.to_le_bytes());
+            // The earliest expiry is stored directly before those of the fields.
+            let (header, expiries) = bytes.split_at_mut(self.expiry_offset(new_count, 0));
+            *header.last_chunk_mut().expect("the header has expiries") = first.to_le_bytes();
             if let Some(expiry_ms) = self.expiry_ms {
-                expiries[8 * (1 + self.index)..][..8].copy_from_slice(&expiry_ms.to_le_bytes());
+                expiries.as_chunks_mut::<EXPIRY_BYTES>().0[self.index] = expiry_ms.to_le_bytes();
             }
         }
         let Some(field) = &self.field else { return };

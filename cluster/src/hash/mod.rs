@@ -44,6 +44,9 @@ const HAS_EXPIRIES: u8 = 2;
 const NEVER: u64 = u64::MAX;
 /// Number of expiries before the per-field ones: the key's and the earliest field expiry.
 const HEADER_EXPIRY_COUNT: usize = 2;
+/// Index of the earliest field expiry among them.
+const FIRST_EXPIRY_INDEX: usize = 1;
+const EXPIRY_BYTES: usize = size_of::<u64>();
 
 /// A field of a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +62,6 @@ pub struct Field<'a> {
 impl Field<'_> {
     /// Returns false once the field has expired.
     #[inline]
-    #[must_use]
     pub fn is_live(&self, now: WallTime) -> bool {
         self.expires_at.is_none_or(|at| at > now)
     }
@@ -73,14 +75,13 @@ pub struct Fields<'a> {
     /// The end offset of each entry.
     ends: &'a [u8],
     /// Empty unless a field has an expiry.
-    expiries: &'a [[u8; 8]],
+    expiries: &'a [[u8; EXPIRY_BYTES]],
     entries: &'a [u8],
 }
 
 impl<'a> Fields<'a> {
-    /// Parses the header of a value in constant time.
+    /// Parses the header of a value in constant time. A truncated header reads as an empty hash.
     #[inline]
-    #[must_use]
     pub fn new(value: &'a [u8]) -> Self {
         Self::parse(value).unwrap_or_default()
     }
@@ -93,24 +94,21 @@ impl<'a> Fields<'a> {
         let count = read_uint(count, 0, is_wide);
         let (ends, rest) = rest.split_at_checked(count * width(is_wide))?;
         let time_count = if flags & HAS_EXPIRIES == 0 { 0 } else { HEADER_EXPIRY_COUNT + count };
-        let (times, entries) = rest.split_at_checked(time_count * 8)?;
+        let (times, entries) = rest.split_at_checked(time_count * EXPIRY_BYTES)?;
         Some(Self { count, is_wide, ends, expiries: times.as_chunks().0, entries })
     }
 
     /// Returns the number of fields, including expired ones.
-    #[must_use]
     pub const fn stored_count(&self) -> usize {
         self.count
     }
 
     /// Returns the total size of all names and values, including the name length prefixes.
-    #[must_use]
     pub const fn stored_bytes(&self) -> usize {
         self.entries.len()
     }
 
     /// Returns the number of live fields. Takes constant time unless a field has expired.
-    #[must_use]
     pub fn live_count(&self, now: WallTime) -> usize {
         if !self.has_expired(now) {
             return self.count;
@@ -119,20 +117,23 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns true if any field has an expiry.
-    #[must_use]
     pub const fn has_expiries(&self) -> bool {
         !self.expiries.is_empty()
     }
 
+    #[inline]
+    fn first_expiry_ms(&self) -> u64 {
+        self.expiries.get(FIRST_EXPIRY_INDEX).map_or(NEVER, |at| u64::from_le_bytes(*at))
+    }
+
     fn has_expired(&self, now: WallTime) -> bool {
-        self.expiries.get(1).is_some_and(|first| u64::from_le_bytes(*first) <= now.as_millis())
+        self.first_expiry_ms() <= now.as_millis()
     }
 
     /// Returns the earliest field expiry after `now`.
-    #[must_use]
     pub fn next_expiry(&self, now: WallTime) -> Option<WallTime> {
         if !self.has_expired(now) {
-            return decode_expiry(u64::from_le_bytes(*self.expiries.get(1)?));
+            return decode_expiry(self.first_expiry_ms());
         }
         let expiries = (0..self.count).map(|index| self.expiry_ms(index));
         decode_expiry(expiries.filter(|at| *at > now.as_millis()).min()?)
@@ -140,13 +141,11 @@ impl<'a> Fields<'a> {
 
     /// Returns the key's own expiry, given the record's expiry.
     #[inline]
-    #[must_use]
     pub fn key_expiry(&self, record_expires_at: Option<WallTime>) -> Option<WallTime> {
         self.expiries.first().map_or(record_expires_at, |at| decode_expiry(u64::from_le_bytes(*at)))
     }
 
     /// Returns the record's expiry, given the key's own expiry.
-    #[must_use]
     pub fn record_expiry(&self, key_expires_at: Option<WallTime>) -> Option<WallTime> {
         let field_times = self.expiries.iter().skip(HEADER_EXPIRY_COUNT);
         let last = field_times.map(|at| u64::from_le_bytes(*at)).max();
@@ -170,7 +169,6 @@ impl<'a> Fields<'a> {
 
     /// Returns the field with this name if it is live.
     #[inline]
-    #[must_use]
     pub fn get(&self, name: &[u8], now: WallTime) -> Option<Field<'a>> {
         Some(self.field_at(self.search(name).ok()?)).filter(|field| field.is_live(now))
     }
@@ -181,7 +179,6 @@ impl<'a> Fields<'a> {
     ///
     /// Panics if `index` is not below [`Fields::stored_count`].
     #[inline]
-    #[must_use]
     pub fn field_at(&self, index: usize) -> Field<'a> {
         self.decode_field(index, self.entry(index))
     }
@@ -192,7 +189,9 @@ impl<'a> Fields<'a> {
         (0..self.count).map(move |index| {
             // Clamping ensures that no byte is returned twice, even if the index is corrupt.
             let end = self.entry_offset(index + 1).clamp(start, self.entries.len());
-            self.decode_field(index, &self.entries[std::mem::replace(&mut start, end)..end])
+            let entry = &self.entries[start..end];
+            start = end;
+            self.decode_field(index, entry)
         })
     }
 

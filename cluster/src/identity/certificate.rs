@@ -17,10 +17,10 @@
 use std::fmt;
 use std::str::FromStr;
 
+use super::credentials::{hash_name, is_cluster_name};
 use super::hex;
 use super::key::{Digest, Identity, SIGNATURE_BYTES};
 use super::public_key::PublicKey;
-use super::{hash_name, is_cluster_name};
 
 /// Length of a certificate in bytes.
 pub const CERTIFICATE_BYTES: usize = SIGNATURE_BYTES;
@@ -40,7 +40,6 @@ impl Certificate {
     /// # Panics
     ///
     /// Panics if `cluster` is not a valid [cluster name](is_cluster_name).
-    #[must_use]
     pub fn issue(cluster_key: &Identity, node: PublicKey, cluster: &str) -> Self {
         assert!(is_cluster_name(cluster));
         Self { signature: cluster_key.sign(&digest(node, cluster)) }
@@ -54,13 +53,11 @@ impl Certificate {
     }
 
     /// Returns the binary form of the certificate.
-    #[must_use]
     pub const fn to_bytes(&self) -> [u8; CERTIFICATE_BYTES] {
         self.signature
     }
 
     /// Wraps bytes as a certificate without verifying them. Use [`Self::verify`] to verify.
-    #[must_use]
     pub const fn from_bytes(bytes: [u8; CERTIFICATE_BYTES]) -> Self {
         Self { signature: bytes }
     }
@@ -94,8 +91,10 @@ impl FromStr for Certificate {
     type Err = CertificateError;
 
     fn from_str(text: &str) -> Result<Self, CertificateError> {
-        let (label, digits) = text.trim().split_once(' ').ok_or(CertificateError)?;
-        let signature = hex::decode(digits).filter(|_| label == LABEL).ok_or(CertificateError)?;
+        let Some((LABEL, digits)) = text.trim().split_once(' ') else {
+            return Err(CertificateError);
+        };
+        let signature = hex::decode(digits).ok_or(CertificateError)?;
         Ok(Self { signature })
     }
 }

@@ -44,12 +44,11 @@ impl Credentials {
         if !is_cluster_name(&self.cluster) {
             return Err(CredentialsError::InvalidName);
         }
-        if let Security::Sign(Trust::ClusterKeys { keys, certificate }) = &self.security
-            && !keys
-                .first()
-                .is_some_and(|key| certificate.verify(*key, self.identity.public(), &self.cluster))
-        {
-            return Err(CredentialsError::InvalidCertificate);
+        if let Security::Sign(Trust::ClusterKeys { keys, certificate }) = &self.security {
+            let issuer = keys.first().ok_or(CredentialsError::InvalidCertificate)?;
+            if !certificate.verify(*issuer, self.identity.public(), &self.cluster) {
+                return Err(CredentialsError::InvalidCertificate);
+            }
         }
         Ok(())
     }
@@ -57,7 +56,6 @@ impl Credentials {
 
 /// Returns true if `name` is a valid cluster name: 1 to [`CLUSTER_NAME_BYTES_MAX`] visible ASCII
 /// characters. The name of another cluster can therefore be logged without escaping.
-#[must_use]
 pub fn is_cluster_name(name: &str) -> bool {
     (1..=CLUSTER_NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_graphic())
@@ -86,8 +84,8 @@ mod tests {
 
     #[test]
     fn certificate_of_another_node_is_found_at_start() {
-        let (cluster_key, identity) =
-            (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
+        let cluster_key = Identity::from_secret([1; 32]);
+        let identity = Identity::from_secret([2; 32]);
         let local = |node: &Identity, name: &str, cluster: &str| Credentials {
             identity: identity.clone(),
             security: Security::Sign(Trust::ClusterKeys {
@@ -97,14 +95,9 @@ mod tests {
             cluster: cluster.to_owned(),
         };
         assert_eq!(local(&identity, "blue", "blue").validate(), Ok(()));
-        assert_eq!(
-            local(&cluster_key, "blue", "blue").validate(),
-            Err(CredentialsError::InvalidCertificate)
-        );
-        assert_eq!(
-            local(&identity, "red", "blue").validate(),
-            Err(CredentialsError::InvalidCertificate)
-        );
+        let invalid = Err(CredentialsError::InvalidCertificate);
+        assert_eq!(local(&cluster_key, "blue", "blue").validate(), invalid);
+        assert_eq!(local(&identity, "red", "blue").validate(), invalid);
         assert_eq!(local(&identity, "blue", "").validate(), Err(CredentialsError::InvalidName));
     }
 }

@@ -1,31 +1,33 @@
 //! Fuzzes handshakes and signed datagrams: see [`crate::fuzz`].
 
+use super::trust::Mode;
 use super::*;
 use crate::fuzz::{self, Source};
 use crate::time::WallTime;
 
 const TARGET: u16 = 3;
+const MODES: [Mode; 3] = [Mode::Unsigned, Mode::Signed, Mode::Certified];
+/// The numbers of special identities. Those from 1 to 3 are trusted nodes.
+const UNTRUSTED: u8 = 4;
+const FOREIGN_ISSUER: u8 = 8;
+const ISSUER: u8 = 9;
 
 fn identity(number: u8) -> Identity {
     Identity::from_secret([number; 32])
 }
 
-/// Returns a node with one of the three security modes. No other node trusts node 4.
-fn local(number: u8, security: usize) -> Credentials {
-    let identity = identity(number);
-    let security = match security {
-        0 => Security::Off,
-        1 => Security::Sign(Trust::Keys((1..=3).map(|it| self::identity(it).public()).collect())),
-        _ => {
-            let issuer = if number == 4 { self::identity(8) } else { self::identity(9) };
-            let certificate = Certificate::issue(&issuer, identity.public(), "blue");
-            Security::Sign(Trust::ClusterKeys {
-                keys: vec![self::identity(9).public()],
-                certificate,
-            })
+fn local(number: u8, mode: Mode) -> Credentials {
+    let public = |number| identity(number).public();
+    let security = match mode {
+        Mode::Unsigned => Security::Off,
+        Mode::Signed => Security::Sign(Trust::Keys((1..UNTRUSTED).map(public).collect())),
+        Mode::Certified => {
+            let issuer = identity(if number == UNTRUSTED { FOREIGN_ISSUER } else { ISSUER });
+            let certificate = Certificate::issue(&issuer, public(number), "blue");
+            Security::Sign(Trust::ClusterKeys { keys: vec![public(ISSUER)], certificate })
         }
     };
-    Credentials { identity, security, cluster: "blue".to_owned() }
+    Credentials { identity: identity(number), security, cluster: "blue".to_owned() }
 }
 
 fn hello(source: &mut Source<'_>, number: u8) -> Hello {
@@ -37,7 +39,7 @@ fn hello(source: &mut Source<'_>, number: u8) -> Hello {
 /// Runs several concurrent handshakes whose messages may be misrouted, delayed, duplicated or
 /// corrupted.
 fn run_handshakes(source: &mut Source<'_>) {
-    let modes = [source.below(3), source.below(3)];
+    let modes = [source.pick(&MODES), source.pick(&MODES)];
     let (mut handshakes, mut messages) = (Vec::new(), vec![Vec::new()]);
     for index in 0..4_u8 {
         let number = 1 + source.byte() % 4;
@@ -63,8 +65,8 @@ fn run_handshakes(source: &mut Source<'_>) {
         let response = match handshake.on_message(local, &message) {
             Ok(Step::Send(bytes)) => Some(bytes),
             Ok(Step::Finished { send, peer }) => {
-                let is_trusted = peer.key != identity(4).public() || !local.security.is_signing();
-                assert!(is_trusted, "the peer is not trusted");
+                let is_trusted = peer.key != identity(UNTRUSTED).public();
+                assert!(is_trusted || !local.security.is_signing(), "the peer is not trusted");
                 assert_ne!(peer.id, local.identity.id());
                 send
             }
@@ -77,7 +79,7 @@ fn run_handshakes(source: &mut Source<'_>) {
 
 /// Delivers datagrams from a few senders, one of them untrusted, in any order and at any time.
 fn deliver_datagrams(source: &mut Source<'_>) {
-    let mode = source.below(3);
+    let mode = source.pick(&MODES);
     let receiver = local(1, mode);
     let mut verifier = DatagramAuth::new(1_000);
     let mut senders: Vec<(Credentials, DatagramAuth)> =
@@ -100,10 +102,9 @@ fn deliver_datagrams(source: &mut Source<'_>) {
         source.maybe_corrupt(&mut bytes);
         let arrival = Arrival { wall, from: ([10, 0, 0, 1], 7_000).into() };
         if let Ok((sender, _)) = verifier.open(&receiver, arrival, &bytes) {
-            let is_trusted = sender != Sender::Verified(identity(4).id());
-            assert!(is_trusted, "the peer is not trusted");
+            assert_ne!(sender, Sender::Verified(identity(UNTRUSTED).id()));
             let is_first = !accepted.contains(&(sender, bytes.clone()));
-            assert!(is_first || mode == 0, "a signed datagram is accepted at most once");
+            assert!(is_first || !mode.is_signed(), "a signed datagram is accepted at most once");
             accepted.push((sender, bytes));
         }
     }
@@ -130,7 +131,7 @@ fn fuzz_reasons_and_certificates_reject_arbitrary_bytes() {
         let _ = Refusal::decode(&bytes);
         if let Some(bytes) = bytes.first_chunk::<CERTIFICATE_BYTES>() {
             let certificate = Certificate::from_bytes(*bytes);
-            let (key, node) = (identity(9).public(), identity(1).public());
+            let (key, node) = (identity(ISSUER).public(), identity(1).public());
             assert!(!certificate.verify(key, node, "blue"), "the certificate is not signed");
         }
     });

@@ -42,7 +42,8 @@ pub const MESSAGE_BYTES_MAX: usize = INTRODUCTION_BYTES + CERTIFICATE_BYTES + SI
 
 const HEADER_BYTES: usize = 8;
 const NONCE_BYTES: usize = 32;
-const ADDRESS_BYTES: usize = 16 + 2 + 6;
+const ADDRESS_PADDING_BYTES: usize = 6;
+const ADDRESS_BYTES: usize = size_of::<Ipv6Addr>() + size_of::<u16>() + ADDRESS_PADDING_BYTES;
 const INTRODUCTION_BYTES: usize =
     HEADER_BYTES + 2 * KEY_BYTES + NONCE_BYTES + 4 * 8 + ADDRESS_BYTES + CLUSTER_NAME_BYTES_MAX;
 
@@ -89,12 +90,14 @@ pub(super) enum DecodeError {
 pub(super) struct Introduction {
     pub(super) kind: Kind,
     pub(super) mode: Mode,
+    /// The responder's shard that the connection is for.
     pub(super) target: u16,
     pub(super) key: PublicKey,
     pub(super) ephemeral: [u8; KEY_BYTES],
     pub(super) nonce: [u8; NONCE_BYTES],
     pub(super) hello: Hello,
     pub(super) cluster: String,
+    /// Present exactly in [`Mode::Certified`].
     pub(super) certificate: Option<Certificate>,
 }
 
@@ -121,7 +124,7 @@ impl Introduction {
         }
         bytes.extend(address);
         bytes.extend(self.hello.address.port().to_le_bytes());
-        bytes.extend([0; 6]);
+        bytes.extend([0; ADDRESS_PADDING_BYTES]);
         bytes.extend(self.cluster.as_bytes());
         bytes.resize(INTRODUCTION_BYTES, 0);
         if let Some(certificate) = self.certificate {
@@ -147,7 +150,7 @@ impl Introduction {
         let (store, epoch, started_ms, cluster_id) = (number()?, number()?, number()?, number()?);
         let ip = take_ip(&mut rest, family)?;
         let address = SocketAddr::new(ip, u16::from_le_bytes(take(&mut rest)?));
-        take_zeros::<6>(&mut rest)?;
+        take_zeros::<ADDRESS_PADDING_BYTES>(&mut rest)?;
         let padded: [u8; CLUSTER_NAME_BYTES_MAX] = take(&mut rest)?;
         let (name, zeros) = padded.split_at_checked(usize::from(name_len))?;
         let cluster = str::from_utf8(name).ok().filter(|name| is_cluster_name(name))?.to_owned();

@@ -28,25 +28,21 @@ pub struct Identity {
 
 impl Identity {
     /// Derives the key pair from a secret of 32 random bytes.
-    #[must_use]
     pub fn from_secret(secret: [u8; KEY_BYTES]) -> Self {
         Self { pair: SigningKey::from_bytes(&secret) }
     }
 
     /// Returns the secret key, which must never leave the node.
-    #[must_use]
     pub fn secret(&self) -> &[u8; KEY_BYTES] {
         self.pair.as_bytes()
     }
 
     /// Returns the public key.
-    #[must_use]
     pub fn public(&self) -> PublicKey {
         PublicKey(self.pair.verifying_key().to_bytes())
     }
 
     /// Returns the member ID derived from the public key.
-    #[must_use]
     pub fn id(&self) -> MemberId {
         self.public().id()
     }

@@ -29,7 +29,6 @@ mod trust;
 mod window;
 
 pub use certificate::{CERTIFICATE_BYTES, Certificate, CertificateError};
-use credentials::hash_name;
 pub use credentials::{CLUSTER_NAME_BYTES_MAX, Credentials, CredentialsError, is_cluster_name};
 pub use datagram::{
     Arrival, CLOCK_SKEW_MAX, DATAGRAM_BYTES_MAX, DatagramAuth, DatagramError, DatagramStats,

@@ -16,7 +16,6 @@ pub struct PublicKey(pub [u8; KEY_BYTES]);
 
 impl PublicKey {
     /// Returns the member ID, which is the xxh3-64 hash of the key.
-    #[must_use]
     pub fn id(&self) -> MemberId {
         MemberId(xxh3_64(&self.0))
     }

@@ -8,7 +8,7 @@
 
 use argon2::{Algorithm, Argon2, Params, Version};
 
-use super::hash_name;
+use super::credentials::hash_name;
 use super::key::Identity;
 use super::public_key::KEY_BYTES;
 

@@ -3,8 +3,9 @@
 use super::PublicKey;
 use crate::model::MemberId;
 
-/// The sender of a message. Trust a message's claims about its sender only where [`Sender::may_claim`]
-/// allows it: a signature proves who signed the bytes, not whom the bytes name.
+/// The sender of a message. Trust a message's claims about its sender only where
+/// [`Sender::may_claim`] allows it: a signature proves who signed the bytes, not whom the bytes
+/// name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
     /// The node has authenticated with this identity.

@@ -56,14 +56,12 @@ impl Mode {
 
 impl Security {
     /// Returns true if nodes authenticate.
-    #[must_use]
     pub const fn is_signing(&self) -> bool {
         matches!(self, Self::Sign(_))
     }
 
     /// Returns true if a cluster key that `previous` trusted is no longer trusted. Peers
     /// certified by that key must then authenticate again.
-    #[must_use]
     pub fn has_dropped_key_from(&self, previous: &Self) -> bool {
         match (previous, self) {
             (

@@ -125,10 +125,9 @@ mod tests {
     fn budget_is_filled_again_each_second() {
         let mut budget = Budget::default();
         let wall = WallTime::from_millis;
-        assert_eq!(
-            [5_000, 5_500, 5_999].map(|it| budget.try_spend(wall(it), 2)),
-            [true, true, false]
-        );
+        assert!(budget.try_spend(wall(5_000), 2));
+        assert!(budget.try_spend(wall(5_500), 2));
+        assert!(!budget.try_spend(wall(5_999), 2));
         assert!(budget.try_spend(wall(6_000), 2));
     }
 }

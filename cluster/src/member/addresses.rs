@@ -142,9 +142,7 @@ impl Member {
         let mut addresses: Vec<SocketAddr> = members.chain(local.seeds.iter().copied()).collect();
         addresses.sort_unstable();
         addresses.dedup();
-        addresses.retain(|address| {
-            *address != local.member.address && !is_placeholder_address(*address)
-        });
+        addresses.retain(|it| *it != local.member.address && !is_placeholder_address(*it));
         addresses
     }
 

@@ -6,8 +6,7 @@ use crate::fuzz::{self, Source};
 use crate::swim::fuzz::{address, arbitrary_packet, new_swim};
 use crate::time::WallTime;
 use crate::topology::consensus::fuzz::{
-    Observed, address as member_address, change, local_config as topology_own, wire_request,
-    wire_response,
+    Observed, address as member_address, change, local_config, wire_request, wire_response,
 };
 
 /// Generates a sender that is authenticated as the identity in its message, as another one, or not
@@ -34,17 +33,15 @@ impl Harness {
     fn new(source: &mut Source<'_>) -> Self {
         let number = 1 + source.byte() % 4;
         let now = Now::new(Instant::ZERO, WallTime::from_millis(1_000_000));
-        let local = topology_own(source);
+        let local = local_config(source);
         let consensus = Consensus::new(local, None, 7, 1, now.at).unwrap();
         let config = Config { evict_after: source.flag().then_some(Duration::from_secs(1)) };
-        let member = Member::new(now, new_swim(number), consensus, config);
-        let (observed, pending, surveys) = (Observed::default(), BTreeSet::new(), Vec::new());
         let mut harness = Self {
-            member,
-            observed,
+            member: Member::new(now, new_swim(number), consensus, config),
+            observed: Observed::default(),
             now,
-            pending,
-            surveys,
+            pending: BTreeSet::new(),
+            surveys: Vec::new(),
             request_count: 0,
             is_persisting: false,
         };

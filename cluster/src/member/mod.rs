@@ -134,7 +134,7 @@ pub enum Input<'a> {
     },
 }
 
-/// Maximum number of outputs held for the disk. Beyond it, requests are deferred.
+/// Maximum number of outputs held for the disk. Beyond it, requesters are told to retry.
 const DEFERRED_COUNT_MAX: usize = 1_024;
 
 /// An action for the driver. Actions must be executed in order.
@@ -239,7 +239,6 @@ impl MemberOutput {
 
 impl Member {
     /// Composes the two state machines at startup. Outputs may be available immediately.
-    #[must_use]
     pub fn new(now: Now, swim: Swim, consensus: Consensus, config: Config) -> Self {
         let mut machine = Self {
             new_members: Some(consensus.local().seeds.clone()),
@@ -317,7 +316,7 @@ impl Member {
             }
             Input::Recovered { core, core_count } => self.on_recovered(now, core, core_count),
             Input::Backfilled(filled) => {
-                self.send_to_consensus(now, consensus::Input::Backfilled(filled))
+                self.send_to_consensus(now, consensus::Input::Backfilled(filled));
             }
             Input::Settled { core, core_count, settled } => {
                 self.on_settled(now, core, core_count, settled);
@@ -393,7 +392,6 @@ impl Member {
     }
 
     /// Returns the time at which [`Input::Timeout`] is due.
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let consensus = self.consensus.poll_timeout();
         let timers = [self.swim_deadline, consensus, self.evict_at, self.grace_deadline];
@@ -402,38 +400,32 @@ impl Member {
 
     /// Returns the most recently polled cluster state, which is durable, or `None` without a
     /// topology. A host whose member is absent from it can safely be decommissioned.
-    #[must_use]
     pub const fn state(&self) -> Option<&ClusterState> {
         self.published.as_ref()
     }
 
     /// Returns this node's failure detector.
-    #[must_use]
     pub const fn swim(&self) -> &Swim {
         &self.swim
     }
 
     /// Returns true while this node listens for an existing cluster before bootstrapping one.
-    #[must_use]
     pub fn is_listening(&self) -> bool {
         self.consensus.is_listening()
     }
 
     /// Returns the last reason why this node was refused admission, or `None` once it is a member.
-    #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
         self.reported_refusal.filter(|_| self.consensus.must_join())
     }
 
     /// Returns true while the node accepts no writes because the topology is changing.
-    #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.consensus.is_frozen()
     }
 
     /// Returns true while the node keeps trying its seeds, because no majority is known to be live
     /// or it has not been admitted.
-    #[must_use]
     pub fn needs_seeds(&self) -> bool {
         self.consensus.must_join() || self.swim.needs_contact()
     }
@@ -554,19 +546,17 @@ impl Member {
     }
 
     fn on_consensus_output(&mut self, now: Now, output: ConsensusOutput) {
+        let local_address = self.consensus.local().member.address;
         let output = match output {
             ConsensusOutput::Persist(bytes) => MemberOutput::Persist(bytes),
-            ConsensusOutput::PeerRequest(to, request)
-                if to == self.consensus.local().member.address =>
-            {
+            ConsensusOutput::PeerRequest(to, request) if to == local_address => {
                 return self.loopback.push_back(request);
             }
             ConsensusOutput::PeerRequest(to, _) if is_placeholder_address(to) => return,
             ConsensusOutput::PeerRequest(to, request) => MemberOutput::PeerRequest(to, request),
             ConsensusOutput::Response(LOOPBACK, reply) => {
-                let reply =
-                    consensus::Input::Response(self.consensus.local().member.address, reply);
-                return self.send_to_consensus(now, reply);
+                return self
+                    .send_to_consensus(now, consensus::Input::Response(local_address, reply));
             }
             ConsensusOutput::Response(reply_to, reply) => MemberOutput::Response(reply_to, reply),
             ConsensusOutput::Survey(reply_to) => {
@@ -620,8 +610,9 @@ impl Member {
     }
 
     fn publish_state(&mut self, now: Now, topology: Arc<Topology>, placement: Arc<Placement>) {
-        let (mut alive, mut suspected, mut stopping) =
-            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut alive = BTreeSet::new();
+        let mut suspected = BTreeSet::new();
+        let mut stopping = BTreeSet::new();
         let mut deadlines = Vec::new();
         for member in &topology.members {
             let (id, node) = (member.id(), member.node());

@@ -39,13 +39,14 @@ impl Member {
     /// Returns true if a joining node wants to replace a member that is alive.
     fn would_replace_live_member(&self, request: &Request) -> bool {
         let Request::Join { member, replaces, .. } = request else { return false };
-        let installed = self.state.as_ref().map(|state| &state.topology);
-        let Some(current) = installed.filter(|_| !replaces.is_empty()) else { return false };
-        let is_known = current.member(member.id()).is_some();
-        let old =
-            current.find_member(replaces).filter(|old| !is_known && old.address != member.address);
-        let swim_member = old.and_then(|old| self.swim.member(old.id()));
-        swim_member.is_some_and(|it| it.state == swim::State::Alive)
+        let Some(state) = &self.state else { return false };
+        if replaces.is_empty() || state.topology.member(member.id()).is_some() {
+            return false;
+        }
+        let Some(old) = state.topology.find_member(replaces) else { return false };
+        // If the new node has taken over the address, the old process no longer runs there.
+        old.address != member.address
+            && self.swim.member(old.id()).is_some_and(|it| it.state == swim::State::Alive)
     }
 
     /// Returns true if the request would evict a member that this node can reach.

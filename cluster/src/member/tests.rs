@@ -81,23 +81,15 @@ impl Net {
         let at = self.now().at;
         let config = swim::Config { forget_after: FORGET_AFTER, ..swim::Config::lan() };
         let swim = Swim::new(config, swim, u64::from(number), at);
-        let clients = Some(address.into());
+        let client_endpoint = Some(address.into());
         let template = topology::tests::member(number);
-        let member = topology::Member {
-            id: id.0,
-            key: key.0,
-            address,
-            store,
-            client_endpoint: clients,
-            ..template
-        };
+        let member =
+            topology::Member { id: id.0, key: key.0, address, store, client_endpoint, ..template };
+        let bootstrap =
+            if seeds.is_empty() { BootstrapMode::AfterListening } else { BootstrapMode::Never };
         let local = consensus::LocalConfig {
             member,
-            bootstrap: if seeds.is_empty() {
-                BootstrapMode::AfterListening
-            } else {
-                BootstrapMode::Never
-            },
+            bootstrap,
             seeds,
             replaces: String::new(),
             replica_count: 3,
@@ -199,7 +191,7 @@ impl Net {
                         self.handle(to, Input::Exchange { sender, bytes: &bytes });
                     }
                     Packet::Response(reply) => {
-                        self.handle(to, Input::Response(from, sender, reply))
+                        self.handle(to, Input::Response(from, sender, reply));
                     }
                     Packet::Request(request) => {
                         self.request_count += 1;
@@ -280,10 +272,8 @@ fn survey_freezes_writes_until_the_decision() {
     let observed = &net.nodes[&address(1)].observed;
     assert!(observed.contains(&None), "a flush triggers a survey");
     for (at, _) in observed.iter().enumerate().filter(|(_, observed)| observed.is_none()) {
-        assert_eq!(
-            observed[..at].iter().rfind(|it| it.is_some()),
-            Some(&Some(ReplicaState::Frozen))
-        );
+        let state_before = observed[..at].iter().rev().flatten().next();
+        assert_eq!(state_before, Some(&ReplicaState::Frozen));
     }
 }
 
@@ -541,14 +531,10 @@ fn impersonated_requests_are_refused() {
     let ballot = consensus::Ballot { timestamp: u64::MAX / 4, proposer: victim.id };
     let moved = topology::Member { address: address(9), ..victim.clone() };
     let replaces = String::new();
+    let change = Change::Remove(victim.id);
     let requests = [
         Request::Prepare { update: TopologyUpdate::UpToDate, base, ballot, must_freeze: false },
-        Request::Accept {
-            update: TopologyUpdate::UpToDate,
-            base,
-            ballot,
-            change: Change::Remove(victim.id),
-        },
+        Request::Accept { update: TopologyUpdate::UpToDate, base, ballot, change },
         Request::Join { member: moved, cluster: topology.cluster, is_empty: true, replaces },
     ];
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;

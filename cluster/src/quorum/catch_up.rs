@@ -44,6 +44,12 @@ struct PeerCatchUp {
     lost_count: u64,
 }
 
+impl PeerCatchUp {
+    const fn needs_batch(&self) -> bool {
+        self.first_missed.is_some() && self.batch.is_none()
+    }
+}
+
 /// A batch of sync log entries that is being read or sent.
 #[derive(Clone, Copy, Debug)]
 struct Batch {
@@ -75,7 +81,7 @@ impl CatchUp {
         *first = Some(first.map_or(sequence, |first| first.min(sequence)));
     }
 
-    /// Drops the state of nodes that are no longer members.
+    /// Drops the state of nodes that are no longer members, unless a batch is still in flight.
     pub(super) fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.peers.retain(|peer, progress| progress.batch.is_some() || is_member(*peer));
     }
@@ -88,8 +94,7 @@ impl CatchUp {
     ) -> Option<(NodeId, u64)> {
         self.peers.iter().find_map(|(peer, progress)| {
             let from = progress.first_missed?;
-            let is_due =
-                progress.batch.is_none() && progress.resume_at <= now && is_reachable(*peer);
+            let is_due = progress.needs_batch() && progress.resume_at <= now && is_reachable(*peer);
             is_due.then_some((*peer, from))
         })
     }
@@ -97,13 +102,9 @@ impl CatchUp {
     /// Returns the earliest time at which a peer's catch-up may resume. Catch-up backs off after a
     /// failure.
     pub(super) fn resume_at(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<Instant> {
-        self.peers
-            .iter()
-            .filter(|(peer, it)| {
-                it.first_missed.is_some() && it.batch.is_none() && is_reachable(**peer)
-            })
-            .map(|(_, progress)| progress.resume_at)
-            .min()
+        let lagging =
+            self.peers.iter().filter(|(peer, it)| it.needs_batch() && is_reachable(**peer));
+        lagging.map(|(_, progress)| progress.resume_at).min()
     }
 
     /// Starts a placeholder batch, so that the peer is not due while the driver reads the log.
@@ -122,10 +123,8 @@ impl CatchUp {
     ) {
         assert!(outstanding <= BATCH_LEN_MAX);
         let progress = self.peers.get_mut(&peer).expect("the peer is catching up");
-        assert!(
-            progress.first_missed.is_some_and(|from| from <= next),
-            "catch-up only moves forward"
-        );
+        let is_forward = progress.first_missed.is_some_and(|from| from <= next);
+        assert!(is_forward, "catch-up only moves forward");
         progress.lost_count += lost_count;
         let missed_since = progress.batch.take().and_then(|previous| previous.missed_since);
         progress.batch =
@@ -137,8 +136,7 @@ impl CatchUp {
 
     /// Records whether the peer confirmed one entry of its batch.
     pub(super) fn on_reply(&mut self, now: Instant, peer: NodeId, is_confirmed: bool) {
-        let Some(batch) = self.peers.get_mut(&peer).and_then(|progress| progress.batch.as_mut())
-        else {
+        let Some(PeerCatchUp { batch: Some(batch), .. }) = self.peers.get_mut(&peer) else {
             return;
         };
         assert!(batch.outstanding > 0, "an entry is confirmed once");
@@ -163,8 +161,8 @@ impl CatchUp {
 
     pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, PeerLag)> {
         self.peers.iter().filter_map(|(peer, progress)| {
-            let from = progress.first_missed?;
-            Some((*peer, PeerLag { first_missed: from, lost_count: progress.lost_count }))
+            let first_missed = progress.first_missed?;
+            Some((*peer, PeerLag { first_missed, lost_count: progress.lost_count }))
         })
     }
 
@@ -193,10 +191,8 @@ mod tests {
             catch_up.on_reply(now, PEER, true);
         }
         assert_eq!(catch_up.next_due(now, |_| true), Some((PEER, 9)));
-        assert_eq!(
-            catch_up.lags().next(),
-            Some((PEER, PeerLag { first_missed: 9, lost_count: 0 }))
-        );
+        let lag = PeerLag { first_missed: 9, lost_count: 0 };
+        assert_eq!(catch_up.lags().next(), Some((PEER, lag)));
     }
 
     fn first_missed(catch_up: &CatchUp, peer: NodeId) -> Option<u64> {

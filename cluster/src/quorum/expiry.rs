@@ -38,24 +38,20 @@ pub(super) fn is_expired(record: &Mutation<'_>, wall: WallTime) -> bool {
     }
 }
 
-fn decode(record: &Archive) -> Mutation<'_> {
-    mutation::access(record).expect("a local archive is valid")
-}
-
 /// Returns the expiry of a serialized record, whether past or future.
 pub(super) fn expires_at(record: Option<&Archive>) -> Option<WallTime> {
-    decode(record?).expires_at
+    mutation::access_local(record?).expires_at
 }
 
 /// Returns true if a serialized record has expired at `wall`, and false without a record.
 pub(super) fn is_archive_expired(record: Option<&Archive>, wall: WallTime) -> bool {
-    record.is_some_and(|it| is_expired(&decode(it), wall))
+    record.is_some_and(|it| is_expired(&mutation::access_local(it), wall))
 }
 
 /// Returns the record as a client may see it, with the value removed if it has expired.
 pub(super) fn apply_expiry(record: Option<Archive>, wall: WallTime) -> Option<Archive> {
     let record = record?;
-    let decoded = decode(&record);
+    let decoded = mutation::access_local(&record);
     if is_expired(&decoded, wall) {
         return Some(Rc::new(mutation::encode(&Mutation { value: None, ..decoded })));
     }

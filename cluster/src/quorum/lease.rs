@@ -63,6 +63,9 @@ const HELD_BYTES_MAX: usize = 16 << 20;
 /// Memory per held lease in bytes, excluding its key but including unused map and queue capacity.
 const LEASE_OVERHEAD_BYTES: usize = 192;
 
+/// More than one, so that the table shrinks when fewer keys are read.
+const RECLAIMS_PER_CALL: usize = 4;
+
 /// The holder of the leases that an earlier process may have granted.
 const UNKNOWN_HOLDER: NodeId = NodeId(0);
 
@@ -93,7 +96,6 @@ pub struct LeaseGrants {
 
 impl LeaseGrants {
     /// Creates an empty table that grants leases of duration `term`, or none if it is `None`.
-    #[must_use]
     pub fn new(term: Option<Duration>) -> Self {
         Self {
             term,
@@ -151,7 +153,6 @@ impl LeaseGrants {
     }
 
     /// Returns the lease that a reply must name if it is sent at `now`.
-    #[must_use]
     #[inline]
     pub fn lease_for(&self, now: Instant, token: Token, kind: ReplyKind) -> Option<Lease> {
         let (holder, expiry) = self.active_lease(now, token)?;
@@ -163,9 +164,9 @@ impl LeaseGrants {
                 | ReplyKind::PromisedBrief { .. }
                 | ReplyKind::Accepted
         );
-        let left_ms = expiry.saturating_since(now).as_nanos().div_ceil(1_000_000);
-        counts_in_quorum
-            .then(|| Lease { holder, remaining_ms: u32::try_from(left_ms).unwrap_or(u32::MAX) })
+        let remaining_ms = expiry.saturating_since(now).as_nanos().div_ceil(1_000_000);
+        let remaining_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX);
+        counts_in_quorum.then_some(Lease { holder, remaining_ms })
     }
 
     /// Returns the holder and the expiry of the active lease on the token's slot.
@@ -217,14 +218,14 @@ impl HeldLeases {
 
     /// Removes a few expired leases. Returns true if there is capacity for another one.
     pub(super) fn reclaim_expired(&mut self, now: Instant) -> bool {
-        // Remove more than one per call, so that the table shrinks when fewer keys are read.
-        for _ in 0..4 {
+        for _ in 0..RECLAIMS_PER_CALL {
             let Some((expiry, token, bytes)) = self.expiries.front().copied() else { break };
             if now < expiry {
                 break;
             }
             self.expiries.pop_front();
             self.bytes -= bytes;
+            // A later lease may have replaced this one.
             if self.by_token.get(&token).is_some_and(|held| held.expiry <= now) {
                 self.by_token.remove(&token);
             }

@@ -1,18 +1,17 @@
-//! Single-key operations and their outcomes.
+//! Single-key operations, their outcomes, and the status of their requests to each replica.
 
 use std::rc::Rc;
 
 use smallvec::SmallVec;
 
+use super::account::Charge;
+use super::thresholds::Quorum;
 use crate::model::{NodeId, Version};
 use crate::mutation::{Archive, Draft};
 use crate::time::Instant;
 use crate::token::Token;
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::Reason;
-
-use super::account::Charge;
-use super::thresholds::Quorum;
 
 /// The ID of an operation. It is unique on its core for the lifetime of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -174,6 +173,13 @@ impl Status {
     }
 }
 
+/// A set has only `count` of the `needed` replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Shortfall {
+    pub(super) count: usize,
+    pub(super) needed: usize,
+}
+
 /// The replicas of an operation's key, each with the status of its request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Targets {
@@ -208,15 +214,20 @@ impl Targets {
         self.epoch
     }
 
-    /// Returns false, and changes nothing, if `node` is not a target.
-    pub(super) fn set_status(&mut self, node: NodeId, status: Status) -> bool {
-        let Some(entry) = self.nodes.iter_mut().find(|it| it.0 == node) else { return false };
-        entry.1 = status;
-        true
+    /// Ignores a node that is not a target.
+    pub(super) fn set_status(&mut self, node: NodeId, status: Status) {
+        if let Some((_, stored)) = self.nodes.iter_mut().find(|(target, _)| *target == node) {
+            *stored = status;
+        }
+    }
+
+    /// Marks every request as unsent.
+    pub(super) fn reset(&mut self) {
+        self.nodes.iter_mut().for_each(|(_, status)| *status = Status::Unsent);
     }
 
     pub(super) fn status(&self, node: NodeId) -> Option<Status> {
-        self.nodes.iter().find(|it| it.0 == node).map(|it| it.1)
+        self.nodes.iter().find(|(target, _)| *target == node).map(|(_, status)| *status)
     }
 
     /// Returns true if the reply of `node` is outstanding.
@@ -225,7 +236,7 @@ impl Targets {
     }
 
     pub(super) fn count(&self, predicate: impl Fn(Status) -> bool) -> usize {
-        self.nodes.iter().filter(|it| predicate(it.1)).count()
+        self.nodes.iter().filter(|(_, status)| predicate(*status)).count()
     }
 
     /// Returns true if the replicas matching `predicate` form a quorum in both sets.
@@ -234,14 +245,13 @@ impl Targets {
         self.shortfall(quorum, predicate).is_none()
     }
 
-    /// Returns the matching and required counts of the first set in which the replicas matching
-    /// `predicate` are not a quorum.
+    /// Returns the shortfall of the first set in which the matching replicas are not a quorum.
     #[inline]
     pub(super) fn shortfall(
         &self,
         quorum: Quorum,
         predicate: impl Fn(Status) -> bool,
-    ) -> Option<(usize, usize)> {
+    ) -> Option<Shortfall> {
         let (mut current, mut next) = (0, 0);
         for (index, (_, status)) in self.nodes.iter().enumerate() {
             if predicate(*status) {
@@ -250,15 +260,23 @@ impl Targets {
             }
         }
         if current < quorum.current {
-            return Some((current, quorum.current));
+            return Some(Shortfall { count: current, needed: quorum.current });
         }
-        (next < quorum.next).then_some((next, quorum.next))
+        (next < quorum.next).then_some(Shortfall { count: next, needed: quorum.next })
+    }
+
+    /// Returns the reason why this attempt can no longer reach its quorum, or `None` if it can.
+    #[inline]
+    pub(super) fn quorum_error(&self, quorum: Quorum) -> Option<OpError> {
+        let Shortfall { count, needed } = self.shortfall(quorum, Status::may_ack)?;
+        let too_few = OpError::TooFew { reachable: count, needed };
+        Some(self.last_refusal().map_or(too_few, OpError::Refused))
     }
 
     pub(super) fn timeout_error(&self, quorum: Quorum) -> OpError {
         match (self.last_refusal(), self.shortfall(quorum, |it| it == Status::Acked)) {
             (Some(reason), _) => OpError::Refused(reason),
-            (None, Some((answered, needed))) => OpError::TimedOut { answered, needed },
+            (None, Some(acks)) => OpError::TimedOut { answered: acks.count, needed: acks.needed },
             // Enough replicas replied, so the deadline passed between two attempts.
             (None, None) => OpError::Contended,
         }
@@ -330,6 +348,7 @@ pub(super) fn newest(records: &[ReplicaRecord]) -> Option<&ReplicaRecord> {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use super::Status::Acked;
     use super::*;
 
     const FULL: Status = Status::Refused(Reason::DiskFull);
@@ -366,17 +385,17 @@ pub(super) mod tests {
             (Status::Unsent, [false, false, false, true, false]),
             (STALE_EPOCH, [false, true, false, false, true]),
             (Status::Sent, [false, true, true, false, false]),
-            (Status::Acked, [true, true, true, true, false]),
+            (Acked, [true, true, true, true, false]),
             (FULL, [false, false, false, true, false]),
             (Status::Preempted, [false, false, false, true, false]),
             (Status::Lost, [false, false, true, true, false]),
         ];
-        for (status, [ack_count, may_ack, may_be_applied, is_settled, needs_retry]) in table {
+        for (status, [is_acked, may_ack, may_be_applied, is_complete, needs_retry]) in table {
             let one = targets(&[(1, Status::Unsent), (2, status)]);
-            assert_eq!(one.ack_count(), usize::from(ack_count), "{status:?}");
+            assert_eq!(one.ack_count(), usize::from(is_acked), "{status:?}");
             assert_eq!(one.count(Status::may_ack), usize::from(may_ack), "{status:?}");
             assert_eq!(one.may_be_applied(), may_be_applied, "{status:?}");
-            assert_eq!(one.is_complete(), is_settled, "{status:?}");
+            assert_eq!(one.is_complete(), is_complete, "{status:?}");
             assert_eq!(one.needs_retry(), needs_retry, "{status:?}");
         }
     }
@@ -389,14 +408,15 @@ pub(super) mod tests {
         let quorum = Quorum { current: 2, next: 2 };
         let mut shortfall_after = |node, status| {
             joint.set_status(NodeId(node), status);
-            joint.shortfall(quorum, |it| it == Status::Acked)
+            joint.shortfall(quorum, |it| it == Acked)
         };
-        assert_eq!(shortfall_after(1, Status::Acked), Some((1, 2)));
-        assert_eq!(shortfall_after(2, Status::Acked), Some((1, 2)));
-        assert_eq!(shortfall_after(4, Status::Acked), None);
-        assert_eq!(shortfall_after(4, Status::Sent), Some((1, 2)), "the next set is short");
+        let one_short = Some(Shortfall { count: 1, needed: 2 });
+        assert_eq!(shortfall_after(1, Acked), one_short);
+        assert_eq!(shortfall_after(2, Acked), one_short);
+        assert_eq!(shortfall_after(4, Acked), None);
+        assert_eq!(shortfall_after(4, Status::Sent), one_short, "the next set is short");
         shortfall_after(1, Status::Lost);
-        assert_eq!(shortfall_after(3, Status::Acked), None, "nodes 2 and 3 are in both sets");
+        assert_eq!(shortfall_after(3, Acked), None, "nodes 2 and 3 are in both sets");
     }
 
     #[test]
@@ -406,29 +426,23 @@ pub(super) mod tests {
         let quorum = Quorum { current: 2, next: 2 };
         let error = |statuses: &[(u16, Status)]| {
             let mut joint = Targets::new(&set);
-            statuses
-                .iter()
-                .for_each(|(node, status)| assert!(joint.set_status(NodeId(*node), *status)));
+            for &(node, status) in statuses {
+                joint.set_status(NodeId(node), status);
+                assert_eq!(joint.status(NodeId(node)), Some(status));
+            }
             joint.timeout_error(quorum)
         };
         let timed_out = |answered| OpError::TimedOut { answered, needed: 2 };
-        assert_eq!(
-            error(&[(1, Status::Acked), (2, Status::Acked)]),
-            timed_out(0),
-            "of the next set"
-        );
-        assert_eq!(
-            error(&[(1, Status::Acked), (4, Status::Acked), (5, Status::Acked)]),
-            timed_out(1)
-        );
-        assert_eq!(error(&[(1, Status::Acked), (2, Status::Lost)]), timed_out(1));
-        assert_eq!(error(&[(1, Status::Acked), (4, FULL)]), OpError::Refused(Reason::DiskFull));
+        assert_eq!(error(&[(1, Acked), (2, Acked)]), timed_out(0), "of the next set");
+        assert_eq!(error(&[(1, Acked), (4, Acked), (5, Acked)]), timed_out(1));
+        assert_eq!(error(&[(1, Acked), (2, Status::Lost)]), timed_out(1));
+        assert_eq!(error(&[(1, Acked), (4, FULL)]), OpError::Refused(Reason::DiskFull));
     }
 
     #[test]
     fn last_refusal_determines_the_message() {
-        assert_eq!(targets(&[(1, Status::Acked), (2, Status::Preempted)]).last_refusal(), None);
-        let refused = targets(&[(1, STALE_EPOCH), (2, FULL), (3, Status::Acked)]);
+        assert_eq!(targets(&[(1, Acked), (2, Status::Preempted)]).last_refusal(), None);
+        let refused = targets(&[(1, STALE_EPOCH), (2, FULL), (3, Acked)]);
         assert_eq!(refused.last_refusal(), Some(Reason::DiskFull));
         assert_eq!(targets(&[(1, FULL), (2, STALE_EPOCH)]).last_refusal(), Some(Reason::Epoch));
         let reported = OpError::Refused(Reason::DiskFull).to_string();

@@ -34,7 +34,9 @@ impl Pipelines {
     /// Appends a read if it follows a write, in which case it is blocked. Returns true if it was
     /// appended.
     pub(super) fn push_read(&mut self, meta: &OpMeta, id: OpId) -> bool {
-        self.0.get_mut(&(meta.token, meta.client)).map(|ops| ops.push(id)).is_some()
+        let Some(ops) = self.0.get_mut(&(meta.token, meta.client)) else { return false };
+        ops.push(id);
+        true
     }
 
     /// Returns the operations in a write's pipeline, in order.

@@ -104,7 +104,7 @@ impl QuorumRead {
     /// Discards all replies so that the request is resent.
     pub(super) fn restart(&mut self) {
         self.replies.clear();
-        self.targets.nodes.iter_mut().for_each(|it| it.1 = Status::Unsent);
+        self.targets.reset();
         self.attempt = self.attempt.wrapping_add(1);
     }
 
@@ -112,7 +112,7 @@ impl QuorumRead {
     pub(super) fn discard_reply(&mut self, node: NodeId) {
         if self.replies.iter().any(|reply| reply.from == node) {
             self.replies.clear();
-            self.targets.nodes.iter_mut().for_each(|it| it.1 = Status::Unsent);
+            self.targets.reset();
         }
     }
 
@@ -128,15 +128,11 @@ impl QuorumRead {
             return ReadProgress::Pending;
         }
         if !self.targets.has_quorum(self.quorum, |it| it == Status::Acked) {
-            let Some((reachable, needed)) = self.targets.shortfall(self.quorum, Status::may_ack)
-            else {
+            let Some(error) = self.targets.quorum_error(self.quorum) else {
                 return ReadProgress::Pending;
             };
             self.is_decided = true;
-            let too_few = OpError::TooFew { reachable, needed };
-            return ReadProgress::Failed(
-                self.targets.last_refusal().map_or(too_few, OpError::Refused),
-            );
+            return ReadProgress::Failed(error);
         }
         self.is_decided = true;
         if self.meta.level == Level::Linearizable && !self.replicas_agree() {
@@ -301,10 +297,8 @@ mod tests {
     fn read_timeout_counts_the_answers() {
         let mut slow = sent_read(Level::Quorum);
         slow.on_record(reply(1, 5, None));
-        assert_eq!(
-            summary(slow.on_timeout()),
-            Failed(OpError::TimedOut { answered: 1, needed: 2 })
-        );
+        let timed_out = OpError::TimedOut { answered: 1, needed: 2 };
+        assert_eq!(summary(slow.on_timeout()), Failed(timed_out));
         assert_eq!(summary(slow.on_record(reply(2, 5, None))), Pending, "too late");
 
         let mut refused = sent_read(Level::Quorum);

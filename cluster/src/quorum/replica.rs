@@ -4,9 +4,9 @@
 //! # Invariants
 //!
 //! - No ballot below a promise is accepted from a coordinator.
-//! - Every promise is at most [`RecordStore::promise_bound`], which is durable. An individual promise may be
-//!   lost in a crash but is still honored through the *floor*, the highest promise that may have
-//!   been made.
+//! - Every promise is at most [`RecordStore::promise_bound`], which is durable. An individual
+//!   promise may be lost in a crash but is still honored through the *floor*, the highest promise
+//!   that may have been made.
 //!
 //! # Why promises are not persisted individually
 //!
@@ -38,7 +38,7 @@ use crate::probe;
 use crate::time::WallTime;
 use crate::token::Token;
 use crate::wire::message::{
-    PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId, encode_key,
+    NO_REPLY, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId, encode_key,
 };
 
 /// How far beyond a new ballot the promise bound is persisted, so that later promises need no
@@ -52,8 +52,8 @@ pub const PROMISE_COUNT_MAX: usize = 16 << 10;
 ///
 /// # Errors
 ///
-/// A method that returns [`RecordError`] leaves the store unchanged. Reads return [`RecordError::Busy`] if
-/// the record must first be loaded from disk.
+/// A method that returns [`RecordError`] leaves the store unchanged. Reads return
+/// [`RecordError::Busy`] if the record must first be loaded from disk.
 pub trait RecordStore {
     /// Returns the record of a key as it was accepted, or `None` without one. Tombstones are
     /// included, as are expired records, whose value may have been freed.
@@ -190,13 +190,11 @@ pub struct Replica {
 
 impl Replica {
     /// Creates a replica for an opened store. `promised` is the store's durable promise bound.
-    #[must_use]
     pub const fn new(promised: Version) -> Self {
         Self { by_key: BTreeMap::new(), by_ballot: BTreeSet::new(), floor: promised }
     }
 
     /// Returns the number of per-key promises.
-    #[must_use]
     pub fn promise_count(&self) -> usize {
         self.by_key.len()
     }
@@ -241,7 +239,7 @@ impl Replica {
             Kind::Repair | Kind::Write | Kind::Prepare if version <= fence => {
                 probe!(kind == Kind::Repair, "late for the fence");
                 let preempted = Response::preempted(id, fence);
-                Ok(Response { reply: preempted.reply.filter(|_| id != 0), ..preempted })
+                Ok(Response { reply: preempted.reply.filter(|_| id != NO_REPLY), ..preempted })
             }
             Kind::Write => {
                 if let Some(reason) = lost_write_refusal(context, clock, token, version) {
@@ -252,6 +250,7 @@ impl Replica {
                 self.write(store, id, token, mutation, is_within_drift)
             }
             Kind::Repair | Kind::Merge => self.repair(store, request, token, mutation),
+            // `base_kind` maps a delta to `Accept`, so only the request tells them apart.
             Kind::Accept if kind == request.kind => self.accept(store, id, token, fence, mutation),
             Kind::Accept | Kind::AcceptDelta => {
                 self.accept_delta(store, id, token, fence, mutation)
@@ -275,7 +274,7 @@ impl Replica {
     fn read(
         &self,
         store: &mut impl RecordStore,
-        id: u64,
+        id: RequestId,
         token: Token,
         key: &[u8],
     ) -> Result<Response, RecordError> {
@@ -283,7 +282,7 @@ impl Replica {
         let is_accepted = self.is_accepted(key, found.as_ref());
         probe!(self.is_overtaken(key), "overtaken read");
         let record = found.as_ref().map(mutation::encode);
-        let reply = Some(Reply::new(id, ReplyKind::Found { is_in_order: is_accepted }));
+        let reply = Some(Reply::new(id, ReplyKind::Found { is_accepted }));
         Ok(Response { reply, record, hold: Hold::Record })
     }
 
@@ -291,7 +290,7 @@ impl Replica {
     fn write(
         &mut self,
         store: &mut impl RecordStore,
-        id: u64,
+        id: RequestId,
         token: Token,
         mutation: &Mutation<'_>,
         is_within_drift: impl Fn(Version) -> bool,
@@ -346,7 +345,7 @@ impl Replica {
             _ => self.release_promise(mutation),
         }
         let kind = ReplyKind::Written { replaced: false };
-        let reply = (id != 0).then_some(Reply::new(id, kind));
+        let reply = (id != NO_REPLY).then_some(Reply::new(id, kind));
         Ok(Response { reply, record: None, hold: Hold::Appended })
     }
 
@@ -354,7 +353,7 @@ impl Replica {
     fn accept(
         &mut self,
         store: &mut impl RecordStore,
-        id: u64,
+        id: RequestId,
         token: Token,
         fence: Version,
         mutation: &Mutation<'_>,
@@ -387,7 +386,7 @@ impl Replica {
     fn accept_delta(
         &mut self,
         store: &mut impl RecordStore,
-        id: u64,
+        id: RequestId,
         token: Token,
         fence: Version,
         mutation: &Mutation<'_>,
@@ -432,9 +431,9 @@ impl Replica {
         assert!(ballot <= store.promise_bound(), "the durable bound covers every promise");
         self.record_promise(key, ballot);
         let kind = if is_brief {
-            ReplyKind::PromisedBrief { is_in_order: is_accepted }
+            ReplyKind::PromisedBrief { is_accepted }
         } else {
-            ReplyKind::Promised { is_in_order: is_accepted }
+            ReplyKind::Promised { is_accepted }
         };
         Ok(Response { reply: Some(Reply::new(id, kind)), record, hold: Hold::Promise })
     }

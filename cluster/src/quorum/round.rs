@@ -186,15 +186,14 @@ impl Round {
 
     /// Handles a replica's promise, which includes its record.
     pub(super) fn on_promise(&mut self, promise: ReplicaRecord) -> RoundProgress {
-        let is_in_flight = matches!(self.targets.status(promise.from), Some(Status::Sent));
-        if !matches!(self.phase, Phase::Preparing | Phase::Confirming) || !is_in_flight {
+        let is_awaited = self.targets.awaits(promise.from);
+        if !matches!(self.phase, Phase::Preparing | Phase::Confirming) || !is_awaited {
             return RoundProgress::Pending;
         }
         self.targets.set_status(promise.from, Status::Acked);
         self.promises.push(promise);
-        if self.phase == Phase::Confirming
-            || self.targets.shortfall(self.quorum, |it| it == Status::Acked).is_some()
-        {
+        let has_quorum = self.targets.has_quorum(self.quorum, |it| it == Status::Acked);
+        if self.phase == Phase::Confirming || !has_quorum {
             return self.evaluate();
         }
         assert!(self.promises.len() >= self.targets.ack_count(), "every promise is recorded");
@@ -227,9 +226,8 @@ impl Round {
     /// phase is needed.
     pub(super) fn is_unanimous(&self) -> bool {
         assert_eq!(self.phase, Phase::Computing, "a majority has promised");
-        self.promises
-            .iter()
-            .all(|it| it.is_accepted && it.rank.version == self.promises[0].rank.version)
+        let version = self.promises[0].rank.version;
+        self.promises.iter().all(|it| it.is_accepted && it.rank.version == version)
     }
 
     /// Waits for all replicas to confirm that they have nothing newer than the majority. If they do
@@ -257,7 +255,9 @@ impl Round {
         if self.targets.count(|it| it == Status::Sent) > 0 {
             return RoundProgress::Pending;
         }
-        (self.phase, self.ballot) = (Phase::Complete, self.base);
+        self.phase = Phase::Complete;
+        // Nothing was written, so the operations report the version that they read.
+        self.ballot = self.base;
         RoundProgress::Chosen
     }
 
@@ -283,14 +283,12 @@ impl Round {
             return RoundProgress::Pending;
         }
         let has_accepted = |it| it == Status::Acked;
-        if self.phase == Phase::Accepting
-            && self.targets.shortfall(self.quorum, has_accepted).is_none()
-        {
+        if self.phase == Phase::Accepting && self.targets.has_quorum(self.quorum, has_accepted) {
             assert!(self.proposed.is_some(), "an accepted round has a proposal");
             self.phase = Phase::Complete;
             return RoundProgress::Chosen;
         }
-        let Some((reachable, needed)) = self.targets.shortfall(self.quorum, Status::may_ack) else {
+        let Some(error) = self.targets.quorum_error(self.quorum) else {
             return RoundProgress::Pending;
         };
         // Wait for the last replica, because its reply determines whether the attempt is uncertain.
@@ -301,11 +299,10 @@ impl Round {
         self.record_uncertain();
         self.phase = Phase::Backoff;
         let may_retry = |it: Status| it.may_ack() || it == Status::Preempted;
-        if self.targets.shortfall(self.quorum, may_retry).is_none() {
+        if self.targets.has_quorum(self.quorum, may_retry) {
             return RoundProgress::Preempted;
         }
-        let too_few = OpError::TooFew { reachable, needed };
-        RoundProgress::Failed(self.targets.last_refusal().map_or(too_few, OpError::Refused))
+        RoundProgress::Failed(error)
     }
 
     /// Aborts the current attempt, for example because the key's replica set has changed. Its
@@ -344,7 +341,6 @@ mod tests {
     use std::rc::Rc;
 
     use super::*;
-    use crate::model::Timestamp;
     use crate::mutation::{self, Mutation};
     use crate::quorum::op::Level;
     use crate::quorum::op::tests::{op_meta, sent_targets};

@@ -3,7 +3,7 @@
 
 use super::op::Level;
 use crate::model::NodeId;
-use crate::topology::replica_set::ReplicaSet;
+use crate::topology::replica_set::{ReplicaSet, majority};
 
 /// The configured quorum sizes for [`Level::Quorum`]; `None` means a majority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,25 +33,21 @@ pub(super) struct QuorumPolicy {
 
 impl Quorums {
     /// Returns the write quorum for a set of `len` replicas, which is at least `acks_min`.
-    #[must_use]
     pub fn write_size(self, len: usize, acks_min: usize) -> usize {
-        self.sizes(len).0.max(acks_min)
+        self.effective_size(self.write, len).max(acks_min)
     }
 
     /// Returns the read quorum for a set of `len` replicas.
-    #[must_use]
     pub fn read_size(self, len: usize) -> usize {
-        self.sizes(len).1
+        self.effective_size(self.read, len)
     }
 
-    /// Returns write and read quorums that intersect. Falls back to majorities if the configured
-    /// sizes no longer intersect because the set has grown.
-    fn sizes(self, len: usize) -> (usize, usize) {
+    /// Resolves the `configured` read or write quorum. Falls back to a majority if the two no
+    /// longer intersect because the set has grown.
+    fn effective_size(self, configured: Option<u8>, len: usize) -> usize {
         assert!(len > 0, "a slot has a replica");
-        let majority = len / 2 + 1;
-        let needed = |configured: Option<u8>| configured.map_or(majority, usize::from).min(len);
-        let (write, read) = (needed(self.write), needed(self.read));
-        if write + read > len { (write, read) } else { (majority, majority) }
+        let size = |count: Option<u8>| count.map_or_else(|| majority(len), usize::from).min(len);
+        if size(self.write) + size(self.read) > len { size(configured) } else { majority(len) }
     }
 
     /// Returns true if enough of a slot's replicas are reachable for both reads and writes.
@@ -87,7 +83,7 @@ impl Quorum {
             Level::Quorum => policy.quorums.write_size(len, policy.acks_min),
             Level::Count(count) => usize::from(count),
             Level::All => len.max(policy.acks_min),
-            Level::Linearizable => (len / 2 + 1).max(policy.acks_min),
+            Level::Linearizable => majority(len).max(policy.acks_min),
         })
     }
 

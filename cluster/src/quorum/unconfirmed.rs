@@ -53,9 +53,9 @@ impl UnconfirmedWrites {
         if pending.len() <= PER_PEER_MAX {
             return None;
         }
-        let oldest = pending.pop_front().map(|oldest| oldest.sequence);
+        let oldest = pending.pop_front()?;
         assert_eq!(pending.len(), PER_PEER_MAX);
-        oldest
+        Some(oldest.sequence)
     }
 
     /// Handles a peer's reply. Returns the sequence number of the write that was waiting for it.
@@ -72,12 +72,12 @@ impl UnconfirmedWrites {
         pending.iter().map(|write| write.sequence).min()
     }
 
-    /// Removes one entry whose deadline has passed. Request IDs are assigned in start order, so the
-    /// first entries have approximately the earliest deadlines.
+    /// Removes one entry whose deadline has passed, and returns its peer and sequence number.
+    /// Request IDs follow start order, so the first entries have about the earliest deadlines.
     pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(NodeId, u64)> {
         self.peers.iter_mut().find_map(|(peer, pending)| {
-            pending.front().filter(|first| first.deadline <= now)?;
-            Some((*peer, pending.pop_front()?.sequence))
+            let is_expired = pending.front()?.deadline <= now;
+            if is_expired { Some((*peer, pending.pop_front()?.sequence)) } else { None }
         })
     }
 

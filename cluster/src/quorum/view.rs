@@ -31,67 +31,56 @@ pub struct View {
 impl View {
     /// Creates a view in which every member is reachable. Panics unless `placement` has the epoch
     /// of `topology`.
-    #[must_use]
     pub fn new(topology: Arc<Topology>, placement: Arc<Placement>, local: Option<NodeId>) -> Self {
         assert_eq!(topology.epoch(), placement.epoch());
-        let reachable = topology.members.iter().map(Member::node).collect();
-        let suspected = BTreeSet::new();
         Self {
+            reachable: topology.members.iter().map(Member::node).collect(),
+            suspected: BTreeSet::new(),
             topology,
             placement,
             local,
-            reachable,
-            suspected,
             serves_reads: true,
             has_restarted: false,
         }
     }
 
     /// Returns the epoch of the topology.
-    #[must_use]
     pub fn epoch(&self) -> u64 {
         self.topology.epoch
     }
 
     /// Returns true if this node is a current or future replica of the token.
-    #[must_use]
     pub fn is_replica(&self, token: Token) -> bool {
         self.local.is_some_and(|local| self.placement.replica_set(token).nodes().contains(&local))
     }
 
     /// Returns the epoch in which the token's replica set last changed. Replica requests and
     /// replies refer to this epoch, regardless of other topology changes.
-    #[must_use]
     pub fn slot_epoch(&self, token: Token) -> u64 {
         self.placement.replica_set(token).epoch()
     }
 
     /// Returns this node's number if it is a current replica of the token and serves reads.
-    #[must_use]
     pub fn local_replica(&self, token: Token) -> Option<NodeId> {
-        let is_replica = |local: &NodeId| self.placement.replicas(token).contains(local);
-        self.local.filter(|_| self.serves_reads).filter(is_replica)
+        let local = self.local?;
+        (self.serves_reads && self.placement.replicas(token).contains(&local)).then_some(local)
     }
 
     /// Returns true if a member is recovering, and so may be missing writes that it acknowledged.
-    #[must_use]
     pub fn is_recovering(&self, node: NodeId) -> bool {
         self.topology.recovering.contains(&node.0)
     }
 
     /// Returns the token's first reachable replica, which is the preferred proposer. A suspected
     /// replica is chosen only if all are suspected.
-    #[must_use]
     pub fn proposer(&self, token: Token) -> Option<NodeId> {
         self.proposer_except(token, None)
     }
 
     /// Like [`View::proposer`], but never returns `excluded`.
-    #[must_use]
     pub fn proposer_except(&self, token: Token, excluded: Option<NodeId>) -> Option<NodeId> {
-        let replicas =
-            self.placement.replicas(token).iter().filter(|node| Some(**node) != excluded);
-        let mut reachable = replicas.filter(|node| self.reachable.contains(node)).copied();
+        let is_candidate = |node: &NodeId| Some(*node) != excluded && self.reachable.contains(node);
+        let mut reachable = self.placement.replicas(token).iter().copied().filter(is_candidate);
         let first = reachable.clone().next();
         reachable.find(|node| !self.suspected.contains(node)).or(first)
     }

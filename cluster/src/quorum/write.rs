@@ -120,11 +120,11 @@ impl QuorumWrite {
     /// Records `newer` if this is the replica's first reply, and returns the version of its first
     /// reply.
     fn record_first_reply(&mut self, from: NodeId, newer: Version) -> Version {
-        let first = self.first_replies.iter().find(|(node, _)| *node == from).map(|it| it.1);
-        first.unwrap_or_else(|| {
-            self.first_replies.push((from, newer));
-            newer
-        })
+        if let Some(&(_, first)) = self.first_replies.iter().find(|(node, _)| *node == from) {
+            return first;
+        }
+        self.first_replies.push((from, newer));
+        newer
     }
 
     /// Decides the write if the replies so far allow it.
@@ -136,7 +136,7 @@ impl QuorumWrite {
             let outcome = Outcome::Acknowledged { replaced: self.replaced, version: self.version };
             return self.decide(outcome);
         }
-        let Some((reachable, needed)) = self.targets.shortfall(self.quorum, Status::may_ack) else {
+        let Some(error) = self.targets.quorum_error(self.quorum) else {
             let is_contended = self.is_contended();
             return if is_contended { WriteProgress::Contended } else { WriteProgress::Pending };
         };
@@ -149,8 +149,6 @@ impl QuorumWrite {
             // The last reply decides between "not applied" and "unknown".
             return WriteProgress::Pending;
         }
-        let too_few = OpError::TooFew { reachable, needed };
-        let error = self.targets.last_refusal().map_or(too_few, OpError::Refused);
         self.decide(self.failure_outcome(error))
     }
 
@@ -224,12 +222,12 @@ impl QuorumWrite {
         // Capped at half the range, so that wrapped attempt numbers stay unambiguous.
         self.retry_count = (self.retry_count + 1).min(u8::MAX / 2);
         for index in 0..self.targets.nodes.len() {
-            let (node, status) = &mut self.targets.nodes[index];
-            let node = *node;
-            if std::mem::replace(status, Status::Unsent) == Status::Acked {
+            // A replica that acknowledged without reporting a conflict held nothing newer.
+            if let (node, Status::Acked) = self.targets.nodes[index] {
                 self.record_first_reply(node, Version::ZERO);
             }
         }
+        self.targets.reset();
     }
 }
 
@@ -241,6 +239,10 @@ mod tests {
     use crate::quorum::op::Level;
     use crate::quorum::op::tests::{op_meta, sent_targets, stable_set};
     use crate::wire::message::Reason;
+
+    const FULL: Status = Status::Refused(Reason::DiskFull);
+    const NOT_APPLIED: Outcome = Outcome::NotApplied(OpError::Refused(Reason::DiskFull));
+    const UNKNOWN: Outcome = Outcome::Unknown(OpError::Refused(Reason::DiskFull));
 
     /// Returns a write that was sent to three replicas.
     fn sent_write(needed: usize) -> QuorumWrite {
@@ -279,20 +281,15 @@ mod tests {
 
     #[test]
     fn write_fails_early_without_a_possible_quorum() {
-        let full = Status::Refused(Reason::DiskFull);
-        let error = OpError::Refused(Reason::DiskFull);
         let mut refused = sent_write(3);
-        refused.targets.set_status(NodeId(2), full);
-        refused.targets.set_status(NodeId(3), full);
-        let progress = refused.on_reply(NodeId(1), full, false);
-        assert_eq!(progress, Decided(Outcome::NotApplied(error)));
+        refused.targets.set_status(NodeId(2), FULL);
+        refused.targets.set_status(NodeId(3), FULL);
+        assert_eq!(refused.on_reply(NodeId(1), FULL, false), Decided(NOT_APPLIED));
 
-        for (third, outcome) in
-            [(full, Outcome::NotApplied(error)), (Status::Acked, Outcome::Unknown(error))]
-        {
+        for (third, outcome) in [(FULL, NOT_APPLIED), (Status::Acked, UNKNOWN)] {
             let mut half = sent_write(2);
-            assert_eq!(half.on_reply(NodeId(1), full, false), Pending);
-            assert_eq!(half.on_reply(NodeId(2), full, false), Pending, "node 3 may store it");
+            assert_eq!(half.on_reply(NodeId(1), FULL, false), Pending);
+            assert_eq!(half.on_reply(NodeId(2), FULL, false), Pending, "node 3 may store it");
             assert_eq!(half.on_reply(NodeId(3), third, false), Decided(outcome));
         }
     }
@@ -345,8 +342,8 @@ mod tests {
     /// Once an attempt may have been stored, every later failure has an unknown outcome.
     #[test]
     fn possibly_stored_attempt_makes_outcome_unknown() {
-        let full = Status::Refused(Reason::DiskFull);
-        for (third, is_unknown) in [(Status::Acked, true), (Status::Lost, true), (full, false)] {
+        let cases = [(Status::Acked, UNKNOWN), (Status::Lost, UNKNOWN), (FULL, NOT_APPLIED)];
+        for (third, expected) in cases {
             let mut write = sent_write(2);
             write.on_reply(NodeId(3), third, false);
             write.on_reply(NodeId(1), Status::Preempted, false);
@@ -357,31 +354,23 @@ mod tests {
                 assert_eq!(write.attempt, u8::try_from(number).unwrap());
                 assert!(write.targets.nodes.iter().all(|it| it.1 == Status::Unsent));
             }
-            let error = OpError::Refused(Reason::DiskFull);
-            let expected =
-                if is_unknown { Outcome::Unknown(error) } else { Outcome::NotApplied(error) };
-            let progress = write.on_reply(NodeId(1), full, false);
-            assert_eq!(progress, Decided(expected), "{third:?}");
+            assert_eq!(write.on_reply(NodeId(1), FULL, false), Decided(expected), "{third:?}");
         }
     }
 
     #[test]
     fn write_on_former_replica_makes_outcome_unknown() {
-        let full = Status::Refused(Reason::DiskFull);
-        let error = OpError::Refused(Reason::DiskFull);
-        for (left, is_unknown) in [(Status::Sent, true), (Status::Lost, true), (full, false)] {
+        let cases = [(Status::Sent, UNKNOWN), (Status::Lost, UNKNOWN), (FULL, NOT_APPLIED)];
+        for (left, expected) in cases {
             let mut write = sent_write(2);
-            write.targets.set_status(NodeId(1), full);
-            write.targets.set_status(NodeId(2), full);
+            write.targets.set_status(NodeId(1), FULL);
+            write.targets.set_status(NodeId(2), FULL);
             write.targets.set_status(NodeId(3), left);
             write.retarget(&stable_set(&[1, 2, 4], 2));
             assert_eq!(write.targets.status(NodeId(3)), None);
             write.retarget(&stable_set(&[1, 2, 5], 3));
-            write.targets.set_status(NodeId(1), full);
-            let expected =
-                if is_unknown { Outcome::Unknown(error) } else { Outcome::NotApplied(error) };
-            let progress = write.on_reply(NodeId(2), full, false);
-            assert_eq!(progress, Decided(expected), "{left:?}");
+            write.targets.set_status(NodeId(1), FULL);
+            assert_eq!(write.on_reply(NodeId(2), FULL, false), Decided(expected), "{left:?}");
         }
     }
 }

@@ -60,7 +60,6 @@ pub struct Config {
 impl Config {
     /// Returns settings for a single data center. A small cluster declares a failed node dead in
     /// about two seconds and tolerates 10% datagram loss.
-    #[must_use]
     pub const fn lan() -> Self {
         Self {
             probe_interval: Duration::from_millis(350),
@@ -84,10 +83,7 @@ impl Config {
 
     pub(super) fn assert_valid(&self) {
         assert!(self.probe_timeout > Duration::ZERO);
-        assert!(
-            self.probe_timeout * 2 <= self.probe_interval,
-            "the period leaves time for indirect probes"
-        );
+        assert!(self.probe_timeout * 2 <= self.probe_interval, "indirect probes need time too");
         assert!(self.gossip_interval > Duration::ZERO);
         assert!(self.exchange_interval >= self.probe_interval);
         assert!(self.seed_retry_min > Duration::ZERO);
@@ -100,7 +96,7 @@ impl Config {
         assert!(self.gossip_fanout > 0);
         assert!(self.retransmit_multiplier > 0);
         assert!(self.datagram_bytes_max >= 256, "a packet with a few claims has to fit");
-        assert!(self.datagram_bytes_max <= 65_000);
+        assert!(self.datagram_bytes_max <= 65_000, "a signed packet has to fit a UDP datagram");
     }
 
     /// Returns the minimum suspicion timeout for `live_count` members.
@@ -118,6 +114,7 @@ impl Config {
     }
 
     /// Returns the timeout of a suspicion with `confirmed` of `expected` confirmations.
+    /// Lifeguard's formula: `max - (max - min) * log(confirmed + 1) / log(expected + 1)`.
     pub(super) fn suspicion_timeout(
         &self,
         min: Duration,

@@ -20,6 +20,7 @@ use super::packet::Body;
 use super::roster::LiveDigest;
 use super::{Swim, jitter};
 use crate::time::Instant;
+use crate::topology::replica_set::majority;
 
 /// Maximum number of seeds. Further seeds are ignored.
 const SEEDS_MAX: usize = 1_000;
@@ -34,6 +35,7 @@ pub(super) struct ContactTimers {
     seeds: Vec<SocketAddr>,
     seed_at: Instant,
     seed_backoff: Duration,
+    /// The connectivity when the timers last ran, to detect changes.
     was_alone: bool,
     needed_contact: bool,
     /// Number of members in the topology; 0 without one.
@@ -85,10 +87,8 @@ impl Swim {
 
     /// Returns true while this node knows no other live member, or at most half of the cluster is
     /// live.
-    #[must_use]
     pub fn needs_contact(&self) -> bool {
-        let others = self.roster.live_count();
-        others == 0 || (others + 1) * 2 <= self.contact.member_count
+        self.roster.live_count() == 0 || self.cluster_size() < majority(self.contact.member_count)
     }
 
     /// Returns a random time between 0.5 and 1.5 times `interval` from now.
@@ -100,7 +100,7 @@ impl Swim {
         self.update_connectivity();
         self.try_seeds();
         if self.contact.exchange_at <= self.now {
-            let interval = self.config.scaled_exchange_interval(self.roster.live_count() + 1);
+            let interval = self.config.scaled_exchange_interval(self.cluster_size());
             self.contact.exchange_at = self.jittered_deadline(interval);
             self.contact.exchanged_at = self.now;
             self.contact.differs_since = None;
@@ -110,13 +110,13 @@ impl Swim {
             }
         }
         if self.contact.dead_probe_at <= self.now {
-            let interval = self.config.dead_probe_interval(self.roster.live_count() + 1);
+            let interval = self.config.dead_probe_interval(self.cluster_size());
             self.contact.dead_probe_at = self.jittered_deadline(interval);
-            let is_alone = self.roster.live_count() == 0;
-            let dead = self.roster.next_dead();
+            let mut member = self.roster.next_dead();
             // An isolated node without seeds can still try the addresses of forgotten members.
-            let member =
-                dead.or_else(|| is_alone.then(|| self.roster.random_forgotten(&mut self.rng))?);
+            if member.is_none() && self.roster.live_count() == 0 {
+                member = self.roster.random_forgotten(&mut self.rng);
+            }
             if let Some(member) = member {
                 self.probe_dead(&member);
             }
@@ -150,7 +150,7 @@ impl Swim {
         }
         if !is_alone && self.contact.was_alone {
             // The member that disseminated this node's address has just exchanged lists with it.
-            let interval = self.config.scaled_exchange_interval(self.roster.live_count() + 1);
+            let interval = self.config.scaled_exchange_interval(self.cluster_size());
             self.contact.exchange_at = self.jittered_deadline(interval);
         }
         self.contact.was_alone = is_alone;
@@ -168,9 +168,8 @@ impl Swim {
             self.config.seed_recheck_interval
         };
         self.contact.seed_at = self.jittered_deadline(wait);
-        let is_known = |seed: &SocketAddr| self.roster.live().any(|it| it.address == *seed);
-        let unknown = self.contact.seeds.iter().copied().filter(|it| !is_known(it));
-        let mut unknown: Vec<SocketAddr> = unknown.collect();
+        let mut unknown = self.contact.seeds.clone();
+        unknown.retain(|seed| self.roster.live().all(|it| it.address != *seed));
         self.rng.shuffle(&mut unknown);
         for to in unknown.into_iter().take(SEEDS_PER_ATTEMPT) {
             self.send_exchange(to, Body::ExchangeRequest, &[]);

@@ -9,25 +9,30 @@
 //!   updates.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::member::Claim;
 use crate::model::MemberId;
 
-/// The number of times an update has been sent, and its insertion number.
-type Priority = (u32, Reverse<u64>);
+/// The position of an update in the queue. The lowest is sent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Priority {
+    sent_count: u32,
+    /// Unique among all updates.
+    insertion: Reverse<u64>,
+}
 
 /// The queued updates, indexed by member and by priority.
 #[derive(Debug, Default)]
 pub(super) struct GossipQueue {
-    claims: BTreeMap<MemberId, (Priority, Claim)>,
-    order: BTreeSet<(Priority, MemberId)>,
+    priorities: BTreeMap<MemberId, Priority>,
+    claims: BTreeMap<Priority, Claim>,
     added_count: u64,
 }
 
 impl GossipQueue {
     pub(super) fn len(&self) -> usize {
-        assert_eq!(self.claims.len(), self.order.len());
+        assert_eq!(self.claims.len(), self.priorities.len());
         self.claims.len()
     }
 
@@ -37,42 +42,39 @@ impl GossipQueue {
 
     /// Adds a claim, replacing any earlier one about the same member.
     pub(super) fn add(&mut self, claim: Claim) {
-        let id = claim.member.id;
-        self.remove(id);
+        self.remove(claim.member.id);
         self.added_count += 1;
-        let priority = (0, Reverse(self.added_count));
-        self.claims.insert(id, (priority, claim));
-        let is_new = self.order.insert((priority, id));
-        assert!(is_new, "the queue position is unused");
+        self.insert(Priority { sent_count: 0, insertion: Reverse(self.added_count) }, claim);
+    }
+
+    fn insert(&mut self, priority: Priority, claim: Claim) {
+        self.priorities.insert(claim.member.id, priority);
+        let previous = self.claims.insert(priority, claim);
+        assert!(previous.is_none(), "the queue position is unused");
     }
 
     pub(super) fn remove(&mut self, id: MemberId) {
-        if let Some((priority, _)) = self.claims.remove(&id) {
-            let was_present = self.order.remove(&(priority, id));
-            assert!(was_present, "both indexes of updates agree");
+        if let Some(priority) = self.priorities.remove(&id) {
+            self.claims.remove(&priority).expect("both indexes of updates agree");
         }
     }
 
     pub(super) fn clear(&mut self) {
         self.claims.clear();
-        self.order.clear();
+        self.priorities.clear();
     }
 
     /// Passes updates to `send` until it returns false, and counts the accepted ones as sent.
     pub(super) fn transmit(&mut self, sent_max: u32, mut send: impl FnMut(&Claim) -> bool) {
         assert!(sent_max > 0);
-        let selected: Vec<_> =
-            self.order.iter().copied().take_while(|(_, id)| send(&self.claims[id].1)).collect();
-        for (priority, id) in selected {
-            self.order.remove(&(priority, id));
-            let sent_count = priority.0 + 1;
-            if sent_count >= sent_max {
-                self.claims.remove(&id);
-                continue;
+        let queued = self.claims.iter().map(|(priority, claim)| (*priority, *claim));
+        let sent: Vec<_> = queued.take_while(|(_, claim)| send(claim)).collect();
+        for (mut priority, claim) in sent {
+            self.remove(claim.member.id);
+            priority.sent_count += 1;
+            if priority.sent_count < sent_max {
+                self.insert(priority, claim);
             }
-            let priority = (sent_count, priority.1);
-            self.claims.get_mut(&id).expect("a queued update has a claim").0 = priority;
-            self.order.insert((priority, id));
         }
     }
 }

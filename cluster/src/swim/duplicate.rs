@@ -30,9 +30,16 @@ const PING_COUNT_MAX: u32 = 5;
 pub(super) struct Check {
     other: Member,
     nonce: u64,
-    ping_count: u32,
-    is_acked: bool,
+    phase: Phase,
     pub(super) next_at: Instant,
+}
+
+/// A check outlives its result by one `seed_retry_max`, which limits how often checks start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Pinging { sent_count: u32 },
+    Acked,
+    Unanswered,
 }
 
 impl Swim {
@@ -40,19 +47,16 @@ impl Swim {
     pub(super) fn check_duplicate(&mut self, other: &Member) {
         assert_eq!(other.id, self.local.id);
         assert_ne!(other.address, self.local.address);
-        if let Some(check) = &mut self.duplicate
-            && check.other.address == other.address
-        {
-            check.other.run = check.other.run.max(other.run);
+        if let Some(check) = &mut self.duplicate {
+            if check.other.address == other.address {
+                check.other.run = check.other.run.max(other.run);
+            }
             return;
         }
-        if self.duplicate.is_none() {
-            let nonce = self.rng.u64(..);
-            let other = *other;
-            let next_at = self.now;
-            self.duplicate = Some(Check { other, nonce, ping_count: 0, is_acked: false, next_at });
-            self.run_duplicate_check();
-        }
+        let nonce = self.rng.u64(..);
+        let phase = Phase::Pinging { sent_count: 0 };
+        self.duplicate = Some(Check { other: *other, nonce, phase, next_at: self.now });
+        self.run_duplicate_check();
     }
 
     /// Like [`Swim::check_duplicate`], for a process of which only the address is known.
@@ -68,28 +72,28 @@ impl Swim {
         let Some(check) = self.duplicate.as_mut().filter(|it| it.next_at <= self.now) else {
             return;
         };
-        if check.is_acked || check.ping_count > PING_COUNT_MAX {
-            // The check is complete. Later claims may start another.
-            self.duplicate = None;
-            return;
-        }
-        check.ping_count += 1;
-        if check.ping_count <= PING_COUNT_MAX {
-            check.next_at = self.now + self.config.probe_timeout;
-            let (to, nonce) = (check.other.address, check.nonce);
-            self.send(to, Body::Ping { target: self.local.id, nonce }, &[]);
-            return;
-        }
-        let other = check.other;
-        check.next_at = self.now + self.config.seed_retry_max;
-        if other.rank().process > self.local_member.rank().process {
-            self.refute(&other);
+        let Check { other, nonce, .. } = *check;
+        match check.phase {
+            Phase::Pinging { sent_count } if sent_count < PING_COUNT_MAX => {
+                check.phase = Phase::Pinging { sent_count: sent_count + 1 };
+                check.next_at = self.now + self.config.probe_timeout;
+                self.send(other.address, Body::Ping { target: self.local.id, nonce }, &[]);
+            }
+            Phase::Pinging { .. } => {
+                check.phase = Phase::Unanswered;
+                check.next_at = self.now + self.config.seed_retry_max;
+                if other.rank().process > self.local_member.rank().process {
+                    self.refute(&other);
+                }
+            }
+            Phase::Acked | Phase::Unanswered => self.duplicate = None,
         }
     }
 
     /// Handles a packet with this node's own identity.
     pub(super) fn on_duplicate(&mut self, from: SocketAddr, packet: &Packet) {
         let header = &packet.header;
+        // The address breaks the tie between processes that started in the same millisecond.
         let other = (header.started_ms, header.sender.address);
         let local = (self.local.started_ms, self.local.address);
         if other == local {
@@ -101,13 +105,11 @@ impl Swim {
                 self.send(from, Body::Ack { nonce }, &[]);
             }
             Body::Ack { nonce } => {
-                let Some(check) = self.duplicate.as_mut().filter(|it| it.nonce == nonce) else {
-                    return;
-                };
-                if check.is_acked {
+                let Some(check) = &mut self.duplicate else { return };
+                if check.nonce != nonce || check.phase == Phase::Acked {
                     return;
                 }
-                check.is_acked = true;
+                check.phase = Phase::Acked;
                 check.next_at = self.now + self.config.seed_retry_max;
                 if other < local {
                     let address = header.sender.address;

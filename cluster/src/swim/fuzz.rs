@@ -31,7 +31,7 @@ fn body(source: &mut Source<'_>) -> Body {
         0 | 1 => Body::Ping { target, nonce },
         2 => Body::PingReq { target, nonce, address: address(source) },
         3 => Body::Ack { nonce },
-        4 => [Body::RelayedAck { nonce }, Body::Nack { nonce }][source.below(2)],
+        4 => source.pick(&[Body::RelayedAck { nonce }, Body::Nack { nonce }]),
         5 => Body::Gossip,
         6 => Body::Correction,
         7 => Body::ExchangeRequest,

@@ -26,7 +26,6 @@ pub enum State {
 
 impl State {
     /// Returns true if the member is alive or only suspected.
-    #[must_use]
     pub const fn is_live(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect)
     }

@@ -17,7 +17,7 @@
 //! # Invariants
 //!
 //! - Only a member itself raises its run and incarnation, or announces that it has left.
-//! - The known state of a member never regresses: see [`member`](State).
+//! - The known [state](State) of a member never regresses.
 //! - An exchange request has exactly one reply, and a reply has none. A correction is sent only to
 //!   a node with stale state, and brings it up to date. Silence alone never triggers a message: an
 //!   idle cluster sends only probes and occasional exchanges.
@@ -84,6 +84,11 @@ use crate::identity::Sender;
 use crate::model::MemberId;
 use crate::time::Instant;
 
+/// Maximum local health multiplier: the value that performed best in the Lifeguard paper.
+const HEALTH_MAX: u32 = 8;
+/// Number of members that are notified directly when this node leaves.
+const LEAVE_FANOUT: usize = 8;
+
 /// The SWIM state machine of one node.
 ///
 /// Drive it with [`Self::handle`], [`Self::poll_output`] and [`Self::poll_timeout`].
@@ -119,7 +124,6 @@ impl Swim {
     ///
     /// Panics if `config` is inconsistent or `local.address` is not an address that other nodes can
     /// connect to.
-    #[must_use]
     pub fn new(config: Config, local: LocalNode, seed: u64, now: Instant) -> Self {
         config.assert_valid();
         assert!(local.address.port() != 0);
@@ -127,13 +131,8 @@ impl Swim {
         // Drops the IPv6 flow label and scope, which packets do not carry.
         let address = SocketAddr::new(local.address.ip(), local.address.port());
         let local = LocalNode { address, ..local };
-        let local_member = Member {
-            id: local.id,
-            address,
-            state: State::Alive,
-            incarnation: 0,
-            run: local.started_ms,
-        };
+        let LocalNode { id, started_ms: run, .. } = local;
+        let local_member = Member { id, address, state: State::Alive, incarnation: 0, run };
         let mut rng = fastrand::Rng::with_seed(seed);
         let probes = probe::Probes::new(now + jitter(config.probe_interval, &mut rng));
         let contact = contact::ContactTimers::new(&config, now, &mut rng);
@@ -206,7 +205,6 @@ impl Swim {
 
     /// Returns the time at which to call `handle(now, Input::Timeout)` if no other event occurs
     /// first.
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         if self.local_member.state == State::Left {
             return self.gossip_at;
@@ -229,22 +227,24 @@ impl Swim {
     }
 
     /// Returns the member with this identity, which may be this node.
-    #[must_use]
     pub fn member(&self, id: MemberId) -> Option<&Member> {
         if id == self.local.id { Some(&self.local_member) } else { self.roster.get(id) }
     }
 
     /// Returns Lifeguard's local health multiplier, from 0 (healthy) to 8. At `h`, probe intervals
     /// and timeouts are `h + 1` times as long.
-    #[must_use]
     pub const fn local_health(&self) -> u32 {
         self.health
     }
 
     /// Returns the counters since startup.
-    #[must_use]
     pub const fn stats(&self) -> &Stats {
         &self.stats
+    }
+
+    /// Returns the number of live members, including this node.
+    fn cluster_size(&self) -> usize {
+        self.roster.live_count() + 1
     }
 
     fn on_timeout(&mut self) {
@@ -329,9 +329,9 @@ impl Swim {
     /// Gossips queued updates to a few members, and notifies each member that this node suspects.
     fn gossip(&mut self) {
         if !self.updates.is_empty() {
-            for member in
-                self.roster.sample(self.config.gossip_fanout, self.local.id, &mut self.rng)
-            {
+            let fanout = self.config.gossip_fanout;
+            for member in self.roster.sample(fanout, self.local.id, &mut self.rng) {
+                // Each packet may exhaust the last updates.
                 if !self.updates.is_empty() {
                     self.send_to(&member, Body::Gossip);
                 }
@@ -383,8 +383,7 @@ impl Swim {
                 break;
             }
         }
-        // The count includes this node.
-        let sent_max = self.config.retransmit_max(self.roster.live_count() + 1);
+        let sent_max = self.config.retransmit_max(self.cluster_size());
         if body != Body::Correction {
             self.updates.transmit(sent_max, |it| writer.push(it));
         }
@@ -415,11 +414,6 @@ impl Swim {
         assert!(self.config.is_lifeguard || self.health == 0);
     }
 }
-
-/// Maximum local health multiplier: the value that performed best in the Lifeguard paper.
-const HEALTH_MAX: u32 = 8;
-/// Number of members that are notified directly when this node leaves.
-const LEAVE_FANOUT: usize = 8;
 
 /// Returns a random fraction of a duration, as jitter so that nodes started together do not
 /// synchronize.

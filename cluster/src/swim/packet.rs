@@ -38,11 +38,15 @@ pub(super) const VERSION: u8 = 2;
 pub(super) const RUN_MAX: u64 = u64::MAX / 2;
 /// Maximum number of claims in a packet: all members except the sender, plus as many corrections.
 pub(super) const CLAIMS_MAX: usize = 2 * MEMBERS_MAX;
+/// Size of a claim's state, member, run and incarnation.
+const CLAIM_FIXED_BYTES: usize = 1 + 8 + 8 + 4;
+/// Size of an address's family and port.
+const ADDRESS_FIXED_BYTES: usize = 1 + 2;
 /// Size of the largest claim: a suspicion with an IPv6 address.
-pub(super) const CLAIM_BYTES_MAX: usize = 1 + 8 + 8 + 4 + ADDRESS_BYTES_MAX + 8;
-const ADDRESS_BYTES_MAX: usize = 1 + 16 + 2;
+pub(super) const CLAIM_BYTES_MAX: usize =
+    CLAIM_FIXED_BYTES + ADDRESS_FIXED_BYTES + size_of::<Ipv6Addr>() + size_of::<MemberId>();
 /// Size of the smallest claim, which bounds the claim count that a packet may declare.
-const CLAIM_BYTES_MIN: usize = 1 + 8 + 8 + 4 + 1 + 4 + 2;
+const CLAIM_BYTES_MIN: usize = CLAIM_FIXED_BYTES + ADDRESS_FIXED_BYTES + size_of::<Ipv4Addr>();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
@@ -127,7 +131,8 @@ impl Writer {
             Body::Gossip | Body::Correction | Body::ExchangeRequest | Body::ExchangeReply => {}
         }
         let count_offset = bytes.len();
-        bytes.extend([0; 4]);
+        // `finish` fills in the claim count.
+        bytes.extend(0_u32.to_le_bytes());
         assert!(bytes.len() <= bytes_max, "a packet without claims fits");
         Self { bytes, bytes_max, count_offset, count: 0 }
     }
@@ -154,7 +159,7 @@ impl Writer {
 
     pub(super) fn finish(mut self) -> Vec<u8> {
         let count = self.count.to_le_bytes();
-        self.bytes[self.count_offset..self.count_offset + 4].copy_from_slice(&count);
+        self.bytes[self.count_offset..][..count.len()].copy_from_slice(&count);
         assert!(self.bytes.len() <= self.bytes_max);
         self.bytes
     }
@@ -292,10 +297,14 @@ mod tests {
         Member { id: MemberId(id), address, state, incarnation: 3, run: 1_700_000_000_000 }
     }
 
-    fn encode(body: Body, claims: &[Claim]) -> (Packet, Vec<u8>) {
-        let sender = member(1, State::Alive, true);
+    fn header(is_v6: bool) -> Header {
+        let sender = member(1, State::Alive, is_v6);
         let live_digest = LiveDigest { count: 3, sum: 5 };
-        let header = Header { cluster: 7, sender, started_ms: sender.run, epoch: 9, live_digest };
+        Header { cluster: 7, sender, started_ms: sender.run, epoch: 9, live_digest }
+    }
+
+    fn encode(body: Body, claims: &[Claim]) -> (Packet, Vec<u8>) {
+        let header = header(true);
         let mut writer = Writer::new(&header, body, 4_000);
         for claim in claims {
             assert!(writer.push(claim));
@@ -350,10 +359,7 @@ mod tests {
 
     #[test]
     fn oversized_claim_leaves_the_packet_unchanged() {
-        let sender = member(1, State::Alive, false);
-        let live_digest = LiveDigest { count: 3, sum: 5 };
-        let header = Header { cluster: 7, sender, started_ms: sender.run, epoch: 9, live_digest };
-        let mut writer = Writer::new(&header, Body::Gossip, 256);
+        let mut writer = Writer::new(&header(false), Body::Gossip, 256);
         let claim = Claim { member: member(2, State::Suspect, true), accuser: MemberId(3) };
         let mut count = 0;
         while writer.push(&claim) {

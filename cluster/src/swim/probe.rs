@@ -29,6 +29,7 @@ const RELAYS_MAX: usize = 256;
 pub(super) struct Probes {
     next_at: Instant,
     pending: Option<Probe>,
+    /// Keyed by the nonce of this node's ping to the target.
     relays: BTreeMap<u64, Relay>,
     /// The dead member that was probed most recently, and the nonce of that probe.
     dead_probe: Option<(MemberId, u64)>,
@@ -126,21 +127,15 @@ impl Swim {
             return;
         }
         self.stats.failed_probe_count += 1;
-        assert!(pending.nack_count <= pending.ping_req_count);
-        let missed = if pending.ping_req_count == 0 {
-            1
-        } else {
-            pending.ping_req_count - pending.nack_count
-        };
+        let Probe { ping_req_count, nack_count, .. } = pending;
+        assert!(nack_count <= ping_req_count);
+        let missed = if ping_req_count == 0 { 1 } else { ping_req_count - nack_count };
         self.raise_health_multiplier(missed);
         self.suspect(pending.target);
     }
 
     pub(super) fn on_ack(&mut self, from: MemberId, nonce: u64) {
-        if let Some(pending) = self.probes.pending.as_mut()
-            && pending.nonce == nonce
-            && pending.target == from
-        {
+        if self.probes.pending.as_ref().is_some_and(|it| it.nonce == nonce && it.target == from) {
             self.on_probe_acked();
         } else if self.probes.relays.get(&nonce).is_some_and(|it| it.target == from) {
             let relay = self.probes.relays.remove(&nonce).expect("the relay is open");
@@ -176,7 +171,8 @@ impl Swim {
     fn on_probe_acked(&mut self) {
         let pending = self.probes.pending.as_mut().expect("a probe is in flight");
         pending.indirect_at = None;
-        if !std::mem::replace(&mut pending.is_acked, true) {
+        if !pending.is_acked {
+            pending.is_acked = true;
             self.health = self.health.saturating_sub(1);
         }
     }

@@ -1,4 +1,4 @@
-//! Handles received packets and the claims they carry.
+//! Handles received packets and their claims, and raises, confirms and expires suspicions.
 //!
 //! How far a claim is trusted depends on how it arrived. A gossiped claim is accepted as is. A
 //! claim of death in a correction or an exchange only makes a live member suspect, because a node
@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 
 use super::member::{Claim, Member, State};
-use super::packet::{Body, Header, Packet, RUN_MAX};
+use super::packet::{Body, CLAIM_BYTES_MAX, CLAIMS_MAX, Header, Packet, RUN_MAX};
 use super::suspicion::Suspicion;
 use super::{MEMBERS_MAX, Swim, SwimOutput, Writer};
 use crate::model::MemberId;
@@ -93,7 +93,7 @@ impl Swim {
 
     /// Sends corrections in as many datagrams as needed, and always at least one.
     fn send_corrections(&mut self, to: SocketAddr, claims: &[Claim]) {
-        assert!(claims.len() <= super::packet::CLAIMS_MAX + 1);
+        assert!(claims.len() <= CLAIMS_MAX + 1, "one per received claim, and one for the header");
         if claims.is_empty() {
             // The header alone refutes the belief.
             self.send(to, Body::Correction, &[]);
@@ -106,7 +106,7 @@ impl Swim {
     /// Returns the number of maximum-size claims that fit into a datagram.
     fn claims_per_datagram(&self) -> usize {
         let head = Writer::new(&self.header(), Body::Correction, self.config.datagram_bytes_max);
-        (self.config.datagram_bytes_max - head.finish().len()) / super::packet::CLAIM_BYTES_MAX
+        (self.config.datagram_bytes_max - head.finish().len()) / CLAIM_BYTES_MAX
     }
 
     /// Sends all live members and `corrections` over TCP.
@@ -299,9 +299,7 @@ impl Swim {
         }
         if member.state == State::Suspect {
             self.stats.suspicion_count += 1;
-            // The count includes this node.
-            let live_count = self.roster.live_count() + 1;
-            let suspicion = Suspicion::new(&self.config, self.now, live_count, accuser);
+            let suspicion = Suspicion::new(&self.config, self.now, self.cluster_size(), accuser);
             self.suspicions.insert(member.id, suspicion);
         }
         if !is_new || origin != (Origin::List { is_disseminated: false }) {

@@ -107,10 +107,8 @@ impl Roster {
     pub(super) fn upsert(&mut self, member: Member, forget_at: Instant, rng: &mut fastrand::Rng) {
         let id = member.id;
         let previous = self.members.insert(id, member);
-        assert!(
-            previous.is_none_or(|it| it.rank() < member.rank()),
-            "a claim replaces only an older one"
-        );
+        let is_newer = previous.is_none_or(|it| it.rank() < member.rank());
+        assert!(is_newer, "a claim replaces only an older one");
         assert!(self.members.len() <= MEMBERS_MAX);
         self.remove_forgotten(id);
         let was_live = previous.is_some_and(|it| it.state.is_live());
@@ -183,6 +181,7 @@ impl Roster {
         except: MemberId,
         rng: &mut fastrand::Rng,
     ) -> Vec<Member> {
+        // The round is shuffled, so a run of it from a random start is a random sample.
         let len = self.round.len();
         let start = rng.usize(..len.max(1));
         let in_order = (0..len).map(|it| self.round[(start + it) % len]);

@@ -18,6 +18,7 @@ pub(super) struct Suspicion {
     timeout_min: Duration,
     /// Number of confirmations that reduce the timeout to its minimum.
     expected: usize,
+    /// The originator and at most the expected number of confirmers.
     accusers: BTreeSet<MemberId>,
     /// True if this node's own probe failed. It then keeps notifying the suspected member.
     pub(super) is_local: bool,

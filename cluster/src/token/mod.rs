@@ -87,6 +87,7 @@ impl fmt::Display for Slot {
 /// Returns the part of a key that determines its slot.
 #[must_use]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
+    // Fast path: most keys have no hash tag.
     if !has_brace(key) {
         return key;
     }

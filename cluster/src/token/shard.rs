@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::{HASH_BITS, SLOT_BITS, SLOT_COUNT, Slot, Token};
+use super::{SLOT_BITS, SLOT_COUNT, Slot, Token};
 
 /// A shard's zero-based number within its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -89,7 +89,7 @@ impl ShardRange {
         Self::owner(token, self.count).0 == self.index
     }
 
-    /// Returns the position of a token within the shard, scaled to the `u64` range.
+    /// Returns the position of a token, which the shard must own, scaled to the `u64` range.
     #[must_use]
     #[inline]
     pub const fn position(self, token: Token) -> u64 {
@@ -111,7 +111,7 @@ impl ShardRange {
     #[must_use]
     #[inline]
     pub const fn first(self) -> Token {
-        Token((self.first as u64) << HASH_BITS)
+        Slot(self.first).first()
     }
 
     /// Returns the last token of the shard.

@@ -164,6 +164,11 @@ impl Change {
         }
     }
 
+    /// Returns true if the change only reports progress, and so starts no migration.
+    const fn is_progress_report(&self) -> bool {
+        matches!(self, Self::Backfilled(..) | Self::Recovered { .. } | Self::GcReport { .. })
+    }
+
     pub(super) const fn is_flush(&self) -> bool {
         matches!(self, Self::Flush(..))
     }
@@ -192,7 +197,8 @@ impl Topology {
                 if version <= self.flush_cutoff() {
                     return Ok(None);
                 }
-                (next.flush_timestamp, next.flush_node) = (*timestamp, *node);
+                next.flush_timestamp = *timestamp;
+                next.flush_node = *node;
                 // After a flush, no member can be missing records.
                 next.recovering.clear();
             }
@@ -202,31 +208,25 @@ impl Topology {
                 next.recovering.retain(|recovering| Some(*recovering) != node);
             }
             Change::GcReport { id, round, floor } => {
-                next.record_gc_report(MemberId(*id), *round, *floor)
+                next.record_gc_report(MemberId(*id), *round, *floor);
             }
             Change::Join(joiner) => new_stores.extend(next.admit(joiner, None)?),
             Change::Replace(joiner, old) => new_stores.extend(next.admit(joiner, Some(*old))?),
-            Change::Leave { id, .. }
-            | Change::Remove(id)
-            | Change::Evict(id)
-            | Change::CancelLeave(id) => {
-                let node = self.member(MemberId(*id)).ok_or(Refusal::Unknown)?.node;
-                next.apply_departure(node, change)?;
-            }
+            Change::Leave { id, is_forced } => next.decommission(self.node_of(*id)?, *is_forced)?,
+            Change::Remove(id) => next.force_remove(self.node_of(*id)?)?,
+            Change::Evict(id) => next.evict(self.node_of(*id)?)?,
+            Change::CancelLeave(id) => next.cancel_leave(self.node_of(*id)?),
             Change::SetReplicas(count, min_count) => next.set_replica_count(*count, *min_count)?,
             Change::Revoke(key) => next.revoke(*key)?,
             Change::Backfilled(ranges) => {
                 // Ignore reports from nodes that are no longer members.
-                let node = |id: u64| self.member(MemberId(id)).map(|member| member.node);
+                let node = |id| self.node_of(id).ok();
                 let ranges = ranges.iter().filter_map(|(id, it)| Some((node(*id)?, *it)));
                 slots::apply_backfills(&mut next, &ranges.collect::<Vec<_>>());
             }
         }
         next.drop_stale_layout();
-        if !matches!(
-            change,
-            Change::Backfilled(..) | Change::Recovered { .. } | Change::GcReport { .. }
-        ) {
+        if !change.is_progress_report() {
             slots::plan_migrations(&mut next, &new_stores, change.is_flush());
         }
         next.remove_departed();
@@ -244,32 +244,31 @@ impl Topology {
         Ok((!is_same).then_some(next))
     }
 
-    /// Applies a change that starts or cancels a member's departure.
-    fn apply_departure(&mut self, node: u16, change: &Change) -> Result<(), Refusal> {
-        match change {
-            Change::Leave { is_forced, .. } => {
-                let is_new = insert_sorted(&mut self.leaving, node);
-                let min_count = if *is_forced { 1 } else { usize::from(self.replica_count) };
-                if is_new && self.members.len() - self.leaving.len() < min_count {
-                    return Err(Refusal::TooFewLeft);
-                }
-            }
-            Change::Remove(_) => self.force_remove(node)?,
-            Change::Evict(_) => {
-                if self.leaving.iter().any(|leaving| *leaving != node) {
-                    return Err(Refusal::Busy);
-                }
-                if self.members.len() <= usize::from(self.replica_count) {
-                    return Err(Refusal::TooFewLeft);
-                }
-                self.mark_gone(node);
-            }
-            _ => {
-                self.leaving.retain(|leaving| *leaving != node);
-                self.gone.retain(|gone| *gone != node);
-            }
+    fn node_of(&self, id: u64) -> Result<u16, Refusal> {
+        self.member(MemberId(id)).map(|member| member.node).ok_or(Refusal::Unknown)
+    }
+
+    fn decommission(&mut self, node: u16, is_forced: bool) -> Result<(), Refusal> {
+        let is_new = insert_sorted(&mut self.leaving, node);
+        let remaining_count = self.members.len() - self.leaving.len();
+        let count_min = if is_forced { 1 } else { usize::from(self.replica_count) };
+        if is_new && remaining_count < count_min { Err(Refusal::TooFewLeft) } else { Ok(()) }
+    }
+
+    fn evict(&mut self, node: u16) -> Result<(), Refusal> {
+        if self.leaving.iter().any(|leaving| *leaving != node) {
+            return Err(Refusal::Busy);
         }
+        if self.members.len() <= usize::from(self.replica_count) {
+            return Err(Refusal::TooFewLeft);
+        }
+        self.mark_gone(node);
         Ok(())
+    }
+
+    fn cancel_leave(&mut self, node: u16) {
+        self.leaving.retain(|leaving| *leaving != node);
+        self.gone.retain(|gone| *gone != node);
     }
 
     /// Bans a key and removes the member that owns it.
@@ -292,10 +291,8 @@ impl Topology {
 
     /// Ignores reports for other rounds and from recovering members.
     fn record_gc_report(&mut self, id: MemberId, round: u64, floor: u64) {
-        let node = self.member(id).map(|member| member.node);
-        if let Some(node) = node.filter(|node| !self.recovering.contains(node))
-            && round == self.gc.round
-        {
+        let Some(&Member { node, .. }) = self.member(id) else { return };
+        if round == self.gc.round && !self.recovering.contains(&node) {
             self.gc.report(node, floor, self.members.len());
         }
     }
@@ -366,8 +363,8 @@ impl Topology {
         }
         let node = self.next_node;
         self.next_node = node.checked_add(1).ok_or(Refusal::Full)?;
-        let seed = replaced.map_or(joiner.id, |old| old.ring_seed);
-        self.members.push(Member { node, ring_seed: seed, ..joiner.clone() });
+        let ring_seed = replaced.map_or(joiner.id, |old| old.ring_seed);
+        self.members.push(Member { node, ring_seed, ..joiner.clone() });
         Ok(None)
     }
 
@@ -398,16 +395,15 @@ pub(crate) fn placeholder_address(node: u16) -> SocketAddr {
 }
 
 /// Returns true for the placeholder address of a member whose address another member has taken.
-#[must_use]
 pub fn is_placeholder_address(address: SocketAddr) -> bool {
     matches!(address, SocketAddr::V6(v6) if v6.ip().segments()[..7] == [0x100, 0, 0, 0, 0, 0, 0])
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{member, rebalanced, topology};
     use super::*;
     use crate::topology::NAME_BYTES_MAX;
+    use crate::topology::tests::{member, rebalanced, topology};
     use crate::wire::{VERSION, VERSION_MIN};
 
     /// The owner of a revoked key is removed and cannot rejoin.
@@ -531,7 +527,7 @@ mod tests {
         }
         let mut false_claim = upgraded;
         false_claim.members[0].version = VERSION_MIN;
-        assert_eq!(Topology::decode(&false_claim.encode()), Err(super::super::DecodeError));
+        assert_eq!(Topology::decode(&false_claim.encode()), Err(crate::topology::DecodeError));
     }
 
     #[test]

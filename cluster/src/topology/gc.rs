@@ -24,6 +24,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::{FLUSH_TIMESTAMP_MAX, insert_sorted, is_member_set};
 use crate::model::{NodeId, Timestamp, Version};
 
+/// The initial minimum of a round's floors, which also caps them.
+const NO_FLOOR: u64 = FLUSH_TIMESTAMP_MAX;
+
 /// Garbage collection state: the current round and the versions that earlier rounds reached.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct GcState {
@@ -66,11 +69,10 @@ impl GcReport {
 
 impl GcState {
     pub(super) const fn new() -> Self {
-        let next = FLUSH_TIMESTAMP_MAX;
         Self {
             round: 1,
             reported: Vec::new(),
-            next_fence: next,
+            next_fence: NO_FLOOR,
             fence: 0,
             known_fence: 0,
             horizon: 0,
@@ -78,14 +80,12 @@ impl GcState {
     }
 
     /// Returns the fence. Records up to this version are accepted only from anti-entropy.
-    #[must_use]
     pub const fn fence(&self) -> Version {
         max_version_at(self.fence)
     }
 
     /// Returns the garbage collection horizon. All replicas are equal up to this version and remain
     /// so, which allows tombstones and expired records to be purged.
-    #[must_use]
     pub const fn horizon(&self) -> Version {
         max_version_at(self.horizon)
     }
@@ -94,7 +94,7 @@ impl GcState {
     pub(super) fn start_next_round(&mut self) {
         self.round += 1;
         self.reported.clear();
-        self.next_fence = FLUSH_TIMESTAMP_MAX;
+        self.next_fence = NO_FLOOR;
     }
 
     /// Records the report of a member whose replicas had all writes up to `floor`.

@@ -49,6 +49,7 @@ impl Topology {
         let input_hash = hash_inputs(self);
         let (cached_hash, layout) =
             self.cached_layout.0.get_or_init(|| (input_hash, Arc::new(Layout::new(self))));
+        // The fields of a topology are public, so they may have changed since the first use.
         if *cached_hash == input_hash { Arc::clone(layout) } else { Arc::new(Layout::new(self)) }
     }
 
@@ -87,6 +88,13 @@ fn hash_inputs(topology: &Topology) -> u64 {
     hash.digest()
 }
 
+/// A virtual node on the ring.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    token: Token,
+    member_index: usize,
+}
+
 /// The target replicas for each run of slots.
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
@@ -109,24 +117,24 @@ impl Layout {
         positions.sort_unstable();
         let member_count = topology.members.len() - topology.leaving.len();
         let replica_count = usize::from(topology.replica_count).min(member_count);
-        let last = SLOT_COUNT - 1;
         let mut layout = Self { runs: Vec::new(), zones: zone_hashes(topology) };
         if positions.is_empty() {
-            layout.runs.push((last, Replicas::new()));
+            layout.runs.push((SLOT_COUNT - 1, Replicas::new()));
             return layout;
         }
         // A slot's replicas are chosen starting from the first position at or after its first
         // token.
         let mut next = 0;
         for start in 0..positions.len() {
-            let end = positions[start].0.slot().number();
+            let end = positions[start].token.slot().number();
             if end >= next {
                 layout.push(end, preference_list(topology, &positions, start, replica_count));
                 next = end + 1;
             }
         }
-        if next <= last {
-            layout.push(last, preference_list(topology, &positions, 0, replica_count));
+        // The remaining slots wrap around to the first position.
+        if next < SLOT_COUNT {
+            layout.push(SLOT_COUNT - 1, preference_list(topology, &positions, 0, replica_count));
         }
         layout
     }
@@ -147,16 +155,13 @@ impl Layout {
     }
 }
 
-/// Returns the hashed ring positions of the members that are not leaving, each with its member's
-/// index.
-fn hashed_positions(topology: &Topology) -> Vec<(Token, usize)> {
+/// Returns the hashed ring positions of the members that are not leaving.
+fn hashed_positions(topology: &Topology) -> Vec<Position> {
     let mut positions = Vec::new();
-    for (index, member) in topology.ring_members() {
+    for (member_index, member) in topology.ring_members() {
         for number in 0..u64::from(member.weight) {
-            let mut seed = [0; 16];
-            seed[..8].copy_from_slice(&member.ring_seed.to_le_bytes());
-            seed[8..].copy_from_slice(&number.to_le_bytes());
-            positions.push((Token(xxh3_64(&seed)), index));
+            let seed = [member.ring_seed.to_le_bytes(), number.to_le_bytes()];
+            positions.push(Position { token: Token(xxh3_64(seed.as_flattened())), member_index });
         }
     }
     positions
@@ -164,7 +169,7 @@ fn hashed_positions(topology: &Topology) -> Vec<(Token, usize)> {
 
 /// Returns one evenly spaced ring position per member that is not leaving. The members of each zone
 /// are spread around the ring, because a zone may hold a replica of every slot.
-fn even_positions(topology: &Topology) -> Vec<(Token, usize)> {
+fn even_positions(topology: &Topology) -> Vec<Position> {
     let mut members: Vec<_> = topology.ring_members().collect();
     // A replacement inherits its predecessor's seed, and therefore its range.
     members.sort_by_key(|(_, member)| (&member.zone, member.ring_seed));
@@ -172,25 +177,25 @@ fn even_positions(topology: &Topology) -> Vec<(Token, usize)> {
         let end = ((rank as u128 + 1) << u64::BITS) / count as u128 - 1;
         Token(u64::try_from(end).expect("the rank is below the count"))
     };
-    let mut order = Vec::new();
+    let mut positions = Vec::new();
     for zone in members.chunk_by(|(_, a), (_, b)| a.zone == b.zone) {
-        // The midpoint of the member's range if the ring were divided among its zone only.
-        let middle = |rank: usize| range_end(2 * rank, 2 * zone.len());
-        order.extend(zone.iter().enumerate().map(|(rank, (index, _))| (middle(rank), *index)));
+        for (rank, &(member_index, _)) in zone.iter().enumerate() {
+            // The midpoint of the member's range if the ring were divided among its zone only.
+            positions.push(Position { token: range_end(2 * rank, 2 * zone.len()), member_index });
+        }
     }
     // The sort is stable, so zones of equal size alternate.
-    order.sort_by_key(|(middle, _)| *middle);
-    order
-        .iter()
-        .enumerate()
-        .map(|(rank, (_, index))| (range_end(rank, order.len()), *index))
-        .collect()
+    positions.sort_by_key(|position| position.token);
+    for (rank, position) in positions.iter_mut().enumerate() {
+        position.token = range_end(rank, members.len());
+    }
+    positions
 }
 
 /// Chooses the replicas for slots whose first ring position is `positions[start]`.
 fn preference_list(
     topology: &Topology,
-    positions: &[(Token, usize)],
+    positions: &[Position],
     start: usize,
     replica_count: usize,
 ) -> Replicas {
@@ -199,7 +204,7 @@ fn preference_list(
     let member_count = topology.members.len() - topology.leaving.len();
     let zone = |index: usize| &topology.members[index].zone;
     for step in 0..positions.len() {
-        let (_, index) = positions[(start + step) % positions.len()];
+        let index = positions[(start + step) % positions.len()].member_index;
         if visited.contains(&index) {
             continue;
         }
@@ -263,7 +268,7 @@ impl Layout {
                 let has_distinct_zone =
                     |node: &u16| remaining().all(|it| !self.share_zone(*it, *node));
                 // An over-replicated slot does not need an immediate replacement.
-                let fallback = missing().next().filter(|_| current.len() <= target.len());
+                let fallback = if current.len() > target.len() { None } else { missing().next() };
                 (missing().find(has_distinct_zone).or(fallback), Some(removed))
             }
             None => {
@@ -289,11 +294,11 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::Change;
-    use super::super::placement::Placement;
-    use super::super::slots;
-    use super::super::tests::{join, member, migrations, rebalanced};
     use super::*;
+    use crate::topology::Change;
+    use crate::topology::placement::Placement;
+    use crate::topology::slots;
+    use crate::topology::tests::{join, member, migrations, rebalanced};
     use crate::wire::{VERSION, VERSION_MIN};
 
     fn steps(mut current: Vec<u16>, target: &[u16], leaving: &[u16]) -> Vec<Vec<u16>> {
@@ -326,10 +331,8 @@ mod tests {
         assert_eq!(to_new, [vec![10, 20, 31], vec![10, 21, 31], vec![11, 21, 31]]);
         // The leaving member is removed first, although its replacement is not the first in the
         // target list.
-        assert_eq!(
-            steps(vec![10, 20, 30], &[31, 21, 10], &[20]),
-            [vec![10, 21, 30], vec![10, 21, 31]]
-        );
+        let leaver_first = steps(vec![10, 20, 30], &[31, 21, 10], &[20]);
+        assert_eq!(leaver_first, [vec![10, 21, 30], vec![10, 21, 31]]);
         // With a lower replication factor, the leaving member is not replaced.
         assert_eq!(steps(vec![10, 20, 30], &[31, 10], &[20]), [vec![10, 30], vec![10, 31]]);
     }

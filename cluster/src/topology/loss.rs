@@ -45,10 +45,10 @@ impl Topology {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{member, rebalanced, topology};
-    use super::super::{Member, Refusal};
     use super::*;
     use crate::token::SLOT_COUNT;
+    use crate::topology::tests::{member, rebalanced, topology};
+    use crate::topology::{Member, Refusal};
 
     fn remove(number: u16) -> Change {
         Change::Remove(member(number).id)
@@ -91,11 +91,8 @@ mod tests {
     #[test]
     fn handover_loses_nothing() {
         let gone = topology(5, 3).with(&remove(2));
-        for change in [
-            Change::Leave { id: member(3).id, is_forced: true },
-            Change::SetReplicas(1, 0),
-            remove(9),
-        ] {
+        let leave = Change::Leave { id: member(3).id, is_forced: true };
+        for change in [leave, Change::SetReplicas(1, 0), remove(9)] {
             assert_eq!(gone.slots_lost_by(&change), 0);
         }
         assert_eq!(gone.apply(&remove(9)), Err(Refusal::Unknown));

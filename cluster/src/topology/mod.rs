@@ -28,7 +28,7 @@ pub(crate) use self::change::placeholder_address;
 pub use self::change::{Change, Refusal, is_placeholder_address};
 use self::endpoint::Endpoint;
 use self::gc::GcState;
-use self::replica_set::REPLICA_COUNT_MAX;
+use self::replica_set::{REPLICA_COUNT_MAX, majority};
 use self::slots::SlotRun;
 use crate::model::{MemberId, NodeId, Timestamp, Version};
 use crate::token::SLOT_COUNT;
@@ -64,7 +64,7 @@ const WEIGHT_MAX: u16 = 4_096;
 pub struct Member {
     /// Identity of the node.
     pub id: u64,
-    /// Number of the member, which is never reused.
+    /// Number of the member, which is never reused. It is 0 in the request of a new node.
     pub node: u16,
     /// Public key of the node (Ed25519).
     pub key: [u8; 32],
@@ -91,13 +91,11 @@ pub struct Member {
 
 impl Member {
     /// Returns the identity of the node.
-    #[must_use]
     pub const fn id(&self) -> MemberId {
         MemberId(self.id)
     }
 
     /// Returns the number of the member.
-    #[must_use]
     pub const fn node(&self) -> NodeId {
         NodeId(self.node)
     }
@@ -167,7 +165,6 @@ pub struct DecodeError;
 impl Topology {
     /// Creates the topology of a new single-member cluster. The member gets number 1, because 0
     /// denotes a standalone node.
-    #[must_use]
     pub fn bootstrap(
         cluster: u64,
         token_secret: [u8; 16],
@@ -198,25 +195,21 @@ impl Topology {
     }
 
     /// Returns the epoch of this topology.
-    #[must_use]
     pub const fn epoch(&self) -> Epoch {
         Epoch(self.epoch)
     }
 
     /// Returns the version up to which all records were flushed.
-    #[must_use]
     pub const fn flush_cutoff(&self) -> Version {
         Version { timestamp: Timestamp(self.flush_timestamp), node: NodeId(self.flush_node) }
     }
 
     /// Returns the member with this identity.
-    #[must_use]
     pub fn member(&self, id: MemberId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id.0)
     }
 
     /// Returns the member whose name, or whose identity in text form, is `name`.
-    #[must_use]
     pub fn find_member(&self, name: &str) -> Option<&Member> {
         let has_name = |member: &&Member| member.name == name || member.id().to_string() == name;
         // A replacement may have the same name as its predecessor and comes later in the list.
@@ -224,7 +217,6 @@ impl Topology {
     }
 
     /// Returns the member with this number.
-    #[must_use]
     pub fn by_node(&self, node: NodeId) -> Option<&Member> {
         let index = self.members.binary_search_by_key(&node.0, |member| member.node).ok()?;
         Some(&self.members[index])
@@ -244,16 +236,14 @@ impl Topology {
     }
 
     /// Returns the minimum number of replicas that must acknowledge a write.
-    #[must_use]
     pub fn acks_min(&self) -> usize {
         match self.acks_min {
-            0 => usize::from(self.replica_count) / 2 + 1,
+            0 => majority(self.replica_count.into()),
             configured => usize::from(configured),
         }
     }
 
     /// Returns the number of slots that are migrating.
-    #[must_use]
     pub fn migrating_count(&self) -> u16 {
         self.count_slots(SlotRun::is_migrating)
     }
@@ -271,13 +261,12 @@ impl Topology {
     }
 
     /// Returns the number of members that still have slots to backfill.
-    #[must_use]
     pub fn backfilling_count(&self) -> usize {
-        let waiting = self
-            .slots
-            .iter()
-            .flat_map(|run| run.next.iter().copied().filter(|node| run.awaits_backfill(*node)));
-        waiting.collect::<BTreeSet<u16>>().len()
+        let mut waiting = BTreeSet::new();
+        for run in &self.slots {
+            waiting.extend(run.next.iter().copied().filter(|node| run.awaits_backfill(*node)));
+        }
+        waiting.len()
     }
 
     /// Serializes the topology for a file or a message.
@@ -299,24 +288,24 @@ impl Topology {
     pub(crate) fn is_valid(&self) -> bool {
         let is_member = |node| self.by_node(NodeId(node)).is_some();
         let node_sets = [&self.recovering, &self.leaving, &self.gone];
-        (1..=EPOCH_MAX).contains(&self.epoch)
+        let are_settings_valid = (1..=EPOCH_MAX).contains(&self.epoch)
             && self.flush_timestamp <= FLUSH_TIMESTAMP_MAX
             && (1..REPLICA_COUNT_MAX).contains(&usize::from(self.replica_count))
             && self.acks_min <= self.replica_count
-            && (1..=MEMBER_COUNT_MAX).contains(&self.members.len())
+            && self.revoked.len() <= REVOKED_COUNT_MAX
+            && self.revoked.is_sorted_by(|a, b| a < b);
+        let are_members_valid = (1..=MEMBER_COUNT_MAX).contains(&self.members.len())
             && self.members.iter().all(|member| member.is_valid() && member.node > 0)
             && self.members.iter().all(|member| member.version >= self.version)
             && self.members.is_sorted_by(|a, b| a.node < b.node)
             && self.members.last().is_some_and(|member| member.node < self.next_node)
             && node_sets.iter().all(|nodes| is_member_set(nodes, is_member))
-            && self.revoked.len() <= REVOKED_COUNT_MAX
-            && self.revoked.is_sorted_by(|a, b| a < b)
-            && self.gc.is_valid(is_member)
-            && self.slots.last().is_some_and(|run| run.last == SLOT_COUNT - 1)
-            && self.slots.is_sorted_by(|a, b| a.last < b.last)
-            && self.slots.iter().all(|run| run.is_valid(self.epoch, is_member))
             && are_distinct(self.members.iter().map(|member| member.id))
-            && are_distinct(self.members.iter().map(|member| member.address))
+            && are_distinct(self.members.iter().map(|member| member.address));
+        let are_slots_valid = self.slots.last().is_some_and(|run| run.last == SLOT_COUNT - 1)
+            && self.slots.is_sorted_by(|a, b| a.last < b.last)
+            && self.slots.iter().all(|run| run.is_valid(self.epoch, is_member));
+        are_settings_valid && are_members_valid && are_slots_valid && self.gc.is_valid(is_member)
     }
 }
 
@@ -493,11 +482,8 @@ pub(crate) mod tests {
         assert_eq!(leaves(false), Err(Refusal::TooFewLeft));
         let forced = rebalanced(leaves(true).unwrap().unwrap());
         assert!(forced.slots.iter().all(|run| run.current[..] == [3, 4]));
-        let alone = topology(1, 3);
-        assert_eq!(
-            alone.apply(&Change::Leave { id: member(1).id, is_forced: true }),
-            Err(Refusal::TooFewLeft)
-        );
+        let last_leaves = Change::Leave { id: member(1).id, is_forced: true };
+        assert_eq!(topology(1, 3).apply(&last_leaves), Err(Refusal::TooFewLeft));
     }
 
     /// The replacement receives all replicas of its predecessor, and no other replica moves.
@@ -561,14 +547,11 @@ pub(crate) mod tests {
         let again = Member { store: 100, ..rejoined };
         let again = after.with(&Change::Join(again));
         assert_eq!((slot_epochs(&again), &again.recovering[..]), (vec![5], &[2][..]));
-        assert_eq!(
-            again.apply(&Change::Recovered { id: member(2).id, store: 99 }),
-            Ok(None),
-            "a stale store"
-        );
-        let recovered = again.with(&Change::Recovered { id: member(2).id, store: 100 });
+        let recover = |store| Change::Recovered { id: member(2).id, store };
+        assert_eq!(again.apply(&recover(99)), Ok(None), "a stale store");
+        let recovered = again.with(&recover(100));
         assert_eq!((slot_epochs(&recovered), recovered.recovering.len()), (vec![5], 0));
-        assert_eq!(recovered.apply(&Change::Recovered { id: member(2).id, store: 100 }), Ok(None));
+        assert_eq!(recovered.apply(&recover(100)), Ok(None));
         let cleared = again.with(&Change::Flush(7, 1));
         assert!(cleared.recovering.is_empty());
     }
@@ -584,13 +567,12 @@ pub(crate) mod tests {
     fn topology_with_exhausted_counters_is_invalid() {
         let valid = topology(3, 3);
         let epoch = |epoch| Topology { epoch, ..valid.clone() };
-        let cleared =
-            |cleared_timestamp| Topology { flush_timestamp: cleared_timestamp, ..valid.clone() };
+        let flushed = |flush_timestamp| Topology { flush_timestamp, ..valid.clone() };
         for (topology, is_valid) in [
             (epoch(EPOCH_MAX), true),
             (epoch(EPOCH_MAX + 1), false),
-            (cleared(FLUSH_TIMESTAMP_MAX), true),
-            (cleared(u64::MAX), false),
+            (flushed(FLUSH_TIMESTAMP_MAX), true),
+            (flushed(u64::MAX), false),
         ] {
             assert_eq!(Topology::decode(&topology.encode()).is_ok(), is_valid);
         }
@@ -602,7 +584,7 @@ pub(crate) mod tests {
     #[test]
     fn unreachable_member_is_not_admitted() {
         let endpoint = |host: &str, port| Some(Endpoint { host: host.to_owned(), port });
-        for (clients, address, is_valid) in [
+        for (client_endpoint, address, is_valid) in [
             (endpoint("node-4.example", 7_379), "10.0.0.4:7380", true),
             (None, "[2001:db8::1]:7380", true),
             (endpoint("", 7_379), "10.0.0.4:7380", false),
@@ -613,8 +595,7 @@ pub(crate) mod tests {
             (None, "0.0.0.0:7380", false),
             (None, "10.0.0.4:0", false),
         ] {
-            let joiner =
-                Member { client_endpoint: clients, address: address.parse().unwrap(), ..member(4) };
+            let joiner = Member { client_endpoint, address: address.parse().unwrap(), ..member(4) };
             let after = topology(3, 3).apply(&Change::Join(joiner.clone()));
             assert_eq!(after != Err(Refusal::Invalid), is_valid, "{joiner:?}");
         }

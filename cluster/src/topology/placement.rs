@@ -27,13 +27,13 @@ pub struct Placement {
 
 impl Placement {
     /// Derives the placement from `topology`.
-    #[must_use]
     pub fn new(topology: &Topology) -> Self {
         let layout = topology.layout();
         let mut run_ends = Vec::new();
         let mut sets: Vec<ReplicaSet> = Vec::new();
         let mut slot_runs = Vec::with_capacity(SLOT_COUNT.into());
         let mut first = 0;
+        // Split the topology's runs where the layout's preference order changes.
         for run in &topology.slots {
             while first <= run.last {
                 let (end, target) = layout.run_at(Slot::new(first).expect("the slot is valid"));
@@ -58,39 +58,33 @@ impl Placement {
     }
 
     /// Returns true while any slot is migrating.
-    #[must_use]
     pub const fn is_migrating(&self) -> bool {
         self.is_migrating
     }
 
     /// Returns the key from which tokens are computed.
-    #[must_use]
     pub const fn token_key(&self) -> &TokenKey {
         &self.token_key
     }
 
     /// Returns the token of a key.
-    #[must_use]
     #[inline]
     pub fn token(&self, key: &[u8]) -> Token {
         self.token_key.token(key)
     }
 
     /// Returns the epoch of the topology.
-    #[must_use]
     pub const fn epoch(&self) -> Epoch {
         self.epoch
     }
 
     /// Returns the current replicas of a token in preference order.
-    #[must_use]
     #[inline]
     pub fn replicas(&self, token: Token) -> &[NodeId] {
         self.replica_set(token).current()
     }
 
     /// Returns the current and next replica sets of a token.
-    #[must_use]
     #[inline]
     pub fn replica_set(&self, token: Token) -> &ReplicaSet {
         &self.sets[self.run_index(token)]
@@ -103,7 +97,6 @@ impl Placement {
 
     /// Returns the last token of the run that contains `token`. A run has the same replicas in the
     /// same order.
-    #[must_use]
     pub fn run_end(&self, token: Token) -> Token {
         self.run_ends[self.run_index(token)]
     }
@@ -119,7 +112,6 @@ impl Placement {
     }
 
     /// Returns the fraction of all slots, from 0 to 1, for which `node` is a replica.
-    #[must_use]
     pub fn share(&self, node: NodeId) -> f64 {
         let runs = self.runs(Token::MIN, Token::MAX);
         let replicated = runs.filter(|(token, _)| self.replicas(*token).contains(&node));
@@ -148,9 +140,9 @@ fn ordered_replica_set(run: &SlotRun, target: &[NodeId]) -> ReplicaSet {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::Member;
-    use super::super::tests::{join, member, topology};
     use super::*;
+    use crate::topology::Member;
+    use crate::topology::tests::{join, member, topology};
 
     #[test]
     fn runs_cover_each_slot_once() {

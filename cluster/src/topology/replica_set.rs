@@ -6,9 +6,9 @@
 //!                 ^ ^   ^      the next set: B C D
 //! ```
 //!
-//! During a migration, every operation on the slot's keys needs a quorum in both sets, as in joint
-//! consensus (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.3). Any two
-//! operations before, during or after the migration therefore share a replica.
+//! During a migration, every quorum operation on the slot's keys needs a quorum in both sets, as in
+//! joint consensus (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.3). Any two
+//! such operations before, during or after the migration therefore share a replica.
 
 use smallvec::SmallVec;
 
@@ -21,6 +21,12 @@ pub const REPLICA_COUNT_MAX: usize = 31;
 /// Member numbers in preference order.
 pub type Replicas = SmallVec<[NodeId; 5]>;
 
+/// Returns the size of the smallest majority of `count` nodes.
+#[inline]
+pub(crate) const fn majority(count: usize) -> usize {
+    count / 2 + 1
+}
+
 /// The replicas of a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaSet {
@@ -28,7 +34,7 @@ pub struct ReplicaSet {
     current_count: u8,
     /// Bit `n` is set if `nodes[n]` is in the next set. Every replica's bit is set unless the slot
     /// is migrating.
-    next: u32,
+    next_mask: u32,
     epoch: u64,
 }
 
@@ -38,7 +44,6 @@ impl ReplicaSet {
     /// # Panics
     ///
     /// Panics if given more than [`REPLICA_COUNT_MAX`] replicas.
-    #[must_use]
     pub fn stable(nodes: Replicas, epoch: u64) -> Self {
         Self::joint(&nodes, &nodes, epoch)
     }
@@ -48,26 +53,23 @@ impl ReplicaSet {
     /// # Panics
     ///
     /// Panics if the two sets together have more than [`REPLICA_COUNT_MAX`] replicas.
-    #[must_use]
     pub fn joint(current: &[NodeId], next: &[NodeId], epoch: u64) -> Self {
         let added = next.iter().filter(|node| !current.contains(node));
         let nodes: Replicas = current.iter().chain(added).copied().collect();
         assert!(nodes.len() <= REPLICA_COUNT_MAX, "a slot has at most REPLICA_COUNT_MAX replicas");
         let bit = |(index, node): (usize, &NodeId)| u32::from(next.contains(node)) << index;
-        let next = nodes.iter().enumerate().map(bit).sum();
+        let next_mask = nodes.iter().enumerate().map(bit).sum();
         let current_count = u8::try_from(current.len()).expect("a replica set has under 256 nodes");
-        Self { nodes, current_count, next, epoch }
+        Self { nodes, current_count, next_mask, epoch }
     }
 
     /// Returns all replicas of the slot: the current set, then the new members.
-    #[must_use]
     #[inline]
     pub fn nodes(&self) -> &[NodeId] {
         &self.nodes
     }
 
     /// Returns the current replicas, which hold the slot's full data, in preference order.
-    #[must_use]
     #[inline]
     pub fn current(&self) -> &[NodeId] {
         &self.nodes[..usize::from(self.current_count)]
@@ -75,27 +77,24 @@ impl ReplicaSet {
 
     /// Returns the replicas after the migration, or the current set if the slot is not migrating.
     pub fn next(&self) -> impl Iterator<Item = NodeId> {
-        let is_next = |index: &usize| self.next >> index & 1 == 1;
+        let is_next = |index: &usize| self.next_mask >> index & 1 == 1;
         (0..self.nodes.len()).filter(is_next).map(|index| self.nodes[index])
     }
 
     /// Returns the next set as a bit mask over [`ReplicaSet::nodes`].
-    #[must_use]
     #[inline]
     pub(crate) const fn next_mask(&self) -> u32 {
-        self.next
+        self.next_mask
     }
 
     /// Returns true while the slot is migrating and so has two sets.
-    #[must_use]
     #[inline]
     pub const fn is_migrating(&self) -> bool {
-        let current = (1 << self.current_count) - 1;
-        self.next != current
+        let current_mask = (1 << self.current_count) - 1;
+        self.next_mask != current_mask
     }
 
     /// Returns the epoch in which the slot's replicas or their stores last changed.
-    #[must_use]
     #[inline]
     pub const fn epoch(&self) -> u64 {
         self.epoch

@@ -23,6 +23,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::layout::Layout;
+use super::replica_set::{REPLICA_COUNT_MAX, majority};
 use super::{Topology, is_member_set};
 use crate::model::NodeId;
 use crate::token::{SLOT_COUNT, Slot};
@@ -76,19 +77,17 @@ pub struct Backfill {
 impl SlotRun {
     /// Returns a run that places all slots on one member.
     pub(super) fn all_on(node: u16) -> Self {
-        let (next, filled) = (NodeSet::new(), NodeSet::new());
         Self {
             last: SLOT_COUNT - 1,
             epoch: 1,
             current: NodeSet::from_slice(&[node]),
-            next,
-            backfilled: filled,
+            next: NodeSet::new(),
+            backfilled: NodeSet::new(),
         }
     }
 
-    /// Returns true while the slots are migrating to the next set. Writes then need a quorum in
-    /// both sets.
-    #[must_use]
+    /// Returns true while the slots are migrating to the next set. Writes and quorum reads then
+    /// need a quorum in both sets.
     pub fn is_migrating(&self) -> bool {
         !self.next.is_empty()
     }
@@ -123,7 +122,7 @@ impl SlotRun {
     fn is_backfilled(&self) -> bool {
         let mut added = self.next.iter().filter(|node| !self.current.contains(node)).peekable();
         if added.peek().is_none() {
-            return self.backfilled.len() > self.next.len() / 2;
+            return self.backfilled.len() >= majority(self.next.len());
         }
         added.all(|node| self.backfilled.contains(node))
     }
@@ -141,8 +140,8 @@ impl SlotRun {
             && self.last < SLOT_COUNT
             && !self.current.is_empty()
             && sets.iter().all(|set| is_member_set(set, &is_member))
-            && sets.iter().all(|set| set.len() < super::REPLICA_COUNT_MAX)
-            && self.current.len() + added.count() <= super::REPLICA_COUNT_MAX
+            && sets.iter().all(|set| set.len() < REPLICA_COUNT_MAX)
+            && self.current.len() + added.count() <= REPLICA_COUNT_MAX
             && self.backfilled.iter().all(|node| self.next.contains(node))
     }
 }
@@ -176,8 +175,8 @@ fn rebuild(
     topology.slots = runs;
 }
 
-/// Starts the next migration step towards the layout, in the topology's epoch. `new_stores` lists the
-/// members with a new store, which invalidates earlier requests to them.
+/// Starts the next migration step towards the layout, in the topology's epoch. `new_stores` lists
+/// the members with a new store, which invalidates earlier requests to them.
 pub(super) fn plan_migrations(topology: &mut Topology, new_stores: &[u16], is_flush: bool) {
     let layout = topology.layout();
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
@@ -191,7 +190,8 @@ pub(super) fn plan_migrations(topology: &mut Topology, new_stores: &[u16], is_fl
         let has_new_store =
             new_stores.iter().any(|it| run.current.contains(it) || run.next.contains(it));
         if run.next != next || has_new_store || is_flush {
-            (run.next, run.epoch) = (next, epoch);
+            run.next = next;
+            run.epoch = epoch;
             run.backfilled.clear();
         }
     });
@@ -257,19 +257,13 @@ fn split_runs(topology: &mut Topology, ranges: &[(u16, Backfill)]) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Change;
-    use super::super::tests::{member, topology};
     use super::*;
+    use crate::topology::Change;
+    use crate::topology::tests::{member, topology};
 
-    fn run(current: &[u16], next: &[u16], filled: &[u16]) -> SlotRun {
-        let set = NodeSet::from_slice;
-        SlotRun {
-            last: 9,
-            epoch: 5,
-            current: set(current),
-            next: set(next),
-            backfilled: set(filled),
-        }
+    fn run(current: &[u16], next: &[u16], backfilled: &[u16]) -> SlotRun {
+        let [current, next, backfilled] = [current, next, backfilled].map(NodeSet::from_slice);
+        SlotRun { last: 9, epoch: 5, current, next, backfilled }
     }
 
     /// A migration continues as long as it leads towards the target layout.
@@ -294,11 +288,8 @@ mod tests {
             (&[1, 2, 3, 4], &[1, 2], false),
             (&[1, 2, 3, 4], &[1, 2, 4], true),
         ] {
-            assert_eq!(
-                run(&[1, 2, 3, 4, 5], next, filled).is_backfilled(),
-                is_filled,
-                "{filled:?}"
-            );
+            let shrinking = run(&[1, 2, 3, 4, 5], next, filled);
+            assert_eq!(shrinking.is_backfilled(), is_filled, "{filled:?}");
         }
         assert!(run(&[1, 2, 3], &[2, 3, 4], &[4]).is_backfilled());
     }
@@ -340,10 +331,8 @@ mod tests {
         let before = topology(3, 3).with(&Change::Join(member(4)));
         let (node, epoch) = (4, before.epoch);
         let fill = |first, last, epoch| {
-            before.apply(&Change::Backfilled(vec![(
-                member(node).id,
-                Backfill { first, last, epoch },
-            )]))
+            let range = Backfill { first, last, epoch };
+            before.apply(&Change::Backfilled(vec![(member(node).id, range)]))
         };
         let at = before.slots.iter().position(|it| it.is_migrating() && it.last > 3).unwrap() + 1;
         let [one, .., other] = &before.slots[at..at + 5] else { panic!("too few runs") };

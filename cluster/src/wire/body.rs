@@ -33,7 +33,7 @@ pub fn finish(writer: &mut FrameWriter, kind: Kind, wall_ms: u64, start: usize, 
     let body = start + frame::HEADER_BYTES;
     let len = u32::try_from(out.len() - body - LEN_BYTES).expect("a frame is below 4 GiB");
     out[body..body + LEN_BYTES].copy_from_slice(&len.to_le_bytes());
-    out.resize(body + (out.len() - body).next_multiple_of(8), 0);
+    out.resize(body + (out.len() - body).next_multiple_of(frame::BODY_UNIT_BYTES), 0);
     writer.finish(kind, wall_ms, start, out);
 }
 

@@ -7,7 +7,8 @@
 //!
 //! Integers are little-endian. A [body](super::body) holds one or more commands, or one or more
 //! replies. The deadline is a wall-clock time in milliseconds after which the command must not
-//! start. The arguments, including the command name, are exactly those that the client sent.
+//! start. The first argument is the name in the command table. The rest are the client's whole
+//! request or, for a per-key command, the arguments for one key.
 
 use smallvec::SmallVec;
 
@@ -15,8 +16,9 @@ use super::{Malformed, take, take_prefixed};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::WallTime;
 
-const COMMAND_HEADER_BYTES: usize = 22;
-const REPLY_HEADER_BYTES: usize = 31;
+// The fixed fields in the diagram above. Used only to reserve capacity.
+const COMMAND_HEADER_BYTES: usize = 8 + 8 + 1 + 1 + 4;
+const REPLY_HEADER_BYTES: usize = 8 + 8 + 8 + 2 + 1 + 4;
 
 /// A client command forwarded to another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,8 +29,7 @@ pub struct Command<'a> {
     pub deadline: WallTime,
     /// RESP version of the reply: 2 or 3.
     pub protocol: u8,
-    /// If true, the receiver must run the command even if another node is better placed, because
-    /// that node is the sender.
+    /// If true, the receiver must run the command itself: the preferred proposer has relayed it.
     pub is_relayed: bool,
     /// The command name followed by its arguments; never empty.
     pub args: SmallVec<[&'a [u8]; 8]>,

@@ -3,7 +3,9 @@
 //!
 //! ```text
 //!   request   first | last | newer than | the requester's digest or version list
-//!   reply     equal | subrange digests | records to purge, and records that are missing
+//!   reply     EQUAL, or TOO_MANY
+//!             SUBRANGES | (count 8 | sum 8) ...
+//!             RECORDS | next token 8 | deleted count 1 | deleted ... | (len 4 | mutation) ...
 //! ```
 //!
 //! Both are sent as the value of a mutation. A request's key is its first token, so it is routed
@@ -14,7 +16,7 @@
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
-use super::{aligned, take_prefixed};
+use super::{aligned, take, take_prefixed};
 use crate::anti_entropy::{
     Digest, RECENT_COUNT_MAX, SUBRANGE_COUNT, TokenRange, VERSION_COUNT_MAX,
 };
@@ -77,7 +79,7 @@ struct WireRecord {
 
 #[derive(Archive, Serialize, Deserialize)]
 enum WireSummary {
-    Digest(u64, u64),
+    Digest { count: u64, sum: u64 },
     Versions(Vec<WireRecord>),
 }
 
@@ -93,6 +95,8 @@ const EQUAL: u8 = 0;
 const SUBRANGES: u8 = 1;
 const TOO_MANY: u8 = 2;
 const RECORDS: u8 = 3;
+/// The next token of a complete range. No range resumes at the minimum token.
+const NO_NEXT: Token = Token::MIN;
 const DIGEST_BYTES: usize = 16;
 /// Size of one deleted version: token, timestamp and node.
 const DELETED_BYTES: usize = 18;
@@ -107,7 +111,7 @@ impl ComparisonRequest {
     #[must_use]
     pub fn encode(&self) -> AlignedVec {
         let summary = match &self.summary {
-            Summary::Digest(digest) => WireSummary::Digest(digest.count, digest.sum),
+            &Summary::Digest(Digest { count, sum }) => WireSummary::Digest { count, sum },
             Summary::Versions(versions) => {
                 WireSummary::Versions(versions.iter().map(to_wire).collect())
             }
@@ -130,7 +134,7 @@ impl ComparisonRequest {
         let body: RequestBody =
             rkyv::from_bytes::<_, rancor::Error>(&value).map_err(|_| DecodeError)?;
         let summary = match body.summary {
-            WireSummary::Digest(count, sum) => Summary::Digest(Digest { count, sum }),
+            WireSummary::Digest { count, sum } => Summary::Digest(Digest { count, sum }),
             WireSummary::Versions(versions) if versions.len() > RECENT_COUNT_MAX => {
                 return Err(DecodeError);
             }
@@ -144,7 +148,6 @@ impl ComparisonRequest {
 }
 
 /// Returns the first token of a request or reply, which selects the shard.
-#[must_use]
 pub fn first_token(mutation: &Mutation<'_>) -> Option<Token> {
     Some(Token(u64::from_be_bytes(mutation.key.try_into().ok()?)))
 }
@@ -179,7 +182,6 @@ impl ReplyWriter {
     /// # Panics
     ///
     /// Panics if given records, which must be added one by one, or the wrong number of subranges.
-    #[must_use]
     pub fn digests(reply: &ComparisonReply<'_>) -> Self {
         let mut value = Vec::new();
         match reply {
@@ -204,11 +206,10 @@ impl ReplyWriter {
     /// # Panics
     ///
     /// Panics if there are more than [`VERSION_COUNT_MAX`] of them.
-    #[must_use]
     pub fn records(deleted: &[(Token, Version)]) -> Self {
         assert!(deleted.len() <= VERSION_COUNT_MAX);
         let mut value = vec![RECORDS];
-        value.extend_from_slice(&[0; 8]);
+        value.extend_from_slice(&NO_NEXT.0.to_le_bytes());
         value.push(u8::try_from(deleted.len()).expect("a reply has under 256 deleted versions"));
         for (token, version) in deleted {
             value.extend_from_slice(&token.0.to_le_bytes());
@@ -218,7 +219,7 @@ impl ReplyWriter {
         Self { value }
     }
 
-    /// Appends a record.
+    /// Appends a record to a reply that [`ReplyWriter::records`] started.
     pub fn push(&mut self, record: &Mutation<'_>) {
         let archive = mutation::encode(record);
         let len = u32::try_from(archive.len()).expect("a mutation is below 4 GiB");
@@ -227,13 +228,11 @@ impl ReplyWriter {
     }
 
     /// Returns the length of the reply so far, in bytes.
-    #[must_use]
     pub const fn len(&self) -> usize {
         self.value.len()
     }
 
     /// Returns false, because even the shortest reply has a tag byte.
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.value.is_empty()
     }
@@ -241,9 +240,8 @@ impl ReplyWriter {
     /// Serializes the reply as a mutation. `next` is the first token of the next request.
     #[must_use]
     pub fn finish(mut self, next: Option<Token>) -> AlignedVec {
-        if self.value[0] == RECORDS {
-            // Zero marks the end, because no range resumes at the minimum token.
-            self.value[1..9].copy_from_slice(&next.map_or(0, |next| next.0).to_le_bytes());
+        if let ([RECORDS, fields @ ..], Some(next)) = (self.value.as_mut_slice(), next) {
+            fields[..size_of::<Token>()].copy_from_slice(&next.0.to_le_bytes());
         }
         encode_carrier(Token::MIN, &self.value)
     }
@@ -261,42 +259,40 @@ impl<'a> ComparisonReply<'a> {
             (EQUAL, 0) => Ok(Self::Equal),
             (TOO_MANY, 0) => Ok(Self::TooMany),
             (SUBRANGES, len) if len == SUBRANGE_COUNT * DIGEST_BYTES => {
-                let (parts, _) = rest.as_chunks::<DIGEST_BYTES>();
-                Ok(Self::Subranges(parts.iter().map(decode_digest).collect()))
+                let digests = rest.chunks(DIGEST_BYTES).map(decode_digest);
+                digests.collect::<Option<_>>().map(Self::Subranges).ok_or(DecodeError)
             }
-            (RECORDS, 9..) => {
-                let (next, rest) = rest.split_first_chunk::<8>().ok_or(DecodeError)?;
-                let next = u64::from_le_bytes(*next);
-                let (count, rest) = rest.split_first().ok_or(DecodeError)?;
-                let deleted = rest.split_at_checked(usize::from(*count) * DELETED_BYTES);
-                let (deleted, bytes) = deleted.ok_or(DecodeError)?;
-                let (deleted, _) = deleted.as_chunks();
-                Ok(Self::Records(Records {
-                    next: (next != 0).then_some(Token(next)),
-                    deleted,
-                    bytes,
-                }))
-            }
+            (RECORDS, _) => Records::decode(rest).map(Self::Records).ok_or(DecodeError),
             _ => Err(DecodeError),
         }
     }
 }
 
-fn decode_digest(bytes: &[u8; DIGEST_BYTES]) -> Digest {
-    let [count, sum] = [0, 1].map(|index| u64::from_le_bytes(bytes.as_chunks().0[index]));
-    Digest { count, sum }
+fn decode_digest(mut bytes: &[u8]) -> Option<Digest> {
+    let count = u64::from_le_bytes(take(&mut bytes)?);
+    let sum = u64::from_le_bytes(take(&mut bytes)?);
+    Some(Digest { count, sum })
 }
 
-fn decode_deleted(bytes: &[u8; DELETED_BYTES]) -> (Token, Version) {
-    let [token, timestamp] = [0, 1].map(|index| u64::from_le_bytes(bytes.as_chunks().0[index]));
-    let node = NodeId(u16::from_le_bytes([bytes[16], bytes[17]]));
-    (Token(token), Version { timestamp: Timestamp(timestamp), node })
+fn decode_deleted(mut bytes: &[u8]) -> Option<(Token, Version)> {
+    let token = Token(u64::from_le_bytes(take(&mut bytes)?));
+    let timestamp = Timestamp(u64::from_le_bytes(take(&mut bytes)?));
+    let node = NodeId(u16::from_le_bytes(take(&mut bytes)?));
+    Some((token, Version { timestamp, node }))
 }
 
 impl<'a> Records<'a> {
+    fn decode(mut rest: &'a [u8]) -> Option<Self> {
+        let next = Token(u64::from_le_bytes(take(&mut rest)?));
+        let [deleted_count] = take(&mut rest)?;
+        let (deleted, bytes) = rest.split_at_checked(usize::from(deleted_count) * DELETED_BYTES)?;
+        let (deleted, _) = deleted.as_chunks();
+        Some(Self { next: (next != NO_NEXT).then_some(next), deleted, bytes })
+    }
+
     /// Returns the requester's versions that were deleted everywhere.
     pub fn deleted(&self) -> impl Iterator<Item = (Token, Version)> {
-        self.deleted.iter().map(decode_deleted)
+        self.deleted.iter().map(|entry| decode_deleted(entry).expect("an entry has all its fields"))
     }
 
     /// Iterates over the records, each in serialized and parsed form. Stops after the first invalid

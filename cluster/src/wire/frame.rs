@@ -22,15 +22,24 @@
 use rkyv::util::AlignedVec;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::{field, put};
+
 /// Length of the header, in bytes.
 pub const HEADER_BYTES: usize = 48;
 /// Maximum body length in bytes: enough for the largest value and its key.
 pub const BODY_BYTES_MAX: usize = 513 << 20;
 /// Maximum body length in bytes before the sender has authenticated.
 pub const PRE_AUTH_BODY_BYTES_MAX: usize = 4 << 10;
+/// The length of a body is a multiple of this.
+pub(super) const BODY_UNIT_BYTES: usize = 8;
 
 const MAGIC: [u8; 4] = *b"GKVF";
 const FORMAT: u8 = 1;
+const FORMAT_OFFSET: usize = 4;
+const KIND_OFFSET: usize = 5;
+const BODY_LEN_OFFSET: usize = 8;
+const WALL_OFFSET: usize = 16;
+const COUNTER_OFFSET: usize = 24;
 const CHECK_OFFSET: usize = 32;
 const CHECK_BYTES: usize = 16;
 /// Alignment of frames, and therefore of their bodies.
@@ -94,9 +103,7 @@ impl Integrity {
                 let mut hash = blake3::Hasher::new_keyed(key);
                 hash.update(header);
                 hash.update(body);
-                let mut check = [0; CHECK_BYTES];
-                check.copy_from_slice(&hash.finalize().as_bytes()[..CHECK_BYTES]);
-                check
+                *hash.finalize().as_bytes().first_chunk().expect("the hash is longer than a check")
             }
         }
     }
@@ -175,17 +182,17 @@ impl FrameWriter {
     /// Panics under the same conditions as [`FrameWriter::write`].
     pub fn finish(&mut self, kind: Kind, wall_ms: u64, start: usize, out: &mut Vec<u8>) {
         let (header, body) = out[start..].split_at_mut(HEADER_BYTES);
-        assert!(body.len().is_multiple_of(8));
+        assert!(body.len().is_multiple_of(BODY_UNIT_BYTES));
         assert!(body.len() <= BODY_BYTES_MAX);
-        header[..4].copy_from_slice(&MAGIC);
-        header[4] = FORMAT;
-        header[5] = kind as u8;
+        put(header, 0, MAGIC);
+        header[FORMAT_OFFSET] = FORMAT;
+        header[KIND_OFFSET] = kind as u8;
         let len = u32::try_from(body.len()).expect("the body length fits 32 bits");
-        header[8..12].copy_from_slice(&len.to_le_bytes());
-        header[16..24].copy_from_slice(&wall_ms.to_le_bytes());
-        header[24..32].copy_from_slice(&self.counter.to_le_bytes());
+        put(header, BODY_LEN_OFFSET, len.to_le_bytes());
+        put(header, WALL_OFFSET, wall_ms.to_le_bytes());
+        put(header, COUNTER_OFFSET, self.counter.to_le_bytes());
         let check = self.integrity.compute(&header[..CHECK_OFFSET], body);
-        header[CHECK_OFFSET..].copy_from_slice(&check);
+        put(header, CHECK_OFFSET, check);
         self.counter += 1;
         out.resize(start + padded(out.len() - start), 0);
     }
@@ -234,7 +241,6 @@ impl FrameReader {
     }
 
     /// Returns the buffer capacity in bytes.
-    #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.buffer.capacity()
     }
@@ -250,25 +256,24 @@ impl FrameReader {
             let is_prefix = MAGIC.starts_with(&rest[..rest.len().min(MAGIC.len())]);
             return if is_prefix { Ok(None) } else { Err(FrameError::InvalidHeader) };
         };
-        if header[..4] != MAGIC || header[4] != FORMAT {
+        if !header.starts_with(&MAGIC) || header[FORMAT_OFFSET] != FORMAT {
             return Err(FrameError::InvalidHeader);
         }
-        let kind = decode_kind(header[5]).ok_or(FrameError::InvalidHeader)?;
-        let u64_at = |offset: usize| u64::from_le_bytes(header[offset..].as_chunks().0[0]);
-        let bytes = u32::from_le_bytes(header[8..].as_chunks().0[0]) as usize;
+        let kind = decode_kind(header[KIND_OFFSET]).ok_or(FrameError::InvalidHeader)?;
+        let bytes = u32::from_le_bytes(field(header, BODY_LEN_OFFSET)) as usize;
         let max = if self.is_authenticated { BODY_BYTES_MAX } else { PRE_AUTH_BODY_BYTES_MAX };
         if bytes > max {
             return Err(FrameError::TooLong { bytes, max });
         }
-        if !bytes.is_multiple_of(8) {
+        if !bytes.is_multiple_of(BODY_UNIT_BYTES) {
             return Err(FrameError::InvalidHeader);
         }
-        let (wall_ms, counter) = (u64_at(16), u64_at(24));
+        let wall_ms = u64::from_le_bytes(field(header, WALL_OFFSET));
         let end = HEADER_BYTES + bytes;
         if rest.len() < padded(end) {
             return Ok(None);
         }
-        if counter != self.counter {
+        if u64::from_le_bytes(field(header, COUNTER_OFFSET)) != self.counter {
             return Err(FrameError::OutOfOrder);
         }
         let (fields, check) = header.split_at(CHECK_OFFSET);
@@ -330,10 +335,10 @@ mod tests {
             cut in 1_usize..200,
             has_key: bool,
         ) {
-            let seal = if has_key { KEY } else { Integrity::Checksum };
+            let integrity = if has_key { KEY } else { Integrity::Checksum };
             let bodies: Vec<Vec<u8>> = (0_u8..).zip(&lens).map(|(it, len)| vec![it; len * 8]).collect();
-            let bytes = frames(seal, &bodies);
-            let (mut reader, mut found) = (reader(seal), Vec::new());
+            let bytes = frames(integrity, &bodies);
+            let (mut reader, mut found) = (reader(integrity), Vec::new());
             for piece in bytes.chunks(cut) {
                 reader.push(piece);
                 while let Some(frame) = reader.next_frame().unwrap() {
@@ -354,11 +359,11 @@ mod tests {
 
         #[test]
         fn flipped_bit_is_found(at: prop::sample::Index, bit in 0..8, has_key: bool) {
-            let seal = if has_key { KEY } else { Integrity::Checksum };
-            let mut bytes = frames(seal, &[vec![1; 64]]);
+            let integrity = if has_key { KEY } else { Integrity::Checksum };
+            let mut bytes = frames(integrity, &[vec![1; 64]]);
             let at = at.index(bytes.len());
             bytes[at] ^= 1_u8 << bit;
-            let mut reader = reader(seal);
+            let mut reader = reader(integrity);
             reader.push(&bytes);
             prop_assert!(!matches!(reader.next_frame(), Ok(Some(_))));
         }

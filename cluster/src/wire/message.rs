@@ -24,6 +24,9 @@ use crate::mutation::{self, Mutation};
 /// A coordinator's request ID. It is unique on its core for the lifetime of the node.
 pub type RequestId = u64;
 
+/// The ID of a request that needs no reply. Allowed only for repairs.
+pub const NO_REPLY: RequestId = 0;
+
 /// The wire form of a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct WireVersion(u64, u16);
@@ -35,8 +38,8 @@ impl From<Version> for WireVersion {
 }
 
 impl From<WireVersion> for Version {
-    fn from(stamp: WireVersion) -> Self {
-        Self { timestamp: Timestamp(stamp.0), node: NodeId(stamp.1) }
+    fn from(WireVersion(timestamp, node): WireVersion) -> Self {
+        Self { timestamp: Timestamp(timestamp), node: NodeId(node) }
     }
 }
 
@@ -68,7 +71,7 @@ pub enum Reason {
 /// A coordinator's request to a replica. It concerns the key of the accompanying mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PeerRequest {
-    /// ID echoed in the reply. 0 requests no reply and is allowed only for repairs.
+    /// ID echoed in the reply, or [`NO_REPLY`].
     pub id: RequestId,
     /// The epoch that the request refers to.
     pub epoch: u64,
@@ -118,7 +121,6 @@ pub enum PeerRequestKind {
 impl PeerRequestKind {
     /// Returns the basic request kind that this kind is a variant of, or `self` if it is already
     /// basic.
-    #[must_use]
     pub const fn base_kind(self) -> Self {
         match self {
             Self::PrepareBrief => Self::Prepare,
@@ -144,14 +146,13 @@ pub struct Reply {
 
 impl Reply {
     /// Creates a reply without a lease.
-    #[must_use]
     pub const fn new(id: RequestId, kind: ReplyKind) -> Self {
         Self { id, kind, lease: None }
     }
 }
 
 /// Permission for a node to serve linearizable reads from its local replica: see
-/// [`Grants`](crate::quorum::Grants).
+/// [`LeaseGrants`](crate::quorum::LeaseGrants).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The lease holder; 0 if the replica has restarted and does not know the holder.
@@ -173,15 +174,15 @@ pub enum ReplyKind {
     /// The accompanying mutation is the replica's record. No mutation means that the replica has no
     /// record.
     Found {
-        /// True if the replica knows that it received the record in order, through a write or an
-        /// accepted proposal.
-        is_in_order: bool,
+        /// True if the record is known to come from a write or a proposal, not from a repair below
+        /// a promise.
+        is_accepted: bool,
     },
     /// The replica promises to accept nothing below the ballot. The accompanying mutation is its
     /// record.
     Promised {
         /// As for [`ReplyKind::Found`].
-        is_in_order: bool,
+        is_accepted: bool,
     },
     /// The ballot is accepted.
     Accepted,
@@ -212,7 +213,7 @@ pub enum ReplyKind {
     /// Like [`ReplyKind::Promised`], but the record's value is omitted.
     PromisedBrief {
         /// As for [`ReplyKind::Found`].
-        is_in_order: bool,
+        is_accepted: bool,
     },
     /// The replica's version is not the base of the delta. Nothing was accepted.
     BaseMissing,
@@ -273,8 +274,8 @@ fn push(head: Header, mutation: &[u8], body: &mut Vec<u8>) {
     pad(body);
     let head_bytes = u32::try_from(head_bytes).expect("a head is small");
     let mutation_bytes = u32::try_from(mutation.len()).expect("a mutation is below 4 GiB");
-    body[start..start + 4].copy_from_slice(&head_bytes.to_le_bytes());
-    body[start + 4..start + 8].copy_from_slice(&mutation_bytes.to_le_bytes());
+    super::put(body, start, head_bytes.to_le_bytes());
+    super::put(body, start + size_of::<u32>(), mutation_bytes.to_le_bytes());
 }
 
 fn pad(body: &mut Vec<u8>) {
@@ -325,11 +326,11 @@ fn read_one<'a>(rest: &mut &'a [u8]) -> Result<Message<'a>, DecodeError> {
 }
 
 /// Returns true if a correct replica could have sent this reply: an absent record always has
-/// `is_in_order` set, and a record has a nonzero version.
+/// `is_accepted` set, and a record has a nonzero version.
 fn is_plausible_reply(kind: ReplyKind, record: Option<&Mutation<'_>>) -> bool {
     match (kind, record) {
-        (ReplyKind::Found { is_in_order } | ReplyKind::Promised { is_in_order }, None) => {
-            is_in_order
+        (ReplyKind::Found { is_accepted } | ReplyKind::Promised { is_accepted }, None) => {
+            is_accepted
         }
         (ReplyKind::PromisedBrief { .. }, None) => false,
         (_, Some(record)) => record.version > Version::ZERO,
@@ -356,7 +357,7 @@ mod tests {
         let (id, epoch) = (u64::MAX, 3);
         let requests =
             REQUEST_KINDS.map(|kind| Header::PeerRequest(PeerRequest { id, epoch, kind }));
-        let kinds = reply_kinds().into_iter().chain([ReplyKind::Found { is_in_order: false }]);
+        let kinds = reply_kinds().into_iter().chain([ReplyKind::Found { is_accepted: false }]);
         let replies = kinds.map(|kind| Header::Reply(Reply::new(id, kind)));
         let leased = Header::LeasedReply(3, 500, Reply::new(id, ReplyKind::Accepted));
         requests.into_iter().chain(replies).chain([leased]).collect()
@@ -404,16 +405,16 @@ mod tests {
     #[test]
     fn impossible_record_is_malformed() {
         let kinds =
-            |is_in_order| [ReplyKind::Found { is_in_order }, ReplyKind::Promised { is_in_order }];
+            |is_accepted| [ReplyKind::Found { is_accepted }, ReplyKind::Promised { is_accepted }];
         let is_valid = |kind, record: &[u8]| {
             let mut body = Vec::new();
             push_reply(Reply::new(1, kind), record, &mut body);
             read(&aligned(&body)).next().unwrap().is_ok()
         };
         let written = Version { timestamp: Timestamp(1), node: NodeId(1) };
-        for is_in_order in [true, false] {
-            for kind in kinds(is_in_order) {
-                assert_eq!(is_valid(kind, &[]), is_in_order, "an absent record is in order");
+        for is_accepted in [true, false] {
+            for kind in kinds(is_accepted) {
+                assert_eq!(is_valid(kind, &[]), is_accepted, "an absent record is in order");
                 assert!(!is_valid(kind, &encode_key(b"key", Version::ZERO)));
                 assert!(is_valid(kind, &encode_key(b"key", written)));
             }

@@ -96,6 +96,16 @@ impl From<Malformed> for &'static str {
     }
 }
 
+/// Reads a field of a fixed-size header.
+fn field<const N: usize>(header: &[u8], offset: usize) -> [u8; N] {
+    *header[offset..].first_chunk().expect("the field lies within the header")
+}
+
+/// Writes a field of a fixed-size header.
+fn put<const N: usize>(header: &mut [u8], offset: usize, field: [u8; N]) {
+    header[offset..][..N].copy_from_slice(&field);
+}
+
 /// Removes and returns the first `N` bytes, or returns `None` if there are fewer.
 pub(crate) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     rest.split_off(..N)?.try_into().ok()

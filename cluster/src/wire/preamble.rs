@@ -9,7 +9,7 @@
 //! A node that supports none of these versions replies with its own preamble and closes the
 //! connection, so that both ends can report the mismatch.
 
-use super::{VERSION, VERSION_MIN};
+use super::{VERSION, VERSION_MIN, field, put};
 
 /// Length of a preamble, in bytes.
 pub const BYTES: usize = 16;
@@ -19,6 +19,11 @@ pub const CONTROL: u16 = u16::MAX;
 
 /// The first bytes of every preamble.
 pub const MAGIC: [u8; 6] = *b"GRIDKV";
+
+const VERSION_OFFSET: usize = 6;
+const TARGET_OFFSET: usize = 8;
+const ENCRYPTED_OFFSET: usize = 10;
+const VERSION_MIN_OFFSET: usize = 12;
 
 /// The content of a preamble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +45,6 @@ pub struct InvalidPreamble;
 
 impl Preamble {
     /// Creates a preamble with the versions that this build supports.
-    #[must_use]
     pub const fn new(target: u16, is_encrypted: bool) -> Self {
         Self { version: VERSION, version_min: VERSION_MIN, target, is_encrypted }
     }
@@ -49,11 +53,11 @@ impl Preamble {
     #[must_use]
     pub fn encode(self) -> [u8; BYTES] {
         let mut bytes = [0; BYTES];
-        bytes[..6].copy_from_slice(&MAGIC);
-        bytes[6..8].copy_from_slice(&self.version.to_le_bytes());
-        bytes[8..10].copy_from_slice(&self.target.to_le_bytes());
-        bytes[10] = self.is_encrypted.into();
-        bytes[12..14].copy_from_slice(&self.version_min.to_le_bytes());
+        put(&mut bytes, 0, MAGIC);
+        put(&mut bytes, VERSION_OFFSET, self.version.to_le_bytes());
+        put(&mut bytes, TARGET_OFFSET, self.target.to_le_bytes());
+        bytes[ENCRYPTED_OFFSET] = self.is_encrypted.into();
+        put(&mut bytes, VERSION_MIN_OFFSET, self.version_min.to_le_bytes());
         bytes
     }
 
@@ -81,12 +85,14 @@ impl Preamble {
     ///
     /// Returns [`InvalidPreamble`] if the bytes are not a preamble.
     pub fn decode(bytes: &[u8; BYTES]) -> Result<Self, InvalidPreamble> {
-        if bytes[..6] != MAGIC || bytes[10] > 1 || [bytes[11], bytes[14], bytes[15]] != [0; 3] {
-            return Err(InvalidPreamble);
-        }
-        let u16_at = |offset: usize| u16::from_le_bytes([bytes[offset], bytes[offset + 1]]);
-        let (version, version_min) = (u16_at(6), u16_at(12));
-        Ok(Self { version, version_min, target: u16_at(8), is_encrypted: bytes[10] == 1 })
+        let preamble = Self {
+            version: u16::from_le_bytes(field(bytes, VERSION_OFFSET)),
+            version_min: u16::from_le_bytes(field(bytes, VERSION_MIN_OFFSET)),
+            target: u16::from_le_bytes(field(bytes, TARGET_OFFSET)),
+            is_encrypted: bytes[ENCRYPTED_OFFSET] == 1,
+        };
+        // The encoding is canonical, so this checks the magic, the flag and the padding.
+        if preamble.encode() == *bytes { Ok(preamble) } else { Err(InvalidPreamble) }
     }
 }
 
@@ -102,10 +108,8 @@ mod tests {
             assert_eq!(Preamble::decode(&preamble.encode()), Ok(preamble));
         }
         assert_eq!(Preamble::decode(b"GET / HTTP/1.1\r\n"), Err(InvalidPreamble));
-        assert_eq!(
-            (preamble.incompatibility(false), preamble.incompatibility(true).is_some()),
-            (None, true)
-        );
+        assert_eq!(preamble.incompatibility(false), None);
+        assert!(preamble.incompatibility(true).is_some());
         let mut bad_padding = bytes;
         bad_padding[15] = 1;
         assert_eq!(Preamble::decode(&bad_padding), Err(InvalidPreamble));

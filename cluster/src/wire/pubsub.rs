@@ -68,11 +68,12 @@ impl<'a> Entry<'a> {
             }
             Self::Flushed => (FLUSHED, &[], &[]),
         };
-        let lens = [name, payload].map(|it| {
-            u32::try_from(it.len()).expect("a name or payload is below 4 GiB").to_le_bytes()
-        });
+        let len = |it: &[u8]| u32::try_from(it.len()).expect("a name or payload is below 4 GiB");
         batch.push(kind);
-        [lens.as_flattened(), name, payload].iter().for_each(|part| batch.extend_from_slice(part));
+        batch.extend_from_slice(&len(name).to_le_bytes());
+        batch.extend_from_slice(&len(payload).to_le_bytes());
+        batch.extend_from_slice(name);
+        batch.extend_from_slice(payload);
     }
 
     /// Parses the first entry of a batch and advances past it. Returns `None` at the end or on
@@ -86,6 +87,7 @@ impl<'a> Entry<'a> {
         let entry = match *kind {
             MESSAGE => Self::Message { kind: TopicKind::Channel, channel: name, payload },
             SHARD_MESSAGE => Self::Message { kind: TopicKind::Shard, channel: name, payload },
+            // The payload is empty without a writer.
             CHANGED => Self::Changed {
                 key: name,
                 writer: payload.try_into().map_or(0, u64::from_le_bytes),

@@ -64,22 +64,14 @@ fn requests() -> Vec<Request> {
     let latest = Stamp { epoch: STAMP.epoch + changes().len() as u64, hash: 7 };
     let update = || TopologyUpdate::Changes { base: STAMP, changes: changes(), latest };
     let (base, ballot) = (STAMP, BALLOT);
+    let change = Change::Flush(77, 2);
+    let replaces = "n1".to_owned();
     vec![
         Request::Fetch(STAMP),
         Request::Prepare { update: update(), base, ballot, must_freeze: true },
-        Request::Accept {
-            update: TopologyUpdate::UpToDate,
-            base,
-            ballot,
-            change: Change::Flush(77, 2),
-        },
+        Request::Accept { update: TopologyUpdate::UpToDate, base, ballot, change },
         Request::Learn(TopologyUpdate::Snapshot(Box::new(topology()))),
-        Request::Join {
-            member: small_member(3),
-            cluster: 7,
-            is_empty: true,
-            replaces: "n1".to_owned(),
-        },
+        Request::Join { member: small_member(3), cluster: 7, is_empty: true, replaces },
         Request::Backfilled(vec![(8, Backfill { first: 3, last: 9, epoch: 4 })]),
     ]
 }
@@ -128,15 +120,15 @@ fn peer_requests() -> Vec<Vec<u8>> {
 pub(super) fn reply_kinds() -> [ReplyKind; 11] {
     [
         ReplyKind::Written { replaced: true },
-        ReplyKind::Found { is_in_order: true },
-        ReplyKind::Promised { is_in_order: true },
+        ReplyKind::Found { is_accepted: true },
+        ReplyKind::Promised { is_accepted: true },
         ReplyKind::Accepted,
         ReplyKind::Preempted { by: VERSION_7.into() },
         ReplyKind::Refused { epoch: 5, reason: Reason::Overloaded },
         ReplyKind::Clock,
         ReplyKind::StoredWatermark { mark: VERSION_7.into() },
         ReplyKind::Compared { is_complete: true },
-        ReplyKind::PromisedBrief { is_in_order: true },
+        ReplyKind::PromisedBrief { is_accepted: true },
         ReplyKind::BaseMissing,
     ]
 }
@@ -184,11 +176,8 @@ fn commands() -> Vec<Vec<u8>> {
 }
 
 fn calls() -> Vec<Vec<u8>> {
-    let family = ClientFamily {
-        host: [10, 0, 0, 1].into(),
-        library: b"lib".to_vec(),
-        version: b"1".to_vec(),
-    };
+    let host = [10, 0, 0, 1].into();
+    let family = ClientFamily { host, library: b"lib".to_vec(), version: b"1".to_vec() };
     let calls = [
         Call::Scan { from: 1, to: 2, budget: 3 },
         Call::Count,

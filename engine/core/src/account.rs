@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 
-/// Divisor of the core's limit for client state that gives the limit for one connection.
-/// [`USER_DIVISOR`] does the same for all connections of a restricted user. Together they keep one
-/// connection or user from starving the others.
+/// One connection may use the core's limit for client state divided by this, so that it cannot
+/// starve the others.
 const CONNECTION_DIVISOR: usize = 8;
+/// Like [`CONNECTION_DIVISOR`], for all connections of a restricted user together.
 const USER_DIVISOR: usize = 2;
 
 /// Approximate overhead of one entry in bytes, excluding its key or name.
@@ -110,6 +110,7 @@ impl WorkBudget {
 #[derive(Clone, Debug, Default)]
 pub struct UnreadReplies {
     total: Account,
+    /// Counts the clients that have unread replies, not bytes.
     client_count: Account,
 }
 

@@ -29,6 +29,7 @@ pub(crate) struct HeldReplies {
     bytes: Vec<u8>,
     /// Jobs, each with the durable points that it still has to wait for.
     pub(crate) jobs: Vec<(Box<dyn Job>, DurablePoints)>,
+    /// Transaction branches (the part of a transaction on this core) whose result is held.
     pub(crate) branches: Vec<BranchId>,
 }
 
@@ -48,7 +49,8 @@ impl HeldReplies {
 #[derive(Default)]
 pub(crate) struct CommitQueue {
     batches: BTreeMap<DurablePoint, HeldReplies>,
-    /// The number of held replies, excluding those in connection queues.
+    /// The number of reply parts, jobs and branches. Connections keep their own replies, so this
+    /// can be 0 while the queue is not empty.
     count: usize,
 }
 
@@ -76,7 +78,7 @@ impl CommitQueue {
     }
 
     /// Holds the result of a job until the first of `points` is durable. The job then waits for the
-    /// remaining points.
+    /// remaining points. Panics if `points` is empty: such a job can finish immediately.
     pub(crate) fn hold_job(&mut self, job: Box<dyn Job>, mut points: DurablePoints) {
         let point = points.remove(0);
         self.count += 1;

@@ -30,14 +30,16 @@ const BATCH_COUNT_MAX: usize = 512;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The number of requests whose records are prefetched together.
 const PREFETCH_COUNT: usize = 16;
+/// The number of links that one word of [`CoreLinks::dirty`] covers.
+const WORD_BITS: usize = u64::BITS as usize;
 
 /// A batch from one core to another. Batches between two cores must arrive in order.
 pub enum Mail {
-    /// For [`Core::serve_batch`](crate::machine::Core::serve).
+    /// For [`Core::serve_batch`](crate::machine::Core::serve_batch).
     Requests(RequestBatch),
-    /// For [`Core::match_replies`](crate::machine::Core::take_replies).
+    /// For [`Core::match_replies`](crate::machine::Core::match_replies).
     Replies(ReplyBatch),
-    /// For [`Core::on_transaction_batch`](crate::machine::Core::take_steps).
+    /// For [`Core::on_transaction_batch`](crate::machine::Core::on_transaction_batch).
     Transactions(TransactionBatch),
 }
 
@@ -88,6 +90,12 @@ struct BatchedReply {
     len: u32,
 }
 
+/// A request that awaits its reply from another core.
+struct Outstanding {
+    reply_slot: ReplySlot,
+    request_bytes: u32,
+}
+
 /// The state of the exchange with one other core.
 #[derive(Default)]
 struct CoreLink {
@@ -97,9 +105,9 @@ struct CoreLink {
     replies: ReplyBatch,
     messages: Vec<TxnMessage>,
     is_stopped: bool,
-    /// The reply slot and size in bytes of each request from number `first_id` on. `None` marks a
-    /// request that completed before an earlier one.
-    outstanding: VecDeque<Option<(ReplySlot, u32)>>,
+    /// The requests from number `first_id` on. `None` marks one that completed before an earlier
+    /// one.
+    outstanding: VecDeque<Option<Outstanding>>,
     first_id: u64,
     waiting_bytes: usize,
 }
@@ -124,14 +132,14 @@ impl CoreLinks {
             replies: ReplyBatch::new(local_core),
             ..CoreLink::default()
         };
-        let dirty = vec![0; core_count.div_ceil(64)];
+        let dirty = vec![0; core_count.div_ceil(WORD_BITS)];
         Self { local_core, links: (0..core_count).map(link).collect(), dirty, ..Self::default() }
     }
 
     /// Returns the link to `core` and marks it as having something to post.
     #[inline]
     fn link_for_write(&mut self, core: usize) -> &mut CoreLink {
-        self.dirty[core / 64] |= 1 << (core % 64);
+        self.dirty[core / WORD_BITS] |= 1 << (core % WORD_BITS);
         &mut self.links[core]
     }
 
@@ -177,7 +185,7 @@ impl CoreLinks {
         }
         let arg_count = u32::try_from(args.len()).expect("bounded by the parser");
         link.requests.requests.push(BatchedRequest { header, arg_count });
-        link.outstanding.push_back(Some((reply_slot, request_bytes)));
+        link.outstanding.push_back(Some(Outstanding { reply_slot, request_bytes }));
         link.waiting_bytes += request_bytes as usize;
         self.waiting_bytes += request_bytes as usize;
         self.waiting_count += 1;
@@ -223,7 +231,7 @@ impl CoreLinks {
         for &BatchedReply { id, part, len } in &batch.parts {
             let index =
                 usize::try_from(id - link.first_id).expect("the request index fits into usize");
-            let (reply_slot, request_bytes) =
+            let Outstanding { reply_slot, request_bytes } =
                 link.outstanding[index].take().expect("a request gets only one reply");
             link.waiting_bytes -= request_bytes as usize;
             self.waiting_bytes -= request_bytes as usize;
@@ -248,7 +256,7 @@ impl CoreLinks {
         self.waiting_bytes -= std::mem::take(&mut link.waiting_bytes);
         self.waiting_count -= link.outstanding.iter().flatten().count();
         link.first_id += link.outstanding.len() as u64;
-        link.outstanding.drain(..).flatten().map(|(reply_slot, _)| reply_slot).collect()
+        link.outstanding.drain(..).flatten().map(|request| request.reply_slot).collect()
     }
 
     /// Posts the pending batches. `post` returns a batch if the mailbox is full. Returns true if
@@ -260,7 +268,7 @@ impl CoreLinks {
             while remaining != 0 {
                 let bit = remaining.trailing_zeros() as usize;
                 remaining &= remaining - 1;
-                let core = word * 64 + bit;
+                let core = word * WORD_BITS + bit;
                 if !self.links[core].post(|mail| post(core, mail)) {
                     *dirty |= 1 << bit;
                     has_backlog = true;

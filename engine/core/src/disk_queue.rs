@@ -53,13 +53,17 @@ impl Work {
         }
     }
 
-    /// Returns the total size in bytes, and the portion that the work does not account for itself.
-    fn bytes(&self) -> (usize, usize) {
+    fn bytes(&self) -> usize {
         match self {
-            Self::Request(request) => (request.memory_bytes(), 0),
-            Self::Job(job) => (job.memory_bytes(), job.memory_bytes()),
-            Self::Branch(..) => (0, 0),
+            Self::Request(request) => request.memory_bytes(),
+            Self::Job(job) => job.memory_bytes(),
+            Self::Branch(..) => 0,
         }
+    }
+
+    /// Returns the bytes that the queue must charge. A request carries its own charge.
+    fn uncharged_bytes(&self) -> usize {
+        if let Self::Job(job) = self { job.memory_bytes() } else { 0 }
     }
 
     fn name(&self) -> &'static str {
@@ -147,12 +151,12 @@ impl DiskQueue {
     /// Appends work to its key's queue. Only the first entry of a queue has already run, so only it
     /// can have `waits`.
     pub(crate) fn push(&mut self, token: Option<Token>, work: Work, waits: Waits) {
-        self.keyless_count += u64::from(token.is_none());
+        if token.is_none() {
+            self.keyless_count += 1;
+        }
         let id = token.map_or(QueueId::Keyless(self.keyless_count), QueueId::Key);
-        assert!(
-            waits.is_empty() || !self.queues.contains_key(&id),
-            "work must not overtake its key's queue"
-        );
+        let has_overtaken = !waits.is_empty() && self.queues.contains_key(&id);
+        assert!(!has_overtaken, "work must not overtake its key's queue");
         let mut entry = QueueEntry {
             work,
             tickets: Vec::new(),
@@ -177,10 +181,9 @@ impl DiskQueue {
         entry: &mut QueueEntry,
         waits: Waits,
     ) -> &mut VecDeque<QueueEntry> {
-        let (bytes, uncounted_bytes) = entry.work.bytes();
         self.len += 1;
-        self.bytes += bytes;
-        self.account.add(uncounted_bytes);
+        self.bytes += entry.work.bytes();
+        self.account.add(entry.work.uncharged_bytes());
         entry.pending_ticket_count = waits.len();
         for wait in waits {
             let previous = self.tickets.insert(wait, id);
@@ -213,10 +216,9 @@ impl DiskQueue {
         if queue.is_empty() {
             self.queues.remove(&id);
         }
-        let (bytes, uncounted_bytes) = entry.work.bytes();
         self.len -= 1;
-        self.bytes -= bytes;
-        self.account.subtract(uncounted_bytes);
+        self.bytes -= entry.work.bytes();
+        self.account.subtract(entry.work.uncharged_bytes());
         assert!(self.len > 0 || self.bytes == 0, "an empty queue has no bytes");
         Some(entry)
     }
@@ -229,7 +231,9 @@ impl DiskQueue {
         self.next_check_at = now + CHECK_INTERVAL;
         let report = |entry: &mut QueueEntry| {
             entry.first_seen_at.get_or_insert(now);
-            entry.stuck(now).filter(|_| !std::mem::replace(&mut entry.is_reported, true))
+            let stuck = entry.stuck(now)?;
+            let was_reported = std::mem::replace(&mut entry.is_reported, true);
+            (!was_reported).then_some(stuck)
         };
         let heads = self.queues.values_mut().map(|queue| &mut queue[0]);
         heads.filter(|entry| entry.pending_ticket_count > 0).filter_map(report).collect()

@@ -4,6 +4,8 @@ use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::topology::Refusal;
 use gridkv_storage::ReadError;
 
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
 /// An operation on the store failed. [`Error::outcome`] reports whether the store may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

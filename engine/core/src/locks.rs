@@ -97,7 +97,10 @@ impl Locks {
         }
         let waiter = self.gate.pop_front()?;
         self.is_core_locked = matches!(waiter, Waiter::AllKeys(_));
-        self.admitted_count += usize::from(!matches!(waiter, Waiter::Job(_)));
+        // A job takes no locks and never calls `leave`.
+        if !matches!(waiter, Waiter::Job(_)) {
+            self.admitted_count += 1;
+        }
         Some(waiter)
     }
 

@@ -19,7 +19,7 @@ pub enum ReplyTo {
 pub struct ReplySlot {
     /// The driver's ID for the connection.
     pub connection: u64,
-    /// The sequence number from [`ReplyQueue::reserve`](crate::replies::Replies::wait).
+    /// The sequence number from [`ReplyQueue::reserve`](crate::replies::ReplyQueue::reserve).
     pub sequence: u64,
 }
 

@@ -141,10 +141,11 @@ impl Shards {
     ) -> Result<T, Error> {
         self.shards.iter_mut().for_each(Shard::open_write_set);
         let mut result = work(self);
-        if let ([shard], true) = (&mut self.shards[..], result.is_ok()) {
-            return shard.commit_write_set().and(result);
-        }
         if result.is_ok() {
+            if let [shard] = &mut self.shards[..] {
+                return shard.commit_write_set().and(result);
+            }
+            // Every shard must admit its writes before any shard applies them.
             result = self.shards.iter_mut().try_for_each(Shard::admit_write_set).and(result);
         }
         let close = if result.is_ok() { Shard::apply_write_set } else { Shard::discard_write_set };
@@ -158,15 +159,15 @@ impl Shards {
         &self.budget
     }
 
-    /// Returns the shard that owns `token`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the token belongs to another core.
+    /// Returns the shard that owns `token`. Panics if it belongs to another core.
     #[inline]
     pub fn by_token(&mut self, token: Token) -> &mut Shard {
-        let shard = ShardRange::owner(token, self.layout.shard_count);
-        &mut self.shards[usize::from(shard.0 - self.first_index)]
+        self.by_index(self.layout.shard_of(token))
+    }
+
+    /// Returns the first token that this core owns, or `None` if it has no shards.
+    pub(crate) fn first_token(&self) -> Option<Token> {
+        Some(self.shards.first()?.range().first())
     }
 
     /// Returns the first and last token that this core owns, or `None` if it has no shards.
@@ -175,6 +176,7 @@ impl Shards {
     }
 
     /// Returns a shard by its index in the node. Panics if it belongs to another core.
+    #[inline]
     pub(crate) fn by_index(&mut self, index: u16) -> &mut Shard {
         &mut self.shards[usize::from(index - self.first_index)]
     }

@@ -137,8 +137,8 @@ impl Views {
             let rest = KeyRange { first: std::mem::take(&mut self.sweep_key), end: None };
             self.sweep_key = self.scan(&rest, SWEEP_BATCH, &is_stored).unwrap_or_default();
         }
-        if let Some(keys) =
-            self.expiring.as_mut().filter(|it| is_stale(it.len(), stats.expiring_key_count))
+        if let Some(keys) = &mut self.expiring
+            && is_stale(keys.len(), stats.expiring_key_count)
         {
             let first = self.sweep_token.unwrap_or(Token::MIN);
             self.sweep_token = keys.range(first..).nth(SWEEP_BATCH).map(|(token, _)| *token);

@@ -24,9 +24,14 @@ enum Operation {
     Get,
     Set(Vec<u8>),
     /// Boxed because it is large and rarely used.
-    SetWith(Box<(Vec<u8>, SetOptions)>),
+    SetWith(Box<ConditionalSet>),
     Delete,
     Increment(i64),
+}
+
+struct ConditionalSet {
+    value: Vec<u8>,
+    options: SetOptions,
 }
 
 /// The result of one operation of a [`Batch`].
@@ -131,7 +136,8 @@ impl Batch {
         value: impl Into<Vec<u8>>,
         options: SetOptions,
     ) -> Self {
-        self.push(key.into(), Operation::SetWith(Box::new((value.into(), options))))
+        let set = ConditionalSet { value: value.into(), options };
+        self.push(key.into(), Operation::SetWith(Box::new(set)))
     }
 
     /// Deletes a key.
@@ -160,6 +166,7 @@ impl Batch {
 
     /// Runs the operations. The results are in the order in which the operations were added.
     pub async fn run(self) -> Vec<Result<BatchResult, Error>> {
+        // Each placeholder is overwritten below.
         let mut results = vec![Err(Error::Closed); self.count];
         let mut receivers = Vec::new();
         for (core, mut items) in self.items_by_core.into_iter().enumerate() {
@@ -236,7 +243,8 @@ fn fail_all(results: &mut [ItemResult], indexes: &[usize], error: &Error) {
 
 type ItemResult = Result<BatchResult, Error>;
 
-/// Collects the results of one core's items while some are outstanding.
+/// Collects the results of one core's items while some are outstanding. It is created empty for the
+/// first deferred item, and filled in by [`run_items`] once all items have started.
 #[derive(Default)]
 struct Collector {
     results: Vec<Option<ItemResult>>,
@@ -293,7 +301,7 @@ impl Job for DeferredItem {
     fn memory_bytes(&self) -> usize {
         let value_bytes = match &self.item.operation {
             Operation::Set(value) => value.len(),
-            Operation::SetWith(write) => write.0.len(),
+            Operation::SetWith(set) => set.value.len(),
             Operation::Get | Operation::Delete | Operation::Increment(_) => 0,
         };
         size_of::<Self>() + self.item.key.len() + value_bytes
@@ -328,7 +336,7 @@ impl Job for DeferredItem {
     fn command(&self) -> Option<OwnedArgs> {
         match &self.item.operation {
             Operation::Get | Operation::Set(_) => None,
-            Operation::SetWith(write) => equivalent::set(&self.item.key, &write.0, &write.1),
+            Operation::SetWith(set) => equivalent::set(&self.item.key, &set.value, &set.options),
             Operation::Delete => Some(equivalent::delete(&self.item.key)),
             Operation::Increment(delta) => Some(equivalent::increment(&self.item.key, *delta)),
         }
@@ -405,9 +413,8 @@ fn start_item(
             return Some(result);
         }
         Some(Completed { result, hold: Some(hold) }) => {
-            state
-                .core
-                .finish_when_durable(deferred(item, Some(result)), DurablePoints::from([hold]));
+            let job = deferred(item, Some(result));
+            state.core.finish_when_durable(job, DurablePoints::from([hold]));
         }
         None => state.core.defer_job(deferred(item, None)),
     }
@@ -424,8 +431,8 @@ fn run_item(shard: &mut Shard, item: &Item) -> ItemResult {
             shard.write(key, value, None)?;
             BatchResult::Done
         }
-        Operation::SetWith(write) => {
-            BatchResult::Set(shard.set_with(key.bytes, &write.0, &write.1)?)
+        Operation::SetWith(set) => {
+            BatchResult::Set(shard.set_with(key.bytes, &set.value, &set.options)?)
         }
         Operation::Delete => BatchResult::Deleted(shard.remove(key)?),
         Operation::Increment(delta) => BatchResult::Sum(shard.increment_value(key, *delta)?),

@@ -87,8 +87,8 @@ impl Blocking {
         let mut call = pin!(call);
         spin::with_blocking(|| {
             // Most reads complete on the first poll and need no waker.
-            if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(Waker::noop()))
-            {
+            let mut context = Context::from_waker(Waker::noop());
+            if let Poll::Ready(result) = call.as_mut().poll(&mut context) {
                 return result;
             }
             let Some(timeout) = self.timeout else { return block_on(call) };

@@ -135,6 +135,23 @@ pub enum Change {
     },
 }
 
+impl Change {
+    fn from_mutation(mutation: Mutation<'_>) -> Self {
+        let Mutation { key, value, value_type, version, expires_at } = mutation;
+        let key = key.to_vec();
+        let Some(value) = value else { return Self::Deleted { key, version } };
+        if value_type != ValueType::Hash {
+            return Self::Set { key, value: value.to_vec(), version, expires_at };
+        }
+        let hash = Fields::new(value);
+        let live = || hash.live(version.timestamp.wall());
+        let fields = live().map(|field| (field.name.to_vec(), field.value.to_vec())).collect();
+        let field_expiries =
+            live().filter_map(|field| Some((field.name.to_vec(), field.expires_at?))).collect();
+        Self::Hash { key, fields, field_expiries, version, expires_at: hash.key_expiry(expires_at) }
+    }
+}
+
 /// A position in the change stream ([`Changes::cursor`]). It can be stored as text and is valid
 /// until the engine restarts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -162,13 +179,12 @@ impl FromStr for ChangeCursor {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut parts = text.split('.');
         let run_id = parts.next().unwrap_or_default().to_owned();
-        let next: Result<Vec<u64>, _> = parts.map(str::parse).collect();
-        match next {
-            Ok(next) if !run_id.is_empty() && !next.is_empty() => {
-                Ok(Self { run_id, sequences: next })
-            }
-            _ => Err(ChangeCursorError),
+        let sequences: Vec<u64> =
+            parts.map(str::parse).collect::<Result<_, _>>().map_err(|_| ChangeCursorError)?;
+        if run_id.is_empty() || sequences.is_empty() {
+            return Err(ChangeCursorError);
         }
+        Ok(Self { run_id, sequences })
     }
 }
 
@@ -219,10 +235,9 @@ impl Handle {
         let mut changes = self.changes()?;
         if cursor.run_id == self.node().run_id && cursor.sequences.len() == changes.next.len() {
             // Clamp positions that were never issued to the valid range.
-            let resumed =
-                cursor.sequences.iter().map(|next| Sequence((*next).max(Sequence::FIRST.0)));
-            changes.next =
-                resumed.zip(&changes.next).map(|(resumed, end)| resumed.min(*end)).collect();
+            for (next, &resumed) in changes.next.iter_mut().zip(&cursor.sequences) {
+                *next = Sequence(resumed).max(Sequence::FIRST).min(*next);
+            }
         } else {
             changes.lagged = (0..self.shard_count()).collect();
         }
@@ -285,8 +300,8 @@ impl Changes {
     /// Returns the position after the last returned change, for [`Handle::changes_since`].
     #[must_use]
     pub fn cursor(&self) -> ChangeCursor {
-        let next = self.next.iter().map(|next| next.0).collect();
-        ChangeCursor { run_id: self.node.run_id.clone(), sequences: next }
+        let sequences = self.next.iter().map(|next| next.0).collect();
+        ChangeCursor { run_id: self.node.run_id.clone(), sequences }
     }
 
     /// Waits for the next change. Returns `None` once the engine has shut down. Cancel-safe:
@@ -298,32 +313,7 @@ impl Changes {
     /// Returns the next change if one is available, without waiting.
     pub fn try_next(&mut self) -> Option<Change> {
         self.try_next_with(|item| match item {
-            ChangeItem::Changed(Mutation {
-                key,
-                value: Some(value),
-                value_type: ValueType::Hash,
-                version,
-                expires_at,
-            }) => {
-                let hash = Fields::new(value);
-                let live = || hash.live(version.timestamp.wall());
-                Change::Hash {
-                    key: key.to_vec(),
-                    fields: live().map(|it| (it.name.to_vec(), it.value.to_vec())).collect(),
-                    field_expiries: live()
-                        .filter_map(|it| Some((it.name.to_vec(), it.expires_at?)))
-                        .collect(),
-                    version,
-                    expires_at: hash.key_expiry(expires_at),
-                }
-            }
-            ChangeItem::Changed(Mutation { key, value, version, expires_at, .. }) => {
-                let key = key.to_vec();
-                match value.map(<[u8]>::to_vec) {
-                    Some(value) => Change::Set { key, value, version, expires_at },
-                    None => Change::Deleted { key, version },
-                }
-            }
+            ChangeItem::Changed(mutation) => Change::from_mutation(mutation),
             ChangeItem::Cleared(shard) => Change::Cleared { shard },
             ChangeItem::Lagged(shard) => Change::Lagged { shard },
         })
@@ -368,8 +358,7 @@ impl Changes {
 
     fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<Option<Change>> {
         loop {
-            // Load the flag before reading, so that no change before the end of the stream is
-            // missed.
+            // Load the flag before reading, so that the last changes are not missed.
             let is_closed = self.change_logs().is_closed.load(Ordering::Acquire);
             if let Some(change) = self.try_next() {
                 return Poll::Ready(Some(change));

@@ -98,11 +98,8 @@ impl Engine {
     /// Panics if the shutdown thread panics.
     pub async fn shutdown_async(self) -> Result<(), ShutdownError> {
         let (sender, receiver) = oneshot::async_channel();
-        let stop = move || {
-            // The receiver may have been dropped.
-            let _ = sender.send(self.shutdown());
-        };
-        std::thread::spawn(stop);
+        // The receiver may have been dropped.
+        std::thread::spawn(move || drop(sender.send(self.shutdown())));
         receiver.await.expect("the shutdown thread sends its result")
     }
 }

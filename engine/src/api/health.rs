@@ -144,27 +144,43 @@ impl Handle {
             return Ok(health);
         }
         let cores = self.on_all_cores(core_health).await?;
-        let failed_shards: Vec<u16> =
-            cores.iter().flat_map(|it| &it.failed_shards).copied().collect();
-        let lacks_membership =
-            cores.iter().any(|it| it.unready.contains(&UnreadyReason::NotMember));
         let fullness_reason = cores.iter().find_map(|it| it.fullness_reason).map(str::to_owned);
-        let is_starting = cores.iter().any(|it| it.is_starting);
-        let disk_stalls: Vec<String> =
-            cores.iter().filter_map(|it| it.disk_stall.clone()).collect();
-        let lacks_quorum = cores
-            .iter()
-            .flat_map(|it| &it.unready)
-            .any(|it| matches!(it, UnreadyReason::NoQuorum(_)));
-        let mut reasons = describe_unready(cores.into_iter().flat_map(|it| it.unready));
+        health.unready = self.unready_reasons(&cores).await?;
+        let is_draining = self.node().draining.load(Ordering::Acquire);
+        health.turns_away = is_draining || cores.iter().any(|core| core.is_starting);
+        if is_draining {
+            health.degraded.push("draining: clients should use other nodes".to_owned());
+        }
+        if !health.unready.is_empty() {
+            // A full disk or memory may be why the node cannot catch up.
+            health.unready.extend(fullness_reason);
+            return Ok(health);
+        }
+        if let Some(cluster) = self.node().cluster {
+            health.degraded.extend(cluster.problems(self, true).await?);
+        }
+        health.degraded.extend(cores.into_iter().filter_map(|core| core.disk_stall));
+        health.degraded.extend(self.node().snapshots.upload_problem());
+        health.degraded.extend(fullness_reason.clone());
+        health.writes_refused = fullness_reason;
+        Ok(health)
+    }
+
+    /// Returns the reasons why a running node cannot serve all requests at `quorum`.
+    async fn unready_reasons(&self, cores: &[CoreHealth]) -> Result<Vec<String>, Error> {
+        let unready: Vec<&UnreadyReason> = cores.iter().flat_map(|core| &core.unready).collect();
+        let lacks_membership = unready.iter().any(|it| matches!(it, UnreadyReason::NotMember));
+        let lacks_quorum = unready.iter().any(|it| matches!(it, UnreadyReason::NoQuorum(_)));
+        let mut reasons = describe_unready(&unready);
         if let Some(cluster) = self.node().cluster {
             match cluster.join_problem(self).await {
                 Ok(Some(reason)) => reasons.push(reason),
                 // The node is a member, but its cores do not have the cluster state yet.
                 Ok(None) if lacks_membership => reasons.push("the node is starting".to_owned()),
-                _ => {}
+                Ok(None) | Err(_) => {}
             }
         }
+        let failed_shards: Vec<&u16> = cores.iter().flat_map(|core| &core.failed_shards).collect();
         if !failed_shards.is_empty() {
             reasons.push(format!(
                 "these shards reject writes because their WAL has failed: {failed_shards:?}; see \
@@ -174,26 +190,7 @@ impl Handle {
         if lacks_quorum && let Some(cluster) = self.node().cluster {
             reasons.extend(cluster.problems(self, false).await?);
         }
-        if !reasons.is_empty() {
-            // A full disk or memory may be why the node cannot catch up.
-            reasons.extend(fullness_reason.clone());
-        }
-        health.unready = reasons;
-        let is_draining = self.node().draining.load(Ordering::Acquire);
-        health.turns_away = is_draining || is_starting;
-        if is_draining {
-            health.degraded.push("draining: clients should use other nodes".to_owned());
-        }
-        if health.unready.is_empty() {
-            if let Some(cluster) = self.node().cluster {
-                health.degraded.extend(cluster.problems(self, true).await?);
-            }
-            health.degraded.extend(disk_stalls);
-            health.degraded.extend(self.node().snapshots.upload_problem());
-            health.degraded.extend(fullness_reason.clone());
-            health.writes_refused = fullness_reason;
-        }
-        Ok(health)
+        Ok(reasons)
     }
 
     /// Starts or stops draining, which prepares the engine for shutdown. While it drains,
@@ -303,7 +300,8 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
     let stuck = core.stuck_work(now.at);
     let count = stuck.len();
     let failed_shards = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
-    let stuck = stuck.into_iter().max_by_key(|it| it.waited).map(|StuckWork { name, waited }| {
+    let longest = stuck.into_iter().max_by_key(|work| work.waited);
+    let disk_stall = longest.map(|StuckWork { name, waited }| {
         let waited = humantime::format_duration(Duration::from_secs(waited.as_secs()));
         let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
         format!("core {id}: {name} has been waiting on the disk for {waited}{others}")
@@ -313,12 +311,12 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
         unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready_reasons(now, shards)),
         fullness_reason: shards.capacity_warning(),
         is_starting: replication.as_ref().is_some_and(|it| it.is_recently_started(now)),
-        disk_stall: stuck,
+        disk_stall,
     }
 }
 
 /// Returns one line for each reason why requests at `quorum` cannot be served.
-fn describe_unready(reasons: impl Iterator<Item = UnreadyReason>) -> Vec<String> {
+fn describe_unready(reasons: &[&UnreadyReason]) -> Vec<String> {
     let mut lines = BTreeSet::new();
     let mut slots = 0_u32;
     let (mut incomplete_count, mut range_count) = (0, 0);
@@ -332,8 +330,8 @@ fn describe_unready(reasons: impl Iterator<Item = UnreadyReason>) -> Vec<String>
             }
             UnreadyReason::Empty => "this node has lost its data and serves no keys",
             UnreadyReason::Recovering(incomplete, total) => {
-                incomplete_count += incomplete;
-                range_count += total;
+                incomplete_count += *incomplete;
+                range_count += *total;
                 continue;
             }
             UnreadyReason::Flushing => "a FLUSHALL is still being applied on this node",
@@ -342,7 +340,7 @@ fn describe_unready(reasons: impl Iterator<Item = UnreadyReason>) -> Vec<String>
                 continue;
             }
             UnreadyReason::NoQuorum(count) => {
-                slots += u32::from(count);
+                slots += u32::from(*count);
                 continue;
             }
         };

@@ -61,15 +61,15 @@ struct Catalog {
 
 impl Catalog {
     fn parse(bytes: &[u8]) -> Result<Self, Error> {
-        let parts = std::str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n'));
-        let is_entry = |line: &str| line.as_bytes().get(ID_DIGITS) == Some(&b' ');
-        let parse = |(count, lines): (&str, &str)| {
-            let unswept_count = count.parse().ok().filter(|_| lines.lines().all(is_entry))?;
-            Some(Self { unswept_count, lines: lines.to_owned() })
-        };
-        parts
-            .and_then(parse)
-            .ok_or_else(|| keyspace_error(&format!("`{CATALOG_KEY}` was overwritten")))
+        let overwritten = || keyspace_error(&format!("`{CATALOG_KEY}` was overwritten"));
+        let text = std::str::from_utf8(bytes).map_err(|_| overwritten())?;
+        let (count, lines) = text.split_once('\n').ok_or_else(overwritten)?;
+        let unswept_count = count.parse().map_err(|_| overwritten())?;
+        // The other methods slice each line at this separator.
+        if lines.lines().any(|line| line.as_bytes().get(ID_DIGITS) != Some(&b' ')) {
+            return Err(overwritten());
+        }
+        Ok(Self { unswept_count, lines: lines.to_owned() })
     }
 
     /// Iterates over the ID and name of each keyspace.
@@ -96,12 +96,11 @@ impl Catalog {
     /// Removes a keyspace and counts the drop as unswept. Returns true if the keyspace existed.
     fn remove(&mut self, name: &str) -> bool {
         let existed = self.prefix_of(name).is_some();
-        let others = self
-            .lines
-            .split_inclusive('\n')
-            .filter(|it| it[ID_DIGITS + 1..].strip_suffix('\n') != Some(name));
-        self.lines = others.collect();
-        self.unswept_count = self.unswept_count.saturating_add(existed.into());
+        let is_other = |line: &&str| line[ID_DIGITS + 1..].strip_suffix('\n') != Some(name);
+        self.lines = self.lines.split_inclusive('\n').filter(is_other).collect();
+        if existed {
+            self.unswept_count = self.unswept_count.saturating_add(1);
+        }
         existed
     }
 
@@ -181,10 +180,10 @@ impl Handle {
     async fn stored_catalog(&self) -> Result<Option<Catalog>, Error> {
         let stored = self.get_ref(CATALOG_KEY).await?.as_deref().map(Catalog::parse).transpose()?;
         let has_resumed = &self.node().keyspaces.has_resumed;
-        if !has_resumed.load(Ordering::Relaxed)
-            && !has_resumed.swap(true, Ordering::Relaxed)
-            && stored.as_ref().is_some_and(|it| it.unswept_count > 0)
-        {
+        // Load first, so that later calls do not write to the shared cache line.
+        let is_first =
+            !has_resumed.load(Ordering::Relaxed) && !has_resumed.swap(true, Ordering::Relaxed);
+        if is_first && stored.as_ref().is_some_and(|catalog| catalog.unswept_count > 0) {
             self.start_sweep().await;
         }
         Ok(stored)
@@ -226,16 +225,17 @@ impl Handle {
         let run_sweeps = move |_| async move {
             let count = &handle.node().keyspaces.pending_sweeps;
             // If a sweep is running, its task picks up this request and this task exits.
-            let mut requested = usize::from(count.fetch_add(1, Ordering::AcqRel) == 0);
+            if count.fetch_add(1, Ordering::AcqRel) > 0 {
+                return;
+            }
+            let mut requested = 1;
             while requested > 0 {
                 match handle.sweep().await {
                     Ok(()) | Err(Error::Closed) => {}
-                    Err(error) => {
-                        tracing::warn!(
-                            %error,
-                            "keyspace sweep failed; it is retried at the next drop or restart"
-                        );
-                    }
+                    Err(error) => tracing::warn!(
+                        %error,
+                        "keyspace sweep failed; it is retried at the next drop or restart"
+                    ),
                 }
                 requested = count.fetch_sub(requested, Ordering::AcqRel) - requested;
             }
@@ -416,10 +416,8 @@ mod tests {
         let mut catalog = Catalog::default();
         (0..256).for_each(|id| drop(catalog.add(&id.to_string(), id).unwrap()));
         assert_eq!(catalog.add("7", 999).unwrap(), b"gridkv:keyspace:0000000000000007:");
-        assert_eq!(
-            catalog.add("new", 999),
-            Err(keyspace_error("the limit of 256 keyspaces is reached"))
-        );
+        let full = keyspace_error("the limit of 256 keyspaces is reached");
+        assert_eq!(catalog.add("new", 999), Err(full));
         assert!(catalog.remove("7") && catalog.add("new", 999).is_ok());
         assert!(catalog.is_garbage(b"gridkv:keyspace:0000000000000007:key"));
         assert!(!catalog.is_garbage(b"gridkv:keyspace:0000000000000008:key"));

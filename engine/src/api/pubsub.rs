@@ -20,6 +20,7 @@ use gridkv_core::shard::KEY_BYTES_MAX;
 use crate::api::blocking::block_on_timeout;
 use crate::api::handle::Handle;
 use crate::runtime::mailbox::{self, Port};
+use crate::runtime::node::CONTROL_CORE;
 use crate::runtime::state::CoreState;
 
 /// Maximum number of steps for matching a channel against a pattern. A match that needs more fails.
@@ -81,7 +82,9 @@ impl Listener for Inbox {
         }
         let waker = queue.waker.take();
         drop(queue);
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 }
 
@@ -176,19 +179,17 @@ impl Handle {
     /// Registers a subscription and waits until it is confirmed.
     async fn subscribe_to(&self, topic: Topic) -> Result<Subscription, Error> {
         check_name(&topic.name)?;
-        let inbox = Arc::new(Inbox {
-            topic,
-            bytes_max: self.node().config.output_limit,
-            queue: Mutex::default(),
-        });
+        let bytes_max = self.node().config.output_limit;
+        let inbox = Arc::new(Inbox { topic, bytes_max, queue: Mutex::default() });
         self.node().pubsub.directory.add(&inbox.topic, Subscriber::Listener(inbox.clone()));
+        // Created before the first await, so that cancellation removes the directory entry.
         let subscription = Subscription { handle: self.clone(), inbox, stop_listener: None };
         let (sender, reply) = oneshot::async_channel();
         // The receiver may have been dropped.
         let wait = move |state: &mut CoreState| {
             state.when_confirmed(Box::new(move |_: &mut CoreState| _ = sender.send(())));
         };
-        self.post(0, mailbox::Message::Call(Box::new(wait))).await?;
+        self.post(CONTROL_CORE, mailbox::Message::Call(Box::new(wait))).await?;
         reply.await.map(|()| subscription).map_err(|_| Error::Interrupted)
     }
 }

@@ -49,9 +49,22 @@ impl From<Error> for ReconfigureError {
 }
 
 impl Handle {
+    /// Returns the options in effect, of which every core has a copy.
+    async fn current_settings(&self) -> Result<Config, Error> {
+        self.on_core(0, |state: &mut CoreState| state.settings.clone()).await
+    }
+
+    /// Like [`Handle::reconfigure`], but blocks, and names the rejected option in the error.
+    fn reconfigure_blocking(&self, changes: &OptionChanges) -> Result<(), String> {
+        block_on(self.reconfigure(changes.clone())).map_err(|error| match error {
+            ReconfigureError::Rejected(index, reason) => format!("{}: {reason}", changes[index].0),
+            ReconfigureError::Failed(error) => error.to_string(),
+        })
+    }
+
     /// Changes options on all cores. Either all changes are applied or none.
     pub(crate) async fn reconfigure(&self, changes: OptionChanges) -> Result<(), ReconfigureError> {
-        let mut candidate = self.on_core(0, |state: &mut CoreState| state.settings.clone()).await?;
+        let mut candidate = self.current_settings().await?;
         for (index, (name, value)) in changes.iter().enumerate() {
             let reject = |reason| ReconfigureError::Rejected(index, reason);
             candidate.set_option(name, value).map_err(|it| reject(it.to_string()))?;
@@ -92,8 +105,7 @@ impl Engine {
     /// changed. If it describes a problem with the ACL file, the users are unchanged.
     pub fn reload(&self, config: &Config) -> Result<ReloadReport, String> {
         let handle = self.handle();
-        let current = block_on(handle.on_core(0, |state: &mut CoreState| state.settings.clone()));
-        let current = current.map_err(|error| error.to_string())?;
+        let current = block_on(handle.current_settings()).map_err(|error| error.to_string())?;
         // Apply the same defaults as at startup: a cache evicts even if its configuration does not
         // set `eviction`.
         let mut config = config.clone();
@@ -112,22 +124,11 @@ impl Engine {
                 report.needs_restart.push(option.name);
             }
         }
-        block_on(handle.reconfigure(changes)).map_err(|change_error| match change_error {
-            ReconfigureError::Rejected(index, reason) => {
-                format!("{}: {reason}", report.changed[index])
-            }
-            ReconfigureError::Failed(error) => error.to_string(),
-        })?;
+        handle.reconfigure_blocking(&changes)?;
         // The path is unchanged, but the file may contain different secrets.
         let secret = &config.cluster.secret;
         if secret.starts_with("file:") && *secret == current.cluster.secret {
-            let secret_change = vec![("cluster_secret", secret.clone())];
-            block_on(handle.reconfigure(secret_change)).map_err(
-                |change_error| match change_error {
-                    ReconfigureError::Rejected(_, reason) => format!("cluster_secret: {reason}"),
-                    ReconfigureError::Failed(error) => error.to_string(),
-                },
-            )?;
+            handle.reconfigure_blocking(&vec![("cluster_secret", secret.clone())])?;
         }
         if config.acl_file.is_some() && config.acl_file == current.acl_file {
             handle.node().plugin.reload_users(handle.node())?;
@@ -146,9 +147,8 @@ impl Engine {
 /// Returns the reason why a running node cannot switch to these settings, if there is one.
 fn rejection_reason(initial: &Config, requested: &Config) -> Option<String> {
     if requested.eviction != Eviction::Refuse && initial.cluster.address.is_some() {
-        return Some(
-            "eviction requires a standalone node: replicas would restore evicted keys".to_owned(),
-        );
+        let reason = "eviction requires a standalone node: replicas would restore evicted keys";
+        return Some(reason.to_owned());
     }
     // A store syncs at the interval that it was opened with, and more often only on request.
     let is_possible = match (initial.durability, requested.durability) {
@@ -189,8 +189,7 @@ mod tests {
     #[test]
     fn reload_applies_the_changeable_options() {
         let engine = Engine::builder().cores(1).storage("memory").open().unwrap();
-        let settings = |state: &mut CoreState| state.settings.clone();
-        let current = || block_on(engine.handle().on_core(0, settings)).unwrap();
+        let current = || block_on(engine.handle().current_settings()).unwrap();
         let mut config = current();
         assert_eq!(engine.reload(&config), Ok(ReloadReport::default()));
         config.set("max_memory", "64MiB").unwrap();

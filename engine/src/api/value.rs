@@ -9,6 +9,8 @@ use rkyv::util::AlignedVec;
 /// Buffers larger than this are freed instead of reused.
 const SPARE_BYTES_MAX: usize = 256 << 10;
 
+const WORD_BYTES: usize = size_of::<u64>();
+
 thread_local! {
     static SPARE: Cell<Option<AlignedVec>> = const { Cell::new(None) };
 }
@@ -24,8 +26,8 @@ impl ValueGuard {
     #[inline]
     fn with_len(len: usize) -> Self {
         let mut buffer = SPARE.try_with(Cell::take).ok().flatten().unwrap_or_default();
-        // The read index copies whole 8-byte words, and an unallocated buffer is not aligned.
-        let bytes = len.max(1).next_multiple_of(8);
+        // The read index copies whole words, and an unallocated buffer is not aligned.
+        let bytes = len.max(1).next_multiple_of(WORD_BYTES);
         if buffer.len() < bytes {
             buffer.resize(bytes, 0);
         }
@@ -38,7 +40,7 @@ impl ValueGuard {
     pub(crate) fn from_hit(hit: &Hit<'_>) -> Option<Option<Self>> {
         let Some(len) = hit.value_len() else { return Some(None) };
         let mut guard = Self::with_len(len);
-        let words = &mut guard.buffer.as_chunks_mut().0[..len.div_ceil(8)];
+        let words = &mut guard.buffer.as_chunks_mut().0[..len.div_ceil(WORD_BYTES)];
         hit.copy_value(words).then_some(Some(guard))
     }
 }

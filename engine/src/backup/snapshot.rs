@@ -161,10 +161,16 @@ pub(crate) struct SnapshotMetrics {
 /// The directory of this node's part of a cluster-wide snapshot, or an error message.
 type PartResult = Result<String, String>;
 
+/// This node's part of a cluster-wide snapshot.
+struct Part {
+    name: String,
+    /// `None` while the snapshot is in progress.
+    result: Option<PartResult>,
+}
+
 struct SnapshotState {
     metrics: SnapshotMetrics,
-    /// The name of the latest cluster-wide snapshot that this node took part in, and its result.
-    part: Option<(String, Option<PartResult>)>,
+    part: Option<Part>,
     thread: Option<JoinHandle<()>>,
     /// The time at which the next scheduled snapshot is due.
     due_at: Option<Instant>,
@@ -175,6 +181,14 @@ struct SnapshotState {
     needs_local_snapshot: bool,
     /// The thread that requests the scheduled snapshot from all members.
     requester: Option<JoinHandle<()>>,
+}
+
+impl SnapshotState {
+    /// Schedules a retry of a scheduled snapshot that could not be started.
+    fn postpone(&mut self, interval: Duration, error: &dyn std::error::Error) {
+        tracing::warn!(%error, "scheduled snapshot postponed");
+        self.due_at = Some(Instant::now() + interval.min(RETRY_DELAY_MAX));
+    }
 }
 
 type ResultReceiver = oneshot::AsyncReceiver<Result<SnapshotInfo, SnapshotError>>;
@@ -235,8 +249,7 @@ impl Snapshots {
     /// Starts a scheduled snapshot of this node only.
     fn take_local(&self, handle: &Handle, interval: Duration) {
         if let Err(error) = start(handle, Some(&scheduled_name()), None) {
-            tracing::warn!(%error, "scheduled snapshot postponed");
-            self.state().due_at = Some(Instant::now() + interval.min(RETRY_DELAY_MAX));
+            self.state().postpone(interval, &error);
         }
     }
 
@@ -254,22 +267,18 @@ impl Snapshots {
                 node.quit.load(Ordering::Acquire)
                     || snapshots.state().cluster_wide_count != cluster_wide_count
             };
-            if let Err(why) =
-                cluster.start_scheduled_snapshot(&handle, &scheduled_name, &should_stop)
-            {
+            let started = cluster.start_scheduled_snapshot(&handle, &scheduled_name, &should_stop);
+            if let Err(why) = started {
                 tracing::warn!(why, "cannot take the scheduled snapshot on all members");
                 if !should_stop() {
                     snapshots.take_local(&handle, interval);
                 }
             }
         };
-        match std::thread::Builder::new().name("gridkv-schedule".to_owned()).spawn(request_snapshot)
-        {
+        let thread = std::thread::Builder::new().name("gridkv-schedule".to_owned());
+        match thread.spawn(request_snapshot) {
             Ok(requester) => state.requester = Some(requester),
-            Err(error) => {
-                tracing::warn!(%error, "scheduled snapshot postponed");
-                state.due_at = Some(Instant::now() + interval.min(RETRY_DELAY_MAX));
-            }
+            Err(error) => state.postpone(interval, &error),
         }
     }
 
@@ -300,28 +309,6 @@ impl Snapshots {
     fn state(&self) -> MutexGuard<'_, SnapshotState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    /// Records the end of a snapshot. On success, `result` is its creation time and record count.
-    fn record_result(
-        &self,
-        duration: Duration,
-        result: Option<(WallTime, u64)>,
-        part: Option<PartResult>,
-    ) {
-        let mut state = self.state();
-        if let (Some((_, outcome)), Some(_)) = (&mut state.part, &part) {
-            *outcome = part;
-        }
-        let metrics = &mut state.metrics;
-        metrics.started_at = None;
-        metrics.duration = Some(duration);
-        metrics.succeeded = result.is_some();
-        if let Some((saved_at, record_count)) = result {
-            metrics.saved_at = saved_at;
-            metrics.record_count = record_count;
-            metrics.count += 1;
-        }
-    }
 }
 
 #[cfg(feature = "node")]
@@ -340,7 +327,7 @@ impl Snapshots {
     /// it is in progress.
     pub(crate) fn part_result(&self, name: &str) -> Option<PartResult> {
         match &self.state().part {
-            Some((part_name, outcome)) if part_name == name => outcome.clone(),
+            Some(part) if part.name == name => part.result.clone(),
             _ => Some(Err("the node has since restarted or started another snapshot".to_owned())),
         }
     }
@@ -394,11 +381,11 @@ pub(crate) fn start(
     }
     let started_at = Instant::now();
     if cut.is_some() {
-        state.part = Some((name.as_str().to_owned(), None));
-    }
-    if cut.is_some() && name.as_str().starts_with(SCHEDULED_PREFIX) {
-        state.cluster_wide_count += 1;
-        state.due_at = handle.node().config.snapshot_every.map(|interval| started_at + interval);
+        state.part = Some(Part { name: name.as_str().to_owned(), result: None });
+        if name.as_str().starts_with(SCHEDULED_PREFIX) {
+            state.cluster_wide_count += 1;
+            state.due_at = handle.node().config.snapshot_every.map(|every| started_at + every);
+        }
     }
     let handle = Handle::for_command(handle.node());
     let coordinator = Coordinator { handle, data, name, cut, created_at, started_at };
@@ -443,27 +430,48 @@ impl Coordinator {
         let took = self.started_at.elapsed();
         let name = self.name.as_str();
         match &result {
-            Ok((info, _)) => tracing::info!(
-                name, path = %info.path.display(), files = info.file_count, bytes = info.bytes,
-                ?took, "snapshot taken"
-            ),
+            Ok((info, _)) => {
+                tracing::info!(
+                    name, path = %info.path.display(), files = info.file_count, bytes = info.bytes,
+                    ?took, "snapshot taken"
+                );
+                if self.is_scheduled() {
+                    self.prune();
+                }
+                if let Some(uploader) = &self.handle.node().snapshots.uploader {
+                    uploader.on_snapshot();
+                }
+            }
             Err(error) => tracing::error!(name, %error, "snapshot failed"),
         }
-        if result.is_ok() && name.starts_with(SCHEDULED_PREFIX) {
-            self.prune();
+        self.record(&result, took);
+        result.map(|(info, _)| info)
+    }
+
+    fn is_scheduled(&self) -> bool {
+        self.name.as_str().starts_with(SCHEDULED_PREFIX)
+    }
+
+    /// Records the result of [`Self::take`], which allows the next snapshot to start.
+    fn record(&self, result: &Result<(SnapshotInfo, u64), SnapshotError>, took: Duration) {
+        let mut state = self.handle.node().snapshots.state();
+        if self.cut.is_some() {
+            state.needs_local_snapshot |= result.is_err() && self.is_scheduled();
+            if let Some(part) = &mut state.part {
+                debug_assert!(part.name == self.name.as_str() && part.result.is_none());
+                let path = result.as_ref().map(|(info, _)| info.path.display().to_string());
+                part.result = Some(path.map_err(ToString::to_string));
+            }
         }
-        if let (Ok(_), Some(uploader)) = (&result, &self.handle.node().snapshots.uploader) {
-            uploader.on_snapshot();
+        let metrics = &mut state.metrics;
+        metrics.started_at = None;
+        metrics.duration = Some(took);
+        metrics.succeeded = result.is_ok();
+        if let Ok((_, record_count)) = result {
+            metrics.saved_at = self.created_at;
+            metrics.record_count = *record_count;
+            metrics.count += 1;
         }
-        let completed =
-            result.as_ref().ok().map(|(_, record_count)| (self.created_at, *record_count));
-        let outcome = result.as_ref().map(|(info, _)| info.path.display().to_string());
-        let part = self.cut.map(|_| outcome.map_err(ToString::to_string));
-        self.handle.node().snapshots.record_result(took, completed, part);
-        if result.is_err() && self.cut.is_some() && name.starts_with(SCHEDULED_PREFIX) {
-            self.handle.node().snapshots.state().needs_local_snapshot = true;
-        }
-        result.map(|(info, _)| SnapshotInfo { took, ..info })
     }
 
     /// Removes the oldest scheduled snapshots beyond the retention count.
@@ -535,6 +543,20 @@ impl Coordinator {
         Ok(Some(ClusterPart { member: current.member, members: current.members, slots, cleared }))
     }
 
+    /// Waits, for a bounded time, until the wall clock has passed the cut.
+    fn wait_for_cut(&self, cut: Timestamp) {
+        let (wait_until, timeout) = if self.cut.is_some() {
+            // The clocks of other nodes may lag by up to the allowed drift.
+            (cut.wall() + self.handle.node().config.cluster.clock_drift_max, CUT_WAIT_MAX)
+        } else {
+            (cut.wall(), WALL_CLOCK_WAIT_MAX)
+        };
+        let started_at = Instant::now();
+        while wall_time() <= wait_until && started_at.elapsed() < timeout {
+            std::thread::sleep(CUT_POLL_INTERVAL);
+        }
+    }
+
     /// Performs the steps in the module documentation. Returns the snapshot and the number of
     /// records that the shards have written.
     fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
@@ -546,18 +568,7 @@ impl Coordinator {
         if latest > cut {
             return Err(SnapshotError::Ahead);
         }
-        // The clocks of other nodes may lag by up to the allowed drift.
-        let (wait_until, timeout) = match self.cut {
-            Some(cut) => {
-                let drift_max = self.handle.node().config.cluster.clock_drift_max;
-                (cut.wall() + drift_max, CUT_WAIT_MAX)
-            }
-            None => (cut.wall(), WALL_CLOCK_WAIT_MAX),
-        };
-        let wait_started_at = Instant::now();
-        while wall_time() <= wait_until && wait_started_at.elapsed() < timeout {
-            std::thread::sleep(CUT_POLL_INTERVAL);
-        }
+        self.wait_for_cut(cut);
         let advance_clocks = move |state: &mut CoreState| state.core.advance_clocks(cut);
         block_on(self.handle.on_all_cores(advance_clocks))?;
         let (mut files, mut record_count) = (Vec::new(), 0);
@@ -580,7 +591,7 @@ impl Coordinator {
             created_at: self.created_at,
             file_count: metadata.file_count,
             bytes: metadata.bytes,
-            took: Duration::ZERO,
+            took: self.started_at.elapsed(),
         };
         Ok((info, record_count))
     }
@@ -598,17 +609,11 @@ struct Ownership {
 /// Returns false if the core may be missing acknowledged writes, or may hold keys whose tombstones
 /// the other replicas have already collected.
 fn is_complete(state: &mut CoreState) -> bool {
+    use UnreadyReason::{Empty, Recovering, Verifying};
     let now = state.time();
-    let core = &state.core;
-    let is_incomplete = |it: &UnreadyReason| {
-        matches!(
-            it,
-            UnreadyReason::Verifying | UnreadyReason::Empty | UnreadyReason::Recovering(..)
-        )
-    };
-    core.replication
-        .as_ref()
-        .is_none_or(|it| !it.unready_reasons(now, &core.shards).iter().any(is_incomplete))
+    let Some(replication) = &state.core.replication else { return true };
+    let reasons = replication.unready_reasons(now, &state.core.shards);
+    !reasons.iter().any(|reason| matches!(reason, Verifying | Empty | Recovering(..)))
 }
 
 /// A guard that unpins the WAL files of these cores when dropped.

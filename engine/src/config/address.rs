@@ -73,7 +73,7 @@ fn parse_address(text: &str) -> ParseResult<ClientAddress> {
     }
 }
 
-/// Formats addresses so that [`addresses`] can parse them back.
+/// The inverse of [`parse_addresses`].
 pub(super) fn format_addresses(addresses: &[ClientAddress]) -> String {
     if addresses.is_empty() { "off".to_owned() } else { join(addresses.iter()) }
 }

@@ -174,9 +174,7 @@ impl ClusterConfig {
         match name {
             "cluster" => self.address = cluster_address(text)?,
             "cluster_announce" => self.announce = keyword_or(text, "auto", endpoint)?,
-            "join" => {
-                self.join = split_list(text).map(endpoint).collect::<ParseResult<Vec<_>>>()?
-            }
+            "join" => self.join = parse_list(text, endpoint)?,
             "bootstrap" => self.bootstrap = boolean(text)?,
             "cluster_name" => self.name = short_name(text)?,
             "node_id" => self.node_name = short_name(text)?,
@@ -215,9 +213,7 @@ impl ClusterConfig {
             "keepalive" => self.keepalive = positive_duration(text)?,
             "cluster_security" => self.security = one_of(text, &SECURITY_MODES)?,
             "cluster_secret" => text.clone_into(&mut self.secret),
-            "trusted_keys" => {
-                self.trusted_keys = split_list(text).map(public_key).collect::<ParseResult<_>>()?
-            }
+            "trusted_keys" => self.trusted_keys = parse_list(text, public_key)?,
             "cluster_key" if text.is_empty() => self.cluster_key.clear(),
             "cluster_key" => self.cluster_key = public_key(text)?,
             _ => return Err(OptionError::Unknown),
@@ -284,8 +280,7 @@ fn collector_url(text: &str) -> ParseResult<String> {
     }
 }
 
-/// Parses the cluster address. Port 0 is rejected, because the address is advertised to other
-/// nodes.
+/// Parses the cluster address. Port 0 is rejected, because the address is advertised to peers.
 fn cluster_address(text: &str) -> ParseResult<Option<SocketAddr>> {
     match address(text)? {
         Some(address) if address.port() == 0 => invalid(
@@ -295,8 +290,9 @@ fn cluster_address(text: &str) -> ParseResult<Option<SocketAddr>> {
     }
 }
 
-fn split_list(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|it| !it.is_empty())
+/// Parses a comma-separated list, ignoring empty items.
+fn parse_list<T>(text: &str, parse: fn(&str) -> ParseResult<T>) -> ParseResult<Vec<T>> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(parse).collect()
 }
 
 /// Parses a name of at most 64 printable ASCII characters.

@@ -361,6 +361,7 @@ impl Config {
             "socket_mode" => self.socket_mode = permissions(text)?,
             "announce" => self.announce = keyword_or(text, "auto", endpoint)?,
             "admin" => self.admin = address(text)?,
+            // `cores` and `cpus` share one field, so the default of one must not reset the other.
             "cores" if text == "all" => {
                 if !matches!(self.cores, Cores::Cpus(_)) {
                     self.cores = Cores::All;

@@ -16,15 +16,6 @@ pub struct OptionInfo {
     pub help: &'static str,
 }
 
-const fn option(
-    name: &'static str,
-    value: &'static str,
-    default: &'static str,
-    help: &'static str,
-) -> OptionInfo {
-    OptionInfo { name, value, default, help }
-}
-
 impl OptionInfo {
     /// Returns true if this value of the option must be redacted. The path of a secret file is not
     /// redacted.
@@ -61,355 +52,207 @@ impl OptionInfo {
     }
 }
 
+/// Builds a table of options from entries of the form `NAME: SYNTAX = DEFAULT, HELP;`.
+macro_rules! options {
+    ($($name:literal: $value:literal = $default:literal, $help:literal;)*) => {
+        &[$(OptionInfo { name: $name, value: $value, default: $default, help: $help }),*]
+    };
+}
+
 /// Every option of a node.
-pub const OPTIONS: &[OptionInfo] = &[
-    option(
-        "listen",
-        "ADDR[,ADDR...]|off",
-        "127.0.0.1:7379",
-        "addresses for Redis clients: HOST:PORT, or unix:PATH for a Unix-domain socket",
-    ),
-    option("socket_mode", "MODE", "770", "permissions of Unix-domain sockets, in octal"),
-    option(
-        "announce",
-        "HOST:PORT|auto",
-        "auto",
-        "client address advertised in a cluster (auto: the address that the client connected to)",
-    ),
-    option(
-        "admin",
-        "ADDR|off",
-        "127.0.0.1:7381",
-        "address that serves the status page, /metrics, /healthz and /readyz",
-    ),
-    option("tls_listen", "ADDR|off", "off", "address for TLS clients"),
-    option("tls_cert", "FILE", "", "the node's certificate chain (PEM); reloaded when it changes"),
-    option("tls_key", "FILE", "", "the private key of the certificate (PEM)"),
-    option("tls_ca", "FILE", "", "certificate authorities for client certificates (PEM)"),
-    option("tls_clients", "off|optional|required", "off", "client certificate authentication"),
-    option(
-        "tls_user",
-        "off|cn|uri",
-        "off",
-        "field of a client certificate that names the user, instead of AUTH",
-    ),
-    option(
-        "cores",
-        "N|all",
-        "all",
-        "number of cores, one per CPU (all: every CPU, up to the container's CPU limit)",
-    ),
-    option("cpus", "LIST|any", "any", "CPUs to run on, such as 0,2-3 (instead of cores)"),
-    option("shards", "N|cores", "cores", "number of shards that partition the keys"),
-    option(
-        "storage",
-        "NAME",
-        "file",
+pub const OPTIONS: &[OptionInfo] = options! {
+    "listen": "ADDR[,ADDR...]|off" = "127.0.0.1:7379",
+        "addresses for Redis clients: HOST:PORT, or unix:PATH for a Unix-domain socket";
+    "socket_mode": "MODE" = "770",
+        "permissions of Unix-domain sockets, in octal";
+    "announce": "HOST:PORT|auto" = "auto",
+        "client address advertised in a cluster (auto: the address that the client connected to)";
+    "admin": "ADDR|off" = "127.0.0.1:7381",
+        "address that serves the status page, /metrics, /healthz and /readyz";
+    "tls_listen": "ADDR|off" = "off",
+        "address for TLS clients";
+    "tls_cert": "FILE" = "",
+        "the node's certificate chain (PEM); reloaded when it changes";
+    "tls_key": "FILE" = "",
+        "the private key of the certificate (PEM)";
+    "tls_ca": "FILE" = "",
+        "certificate authorities for client certificates (PEM)";
+    "tls_clients": "off|optional|required" = "off",
+        "client certificate authentication";
+    "tls_user": "off|cn|uri" = "off",
+        "field of a client certificate that names the user, instead of AUTH";
+    "cores": "N|all" = "all",
+        "number of cores, one per CPU (all: every CPU, up to the container's CPU limit)";
+    "cpus": "LIST|any" = "any",
+        "CPUs to run on, such as 0,2-3 (instead of cores)";
+    "shards": "N|cores" = "cores",
+        "number of shards that partition the keys";
+    "storage": "NAME" = "file",
         "storage backend: file (on disk), lsm (on disk, for more keys than memory can index), \
-         memory (lost at shutdown), cache (in memory, with eviction)",
-    ),
-    option(
-        "data",
-        "DIR",
-        "./gridkv-data",
-        "data directory of an on-disk backend; used by one node at a time",
-    ),
-    option(
-        "durability",
-        "commit|interval:TIME|none",
-        "commit",
+         memory (lost at shutdown), cache (in memory, with eviction)";
+    "data": "DIR" = "./gridkv-data",
+        "data directory of an on-disk backend; used by one node at a time";
+    "durability": "commit|interval:TIME|none" = "commit",
         "commit: reply once the write is on disk; interval: reply immediately, sync within TIME; \
-         none: reply immediately, no guarantee",
-    ),
-    option("cache", "SIZE", "512MiB", "size of the record cache of an on-disk backend"),
-    option("segment", "SIZE", "64MiB", "size of WAL segments, a power of two, 1MiB to 64MiB"),
-    option("sync", "auto|fdatasync|dsync", "auto", "WAL sync method (auto: the faster one)"),
-    option(
-        "scrub_interval",
-        "TIME|off",
-        "7days",
-        "how often all files are checked for damage, in the background",
-    ),
-    option("snapshot_every", "TIME|off", "off", "interval between automatic snapshots"),
-    option("snapshot_keep", "N", "7", "number of automatic snapshots to retain"),
-    option(
-        "snapshot_to",
-        "command:PROGRAM|s3://BUCKET/PREFIX|off",
-        "off",
-        "where snapshots are uploaded and verified (s3 requires a build with that feature)",
-    ),
-    option("snapshot_to_keep", "N", "7", "number of complete automatic uploads to retain"),
-    option(
-        "snapshot_to_timeout",
-        "TIME",
-        "15m",
-        "timeout for uploading or downloading one snapshot file",
-    ),
-    option("max_memory", "SIZE|none", "none", "memory limit for records and index"),
-    option(
-        "eviction",
-        "POLICY",
-        "noeviction",
-        "policy at the memory limit: noeviction rejects writes; lfu, lru and random evict any \
-         key; volatile-lfu, volatile-lru, volatile-random and volatile-ttl evict only keys with \
-         an expiry",
-    ),
-    option("max_value", "SIZE", "16MiB", "maximum value size, at most 512MiB"),
-    option(
-        "change_log",
-        "SIZE|off",
-        "off",
-        "buffer of recent changes, for keyspace notifications and the change stream of the API",
-    ),
-    option(
-        "shared_reads",
-        "SIZE|off",
-        "off",
-        "cache from which the embedded API reads without contacting a core (64MiB when embedded)",
-    ),
-    option(
-        "ordered_index",
-        "true|false",
-        "false",
+         none: reply immediately, no guarantee";
+    "cache": "SIZE" = "512MiB",
+        "size of the record cache of an on-disk backend";
+    "segment": "SIZE" = "64MiB",
+        "size of WAL segments, a power of two, 1MiB to 64MiB";
+    "sync": "auto|fdatasync|dsync" = "auto",
+        "WAL sync method (auto: the faster one)";
+    "scrub_interval": "TIME|off" = "7days",
+        "how often all files are checked for damage, in the background";
+    "snapshot_every": "TIME|off" = "off",
+        "interval between automatic snapshots";
+    "snapshot_keep": "N" = "7",
+        "number of automatic snapshots to retain";
+    "snapshot_to": "command:PROGRAM|s3://BUCKET/PREFIX|off" = "off",
+        "where snapshots are uploaded and verified (s3 requires a build with that feature)";
+    "snapshot_to_keep": "N" = "7",
+        "number of complete automatic uploads to retain";
+    "snapshot_to_timeout": "TIME" = "15m",
+        "timeout for uploading or downloading one snapshot file";
+    "max_memory": "SIZE|none" = "none",
+        "memory limit for records and index";
+    "eviction": "POLICY" = "noeviction",
+        "policy at the memory limit: noeviction rejects writes; lfu, lru and random evict any key; \
+         volatile-lfu, volatile-lru, volatile-random and volatile-ttl evict only keys with an \
+         expiry";
+    "max_value": "SIZE" = "16MiB",
+        "maximum value size, at most 512MiB";
+    "change_log": "SIZE|off" = "off",
+        "buffer of recent changes, for keyspace notifications and the change stream of the API";
+    "shared_reads": "SIZE|off" = "off",
+        "cache from which the embedded API reads without contacting a core (64MiB when embedded)";
+    "ordered_index": "true|false" = "false",
         "keep an in-memory ordered index for range and prefix scans of the embedded API (not \
-         needed with lsm)",
-    ),
-    option("pinned", "true|false", "true", "pin each core to one CPU"),
-    option(
-        "runtime",
-        "auto|io_uring|portable",
-        "auto",
+         needed with lsm)";
+    "pinned": "true|false" = "true",
+        "pin each core to one CPU";
+    "runtime": "auto|io_uring|portable" = "auto",
         "I/O interface (portable: epoll and threads; auto: io_uring if available, otherwise \
-         portable)",
-    ),
-    option(
-        "idle",
-        "auto|park|batch:TIME|spin:TIME|poll",
-        "auto",
-        "behaviour of an idle core (auto: spins briefly after in-process calls; batch: under \
-         load, waits to batch requests)",
-    ),
-    option("max_clients", "N", "10000", "maximum number of concurrent clients"),
-    option(
-        "client_timeout",
-        "TIME",
-        "0s",
-        "disconnect clients that are idle for this long (0s: never)",
-    ),
-    option(
-        "output_timeout",
-        "TIME",
-        "60s",
-        "disconnect clients that leave replies unread for this long",
-    ),
-    option("output_limit", "SIZE", "256MiB", "maximum size of unread replies per client"),
-    option("input_limit", "SIZE", "256MiB", "maximum size of incomplete requests per core"),
-    option(
-        "waiting_limit",
-        "SIZE",
-        "256MiB",
-        "maximum size of in-flight requests, and of unread replies, per core",
-    ),
-    option("password", "TEXT", "", "password that clients must send (empty: none)"),
-    option(
-        "acl_file",
-        "FILE",
-        "",
-        "file of users and permissions, with lines `user NAME RULE ...` (empty: none)",
-    ),
-    option(
-        "protected_mode",
-        "yes|no",
-        "yes",
-        "serve only local clients if the node has no password",
-    ),
-    option(
-        "admin_tls",
-        "true|false",
-        "false",
-        "use TLS on the admin port, with tls_cert and tls_key",
-    ),
-    option(
-        "admin_auth",
-        "auto|true|false",
-        "auto",
+         portable)";
+    "idle": "auto|park|batch:TIME|spin:TIME|poll" = "auto",
+        "behaviour of an idle core (auto: spins briefly after in-process calls; batch: under load, \
+         waits to batch requests)";
+    "max_clients": "N" = "10000",
+        "maximum number of concurrent clients";
+    "client_timeout": "TIME" = "0s",
+        "disconnect clients that are idle for this long (0s: never)";
+    "output_timeout": "TIME" = "60s",
+        "disconnect clients that leave replies unread for this long";
+    "output_limit": "SIZE" = "256MiB",
+        "maximum size of unread replies per client";
+    "input_limit": "SIZE" = "256MiB",
+        "maximum size of incomplete requests per core";
+    "waiting_limit": "SIZE" = "256MiB",
+        "maximum size of in-flight requests, and of unread replies, per core";
+    "password": "TEXT" = "",
+        "password that clients must send (empty: none)";
+    "acl_file": "FILE" = "",
+        "file of users and permissions, with lines `user NAME RULE ...` (empty: none)";
+    "protected_mode": "yes|no" = "yes",
+        "serve only local clients if the node has no password";
+    "admin_tls": "true|false" = "false",
+        "use TLS on the admin port, with tls_cert and tls_key";
+    "admin_auth": "auto|true|false" = "auto",
         "require authentication on the admin port, except for /healthz and /readyz (auto: if \
-         clients need a password)",
-    ),
-    option("debug_commands", "true|false", "false", "enable the DEBUG command"),
-    option(
-        "slowlog_threshold",
-        "TIME|off",
-        "10ms",
-        "commands slower than this are recorded in the slow log",
-    ),
-    option("slowlog_len", "N", "128", "number of slow log entries per core"),
-    option("large_request", "SIZE|off", "1MiB", "larger requests are logged (COMMANDLOG)"),
-    option(
-        "large_reply",
-        "SIZE|off",
-        "1MiB",
-        "requests with larger replies are logged (COMMANDLOG)",
-    ),
-    option(
-        "latency_threshold",
-        "TIME|off",
-        "10ms",
-        "work that blocks a core for longer is recorded (LATENCY)",
-    ),
-    option("cluster", "ADDR|off", "off", "address for other nodes (TCP and UDP)"),
-    option(
-        "cluster_announce",
-        "HOST:PORT|auto",
-        "auto",
-        "address advertised to other nodes, for example behind NAT (auto: the cluster address)",
-    ),
-    option(
-        "join",
-        "HOST:PORT,...",
-        "",
-        "seed nodes to join through (empty: bootstrap a new cluster, once); names are resolved \
-         for each attempt",
-    ),
-    option(
-        "bootstrap",
-        "true|false",
-        "false",
-        "form a cluster immediately, without first listening for an existing one",
-    ),
-    option(
-        "replace",
-        "NAME",
-        "",
-        "a permanently lost member that this node replaces when it joins",
-    ),
-    option("cluster_name", "NAME", "gridkv", "cluster name; nodes of other clusters are rejected"),
-    option("node_id", "NAME", "", "this node's name (empty: derived from its identity)"),
-    option("zone", "NAME", "", "this node's failure zone; replicas are spread over zones"),
-    option("replicas", "N", "3", "replication factor; used only when the cluster is formed"),
-    option(
-        "min_copies",
-        "N|majority",
-        "majority",
+         clients need a password)";
+    "debug_commands": "true|false" = "false",
+        "enable the DEBUG command";
+    "slowlog_threshold": "TIME|off" = "10ms",
+        "commands slower than this are recorded in the slow log";
+    "slowlog_len": "N" = "128",
+        "number of slow log entries per core";
+    "large_request": "SIZE|off" = "1MiB",
+        "larger requests are logged (COMMANDLOG)";
+    "large_reply": "SIZE|off" = "1MiB",
+        "requests with larger replies are logged (COMMANDLOG)";
+    "latency_threshold": "TIME|off" = "10ms",
+        "work that blocks a core for longer is recorded (LATENCY)";
+    "cluster": "ADDR|off" = "off",
+        "address for other nodes (TCP and UDP)";
+    "cluster_announce": "HOST:PORT|auto" = "auto",
+        "address advertised to other nodes, for example behind NAT (auto: the cluster address)";
+    "join": "HOST:PORT,..." = "",
+        "seed nodes to join through (empty: bootstrap a new cluster, once); names are resolved for \
+         each attempt";
+    "bootstrap": "true|false" = "false",
+        "form a cluster immediately, without first listening for an existing one";
+    "replace": "NAME" = "",
+        "a permanently lost member that this node replaces when it joins";
+    "cluster_name": "NAME" = "gridkv",
+        "cluster name; nodes of other clusters are rejected";
+    "node_id": "NAME" = "",
+        "this node's name (empty: derived from its identity)";
+    "zone": "NAME" = "",
+        "this node's failure zone; replicas are spread over zones";
+    "replicas": "N" = "3",
+        "replication factor; used only when the cluster is formed";
+    "min_copies": "N|majority" = "majority",
         "minimum number of replicas that must acknowledge a write; used only when the cluster is \
-         formed",
-    ),
-    option(
-        "multi",
-        "any|strict",
-        "any",
-        "multi-key MULTI in a cluster (any: runs without isolation; strict: is rejected)",
-    ),
-    option("write_quorum", "N|majority", "majority", "replicas that a write at quorum waits for"),
-    option("read_quorum", "N|majority", "majority", "replicas that a read at quorum queries"),
-    option(
-        "virtual_nodes",
-        "N",
-        "128",
+         formed";
+    "multi": "any|strict" = "any",
+        "multi-key MULTI in a cluster (any: runs without isolation; strict: is rejected)";
+    "write_quorum": "N|majority" = "majority",
+        "replicas that a write at quorum waits for";
+    "read_quorum": "N|majority" = "majority",
+        "replicas that a read at quorum queries";
+    "virtual_nodes": "N" = "128",
         "this node's positions on the token ring, which is its weight; 1 on all nodes gives each \
-         one equal range",
-    ),
-    option("request_timeout", "TIME", "1s", "how long an operation may wait for replicas"),
-    option("max_clock_drift", "TIME", "500ms", "how far ahead another node's clock may be"),
-    option(
-        "read_leases",
-        "true|false",
-        "false",
+         one equal range";
+    "request_timeout": "TIME" = "1s",
+        "how long an operation may wait for replicas";
+    "max_clock_drift": "TIME" = "500ms",
+        "how far ahead another node's clock may be";
+    "read_leases": "true|false" = "false",
         "let a key's first replica serve repeated linearizable reads locally; writes wait for the \
-         lease, up to max_clock_drift",
-    ),
-    option(
-        "sync_log",
-        "SIZE",
-        "16MiB",
-        "buffer of recent writes, from which a reconnected peer catches up",
-    ),
-    option(
-        "repair_interval",
-        "TIME",
-        "10min",
-        "interval between anti-entropy rounds, which compare all data with the other replicas",
-    ),
-    option(
-        "move_rate",
-        "SIZE|off",
-        "off",
-        "limit for fetching missing data from other nodes, in bytes per second per core",
-    ),
-    option("probe_interval", "TIME", "350ms", "interval between SWIM probes"),
-    option("probe_timeout", "TIME", "150ms", "probe timeout, before probing indirectly"),
-    option("exchange_interval", "TIME", "10s", "interval between member list exchanges"),
-    option(
-        "evict_after",
-        "TIME|off",
-        "off",
-        "remove members that are down for this long, but keep at least --replicas members",
-    ),
-    option(
-        "max_absence",
-        "TIME",
-        "24h",
-        "absence after which `gridkv status` recommends removing or replacing a dead member",
-    ),
-    option("forget_after", "TIME", "1h", "how long dead members are remembered"),
-    option(
-        "protocol",
-        "N|latest",
-        "latest",
-        "highest peer protocol version to use; pin it during an upgrade to allow a rollback",
-    ),
-    option(
-        "transport",
-        "NAME",
-        "tcp",
-        "transport between nodes, the same on all: tcp, tls (tcp, encrypted), quic",
-    ),
-    option(
-        "connect_timeout",
-        "TIME",
-        "3s",
-        "timeout for connecting to another node, and for the handshake",
-    ),
-    option(
-        "peer_timeout",
-        "TIME",
-        "3s",
-        "how long another node may leave data unacknowledged before the connection is closed",
-    ),
-    option(
-        "keepalive",
-        "TIME",
-        "10s",
-        "idle time after which a connection between nodes is probed",
-    ),
-    option(
-        "cluster_security",
-        "auto|off|sign|tls",
-        "auto",
+         lease, up to max_clock_drift";
+    "sync_log": "SIZE" = "16MiB",
+        "buffer of recent writes, from which a reconnected peer catches up";
+    "repair_interval": "TIME" = "10min",
+        "interval between anti-entropy rounds, which compare all data with the other replicas";
+    "move_rate": "SIZE|off" = "off",
+        "limit for fetching missing data from other nodes, in bytes per second per core";
+    "probe_interval": "TIME" = "350ms",
+        "interval between SWIM probes";
+    "probe_timeout": "TIME" = "150ms",
+        "probe timeout, before probing indirectly";
+    "exchange_interval": "TIME" = "10s",
+        "interval between member list exchanges";
+    "evict_after": "TIME|off" = "off",
+        "remove members that are down for this long, but keep at least --replicas members";
+    "max_absence": "TIME" = "24h",
+        "absence after which `gridkv status` recommends removing or replacing a dead member";
+    "forget_after": "TIME" = "1h",
+        "how long dead members are remembered";
+    "protocol": "N|latest" = "latest",
+        "highest peer protocol version to use; pin it during an upgrade to allow a rollback";
+    "transport": "NAME" = "tcp",
+        "transport between nodes, the same on all: tcp, tls (tcp, encrypted), quic";
+    "connect_timeout": "TIME" = "3s",
+        "timeout for connecting to another node, and for the handshake";
+    "peer_timeout": "TIME" = "3s",
+        "how long another node may leave data unacknowledged before the connection is closed";
+    "keepalive": "TIME" = "10s",
+        "idle time after which a connection between nodes is probed";
+    "cluster_security": "auto|off|sign|tls" = "auto",
         "sign: nodes authenticate each other; tls: they also encrypt (auto: sign when there is a \
-         secret, a password or a key)",
-    ),
-    option(
-        "cluster_secret",
-        "TEXT|file:PATH",
-        "",
-        "shared secret that authenticates nodes, the same on all (empty: the password)",
-    ),
-    option("trusted_keys", "KEY,...", "", "public keys of the trusted nodes (sign, tls)"),
-    option("cluster_key", "KEY", "", "public key that signed the node certificates (sign)"),
-    option(
-        "trace_sample",
-        "N|off",
-        "off",
+         secret, a password or a key)";
+    "cluster_secret": "TEXT|file:PATH" = "",
+        "shared secret that authenticates nodes, the same on all (empty: the password)";
+    "trusted_keys": "KEY,..." = "",
+        "public keys of the trusted nodes (sign, tls)";
+    "cluster_key": "KEY" = "",
+        "public key that signed the node certificates (sign)";
+    "trace_sample": "N|off" = "off",
         "in a cluster, trace operations on one in N keys, logging their timings on every node \
-         involved",
-    ),
-    option(
-        "otlp",
-        "URL|off",
-        "off",
-        "OTLP/HTTP collector that also receives the traces, such as http://127.0.0.1:4318",
-    ),
-    option("log", "LEVEL", "info", "log level: error, warn, info, debug, trace"),
-    option("log_format", "human|json", "human", "log output format"),
-];
+         involved";
+    "otlp": "URL|off" = "off",
+        "OTLP/HTTP collector that also receives the traces, such as http://127.0.0.1:4318";
+    "log": "LEVEL" = "info",
+        "log level: error, warn, info, debug, trace";
+    "log_format": "human|json" = "human",
+        "log output format";
+};

@@ -38,53 +38,33 @@ fn unknown_option_is_rejected_in_every_source() {
 
 #[test]
 fn invalid_values_are_rejected_without_effect() {
-    let bad = [
-        ("listen", "nowhere"),
-        ("listen", "unix:"),
-        ("listen", "127.0.0.1:1,off"),
-        ("listen", ""),
-        ("socket_mode", "778"),
-        ("socket_mode", "1777"),
-        ("socket_mode", "rw"),
-        ("cores", "0"),
-        ("cores", "-1"),
-        ("cpus", "3-1"),
-        ("cpus", "1,1"),
-        ("max_memory", "12XB"),
-        ("eviction", "oldest"),
-        ("data", ""),
-        ("durability", "interval"),
-        ("durability", "interval:0s"),
-        ("durability", "always"),
-        ("cache", "1KiB"),
-        ("segment", "3MiB"),
-        ("segment", "512KiB"),
-        ("segment", "128MiB"),
-        ("segment", "256MiB"),
-        ("sync", "fsync"),
-        ("idle", "spin"),
-        ("idle", "spin:fast"),
-        ("idle", "batch"),
-        ("client_timeout", "soon"),
-        ("debug_commands", "yes"),
-        ("announce", "0.0.0.0:7379"),
-        ("announce", "[::]:7379"),
-        ("announce", ":7379"),
-        ("announce", "node-1"),
-        ("announce", "node-1:0"),
-        ("announce", "off"),
-        ("cluster_announce", "0.0.0.0:7380"),
-        ("cluster_announce", ""),
-        ("cluster", "10.0.0.1:0"),
-        ("join", "0.0.0.0:7380"),
-        ("join", "10.0.0.1:7380,node 2:7380"),
-    ];
-    for (name, text) in bad {
-        let mut config = Config::default();
-        let error = config.set_from(name, text, "test").unwrap_err();
-        assert!(matches!(error, ConfigError::Invalid { .. }), "{name} = {text}: {error}");
-        assert_eq!(config, Config::default());
-    }
+    let assert_rejected = |name: &str, texts: &[&str]| {
+        for &text in texts {
+            let mut config = Config::default();
+            let error = config.set_from(name, text, "test").unwrap_err();
+            assert!(matches!(error, ConfigError::Invalid { .. }), "{name} = {text}: {error}");
+            assert_eq!(config, Config::default());
+        }
+    };
+    assert_rejected("listen", &["nowhere", "unix:", "127.0.0.1:1,off", ""]);
+    assert_rejected("socket_mode", &["778", "1777", "rw"]);
+    assert_rejected("cores", &["0", "-1"]);
+    assert_rejected("cpus", &["3-1", "1,1"]);
+    assert_rejected("max_memory", &["12XB"]);
+    assert_rejected("eviction", &["oldest"]);
+    assert_rejected("data", &[""]);
+    assert_rejected("durability", &["interval", "interval:0s", "always"]);
+    assert_rejected("cache", &["1KiB"]);
+    assert_rejected("segment", &["3MiB", "512KiB", "128MiB", "256MiB"]);
+    assert_rejected("sync", &["fsync"]);
+    assert_rejected("idle", &["spin", "spin:fast", "batch"]);
+    assert_rejected("client_timeout", &["soon"]);
+    assert_rejected("debug_commands", &["yes"]);
+    assert_rejected("announce", &["0.0.0.0:7379", "[::]:7379", ":7379"]);
+    assert_rejected("announce", &["node-1", "node-1:0", "off"]);
+    assert_rejected("cluster_announce", &["0.0.0.0:7380", ""]);
+    assert_rejected("cluster", &["10.0.0.1:0"]);
+    assert_rejected("join", &["0.0.0.0:7380", "10.0.0.1:7380,node 2:7380"]);
 }
 
 #[test]

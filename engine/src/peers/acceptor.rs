@@ -43,6 +43,7 @@ struct Incoming {
 /// The connections that are waiting for their preamble.
 pub(crate) struct Acceptor {
     unauthenticated: PreAuth<u32, Instant>,
+    /// By ring token.
     pending: BTreeMap<u32, Incoming>,
     /// Connections with a partial preamble and the time to read each again, in time order. The
     /// partial bytes stay in the socket, so waiting for readability would fire continuously.
@@ -101,7 +102,10 @@ impl Control {
                 Ok(Some(accepted)) => accepted,
                 Ok(None) => break,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a peer connection; check the open file limit");
+                    tracing::warn!(
+                        %error,
+                        "cannot accept a peer connection; check the open file limit"
+                    );
                     break;
                 }
             };
@@ -196,13 +200,13 @@ impl Links {
         let id = LinkId(self.next_token());
         let evicted = self.unauthenticated.admit(now, id, self.origin(address));
         self.evict(ring, now, evicted);
-        let proven_key = self.transport.peer_key(&socket);
+        let transport_key = self.transport.peer_key(&socket);
         let connection = ring.adopt(socket);
         let handshake = Handshake::respond(&self.local, self.hello, random_bytes(), shard);
         let deadline = now + self.transport.connect_timeout;
         let state = LinkState::Handshaking(connection, Box::new(handshake), deadline);
         let mut link = Link::accepted(address, shard, state);
-        link.transport_key = proven_key;
+        link.transport_key = transport_key;
         link.tls = self.transport.tls.as_ref().map(|tls| Box::new(tls.accept()));
         self.links.insert(id, link);
         self.register_connection(connection, id);

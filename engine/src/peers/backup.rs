@@ -67,10 +67,9 @@ pub(crate) fn start_staggered_snapshots(
         std::thread::sleep(POLL_INTERVAL);
     }
     if is_cancelled() {
-        Ok(())
-    } else {
-        start_on_all_members(handle, &require_all_alive(handle)?, &name())
+        return Ok(());
     }
+    start_on_all_members(handle, &require_all_alive(handle)?, &name())
 }
 
 /// Returns the cluster state, or an error if a member is unreachable.
@@ -113,7 +112,7 @@ pub(super) fn start_local_snapshot(handle: &Handle, name: &str, cut: Timestamp) 
     }
 }
 
-/// Returns the outcome of this node's part of a cluster-wide snapshot.
+/// Returns the outcome of this node's part of a snapshot, or `Bool(false)` if there is none yet.
 pub(super) fn local_snapshot_outcome(handle: &Handle, name: &str) -> CallReply {
     match handle.node().snapshots.part_result(name) {
         None => CallReply::Bool(false),

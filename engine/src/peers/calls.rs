@@ -37,13 +37,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_COUNT_MAX: usize = 1_024;
 /// Maximum total size of the keys in one reply, in bytes.
 const REPLY_BYTES_MAX: usize = 4 << 20;
-
-type ReplySender = oneshot::Sender<Result<CallReply, Error>>;
+/// Maximum number of index slots that one local scan step visits.
+const STEP_BUDGET_MAX: usize = 2_048;
 
 /// An outgoing call that is waiting for its reply.
 struct PendingCall {
     deadline: Instant,
-    reply_to: ReplySender,
+    /// Dropped to fail the call with [`Error::Interrupted`].
+    reply_to: oneshot::Sender<CallReply>,
     /// The link on which the reply must arrive.
     link: LinkId,
 }
@@ -55,13 +56,6 @@ pub(crate) struct Calls {
     last_id: u64,
     /// Number of incoming calls being served.
     incoming_count: usize,
-}
-
-impl Control {
-    /// Abandons calls that have timed out.
-    pub(super) fn expire_calls(&mut self, now: Instant) {
-        self.calls.pending.retain(|_, pending| pending.deadline > now);
-    }
 }
 
 /// Runs a call on a node, which may be this one. Fails with [`Error::Interrupted`] if the node is
@@ -84,15 +78,12 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
             let link = context.links.dial(target);
             let deadline = context.now.at + CALL_TIMEOUT;
             control.calls.pending.insert(id, PendingCall { deadline, reply_to: sender, link });
-            context.links.send_frame(
-                link,
-                Kind::Command,
-                body::tagged(body::REQUEST, &call.encode(id)),
-            );
+            let request = body::tagged(body::REQUEST, &call.encode(id));
+            context.links.send_frame(link, Kind::Command, request);
         });
     };
     handle.on_core(CONTROL_CORE, start).await?;
-    receiver.await.map_err(|_| Error::Interrupted)?
+    receiver.await.map_err(|_| Error::Interrupted)
 }
 
 /// Commits a topology change that removes all keys, then waits until every reachable member has
@@ -132,6 +123,11 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
 }
 
 impl Control {
+    /// Abandons calls that have timed out.
+    pub(super) fn expire_calls(&mut self, now: Instant) {
+        self.calls.pending.retain(|_, pending| pending.deadline > now);
+    }
+
     /// Handles an incoming call or a reply.
     pub(super) fn on_call_frame(
         &mut self,
@@ -147,7 +143,7 @@ impl Control {
                 && let Some(call) = self.calls.pending.remove(&id)
             {
                 // The receiver may have been dropped.
-                let _ = call.reply_to.send(Ok(response));
+                let _ = call.reply_to.send(response);
             }
             return Ok(());
         }
@@ -165,14 +161,14 @@ impl Control {
         let handle = Handle::for_command(context.node);
         context.tasks.spawn_detached(Priority::Background, async move {
             let response = serve(&handle, call).await;
-            let reply = move |host: &mut PeerHost| {
+            let finish = move |host: &mut PeerHost| {
                 host.with_control(|control, context| {
                     control.calls.incoming_count -= 1;
                     send_reply(context, link, id, &response);
                 });
             };
             // Fails only when the core has stopped.
-            let _ = handle.on_core(CONTROL_CORE, reply).await;
+            let _ = handle.on_core(CONTROL_CORE, finish).await;
         });
         Ok(())
     }
@@ -217,9 +213,8 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
         }
         Call::Range { first, end, budget } => {
             let range = KeyRange { first, end };
-            let found = ordered::step_local(handle, &range, budget as usize).await;
-            found.map(|found| {
-                found.map_or(CallReply::Unordered, |(keys, next)| CallReply::Range(keys, next))
+            ordered::step_local(handle, &range, budget as usize).await.map(|step| {
+                step.map_or(CallReply::Unordered, |(keys, next)| CallReply::Range(keys, next))
             })
         }
     };
@@ -248,19 +243,18 @@ async fn scan_tokens(
     to: Token,
     mut budget: usize,
 ) -> Result<CallReply, Error> {
-    const STEP_SLOTS: usize = 2_048;
     let (mut next, mut keys, mut bytes) = (Some(from), Vec::new(), 0);
     while let Some(cursor) = next
         && cursor <= to
         && budget > 0
         && bytes < REPLY_BYTES_MAX
     {
-        let slots = budget.min(STEP_SLOTS);
-        let (found, resume_at) = step_local(handle, cursor, slots, |_| true).await?;
+        let step_budget = budget.min(STEP_BUDGET_MAX);
+        let (found, resume_at) = step_local(handle, cursor, step_budget, |_| true).await?;
         bytes += found.iter().map(Vec::len).sum::<usize>();
         keys.extend(found.into_iter().filter(|key| handle.token_of(key) <= to));
         next = resume_at;
-        budget -= slots;
+        budget -= step_budget;
     }
     let next = next.filter(|next| *next <= to).map(|next| next.0);
     Ok(CallReply::Keys(keys, next))

@@ -92,10 +92,14 @@ pub(crate) async fn execute(
         )));
     }
     let member_count = match &request {
-        AdminRequest::SetReplicas(..) => handle.cluster_state().await?.topology.members.len(),
-        _ => usize::MAX,
+        AdminRequest::SetReplicas(..) => Some(handle.cluster_state().await?.topology.members.len()),
+        _ => None,
     };
-    Ok(result.map(|_| success_message(&request, member_count)).map_err(|failure| match failure {
+    Ok(result.map(|_| success_message(&request, member_count)).map_err(failure_message))
+}
+
+fn failure_message(failure: Failure) -> String {
+    match failure {
         Failure::Refused(Refusal::TooFewLeft) => {
             let remedy = "add a member first, lower `gridkv replicas`, or use --force";
             format!("{}: {remedy}", Refusal::TooFewLeft)
@@ -104,11 +108,11 @@ pub(crate) async fn execute(
         Failure::Unknown(refusal) => {
             format!("{refusal}; the change may still have been applied, see `gridkv status`")
         }
-    }))
+    }
 }
 
 /// Returns the message reported once the change has been committed.
-fn success_message(request: &AdminRequest, member_count: usize) -> String {
+fn success_message(request: &AdminRequest, member_count: Option<usize>) -> String {
     match request {
         AdminRequest::Leave { .. } => {
             "this node is migrating its data to other members and will then exit".to_owned()
@@ -116,17 +120,17 @@ fn success_message(request: &AdminRequest, member_count: usize) -> String {
         AdminRequest::Remove { member, .. } => {
             format!("{member} will be removed once its data has been re-replicated")
         }
-        AdminRequest::Revoke { member, .. } => {
-            format!(
-                "the key of {member} is banned on all members, with immediate effect on this node"
-            )
-        }
-        AdminRequest::CancelLeave { member } => format!("{member} remains a member"),
-        AdminRequest::SetReplicas(count, _) if usize::from(*count) > member_count => format!(
-            "creating {member_count} replicas of each key, because the cluster has only \
-             {member_count} members; the rest are created when more members join"
+        AdminRequest::Revoke { member, .. } => format!(
+            "the key of {member} is banned on all members, with immediate effect on this node"
         ),
-        AdminRequest::SetReplicas(count, _) => format!("creating {count} replicas of each key"),
+        AdminRequest::CancelLeave { member } => format!("{member} remains a member"),
+        AdminRequest::SetReplicas(count, _) => match member_count {
+            Some(member_count) if member_count < usize::from(*count) => format!(
+                "creating {member_count} replicas of each key, because the cluster has only \
+                 {member_count} members; the rest are created when more members join"
+            ),
+            _ => format!("creating {count} replicas of each key"),
+        },
         AdminRequest::AcceptLoss => {
             "this node now counts towards quorums with the data it has".to_owned()
         }
@@ -152,8 +156,7 @@ fn validated_change(host: &PeerHost, request: &AdminRequest) -> Result<Change, S
 /// Resolves the member that a request names and builds the corresponding topology change.
 fn resolve_change(host: &PeerHost, request: &AdminRequest) -> Result<Change, String> {
     let control = host.control().ok_or("this core is not the control core")?;
-    let member = &control.member;
-    let state = member.state().ok_or("this node is not a member of the cluster yet")?;
+    let state = control.member.state().ok_or("this node is not a member of the cluster yet")?;
     let find_member = |name: &str| {
         let target = state.topology.find_member(name);
         target.ok_or_else(|| format!("no member is named {name:?}; see `gridkv status`"))
@@ -164,31 +167,27 @@ fn resolve_change(host: &PeerHost, request: &AdminRequest) -> Result<Change, Str
         AdminRequest::Leave { is_forced } => {
             Ok(Change::Leave { id: local?.id, is_forced: *is_forced })
         }
-        AdminRequest::Remove { member: name, is_forced, .. } => {
-            let target = find_member(name)?;
+        AdminRequest::Remove { member, is_forced, .. } => {
+            let target = find_member(member)?;
             let is_live = |state: State| matches!(state, State::Alive | State::Suspect);
-            let swim_member = member.swim().member(target.id());
+            let swim_member = control.member.swim().member(target.id());
             if !is_forced && swim_member.is_some_and(|it| is_live(it.state)) {
                 return Err(format!(
-                    "{name} is alive: run `gridkv leave` on it to migrate its data, or use --force \
-                     to remove it anyway"
+                    "{member} is alive: run `gridkv leave` on it to migrate its data, or use \
+                     --force to remove it anyway"
                 ));
             }
             Ok(Change::Remove(target.id))
         }
-        AdminRequest::Revoke { member: name, .. } => {
+        AdminRequest::Revoke { member, .. } => {
             if !control.local.security.is_signing() {
-                return Err(
-                    "cannot revoke a key: node authentication is disabled (cluster_security)"
-                        .to_owned(),
-                );
+                let cause = "node authentication is disabled (cluster_security)";
+                return Err(format!("cannot revoke a key: {cause}"));
             }
-            let key = name.parse::<PublicKey>().map(|key| key.0);
-            Ok(Change::Revoke(key.or_else(|_| find_member(name).map(|it| it.key))?))
+            let key = member.parse::<PublicKey>().map(|key| key.0);
+            Ok(Change::Revoke(key.or_else(|_| find_member(member).map(|it| it.key))?))
         }
-        AdminRequest::CancelLeave { member: name } => {
-            Ok(Change::CancelLeave(find_member(name)?.id))
-        }
+        AdminRequest::CancelLeave { member } => Ok(Change::CancelLeave(find_member(member)?.id)),
         AdminRequest::SetReplicas(count, write_replicas_min) => {
             Ok(Change::SetReplicas(*count, *write_replicas_min))
         }

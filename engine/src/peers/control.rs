@@ -1,6 +1,6 @@
 //! The control core represents its node in the cluster. It drives the membership state machine
 //! ([`gridkv_cluster::member`]), owns the sockets shared by all cores, and accepts peer connections
-//! (see [`arrivals`](super::acceptor)).
+//! (see [`acceptor`](super::acceptor)).
 //!
 //! Whenever the cluster state changes, it notifies every core, including itself, through the
 //! mailboxes.
@@ -30,6 +30,7 @@ use gridkv_net::transport::Datagrams;
 
 use super::Cluster;
 use super::acceptor::Acceptor;
+use super::calls::{Calls, survey_cores};
 use super::host::{self, PeerHost};
 use super::link::Target;
 use super::links::Links;
@@ -53,6 +54,14 @@ const DATAGRAM_BUFFER_BYTES: usize = 2_048;
 
 /// Receives the outcome of a requested topology change.
 type OutcomeSender = oneshot::Sender<Result<Epoch, Failure>>;
+
+/// A slot migration in progress.
+#[derive(Clone, Copy)]
+pub(super) struct Migration {
+    pub(super) started_at: Instant,
+    /// The number of slots that were migrating at `started_at`.
+    pub(super) slot_count: u16,
+}
 
 /// The state held only by the control core.
 pub(crate) struct Control {
@@ -78,13 +87,12 @@ pub(crate) struct Control {
     stale_cores: BTreeSet<usize>,
     /// The latest cluster state, to be sent to all cores.
     cluster_state: Option<Box<ClusterState>>,
-    /// Start time of the current slot migration, and the number of slots migrating at that time.
-    pub(super) migration_start: Option<(Instant, u16)>,
+    pub(super) migration: Option<Migration>,
     /// Bytes that anti-entropy had fetched when the migration started.
     fetched_bytes_at_start: Arc<AtomicU64>,
     logged_topology: Option<Arc<Topology>>,
     is_first_iteration: bool,
-    pub(super) calls: super::calls::Calls,
+    pub(super) calls: Calls,
 }
 
 pub(crate) struct ControlSetup {
@@ -97,6 +105,16 @@ pub(crate) struct ControlSetup {
     pub(crate) connect_timeout: Duration,
     pub(crate) topology_file: PathBuf,
     pub(super) seeds: Seeds,
+}
+
+/// The parts of the core that `Control` needs.
+pub(super) struct ControlContext<'a> {
+    pub(super) now: Now,
+    pub(super) core: usize,
+    pub(super) links: &'a mut Links,
+    pub(super) ring: &'a mut DataRing,
+    pub(super) node: &'a Arc<Node>,
+    pub(super) tasks: &'a Rc<Tasks>,
 }
 
 impl Control {
@@ -119,11 +137,11 @@ impl Control {
             proof_deadline: None,
             stale_cores: BTreeSet::new(),
             cluster_state: None,
-            migration_start: None,
+            migration: None,
             fetched_bytes_at_start: Arc::default(),
             logged_topology: None,
             is_first_iteration: true,
-            calls: super::calls::Calls::default(),
+            calls: Calls::default(),
         }
     }
 
@@ -136,29 +154,17 @@ impl Control {
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let has_work =
             self.is_first_iteration || !self.stale_cores.is_empty() || self.state_writer.is_done();
-        let now = has_work.then_some(Instant::ZERO);
         let timers = [
+            has_work.then_some(Instant::ZERO),
+            self.member.poll_timeout(),
             self.acceptor.poll_timeout(),
             self.seeds.resolve_at(),
             self.propose_bans_at,
             self.proof_deadline,
         ];
-        let times = [self.member.poll_timeout(), now].into_iter().chain(timers);
-        times.flatten().min()
+        timers.into_iter().flatten().min()
     }
-}
 
-/// The parts of the core that `Control` needs.
-pub(super) struct ControlContext<'a> {
-    pub(super) now: Now,
-    pub(super) core: usize,
-    pub(super) links: &'a mut Links,
-    pub(super) ring: &'a mut DataRing,
-    pub(super) node: &'a Arc<Node>,
-    pub(super) tasks: &'a Rc<Tasks>,
-}
-
-impl Control {
     /// Handles sockets and timers.
     pub(super) fn tick(&mut self, context: &mut ControlContext<'_>, ready: &[u32]) {
         self.is_first_iteration = false;
@@ -203,7 +209,7 @@ impl Control {
     fn log_member_state(&self, node: &Node, member: &swim::Member) {
         let entry = self.member.state().and_then(|state| state.topology.member(member.id));
         let Some(name) = entry.map(|entry| &entry.name) else {
-            tracing::debug!(id = %member.id, state = ?member.state, "state change of a non-member node");
+            tracing::debug!(id = %member.id, state = ?member.state, "non-member changed state");
             return;
         };
         match member.state {
@@ -246,9 +252,7 @@ impl Control {
                     let response = body::tagged(body::REPLY, &response.encode());
                     context.links.send_frame(link, Kind::Consensus, response);
                 }
-                MemberOutput::Survey(reply_to) => {
-                    super::calls::survey_cores(context.node, reply_to)
-                }
+                MemberOutput::Survey(reply_to) => survey_cores(context.node, reply_to),
                 MemberOutput::State(state) => self.on_state(context.node, state),
                 MemberOutput::Done(tag, result) => {
                     if let Some(sender) = self.proposals.remove(&tag) {
@@ -315,17 +319,21 @@ impl Control {
         tracing::debug!(epoch = topology.epoch, "topology");
         let migrating_count = topology.migrating_count();
         let now = context.now.at;
-        // Progress is measured from the last time that the count exceeded its starting value.
-        let previous = self.migration_start.filter(|(_, count)| migrating_count <= *count);
-        match (self.migration_start, migrating_count) {
-            (Some((started_at, count)), 0) => {
-                self.log_migration(context, count, Some(now.saturating_since(started_at)));
+        let current = Migration { started_at: now, slot_count: migrating_count };
+        self.migration = match (self.migration, migrating_count) {
+            (None, 0) => None,
+            (None, _) => {
+                self.log_migration(context, migrating_count, None);
+                Some(current)
             }
-            (None, 1..) => self.log_migration(context, migrating_count, None),
-            _ => {}
-        }
-        self.migration_start =
-            (migrating_count > 0).then_some(previous.unwrap_or((now, migrating_count)));
+            (Some(Migration { started_at, slot_count }), 0) => {
+                self.log_migration(context, slot_count, Some(now.saturating_since(started_at)));
+                None
+            }
+            // Progress is measured from the last time that the count exceeded its starting value.
+            (Some(previous), _) if migrating_count > previous.slot_count => Some(current),
+            (previous, _) => previous,
+        };
         self.logged_topology = Some(topology);
     }
 

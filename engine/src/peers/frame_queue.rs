@@ -23,10 +23,11 @@ const OVERHEAD_BYTES_MAX: usize = 512;
 pub(super) struct FrameQueue {
     /// The first byte of each body.
     tag: Option<u8>,
-    /// Oldest first.
+    /// The completed frames, oldest first.
     full: Vec<Vec<u8>>,
     /// The frame being filled. Empty if it has no entries.
     current: Vec<u8>,
+    /// The total length of `full`.
     full_bytes: usize,
     /// Typical size of recent frames, used to preallocate the next one.
     typical_bytes: usize,

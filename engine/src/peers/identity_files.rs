@@ -25,6 +25,7 @@ const CERTIFICATE_FILE: &str = "identity.cert";
 const FILE_BYTES_MAX: u64 = 1 << 10;
 const SECRET_MODE: u32 = 0o600;
 const PUBLIC_MODE: u32 = 0o644;
+const DIRECTORY_MODE: u32 = 0o700;
 
 /// An identity could not be read or created. Existing files are unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -64,28 +65,22 @@ pub enum IdentityError {
 }
 
 /// Returns a function that adds the operation and path to an I/O error.
-fn io_error<'a>(
-    action: &'static str,
-    path: &'a Path,
-) -> impl FnOnce(io::Error) -> IdentityError + 'a {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
     move |source| IdentityError::Io { action, path: path.to_owned(), source }
 }
 
 /// Returns the path of the secret key in a data directory.
-#[must_use]
 pub fn key_path(directory: &Path) -> PathBuf {
     directory.join(KEY_FILE)
 }
 
 /// Returns the path of the certificate in a data directory.
-#[must_use]
 pub fn certificate_path(directory: &Path) -> PathBuf {
     directory.join(CERTIFICATE_FILE)
 }
 
 /// Returns the initial store ID of the data directory with this ID. The store ID changes when the
 /// store loses data.
-#[must_use]
 pub fn first_store(directory_id: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(directory_id.as_bytes())
 }
@@ -205,7 +200,7 @@ fn create_private_dir(path: &Path) -> Result<(), IdentityError> {
     if path.is_dir() {
         return Ok(());
     }
-    let result = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    let result = DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path);
     result.map_err(io_error("create", path))?;
     sync_directory(parent_of(path))
 }

@@ -28,6 +28,8 @@ use crate::runtime::sockets::tls::TlsConnection;
 /// Initial and maximum backoff between connection attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Enough doublings to reach `BACKOFF_MAX`.
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 /// Maximum number of bytes queued on a link. Further messages are dropped.
 pub(super) const QUEUED_BYTES_MAX: usize = 64 << 20;
 
@@ -81,11 +83,12 @@ pub(super) struct Link {
     /// Queued commands for the peer, and queued replies to the peer's commands.
     commands: FrameQueue,
     command_replies: FrameQueue,
+    /// The bodies of queued frames that are not batched.
     pub(super) other_frames: Vec<(Kind, Vec<u8>)>,
-    /// The final handshake message, not yet sent, and the seal for the frames that follow it.
+    /// The unsent final handshake message, and the integrity check of the frames that follow it.
     pub(super) final_handshake_message: Option<Vec<u8>>,
     pub(super) seal_after_handshake: Option<Integrity>,
-    /// The seal expected on the peer's frames after the handshake.
+    /// The integrity check of the peer's frames after the handshake.
     pub(super) receive_seal: Integrity,
     /// The peer's authenticated identity.
     pub(super) peer: Option<MemberId>,
@@ -131,11 +134,14 @@ impl Link {
         }
     }
 
+    /// Returns the member that a dialled shard link leads to.
+    pub(super) fn shard_peer(&self) -> Option<NodeId> {
+        self.target.filter(|target| target.shard != CONTROL)?.node
+    }
+
     pub(super) fn connection(&self) -> Option<ConnectionId> {
         match self.state {
-            LinkState::Handshaking(connection, ..) | LinkState::Open(connection) => {
-                Some(connection)
-            }
+            LinkState::Handshaking(id, ..) | LinkState::Open(id) => Some(id),
             LinkState::Backoff(_) | LinkState::Connecting(..) => None,
         }
     }
@@ -155,9 +161,8 @@ impl Link {
 
     pub(super) fn queued_bytes(&self) -> usize {
         let commands = self.commands.queued_bytes() + self.command_replies.queued_bytes();
-        self.messages.queued_bytes()
-            + commands
-            + self.other_frames.iter().map(|(_, body)| body.len()).sum::<usize>()
+        let others: usize = self.other_frames.iter().map(|(_, body)| body.len()).sum();
+        self.messages.queued_bytes() + commands + others
     }
 
     /// Queues a request to a replica. Returns `false` if it is too large for a frame.
@@ -199,7 +204,7 @@ impl Link {
     /// Resets a failed link and discards all queued data. A dialled link is redialled after a
     /// backoff.
     pub(super) fn fail(&mut self, now: Instant) {
-        let backoff = BACKOFF_MIN * (1 << self.failure_count.min(5));
+        let backoff = BACKOFF_MIN * (1 << self.failure_count.min(BACKOFF_DOUBLINGS_MAX));
         let state = LinkState::Backoff(now + backoff.min(BACKOFF_MAX));
         *self = Self {
             failure_count: self.failure_count + 1,

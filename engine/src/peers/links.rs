@@ -2,15 +2,15 @@
 //!
 //! A core dials one link to each peer shard whose token range overlaps its own. If all nodes have
 //! the same number of shards, one per core, that is one link per core and node. A further link
-//! connects the control cores. Messages are queued until the end of the event loop iteration and
-//! sent as one frame. Replies return on the same link.
+//! connects the control cores. Messages are batched into frames, which are sent before and after
+//! the stores advance. Replies return on the same link.
 //!
 //! # Invariants
 //!
 //! - Queues are bounded: a message is rejected if its link [is full](Link::is_full) or the message
 //!   is too large for a frame. The sender is notified that it will not arrive.
 //! - Unauthenticated connections are read only for the handshake, last at most
-//!   [`PeerTransport::connect_timeout`], and are limited in number: see [`arrivals`](super::acceptor).
+//!   [`PeerTransport::connect_timeout`], and are [limited in number](super::acceptor).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -42,6 +42,12 @@ const REJECTION_LINGER: Duration = Duration::from_millis(100);
 
 /// Maximum size of a frame between control cores, in bytes. Larger frames are dropped.
 const CONTROL_FRAME_BYTES_MAX: usize = BODY_BYTES_MAX - 64;
+
+/// Lower ring tokens are reserved for `Control`.
+const FIRST_LINK_TOKEN: u32 = 16;
+
+/// The cluster ID in the `Hello` of a node that has not joined a cluster.
+const NO_CLUSTER: u64 = 0;
 
 /// The peer links of one core, with their indexes and counters.
 pub(crate) struct Links {
@@ -91,9 +97,6 @@ pub(crate) struct Links {
     /// The number of connections that were closed because of invalid data.
     pub(super) refused_count: u64,
 }
-
-/// Lower ring tokens are reserved for `Control`.
-const FIRST_LINK_TOKEN: u32 = 16;
 
 impl Links {
     pub(crate) fn new(local: Arc<Credentials>, hello: Hello, transport: PeerTransport) -> Self {
@@ -251,18 +254,17 @@ impl Links {
     /// or their store ID differs from the topology because they lost data. The second have a
     /// failing link, so messages to them would be lost.
     pub(super) fn unavailable_nodes(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
-        let (mut unopened, mut failing) = (BTreeSet::new(), BTreeSet::new());
+        let (mut unavailable, mut failing) = (BTreeSet::new(), BTreeSet::new());
         for link in self.unopened.iter().filter_map(|id| self.links.get(id)) {
-            let target = link.target.filter(|target| target.shard != CONTROL);
-            let Some(node) = target.and_then(|target| target.node) else { continue };
-            unopened.insert(node);
+            let Some(node) = link.shard_peer() else { continue };
+            unavailable.insert(node);
             if link.is_failing() {
                 failing.insert(node);
             }
         }
-        let is_other = |(node, store): &(&NodeId, &u64)| self.stores.get(node) != Some(store);
-        unopened.extend(self.reported_stores.iter().filter(is_other).map(|(node, _)| *node));
-        (unopened, failing)
+        let is_replaced = |(node, store): &(&NodeId, &u64)| self.stores.get(node) != Some(store);
+        unavailable.extend(self.reported_stores.iter().filter(is_replaced).map(|(node, _)| *node));
+        (unavailable, failing)
     }
 
     pub(super) fn is_member_ip(&self, ip: IpAddr) -> bool {
@@ -406,10 +408,8 @@ impl Links {
             if let Some(link) = self.remove(id) {
                 close(ring, &link, id);
                 // A member that changed its address will not reply to requests sent to the old one.
-                let target = link.target.filter(|target| target.shard != CONTROL);
                 let is_member = |node: &NodeId| self.nodes.values().any(|it| it == node);
-                let node = target.and_then(|target| target.node).filter(is_member);
-                changes.push(LinkChange::Closed(node));
+                changes.push(LinkChange::Closed(link.shard_peer().filter(is_member)));
             }
         }
         for id in std::mem::take(&mut self.to_reconnect) {
@@ -500,8 +500,10 @@ impl Links {
                 return Err(refusal.to_string());
             }
         };
-        let claimed = handshake.claimed_hello().filter(|it| it.cluster_id != 0);
-        if let Some(peer_hello) = claimed.filter(|_| self.hello.cluster_id == 0) {
+        if self.hello.cluster_id == NO_CLUSTER
+            && let Some(peer_hello) = handshake.claimed_hello()
+            && peer_hello.cluster_id != NO_CLUSTER
+        {
             self.discovered_cluster = Some((peer_hello.address, Epoch(peer_hello.epoch)));
         }
         match step {
@@ -532,10 +534,8 @@ impl Links {
         if link.target.is_some_and(|target| target.node.is_some() && target.node != node) {
             return Err("the node at this address is not the expected member".to_owned());
         }
-        if self.hello.cluster_id != 0
-            && peer.hello.cluster_id != 0
-            && peer.hello.cluster_id != self.hello.cluster_id
-        {
+        let (ours, theirs) = (self.hello.cluster_id, peer.hello.cluster_id);
+        if ours != NO_CLUSTER && theirs != NO_CLUSTER && ours != theirs {
             return Err("the peer belongs to a different cluster with the same name".to_owned());
         }
         let is_encrypted = self.transport.verify_encryption(link, peer)?;
@@ -563,7 +563,7 @@ impl Links {
         Ok(LinkChange::Opened(id))
     }
 
-    /// Returns the seal expected on the peer's frames on a newly opened link.
+    /// Returns the integrity check of the peer's frames on a newly opened link.
     pub(super) fn receive_seal(&self, id: LinkId) -> Integrity {
         self.links.get(&id).map_or(Integrity::Checksum, |link| link.receive_seal)
     }
@@ -647,9 +647,8 @@ impl Links {
             }
             let mut out = Vec::new();
             let wall_ms = wall.as_millis();
-            let is_open = link.is_open();
             link.write_handshake(wall_ms, &mut out);
-            if is_open {
+            if link.is_open() {
                 link.write_frames(wall_ms, &mut out, &mut self.frames_out);
             }
             let out = link.encrypt(out);

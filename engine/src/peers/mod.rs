@@ -19,6 +19,8 @@
 //! - [`changes`]: topology changes requested by operators; [`ban`]: banned keys
 //! - [`spans`]: exports traced operations to the log and to OpenTelemetry
 //! - [`calls`]: other RPCs between nodes; [`reports`]: status reports from members
+//! - [`operations`], [`scan`], [`backup`], [`repair`], [`status`]: cluster-wide operations
+//! - [`start`], [`identity_files`], [`trust`]: startup and credentials
 //! - [`topology_log`]: human-readable descriptions of topology changes
 //!
 //! # Invariants

@@ -10,15 +10,14 @@ use gridkv_core::error::Error;
 use gridkv_storage::KeyRange;
 
 use super::start::ClusterNode;
-use super::status::{MemberStatus, Status, non_member_reason};
+use super::status::{MemberState, MemberStatus, Status, non_member_reason};
 use super::{backup, calls, control, scan};
 use crate::api::handle::Handle;
 use crate::api::health::ClusterMember;
 use crate::config::Config;
-use crate::runtime::mailbox::{Message, Port};
+use crate::runtime::mailbox::{Message, Port, is_full};
 use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::plugin::{BoxFuture, Cluster, ScanStep};
-use crate::runtime::shutdown::is_full;
 use crate::runtime::startup::POLL_INTERVAL;
 use crate::runtime::state::CoreState;
 
@@ -42,7 +41,7 @@ impl Cluster for ClusterOps {
                 address: member.address,
                 clients: member.clients,
                 zone: member.zone,
-                state: member.state,
+                state: member.state.name(),
                 share: member.share,
                 is_self: member.is_self,
             });
@@ -106,17 +105,8 @@ impl Cluster for ClusterOps {
     fn leave(&self, node: &Node, deadline: Instant) {
         let Some(cluster) = node.cluster_node() else { return };
         let has_live_peers = cluster.has_live_peers();
-        let mut remaining: Vec<&Port> = node.ports.iter().filter(|_| has_live_peers).collect();
-        while !remaining.is_empty() && Instant::now() < deadline {
-            remaining.retain(|port| {
-                let start_draining = |state: &mut CoreState| {
-                    if let Some(replication) = &mut state.core.replication {
-                        replication.set_draining(true);
-                    }
-                };
-                is_full(&port.try_post(Message::Call(Box::new(start_draining))))
-            });
-            sleep(POLL_INTERVAL);
+        if has_live_peers {
+            start_draining(node, deadline);
         }
         while !control::try_notify(node, Input::Leave) && Instant::now() < deadline {
             sleep(POLL_INTERVAL);
@@ -132,6 +122,20 @@ impl Cluster for ClusterOps {
         if is_clean {
             cluster.record_clean_shutdown();
         }
+    }
+}
+
+/// Puts every core into draining mode. Retries full mailboxes until `deadline`.
+fn start_draining(node: &Node, deadline: Instant) {
+    let drain = |state: &mut CoreState| {
+        if let Some(replication) = &mut state.core.replication {
+            replication.set_draining(true);
+        }
+    };
+    let mut remaining: Vec<&Port> = node.ports.iter().collect();
+    while !remaining.is_empty() && Instant::now() < deadline {
+        remaining.retain(|port| is_full(&port.try_post(Message::Call(Box::new(drain)))));
+        sleep(POLL_INTERVAL);
     }
 }
 
@@ -161,10 +165,10 @@ fn unreachable_members(status: &Status) -> Vec<String> {
         });
         let remedy = if member.is_overdue { ": start, replace or remove it" } else { "" };
         match member.state {
-            "dead" => Some(format!("{} dead{since}{remedy}", member.id)),
-            "suspect" => Some(format!("{} suspected to be dead", member.id)),
+            MemberState::Dead => Some(format!("{} dead{since}{remedy}", member.id)),
+            MemberState::Suspect => Some(format!("{} suspected to be dead", member.id)),
             _ => None,
         }
     };
-    status.members.iter().filter(|it| it.node != 0).filter_map(describe_member).collect()
+    status.members.iter().filter(|it| it.is_in_topology()).filter_map(describe_member).collect()
 }

@@ -18,7 +18,7 @@ use gridkv_core::reply_to::LinkId;
 
 use super::Cluster;
 use super::host::PeerHost;
-use super::link::{Link, QUEUED_BYTES_MAX, Target};
+use super::link::{QUEUED_BYTES_MAX, Target};
 use super::links::Links;
 use crate::runtime::state::CoreState;
 
@@ -34,17 +34,21 @@ fn member_state(core: &Core) -> Option<&ClusterState> {
 /// them.
 fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
     let topology = &member_state(core).filter(|it| it.topology.version >= VERSION_PUBSUB)?.topology;
-    let (member, (first, _)) = topology.by_node(to).zip(core.shards.token_bounds())?;
-    let shard = ShardRange::owner(first, member.shard_count).0;
+    let member = topology.by_node(to)?;
+    let (first_token, _) = core.shards.token_bounds()?;
+    let shard = ShardRange::owner(first_token, member.shard_count).0;
     Some(links.dial(Target { node: Some(to), address: member.address, shard }))
 }
 
 /// Queues a control message or a batch of invalidations. Returns `false` if it will not arrive.
 fn send(links: &mut Links, core: &Core, to: NodeId, message: &PeerMessage) -> bool {
-    let has_capacity =
-        |link: &mut Link| !link.is_failing() && link.queued_bytes() <= LINK_BYTES_MAX;
-    let id = link_to(links, core, to).filter(|id| links.get_mut(*id).is_some_and(has_capacity));
-    id.map(|id| links.send_frame(id, Kind::PubSub, message.encode())).is_some()
+    let Some(id) = link_to(links, core, to) else { return false };
+    let Some(link) = links.get_mut(id) else { return false };
+    if link.is_failing() || link.queued_bytes() > LINK_BYTES_MAX {
+        return false;
+    }
+    links.send_frame(id, Kind::PubSub, message.encode());
+    true
 }
 
 /// Queues a batch of published messages. Returns `false` if some of them may not arrive.
@@ -94,9 +98,8 @@ impl PeerHost {
                 state.alive.iter().copied().filter(|it| Some(*it) != state.local).collect()
             };
             let alive: Option<BTreeSet<NodeId>> = member_state(core).map(live_peers);
-            if announcer.run_iteration(now.at, directory, alive.as_ref(), |to, message| {
-                send(links, core, to, message)
-            }) {
+            let announce = |to, message: &PeerMessage| send(links, core, to, message);
+            if announcer.run_iteration(now.at, directory, alive.as_ref(), announce) {
                 node.ports.iter().for_each(|port| port.doorbell().ring());
             }
             let mut streams = node.invalidation_streams();
@@ -111,9 +114,8 @@ impl PeerHost {
 
     /// Handles a pub/sub message from the member `from`.
     pub(super) fn on_pubsub_message(&mut self, now: Now, from: NodeId, message: PeerMessage) {
-        let (CoreState { core, routing, node, .. }, Some(cluster), _) = self.peer_parts() else {
-            return;
-        };
+        let (state, Some(cluster), _) = self.peer_parts() else { return };
+        let CoreState { core, routing, node, .. } = state;
         match (message, &mut cluster.announcer) {
             (PeerMessage::Messages(entries), _) => routing.router.on_peer_messages(&entries),
             (PeerMessage::Changes(head, entries), _) => {
@@ -132,6 +134,7 @@ impl PeerHost {
                 announcer.on_ack(now.at, from, position, is_accepted);
                 cluster.has_announcer_input = true;
             }
+            // Peers send interests to the control core, which has the announcer.
             (_, None) => {}
         }
     }

@@ -20,7 +20,7 @@ use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::replica_set::ReplicaSet;
 use gridkv_core::error::Error;
 
-use super::status::{MemberStatus, Status};
+use super::status::{MemberState, MemberStatus, Status};
 use crate::api::handle::Handle;
 use crate::runtime::node::CONTROL_CORE;
 
@@ -77,6 +77,7 @@ impl Leaders {
         self.runs().chain(other.runs()).all(|(token, _)| self.leader(token) == other.leader(token))
     }
 
+    /// Returns the first token and the slot count of each run of slots with the same replicas.
     fn runs(&self) -> impl Iterator<Item = (Token, u16)> {
         self.placement.runs(Token::MIN, Token::MAX)
     }
@@ -153,8 +154,7 @@ pub(crate) struct RedisNode {
     /// The node's cluster address.
     pub(crate) address: SocketAddr,
     pub(crate) is_self: bool,
-    /// The same as in [`MemberStatus`].
-    pub(crate) state: &'static str,
+    pub(crate) state: MemberState,
     pub(crate) is_reachable: bool,
 }
 
@@ -197,7 +197,7 @@ impl RedisClusterView {
             status.leaders.as_ref().is_some_and(|it| it.reachable.contains(&NodeId(node)))
         };
         let mut indexes = BTreeMap::new();
-        for member in status.members.iter().filter(|it| it.node != 0 || it.is_self) {
+        for member in status.members.iter().filter(|it| it.is_in_topology() || it.is_self) {
             let local = local_endpoint.clone().filter(|_| member.is_self);
             let Some(endpoint) = local.or_else(|| member.clients.as_ref()?.parse().ok()) else {
                 continue;
@@ -230,13 +230,8 @@ impl RedisClusterView {
             let replicas = leaders.placement.replicas(from);
             let first = from.slot().number();
             let last = first + (slot_count - 1);
-            self.count_slots(
-                slot_count,
-                leaders.placement.replica_set(from),
-                leaders,
-                indexes,
-                quorums,
-            );
+            let set = leaders.placement.replica_set(from);
+            self.count_slots(slot_count, set, leaders, indexes, quorums);
             let Some(leader) = leaders.leader(from) else { continue };
             let Some(&master) = indexes.get(&leader) else { continue };
             let others = replicas.iter().filter(|node| **node != leader);
@@ -264,7 +259,7 @@ impl RedisClusterView {
         quorums: Quorums,
     ) {
         let is_suspected = |node: NodeId| {
-            indexes.get(&node).is_some_and(|index| self.nodes[*index].state == "suspect")
+            indexes.get(&node).is_some_and(|index| self.nodes[*index].state == MemberState::Suspect)
         };
         let is_reachable = |node: NodeId| leaders.reachable.contains(&node);
         let is_healthy = |node: NodeId| is_reachable(node) && !is_suspected(node);
@@ -280,13 +275,13 @@ impl RedisClusterView {
         assert_eq!(counts.ok + counts.suspected + counts.failed, counts.assigned);
     }
 
-    /// Returns the slot ranges of each master.
+    /// Returns the inclusive slot ranges of each master, by index into `nodes`.
     pub(crate) fn masters(&self) -> BTreeMap<usize, Vec<(u16, u16)>> {
         let mut masters: BTreeMap<usize, Vec<(u16, u16)>> = BTreeMap::new();
         for range in &self.ranges {
             let ranges = masters.entry(range.master).or_default();
             match ranges.last_mut() {
-                Some(previous) if previous.1 + 1 == range.first => previous.1 = range.last,
+                Some((_, last)) if *last + 1 == range.first => *last = range.last,
                 _ => ranges.push((range.first, range.last)),
             }
         }
@@ -417,11 +412,8 @@ mod tests {
                 replicas.iter().copied().filter(|node| node.0 < 3).collect();
             // If no replica that accepts clients is reachable, an unreachable one is returned.
             let fallback = replicas.contains(&NodeId(4)).then_some(NodeId(4));
-            assert_eq!(
-                leaders.leader(slot.first()),
-                eligible.first().copied().or(fallback),
-                "slot {slot}"
-            );
+            let expected = eligible.first().copied().or(fallback);
+            assert_eq!(leaders.leader(slot.first()), expected, "slot {slot}");
         }
         let mut token = Some(Token::MIN);
         let mut local_slots = BTreeSet::new();

@@ -27,9 +27,7 @@ impl PeerHost {
         let now = self.state().time();
         let mut has_work = self.poll_links(now);
         // Clients that receive replies may issue more requests.
-        while self
-            .drive_replication(now, |replication, shards| replication.run_iteration(now, shards))
-            == Some(true)
+        while self.drive_replication(now, |it, shards| it.run_iteration(now, shards)) == Some(true)
         {
             has_work = true;
         }
@@ -62,15 +60,15 @@ impl PeerHost {
                 let is_sent = cluster.links.send_request(to, request, &mutation);
                 return (!is_sent).then_some(Undelivered::Request(to.node));
             }
-            ReplicationOutput::Command { to, id, encoded: entry } => {
-                let is_sent = cluster.links.send_command(to, &entry);
+            ReplicationOutput::Command { to, id, encoded } => {
+                let is_sent = cluster.links.send_command(to, &encoded);
                 return (!is_sent).then_some(Undelivered::Command(id));
             }
             ReplicationOutput::Response { link, reply, record } => {
                 cluster.links.send_reply(link, reply, record.as_deref().unwrap_or_default());
             }
-            ReplicationOutput::CommandReply { link, encoded: entry } => {
-                cluster.links.send_command_reply(link, &entry);
+            ReplicationOutput::CommandReply { link, encoded } => {
+                cluster.links.send_command_reply(link, &encoded);
             }
             ReplicationOutput::Span(span) => self.log_span(&span),
             ReplicationOutput::Backfilled(filled) => {

@@ -11,6 +11,7 @@ use gridkv_cluster::wire::call::{Call, CallReply, Report};
 use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 
+use super::calls::call;
 use super::host::PeerHost;
 use crate::api::handle::Handle;
 use crate::telemetry::metrics::Totals;
@@ -32,10 +33,9 @@ pub(crate) struct Reports {
 impl Reports {
     /// Sets this node's recent read and write latencies. See [`Report::p99_us`].
     pub(crate) fn set_latencies(&self, latencies: [u32; 2]) {
-        self.latencies
-            .iter()
-            .zip(latencies)
-            .for_each(|(cell, new)| cell.store(new, Ordering::Relaxed));
+        for (cell, latency) in self.latencies.iter().zip(latencies) {
+            cell.store(latency, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn unexpired(&self) -> Vec<(String, Report)> {
@@ -45,7 +45,7 @@ impl Reports {
     }
 }
 
-/// Requests a report from every reachable member.
+/// Requests a report from every reachable member. One that does not reply keeps its cached report.
 pub(crate) async fn poll_reports(handle: &Handle) -> Result<(), Error> {
     let state = handle.cluster_state().await?;
     let started_at = Instant::now();
@@ -56,9 +56,7 @@ pub(crate) async fn poll_reports(handle: &Handle) -> Result<(), Error> {
         if started_at.elapsed() > ROUND_TIMEOUT {
             break;
         }
-        if let Ok(CallReply::Report(report)) =
-            super::calls::call(handle, member.node(), Call::Report).await
-        {
+        if let Ok(CallReply::Report(report)) = call(handle, member.node(), Call::Report).await {
             reports.insert(member.name.clone(), (Instant::now(), report));
         }
     }
@@ -84,13 +82,12 @@ pub(crate) async fn local_report(handle: &Handle) -> Result<Report, Error> {
     if cores.iter().any(|(has_failed, _)| *has_failed) {
         problems.push("a write-ahead log has failed; restart the node".to_owned());
     }
-    problems.extend(cores.iter().find_map(|(_, full)| *full).map(str::to_owned));
+    problems.extend(cores.iter().find_map(|(_, warning)| *warning).map(str::to_owned));
     problems.extend(handle.node().snapshots.upload_problem());
     let totals = Totals::collect(handle).await?;
     let free_bytes = handle.node().snapshots.free_bytes();
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "approximate")]
-    let throughput = totals.all.per_second.commands.max(0.0) as u64;
-    let latencies =
-        handle.node().reports().latencies.each_ref().map(|it| it.load(Ordering::Relaxed));
-    Ok(Report { problems, ops_per_second: throughput, p99_us: latencies, free_bytes })
+    let ops_per_second = totals.all.per_second.commands.max(0.0) as u64;
+    let p99_us = handle.node().reports().latencies.each_ref().map(|it| it.load(Ordering::Relaxed));
+    Ok(Report { problems, ops_per_second, p99_us, free_bytes })
 }

@@ -13,6 +13,12 @@ use gridkv_storage::KeyRange;
 use crate::api::handle::Handle;
 use crate::peers::redis_view::Leaders;
 
+/// A rebalance moves slots repeatedly, so a step may need several attempts. The limit only keeps
+/// it from retrying forever.
+const ATTEMPT_COUNT_MAX: usize = 16;
+/// Number of index slots that [`random_key`] visits per step.
+const RANDOM_KEY_BUDGET: usize = 512;
+
 /// Runs one scan step starting at `from`. With `leaders`, scans only the slots that this node
 /// leads.
 pub(crate) async fn step_by_token(
@@ -23,10 +29,8 @@ pub(crate) async fn step_by_token(
 ) -> Result<ScanStep<Token>, Error> {
     let quorums = handle.node().config.cluster.quorums();
     let is_in_scope = |token| leaders.is_none_or(|leaders| leaders.is_local(token));
-    let step = run_step(handle, |state| {
-        ReplicatedStep::by_token(state, quorums, from, budget, is_in_scope)
-    })
-    .await?;
+    let new_step = |state| ReplicatedStep::by_token(state, quorums, from, budget, is_in_scope);
+    let step = run_step(handle, new_step).await?;
     let (candidates, next) = step.finish(is_in_scope)?;
     Ok((filter_existing(handle, candidates).await?, next.map(|(token, _)| token)))
 }
@@ -38,9 +42,8 @@ pub(super) async fn step_by_key(
     budget: usize,
 ) -> Result<Option<ScanStep<Vec<u8>>>, Error> {
     let quorums = handle.node().config.cluster.quorums();
-    let step =
-        run_step(handle, |state| ReplicatedStep::by_key(state, quorums, range.clone(), budget))
-            .await?;
+    let new_step = |state| ReplicatedStep::by_key(state, quorums, range.clone(), budget);
+    let step = run_step(handle, new_step).await?;
     if step.is_unordered() {
         return Ok(None);
     }
@@ -53,12 +56,12 @@ async fn run_step(
     handle: &Handle,
     new_step: impl Fn(ClusterState) -> ReplicatedStep,
 ) -> Result<ReplicatedStep, Error> {
-    const ATTEMPT_COUNT: usize = 16;
-    for _ in 0..ATTEMPT_COUNT {
+    for _ in 0..ATTEMPT_COUNT_MAX {
         let mut step = new_step(handle.cluster_state().await?);
         while let Some((node, call)) = step.poll_call() {
             match super::calls::call(handle, node, call).await {
                 Ok(reply) => step.on_reply(node, reply),
+                // The node did not reply. `finish` fails unless enough other replicas did.
                 Err(Error::Interrupted) => {}
                 Err(error) => return Err(error),
             }
@@ -70,14 +73,14 @@ async fn run_step(
     Err(Error::NotApplied { why: OpError::Refused(Reason::Epoch) })
 }
 
-/// Returns the candidate keys, dropping the doubtful ones that a read shows not to exist.
+/// Returns the candidate keys, without those that need a read and turn out not to exist.
 async fn filter_existing(
     handle: &Handle,
     candidates: Vec<Candidate>,
 ) -> Result<Vec<Vec<u8>>, Error> {
     let mut keys = Vec::new();
-    for Candidate { key, needs_read: is_doubtful } in candidates {
-        if !is_doubtful || handle.exists(&key).await? {
+    for Candidate { key, needs_read } in candidates {
+        if !needs_read || handle.exists(&key).await? {
             keys.push(key);
         }
     }
@@ -122,24 +125,17 @@ pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
     Ok(handle.cluster_state().await?.topology.slots == topology.slots)
 }
 
-/// Returns a key at or after a random token.
+/// Returns a key at or after a random token, wrapping around at the end of the token space.
 pub(crate) async fn random_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
-    const STEP_SLOTS: usize = 512;
     let start = Token(fastrand::u64(..));
-    let mut next = Some(start);
-    let mut has_wrapped = false;
-    while let Some(from) = next {
-        let (keys, resume_at) = step_by_token(handle, from, STEP_SLOTS, None).await?;
-        if !keys.is_empty() {
-            return Ok(Some(keys[fastrand::usize(..keys.len())].clone()));
-        }
-        next = resume_at;
-        if next.is_none() && !has_wrapped {
-            next = Some(Token::MIN);
-            has_wrapped = true;
-        }
-        if has_wrapped && next.is_some_and(|next| next > start) {
-            break;
+    for tokens in [start..=Token::MAX, Token::MIN..=start] {
+        let mut next = Some(*tokens.start());
+        while let Some(from) = next.filter(|token| tokens.contains(token)) {
+            let (keys, resume_at) = step_by_token(handle, from, RANDOM_KEY_BUDGET, None).await?;
+            if !keys.is_empty() {
+                return Ok(fastrand::choice(keys));
+            }
+            next = resume_at;
         }
     }
     Ok(None)

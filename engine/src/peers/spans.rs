@@ -23,20 +23,20 @@ impl PeerHost {
             member.map_or("a former member", |member| &member.name)
         };
         let links = self.cluster().map(|cluster| &cluster.links);
-        let Span { name, duration: took, outcome: end, .. } = span;
+        let Span { name, duration, outcome, .. } = span;
         let key = span.key.escape_ascii();
         let description = match span.part {
-            SpanPart::Operation(_) => format!("{name} {end}"),
-            SpanPart::ReplicaRequest(_, node) => format!("{name} {end} by {}", peer(Some(node))),
+            SpanPart::Operation(_) => format!("{name} {outcome}"),
+            SpanPart::ReplicaRequest(_, to) => format!("{name} {outcome} by {}", peer(Some(to))),
             SpanPart::Served(_, link) => {
                 format!("{name} served for {}", peer(links.and_then(|links| links.node_of(link))))
             }
             SpanPart::Forwarded(_, node) => {
-                format!("{name} forwarded to {}, {end}", peer(Some(node)))
+                format!("{name} forwarded to {}, {outcome}", peer(Some(node)))
             }
         };
         let operation = format_args!("{:012x}", span.operation.0);
-        tracing::info!(target: TARGET, %operation, %key, ?took, "{description}");
+        tracing::info!(target: TARGET, %operation, %key, took = ?duration, "{description}");
         #[cfg(feature = "otlp")]
         if let Some(collector) = self.state().node.extension::<crate::telemetry::otlp::Collector>()
         {

@@ -54,8 +54,7 @@ pub(crate) struct ClusterNode {
     token_secret: [u8; TokenKey::BYTES],
     hello: Hello,
     member: Member,
-    topology_file: PathBuf,
-    dirty_marker: PathBuf,
+    directory: PathBuf,
     /// The gossip socket, held until the control core takes it.
     datagrams: Mutex<Option<Box<dyn Datagrams>>>,
     /// Set when another process has this node's identity.
@@ -110,15 +109,15 @@ impl ClusterNode {
             hello,
             member,
             token_secret,
-            dirty_marker: path.join(DIRTY_MARKER),
-            topology_file: path.join(TOPOLOGY),
+            directory: path.to_owned(),
             datagrams: Mutex::new(Some(datagrams)),
             has_conflict: AtomicBool::new(false),
             has_live_peers: AtomicBool::new(false),
             store_id: AtomicU64::new(store),
         };
         if config.durability != Durability::Commit && config.is_on_disk() {
-            node.record_unsynced_writes().map_err(|error| data_error(&node.dirty_marker, error))?;
+            let marker = path.join(DIRTY_MARKER);
+            node.record_unsynced_writes().map_err(|error| data_error(&marker, error))?;
         }
         Ok(Some(node))
     }
@@ -131,29 +130,31 @@ impl ClusterNode {
     /// Returns the cluster's token secret, if the node has been a member before.
     pub(crate) fn persisted_token_secret(&self) -> Option<[u8; TokenKey::BYTES]> {
         // An invalid file is reported later, when the consensus state is loaded from it.
-        consensus::persisted_token_secret(&std::fs::read(&self.topology_file).ok()?)
+        consensus::persisted_token_secret(&std::fs::read(self.directory.join(TOPOLOGY)).ok()?)
     }
 
     /// Records that the node acknowledges writes before they are on disk, so that the next start
     /// detects an unclean shutdown.
     pub(crate) fn record_unsynced_writes(&self) -> std::io::Result<()> {
-        if self.dirty_marker.exists() {
+        let dirty_marker = self.directory.join(DIRTY_MARKER);
+        if dirty_marker.exists() {
             return Ok(());
         }
-        let clean_marker = self.dirty_marker.with_file_name(CLEAN_MARKER);
-        if std::fs::rename(clean_marker, &self.dirty_marker).is_err() {
-            File::create(&self.dirty_marker)?.sync_all()?;
+        if std::fs::rename(self.directory.join(CLEAN_MARKER), &dirty_marker).is_err() {
+            File::create(&dirty_marker)?.sync_all()?;
         }
         File::open(self.directory())?.sync_all()
     }
 
     /// Records that all write-ahead logs are closed and synced.
     pub(crate) fn record_clean_shutdown(&self) {
-        let clean_marker = self.dirty_marker.with_file_name(CLEAN_MARKER);
-        if let Err(error) = std::fs::rename(&self.dirty_marker, clean_marker)
+        if let Err(error) = mark_clean(&self.directory)
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, "cannot record the clean shutdown; the next start will assume data loss");
+            tracing::warn!(
+                %error,
+                "cannot record the clean shutdown; the next start will assume data loss"
+            );
         }
     }
 
@@ -173,14 +174,17 @@ impl ClusterNode {
              and consensus quorums key by key"
         );
         if let Err(error) = record_loss(self.directory()) {
-            tracing::error!(%error, "cannot persist the data loss; the next start will not know of it");
+            tracing::error!(
+                %error,
+                "cannot persist the data loss; the next start will not know of it"
+            );
         }
         Some(next)
     }
 
     /// Returns the data directory.
     pub(super) fn directory(&self) -> &Path {
-        self.topology_file.parent().unwrap_or_else(|| Path::new("."))
+        &self.directory
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -275,10 +279,11 @@ impl ClusterNode {
             replaces: options.replaces.clone(),
             drift_max: options.clock_drift_max,
         };
-        let persisted = match std::fs::read(&self.topology_file) {
+        let topology_file = self.directory.join(TOPOLOGY);
+        let persisted = match std::fs::read(&topology_file) {
             Ok(bytes) => Some(bytes),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(source) => return Err(data_error(&self.topology_file, source)),
+            Err(source) => return Err(data_error(&topology_file, source)),
         };
         if let Some(version_in_use) = persisted.as_deref().and_then(consensus::persisted_version)
             && version_in_use > options.protocol
@@ -290,15 +295,11 @@ impl ClusterNode {
         // 0 means "no cluster" in the handshake.
         let cluster_id = random_u64().max(1);
         let seed = random_u64();
-        let consensus =
-            Consensus::new(local, persisted.as_deref(), cluster_id, seed, Instant::ZERO).map_err(
-                |_| {
-                    let path = self.topology_file.display();
-                    let problem =
-                        "is damaged or from another version; restore it, or join as a new node";
-                    invalid_option("data", &format!("{path} {problem}"))
-                },
-            )?;
+        let restored = Consensus::new(local, persisted.as_deref(), cluster_id, seed, Instant::ZERO);
+        let consensus = restored.map_err(|_| {
+            let problem = "is damaged or from another version; restore it, or join as a new node";
+            invalid_option("data", &format!("{} {problem}", topology_file.display()))
+        })?;
         let now = Now::new(Instant::ZERO, crate::runtime::clock::wall_time());
         let config = member::Config { evict_after: options.evict_after };
         let setup = ControlSetup {
@@ -308,7 +309,7 @@ impl ClusterNode {
             datagrams: datagrams.expect("the control core has the gossip socket"),
             listener,
             connect_timeout: options.connect_timeout,
-            topology_file: self.topology_file.clone(),
+            topology_file,
             seeds,
         };
         Ok(Control::new(setup, ring))
@@ -317,6 +318,10 @@ impl ClusterNode {
 
 fn data_error(path: &Path, source: std::io::Error) -> OpenError {
     OpenError::Data { path: path.display().to_string(), source }
+}
+
+fn mark_clean(directory: &Path) -> std::io::Result<()> {
+    std::fs::rename(directory.join(DIRTY_MARKER), directory.join(CLEAN_MARKER))
 }
 
 fn read_losses(directory: &Path) -> std::io::Result<u64> {
@@ -346,7 +351,7 @@ fn losses_at_startup(directory: &Path) -> std::io::Result<u64> {
          is recovering from the other replicas, and rejoins read and consensus quorums key by key"
     );
     let losses = record_loss(directory)?;
-    std::fs::rename(directory.join(DIRTY_MARKER), directory.join(CLEAN_MARKER))?;
+    mark_clean(directory)?;
     Ok(losses)
 }
 
@@ -416,10 +421,8 @@ fn validate_options(config: &Config) -> Result<(), OpenError> {
                        must be longer";
         return Err(invalid_option("read_leases", problem));
     }
-    if config.announce.is_some()
-        && config.listen.iter().all(|it| it.tcp().is_none())
-        && config.tls.address.is_none()
-    {
+    let has_tcp_listener = config.listen.iter().any(|it| it.tcp().is_some());
+    if config.announce.is_some() && !has_tcp_listener && config.tls.address.is_none() {
         return Err(invalid_option("announce", "needs `listen`: this node accepts no clients"));
     }
     if config.eviction != Eviction::Refuse {

@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Space preallocated for the next version of the file.
 const SPARE_BYTES: u64 = 64 << 10;
 
-/// No write is in progress.
+// The values of `StateWriter::state`.
 const IDLE: u8 = 0;
 const BUSY: u8 = 1;
 /// The write is durable but has not been reported yet.
@@ -31,6 +31,7 @@ const FAILED: u8 = 3;
 pub(super) struct StateWriter {
     file: PathBuf,
     state: Arc<AtomicU8>,
+    /// Started by the first write.
     thread: Option<(Sender<Vec<u8>>, JoinHandle<()>)>,
 }
 

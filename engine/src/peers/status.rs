@@ -20,6 +20,40 @@ use crate::api::handle::Handle;
 use crate::peers::link_metrics::{ClusterMetrics, PeerMetrics, Traffic};
 use crate::runtime::node::CONTROL_CORE;
 
+/// The SWIM state of a member, or `Joining` for a live node that is not in the topology.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum MemberState {
+    Alive,
+    Suspect,
+    Dead,
+    Left,
+    Joining,
+}
+
+impl MemberState {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Alive => "alive",
+            Self::Suspect => "suspect",
+            Self::Dead => "dead",
+            Self::Left => "left",
+            Self::Joining => "joining",
+        }
+    }
+}
+
+impl From<State> for MemberState {
+    fn from(state: State) -> Self {
+        match state {
+            State::Alive => Self::Alive,
+            State::Suspect => Self::Suspect,
+            State::Dead => Self::Dead,
+            State::Left => Self::Left,
+        }
+    }
+}
+
 /// This node's view of one member.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct MemberStatus {
@@ -30,8 +64,7 @@ pub(crate) struct MemberStatus {
     pub(crate) address: String,
     pub(crate) clients: Option<String>,
     pub(crate) zone: String,
-    /// `alive`, `suspect`, `dead`, `left` or `joining`.
-    pub(crate) state: &'static str,
+    pub(crate) state: MemberState,
     pub(crate) incarnation: u32,
     /// The fraction of all keys that it replicates, from 0 to 1.
     pub(crate) share: f64,
@@ -42,6 +75,13 @@ pub(crate) struct MemberStatus {
     pub(crate) silent_seconds: Option<u64>,
     /// True if it has been absent for so long that an operator should remove or replace it.
     pub(crate) is_overdue: bool,
+}
+
+impl MemberStatus {
+    /// Returns false for a node that is known only through gossip: it is joining or was removed.
+    pub(crate) const fn is_in_topology(&self) -> bool {
+        self.node != 0
+    }
 }
 
 /// One of this node's shards.
@@ -243,7 +283,7 @@ impl Status {
                     clients: member.client_endpoint.as_ref().map(Endpoint::to_string),
                     zone: member.zone.clone(),
                     // A member that has not been seen since startup counts as dead.
-                    state: gossip.map_or("dead", |gossip| state_name(gossip.state)),
+                    state: gossip.map_or(MemberState::Dead, |gossip| gossip.state.into()),
                     incarnation: gossip.map_or(0, |gossip| gossip.incarnation),
                     share: cluster_state.placement.share(member.node()),
                     is_self: member.id == control.local_id,
@@ -264,7 +304,7 @@ impl Status {
                     address: member.address.to_string(),
                     clients: None,
                     zone: String::new(),
-                    state: if is_live { "joining" } else { state_name(member.state) },
+                    state: if is_live { MemberState::Joining } else { member.state.into() },
                     incarnation: member.incarnation,
                     share: 0.0,
                     is_self: id == control.local_id,
@@ -282,11 +322,8 @@ impl Status {
         cores: &[CoreStatus],
         cluster_state: &ClusterState,
     ) -> Vec<AntiEntropyStatus> {
-        let peers = cluster_state
-            .topology
-            .members
-            .iter()
-            .filter(|it| Some(it.node()) != cluster_state.local);
+        let members = cluster_state.topology.members.iter();
+        let peers = members.filter(|it| Some(it.node()) != cluster_state.local);
         let member_progress = |member: &Member| {
             let core_progress =
                 |core: &CoreStatus| Some((*core.anti_entropy.get(&member.node())?, core.now));
@@ -311,14 +348,8 @@ impl Status {
                 () => "in step",
             };
             let seconds_ago = per_core.iter().filter_map(age).max();
-            AntiEntropyStatus {
-                id: member.name.clone(),
-                ranges,
-                compared,
-                waiting,
-                seconds_ago,
-                sync,
-            }
+            let id = member.name.clone();
+            AntiEntropyStatus { id, ranges, compared, waiting, seconds_ago, sync }
         };
         peers.map(member_progress).collect()
     }
@@ -338,15 +369,6 @@ fn peer_statuses(cores: &[CoreStatus], cluster_state: &ClusterState) -> Vec<Peer
         Some(PeerStatus { id, links: link_count, traffic, queued_bytes, round_trip_us })
     };
     by_member.into_iter().filter_map(status).collect()
-}
-
-const fn state_name(state: State) -> &'static str {
-    match state {
-        State::Alive => "alive",
-        State::Suspect => "suspect",
-        State::Dead => "dead",
-        State::Left => "left",
-    }
 }
 
 fn core_status(host: &mut PeerHost) -> CoreStatus {
@@ -391,35 +413,29 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
 
 fn control_status(host: &mut PeerHost) -> Option<ControlStatus> {
     let control = host.control()?;
-    let datagrams = control.seal.stats();
-    let impostors = control.member.swim().stats().impostor_packet_count;
-    let local_id = control.member.swim().members().next().map_or(0, |local| local.id.0);
+    let swim = control.member.swim();
+    // SWIM lists the local node first.
+    let local_id = swim.members().next().map_or(0, |local| local.id.0);
     let cluster_state = control.member.state().cloned();
     let now = host.state().instant();
     let seconds = |since: Instant| now.saturating_since(since).as_secs();
     let reachable = host.replication().map(|replication| replication.readable_nodes());
+    let unreachable = control.member.unreachable().map(|(id, since)| (id.0, seconds(since)));
     Some(ControlStatus {
-        leaders: cluster_state
-            .as_ref()
-            .zip(reachable)
-            .map(|(state, nodes)| Leaders::new(state, nodes)),
+        leaders: cluster_state.as_ref().zip(reachable).map(|(it, nodes)| Leaders::new(it, nodes)),
         cluster_state,
         refused: control.member.refusal().map(|refusal| refusal.to_string()),
         is_listening: control.member.is_listening(),
-        members: control.member.swim().members().copied().collect(),
-        unreachable_seconds: control
-            .member
-            .unreachable()
-            .map(|(id, since)| (id.0, seconds(since)))
-            .collect(),
-        migration_start: control.migration_start.map(|(since, count)| (seconds(since), count)),
+        members: swim.members().copied().collect(),
+        unreachable_seconds: unreachable.collect(),
+        migration_start: control.migration.map(|it| (seconds(it.started_at), it.slot_count)),
         local_id,
         metrics: ClusterMetrics {
-            swim: *control.member.swim().stats(),
-            local_health: control.member.swim().local_health(),
+            swim: *swim.stats(),
+            local_health: swim.local_health(),
             refused_count: control.acceptor.refused_count + control.acceptor.evicted_count(),
             evicted_count: control.acceptor.evicted_count(),
-            datagrams_refused: datagrams.refused() + impostors,
+            datagrams_refused: control.seal.stats().refused() + swim.stats().impostor_packet_count,
             ..ClusterMetrics::default()
         },
     })
@@ -442,15 +458,21 @@ pub(crate) fn non_member_reason(host: &mut PeerHost) -> Option<String> {
     })
 }
 
-/// One metric: name, kind, help, value.
-pub(crate) type MetricRow = (&'static str, &'static str, &'static str, u64);
+/// One Prometheus sample.
+pub(crate) struct MetricRow {
+    pub(crate) name: &'static str,
+    pub(crate) kind: &'static str,
+    pub(crate) help: &'static str,
+    pub(crate) value: u64,
+}
 
 impl Status {
     /// Returns the cluster metrics for Prometheus.
     pub(crate) fn metric_rows(&self) -> Vec<MetricRow> {
-        // Exclude nodes that were replaced or have not joined yet.
-        let members = || self.members.iter().filter(|it| it.node != 0);
-        let count = |state: &str| members().filter(|it| it.state == state).count() as u64;
+        let gauge = |name, help, value| MetricRow { name, kind: "gauge", help, value };
+        let counter = |name, help, value| MetricRow { name, kind: "counter", help, value };
+        let members = || self.members.iter().filter(|it| it.is_in_topology());
+        let count = |state: MemberState| members().filter(|it| it.state == state).count() as u64;
         let (metrics, stats) = (&self.metrics, &self.metrics.replication);
         let skew = self.members.iter().filter_map(|it| it.clock_skew_ms).map(i64::unsigned_abs);
         let lag = self.lag.iter().map(|lag| lag.writes);
@@ -458,61 +480,47 @@ impl Status {
             self.anti_entropy.iter().filter(|it| it.compared < it.ranges).count() as u64;
         let recovering = self.recovering_ranges as u64;
         let comparisons = &metrics.anti_entropy;
+        let dropped_hints = metrics.dropped_hint_count;
         vec![
-            ("epoch", "gauge", "Topology epoch.", self.epoch),
-            ("protocol_version", "gauge", "Peer protocol version in use.", self.protocol.into()),
-            ("members_alive", "gauge", "Reachable members.", count("alive")),
-            ("members_suspect", "gauge", "Suspected members.", count("suspect")),
-            ("members_dead", "gauge", "Unreachable members.", count("dead")),
-            ("operations", "gauge", "Replicated operations in flight.", metrics.op_count),
-            ("promises", "gauge", "Per-key Paxos promises held.", metrics.promise_count),
-            ("lag_writes", "gauge", "Largest lag of a peer, in writes.", lag.max().unwrap_or(0)),
-            ("uncompared", "gauge", "Members awaiting their first anti-entropy.", uncompared),
-            ("moving_slots", "gauge", "Slots being migrated.", u64::from(self.migrating_slots)),
-            ("lacking", "gauge", "Key ranges that may be missing writes.", recovering),
-            ("compared_total", "counter", "Anti-entropy comparisons.", comparisons.compared),
-            ("fetched_total", "counter", "Records fetched by anti-entropy.", comparisons.records),
-            ("fetched_bytes_total", "counter", "Record bytes fetched.", comparisons.record_bytes),
-            ("clock_skew_ms", "gauge", "Largest clock skew of a member.", skew.max().unwrap_or(0)),
-            ("local_health", "gauge", "SWIM health; 0 is best.", u64::from(metrics.local_health)),
-            ("begun_total", "counter", "Replicated operations started.", stats.started),
-            ("not_applied_total", "counter", "Operations rejected.", stats.not_applied),
-            ("unknown_total", "counter", "Operations with an unknown outcome.", stats.unknown),
-            (
-                "repairs_total",
-                "counter",
-                "Stale replicas fixed by read repair.",
-                stats.read_repairs,
-            ),
-            ("caught_up_total", "counter", "Writes resent to lagging peers.", stats.hints_sent),
-            (
-                "lost_writes_total",
-                "counter",
-                "Writes dropped from catch-up.",
-                metrics.dropped_hint_count,
-            ),
-            ("rounds_total", "counter", "Consensus rounds.", stats.rounds),
-            ("changes_total", "counter", "Read-modify-write operations.", stats.round_ops),
-            ("handed_over_total", "counter", "Commands forwarded.", metrics.forwarded_count),
-            ("retries_total", "counter", "Consensus retries.", stats.retries),
-            ("lease_reads_total", "counter", "Reads under a lease.", stats.lease_reads),
-            ("long_reads_total", "counter", "Reads that took two rounds.", stats.slow_reads),
-            ("link_bytes_in_total", "counter", "Bytes received from peers.", metrics.bytes_in),
-            ("link_bytes_out_total", "counter", "Bytes sent to peers.", metrics.bytes_out),
-            ("link_frames_in_total", "counter", "Frames from peers.", metrics.frames_in),
-            ("link_frames_out_total", "counter", "Frames to peers.", metrics.frames_out),
-            ("links_refused_total", "counter", "Connections refused.", metrics.refused_count),
-            (
-                "strangers_turned_away_total",
-                "counter",
-                "Evicted before auth.",
-                metrics.evicted_count,
-            ),
-            ("datagrams_refused_total", "counter", "Datagrams refused.", metrics.datagrams_refused),
-            ("probes_total", "counter", "SWIM probes sent.", metrics.swim.probe_count),
-            ("probes_failed_total", "counter", "Failed probes.", metrics.swim.failed_probe_count),
-            ("suspicions_total", "counter", "Suspicions raised.", metrics.swim.suspicion_count),
-            ("refutations_total", "counter", "Suspicions refuted.", metrics.swim.refutation_count),
+            gauge("epoch", "Topology epoch.", self.epoch),
+            gauge("protocol_version", "Peer protocol version in use.", self.protocol.into()),
+            gauge("members_alive", "Reachable members.", count(MemberState::Alive)),
+            gauge("members_suspect", "Suspected members.", count(MemberState::Suspect)),
+            gauge("members_dead", "Unreachable members.", count(MemberState::Dead)),
+            gauge("operations", "Replicated operations in flight.", metrics.op_count),
+            gauge("promises", "Per-key Paxos promises held.", metrics.promise_count),
+            gauge("lag_writes", "Largest lag of a peer, in writes.", lag.max().unwrap_or(0)),
+            gauge("uncompared", "Members awaiting their first anti-entropy.", uncompared),
+            gauge("moving_slots", "Slots being migrated.", u64::from(self.migrating_slots)),
+            gauge("lacking", "Key ranges that may be missing writes.", recovering),
+            counter("compared_total", "Anti-entropy comparisons.", comparisons.compared),
+            counter("fetched_total", "Records fetched by anti-entropy.", comparisons.records),
+            counter("fetched_bytes_total", "Record bytes fetched.", comparisons.record_bytes),
+            gauge("clock_skew_ms", "Largest clock skew of a member.", skew.max().unwrap_or(0)),
+            gauge("local_health", "SWIM health; 0 is best.", u64::from(metrics.local_health)),
+            counter("begun_total", "Replicated operations started.", stats.started),
+            counter("not_applied_total", "Operations rejected.", stats.not_applied),
+            counter("unknown_total", "Operations with an unknown outcome.", stats.unknown),
+            counter("repairs_total", "Stale replicas fixed by read repair.", stats.read_repairs),
+            counter("caught_up_total", "Writes resent to lagging peers.", stats.hints_sent),
+            counter("lost_writes_total", "Writes dropped from catch-up.", dropped_hints),
+            counter("rounds_total", "Consensus rounds.", stats.rounds),
+            counter("changes_total", "Read-modify-write operations.", stats.round_ops),
+            counter("handed_over_total", "Commands forwarded.", metrics.forwarded_count),
+            counter("retries_total", "Consensus retries.", stats.retries),
+            counter("lease_reads_total", "Reads under a lease.", stats.lease_reads),
+            counter("long_reads_total", "Reads that took two rounds.", stats.slow_reads),
+            counter("link_bytes_in_total", "Bytes received from peers.", metrics.bytes_in),
+            counter("link_bytes_out_total", "Bytes sent to peers.", metrics.bytes_out),
+            counter("link_frames_in_total", "Frames from peers.", metrics.frames_in),
+            counter("link_frames_out_total", "Frames to peers.", metrics.frames_out),
+            counter("links_refused_total", "Connections refused.", metrics.refused_count),
+            counter("strangers_turned_away_total", "Evicted before auth.", metrics.evicted_count),
+            counter("datagrams_refused_total", "Datagrams refused.", metrics.datagrams_refused),
+            counter("probes_total", "SWIM probes sent.", metrics.swim.probe_count),
+            counter("probes_failed_total", "Failed probes.", metrics.swim.failed_probe_count),
+            counter("suspicions_total", "Suspicions raised.", metrics.swim.suspicion_count),
+            counter("refutations_total", "Suspicions refuted.", metrics.swim.refutation_count),
         ]
     }
 }

@@ -19,8 +19,12 @@ use super::start::ClusterNode;
 use super::{LinkEvent, control};
 
 impl PeerHost {
+    fn links(&mut self) -> &mut Links {
+        &mut self.cluster_mut().links
+    }
+
     /// Returns the peer links and the ring that carries their data.
-    fn links(&mut self) -> (&mut Links, &mut DataRing) {
+    fn links_and_ring(&mut self) -> (&mut Links, &mut DataRing) {
         let (_, cluster, ring) = self.peer_parts();
         (&mut cluster.expect("the node is in a cluster").links, ring)
     }
@@ -34,7 +38,7 @@ impl PeerHost {
             match event {
                 LinkEvent::Received(received) => self.on_link_received(now, received),
                 LinkEvent::Closed(connection) => {
-                    if let Some(id) = self.links().0.by_connection(connection) {
+                    if let Some(id) = self.links().by_connection(connection) {
                         self.fail_link(now, id, "the peer closed the connection");
                     }
                 }
@@ -42,25 +46,25 @@ impl PeerHost {
             }
         }
         // If the mailbox is full, these inputs are dropped and recur at the next connection.
-        if let Some(address) = self.links().0.duplicate_address.take() {
+        if let Some(address) = self.links().duplicate_address.take() {
             control::try_notify(&self.state().node, Input::DuplicateIdentity(address));
         }
-        if let Some((address, epoch)) = self.links().0.discovered_cluster.take() {
+        if let Some((address, epoch)) = self.links().discovered_cluster.take() {
             control::try_notify(&self.state().node, Input::PeerEpoch(address, epoch));
         }
+        // Links and `Control` share the token space, and each ignores the other's tokens.
         for token in &ready {
-            let (links, ring) = self.links();
+            let (links, ring) = self.links_and_ring();
             let change = links.on_connected(ring, LinkId(*token), now.at);
             self.on_link_change(now, change);
         }
         let is_due = |at: Instant| at <= now.at;
-        if self
-            .control()
-            .is_some_and(|it| !ready.is_empty() || it.poll_timeout().is_some_and(is_due))
+        if let Some(control) = self.control()
+            && (!ready.is_empty() || control.poll_timeout().is_some_and(is_due))
         {
             self.with_control(|control, context| control.tick(context, &ready));
         }
-        let (links, ring) = self.links();
+        let (links, ring) = self.links_and_ring();
         if links.poll_timeout().is_some_and(is_due) {
             for change in links.on_timeout(ring, now.at) {
                 self.on_link_change(now, Some(change));
@@ -74,15 +78,13 @@ impl PeerHost {
         match change {
             None => return,
             Some(LinkChange::Opened(id)) => {
-                if let Some(link) = self.links().0.get_mut(id) {
+                if let Some(link) = self.links().get_mut(id) {
                     tracing::debug!(address = %link.address, "connected to a peer");
                 }
             }
             Some(LinkChange::Closed(None)) => {}
             Some(LinkChange::Closed(Some(node))) => {
-                self.drive_replication(now, |replication, shards| {
-                    replication.on_lost(now, shards, node);
-                });
+                self.drive_replication(now, |it, shards| it.on_lost(now, shards, node));
             }
         }
         self.report_failing_links(now);
@@ -90,21 +92,19 @@ impl PeerHost {
 
     /// Notifies the replication state machine of the unreachable peers.
     fn report_failing_links(&mut self, now: Now) {
-        let (unopened, failing) = self.links().0.unavailable_nodes();
-        self.drive_replication(now, |replication, shards| {
-            replication.on_links(now, shards, failing, unopened);
-        });
+        let (unopened, failing) = self.links().unavailable_nodes();
+        self.drive_replication(now, |it, shards| it.on_links(now, shards, failing, unopened));
     }
 
     fn fail_link(&mut self, now: Now, id: LinkId, reason: &str) {
-        let (links, ring) = self.links();
+        let (links, ring) = self.links_and_ring();
         let change = links.fail(ring, id, now.at, reason);
         self.on_link_change(now, change);
     }
 
     /// Decrypts received bytes and handles the complete frames. Closes the link on invalid data.
     fn on_link_received(&mut self, now: Now, received: Received) {
-        let (links, ring) = self.links();
+        let (links, ring) = self.links_and_ring();
         let id = links.by_connection(received.connection);
         let link = id.and_then(|id| links.get_mut(id));
         let (Some(id), Some(link)) = (id, link) else { return ring.recycle(received) };
@@ -120,11 +120,10 @@ impl PeerHost {
         ring.recycle(received);
         links.queue_tls_output(id);
         let result = decrypted.and_then(|()| self.read_frames(now, id, &mut reader));
-        let (links, ring) = self.links();
+        let (links, ring) = self.links_and_ring();
         if let Err(reason) = result {
             links.refused_count += 1;
-            let is_open = links.get_mut(id).is_some_and(|link| link.is_open());
-            if is_open {
+            if links.get_mut(id).is_some_and(|link| link.is_open()) {
                 return self.fail_link(now, id, &reason);
             }
             // A node with a different protocol version replies with its own preamble, which
@@ -147,12 +146,12 @@ impl PeerHost {
         reader: &mut FrameReader,
     ) -> Result<(), String> {
         while let Some(frame) = reader.next_frame().map_err(|error| error.to_string())? {
-            let (links, _) = self.links();
+            let links = self.links();
             links.frames_in += 1;
             let Some(link) = links.get_mut(id) else { return Ok(()) };
             if link.is_open() {
                 let count = self.on_frame(now, id, &frame)?;
-                if let Some(link) = self.links().0.get_mut(id) {
+                if let Some(link) = self.links().get_mut(id) {
                     link.traffic.messages_in += count;
                 }
                 continue;
@@ -171,7 +170,7 @@ impl PeerHost {
     /// Handles a frame from an authenticated peer. Returns the number of messages in it.
     fn on_frame(&mut self, now: Now, id: LinkId, frame: &Frame<'_>) -> Result<u64, String> {
         let body = || body::read(frame.body).ok_or("frame body has an invalid length");
-        let (links, _) = self.links();
+        let links = self.links();
         match frame.kind {
             Kind::Messages => {
                 let Some(node) = links.node_of(id) else {
@@ -198,16 +197,13 @@ impl PeerHost {
             Kind::Command if !links.is_control(id) => {
                 let node = links.node_of(id).ok_or("the peer is not a member")?;
                 let body = body()?;
-                let read =
-                    self.drive_replication(now, |replication, shards| match body.split_first() {
-                        Some((&body::REQUEST, commands)) => {
-                            replication.on_commands(now, shards, id, commands)
-                        }
-                        Some((&body::REPLY, replies)) => {
-                            replication.on_command_replies(now, shards, node, replies)
-                        }
-                        _ => Err("malformed command frame"),
-                    });
+                let read = self.drive_replication(now, |it, shards| match body {
+                    [body::REQUEST, commands @ ..] => it.on_commands(now, shards, id, commands),
+                    [body::REPLY, replies @ ..] => {
+                        it.on_command_replies(now, shards, node, replies)
+                    }
+                    _ => Err("malformed command frame"),
+                });
                 Ok(read.unwrap_or(Ok(0))?)
             }
             kind @ (Kind::Consensus | Kind::Exchange | Kind::Command) => {
@@ -236,13 +232,11 @@ impl PeerHost {
         let now = self.state().time();
         let token_range = self.state().core.shards.token_bounds();
         if let Some(store) = self.state().node.cluster_node().map(ClusterNode::store_id) {
-            self.links().0.set_store(store);
+            self.links().set_store(store);
         }
-        self.links().0.set_topology(&cluster_state.topology, token_range);
+        self.links().set_topology(&cluster_state.topology, token_range);
         self.adopt_token_key(cluster_state.placement.token_key());
-        self.drive_replication(now, |replication, shards| {
-            replication.on_state(now, shards, cluster_state);
-        });
+        self.drive_replication(now, |it, shards| it.on_state(now, shards, cluster_state));
         self.report_failing_links(now);
         // Messages must reach a member from the moment it is considered alive.
         self.parts().0.routing.is_due = true;

@@ -120,7 +120,8 @@ fn parse_secrets(text: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// Trusts every node that knows one of the secrets. This node authenticates with the first.
+/// Trusts every node that knows one of the secrets, which must not be empty. This node
+/// authenticates with the first.
 fn shared_secret_security(secrets: &[String], identity: &Identity, cluster: &str) -> Security {
     let keys: Vec<Identity> = secrets.iter().map(|secret| cluster_key(secret, cluster)).collect();
     let certificate = Certificate::issue(&keys[0], identity.public(), cluster);
@@ -159,14 +160,10 @@ impl ClusterNode {
     fn reload_trust(&self, options: &ClusterConfig) -> Result<Arc<Credentials>, String> {
         let local = self.local();
         let uses_key_list = matches!(local.security, Security::Sign(Trust::Keys(_)));
-        let is_certified = !options.cluster_key.is_empty();
-        if uses_key_list != options.secret.is_empty()
-            || is_certified
-            || !local.security.is_signing()
-        {
-            return Err(
-                "the node was started with a different authentication method, or none".to_owned()
-            );
+        let is_same_method = uses_key_list == options.secret.is_empty();
+        if !local.security.is_signing() || !is_same_method || !options.cluster_key.is_empty() {
+            let problem = "the node was started with a different authentication method, or none";
+            return Err(problem.to_owned());
         }
         let security = if uses_key_list {
             let keys = options.trusted_keys.iter().map(|key| key.parse::<PublicKey>());
@@ -208,10 +205,9 @@ impl Control {
     /// time. Members prove it in their datagrams, so their links and the requests on them are not
     /// interrupted.
     pub(super) fn close_unproven_links(&mut self, context: &ControlContext<'_>) {
-        if self.proof_deadline.is_none_or(|at| context.now.at < at) {
+        if self.proof_deadline.take_if(|at| *at <= context.now.at).is_none() {
             return;
         }
-        self.proof_deadline = None;
         let proven: Arc<BTreeSet<MemberId>> = Arc::new(self.seal.certified().collect());
         let handle = Handle::for_command(context.node);
         context.tasks.spawn_detached(Priority::Background, async move {

@@ -47,6 +47,7 @@ pub(super) fn build_core<D: Driver>(
     core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
     let now = Instant::now();
     let recorder = Recorder::new(now, node.config.latency_threshold);
+    let tasks = Tasks::new(Arc::clone(node.ports[id].doorbell()), Rc::clone(&recorder.stalls));
     let state = CoreState {
         id,
         node: Arc::clone(node),
@@ -55,10 +56,7 @@ pub(super) fn build_core<D: Driver>(
         io,
         settings: node.config.clone(),
         counters: Counters::default(),
-        tasks: Rc::new(Tasks::new(
-            Arc::clone(node.ports[id].doorbell()),
-            Rc::clone(&recorder.stalls),
-        )),
+        tasks: Rc::new(tasks),
         recorder,
         now,
         last_message_at: now,
@@ -70,26 +68,22 @@ pub(super) fn build_core<D: Driver>(
 fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
     let (doorbell, configured) = (node.ports[id].doorbell(), node.config.runtime);
     if configured != Some(RuntimeKind::Portable) {
-        match cpus::check_kernel()
-            .and_then(|()| Ok(DataRing::new(&RING_CONFIG, Arc::clone(doorbell))?))
-        {
+        let open_ring = |()| Ok(DataRing::new(&RING_CONFIG, Arc::clone(doorbell))?);
+        let reason = match cpus::check_kernel().and_then(open_ring) {
             Ok(ring) => return Ok((ring, IoPort::new())),
             Err(error) if configured.is_some() => return Err(error),
-            // Only the first core to fall back warns.
-            Err(_) if node.is_portable.swap(true, Ordering::Relaxed) => {}
-            Err(reason) => {
-                tracing::warn!(%reason, "using epoll and disk threads, which are slower")
-            }
+            Err(error) => error,
+        };
+        // Only the first core to fall back warns.
+        if !node.is_portable.swap(true, Ordering::Relaxed) {
+            tracing::warn!(%reason, "using epoll and disk threads, which are slower");
         }
     }
     node.is_portable.store(true, Ordering::Relaxed);
-    let open = || {
-        Ok((
-            DataRing::portable(&RING_CONFIG, Arc::clone(doorbell))?,
-            IoPort::with_workers(doorbell.try_clone_fd()?),
-        ))
-    };
-    open().map_err(|error: std::io::Error| OpenError::Core { core: id, reason: error.to_string() })
+    let core_error =
+        |error: std::io::Error| OpenError::Core { core: id, reason: error.to_string() };
+    let ring = DataRing::portable(&RING_CONFIG, Arc::clone(doorbell)).map_err(core_error)?;
+    Ok((ring, IoPort::with_workers(doorbell.try_clone_fd().map_err(core_error)?)))
 }
 
 /// Creates the state machine of a core from its stores.
@@ -127,12 +121,10 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
 /// Attaches the read index, ordered index and removal listener to a shard, as configured.
 fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenError> {
     let config = &node.config;
+    // `lsm` keeps its keys in order already.
     let is_ordered = config.has_ordered_index && config.storage != "lsm";
-    if config.shared_reads.is_none()
-        && !is_ordered
-        && node.removal_listener.is_none()
-        && !node.may_have_tracking_clients()
-    {
+    let has_observers = node.removal_listener.is_some() || node.may_have_tracking_clients();
+    if config.shared_reads.is_none() && !is_ordered && !has_observers {
         return Ok(());
     }
     let read_index = config.shared_reads.map(|bytes| {
@@ -156,11 +148,8 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
     let loaded: Result<(), Box<dyn std::error::Error>> =
         shard.load_keys(|| Ok(io.drive(io.has_submissions() || io.in_flight() > 0)?));
     io.close_private_ring();
-    loaded.map_err(|error| {
-        OpenError::Storage(format!(
-            "cannot read all keys for `ordered_index` or `on_removal`: {error}"
-        ))
-    })
+    let problem = "cannot read all keys for `ordered_index` or `on_removal`";
+    loaded.map_err(|error| OpenError::Storage(format!("{problem}: {error}")))
 }
 
 /// Opens the store of the shard `index` with the configured backend.

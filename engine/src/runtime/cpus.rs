@@ -93,6 +93,7 @@ fn claim(
             }
         }
     }
+    // Claims are advisory: if too few succeed, use CPUs without one.
     let others = candidates.iter().filter(|cpu| !chosen.contains(cpu)).copied();
     let others: Vec<usize> = others.take(count - chosen.len()).collect();
     chosen.extend(others);

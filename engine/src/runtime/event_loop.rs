@@ -66,7 +66,9 @@ struct EventLoop<'a, D> {
     next_tick_at: Instant,
     /// The end of the latest iteration.
     ended_at: Instant,
+    /// Since when the core has had no work, with [`Idle::Spin`].
     idle_since: Option<Instant>,
+    /// True if the latest expiry scan found a chunk with [`MANY_EXPIRED`] records.
     has_many_expired: bool,
     /// Number of slots left to scan for the latest tick.
     expiry_slots_left: usize,
@@ -74,6 +76,7 @@ struct EventLoop<'a, D> {
     /// True if the latest iteration served an in-process caller, which may call again immediately.
     has_served_caller: bool,
     caller_spin: AdaptiveSpin,
+    /// Since when the core has been spinning for a caller, with [`Idle::Auto`].
     spinning_since: Option<Instant>,
 }
 
@@ -103,6 +106,7 @@ pub(crate) async fn run(
         doorbell_fd: executor::register(wake_fds.doorbell),
         host,
         next_tick_at: next_tick,
+        // In the future, so that the first iteration measures no submit time.
         ended_at: next_tick,
         idle_since: None,
         has_many_expired: false,
@@ -157,11 +161,8 @@ impl<D: Driver> EventLoop<'_, D> {
         let served_peers = self.driver.serve_peers();
         stopwatch.lap(&stalls, Phase::Cluster, served_peers);
         let ran_stores = self.run_stores();
-        stopwatch.lap(
-            &stalls,
-            Phase::Stores,
-            ran_stores || self.driver.state().core.shards.have_logs(),
-        );
+        let has_logs = self.driver.state().core.shards.have_logs();
+        stopwatch.lap(&stalls, Phase::Stores, ran_stores || has_logs);
         let served_peers = self.driver.serve_peers() || served_peers;
         stopwatch.lap(&stalls, Phase::Cluster, served_peers);
         self.start_io();
@@ -171,7 +172,6 @@ impl<D: Driver> EventLoop<'_, D> {
         // guaranteed to follow.
         self.driver.parts().0.publish_changes();
         self.ended_at = stopwatch.end(&stalls, Phase::Replies);
-        let is_drained = self.is_stopping && self.driver.is_drained();
         let (state, _) = self.driver.parts();
         let queues = state.core.queue_lengths();
         state.recorder.end_iteration(self.ended_at, queues, &mut state.counters.waits);
@@ -179,20 +179,31 @@ impl<D: Driver> EventLoop<'_, D> {
             let busy = submit_time + self.ended_at.saturating_duration_since(state.now);
             state.counters.busy_nanos += u64::try_from(busy.as_nanos()).unwrap_or(0);
         }
-        if is_drained
-            && !state.tasks.has_running()
-            && state.core.is_idle()
-            && self.deferred.is_empty()
-        {
-            state.port().set_drained();
+        self.report_if_drained();
+        ran_stores || served_peers || has_unposted || received.has_more || self.has_ready_work()
+    }
+
+    /// During shutdown, notifies the node once this core has no work in progress.
+    fn report_if_drained(&mut self) {
+        if self.is_stopping && self.driver.is_drained() && self.is_idle() {
+            let state = self.driver.state();
+            if !state.tasks.has_running() {
+                state.port().set_drained();
+            }
         }
-        ran_stores
-            || served_peers
-            || has_unposted
-            || state.core.has_work()
-            || received.has_more
-            || self.expiry_slots_left > 0
-            || self.has_many_expired
+    }
+
+    /// Returns true if no key operation is in progress or deferred.
+    fn is_idle(&self) -> bool {
+        self.driver.state().core.is_idle() && self.deferred.is_empty()
+    }
+
+    /// Returns true if another iteration would make progress without a new event.
+    fn has_ready_work(&self) -> bool {
+        let state = self.driver.state();
+        let has_expiry_work = self.expiry_slots_left > 0 || self.has_many_expired;
+        state.core.has_work()
+            || has_expiry_work
             || state.tasks.has_completed()
             || self.driver.has_work()
             || self.has_pubsub_work()
@@ -209,8 +220,7 @@ impl<D: Driver> EventLoop<'_, D> {
         has_unposted
     }
 
-    /// Lets the stores write the records of this iteration. Returns whether they may have more to
-    /// do.
+    /// Lets the stores write the records of this iteration. Returns true if work may remain.
     fn run_stores(&mut self) -> bool {
         let (state, _) = self.driver.parts();
         let now = state.time();
@@ -245,10 +255,7 @@ impl<D: Driver> EventLoop<'_, D> {
     fn finish(&mut self) {
         while self.handle_messages().count > 0 {}
         let deadline = Instant::now() + FINISH_TIMEOUT;
-        let is_finished = |event_loop: &Self| {
-            event_loop.driver.state().core.is_idle() && event_loop.deferred.is_empty()
-        };
-        while !is_finished(self) && Instant::now() < deadline {
+        while !self.is_idle() && Instant::now() < deadline {
             self.run_iteration(Wait::AtMost(FINISH_POLL_INTERVAL));
         }
         let (state, ring) = self.driver.parts();
@@ -366,11 +373,8 @@ impl<D: Driver> EventLoop<'_, D> {
             if must_stay_awake {
                 return executor::yield_now().await;
             }
-            self.ring_fd
-                .readable()
-                .or(self.doorbell_fd.readable())
-                .or(executor::sleep(timeout))
-                .await;
+            let readable = self.ring_fd.readable().or(self.doorbell_fd.readable());
+            readable.or(executor::sleep(timeout)).await;
         };
         match &self.host {
             None => wakeup.await,
@@ -438,8 +442,7 @@ impl<D: Driver> EventLoop<'_, D> {
             Message::Mail(Mail::Requests(mut batch)) => {
                 state.core.serve_batch(&mut batch);
                 if batch.remaining() > 0 {
-                    // The rest of the batch continues in the next iteration, ahead of later key
-                    // operations.
+                    // The rest continues in the next iteration, ahead of later key operations.
                     self.deferred.push_front(Message::Mail(Mail::Requests(batch)));
                 }
             }
@@ -491,8 +494,7 @@ impl<D: Driver> EventLoop<'_, D> {
             true
         } else if self.expiry_slots_left > 0 {
             self.has_many_expired = false;
-            // Most slots have nothing to collect, so the whole budget usually fits in one
-            // iteration.
+            // Most slots have nothing to collect, so the budget usually fits in one iteration.
             loop {
                 self.expiry_slots_left = self.expiry_slots_left.saturating_sub(EXPIRY_CHUNK_SLOTS);
                 let collected = state.core.collect_expired(state.time(), EXPIRY_CHUNK_SLOTS);

@@ -19,8 +19,7 @@ impl ForkGeneration {
         }
         static REGISTERED: Once = Once::new();
         REGISTERED.call_once(|| {
-            // SAFETY: the handler only updates an atomic, which is allowed between `fork` and
-            // `exec`.
+            // SAFETY: the handler only updates an atomic, which is allowed after `fork`.
             unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
         });
         Self(FORK_COUNT.load(Ordering::Relaxed))

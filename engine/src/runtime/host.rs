@@ -42,7 +42,7 @@ enum RunMode {
 #[derive(Default)]
 pub(crate) struct Host {
     mode: Cell<RunMode>,
-    /// How long the core may stay idle after its last iteration.
+    /// How long the core may stay idle after its last iteration; `None` until that has ended.
     idle_max: Cell<Option<Duration>>,
     has_stopped: Cell<bool>,
     core_waker: RefCell<Option<Waker>>,

@@ -104,8 +104,7 @@ impl Port {
             return Err(TrySendError::Disconnected(message));
         }
         self.sender.try_send(message)?;
-        // Ringing the bell includes a fence between the send above and the check below. See
-        // `set_stopped`.
+        // Ringing includes a fence between the send above and the check below. See `set_stopped`.
         self.doorbell.ring();
         if self.is_stopped() {
             self.discard_messages();
@@ -114,8 +113,7 @@ impl Port {
     }
 
     /// Posts a batch from another core, or returns it if the mailbox is full. A batch for a stopped
-    /// core is dropped, because all cores are notified of the stop and abandon their requests to
-    /// it.
+    /// core is dropped, because all cores learn of the stop and abandon their requests to it.
     pub(crate) fn try_post_mail(&self, mail: Mail) -> Option<Mail> {
         match self.try_post(Message::Mail(mail)) {
             Err(TrySendError::Full(Message::Mail(mail))) => Some(mail),
@@ -183,4 +181,9 @@ impl Port {
     pub(crate) fn set_closing(&self) {
         self.closing.store(true, Ordering::Release);
     }
+}
+
+/// Returns true if [`Port::try_post`] failed because the mailbox was full.
+pub(crate) fn is_full(posted: &Result<(), TrySendError<Message>>) -> bool {
+    matches!(posted, Err(TrySendError::Full(_)))
 }

@@ -53,7 +53,9 @@ pub(crate) struct Node {
     pub(crate) startup_bytes: AtomicU64,
     /// Memory used by the stores right after recovery, in bytes.
     pub(crate) recovered_bytes: AtomicU64,
+    /// The wall clock time at startup.
     pub(crate) start_time: WallTime,
+    /// A random identifier that changes at every restart.
     pub(crate) run_id: String,
     /// Length of the longest value written to any shard, but at least the small-value threshold.
     pub(crate) longest_value: Arc<AtomicUsize>,
@@ -76,6 +78,7 @@ pub(crate) struct Node {
     pub(crate) is_portable: AtomicBool,
     /// True while clients are directed to other nodes in preparation for shutdown.
     pub(crate) draining: AtomicBool,
+    /// Asks the owner of the engine to shut it down. The node keeps serving until then.
     pub(crate) shutdown_requested: AtomicBool,
     pub(crate) log_filter: Mutex<String>,
 }

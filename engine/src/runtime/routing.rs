@@ -34,7 +34,7 @@ pub(crate) struct Routing {
     pub(crate) router: Router,
     /// The wall clock time at the start of the iteration.
     pub(crate) wall: WallTime,
-    /// Set on every tick.
+    /// Set by the periodic timer, so that the router runs even without new work.
     pub(crate) is_due: bool,
     /// Completions of embedded API publishers that are held back by congestion.
     pub(crate) throttled: Vec<Call>,
@@ -50,9 +50,10 @@ struct PendingSubscribe {
 
 impl Routing {
     pub(crate) fn new(id: usize, core: &Core, shared: &PubSub) -> Self {
-        let (changed, effort) = (Rc::clone(core.shards.changed_keys()), core.budget().clone());
+        let changed_keys = Rc::clone(core.shards.changed_keys());
+        let budget = core.budget().clone();
         Self {
-            router: Router::new(id, &shared.backlogs, changed, effort, fastrand::u64(..)),
+            router: Router::new(id, &shared.backlogs, changed_keys, budget, fastrand::u64(..)),
             wall: WallTime::EPOCH,
             is_due: false,
             throttled: Vec::new(),

@@ -1,21 +1,57 @@
-//! Graceful shutdown: sends outstanding replies to clients and notifies the cluster.
+//! Graceful shutdown: notifies the cluster, sends outstanding replies, and stops the cores.
 
+use std::mem::{forget, take};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::TrySendError;
-
-use crate::runtime::mailbox::{Message, Port};
+use crate::api::handle::Handle;
+use crate::error::ShutdownError;
+use crate::runtime::mailbox::{Message, Port, is_full};
 use crate::runtime::startup::{CoreThreads, POLL_INTERVAL};
 
 /// Time allowed for clients to read their replies at shutdown. It also bounds the delay caused by
 /// an unresponsive core.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time allowed for a core to leave its event loop after `quit`, which every iteration checks.
+const QUIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time then allowed for a core to close its stores, since disks may be slow.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+
 impl CoreThreads {
-    /// Signals the cores to stop, and waits a bounded time for them to send their outstanding
-    /// replies.
-    pub(super) fn drain(&self) {
+    /// Stops accepting requests, sends outstanding replies, and stops the cores.
+    pub(crate) fn stop(&mut self) -> Result<(), ShutdownError> {
+        if !self.node.process.is_current() {
+            // In a forked child, the threads, socket files and directory lock belong to the parent.
+            forget(take(&mut self.threads));
+            forget(self.socket_files.take());
+            forget(self.data.take());
+            forget(Arc::clone(&self.node));
+            return Ok(());
+        }
+        self.node.closed.store(true, Ordering::Release);
+        self.drain();
+        let result = self.quit_and_join();
+        if let Some(change_logs) = &self.node.change_logs {
+            change_logs.close();
+        }
+        self.node.snapshots.stop_uploads();
+        // A snapshot in progress could wait forever for a hung core.
+        let has_hung_core = result.as_ref().is_err_and(|error| !error.hung.is_empty());
+        if !has_hung_core {
+            self.node.snapshots.join();
+        }
+        if let Some(cluster) = self.node.cluster {
+            cluster.close(&self.node, result.is_ok());
+        }
+        result
+    }
+
+    /// Asks the cores to stop, and waits a bounded time for them to send their outstanding replies.
+    fn drain(&self) {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         // Messages are handled in order, and a core must leave the cluster before it stops.
         if let Some(cluster) = self.node.cluster {
@@ -32,9 +68,55 @@ impl CoreThreads {
             sleep(POLL_INTERVAL);
         }
     }
+
+    /// Signals the cores to leave their event loops.
+    pub(super) fn quit(&self) {
+        self.node.quit.store(true, Ordering::Release);
+        self.node.ports.iter().for_each(|port| port.doorbell().ring());
+    }
+
+    /// Stops the cores. The thread of a core that does not stop in time is left running.
+    fn quit_and_join(&mut self) -> Result<(), ShutdownError> {
+        // A running core stops before `quit` only if it panics.
+        let mut panicked = Handle::new(&self.node).stopped_cores();
+        self.quit();
+        let quit_at = Instant::now();
+        let mut hung = Vec::new();
+        let wait_for = |core: usize, has_stopped: &dyn Fn() -> bool| {
+            let port = &self.node.ports[core];
+            let timeout = || if port.is_closing() { CLOSE_TIMEOUT } else { QUIT_TIMEOUT };
+            while !has_stopped() && quit_at.elapsed() < timeout() {
+                sleep(POLL_INTERVAL);
+            }
+            has_stopped()
+        };
+        if let Some(core) = self.hosted_core.take()
+            && !wait_for(core, &|| self.node.ports[core].is_stopped())
+        {
+            tracing::error!(core, "the application thread is not polling its core");
+            hung.push(core);
+        }
+        for (core, thread) in take(&mut self.threads).into_iter().enumerate() {
+            if !wait_for(core, &|| thread.is_finished()) {
+                tracing::error!(core, "a core did not stop; abandoning its thread");
+                hung.push(core);
+            } else if thread.join().is_err() {
+                panicked.push(core);
+            }
+        }
+        panicked.sort_unstable();
+        panicked.dedup();
+        let is_clean = panicked.is_empty() && hung.is_empty();
+        if is_clean { Ok(()) } else { Err(ShutdownError { panicked, hung }) }
+    }
 }
 
-/// Returns true if a post failed because the mailbox was full.
-pub(crate) fn is_full(posted: &Result<(), TrySendError<Message>>) -> bool {
-    matches!(posted, Err(TrySendError::Full(_)))
+impl Drop for CoreThreads {
+    fn drop(&mut self) {
+        // `stop` takes both, so it does not run twice.
+        if !self.threads.is_empty() || self.hosted_core.is_some() {
+            // Errors have already been logged.
+            let _ = self.stop();
+        }
+    }
 }

@@ -57,8 +57,7 @@ thread_local! {
     static IS_BLOCKED: Cell<bool> = const { Cell::new(false) };
     /// The number of calls that this thread has started to wait for.
     static CALL_COUNT: Cell<u64> = const { Cell::new(0) };
-    /// True if this thread runs a core. Waiting on such a thread would prevent the core from
-    /// replying.
+/// True if this thread runs a core, which cannot reply while the thread waits.
     static IS_CORE: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -93,27 +92,27 @@ pub(crate) fn wait_for<F: Future + Unpin>(
     idle: Idle,
     mut reply: F,
 ) -> impl Future<Output = F::Output> {
-    let mut call_id = None;
-    let mut has_spun = matches!(idle, Idle::Park | Idle::Batch(_)) || is_core();
+    let mut call_id: Option<u64> = None;
+    let mut may_spin = !matches!(idle, Idle::Park | Idle::Batch(_)) && !is_core();
     std::future::poll_fn(move |context| {
         let output = Pin::new(&mut reply).poll(context);
-        if output.is_ready() || has_spun {
+        if output.is_ready() || !may_spin {
             return output;
         }
-        let is_blocked = IS_BLOCKED.get();
-        let Some(call_id) = call_id.or_else(|| is_blocked.then(|| CALL_COUNT.get())) else {
+        if call_id.is_none() && !IS_BLOCKED.get() {
+            // Yield once, to learn if other tasks of this thread make calls too.
             CALL_COUNT.set(CALL_COUNT.get().wrapping_add(1));
             call_id = Some(CALL_COUNT.get());
             context.waker().wake_by_ref();
             return Poll::Pending;
-        };
-        has_spun = true;
-        let is_only_call = CALL_COUNT.get() == call_id;
-        match is_only_call.then(|| spin_for(idle, &mut reply)).flatten() {
-            Some(output) => Poll::Ready(output),
-            // Spinning replaced the waker, so register it again.
-            None => Pin::new(&mut reply).poll(context),
         }
+        may_spin = false;
+        let is_only_call = call_id.is_none_or(|id| id == CALL_COUNT.get());
+        if is_only_call && let Some(output) = spin_for(idle, &mut reply) {
+            return Poll::Ready(output);
+        }
+        // Spinning replaced the waker, so register it again.
+        Pin::new(&mut reply).poll(context)
     })
 }
 

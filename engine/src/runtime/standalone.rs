@@ -45,6 +45,7 @@ impl Plugin for Standalone {
 
 /// A core whose ring carries only disk I/O and the doorbell.
 pub(crate) struct StandaloneCore {
+    /// Declared first, because it must be dropped first. See [`Driver`].
     ring: DataRing,
     state: CoreState,
 }

@@ -1,7 +1,7 @@
-//! Starts the cores of a node and shuts them down in order.
+//! Starts the cores of a node, and runs each on its thread. [`shutdown`](super::shutdown) stops
+//! them.
 
 use std::io;
-use std::mem::take;
 use std::os::fd::OwnedFd;
 use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
@@ -27,30 +27,22 @@ use crate::api::local::{Local, Service};
 use crate::api::single_flight::SingleFlight;
 use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
-use crate::error::{OpenError, ShutdownError};
+use crate::error::OpenError;
 use crate::runtime::clock::wall_time;
 use crate::runtime::cpus;
 use crate::runtime::data::{DataDir, random_secret};
-use crate::runtime::event_loop;
+use crate::runtime::event_loop::{self, WakeFds};
 use crate::runtime::executor::{self, Executor, Priority};
 use crate::runtime::fork::ForkGeneration;
 use crate::runtime::host::{Host, HostedCore};
-use crate::runtime::mailbox::{Mailbox, Message, Port};
+use crate::runtime::mailbox::{Mailbox, Message, Port, is_full};
 use crate::runtime::node::Node;
 use crate::runtime::plugin::{Driver, Guard, Plugin, Resources};
 use crate::runtime::routing::PubSub;
-use crate::runtime::shutdown::is_full;
 use crate::runtime::spin;
 use crate::runtime::state::CoreState;
 use crate::runtime::token_keys::TokenKeys;
 use crate::telemetry::metrics::resident_bytes;
-
-/// Time allowed for a core to leave its event loop after `quit` is set. A core checks the flag in
-/// every iteration.
-const QUIT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Time then allowed for a core to close its stores, since disks may be slow.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polling interval during shutdown.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -63,16 +55,24 @@ pub(crate) struct Extensions {
     pub(crate) on_removal: Option<OnRemoval>,
 }
 
+/// The thread on which the last core of a node runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LastCore {
+    OwnThread,
+    CallerThread,
+}
+
 /// The threads of a node's cores. Dropping it stops them.
 pub(crate) struct CoreThreads {
     pub(crate) node: Arc<Node>,
-    threads: Vec<JoinHandle<()>>,
+    /// Indexed by core. A hosted core is the last one and has no entry.
+    pub(super) threads: Vec<JoinHandle<()>>,
     /// The core that runs on an application thread, if any.
-    hosted_core: Option<usize>,
+    pub(super) hosted_core: Option<usize>,
     /// Removed once no core is listening.
-    socket_files: Option<Guard>,
+    pub(super) socket_files: Option<Guard>,
     /// Dropped last, so that the data directory stays locked while a core runs.
-    data: Option<Arc<DataDir>>,
+    pub(super) data: Option<Arc<DataDir>>,
 }
 
 /// File descriptors used by a core's rings, doorbell and executor, with a margin.
@@ -121,17 +121,17 @@ pub(crate) struct CoreLaunch {
     registry: Arc<Registry>,
     data: Option<Arc<DataDir>>,
     services: Arc<[Service]>,
+    /// Reports the result of startup. Sending fails only if startup has already failed.
     result_sender: Sender<Result<(), OpenError>>,
 }
 
 impl CoreThreads {
-    /// Starts a node. All its cores are running when this returns. If `is_host` is true, the last
-    /// one runs on the current thread. After an error, nothing is left running.
+    /// Starts a node. All its cores are running when this returns, and none after an error.
     pub(crate) fn start<D: Driver>(
         mut config: Config,
         plugin: Box<dyn Plugin>,
         extensions: Extensions,
-        is_host: bool,
+        last_core: LastCore,
     ) -> Result<(Self, Option<HostedCore>), OpenError> {
         apply_backend_retention(&mut config, &extensions.registry)?;
         let cpu_claims = cpus::select(&config.cores)?;
@@ -143,7 +143,7 @@ impl CoreThreads {
         let resources = plugin.open(&config, core_count, data.as_deref(), start_time)?;
         let Resources { listeners, guard: socket_files, token_secret, cluster, .. } = resources;
         let Extensions { registry, services, on_removal } = extensions;
-        let reader_count = config.shared_reads.map_or(0, |_| shard_count.into());
+        let reader_count = if config.shared_reads.is_some() { shard_count.into() } else { 0 };
         let node = Arc::new(Node {
             process: ForkGeneration::current(),
             plugin,
@@ -175,9 +175,8 @@ impl CoreThreads {
             log_filter: Mutex::new(config.log.clone()),
             config,
         });
-        let hosted = is_host.then_some(core_count - 1);
-        let mut threads =
-            Self { node, threads: Vec::new(), hosted_core: hosted, data, socket_files };
+        let hosted_core = (last_core == LastCore::CallerThread).then_some(core_count - 1);
+        let mut threads = Self { node, threads: Vec::new(), hosted_core, data, socket_files };
         let hosted = threads.start_cores::<D>(mailboxes, &listeners, registry, services)?;
         threads.node.record_startup_memory();
         Ok((threads, hosted))
@@ -193,7 +192,7 @@ impl CoreThreads {
     ) -> Result<Option<HostedCore>, OpenError> {
         let registry = Arc::new(registry);
         let services: Arc<[Service]> = services.into();
-        let (started, start_results) = crossbeam_channel::unbounded();
+        let (result_sender, start_results) = crossbeam_channel::unbounded();
         let mut hosted_launch = None;
         for (id, mailbox) in mailboxes.into_iter().enumerate() {
             let listeners: io::Result<Vec<OwnedFd>> =
@@ -207,7 +206,7 @@ impl CoreThreads {
                 registry: Arc::clone(&registry),
                 data: self.data.clone(),
                 services: Arc::clone(&services),
-                result_sender: started.clone(),
+                result_sender: result_sender.clone(),
             };
             if self.hosted_core == Some(id) {
                 hosted_launch = Some(launch);
@@ -219,8 +218,9 @@ impl CoreThreads {
                 .map_err(|error| core_error(id, &error))?;
             self.threads.push(thread);
         }
-        drop(started);
+        drop(result_sender);
         let hosted = hosted_launch.and_then(HostedCore::start::<D>);
+        // This ends once every core has dropped its sender, after reporting or in a panic.
         let mut results: Vec<_> = start_results.iter().collect();
         if results.len() < self.node.ports.len() && results.iter().all(Result::is_ok) {
             let reason = "a core panicked".to_owned();
@@ -234,77 +234,6 @@ impl CoreThreads {
             hosted.finish();
         }
         started.map(|()| hosted)
-    }
-
-    /// Signals the cores to leave their event loops.
-    fn quit(&self) {
-        self.node.quit.store(true, Ordering::Release);
-        self.node.ports.iter().for_each(|port| port.doorbell().ring());
-    }
-
-    /// Stops accepting requests, sends outstanding replies, and stops the cores.
-    /// The thread of a core that does not stop in time is left running.
-    pub(crate) fn stop(&mut self) -> Result<(), ShutdownError> {
-        if !self.node.process.is_current() {
-            // In a forked child, the threads, socket files and directory lock belong to the parent.
-            std::mem::forget(take(&mut self.threads));
-            std::mem::forget(self.socket_files.take());
-            std::mem::forget(self.data.take());
-            std::mem::forget(Arc::clone(&self.node));
-            return Ok(());
-        }
-        self.node.closed.store(true, Ordering::Release);
-        self.drain();
-        let mut panicked = Handle::new(&self.node).stopped_cores();
-        self.quit();
-        let quit_at = Instant::now();
-        let mut hung = Vec::new();
-        let wait_for = |core: usize, has_stopped: &dyn Fn() -> bool| {
-            let port = &self.node.ports[core];
-            let timeout = || if port.is_closing() { CLOSE_TIMEOUT } else { QUIT_TIMEOUT };
-            while !has_stopped() && quit_at.elapsed() < timeout() {
-                std::thread::sleep(POLL_INTERVAL);
-            }
-            has_stopped()
-        };
-        if let Some(core) = self.hosted_core.take()
-            && !wait_for(core, &|| self.node.ports[core].is_stopped())
-        {
-            tracing::error!(core, "the application thread is not polling its core");
-            hung.push(core);
-        }
-        for (core, thread) in take(&mut self.threads).into_iter().enumerate() {
-            if !wait_for(core, &|| thread.is_finished()) {
-                tracing::error!(core, "a core did not stop; abandoning its thread");
-                hung.push(core);
-            } else if thread.join().is_err() {
-                panicked.push(core);
-            }
-        }
-        if let Some(change_logs) = &self.node.change_logs {
-            change_logs.close();
-        }
-        self.node.snapshots.stop_uploads();
-        if hung.is_empty() {
-            // A snapshot in progress could wait forever for a hung core.
-            self.node.snapshots.join();
-        }
-        panicked.sort_unstable();
-        panicked.dedup();
-        let is_clean = panicked.is_empty() && hung.is_empty();
-        if let Some(cluster) = self.node.cluster {
-            cluster.close(&self.node, is_clean);
-        }
-        if is_clean { Ok(()) } else { Err(ShutdownError { panicked, hung }) }
-    }
-}
-
-impl Drop for CoreThreads {
-    fn drop(&mut self) {
-        if !self.threads.is_empty() || self.hosted_core.is_some() {
-            // Errors have already been logged.
-            let _ = self.stop();
-        }
     }
 }
 
@@ -340,29 +269,27 @@ impl CoreLaunch {
             let executor = Executor::new(cpu, !core.parts().1.is_portable());
             Ok((executor.map_err(|error| core_error(id, &error))?, core))
         });
-        match built {
-            Ok((executor, core)) => {
-                let run = async move {
-                    let (sender, outcome) = oneshot::async_channel();
-                    let core =
-                        Box::pin(drive_core(core, mailbox, host, node, services, result_sender));
-                    executor::spawn(Priority::Client, async { drop(sender.send(core.await)) });
-                    outcome.await.unwrap_or_else(|error| Err(Box::new(error)))
-                };
-                Some((executor, run))
-            }
+        let (executor, core) = match built {
+            Ok(built) => built,
             Err(error) => {
                 let _ = result_sender.send(Err(error));
-                None
+                return None;
             }
-        }
+        };
+        let run = async move {
+            let (sender, outcome) = oneshot::async_channel();
+            let core = Box::pin(drive_core(core, mailbox, host, services, result_sender));
+            executor::spawn(Priority::Client, async { drop(sender.send(core.await)) });
+            outcome.await.unwrap_or_else(|error| Err(Box::new(error)))
+        };
+        Some((executor, run))
     }
 }
 
 /// Spawns the application's tasks on a core.
-fn start_services(state: &CoreState, node: &Arc<Node>, services: &[Service]) {
+fn start_services(state: &CoreState, services: &[Service]) {
     for service in services {
-        let task = service(Local::new(Handle::for_command(node), state.shard_access()));
+        let task = service(Local::new(Handle::for_command(&state.node), state.shard_access()));
         let id = state.id;
         state.tasks.spawn_service(async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
@@ -372,35 +299,34 @@ fn start_services(state: &CoreState, node: &Arc<Node>, services: &[Service]) {
     }
 }
 
+/// Opens the descriptors that wake a core, and registers them with its host thread, if it has one.
+fn open_wake_fds(core: &mut impl Driver, host: Option<&Host>) -> io::Result<WakeFds> {
+    let (state, ring) = core.parts();
+    let doorbell = state.port().doorbell().try_clone_fd()?;
+    let wake_fds = WakeFds { ring: ring.activity_fd()?, doorbell };
+    if let Some(host) = host {
+        host.start(state.shard_access(), &wake_fds)?;
+    }
+    Ok(wake_fds)
+}
+
 /// Runs a core to completion and returns its panic, if any.
 async fn drive_core(
     mut core: impl Driver,
     mailbox: Mailbox,
     host: Option<Rc<Host>>,
-    node: Arc<Node>,
     services: Arc<[Service]>,
     result_sender: Sender<Result<(), OpenError>>,
 ) -> std::thread::Result<()> {
-    let id = core.state().id;
-    let wake_fds = core.parts().1.activity_fd().and_then(|activity| {
-        let wake_fds = event_loop::WakeFds {
-            ring: activity,
-            doorbell: node.ports[id].doorbell().try_clone_fd()?,
-        };
-        if let Some(host) = &host {
-            host.start(core.state().shard_access(), &wake_fds)?;
-        }
-        Ok(wake_fds)
-    });
-    let wake_fds = match wake_fds {
+    let wake_fds = match open_wake_fds(&mut core, host.as_deref()) {
         Ok(wake_fds) => wake_fds,
         Err(error) => {
-            let _ = result_sender.send(Err(core_error(id, &error)));
+            let _ = result_sender.send(Err(core_error(core.state().id, &error)));
             return Ok(());
         }
     };
     // The tasks first run when the event loop yields to them.
-    start_services(core.state(), &node, &services);
+    start_services(core.state(), &services);
     let _ = result_sender.send(Ok(()));
     drop(result_sender);
     let run = event_loop::run(&mut core, &mailbox, wake_fds, host);

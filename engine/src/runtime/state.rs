@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use gridkv_core::dispatch::LookupStats;
 use gridkv_core::machine::Core;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
@@ -63,7 +62,9 @@ pub(crate) struct CoreMetrics {
     /// The number of subscribed clients.
     pub(crate) subscriber_count: usize,
     /// The numbers of tracking clients, tracked keys and tracked prefixes.
-    pub(crate) tracking_counts: [usize; 3],
+    pub(crate) tracking_client_count: usize,
+    pub(crate) tracked_read_count: usize,
+    pub(crate) tracked_prefix_count: usize,
     /// Bytes of client buffers.
     pub(crate) client_bytes: u64,
     /// Bytes of waiting requests. A request may be counted both on the core that sent it and on the
@@ -87,10 +88,10 @@ impl CoreState {
                 log.get_or_insert_with(LogStats::default).add(&stats);
             }
         }
-        let lookups =
-            self.core.replication.as_ref().map_or_else(LookupStats::default, |it| it.lookups);
-        store.hit_count += lookups.hit_count;
-        store.miss_count += lookups.miss_count;
+        if let Some(replication) = &self.core.replication {
+            store.hit_count += replication.lookups.hit_count;
+            store.miss_count += replication.lookups.miss_count;
+        }
         CoreMetrics {
             counters: self.counters,
             per_second: self.recorder.per_second(),

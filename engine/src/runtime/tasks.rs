@@ -50,17 +50,17 @@ pub(crate) fn check_yielding() -> impl Future<Output = Result<(), Error>> {
         if !IS_IN_STEP.get() || STEP_COUNT.get() != step {
             return Poll::Ready(Ok(()));
         }
-        if std::mem::replace(&mut is_polled, true)
-            && blocked_since.get_or_insert_with(Instant::now).elapsed() > YIELD_TIMEOUT
-        {
+        // A task that yields is polled once in this step, and so never reads the clock.
+        if is_polled && blocked_since.get_or_insert_with(Instant::now).elapsed() > YIELD_TIMEOUT {
             return Poll::Ready(Err(Error::OnCore));
         }
+        is_polled = true;
         context.waker().wake_by_ref();
         Poll::Pending
     })
 }
 
-/// Times each step of a task.
+/// Times each step (poll) of a task. `name` is `None` for background work.
 fn timed<T>(
     stalls: Rc<Stalls>,
     name: Option<&'static str>,
@@ -217,7 +217,9 @@ struct TaskGuard(Rc<Tasks>);
 
 impl TaskGuard {
     fn new(tasks: &Rc<Tasks>) -> Self {
-        if tasks.running_count.replace(tasks.running_count.get() + 1) == 0 {
+        let is_first = !tasks.has_running();
+        tasks.running_count.set(tasks.running_count.get() + 1);
+        if is_first {
             let tasks = Rc::clone(tasks);
             executor::on_first_task(move || tasks.has_running());
         }

@@ -1,17 +1,11 @@
 //! Admits new client connections and assigns them to cores.
 
 use std::os::fd::OwnedFd;
-use std::sync::atomic::Ordering;
 
 use crossbeam_channel::TrySendError;
-use gridkv_cluster::quorum::Level;
-use gridkv_core::acl::DEFAULT_USER;
-use gridkv_core::resp::Protocol;
 
 use super::Server;
-use super::commands::scope::{Liveness, ScopeCell};
-use super::commands::transactions::Watches;
-use super::session::{Client, ReplyMode, Session};
+use super::session::{Client, Session};
 use crate::config::{ClientAddress, ClientCertificates};
 use crate::runtime::mailbox::{Message, Port};
 use crate::server::state::ServerState;
@@ -54,11 +48,8 @@ impl Server {
         let is_local = address.ip().to_canonical().is_loopback();
         let has_client_certificate =
             is_tls && state.settings.tls.client_certificates == ClientCertificates::Required;
-        if !is_local
-            && !has_client_certificate
-            && state.settings.is_protected
-            && state.shared.users.allows_anonymous()
-        {
+        let is_trusted = is_local || has_client_certificate;
+        if !is_trusted && state.settings.is_protected && state.shared.users.allows_anonymous() {
             state.base.counters.connections_rejected += 1;
             return reject(PROTECTED_MODE_ERROR);
         }
@@ -89,34 +80,7 @@ impl Server {
         };
         self.evict_pre_auth(state);
         let id = self.ring.adopt(socket);
-        let client = Client {
-            id: state.shared.next_client_id.fetch_add(1, Ordering::Relaxed),
-            address,
-            local_address,
-            name: Vec::new(),
-            library_name: Vec::new(),
-            library_version: Vec::new(),
-            protocol: Protocol::Resp2,
-            is_authenticated: state.shared.users.allows_anonymous(),
-            user: state.shared.users.get(DEFAULT_USER).unwrap_or_default(),
-            users_version: state.shared.users.version(),
-            wrong_password_count: 0,
-            reply_mode: ReplyMode::On,
-            no_evict: false,
-            no_touch: false,
-            connected_at: state.now,
-            active_at: state.now,
-            last_command: "NULL",
-            wants_close: false,
-            consistency: Level::Quorum,
-            scope: ScopeCell::default(),
-            certificate_user: None,
-            subscription_counts: [0; 3],
-            tracking: None,
-            multi: None,
-            watches: Watches::default(),
-            liveness: Liveness::default(),
-        };
+        let client = Client::new(state, address, local_address);
         if id.slot() >= self.sessions.len() {
             self.sessions.resize_with(id.slot() + 1, || None);
         }
@@ -146,6 +110,7 @@ fn core_for_new_client(state: &ServerState) -> Option<usize> {
     let running = (0..ports.len()).filter(|core| !ports[*core].is_stopped());
     let total: usize = running.clone().map(|core| loads[core].client_count()).sum();
     if total < state.settings.max_clients {
+        // On a tie, prefer this core, which saves a message.
         let load = |core: &usize| (loads[*core].client_count(), *core != state.id);
         return running.min_by_key(load).or(Some(state.id));
     }

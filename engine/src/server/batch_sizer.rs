@@ -43,7 +43,7 @@ impl BatchSizer {
             let batch_size = ((2.0 * expected) as u32).min(self.active_mask.count_ones() / 2);
             *self = Self { batch_size, ..Self::new(now) };
         }
-        Some(self.batch_size).filter(|count| *count >= BATCH_SIZE_MIN)
+        (self.batch_size >= BATCH_SIZE_MIN).then_some(self.batch_size)
     }
 }
 

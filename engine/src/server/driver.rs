@@ -205,7 +205,8 @@ impl Driver for ServerCore {
         let Feed { fanout, trackers, .. } = &self.state.feed;
         let shared_bytes = fanout.shared_bytes();
         stats.subscriber_count = fanout.subscriptions.subscriber_count();
-        stats.tracking_counts = trackers.counts();
+        [stats.tracking_client_count, stats.tracked_read_count, stats.tracked_prefix_count] =
+            trackers.counts();
         stats.client_count = self.server.client_count() as u64;
         stats.client_bytes = (self.server.client_bytes() + shared_bytes) as u64;
         stats.unread_bytes = (self.state.unread.bytes() + shared_bytes) as u64;
@@ -237,6 +238,7 @@ impl ServerCore {
 
     fn on_timer(&mut self) {
         let Self { server, state } = self;
+        // All cores share the ACL log, so one of them drives its timer.
         if state.id == 0 {
             state.shared.users.acl_log.tick(state.now);
         }
@@ -251,6 +253,7 @@ impl ServerCore {
     fn route_to_cores(&mut self) {
         let CoreState { id, node, routing, .. } = &mut self.state.base;
         let mut local_delivery = None;
+        // The closure returns a delivery that must be retried. One for a stopped core is dropped.
         routing.router.post(|core, delivery| {
             if core == *id {
                 return local_delivery.replace(delivery);

@@ -10,8 +10,8 @@ use gridkv_core::error::Error;
 use super::commands::latency::request_stats;
 use crate::api::handle::Handle;
 use crate::api::health::HealthVerdict;
-use crate::peers::status::{PeerStatus, Status};
-use crate::telemetry::metrics::{metric, seconds};
+use crate::peers::status::{MetricRow, PeerStatus, Status};
+use crate::telemetry::metrics::{metric, seconds, write_header};
 use crate::telemetry::requests::{RequestStats, Sizes};
 
 /// Returns the metrics in the Prometheus text format.
@@ -47,7 +47,7 @@ fn write_security(out: &mut String, handle: &Handle) {
 fn write_cluster(out: &mut String, status: &Status, is_serving: bool) {
     let help = "1 if all keys are available at quorum.";
     metric(out, "cluster_serving", "gauge", help, u8::from(is_serving));
-    for (name, kind, help, value) in status.metric_rows() {
+    for MetricRow { name, kind, help, value } in status.metric_rows() {
         metric(out, &format!("cluster_{name}"), kind, help, value);
     }
     write_peers(out, &status.peers);
@@ -79,12 +79,12 @@ fn write_peers(out: &mut String, peers: &[PeerStatus]) {
         }),
     ];
     for (name, kind, help, value) in series {
-        let name = format!("gridkv_cluster_peer_{name}");
-        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        let name = format!("cluster_peer_{name}");
+        write_header(out, &name, kind, help);
         for peer in peers.iter().take(PEER_COUNT_MAX) {
             let id = peer.id.replace('\\', "\\\\").replace('"', "\\\"");
             if let Some(value) = value(peer) {
-                let _ = writeln!(out, "{name}{{peer=\"{id}\"}} {value}");
+                let _ = writeln!(out, "gridkv_{name}{{peer=\"{id}\"}} {value}");
             }
         }
     }
@@ -100,7 +100,7 @@ const BUCKETS_MICROS: [u32; 16] = [
 fn write_request_histograms(out: &mut String, request_stats: &RequestStats) {
     let name = "gridkv_request_seconds";
     let help = "Time from reading a request to sending its reply.";
-    let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} histogram");
+    write_header(out, "request_seconds", "histogram", help);
     for (family, latency) in request_stats.families() {
         for micros in BUCKETS_MICROS {
             let count = latency.histogram.count_between(0, u64::from(micros) * 1_000);
@@ -117,7 +117,7 @@ fn write_request_histograms(out: &mut String, request_stats: &RequestStats) {
 }
 
 fn write_sizes(out: &mut String, name: &str, help: &str, sizes: &Sizes) {
-    let _ = writeln!(out, "# HELP gridkv_{name} {help}\n# TYPE gridkv_{name} histogram");
+    write_header(out, name, "histogram", help);
     let mut count = 0;
     for (bits, bucket_count) in sizes.counts.iter().enumerate() {
         count += bucket_count;

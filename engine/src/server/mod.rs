@@ -171,7 +171,7 @@ impl Server {
                 Event::Closed(id) => self.on_closed(state, id),
                 Event::Completed(completed) => state.on_completed(completed),
                 Event::Ready(token) => {
-                    state.cluster.iter_mut().for_each(|it| it.ready_tokens.push(token))
+                    state.cluster.iter_mut().for_each(|it| it.ready_tokens.push(token));
                 }
                 Event::Accepted { socket, listener } => self.accepted.push_back((socket, listener)),
                 Event::AcceptFailed(error) => {
@@ -293,10 +293,12 @@ impl Server {
             // Drop an incomplete request whose end will never arrive.
             self.input_bytes -= std::mem::take(&mut session.input).len();
         }
-        // During the TLS handshake, received data is handled later.
-        if session.is_paused == needs_input && !session.is_handshaking() {
-            session.is_paused = !needs_input;
-            if needs_input { self.ring.resume(id) } else { self.ring.pause(id) }
+        // Read from the socket only while the session needs input. During the TLS handshake,
+        // `queue_handshake` controls reading instead.
+        let should_pause = !needs_input;
+        if session.is_paused != should_pause && !session.is_handshaking() {
+            session.is_paused = should_pause;
+            if should_pause { self.ring.pause(id) } else { self.ring.resume(id) }
         }
         match pause {
             Pause::NeedsInput | Pause::AwaitsReplies => {}
@@ -392,10 +394,7 @@ impl Server {
     fn advance_close(&mut self, state: &ServerState, session: &mut Session) {
         let id = session.connection;
         match session.phase {
-            Phase::Serving if session.is_eof && session.input.is_empty() => {
-                self.ring.close(id);
-            }
-            Phase::Serving => {}
+            Phase::Serving if session.is_eof && session.input.is_empty() => self.ring.close(id),
             Phase::Closing if session.is_eof => self.ring.close(id),
             Phase::Closing => {
                 self.ring.shutdown_write(id);
@@ -407,7 +406,7 @@ impl Server {
             Phase::Lingering(deadline) if session.is_eof || deadline <= state.now => {
                 self.ring.close(id);
             }
-            Phase::Lingering(_) => {}
+            Phase::Serving | Phase::Lingering(_) => {}
         }
     }
 
@@ -572,9 +571,9 @@ impl Server {
 
     /// Closes the client with this ID. Returns true if it was on this core.
     pub(crate) fn kill(&mut self, client_id: u64) -> bool {
-        let found = self.sessions().find(|session| session.client.id == client_id);
-        let Some(id) = found.map(|session| session.connection) else { return false };
-        self.ring.close(id);
+        let mut sessions = self.sessions.iter().flatten();
+        let Some(session) = sessions.find(|it| it.client.id == client_id) else { return false };
+        self.ring.close(session.connection);
         true
     }
 
@@ -582,9 +581,7 @@ impl Server {
     /// core.
     pub(crate) fn close_after_replies(&mut self, client_id: u64) -> bool {
         let mut sessions = self.sessions.iter_mut().flatten();
-        let Some(session) = sessions.find(|session| session.client.id == client_id) else {
-            return false;
-        };
+        let Some(session) = sessions.find(|it| it.client.id == client_id) else { return false };
         session.begin_close();
         true
     }
@@ -666,10 +663,8 @@ fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
 
 /// Registers the WAL sync that a connection's output is waiting for.
 fn register_wal_wait(state: &mut ServerState, session: &mut Session) {
-    let hold = session.replies.first_hold();
-    if session.awaited_sync != hold
-        && let Some(hold) = hold
-    {
+    let Some(hold) = session.replies.first_hold() else { return };
+    if session.awaited_sync != Some(hold) {
         session.awaited_sync = Some(hold);
         state.core.hold_connection(hold, session.connection.into());
     }

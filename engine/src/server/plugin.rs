@@ -74,13 +74,9 @@ impl Plugin for ServerPlugin {
             Arc::<Reports>::default(),
             Arc::<Mutex<GapDetector>>::default(),
         ];
-        let guard: Guard = Box::new(files);
-        let mut opened = Resources {
-            state: extensions,
-            listeners: sockets,
-            guard: Some(guard),
-            ..Resources::default()
-        };
+        let guard: Option<Guard> = Some(Box::new(files));
+        let mut opened =
+            Resources { state: extensions, listeners: sockets, guard, ..Resources::default() };
         if let Some(cluster) = cluster {
             opened.token_secret = cluster.persisted_token_secret();
             opened.cluster = Some(&ClusterOps);

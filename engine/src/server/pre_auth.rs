@@ -112,11 +112,8 @@ impl Server {
         message: &str,
         is_selected: impl Fn(&Client) -> bool,
     ) -> usize {
-        let sessions = self.sessions().filter(|session| {
-            session.phase == Phase::Serving
-                && !session.input.is_empty()
-                && is_selected(&session.client)
-        });
+        let sessions = self.sessions().filter(|it| is_selected(&it.client));
+        let sessions = sessions.filter(|it| it.phase == Phase::Serving && !it.input.is_empty());
         let mut largest: Vec<_> = sessions.map(|it| (it.input.len(), it.connection)).collect();
         largest.sort_unstable();
         let mut count = 0;

@@ -82,7 +82,6 @@ impl Server {
         let output_timeout = state.settings.output_timeout;
         let now = state.now;
         self.expire_pre_auth(now);
-        let mut expired = Vec::new();
         for session in self.sessions.iter_mut().flatten() {
             let id = session.connection;
             // A long reply that is read slowly also counts as progress.
@@ -100,15 +99,11 @@ impl Server {
                 && inactive_for > output_timeout
                 && self.ring.is_sending(id);
             let is_linger_over = matches!(session.phase, Phase::Lingering(end) if end <= now);
-            let is_handshake_overdue = session.is_handshaking()
-                && now.saturating_duration_since(session.client.connected_at)
-                    > tls::HANDSHAKE_TIMEOUT;
+            let age = now.saturating_duration_since(session.client.connected_at);
+            let is_handshake_overdue = session.is_handshaking() && age > tls::HANDSHAKE_TIMEOUT;
             if is_idle || is_handshake_overdue || is_linger_over || is_stuck {
-                expired.push(id);
+                self.ring.close(id);
             }
-        }
-        for id in expired {
-            self.ring.close(id);
         }
     }
 }

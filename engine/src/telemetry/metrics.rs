@@ -3,7 +3,7 @@
 //! Each core has its own counters, which are summed on request. By default, series have no core
 //! label, because a node with many cores would produce too many of them.
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -35,8 +35,9 @@ impl Totals {
             }
             all.client_count += core.client_count;
             all.subscriber_count += core.subscriber_count;
-            all.tracking_counts =
-                std::array::from_fn(|at| all.tracking_counts[at] + core.tracking_counts[at]);
+            all.tracking_client_count += core.tracking_client_count;
+            all.tracked_read_count += core.tracked_read_count;
+            all.tracked_prefix_count += core.tracked_prefix_count;
             all.client_bytes += core.client_bytes;
             all.waiting_bytes += core.waiting_bytes;
             all.copied_bytes += core.copied_bytes;
@@ -66,16 +67,15 @@ pub(crate) fn resident_bytes() -> u64 {
     pages.unwrap_or(0) * rustix::param::page_size() as u64
 }
 
-/// Writes the help text, type and single sample of a metric.
-pub(crate) fn metric(
-    out: &mut String,
-    name: &str,
-    kind: &str,
-    help: &str,
-    value: impl std::fmt::Display,
-) {
+/// Writes the help text and the type of a metric.
+pub(crate) fn write_header(out: &mut String, name: &str, kind: &str, help: &str) {
     // Writing to a `String` cannot fail.
     let _ = writeln!(out, "# HELP gridkv_{name} {help}\n# TYPE gridkv_{name} {kind}");
+}
+
+/// Writes the help text, type and single sample of a metric.
+pub(crate) fn metric(out: &mut String, name: &str, kind: &str, help: &str, value: impl Display) {
+    write_header(out, name, kind, help);
     let _ = writeln!(out, "gridkv_{name} {value}");
 }
 
@@ -85,29 +85,23 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     let mut out = String::new();
     let store = &totals.all.store;
     let uptime = handle.node().started_at.elapsed().as_secs_f64();
-    let gauges: [(&str, &str, u64); 14] = [
-        ("keys", "Live keys.", store.key_count),
-        ("keys_expiring", "Live keys with an expiry.", store.expiring_key_count),
-        (
-            "tombstones",
-            "Tombstones of deleted and expired keys, retained until all replicas have them.",
-            store.tombstone_count,
-        ),
-        ("payload_bytes", "Bytes of live keys and values.", store.payload_bytes),
-        ("store_memory_bytes", "Memory used by records and index.", store.memory_bytes),
-        ("used_memory_bytes", "Memory accounted for.", totals.used_bytes()),
-        ("resident_memory_bytes", "Resident set size of the process.", resident_bytes()),
-        ("clients", "Connected clients.", totals.all.client_count),
-        ("subscribed_clients", "Clients with subscriptions.", totals.all.subscriber_count as u64),
-        ("tracking_clients", "Clients with tracking on.", totals.all.tracking_counts[0] as u64),
-        ("client_memory_bytes", "Memory used by client buffers.", totals.all.client_bytes),
-        ("waiting_bytes", "Memory used by waiting requests.", totals.all.waiting_bytes),
-        ("unread_bytes", "Bytes of replies not yet read.", totals.all.unread_bytes),
-        ("cores_stopped", "Cores that have stopped after a panic.", stopped_count(handle)),
-    ];
-    for (name, help, value) in gauges {
-        metric(&mut out, name, "gauge", help, value);
-    }
+    let mut gauge = |name, help, value: u64| metric(&mut out, name, "gauge", help, value);
+    gauge("keys", "Live keys.", store.key_count);
+    gauge("keys_expiring", "Live keys with an expiry.", store.expiring_key_count);
+    let help = "Tombstones of deleted and expired keys, retained until all replicas have them.";
+    gauge("tombstones", help, store.tombstone_count);
+    gauge("payload_bytes", "Bytes of live keys and values.", store.payload_bytes);
+    gauge("store_memory_bytes", "Memory used by records and index.", store.memory_bytes);
+    gauge("used_memory_bytes", "Memory accounted for.", totals.used_bytes());
+    gauge("resident_memory_bytes", "Resident set size of the process.", resident_bytes());
+    gauge("clients", "Connected clients.", totals.all.client_count);
+    gauge("subscribed_clients", "Clients with subscriptions.", totals.all.subscriber_count as u64);
+    gauge("tracking_clients", "Clients with tracking on.", totals.all.tracking_client_count as u64);
+    gauge("client_memory_bytes", "Memory used by client buffers.", totals.all.client_bytes);
+    gauge("waiting_bytes", "Memory used by waiting requests.", totals.all.waiting_bytes);
+    gauge("unread_bytes", "Bytes of replies not yet read.", totals.all.unread_bytes);
+    let stopped_count = handle.stopped_cores().len() as u64;
+    gauge("cores_stopped", "Cores that have stopped after a panic.", stopped_count);
     metric(&mut out, "uptime_seconds", "gauge", "Time since startup.", uptime);
     write_sums(&mut out, totals);
     if let Some(log) = &totals.all.log {
@@ -123,54 +117,40 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
 
 fn write_sums(out: &mut String, totals: &Totals) {
     let (counters, store) = (&totals.all.counters, &totals.all.store);
-    let sums: [(&str, &str, u64); 18] = [
-        ("commands_total", "Commands started.", counters.commands),
-        ("errors_total", "Error replies.", counters.errors.total),
-        ("forwarded_total", "Requests forwarded to another core.", counters.forwarded),
-        ("connections_total", "Connections received.", counters.connections_received),
-        (
-            "multi_unisolated_total",
-            "MULTI transactions that ran without isolation.",
-            counters.unisolated,
-        ),
-        ("connections_rejected_total", "Connections refused.", counters.connections_rejected),
-        (
-            "protocol_errors_total",
-            "Connections closed for malformed requests.",
-            counters.protocol_errors,
-        ),
-        (
-            "output_disconnects_total",
-            "Clients disconnected for unread replies.",
-            counters.output_disconnects,
-        ),
-        ("strangers_closed_total", "Clients closed before auth.", counters.pre_auth_disconnects),
-        ("input_bytes_total", "Bytes received from clients.", counters.input_bytes),
-        ("output_bytes_total", "Bytes sent to clients.", counters.output_bytes),
-        ("hits_total", "Lookups that found a value.", store.hit_count),
-        ("misses_total", "Lookups that found none.", store.miss_count),
-        ("shared_reads_total", "Reads on caller threads (estimate).", store.shared_read_count),
-        ("expired_total", "Records that expired.", store.expired_count),
-        ("evicted_total", "Records evicted to free memory.", store.evicted_count),
-        ("turns_total", "Event loop iterations.", counters.iteration_count),
-        ("sleeps_total", "Times a core went to sleep.", counters.sleeps),
-    ];
-    for (name, help, value) in sums {
-        metric(out, name, "counter", help, value);
-    }
+    let mut counter = |name, help, value: u64| metric(out, name, "counter", help, value);
+    counter("commands_total", "Commands started.", counters.commands);
+    counter("errors_total", "Error replies.", counters.errors.total);
+    counter("forwarded_total", "Requests forwarded to another core.", counters.forwarded);
+    counter("connections_total", "Connections received.", counters.connections_received);
+    let help = "MULTI transactions that ran without isolation.";
+    counter("multi_unisolated_total", help, counters.unisolated);
+    counter("connections_rejected_total", "Connections refused.", counters.connections_rejected);
+    let help = "Connections closed for malformed requests.";
+    counter("protocol_errors_total", help, counters.protocol_errors);
+    let help = "Clients disconnected for unread replies.";
+    counter("output_disconnects_total", help, counters.output_disconnects);
+    counter("strangers_closed_total", "Clients closed before auth.", counters.pre_auth_disconnects);
+    counter("input_bytes_total", "Bytes received from clients.", counters.input_bytes);
+    counter("output_bytes_total", "Bytes sent to clients.", counters.output_bytes);
+    counter("hits_total", "Lookups that found a value.", store.hit_count);
+    counter("misses_total", "Lookups that found none.", store.miss_count);
+    counter("shared_reads_total", "Reads on caller threads (estimate).", store.shared_read_count);
+    counter("expired_total", "Records that expired.", store.expired_count);
+    counter("evicted_total", "Records evicted to free memory.", store.evicted_count);
+    counter("turns_total", "Event loop iterations.", counters.iteration_count);
+    counter("sleeps_total", "Times a core went to sleep.", counters.sleeps);
 }
 
 /// Writes the snapshot upload metrics, which are all 0 if uploads are disabled.
 fn write_uploads(out: &mut String, metrics: &UploadMetrics) {
-    let UploadMetrics {
-        sent_count, sent_bytes, failed_count, pending_count: waiting_count, ..
-    } = *metrics;
-    let (is_failing, newest) = (metrics.describe_problem().is_some(), metrics.newest_ms / 1_000);
+    let UploadMetrics { sent_count, sent_bytes, failed_count, pending_count, .. } = *metrics;
+    let is_failing = metrics.describe_problem().is_some();
+    let newest = metrics.newest_ms / 1_000;
     for (name, kind, help, value) in [
         ("uploads_total", "counter", "Snapshots uploaded and verified.", sent_count),
         ("upload_bytes_total", "counter", "Bytes of uploaded snapshots.", sent_bytes),
         ("upload_failures_total", "counter", "Failed uploads and removals.", failed_count),
-        ("uploads_waiting", "gauge", "Snapshots waiting for upload.", waiting_count),
+        ("uploads_waiting", "gauge", "Snapshots waiting for upload.", pending_count),
         ("upload_failing", "gauge", "1 while uploads fail or are damaged.", is_failing.into()),
         ("upload_timestamp_seconds", "gauge", "Time of the newest snapshot uploaded.", newest),
     ] {
@@ -178,63 +158,48 @@ fn write_uploads(out: &mut String, metrics: &UploadMetrics) {
     }
 }
 
-fn stopped_count(handle: &Handle) -> u64 {
-    handle.stopped_cores().len() as u64
-}
-
 /// Writes the write-ahead log metrics, for backends that have one.
 fn write_log(out: &mut String, log: &LogStats) {
-    let gauges: [(&str, &str, u64); 8] = [
-        ("disk_bytes", "Size of the WAL files.", log.disk_bytes),
-        ("live_bytes", "Size of the live records in the WAL.", log.live_bytes),
-        ("segments", "Number of WAL segments.", log.segment_count),
-        ("index_bytes", "Memory used by the index.", log.index_bytes),
-        ("cache_bytes", "Memory used by the record cache.", log.cache_bytes),
-        ("buffer_bytes", "Memory used by write buffers.", log.buffer_bytes),
-        ("failed_shards", "Shards that reject writes after a write error.", log.failed_count),
-        ("full_shards", "Shards that reject writes on a full disk.", log.full_count),
-    ];
-    for (name, help, value) in gauges {
-        metric(out, &format!("log_{name}"), "gauge", help, value);
-    }
-    let times: [(&str, &str, f64); 3] = [
-        ("space_amplification", "Disk bytes per live byte.", space_amplification(log)),
-        ("sync_seconds_last", "Latency of the last WAL sync.", seconds(log.sync_nanos_last)),
-        ("sync_seconds_max", "Highest latency of a WAL sync.", seconds(log.sync_nanos_max)),
-    ];
-    for (name, help, value) in times {
-        metric(out, &format!("log_{name}"), "gauge", help, value);
-    }
-    let sums: [(&str, &str, u64); 9] = [
-        ("records", "Records written for clients.", log.record_count),
-        ("commits", "WAL writes that carried those records.", log.commit_count),
-        ("syncs", "WAL writes that were synced.", log.sync_count),
-        ("written_bytes", "Bytes written for clients, padding included.", log.written_bytes),
-        ("compacted_bytes", "Bytes rewritten by compaction.", log.compacted_bytes),
-        ("reads", "Records read from disk for clients.", log.read_count),
-        ("read_errors", "Failed disk reads.", log.read_error_count),
-        ("damages", "Damaged locations found, at startup or later.", log.damaged_count),
-        ("scrubbed_bytes", "Bytes scrubbed and found intact.", log.scrubbed_bytes),
-    ];
-    for (name, help, value) in sums {
-        metric(out, &format!("log_{name}_total"), "counter", help, value);
-    }
+    let mut gauge = |name, help, value: u64| metric(out, name, "gauge", help, value);
+    gauge("log_disk_bytes", "Size of the WAL files.", log.disk_bytes);
+    gauge("log_live_bytes", "Size of the live records in the WAL.", log.live_bytes);
+    gauge("log_segments", "Number of WAL segments.", log.segment_count);
+    gauge("log_index_bytes", "Memory used by the index.", log.index_bytes);
+    gauge("log_cache_bytes", "Memory used by the record cache.", log.cache_bytes);
+    gauge("log_buffer_bytes", "Memory used by write buffers.", log.buffer_bytes);
+    gauge("log_failed_shards", "Shards that reject writes after a write error.", log.failed_count);
+    gauge("log_full_shards", "Shards that reject writes on a full disk.", log.full_count);
+    let mut gauge = |name, help, value: f64| metric(out, name, "gauge", help, value);
+    gauge("log_space_amplification", "Disk bytes per live byte.", space_amplification(log));
+    gauge("log_sync_seconds_last", "Latency of the last WAL sync.", seconds(log.sync_nanos_last));
+    gauge("log_sync_seconds_max", "Highest latency of a WAL sync.", seconds(log.sync_nanos_max));
+    let mut counter = |name, help, value: u64| metric(out, name, "counter", help, value);
+    counter("log_records_total", "Records written for clients.", log.record_count);
+    counter("log_commits_total", "WAL writes that carried those records.", log.commit_count);
+    counter("log_syncs_total", "WAL writes that were synced.", log.sync_count);
+    let help = "Bytes written for clients, padding included.";
+    counter("log_written_bytes_total", help, log.written_bytes);
+    counter("log_compacted_bytes_total", "Bytes rewritten by compaction.", log.compacted_bytes);
+    counter("log_reads_total", "Records read from disk for clients.", log.read_count);
+    counter("log_read_errors_total", "Failed disk reads.", log.read_error_count);
+    let help = "Damaged locations found, at startup or later.";
+    counter("log_damages_total", help, log.damaged_count);
+    counter("log_scrubbed_bytes_total", "Bytes scrubbed and found intact.", log.scrubbed_bytes);
 }
 
 /// Writes core utilization, request wait times, and the longest event loop iterations by cause.
 fn write_loop_timings(out: &mut String, all: &CoreMetrics) {
-    let (busy, longest) = (seconds(all.counters.busy_nanos), &all.longest);
+    let busy = seconds(all.counters.busy_nanos);
     metric(out, "busy_seconds_total", "counter", "Time that the cores spent working.", busy);
     let name = "wait_seconds_total";
-    let help = "Total time that requests spent waiting, by reason.";
-    let _ = writeln!(out, "# HELP gridkv_{name} {help}\n# TYPE gridkv_{name} counter");
+    write_header(out, name, "counter", "Total time that requests spent waiting, by reason.");
     for (reason, waited) in all.counters.waits.iter() {
         let _ = writeln!(out, "gridkv_{name}{{for=\"{reason}\"}} {}", waited.as_secs_f64());
     }
     let name = "turn_seconds_max";
     let help = "Longest event loop iteration in at least the last ten seconds, by its main cause.";
-    let _ = writeln!(out, "# HELP gridkv_{name} {help}\n# TYPE gridkv_{name} gauge");
-    for (cause, took) in longest.iter() {
+    write_header(out, name, "gauge", help);
+    for (cause, took) in all.longest.iter() {
         let _ = writeln!(out, "gridkv_{name}{{cause=\"{cause}\"}} {}", took.as_secs_f64());
     }
 }
@@ -257,7 +222,7 @@ fn write_per_core(out: &mut String, totals: &Totals) {
         ("core_keys", "gauge", "Live keys.", |core| core.store.key_count),
     ];
     for (name, kind, help, value) in series {
-        let _ = writeln!(out, "# HELP gridkv_{name} {help}\n# TYPE gridkv_{name} {kind}");
+        write_header(out, name, kind, help);
         for (id, core) in totals.cores.iter().enumerate() {
             let _ = writeln!(out, "gridkv_{name}{{core=\"{id}\"}} {}", value(core));
         }

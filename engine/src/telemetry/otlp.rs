@@ -5,14 +5,12 @@
 //! propagating a trace context between nodes.
 
 use std::borrow::Cow;
-use std::fmt;
-use std::future::Future;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::pin::Pin;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use crossbeam_channel::{Receiver, Sender, bounded};
 use futures_lite::future::block_on;
 use gridkv_cluster::NodeId;
 use gridkv_core::dispatch::traces::{Span, SpanPart};
@@ -96,63 +94,53 @@ impl Collector {
     }
 }
 
-/// Returns the trace ID, span ID and parent span ID of a span.
+/// Hashed into a span ID, so that the spans of one request differ.
+#[derive(Clone, Copy)]
+enum Role {
+    Root = 0,
+    Request = 1,
+    Replica = 2,
+}
+
+/// Returns the trace ID, span ID and parent span ID of a span. OTLP reserves the ID 0.
 fn identifiers(span: &Span, local_node: NodeId) -> (TraceId, SpanId, SpanId) {
-    let hash = |numbers: [u64; 3]| numbers.map(u64::to_le_bytes).concat();
-    let id = |numbers| SpanId::from(xxh3_64(&hash(numbers)).max(1));
-    let (operation, local_node) = (span.operation.0, u64::from(local_node.0));
+    let encode =
+        |id: u64, node: u64, role: Role| [id, node, role as u64].map(u64::to_le_bytes).concat();
+    let span_id = |id, node, role| SpanId::from(xxh3_64(&encode(id, node, role)).max(1));
+    let local = u64::from(local_node.0);
     // IDs of forwarded commands are unique only per node.
-    let sender = if matches!(span.part, SpanPart::Forwarded(..)) { local_node + 1 } else { 0 };
-    let trace = TraceId::from(xxh3_128(&hash([operation, sender, 0])).max(1));
-    let (root, none) = (id([operation, sender, 0]), SpanId::INVALID);
-    let (id, parent) = match span.part {
-        SpanPart::Operation(_) | SpanPart::Forwarded(..) => (root, none),
-        SpanPart::ReplicaRequest(request, node) => (id([request, u64::from(node.0), 1]), root),
-        SpanPart::Served(request, _) => {
-            (id([request, local_node, 2]), id([request, local_node, 1]))
+    let sender = if matches!(span.part, SpanPart::Forwarded(..)) { local + 1 } else { 0 };
+    let trace = TraceId::from(xxh3_128(&encode(span.operation.0, sender, Role::Root)).max(1));
+    let root = span_id(span.operation.0, sender, Role::Root);
+    match span.part {
+        SpanPart::Operation(_) | SpanPart::Forwarded(..) => (trace, root, SpanId::INVALID),
+        SpanPart::ReplicaRequest(id, to) => (trace, span_id(id, to.0.into(), Role::Request), root),
+        SpanPart::Served(id, _) => {
+            (trace, span_id(id, local, Role::Replica), span_id(id, local, Role::Request))
         }
-    };
-    (trace, id, parent)
+    }
 }
 
 /// Exports spans in batches until the `Collector` is dropped.
 fn export_batches(exporter: &opentelemetry_otlp::SpanExporter, spans: &Receiver<SpanData>) {
-    let mut logged_at: Option<std::time::Instant> = None;
+    let mut logged_at: Option<Instant> = None;
     while let Ok(first) = spans.recv() {
-        let deadline = std::time::Instant::now() + BATCH_DELAY;
-        let mut batch = vec![first];
-        let is_closed = loop {
-            match spans.recv_deadline(deadline) {
-                Ok(span) if batch.len() + 1 < BATCH_LEN => batch.push(span),
-                Ok(span) => {
-                    batch.push(span);
-                    break false;
-                }
-                Err(RecvTimeoutError::Timeout) => break false,
-                Err(RecvTimeoutError::Disconnected) => break true,
-            }
-        };
+        let deadline = Instant::now() + BATCH_DELAY;
+        let rest = std::iter::from_fn(|| spans.recv_deadline(deadline).ok());
+        let batch = std::iter::once(first).chain(rest).take(BATCH_LEN).collect();
         if let Err(error) = block_on(exporter.export(batch))
             && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL)
         {
-            logged_at = Some(std::time::Instant::now());
+            logged_at = Some(Instant::now());
             tracing::warn!(%error, "cannot export traces to the collector");
-        }
-        if is_closed {
-            return;
         }
     }
 }
 
 /// A blocking HTTP client that opens one connection per request. The exporter thread has nothing
 /// else to do meanwhile.
+#[derive(Debug)]
 struct Client;
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Client")
-    }
-}
 
 impl HttpClient for Client {
     fn send_bytes<'a, 'b>(

@@ -50,6 +50,7 @@ pub(crate) enum Phase {
     Replies,
 }
 
+/// The phases with their reported names, indexed by discriminant.
 const PHASES: [(Phase, &str); 9] = [
     (Phase::Iteration, "turn"),
     (Phase::Kernel, "kernel"),
@@ -151,7 +152,8 @@ impl Stalls {
         *longest = (*longest).max(elapsed);
         // The iteration is the sum of its phases, so it is not a separate spike.
         if phase != Phase::Iteration {
-            self.record_if_spike(PHASES[phase as usize].1, elapsed);
+            let (_, name) = PHASES[phase as usize];
+            self.record_if_spike(name, elapsed);
         }
     }
 

@@ -2,9 +2,9 @@
 //! connection holds none.
 //!
 //! ```text
-//! shared with the kernel: entries[0..count] of 16 bytes (address u64, length u32, id u16, tail u16)
-//!                         the ring's tail occupies the last two bytes of entry 0
-//! buffers:                count buffers of `bytes` bytes, buffer i at base + i * bytes
+//! entries:  `count` of 16 bytes, shared with the kernel (address u64, length u32, id u16, unused)
+//!           the ring's tail occupies the last two bytes of entry 0
+//! buffers:  `count` of `buffer_bytes` bytes, buffer i at base + i * buffer_bytes
 //! ```
 //!
 //! # Invariants
@@ -68,6 +68,7 @@ pub(super) struct FilledBuffer {
 pub(super) struct Buffers {
     entries: Mapping,
     memory: Mapping,
+    /// A power of two, so that `head` and `tail` can wrap freely and are masked on use.
     count: u16,
     buffer_bytes: u32,
     /// The next entry to use, if the kernel does not manage the ring.
@@ -95,7 +96,6 @@ impl Buffers {
             // mapped until the ring is gone (see the invariants).
             unsafe { submitter.register_buf_ring_with_flags(address, count, BUFFER_GROUP, 0)? };
         }
-        let ring_id = NEXT_RING_ID.fetch_add(1, Ordering::Relaxed);
         let mut buffers = Self {
             entries,
             memory,
@@ -103,7 +103,7 @@ impl Buffers {
             buffer_bytes,
             head: 0,
             tail: 0,
-            ring_id,
+            ring_id: NEXT_RING_ID.fetch_add(1, Ordering::Relaxed),
             filled_count: 0,
         };
         for id in 0..count {

@@ -19,7 +19,6 @@ pub struct ConnectionId {
 
 impl ConnectionId {
     /// Returns the slot, which is small and unique among the ring's open connections.
-    #[must_use]
     pub const fn slot(self) -> usize {
         self.slot as usize
     }
@@ -27,13 +26,13 @@ impl ConnectionId {
 
 impl From<ConnectionId> for u64 {
     fn from(id: ConnectionId) -> Self {
-        Self::from(id.generation) << 32 | Self::from(id.slot)
+        Self::from(id.generation) << u32::BITS | Self::from(id.slot)
     }
 }
 
 impl From<u64> for ConnectionId {
     fn from(number: u64) -> Self {
-        Self { slot: number as u32, generation: (number >> 32) as u32 }
+        Self { slot: number as u32, generation: (number >> u32::BITS) as u32 }
     }
 }
 
@@ -62,6 +61,7 @@ pub(super) struct Connection {
     pub(super) generation: u32,
     pub(super) socket: OwnedFd,
     pub(super) receive_state: ReceiveState,
+    /// False while the owner has paused reading. `receive_state` follows asynchronously.
     pub(super) wants_input: bool,
     pub(super) sending: Option<PendingSend>,
     /// The number of submissions whose final completion is outstanding.
@@ -106,12 +106,8 @@ impl Connections {
 
     /// Returns the connection, or `None` if `id` is stale.
     pub(super) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Connection> {
-        match self.slots.get_mut(id.slot as usize) {
-            Some(Slot::Used(connection)) if connection.generation == id.generation => {
-                Some(connection)
-            }
-            _ => None,
-        }
+        let Slot::Used(connection) = self.slots.get_mut(id.slot())? else { return None };
+        (connection.generation == id.generation).then_some(connection)
     }
 
     /// Frees a slot; the socket is closed when the connection is dropped.

@@ -80,11 +80,14 @@ impl Doorbell {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicU64;
+
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
     use super::*;
 
     fn take_signal(bell: &Doorbell) -> bool {
-        let mut count = [0; 8];
-        rustix::io::read(&bell.event, &mut count).is_ok()
+        rustix::io::read(&bell.event, &mut [0; 8]).is_ok()
     }
 
     #[test]
@@ -106,7 +109,6 @@ mod tests {
 
     #[test]
     fn no_wake_up_is_lost_between_two_threads() {
-        use std::sync::atomic::AtomicU64;
         // Send one message at a time, and let the reader sleep whenever it finds none. A lost
         // wake-up would block it in `poll`, which the timeout turns into a failure.
         const MESSAGES: u64 = 20_000;
@@ -126,11 +128,9 @@ mod tests {
             while seen.load(Ordering::Relaxed) < MESSAGES {
                 bell.mark_asleep();
                 if sent.load(Ordering::Acquire) == seen.load(Ordering::Relaxed) {
-                    let mut wait =
-                        [rustix::event::PollFd::new(&bell.event, rustix::event::PollFlags::IN)];
-                    let limit = rustix::event::Timespec { tv_sec: 20, tv_nsec: 0 };
-                    let ready = rustix::event::poll(&mut wait, Some(&limit)).unwrap();
-                    assert_eq!(ready, 1, "a wake-up was lost");
+                    let mut fds = [PollFd::new(&bell.event, PollFlags::IN)];
+                    let timeout = Timespec { tv_sec: 20, tv_nsec: 0 };
+                    assert_eq!(poll(&mut fds, Some(&timeout)).unwrap(), 1, "a wake-up was lost");
                 }
                 bell.mark_awake();
                 take_signal(&bell);

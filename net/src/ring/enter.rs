@@ -56,9 +56,8 @@ impl Enter {
             }
         };
         match result {
-            Ok(_) => Ok(()),
-            Err(error) if is_transient(&error) => Ok(()),
-            Err(error) => Err(error),
+            Err(error) if !is_transient(&error) => Err(error),
+            _ => Ok(()),
         }
     }
 }

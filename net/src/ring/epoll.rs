@@ -27,6 +27,7 @@ use super::request::{Completion, Request};
 const EVENT_COUNT_MAX: usize = 128;
 /// Maximum number of accepts or receives per descriptor and iteration.
 const REPEAT_COUNT_MAX: usize = 16;
+const WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 /// The `epoll` backend of a data ring.
 pub(super) struct Epoll {
@@ -41,9 +42,8 @@ pub(super) struct Epoll {
 
 impl Epoll {
     pub(super) fn new() -> io::Result<Self> {
-        let descriptor = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         Ok(Self {
-            descriptor,
+            descriptor: epoll::create(epoll::CreateFlags::CLOEXEC)?,
             pending: BTreeMap::new(),
             descriptors: BTreeMap::new(),
             completions: VecDeque::new(),
@@ -123,13 +123,14 @@ impl Epoll {
     /// Waits for readiness as `wait` allows, and attempts the requests of the ready descriptors.
     pub(super) fn tick(&mut self, wait: Wait, buffers: &mut Buffers) -> io::Result<()> {
         let mut limit = Timespec::default();
-        if let Wait::AtMost(time) | Wait::Batch { timeout: time, .. } = wait
+        if let Wait::AtMost(timeout) | Wait::Batch { timeout, .. } = wait
             && self.completions.is_empty()
         {
-            limit = Timespec::try_from(time.min(Duration::from_secs(3_600))).expect("an hour fits");
+            limit = Timespec::try_from(timeout.min(WAIT_MAX)).expect("an hour fits");
             // `epoll` rounds up to whole milliseconds, but a write-ahead log needs shorter waits.
-            if time < Duration::from_millis(2) {
+            if timeout < Duration::from_millis(2) {
                 let mut fds = [PollFd::new(&self.descriptor, PollFlags::IN)];
+                // An error only ends the wait early.
                 let _ = rustix::event::poll(&mut fds, Some(&limit));
                 limit = Timespec::default();
             }
@@ -140,7 +141,9 @@ impl Epoll {
             other => other?.0,
         };
         for &mut epoll::Event { flags, data, .. } in events {
-            let (fd, mut cursor) = (data.u64() as RawFd, 0);
+            let fd = data.u64() as RawFd;
+            // Executing a request may remove it from `pending`, so iterate by key.
+            let mut cursor = 0;
             while let Some((&(_, user_data), &request)) =
                 self.pending.range((fd, cursor)..=(fd, u64::MAX)).next()
             {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::buffers::FilledBuffer;
 use super::conn::ConnectionId;
 
-/// How long [`DataRing::tick`](super::DataRing::turn) may wait for an event.
+/// How long [`DataRing::tick`](super::DataRing::tick) may wait for an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// Do not wait.
@@ -47,7 +47,7 @@ pub enum Event {
         listener: usize,
     },
     /// A client could not be accepted, usually because file descriptors have run out. Accepting
-    /// stops until [`DataRing::resume_accepting`](super::DataRing::accept_again), so that the owner can
+    /// stops until [`resume_accepting`](super::DataRing::resume_accepting), so that the owner can
     /// back off.
     AcceptFailed(io::Error),
     /// Data has arrived from a client. Recycle its buffer before the next iteration.
@@ -77,13 +77,11 @@ pub struct Completed {
 
 impl Completed {
     /// Returns the token with which the operation was submitted.
-    #[must_use]
     pub const fn token(&self) -> u64 {
         self.token
     }
 
     /// Returns the kernel's result: a count, a descriptor, or a negative error number.
-    #[must_use]
     pub const fn result(&self) -> i32 {
         self.result
     }

@@ -62,9 +62,7 @@ impl Kernel {
         entry: &squeue::Entry,
         completions: &mut VecDeque<Completion>,
     ) {
-        let Self::Uring(uring, enter) = self else {
-            panic!("only an io_uring accepts raw entries")
-        };
+        let Self::Uring(uring, enter) = self else { panic!("raw entries need an io_uring") };
         // SAFETY: guaranteed by the caller.
         while unsafe { uring.submission().push(entry) }.is_err() {
             // Unreaped completions can keep the kernel from accepting submissions.

@@ -79,6 +79,7 @@ enum Operation {
     Accept = 0,
     Receive = 1,
     Send = 2,
+    /// The cancellation of a connection's receive, or the no-op that reports its close.
     Cancel = 3,
     Doorbell = 4,
     /// The cancellation of an operation that has no connection. Its completion needs no action.
@@ -89,8 +90,25 @@ enum Operation {
     Watch = 7,
 }
 
+impl Operation {
+    fn from_user_data(data: u64) -> Self {
+        match data as u8 {
+            0 => Self::Accept,
+            1 => Self::Receive,
+            2 => Self::Send,
+            3 => Self::Cancel,
+            4 => Self::Doorbell,
+            5 => Self::Ignored,
+            6 => Self::External,
+            7 => Self::Watch,
+            _ => unreachable!("the ring sets the user data of every submission"),
+        }
+    }
+}
+
 /// The number of user data bits that identify the operation.
 const OPERATION_BITS: u32 = 8;
+const SLOT_SHIFT: u32 = OPERATION_BITS + GENERATION_MASK.count_ones();
 /// Exclusive upper bound on the tokens of the owner's operations.
 const TOKEN_END: u64 = 1 << (u64::BITS - OPERATION_BITS);
 /// Maximum number of one-millisecond waits for pending operations when a ring is dropped.
@@ -98,7 +116,7 @@ const DRAIN_TICK_COUNT_MAX: usize = 1_000;
 
 /// slot (32 bits) | generation (24 bits) | operation (8 bits)
 const fn user_data(operation: Operation, id: ConnectionId) -> u64 {
-    ((id.slot as u64) << 32) | ((id.generation as u64) << OPERATION_BITS) | operation as u64
+    (id.slot as u64) << SLOT_SHIFT | (id.generation as u64) << OPERATION_BITS | operation as u64
 }
 
 const NO_CONNECTION: ConnectionId = ConnectionId { slot: 0, generation: 0 };
@@ -130,6 +148,7 @@ pub struct DataRing {
     accept_failed: bool,
     doorbell: Arc<Doorbell>,
     doorbell_armed: bool,
+    /// The target of the doorbell read. Boxed, because the kernel holds its address.
     doorbell_count: Box<u64>,
     completions: VecDeque<Completion>,
     /// The number of the owner's operations in flight.
@@ -163,7 +182,6 @@ impl DataRing {
     }
 
     /// Returns true if the ring was created by [`DataRing::portable`].
-    #[must_use]
     pub const fn is_portable(&self) -> bool {
         matches!(self.kernel, Kernel::Epoll(_))
     }
@@ -220,10 +238,14 @@ impl DataRing {
     fn cancel_accepts(&mut self) {
         for index in 0..self.listeners.len() {
             if self.listeners[index].is_accepting {
-                let accept = user_data(Operation::Accept, listener_id(index));
-                self.push(Request::Cancel(accept), Operation::Ignored, NO_CONNECTION);
+                self.cancel(Operation::Accept, listener_id(index));
             }
         }
+    }
+
+    /// Cancels an operation that belongs to no connection.
+    fn cancel(&mut self, operation: Operation, id: ConnectionId) {
+        self.push(Request::Cancel(user_data(operation, id)), Operation::Ignored, NO_CONNECTION);
     }
 
     /// Takes ownership of a connected socket and reads from it until it is paused or closed.
@@ -234,7 +256,6 @@ impl DataRing {
     }
 
     /// Returns the socket of an open connection, for reading its statistics.
-    #[must_use]
     pub fn socket(&mut self, id: ConnectionId) -> Option<BorrowedFd<'_>> {
         self.connections.get_mut(id).map(|connection| connection.socket.as_fd())
     }
@@ -321,14 +342,11 @@ impl DataRing {
     /// Cancels a watch. [`Event::Ready`] is still reported.
     pub fn unwatch(&mut self, token: u32) {
         if self.watched.contains_key(&token) {
-            let id = ConnectionId { slot: token, generation: 0 };
-            let cancel = Request::Cancel(user_data(Operation::Watch, id));
-            self.push(cancel, Operation::Ignored, NO_CONNECTION);
+            self.cancel(Operation::Watch, ConnectionId { slot: token, generation: 0 });
         }
     }
 
     /// Returns all open connections, including those that are closing.
-    #[must_use]
     pub fn connections(&self) -> Vec<ConnectionId> {
         self.connections.ids()
     }
@@ -385,13 +403,11 @@ impl DataRing {
     }
 
     /// Returns true if [`DataRing::next_event`] may return an event before the next iteration.
-    #[must_use]
     pub fn has_events(&self) -> bool {
         !self.completions.is_empty()
     }
 
     /// Returns true if an iteration would find work without waiting. Makes no system call.
-    #[must_use]
     pub fn has_work(&mut self) -> bool {
         !self.completions.is_empty() || self.kernel.has_work() || self.may_arm_starved()
     }
@@ -407,7 +423,7 @@ impl DataRing {
         self.kernel.activity_fd()
     }
 
-    /// Enables or disables the [activity](DataRing::activity) descriptor.
+    /// Enables or disables the [activity](DataRing::activity_fd) descriptor.
     pub fn set_notify(&mut self, enabled: bool) {
         match self.kernel.uring() {
             Some(uring) if enabled => uring.completion().enable_eventfd(),
@@ -421,7 +437,6 @@ impl DataRing {
     /// # Panics
     ///
     /// Panics if the event belongs to another ring.
-    #[must_use]
     pub fn bytes(&self, received: &Received) -> &[u8] {
         self.buffers.bytes(&received.buffer)
     }
@@ -461,28 +476,28 @@ impl DataRing {
         let data = entry.user_data;
         #[expect(clippy::cast_possible_truncation, reason = "unpacks the bit fields")]
         let id = ConnectionId {
-            slot: (data >> 32) as u32,
+            slot: (data >> SLOT_SHIFT) as u32,
             generation: (data >> OPERATION_BITS) as u32 & GENERATION_MASK,
         };
-        match data & 0xff {
-            operation if operation == Operation::Accept as u64 => self.on_accept(id.slot(), entry),
-            operation if operation == Operation::Receive as u64 => self.on_receive(id, entry),
-            operation if operation == Operation::Send as u64 => self.on_send(id, entry),
-            operation if operation == Operation::Doorbell as u64 => {
+        match Operation::from_user_data(data) {
+            Operation::Accept => self.on_accept(id.slot(), entry),
+            Operation::Receive => self.on_receive(id, entry),
+            Operation::Send => self.on_send(id, entry),
+            Operation::Cancel => self.on_operation_done(id),
+            Operation::Doorbell => {
                 self.doorbell_armed = entry.has_more;
                 None
             }
-            operation if operation == Operation::Ignored as u64 => None,
-            operation if operation == Operation::External as u64 => {
+            Operation::Ignored => None,
+            Operation::External => {
                 self.external_count -= 1;
                 let token = data >> OPERATION_BITS;
                 Some(Event::Completed(Completed { token, result: entry.result }))
             }
-            operation if operation == Operation::Watch as u64 => {
+            Operation::Watch => {
                 self.watched.remove(&id.slot);
                 Some(Event::Ready(id.slot))
             }
-            _ => self.on_operation_done(id),
         }
     }
 
@@ -511,9 +526,7 @@ impl DataRing {
             let len = u32::try_from(result).unwrap_or(0);
             Received { connection: id, buffer: self.buffers.take(buffer, len) }
         });
-        if result < 0
-            && let Some(unused) = received.take()
-        {
+        if let Some(unused) = received.take_if(|_| result < 0) {
             // A buffer that the kernel reports together with an error is empty.
             self.recycle(unused);
         }
@@ -571,12 +584,13 @@ impl DataRing {
     fn arm_accepts(&mut self) {
         for index in 0..self.listeners.len() {
             let listener = &mut self.listeners[index];
-            let Some(socket) = listener.socket.as_ref().filter(|_| !listener.is_accepting) else {
-                continue;
-            };
-            let accept = Request::Accept(socket.as_raw_fd());
-            listener.is_accepting = true;
-            self.push(accept, Operation::Accept, listener_id(index));
+            if !listener.is_accepting
+                && let Some(socket) = &listener.socket
+            {
+                let accept = Request::Accept(socket.as_raw_fd());
+                listener.is_accepting = true;
+                self.push(accept, Operation::Accept, listener_id(index));
+            }
         }
     }
 
@@ -607,8 +621,7 @@ impl Drop for DataRing {
         for token in self.watched.keys().copied().collect::<Vec<_>>() {
             self.unwatch(token);
         }
-        let doorbell = user_data(Operation::Doorbell, NO_CONNECTION);
-        self.push(Request::Cancel(doorbell), Operation::Ignored, NO_CONNECTION);
+        self.cancel(Operation::Doorbell, NO_CONNECTION);
         // The wait is bounded. The kernel ends any remaining operations when the ring is closed.
         let wait = Wait::AtMost(Duration::from_millis(1));
         for _ in 0..DRAIN_TICK_COUNT_MAX {

@@ -50,13 +50,11 @@ impl DataRing {
     }
 
     /// Returns true if the connection has a send in flight.
-    #[must_use]
     pub fn is_sending(&mut self, id: ConnectionId) -> bool {
         self.connections.get_mut(id).is_some_and(|connection| connection.sending.is_some())
     }
 
     /// Returns the number of bytes of the current send that the kernel has not accepted yet.
-    #[must_use]
     pub fn unsent_bytes(&mut self, id: ConnectionId) -> usize {
         let connection = self.connections.get_mut(id);
         let sending = connection.and_then(|connection| connection.sending.as_ref());

@@ -23,20 +23,22 @@ struct Server {
 
 impl Server {
     fn new() -> Self {
-        Self::with_config(&CONFIG)
-    }
-
-    fn with_config(config: &Config) -> Self {
         let bell = Arc::new(Doorbell::new().unwrap());
         let mut ring = if IS_PORTABLE.get() {
-            DataRing::portable(config, bell).unwrap()
+            DataRing::portable(&CONFIG, bell).unwrap()
         } else {
-            DataRing::new(config, bell).unwrap()
+            DataRing::new(&CONFIG, bell).unwrap()
         };
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         ring.listen(listener.into());
         Self { ring, port, started_at: Instant::now() }
+    }
+
+    fn with_client() -> (Self, TcpStream, ConnectionId) {
+        let mut server = Self::new();
+        let (client, id) = server.connect();
+        (server, client, id)
     }
 
     fn connect(&mut self) -> (TcpStream, ConnectionId) {
@@ -95,8 +97,7 @@ fn clients_keep_their_listener_until_it_stops() {
 
 #[test]
 fn bytes_arrive_in_order() {
-    let mut server = Server::new();
-    let (mut client, id) = server.connect();
+    let (mut server, mut client, id) = Server::with_client();
     client.write_all(b"hello").unwrap();
     assert_eq!(server.receive(5), b"hello");
     server.ring.send(id, b"good ".to_vec());
@@ -123,8 +124,7 @@ fn assert_arrives(server: &mut Server, mut client: TcpStream, id: ConnectionId, 
 
 #[test]
 fn reply_larger_than_socket_buffers_arrives_intact() {
-    let mut server = Server::new();
-    let (client, id) = server.connect();
+    let (mut server, client, id) = Server::with_client();
     let reply: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
     let expected = reply.clone();
     server.ring.send(id, reply);
@@ -133,8 +133,7 @@ fn reply_larger_than_socket_buffers_arrives_intact() {
 
 #[test]
 fn direct_send_reports_only_a_remainder() {
-    let mut server = Server::new();
-    let (client, id) = server.connect();
+    let (mut server, client, id) = Server::with_client();
     assert_eq!(server.ring.send_now(id, b"short".to_vec()), Some(Vec::new()));
     assert!(!server.ring.is_sending(id));
     let long: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
@@ -145,8 +144,7 @@ fn direct_send_reports_only_a_remainder() {
 
 #[test]
 fn direct_send_that_fails_closes_the_connection() {
-    let mut server = Server::new();
-    let (_client, id) = server.connect();
+    let (mut server, _client, id) = Server::with_client();
     server.ring.shutdown_write(id);
     assert_eq!(server.ring.send_now(id, b"late".to_vec()), None);
     while !matches!(server.next(), Event::Closed(conn) if conn == id) {}
@@ -172,8 +170,7 @@ fn peek_shows_pending_receives() {
 fn batch_wait_ends_with_one_event() {
     // The kernel would treat less than a microsecond as unbounded.
     for window in [Duration::from_nanos(500), Duration::from_millis(20)] {
-        let mut server = Server::new();
-        let (mut client, _) = server.connect();
+        let (mut server, mut client, _) = Server::with_client();
         client.write_all(b"one").unwrap();
         server.ring.tick(Wait::Batch { count: 5, window, timeout: TIMEOUT }).unwrap();
         assert!(server.started_at.elapsed() < TIMEOUT);
@@ -239,8 +236,7 @@ fn rearmed_receives_are_bounded_by_buffers() {
 /// A buffer that is reported with an error is recycled, and the ring keeps working.
 #[test]
 fn failed_receive_returns_its_buffer() {
-    let mut server = Server::new();
-    let (mut client, id) = server.connect();
+    let (mut server, mut client, id) = Server::with_client();
     client.write_all(b"first").unwrap();
     // The kernel uses the buffers in order, so this is buffer 0. It is recycled below, as if the
     // kernel had reported it with an error.
@@ -257,8 +253,7 @@ fn failed_receive_returns_its_buffer() {
 #[test]
 #[should_panic(expected = "goes back to the ring that lent it")]
 fn foreign_ring_cannot_recycle_a_buffer() {
-    let mut server = Server::new();
-    let (mut client, _) = server.connect();
+    let (mut server, mut client, _) = Server::with_client();
     client.write_all(b"hello").unwrap();
     let Event::Received(received) = server.next() else { panic!("expected a receive") };
     Server::new().ring.recycle(received);
@@ -267,8 +262,7 @@ fn foreign_ring_cannot_recycle_a_buffer() {
 #[test]
 #[should_panic(expected = "is read from the ring that lent it")]
 fn foreign_ring_cannot_read_a_buffer() {
-    let mut server = Server::new();
-    let (mut client, _) = server.connect();
+    let (mut server, mut client, _) = Server::with_client();
     client.write_all(b"hello").unwrap();
     let Event::Received(received) = server.next() else { panic!("expected a receive") };
     let _ = Server::new().ring.bytes(&received);
@@ -307,8 +301,7 @@ fn overflowed_completions_are_fetched_without_waiting() {
 
 #[test]
 fn paused_connection_is_read_after_resuming() {
-    let mut server = Server::new();
-    let (mut client, id) = server.connect();
+    let (mut server, mut client, id) = Server::with_client();
     server.ring.pause(id);
     // Let the cancellation and the final completion of the receive drain.
     for _ in 0..3 {
@@ -326,8 +319,7 @@ fn paused_connection_is_read_after_resuming() {
 
 #[test]
 fn pausing_and_resuming_at_once_loses_nothing() {
-    let mut server = Server::new();
-    let (mut client, id) = server.connect();
+    let (mut server, mut client, id) = Server::with_client();
     for round in 0..50_u8 {
         server.ring.pause(id);
         client.write_all(&[round]).unwrap();
@@ -338,8 +330,7 @@ fn pausing_and_resuming_at_once_loses_nothing() {
 
 #[test]
 fn closed_client_is_reported_and_slot_reused() {
-    let mut server = Server::new();
-    let (client, id) = server.connect();
+    let (mut server, client, id) = Server::with_client();
     drop(client);
     assert!(matches!(server.next(), Event::Eof(conn) if conn == id));
     server.ring.close(id);
@@ -355,8 +346,7 @@ fn closed_client_is_reported_and_slot_reused() {
 
 #[test]
 fn closing_while_send_is_stuck_frees_connection() {
-    let mut server = Server::new();
-    let (client, id) = server.connect();
+    let (mut server, client, id) = Server::with_client();
     server.ring.send(id, vec![1; 64 << 20]);
     for _ in 0..3 {
         server.ring.tick(Wait::AtMost(Duration::from_millis(1))).unwrap();
@@ -369,8 +359,7 @@ fn closing_while_send_is_stuck_frees_connection() {
 
 #[test]
 fn half_closed_client_still_gets_its_reply() {
-    let mut server = Server::new();
-    let (mut client, id) = server.connect();
+    let (mut server, mut client, id) = Server::with_client();
     client.write_all(b"question").unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     assert_eq!(server.receive(8), b"question");
@@ -405,8 +394,7 @@ fn doorbell_ends_a_wait() {
 
 #[test]
 fn activity_descriptor_signals_only_when_enabled() {
-    let mut server = Server::new();
-    let (mut client, _) = server.connect();
+    let (mut server, mut client, _) = Server::with_client();
     server.ring.tick(Wait::No).unwrap();
     let activity = server.ring.activity_fd().unwrap();
     let readable = |limit| {
@@ -428,8 +416,7 @@ fn many_rings_leave_no_descriptor_behind() {
     let count = || std::fs::read_dir("/proc/self/fd").unwrap().count();
     let before = count();
     for _ in 0..50 {
-        let mut server = Server::new();
-        let (client, id) = server.connect();
+        let (mut server, client, id) = Server::with_client();
         server.ring.send(id, vec![1; 1 << 20]);
         server.ring.tick(Wait::No).unwrap();
         drop(server);
@@ -467,8 +454,7 @@ impl FileRead {
 
 #[test]
 fn submitted_operations_complete_among_receives() {
-    let mut server = Server::new();
-    let (mut client, id) = server.connect();
+    let (mut server, mut client, id) = Server::with_client();
     let mut reads: Vec<FileRead> = (0..200_u8).map(|index| FileRead::new(&[index; 64])).collect();
     // Submit more than the ring holds at once, with tokens that use all 56 bits.
     for (read, index) in reads.iter_mut().zip(0_u64..) {

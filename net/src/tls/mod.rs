@@ -28,9 +28,10 @@ pub use self::stream::{Stream, connect};
 /// Interval at which the files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+const SECONDS_PER_DAY: u64 = 86_400;
 /// A warning is logged daily once a certificate expires within this time.
-const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
-const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(14 * SECONDS_PER_DAY);
+const WARNING_INTERVAL: Duration = Duration::from_secs(SECONDS_PER_DAY);
 
 /// The PEM files of a server's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,7 +85,7 @@ impl LoadedIdentity {
             self.warned_at.is_some_and(|at| now.saturating_duration_since(at) < WARNING_INTERVAL);
         if remaining < EXPIRY_WARNING_PERIOD && !warned_recently {
             self.warned_at = Some(now);
-            let days = remaining.as_secs() / 86_400;
+            let days = remaining.as_secs() / SECONDS_PER_DAY;
             tracing::warn!(days, "the TLS certificate for clients expires soon");
         }
     }
@@ -180,14 +181,12 @@ impl Identity {
     }
 
     /// Returns the earliest expiry of the presented certificates.
-    #[must_use]
     pub fn expires_at(&self) -> SystemTime {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).expires_at
     }
 
     /// Creates the server end of a new connection. Checks the files for changes at most once per
     /// second, with blocking I/O.
-    #[must_use]
     pub fn accept(&self, now: Instant) -> TlsConnection {
         TlsConnection::new(self.new_connection(now).into())
     }
@@ -197,8 +196,7 @@ impl Identity {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if now.saturating_duration_since(current.checked_at) >= CHECK_INTERVAL {
             current.checked_at = now;
-            let mtimes = self.files.mtimes();
-            if mtimes != current.mtimes {
+            if self.files.mtimes() != current.mtimes {
                 match LoadedIdentity::load(&self.files, now) {
                     Ok(newer) => {
                         tracing::info!("reloaded the TLS certificate");
@@ -206,7 +204,10 @@ impl Identity {
                     }
                     // The files may be only partially written.
                     Err(error) => {
-                        tracing::warn!(%error, "cannot load the new TLS certificate; keeping the old one");
+                        tracing::warn!(
+                            %error,
+                            "cannot load the new TLS certificate; keeping the old one"
+                        );
                     }
                 }
             }
@@ -239,20 +240,17 @@ impl TlsConnection {
 
     /// Returns the Ed25519 key that the peer has proven to own, if it is a node ([`NodeTls`]).
     /// Returns `None` before the handshake has reached that point.
-    #[must_use]
     pub fn node_key(&self) -> Option<[u8; 32]> {
         nodes::parse_raw_key(self.connection.peer_certificates()?.first()?)
     }
 
     /// Returns true while the handshake is in progress. A handshake costs as much as thousands of
     /// requests.
-    #[must_use]
     pub fn is_handshaking(&self) -> bool {
         self.connection.is_handshaking()
     }
 
     /// Returns the names in the peer's certificate, which are empty if it presented none.
-    #[must_use]
     pub fn peer_names(&self, kind: NameKind) -> Vec<String> {
         let presented = self.connection.peer_certificates().and_then(<[_]>::first);
         presented.map_or_else(Vec::new, |it| names(it, kind))
@@ -288,7 +286,6 @@ impl TlsConnection {
     }
 
     /// Returns true if TLS has handshake or shutdown messages to send.
-    #[must_use]
     pub fn has_output(&self) -> bool {
         self.connection.wants_write()
     }
@@ -304,7 +301,6 @@ impl TlsConnection {
     }
 
     /// Returns true if the peer has sent `close_notify`.
-    #[must_use]
     pub const fn peer_has_closed(&self) -> bool {
         self.peer_has_closed
     }

@@ -45,7 +45,6 @@ impl NodeTls {
     /// # Panics
     ///
     /// Panics if the public key does not match the secret key.
-    #[must_use]
     pub fn new(secret: &[u8; 32], public: &[u8; 32]) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let secret = PrivatePkcs8KeyDer::from([&SECRET_KEY_PREFIX[..], secret].concat());
@@ -76,14 +75,12 @@ impl NodeTls {
     }
 
     /// Creates the accepting end of a connection.
-    #[must_use]
     pub fn accept(&self) -> TlsConnection {
         let connection = ServerConnection::new(Arc::clone(&self.server));
         TlsConnection::new(connection.expect("the TLS configuration is valid").into())
     }
 
     /// Creates the dialling end of a connection.
-    #[must_use]
     pub fn dial(&self) -> TlsConnection {
         // The name is not sent.
         let name = ServerName::try_from("node").expect("the server name is valid");
@@ -269,9 +266,8 @@ mod tests {
         let (secret, public) = KEYS[0];
         let nodes = NodeTls::new(&from_hex(secret), &from_hex(public));
         for mut connection in [nodes.accept(), nodes.dial()] {
-            assert!(
-                connection.decrypt(b"GRIDKV and more that is no record", &mut Vec::new()).is_err()
-            );
+            let result = connection.decrypt(b"GRIDKV and more that is no record", &mut Vec::new());
+            assert!(result.is_err());
         }
     }
 }

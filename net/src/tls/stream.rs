@@ -22,7 +22,6 @@ enum Side {
 
 impl Identity {
     /// Creates the server end for an accepted socket. The handshake runs on the first read.
-    #[must_use]
     pub fn accept_blocking(&self, socket: TcpStream) -> Stream {
         let connection = self.new_connection(Instant::now());
         Stream(Side::Server(Box::new(StreamOwned::new(connection, socket))))

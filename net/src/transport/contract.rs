@@ -87,7 +87,7 @@ impl Node {
         }
     }
 
-    /// Connects this end to another one.
+    /// Connects to another node. Returns the dialled end and the accepted end.
     fn connect(&self, other: &Self) -> [OwnedFd; 2] {
         let streams = &self.endpoint.streams;
         let dialled = streams.dial(other.options.address).expect("dial");

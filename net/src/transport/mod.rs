@@ -114,8 +114,8 @@ pub trait Streams: Send + Sync {
     fn accept(&self) -> io::Result<Option<(OwnedFd, SocketAddr)>>;
 
     /// Returns the Ed25519 key that the peer of a connected stream has proven to own, or `None` if
-    /// the transport does not authenticate peers. A transport with [`Encryption::Native`] must return
-    /// a key.
+    /// the transport does not authenticate peers. A transport with [`Encryption::Native`] must
+    /// return a key.
     fn peer_key(&self, _stream: BorrowedFd<'_>) -> Option<[u8; 32]> {
         None
     }

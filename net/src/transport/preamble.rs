@@ -14,12 +14,10 @@ use rustix::net::RecvFlags;
 ///
 /// Fails if the preamble cannot be written completely.
 pub fn send_preamble(socket: &OwnedFd, preamble: Preamble) -> io::Result<()> {
-    let bytes = preamble.encode();
     // A new socket always has buffer space for a few bytes.
-    if rustix::io::write(socket, &bytes)? == bytes.len() {
-        Ok(())
-    } else {
-        Err(io::ErrorKind::WriteZero.into())
+    match rustix::io::write(socket, &preamble.encode())? {
+        preamble::BYTES => Ok(()),
+        _ => Err(io::ErrorKind::WriteZero.into()),
     }
 }
 

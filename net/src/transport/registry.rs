@@ -26,7 +26,7 @@ pub enum Encryption {
     /// The nodes always encrypt with TLS.
     Tls,
     /// The transport encrypts, and also authenticates the keys of both ends
-    /// ([`Streams::peer_key`](super::Streams::proven_key)).
+    /// ([`Streams::peer_key`](super::Streams::peer_key)).
     Native,
 }
 

@@ -350,13 +350,7 @@ pub trait Records {
     ///
     /// Panics if the batch was not admitted.
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
-        for (token, mutation) in mutations {
-            let applied = self.apply(*token, mutation, now);
-            assert!(
-                matches!(applied, Ok(Applied::Won { .. })),
-                "an admitted write must be applied: {applied:?}"
-            );
-        }
+        apply_admitted(self, mutations, now);
     }
 
     /// Prefetches the memory that lookups of `tokens` will access: first all index buckets, then
@@ -398,6 +392,19 @@ pub trait Records {
     /// other threads read cached copies of records without calling [`Records::get`].
     fn set_observer(&mut self, _observer: Observer) -> Reporting {
         Reporting::Nothing
+    }
+}
+
+/// Applies the mutations of an admitted batch one by one.
+pub(crate) fn apply_admitted<S: Records + ?Sized>(
+    store: &mut S,
+    mutations: &[(Token, Mutation<'_>)],
+    now: WallTime,
+) {
+    for (token, mutation) in mutations {
+        let applied = store.apply(*token, mutation, now);
+        let has_won = matches!(applied, Ok(Applied::Won { .. }));
+        assert!(has_won, "an admitted write must be applied: {applied:?}");
     }
 }
 
@@ -492,17 +499,17 @@ pub trait Replicable {
         self.floor()
     }
 
-    /// Raises the watermark returned by [`Replicable::promised`]. The caller promises not to accept
+    /// Raises the bound returned by [`Replicable::promised`]. The caller promises not to accept
     /// any version up to `through`, for any key, except from the proposer that received the
-    /// promise. The watermark never decreases.
+    /// promise. The bound never decreases.
     ///
-    /// The store only persists the watermark; the caller must enforce it. It becomes durable
+    /// The store only persists the bound; the caller must enforce it. It becomes durable
     /// together with the entries appended by the time the call returns, and has the same durability
     /// guarantees as a mutation.
     ///
     /// # Errors
     ///
-    /// [`Error::Busy`], [`Error::DiskFull`], [`Error::LogFailed`]; the watermark is unchanged.
+    /// [`Error::Busy`], [`Error::DiskFull`], [`Error::LogFailed`]; the bound is unchanged.
     fn promise(&mut self, through: Version) -> Result<(), Error>;
 
     /// Returns the highest promise, including those made before a restart, or [`Version::ZERO`] if

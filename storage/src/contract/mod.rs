@@ -419,15 +419,14 @@ fn already_expired_mutation_deletes(open: Open<'_>) {
 
 fn scan_visits_records_once_in_token_order(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
-    let mut expected = BTreeMap::new();
+    let mut expected = Vec::new();
     assert!(scan_all(&mut *store, 10, START).is_empty());
     for number in 0..5_000 {
         let key = key(number);
         apply(&mut *store, &set(&key, b"v", 1), START);
-        expected.insert((token_of(&key), key), b"v".to_vec());
+        expected.push((token_of(&key), key, b"v".to_vec()));
     }
-    let expected: Vec<_> =
-        expected.into_iter().map(|((token, key), value)| (token, key, value)).collect();
+    expected.sort_unstable();
     for budget in [0, 1, 100, 1_000_000] {
         assert_eq!(scan_all(&mut *store, budget, START), expected, "budget {budget}");
     }
@@ -493,8 +492,8 @@ fn clear_removes_only_older_records(open: Open<'_>) {
             apply(&mut *store, &set(&key(number), b"v", number), START);
         }
         store.clear(version(2_990)).expect("there is free space");
-        let mut remaining: Vec<_> =
-            scan_all(&mut *store, 100, START).into_iter().map(|it| it.1).collect();
+        let entries = scan_all(&mut *store, 100, START);
+        let mut remaining: Vec<_> = entries.into_iter().map(|(_, key, _)| key).collect();
         remaining.sort_unstable();
         assert_eq!(remaining, (2_991..=3_000).map(key).collect::<Vec<_>>());
         assert_eq!(store.stats().key_count, 10);
@@ -524,15 +523,11 @@ fn batch_is_applied_atomically(open: Open<'_>) {
     apply(&mut *store, &set(&key(1), b"old", 1), START);
     apply(&mut *store, &set(&key(2), b"old", 2), START);
     let keys: Vec<Vec<u8>> = (0..5_000).map(key).collect();
-    let large_batch: Vec<_> = (10..)
-        .zip(&keys)
-        .map(|(number, key)| (token_of(key), set(key, &[3; 40], number)))
-        .collect();
-    match admit(&mut *store, &large_batch) {
-        // A store that needs no memory per key can accept the batch.
-        Ok(()) => {}
-        rejected => assert!(matches!(rejected, Err(Error::OutOfMemory { .. })), "{rejected:?}"),
-    }
+    let write = |(number, key)| (token_of(key), set(key, &[3; 40], number));
+    let large_batch: Vec<_> = (10..).zip(keys.iter().map(Vec::as_slice)).map(write).collect();
+    // A store that needs no memory per key can accept the batch.
+    let admitted = admit(&mut *store, &large_batch);
+    assert!(matches!(admitted, Ok(()) | Err(Error::OutOfMemory { .. })), "{admitted:?}");
     assert_eq!(store.stats().key_count, 2);
     // The deletion is older than the mutations that follow it, so a store that drops tombstones
     // must not reject those.
@@ -547,6 +542,7 @@ fn batch_is_applied_atomically(open: Open<'_>) {
     assert_eq!(found, [Some(b"new".to_vec()), None, Some(b"new".to_vec())]);
 }
 
+/// Admits a batch. Tickets are not released, so the loaded records stay available to `apply_all`.
 fn admit(store: &mut dyn Storage, mutations: &[(Token, Mutation<'_>)]) -> Result<(), Error> {
     loop {
         match store.admit(mutations, START) {

@@ -250,10 +250,8 @@ fn freed_value_keeps_version_and_expiry(open: Open<'_>) {
     let expired_state = Some((version(8), None, Some(expires_at)));
     assert_eq!(read_accepted(&mut *other, &key(7)), expired_state);
     assert_eq!(apply(&mut *other, &set(&key(7), b"new", 9), expires_at), INSERTED);
-    assert_eq!(
-        read_accepted(&mut *other, &key(7)),
-        Some((version(9), Some(b"new".to_vec()), None))
-    );
+    let rewritten_state = Some((version(9), Some(b"new".to_vec()), None));
+    assert_eq!(read_accepted(&mut *other, &key(7)), rewritten_state);
 }
 
 fn duplicate_version_is_superseded(open: Open<'_>) {
@@ -347,7 +345,7 @@ fn tombstones_are_counted(open: Open<'_>) {
     assert!(store.stats().memory_bytes <= with_tombstones);
 }
 
-/// The promise watermark never decreases, and does not affect the versions of keys.
+/// The promise bound never decreases, and does not affect the versions of keys.
 fn promise_never_decreases(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     assert_eq!(store.promised(), Version::ZERO);

@@ -10,6 +10,9 @@ use rustix::io::Errno;
 use super::{DirectoryError, LOCK, io};
 use crate::disk::is_out_of_space;
 
+/// Enough for any process id in decimal.
+const PROCESS_ID_BYTES_MAX: u64 = 32;
+
 /// Holds the lock of a directory until it is dropped or the process exits.
 #[derive(Debug)]
 pub(super) struct Lock(File);
@@ -27,7 +30,7 @@ impl Lock {
             Err(Errno::WOULDBLOCK) => {
                 let mut text = String::new();
                 // The process id is optional: the message is correct without it.
-                let _ = file.take(32).read_to_string(&mut text);
+                let _ = file.take(PROCESS_ID_BYTES_MAX).read_to_string(&mut text);
                 let process = text.trim().parse().ok();
                 return Err(DirectoryError::Locked { path: directory.to_owned(), process });
             }

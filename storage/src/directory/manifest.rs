@@ -192,10 +192,10 @@ impl Serialize for Secret {
 impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let digits = String::deserialize(deserializer)?;
-        let number = u128::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == ID_DIGITS);
-        let number =
-            number.ok_or_else(|| D::Error::custom("token_secret is not 32 hexadecimal digits"))?;
-        Ok(Self(number.to_be_bytes()))
+        match u128::from_str_radix(&digits, 16) {
+            Ok(number) if digits.len() == 2 * TokenKey::BYTES => Ok(Self(number.to_be_bytes())),
+            _ => Err(D::Error::custom("token_secret is not 32 hexadecimal digits")),
+        }
     }
 }
 

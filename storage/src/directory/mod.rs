@@ -41,7 +41,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use gridkv_cluster::TokenKey;
-use rustix::io::Errno;
+use rustix::rand::{GetRandomFlags, getrandom};
 
 use crate::disk::BLOCK_BYTES;
 use lock::Lock;
@@ -264,19 +264,16 @@ impl Directory {
     }
 
     /// Returns the number of shards.
-    #[must_use]
     pub fn shard_count(&self) -> u16 {
         self.manifest.shards
     }
 
     /// Returns the maximum size of a WAL segment, in bytes.
-    #[must_use]
     pub fn segment_bytes(&self) -> u32 {
         self.manifest.segment_bytes
     }
 
     /// Returns the hash key used to compute tokens.
-    #[must_use]
     pub fn token_key(&self) -> TokenKey {
         TokenKey::new(self.manifest.token_secret.0)
     }
@@ -289,7 +286,6 @@ impl Directory {
     }
 
     /// Returns the unique id of the directory: 32 hexadecimal digits.
-    #[must_use]
     pub fn id(&self) -> &str {
         &self.manifest.id
     }
@@ -301,13 +297,11 @@ impl Directory {
     }
 
     /// Returns true if the call that returned this value created the directory.
-    #[must_use]
     pub fn is_new(&self) -> bool {
         self.is_new
     }
 
     /// Returns the path of the directory.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -320,7 +314,6 @@ impl Directory {
     }
 
     /// Returns the path of the snapshots directory.
-    #[must_use]
     pub fn snapshots_path(&self) -> PathBuf {
         self.path.join(SNAPSHOTS)
     }
@@ -382,6 +375,7 @@ fn create_and_lock(path: &Path) -> Result<Lock, DirectoryError> {
     // Check before locking, to avoid creating a lock file among foreign files.
     ensure_no_foreign_files(path)?;
     let lock = Lock::acquire(path)?;
+    // The contents may have changed before the lock was acquired.
     ensure_no_foreign_files(path)?;
     Ok(lock)
 }
@@ -518,11 +512,9 @@ fn random_id(path: &Path) -> Result<u128, DirectoryError> {
     let mut bytes = [0; 16];
     let mut filled = 0;
     while filled < bytes.len() {
-        match rustix::rand::getrandom(&mut bytes[filled..], rustix::rand::GetRandomFlags::empty()) {
-            Ok(len) => filled += len,
-            Err(Errno::INTR) => {}
-            Err(error) => return Err(io("generate a random id for", path)(error.into())),
-        }
+        let fill = || getrandom(&mut bytes[filled..], GetRandomFlags::empty());
+        let len = rustix::io::retry_on_intr(fill).map_err(io::Error::from);
+        filled += len.map_err(io("generate a random id for", path))?;
     }
     Ok(u128::from_be_bytes(bytes))
 }

@@ -60,6 +60,7 @@ pub(super) fn commit_or_discard(path: &Path) -> Result<(), DirectoryError> {
     if let Some(manifest) = read_manifest(&complete)? {
         for index in 0..manifest.shards {
             let (new, old) = (shard_path(&complete, index), shard_path(path, index));
+            // An interrupted earlier attempt may have moved this shard already.
             if new.try_exists().map_err(io("stat", &new))? {
                 remove_tree(&old)?;
                 rename(&new, &old)?;
@@ -98,10 +99,11 @@ mod tests {
     #[test]
     fn interrupted_resharding_completes_or_rolls_back() {
         for done_count in 0..=9 {
-            let staging = tempfile::tempdir().unwrap();
-            let (path, complete) = (staging.path(), staging.path().join(COMPLETE));
+            let root = tempfile::tempdir().unwrap();
+            let (path, complete) = (root.path(), root.path().join(COMPLETE));
             create_with_text(path, 2, "old");
             create_with_text(&path.join(IN_PROGRESS), 3, "new");
+            // Each step renames `from` to `to`, or removes `to` if it has no `from`.
             let mut steps = vec![(Some(path.join(IN_PROGRESS)), complete.clone())];
             for index in 0..3 {
                 steps.push((None, shard_path(path, index)));
@@ -120,14 +122,14 @@ mod tests {
 
     #[test]
     fn failed_resharding_changes_nothing() {
-        let staging = tempfile::tempdir().unwrap();
-        create_with_text(staging.path(), 1, "old");
-        let mut directory = Directory::open(staging.path()).unwrap();
+        let root = tempfile::tempdir().unwrap();
+        create_with_text(root.path(), 1, "old");
+        let mut directory = Directory::open(root.path()).unwrap();
         let refuse = |_: &Directory, to: &Directory| {
             Err(DirectoryError::Cancelled { path: to.path.clone() })
         };
         assert!(directory.reshard(2, refuse).unwrap().is_err());
         assert_eq!(texts(&directory), ["old"]);
-        assert!(!staging.path().join(IN_PROGRESS).exists());
+        assert!(!root.path().join(IN_PROGRESS).exists());
     }
 }

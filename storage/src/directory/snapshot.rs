@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 use super::manifest::{Hex, Manifest, ManifestError, to_sealed_toml, unseal};
 use super::{
     Directory, DirectoryError, MANIFEST, create_directory, io, read_manifest, remove_tree, rename,
-    shard_name, sync_directory, write_durably,
+    shard_name, shard_path, sync_directory, write_durably,
 };
 
 /// The file that marks a directory as a snapshot.
@@ -81,7 +81,6 @@ impl SnapshotName {
     }
 
     /// Returns the name as a string.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -199,7 +198,7 @@ impl Directory {
         if path.try_exists().map_err(io("stat", &path))? {
             return Err(DirectoryError::SnapshotPresent { path });
         }
-        let partial = snapshots.join(format!("{}{PARTIAL_SUFFIX}", spec.name.as_str()));
+        let partial = self.partial_snapshot_path(spec.name);
         remove_tree(&partial)?;
         create_directory(&partial)?;
         let result = self.write_snapshot(&partial, spec, is_cancelled).and_then(|info| {
@@ -224,12 +223,13 @@ impl Directory {
         let mut list = FileList {
             format: FORMAT,
             cut: Hex(spec.cut.0),
+            // TOML integers are signed.
             created_ms: spec.created_ms.min(i64::MAX.unsigned_abs()),
             part: spec.part.clone(),
             shards: Vec::new(),
         };
         for (index, names) in (0..self.shard_count()).zip(spec.files) {
-            let (from, to) = (self.shard_path(index), super::shard_path(partial, index));
+            let (from, to) = (self.shard_path(index), shard_path(partial, index));
             std::fs::create_dir(&to).map_err(io("create", &to))?;
             let mut files = Vec::new();
             for name in names {
@@ -257,15 +257,12 @@ impl Directory {
     pub fn open_snapshot(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
         for (index, shard) in (0..manifest.shards).zip(&list.shards) {
-            shard
-                .files
-                .iter()
-                .try_for_each(|file| file.verify_size(&super::shard_path(path, index)))?;
+            shard.files.iter().try_for_each(|file| file.verify_size(&shard_path(path, index)))?;
         }
         Ok((Self::from_manifest(path, manifest, None)?, list.info()))
     }
 
-    /// Opens a snapshot of which only the [metadata files](super::SnapshotFiles::DESCRIPTION) are
+    /// Opens a snapshot of which only the [metadata files](super::SnapshotFiles::METADATA) are
     /// present. The caller must put all files of a shard in place before reading that shard.
     pub fn open_snapshot_metadata(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
@@ -297,9 +294,13 @@ impl Directory {
     /// completes an interrupted removal.
     pub fn remove_snapshot(&self, name: &SnapshotName) -> Result<(), DirectoryError> {
         let path = self.snapshots_path().join(name.as_str());
-        let partial = self.snapshots_path().join(format!("{}{PARTIAL_SUFFIX}", name.as_str()));
+        let partial = self.partial_snapshot_path(name);
         std::fs::rename(&path, &partial).map_err(io("rename", &path))?;
         remove_tree(&partial)
+    }
+
+    fn partial_snapshot_path(&self, name: &SnapshotName) -> PathBuf {
+        self.snapshots_path().join(format!("{}{PARTIAL_SUFFIX}", name.as_str()))
     }
 
     pub(super) fn remove_partial_snapshots(&self) {

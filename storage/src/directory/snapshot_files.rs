@@ -29,8 +29,8 @@ impl SnapshotFiles {
     /// The metadata files that a snapshot contains in addition to its segments.
     pub const METADATA: [&str; 2] = [MANIFEST, SNAPSHOT];
 
-    /// Lists the snapshots in a [snapshots directory](super::Directory::snapshots) that are not
-    /// [marked as uploaded](Self::mark_sent), newest first.
+    /// Lists the snapshots in a [snapshots directory](super::Directory::snapshots_path) that are
+    /// not [marked as uploaded](Self::mark_uploaded), newest first.
     pub fn pending_uploads(snapshots: &Path) -> Result<Vec<SnapshotName>, DirectoryError> {
         if !snapshots.try_exists().map_err(io("stat", snapshots))? {
             return Ok(Vec::new());
@@ -73,15 +73,19 @@ impl SnapshotFiles {
         let path = self.path.join(file);
         let damaged = |reason: String| DirectoryError::Damaged { path: path.clone(), reason };
         let len = path.metadata().map_err(io("stat", &path))?.len();
-        if let Some((_, listed)) = self.segments.iter().find(|it| it.0 == file && it.1 != len) {
+        if let Some((_, listed)) = self.segments.iter().find(|(name, _)| name == file)
+            && *listed != len
+        {
             return Err(damaged(format!("it has {len} bytes instead of {listed}")));
         }
         let read = || std::fs::read(&path).map_err(io("read", &path));
-        let mut bytes = read()?;
+        let mut previous = read()?;
         for _ in 1..READ_ATTEMPTS_MAX {
-            if std::mem::replace(&mut bytes, read()?) == bytes {
+            let bytes = read()?;
+            if bytes == previous {
                 return Ok(bytes);
             }
+            previous = bytes;
         }
         Err(damaged("its contents change on every read".to_owned()))
     }

@@ -60,9 +60,8 @@ fn directory_keeps_its_initial_settings() {
     let id = Directory::open_or_create(&path, &SETTINGS).unwrap().id().to_owned();
     assert_eq!(id.len(), 32);
     let other = DirectorySettings { shard_count: 1, segment_bytes: 2 << 20, token_secret: [1; 16] };
-    for attempt in
-        [Directory::open_or_create, |path: &Path, _: &DirectorySettings| Directory::open(path)]
-    {
+    let open = |path: &Path, _: &DirectorySettings| Directory::open(path);
+    for attempt in [Directory::open_or_create, open] {
         let directory = attempt(&path, &other).unwrap();
         assert!(!directory.is_new());
         assert_eq!(directory.id(), id);
@@ -152,10 +151,8 @@ fn foreign_directory_is_left_alone() {
         let (_parent, path) = unused_path();
         std::fs::create_dir(&path).unwrap();
         std::fs::write(path.join(name), "").unwrap();
-        for refused in
-            [Directory::open_or_create(&path, &SETTINGS), Directory::create(&path, &SETTINGS)]
-        {
-            let message = error_message(refused);
+        for attempt in [Directory::open_or_create, Directory::create] {
+            let message = error_message(attempt(&path, &SETTINGS));
             assert!(message.contains(&format!("but contains `{name}`; use one")), "{message}");
         }
         assert!(error_message(Directory::open(&path)).contains("it has no MANIFEST"));
@@ -247,12 +244,8 @@ fn system_errors_name_the_path() {
     assert!(message.contains(&format!("cannot list {}", file.display())), "{message}");
     assert!(message.ends_with("; use the path of a directory"), "{message}");
 
-    let denied = DirectoryError::Io {
-        doing: "create",
-        path: "/data".into(),
-        reason: ErrorKind::PermissionDenied.into(),
-    };
-    let message = denied.to_string();
+    let reason = ErrorKind::PermissionDenied.into();
+    let message = DirectoryError::Io { doing: "create", path: "/data".into(), reason }.to_string();
     assert!(message.starts_with("cannot create /data: "), "{message}");
     assert!(message.ends_with("; grant this user read and write permission"), "{message}");
 }

@@ -2,8 +2,7 @@
 //! aligned blocks.
 //!
 //! A [`Disk`] accepts [`Op`]s and reports their completions asynchronously, in any order. Only
-//! [`Disk::wait`] and [`Disk::read_blocking`] block; they are intended for callers that have no other
-//! work.
+//! [`Disk::wait`] and [`Disk::read_blocking`] block; they are for callers that have no other work.
 //!
 //! | implementation | purpose |
 //! |---|---|
@@ -208,8 +207,29 @@ pub fn zeroed(len: usize) -> Buffer {
     buffer
 }
 
+/// Asserts that a read or a write covers one or more whole blocks.
+fn assert_aligned(offset: u64, buffer: &Buffer) {
+    assert!(offset.is_multiple_of(BLOCK_BYTES as u64));
+    assert!(buffer.len().is_multiple_of(BLOCK_BYTES));
+    assert!(!buffer.is_empty());
+}
+
 /// Returns true if an operation failed only because blocks, inodes or quota are exhausted.
 #[must_use]
 pub fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Runs one operation and blocks until it completes. No other operation may be in flight.
+#[cfg(feature = "file")]
+pub(crate) fn run_blocking<D: Disk>(disk: &mut D, op: Op) -> io::Result<Option<Buffer>> {
+    let id = disk.submit(op);
+    loop {
+        disk.wait()?;
+        while let Some(completion) = disk.poll() {
+            if completion.id == id {
+                return completion.result.map(|()| completion.buffer);
+            }
+        }
+    }
 }

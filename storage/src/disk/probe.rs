@@ -127,6 +127,7 @@ fn open_scratch_file(directory: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::RDWR | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
     let file = match rustix::fs::open(&path, flags | OFlags::DIRECT, mode) {
+        // The file system does not support direct I/O.
         Err(Errno::INVAL) => rustix::fs::open(&path, flags, mode)?,
         file => file?,
     };
@@ -171,11 +172,8 @@ mod tests {
     fn smaller_median_wins_whatever_the_outliers() {
         let times = |all: [u64; 3]| all.map(Duration::from_micros).to_vec();
         let faster = Samples { dsync: times([10, 9_000, 12]), fdatasync: times([30, 20, 1]) };
-        let twelve = Duration::from_micros(12);
-        assert_eq!(
-            faster.choose(),
-            ProbeResult { method: SyncMethod::Dsync, latency: Some(twelve) }
-        );
+        let latency = Some(Duration::from_micros(12));
+        assert_eq!(faster.choose(), ProbeResult { method: SyncMethod::Dsync, latency });
         let slower = Samples { dsync: times([50, 60, 1]), fdatasync: times([30, 9_000, 20]) };
         let similar = Samples { dsync: times([35, 35, 1]), fdatasync: times([30, 9_000, 20]) };
         assert_eq!(similar.choose().method, SyncMethod::Dsync);

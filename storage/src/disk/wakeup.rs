@@ -51,6 +51,7 @@ impl Wakeup {
     /// Arms the channel so that the next signal wakes the core. A signal sent since the previous
     /// call wakes it immediately.
     pub fn arm(&mut self) {
+        // A completed read has consumed a signal, so a new read is needed.
         if self.inbox.borrow_mut().drain(..).next().is_some() {
             self.is_armed = false;
         }

@@ -4,10 +4,6 @@
 //! ```text
 //!  | header, one block, written last | 40 bytes per sealed file | index dump |
 //!                                    ^ body
-//!  header   0 checksum           24 file count         64 body size
-//!           8 magic              28 zero               72 body checksum
-//!          16 format             32 highest version    80 promise
-//!          20 highest segment    48 floor              96 token key id
 //! ```
 //!
 //! The header's checksum covers the header, including the checksum of the body. A checkpoint is
@@ -18,22 +14,44 @@ use gridkv_cluster::Version;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::FileStorage;
-use super::format::{FORMAT, FORMAT_MIN, SegmentId, u32_at, u64_at, version_at, write_version};
+use super::format::{
+    FORMAT, FORMAT_MIN, SegmentId, put_u32, put_u64, u32_at, u64_at, version_at, write_version,
+};
 use super::index::{DumpReader, Index};
 use super::log::{FileMeta, FileState};
-use super::read_ahead::ReadAhead;
-use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, zeroed};
+use super::read_ahead::{ByteRange, ReadAhead};
+use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, run_blocking, zeroed};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"GridKVcp");
-const HEADER_BYTES: usize = 104;
-/// Size of the metadata of one sealed file in the body.
-const FILE_ENTRY_BYTES: usize = 40;
 /// Bytes per write.
 const WRITE_BYTES: usize = 4 << 20;
 /// Bytes per read. Small enough that the data is still in the CPU cache when it is processed.
 const READ_BYTES: usize = 512 << 10;
 
-/// The first block of a checkpoint. See the module documentation for its layout.
+// Layout of the header, which starts with the checksum of its other bytes.
+const MAGIC_AT: usize = 8;
+const FORMAT_AT: usize = 16;
+const SEGMENT_MAX_AT: usize = 20;
+const FILE_COUNT_AT: usize = 24;
+const VERSION_MAX_AT: usize = 32;
+const FLOOR_AT: usize = 48;
+const BODY_BYTES_AT: usize = 64;
+const BODY_CHECKSUM_AT: usize = 72;
+const PROMISED_AT: usize = 80;
+const TOKEN_KEY_ID_AT: usize = 96;
+const HEADER_BYTES: usize = 104;
+
+// Layout of a sealed file's entry in the body, which starts with the file number.
+const SEGMENT_AT: usize = 4;
+const DATA_END_AT: usize = 8;
+const TOMBSTONE_ORIGIN_AT: usize = 12;
+const LIVE_BYTES_AT: usize = 16;
+const TOMBSTONE_BYTES_AT: usize = 24;
+const EXPIRED_BYTES_AT: usize = 32;
+const FILE_ENTRY_BYTES: usize = 40;
+
+/// The first block of a checkpoint. [`Replicable`](crate::Replicable) defines the bounds
+/// `version_max`, `floor` and `promised`.
 struct Header {
     /// The highest segment at the time of the checkpoint.
     segment_max: SegmentId,
@@ -50,62 +68,63 @@ struct Header {
 impl Header {
     fn encode(&self) -> Buffer {
         let mut block = zeroed(BLOCK_BYTES);
-        block[8..16].copy_from_slice(&MAGIC.to_le_bytes());
-        block[16..20].copy_from_slice(&FORMAT.to_le_bytes());
-        block[20..24].copy_from_slice(&self.segment_max.0.to_le_bytes());
-        block[24..28].copy_from_slice(&self.file_count.to_le_bytes());
-        write_version(&mut block[32..48], self.version_max);
-        write_version(&mut block[48..64], self.floor);
-        block[64..72].copy_from_slice(&self.body_bytes.to_le_bytes());
-        block[72..80].copy_from_slice(&self.body_checksum.to_le_bytes());
-        write_version(&mut block[80..96], self.promised);
-        block[96..104].copy_from_slice(&self.token_key_id.to_le_bytes());
-        let checksum = xxh3_64(&block[8..HEADER_BYTES]);
-        block[..8].copy_from_slice(&checksum.to_le_bytes());
+        put_u64(&mut block, MAGIC_AT, MAGIC);
+        put_u32(&mut block, FORMAT_AT, FORMAT);
+        put_u32(&mut block, SEGMENT_MAX_AT, self.segment_max.0);
+        put_u32(&mut block, FILE_COUNT_AT, self.file_count);
+        write_version(&mut block, VERSION_MAX_AT, self.version_max);
+        write_version(&mut block, FLOOR_AT, self.floor);
+        put_u64(&mut block, BODY_BYTES_AT, self.body_bytes);
+        put_u64(&mut block, BODY_CHECKSUM_AT, self.body_checksum);
+        write_version(&mut block, PROMISED_AT, self.promised);
+        put_u64(&mut block, TOKEN_KEY_ID_AT, self.token_key_id);
+        let checksum = xxh3_64(&block[MAGIC_AT..HEADER_BYTES]);
+        put_u64(&mut block, 0, checksum);
         block
     }
 
     fn decode(block: &[u8]) -> Option<Self> {
         let header = block.get(..HEADER_BYTES)?;
-        let is_valid = u64_at(header, 0) == xxh3_64(&header[8..])
-            && u64_at(header, 8) == MAGIC
-            && (FORMAT_MIN..=FORMAT).contains(&u32_at(header, 16));
+        let is_valid = u64_at(header, 0) == xxh3_64(&header[MAGIC_AT..])
+            && u64_at(header, MAGIC_AT) == MAGIC
+            && (FORMAT_MIN..=FORMAT).contains(&u32_at(header, FORMAT_AT));
         is_valid.then(|| Self {
-            segment_max: SegmentId(u32_at(header, 20)),
-            file_count: u32_at(header, 24),
-            version_max: version_at(header, 32),
-            floor: version_at(header, 48),
-            body_bytes: u64_at(header, 64),
-            body_checksum: u64_at(header, 72),
-            promised: version_at(header, 80),
-            token_key_id: u64_at(header, 96),
+            segment_max: SegmentId(u32_at(header, SEGMENT_MAX_AT)),
+            file_count: u32_at(header, FILE_COUNT_AT),
+            version_max: version_at(header, VERSION_MAX_AT),
+            floor: version_at(header, FLOOR_AT),
+            body_bytes: u64_at(header, BODY_BYTES_AT),
+            body_checksum: u64_at(header, BODY_CHECKSUM_AT),
+            promised: version_at(header, PROMISED_AT),
+            token_key_id: u64_at(header, TOKEN_KEY_ID_AT),
         })
     }
 }
 
-/// Appends the metadata of a sealed file to the body of a checkpoint.
-fn encode_file_entry(number: u32, file: &FileMeta, out: &mut Vec<u8>) {
-    out.extend_from_slice(&number.to_le_bytes());
-    out.extend_from_slice(&file.id.0.to_le_bytes());
-    out.extend_from_slice(&file.data_end.to_le_bytes());
-    out.extend_from_slice(&file.tombstone_origin.0.to_le_bytes());
-    out.extend_from_slice(&file.live_bytes.to_le_bytes());
-    out.extend_from_slice(&file.tombstone_bytes.to_le_bytes());
-    out.extend_from_slice(&file.expired_bytes.to_le_bytes());
+fn encode_file_entry(number: FileId, file: &FileMeta) -> [u8; FILE_ENTRY_BYTES] {
+    let mut entry = [0; FILE_ENTRY_BYTES];
+    put_u32(&mut entry, 0, number.0);
+    put_u32(&mut entry, SEGMENT_AT, file.id.0);
+    put_u32(&mut entry, DATA_END_AT, file.data_end);
+    put_u32(&mut entry, TOMBSTONE_ORIGIN_AT, file.tombstone_origin.0);
+    put_u64(&mut entry, LIVE_BYTES_AT, file.live_bytes);
+    put_u64(&mut entry, TOMBSTONE_BYTES_AT, file.tombstone_bytes);
+    put_u64(&mut entry, EXPIRED_BYTES_AT, file.expired_bytes);
+    entry
 }
 
 /// Applies an entry to the file found on disk. Returns `None` if that holds another segment.
 fn apply_file_entry(entry: &[u8], files: &mut [Option<FileMeta>]) -> Option<()> {
     let file = files.get_mut(u32_at(entry, 0) as usize)?.as_mut()?;
-    if file.state != FileState::Free || file.id.0 != u32_at(entry, 4) {
+    if file.state != FileState::Free || file.id.0 != u32_at(entry, SEGMENT_AT) {
         return None;
     }
     file.state = FileState::Sealed;
-    file.data_end = u32_at(entry, 8);
-    file.tombstone_origin = SegmentId(u32_at(entry, 12));
-    file.live_bytes = u64_at(entry, 16);
-    file.tombstone_bytes = u64_at(entry, 24);
-    file.expired_bytes = u64_at(entry, 32);
+    file.data_end = u32_at(entry, DATA_END_AT);
+    file.tombstone_origin = SegmentId(u32_at(entry, TOMBSTONE_ORIGIN_AT));
+    file.live_bytes = u64_at(entry, LIVE_BYTES_AT);
+    file.tombstone_bytes = u64_at(entry, TOMBSTONE_BYTES_AT);
+    file.expired_bytes = u64_at(entry, EXPIRED_BYTES_AT);
     Some(())
 }
 
@@ -117,8 +136,9 @@ pub(super) struct Checkpoint {
     pub(super) promised: Version,
 }
 
-/// Reads a directory's checkpoint and applies it to `files`. If the directory has no valid
-/// checkpoint, returns `None` and leaves `files` unchanged.
+/// Reads a directory's checkpoint and applies it to `files`. Returns `None` and leaves `files`
+/// unchanged if it is stale, corrupt or unreadable. None of these is an error, because recovery
+/// then rebuilds the index from the segments.
 pub(super) fn load<D: Disk>(
     disk: &mut D,
     bytes: u64,
@@ -142,7 +162,10 @@ pub(super) fn load<D: Disk>(
     let index = body.read(file_count, &mut updated);
     let is_valid = body.checksum.digest() == header.body_checksum;
     body.chunks.cancel(disk).ok()?;
-    let index = index.filter(|_| is_valid)?;
+    if !is_valid {
+        return None;
+    }
+    let index = index?;
     *files = updated;
     let Header { version_max, floor, promised, .. } = header;
     Some(Checkpoint { index, version_max, floor, promised })
@@ -159,8 +182,8 @@ struct BodyReader<'a, D> {
 impl<'a, D: Disk> BodyReader<'a, D> {
     fn new(disk: &'a mut D, bytes: u64) -> Self {
         let chunk = |at: u64| {
-            let len = (bytes - at).min(READ_BYTES as u64) as usize;
-            (FileId::CHECKPOINT, BLOCK_BYTES as u64 + at, len.next_multiple_of(BLOCK_BYTES))
+            let len = ((bytes - at).min(READ_BYTES as u64) as usize).next_multiple_of(BLOCK_BYTES);
+            ByteRange { file: FileId::CHECKPOINT, offset: BLOCK_BYTES as u64 + at, len }
         };
         let chunks = ReadAhead::new((0..bytes).step_by(READ_BYTES).map(chunk));
         Self { disk, chunks, remaining: bytes, checksum: Xxh3::new() }
@@ -225,7 +248,7 @@ impl<D: Disk> FileStorage<D> {
         for (number, file) in self.log.numbered_files() {
             segment_max = segment_max.max(file.id);
             if file.state == FileState::Sealed {
-                encode_file_entry(number.0, file, &mut entries);
+                entries.extend(encode_file_entry(number, file));
                 file_count += 1;
             }
         }
@@ -258,7 +281,6 @@ impl<D: Disk> FileStorage<D> {
 struct BodyWriter<'a, D> {
     disk: &'a mut D,
     chunk: Buffer,
-    offset: u64,
     written: u64,
     checksum: Xxh3,
 }
@@ -266,7 +288,7 @@ struct BodyWriter<'a, D> {
 impl<'a, D: Disk> BodyWriter<'a, D> {
     fn new(disk: &'a mut D) -> Self {
         let chunk = Buffer::with_capacity(WRITE_BYTES);
-        Self { disk, chunk, offset: BLOCK_BYTES as u64, written: 0, checksum: Xxh3::new() }
+        Self { disk, chunk, written: 0, checksum: Xxh3::new() }
     }
 
     fn write(&mut self, mut bytes: &[u8]) -> std::io::Result<()> {
@@ -285,15 +307,14 @@ impl<'a, D: Disk> BodyWriter<'a, D> {
         if self.chunk.is_empty() {
             return Ok(());
         }
+        // Only the last chunk is padded, so every chunk starts at a block boundary.
+        let offset = BLOCK_BYTES as u64 + self.written;
         self.checksum.update(&self.chunk);
         self.written += self.chunk.len() as u64;
         let mut buffer = std::mem::take(&mut self.chunk);
         buffer.resize(buffer.len().next_multiple_of(BLOCK_BYTES), 0);
-        let (file, offset) = (FileId::CHECKPOINT, self.offset);
-        self.offset += buffer.len() as u64;
-        let buffer =
-            run_blocking(self.disk, Op::Write { file, offset, buffer, is_durable: false })?;
-        self.chunk = buffer.unwrap_or_default();
+        let op = Op::Write { file: FileId::CHECKPOINT, offset, buffer, is_durable: false };
+        self.chunk = run_blocking(self.disk, op)?.unwrap_or_default();
         self.chunk.clear();
         Ok(())
     }
@@ -302,18 +323,5 @@ impl<'a, D: Disk> BodyWriter<'a, D> {
     fn finish(mut self) -> std::io::Result<(u64, u64)> {
         self.flush()?;
         Ok((self.written, self.checksum.digest()))
-    }
-}
-
-/// Runs one operation and blocks until it completes. No other operation may be in flight.
-pub(super) fn run_blocking<D: Disk>(disk: &mut D, op: Op) -> std::io::Result<Option<Buffer>> {
-    let id = disk.submit(op);
-    loop {
-        disk.wait()?;
-        while let Some(completion) = disk.poll() {
-            if completion.id == id {
-                return completion.result.map(|()| completion.buffer);
-            }
-        }
     }
 }

@@ -19,8 +19,8 @@
 //!   is short.
 //! - CPU time: it processes a bounded number of records per event loop iteration.
 //! - Client writes have priority: compaction appends nothing while commits are queued. However,
-//!   once dead data exceeds live data, clients may write only as much as compaction has read, so
-//!   space stays bounded under any load.
+//!   once dead data exceeds 120% of the live data, clients may write only as much as compaction has
+//!   read, so space stays bounded under any load.
 
 use std::io;
 use std::time::Duration;
@@ -29,8 +29,8 @@ use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token};
 
 use super::format::{
-    COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Kind, Record, SegmentId, TocEntry, peek_record,
-    read_record, record_bytes,
+    COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Kind, LogLocation, Record, SegmentId, TocEntry,
+    peek_record, read_record, record_bytes, size_u32,
 };
 use super::index::{KeyId, Location, RecordMeta};
 use super::log::{Append, FileMeta, FileState, OldestSegments, Priority};
@@ -53,6 +53,11 @@ const DEAD_PERCENT_HEAVY: u64 = 60;
 const DEAD_PERCENT_URGENT: u64 = 80;
 /// The threshold above which client writes are throttled.
 const DEAD_PERCENT_MAX: u64 = 120;
+/// Dead segments tolerated on top of the last two thresholds, so that small stores stay below them.
+const SLACK_SEGMENTS_URGENT: u64 = 2;
+const SLACK_SEGMENTS_MAX: u64 = 8;
+/// Minimum share of a file that compacting it must reclaim, unless the disk is full.
+const GAIN_PERCENT_MIN: u64 = 5;
 /// Sampling interval for client reads and writes.
 const LOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// The write load counts as heavy if it would fill a segment within this many intervals.
@@ -174,9 +179,9 @@ impl<D: Disk> FileStorage<D> {
             let is_due = compaction.awaits_light_load && !self.log.has_failed();
             return is_due.then(|| compaction.interval_end.max(compaction.next_pick_at));
         };
-        let can_continue = matches!(job.stage, Stage::NeedsRead | Stage::Copying { .. });
+        let is_runnable = matches!(job.stage, Stage::NeedsRead | Stage::Copying { .. });
         let is_stalled = compaction.is_stalled || self.log.has_backlog();
-        let can_continue = can_continue && !self.log.has_failed() && !is_stalled;
+        let can_continue = is_runnable && !self.log.has_failed() && !is_stalled;
         can_continue.then(|| self.pause_until(job).unwrap_or_else(|| self.log.now()))
     }
 
@@ -208,7 +213,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns the end of the current pause, or `None` if space is short.
     fn pause_until(&self, job: &Job) -> Option<Instant> {
-        self.compaction.pause_until.filter(|_| !job.is_urgent && !self.log.is_full())
+        if job.is_urgent || self.log.is_full() { None } else { self.compaction.pause_until }
     }
 
     /// Returns true if another step may follow in this event loop iteration.
@@ -260,7 +265,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Chooses the file with the most dead data, if the amount justifies compaction.
+    /// Searches for a segment to compact, unless a search within [`PICK_INTERVAL`] found none.
     fn next_job(&mut self) -> Option<Job> {
         if self.log.now() < self.compaction.next_pick_at {
             return None;
@@ -293,6 +298,8 @@ impl<D: Disk> FileStorage<D> {
         self.compaction.next_pick_at = Instant::ZERO;
     }
 
+    /// Chooses the file with the most dead data, if the amount justifies compaction. Also throttles
+    /// client writes while compaction lags.
     fn pick_segment(&mut self) -> Option<Job> {
         let segment_bytes = self.log.segment_bytes as u64;
         let oldest_segments = self.log.oldest_segments();
@@ -324,7 +331,8 @@ impl<D: Disk> FileStorage<D> {
         let percent = if is_load_light { DEAD_PERCENT_LIGHT } else { DEAD_PERCENT_HEAVY };
         let is_over_limit = dead * 100 > retained_sum * percent;
         // If compaction falls behind, clients may write only as much as it has read.
-        let is_lagging = dead > retained_sum * DEAD_PERCENT_MAX / 100 + 8 * segment_bytes;
+        let is_lagging =
+            dead > retained_sum * DEAD_PERCENT_MAX / 100 + SLACK_SEGMENTS_MAX * segment_bytes;
         self.log.set_credit(is_lagging.then_some(CREDIT_BYTES));
         // If many tombstones are retained only because older files exist, compact the oldest file
         // regardless of its dead data. This does not help if an even older file is corrupt, because
@@ -333,38 +341,39 @@ impl<D: Disk> FileStorage<D> {
             oldest.is_some_and(|it| it.segment < oldest_segments.oldest_except(it.file));
         let pins_tombstones = is_oldest && tombstones * 8 > retained_sum + segment_bytes;
         let is_starving = self.log.is_exhausted();
-        let selected =
-            if pins_tombstones { oldest } else { best.filter(|_| is_over_limit || is_starving) };
-        let Candidate { retained, gain, file, segment: id } = selected?;
-        let file_bytes = u64::from(self.log.file(file).bytes);
-        let gain_min = if is_starving { BLOCK_BYTES as u64 } else { file_bytes / 20 };
-        if !pins_tombstones && gain < gain_min {
+        let Candidate { retained, gain, file, segment } =
+            if pins_tombstones { oldest? } else { best? };
+        let gain_min = u64::from(self.log.file(file).bytes) * GAIN_PERCENT_MIN / 100;
+        let is_worthwhile = if is_starving {
+            gain >= BLOCK_BYTES as u64
+        } else {
+            is_over_limit && gain >= gain_min
+        };
+        if !pins_tombstones && !is_worthwhile {
             return None;
         }
-        let is_urgent =
-            is_starving || dead > retained_sum * DEAD_PERCENT_URGENT / 100 + 2 * segment_bytes;
+        let is_urgent = is_starving
+            || dead
+                > retained_sum * DEAD_PERCENT_URGENT / 100 + SLACK_SEGMENTS_URGENT * segment_bytes;
         let is_empty = retained == 0 && self.log.file(file).live_bytes == 0;
         let stage = if is_empty { Stage::Done } else { Stage::NeedsRead };
         let oldest_other = oldest_segments.oldest_except(file);
-        Some(Job { file, segment: id, oldest_other, offset: DATA_START, is_urgent, stage })
+        Some(Job { file, segment, oldest_other, offset: DATA_START, is_urgent, stage })
     }
 
     /// Returns the client bytes written in the previous or the current interval, whichever is
     /// larger. Starts a new interval if the current one has ended.
     fn recent_written_bytes(&mut self) -> u64 {
         let now = self.log.now();
-        let written = self.log.counters.record_bytes;
+        let written = self.log.client_bytes;
         assert!(written >= self.compaction.written_bytes, "the written byte count never decreases");
         let delta = written - self.compaction.written_bytes;
         if now >= self.compaction.interval_end {
-            let was_idle = self.recent_requests() < IDLE_REQUESTS_PER_INTERVAL;
-            let request_count = self.request_count();
-            let compaction = &mut self.compaction;
-            compaction.last_interval_bytes = delta;
-            compaction.was_idle = was_idle;
-            compaction.request_count = request_count;
-            compaction.written_bytes = written;
-            compaction.interval_end = now + LOAD_INTERVAL;
+            self.compaction.was_idle = self.recent_requests() < IDLE_REQUESTS_PER_INTERVAL;
+            self.compaction.request_count = self.request_count();
+            self.compaction.last_interval_bytes = delta;
+            self.compaction.written_bytes = written;
+            self.compaction.interval_end = now + LOAD_INTERVAL;
         }
         self.compaction.last_interval_bytes.max(delta)
     }
@@ -380,6 +389,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns the number of client reads and writes in the current interval.
     fn recent_requests(&self) -> u64 {
+        // The count drops when the statistics are reset.
         self.request_count().abs_diff(self.compaction.request_count)
     }
 
@@ -421,8 +431,7 @@ impl<D: Disk> FileStorage<D> {
         let Some(header) = CommitHeader::read(job.segment, &bytes) else {
             return self.quarantine(job.file, job.offset, "a commit is damaged");
         };
-        let end = header.bytes as usize;
-        let padded_len = end.next_multiple_of(BLOCK_BYTES);
+        let padded_len = header.padded_len();
         if padded_len > bytes.len() {
             let remaining = self.log.file(job.file).data_end as usize - job.offset;
             if padded_len > remaining {
@@ -430,6 +439,7 @@ impl<D: Disk> FileStorage<D> {
             }
             self.read_chunk(&mut job, padded_len);
         } else {
+            let end = header.bytes as usize;
             job.stage = Stage::Copying { bytes, at: COMMIT_HEADER_BYTES, end };
         }
         self.compaction.job = Some(job);
@@ -468,9 +478,7 @@ impl<D: Disk> FileStorage<D> {
                 let next = end.next_multiple_of(BLOCK_BYTES);
                 let rest = bytes.get(next..).unwrap_or_default();
                 let header = CommitHeader::read(job.segment, rest);
-                let fits = header
-                    .filter(|it| (it.bytes as usize).next_multiple_of(BLOCK_BYTES) <= rest.len());
-                let Some(header) = fits else {
+                let Some(header) = header.filter(|header| header.padded_len() <= rest.len()) else {
                     // Read the rest again, starting at this commit.
                     job.offset += next;
                     self.compaction.buffer = bytes;
@@ -487,8 +495,7 @@ impl<D: Disk> FileStorage<D> {
                 job.stage = Stage::Done;
                 return true;
             };
-            let offset = u32::try_from(job.offset + at).expect("a segment has at most 64 MiB");
-            match self.copy_record(job, &record, offset) {
+            match self.copy_record(job, &record, size_u32(job.offset + at)) {
                 CopyOutcome::Done => {}
                 CopyOutcome::Retry => {
                     job.stage = Stage::Copying { bytes, at, end };
@@ -531,12 +538,12 @@ impl<D: Disk> FileStorage<D> {
             return self.copy_purge_record(job, &entry);
         }
         let token = self.token_key.token(mutation.key);
-        if kind.has_key() && self.purges.is_purged(token, (job.segment, offset)) {
+        if kind.has_key() && self.purges.is_purged(token, LogLocation::new(job.segment, offset)) {
             return CopyOutcome::Done;
         }
         let location = Location { file: job.file, offset };
         let key_id = self.key_id(token, mutation.key);
-        let meta = self.index.find(key_id).filter(|_| kind != Kind::Clear);
+        let meta = if kind.has_key() { self.index.find(key_id) } else { None };
         if meta.is_some_and(|newest| newest.location != location) {
             return CopyOutcome::Done;
         }
@@ -599,11 +606,7 @@ impl<D: Disk> FileStorage<D> {
     fn relocate(&mut self, key_id: KeyId, meta: RecordMeta, mutation: &Mutation<'_>, to: Location) {
         let payload = payload_bytes(mutation);
         self.mark_dead(&meta);
-        let moved = RecordMeta {
-            location: to,
-            payload_bytes: u32::try_from(payload).expect("a record fits a segment"),
-            ..meta
-        };
+        let moved = RecordMeta { location: to, payload_bytes: size_u32(payload), ..meta };
         if moved.payload_bytes == meta.payload_bytes {
             self.index.relocate(key_id, meta.location, to);
         } else {

@@ -73,9 +73,10 @@
 //! The trailer counts the purge records, because recovery must load them first.
 
 use gridkv_cluster::mutation::{access, encode_into, encoded_bytes, payload_bytes};
-use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, Version, WallTime};
+use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, TokenKey, Version, WallTime};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::offsets::{commit, entry, header, record, trailer};
 pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid_segment_size};
 use crate::disk::{BLOCK_BYTES, Buffer, zeroed};
 
@@ -99,6 +100,8 @@ pub(crate) const TRAILER_BYTES: usize = 64;
 const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"GridKVsg");
 const TRAILER_MAGIC: u64 = u64::from_le_bytes(*b"GridKVtr");
 const SEGMENT_HEADER_BYTES: usize = 96;
+/// The segment number in the header of a free file.
+const NO_SEGMENT: u32 = u32::MAX;
 const ORIGIN_BYTES: usize = 4;
 
 const _: () = assert!(COMMIT_HEADER_BYTES.is_multiple_of(GRANULE_BYTES));
@@ -110,8 +113,18 @@ const _: () = assert!(SEGMENT_HEADER_BYTES <= BLOCK_BYTES);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SegmentId(pub(crate) u32);
 
-/// A location in the WAL: a segment and an offset within it.
-pub(crate) type LogLocation = (SegmentId, u32);
+/// A location in the WAL. Locations are ordered as they were written, and the default precedes all.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LogLocation {
+    pub(crate) segment: SegmentId,
+    pub(crate) offset: u32,
+}
+
+impl LogLocation {
+    pub(crate) const fn new(segment: SegmentId, offset: u32) -> Self {
+        Self { segment, offset }
+    }
+}
 
 /// The type of a WAL record. The discriminant is its code on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,19 +184,37 @@ const fn salt(segment: SegmentId) -> u64 {
 }
 
 /// Returns the checksum of `bytes`, salted with the segment number.
-pub(in crate::file) fn checksum(bytes: &[u8], segment: SegmentId) -> u64 {
+pub(super) fn checksum(bytes: &[u8], segment: SegmentId) -> u64 {
     xxh3_64(bytes) ^ salt(segment)
 }
 
-pub(in crate::file) fn u64_at(bytes: &[u8], at: usize) -> u64 {
+/// Returns the fingerprint of a key, which distinguishes keys with the same token.
+pub(super) fn fingerprint(token_key: &TokenKey, key: &[u8]) -> u32 {
+    (token_key.fingerprint(key) >> (u64::BITS - FINGERPRINT_BITS)) as u32
+}
+
+/// Narrows a size or an offset within a segment to its width on disk.
+pub(super) fn size_u32(bytes: usize) -> u32 {
+    u32::try_from(bytes).expect("a segment has at most 64 MiB")
+}
+
+pub(super) fn put_u64(bytes: &mut [u8], at: usize, value: u64) {
+    bytes[at..at + 8].copy_from_slice(&value.to_le_bytes());
+}
+
+pub(super) fn put_u32(bytes: &mut [u8], at: usize, value: u32) {
+    bytes[at..at + 4].copy_from_slice(&value.to_le_bytes());
+}
+
+pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-pub(in crate::file) fn u32_at(bytes: &[u8], at: usize) -> u32 {
+pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
-pub(in crate::file) fn u16_at(bytes: &[u8], at: usize) -> u16 {
+pub(super) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(bytes[at..at + 2].try_into().expect("two bytes"))
 }
 
@@ -237,20 +268,20 @@ impl SegmentHeader {
     pub(crate) fn encode(&self) -> Buffer {
         let mut blocks = zeroed(DATA_START);
         let header = &mut blocks[..SEGMENT_HEADER_BYTES];
-        header[8..16].copy_from_slice(&SEGMENT_MAGIC.to_le_bytes());
-        header[16..20].copy_from_slice(&FORMAT.to_le_bytes());
-        header[20..24].copy_from_slice(&self.segment.map_or(u32::MAX, |it| it.0).to_le_bytes());
-        write_version(&mut header[24..40], self.version_max);
-        write_version(&mut header[40..56], self.floor);
-        write_version(&mut header[56..72], self.promised);
-        header[72..80].copy_from_slice(&self.token_key_id.to_le_bytes());
-        header[80..84].copy_from_slice(&self.file_bytes.to_le_bytes());
+        put_u64(header, header::MAGIC, SEGMENT_MAGIC);
+        put_u32(header, header::FORMAT, FORMAT);
+        put_u32(header, header::SEGMENT, self.segment.map_or(NO_SEGMENT, |segment| segment.0));
+        write_version(header, header::VERSION_MAX, self.version_max);
+        write_version(header, header::FLOOR, self.floor);
+        write_version(header, header::PROMISED, self.promised);
+        put_u64(header, header::TOKEN_KEY_ID, self.token_key_id);
+        put_u32(header, header::FILE_BYTES, self.file_bytes);
         // Segments are numbered from 1, so zero means none.
-        let (segment, offset) = self.prior_end.unwrap_or_default();
-        header[84..88].copy_from_slice(&segment.0.to_le_bytes());
-        header[88..92].copy_from_slice(&offset.to_le_bytes());
+        let prior_end = self.prior_end.unwrap_or_default();
+        put_u32(header, header::PRIOR_SEGMENT, prior_end.segment.0);
+        put_u32(header, header::PRIOR_OFFSET, prior_end.offset);
         let sum = xxh3_64(&header[8..]);
-        header[..8].copy_from_slice(&sum.to_le_bytes());
+        put_u64(header, 0, sum);
         blocks.copy_within(..SEGMENT_HEADER_BYTES, BLOCK_BYTES);
         blocks
     }
@@ -260,36 +291,37 @@ pub(crate) fn parse_header(block: &[u8]) -> HeaderBlock {
     if block.iter().all(|byte| *byte == 0) {
         return HeaderBlock::Blank;
     }
-    if block.len() < BLOCK_BYTES || u64_at(block, 8) != SEGMENT_MAGIC {
+    if block.len() < BLOCK_BYTES || u64_at(block, header::MAGIC) != SEGMENT_MAGIC {
         return HeaderBlock::Damaged;
     }
-    let format = u32_at(block, 16);
+    let format = u32_at(block, header::FORMAT);
     if !(FORMAT_MIN..=FORMAT).contains(&format) {
         return HeaderBlock::Unknown(format);
     }
     if u64_at(block, 0) != xxh3_64(&block[8..SEGMENT_HEADER_BYTES]) {
         return HeaderBlock::Damaged;
     }
-    let segment = u32_at(block, 20);
-    let prior_end = (SegmentId(u32_at(block, 84)), u32_at(block, 88));
+    let segment = u32_at(block, header::SEGMENT);
+    let prior_segment = SegmentId(u32_at(block, header::PRIOR_SEGMENT));
+    let prior_end = LogLocation::new(prior_segment, u32_at(block, header::PRIOR_OFFSET));
     HeaderBlock::Valid(SegmentHeader {
-        segment: (segment != u32::MAX).then_some(SegmentId(segment)),
-        version_max: version_at(block, 24),
-        floor: version_at(block, 40),
-        promised: version_at(block, 56),
-        token_key_id: u64_at(block, 72),
-        file_bytes: u32_at(block, 80),
-        prior_end: (prior_end.0 > SegmentId(0)).then_some(prior_end),
+        segment: (segment != NO_SEGMENT).then_some(SegmentId(segment)),
+        version_max: version_at(block, header::VERSION_MAX),
+        floor: version_at(block, header::FLOOR),
+        promised: version_at(block, header::PROMISED),
+        token_key_id: u64_at(block, header::TOKEN_KEY_ID),
+        file_bytes: u32_at(block, header::FILE_BYTES),
+        prior_end: (prior_end.segment > SegmentId(0)).then_some(prior_end),
     })
 }
 
 /// Encodes a version into the first 10 bytes of a field. The inverse is [`version_at`].
-pub(in crate::file) fn write_version(bytes: &mut [u8], version: Version) {
-    bytes[..8].copy_from_slice(&version.timestamp.0.to_le_bytes());
-    bytes[8..10].copy_from_slice(&version.node.0.to_le_bytes());
+pub(super) fn write_version(bytes: &mut [u8], at: usize, version: Version) {
+    put_u64(bytes, at, version.timestamp.0);
+    bytes[at + 8..at + 10].copy_from_slice(&version.node.0.to_le_bytes());
 }
 
-pub(in crate::file) fn version_at(bytes: &[u8], at: usize) -> Version {
+pub(super) fn version_at(bytes: &[u8], at: usize) -> Version {
     Version { timestamp: Timestamp(u64_at(bytes, at)), node: NodeId(u16_at(bytes, at + 8)) }
 }
 
@@ -312,37 +344,42 @@ pub(crate) struct CommitHeader {
 impl CommitHeader {
     /// Returns the unpadded length of a commit, according to its header.
     pub(crate) fn unpadded_len(commit: &[u8]) -> usize {
-        u32_at(commit, 16) as usize
+        u32_at(commit, commit::BYTES) as usize
+    }
+
+    pub(crate) const fn padded_len(&self) -> usize {
+        (self.bytes as usize).next_multiple_of(BLOCK_BYTES)
     }
 
     /// Writes the header into the first bytes of a commit.
     pub(crate) fn write(&self, segment: SegmentId, commit: &mut [u8]) {
         let header = &mut commit[..COMMIT_HEADER_BYTES];
-        header[8..12].copy_from_slice(&segment.0.to_le_bytes());
-        header[12..16].copy_from_slice(&self.index.to_le_bytes());
-        header[16..20].copy_from_slice(&self.bytes.to_le_bytes());
-        header[20..24].copy_from_slice(&self.record_count.to_le_bytes());
-        header[24..28].copy_from_slice(&self.durable_end.0.0.to_le_bytes());
-        header[28..32].copy_from_slice(&self.durable_end.1.to_le_bytes());
-        write_version(&mut header[32..44], self.version_max);
-        header[44..48].copy_from_slice(&self.sealed_before.0.to_le_bytes());
+        put_u32(header, commit::SEGMENT, segment.0);
+        put_u32(header, commit::INDEX, self.index);
+        put_u32(header, commit::BYTES, self.bytes);
+        put_u32(header, commit::RECORD_COUNT, self.record_count);
+        put_u32(header, commit::DURABLE_SEGMENT, self.durable_end.segment.0);
+        put_u32(header, commit::DURABLE_OFFSET, self.durable_end.offset);
+        write_version(header, commit::VERSION_MAX, self.version_max);
+        put_u32(header, commit::SEALED_BEFORE, self.sealed_before.0);
         let sum = checksum(&header[8..], segment);
-        header[..8].copy_from_slice(&sum.to_le_bytes());
+        put_u64(header, 0, sum);
     }
 
     /// Parses the header of a commit. Returns `None` unless it is valid for this segment.
     pub(crate) fn read(segment: SegmentId, bytes: &[u8]) -> Option<Self> {
         let header = bytes.get(..COMMIT_HEADER_BYTES)?;
-        let is_valid = u32_at(header, 8) == segment.0
+        let is_valid = u32_at(header, commit::SEGMENT) == segment.0
             && u64_at(header, 0) == checksum(&header[8..], segment)
-            && u32_at(header, 16) as usize >= COMMIT_HEADER_BYTES;
+            && u32_at(header, commit::BYTES) as usize >= COMMIT_HEADER_BYTES;
+        let durable_segment = SegmentId(u32_at(header, commit::DURABLE_SEGMENT));
         is_valid.then(|| Self {
-            index: u32_at(header, 12),
-            bytes: u32_at(header, 16),
-            record_count: u32_at(header, 20),
-            durable_end: (SegmentId(u32_at(header, 24)), u32_at(header, 28)),
-            version_max: version_at(header, 32),
-            sealed_before: SegmentId(u32_at(header, 44)),
+            index: u32_at(header, commit::INDEX),
+            bytes: u32_at(header, commit::BYTES),
+            record_count: u32_at(header, commit::RECORD_COUNT),
+            durable_end: LogLocation::new(durable_segment, u32_at(header, commit::DURABLE_OFFSET)),
+            version_max: version_at(header, commit::VERSION_MAX),
+            sealed_before: SegmentId(u32_at(header, commit::SEALED_BEFORE)),
         })
     }
 
@@ -351,14 +388,15 @@ impl CommitHeader {
     /// because a header lies within one disk sector.
     pub(crate) fn is_corrupt_header(segment: SegmentId, index: u32, bytes: &[u8]) -> bool {
         let Some(header) = bytes.get(..COMMIT_HEADER_BYTES) else { return false };
-        let (commit_bytes, record_count) = (u32_at(header, 16), u32_at(header, 20));
+        let commit_bytes = u32_at(header, commit::BYTES);
+        let record_count = u32_at(header, commit::RECORD_COUNT);
         let is_plausible = (1..=commit_bytes / record_bytes(0) as u32).contains(&record_count);
-        let mut restored = [0; COMMIT_HEADER_BYTES];
-        restored.copy_from_slice(header);
-        restored[8..12].copy_from_slice(&segment.0.to_le_bytes());
+        // If only the segment number is damaged, restoring it makes the checksum match.
+        let mut restored = header.to_vec();
+        put_u32(&mut restored, commit::SEGMENT, segment.0);
         let is_restored = u64_at(header, 0) == checksum(&restored[8..], segment);
-        let is_next = u32_at(header, 12) == index;
-        is_restored || (u32_at(header, 8) == segment.0 && (is_next || is_plausible))
+        let is_next = u32_at(header, commit::INDEX) == index;
+        is_restored || (u32_at(header, commit::SEGMENT) == segment.0 && (is_next || is_plausible))
     }
 }
 
@@ -388,13 +426,11 @@ pub(crate) fn append_record(
     assert!(commit.len().is_multiple_of(GRANULE_BYTES));
     let start = commit.len();
     let key_len = u32::try_from(mutation.key.len()).expect("a key has at most 64 KiB");
-    let archive_bytes = encoded_bytes(payload_bytes(mutation));
-    let archive_bytes = u32::try_from(archive_bytes).expect("a record fits into a segment");
+    let archive_bytes = size_u32(encoded_bytes(payload_bytes(mutation)));
     assert!(archive_bytes <= ARCHIVE_MASK);
     let has_origin = header.kind.shadows_older() && header.origin != segment;
-    let packed = archive_bytes
-        | (header.kind as u32) << ARCHIVE_BITS
-        | if has_origin { HAS_ORIGIN } else { 0 };
+    let origin_flag = if has_origin { HAS_ORIGIN } else { 0 };
+    let packed = archive_bytes | (header.kind as u32) << ARCHIVE_BITS | origin_flag;
     commit.extend_from_slice(&[0; 4]);
     commit.extend_from_slice(&packed.to_le_bytes());
     commit.extend_from_slice(&key_len.to_le_bytes());
@@ -403,9 +439,8 @@ pub(crate) fn append_record(
         commit.extend_from_slice(&header.origin.0.to_le_bytes());
     }
     let end = commit.len();
-    let record = &mut commit[start..end];
-    let sum = record_checksum(&record[4..], segment);
-    record[..4].copy_from_slice(&sum.to_le_bytes());
+    let sum = record_checksum(&commit[start + 4..], segment);
+    put_u32(commit, start, sum);
     commit.resize(end.next_multiple_of(GRANULE_BYTES), 0);
 }
 
@@ -425,7 +460,7 @@ pub(crate) struct Record<'a> {
 
 /// Returns the unpadded end offsets of a record's archive and of the record itself.
 fn record_ends(header: &[u8]) -> (usize, usize) {
-    let packed = u32_at(header, 4);
+    let packed = u32_at(header, record::SIZE_AND_KIND);
     let archive_end = RECORD_HEADER_BYTES + (packed & ARCHIVE_MASK) as usize;
     (archive_end, archive_end + if packed & HAS_ORIGIN != 0 { ORIGIN_BYTES } else { 0 })
 }
@@ -447,10 +482,10 @@ pub(crate) fn parse_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_
     let header = bytes.get(..RECORD_HEADER_BYTES)?;
     let (archive_end, end) = record_ends(header);
     let encoded = bytes.get(..end)?;
-    let packed = u32_at(header, 4);
+    let packed = u32_at(header, record::SIZE_AND_KIND);
     let kind = Kind::from_code(packed >> ARCHIVE_BITS & KIND_MASK)?;
     let mutation = access(&encoded[RECORD_HEADER_BYTES..archive_end]).ok()?;
-    let is_consistent = mutation.key.len() == u32_at(header, 8) as usize
+    let is_consistent = mutation.key.len() == u32_at(header, record::KEY_LEN) as usize
         && mutation.value.is_some() == (kind == Kind::Value);
     let origin = if end > archive_end { SegmentId(u32_at(encoded, archive_end)) } else { segment };
     let header = RecordHeader { kind, origin };
@@ -462,7 +497,7 @@ pub(crate) fn parse_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_
 /// entire record. The caller must verify the key against its token.
 pub(crate) fn read_key(bytes: &[u8]) -> Option<&[u8]> {
     let header = bytes.get(..RECORD_HEADER_BYTES)?;
-    bytes[RECORD_HEADER_BYTES..].get(..u32_at(header, 8) as usize)
+    bytes[RECORD_HEADER_BYTES..].get(..u32_at(header, record::KEY_LEN) as usize)
 }
 
 /// Returns the key and the size of a record without verifying it. Used for prefetching.
@@ -510,44 +545,41 @@ impl TocEntry {
             Kind::Tombstone | Kind::Clear | Kind::Promise | Kind::Purge => u64::from(self.origin.0),
         };
         assert!(self.payload_bytes <= PAYLOAD_MASK);
-        let packed_size = self.payload_bytes
-            | (self.kind as u32) << PAYLOAD_BITS
-            | if self.expires_at.is_some() { HAS_EXPIRY } else { 0 };
+        let expiry_flag = if self.expires_at.is_some() { HAS_EXPIRY } else { 0 };
+        let packed_size = self.payload_bytes | (self.kind as u32) << PAYLOAD_BITS | expiry_flag;
         let mut bytes = [0; ENTRY_BYTES];
-        bytes[..8].copy_from_slice(&self.token.0.to_le_bytes());
-        bytes[8..16].copy_from_slice(&self.version.timestamp.0.to_le_bytes());
-        bytes[16..24].copy_from_slice(&extra.to_le_bytes());
+        put_u64(&mut bytes, entry::TOKEN, self.token.0);
+        put_u64(&mut bytes, entry::TIMESTAMP, self.version.timestamp.0);
+        put_u64(&mut bytes, entry::EXPIRY_OR_ORIGIN, extra);
         // The node id is stored above the 48 bits of the expiry.
-        bytes[22..24].copy_from_slice(&self.version.node.0.to_le_bytes());
-        bytes[24..28].copy_from_slice(&self.offset.to_le_bytes());
-        bytes[28..32].copy_from_slice(&packed_size.to_le_bytes());
-        bytes[32..36].copy_from_slice(&self.fingerprint.to_le_bytes());
+        bytes[entry::NODE..entry::OFFSET].copy_from_slice(&self.version.node.0.to_le_bytes());
+        put_u32(&mut bytes, entry::OFFSET, self.offset);
+        put_u32(&mut bytes, entry::SIZE_AND_KIND, packed_size);
+        put_u32(&mut bytes, entry::FINGERPRINT, self.fingerprint);
         bytes
     }
 
     fn decode_kind(bytes: &[u8]) -> Option<Kind> {
-        Kind::from_code(u32_at(bytes, 28) >> PAYLOAD_BITS & KIND_MASK)
+        Kind::from_code(u32_at(bytes, entry::SIZE_AND_KIND) >> PAYLOAD_BITS & KIND_MASK)
     }
 
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "an origin has 32 bits")]
     fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; ENTRY_BYTES] = bytes.try_into().ok()?;
-        let extra = u64_at(bytes, 16) & ((1 << 48) - 1);
-        let packed_size = u32_at(bytes, 28);
+        let extra = u64_at(bytes, entry::EXPIRY_OR_ORIGIN) & ((1 << 48) - 1);
+        let packed_size = u32_at(bytes, entry::SIZE_AND_KIND);
         let kind = Self::decode_kind(bytes)?;
         let has_origin = !matches!(kind, Kind::Value | Kind::Expired);
+        let timestamp = Timestamp(u64_at(bytes, entry::TIMESTAMP));
         Some(Self {
-            token: Token(u64_at(bytes, 0)),
-            fingerprint: u32_at(bytes, 32),
-            version: Version {
-                timestamp: Timestamp(u64_at(bytes, 8)),
-                node: NodeId(u16_at(bytes, 22)),
-            },
+            token: Token(u64_at(bytes, entry::TOKEN)),
+            fingerprint: u32_at(bytes, entry::FINGERPRINT),
+            version: Version { timestamp, node: NodeId(u16_at(bytes, entry::NODE)) },
             expires_at: (packed_size & HAS_EXPIRY != 0).then(|| WallTime::from_millis(extra)),
             kind,
             origin: SegmentId(if has_origin { extra as u32 } else { 0 }),
-            offset: u32_at(bytes, 24),
+            offset: u32_at(bytes, entry::OFFSET),
             payload_bytes: packed_size & PAYLOAD_MASK,
         })
     }
@@ -573,14 +605,14 @@ pub(crate) fn encode_trailer(
     entries_hash: u64,
 ) -> [u8; TRAILER_BYTES] {
     let mut bytes = [0; TRAILER_BYTES];
-    bytes[8..16].copy_from_slice(&TRAILER_MAGIC.to_le_bytes());
-    bytes[16..20].copy_from_slice(&segment.0.to_le_bytes());
-    bytes[20..24].copy_from_slice(&trailer.count.to_le_bytes());
-    bytes[24..28].copy_from_slice(&trailer.data_end.to_le_bytes());
-    bytes[28..32].copy_from_slice(&trailer.purge_count.to_le_bytes());
-    write_version(&mut bytes[32..48], trailer.version_max);
+    put_u64(&mut bytes, trailer::MAGIC, TRAILER_MAGIC);
+    put_u32(&mut bytes, trailer::SEGMENT, segment.0);
+    put_u32(&mut bytes, trailer::RECORD_COUNT, trailer.count);
+    put_u32(&mut bytes, trailer::DATA_END, trailer.data_end);
+    put_u32(&mut bytes, trailer::PURGE_COUNT, trailer.purge_count);
+    write_version(&mut bytes, trailer::VERSION_MAX, trailer.version_max);
     let sum = entries_hash ^ salt(segment) ^ xxh3_64(&bytes[8..]);
-    bytes[..8].copy_from_slice(&sum.to_le_bytes());
+    put_u64(&mut bytes, 0, sum);
     bytes
 }
 
@@ -588,12 +620,13 @@ pub(crate) fn encode_trailer(
 /// The trailer's checksum covers the table of contents, and is verified by [`read_toc`].
 pub(crate) fn read_trailer(segment: SegmentId, tail: &[u8]) -> Option<Trailer> {
     let bytes = tail.get(tail.len().checked_sub(TRAILER_BYTES)?..)?;
-    let is_trailer = u64_at(bytes, 8) == TRAILER_MAGIC && u32_at(bytes, 16) == segment.0;
+    let is_trailer = u64_at(bytes, trailer::MAGIC) == TRAILER_MAGIC
+        && u32_at(bytes, trailer::SEGMENT) == segment.0;
     is_trailer.then(|| Trailer {
-        count: u32_at(bytes, 20),
-        data_end: u32_at(bytes, 24),
-        purge_count: u32_at(bytes, 28),
-        version_max: version_at(bytes, 32),
+        count: u32_at(bytes, trailer::RECORD_COUNT),
+        data_end: u32_at(bytes, trailer::DATA_END),
+        purge_count: u32_at(bytes, trailer::PURGE_COUNT),
+        version_max: version_at(bytes, trailer::VERSION_MAX),
     })
 }
 

@@ -17,6 +17,7 @@ pub(super) struct SegmentInfo {
     pub(super) id: SegmentId,
     /// Size of the file, in bytes.
     pub(super) bytes: usize,
+    /// `None` if the segment is not sealed.
     pub(super) trailer: Option<Trailer>,
     /// Id of the hash key used for the tokens in the table of contents.
     pub(super) token_key_id: u64,
@@ -163,6 +164,7 @@ impl Inventory {
         }
         self.merge_watermarks(&header);
         let Some(id) = header.segment else { return Ok(()) };
+        // Recovery corrects the state of a segment that turns out to be unsealed.
         self.files[file.0 as usize] = Some(FileMeta::new(FileState::Sealed, id, size));
         let tail = read(disk, file, bytes - BLOCK_BYTES as u64, BLOCK_BYTES)?;
         self.segments.push(SegmentInfo {
@@ -193,16 +195,11 @@ impl Inventory {
             let is_first = last.replace(segment.id) != Some(segment.id);
             if !is_first {
                 let duplicate =
-                    self.files[segment.file.0 as usize].as_mut().expect("the segment has a file");
-                *duplicate = FileMeta::new(FileState::Damaged, SegmentId(0), duplicate.bytes);
+                    FileMeta::new(FileState::Damaged, SegmentId(0), segment.bytes as u32);
+                self.files[segment.file.0 as usize] = Some(duplicate);
                 let part = "the segment number, which another file also has";
-                self.damages.push(Damage::new(
-                    disk.name(segment.file),
-                    Some(segment.id),
-                    0,
-                    0,
-                    part,
-                ));
+                let name = disk.name(segment.file);
+                self.damages.push(Damage::new(name, Some(segment.id), 0, 0, part));
             }
             is_first
         });
@@ -242,7 +239,7 @@ mod tests {
             blocks[bit / 8] ^= 1 << (bit % 8);
             match HeaderState::parse(&blocks) {
                 HeaderState::Intact(read) | HeaderState::OneCorrupt(read) => {
-                    assert_eq!(read, header)
+                    assert_eq!(read, header);
                 }
                 _ => panic!("bit {bit} makes the header unreadable"),
             }

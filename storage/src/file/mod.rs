@@ -16,6 +16,7 @@
 //! | `purge` | purging the records of slots that have moved away |
 //! | `reads` | loading records into memory |
 //! | `recover` | recovery from the files of a directory |
+//! | `offline`, `slot_restore` | verifying and restoring a directory that no node is using |
 //! | `startup` | starting the first segment of a run, even on a full disk |
 //! | `checkpoint` | the on-disk index, for fast startup after a clean shutdown |
 //! | `compact` | copying live records out of mostly dead segments |
@@ -47,6 +48,7 @@ pub(crate) mod index;
 mod inventory;
 mod log;
 mod offline;
+mod offsets;
 mod purge;
 mod read_ahead;
 mod reads;
@@ -70,7 +72,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::mutation::payload_bytes;
-use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use self::compact::Compaction;
 pub use self::error::RecoveryError;
@@ -88,7 +90,7 @@ use self::scan_reads::ScanReads;
 use self::scrub::Scrub;
 use crate::backend::{
     DiskOptions, Durability, Error, Keyspace as _, LogPosition, Lookup, Observer, Options, Record,
-    RemovalCause, Storage, StoreEvent, Tombstones,
+    RemovalCause, Stats, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 pub use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid_segment_size};
@@ -151,8 +153,10 @@ pub struct FileStorage<D> {
     rng: Rng,
     /// Randomly sampled keys whose records are being read or have just been read.
     pending_samples: VecDeque<KeyId>,
+    /// Wall-clock time of the latest call that supplied one, for background work.
     now: WallTime,
-    counters: Counters,
+    /// The statistics that count events since the last reset. Sizes are computed on demand.
+    counters: Stats,
     observer: Option<Observer>,
     damaged_count: u64,
     /// Number of corrupt regions in which recovery lost an unknown number of records.
@@ -168,13 +172,6 @@ pub struct FileStorage<D> {
     /// A key's absence from the index may depend on WAL entries up to this position: a clear, or an
     /// expired record.
     removal_position: LogPosition,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Counters {
-    hit_count: u64,
-    miss_count: u64,
-    expired_count: u64,
 }
 
 /// Opens the backend on behalf of a registry.
@@ -217,8 +214,13 @@ pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenEr
 
 impl<D: Disk> FileStorage<D> {
     fn key_id(&self, token: Token, key: &[u8]) -> KeyId {
-        let fingerprint = recover::fingerprint(&self.token_key, key);
+        let fingerprint = format::fingerprint(&self.token_key, key);
         KeyId { position: self.range.position(token), fingerprint }
+    }
+
+    /// Returns the index position at which a scan from `from` starts, or `None` past the shard.
+    fn scan_start(&self, from: Token) -> Option<u64> {
+        (from <= self.range.last()).then(|| self.range.position(from.max(self.range.first())))
     }
 
     fn find_live(&self, key_id: KeyId, now: WallTime) -> Option<RecordMeta> {
@@ -229,11 +231,9 @@ impl<D: Disk> FileStorage<D> {
     /// consult the cache.
     fn lookup_buffered(&self, key_id: KeyId, key: &[u8], meta: &RecordMeta) -> Lookup<'_> {
         let record = if let Some(loaded) = self.reads.loaded(key_id, meta.location) {
-            match loaded.record() {
-                Some(record) => Some(record),
-                // Only the key was read.
-                None => return Lookup::OnDisk,
-            }
+            // A scan may have read only the key.
+            let Some(record) = loaded.record() else { return Lookup::OnDisk };
+            Some(record)
         } else if let Some(staged) = self.log.staged(meta.location) {
             format::read_record(self.log.file(meta.location.file).id, staged)
         } else {
@@ -264,7 +264,7 @@ impl<D: Disk> FileStorage<D> {
         let keep_tombstones = self.tombstones == Tombstones::Keep;
         let is_dead =
             mutation.value.is_none() || (is_expired(mutation.expires_at, now) && !keep_tombstones);
-        let expires_at = mutation.expires_at.filter(|_| keep_tombstones);
+        let expires_at = if keep_tombstones { mutation.expires_at } else { None };
         let tombstone = Mutation { value: None, expires_at, ..*mutation };
         let written = if is_dead { &tombstone } else { mutation };
         let location = self.append(&Append {
@@ -275,12 +275,11 @@ impl<D: Disk> FileStorage<D> {
             fingerprint: key_id.fingerprint,
             priority: if is_dead { Priority::Deletion } else { priority },
         })?;
-        let payload = u32::try_from(payload_bytes(written)).expect("a record fits a segment");
         let meta = RecordMeta {
             location,
             version: mutation.version,
             expires_at: written.expires_at,
-            payload_bytes: payload,
+            payload_bytes: format::size_u32(payload_bytes(written)),
             is_tombstone: is_dead,
         };
         if is_dead {
@@ -288,7 +287,7 @@ impl<D: Disk> FileStorage<D> {
         } else {
             self.cache.put_record(token, mutation, now);
         }
-        if is_dead && self.tombstones == Tombstones::Drop {
+        if is_dead && !keep_tombstones {
             self.floor = self.floor.max(mutation.version);
             // A reply that exposes the deletion must wait until the deletion is durable.
             self.transient_tombstones.push_back((self.log.appended(), key_id));
@@ -343,13 +342,11 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn append(&mut self, append: &Append<'_>) -> Result<Location, Error> {
-        let location = self
-            .log
-            .append(append)
-            .map_err(|error| self.rejection_error(error, append.priority))?;
+        let appended = self.log.append(append);
+        let location = appended.map_err(|error| self.rejection_error(error, append.priority))?;
         // Count client writes only. Compaction appends to the WAL directly.
         self.log.counters.record_count += 1;
-        self.log.counters.record_bytes += record_bytes(payload_bytes(append.mutation)) as u64;
+        self.log.client_bytes += record_bytes(payload_bytes(append.mutation)) as u64;
         Ok(location)
     }
 
@@ -422,17 +419,15 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.index.memory_bytes() + self.cache.bytes()
+        self.index.memory_bytes() + self.cache.memory_bytes()
     }
 
     /// Trims the cache to free memory for the index entries of new keys.
     fn reserve_memory(&mut self, key_ids: &[KeyId], now: WallTime) -> Result<(), Error> {
-        let Some(max_bytes) = self.memory_bytes_max.filter(|_| !key_ids.is_empty()) else {
-            return Ok(());
-        };
-        let growth =
-            key_ids.iter().map(|key_id| self.index.growth_bytes_max(key_id.position)).max();
-        let needed_bytes = key_ids.len() as u64 * ENTRY_BYTES + growth.unwrap_or(0);
+        let Some(max_bytes) = self.memory_bytes_max else { return Ok(()) };
+        let growths = key_ids.iter().map(|key_id| self.index.growth_bytes_max(key_id.position));
+        let Some(growth_bytes) = growths.max() else { return Ok(()) };
+        let needed_bytes = key_ids.len() as u64 * ENTRY_BYTES + growth_bytes;
         if self.memory_bytes() + needed_bytes <= max_bytes || self.reclaim_memory(needed_bytes, now)
         {
             return Ok(());
@@ -451,11 +446,6 @@ impl<D: Disk> FileStorage<D> {
         self.is_reclaiming_memory = has_more || self.index.is_freeing();
         let is_within = self.memory_bytes() + added_bytes <= max_bytes;
         is_within || (self.is_reclaiming_memory && index_bytes <= max_bytes)
-    }
-
-    /// Returns the time at which to continue the work of [`Self::reclaim_memory`].
-    fn reclaim_due_at(&self) -> Option<Instant> {
-        self.is_reclaiming_memory.then(|| self.log.now())
     }
 
     fn sample_live(&mut self, now: WallTime) -> Option<(KeyId, RecordMeta)> {
@@ -487,21 +477,16 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Blocks until all appended entries are durable and no operation is in flight.
+    /// Blocks until the WAL is quiescent and no read is in flight, or the disk cannot be polled.
     fn quiesce(&mut self) {
-        self.log.request_commit();
         loop {
             self.poll_completions();
             self.log.request_commit();
             self.log.tick(self.log.now());
-            if self.log.is_quiescent()
-                && !self.is_reading()
-                && !self.compaction.is_reading()
-                && !self.scrub.is_reading()
-            {
-                return;
-            }
-            if self.log.disk.wait().is_err() {
+            let is_reading =
+                self.is_reading() || self.compaction.is_reading() || self.scrub.is_reading();
+            let is_done = self.log.is_quiescent() && !is_reading;
+            if is_done || self.log.disk.wait().is_err() {
                 return;
             }
         }

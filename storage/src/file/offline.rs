@@ -10,8 +10,8 @@ use gridkv_cluster::{
 
 use super::error::RecoveryError;
 use super::format::{
-    DATA_START, HeaderBlock, Kind, Record, SegmentId, TocEntry, parse_header, read_toc,
-    read_trailer, toc_bytes,
+    DATA_START, HeaderBlock, Kind, LogLocation, Record, SegmentId, TocEntry, parse_header,
+    read_toc, read_trailer, toc_bytes,
 };
 use super::index::Location;
 use super::inventory::read;
@@ -116,9 +116,9 @@ fn file_options(directory: &Directory, path: &Path) -> FileOptions {
     }
 }
 
-fn options(directory: &Directory, range: ShardRange) -> Options {
+fn options(directory: &Directory, index: u16) -> Options {
     Options {
-        range,
+        range: ShardRange::new(index, directory.shard_count()),
         token_key: directory.token_key(),
         disk: None,
         memory_bytes_max: None,
@@ -139,16 +139,11 @@ pub(super) fn open_read_only(
     cut: Timestamp,
 ) -> Result<(FileStorage<DirectDisk>, RecoveryReport), OfflineError> {
     let path = directory.shard_path(index);
-    let range = ShardRange::new(index, directory.shard_count());
+    let options = options(directory, index);
     let extent = RecoveryOptions { cut, is_offline: true };
     let disk = open_disk(&path, SyncMethod::Dsync)?;
-    FileStorage::open_read_only(
-        disk,
-        file_options(directory, &path),
-        &options(directory, range),
-        extent,
-    )
-    .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
+    FileStorage::open_read_only(disk, file_options(directory, &path), &options, extent)
+        .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
 }
 
 /// Returns true if the shards of a directory contain only this backend's files.
@@ -279,15 +274,14 @@ impl<D: Disk> FileStorage<D> {
         );
         let last = entries.iter().zip(&scanned.entries).rfind(|(entry, _)| entry.kind.has_key());
         let has_tokens =
-            uses_store_key && last.is_none_or(|(listed, (_, actual))| listed.token == actual.token);
+            uses_store_key && last.is_none_or(|(listed, actual)| listed.token == actual.token);
         // Tokens computed with another key are recomputed when a node opens the segment.
         let comparable = |entry: &TocEntry| match entry.kind {
             Kind::Purge => *entry,
             kind if kind.has_key() && has_tokens => *entry,
             _ => TocEntry { token: Token::MIN, fingerprint: 0, ..*entry },
         };
-        let scanned = scanned.entries.iter().map(|(_, entry)| comparable(entry));
-        Ok(entries.iter().map(comparable).eq(scanned))
+        Ok(entries.iter().map(comparable).eq(scanned.entries.iter().map(comparable)))
     }
 
     fn open_error(&self, source: RecoveryError) -> OfflineError {
@@ -307,7 +301,9 @@ impl<D: Disk> FileStorage<D> {
             let Mutation { key, version, .. } = record.mutation;
             let is_purged = || {
                 record.header.kind.has_key()
-                    && self.purges.is_purged(self.token_key.token(key), (id, offset))
+                    && self
+                        .purges
+                        .is_purged(self.token_key.token(key), LogLocation::new(id, offset))
             };
             if version.timestamp > cut || is_purged() {
                 return;
@@ -465,14 +461,23 @@ impl<D: Disk> MergeSource<'_, D> {
         to: &Directory,
         method: SyncMethod,
     ) -> Result<RestoreStats, OfflineError> {
-        let mut targets = TargetShards::open(to, method)?;
-        let (mut restored, promised) =
-            self.visit(window, &mut |mutation| targets.write(mutation))?;
-        for stats in targets.shards.iter().map(|target| target.store.stats()) {
+        let shard_count = to.shard_count();
+        let token_key = to.token_key();
+        let targets = (0..shard_count).map(|index| TargetShard::open(to, index, method));
+        let mut targets = targets.collect::<Result<Vec<_>, _>>()?;
+        let (mut restored, promised) = self.visit(window, &mut |mutation| {
+            let token = token_key.token(mutation.key);
+            let target = &mut targets[usize::from(ShardRange::owner(token, shard_count).0)];
+            target.retry(|store| store.apply(token, mutation, WallTime::EPOCH).map(|_| ()))
+        })?;
+        for target in &mut targets {
+            let stats = target.store.stats();
             restored.key_count += stats.key_count;
             restored.payload_bytes += stats.payload_bytes;
+            // Every shard needs the promise: one source shard may hold tokens of all new shards.
+            target.retry(|store| store.promise(promised))?;
         }
-        targets.close(promised)?;
+        targets.iter_mut().try_for_each(TargetShard::close)?;
         Ok(restored)
     }
 
@@ -486,11 +491,13 @@ impl<D: Disk> MergeSource<'_, D> {
         let mut restored = RestoreStats::default();
         let mut promised = Version::ZERO;
         let mut deleted = Deletions { keys: BTreeMap::new(), cleared };
-        for number in (0..self.shard_count).filter(|_| self.are_replicas) {
-            let (mut store, _) = (self.open)(number)?;
-            for file in store.segment_files() {
-                let includes = |key: &[u8]| (self.includes)(number, key);
-                store.collect_deletions(file, cut, &includes, &mut deleted)?;
+        if self.are_replicas {
+            for number in 0..self.shard_count {
+                let (mut store, _) = (self.open)(number)?;
+                for file in store.segment_files() {
+                    let includes = |key: &[u8]| (self.includes)(number, key);
+                    store.collect_deletions(file, cut, &includes, &mut deleted)?;
+                }
             }
         }
         for number in 0..self.shard_count {
@@ -509,11 +516,8 @@ impl<D: Disk> MergeSource<'_, D> {
                 })?;
             }
             restored.missing_count += missing_count;
-            tracing::info!(
-                shard = number,
-                of = self.shard_count,
-                "finished reading a source shard"
-            );
+            let count = self.shard_count;
+            tracing::info!(shard = number, of = count, "finished reading a source shard");
         }
         Ok((restored, promised))
     }
@@ -534,35 +538,6 @@ impl Deletions {
     }
 }
 
-/// The shards of a directory that is being filled.
-struct TargetShards {
-    shards: Vec<TargetShard>,
-    token_key: TokenKey,
-}
-
-impl TargetShards {
-    fn open(to: &Directory, method: SyncMethod) -> Result<Self, OfflineError> {
-        let shards = (0..to.shard_count()).map(|index| TargetShard::open(to, index, method));
-        Ok(Self { shards: shards.collect::<Result<_, _>>()?, token_key: to.token_key() })
-    }
-
-    fn write(&mut self, mutation: &Mutation<'_>) -> Result<(), OfflineError> {
-        let token = self.token_key.token(mutation.key);
-        let count = u16::try_from(self.shards.len()).expect("the shard count fits in u16");
-        let shard = &mut self.shards[usize::from(ShardRange::owner(token, count).0)];
-        shard.retry(|store| store.apply(token, mutation, WallTime::EPOCH).map(|_| ()))
-    }
-
-    /// Makes each shard promise the highest version that any source promised, and closes it. Every
-    /// shard needs the promise because one source shard may hold tokens of all new shards.
-    fn close(mut self, promised: Version) -> Result<(), OfflineError> {
-        self.shards
-            .iter_mut()
-            .try_for_each(|shard| shard.retry(|store| store.promise(promised)))?;
-        self.shards.iter_mut().try_for_each(TargetShard::close)
-    }
-}
-
 /// A shard that is being filled.
 struct TargetShard {
     store: FileStorage<DirectDisk>,
@@ -572,14 +547,10 @@ impl TargetShard {
     fn open(to: &Directory, index: u16, method: SyncMethod) -> Result<Self, OfflineError> {
         let path = to.shard_path(index);
         let disk = open_disk(&path, method)?;
-        let range = ShardRange::new(index, to.shard_count());
-        match FileStorage::open(disk, file_options(to, &path), &options(to, range), WallTime::EPOCH)
-        {
-            Ok((store, _)) => Ok(Self { store }),
-            Err(source) => {
-                Err(OfflineError::Open { directory: path.display().to_string(), source })
-            }
-        }
+        let options = options(to, index);
+        FileStorage::open(disk, file_options(to, &path), &options, WallTime::EPOCH)
+            .map(|(store, _)| Self { store })
+            .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
     }
 
     fn write_error(&self, source: Error) -> OfflineError {

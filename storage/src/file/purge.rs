@@ -20,7 +20,7 @@ use super::error::RecoveryError;
 use super::format::{Kind, LogLocation, SegmentId, TocEntry, read_toc, u32_at, u64_at};
 use super::inventory::{SegmentInfo, read};
 use super::log::{Append, AppendError, Priority};
-use super::recover::toc_range;
+use super::recover::read_toc_bytes;
 use super::scan::scan;
 use crate::disk::Disk;
 
@@ -38,14 +38,12 @@ pub(super) struct Purge {
 }
 
 impl Purge {
-    /// Decodes the TOC entry of a purge record, which reuses the fields of an ordinary entry.
+    /// Decodes the TOC entry of a purge record, which reuses the fields of an ordinary entry. The
+    /// inverse is [`FileStorage::append_purge`].
     pub(super) const fn from_entry(entry: &TocEntry) -> Self {
         let segment = SegmentId(entry.origin.0.saturating_sub(1));
-        Self {
-            first: entry.token,
-            last: Token(entry.version.timestamp.0),
-            before: (segment, entry.fingerprint),
-        }
+        let before = LogLocation { segment, offset: entry.fingerprint };
+        Self { first: entry.token, last: Token(entry.version.timestamp.0), before }
     }
 
     /// Decodes the first token and the offset from the key of a purge record.
@@ -56,13 +54,13 @@ impl Purge {
     fn key(&self) -> [u8; KEY_BYTES] {
         let mut key = [0; KEY_BYTES];
         key[..8].copy_from_slice(&self.first.0.to_le_bytes());
-        key[8..].copy_from_slice(&self.before.1.to_le_bytes());
+        key[8..].copy_from_slice(&self.before.offset.to_le_bytes());
         key
     }
 
     /// Returns the first segment that contains none of the purged records.
     const fn origin(&self) -> SegmentId {
-        SegmentId(self.before.0.0 + 1)
+        SegmentId(self.before.segment.0 + 1)
     }
 }
 
@@ -97,12 +95,11 @@ impl PurgeMap {
     pub(super) fn add(&mut self, purge: &Purge) {
         let Purge { first, last, before } = *purge;
         self.location_max = self.location_max.max(before);
+        // Start a step at each end of the range, so that raising it leaves its neighbours alone.
         if let Some(next) = last.next() {
-            let after = self.purged_before(next);
-            self.steps.insert(next, after);
+            self.steps.insert(next, self.purged_before(next));
         }
-        let at_first = self.purged_before(first);
-        self.steps.insert(first, at_first);
+        self.steps.insert(first, self.purged_before(first));
         for (_, location) in self.steps.range_mut(first..=last) {
             *location = before.max(*location);
         }
@@ -123,9 +120,10 @@ impl PurgeMap {
         }
         let mut last = LogLocation::default();
         self.steps.retain(|_, location| {
-            if location.0 < oldest {
+            if location.segment < oldest {
                 *location = LogLocation::default();
             }
+            // A step that equals its predecessor is redundant.
             std::mem::replace(&mut last, *location) != *location
         });
         self.prune_threshold = 2 * self.steps.len();
@@ -142,15 +140,15 @@ impl<D: Disk> FileStorage<D> {
             if segment.trailer.is_none_or(|trailer| trailer.purge_count == 0) {
                 continue;
             }
-            let (file, offset, len) = toc_range(segment);
-            let bytes = read(&mut self.log.disk, file, offset, len)?;
+            let bytes = read_toc_bytes(&mut self.log.disk, segment)?;
             if let Some(entries) = read_toc(segment.id, &bytes) {
                 entries.for_each(|entry| self.purges.replay(&entry));
                 continue;
             }
-            let bytes = read(&mut self.log.disk, file, 0, segment.bytes)?;
+            // The table of contents is corrupt.
+            let bytes = read(&mut self.log.disk, segment.file, 0, segment.bytes)?;
             let scanned = scan(segment.id, &bytes, &self.token_key);
-            scanned.entries.iter().for_each(|(_, entry)| self.purges.replay(entry));
+            scanned.entries.iter().for_each(|entry| self.purges.replay(entry));
         }
         Ok(())
     }
@@ -179,7 +177,7 @@ impl<D: Disk> FileStorage<D> {
             origin: Some(purge.origin()),
             mutation: &mutation,
             token: purge.first,
-            fingerprint: purge.before.1,
+            fingerprint: purge.before.offset,
             priority,
         };
         self.log.append(&append).map(|_| ())
@@ -202,7 +200,8 @@ mod tests {
             for segment in 1..rng.u32(2..12) {
                 let first = rng.u64(..20);
                 let (first, last) = (edge(first), edge(rng.u64(first..20)));
-                let purge = Purge { first, last, before: (SegmentId(segment), 100) };
+                let purge =
+                    Purge { first, last, before: LogLocation::new(SegmentId(segment), 100) };
                 purges.add(&purge);
                 all.push(purge);
             }
@@ -210,10 +209,11 @@ mod tests {
             purges.prune_threshold = 0;
             purges.prune(oldest);
             for (token, segment) in (0..20).flat_map(|token| (0..12).map(move |it| (token, it))) {
-                let (token, location) = (edge(token), (SegmentId(segment), rng.u32(99..101)));
+                let token = edge(token);
+                let location = LogLocation::new(SegmentId(segment), rng.u32(99..101));
                 let covers =
                     |it: &Purge| (it.first..=it.last).contains(&token) && location < it.before;
-                if location.0 >= oldest {
+                if location.segment >= oldest {
                     assert_eq!(purges.is_purged(token, location), all.iter().any(covers));
                 }
             }

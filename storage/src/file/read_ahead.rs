@@ -2,7 +2,7 @@
 //! processed.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::{io, vec};
+use std::io;
 
 use crate::disk::{Buffer, Completion, Disk, FileId, Op, OpId};
 
@@ -10,14 +10,19 @@ use crate::disk::{Buffer, Completion, Disk, FileId, Op, OpId};
 /// delay the first reads.
 const IN_FLIGHT_BYTES: usize = 4 << 20;
 
-/// A file, an offset and a length. Offset and length are multiples of the block size.
-pub(super) type ByteRange = (FileId, u64, usize);
+/// A part of a file. Offset and length are multiples of the block size.
+pub(super) struct ByteRange {
+    pub(super) file: FileId,
+    pub(super) offset: u64,
+    pub(super) len: usize,
+}
 
 /// Reads a list of byte ranges in order, keeping several reads in flight.
 #[derive(Default)]
 pub(super) struct ReadAhead {
     /// Ranges whose reads have not been submitted yet.
-    ranges: vec::IntoIter<ByteRange>,
+    ranges: VecDeque<ByteRange>,
+    /// Submitted reads and their lengths, in range order.
     in_flight: VecDeque<(OpId, usize)>,
     /// Reads that completed out of order.
     completed: BTreeMap<OpId, Completion>,
@@ -27,14 +32,15 @@ pub(super) struct ReadAhead {
 
 impl ReadAhead {
     pub(super) fn new(ranges: impl Iterator<Item = ByteRange>) -> Self {
-        Self { ranges: ranges.collect::<Vec<_>>().into_iter(), ..Self::default() }
+        Self { ranges: ranges.collect(), ..Self::default() }
     }
 
     /// Waits for the next range. Returns `None` if it cannot be read, or after the last range.
     /// Fails if the operating system accepts no more operations.
     pub(super) fn next(&mut self, disk: &mut impl Disk) -> io::Result<Option<Buffer>> {
+        // The first read is about to be consumed, so it does not count towards the limit.
         while self.in_flight.iter().skip(1).map(|(_, len)| len).sum::<usize>() < IN_FLIGHT_BYTES
-            && let Some((file, offset, len)) = self.ranges.next()
+            && let Some(ByteRange { file, offset, len }) = self.ranges.pop_front()
         {
             let mut buffer = self.buffers.pop().unwrap_or_default();
             buffer.resize(len, 0);
@@ -50,10 +56,9 @@ impl ReadAhead {
                 self.completed.insert(completion.id, completion);
             }
         };
-        Ok(completion.buffer.filter(|_| completion.result.is_ok()))
+        Ok(if completion.result.is_ok() { completion.buffer } else { None })
     }
 
-    /// Returns a buffer to the pool for reuse.
     pub(super) fn recycle(&mut self, buffer: Buffer) {
         self.buffers.push(buffer);
     }
@@ -61,7 +66,7 @@ impl ReadAhead {
     /// Waits for the in-flight reads and discards their data. Otherwise their completions would be
     /// delivered to the next user of the disk.
     pub(super) fn cancel(mut self, disk: &mut impl Disk) -> io::Result<()> {
-        self.ranges = Vec::new().into_iter();
+        self.ranges.clear();
         while !self.in_flight.is_empty() {
             self.next(disk)?;
         }
@@ -73,24 +78,20 @@ impl ReadAhead {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{BLOCK_BYTES, Faults, SimulatedDisk, zeroed};
+    use crate::disk::{BLOCK_BYTES, Faults, SimulatedDisk, run_blocking, zeroed};
 
     const FILE: FileId = FileId(3);
 
     #[test]
     fn read_ahead_delivers_all_extents_in_order() {
         let mut disk = SimulatedDisk::new(5, Faults::NONE);
-        let mut run = |op| {
-            disk.submit(op);
-            disk.wait().unwrap();
-            disk.poll().unwrap().result.unwrap();
-        };
+        let mut run = |op| run_blocking(&mut disk, op).unwrap();
         run(Op::Create { file: FILE, bytes: 16 << 20, write_zeros: true });
-        let range = |number: u64| (FILE, number << 20, BLOCK_BYTES << number);
+        let range = |mib: u64| ByteRange { file: FILE, offset: mib << 20, len: BLOCK_BYTES << mib };
         for number in 0..9_u8 {
             let mut buffer = zeroed(BLOCK_BYTES);
             buffer.fill(number);
-            let offset = range(number.into()).1;
+            let offset = range(number.into()).offset;
             run(Op::Write { file: FILE, offset, buffer, is_durable: false });
         }
         let mut read_ahead = ReadAhead::new((0..9).map(range));

@@ -4,6 +4,7 @@
 //! however often they are read, and may then move into the cache.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 
 use super::format::{
     RECORD_HEADER_BYTES, Record, SegmentId, parse_record, read_key, read_record, record_bytes_max,
@@ -12,10 +13,11 @@ use super::index::{KeyId, Location, RecordMeta};
 use super::log::FileState;
 use super::{FileStorage, is_expired};
 use crate::backend::{ReadError, Ticket};
-use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
+use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId, zeroed};
 
 /// Size of the initial read when only a record's key is needed.
 const KEY_READ_BYTES: usize = BLOCK_BYTES;
+const _: () = assert!(KEY_READ_BYTES > RECORD_HEADER_BYTES);
 
 /// A record, or a prefix of it, within a read buffer.
 struct ReadBytes {
@@ -47,11 +49,8 @@ impl LoadedRecord {
 }
 
 struct InFlightRead {
-    key_id: KeyId,
-    meta: RecordMeta,
+    request: ReadRequest,
     ticket: Ticket,
-    start: usize,
-    needs_value: bool,
 }
 
 /// The state of a ticket, from the start of its reads until it is released.
@@ -160,9 +159,9 @@ impl<D: Disk> FileStorage<D> {
     /// Starts reading records. The ticket becomes ready when all reads have completed.
     pub(super) fn start_loading(&mut self, requests: Vec<ReadRequest>, purpose: Purpose) -> Ticket {
         let ticket = self.reads.open_ticket(purpose);
-        for ReadRequest { key_id, meta, needs_value } in requests {
-            if !self.load_staged(key_id, &meta, ticket) {
-                self.start_read(key_id, meta, needs_value, ticket);
+        for request in requests {
+            if !self.load_staged(request.key_id, &request.meta, ticket) {
+                self.start_read(request, ticket);
             }
         }
         self.finish_if_done(ticket);
@@ -180,77 +179,69 @@ impl<D: Disk> FileStorage<D> {
         true
     }
 
-    fn start_read(&mut self, key_id: KeyId, meta: RecordMeta, needs_value: bool, ticket: Ticket) {
-        let mut len = record_bytes_max(meta.payload_bytes as usize);
-        if !needs_value {
+    fn start_read(&mut self, request: ReadRequest, ticket: Ticket) {
+        let mut len = record_bytes_max(request.meta.payload_bytes as usize);
+        if !request.needs_value {
             len = len.min(KEY_READ_BYTES);
         }
-        let (offset, start, buffer) = aligned_read(meta.location, len);
-        let file = meta.location.file;
+        let (offset, buffer) = aligned_read(request.meta.location, len);
+        let file = request.meta.location.file;
         self.log.file_mut(file).reader_count += 1;
         let id = self.log.disk.submit(Op::Read { file, offset, buffer });
         self.reads.count += 1;
         self.reads.state_mut(ticket).reads_in_flight += 1;
-        self.reads.in_flight.insert(id, InFlightRead { key_id, meta, ticket, start, needs_value });
+        self.reads.in_flight.insert(id, InFlightRead { request, ticket });
     }
 
     pub(super) fn complete_read(
         &mut self,
         id: OpId,
-        result: &std::io::Result<()>,
+        result: &io::Result<()>,
         buffer: Option<Buffer>,
     ) {
-        let InFlightRead { key_id, meta, ticket, start, needs_value } =
-            self.reads.in_flight.remove(&id).expect("the read is in flight");
-        let file = meta.location.file;
-        self.log.file_mut(file).reader_count -= 1;
+        let read = self.reads.in_flight.remove(&id).expect("the read is in flight");
+        let InFlightRead { request: ReadRequest { key_id, meta, needs_value }, ticket } = read;
+        self.log.file_mut(meta.location.file).reader_count -= 1;
         let current = self.index.find(key_id);
-        let mut reread = None;
-        let error = match (result, buffer) {
-            _ if current.is_none_or(|it| it.location != meta.location) => {
-                // The record was relocated or overwritten. Read it again if the key still exists.
-                reread = current.filter(|it| !self.load_staged(key_id, it, ticket));
-                None
+        let mut failure = None;
+        if current.is_none_or(|current| current.location != meta.location) {
+            // The record was relocated or overwritten. Read it again if the key still exists.
+            if let Some(meta) = current
+                && !self.load_staged(key_id, &meta, ticket)
+            {
+                self.start_read(ReadRequest { key_id, meta, needs_value: true }, ticket);
             }
-            (Ok(()), Some(bytes)) => {
-                match self.verify(key_id, &meta, &bytes[start..], needs_value) {
-                    Verdict::Valid { is_entire } => {
-                        let data = ReadBytes { bytes, start, is_entire };
-                        self.insert_loaded(key_id, meta.location, data, ticket);
-                        None
-                    }
-                    Verdict::Truncated => {
-                        reread = Some(meta);
-                        None
-                    }
-                    Verdict::Corrupt => {
-                        let error = self.report_corruption(meta.location);
-                        self.repair_from_cache(key_id, &meta);
-                        Some(error)
-                    }
+        } else if let Err(error) = result {
+            failure = Some(self.report_read_error(meta.location, error));
+        } else {
+            let bytes = buffer.expect("a completed read returns its buffer");
+            let start = offset_in_block(meta.location);
+            match self.verify(key_id, &meta, &bytes[start..], needs_value) {
+                Verdict::Valid { is_entire } => {
+                    let data = ReadBytes { bytes, start, is_entire };
+                    self.insert_loaded(key_id, meta.location, data, ticket);
+                }
+                Verdict::Truncated => {
+                    self.start_read(ReadRequest { key_id, meta, needs_value: true }, ticket);
+                }
+                Verdict::Corrupt => {
+                    failure = Some(self.report_corruption(meta.location));
+                    self.repair_from_cache(key_id, &meta);
                 }
             }
-            (Err(error), _) => Some(self.report_read_error(meta.location, error)),
-            (Ok(()), None) => unreachable!("a completed read returns its buffer"),
-        };
-        if let Some(meta) = reread {
-            self.start_read(key_id, meta, true, ticket);
         }
         let state = self.reads.state_mut(ticket);
         state.reads_in_flight -= 1;
-        if let Some(error) = error {
-            state.error.get_or_insert(error);
-        }
+        state.error = state.error.take().or(failure);
         self.finish_if_done(ticket);
     }
 
     /// Verifies that `bytes` hold the record that the index points to.
     fn verify(&self, key_id: KeyId, meta: &RecordMeta, bytes: &[u8], needs_value: bool) -> Verdict {
         let segment = self.log.file(meta.location.file).id;
-        if let Some(record) = read_record(segment, bytes) {
-            let key = record.mutation.key;
-            let is_match = record.mutation.version == meta.version
-                && self.key_id(self.token_key.token(key), key) == key_id;
+        let has_key_id = |key: &[u8]| self.key_id(self.token_key.token(key), key) == key_id;
+        if let Some(Record { mutation, .. }) = read_record(segment, bytes) {
+            let is_match = mutation.version == meta.version && has_key_id(mutation.key);
             return if is_match { Verdict::Valid { is_entire: true } } else { Verdict::Corrupt };
         }
         let is_entire = bytes.len() >= record_bytes_max(meta.payload_bytes as usize);
@@ -259,9 +250,7 @@ impl<D: Disk> FileStorage<D> {
         }
         // The key comes first in the record, and can be verified through its hashes.
         match read_key(bytes) {
-            Some(key) if self.key_id(self.token_key.token(key), key) == key_id => {
-                Verdict::Valid { is_entire: false }
-            }
+            Some(key) if has_key_id(key) => Verdict::Valid { is_entire: false },
             _ => Verdict::Truncated,
         }
     }
@@ -282,11 +271,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Counts and logs a failed read, and returns the error for the reader.
-    pub(super) fn report_read_error(
-        &mut self,
-        location: Location,
-        error: &std::io::Error,
-    ) -> ReadError {
+    pub(super) fn report_read_error(&mut self, location: Location, error: &io::Error) -> ReadError {
         let file = self.log.disk.name(location.file);
         let offset = u64::from(location.offset);
         self.reads.error_count += 1;
@@ -339,7 +324,8 @@ impl<D: Disk> FileStorage<D> {
             return Ok(ticket);
         }
         let len = record_bytes_max(meta.payload_bytes as usize);
-        let (offset, start, mut bytes) = aligned_read(meta.location, len);
+        let (offset, mut bytes) = aligned_read(meta.location, len);
+        let start = offset_in_block(meta.location);
         self.reads.count += 1;
         let result = match self.log.disk.read_blocking(meta.location.file, offset, &mut bytes) {
             Err(error) => Err(self.report_read_error(meta.location, &error)),
@@ -392,24 +378,23 @@ impl<D: Disk> FileStorage<D> {
 /// The result of verifying the bytes read for a record.
 enum Verdict {
     /// The record, or at least its key, is valid.
-    Valid {
-        is_entire: bool,
-    },
+    Valid { is_entire: bool },
     /// The key is longer than the bytes that were read.
     Truncated,
+    /// The checksum, the key or the version is wrong.
     Corrupt,
 }
 
-/// Returns the blocks that cover `len` bytes at `location`: their file offset, the position of the
-/// bytes within them, and a buffer of their size.
-pub(super) fn aligned_read(location: Location, len: usize) -> (u64, usize, Buffer) {
-    let start = location.offset as usize % BLOCK_BYTES;
-    let offset = location.offset as usize - start;
-    let buffer = crate::disk::zeroed((start + len).next_multiple_of(BLOCK_BYTES));
-    (offset as u64, start, buffer)
+const fn offset_in_block(location: Location) -> usize {
+    location.offset as usize % BLOCK_BYTES
 }
 
-const _: () = assert!(KEY_READ_BYTES > RECORD_HEADER_BYTES);
+/// Returns the file offset of the blocks that cover `len` bytes at `location`, and their buffer.
+fn aligned_read(location: Location, len: usize) -> (u64, Buffer) {
+    let start = offset_in_block(location);
+    let buffer = zeroed((start + len).next_multiple_of(BLOCK_BYTES));
+    (u64::from(location.offset) - start as u64, buffer)
+}
 
 #[cfg(test)]
 mod tests {

@@ -21,14 +21,14 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fastrand::Rng;
-use gridkv_cluster::{Timestamp, TokenKey, Version, WallTime};
+use gridkv_cluster::{Timestamp, Version, WallTime};
 
-use super::checkpoint;
+use super::checkpoint::{self, Checkpoint};
 use super::compact::Compaction;
 use super::error::RecoveryError;
 use super::format::{
-    DATA_START, FINGERPRINT_BITS, Kind, LogLocation, SegmentId, TocEntry, is_valid_segment_size,
-    read_key, read_toc, record_bytes, record_bytes_max, toc_bytes,
+    DATA_START, Kind, LogLocation, SegmentId, TocEntry, is_valid_segment_size, read_key, read_toc,
+    record_bytes, record_bytes_max, size_u32, toc_bytes,
 };
 use super::index::{Index, KeyId, LoadBatch, Location, MergeEvent, RecordMeta};
 use super::inventory::{Inventory, SegmentInfo, read, take_inventory};
@@ -39,9 +39,9 @@ use super::reads::Reads;
 use super::scan::{Hole, Scan, scan};
 use super::scan_reads::ScanReads;
 use super::scrub::Scrub;
-use super::{Counters, FileOptions, FileStorage};
-use crate::backend::{Eviction, Keyspace as _, LogPosition, Options, Tombstones};
-use crate::disk::{BLOCK_BYTES, Disk, FileId, Op};
+use super::{FileOptions, FileStorage};
+use crate::backend::{Keyspace as _, LogPosition, Options, Stats, Tombstones};
+use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, run_blocking};
 use crate::memory::MemoryStorage;
 
 /// Maximum records per bulk load. A batched record uses as much memory as an indexed one.
@@ -64,6 +64,7 @@ pub struct Damage {
     pub part: &'static str,
 }
 
+/// Corruption of records, which are lost.
 pub(super) const RECORDS: &str = "records";
 /// Corruption of the table of contents, which can be rebuilt from the records.
 const TOC: &str = "the table of contents of the segment";
@@ -76,10 +77,10 @@ impl Damage {
         segment: Option<SegmentId>,
         offset: usize,
         bytes: usize,
-        what: &'static str,
+        part: &'static str,
     ) -> Self {
         let segment = segment.map(|id| id.0);
-        Self { file, segment, offset: offset as u64, bytes: bytes as u64, part: what }
+        Self { file, segment, offset: offset as u64, bytes: bytes as u64, part }
     }
 
     /// Returns true if records may have been lost without any other trace.
@@ -141,27 +142,21 @@ impl<D: Disk> FileStorage<D> {
         let inventory = take_inventory(&mut disk, checked_segment_bytes(&file_options)?)?;
         let Inventory { mut files, segments, version_max, floor, segment_max, .. } = inventory;
         let token_key = options.token_key.id();
-        let checkpoint = inventory.checkpoint_bytes.filter(|_| !recovery.is_offline);
+        let checkpoint = if recovery.is_offline { None } else { inventory.checkpoint_bytes };
         let loaded = checkpoint.and_then(|bytes| {
             checkpoint::load(&mut disk, bytes, &mut files, segment_max, token_key)
         });
-        let found_log = RecoveredWal { files, segment_max, version_max, floor };
+        let promised = inventory.promised;
+        let found_log = RecoveredWal { files, segment_max, version_max, floor, promised };
         let segment_bytes = file_options.segment_bytes as usize;
         let mut log = Wal::new(disk, segment_bytes, file_options.durability, found_log, token_key);
         log.set_shared_space(file_options.space);
         log.keeps_ballast = options.tombstones == Tombstones::Keep;
-        log.promised = inventory.promised;
         log.pending_free = inventory.pending_free;
         let mut store = Self {
             log,
             index: Index::new(),
-            cache: MemoryStorage::new(&Options {
-                memory_bytes_max: Some(file_options.cache_bytes_max),
-                eviction: Eviction::Lfu,
-                disk: None,
-                tombstones: Tombstones::Drop,
-                ..options.clone()
-            }),
+            cache: MemoryStorage::new_cache(options, file_options.cache_bytes_max),
             reads: Reads::default(),
             scan_reads: ScanReads::default(),
             compaction: Compaction::default(),
@@ -178,7 +173,7 @@ impl<D: Disk> FileStorage<D> {
             rng: Rng::with_seed(options.seed),
             pending_samples: VecDeque::new(),
             now: WallTime::EPOCH,
-            counters: Counters::default(),
+            counters: Stats::default(),
             observer: None,
             damaged_count: 0,
             lost_count: 0,
@@ -203,12 +198,8 @@ impl<D: Disk> FileStorage<D> {
         Ok((store, report))
     }
 
-    fn load_checkpoint(
-        &mut self,
-        loaded: checkpoint::Checkpoint,
-        report: RecoveryReport,
-    ) -> RecoveryReport {
-        let checkpoint::Checkpoint { index, version_max, floor, promised } = loaded;
+    fn load_checkpoint(&mut self, loaded: Checkpoint, report: RecoveryReport) -> RecoveryReport {
+        let Checkpoint { index, version_max, floor, promised } = loaded;
         self.index = index;
         self.log.version_max = self.log.version_max.max(version_max);
         self.floor = self.floor.max(floor);
@@ -216,7 +207,7 @@ impl<D: Disk> FileStorage<D> {
         self.log.floor = self.floor;
         self.log.promised = self.log.promised.max(promised);
         let sealed = self.log.files.iter().flatten().filter(|file| file.state == FileState::Sealed);
-        self.log.prior_end = sealed.clone().map(|file| (file.id, file.data_end)).max();
+        self.log.prior_end = sealed.clone().map(|it| LogLocation::new(it.id, it.data_end)).max();
         let totals = self.index.totals();
         RecoveryReport {
             segment_count: sealed.count(),
@@ -228,6 +219,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Starts the first segment of this run.
     fn start_run(&mut self) -> Result<(), RecoveryError> {
+        // Delete the files whose creation was interrupted.
         for number in 0..self.log.files.len() {
             let file = FileId(u32::try_from(number).expect("fewer files than 2^32"));
             let is_unfinished = self.log.files[number]
@@ -265,18 +257,28 @@ struct Recovery<'a, D> {
     options: RecoveryOptions,
     /// The first segment of each run, with the location at which the preceding WAL ends.
     prior_ends: Vec<(SegmentId, LogLocation)>,
+    /// For each segment, the highest offset that a scanned commit reports as durable.
+    durable_ends: BTreeMap<SegmentId, u32>,
+    /// True once a torn write was found, which discards the rest of the last run.
+    is_truncated: bool,
     /// Records that are not in the index yet.
     batch: LoadBatch,
 }
 
 impl<'a, D: Disk> Recovery<'a, D> {
-    fn new(store: &'a mut FileStorage<D>, report: RecoveryReport, extent: RecoveryOptions) -> Self {
+    fn new(
+        store: &'a mut FileStorage<D>,
+        report: RecoveryReport,
+        options: RecoveryOptions,
+    ) -> Self {
         Self {
             store,
             report,
             cleared: Version::ZERO,
-            options: extent,
+            options,
             prior_ends: Vec::new(),
+            durable_ends: BTreeMap::new(),
+            is_truncated: false,
             batch: LoadBatch::with_capacity(0),
         }
     }
@@ -289,14 +291,17 @@ impl<'a, D: Disk> Recovery<'a, D> {
             scans.insert(segment.id, self.scan_file(segment)?);
         }
         self.scan_half_sealed(&segments, &mut scans)?;
-        let mut durable_ends: BTreeMap<SegmentId, u32> = BTreeMap::new();
-        for (id, offset) in scans.values().flat_map(|scan| &scan.durable_ends) {
-            let end = durable_ends.entry(*id).or_default();
-            *end = (*end).max(*offset);
+        for location in scans.values().flat_map(|scan| &scan.durable_ends) {
+            let end = self.durable_ends.entry(location.segment).or_default();
+            *end = location.offset.max(*end);
         }
         let counts = segments.iter().filter_map(|it| Some(it.trailer?.count as usize));
         self.batch = LoadBatch::with_capacity(counts.sum::<usize>().min(BATCH_LEN_MAX));
-        let mut scanned = self.classify_scanned(&segments, scans, &durable_ends);
+        let mut scanned = BTreeMap::new();
+        for segment in &segments {
+            let Some(scan) = scans.remove(&segment.id) else { continue };
+            scanned.insert(segment.id, self.load_scanned(segment, scan));
+        }
         let sealed = segments.iter().filter(|it| !scanned.contains_key(&it.id));
         self.store.load_purges(sealed.clone())?;
         let mut tocs = ReadAhead::new(sealed.map(toc_range));
@@ -316,6 +321,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok(self.report)
     }
 
+    /// Logs each completed tenth of the segments.
     fn log_progress(&self, done: usize) {
         let count = self.report.segment_count;
         if count >= PROGRESS_SEGMENTS_MIN && (done * 10 / count) != ((done - 1) * 10 / count) {
@@ -348,12 +354,11 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let sealed_before = scans.values().map(|scan| scan.sealed_before).max();
         let sealed_before = sealed_before.unwrap_or_default();
         for segment in segments.iter().filter(|it| it.trailer.is_some() && it.id >= sealed_before) {
-            let (file, offset, len) = toc_range(segment);
-            let bytes = read(&mut self.store.log.disk, file, offset, len)?;
+            let bytes = read_toc_bytes(&mut self.store.log.disk, segment)?;
             if read_toc(segment.id, &bytes).is_none() {
                 scans.insert(segment.id, self.scan_file(segment)?);
             } else {
-                self.sync(file)?;
+                self.sync(segment.file)?;
             }
         }
         Ok(())
@@ -362,7 +367,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// Syncs a file, so that clients never see unsynced data left by a killed process.
     fn sync(&mut self, file: FileId) -> Result<(), RecoveryError> {
         let disk = &mut self.store.log.disk;
-        checkpoint::run_blocking(disk, Op::Sync { file })
+        run_blocking(disk, Op::Sync { file })
             .map(|_| ())
             .map_err(|source| RecoveryError::Read { file: disk.name(file), source })
     }
@@ -410,12 +415,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let at = last.offset as usize;
         let from = at / BLOCK_BYTES * BLOCK_BYTES;
         let to = (at + record_bytes_max(last.payload_bytes as usize)).next_multiple_of(BLOCK_BYTES);
-        let bytes = read(
-            &mut self.store.log.disk,
-            segment.file,
-            from as u64,
-            to.min(segment.bytes) - from,
-        )?;
+        let len = to.min(segment.bytes) - from;
+        let bytes = read(&mut self.store.log.disk, segment.file, from as u64, len)?;
         let key = read_key(&bytes[at - from..]);
         Ok(key.is_none_or(|key| self.store.token_key.token(key) == last.token))
     }
@@ -430,51 +431,29 @@ impl<'a, D: Disk> Recovery<'a, D> {
         for hole in &scanned.holes {
             self.report_damage(segment, hole.offset, hole.bytes, RECORDS);
         }
-        Ok(scanned.entries.into_iter().map(|(_, entry)| entry).collect())
+        Ok(scanned.entries)
     }
 
     fn report_damage(
         &mut self,
-        found: &SegmentInfo,
+        segment: &SegmentInfo,
         offset: usize,
         bytes: usize,
-        what: &'static str,
+        part: &'static str,
     ) {
-        let file = self.store.log.disk.name(found.file);
+        let file = self.store.log.disk.name(segment.file);
         tracing::error!(
-            directory = %self.store.directory,
-            file, segment = found.id.0, offset, bytes, what, "the write-ahead log is damaged"
+            directory = %self.store.directory, file, segment = segment.id.0, offset, bytes,
+            what = part, "the write-ahead log is damaged"
         );
-        self.store.log.file_mut(found.file).state = FileState::Damaged;
-        self.report.damages.push(Damage::new(file, Some(found.id), offset, bytes, what));
+        self.store.log.file_mut(segment.file).state = FileState::Damaged;
+        self.report.damages.push(Damage::new(file, Some(segment.id), offset, bytes, part));
     }
 
-    /// Returns the valid entries of each scanned segment, and loads the purges among them.
-    fn classify_scanned(
-        &mut self,
-        segments: &[SegmentInfo],
-        mut scans: BTreeMap<SegmentId, Scan>,
-        durable_ends: &BTreeMap<SegmentId, u32>,
-    ) -> BTreeMap<SegmentId, Vec<TocEntry>> {
-        let mut is_truncated = false;
-        let mut classified = BTreeMap::new();
-        for segment in segments {
-            let Some(scan) = scans.remove(&segment.id) else { continue };
-            let entries = self.load_scanned(segment, scan, durable_ends, &mut is_truncated);
-            entries.iter().for_each(|entry| self.store.purges.replay(entry));
-            classified.insert(segment.id, entries);
-        }
-        classified
-    }
-
-    fn load_scanned(
-        &mut self,
-        segment: &SegmentInfo,
-        scan: Scan,
-        durable_ends: &BTreeMap<SegmentId, u32>,
-        is_truncated: &mut bool,
-    ) -> Vec<TocEntry> {
-        let was_durable = durable_ends.contains_key(&segment.id);
+    /// Returns the valid entries of a scanned segment, loads the purges among them and starts
+    /// sealing it. Must be called in WAL order.
+    fn load_scanned(&mut self, segment: &SegmentInfo, scan: Scan) -> Vec<TocEntry> {
+        let was_durable = self.durable_ends.contains_key(&segment.id);
         let is_intact = scan.holes.is_empty() && !scan.has_damaged_tail;
         if scan.end == DATA_START && is_intact && !was_durable {
             // The segment has no commits.
@@ -483,7 +462,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
             return Vec::new();
         }
         self.report.scanned_count += 1;
-        let entries = self.classify(segment, scan, durable_ends, is_truncated);
+        let entries = self.classify(segment, scan);
+        entries.iter().for_each(|entry| self.store.purges.replay(entry));
         if self.store.log.file(segment.file).state != FileState::Damaged {
             self.store.log.seal_recovered(segment.file, &entries);
         }
@@ -509,56 +489,48 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 let damage = Damage::new(file, Some(segment.id), 0, BLOCK_BYTES, ONE_HEADER);
                 self.report.damages.push(damage);
             }
-            let end = self.store.log.file(segment.file).data_end;
-            self.store.log.prior_end = self.store.log.prior_end.max(Some((segment.id, end)));
+            let end = LogLocation::new(segment.id, self.store.log.file(segment.file).data_end);
+            self.store.log.prior_end = self.store.log.prior_end.max(Some(end));
         }
     }
 
     /// Returns the end of a segment as determined by an earlier recovery, or `usize::MAX` if that
     /// found it complete. Returns `None` in the last run, which no recovery has seen yet.
     fn known_end(&self, id: SegmentId) -> Option<usize> {
-        let &(_, (last, offset)) = self.prior_ends.iter().find(|(first, _)| *first > id)?;
-        Some(match id.cmp(&last) {
+        let (_, prior_end) = self.prior_ends.iter().find(|(first, _)| *first > id)?;
+        Some(match id.cmp(&prior_end.segment) {
             Ordering::Less => usize::MAX,
-            Ordering::Equal => offset as usize,
+            Ordering::Equal => prior_end.offset as usize,
             Ordering::Greater => DATA_START,
         })
     }
 
     /// Distinguishes torn writes from corruption, and returns the valid entries.
-    fn classify(
-        &mut self,
-        segment: &SegmentInfo,
-        scan: Scan,
-        durable_ends: &BTreeMap<SegmentId, u32>,
-        is_truncated: &mut bool,
-    ) -> Vec<TocEntry> {
-        let durable_end = durable_ends.get(&segment.id).map_or(0, |offset| *offset as usize);
-        let is_later_durable =
-            durable_ends.keys().next_back().is_some_and(|last| *last > segment.id);
+    fn classify(&mut self, segment: &SegmentInfo, scan: Scan) -> Vec<TocEntry> {
+        let durable_end = self.durable_ends.get(&segment.id).map_or(0, |offset| *offset as usize);
+        let is_later_durable = self.durable_ends.keys().any(|id| *id > segment.id);
         let known_end = self.known_end(segment.id);
         let was_durable = |hole: &Hole| match known_end {
             Some(end) => hole.offset < end,
             None => hole.offset < durable_end || (is_later_durable && hole.has_successor),
         };
-        // A truncation discards the rest of the run.
+        // The end of the valid data. It never lies inside a commit.
         let mut end = match known_end {
             Some(end) => scan.end.min(end),
-            None if *is_truncated => DATA_START,
+            None if self.is_truncated => DATA_START,
             None => scan.end,
         };
         let durable_end = known_end.filter(|end| *end <= segment.bytes).unwrap_or(durable_end);
-        let mut damages = Vec::new();
         for hole in &scan.holes {
             if was_durable(hole) {
-                damages.push((hole.offset, hole.bytes));
+                self.report_damage(segment, hole.offset, hole.bytes, RECORDS);
             } else if known_end.is_none() {
                 end = end.min(hole.commit_at);
-                *is_truncated = true;
+                self.is_truncated = true;
             }
         }
         if scan.end < durable_end || (scan.has_damaged_tail && known_end.is_none()) {
-            damages.push((scan.end, durable_end.saturating_sub(scan.end)));
+            self.report_damage(segment, scan.end, durable_end.saturating_sub(scan.end), RECORDS);
             end = end.min(scan.end);
         } else if end < scan.end && known_end.is_none() {
             self.report.torn_bytes += (scan.end - end) as u64;
@@ -569,13 +541,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
             );
         }
         self.store.log.version_max = self.store.log.version_max.max(scan.version_max);
-        for (offset, bytes) in damages {
-            self.report_damage(segment, offset, bytes, RECORDS);
-        }
-        let file = self.store.log.file_mut(segment.file);
-        file.data_end = u32::try_from(end).expect("a segment has at most 64 MiB");
-        let valid = scan.entries.into_iter().filter(|(commit_at, _)| *commit_at < end);
-        valid.map(|(_, entry)| entry).collect()
+        self.store.log.file_mut(segment.file).data_end = size_u32(end);
+        scan.entries.into_iter().filter(|entry| (entry.offset as usize) < end).collect()
     }
 
     /// Applies an entry's side effects, and returns its record if it may be its key's newest.
@@ -598,7 +565,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 return None;
             }
             store.log.version_max = store.log.version_max.max(entry.version);
-            if entry.kind.has_key() && store.purges.is_purged(entry.token, (id, entry.offset)) {
+            let location = LogLocation::new(id, entry.offset);
+            if entry.kind.has_key() && store.purges.is_purged(entry.token, location) {
                 return None;
             }
         }
@@ -640,6 +608,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         assert_eq!(self.batch.len(), 0, "the merge drains the batch");
     }
 
+    /// Applies the latest clear, drops tombstones if the store keeps none, and sets the floor.
     fn finish(&mut self) {
         let store = &mut *self.store;
         if self.cleared > Version::ZERO {
@@ -669,13 +638,17 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 }
 
-pub(super) fn toc_range(segment: &SegmentInfo) -> ByteRange {
+fn toc_range(segment: &SegmentInfo) -> ByteRange {
     let trailer = segment.trailer.as_ref().expect("the segment is sealed");
     let len = toc_bytes(trailer.count as usize).min(segment.bytes - DATA_START);
-    (segment.file, (segment.bytes - len) as u64, len)
+    ByteRange { file: segment.file, offset: (segment.bytes - len) as u64, len }
 }
 
-/// Returns the fingerprint of a key, which distinguishes keys with the same token.
-pub(super) fn fingerprint(token_key: &TokenKey, key: &[u8]) -> u32 {
-    (token_key.fingerprint(key) >> (64 - FINGERPRINT_BITS)) as u32
+/// Reads the blocks that hold the table of contents of a sealed segment.
+pub(super) fn read_toc_bytes<D: Disk>(
+    disk: &mut D,
+    segment: &SegmentInfo,
+) -> Result<Buffer, RecoveryError> {
+    let ByteRange { file, offset, len } = toc_range(segment);
+    read(disk, file, offset, len)
 }

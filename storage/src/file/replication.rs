@@ -44,13 +44,11 @@ impl<D: Disk> Replicable for FileStorage<D> {
     fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
         let key_id = self.key_id(token, key);
         let Some(meta) = self.index.find(key_id) else { return Accepted::Nothing };
-        if meta.is_tombstone && self.tombstones == Tombstones::Drop {
-            return Accepted::Nothing;
-        }
         if meta.is_tombstone {
-            return match meta.expires_at {
-                Some(expires_at) => Accepted::Expired(meta.version, expires_at),
-                None => Accepted::Deleted(meta.version),
+            return match (self.tombstones, meta.expires_at) {
+                (Tombstones::Drop, _) => Accepted::Nothing,
+                (Tombstones::Keep, Some(expires_at)) => Accepted::Expired(meta.version, expires_at),
+                (Tombstones::Keep, None) => Accepted::Deleted(meta.version),
             };
         }
         if let Some(record) = self.cache.find_record(token, key) {
@@ -94,15 +92,11 @@ impl<D: Disk> Replicable for FileStorage<D> {
         filter: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
-        if !self.range.contains(from) && from > self.range.first() {
-            return Step::Done(None);
-        }
-        let from = self.range.position(from.max(self.range.first()));
+        let Some(from) = self.scan_start(from) else { return Step::Done(None) };
         let (mut items, next) = self.select_items(from, budget, STEP_LIMITS, filter);
         let mut next = next.and_then(|position| self.range.token_at(position));
         if let Some(missing) = items.iter().position(|it| self.resident_mutation(it).is_none()) {
-            let position = |it: &ScanItem| it.key_id.position;
-            let cut = self.truncate_step(ScanMode::Records, from, &items, missing, position);
+            let cut = self.truncate_step(ScanMode::Records, from, &items, missing);
             let Some((count, token)) = cut else {
                 let (ahead, end) =
                     self.select_items(from, READ_AHEAD_LIMITS.count, READ_AHEAD_LIMITS, filter);
@@ -117,19 +111,17 @@ impl<D: Disk> Replicable for FileStorage<D> {
 
     fn scan_versions(
         &self,
-        TokenRange { first: from, last: to }: TokenRange,
+        span: TokenRange,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        let (first, last) = (self.range.first(), self.range.last());
-        if !self.range.contains(from) && from > first {
-            return None;
-        }
-        let (start, end) =
-            (self.range.position(from.max(first)), self.range.position(to.min(last)));
+        let start = self.scan_start(span.first)?;
+        let end = self.range.position(span.last.min(self.range.last()));
         let next = self.index.scan(start, end, budget, &mut |key_id, meta| {
-            let token = self.range.token_at(key_id.position).filter(|token| *token <= to);
-            if let Some(token) = token.filter(|_| self.is_replicable(&meta)) {
+            if let Some(token) = self.range.token_at(key_id.position)
+                && token <= span.last
+                && self.is_replicable(&meta)
+            {
                 visit(token, meta.version);
             }
         });
@@ -150,6 +142,7 @@ impl<D: Disk> Replicable for FileStorage<D> {
         let next = next.filter(|next| *next <= last);
         let end = next.map_or(last, |next| Token(next.0 - 1));
         if !found.is_empty() && self.purge_records(first, end).is_err() {
+            // The WAL rejected the purge record, so nothing is removed and the caller retries.
             return Some(first);
         }
         for (token, key_id, meta) in found {

@@ -9,19 +9,19 @@ use gridkv_cluster::{Token, TokenKey, Version};
 
 use super::format::{
     COMMIT_HEADER_BYTES, CommitHeader, DATA_START, GRANULE_BYTES, Kind, LogLocation,
-    RECORD_HEADER_BYTES, Record, SegmentId, TocEntry, read_record,
+    RECORD_HEADER_BYTES, Record, SegmentId, TocEntry, fingerprint, read_record, size_u32,
 };
 use super::purge::Purge;
-use super::recover::fingerprint;
 use crate::disk::BLOCK_BYTES;
 
-/// A range of invalid bytes within a segment.
+/// A part of a segment in which records are invalid or missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hole {
     /// Start of the commit that contains, or should contain, the hole.
     pub(super) commit_at: usize,
     /// Start of the invalid bytes.
     pub(super) offset: usize,
+    /// Number of invalid bytes. There are none if two adjacent commits merely skip an index.
     pub(super) bytes: usize,
     /// True if a valid commit follows in the segment. Set once the scan is complete.
     pub(super) has_successor: bool,
@@ -30,8 +30,8 @@ pub(super) struct Hole {
 /// The result of scanning a segment.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
-    /// The records in order, each with the start of its commit.
-    pub(super) entries: Vec<(usize, TocEntry)>,
+    /// The valid records, in order.
+    pub(super) entries: Vec<TocEntry>,
     pub(super) holes: Vec<Hole>,
     /// End of the last valid commit.
     pub(super) end: usize,
@@ -56,39 +56,33 @@ impl Scan {
 pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Scan {
     let mut scan = Scan { end: DATA_START, ..Scan::default() };
     let mut at = DATA_START;
-    let mut hole: Option<usize> = None;
-    let mut last_index = None;
-    let mut last_commit_at = 0;
+    let mut holes_before_last_commit = 0;
     while at + COMMIT_HEADER_BYTES <= bytes.len() {
         let header = CommitHeader::read(segment, &bytes[at..]).filter(|header| {
-            at + header.bytes as usize <= bytes.len()
-                && last_index.is_none_or(|last| header.index > last)
+            at + header.bytes as usize <= bytes.len() && header.index >= scan.next_commit
         });
         let Some(header) = header else {
-            hole.get_or_insert(at);
             at += BLOCK_BYTES;
             continue;
         };
-        if let Some(offset) = hole.take() {
-            scan.add_hole(offset, offset, at);
-        } else if last_index.map_or(0, |last| last + 1) != header.index {
-            scan.add_hole(at, at, at);
+        let are_commits_missing = at > scan.end || header.index > scan.next_commit;
+        if are_commits_missing {
+            scan.add_hole(scan.end, scan.end, at);
         }
-        last_index = Some(header.index);
+        holes_before_last_commit = scan.holes.len();
+        scan.next_commit = header.index + 1;
         scan.durable_ends.push(header.durable_end);
         scan.version_max = scan.version_max.max(header.version_max);
         scan.sealed_before = scan.sealed_before.max(header.sealed_before);
-        last_commit_at = at;
         let end = at + header.bytes as usize;
         scan_commit(segment, &bytes[..end], at, token_key, &mut scan);
-        at = end.next_multiple_of(BLOCK_BYTES);
+        at += header.padded_len();
         scan.end = at;
     }
-    scan.next_commit = last_index.map_or(0, |last| last + 1);
     let tail = bytes.get(scan.end..).unwrap_or_default();
     scan.has_damaged_tail = CommitHeader::is_corrupt_header(segment, scan.next_commit, tail);
-    for hole in &mut scan.holes {
-        hole.has_successor = hole.commit_at < last_commit_at || hole.bytes == 0;
+    for hole in &mut scan.holes[..holes_before_last_commit] {
+        hole.has_successor = true;
     }
     scan
 }
@@ -100,7 +94,7 @@ pub(super) fn scan_records(
     token_key: &TokenKey,
     visit: &mut dyn FnMut(u32, &Record<'_>),
 ) {
-    for (_, entry) in scan(segment, bytes, token_key).entries {
+    for entry in scan(segment, bytes, token_key).entries {
         if let Some(record) = read_record(segment, &bytes[entry.offset as usize..]) {
             visit(entry.offset, &record);
         }
@@ -129,7 +123,7 @@ fn scan_commit(
         if record.header.kind.has_version() {
             scan.version_max = scan.version_max.max(record.mutation.version);
         }
-        scan.entries.push((commit_at, toc_entry(&record, at, token_key)));
+        scan.entries.push(toc_entry(&record, at, token_key));
         at += record.bytes;
     }
     if let Some(offset) = hole {
@@ -141,11 +135,13 @@ fn scan_commit(
 pub(super) fn toc_entry(record: &Record<'_>, offset: usize, token_key: &TokenKey) -> TocEntry {
     let mutation = &record.mutation;
     let (token, fingerprint) = match record.header.kind {
+        // The WAL never writes a malformed purge key. If one occurs, purge as little as possible.
         Kind::Purge => Purge::read_key(mutation.key).unwrap_or((Token::MAX, 0)),
-        kind if kind.has_key() => {
+        Kind::Value | Kind::Tombstone | Kind::Expired => {
             (token_key.token(mutation.key), fingerprint(token_key, mutation.key))
         }
-        _ => (Token::MIN, 0),
+        // These records have no key, and are appended with the same placeholders.
+        Kind::Clear | Kind::Promise => (Token::MIN, 0),
     };
     TocEntry {
         token,
@@ -158,7 +154,7 @@ pub(super) fn toc_entry(record: &Record<'_>, offset: usize, token_key: &TokenKey
             Kind::Value | Kind::Expired => SegmentId(0),
             _ => record.header.origin,
         },
-        offset: u32::try_from(offset).expect("a segment has at most 64 MiB"),
-        payload_bytes: u32::try_from(payload_bytes(mutation)).expect("a record fits a segment"),
+        offset: size_u32(offset),
+        payload_bytes: size_u32(payload_bytes(mutation)),
     }
 }

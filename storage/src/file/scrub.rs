@@ -117,9 +117,10 @@ impl<D: Disk> FileStorage<D> {
         let job = self.scrub.job.take().or_else(|| self.next_scrub_job());
         let Some(Job { file, id, next }) = job else { return self.postpone_scrub() };
         // The file may have been freed and recycled.
-        let file_meta =
-            self.log.files[file.0 as usize].filter(|it| it.id == id && should_scrub(it));
-        let Some(file_meta) = file_meta else { return };
+        let Some(file_meta) = self.log.files[file.0 as usize] else { return };
+        if file_meta.id != id || !should_scrub(&file_meta) {
+            return;
+        }
         match (file_meta.state, next) {
             (FileState::Damaged, NextStep::Commits { .. }) => self.check_records(file, id, 0),
             (_, NextStep::Records { from }) => self.check_records(file, id, from),
@@ -165,9 +166,11 @@ impl<D: Disk> FileStorage<D> {
         };
         self.log.file_mut(file).reader_count -= 1;
         let remaining = self.log.written_end(file) - offset;
-        let bytes = buffer.filter(|_| result.is_ok()).unwrap_or_default();
-        let verdict = if bytes.is_empty() { Verdict::Corrupt } else { verify(id, &bytes) };
-        let read_bytes = bytes.len().max(BLOCK_BYTES);
+        let (verdict, read_bytes) = match (result, buffer) {
+            (Ok(()), Some(chunk)) => (verify(id, &chunk), chunk.len()),
+            // Reading the records one by one will show which of them the I/O error affects.
+            _ => (Verdict::Corrupt, BLOCK_BYTES),
+        };
         let next = match verdict {
             Verdict::Intact(bytes) => {
                 self.scrub.verified_bytes += bytes as u64;
@@ -204,6 +207,7 @@ impl<D: Disk> FileStorage<D> {
         self.scrub.job = next.map(|from| Job { file, id, next: NextStep::Records { from } });
         if !requests.is_empty() {
             let ticket = self.start_loading(requests, Purpose::Scrub);
+            // The ticket is already released if all records were still in write buffers.
             let is_reading = self.reads.is_pending(ticket);
             self.scrub.in_flight = is_reading.then_some(InFlightRead::Records(ticket));
         }
@@ -215,6 +219,7 @@ impl<D: Disk> FileStorage<D> {
         let key = self.cache.key_of_token(token).filter(|key| self.key_id(token, key) == key_id);
         let Some(key) = key.map(<[u8]>::to_vec) else { return };
         let record = self.cache.find_record(token, &key).filter(|it| it.version == meta.version);
+        // Copy the record, because applying it modifies the cache.
         let Some(archive) = record.map(|it| mutation::encode(&it.mutation(&key))) else { return };
         let mutation = mutation::access(&archive).expect("a local archive is valid");
         // If the WAL has no space, the next pass retries.
@@ -241,7 +246,7 @@ fn verify(segment: SegmentId, chunk: &[u8]) -> Verdict {
             return Verdict::Corrupt;
         };
         let end = at + header.bytes as usize;
-        let next = end.next_multiple_of(BLOCK_BYTES);
+        let next = at + header.padded_len();
         if next > chunk.len() {
             return if at > 0 { Verdict::Intact(at) } else { Verdict::Incomplete(next) };
         }

@@ -4,12 +4,11 @@
 use std::io;
 
 use super::FileStorage;
-use super::checkpoint::run_blocking;
 use super::error::RecoveryError;
 use super::inventory::read;
 use super::log::{FileState, Wal};
 use super::scan::scan;
-use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, is_out_of_space, zeroed};
+use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, is_out_of_space, run_blocking, zeroed};
 
 const ZERO_CHUNK_BYTES: usize = 1 << 20;
 
@@ -24,9 +23,8 @@ impl<D: Disk> FileStorage<D> {
             self.log.disk.wait().map_err(RecoveryError::StartSegment)?;
             self.poll_completions();
             if self.log.has_failed() {
-                return Err(RecoveryError::StartSegment(io::Error::other(
-                    "a write to the log failed",
-                )));
+                let error = io::Error::other("a write to the log failed");
+                return Err(RecoveryError::StartSegment(error));
             }
         }
         Ok(())
@@ -62,8 +60,7 @@ impl<D: Disk> FileStorage<D> {
             directory = %self.directory, file = self.log.disk.name(file),
             "the disk is full; resuming the last WAL segment so that deletions can free space"
         );
-        let entries = scanned.entries.iter().map(|(_, entry)| entry);
-        self.log.resume_segment(file, scanned.next_commit, entries);
+        self.log.resume_segment(file, scanned.next_commit, &scanned.entries);
         Ok(())
     }
 

@@ -9,11 +9,12 @@ use super::format::{Kind, record_bytes, record_bytes_max, toc_bytes};
 use super::index::{KeyId, RecordMeta};
 use super::log::{FileState, Priority};
 use super::reads::{Purpose, ReadRequest};
+use super::replication::ScanItem;
 use super::scan_reads::ScanMode;
-use super::{Counters, FileStorage, SCAN_LOADS_MAX, is_expired};
+use super::{FileStorage, SCAN_LOADS_MAX, is_expired};
 use crate::backend::{
     Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer,
-    ReadError, Records, Reporting, Reserve, Stats, Step, Ticket, Tombstones,
+    ReadError, Records, Reporting, Reserve, Stats, Step, Ticket, Tombstones, apply_admitted,
 };
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
@@ -40,6 +41,7 @@ impl<D: Disk> FileStorage<D> {
     fn may_exceed_limit(&self, mutation: &Mutation<'_>, reserve: Option<Reserve>) -> bool {
         let Some(max_bytes) = self.memory_bytes_max else { return true };
         let Some(reserve) = reserve else {
+            // A deletion is accepted at the limit, as long as retained tombstones fit the reserve.
             let keeps_tombstones = self.tombstones == Tombstones::Keep;
             let fits = !keeps_tombstones || self.index.live_bytes() < Reserve::limit(max_bytes);
             return mutation.value.is_none() && fits;
@@ -175,15 +177,10 @@ impl<D: Disk> Records for FileStorage<D> {
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
+        // `admit` has reserved the memory, so the limit must not reject part of the batch.
         let saved_limit = self.memory_bytes_max.take();
         self.log.set_in_batch(true);
-        for (token, mutation) in mutations {
-            let applied = self.apply(*token, mutation, now);
-            assert!(
-                matches!(applied, Ok(Applied::Won { .. })),
-                "an admitted write must be applied: {applied:?}"
-            );
-        }
+        apply_admitted(self, mutations, now);
         self.log.set_in_batch(false);
         self.memory_bytes_max = saved_limit;
     }
@@ -251,11 +248,13 @@ impl<D: Disk> Log for FileStorage<D> {
 
     fn next_tick_at(&self) -> Option<Instant> {
         let has_space = self.reads.has_space_waiters() && self.log.accepts_writes();
-        let space = (has_space || self.scan_reads.is_selecting()).then(|| self.log.now());
-        let cache = self.cache.next_tick_at().map(|_| self.log.now());
-        let background =
-            [self.compaction_due_at(), self.scrub.due_at(), self.reclaim_due_at(), cache];
-        [self.log.due_at(), space].into_iter().chain(background).flatten().min()
+        let has_work_now = has_space
+            || self.scan_reads.is_selecting()
+            || self.is_reclaiming_memory
+            || self.cache.next_tick_at().is_some();
+        let now = has_work_now.then(|| self.log.now());
+        let deadlines = [now, self.log.due_at(), self.compaction_due_at(), self.scrub.due_at()];
+        deadlines.into_iter().flatten().min()
     }
 
     fn appended(&self) -> LogPosition {
@@ -324,30 +323,24 @@ impl<D: Disk> Log for FileStorage<D> {
 
     fn log_stats(&self) -> Option<LogStats> {
         let files = || self.log.files.iter().flatten();
-        let counters = &self.log.counters;
         Some(LogStats {
             disk_bytes: files().map(|file| u64::from(file.bytes)).sum(),
             live_bytes: files().map(|file| file.compacted_bytes()).sum(),
             segment_count: files().count() as u64,
-            record_count: counters.record_count,
-            commit_count: counters.commit_count,
-            sync_count: counters.sync_count,
-            written_bytes: counters.written_bytes,
             compacted_bytes: self.compacted_bytes,
             read_count: self.reads.count,
             damaged_count: self.damaged_count,
             lost_count: self.lost_count,
             scrubbed_bytes: self.scrub.verified_bytes,
             read_error_count: self.reads.error_count,
-            sync_nanos_last: counters.sync_nanos_last,
-            sync_nanos_max: counters.sync_nanos_max,
             index_bytes: self.index.memory_bytes(),
-            cache_bytes: self.cache.bytes(),
+            cache_bytes: self.cache.memory_bytes(),
             buffer_bytes: self.log.buffer_bytes()
                 + self.compaction.buffer_bytes()
                 + self.scan_reads.memory_bytes() as u64,
             failed_count: u64::from(self.log.has_failed()),
             full_count: u64::from(self.log.is_full()),
+            ..self.log.counters
         })
     }
 }
@@ -361,29 +354,25 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Step<Option<Token>> {
         self.now = now;
-        if !self.range.contains(from) && from > self.range.first() {
-            return Step::Done(None);
-        }
-        let from = self.range.position(from.max(self.range.first()));
+        let Some(from) = self.scan_start(from) else { return Step::Done(None) };
         let budget = budget.min(SCAN_LOADS_MAX);
         let mut found = Vec::new();
         let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {
             if self.is_scannable(&meta) {
-                found.push((key_id, meta));
+                found.push(ScanItem { key_id, meta });
             }
         });
         let mut next = next.and_then(|position| self.range.token_at(position));
-        let missing = found.iter().position(|(key_id, meta)| !self.is_key_resident(*key_id, meta));
+        let missing = found.iter().position(|item| !self.is_key_resident(item.key_id, &item.meta));
         if let Some(missing) = missing {
-            let position = |(key_id, _): &(KeyId, RecordMeta)| key_id.position;
-            let cut = self.truncate_step(ScanMode::Keys, from, &found, missing, position);
+            let cut = self.truncate_step(ScanMode::Keys, from, &found, missing);
             let Some((count, token)) = cut else {
-                return Step::Loading(self.fetch_keys(from, found[missing].0, budget));
+                return Step::Loading(self.fetch_keys(from, found[missing].key_id, budget));
             };
             found.truncate(count);
             next = Some(token);
         }
-        for (key_id, meta) in &found {
+        for ScanItem { key_id, meta } in &found {
             if let Some(token) = self.range.token_at(key_id.position)
                 && let Some(key) = self.resident_key(*key_id, meta)
             {
@@ -488,20 +477,17 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),
             fragmentation_bytes: self.cache.fragmentation_bytes(),
-            hit_count: self.counters.hit_count,
-            miss_count: self.counters.miss_count,
-            shared_read_count: 0,
-            expired_count: self.counters.expired_count,
-            evicted_count: 0,
+            ..self.counters
         }
     }
 
     fn reset_stats(&mut self) {
-        self.counters = Counters::default();
+        self.counters = Stats::default();
     }
 
     fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, _: Eviction) {
         self.memory_bytes_max = memory_bytes_max;
+        // The cache gets at most half, which leaves the rest to the index. Keys are never evicted.
         let half = memory_bytes_max.map_or(u64::MAX, |bytes| bytes / 2);
         self.cache.set_memory_limit(Some(self.cache_bytes_max.min(half)), Eviction::Lfu);
         self.is_reclaiming_memory = true;

@@ -37,6 +37,12 @@ impl TocBuilder {
         Self { chunk_bytes, ..Self::default() }
     }
 
+    pub(super) fn from_entries(file_bytes: usize, entries: &[TocEntry]) -> Self {
+        let mut toc = Self::new(file_bytes);
+        entries.iter().for_each(|entry| toc.push(entry));
+        toc
+    }
+
     pub(super) fn push(&mut self, entry: &TocEntry) {
         let full_count = self.full_chunk_count();
         self.extend(&entry.encode());
@@ -48,8 +54,8 @@ impl TocBuilder {
     }
 
     fn full_chunk_count(&self) -> usize {
-        let is_last_full = self.chunks.back().is_some_and(|it| it.len() == self.chunk_bytes);
-        self.chunks.len().saturating_sub(usize::from(!is_last_full))
+        let is_last_partial = self.chunks.back().is_some_and(|it| it.len() < self.chunk_bytes);
+        if is_last_partial { self.chunks.len() - 1 } else { self.chunks.len() }
     }
 
     fn extend(&mut self, mut bytes: &[u8]) {
@@ -57,9 +63,8 @@ impl TocBuilder {
             if self.chunks.back().is_none_or(|chunk| chunk.len() == self.chunk_bytes) {
                 // The first chunk starts small to save memory. Later chunks are allocated at full
                 // size and never reallocated.
-                let is_first = self.chunks.is_empty();
-                let bytes = if is_first { BLOCK_BYTES } else { self.chunk_bytes };
-                self.chunks.push_back(Buffer::with_capacity(bytes));
+                let capacity = if self.chunks.is_empty() { BLOCK_BYTES } else { self.chunk_bytes };
+                self.chunks.push_back(Buffer::with_capacity(capacity));
             }
             let chunk = self.chunks.back_mut().expect("the last chunk has free capacity");
             let (head, tail) = bytes.split_at(bytes.len().min(self.chunk_bytes - chunk.len()));

@@ -22,6 +22,7 @@ pub(super) type LoadKey = (Token, Box<[u8]>);
 pub(super) struct TicketState {
     /// Keys pinned for the ticket.
     pub(super) pinned: SmallVec<[LoadKey; 1]>,
+    /// Keys that must still be read before the ticket is ready.
     missing_count: usize,
     /// The start token of a scan whose blocks are fetched into the cache.
     blocks_from: Option<Token>,
@@ -128,6 +129,7 @@ impl Loads {
                 pin_count += 1;
             }
             if state.missing_count == 0 {
+                // An earlier error has already made the ticket ready.
                 continue;
             }
             // An error makes the ticket ready, even if it is waiting for other keys.
@@ -179,10 +181,11 @@ impl Loads {
     }
 
     pub(super) fn count_reply(&mut self, completion: &Completion) {
-        let is_from_reader = matches!(
-            completion,
-            Completion::Read { .. } | Completion::Cached { .. } | Completion::Listed { .. }
-        );
-        self.request_count -= usize::from(is_from_reader);
+        match completion {
+            Completion::Read { .. } | Completion::Cached { .. } | Completion::Listed { .. } => {
+                self.request_count -= 1;
+            }
+            Completion::Written { .. } | Completion::Failed(_) => {}
+        }
     }
 }

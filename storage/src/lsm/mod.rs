@@ -61,19 +61,22 @@ use self::resident::ResidentSet;
 use self::scan::ScannedRecord;
 use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, Trees, Writer};
 use crate::backend::{
-    DiskOptions, Durability, Error, Eviction, Keyspace as _, LogPosition, Observer, Options,
-    ReadError, RemovalCause, Storage, StoreEvent, Tombstones,
+    DiskOptions, Durability, Error, Keyspace as _, LogPosition, LogStats, Observer, Options,
+    ReadError, RemovalCause, Stats, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 use crate::disk::Wakeup;
 use crate::memory::MemoryStorage;
 use crate::registry::{Backend, OpenError, Retention};
-use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
 /// The record cache gets the cache memory divided by this. The rest caches tree blocks.
 const RECORD_CACHE_DIVISOR: u64 = 4;
 /// Maximum bytes of writes waiting for the tree, unless the memory limit implies less.
 const RESIDENT_BYTES_MAX: u64 = 32 << 20;
+/// Shares of the memory limit, as divisors.
+const RESIDENT_DIVISOR: u64 = 4;
+const BLOCK_CACHE_DIVISOR: u64 = 8;
+const MEMTABLE_DIVISOR: u64 = 8;
 /// Lower bound on the memtable size that a memory limit may impose.
 const MEMTABLE_BYTES_MIN: u64 = 4 << 20;
 
@@ -103,6 +106,7 @@ pub(crate) struct LsmStorage {
     sweep_cursor: Option<Token>,
     /// The version at which the trees were emptied. A read started before that may still complete.
     wiped: Version,
+    /// Position of the latest clear, on which the absence of any key may depend.
     clear_position: LogPosition,
     pending: PendingBatch,
     appended: LogPosition,
@@ -110,6 +114,7 @@ pub(crate) struct LsmStorage {
     durable: LogPosition,
     /// True while the writer thread is processing a job.
     is_writing: bool,
+    /// True if the next job must make all writes durable, regardless of `durability`.
     must_sync: bool,
     /// Free disk space at the last check, in bytes.
     free_bytes: u64,
@@ -124,7 +129,12 @@ pub(crate) struct LsmStorage {
     last_sample: Option<ScannedRecord>,
     rng: Rng,
     now: WallTime,
-    counters: Counters,
+    /// The statistics that count events since the last reset. Sizes are computed on demand.
+    counters: Stats,
+    /// Counts of reads, records, commits and syncs.
+    log_counters: LogStats,
+    /// A `Cell` because scans, which borrow the store immutably, count damage.
+    damaged_count: Cell<u64>,
     observer: Option<Observer>,
 }
 
@@ -132,6 +142,7 @@ pub(crate) struct LsmStorage {
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     from: Token,
+    /// Records examined so far without finding a live one.
     examined: u64,
 }
 
@@ -146,23 +157,6 @@ struct PendingBatch {
     expiry_min: Option<Vec<u8>>,
 }
 
-#[derive(Debug, Default)]
-struct Counters {
-    hit_count: u64,
-    miss_count: u64,
-    expired_count: u64,
-    read_count: u64,
-    read_error_count: u64,
-    record_count: u64,
-    commit_count: u64,
-    sync_count: u64,
-    written_bytes: u64,
-    sync_nanos_last: u64,
-    sync_nanos_max: u64,
-    /// A `Cell` because scans, which borrow the store immutably, also count damage.
-    damaged_count: Cell<u64>,
-}
-
 /// Returns the backend's registry entry.
 pub(crate) fn backend() -> Backend {
     let readers: Arc<Mutex<Option<Readers>>> = Arc::default();
@@ -173,8 +167,9 @@ pub(crate) fn backend() -> Backend {
             Some(readers) => readers.clone(),
             None => readers.insert(Readers::start().map_err(|it| failed(it.into()))?).clone(),
         };
-        let disk = options.disk.as_ref().ok_or("the `lsm` backend requires a data directory");
-        let disk = disk.map_err(|it| failed(it.into()))?;
+        let Some(disk) = &options.disk else {
+            return Err(failed("the `lsm` backend requires a data directory".into()));
+        };
         let store = LsmStorage::open(options, disk, readers)
             .map_err(|error| failed(format!("{}: {error}", disk.directory.display()).into()))?;
         Ok(Box::new(store) as Box<dyn Storage>)
@@ -183,9 +178,8 @@ pub(crate) fn backend() -> Backend {
 
 /// Returns true if another backend has written to a shard's directory.
 fn is_foreign(directory: &Path) -> io::Result<bool> {
-    let mut entries = fs::read_dir(directory)?;
-    entries
-        .try_fold(false, |is_foreign, entry| Ok(is_foreign || entry?.file_name() != LSM_DIRECTORY))
+    let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
+    Ok(entries.iter().any(|entry| entry.file_name() != LSM_DIRECTORY))
 }
 
 impl LsmStorage {
@@ -196,7 +190,7 @@ impl LsmStorage {
         let directory = disk.directory.join(LSM_DIRECTORY);
         let record_bytes = disk.cache_bytes_max / RECORD_CACHE_DIVISOR;
         // The size of the block cache is fixed when the trees are opened.
-        let allowed_bytes = options.memory_bytes_max.map_or(u64::MAX, |limit| limit / 8);
+        let allowed_bytes = options.memory_bytes_max.unwrap_or(u64::MAX) / BLOCK_CACHE_DIVISOR;
         let trees =
             Trees::open(&directory, (disk.cache_bytes_max - record_bytes).min(allowed_bytes))?;
         let state = trees.read_state()?.unwrap_or_default();
@@ -224,13 +218,7 @@ impl LsmStorage {
             cache_bytes_max: record_bytes,
             memory_bytes_max: None,
             resident: ResidentSet::default(),
-            cache: MemoryStorage::new(&Options {
-                memory_bytes_max: Some(record_bytes),
-                eviction: Eviction::Lfu,
-                disk: None,
-                tombstones: Tombstones::Drop,
-                ..options.clone()
-            }),
+            cache: MemoryStorage::new_cache(options, record_bytes),
             loads: Loads::default(),
             listings: Listings::default(),
             state: StoreState { is_clearing: false, ..state },
@@ -249,7 +237,9 @@ impl LsmStorage {
             last_sample: None,
             now: WallTime::EPOCH,
             rng: Rng::with_seed(options.seed),
-            counters: Counters::default(),
+            counters: Stats::default(),
+            log_counters: LogStats::default(),
+            damaged_count: Cell::new(0),
             observer: None,
         };
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
@@ -263,12 +253,7 @@ impl LsmStorage {
             return Some(entry.stored.as_ref().map(|stored| stored.meta(key.len())));
         }
         let record = self.cache.find_record(token, key)?;
-        Some(Some(RecordMeta {
-            version: record.version,
-            expires_at: record.expires_at,
-            value_len: Some(record.value.len()),
-            key_len: key.len(),
-        }))
+        Some(Some(RecordMeta::from_mutation(&record.mutation(key))))
     }
 
     /// Replaces or removes a key's record, both in memory and in the next batch.
@@ -297,7 +282,7 @@ impl LsmStorage {
             if old.is_separated() && !meta.is_some_and(|meta| meta.is_separated()) {
                 batch.remove(values, &tree_key[..]);
             }
-            if let Some(at) = old.expires_at.filter(|_| old.is_value()) {
+            if let Some(at) = old.value_expiry() {
                 batch.remove(expiries, expiry_key(at, &tree_key));
             }
         }
@@ -309,7 +294,7 @@ impl LsmStorage {
                 if let Some(value) = &stored.value {
                     batch.insert(values, &tree_key[..], value.clone());
                 }
-                if let Some(at) = mutation.expires_at.filter(|_| mutation.value.is_some()) {
+                if let Some(at) = meta.and_then(|meta| meta.value_expiry()) {
                     let stub = StoredRecord::stub(mutation).record;
                     let key = expiry_key(at, &tree_key);
                     if self.pending.expiry_min.as_ref().is_none_or(|first| key < *first) {
@@ -339,11 +324,12 @@ impl LsmStorage {
     fn expire(&mut self, token: Token, key: &[u8], meta: RecordMeta) {
         self.counters.expired_count += 1;
         let RecordMeta { version, expires_at, .. } = meta;
-        if let Some(observer) = self.observer.as_ref().filter(|_| version > self.state.cleared) {
+        let is_cleared = version <= self.state.cleared;
+        if !is_cleared && let Some(observer) = &self.observer {
             observer(StoreEvent::Removed { token, key: Some(key), cause: RemovalCause::Expired });
         }
         // A cleared record needs no tombstone, because the floor covers it.
-        if self.tombstones == Tombstones::Keep && version > self.state.cleared {
+        if self.tombstones == Tombstones::Keep && !is_cleared {
             let tombstone = Mutation::new(key, None, version).with_expiry(expires_at);
             self.replace(token, key, Some(meta), Some(&tombstone));
         } else {
@@ -364,7 +350,7 @@ impl LsmStorage {
         let keeps_tombstones = self.tombstones == Tombstones::Keep;
         let is_dead = mutation.expires_at.is_some_and(|at| at <= now) && !keeps_tombstones;
         self.state.version_max = self.state.version_max.max(mutation.version);
-        self.counters.record_count += 1;
+        self.log_counters.record_count += 1;
         if mutation.value.is_some() && !is_dead {
             self.replace(token, mutation.key, old, Some(mutation));
         } else if keeps_tombstones {
@@ -386,9 +372,8 @@ impl LsmStorage {
             self.must_sync = true;
             return Err(Error::DiskFull);
         }
-        let limit =
-            self.memory_bytes_max.map_or(RESIDENT_BYTES_MAX, |it| it / 4).min(RESIDENT_BYTES_MAX);
-        if self.resident.bytes() > limit && self.resident.is_dirty() {
+        let share = self.memory_bytes_max.unwrap_or(u64::MAX) / RESIDENT_DIVISOR;
+        if self.resident.bytes() > share.min(RESIDENT_BYTES_MAX) && self.resident.is_dirty() {
             return Err(Error::Busy(self.loads.wait_for_space()));
         }
         Ok(())
@@ -409,8 +394,8 @@ impl LsmStorage {
         }
         let mut pending = std::mem::replace(&mut self.pending, PendingBatch::new(&self.trees));
         pending.batch.insert(&self.trees.state, record::STATE_KEY, self.state.encode());
-        self.counters.commit_count += 1;
-        self.counters.written_bytes += pending.bytes;
+        self.log_counters.commit_count += 1;
+        self.log_counters.written_bytes += pending.bytes;
         self.written_expiry = pending.expiry_min;
         let sync = match self.durability {
             _ if self.must_sync => SyncPolicy::Now,
@@ -423,14 +408,10 @@ impl LsmStorage {
         if let Some(job) = pending.clear_job {
             self.writer.send(job);
         }
-        let memtable_bytes_max =
-            self.memory_bytes_max.map_or(u64::MAX, |bytes| (bytes / 8).max(MEMTABLE_BYTES_MIN));
-        self.writer.send(Job::Write {
-            batch: pending.batch,
-            through: self.appended,
-            sync,
-            memtable_bytes_max,
-        });
+        let share = self.memory_bytes_max.unwrap_or(u64::MAX) / MEMTABLE_DIVISOR;
+        let memtable_bytes_max = share.max(MEMTABLE_BYTES_MIN);
+        let through = self.appended;
+        self.writer.send(Job::Write { batch: pending.batch, through, sync, memtable_bytes_max });
     }
 
     fn poll_completions(&mut self) {
@@ -444,11 +425,13 @@ impl LsmStorage {
         match completion {
             Completion::Written { through, is_durable, free_bytes, is_job, nanos } => {
                 self.free_bytes = free_bytes;
-                self.is_writing &= !is_job;
+                if is_job {
+                    self.is_writing = false;
+                }
                 if is_durable {
-                    self.counters.sync_count += 1;
-                    self.counters.sync_nanos_last = nanos;
-                    self.counters.sync_nanos_max = self.counters.sync_nanos_max.max(nanos);
+                    self.log_counters.sync_count += 1;
+                    self.log_counters.sync_nanos_last = nanos;
+                    self.log_counters.sync_nanos_max = self.log_counters.sync_nanos_max.max(nanos);
                 }
                 self.on_written(through, is_durable);
             }
@@ -483,7 +466,9 @@ impl LsmStorage {
             self.durable = self.durable.max(through);
         }
         self.written = through;
-        if let Some(expiry) = self.written_expiry.take_if(|_| !self.is_writing) {
+        if !self.is_writing
+            && let Some(expiry) = self.written_expiry.take()
+        {
             // The tree now has this entry, so the expiry sweep must not skip it.
             self.expiry_cursor = expiry.min(std::mem::take(&mut self.expiry_cursor));
         }
@@ -499,30 +484,21 @@ impl LsmStorage {
 
     /// Counts and logs a failed read, and returns the error for the reader.
     fn report_read_error(&mut self, error: &fjall::Error) -> ReadError {
-        self.counters.read_error_count += 1;
+        self.log_counters.read_error_count += 1;
         tracing::error!(directory = %self.directory.display(), %error, "cannot read a record");
         ReadError::Disk { file: LSM_DIRECTORY.to_owned(), offset: 0, reason: error.to_string() }
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.resident.bytes() + self.cache.bytes()
+        self.resident.bytes() + self.cache.memory_bytes()
     }
 }
 
 /// Caches a record that is no longer resident.
 fn cache_entry(cache: &mut MemoryStorage, token: Token, entry: &resident::Entry, now: WallTime) {
-    let mutation = entry.stored.as_ref().and_then(|stored| stored.mutation(&entry.key));
-    if let Some(mutation) = mutation.filter(|mutation| mutation.value.is_some()) {
+    if let Some(mutation) = entry.mutation().filter(|mutation| mutation.value.is_some()) {
         cache.put_record(token, &mutation, now);
     }
-}
-
-fn check_size(mutation: &Mutation<'_>) -> Result<(), Error> {
-    let (key_bytes, value_bytes) = (mutation.key.len(), mutation.value.map_or(0, <[u8]>::len));
-    if key_bytes > KEY_LEN_MAX || value_bytes > VALUE_LEN_MAX {
-        return Err(Error::TooLarge { key_bytes, value_bytes });
-    }
-    Ok(())
 }
 
 impl PendingBatch {

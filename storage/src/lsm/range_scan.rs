@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use gridkv_cluster::{TokenKey, Version, WallTime};
 
 use super::record::{self, RecordMeta, tree_key};
-use super::threads::{ReadRequest, Trees, corruption_error};
+use super::threads::{ReadRequest, Trees};
 use super::{LsmStorage, scan};
 use crate::backend::{KeyRange, LogPosition, Step, Ticket};
 
@@ -25,6 +25,8 @@ pub(super) struct Query {
     range: KeyRange,
     pub(super) count: usize,
     token_key: TokenKey,
+    /// The query is sent once the trees have all writes up to this position.
+    after: LogPosition,
     /// Records up to this version have been cleared.
     cleared_through: Version,
     /// True if some cleared records may still be in the trees, so that each key must be looked up.
@@ -41,7 +43,8 @@ pub(super) struct Listing {
 /// Queries that have not been sent yet, and results whose tickets have not been released.
 #[derive(Default)]
 pub(super) struct Listings {
-    pub(super) waiting: Vec<(LogPosition, Ticket, Query)>,
+    pub(super) waiting: Vec<(Ticket, Query)>,
+    /// The requested range, and its result once the query has completed.
     by_ticket: BTreeMap<Ticket, (KeyRange, Option<Listing>)>,
 }
 
@@ -89,10 +92,8 @@ impl LsmStorage {
                 visit(key);
             }
         }
-        assert!(
-            listing.next.as_ref().is_none_or(|next| *next > range.first),
-            "a range scan makes progress"
-        );
+        let makes_progress = listing.next.as_ref().is_none_or(|next| *next > range.first);
+        assert!(makes_progress, "a range scan makes progress");
         Step::Done(listing.next.clone())
     }
 
@@ -103,10 +104,11 @@ impl LsmStorage {
             range: range.clone(),
             count: budget.clamp(1, scan::STEP_COUNT_MAX),
             token_key: self.token_key.clone(),
+            after: self.appended,
             cleared_through: self.state.cleared,
             is_sweeping: self.sweep_cursor.is_some(),
         };
-        self.listings.waiting.push((self.appended, ticket, query));
+        self.listings.waiting.push((ticket, query));
         self.listings.by_ticket.insert(ticket, (range.clone(), None));
         self.send_listings();
         ticket
@@ -115,9 +117,8 @@ impl LsmStorage {
     /// Sends the queries whose preceding writes have reached the trees. After a failure, all
     /// queries are sent and see whatever the trees have.
     pub(super) fn send_listings(&mut self) {
-        let (written, has_failed) = (self.written, self.has_failed);
-        let can_send = |(at, _, _): &mut (LogPosition, _, _)| has_failed || *at <= written;
-        for (_, ticket, query) in self.listings.waiting.extract_if(.., can_send) {
+        let can_send = |query: &Query| self.has_failed || query.after <= self.written;
+        for (ticket, query) in self.listings.waiting.extract_if(.., |(_, query)| can_send(query)) {
             self.loads.count_request();
             self.readers.send(ReadRequest::Range { query, ticket }, &self.trees, &self.replies);
         }
@@ -130,6 +131,7 @@ impl Query {
         let listing = Listing::default();
         let mut builder = ListingBuilder { query: &self, trees, listing, examined: 0, bytes: 0 };
         let KeyRange { first, end } = &self.range;
+        // The trees do not accept an empty key, so `names` has no entry for it.
         if first.is_empty()
             && let Some(meta) = self.lookup(trees, &[])?
         {
@@ -149,8 +151,7 @@ impl Query {
         let mut group = PrefixGroup::default();
         for guard in names {
             let (name, value) = guard.into_inner()?;
-            let (key, expires_at) =
-                record::decode_name_value(&name, &value).map_err(|_| corruption_error())?;
+            let (key, expires_at) = record::decode_name_value(&name, &value)?;
             if !self.range.contains(&key) {
                 continue;
             }
@@ -221,6 +222,7 @@ impl ListingBuilder<'_> {
         Ok(false)
     }
 
+    /// Drains a group into the listing. Returns true if the listing is full.
     fn add_all(&mut self, group: &mut PrefixGroup) -> fjall::Result<bool> {
         for (key, expires_at) in std::mem::take(&mut group.0) {
             if self.add(key, expires_at)? {

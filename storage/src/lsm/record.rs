@@ -16,6 +16,7 @@
 //! full key.
 
 use std::borrow::Cow;
+use std::io;
 
 use fjall::Slice;
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, TokenKey, Version, WallTime, mutation};
@@ -131,6 +132,11 @@ impl RecordMeta {
         self.is_value().then_some(self.expires_at)
     }
 
+    /// Returns the expiry of a value. That of a tombstone has already taken effect.
+    pub(super) const fn value_expiry(&self) -> Option<WallTime> {
+        if self.is_value() { self.expires_at } else { None }
+    }
+
     pub(super) fn is_expired(&self, now: WallTime) -> bool {
         self.expires_at.is_some_and(|expires_at| expires_at <= now)
     }
@@ -162,6 +168,12 @@ pub(super) struct StoredRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DecodeError;
 
+impl From<DecodeError> for fjall::Error {
+    fn from(_: DecodeError) -> Self {
+        io::Error::new(io::ErrorKind::InvalidData, "a record is damaged").into()
+    }
+}
+
 impl StoredRecord {
     pub(super) fn new(mutation: &Mutation<'_>) -> Self {
         match mutation.value.filter(|value| value.len() > INLINE_BYTES_MAX) {
@@ -172,12 +184,9 @@ impl StoredRecord {
 
     /// Encodes the record with its value replaced by its length.
     pub(super) fn stub(mutation: &Mutation<'_>) -> Self {
-        let length = mutation.value.map_or(0, <[u8]>::len) as u64;
-        let length = length.to_be_bytes();
-        Self {
-            record: encode(SEPARATED, &Mutation { value: Some(&length), ..*mutation }),
-            value: None,
-        }
+        let length = (mutation.value.map_or(0, <[u8]>::len) as u64).to_be_bytes();
+        let record = encode(SEPARATED, &Mutation { value: Some(&length), ..*mutation });
+        Self { record, value: None }
     }
 
     /// Validates bytes read from the tree. `key` is the part of their tree key after the token.
@@ -201,7 +210,7 @@ impl StoredRecord {
 
     /// Returns the full key, given the part `in_tree` that the tree key holds.
     pub(super) fn key<'a>(&'a self, in_tree: &'a [u8]) -> &'a [u8] {
-        let key = self.validated_parts().1.key;
+        let (_, Mutation { key, .. }) = self.validated_parts();
         if key.is_empty() { in_tree } else { key }
     }
 
@@ -246,26 +255,25 @@ pub(super) struct Totals {
     pub(super) payload_bytes: u64,
 }
 
-fn expiry_ms(meta: &RecordMeta) -> u128 {
-    meta.expires_at.filter(|_| meta.is_value()).map_or(0, |at| at.as_millis().into())
-}
-
 impl Totals {
     pub(super) fn add(&mut self, meta: &RecordMeta) {
-        let is_value = u64::from(meta.is_value());
-        self.key_count += is_value;
-        self.tombstone_count += 1 - is_value;
-        self.expiring_key_count += u64::from(meta.is_value() && meta.expires_at.is_some());
-        self.expiry_sum_ms += expiry_ms(meta);
+        self.key_count += u64::from(meta.is_value());
+        self.tombstone_count += u64::from(!meta.is_value());
+        if let Some(expires_at) = meta.value_expiry() {
+            self.expiring_key_count += 1;
+            self.expiry_sum_ms += u128::from(expires_at.as_millis());
+        }
         self.payload_bytes += meta.payload_bytes();
     }
 
     pub(super) fn subtract(&mut self, meta: &RecordMeta) {
-        let is_value = u64::from(meta.is_value());
-        self.key_count -= is_value;
-        self.tombstone_count -= 1 - is_value;
-        self.expiring_key_count -= u64::from(meta.is_value() && meta.expires_at.is_some());
-        self.expiry_sum_ms = self.expiry_sum_ms.saturating_sub(expiry_ms(meta));
+        self.key_count -= u64::from(meta.is_value());
+        self.tombstone_count -= u64::from(!meta.is_value());
+        if let Some(expires_at) = meta.value_expiry() {
+            self.expiring_key_count -= 1;
+            // The sum may omit records that were written before it was persisted.
+            self.expiry_sum_ms = self.expiry_sum_ms.saturating_sub(expires_at.as_millis().into());
+        }
         self.payload_bytes -= meta.payload_bytes();
     }
 }
@@ -288,50 +296,58 @@ pub(super) struct StoreState {
 /// value types, and format 4 added receipts.
 const FORMAT: u64 = 4;
 const FORMAT_MIN: u64 = 2;
-const FIELD_COUNT: usize = 14;
+const FLAG_CLEARING: u64 = 1;
+const FLAG_SWEEPING: u64 = 2;
 
 impl StoreState {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let Self { version_max, floor, cleared, promised, totals, .. } = self;
-        let versions = [version_max, floor, cleared, promised];
-        let versions = versions.map(|it| [it.timestamp.0, u64::from(it.node.0)]);
+        let clearing = if self.is_clearing { FLAG_CLEARING } else { 0 };
+        let sweeping = if self.is_sweeping { FLAG_SWEEPING } else { 0 };
+        let mut fields = vec![FORMAT, clearing | sweeping];
+        for version in [self.version_max, self.floor, self.cleared, self.promised] {
+            fields.extend([version.timestamp.0, u64::from(version.node.0)]);
+        }
         let Totals { key_count, expiring_key_count, tombstone_count, payload_bytes, expiry_sum_ms } =
-            *totals;
-        let totals = [key_count, expiring_key_count, tombstone_count, payload_bytes];
-        let flags = u64::from(self.is_clearing) | u64::from(self.is_sweeping) << 1;
-        let fields = [FORMAT, flags].into_iter().chain(versions.concat());
-        fields.chain(totals).flat_map(u64::to_be_bytes).chain(expiry_sum_ms.to_be_bytes()).collect()
+            self.totals;
+        fields.extend([key_count, expiring_key_count, tombstone_count, payload_bytes]);
+        fields.into_iter().flat_map(u64::to_be_bytes).chain(expiry_sum_ms.to_be_bytes()).collect()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (fields, rest) =
-            bytes.split_at_checked(FIELD_COUNT * size_of::<u64>()).ok_or(DecodeError)?;
-        // Stores created before this sum was persisted start it at zero.
-        let sum =
-            if rest.is_empty() { [0; 16] } else { rest.try_into().map_err(|_| DecodeError)? };
-        let (fields, expiry_sum_ms) = (fields.as_chunks().0, u128::from_be_bytes(sum));
-        let fields: Vec<u64> = fields.iter().map(|it| u64::from_be_bytes(*it)).collect();
-        if !(FORMAT_MIN..=FORMAT).contains(&fields[0]) {
+    pub(super) fn decode(mut bytes: &[u8]) -> Result<Self, DecodeError> {
+        if !(FORMAT_MIN..=FORMAT).contains(&take_u64(&mut bytes)?) {
             return Err(DecodeError);
         }
-        let version = |at: usize| {
-            let node = u16::try_from(fields[at + 1]).map_err(|_| DecodeError)?;
-            Ok(Version { timestamp: Timestamp(fields[at]), node: NodeId(node) })
-        };
+        let flags = take_u64(&mut bytes)?;
         Ok(Self {
-            version_max: version(2)?,
-            floor: version(4)?,
-            cleared: version(6)?,
-            promised: version(8)?,
+            is_clearing: flags & FLAG_CLEARING != 0,
+            is_sweeping: flags & FLAG_SWEEPING != 0,
+            version_max: take_version(&mut bytes)?,
+            floor: take_version(&mut bytes)?,
+            cleared: take_version(&mut bytes)?,
+            promised: take_version(&mut bytes)?,
             totals: Totals {
-                key_count: fields[10],
-                expiring_key_count: fields[11],
-                tombstone_count: fields[12],
-                payload_bytes: fields[13],
-                expiry_sum_ms,
+                key_count: take_u64(&mut bytes)?,
+                expiring_key_count: take_u64(&mut bytes)?,
+                tombstone_count: take_u64(&mut bytes)?,
+                payload_bytes: take_u64(&mut bytes)?,
+                expiry_sum_ms: match bytes {
+                    // Stores created before this sum was persisted start it at zero.
+                    [] => 0,
+                    sum => u128::from_be_bytes(sum.try_into().map_err(|_| DecodeError)?),
+                },
             },
-            is_clearing: fields[1] & 1 != 0,
-            is_sweeping: fields[1] & 2 != 0,
         })
     }
+}
+
+fn take_u64(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
+    let (field, rest) = bytes.split_first_chunk().ok_or(DecodeError)?;
+    *bytes = rest;
+    Ok(u64::from_be_bytes(*field))
+}
+
+fn take_version(bytes: &mut &[u8]) -> Result<Version, DecodeError> {
+    let timestamp = Timestamp(take_u64(bytes)?);
+    let node = u16::try_from(take_u64(bytes)?).map_err(|_| DecodeError)?;
+    Ok(Version { timestamp, node: NodeId(node) })
 }

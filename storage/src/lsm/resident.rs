@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
-use gridkv_cluster::{Token, Version};
+use gridkv_cluster::{Mutation, Token, Version};
 use smallvec::SmallVec;
 
 use super::record::{RecordMeta, StoredRecord};
@@ -34,6 +34,15 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    pub(super) fn mutation(&self) -> Option<Mutation<'_>> {
+        self.stored.as_ref()?.mutation(&self.key)
+    }
+
+    /// Returns true if the key is unpinned and the tree, complete up to `flushed`, has its writes.
+    fn is_unused(&self, flushed: LogPosition) -> bool {
+        self.pin_count == 0 && self.written_at <= flushed
+    }
+
     fn bytes(&self) -> u64 {
         let stored = self.stored.as_ref().map_or(0, StoredRecord::bytes);
         (size_of::<Self>() + self.key.len() + stored) as u64
@@ -57,9 +66,6 @@ pub(super) struct ResidentSet {
 impl ResidentSet {
     #[inline]
     pub(super) fn find(&self, token: Token, key: &[u8]) -> Option<&Entry> {
-        if self.by_token.is_empty() {
-            return None;
-        }
         self.by_token.get(&token)?.iter().find(|entry| *entry.key == *key)
     }
 
@@ -132,7 +138,7 @@ impl ResidentSet {
         let flushed = self.flushed;
         let (entry, _) = self.entry(token, key);
         entry.pin_count = entry.pin_count.checked_sub(1).expect("the key is pinned");
-        let is_releasable = entry.pin_count == 0 && entry.written_at <= flushed && !is_being_read;
+        let is_releasable = entry.is_unused(flushed) && !is_being_read;
         is_releasable.then(|| self.remove(token, key))
     }
 
@@ -161,11 +167,8 @@ impl ResidentSet {
         {
             self.dirty.pop_front();
             let Some(entries) = self.by_token.get(&token) else { continue };
-            let is_releasable = |entry: &&Entry| {
-                entry.pin_count == 0
-                    && entry.written_at <= through
-                    && !is_being_read(token, &entry.key)
-            };
+            let is_releasable =
+                |entry: &&Entry| entry.is_unused(through) && !is_being_read(token, &entry.key);
             let released: SmallVec<[Box<[u8]>; 1]> =
                 entries.iter().filter(is_releasable).map(|it| it.key.clone()).collect();
             for key in released {
@@ -201,8 +204,7 @@ impl ResidentSet {
 
     /// Removes a key that was resident only because of an in-flight read.
     pub(super) fn remove_if_unused(&mut self, token: Token, key: &[u8]) {
-        let flushed = self.flushed;
-        if self.find(token, key).is_some_and(|it| it.pin_count == 0 && it.written_at <= flushed) {
+        if self.find(token, key).is_some_and(|entry| entry.is_unused(self.flushed)) {
             self.remove(token, key);
         }
     }

@@ -4,10 +4,10 @@ use fjall::Slice;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Token, WallTime};
 
+use super::LsmStorage;
 use super::loads::LoadKey;
-use super::record::{RecordMeta, StoredRecord, split_expiry_key, split_tree_key};
-use super::threads::{ReadRequest, corruption_error};
-use super::{LsmStorage, Trees};
+use super::record::{DecodeError, RecordMeta, StoredRecord, split_expiry_key, split_tree_key};
+use super::threads::{ReadRequest, Trees};
 use crate::backend::{Step, Ticket};
 
 /// Maximum number of records visited in one step of a scan.
@@ -20,6 +20,9 @@ const CURSOR_ALIGNMENT: u64 = 1 << 11;
 
 /// Sorts after every key in `expiries`.
 const LAST_EXPIRY: [u8; 8] = [0xff; 8];
+
+/// The records of one step in token order, and the token at which to resume.
+pub(super) type ScanPage = (Vec<ScannedRecord>, Option<Token>);
 
 /// A record found by a scan.
 pub(super) struct ScannedRecord {
@@ -40,25 +43,16 @@ impl ScannedRecord {
 }
 
 impl LsmStorage {
-    /// Returns the records of a token range in order, and the token at which to resume. Stops after
-    /// examining about `budget` records.
-    pub(super) fn scan_visible(
-        &self,
-        span: TokenRange,
-        budget: usize,
-    ) -> fjall::Result<(Vec<ScannedRecord>, Option<Token>)> {
+    /// Scans a token range. Stops after examining about `budget` records.
+    pub(super) fn scan_visible(&self, span: TokenRange, budget: usize) -> fjall::Result<ScanPage> {
         let (mut found, next) = self.scan_raw(span, budget)?;
         found.retain(|it| it.meta().version > self.state.cleared);
         Ok((found, next))
     }
 
     /// Like [`Self::scan_visible`], but includes cleared records.
-    pub(super) fn scan_raw(
-        &self,
-        TokenRange { first, last }: TokenRange,
-        budget: usize,
-    ) -> fjall::Result<(Vec<ScannedRecord>, Option<Token>)> {
-        let (first, last) = (first.max(self.range.first()), last.min(self.range.last()));
+    pub(super) fn scan_raw(&self, span: TokenRange, budget: usize) -> fjall::Result<ScanPage> {
+        let (first, last) = (span.first.max(self.range.first()), span.last.min(self.range.last()));
         if first > last {
             return Ok((Vec::new(), None));
         }
@@ -71,9 +65,9 @@ impl LsmStorage {
             let next = [in_tree, resident.peek().map(|(token, _)| *token)];
             let Some(token) = next.into_iter().flatten().min() else { return Ok((found, None)) };
             let aligned = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
-            if (examined >= budget.max(1) || value_bytes >= STEP_BYTES_MAX)
-                && last_seen.is_some_and(|last| aligned > last)
-            {
+            let is_step_full = examined >= budget.max(1) || value_bytes >= STEP_BYTES_MAX;
+            // Resuming at the aligned token must not visit a record again.
+            if is_step_full && last_seen.is_some_and(|last| aligned > last) {
                 return Ok((found, Some(aligned)));
             }
             last_seen = Some(token);
@@ -102,11 +96,7 @@ impl LsmStorage {
     }
 
     /// Like [`Self::scan_visible`], but first has a reader thread fetch the blocks into the cache.
-    pub(super) fn scan_cached(
-        &mut self,
-        from: Token,
-        budget: usize,
-    ) -> Step<(Vec<ScannedRecord>, Option<Token>)> {
+    pub(super) fn scan_cached(&mut self, from: Token, budget: usize) -> Step<ScanPage> {
         let budget = budget.clamp(1, STEP_COUNT_MAX);
         let from = from.max(self.range.first());
         if !self.loads.has_blocks(from) {
@@ -153,7 +143,7 @@ impl LsmStorage {
         let mut found = Vec::new();
         for guard in self.trees.expiries.range(&self.expiry_cursor[..]..) {
             let (key, stub) = guard.into_inner()?;
-            let (at, tree_key) = split_expiry_key(&key).ok_or_else(corruption_error)?;
+            let (at, tree_key) = split_expiry_key(&key).ok_or(DecodeError)?;
             if at > now || found.len() >= budget {
                 return Ok((found, key.to_vec()));
             }
@@ -169,8 +159,8 @@ impl LsmStorage {
 }
 
 fn decode(tree_key: &[u8], record: Slice) -> fjall::Result<ScannedRecord> {
-    let (token, key) = split_tree_key(tree_key).ok_or_else(corruption_error)?;
-    let stored = StoredRecord::decode(record, key).map_err(|_| corruption_error())?;
+    let (token, key) = split_tree_key(tree_key).ok_or(DecodeError)?;
+    let stored = StoredRecord::decode(record, key)?;
     Ok(ScannedRecord { token, key: key.into(), stored })
 }
 

@@ -8,14 +8,15 @@ use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 use super::loads::LoadKey;
 use super::record::{self, RecordMeta, StoreState, StoredRecord, Totals};
 use super::resident::Entry as ResidentEntry;
-use super::scan::ScannedRecord;
+use super::scan::{ScanPage, ScannedRecord};
 use super::threads::{DELETION_BYTES_MIN, FREE_BYTES_MIN, Job, ReadRequest};
-use super::{LsmStorage, PendingBatch, Sample, cache_entry, check_size};
+use super::{LsmStorage, PendingBatch, Sample, cache_entry};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
     Lookup, Observer, ReadError, Record, Records, Replicable, Reporting, Reserve, Stats, Step,
     Ticket, Tombstones,
 };
+use crate::memory::check_size;
 
 /// Maximum number of records read for one ticket. The limit is a count because record sizes are
 /// unknown until they are read.
@@ -112,6 +113,7 @@ impl Records for LsmStorage {
         now: WallTime,
         _: Reserve,
     ) -> Result<Applied, Error> {
+        // A repair may use half of the space that client writes leave for deletions.
         self.check_and_merge(token, mutation, now, FREE_BYTES_MIN.midpoint(DELETION_BYTES_MIN))
     }
 
@@ -134,10 +136,8 @@ impl Records for LsmStorage {
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         for (token, mutation) in mutations {
             let meta = self.meta(*token, mutation.key).expect("the key is loaded");
-            assert!(
-                meta.is_none_or(|meta| meta.version < mutation.version),
-                "the write is newer than the record"
-            );
+            let is_newer = meta.is_none_or(|meta| meta.version < mutation.version);
+            assert!(is_newer, "the write is newer than the record");
             self.merge(*token, mutation, now, meta);
         }
     }
@@ -154,7 +154,7 @@ impl Records for LsmStorage {
     fn load_blocking(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
         let read = self.trees.read(&record::tree_key(&self.token_key, token, key));
         let stored = read.map_err(|error| self.report_read_error(&error))?;
-        self.counters.read_count += 1;
+        self.log_counters.read_count += 1;
         self.pin(token, key, stored, 1);
         Ok(self.loads.pinned_ticket((token, key.into())))
     }
@@ -198,7 +198,7 @@ impl Log for LsmStorage {
         let can_write = !self.is_writing && !self.has_failed;
         let has_work = can_write && (self.must_sync || !self.pending.is_empty());
         let is_due = has_work || self.loads.has_ready() || self.sweep_cursor.is_some();
-        is_due.then_some(Instant::ZERO).or_else(|| self.cache.next_tick_at())
+        if is_due { Some(Instant::ZERO) } else { self.cache.next_tick_at() }
     }
 
     fn appended(&self) -> LogPosition {
@@ -240,25 +240,16 @@ impl Log for LsmStorage {
 
     fn log_stats(&self) -> Option<LogStats> {
         let trees = &self.trees;
-        let counters = &self.counters;
         Some(LogStats {
             disk_bytes: trees.database.disk_space().unwrap_or(0),
             live_bytes: self.state.totals.payload_bytes,
             segment_count: (trees.records.table_count() + trees.values.table_count()) as u64,
-            record_count: counters.record_count,
-            commit_count: counters.commit_count,
-            sync_count: counters.sync_count,
-            written_bytes: counters.written_bytes,
-            read_count: counters.read_count,
-            damaged_count: counters.damaged_count.get(),
-            read_error_count: counters.read_error_count,
-            sync_nanos_last: counters.sync_nanos_last,
-            sync_nanos_max: counters.sync_nanos_max,
-            cache_bytes: self.cache.bytes() + trees.database.cache_size(),
+            damaged_count: self.damaged_count.get(),
+            cache_bytes: self.cache.memory_bytes() + trees.database.cache_size(),
             buffer_bytes: self.resident.bytes() + trees.database.write_buffer_size(),
             failed_count: u64::from(self.has_failed),
             full_count: u64::from(self.free_bytes < FREE_BYTES_MIN),
-            ..LogStats::default()
+            ..self.log_counters
         })
     }
 }
@@ -409,8 +400,8 @@ impl Keyspace for LsmStorage {
         let mut collected = 0;
         for record in &found {
             // The in-memory state may be newer than the tree.
-            let meta = self.meta(record.token, record.key()).unwrap_or_else(|| Some(record.meta()));
-            if meta.is_some_and(|meta| meta == record.meta()) {
+            let known = self.meta(record.token, record.key());
+            if known.is_none_or(|meta| meta == Some(record.meta())) {
                 self.expire(record.token, record.key(), record.meta());
                 collected += 1;
             }
@@ -484,6 +475,7 @@ impl Keyspace for LsmStorage {
         state.cleared = version;
         self.cache.remove_all();
         if version < state.version_max {
+            // Newer records may exist, so the older ones must be removed one by one.
             state.is_sweeping = true;
             self.sweep_cursor = Some(self.range.first());
             self.clear_position = self.append();
@@ -493,6 +485,7 @@ impl Keyspace for LsmStorage {
             self.continue_clearing(CLEARED_PER_CALL);
             return Ok(());
         }
+        // Every record is cleared, so the writer empties the trees and the pending batch is moot.
         state.totals = Totals::default();
         self.sweep_cursor = None;
         self.wiped = version;
@@ -519,17 +512,12 @@ impl Keyspace for LsmStorage {
             payload_bytes,
             memory_bytes: self.memory_bytes(),
             fragmentation_bytes: self.cache.fragmentation_bytes(),
-            hit_count: self.counters.hit_count,
-            miss_count: self.counters.miss_count,
-            shared_read_count: 0,
-            expired_count: self.counters.expired_count,
-            evicted_count: 0,
+            ..self.counters
         }
     }
 
     fn reset_stats(&mut self) {
-        let counters = &mut self.counters;
-        (counters.hit_count, counters.miss_count, counters.expired_count) = (0, 0, 0);
+        self.counters = Stats::default();
     }
 
     fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, _: Eviction) {
@@ -563,7 +551,7 @@ impl LsmStorage {
         key: &[u8],
         result: fjall::Result<Option<StoredRecord>>,
     ) {
-        self.counters.read_count += 1;
+        self.log_counters.read_count += 1;
         let (stored, result) = match result {
             Ok(stored) => (stored, Ok(())),
             Err(error) => (None, Err(self.report_read_error(&error))),
@@ -588,7 +576,7 @@ impl LsmStorage {
             // nor its expiry.
             self.replace(token, key, Some(meta), None);
         }
-        self.resident.pin(token, key, stored.filter(|_| removed.is_none()), count);
+        self.resident.pin(token, key, if removed.is_some() { None } else { stored }, count);
     }
 
     /// Removes cleared records that are still in the trees but are already invisible to lookups.
@@ -597,6 +585,7 @@ impl LsmStorage {
         let cleared = self.state.cleared;
         let scanned = self.scan_raw(TokenRange { first: from, last: Token::MAX }, budget);
         let Ok((found, next)) = scanned.inspect_err(|error| self.report_damage(error)) else {
+            // `is_sweeping` stays set, so the removal starts again after a restart.
             self.sweep_cursor = None;
             return;
         };
@@ -613,11 +602,7 @@ impl LsmStorage {
 
     /// Runs a scan step for a caller that cannot wait. An error is counted as damage, because the
     /// scan is then incomplete.
-    fn scan_blocking(
-        &self,
-        span: TokenRange,
-        budget: usize,
-    ) -> (Vec<ScannedRecord>, Option<Token>) {
+    fn scan_blocking(&self, span: TokenRange, budget: usize) -> ScanPage {
         self.scan_visible(span, budget).unwrap_or_else(|error| {
             self.report_damage(&error);
             (Vec::new(), None)
@@ -628,16 +613,15 @@ impl LsmStorage {
         tracing::error!(
             directory = %self.directory.display(), %error, "cannot read records during a scan"
         );
-        self.counters.damaged_count.set(self.counters.damaged_count.get() + 1);
+        self.damaged_count.set(self.damaged_count.get() + 1);
     }
 }
 
 fn lookup(entry: &ResidentEntry, now: WallTime) -> Lookup<'_> {
-    let mutation = entry.stored.as_ref().and_then(|stored| stored.mutation(&entry.key));
-    let record = mutation.as_ref().and_then(Record::from_mutation);
-    record
-        .filter(|it| it.expires_at.is_none_or(|at| at > now))
-        .map_or(Lookup::Absent, Lookup::Found)
+    match entry.mutation().as_ref().and_then(Record::from_mutation) {
+        Some(record) if record.expires_at.is_none_or(|at| at > now) => Lookup::Found(record),
+        _ => Lookup::Absent,
+    }
 }
 
 fn scan_entry(found: &ScannedRecord) -> Entry<'_> {

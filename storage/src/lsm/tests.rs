@@ -33,6 +33,13 @@ fn open(directory: &TempDir, tombstones: Tombstones) -> Box<dyn Storage> {
     Registry::new().get("lsm").unwrap().open(&options).unwrap()
 }
 
+/// Creates a store that drops tombstones, in a new directory.
+fn create() -> (TempDir, Box<dyn Storage>) {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory, Tombstones::Drop);
+    (directory, store)
+}
+
 #[test]
 fn lsm_satisfies_the_contract() {
     let registry = Registry::new();
@@ -61,8 +68,7 @@ fn delete(store: &mut dyn Storage, key: &[u8], number: u64) {
 /// written.
 #[test]
 fn space_of_deleted_values_is_reclaimed() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut store = open(&directory, Tombstones::Drop);
+    let (directory, mut store) = create();
     let key = |number: u64| number.to_be_bytes();
     (1..=100).for_each(|number| set(&mut *store, &key(number), &[7; 5_000], number));
     store.close();
@@ -100,8 +106,7 @@ fn crash(directory: &TempDir) -> TempDir {
 
 #[test]
 fn crash_keeps_durable_records_counts_and_marks() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut store = open(&directory, Tombstones::Drop);
+    let (directory, mut store) = create();
     let large = vec![7; 100_000];
     let long_key = vec![b'k'; 60_000];
     for number in 0..200_u64 {
@@ -129,8 +134,7 @@ fn crash_keeps_durable_records_counts_and_marks() {
 
 #[test]
 fn flush_survives_a_crash_at_any_point() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut store = open(&directory, Tombstones::Drop);
+    let (directory, mut store) = create();
     for number in 0..100_u64 {
         set(&mut *store, format!("key:{number}").as_bytes(), &[1; 2_000], number + 1);
     }
@@ -159,8 +163,7 @@ fn flush_survives_a_crash_at_any_point() {
 /// A read that started before a write does not reinstate the old value.
 #[test]
 fn late_read_revives_no_overwritten_value() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut store = open(&directory, Tombstones::Drop);
+    let (directory, mut store) = create();
     set(&mut *store, b"k", b"old", 1);
     wait_until_durable(&mut *store);
     drop(store);
@@ -181,8 +184,7 @@ fn late_read_revives_no_overwritten_value() {
 /// Invalid bytes in the tree cause an error, not a panic.
 #[test]
 fn foreign_bytes_are_an_error() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut store = open(&directory, Tombstones::Drop);
+    let (directory, mut store) = create();
     set(&mut *store, b"k", b"v", 1);
     wait_until_durable(&mut *store);
     drop(store);
@@ -263,10 +265,9 @@ fn collected_record_leaves_nothing_below_the_floor() {
 #[test]
 fn idle_store_has_no_io_in_flight() {
     let directory = tempfile::tempdir().unwrap();
-    let requested = contract::options(Tombstones::Drop);
-    let options = options(directory.path(), Durability::None, &requested);
-    let io = options.disk.as_ref().unwrap().io.clone();
+    let options = options(directory.path(), Durability::None, &contract::options(Tombstones::Drop));
     let disk = options.disk.as_ref().unwrap();
+    let io = disk.io.clone();
     let mut store = LsmStorage::open(&options, disk, Readers::start().unwrap()).unwrap();
     set(&mut store, b"k", b"v", 1);
     let deadline = std::time::Instant::now() + Duration::from_secs(10);
@@ -298,7 +299,7 @@ fn range_omits_keys_pending_removal() {
     let mut list = || store.scan_range(&KeyRange::default(), 100, START, &mut |_| {});
     assert!(matches!(list(), Some(Step::Loading(_))));
     // Query the trees as they are now, before the first removals are written.
-    let (_, _, mut query) = store.listings.waiting.pop().unwrap();
+    let (_, mut query) = store.listings.waiting.pop().unwrap();
     query.count = usize::MAX;
     let listing = query.execute(&store.trees).unwrap();
     assert_eq!(listing.entries, [(Box::<[u8]>::from(&b"key:4999"[..]), None)]);

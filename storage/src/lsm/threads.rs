@@ -26,7 +26,7 @@ use fjall::{
 use gridkv_cluster::Token;
 
 use super::range_scan::{Listing, Query};
-use super::record::{STATE_KEY, StoreState, StoredRecord, split_tree_key};
+use super::record::{DecodeError, STATE_KEY, StoreState, StoredRecord, split_tree_key};
 use crate::backend::{LogPosition, Ticket};
 use crate::disk::WakeupSender;
 
@@ -166,30 +166,21 @@ impl Trees {
 
     /// Reads the record of a key, including its value.
     pub(super) fn read(&self, tree_key: &[u8]) -> fjall::Result<Option<StoredRecord>> {
-        let stored = |record: Option<fjall::Slice>| {
-            let Some(record) = record else { return Ok(None) };
-            let (_, key) = split_tree_key(tree_key).ok_or_else(corruption_error)?;
-            StoredRecord::decode(record, key).map(Some).map_err(|_| corruption_error())
-        };
-        let found = stored(self.records.get(tree_key)?)?;
-        if found.as_ref().is_none_or(|it| !it.meta(0).is_separated()) {
-            return Ok(found);
+        let (_, key) = split_tree_key(tree_key).ok_or(DecodeError)?;
+        let Some(record) = self.records.get(tree_key)? else { return Ok(None) };
+        let stored = StoredRecord::decode(record, key)?;
+        if !stored.meta(key.len()).is_separated() {
+            return Ok(Some(stored));
         }
-        // Read the record and its value from one snapshot.
+        // The writer may replace the record at any time, so read it and its value from a snapshot.
         let snapshot = self.database.snapshot();
-        let Some(mut found) = stored(snapshot.get(&self.records, tree_key)?)? else {
-            return Ok(None);
-        };
-        if found.meta(0).is_separated() {
-            found.value = Some(snapshot.get(&self.values, tree_key)?.ok_or_else(corruption_error)?);
+        let Some(record) = snapshot.get(&self.records, tree_key)? else { return Ok(None) };
+        let mut stored = StoredRecord::decode(record, key)?;
+        if stored.meta(key.len()).is_separated() {
+            stored.value = Some(snapshot.get(&self.values, tree_key)?.ok_or(DecodeError)?);
         }
-        Ok(Some(found))
+        Ok(Some(stored))
     }
-}
-
-/// Returns the error for bytes that are not a valid record.
-pub(super) fn corruption_error() -> fjall::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "a record is damaged").into()
 }
 
 /// Runs a call into fjall and converts a panic into an error, so that the store waiting for this
@@ -234,22 +225,12 @@ pub(super) enum Job {
 
 /// A request to a reader thread.
 pub(super) enum ReadRequest {
-    Record {
-        token: Token,
-        key: Box<[u8]>,
-        tree_key: Vec<u8>,
-    },
+    /// Reads the record of a key, including its value.
+    Record { token: Token, key: Box<[u8]>, tree_key: Vec<u8> },
     /// Fetches the blocks of `count` records, starting at a token, into the cache.
-    Blocks {
-        from: Token,
-        count: usize,
-        ticket: Option<Ticket>,
-    },
+    Blocks { from: Token, count: usize, ticket: Option<Ticket> },
     /// Lists keys in lexicographic order.
-    Range {
-        query: Query,
-        ticket: Ticket,
-    },
+    Range { query: Query, ticket: Ticket },
 }
 
 /// A completion reported by a background thread.
@@ -263,19 +244,12 @@ pub(super) enum Completion {
         is_job: bool,
         nanos: u64,
     },
-    Read {
-        token: Token,
-        key: Box<[u8]>,
-        result: fjall::Result<Option<StoredRecord>>,
-    },
-    Cached {
-        ticket: Option<Ticket>,
-        result: fjall::Result<()>,
-    },
-    Listed {
-        ticket: Ticket,
-        result: fjall::Result<Listing>,
-    },
+    /// The reply to [`ReadRequest::Record`].
+    Read { token: Token, key: Box<[u8]>, result: fjall::Result<Option<StoredRecord>> },
+    /// The reply to [`ReadRequest::Blocks`].
+    Cached { ticket: Option<Ticket>, result: fjall::Result<()> },
+    /// The reply to [`ReadRequest::Range`].
+    Listed { ticket: Ticket, result: fjall::Result<Listing> },
     /// The store accepts no more writes.
     Failed(fjall::Error),
 }
@@ -306,18 +280,18 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn start(trees: Trees, replies: ReplySender) -> io::Result<Self> {
         let (jobs, receiver) = crossbeam_channel::unbounded();
+        let state = WriterState {
+            trees,
+            replies,
+            written: LogPosition::default(),
+            sync_deadline: None,
+            space_check: None,
+            reclaimed_through: LogPosition::default(),
+            reclaimed_at: None,
+        };
         let thread = thread::Builder::new().name("lsm-write".to_owned()).spawn(move || {
             reset_affinity();
-            let written = LogPosition::default();
-            WriterState {
-                trees,
-                replies,
-                written,
-                sync_deadline: None,
-                space_check: None,
-                reclaimed: (written, None),
-            }
-            .run(&receiver);
+            state.run(&receiver);
         })?;
         Ok(Self { jobs: Some(jobs), thread: Some(thread) })
     }
@@ -346,7 +320,8 @@ struct WriterState {
     /// The time of the last free space check, and its result in bytes.
     space_check: Option<(Instant, u64)>,
     /// The write position and the time at which space was last reclaimed.
-    reclaimed: (LogPosition, Option<Instant>),
+    reclaimed_through: LogPosition,
+    reclaimed_at: Option<Instant>,
 }
 
 impl WriterState {
@@ -384,13 +359,11 @@ impl WriterState {
                 let mode = if is_durable { PersistMode::SyncData } else { PersistMode::Buffer };
                 batch.durability(Some(mode)).commit()?;
                 self.written = through;
-                match sync {
-                    SyncPolicy::Now => self.sync_deadline = None,
-                    SyncPolicy::Within(time) => {
-                        _ = self.sync_deadline.get_or_insert(started_at + time)
-                    }
-                    SyncPolicy::Deferred => {}
-                }
+                self.sync_deadline = match sync {
+                    SyncPolicy::Now => None,
+                    SyncPolicy::Within(time) => self.sync_deadline.or(Some(started_at + time)),
+                    SyncPolicy::Deferred => self.sync_deadline,
+                };
                 self.report_written(is_durable, true, started_at);
                 if self.trees.database.write_buffer_size() > memtable_bytes_max {
                     self.trees.flush()?;
@@ -431,20 +404,18 @@ impl WriterState {
     /// Returns the free disk space. If it is low, first reclaims the space of recent deletions.
     fn reclaim_if_low(&mut self) -> u64 {
         let free_bytes = self.trees.free_bytes();
-        let (through, at) = self.reclaimed;
         // Reclaiming first flushes the memtables, and fjall does not survive a failed write.
         let needed_bytes = FLUSH_BYTES_MIN + 2 * self.trees.database.write_buffer_size();
-        if free_bytes >= FREE_BYTES_MIN
-            || free_bytes < needed_bytes
-            || through == self.written
-            || at.is_some_and(|at| at.elapsed() < RECLAIM_INTERVAL)
-        {
+        let is_due = self.reclaimed_through != self.written
+            && self.reclaimed_at.is_none_or(|at| at.elapsed() >= RECLAIM_INTERVAL);
+        if !is_due || !(needed_bytes..FREE_BYTES_MIN).contains(&free_bytes) {
             return free_bytes;
         }
         if let Err(error) = catch_panic(|| self.trees.reclaim(free_bytes)) {
             tracing::warn!(%error, "cannot reclaim the space of deleted records");
         }
-        self.reclaimed = (self.written, Some(Instant::now()));
+        self.reclaimed_through = self.written;
+        self.reclaimed_at = Some(Instant::now());
         self.trees.free_bytes()
     }
 }

@@ -30,7 +30,7 @@ use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, Wa
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, Lookup, Observer, Options, Patch,
     ReadError, Record, Records, RemovalCause, Replicable, Reporting, Reserve, Stats, Step,
-    StoreEvent, Ticket, Tombstones,
+    StoreEvent, Ticket, Tombstones, apply_admitted,
 };
 use crate::table::item::{Item, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::table::{
@@ -63,21 +63,16 @@ pub struct MemoryStorage {
     tombstones: Tombstones,
     memory_bytes_max: Option<u64>,
     eviction: Eviction,
+    /// Present exactly if `eviction` is an LFU policy.
     lfu: Option<Lfu>,
     waiters: Waiters,
     rng: Rng,
     sweep: Sweep,
+    /// Cleared tables whose memory is not fully freed yet, oldest first.
     teardowns: VecDeque<Teardown>,
-    counters: Counters,
+    /// The statistics that count events since the last reset. Sizes are computed on demand.
+    counters: Stats,
     observer: Option<Observer>,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Counters {
-    hit_count: u64,
-    miss_count: u64,
-    expired_count: u64,
-    evicted_count: u64,
 }
 
 impl MemoryStorage {
@@ -103,7 +98,7 @@ impl MemoryStorage {
             rng: Rng::with_seed(options.seed),
             sweep: Sweep::default(),
             teardowns: VecDeque::new(),
-            counters: Counters::default(),
+            counters: Stats::default(),
             observer: None,
         };
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
@@ -138,7 +133,7 @@ impl MemoryStorage {
         }
     }
 
-    fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         let teardowns: u64 = self.teardowns.iter().map(Teardown::bytes).sum();
         let lfu = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
         self.table.memory_bytes() + teardowns + lfu
@@ -209,11 +204,11 @@ impl MemoryStorage {
         budget: usize,
         visit: &mut dyn FnMut(Token, Item<'_>),
     ) -> Option<Token> {
-        let (first, last) = (self.range.first(), self.range.last());
-        if !self.range.contains(from) && from > first {
+        if from > self.range.last() {
             return None;
         }
-        let [from, to] = [from.max(first), to.min(last)].map(|it| self.range.position(it));
+        let from = self.range.position(from.max(self.range.first()));
+        let to = self.range.position(to.min(self.range.last()));
         self.range.token_at(self.table.scan(from, to, budget, visit)?)
     }
 
@@ -246,6 +241,17 @@ impl MemoryStorage {
 
 /// Methods for a disk-backed store that uses this store as its cache.
 impl MemoryStorage {
+    /// Creates a cache of at most `bytes_max` bytes for the store that has these options.
+    pub(crate) fn new_cache(options: &Options, bytes_max: u64) -> Self {
+        Self::new(&Options {
+            memory_bytes_max: Some(bytes_max),
+            eviction: Eviction::Lfu,
+            disk: None,
+            tombstones: Tombstones::Drop,
+            ..options.clone()
+        })
+    }
+
     /// Returns the slot of the key's live record. Counts as an access, even on a miss.
     #[inline]
     pub(crate) fn touch(&mut self, token: Token, key: &[u8], now: WallTime) -> Option<SlotRef> {
@@ -276,6 +282,7 @@ impl MemoryStorage {
             self.memory_bytes_max.map_or(u64::MAX, |bytes| bytes / CACHED_RECORD_DIVISOR);
         let is_large = Table::item_bytes(mutation) > bytes_max;
         if is_large || self.apply_value(token, mutation, slot, now).is_err() {
+            // An older record of the key must not stay in the cache.
             self.remove_record(token, mutation.key);
         }
     }
@@ -315,11 +322,6 @@ impl MemoryStorage {
         !self.teardowns.is_empty() || self.table.needs_compaction() || self.table.needs_purge()
     }
 
-    /// Returns the memory used by the store, in bytes.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.memory_bytes()
-    }
-
     /// See [`Stats::fragmentation_bytes`].
     pub(crate) fn fragmentation_bytes(&self) -> u64 {
         let cleared: u64 = self.teardowns.iter().map(Teardown::fragmentation_bytes).sum();
@@ -327,7 +329,8 @@ impl MemoryStorage {
     }
 }
 
-fn check_size(mutation: &Mutation<'_>) -> Result<(), Error> {
+/// Rejects a mutation whose key or value is too long for an item.
+pub(crate) fn check_size(mutation: &Mutation<'_>) -> Result<(), Error> {
     let (key_bytes, value_bytes) = (mutation.key.len(), mutation.value.map_or(0, <[u8]>::len));
     if key_bytes > KEY_LEN_MAX || value_bytes > VALUE_LEN_MAX {
         return Err(Error::TooLarge { key_bytes, value_bytes });
@@ -415,6 +418,7 @@ impl Records for MemoryStorage {
         let live_bytes =
             mutation.value.map(|_| totals.payload_bytes + overhead + Table::item_bytes(mutation));
         let limit = self.memory_bytes_max;
+        // Lift the limit for this one write if the reserve admits it.
         self.memory_bytes_max = limit.filter(|max_bytes| !reserve.admits(live_bytes, *max_bytes));
         let applied = self.apply(token, mutation, now);
         self.memory_bytes_max = limit;
@@ -443,13 +447,7 @@ impl Records for MemoryStorage {
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         // Admission has freed memory for all mutations, as far as it can be computed in advance.
         let saved_limit = self.memory_bytes_max.take();
-        for (token, mutation) in mutations {
-            let applied = self.apply(*token, mutation, now);
-            assert!(
-                matches!(applied, Ok(Applied::Won { .. })),
-                "an admitted write must be applied: {applied:?}"
-            );
-        }
+        apply_admitted(self, mutations, now);
         self.memory_bytes_max = saved_limit;
     }
 
@@ -632,16 +630,12 @@ impl Keyspace for MemoryStorage {
             payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),
             fragmentation_bytes: self.fragmentation_bytes(),
-            hit_count: self.counters.hit_count,
-            miss_count: self.counters.miss_count,
-            shared_read_count: 0,
-            expired_count: self.counters.expired_count,
-            evicted_count: self.counters.evicted_count,
+            ..self.counters
         }
     }
 
     fn reset_stats(&mut self) {
-        self.counters = Counters::default();
+        self.counters = Stats::default();
     }
 
     fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, eviction: Eviction) {
@@ -663,10 +657,6 @@ fn entry(token: Token, item: Item<'_>) -> Entry<'_> {
 #[inline]
 fn record(item: Item<'_>) -> Record<'_> {
     let value = item.value().expect("a tombstone is never returned as a record");
-    Record {
-        value,
-        value_type: item.value_type(),
-        version: item.version(),
-        expires_at: item.expires_at(),
-    }
+    let value_type = item.value_type();
+    Record { value, value_type, version: item.version(), expires_at: item.expires_at() }
 }

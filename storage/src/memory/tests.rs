@@ -278,6 +278,13 @@ fn is_hit(store: &mut MemoryStorage, number: u64) -> bool {
     store.get(token, &key, START) != Lookup::Absent
 }
 
+/// Creates an unbounded store with the first `count` keys.
+fn filled(count: u64, value_len: usize) -> MemoryStorage {
+    let mut store = MemoryStorage::new(&options(Tombstones::Drop));
+    (0..count).for_each(|number| assert!(write(&mut store, number, value_len, 1)));
+    store
+}
+
 fn bounded(bound: u64, eviction: Eviction) -> MemoryStorage {
     let memory_bytes_max = Some(bound);
     MemoryStorage::new(&Options { memory_bytes_max, eviction, ..options(Tombstones::Drop) })
@@ -352,10 +359,7 @@ fn idle_time_is_reported_in_seconds() {
 
 #[test]
 fn cleared_store_is_freed_in_bounded_steps() {
-    let mut store = MemoryStorage::new(&options(Tombstones::Drop));
-    for number in 0..100_000 {
-        write(&mut store, number, 50, 1);
-    }
+    let mut store = filled(100_000, 50);
     let full = store.stats().memory_bytes;
     store.clear(Version { timestamp: Timestamp(1), node: NodeId(u16::MAX) }).unwrap();
     assert_eq!(store.stats().key_count, 0);
@@ -374,11 +378,8 @@ fn cleared_store_is_freed_in_bounded_steps() {
 
 #[test]
 fn idle_core_frees_a_cleared_store_incrementally() {
-    let mut store = MemoryStorage::new(&options(Tombstones::Drop));
-    let empty = store.stats().memory_bytes;
-    for number in 0..100_000 {
-        write(&mut store, number, 50, 1);
-    }
+    let mut store = filled(100_000, 50);
+    let empty = filled(0, 0).stats().memory_bytes;
     assert_eq!(store.next_tick_at(), None);
     store.clear(Version { timestamp: Timestamp(1), node: NodeId(u16::MAX) }).unwrap();
     let mut ticks = 0;

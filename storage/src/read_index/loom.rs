@@ -21,14 +21,24 @@ mod sync {
     }
 }
 
+use ::loom::sync::atomic::AtomicBool;
 use gridkv_cluster::{NodeId, Timestamp, Token, ValueType, Version};
 
 use self::ring::{Geometry, IndexReader, ReadIndex};
-use self::sync::{Arc, AtomicU64, Ordering};
+use self::sync::{Arc, Ordering};
 use crate::backend::Record;
 
 const TOKEN: Token = Token(7);
 
+/// Bounds the search, whose cost grows exponentially with preemptions. A torn read needs only two:
+/// one to start the reader, and one to let the writer overwrite the entry that is being copied.
+const PREEMPTIONS: usize = 2;
+
+/// Space for two of the four-word entries that [`publish`] writes.
+const GEOMETRY: Geometry = Geometry { word_count: 8, bucket_count: 1, sample_count: 2 };
+const START_POSITION: u64 = 0;
+
+/// Publishes a record whose value repeats its timestamp, so that a reader can detect tearing.
 fn publish(index: &mut ReadIndex, number: u64) {
     let version = Version { timestamp: Timestamp(number), node: NodeId(0) };
     let value = &number.to_le_bytes();
@@ -47,19 +57,19 @@ fn read(reader: &IndexReader) -> Option<u64> {
 /// that starts after the write is acknowledged must not find record 1.
 fn race(write: fn(&mut ReadIndex)) {
     let mut builder = ::loom::model::Builder::new();
-    builder.preemption_bound = Some(2);
+    builder.preemption_bound = Some(PREEMPTIONS);
     builder.check(move || {
-        let mut index =
-            ReadIndex::new(Geometry { word_count: 8, bucket_count: 1, sample_count: 2 }, 0);
+        let mut index = ReadIndex::new(GEOMETRY, START_POSITION);
         publish(&mut index, 1);
-        let (reader, acknowledged) = (index.reader(), Arc::new(AtomicU64::new(0)));
+        let reader = index.reader();
+        let acknowledged = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&acknowledged);
         let thread = ::loom::thread::spawn(move || {
-            let is_acknowledged = seen.load(Ordering::Acquire) == 1;
+            let is_acknowledged = seen.load(Ordering::Acquire);
             assert!(read(&reader) != Some(1) || !is_acknowledged, "the read is stale");
         });
         write(&mut index);
-        acknowledged.store(1, Ordering::Release);
+        acknowledged.store(true, Ordering::Release);
         thread.join().unwrap();
     });
 }

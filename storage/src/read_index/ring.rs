@@ -34,11 +34,18 @@ use crate::backend::Record;
 pub(super) const WAYS: usize = 8;
 const WORD_BYTES: usize = size_of::<u64>();
 const HEADER_WORDS: usize = 3;
+/// A slot has its tag above this many bits of position.
+const POSITION_BITS: u32 = 48;
 /// Mask of the position in a slot. No entry starts at the last word of a lap, so all ones denotes a
 /// ghost.
-const POSITION_MASK: u64 = (1 << 48) - 1;
+const POSITION_MASK: u64 = (1 << POSITION_BITS) - 1;
 const LENGTH_BITS: u32 = 24;
 const LENGTH_MASK: u64 = (1 << LENGTH_BITS) - 1;
+/// The first word of an entry has the node above the two lengths.
+const NODE_SHIFT: u32 = 2 * LENGTH_BITS;
+/// The value length of a key that has no record.
+const NO_VALUE: u64 = LENGTH_MASK;
+const NO_EXPIRY: u64 = u64::MAX;
 /// Maximum size of an entry. A larger record takes longer to copy than to request from the core.
 const ENTRY_WORDS_MAX: usize = 32 << 10;
 /// `oldest` advances up to this many words further than necessary, so that its cache line is rarely
@@ -80,9 +87,11 @@ impl Shared {
     /// are not used.
     #[inline]
     fn locate(&self, token: Token) -> (&[AtomicU64], u64) {
-        let hash = u64::from((token.0 >> 16) as u32);
-        let index = (hash * self.bucket_count as u64) >> 32;
-        (self.bucket_at(index as usize), (token.0 << 48).max(POSITION_MASK + 1))
+        // The token's lowest bits are the tag. The next 32 are scaled to the number of buckets.
+        let tag = (token.0 << POSITION_BITS).max(1 << POSITION_BITS);
+        let hash = u64::from((token.0 >> (u64::BITS - POSITION_BITS)) as u32);
+        let index = (hash * self.bucket_count as u64) >> u32::BITS;
+        (self.bucket_at(index as usize), tag)
     }
 
     /// Returns the words from a position to the end of its lap.
@@ -91,13 +100,13 @@ impl Shared {
         &self.words[(position & (self.span - 1)) as usize..]
     }
 
-    /// Returns the distance of a slot's entry from `oldest`, or `None` if the slot has no live
-    /// entry.
+    /// Returns the distance of a slot's entry from `oldest`, or `None` if it has no live entry.
     #[inline]
     fn live_offset(&self, slot: u64, oldest: u64) -> Option<u64> {
         let distance = slot.wrapping_sub(oldest) & POSITION_MASK;
-        (slot > POSITION_MASK && slot & POSITION_MASK != POSITION_MASK && distance < self.span)
-            .then_some(distance)
+        let has_tag = slot > POSITION_MASK;
+        let is_ghost = slot & POSITION_MASK == POSITION_MASK;
+        (has_tag && !is_ghost && distance < self.span).then_some(distance)
     }
 
     /// Returns true if the slot's entry had not been overwritten during any of the preceding loads.
@@ -125,6 +134,7 @@ pub struct ReadIndex {
 }
 
 impl ReadIndex {
+    /// Creates an empty index whose first entry starts at `position`, which is 0 except in tests.
     pub(super) fn new(geometry: Geometry, position: u64) -> Self {
         let Geometry { word_count, bucket_count, sample_count } = geometry;
         assert!(bucket_count <= 1 << 28, "the sweep must complete before positions wrap around");
@@ -170,11 +180,11 @@ impl ReadIndex {
         let Some(way) = self.admit(token) else { return };
         let position = self.reserve(word_count);
         let version = record.map_or(Version::ZERO, |record| record.version);
-        let value_len = record.map_or(LENGTH_MASK, |_| value.len() as u64);
+        let value_len = record.map_or(NO_VALUE, |_| value.len() as u64);
         let header: [u64; HEADER_WORDS] = [
-            u64::from(version.node.0) << 48 | value_len << LENGTH_BITS | key.len() as u64,
+            u64::from(version.node.0) << NODE_SHIFT | value_len << LENGTH_BITS | key.len() as u64,
             version.timestamp.0,
-            record.and_then(|record| record.expires_at).map_or(u64::MAX, WallTime::as_millis),
+            record.and_then(|record| record.expires_at).map_or(NO_EXPIRY, WallTime::as_millis),
         ];
         let words = self.shared.words_at(position);
         store(words, header.into_iter());
@@ -192,6 +202,7 @@ impl ReadIndex {
             return Some(way);
         }
         self.clock_hand = (self.clock_hand + 1) % WAYS;
+        // A slot without a live entry ranks lowest, followed by the one with the oldest entry.
         let rank = |way: &usize| self.shared.live_offset(load(&bucket[*way]), self.oldest);
         // Fill the first ways first, because readers search them first.
         let empty = bucket.iter().position(|slot| load(slot) == 0);
@@ -319,16 +330,14 @@ impl IndexReader {
         let is_match = lengths & LENGTH_MASK == key.len() as u64
             && to_words(key).eq(stored_key.iter().map(load));
         let value_len = lengths >> LENGTH_BITS & LENGTH_MASK;
+        let node = NodeId((lengths >> NODE_SHIFT) as u16);
         (is_match && shared.is_intact(slot)).then(|| Hit {
             shared,
             slot,
             value,
-            value_len: (value_len != LENGTH_MASK).then_some(value_len as usize),
-            version: Version {
-                timestamp: Timestamp(timestamp),
-                node: NodeId((lengths >> 48) as u16),
-            },
-            expires_at: (expiry != u64::MAX).then(|| WallTime::from_millis(expiry)),
+            value_len: (value_len != NO_VALUE).then_some(value_len as usize),
+            version: Version { timestamp: Timestamp(timestamp), node },
+            expires_at: (expiry != NO_EXPIRY).then(|| WallTime::from_millis(expiry)),
         })
     }
 }
@@ -366,10 +375,9 @@ impl Hit<'_> {
     #[inline]
     #[must_use]
     pub fn copy_value(&self, buffer: &mut [[u8; WORD_BYTES]]) -> bool {
-        buffer
-            .iter_mut()
-            .zip(self.value)
-            .for_each(|(bytes, word)| *bytes = load(word).to_le_bytes());
+        for (bytes, word) in buffer.iter_mut().zip(self.value) {
+            *bytes = load(word).to_le_bytes();
+        }
         self.shared.is_intact(self.slot)
     }
 

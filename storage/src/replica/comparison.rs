@@ -81,20 +81,18 @@ fn purged_records(
     collected: Version,
     remote: &[(Token, Version)],
 ) -> Vec<(Token, Version)> {
-    let accepted = StoreVersions(store);
-    let is_deleted = |(token, version): &&(Token, Version)| {
-        let mut is_present = false;
-        accepted.scan_versions(TokenRange { first: *token, last: *token }, 1, &mut |_, _| {
-            is_present = true;
-        });
-        *version <= collected && !is_present
-    };
-    if accepted.is_damaged() {
-        Vec::new()
-    } else {
-        // Later anti-entropy rounds find the rest.
-        remote.iter().filter(is_deleted).take(VERSION_COUNT_MAX).copied().collect()
+    if StoreVersions(store).is_damaged() {
+        // A record may be absent because of the damage.
+        return Vec::new();
     }
+    let is_deleted = |&(token, version): &(Token, Version)| {
+        let mut is_present = false;
+        let range = TokenRange { first: token, last: token };
+        store.scan_versions(range, 1, &mut |_, _| is_present = true);
+        version <= collected && !is_present
+    };
+    // Later anti-entropy rounds find the rest.
+    remote.iter().copied().filter(is_deleted).take(VERSION_COUNT_MAX).collect()
 }
 
 /// Encodes the records that the peer is missing, and where to resume if they do not all fit.

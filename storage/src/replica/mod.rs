@@ -77,8 +77,9 @@ pub struct ReplicaStore<S> {
     replica: Replica,
     /// The current durability, which starts as the store's own but can be changed.
     durability: Durability,
+    /// The durability with which the store was opened.
     store_durability: Durability,
-    /// WAL position of the most recent promise watermark.
+    /// WAL position of the most recent promise bound.
     promise_position: LogPosition,
     /// The waiting messages of each token.
     queues: BTreeMap<Token, Queue<S>>,
@@ -97,7 +98,6 @@ pub struct ReplicaStore<S> {
 
 impl<S> ReplicaStore<S> {
     /// Creates a replica on a store that was just opened with the given durability.
-    #[must_use]
     pub fn new(store: Box<dyn Storage>, durability: Durability) -> Self {
         Self {
             replica: Replica::new(store.promised()),
@@ -118,7 +118,6 @@ impl<S> ReplicaStore<S> {
     }
 
     /// Returns the store for reading.
-    #[must_use]
     #[inline]
     pub fn store(&self) -> &dyn Storage {
         &*self.store
@@ -243,38 +242,32 @@ impl<S> ReplicaStore<S> {
     }
 
     /// Returns true if no message or reply is waiting.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         self.queues.is_empty() && self.held.is_empty() && self.replies.is_empty()
     }
 
     /// Returns the number of waiting messages.
-    #[must_use]
     pub const fn waiting_count(&self) -> usize {
         self.waiting_count
     }
 
     /// Returns the memory used by the waiting messages, in bytes.
-    #[must_use]
     pub const fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
 
     /// Returns the number of held replies.
-    #[must_use]
     pub fn held_count(&self) -> usize {
         self.held.len()
     }
 
     /// Returns the number of per-key promises.
-    #[must_use]
     pub fn promise_count(&self) -> usize {
         self.replica.promise_count()
     }
 
     /// Returns the bytes needed by the most recent write that was rejected for lack of memory, or
     /// `None` if no write was.
-    #[must_use]
     pub const fn rejected_bytes(&self) -> Option<u64> {
         self.rejected_bytes
     }
@@ -285,14 +278,12 @@ impl<S> ReplicaStore<S> {
     }
 
     /// Returns true if the store has neither values nor tombstones.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         let stats = self.store.stats();
         stats.key_count == 0 && stats.tombstone_count == 0
     }
 
     /// Returns the highest version that the store has ever used, including promises.
-    #[must_use]
     pub fn version_watermark(&self) -> Version {
         self.store.version_max().max(self.store.promised()).max(self.store.floor())
     }
@@ -310,7 +301,7 @@ impl<S> ReplicaStore<S> {
         self.clear(version)
     }
 
-    /// Removes all records up to `version`, and notifies the store's followers.
+    /// Removes all records up to `version`, and notifies the store's consumers.
     pub fn clear(&mut self, version: Version) -> Result<(), Error> {
         self.store.clear(version)?;
         assert!(self.store.floor() >= version, "the floor covers the flush");
@@ -322,7 +313,7 @@ impl<S> ReplicaStore<S> {
     }
 
     /// Applies a mutation that does not come from a coordinator, like
-    /// [`Records::apply`](crate::Records::apply), and notifies the followers.
+    /// [`Records::apply`](crate::Records::apply), and notifies the consumers.
     #[inline]
     pub fn apply(
         &mut self,
@@ -338,11 +329,12 @@ impl<S> ReplicaStore<S> {
     }
 
     /// Modifies a value in place, like [`Records::patch`](crate::Records::patch), and notifies the
-    /// followers. Returns true if the store applied the patch.
+    /// consumers. Returns true if the store applied the patch.
     #[inline]
     pub fn patch(&mut self, token: Token, key: &[u8], patch: Patch<'_>, now: WallTime) -> bool {
-        let record = self.store.patch(token, key, patch, now);
-        record.inspect(|record| self.followers.on_applied(token, &record.mutation(key))).is_some()
+        let Some(record) = self.store.patch(token, key, patch, now) else { return false };
+        self.followers.on_applied(token, &record.mutation(key));
+        true
     }
 
     /// Applies a batch atomically, after [`Records::admit`](crate::Records::admit) has accepted it.
@@ -352,8 +344,8 @@ impl<S> ReplicaStore<S> {
         mutations.iter().for_each(|(token, mutation)| self.followers.on_applied(*token, mutation));
     }
 
-    /// Purges records like [`Replicable::purge_range`](crate::Replicable::forget), and notifies the
-    /// observer.
+    /// Purges records like [`Replicable::purge_range`](crate::Replicable::purge_range), and
+    /// notifies the observer.
     pub fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         self.followers.notify(StoreEvent::Cleared);
         self.store.purge_range(first, last, budget)
@@ -366,13 +358,13 @@ impl<S> ReplicaStore<S> {
         self.store.set_observer(observer)
     }
 
-    /// Sets the change log that followers read.
+    /// Sets the change log that consumers read.
     pub fn set_change_log(&mut self, changes: ChangeLog) {
         self.followers.changes = Some(changes);
     }
 
     /// Makes the changes that may be acknowledged under the current durability visible to
-    /// followers. Returns true if any became visible.
+    /// consumers. Returns true if any became visible.
     pub fn publish_changes(&mut self) -> bool {
         let Some(changes) = &mut self.followers.changes else { return false };
         let appended = self.store.appended();
@@ -453,13 +445,12 @@ impl<S> ReplicaStore<S> {
 
     /// Rejects a message whose record cannot be read.
     fn reject(&mut self, token: Token, message: QueuedRequest<S>) {
-        let PeerRequest { id: request, epoch, .. } = message.request;
+        let PeerRequest { id, epoch, .. } = message.request;
         // Request id 0 means that the sender expects no reply.
-        if request == 0 {
+        if id == 0 {
             return;
         }
-        let kind = ReplyKind::Refused { epoch, reason: Reason::Failed };
-        let reply = Reply::new(request, kind);
+        let reply = Reply::new(id, ReplyKind::Refused { epoch, reason: Reason::Failed });
         self.replies.push_back(Response { source: message.source, token, reply, record: None });
     }
 

@@ -49,12 +49,12 @@ pub(super) struct StoreView<'a> {
     pub(super) now: WallTime,
     /// Set if the message must wait.
     pub(super) wait_reason: &'a mut Option<WaitReason>,
-    /// WAL position of the most recent promise watermark.
+    /// WAL position of the most recent promise bound.
     pub(super) promise_position: &'a mut LogPosition,
     pub(super) followers: &'a mut Followers,
     /// The reserve that a repair may use.
     pub(super) reserve: Reserve,
-    /// See [`ReplicaStore::rejected_bytes`](super::Replicated::refused_bytes).
+    /// See [`ReplicaStore::rejected_bytes`](super::ReplicaStore::rejected_bytes).
     pub(super) rejected_bytes: &'a mut Option<u64>,
 }
 
@@ -75,7 +75,7 @@ impl StoreView<'_> {
         })
     }
 
-    /// Notifies the followers if the store has applied a mutation.
+    /// Notifies the consumers if the store has applied a mutation.
     fn on_result(
         &mut self,
         token: Token,

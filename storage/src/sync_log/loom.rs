@@ -63,8 +63,16 @@ fn read_entries(reader: &SyncReader, from: u64, count: usize, word_count: usize)
     from
 }
 
-/// Fills a ring with `before` entries, and then pushes `during` more concurrently with a reader.
-fn race(word_count: usize, slot_count: usize, entry_words: usize, before: usize, during: usize) {
+/// A ring that receives `before` entries, and then `during` more concurrently with a reader.
+struct Race {
+    word_count: usize,
+    slot_count: usize,
+    entry_words: usize,
+    before: usize,
+    during: usize,
+}
+
+fn race(Race { word_count, slot_count, entry_words, before, during }: Race) {
     check(move || {
         let mut log = SyncLog::new(word_count, slot_count);
         (0..before).for_each(|_| push(&mut log, entry_words));
@@ -84,19 +92,19 @@ fn race(word_count: usize, slot_count: usize, entry_words: usize, before: usize,
 
 #[test]
 fn published_entry_is_not_torn() {
-    race(16, 8, 2, 0, 2);
+    race(Race { word_count: 16, slot_count: 8, entry_words: 2, before: 0, during: 2 });
 }
 
 #[test]
 fn overwritten_words_are_detected() {
-    race(8, 16, 2, 4, 2);
-    race(4, 16, 1, 4, 3);
+    race(Race { word_count: 8, slot_count: 16, entry_words: 2, before: 4, during: 2 });
+    race(Race { word_count: 4, slot_count: 16, entry_words: 1, before: 4, during: 3 });
 }
 
 #[test]
 fn overwritten_index_slot_is_detected() {
-    race(32, 2, 2, 1, 2);
-    race(32, 4, 2, 3, 3);
+    race(Race { word_count: 32, slot_count: 2, entry_words: 2, before: 1, during: 2 });
+    race(Race { word_count: 32, slot_count: 4, entry_words: 2, before: 3, during: 3 });
 }
 
 #[test]

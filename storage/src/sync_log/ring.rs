@@ -150,15 +150,7 @@ impl SyncLog {
         let mut rest = entry;
         for words in self.shared.slices(self.position, word_count) {
             let (chunk, remainder) = rest.split_at(rest.len().min(words.len() * WORD_BYTES));
-            let (full_words, last) = chunk.as_chunks::<WORD_BYTES>();
-            for (word, bytes) in words.iter().zip(full_words) {
-                word.store(u64::from_ne_bytes(*bytes), Ordering::Relaxed);
-            }
-            if !last.is_empty() {
-                let mut bytes = [0; WORD_BYTES];
-                bytes[..last.len()].copy_from_slice(last);
-                words[full_words.len()].store(u64::from_ne_bytes(bytes), Ordering::Relaxed);
-            }
+            store_words(words, chunk);
             rest = remainder;
         }
         self.next += 1;
@@ -188,19 +180,16 @@ impl SyncLog {
     }
 
     /// Returns the sequence number of the next entry.
-    #[must_use]
     pub const fn next(&self) -> Sequence {
         Sequence(self.next)
     }
 
     /// Returns the oldest entry in the log, or [`SyncLog::next`] if the log is empty.
-    #[must_use]
     pub const fn oldest(&self) -> Sequence {
         Sequence(self.oldest)
     }
 
     /// Returns a reader of the log.
-    #[must_use]
     pub fn reader(&self) -> SyncReader {
         SyncReader { shared: Arc::clone(&self.shared) }
     }
@@ -239,13 +228,13 @@ impl SyncReader {
         }
         assert!(is_plausible, "an entry that was not overwritten is intact");
         if word_count == 0 {
+            // The entry was oversized.
             return Read::Overrun { oldest: from.next() };
         }
         Read::Entry { sequence: from, next: from.next() }
     }
 
     /// Returns the sequence number of the next entry. The value may be stale, and therefore lower.
-    #[must_use]
     pub fn next(&self) -> Sequence {
         Sequence(self.shared.next.load(Ordering::Acquire))
     }
@@ -259,6 +248,19 @@ const fn pack(position: u64, padding: usize) -> u64 {
 
 const fn unpack(start: u64) -> (u64, usize) {
     (start >> PADDING_BITS, (start & (WORD_BYTES as u64 - 1)) as usize)
+}
+
+/// Stores `bytes` in `words`, padding the last word with zeros.
+fn store_words(words: &[AtomicU64], bytes: &[u8]) {
+    let (full_words, rest) = bytes.as_chunks::<WORD_BYTES>();
+    for (word, bytes) in words.iter().zip(full_words) {
+        word.store(u64::from_ne_bytes(*bytes), Ordering::Relaxed);
+    }
+    if !rest.is_empty() {
+        let mut last = [0; WORD_BYTES];
+        last[..rest.len()].copy_from_slice(rest);
+        words[full_words.len()].store(u64::from_ne_bytes(last), Ordering::Relaxed);
+    }
 }
 
 fn append_words(words: &[AtomicU64], buffer: &mut AlignedVec) {

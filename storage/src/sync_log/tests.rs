@@ -155,16 +155,14 @@ fn concurrent_reads_are_intact_and_ordered() {
     let mut rng = Rng::with_seed(3);
     // Overfill the ring, so that a reader starting at the first entry has already been overtaken.
     for _ in 0..10_000 {
-        let sequence = log.next().0;
-        log.push(&entry(sequence, rng.u64(1..40)));
+        log.push(&entry(log.next().0, rng.u64(1..40)));
     }
     let counts = std::thread::scope(|scope| {
         let (reader, is_done) = (&reader, &is_done);
         let followers = [1, 2].map(|seed| scope.spawn(move || follow(reader, is_done, seed)));
         for _ in 0..ENTRY_COUNT {
-            let sequence = log.next().0;
             let words = if rng.u8(..50) == 0 { 900 } else { rng.u64(1..40) };
-            log.push(&entry(sequence, words));
+            log.push(&entry(log.next().0, words));
             if rng.u8(..8) == 0 {
                 std::thread::yield_now();
             }

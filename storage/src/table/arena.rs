@@ -6,7 +6,7 @@
 //! and tracks which free units are still resident.
 //!
 //! ```text
-//!   chunk:  | used | used | free, resident | used | free, purged | used | free, never touched ... |
+//!   chunk:  | used | used | free, resident | used | free, purged | used | free, untouched ... |
 //! ```
 //!
 //! Resident free units are reused first, because they cause no page fault. Those beyond a budget
@@ -109,7 +109,8 @@ impl Chunk {
         let gap_count_max = self.unit_count / if self.has_huge_pages { 32 } else { 64 };
         let should_enable = self.unit_count >= CHUNK_UNITS
             && (self.resident_units == 0 || gap_count <= gap_count_max);
-        if std::mem::replace(&mut self.has_huge_pages, should_enable) != should_enable {
+        if should_enable != self.has_huge_pages {
+            self.has_huge_pages = should_enable;
             let advice =
                 if should_enable { Advice::LinuxHugepage } else { Advice::LinuxNoHugepage };
             self.advise(0..self.unit_count, advice);
@@ -253,7 +254,8 @@ impl Arena {
     /// Removes a free extent from all indexes, and returns its length.
     fn take_free(&mut self, start: Position) -> usize {
         let len = self.free.remove(&start).expect("the extent is free");
-        assert!(self.warm.remove(&(len, start)) || self.cold.remove(&(len, start)));
+        let was_indexed = self.warm.remove(&(len, start)) || self.cold.remove(&(len, start));
+        assert!(was_indexed, "a free extent is warm or cold");
         len
     }
 
@@ -284,6 +286,7 @@ impl Arena {
         let end =
             1 + chunk.last_resident(start.unit..start.unit + len).expect("the extent is warm");
         self.resident_units -= chunk.purge(end.saturating_sub(count).max(start.unit)..end);
+        // Index the extent again, because it may have become cold.
         self.take_free(start);
         self.add_free(start, len);
     }

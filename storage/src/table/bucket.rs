@@ -20,10 +20,11 @@ pub(super) const SLOT_COUNT: usize = 9;
 
 const BYTES: usize = 64;
 const OVERFLOW_OFFSET: usize = SLOT_COUNT;
+const SLOTS_OFFSET: usize = OVERFLOW_OFFSET + 1;
 const OVERFLOW_SATURATED: u8 = u8::MAX;
 const ALL_SLOTS: u32 = (1 << SLOT_COUNT) - 1;
 
-const _: () = assert!(OVERFLOW_OFFSET + 1 + SLOT_COUNT * HeapSlot::BYTES == BYTES);
+const _: () = assert!(SLOTS_OFFSET + SLOT_COUNT * HeapSlot::BYTES == BYTES);
 
 /// One byte of a key's token, used to filter candidates quickly. 0 marks an empty slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,39 +95,34 @@ impl Bucket {
         self.slots_with_tag(0).next()
     }
 
-    /// Returns the offset of the 8-byte word whose last six bytes are the slot.
-    #[inline]
-    const fn word_offset(index: usize) -> usize {
-        OVERFLOW_OFFSET + 1 + index * HeapSlot::BYTES - (size_of::<u64>() - HeapSlot::BYTES)
-    }
-
     /// Returns the contents of an occupied slot.
     #[inline]
     pub(super) fn slot(&self, index: usize) -> HeapSlot {
-        let word = self.0[Self::word_offset(index)..]
-            .first_chunk()
-            .expect("the word lies within the bucket");
-        HeapSlot::from_bits(u64::from_le_bytes(*word) >> 16)
+        // Load the word that ends with the slot, which stays within the bucket for every slot.
+        const LEADING_BYTES: usize = size_of::<u64>() - HeapSlot::BYTES;
+        let at = SLOTS_OFFSET + index * HeapSlot::BYTES - LEADING_BYTES;
+        let word = self.0[at..].first_chunk().expect("the word lies within the bucket");
+        HeapSlot::from_bits(u64::from_le_bytes(*word) >> (LEADING_BYTES * 8))
     }
 
     /// Changes an occupied slot.
     #[inline]
     pub(super) fn set_slot(&mut self, index: usize, slot: HeapSlot) {
-        let at = Self::word_offset(index) + 2;
+        let at = SLOTS_OFFSET + index * HeapSlot::BYTES;
         self.0[at..at + HeapSlot::BYTES]
             .copy_from_slice(&slot.bits().to_le_bytes()[..HeapSlot::BYTES]);
     }
 
     /// Fills an empty slot.
     pub(super) fn put(&mut self, index: usize, tag: Tag, slot: HeapSlot) {
-        assert!(index < SLOT_COUNT && self.0[index] == 0);
+        assert!(!self.is_occupied(index));
         self.0[index] = tag.0;
         self.set_slot(index, slot);
     }
 
     /// Empties an occupied slot.
     pub(super) fn take(&mut self, index: usize) -> (Tag, HeapSlot) {
-        assert!(index < SLOT_COUNT && self.0[index] != 0);
+        assert!(self.is_occupied(index));
         (Tag(std::mem::take(&mut self.0[index])), self.slot(index))
     }
 

@@ -5,10 +5,10 @@
 //! intermediate prefix gets a segment with its own few items. A prefix shared by millions of keys
 //! therefore has a one-time cost of a few small segments.
 //!
-//! A split descends at most [`SPLIT_BITS_MAX`] bits, which bounds the memory that one insertion can add;
-//! the segment's next split continues from there. Items that share [`DEPTH_MAX`] bits stay in one
-//! segment, which grows instead. Tokens are keyed hashes, so only a few keys share that many bits
-//! by chance.
+//! A split descends at most [`SPLIT_BITS_MAX`] bits, which bounds the memory that one insertion can
+//! add; the segment's next split continues from there. Items that share [`DEPTH_MAX`] bits stay in
+//! one segment, which grows instead. Tokens are keyed hashes, so only a few keys share that many
+//! bits by chance.
 
 use super::chunks::{ChunkedVec, Elements};
 use super::segment::{Items, Segment, Split};
@@ -72,7 +72,7 @@ impl Directory {
         // Add the longest prefix first, so that each trie node is allocated at its final size.
         for segment in new_segments.into_iter().rev() {
             let depth = segment.depth();
-            let sibling = path ^ 1 << (64 - depth);
+            let sibling = path ^ (1 << (64 - depth));
             let index = self.segments.push(segment);
             self.trie.set(sibling, depth, index);
         }
@@ -94,8 +94,8 @@ impl Directory {
 }
 
 /// Returns the maximum depth that one split of a segment of depth `depth` can reach.
-const fn split_depth_max(depth: u8) -> u8 {
-    if depth + SPLIT_BITS_MAX < DEPTH_MAX { depth + SPLIT_BITS_MAX } else { DEPTH_MAX }
+fn split_depth_max(depth: u8) -> u8 {
+    (depth + SPLIT_BITS_MAX).min(DEPTH_MAX)
 }
 
 #[cfg(test)]

@@ -44,6 +44,7 @@ const TYPE_SHIFT: u32 = 3;
 const FLAG_BITS: u32 = TYPE_SHIFT + ValueType::BITS;
 const FLAG_MASK: u64 = (1 << FLAG_BITS) - 1;
 
+const LENGTHS_OFFSET: usize = size_of::<u64>();
 const SHORT_BYTES: usize = 12;
 const LONG_BYTES: usize = 20;
 const EXPIRY_BYTES: usize = 6;
@@ -106,7 +107,7 @@ impl Header {
         // SAFETY: guaranteed by the caller.
         unsafe {
             base.cast::<u64>().write_unaligned(self.word);
-            base.add(8).cast::<u32>().write_unaligned(self.lengths);
+            base.add(LENGTHS_OFFSET).cast::<u32>().write_unaligned(self.lengths);
             if self.is_long() {
                 base.add(SHORT_BYTES).cast::<u64>().write_unaligned(version.timestamp.0);
             }
@@ -178,7 +179,6 @@ const fn fits_short(key_len: usize, value_len: usize, version: Version) -> bool 
 }
 
 /// Returns the size of the item of `mutation`, in bytes.
-#[must_use]
 pub(super) const fn encoded_len(mutation: &Mutation<'_>) -> usize {
     let expiry = if mutation.expires_at.is_some() { EXPIRY_BYTES } else { 0 };
     let value_len = match mutation.value {
@@ -271,7 +271,7 @@ impl<'a> Item<'a> {
         // SAFETY: an item has at least the 12 bytes of a short header, and lives for `'a`.
         unsafe {
             let word = base.cast::<u64>().read_unaligned();
-            Header { word, lengths: base.add(8).cast::<u32>().read_unaligned() }
+            Header { word, lengths: base.add(LENGTHS_OFFSET).cast::<u32>().read_unaligned() }
         }
     }
 

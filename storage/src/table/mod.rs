@@ -107,7 +107,7 @@ impl Totals {
     fn for_item(slot: HeapSlot, heap: &Heap) -> Self {
         let item = heap.item(slot);
         let is_tombstone = item.is_tombstone();
-        let expires_at = item.expires_at().filter(|_| !is_tombstone);
+        let expires_at = if is_tombstone { None } else { item.expires_at() };
         Self {
             key_count: u64::from(!is_tombstone),
             expiring_key_count: u64::from(slot.has_expiry()),
@@ -268,14 +268,16 @@ impl Table {
         self.timestamp_max = self.timestamp_max.max(mutation.version.timestamp);
         let segment = self.directory.segment_mut(slot_ref.segment());
         let slot = segment.overwrite(slot_ref.location(), mutation, &mut self.items.heap);
+        let was_value = previous.tombstone_count == 0;
         // A large item that is reallocated may keep its number, so compare the sizes as well.
+        let is_same_cell =
+            slot == slot_ref.slot && previous.item_bytes == self.items.heap.bytes_of(slot) as u64;
         if let Some(value) = mutation.value
-            && slot == slot_ref.slot
-            && previous.key_count == 1
+            && was_value
+            && is_same_cell
             && !slot.has_expiry()
-            && previous.item_bytes == self.items.heap.bytes_of(slot) as u64
         {
-            // Fast path: a new value in the same cell.
+            // Fast path: of all totals, only the payload size changes.
             let payload_bytes = (mutation.key.len() + value.len()) as u64;
             self.totals.payload_bytes += payload_bytes;
             self.totals.payload_bytes -= previous.payload_bytes;
@@ -373,9 +375,8 @@ impl Table {
             for _ in 0..PROBE_COUNT_MAX {
                 let mut is_done = true;
                 for (token, probe) in tokens.iter().zip(&mut probes) {
-                    *probe = probe.and_then(|probe| {
-                        probe.advance(Tag::from_token(token.0), &self.items.heap)
-                    });
+                    let tag = Tag::from_token(token.0);
+                    *probe = probe.and_then(|probe| probe.advance(tag, &self.items.heap));
                     is_done &= probe.is_none();
                 }
                 if is_done {

@@ -41,6 +41,7 @@ impl Table {
                 visit(token, item);
             }
             position = segment.first_position(home + 1, position);
+            // The position wraps to 0 after the last segment.
             if position == 0 || position > to {
                 return None;
             }

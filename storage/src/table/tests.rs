@@ -122,8 +122,7 @@ fn emptied_table_releases_its_memory() {
     let full = table.memory_bytes();
     for number in 0..20_000_u64 {
         let key = number.to_be_bytes();
-        let slot_ref = table.find(token_of(&key), &key).unwrap();
-        table.remove(slot_ref);
+        table.remove(table.find(token_of(&key), &key).unwrap());
     }
     table.assert_invariants();
     assert_eq!(table.array_bytes, 0);
@@ -139,8 +138,7 @@ fn heap_is_compacted_after_mass_removal() {
     let is_kept = |number: &u64| number % 10 == 3;
     for number in (0..COUNT).filter(|number| !is_kept(number)) {
         let key = number.to_be_bytes();
-        let slot_ref = table.find(token_of(&key), &key).unwrap();
-        table.remove(slot_ref);
+        table.remove(table.find(token_of(&key), &key).unwrap());
     }
     table.compact(1_000);
     assert!(!table.needs_compaction(), "compaction keeps up with removals");
@@ -163,16 +161,13 @@ fn totals_follow_values_of_any_length() {
     for (len, expires) in
         [(5, 0), (6, 0), (9_000, 0), (20_000, 0), (300_000, 0), (5, 9), (6, 9), (0, 0)]
     {
-        let slot_ref = table.find(token, key).unwrap();
         record.value = Some(&value[..len]);
         record.expires_at = (expires > 0).then(|| WallTime::from_millis(expires));
-        table.overwrite(slot_ref, &record);
+        table.overwrite(table.find(token, key).unwrap(), &record);
         table.assert_invariants();
-        let slot_ref = table.find(token, key).unwrap();
-        table.free_value(slot_ref);
+        table.free_value(table.find(token, key).unwrap());
         table.assert_invariants();
-        let slot_ref = table.find(token, key).unwrap();
-        table.overwrite(slot_ref, &record);
+        table.overwrite(table.find(token, key).unwrap(), &record);
         table.assert_invariants();
     }
 }
@@ -356,8 +351,7 @@ fn search_wraps_around_to_the_remaining_key() {
     let tokens: BTreeSet<u64> = clustered_tokens(9).take(20_000).collect();
     let kept = *tokens.iter().nth(777).unwrap();
     for token in tokens.iter().filter(|token| **token != kept) {
-        let slot_ref = table.find(Token(*token), &token.to_be_bytes()).unwrap();
-        table.remove(slot_ref);
+        table.remove(table.find(Token(*token), &token.to_be_bytes()).unwrap());
     }
     let mut rng = Rng::with_seed(1);
     for _ in 0..100 {

@@ -138,10 +138,9 @@ impl World {
                 && self.departure.is_none();
         for node in 0..self.nodes.len() {
             let is_same_process = self.nodes[node].run == backup.runs[node];
-            if !is_cluster_unchanged
-                && is_same_process
-                && !matches!(backup.progress[node], NodeProgress::Copied)
-            {
+            let is_pinned =
+                is_same_process && !matches!(backup.progress[node], NodeProgress::Copied);
+            if !is_cluster_unchanged && is_pinned {
                 let stores = self.nodes[node].process.as_mut().map(|it| it.stores_mut());
                 stores.into_iter().flatten().for_each(|(_, store)| store.unpin());
             } else if is_cluster_unchanged && !self.nodes[node].is_paused {
@@ -193,11 +192,11 @@ impl World {
                 }
                 let count = self.options.layouts[node].shards;
                 // Snapshots of earlier releases record the token key from before the node joined.
-                let has_own_key = self.options.has_upgrades && !self.options.has_epilogue;
+                let has_local_key = self.options.has_upgrades && !self.options.has_epilogue;
                 for (shard, store) in &mut stores {
                     let names = store.closed_segments().expect("the store is file-backed");
                     let disk = copy_files(&host.disks[usize::from(*shard)], &names);
-                    let shard = store::Shard { index: *shard, count, has_local_key: has_own_key };
+                    let shard = store::Shard { index: *shard, count, has_local_key };
                     backup.copies.push(store::shard_copy(shard, disk));
                     store.unpin();
                 }

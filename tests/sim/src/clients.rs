@@ -177,18 +177,15 @@ impl Clients {
         let lifetime_max_ms = if self.rng.bool() { 1_000 } else { 8_000 };
         let expires_at = (expires && sets_value)
             .then(|| wall + Duration::from_millis(self.rng.u64(100..lifetime_max_ms)));
+        // A delete is a read-modify-write at every consistency level.
+        let quorum_level = if kind == OpKind::Delete { Level::Linearizable } else { level };
         Operation {
             client,
             node: self.list[client].node,
             key,
             kind,
             level,
-            // A delete is a read-modify-write at every consistency level.
-            quorum: options.quorum_size(if kind == OpKind::Delete {
-                Level::Linearizable
-            } else {
-                level
-            }),
+            quorum: options.quorum_size(quorum_level),
             value,
             expected,
             expires_at,
@@ -237,10 +234,8 @@ impl World {
         self.clients.list[client].is_busy = true;
         let (key, kind, level) = (operation.key, operation.kind, operation.level);
         self.start_operation(operation);
-        if kind == OpKind::Write
-            && level != Level::Linearizable
-            && self.options.faults.power_cut.is_some()
-        {
+        let is_weak_write = kind == OpKind::Write && level != Level::Linearizable;
+        if is_weak_write && self.options.faults.power_cut.is_some() {
             // Replicas may receive the two writes in either order.
             self.write_concurrently(key, level);
         }
@@ -346,9 +341,7 @@ impl World {
         for node in 0..self.nodes.len() {
             let host = &self.nodes[node];
             let placement = host.process.as_ref().and_then(|process| process.placement());
-            if placement
-                .is_some_and(|placement| placement.replicas(token).first() == host.node_id.as_ref())
-            {
+            if placement.is_some_and(|it| it.replicas(token).first() == host.node_id.as_ref()) {
                 self.read_concurrently(node, key);
             }
         }
@@ -389,10 +382,12 @@ impl World {
             }
             _ => None,
         };
+        let has_succeeded =
+            matches!(operation.outcome, OpOutcome::Found(_) | OpOutcome::Acknowledged(_));
         if client >= self.clients.list.len() {
             return;
         }
-        if self.options.has_read_leases && matches!(outcome, "found" | "acknowledged") {
+        if self.options.has_read_leases && has_succeeded {
             self.schedule(Duration::from_micros(1), Event::ReadAtLeaseHolders(key));
         }
         if let Some(seen) = seen {

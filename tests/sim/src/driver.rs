@@ -120,14 +120,9 @@ impl Core {
             clock,
             replication,
         };
-        let mut core = machine::Core::new(setup);
-        let shared_reads = SharedReads::open(&mut core, false);
-        Self {
-            machine: core,
-            shared_reads,
-            completions: Completions::default(),
-            effects: VecDeque::new(),
-        }
+        let mut machine = machine::Core::new(setup);
+        let shared_reads = SharedReads::open(&mut machine, false);
+        Self { machine, shared_reads, completions: Arc::default(), effects: VecDeque::new() }
     }
 
     pub(crate) fn replication(&self) -> &Replication {

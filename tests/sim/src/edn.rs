@@ -42,10 +42,8 @@ impl World {
             let flushes = properties::flushes(self, key);
             let operations = operations.iter().filter(|it| it.key == key);
             let linearizable = operations.filter(|it| it.level == Level::Linearizable);
-            (
-                format!("key-{key}"),
-                format_history(&linearizable.chain(&flushes).collect::<Vec<_>>()),
-            )
+            let history: Vec<_> = linearizable.chain(&flushes).collect();
+            (format!("key-{key}"), format_history(&history))
         };
         keys.map(history_of).collect()
     }

@@ -73,11 +73,8 @@ impl World {
         };
         let deadline = self.now + MIGRATION_TIMEOUT;
         while !is_done(self) {
-            assert!(
-                self.now < deadline,
-                "migration to {count} replicas timed out: {:?}",
-                self.epochs()
-            );
+            let epochs = self.epochs();
+            assert!(self.now < deadline, "migration to {count} replicas timed out: {epochs:?}");
             self.request_change(Change::SetReplicas(count, 0), None);
             self.run_until(Duration::from_secs(2), is_done);
         }

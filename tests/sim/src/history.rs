@@ -118,34 +118,22 @@ pub(super) fn abbreviate_value(value: &[u8]) -> String {
 impl fmt::Debug for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let micros = |at: Instant| at.as_nanos() / 1_000 % 1_000_000_000;
-        let Self {
-            client,
-            node,
-            key,
-            kind,
-            level,
-            invoked_at: invoked,
-            completed_at: completed,
-            old_value: before,
-            outcome,
-            ..
-        } = self;
-        let completed = completed.map(micros);
+        let Self { client, node, key, kind, level, .. } = self;
+        let completed = self.completed_at.map(micros);
         let value = abbreviate_value(&self.value);
         write!(f, "client {client} at n{node}, key-{key} {kind:?} {level:?} {value}")?;
         if let Some(expires_at) = self.expires_at {
             write!(f, ", expires {expires_at}")?;
         }
-        write!(f, ", from {} us to {completed:?}", micros(*invoked))?;
-        if let Some(before) = before {
+        write!(f, ", from {} us to {completed:?}", micros(self.invoked_at))?;
+        if let Some(before) = &self.old_value {
             let exactly = before.exactly().map(|it| it.as_deref().map(abbreviate_value));
             write!(f, ", old value {exactly:?} {:?}", exactly.is_none().then_some(before))?;
         }
-        match outcome {
+        match &self.outcome {
             OpOutcome::Found(Some((version, value))) => {
-                let (version, value) =
-                    (version.timestamp.0, value.as_deref().map(abbreviate_value));
-                write!(f, ": found {version} {value:?}")
+                let value = value.as_deref().map(abbreviate_value);
+                write!(f, ": found {} {value:?}", version.timestamp.0)
             }
             outcome => write!(f, ": {outcome:?}"),
         }
@@ -329,12 +317,7 @@ pub(super) struct History {
 
 impl History {
     /// Completes an operation. Returns its index if a client is waiting for it.
-    pub(super) fn complete(
-        &mut self,
-        tag: u64,
-        at: Instant,
-        completion: Completion,
-    ) -> Option<usize> {
+    pub(super) fn complete(&mut self, tag: u64, at: Instant, result: Completion) -> Option<usize> {
         let index = usize::try_from(tag).expect("an index");
         if !self.pending.remove(&index) {
             return None;
@@ -342,7 +325,7 @@ impl History {
         let operation = &mut self.operations[index];
         assert_eq!(operation.outcome, OpOutcome::Pending, "an operation completes only once");
         operation.completed_at = Some(at);
-        match completion {
+        match result {
             Completion::Call(Ok(CallResult::Found(version, value))) => {
                 let found = (version > Version::ZERO).then_some((version, value));
                 operation.outcome = OpOutcome::Found(found);
@@ -365,7 +348,7 @@ impl History {
             }
             Completion::Command(Ok(reply)) => operation.on_reply(&reply),
             Completion::Command(Err(text)) if text.starts_with("UNKNOWN") => {
-                operation.outcome = OpOutcome::Unknown
+                operation.outcome = OpOutcome::Unknown;
             }
             Completion::Command(Err(_)) => operation.outcome = OpOutcome::NotApplied,
         }
@@ -375,15 +358,7 @@ impl History {
     /// Abandons all in-flight operations of a dead node, leaving them without a result. Returns
     /// their clients.
     pub(super) fn abandon(&mut self, node: usize) -> Vec<usize> {
-        let mut clients = Vec::new();
-        let operations = &self.operations;
-        self.pending.retain(|index| {
-            let operation = &operations[*index];
-            if operation.node == node {
-                clients.push(operation.client);
-            }
-            operation.node != node
-        });
-        clients
+        let abandoned = self.pending.extract_if(.., |index| self.operations[*index].node == node);
+        abandoned.map(|index| self.operations[index].client).collect()
     }
 }

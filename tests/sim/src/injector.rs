@@ -428,9 +428,8 @@ impl World {
 
     /// Breaks all connections from one node to another.
     pub(super) fn break_links(&mut self, from: usize, to: usize, detection_max: Duration) {
-        for conn in
-            self.network.connections(|initiator, acceptor| initiator == from && acceptor == to)
-        {
+        let is_affected = |initiator, acceptor| initiator == from && acceptor == to;
+        for conn in self.network.connections(is_affected) {
             self.break_link(conn, detection_max);
         }
     }
@@ -554,8 +553,7 @@ impl World {
         host.clock_offset_ms = host.clock_offset_ms.clamp(-max, max);
         host.clear_disk_faults();
         if host.process.is_none() {
-            let delay = self.injector.random_delay(500);
-            self.schedule(delay, Event::Start(node));
+            self.schedule_start(node, 500);
         }
         self.dispatch(Event::Resume(node));
     }

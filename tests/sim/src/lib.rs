@@ -127,7 +127,6 @@ pub fn run(seed: u64) -> Result<RunSummary, Failure> {
 
 /// Runs a seed and returns the name and EDN history of each key that was only written at level
 /// linearizable. See `edn.rs` for the format. Panics if a property is violated.
-#[must_use]
 pub fn histories(seed: u64, reduction: &Reduction) -> Vec<(String, String)> {
     let mut world = World::new(reduction.options(seed), None);
     world.run();
@@ -232,29 +231,16 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
     if seed_count < 50 {
         return;
     }
-    for fault in [
-        "Crash",
-        "Pause",
-        "Partition",
-        "Reset",
-        "Stall",
-        "Deaf",
-        "HalfOpen",
-        "Bounce",
-        "Jump",
-        "Disk",
-        "SlowDisk",
-        "Flush",
-        "Change",
-    ] {
+    let node_faults = ["Crash", "Pause", "Bounce", "Jump", "Disk", "SlowDisk", "Outage"];
+    let network_faults = ["Partition", "Reset", "Stall", "Deaf", "HalfOpen"];
+    for fault in node_faults.into_iter().chain(network_faults).chain(["Flush", "Change"]) {
         at_least(&format!("faults: {fault}"), seed_count / 50);
     }
     // Runs are short, so few of them lose a disk or have a large clock jump.
     for fault in ["Erase", "WildJump"] {
         at_least(&format!("faults: {fault}"), seed_count / 1_000);
     }
-    for counter in ["faults: Outage", "power cuts", "stores lost when a peer had missed", "backups"]
-    {
+    for counter in ["power cuts", "stores lost when a peer had missed", "backups"] {
         at_least(counter, seed_count / 50);
     }
     for counter in ["quorums", "keys of scans", "rejected repairs", "confirmations", "votes"] {

@@ -158,7 +158,7 @@ impl World {
         let Some(process) = host.process.take() else { return };
         host.node_id = process.node_id().or(host.node_id);
         self.report.record_max("most operations", process.peak.ops as u64);
-        self.monitor.record_peak(&process.peak);
+        self.monitor.peak.raise_to(process.peak);
         self.report.add("commands forwarded", process.forwarded_count());
         self.trace.record(self.now, [10, node as u64, u64::from(with_machine)]);
         self.trace.log(self.now, || format!("n{node} dies, with its machine: {with_machine}"));

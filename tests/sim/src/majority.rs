@@ -63,14 +63,7 @@ impl World {
             self.retry_until_ok(&majority, ATTEMPT_COUNT_MAX, key, OpKind::Read, level);
         }
         for key in self.options.key_count..self.options.key_count + 3 {
-            self.retry_until_ok(&majority, ATTEMPT_COUNT_MAX, key, OpKind::Write, Level::Quorum);
-            self.retry_until_ok(
-                &majority,
-                ATTEMPT_COUNT_MAX,
-                key,
-                OpKind::Append,
-                Level::Linearizable,
-            );
+            self.write_and_append(&majority, ATTEMPT_COUNT_MAX, key);
         }
         self.majority.clear();
         let elapsed = self.now.saturating_since(started);
@@ -103,10 +96,8 @@ impl World {
         let is_growing =
             newest.slots.iter().any(|run| !can_spare(&run.current) || !can_spare(&run.next));
         let lost_count = self.loss_tracker.unrecovered().count();
-        if excluded.len().max(lost_count) > tolerated
-            || is_growing
-            || newest.members.len() < options.node_count
-        {
+        let lacks_members = newest.members.len() < options.node_count;
+        if excluded.len().max(lost_count) > tolerated || is_growing || lacks_members {
             return None;
         }
         while excluded.len() < tolerated {

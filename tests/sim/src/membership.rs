@@ -93,6 +93,7 @@ impl World {
             return false;
         }
         let can_die = self.options.node_count > 2;
+        let may_lose_safely = self.may_lose_data(node) && self.options.is_within_tolerance;
         let kind = match self.injector.rng.u8(..8) {
             0 if !self.may_stop(node) => return false,
             0 => {
@@ -107,15 +108,8 @@ impl World {
             1 => DepartureKind::CancellableLeave,
             2 | 3 if can_die && self.may_lose_data(node) => DepartureKind::Remove,
             // If losses exceed the guaranteed tolerance, the member has to be removed first.
-            4 if can_die && self.may_lose_data(node) && self.options.is_within_tolerance => {
-                DepartureKind::Replace
-            }
-            7 if self.options.node_count > 4
-                && self.may_lose_data(node)
-                && self.options.is_within_tolerance =>
-            {
-                DepartureKind::RemoveIsolated
-            }
+            4 if can_die && may_lose_safely => DepartureKind::Replace,
+            7 if self.options.node_count > 4 && may_lose_safely => DepartureKind::RemoveIsolated,
             5 if usize::from(self.options.replica_count) < self.options.node_count => {
                 DepartureKind::MoreReplicas
             }
@@ -173,10 +167,8 @@ impl World {
         }
         // An earlier request may still make the member leave.
         let is_settled = !is_leaving && !self.running().any(|(_, process)| process.has_proposals());
-        if kind == DepartureKind::Cancelled
-            && epoch.is_some_and(|epoch| epoch >= epoch_max)
-            && is_settled
-        {
+        let is_current = epoch.is_some_and(|epoch| epoch >= epoch_max);
+        if kind == DepartureKind::Cancelled && is_current && is_settled {
             return self.complete_departure(departure);
         }
         let epoch_max = epoch.map_or(epoch_max, |epoch| epoch.max(epoch_max));

@@ -113,11 +113,8 @@ impl Network {
 
     /// Returns the connections whose initiating and accepting nodes satisfy `filter`.
     pub(super) fn connections(&self, filter: impl Fn(usize, usize) -> bool) -> Vec<ConnectionId> {
-        self.links
-            .keys()
-            .filter(|it| filter(it.initiator.node, it.acceptor.node))
-            .copied()
-            .collect()
+        let all = self.links.keys().copied();
+        all.filter(|it| filter(it.initiator.node, it.acceptor.node)).collect()
     }
 
     /// Disables or re-enables message loss and corruption. Disabling also heals all partitions.

@@ -187,7 +187,6 @@ pub struct Options {
 
 impl Options {
     /// Derives the options from a seed.
-    #[must_use]
     pub fn from_seed(seed: u64) -> Self {
         let rng = &mut stream(seed, "options");
         let node_count = [1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7][rng.usize(..12)];
@@ -205,6 +204,7 @@ impl Options {
         let faults = draw_faults(rng, backend, if is_short { 5 } else { 1 });
         let is_clock_bad = rng.bool();
         let repair_seconds = [2, 10, 600][stream(seed, "comparisons").usize(..3)];
+        let fault_millis = if is_short { 2_000..9_000 } else { 12_000..60_000 };
         let mut options = Self {
             seed,
             node_count,
@@ -213,11 +213,7 @@ impl Options {
             mail: draw_mail(seed),
             replica_count,
             backend,
-            fault_duration: Duration::from_millis(if is_short {
-                rng.u64(2_000..9_000)
-            } else {
-                rng.u64(12_000..60_000)
-            }),
+            fault_duration: Duration::from_millis(rng.u64(fault_millis)),
             has_early_faults: rng.u8(..5) == 0,
             has_early_clients: rng.u8(..8) == 0,
             is_within_tolerance: stream(seed, "atlas").u8(..5) > 0,
@@ -445,7 +441,6 @@ impl Options {
     }
 
     /// Returns `true` if all clocks are accurate throughout the run.
-    #[must_use]
     pub fn has_accurate_clocks(&self) -> bool {
         let Faults { clock_jump: jump, wild_jump, .. } = self.faults;
         self.clock_spread.is_zero() && self.drift_ppm == 0 && jump.is_none() && wild_jump.is_none()

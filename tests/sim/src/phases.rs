@@ -166,12 +166,12 @@ impl World {
             for key in 0..self.options.key_count {
                 let serving = self.serving_replica_count(key);
                 let replica_count = usize::from(self.options.replica_count);
+                let has_majority = serving * 2 > replica_count;
                 let level = if serving == replica_count && round == 0 {
                     Level::All
-                } else if serving * 2 > replica_count && self.clients.classes[key].uses_consensus()
-                {
+                } else if has_majority && self.clients.classes[key].uses_consensus() {
                     Level::Linearizable
-                } else if serving * 2 > replica_count {
+                } else if has_majority {
                     Level::Quorum
                 } else {
                     self.report.count("keys without a quorum at the end");
@@ -249,10 +249,16 @@ impl World {
         }
         let views: Vec<String> =
             self.running().map(|(node, it)| format!("n{node}: {}", it.describe_view())).collect();
+        let views = views.join(", ");
         panic!(
-            "key-{key} cannot be used at {level:?} on the healthy nodes: {kind:?} {last:?}; {}",
-            views.join(", ")
+            "key-{key} cannot be used at {level:?} on the healthy nodes: {kind:?} {last:?}; {views}"
         );
+    }
+
+    /// Checks that a key accepts both a quorum write and a linearizable one.
+    pub(super) fn write_and_append(&mut self, members: &[usize], try_count: usize, key: usize) {
+        self.retry_until_ok(members, try_count, key, OpKind::Write, Level::Quorum);
+        self.retry_until_ok(members, try_count, key, OpKind::Append, Level::Linearizable);
     }
 
     /// Checks that new keys can be written.
@@ -262,14 +268,7 @@ impl World {
             if self.serving_replica_count(key) * 2 <= usize::from(self.options.replica_count) {
                 continue;
             }
-            self.retry_until_ok(members, ATTEMPT_COUNT_MAX, key, OpKind::Write, Level::Quorum);
-            self.retry_until_ok(
-                members,
-                ATTEMPT_COUNT_MAX,
-                key,
-                OpKind::Append,
-                Level::Linearizable,
-            );
+            self.write_and_append(members, ATTEMPT_COUNT_MAX, key);
             self.report.count("writes after recovery");
         }
     }
@@ -278,7 +277,7 @@ impl World {
         self.report.add("simulated seconds", self.now.as_nanos() / 1_000_000_000);
         self.report.add("operations", self.history.operations.len() as u64);
         for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
-            self.monitor.record_peak(&process.peak);
+            self.monitor.peak.raise_to(process.peak);
             self.report.add("commands forwarded", process.forwarded_count());
         }
         for counts in self.nodes.iter().flat_map(|node| &node.disks).map(|disk| disk.counts()) {

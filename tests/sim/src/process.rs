@@ -59,6 +59,16 @@ pub(super) struct Usage {
     pub(super) held_replies: usize,
 }
 
+impl Usage {
+    /// Raises each count to at least that of `other`.
+    pub(super) fn raise_to(&mut self, other: Self) {
+        self.ops = self.ops.max(other.ops);
+        self.promises = self.promises.max(other.promises);
+        self.parked = self.parked.max(other.parked);
+        self.held_replies = self.held_replies.max(other.held_replies);
+    }
+}
+
 /// A message or command that could not be sent.
 #[derive(Debug, PartialEq, Eq)]
 enum Unsent {
@@ -178,10 +188,8 @@ impl Process {
     /// Describes which members the node considers alive or suspect.
     pub(super) fn describe_view(&self) -> String {
         let Some(state) = self.member.state() else { return "no topology".to_owned() };
-        format!(
-            "alive {:?}, suspected {:?}, {:?}",
-            state.alive, state.suspected, state.replica_state
-        )
+        let ClusterState { alive, suspected, replica_state, .. } = state;
+        format!("alive {alive:?}, suspected {suspected:?}, {replica_state:?}")
     }
 
     /// Returns the node's replica state, which is `Serving` only if all cores are serving.
@@ -335,11 +343,8 @@ impl Process {
                 MemberOutput::Survey(reply_to) => {
                     let number = self.surveys.len();
                     let survey = Survey { is_empty: true, latest: 0 };
-                    self.surveys.push(PendingSurvey {
-                        reply_to,
-                        pending: self.cores.len(),
-                        survey,
-                    });
+                    let pending = self.cores.len();
+                    self.surveys.push(PendingSurvey { reply_to, pending, survey });
                     self.post_to_all(now, &|| Envelope::Survey(number));
                     continue;
                 }
@@ -517,7 +522,8 @@ impl Process {
         }
         let replies = std::mem::take(&mut self.replies).into_iter();
         self.effects.extend(replies.map(|(route, frame)| Effect::Reply { route, frame }));
-        self.update_peak();
+        let usage = self.current_usage();
+        self.peak.raise_to(usage);
         std::mem::take(&mut self.effects)
     }
 
@@ -594,10 +600,10 @@ impl Process {
             match effect {
                 CoreEffect::Replication(output) => self.on_replication_output(core, output),
                 CoreEffect::Replied { tag, reply } => {
-                    self.complete(core, tag, Completion::Command(reply))
+                    self.complete(core, tag, Completion::Command(reply));
                 }
                 CoreEffect::CallCompleted { tag, result } => {
-                    self.complete(core, tag, Completion::Call(result))
+                    self.complete(core, tag, Completion::Call(result));
                 }
             }
         }
@@ -659,16 +665,6 @@ impl Process {
 
     fn reply_frame(&mut self, link: LinkId) -> &mut Frame {
         self.replies.entry(self.routes[link.0 as usize]).or_default()
-    }
-
-    fn update_peak(&mut self) {
-        let usage = self.current_usage();
-        self.peak = Usage {
-            ops: self.peak.ops.max(usage.ops),
-            promises: self.peak.promises.max(usage.promises),
-            parked: self.peak.parked.max(usage.parked),
-            held_replies: self.peak.held_replies.max(usage.held_replies),
-        };
     }
 
     /// Returns when work is next due if no event arrives first. Disk work is not included.

@@ -31,13 +31,11 @@ impl Report {
     }
 
     /// Returns the value of a counter.
-    #[must_use]
     pub fn get(&self, counter: &str) -> u64 {
         self.counts.get(counter).copied().unwrap_or(0)
     }
 
     /// Returns the sum of all counters whose names start with `prefix`.
-    #[must_use]
     pub fn sum(&self, prefix: &str) -> u64 {
         self.counts.iter().filter(|(name, _)| name.starts_with(prefix)).map(|(_, it)| it).sum()
     }

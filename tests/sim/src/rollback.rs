@@ -75,10 +75,8 @@ impl World {
         if !self.injector.is_enabled() || !is_unchanged || self.now >= copy.deadline {
             return;
         }
-        if !self.may_lose_data(node)
-            || self.loss_tracker.unrecovered().count() > 0
-            || !self.is_detectable(&copy)
-        {
+        let has_open_loss = self.loss_tracker.unrecovered().count() > 0;
+        if !self.may_lose_data(node) || has_open_loss || !self.is_detectable(&copy) {
             return self.schedule(CHECK_INTERVAL, Event::Heal(Heal::RollBack(copy)));
         }
         self.injector.suspend_until(self.now + DETECTION_TIME);

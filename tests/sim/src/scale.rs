@@ -41,7 +41,6 @@ pub struct Cost {
 /// # Panics
 ///
 /// Panics if a step does not complete in time.
-#[must_use]
 pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
     let options = Options {
         backend: Backend::File,
@@ -80,10 +79,8 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
 fn balanced_topology(world: &World, count: usize) -> Topology {
     let member = |node: usize| {
         let host = &world.nodes[node];
-        Member {
-            weight: host.weight,
-            ..new_member(node, (host.id(node), host.address), host.store_id, 1)
-        }
+        let member = new_member(node, (host.id(node), host.address), host.store_id, 1);
+        Member { weight: host.weight, ..member }
     };
     let mut topology = Topology::bootstrap(7, super::TOKEN_SECRET, 3, member(0));
     let mut apply = |change: Change| {

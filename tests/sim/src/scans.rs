@@ -89,15 +89,10 @@ impl World {
 
     /// Executes a scan call on `member`. Returns `None` if the member is unreachable or must first
     /// load data from disk.
-    fn serve_scan_call(
-        &mut self,
-        coordinator: usize,
-        member: NodeId,
-        call: &Call,
-    ) -> Option<CallReply> {
+    fn serve_scan_call(&mut self, caller: usize, member: NodeId, call: &Call) -> Option<CallReply> {
         let &Call::Scan { from, to, budget } = call else { unreachable!("scans use tokens") };
         let (node, _) = self.running().find(|(_, process)| process.node_id() == Some(member))?;
-        if self.nodes[node].is_paused || self.network.is_cut(coordinator, node) {
+        if self.nodes[node].is_paused || self.network.is_cut(caller, node) {
             return None;
         }
         let wall = self.node_now(node).wall;

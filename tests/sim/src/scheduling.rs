@@ -55,10 +55,8 @@ impl World {
         host.due_at = due;
         let is_late = due.is_some_and(|at| at <= self.now);
         host.overdue_ticks = if is_late { host.overdue_ticks + 1 } else { 0 };
-        assert!(
-            host.overdue_ticks < OVERDUE_TICKS_MAX,
-            "n{node} is busy-looping on an expired deadline"
-        );
+        let is_spinning = host.overdue_ticks >= OVERDUE_TICKS_MAX;
+        assert!(!is_spinning, "n{node} is busy-looping on an expired deadline");
         let due = [due, step].into_iter().flatten().min();
         if let Some(at) = due.map(|at| at.max(self.now + Duration::from_micros(1)))
             && host.wake_at.is_none_or(|set| at < set)

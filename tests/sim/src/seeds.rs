@@ -40,9 +40,7 @@ fn run_all(
     let totals = Mutex::new((Report::default(), 0));
     let work = || {
         while failed.lock().unwrap().is_none() {
-            let Some(seed) = seeds.lock().unwrap().next() else {
-                return;
-            };
+            let Some(seed) = seeds.lock().unwrap().next() else { return };
             match run(seed) {
                 Ok(summary) => {
                     let mut totals = totals.lock().unwrap();
@@ -102,9 +100,7 @@ fn same_seed_produces_the_same_run() {
         return;
     }
     for seed in 0..5 {
-        let one = run(seed).unwrap_or_else(|failure| panic!("{}", failure.reason));
-        let other = run(seed).unwrap_or_else(|failure| panic!("{}", failure.reason));
-        assert_eq!(one, other, "seed {seed}");
+        assert_eq!(run(seed).unwrap(), run(seed).unwrap(), "seed {seed}");
     }
 }
 

@@ -67,7 +67,6 @@ pub struct Reduction {
 
 impl Reduction {
     /// Returns the options for a seed with this reduction applied.
-    #[must_use]
     pub fn options(&self, seed: u64) -> Options {
         let mut options = Options::from_seed(seed);
         for (_, disable) in FEATURES.iter().filter(|(name, _)| self.without.contains(name)) {
@@ -115,7 +114,6 @@ impl fmt::Display for Reduction {
 }
 
 /// Returns the kind of a failure: the start of its message, with digits removed.
-#[must_use]
 pub fn failure_kind(reason: &str) -> String {
     let prefix = reason.split([':', '\n']).next().unwrap_or_default();
     prefix.chars().filter(|it| !it.is_ascii_digit()).collect()

@@ -17,6 +17,8 @@ pub(super) struct Shard {
     pub(super) has_local_key: bool,
 }
 
+/// Token secret of a node that has not joined a cluster yet.
+const LOCAL_SECRET: [u8; TokenKey::BYTES] = [8; TokenKey::BYTES];
 /// Size of a WAL segment, in bytes.
 const SEGMENT_BYTES: u32 = 1 << 17;
 /// Duration of one complete scrub pass.
@@ -38,16 +40,9 @@ pub(super) fn setup(cache_bytes_max: u64, durability: Durability) -> FileOptions
     }
 }
 
-pub(super) fn options(
-    Shard { index, count, has_local_key: has_own_key }: Shard,
-    seed: u64,
-) -> Options {
+pub(super) fn options(Shard { index, count, has_local_key }: Shard, seed: u64) -> Options {
     Options {
-        token_key: if has_own_key {
-            TokenKey::new([8; TokenKey::BYTES])
-        } else {
-            crate::token_key()
-        },
+        token_key: if has_local_key { TokenKey::new(LOCAL_SECRET) } else { crate::token_key() },
         range: ShardRange::new(index, count),
         disk: None,
         memory_bytes_max: None,

@@ -218,14 +218,10 @@ impl World {
         self.now = deadline;
     }
 
-    /// Runs until `condition` holds. Returns `false` on timeout.
-    pub(super) fn run_until(
-        &mut self,
-        timeout: Duration,
-        condition: impl Fn(&Self) -> bool,
-    ) -> bool {
+    /// Runs until `is_done` holds. Returns `false` on timeout.
+    pub(super) fn run_until(&mut self, timeout: Duration, is_done: impl Fn(&Self) -> bool) -> bool {
         let deadline = self.now + timeout;
-        while !condition(self) {
+        while !is_done(self) {
             if self.now >= deadline {
                 return false;
             }
@@ -257,7 +253,7 @@ impl World {
             Event::Datagram { from, to, bytes } => self.on_datagram(from, to, &bytes),
             Event::Control { from, to, control } => self.on_control(from, to, &control),
             Event::Deliver { conn, lane, generation } => {
-                self.deliver_due_frames(conn, lane, generation)
+                self.deliver_due_frames(conn, lane, generation);
             }
             Event::Disconnected { conn, generation } => self.on_disconnected(conn, generation),
             Event::Reconnect { conn, generation } => self.on_reconnect(conn, generation),
@@ -376,15 +372,12 @@ impl World {
         self.report.count("frames");
         if self.trace.is_logging() {
             for message in message::read(&frame.messages).flatten() {
-                let text = match message {
-                    Message::PeerRequest(request, mutation) => {
-                        format!("{request:?} {}", abbreviate(Some(&mutation)))
-                    }
-                    Message::Reply(reply, record) => {
-                        format!("{reply:?} {}", abbreviate(record.as_ref()))
-                    }
+                let (header, record) = match message {
+                    Message::PeerRequest(it, mutation) => (format!("{it:?}"), Some(mutation)),
+                    Message::Reply(it, record) => (format!("{it:?}"), record),
                 };
-                self.trace.log(self.now, || format!("n{to} <- n{from} {text}"));
+                let record = abbreviate(record.as_ref());
+                self.trace.log(self.now, || format!("n{to} <- n{from} {header} {record}"));
             }
         }
         self.tap(conn, &frame.messages);

@@ -45,6 +45,7 @@ fn command() -> Command {
     let cores = number("cores", "number of cores for the node").default_value("1");
     let storage = Arg::new("storage").long("storage").value_name("NAME").default_value("file");
     let storage = storage.help("storage backend of the node");
+    let program_help = "path of the gridkv binary [default: built from this workspace]";
     Command::new("kill_rounds")
         .about("Kills a node at random times under load and checks for lost writes.")
         .arg(rounds.value_parser(value_parser!(u32).range(1..)))
@@ -52,11 +53,7 @@ fn command() -> Command {
         .arg(cores.value_parser(value_parser!(u16).range(1..)))
         .arg(storage)
         .arg(number("seed", "random seed for the workload").value_parser(value_parser!(u64)))
-        .arg(path(
-            "program",
-            "PATH",
-            "path of the gridkv binary [default: built from this workspace]",
-        ))
+        .arg(path("program", "PATH", program_help))
         .arg(path("data", "DIR", "a new or empty directory [default: a temporary one]"))
 }
 

@@ -50,13 +50,11 @@ pub struct FailoverClient {
 impl FailoverClient {
     /// Creates a client that starts with the first node and uses the given consistency level, or
     /// the default.
-    #[must_use]
     pub fn new(endpoints: Vec<Endpoint>, level: Option<&'static str>) -> Self {
         Self { endpoints, level, failover_count: 0, connection: None }
     }
 
     /// Returns a number that identifies the current connection.
-    #[must_use]
     pub fn connection_number(&self) -> usize {
         self.failover_count
     }
@@ -65,6 +63,14 @@ impl FailoverClient {
     pub fn fail_over(&mut self) {
         self.failover_count += 1;
         self.connection = None;
+    }
+
+    /// Sends one request. Returns a description of the outcome unless the reply is `OK`.
+    pub(crate) fn try_call_ok(&mut self, args: &[&str]) -> Result<(), String> {
+        match self.call(args) {
+            CallOutcome::Value(reply) if reply == ok() => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     }
 
     /// Sends one request.
@@ -103,7 +109,6 @@ impl FailoverClient {
 
 /// Opens a connection whose reads time out after [`REPLY_TIMEOUT`]. Returns `None` if the node is
 /// down.
-#[must_use]
 pub fn connect(endpoint: &Endpoint) -> Option<Client> {
     let connection = Client::try_connect(endpoint.address()?).ok()?;
     connection.stream().set_read_timeout(Some(REPLY_TIMEOUT)).ok()?;

@@ -62,7 +62,6 @@ pub struct KeyModel {
 
 impl KeyModel {
     /// Creates the model of a client that has written nothing yet.
-    #[must_use]
     pub fn new(client: u16, key_count: usize) -> Self {
         let absent = Write { sequence: 0, is_deletion: true };
         let keys = vec![KeyState { settled: absent, uncertain: Vec::new() }; key_count];
@@ -70,13 +69,11 @@ impl KeyModel {
     }
 
     /// Returns the number of keys.
-    #[must_use]
     pub fn key_count(&self) -> usize {
         self.keys.len()
     }
 
     /// Returns the name of a key.
-    #[must_use]
     pub fn key_name(&self, key: usize) -> String {
         format!("book:{}:{key}", self.client)
     }

@@ -13,7 +13,7 @@ use gridkv_core::resp::Value;
 
 use super::failover::{CallOutcome, FailoverClient};
 use super::key_model::{KeyModel, WriteOutcome};
-use super::member::Endpoint;
+use super::member::{Endpoint, Member};
 use crate::client::{Client, ok};
 
 /// Pause after a failed request.
@@ -107,7 +107,6 @@ impl Load {
     }
 
     /// Starts clients that continue from the state of an earlier load.
-    #[must_use]
     pub fn resume(states: Vec<ClientState>, options: &Options) -> Self {
         let mut rng = Rng::with_seed(options.seed);
         let should_stop = Arc::new(AtomicBool::new(false));
@@ -153,13 +152,11 @@ impl Load {
     }
 
     /// Returns `true` if a client has detected a wrong reply.
-    #[must_use]
     pub fn has_failed(&self) -> bool {
         self.threads.iter().any(JoinHandle::is_finished)
     }
 
     /// Returns the number of writes acknowledged so far.
-    #[must_use]
     pub fn acked_count(&self) -> u64 {
         self.clients.iter().map(|progress| progress.acked_count.load(Ordering::Acquire)).sum()
     }
@@ -192,6 +189,15 @@ impl Drop for Load {
                 crate::process::eprint_line(&error);
             }
         }
+    }
+}
+
+/// Asserts that a node serves possible values for the keys of all clients at `level`.
+pub fn verify_clients(member: &mut Member, level: &str, clients: &mut [ClientState]) {
+    let mut connection = member.connect_at(level);
+    for client in clients {
+        let verified = client.verify(&mut connection, level == "linearizable");
+        verified.unwrap_or_else(|error| panic!("{} at {level}: {error}", member.name));
     }
 }
 
@@ -264,11 +270,8 @@ impl LoadClient {
         let sent_at = Instant::now();
         let outcome = self.caller.call(args);
         if let CallOutcome::Refused(reason) | CallOutcome::Unknown(reason) = &outcome {
-            self.progress
-                .last_error
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone_from(reason);
+            let last_error = &self.progress.last_error;
+            last_error.lock().unwrap_or_else(PoisonError::into_inner).clone_from(reason);
             self.progress.streak.store(0, Ordering::Release);
             self.failing_since.get_or_insert(sent_at);
             std::thread::sleep(RETRY_DELAY);
@@ -288,13 +291,11 @@ impl LoadClient {
 
 impl ClientState {
     /// Returns the number of applied writes.
-    #[must_use]
     pub fn acked_count(&self) -> u64 {
         self.key_model.applied_count + self.counter.acked
     }
 
     /// Returns the key name of the counter.
-    #[must_use]
     pub fn counter_name(&self) -> String {
         format!("{}:count", self.key_model.key_name(0))
     }
@@ -325,7 +326,6 @@ impl ClientState {
     }
 
     /// Returns the longest period without a successful reply.
-    #[must_use]
     pub fn longest_outage(&self) -> Duration {
         self.outages.iter().map(|(from, to)| *to - *from).max().unwrap_or_default()
     }

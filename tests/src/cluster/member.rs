@@ -10,8 +10,9 @@ use serde_json::Value as Json;
 
 use super::{Spec, free_address};
 use crate::client::Client;
+use crate::data::utf8;
 use crate::program::{self, Program};
-use crate::{eventually, wait_for};
+use crate::{eventually, wait_for, wait_for_some};
 
 /// The client address of a node, or `None` while the node is down.
 #[derive(Clone, Debug, Default)]
@@ -19,7 +20,6 @@ pub struct Endpoint(Arc<Mutex<Option<SocketAddr>>>);
 
 impl Endpoint {
     /// Returns the current address.
-    #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -52,7 +52,6 @@ pub struct Member {
 
 impl Member {
     /// Configures a node without starting it.
-    #[must_use]
     pub fn new(name: &str, seed: Option<SocketAddr>, data: PathBuf, spec: &Spec) -> Self {
         let address = free_address();
         let mut arguments = spec.arguments.clone();
@@ -80,6 +79,13 @@ impl Member {
         match self.arguments.iter().position(|it| it == option) {
             Some(index) => value.clone_into(&mut self.arguments[index + 1]),
             None => self.arguments.extend([option, value].map(str::to_owned)),
+        }
+    }
+
+    /// Removes an option and its value. It takes effect at the next start.
+    pub fn unset(&mut self, option: &str) {
+        while let Some(index) = self.arguments.iter().position(|it| it == option) {
+            self.arguments.drain(index..index + 2);
         }
     }
 
@@ -125,7 +131,6 @@ impl Member {
     }
 
     /// Returns `true` if the node is running.
-    #[must_use]
     pub fn is_running(&self) -> bool {
         self.program.is_some()
     }
@@ -139,6 +144,12 @@ impl Member {
     pub fn kill(&mut self) {
         self.program().signal(Signal::KILL);
         self.wait();
+    }
+
+    /// Kills the node, starts it again, and waits until it accepts clients.
+    pub fn kill_and_restart(&mut self) {
+        self.kill();
+        self.start();
     }
 
     /// Sends `SIGTERM` and waits for the node to exit.
@@ -172,7 +183,6 @@ impl Member {
     }
 
     /// Returns the node's client endpoint.
-    #[must_use]
     pub fn endpoint(&self) -> Endpoint {
         self.endpoint.clone()
     }
@@ -185,8 +195,21 @@ impl Member {
     /// Opens a new connection with the given consistency level.
     pub fn connect_at(&mut self, level: &str) -> Client {
         let mut client = self.program().connect();
-        assert_eq!(client.cmd(&format!("GRIDKV CONSISTENCY {level}")), crate::client::ok());
+        client.cmd_ok(&format!("GRIDKV CONSISTENCY {level}"));
         client
+    }
+
+    /// Returns `true` if `/readyz` reports that the node can serve a request at `quorum`.
+    pub fn is_ready(&mut self) -> bool {
+        self.program().http_get("/readyz").0 == 200
+    }
+
+    /// Waits until `/readyz` reports that the node is not ready for this reason.
+    pub fn wait_until_unready(&mut self, reason: &str) {
+        wait_for(&format!("/readyz says: {reason}"), || {
+            let (code, reasons) = self.program().http_get("/readyz");
+            code == 503 && reasons.contains(reason)
+        });
     }
 
     /// Returns the node's cluster status.
@@ -222,24 +245,17 @@ impl Member {
 
     /// Returns the value of a metric, given its full name.
     pub fn metric(&mut self, name: &str) -> u64 {
-        let (_, page) = self.program().http_get("/metrics");
-        let prefix = format!("{name} ");
-        let line = page.lines().find_map(|line| line.strip_prefix(&prefix));
-        let value = line.and_then(|text| text.trim().parse::<f64>().ok());
-        let value = value.unwrap_or_else(|| panic!("no {name} in {page}"));
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a count")]
-        let count = value as u64;
-        count
+        self.program().metric(name)
+    }
+
+    /// Waits until a metric has reached `min`.
+    pub fn wait_for_metric(&mut self, name: &str, min: u64) {
+        wait_for(&format!("{name} reaches {min}"), || self.metric(name) >= min);
     }
 
     /// Waits for a new log line that contains all `texts`, and returns it.
     pub fn wait_for_log(&mut self, texts: &[&str]) -> String {
-        let mut found = None;
-        wait_for(&format!("{texts:?} in the log of {}", self.name), || {
-            found = self.find_in_log(texts);
-            found.is_some()
-        });
-        found.expect("the wait succeeded")
+        wait_for_some(&format!("{texts:?} in the log of {}", self.name), || self.find_in_log(texts))
     }
 
     /// Like [`Member::wait_for_log`], but returns `None` if there is no such line yet.
@@ -256,24 +272,23 @@ impl Member {
 
     /// Returns the number of log lines that contain all `texts`.
     pub fn count_in_log(&mut self, texts: &[&str]) -> usize {
-        let program = self.program();
-        program.read_log();
-        program.lines.iter().filter(|line| texts.iter().all(|text| line.contains(text))).count()
+        self.program().count_in_log(texts)
     }
 
     /// Creates the node's identity and returns its public key.
-    #[must_use]
     pub fn keygen(&self) -> String {
         keygen(&self.data)
     }
 }
 
 /// Creates an identity in a data directory and returns its public key.
-#[must_use]
 pub fn keygen(data: &Path) -> String {
-    let data = data.to_str().expect("the path is UTF-8");
-    let finished = program::run(program::command(&["keygen", data]));
-    assert!(finished.status.success(), "{finished:?}");
-    let key = finished.stdout.lines().find_map(|line| line.strip_prefix("public key "));
-    key.unwrap_or_else(|| panic!("no public key in {}", finished.stdout)).to_owned()
+    keygen_field(&[utf8(data)], "public key ")
+}
+
+/// Runs `gridkv keygen` and returns the text that follows `label` in its output.
+pub fn keygen_field(arguments: &[&str], label: &str) -> String {
+    let output = program::run_cli(&[&["keygen"], arguments].concat());
+    let field = output.assert_success().lines().find_map(|line| line.strip_prefix(label));
+    field.unwrap_or_else(|| panic!("no {label} in {output:?}")).trim().to_owned()
 }

@@ -21,6 +21,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde_json::Value as Json;
 
 pub use self::member::{Endpoint, Member};
+use crate::client::Client;
+use crate::program::{Finished, run_cli};
 use crate::wait_for;
 
 /// The options shared by all nodes of a cluster.
@@ -32,21 +34,18 @@ pub struct Spec {
 
 impl Spec {
     /// Returns the options for nodes with the memory backend.
-    #[must_use]
     pub fn memory() -> Self {
         Self::default().with("--storage memory")
     }
 
     /// Returns the options for nodes with the file backend that acknowledge writes once they are
     /// durable.
-    #[must_use]
     pub fn file() -> Self {
         Self::default().with("--storage file --durability commit --segment 1MiB --cache 1MiB")
     }
 
     /// Returns the options for nodes with the LSM backend that acknowledge writes once they are
     /// durable.
-    #[must_use]
     pub fn lsm() -> Self {
         Self::default().with("--storage lsm --durability commit --cache 4MiB")
     }
@@ -71,14 +70,12 @@ pub struct Cluster {
 
 impl Cluster {
     /// Configures `count` nodes without starting them.
-    #[must_use]
     pub fn new(count: usize, spec: &Spec) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let mut cluster =
             Self { members: Vec::new(), directory, spec: spec.clone(), created_count: 0 };
         for _ in 0..count {
-            let seed = cluster.members.first().map(|seed| seed.address);
-            cluster.add_node(seed);
+            cluster.add_joiner();
         }
         cluster
     }
@@ -101,14 +98,44 @@ impl Cluster {
         index
     }
 
+    /// Configures an additional node that joins through the first one, if any. Returns its index.
+    pub fn add_joiner(&mut self) -> usize {
+        self.add_node(self.members.first().map(|seed| seed.address))
+    }
+
+    /// Sets an option on all nodes. It takes effect at their next start.
+    pub fn set_all(&mut self, option: &str, value: &str) {
+        self.members.iter_mut().for_each(|member| member.set(option, value));
+    }
+
+    /// Kills nodes and waits until the first node, which must not be among them, sees them dead.
+    pub fn kill_and_detect(&mut self, victims: &[usize]) {
+        victims.iter().for_each(|victim| self.members[*victim].kill());
+        victims.iter().for_each(|victim| self.wait_for_state(0, *victim, "dead"));
+    }
+
+    /// Opens a connection to each node with the given consistency level.
+    pub fn connect_all_at(&mut self, level: &str) -> Vec<Client> {
+        self.members.iter_mut().map(|member| member.connect_at(level)).collect()
+    }
+
+    /// Opens a connection to each node.
+    pub fn connect_all(&mut self) -> Vec<Client> {
+        self.members.iter_mut().map(Member::connect).collect()
+    }
+
+    /// Runs a `gridkv` subcommand against a member's admin port.
+    pub fn admin(&mut self, member: usize, arguments: &[&str]) -> Finished {
+        let admin = self.members[member].program().admin.to_string();
+        run_cli(&[arguments, &["--admin", &admin]].concat())
+    }
+
     /// Starts all nodes that are not running, and waits until they form one cluster.
     pub fn start_all(&mut self) {
         for member in self.members.iter_mut().filter(|member| !member.is_running()) {
             member.launch();
         }
-        for member in &mut self.members {
-            member.wait_until_ready();
-        }
+        self.members.iter_mut().for_each(Member::wait_until_ready);
         self.wait_until_healthy();
     }
 
@@ -133,7 +160,7 @@ impl Cluster {
     /// come up last.
     pub fn wait_until_ready(&mut self) {
         for member in &mut self.members {
-            wait_for("readiness", || member.program().http_get("/readyz").0 == 200);
+            wait_for("readiness", || member.is_ready());
         }
     }
 
@@ -156,28 +183,30 @@ impl Cluster {
     }
 
     /// Returns the client endpoint of each node.
-    #[must_use]
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.members.iter().map(Member::endpoint).collect()
     }
 }
 
 /// Returns the state of the named member in a status document.
-#[must_use]
 pub fn member_state<'a>(status: &'a Json, name: &str) -> Option<&'a str> {
     let mut members = status["members"].as_array()?.iter();
     members.find(|member| member["id"] == name)?["state"].as_str()
 }
 
+/// Returns the number of topology members in a status document, whatever their state.
+pub fn topology_len(status: &Json) -> usize {
+    let members = status["members"].as_array().expect("`members` is an array");
+    members.iter().filter(|member| member["node"] != 0).count()
+}
+
 /// Returns the number of topology members that a status document reports as alive.
-#[must_use]
 pub fn alive_count(status: &Json) -> usize {
     let is_alive = |member: &&Json| member["state"] == "alive" && member["node"] != 0;
     status["members"].as_array().map_or(0, |members| members.iter().filter(is_alive).count())
 }
 
 /// Returns a node address that is free for both TCP and UDP.
-#[must_use]
 pub fn free_address() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(1);
     let [number, ..] = NEXT.fetch_add(1, Ordering::Relaxed).to_le_bytes();

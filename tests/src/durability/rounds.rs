@@ -1,5 +1,6 @@
 //! Repeated rounds on one data directory: apply load, kill the node, restart it, and verify it.
 
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +12,7 @@ use rustix::process::Signal;
 
 use super::ledger::{CheckReport, Ledger, Span};
 use super::write_op::{KeyLayout, key_name};
-use super::writer::{Load, WriterReport, run_writer};
+use super::writer::{Load, Observation, WriterReport, run_writer};
 use crate::DEADLINE;
 use crate::client::{self, Client, encode};
 use crate::program::{Program, command};
@@ -95,8 +96,7 @@ pub fn run(options: &Options, report: &mut dyn FnMut(&str)) -> Result<Summary, S
             run.round(&mut program).map_err(|text| with_round(with_log(&mut program, &text)))?;
         report(&with_round(line));
     }
-    program.signal(Signal::TERM);
-    let status = program.wait();
+    let status = program.terminate();
     if !status.success() {
         let message = format!("the final graceful shutdown exited with {status}");
         return Err(with_log(&mut program, &message));
@@ -176,8 +176,8 @@ impl Runner<'_> {
             StopMode::KillTwice => 2,
             StopMode::Terminate => 0,
         };
-        let reported_count;
-        (*program, reported_count) = self.start()?;
+        let (restarted, reported_count) = self.start()?;
+        *program = restarted;
         let verified = self.verify(program)?;
         check_count(reported_count, &verified)?;
         self.summary.round_count += 1;
@@ -206,14 +206,11 @@ impl Runner<'_> {
         };
         let rng = &mut self.rng;
         let outcomes: Vec<Result<WriterReport, String>> = std::thread::scope(|scope| {
-            let threads: Vec<_> = self
-                .ledgers
-                .iter_mut()
-                .map(|ledger| {
-                    let (load, rng) = (&load, rng.fork());
-                    scope.spawn(move || run_writer(load, ledger, rng))
-                })
-                .collect();
+            let mut threads = Vec::new();
+            for ledger in &mut self.ledgers {
+                let (load, rng) = (&load, rng.fork());
+                threads.push(scope.spawn(move || run_writer(load, ledger, rng)));
+            }
             std::thread::sleep(load_time);
             load.is_stopping.store(true, Ordering::Release);
             let is_graceful = stop_mode == StopMode::Terminate;
@@ -226,12 +223,8 @@ impl Runner<'_> {
         for outcome in outcomes {
             let report = outcome?;
             acknowledged_count += report.acknowledged_count;
-            for seen in report.observations {
-                self.ledgers[usize::from(seen.write.client)].on_observed(
-                    seen.key,
-                    seen.write.sequence,
-                    now,
-                );
+            for Observation { key, write } in report.observations {
+                self.ledgers[usize::from(write.client)].on_observed(key, write.sequence, now);
             }
         }
         Ok(acknowledged_count)
@@ -284,12 +277,9 @@ fn read_all(connection: &mut Client, ledger: &Ledger) -> Result<Vec<Option<Vec<u
 }
 
 fn request(connection: &mut Client, args: &[Vec<u8>]) -> Result<Value, String> {
-    use std::io::Write;
     let name = || String::from_utf8_lossy(&args[0]).into_owned();
-    connection
-        .stream()
-        .write_all(&encode(args))
-        .map_err(|error| format!("{} cannot be sent: {error}", name()))?;
+    let sent = connection.stream().write_all(&encode(args));
+    sent.map_err(|error| format!("{} cannot be sent: {error}", name()))?;
     let reply = connection.try_reply_bytes();
     reply.map(|it| client::value(&it)).map_err(|end| format!("{}: {end:?}", name()))
 }
@@ -316,14 +306,12 @@ fn with_log(program: &mut Program, text: &str) -> String {
 
 /// Returns the node's arguments except the data directory. They select a disk-backed store with
 /// durable commits, and segments small enough that many of them fill up.
-#[must_use]
 pub fn arguments(storage: &str, cores: usize) -> Vec<String> {
     let fixed = ["--durability", "commit", "--segment", "1MiB", "--storage", storage, "--cores"];
     fixed.map(str::to_owned).into_iter().chain([cores.to_string()]).collect()
 }
 
 /// Returns a new path in the temporary directory.
-#[must_use]
 pub fn directory() -> PathBuf {
     std::env::temp_dir().join(format!("gridkv-kill-rounds-{}", std::process::id()))
 }

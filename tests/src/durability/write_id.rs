@@ -23,7 +23,6 @@ pub struct WriteId {
 
 impl WriteId {
     /// Returns the value for this write.
-    #[must_use]
     pub fn value(&self) -> Vec<u8> {
         let head = format!("{}:{}:{}:", self.client, self.sequence, self.filler_len);
         let head_len = head.len();
@@ -33,6 +32,13 @@ impl WriteId {
         value
     }
 
+    fn parse_header(value: &[u8]) -> Option<Self> {
+        let mut parts = value.split(|&byte| byte == b':');
+        let mut field = || std::str::from_utf8(parts.next()?).ok();
+        let (client, sequence) = (field()?.parse().ok()?, field()?.parse().ok()?);
+        Some(Self { client, sequence, filler_len: field()?.parse().ok()? })
+    }
+
     /// Identifies the write that produced a value.
     ///
     /// # Errors
@@ -40,14 +46,8 @@ impl WriteId {
     /// Returns a description of the problem if the value is incomplete or invalid.
     pub fn parse(value: &[u8]) -> Result<Self, String> {
         let prefix = value[..value.len().min(40)].escape_ascii();
-        let mut parts = value.splitn(4, |&byte| byte == b':');
-        let mut number = || std::str::from_utf8(parts.next()?).ok()?.parse::<u64>().ok();
-        let id = (|| {
-            let (client, sequence, filler_len) = (number()?, number()?, number()?);
-            let client = u16::try_from(client).ok()?;
-            Some(Self { client, sequence, filler_len: usize::try_from(filler_len).ok()? })
-        })();
-        let Some(id) = id.filter(|it| it.filler_len <= value.len()) else {
+        // The length check keeps a damaged header from causing a huge allocation below.
+        let Some(id) = Self::parse_header(value).filter(|it| it.filler_len <= value.len()) else {
             return Err(format!("{} bytes that no client wrote: {prefix}", value.len()));
         };
         let expected = id.value();
@@ -89,10 +89,8 @@ mod tests {
         let mut torn = expected.clone();
         torn[2_000..].fill(0);
         let message = WriteId::parse(&torn).unwrap_err();
-        assert!(
-            message.starts_with("write 812 of client 3 (4000 bytes), wrong from byte 20"),
-            "{message}"
-        );
+        let prefix = "write 812 of client 3 (4000 bytes), wrong from byte 20";
+        assert!(message.starts_with(prefix), "{message}");
         let longer = [expected.as_slice(), b"x"].concat();
         assert!(WriteId::parse(&longer).unwrap_err().starts_with("4012 of the 4011 bytes"));
         for value in

@@ -15,13 +15,11 @@ pub struct KeyLayout {
 
 impl KeyLayout {
     /// Returns the total number of keys.
-    #[must_use]
     pub fn count(&self) -> usize {
         self.text_count + self.counter_count
     }
 
     /// Returns `true` if the key is a counter.
-    #[must_use]
     pub fn is_counter(&self, key: usize) -> bool {
         assert!(key < self.count());
         key >= self.text_count
@@ -29,7 +27,6 @@ impl KeyLayout {
 }
 
 /// Returns the name of a client's key.
-#[must_use]
 pub fn key_name(client: u16, key: usize) -> Vec<u8> {
     format!("client:{client}:{key}").into_bytes()
 }

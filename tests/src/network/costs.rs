@@ -100,10 +100,8 @@ pub fn run(
     let first = cluster.members[A].address.to_string();
     cluster.members[1..].iter_mut().for_each(|member| member.set("--join", &first));
     cluster.start_all();
-    print_line(&format!(
-        "| network | | `{}` |\n|---|---|---:|---:|---:|---:|",
-        LEVELS.join("` | `")
-    ));
+    let headings = LEVELS.join("` | `");
+    print_line(&format!("| network | | `{headings}` |\n|---|---|---:|---:|---:|---:|"));
     let (mut numbers, mut done_count, mut samples_min) = (0.., 0, usize::MAX);
     for (name, target, conditions) in PROFILES.iter().filter(|it| it.0.contains(&options.only)) {
         cluster.wait_until_healthy();
@@ -202,7 +200,8 @@ struct MeasuringClient {
     /// Number of keys that it has tried to write.
     key_count: usize,
     counters: [Counter; COUNTER_COUNT],
-    cells: [Cell; 3],
+    /// One cell for each of [`COMMANDS`], of which all but the first are writes.
+    cells: [Cell; COMMANDS.len()],
 }
 
 impl MeasuringClient {
@@ -260,9 +259,7 @@ impl MeasuringClient {
         let value = value.expect("a SET has a value");
         let write_outcome = match self.timed_call(&[b"SET", name.as_bytes(), &value]) {
             CallOutcome::Value(reply) if reply == ok() => WriteOutcome::Applied,
-            CallOutcome::Value(other) => {
-                return Err(format!("{name}: SET returned {other:?}"));
-            }
+            CallOutcome::Value(other) => return Err(format!("{name}: SET returned {other:?}")),
             CallOutcome::Refused(_) => WriteOutcome::Refused,
             CallOutcome::Unknown(_) => WriteOutcome::Unknown,
         };

@@ -35,13 +35,11 @@ pub struct Conditions {
 
 impl Conditions {
     /// Returns conditions that drop every packet.
-    #[must_use]
     pub fn partitioned() -> Self {
         Self { loss: 1.0, ..Self::default() }
     }
 
     /// Returns conditions that delay every packet by `milliseconds`.
-    #[must_use]
     pub fn delayed(milliseconds: u64) -> Self {
         Self { delay: Duration::from_millis(milliseconds), ..Self::default() }
     }

@@ -124,7 +124,6 @@ impl Network {
     }
 
     /// Returns the number of packets lost so far.
-    #[must_use]
     pub fn lost_count(&self) -> u64 {
         self.relay.lost_count()
     }

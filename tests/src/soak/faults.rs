@@ -10,8 +10,7 @@ use rustix::process::Signal;
 use super::certificate;
 use super::monitor::Monitor;
 use super::testbed::{ANCHOR, Testbed};
-use crate::client::ok;
-use crate::cluster::failover::{CallOutcome, FailoverClient};
+use crate::cluster::failover::FailoverClient;
 use crate::cluster::{alive_count, free_address};
 use crate::network::Conditions;
 use crate::program;
@@ -258,12 +257,8 @@ impl Injector<'_> {
             for site in self.testbed.running() {
                 let mut caller =
                     FailoverClient::new(vec![self.testbed.member(site).endpoint()], None);
-                self.monitor.wait_for("a new secret", || {
-                    match caller.call(&["CONFIG", "SET", "cluster-secret", &secrets]) {
-                        CallOutcome::Value(reply) if reply == ok() => Ok(()),
-                        other => Err(format!("{other:?}")),
-                    }
-                })?;
+                let request = ["CONFIG", "SET", "cluster-secret", &secrets];
+                self.monitor.wait_for("a new secret", || caller.try_call_ok(&request))?;
             }
         }
         self.testbed.secret_serial += 1;
@@ -286,9 +281,7 @@ impl Injector<'_> {
                 let status = anchor.status();
                 let moving = status["moving"].as_u64().unwrap_or(0);
                 let has_started = moving > 0 || alive_count(&status) == member_count;
-                (has_started && moving < remaining)
-                    .then_some(moving)
-                    .ok_or_else(|| status.to_string())
+                if has_started && moving < remaining { Ok(moving) } else { Err(status.to_string()) }
             })?;
         }
         Ok(())
@@ -302,7 +295,7 @@ impl Injector<'_> {
         self.testbed.wait_healthy(self.monitor)?;
         let admin = self.testbed.member(old).program().admin.to_string();
         self.monitor.wait_for("`gridkv leave`", || {
-            let output = program::run(program::command(&["leave", "--no-wait", "--admin", &admin]));
+            let output = program::run_cli(&["leave", "--no-wait", "--admin", &admin]);
             output.status.success().then_some(()).ok_or(output.stderr)
         })?;
         self.await_rebalancing(3)?;

@@ -65,10 +65,7 @@ impl Listener {
 
     /// Reads a key and then modifies it.
     pub(super) fn step(&mut self, monitor: &Monitor) -> Result<(), String> {
-        let Some(mut subscription) = self.subscription.take().or_else(|| self.subscribe(monitor))
-        else {
-            return Ok(());
-        };
+        let Some(mut subscription) = self.take_subscription(monitor) else { return Ok(()) };
         self.serial += 1;
         let name = format!("told:{}:{}", self.number, self.serial % KEY_COUNT);
         let reply = subscription.request(monitor, &["GET", &name]);
@@ -88,10 +85,9 @@ impl Listener {
                 monitor.request(&mut self.caller, "client-side caches", &[args])?
             {
                 let expected = Expectation { since: Instant::now(), membership_seq };
-                subscription.pending.extend(
-                    [Notification::Invalidation, Notification::Event]
-                        .map(|it| ((it, name.clone()), expected)),
-                );
+                for kind in [Notification::Invalidation, Notification::Event] {
+                    subscription.pending.insert((kind, name.clone()), expected);
+                }
             }
         }
         self.subscription = Some(subscription);
@@ -101,11 +97,7 @@ impl Listener {
     /// Waits until no notification is pending and a published message is received.
     pub(super) fn drain(&mut self, monitor: &Monitor) -> Result<(), String> {
         monitor.wait_for("pending notifications", || {
-            let mut subscription = self
-                .subscription
-                .take()
-                .or_else(|| self.subscribe(monitor))
-                .ok_or("no connection")?;
+            let mut subscription = self.take_subscription(monitor).ok_or("no connection")?;
             self.serial += 1;
             let sender = (self.number.into(), self.caller.connection_number() as u64);
             let message = format!("{} {} {}", sender.0, sender.1, self.serial);
@@ -123,6 +115,11 @@ impl Listener {
         })?
     }
 
+    /// Takes the listening connection, or opens one. It is closed unless the caller puts it back.
+    fn take_subscription(&mut self, monitor: &Monitor) -> Option<Subscription> {
+        self.subscription.take().or_else(|| self.subscribe(monitor))
+    }
+
     fn subscribe(&mut self, monitor: &Monitor) -> Option<Subscription> {
         let connection = connect(&self.endpoints[self.rng.usize(..self.endpoints.len())])?;
         let mut subscription = Subscription {
@@ -136,16 +133,12 @@ impl Listener {
         let unique_channel = format!("once:{}:{}", self.number, self.serial);
         let changes = format!("__keyspace@0__:told:{}:*", self.number);
         subscription.request(monitor, &["HELLO", "3"])?;
-        subscription
-            .request(monitor, &["CLIENT", "TRACKING", "ON"])
-            .filter(|reply| *reply == ok())?;
+        subscription.request(monitor, &["CLIENT", "TRACKING", "ON"]).filter(|it| *it == ok())?;
         subscription.send(&["SUBSCRIBE", "news", &unique_channel])?;
         subscription.send(&["PSUBSCRIBE", &changes])?;
         // Subscriptions are confirmed by push messages, so the first reply belongs to `PING` unless
         // a subscription was rejected.
-        subscription
-            .request(monitor, &["PING"])
-            .filter(|reply| !matches!(reply, Value::Error(_)))?;
+        subscription.request(monitor, &["PING"]).filter(|it| !matches!(it, Value::Error(_)))?;
         Some(subscription)
     }
 }
@@ -174,7 +167,7 @@ impl Subscription {
     fn on_push(&mut self, monitor: &Monitor, push: &str) {
         match push.split(' ').collect::<Vec<_>>()[..] {
             ["invalidate", "-"] => {
-                self.pending.retain(|(kind, _), _| *kind != Notification::Invalidation)
+                self.pending.retain(|(kind, _), _| *kind != Notification::Invalidation);
             }
             ["invalidate", ref names @ ..] => {
                 monitor.count("invalidations");
@@ -197,10 +190,7 @@ impl Subscription {
                 }
             }
             ["subscribe" | "psubscribe", ..] => {}
-            _ => {
-                self.violation =
-                    Some(format!("a listener received the unexpected message `{push}`"))
-            }
+            _ => self.violation = Some(format!("a listener did not expect the message `{push}`")),
         }
     }
 

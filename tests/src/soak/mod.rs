@@ -51,7 +51,7 @@ use self::testbed::Testbed;
 use self::writer::{Reader, Writer, scan_all};
 use crate::client::text;
 use crate::cluster::Endpoint;
-use crate::cluster::failover::{CallOutcome, FailoverClient};
+use crate::cluster::failover::FailoverClient;
 
 const NODE_COUNT: usize = 3;
 const WRITER_COUNT: u16 = 4;
@@ -84,7 +84,6 @@ pub struct Options {
 }
 
 /// Returns the names of all faults.
-#[must_use]
 pub fn fault_names() -> Vec<&'static str> {
     FAULTS.iter().map(|(_, name)| *name).collect()
 }
@@ -285,14 +284,10 @@ impl Soak<'_> {
     /// Waits until a write at `all` succeeds through each node, which needs every link to be up.
     fn write_to_all_replicas(&mut self) -> Result<(), String> {
         for site in self.testbed.running() {
-            let mut caller =
-                FailoverClient::new(vec![self.testbed.member(site).endpoint()], Some("all"));
-            self.monitor.wait_for("a write at `all`", || {
-                match caller.call(&["SET", "shared:all", ""]) {
-                    CallOutcome::Value(_) => Ok(()),
-                    failure => Err(format!("{failure:?}")),
-                }
-            })?;
+            let endpoint = self.testbed.member(site).endpoint();
+            let mut caller = FailoverClient::new(vec![endpoint], Some("all"));
+            let write = || caller.try_call_ok(&["SET", "shared:all", ""]);
+            self.monitor.wait_for("a write at `all`", write)?;
         }
         Ok(())
     }
@@ -325,6 +320,7 @@ impl Soak<'_> {
     fn kill_all(&mut self) -> Result<(), String> {
         self.testbed.check_nodes()?;
         let running = self.testbed.running();
+        // Pause all nodes first, so that none reacts to the death of another.
         running.iter().for_each(|it| self.testbed.member(*it).pause());
         running
             .iter()

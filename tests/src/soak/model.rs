@@ -1,8 +1,8 @@
 //! A model of the values that the soak test's keys may hold, given the replies that clients have
 //! received. It does no I/O.
 //!
-//! A [`Register`] has one client, which uses it at `linearizable`. A [`SharedCounter`] is incremented by
-//! all clients.
+//! A [`Register`] has one client, which uses it at `linearizable`. A [`SharedCounter`] is
+//! incremented by all clients.
 //!
 //! A write with an unknown outcome adds a possible content without removing any. It may become
 //! visible after a read has missed it, so a read only rules out the contents that *precede* the one

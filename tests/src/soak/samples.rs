@@ -114,7 +114,8 @@ impl Samples {
             let points: Vec<Point> = self.rows.iter().map(point).collect();
             let mut values: Vec<f64> = points.iter().map(|it| it.value).collect();
             values.sort_unstable_by(f64::total_cmp);
-            let [min, median, max] = [0, 1, 2].map(|half| values[(values.len() - 1) * half / 2]);
+            let last = values.len() - 1;
+            let (min, median, max) = (values[0], values[last / 2], values[last]);
             let trend = fit(&points, rule.unwrap_or(Allowance { noise: 0.0, per_data_byte: 0.0 }));
             let verdict =
                 trend.map_or_else(String::new, |Trend { growth, per_hour, tolerance, verdict }| {

@@ -120,12 +120,9 @@ impl Writer {
     fn step_quorum(&mut self, monitor: &Monitor) -> Result<(), String> {
         let key = self.rng.usize(..QUORUM_KEY_COUNT);
         let name = self.key_model.key_name(key);
-        let CallOutcome::Value(found) =
-            monitor.request(&mut self.quorum, "strings", &[vec!["GET", &name]])?
-        else {
-            return Ok(());
-        };
-        self.key_model.check(key, bytes(&found)?, false)?;
+        let read = monitor.request(&mut self.quorum, "strings", &[vec!["GET", &name]])?;
+        let CallOutcome::Value(found) = read else { return Ok(()) };
+        self.key_model.check_get(key, &found, false)?;
         if !self.cooldowns[key].has_elapsed(monitor) {
             return Ok(());
         }
@@ -321,7 +318,7 @@ impl Writer {
             for key in 0..QUORUM_KEY_COUNT {
                 let name = self.key_model.key_name(key);
                 reader.check(&["GET", &name], |it| {
-                    self.key_model.check(key, bytes(it)?, is_authoritative)
+                    self.key_model.check_get(key, it, is_authoritative)
                 })?;
             }
             for key in 0..MODEL_KEY_COUNT {
@@ -402,12 +399,4 @@ pub(super) fn scan_all(
 fn full_read(key: usize) -> Request {
     let is_hash = FAMILIES[key % FAMILIES.len()] == "hashes";
     Request::Single(if is_hash { Op::GetFields } else { Op::Get })
-}
-
-fn bytes(reply: &Value) -> Result<Option<&[u8]>, String> {
-    match reply {
-        Value::Null => Ok(None),
-        Value::Bulk(bytes) => Ok(Some(bytes)),
-        other => Err(format!("GET returned {other:?}")),
-    }
 }

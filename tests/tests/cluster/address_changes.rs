@@ -6,18 +6,16 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use gridkv_tests::client::text;
-use gridkv_tests::cluster::load::{Load, Options};
+use gridkv_tests::cluster::load::{Load, Options, verify_clients};
 use gridkv_tests::cluster::{Cluster, Member, Spec, free_address};
 use gridkv_tests::process::eprint_line;
 use gridkv_tests::seed;
 use gridkv_tests::wait_for;
 use rustix::process::Signal;
 
-use crate::util::unset;
-
 /// Gives a stopped node a new address, and the addresses of all nodes as seeds.
 fn reconfigure(member: &mut Member, address: SocketAddr, all: &[SocketAddr]) {
-    unset(member, "--bootstrap");
+    member.unset("--bootstrap");
     let all: Vec<String> = all.iter().map(ToString::to_string).collect();
     member.set("--join", &all.join(","));
     member.set_address(address);
@@ -73,10 +71,7 @@ fn check_address_changes(spec: &Spec, seed: u64) {
     }
     let mut accounts = load.stop().expect("no write is lost");
     for member in &mut cluster.members {
-        for account in &mut accounts {
-            let mut connection = member.connect_at("quorum");
-            account.verify(&mut connection, false).expect("no write is lost");
-        }
+        verify_clients(member, "quorum", &mut accounts);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Announced addresses and host names for nodes and clients.
 
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::program::{command, run};
+use gridkv_tests::program::run_cli;
 
 #[test]
 fn members_are_found_by_host_names() {
@@ -54,7 +54,7 @@ fn unreachable_address_is_not_announced() {
         let data = dir.path().to_str().expect("a string");
         let mut args = vec!["--data", data, "--admin", "off"];
         args.extend(arguments.split(' '));
-        let output = run(command(&args));
+        let output = run_cli(&args);
         let logged = output.stderr.lines().last().unwrap_or_default();
         assert!(!output.status.success() && logged.contains(option), "{arguments}: {output:?}");
         assert!(logged.contains(reason), "{arguments}: {logged}");

@@ -2,22 +2,21 @@
 
 use gridkv::storage::directory::Directory;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok, text};
+use gridkv_tests::client::{bulk, numbered_keys, text};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::program::{Finished, Program, command, run};
-use gridkv_tests::wait_for;
-
-use crate::util::{run_admin, set_keys};
+use gridkv_tests::data::temp_path;
+use gridkv_tests::program::{Finished, Program, run_cli};
+use gridkv_tests::{assert_contains, wait_for};
 
 pub(crate) fn snapshot(cluster: &mut Cluster, name: &str) -> Finished {
-    run_admin(cluster, 1, &["snapshot", name, "--cluster"])
+    cluster.admin(1, &["snapshot", name, "--cluster"])
 }
 
 fn restore_into(data: &str, from: &[&String], options: &[&str]) -> Finished {
     let mut args = vec!["restore", "--data", data];
     args.extend(options);
     args.extend(from.iter().flat_map(|path| ["--from", path.as_str()]));
-    run(command(&args))
+    run_cli(&args)
 }
 
 /// An empty snapshot would only be discovered on the day it is needed.
@@ -34,23 +33,18 @@ fn members_without_files_refuse_snapshots() {
 fn cluster_snapshot_restores_into_one_node() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--shards 3 --sync-log 64KiB"));
     let mut client = cluster.members[0].connect();
-    set_keys(&mut client, 300, "old");
-    cluster.members[2].kill();
-    cluster.wait_for_state(0, 2, "dead");
+    client.set_each(&numbered_keys(300), "old");
+    cluster.kill_and_detect(&[2]);
     for key in 0..100 {
         assert_eq!(client.cmd(&format!("DEL key:{key}")), Value::Integer(1));
-        assert_eq!(client.cmd(&format!("SET key:{} new", key + 100)), ok());
+        client.cmd_ok(&format!("SET key:{} new", key + 100));
     }
-    let refused = snapshot(&mut cluster, "early");
-    assert!(
-        !refused.status.success() && refused.stderr.contains("n3 is unreachable"),
-        "{refused:?}"
-    );
+    snapshot(&mut cluster, "early").assert_failure("n3 is unreachable");
     cluster.members[2].start();
     cluster.wait_until_healthy();
     cluster.wait_until_ready();
     let whole = snapshot_paths(&snapshot(&mut cluster, "whole"));
-    assert_eq!(client.cmd("SET later value"), ok());
+    client.cmd_ok("SET later value");
     let second = snapshot_paths(&snapshot(&mut cluster, "second"));
     assert_eq!((whole.len(), second.len()), (3, 3));
 
@@ -59,9 +53,8 @@ fn cluster_snapshot_restores_into_one_node() {
     let mixed = restore_into(&data, &[&whole[0], &second[1]], &[]);
     assert!(mixed.stderr.contains("were not taken together"), "{mixed:?}");
     let restored = restore_into(&data, &whole.iter().collect::<Vec<_>>(), &[]);
-    assert!(restored.status.success(), "{restored:?}");
-    assert!(restored.stdout.contains("restored 200 keys"), "{restored:?}");
-    let node = Program::start(&["--cores", "1", "--storage", "file", "--data", &data]);
+    assert_contains(restored.assert_success(), &["restored 200 keys"]);
+    let node = Program::on_disk(&data, "--cores 1");
     let mut client = node.connect();
     for key in 0..300 {
         let expected = match key {
@@ -94,15 +87,14 @@ fn member_snapshot_contains_all_its_replicas() {
         let mut cluster = Cluster::start(member_count, &Spec::file().with("--shards 3"));
         let mut client = cluster.members[0].connect();
         client.fill(key_count);
-        assert_eq!(client.cmd("SET gone value"), ok());
+        client.cmd_ok("SET gone value");
         assert_eq!(client.cmd("DEL gone"), Value::Integer(1));
         cluster.wait_until_healthy();
         let paths = snapshot_paths(&snapshot(&mut cluster, "all"));
         let all = restore(&paths.iter().collect::<Vec<_>>(), &[]);
         assert!(all.stdout.contains(&format!("restored {key_count} keys")), "{all:?}");
         for path in &paths {
-            let checked = run(command(&["check", "--data", path]));
-            assert!(checked.status.success(), "{checked:?}");
+            run_cli(&["check", "--data", path]).assert_success();
             let alone = restore(&[path], &[]);
             if member_count == 3 {
                 assert!(alone.stdout.contains("restored 300 keys"), "{alone:?}");
@@ -126,8 +118,8 @@ fn member_snapshot_records_the_last_flush() {
     };
     let before = cleared(&mut cluster, "before");
     let mut client = cluster.members[1].connect();
-    assert_eq!(client.cmd("SET key value"), ok());
-    assert_eq!(client.cmd("FLUSHALL"), ok());
+    client.cmd_ok("SET key value");
+    client.cmd_ok("FLUSHALL");
     assert!(cleared(&mut cluster, "after") > before);
 }
 
@@ -138,13 +130,13 @@ fn member_snapshot_records_a_concurrent_flush() {
     let mut cluster = Cluster::start(2, &Spec::file());
     let mut client = cluster.members[1].connect();
     // A flush of an empty cluster is skipped, so write a key first.
-    assert_eq!(client.cmd("SET key value"), ok());
+    client.cmd_ok("SET key value");
     let (taken, flushed_at) = std::thread::scope(|scope| {
         let taker = scope.spawn(|| snapshot(&mut cluster, "all"));
         let mut has_started =
             || text(&client.cmd("INFO persistence")).contains("bgsave_in_progress:1");
         wait_for("the snapshot starts", || taker.is_finished() || has_started());
-        assert_eq!(client.cmd("FLUSHALL"), ok());
+        client.cmd_ok("FLUSHALL");
         let flushed_at = std::time::UNIX_EPOCH.elapsed().unwrap();
         (taker.join().unwrap(), flushed_at)
     });
@@ -158,20 +150,18 @@ fn member_snapshot_records_a_concurrent_flush() {
 /// Flushes and promises are both stored as records without a key.
 #[test]
 fn flush_record_is_not_reported_as_damage() {
-    let dir = tempfile::tempdir().unwrap();
-    let data = dir.path().join("data").display().to_string();
-    let node =
-        Program::start(&["--cores", "1", "--shards", "2", "--storage", "file", "--data", &data]);
+    let (_root, data) = temp_path("data");
+    let node = Program::on_disk(&data, "--cores 1 --shards 2");
     let mut client = node.connect();
     for round in 0..2 {
         for key in 0..100 {
-            assert_eq!(client.cmd(&format!("SET key:{round}:{key} value")), ok());
+            client.cmd_ok(&format!("SET key:{round}:{key} value"));
         }
-        assert_eq!(client.cmd("FLUSHALL"), ok());
+        client.cmd_ok("FLUSHALL");
     }
-    assert_eq!(client.cmd("SET last value"), ok());
+    client.cmd_ok("SET last value");
     let path = text(&client.cmd("GRIDKV SNAPSHOT flushed"));
-    let checked = run(command(&["check", "--data", &path]));
+    let checked = run_cli(&["check", "--data", &path]);
     assert!(checked.status.success() && checked.stdout.contains("intact: 1 keys"), "{checked:?}");
 }
 

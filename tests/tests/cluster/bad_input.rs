@@ -8,12 +8,9 @@ use gridkv_cluster::WallTime;
 use gridkv_cluster::identity::{Credentials, DatagramAuth, Identity, Security, Trust};
 use gridkv_cluster::wire::frame::{FrameWriter, Kind};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
-use gridkv_core::resp::Value;
-use gridkv_tests::client::ok;
+use gridkv_tests::DEADLINE;
+use gridkv_tests::client::{bulk, numbered_keys};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::{DEADLINE, wait_for};
-
-use crate::util::set_keys;
 
 const REFUSED: &str = "gridkv_cluster_links_refused_total";
 const DATAGRAMS_REFUSED: &str = "gridkv_cluster_datagrams_refused_total";
@@ -41,7 +38,7 @@ fn garbage_on_cluster_port_is_harmless() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let address = cluster.members[0].address;
     let mut client = cluster.members[0].connect();
-    assert_eq!(client.cmd("SET key value"), ok());
+    client.cmd_ok("SET key value");
     let refused = cluster.members[0].metric(REFUSED);
     let preamble = Preamble::new(CONTROL, false).encode();
     let with_preamble = |bytes: &[u8]| [&preamble[..], bytes].concat();
@@ -65,12 +62,10 @@ fn garbage_on_cluster_port_is_harmless() {
     for input in &inputs {
         assert_closed_after(address, input);
     }
-    wait_for("each was counted", || {
-        cluster.members[0].metric(REFUSED) >= refused + inputs.len() as u64
-    });
+    cluster.members[0].wait_for_metric(REFUSED, refused + inputs.len() as u64);
     // After a partial preamble, the node waits only briefly for the rest.
     assert_closed_after(address, &preamble[..7]);
-    assert_eq!(client.cmd("GET key"), Value::Bulk(b"value".to_vec()));
+    assert_eq!(client.cmd("GET key"), bulk("value"));
     cluster.wait_until_healthy();
 }
 
@@ -81,8 +76,8 @@ fn idle_connection_flood_uses_bounded_memory() {
     let mut client = cluster.members[0].connect();
     let before = cluster.members[0].program().resident_bytes();
     let idle: Vec<TcpStream> = (0..2_000).map(|_| TcpStream::connect(address).unwrap()).collect();
-    set_keys(&mut client, 100, "value");
-    wait_for("most connections are refused", || cluster.members[0].metric(REFUSED) >= 1_500);
+    client.set_each(&numbered_keys(100), "value");
+    cluster.members[0].wait_for_metric(REFUSED, 1_500);
     let grown = cluster.members[0].program().resident_bytes().saturating_sub(before);
     assert!(grown < 32 << 20, "{grown} bytes for unauthenticated connections");
     drop(idle);
@@ -100,11 +95,9 @@ fn invalid_datagrams_are_counted_and_dropped() {
     for input in &inputs {
         socket.send_to(input, address).unwrap();
     }
-    wait_for("each was counted", || {
-        cluster.members[0].metric(DATAGRAMS_REFUSED) >= before + inputs.len() as u64
-    });
+    cluster.members[0].wait_for_metric(DATAGRAMS_REFUSED, before + inputs.len() as u64);
     cluster.wait_until_healthy();
-    assert_eq!(cluster.members[1].connect().cmd("SET key value"), ok());
+    cluster.members[1].connect().cmd_ok("SET key value");
 }
 
 /// A datagram from a trusted sender is accepted once. Modified datagrams and those from untrusted
@@ -120,9 +113,7 @@ fn replayed_or_altered_datagrams_are_dropped() {
     let mut cluster = Cluster::new(3, &Spec::memory().with("--cluster-security sign"));
     let mut keys: Vec<String> = cluster.members.iter().map(Member::keygen).collect();
     keys.push(trusted.identity.public().to_string());
-    for member in &mut cluster.members {
-        member.set("--trusted-keys", &keys.join(","));
-    }
+    cluster.set_all("--trusted-keys", &keys.join(","));
     cluster.start_all();
     let before = cluster.members[0].metric(DATAGRAMS_REFUSED);
     let status = cluster.members[0].status();
@@ -144,9 +135,7 @@ fn replayed_or_altered_datagrams_are_dropped() {
     send(&seal(&untrusted));
     // Four replays, six altered datagrams and one from an untrusted sender.
     let refused = 4 + 6 + 1;
-    wait_for("all but one are refused", || {
-        cluster.members[0].metric(DATAGRAMS_REFUSED) >= before + refused
-    });
+    cluster.members[0].wait_for_metric(DATAGRAMS_REFUSED, before + refused);
     let after = cluster.members[0].status();
     let members = |status: &serde_json::Value| -> Vec<_> {
         let members = status["members"].as_array().expect("a list").iter();
@@ -155,5 +144,5 @@ fn replayed_or_altered_datagrams_are_dropped() {
     assert_eq!(members(&after), members(&status));
     assert_eq!(after["epoch"], status["epoch"]);
     assert_eq!(cluster.members[0].metric(DATAGRAMS_REFUSED), before + refused);
-    assert_eq!(cluster.members[2].connect().cmd("SET key value"), ok());
+    cluster.members[2].connect().cmd_ok("SET key value");
 }

@@ -3,42 +3,30 @@
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
-use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::process::eprint_line;
-use gridkv_tests::wait_for;
-
-use crate::util::{run_admin, scan};
-
-/// Returns the output of `gridkv status --json`.
-fn status_of(cluster: &mut Cluster, index: usize) -> serde_json::Value {
-    let output = run_admin(cluster, index, &["status", "--json"]);
-    assert!(output.status.success(), "{output:?}");
-    serde_json::from_str(&output.stdout).expect("it is JSON")
-}
+use gridkv_tests::{assert_contains, wait_for};
 
 #[test]
 fn nodes_wait_for_a_late_seed() {
     let mut cluster = Cluster::new(3, &Spec::memory());
     for joiner in [2, 1] {
         cluster.members[joiner].start();
-        let error = cluster.members[joiner].connect().cmd_error("SET key value");
-        assert!(error.starts_with("LOADING "), "{error}");
+        cluster.members[joiner].connect().assert_error("SET key value", "LOADING ");
     }
     cluster.start_all();
-    let epochs: Vec<_> = (0..3)
-        .map(|index| {
-            let status = status_of(&mut cluster, index);
-            let states: Vec<_> =
-                status["members"].as_array().unwrap().iter().map(|it| &it["state"]).collect();
-            assert_eq!(states, ["alive"; 3], "{status:#}");
-            assert_eq!(status["standing"], "serving");
-            status["epoch"].as_u64()
-        })
-        .collect();
+    let epochs = [0, 1, 2].map(|index| {
+        let output = cluster.admin(index, &["status", "--json"]);
+        let status: serde_json::Value = serde_json::from_str(output.assert_success()).unwrap();
+        let members = status["members"].as_array().unwrap();
+        let states: Vec<_> = members.iter().map(|it| &it["state"]).collect();
+        assert_eq!(states, ["alive"; 3], "{status:#}");
+        assert_eq!(status["standing"], "serving");
+        status["epoch"].as_u64()
+    });
     assert_eq!(epochs, [epochs[0]; 3]);
-    let output = run_admin(&mut cluster, 0, &["status"]);
-    assert!(output.status.success() && output.stdout.contains("n3"), "{output:?}");
-    assert_eq!(cluster.members[1].connect().cmd("SET key value"), Value::Simple(b"OK".to_vec()));
+    assert_contains(cluster.admin(0, &["status"]).assert_success(), &["n3"]);
+    cluster.members[1].connect().cmd_ok("SET key value");
 }
 
 /// Requests and their expected replies. Each request goes to a different node than the previous
@@ -135,23 +123,20 @@ fn lsm_nodes_serve_each_others_writes() {
 /// Writes and reads through all nodes at every consistency level.
 pub(crate) fn check_cross_node_reads(cluster: &mut Cluster) {
     for level in ["quorum", "all", "linearizable", "2"] {
-        let mut clients: Vec<Client> =
-            cluster.members.iter_mut().map(|member| member.connect_at(level)).collect();
+        let mut clients = cluster.connect_all_at(level);
         for (index, (request, expected)) in SCRIPT.iter().enumerate() {
             let reply = format_reply(request, &clients[index % 3].cmd(request));
             let is_ttl_rounded =
                 request.starts_with("TTL") && reply == "999" && *expected == "1000";
-            assert!(
-                reply == *expected || is_ttl_rounded,
-                "{level}: {request}: {reply}, not {expected}"
-            );
+            let is_expected = reply == *expected || is_ttl_rounded;
+            assert!(is_expected, "{level}: {request}: {reply}, not {expected}");
         }
     }
     // A value that all replicas have can be read from any one of them.
     for writer in 0..3 {
         let (mut all, key) = (cluster.members[writer].connect_at("all"), format!("by:{writer}"));
         for number in 0..20 {
-            assert_eq!(all.cmd(&format!("SET {key}:{number} {number}")), ok());
+            all.cmd_ok(&format!("SET {key}:{number} {number}"));
         }
         for reader in 0..3 {
             let mut one = cluster.members[reader].connect_at("one");
@@ -164,7 +149,7 @@ pub(crate) fn check_cross_node_reads(cluster: &mut Cluster) {
     let (mut one, mut all) =
         (cluster.members[1].connect_at("one"), cluster.members[2].connect_at("all"));
     for number in 0..50 {
-        assert_eq!(one.cmd(&format!("SET few:{number} {number}")), ok());
+        one.cmd_ok(&format!("SET few:{number} {number}"));
         assert_eq!(all.cmd(&format!("GET few:{number}")), bulk(number.to_string()));
     }
     scan_all(cluster);
@@ -175,7 +160,7 @@ pub(crate) fn check_cross_node_reads(cluster: &mut Cluster) {
 fn scan_all(cluster: &mut Cluster) {
     for member in &mut cluster.members {
         let mut client = member.connect();
-        let mut keys = scan(&mut client, "COUNT 10");
+        let mut keys = client.scan("COUNT 10");
         keys.sort_unstable();
         let mut expected: Vec<String> = (0..50).map(|number| format!("few:{number}")).collect();
         expected.extend((0..3).flat_map(|by| (0..20).map(move |it| format!("by:{by}:{it}"))));
@@ -192,7 +177,7 @@ fn writes_follow_reads() {
     for replicas in ["1", "3"] {
         let mut cluster =
             Cluster::start(3, &Spec::memory().with(&format!("--replicas {replicas}")));
-        let mut clients: Vec<Client> = cluster.members.iter_mut().map(Member::connect).collect();
+        let mut clients = cluster.connect_all();
         for number in 0..600 {
             let (key, value) = (format!("key:{}", number % 50), format!("value:{number}"));
             let client = &mut clients[number % 3];
@@ -218,42 +203,25 @@ fn writes_follow_reads() {
 
 #[test]
 fn increments_from_all_nodes_add_up() {
-    const COUNT: i64 = 100;
+    // Half of the increments go to the first key.
+    fn increment(mut client: Client) -> Vec<(usize, Value)> {
+        let keys = (0..100).map(|number| if number % 2 == 0 { 0 } else { number % 6 });
+        keys.map(|key| (key, client.cmd(&format!("INCR count:{key}")))).collect()
+    }
     let mut cluster = Cluster::start(3, &Spec::memory());
-    let clients: Vec<Client> = (0..6).map(|number| cluster.members[number % 3].connect()).collect();
-    let threads: Vec<_> = clients
-        .into_iter()
-        .map(|mut client| {
-            std::thread::spawn(move || {
-                let (mut known, mut unknown) = ([0; 6], [0; 6]);
-                let mut seen = Vec::new();
-                for number in 0..COUNT {
-                    // Half of the increments go to the key that all clients share.
-                    let key =
-                        if number % 2 == 0 { 0 } else { usize::try_from(number % 6).unwrap() };
-                    match client.cmd(&format!("INCR count:{key}")) {
-                        Value::Integer(found) => {
-                            known[key] += 1;
-                            seen.push((key, found));
-                        }
-                        Value::Error(error) if error.starts_with(b"UNKNOWN") => unknown[key] += 1,
-                        Value::Error(error)
-                            if error.starts_with(b"NOQUORUM") || error.starts_with(b"LOADING") => {}
-                        other => panic!("{other:?}"),
-                    }
-                }
-                (known, unknown, seen)
-            })
-        })
-        .collect();
-    let (mut known, mut unknown, mut seen) = ([0; 6], [0; 6], Vec::new());
-    for thread in threads {
-        let (more_known, more_unknown, more_seen) = thread.join().unwrap();
-        for key in 0..6 {
-            known[key] += more_known[key];
-            unknown[key] += more_unknown[key];
+    let clients = [0, 1, 2, 0, 1, 2].map(|node| cluster.members[node].connect());
+    let threads = clients.map(|client| std::thread::spawn(move || increment(client)));
+    let (mut known, mut unknown, mut seen) = ([0_i64; 6], [0_i64; 6], Vec::new());
+    for (key, reply) in threads.into_iter().flat_map(|thread| thread.join().unwrap()) {
+        match reply {
+            Value::Integer(count) => {
+                known[key] += 1;
+                seen.push((key, count));
+            }
+            Value::Error(it) if it.starts_with(b"UNKNOWN") => unknown[key] += 1,
+            Value::Error(it) if it.starts_with(b"NOQUORUM") || it.starts_with(b"LOADING") => {}
+            other => panic!("{other:?}"),
         }
-        seen.extend(more_seen);
     }
     eprint_line(&format!("{known:?} counted, {unknown:?} of unknown outcome"));
     let seen_count = seen.len();
@@ -306,8 +274,7 @@ fn long_pipeline_is_fully_replicated() {
 fn concurrent_deletions_have_one_winner() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     for level in ["one", "quorum"] {
-        let mut clients: Vec<_> =
-            cluster.members.iter_mut().map(|it| it.connect_at(level)).collect();
+        let mut clients = cluster.connect_all_at(level);
         for number in 0..100 {
             let key = format!("{level}:{number}");
             assert_eq!(clients[number % 3].call(&["SET", &key, "job"]), ok());
@@ -326,10 +293,9 @@ fn concurrent_deletions_have_one_winner() {
 #[test]
 fn key_expires_once_for_all_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    let mut clients: Vec<Client> =
-        cluster.members.iter_mut().map(|it| it.connect_at("linearizable")).collect();
+    let mut clients = cluster.connect_all_at("linearizable");
     for round in 0..5 {
-        assert_eq!(clients[0].cmd("SET counter 100 PX 150"), ok());
+        clients[0].cmd_ok("SET counter 100 PX 150");
         // A read-modify-write preserves the expiry time, whichever node executes it.
         if clients[1].cmd("INCR counter") == Value::Integer(1) {
             // On a slow machine, the key had already expired.
@@ -353,7 +319,7 @@ fn key_expires_once_for_all_nodes() {
 fn hits_and_misses_count_in_a_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
-    assert_eq!(client.cmd("SET there value"), ok());
+    client.cmd_ok("SET there value");
     for key in ["there", "there", "there", "absent", "absent"] {
         client.call(&["GET", key]);
     }

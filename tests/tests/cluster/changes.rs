@@ -2,13 +2,11 @@
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
-use gridkv_tests::cluster::load::{ClientState, Load, Options};
-use gridkv_tests::cluster::{Cluster, Spec, alive_count};
+use gridkv_tests::cluster::load::{ClientState, Load, Options, verify_clients};
+use gridkv_tests::cluster::{Cluster, Member, Spec, alive_count, topology_len};
 use gridkv_tests::process::eprint_line;
 use gridkv_tests::program::{Finished, Program};
 use gridkv_tests::{seed, wait_for};
-
-use crate::util::run_admin;
 
 /// Number of keys written to the first node before it becomes a cluster.
 const OLD_KEY_COUNT: usize = 500;
@@ -48,15 +46,9 @@ impl Clients {
         let outage =
             self.accounts.iter().map(ClientState::longest_outage).max().unwrap_or_default();
         eprint_line(&format!("{label}: longest without a good answer up to here {outage:.2?}"));
-        for (level, settles) in [("quorum", false), ("linearizable", true)] {
+        for level in ["quorum", "linearizable"] {
             for member in &mut cluster.members {
-                let mut connection = member.connect_at(level);
-                for account in &mut self.accounts {
-                    let verified = account.verify(&mut connection, settles);
-                    verified.unwrap_or_else(|error| {
-                        panic!("{label}: {} at {level}: {error}", member.name)
-                    });
-                }
+                verify_clients(member, level, &mut self.accounts);
             }
         }
     }
@@ -67,39 +59,29 @@ fn wait_until_rebalanced(cluster: &mut Cluster) {
     let count = cluster.members.len();
     for member in &mut cluster.members {
         member.wait_for_status("migrated replicas", |status| {
-            let members = status["members"].as_array().expect("a list");
-            let member_count = members.iter().filter(|it| it["node"] != 0).count();
-            status["moving"] == 0 && member_count == count && alive_count(status) == count
+            status["moving"] == 0 && topology_len(status) == count && alive_count(status) == count
         });
     }
     cluster.wait_until_healthy();
 }
 
-fn assert_success(output: &Finished) {
-    assert!(output.status.success(), "{}{}", output.stdout, output.stderr);
-}
-
 fn assert_refused(output: &Finished, reason: &str) {
-    assert!(!output.status.success(), "{}", output.stdout);
-    assert!(
-        output.stderr.contains(reason) && output.stderr.trim_end().lines().count() == 1,
-        "{}",
-        output.stderr
-    );
+    output.assert_failure(reason);
+    assert_eq!(output.stderr.trim_end().lines().count(), 1, "{output:?}");
 }
 
 /// Starts a new node that joins the cluster with the given extra arguments.
 fn join(cluster: &mut Cluster, arguments: &[&str]) {
-    let seed = cluster.members[0].address;
-    let joiner = cluster.add_node(Some(seed));
+    let joiner = cluster.add_joiner();
     let arguments = arguments.iter().map(|it| (*it).to_owned());
     cluster.members[joiner].arguments.extend(arguments);
     cluster.members[joiner].start();
 }
 
-fn assert_old_keys(cluster: &mut Cluster) {
+/// Checks on every node that each key `{prefix}:N` holds `value:N`.
+fn assert_values(cluster: &mut Cluster, prefix: &str, count: usize) {
     for member in &mut cluster.members {
-        let found = member.connect().pipeline((0..OLD_KEY_COUNT).map(|it| format!("GET old:{it}")));
+        let found = member.connect().pipeline((0..count).map(|it| format!("GET {prefix}:{it}")));
         for (key, found) in found.into_iter().enumerate() {
             assert_eq!(found, bulk(format!("value:{key}")));
         }
@@ -110,12 +92,9 @@ fn assert_old_keys(cluster: &mut Cluster) {
 /// and the original nodes are eventually replaced.
 #[test]
 fn standalone_node_grows_into_a_changing_cluster() {
-    let seed = seed(0xd1);
-    eprint_line(&format!("SEED={seed:#x}"));
-    let mut clients = Clients { accounts: Vec::new(), seed };
+    let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd1) };
     let mut cluster = Cluster::new(1, &Spec::file().with("--min-copies 1"));
-    let data = cluster.members[0].data.display().to_string();
-    let mut alone = Program::start(&["--cores", "1", "--storage", "file", "--data", &data]);
+    let mut alone = Program::on_disk(&cluster.members[0].data, "--cores 1");
     let writes = (0..OLD_KEY_COUNT).map(|key| format!("SET old:{key} value:{key}"));
     assert_eq!(alone.connect().pipeline(writes), vec![ok(); OLD_KEY_COUNT]);
     assert!(alone.terminate().success());
@@ -131,55 +110,46 @@ fn standalone_node_grows_into_a_changing_cluster() {
         wait_until_rebalanced(cluster);
     });
     clients.run_during(&mut cluster, "the first leaves", |cluster| {
-        assert_success(&run_admin(cluster, 0, &["leave"]));
+        cluster.admin(0, &["leave"]).assert_success();
         let (status, logged) = cluster.members[0].wait_with_log();
         assert!(status.success(), "{logged}");
         cluster.members.remove(0);
         wait_until_rebalanced(cluster);
     });
-    assert_old_keys(&mut cluster);
+    assert_values(&mut cluster, "old", OLD_KEY_COUNT);
     clients.run_during(&mut cluster, "one dies and is removed", |cluster| {
         join(cluster, &[]);
         wait_until_rebalanced(cluster);
-        cluster.members[1].kill();
-        cluster.wait_for_state(0, 1, "dead");
+        cluster.kill_and_detect(&[1]);
         let name = cluster.members[1].name.clone();
-        assert_success(&run_admin(cluster, 0, &["remove", &name]));
+        cluster.admin(0, &["remove", &name]).assert_success();
         cluster.members.remove(1);
         wait_until_rebalanced(cluster);
     });
     clients.run_during(&mut cluster, "one dies and is replaced", |cluster| {
-        cluster.members[1].kill();
-        cluster.wait_for_state(0, 1, "dead");
+        cluster.kill_and_detect(&[1]);
         let name = cluster.members.remove(1).name;
         join(cluster, &["--replace", &name]);
         wait_until_rebalanced(cluster);
     });
-    assert_old_keys(&mut cluster);
+    assert_values(&mut cluster, "old", OLD_KEY_COUNT);
 }
 
 #[test]
 fn impossible_change_is_refused_in_one_line() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    assert_eq!(cluster.members[0].connect().cmd("SET key value"), ok());
+    cluster.members[0].connect().cmd_ok("SET key value");
     let epoch = cluster.members[0].status()["epoch"].clone();
-    assert_refused(
-        &run_admin(&mut cluster, 0, &["remove", "n2"]),
-        "n2 is alive: run `gridkv leave` on it",
-    );
-    assert_refused(&run_admin(&mut cluster, 0, &["remove", "n9"]), "no member is named \"n9\"");
-    assert_refused(
-        &run_admin(&mut cluster, 0, &["leave"]),
-        "add a member first, lower `gridkv replicas`",
-    );
-    assert_refused(&run_admin(&mut cluster, 0, &["replicas", "17"]), "must be between 1 and 16");
-    assert_refused(&run_admin(&mut cluster, 0, &["replicas", "many"]), "expected count=N");
+    assert_refused(&cluster.admin(0, &["remove", "n2"]), "n2 is alive: run `gridkv leave` on it");
+    assert_refused(&cluster.admin(0, &["remove", "n9"]), "no member is named \"n9\"");
+    assert_refused(&cluster.admin(0, &["leave"]), "add a member first, lower `gridkv replicas`");
+    assert_refused(&cluster.admin(0, &["replicas", "17"]), "must be between 1 and 16");
+    assert_refused(&cluster.admin(0, &["replicas", "many"]), "expected count=N");
     assert_eq!(cluster.members[0].status()["epoch"], epoch, "nothing has changed");
 
     // Join with a name that is already in use.
-    let joiner = cluster.add_node(Some(cluster.members[0].address));
-    let arguments = cluster.members[joiner].arguments.iter_mut();
-    arguments.filter(|it| *it == "n4").for_each(|name| *name = "n2".to_owned());
+    let joiner = cluster.add_joiner();
+    cluster.members[joiner].set("--node-id", "n2");
     cluster.members[joiner].start();
     cluster.members[joiner].wait_for_log(&["not admitted to the cluster", "has this name"]);
     assert_eq!(cluster.members[0].status()["epoch"], epoch, "nothing has changed");
@@ -192,18 +162,13 @@ fn last_replica_is_not_removed_by_mistake() {
     let mut client = cluster.members[0].connect();
     let writes = (0..200).map(|key| format!("SET key:{key} value:{key}"));
     assert_eq!(client.pipeline(writes), vec![ok(); 200]);
-    for at in [1, 2] {
-        cluster.members[at].kill();
-    }
-    for at in [1, 2] {
-        cluster.wait_for_state(0, at, "dead");
-    }
-    assert_success(&run_admin(&mut cluster, 0, &["remove", "n2"]));
+    cluster.kill_and_detect(&[1, 2]);
+    cluster.admin(0, &["remove", "n2"]).assert_success();
     let reason = "slots would lose a majority of their replicas";
-    assert_refused(&run_admin(&mut cluster, 0, &["remove", "n3"]), reason);
+    assert_refused(&cluster.admin(0, &["remove", "n3"]), reason);
     // If a node has not learned of the first removal yet, consensus rejects the request instead,
     // with a different message.
-    assert_refused(&run_admin(&mut cluster, 3, &["remove", "n3", "--force"]), "a majority of the");
+    assert_refused(&cluster.admin(3, &["remove", "n3", "--force"]), "a majority of the");
     join(&mut cluster, &["--replace", "n3"]);
     cluster.members[5]
         .wait_for_log(&["not admitted to the cluster", "a majority of the replicas of some keys"]);
@@ -212,22 +177,16 @@ fn last_replica_is_not_removed_by_mistake() {
     cluster.members[2].start();
     cluster.members.remove(1);
     wait_until_rebalanced(&mut cluster);
-    for member in &mut cluster.members {
-        let found = member.connect().pipeline((0..200).map(|key| format!("GET key:{key}")));
-        for (key, found) in found.into_iter().enumerate() {
-            assert_eq!(found, bulk(format!("value:{key}")));
-        }
-    }
+    assert_values(&mut cluster, "key", 200);
 }
 
 /// A member that holds the only replica of some keys can be removed if the loss is accepted.
 #[test]
 fn accepted_loss_removes_a_sole_replica() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
-    cluster.members[2].kill();
-    cluster.wait_for_state(0, 2, "dead");
-    assert_refused(&run_admin(&mut cluster, 0, &["remove", "n3"]), "--accept-loss");
-    assert_success(&run_admin(&mut cluster, 0, &["remove", "n3", "--accept-loss"]));
+    cluster.kill_and_detect(&[2]);
+    assert_refused(&cluster.admin(0, &["remove", "n3"]), "--accept-loss");
+    cluster.admin(0, &["remove", "n3", "--accept-loss"]).assert_success();
     cluster.members.remove(2);
     wait_until_rebalanced(&mut cluster);
 }
@@ -238,7 +197,7 @@ fn replication_factor_changes_while_clients_write() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd2) };
     let mut cluster = Cluster::start(4, &Spec::memory().with("--replicas 2"));
     clients.run_during(&mut cluster, "four replicas", |cluster| {
-        assert_success(&run_admin(cluster, 0, &["replicas", "4"]));
+        cluster.admin(0, &["replicas", "4"]).assert_success();
         wait_until_rebalanced(cluster);
     });
     let key_counts = |cluster: &mut Cluster| -> Vec<u64> {
@@ -250,17 +209,17 @@ fn replication_factor_changes_while_clients_write() {
     });
     let all: u64 = key_counts(&mut cluster).iter().sum();
     clients.run_during(&mut cluster, "one copy", |cluster| {
-        assert_success(&run_admin(cluster, 0, &["replicas", "1"]));
+        cluster.admin(0, &["replicas", "1"]).assert_success();
         wait_until_rebalanced(cluster);
     });
     wait_for("surplus replicas are dropped", || {
         key_counts(&mut cluster).iter().sum::<u64>() < all / 2
     });
     clients.run_during(&mut cluster, "a cancelled departure", |cluster| {
-        assert_success(&run_admin(cluster, 1, &["leave", "--force", "--no-wait"]));
+        cluster.admin(1, &["leave", "--force", "--no-wait"]).assert_success();
         let name = cluster.members[1].name.clone();
         // The node may already have left. No data is lost either way.
-        let output = run_admin(cluster, 0, &["cancel", &name]);
+        let output = cluster.admin(0, &["cancel", &name]);
         if !output.status.success() {
             cluster.members[1].wait_with_log();
             cluster.members.remove(1);
@@ -278,7 +237,7 @@ fn tombstones_are_collected_once_all_know_them() {
         |cluster: &mut Cluster, at: usize| cluster.members[at].metric("gridkv_tombstones");
     let mut client = cluster.members[0].connect();
     // Once this tombstone is collected, collection rounds have started and one more is enough.
-    assert_eq!(client.cmd("SET first value"), ok());
+    client.cmd_ok("SET first value");
     assert_eq!(client.cmd("DEL first"), Value::Integer(1));
     wait_for("the first tombstone is collected", || tombstones(&mut cluster, 0) == 0);
     for key in 0..300 {
@@ -286,23 +245,21 @@ fn tombstones_are_collected_once_all_know_them() {
         client.send(&["SET", &format!("session:{key}"), "value", "PX", "300"]);
     }
     (0..600).for_each(|_| assert_eq!(client.reply(), ok()));
-    cluster.members[2].kill();
-    cluster.wait_for_state(0, 2, "dead");
+    cluster.kill_and_detect(&[2]);
     let deleted = client.pipeline((0..300).map(|key| format!("DEL key:{key}")));
     assert_eq!(deleted, vec![Value::Integer(1); 300]);
     wait_for("expired keys become tombstones", || tombstones(&mut cluster, 0) == 600);
-    let status = run_admin(&mut cluster, 0, &["status"]);
+    let status = cluster.admin(0, &["status"]);
     assert!(status.stdout.contains("gridkv remove n3"), "{}", status.stdout);
     let round = cluster.members[0].metric("gridkv_cluster_compared_total");
-    wait_for("a few more anti-entropy passes have run", || {
-        cluster.members[0].metric("gridkv_cluster_compared_total") > round + 10 * 64
-    });
+    // Wait for a few more anti-entropy passes.
+    cluster.members[0].wait_for_metric("gridkv_cluster_compared_total", round + 10 * 64 + 1);
     assert_eq!(tombstones(&mut cluster, 0), 600, "one may have the old values");
 
     cluster.members[2].start();
     cluster.wait_until_healthy();
     wait_for("nothing is left", || (0..3).all(|at| tombstones(&mut cluster, at) == 0));
-    cluster.members.iter_mut().for_each(gridkv_tests::cluster::Member::kill);
+    cluster.members.iter_mut().for_each(Member::kill);
     cluster.start_all();
     for member in &mut cluster.members {
         let reads = (0..300).flat_map(|it| [format!("GET key:{it}"), format!("GET session:{it}")]);

@@ -32,19 +32,16 @@ fn try_setup(language: &str, command: &mut Command) -> bool {
         }
         Err(error) => error.to_string(),
     };
-    eprint_line(&format!(
-        "the clients in {language} are NOT tried: {:?}: {reason}",
-        command.get_program()
-    ));
+    let program = command.get_program();
+    eprint_line(&format!("the clients in {language} are NOT tried: {program:?}: {reason}"));
     false
 }
 
-fn run(command: &mut Command, node: Node) {
+/// Runs a test program against a node with all the features that the programs use.
+fn run_on_node(command: &mut Command) {
+    let node = Node::open(builder(SHAPES[1]).change_log(1 << 20));
     let output = command.arg(node.address.port().to_string()).output().expect("the program starts");
-    let (logged, errors) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success() && logged.ends_with("well\n"), "{logged}\n{errors}");
-    node.stop();
+    assert!(output.status.success() && output.stdout.ends_with(b"well\n"), "{output:?}");
 }
 
 /// Runs a test program that uses a cluster-aware client. The program must keep working without
@@ -59,8 +56,7 @@ fn run_on_cluster(command: &mut Command) {
     let (mut ready, mut rest) = (String::new(), String::new());
     output.read_line(&mut ready).expect("the output is UTF-8");
     if ready == "ready\n" {
-        cluster.members[2].kill();
-        cluster.wait_for_state(0, 2, "dead");
+        cluster.kill_and_detect(&[2]);
         let mut input = program.stdin.take().expect("it is piped");
         // The program may have exited already, in which case its output contains the reason.
         let _ = input.write_all(b"end\n");
@@ -69,11 +65,6 @@ fn run_on_cluster(command: &mut Command) {
     let errors = program.wait_with_output().expect("the program exits").stderr;
     let errors = String::from_utf8_lossy(&errors);
     assert!(ready == "ready\n" && rest.ends_with("well\n"), "{ready}{rest}\n{errors}");
-}
-
-/// Starts a node with all features that the test programs use.
-fn node() -> Node {
-    Node::open(builder(SHAPES[1]).change_log(1 << 20))
 }
 
 #[test]
@@ -89,7 +80,7 @@ fn programs_in_python_work_unchanged() {
     let install =
         ["-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check", "-r"];
     if try_setup("python", Command::new(&python).args(install).arg(requirements)) {
-        run(Command::new(&python).arg(sources("python").join("uses.py")), node());
+        run_on_node(Command::new(&python).arg(sources("python").join("uses.py")));
         run_on_cluster(Command::new(&python).arg(sources("python").join("cluster.py")));
         run_on_cluster(Command::new(&python).arg(sources("python").join("near_caches.py")));
     }
@@ -103,7 +94,7 @@ fn programs_in_javascript_work_unchanged() {
     }
     let install = ["install", "--silent", "--no-audit", "--no-fund"];
     if try_setup("node", Command::new("npm").args(install).current_dir(&build_directory)) {
-        run(Command::new("node").arg(build_directory.join("uses.mjs")), node());
+        run_on_node(Command::new("node").arg(build_directory.join("uses.mjs")));
         run_on_cluster(Command::new("node").arg(build_directory.join("cluster.mjs")));
     }
 }
@@ -126,7 +117,7 @@ fn php_ruby_go_and_shell_clients_work() {
             command.args(&program[1..]).current_dir(sources("debian"));
             command.env("GO111MODULE", "off").env("GOPATH", "/usr/share/gocode");
             command.env("GOCACHE", build_directory("go"));
-            run(&mut command, node());
+            run_on_node(&mut command);
         }
     }
 }

@@ -34,6 +34,15 @@ fn linearizable(engine: &Engine) -> Handle {
     engine.handle().with_consistency(Consistency::Linearizable)
 }
 
+/// Waits until both nodes serve linearizable calls, and returns their stores. Sets `key` to `0`.
+fn serving_stores(engines: [&Engine; 2]) -> [Blocking; 2] {
+    let [first, second] = engines.map(|engine| linearizable(engine).blocking());
+    // The first node listens for other nodes before it bootstraps a cluster.
+    assert_eq!((first.wait_ready(), second.wait_ready()), (Ok(()), Ok(())));
+    wait_for("both serve", || first.set("key", "0") == Ok(()) && second.get("key").is_ok());
+    [first, second]
+}
+
 /// Checks that calls return the same results as on a standalone node, whichever node executes them.
 fn check_calls(one: &Handle, other: &Handle, key: &str) {
     let (first, second) = (one.blocking(), other.blocking());
@@ -80,11 +89,7 @@ fn range_has_the_same_keys_on_every_node() {
         let one = node(&dir.path().join("n1"), seed, None).storage(storages[0]);
         let other = node(&dir.path().join("n2"), free_address(), Some(seed)).storage(storages[1]);
         let engines = [one.open().unwrap(), other.open().unwrap()];
-        let stores = engines.each_ref().map(|engine| linearizable(engine).blocking());
-        assert!(stores.iter().all(|store| store.wait_ready() == Ok(())));
-        wait_for("both serve", || {
-            stores[0].set("key", "0") == Ok(()) && stores[1].get("key").is_ok()
-        });
+        let stores = serving_stores(engines.each_ref());
         let key = |number: u32| format!("key:{number:04}").into_bytes();
         for number in 0..1_000 {
             stores[number as usize % 2].set(key(number), "v").unwrap();
@@ -113,11 +118,7 @@ fn two_engines_of_one_cluster_serve_same_keys() {
     let seed = free_address();
     let one = open(&dir.path().join("n1"), seed, None);
     let other = open(&dir.path().join("n2"), free_address(), Some(seed));
-    let first = linearizable(&one).blocking();
-    let second = linearizable(&other).blocking();
-    // The first node listens for other nodes before it bootstraps a cluster.
-    assert_eq!((first.wait_ready(), second.wait_ready()), (Ok(()), Ok(())));
-    wait_for("both serve", || first.set("key", "0") == Ok(()) && second.get("key").is_ok());
+    let [first, second] = serving_stores([&one, &other]);
 
     // Both nodes hold replicas, and each reports the changes to its own.
     for engine in [&one, &other] {
@@ -138,25 +139,18 @@ fn two_engines_of_one_cluster_serve_same_keys() {
     assert_eq!(first.get("key"), Ok(Some(b"second".to_vec())));
 
     // Both nodes increment the same counter concurrently.
-    let counting: Vec<_> = [one.handle(), other.handle()]
-        .into_iter()
-        .map(|handle| {
-            std::thread::spawn(move || {
-                let store = handle.blocking();
-                let counts = (0..50).map(|_| store.increment("count", 1));
-                counts.fold((0, 0), |(done, unknown), result| match result {
-                    Ok(_) => (done + 1, unknown),
-                    Err(Error::NotApplied { .. }) => (done, unknown),
-                    Err(Error::Unknown { .. }) => (done, unknown + 1),
-                    Err(error) => panic!("{error}"),
-                })
-            })
-        })
-        .collect();
+    let threads = [&one, &other].map(|engine| {
+        let store = engine.handle().blocking();
+        std::thread::spawn(move || [(); 50].map(|()| store.increment("count", 1)))
+    });
     let (mut done, mut unknown) = (0, 0);
-    for thread in counting {
-        let (more_done, more_unknown) = thread.join().unwrap();
-        (done, unknown) = (done + more_done, unknown + more_unknown);
+    for result in threads.into_iter().flat_map(|thread| thread.join().unwrap()) {
+        match result {
+            Ok(_) => done += 1,
+            Err(Error::NotApplied { .. }) => {}
+            Err(Error::Unknown { .. }) => unknown += 1,
+            Err(error) => panic!("{error}"),
+        }
     }
     let count = first.get("count").unwrap().unwrap();
     let count: i64 = String::from_utf8(count).unwrap().parse().unwrap();
@@ -200,9 +194,7 @@ fn nodes_use_a_custom_transport() {
     };
     let seed = free_address();
     let (one, other) = (open("n1", seed, None), open("n2", free_address(), Some(seed)));
-    let (first, second) = (linearizable(&one).blocking(), linearizable(&other).blocking());
-    assert_eq!((first.wait_ready(), second.wait_ready()), (Ok(()), Ok(())));
-    wait_for("both serve", || first.set("key", "0") == Ok(()) && second.get("key").is_ok());
+    let [first, _second] = serving_stores([&one, &other]);
     assert_eq!(opened.load(Ordering::Relaxed), 2);
 
     // A handle that outlives its engine does not keep the address bound.
@@ -230,10 +222,8 @@ fn level_one_reads_in_the_callers_thread() {
         writer.set("key", [number]).unwrap();
         assert_eq!(reader.get("key"), Ok(Some(vec![number])));
     }
-    assert_eq!(
-        writer.update("key", |_| panic!("on purpose")).map_err(|it| it.outcome()),
-        Err::<(), _>(gridkv::Outcome::NotApplied)
-    );
+    let panicked: Result<(), Error> = writer.update("key", |_| panic!("on purpose"));
+    assert_eq!(panicked.unwrap_err().outcome(), gridkv::Outcome::NotApplied);
     assert!(!reads_directly(&other.handle().blocking()), "a quorum is asked each time");
     writer.clear().unwrap();
     assert_eq!(reader.get("key"), Ok(None));

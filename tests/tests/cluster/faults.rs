@@ -1,15 +1,14 @@
 //! Nodes that are killed, paused and restarted while clients write.
 
 use gridkv_tests::client::{bulk, ok};
-use gridkv_tests::cluster::load::{ClientState, Load, Options};
+use gridkv_tests::cluster::load::{ClientState, Load, Options, verify_clients};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::process::eprint_line;
-use gridkv_tests::seed;
+use gridkv_tests::{seed, wait_for};
 
 /// Starts four clients, two on each of the given nodes. After an error, a client fails over to the
 /// other node.
 fn start_load(cluster: &Cluster, [a, b]: [usize; 2], seed: u64) -> Load {
-    eprint_line(&format!("SEED={seed:#x}"));
     let all = cluster.endpoints();
     let orders = [[a, b], [b, a], [a, b], [b, a]];
     let endpoints = orders.map(|order| order.map(|node| all[node].clone()).to_vec()).to_vec();
@@ -17,27 +16,23 @@ fn start_load(cluster: &Cluster, [a, b]: [usize; 2], seed: u64) -> Load {
 }
 
 /// Checks that every node has all acknowledged writes.
-fn verify(cluster: &mut Cluster, accounts: &mut [ClientState], level: &str, nodes: &[usize]) {
-    for node in nodes {
-        let mut connection = cluster.members[*node].connect_at(level);
-        for account in &mut *accounts {
-            let verified = account.verify(&mut connection, level == "linearizable");
-            verified.unwrap_or_else(|wrong| panic!("n{} at {level}: {wrong}", node + 1));
-        }
-    }
+fn verify(cluster: &mut Cluster, accounts: &mut [ClientState]) {
+    cluster.members.iter_mut().for_each(|member| verify_clients(member, "quorum", accounts));
+    verify_clients(&mut cluster.members[2], "linearizable", accounts);
+    verify_clients(&mut cluster.members[0], "linearizable", accounts);
 }
 
 /// Stops the load and checks that the third node has caught up and that no write is lost.
 fn verify_catch_up(cluster: &mut Cluster, load: Load) {
-    let mut accounts = load.stop().expect("no write is lost");
-    print_summary(&accounts);
+    let mut accounts = stop_load(load);
     cluster.wait_until_caught_up();
-    verify(cluster, &mut accounts, "one", &[2]);
-    verify(cluster, &mut accounts, "quorum", &[0, 1, 2]);
-    verify(cluster, &mut accounts, "linearizable", &[2, 0]);
+    verify_clients(&mut cluster.members[2], "one", &mut accounts);
+    verify(cluster, &mut accounts);
 }
 
-fn print_summary(accounts: &[ClientState]) {
+/// Stops the load, prints a summary, and returns the state of each client.
+fn stop_load(load: Load) -> Vec<ClientState> {
+    let accounts = load.stop().expect("no write is lost");
     let sum = |count_of: fn(&ClientState) -> u64| accounts.iter().map(count_of).sum::<u64>();
     let outage = accounts.iter().map(ClientState::longest_outage).max().unwrap_or_default();
     eprint_line(&format!(
@@ -46,6 +41,7 @@ fn print_summary(accounts: &[ClientState]) {
         sum(|it| it.key_model.refused_count),
         sum(|it| it.key_model.unknown_count),
     ));
+    accounts
 }
 
 #[test]
@@ -104,32 +100,26 @@ fn acknowledged_writes_outlive_all_three_nodes() {
     for member in &mut cluster.members {
         member.wait();
     }
-    let mut accounts = load.stop().unwrap();
-    print_summary(&accounts);
+    let mut accounts = stop_load(load);
     cluster.start_all();
     cluster.wait_until_ready();
-    verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
-    verify(&mut cluster, &mut accounts, "linearizable", &[2, 0]);
+    verify(&mut cluster, &mut accounts);
 }
 
 #[test]
 fn minority_refuses_until_a_peer_returns() {
     let mut cluster = Cluster::start(3, &Spec::file());
-    assert_eq!(cluster.members[0].connect_at("all").cmd("SET key value"), ok());
-    cluster.members[1].kill();
-    cluster.members[2].kill();
-    cluster.wait_for_state(0, 1, "dead");
-    cluster.wait_for_state(0, 2, "dead");
+    cluster.members[0].connect_at("all").cmd_ok("SET key value");
+    cluster.kill_and_detect(&[1, 2]);
     let mut client = cluster.members[0].connect();
     for request in ["SET key other", "GET key", "DEL key", "INCR count", "SET key other NX"] {
-        let error = client.cmd_error(request);
-        assert!(error.starts_with("NOQUORUM "), "{request}: {error}");
+        client.assert_error(request, "NOQUORUM ");
     }
     let mut one = cluster.members[0].connect_at("one");
     assert_eq!(one.cmd("GET key"), bulk("value"));
     cluster.members[2].start();
     cluster.wait_for_state(0, 2, "alive");
-    gridkv_tests::wait_for("two of three serve", || client.cmd("SET key other") == ok());
+    wait_for("two of three serve", || client.cmd("SET key other") == ok());
     assert_eq!(client.cmd("GET key"), bulk("other"));
     assert_eq!(cluster.members[2].connect().cmd("GET key"), bulk("other"));
 }
@@ -147,9 +137,6 @@ fn erased_memory_node_is_filled_again() {
     cluster.wait_for_state(0, 2, "alive");
     load.wait_for_streak("the two others still serve", 50);
     cluster.wait_until_healthy();
-    let mut accounts = load.stop().unwrap();
-    print_summary(&accounts);
-    verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
-    verify(&mut cluster, &mut accounts, "linearizable", &[2, 0]);
+    verify(&mut cluster, &mut stop_load(load));
     assert!(cluster.members[2].metric("gridkv_cluster_fetched_total") > 0);
 }

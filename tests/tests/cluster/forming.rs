@@ -8,12 +8,10 @@ use gridkv_cluster::identity::{Credentials, Handshake, Hello, Identity, Security
 use gridkv_cluster::wire::frame::{FrameWriter, Kind};
 use gridkv_cluster::wire::preamble::Preamble;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok};
+use gridkv_tests::client::{bulk, numbered_keys, text};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::process::eprint_line;
-use gridkv_tests::program::{command, run};
-
-use crate::util::{set_keys, unset};
+use gridkv_tests::program::run_cli;
 
 /// Returns the arguments without the given options and their values.
 fn without(arguments: &[String], options: &[&str]) -> Vec<String> {
@@ -27,12 +25,12 @@ fn without(arguments: &[String], options: &[&str]) -> Vec<String> {
 fn node_with_own_keys_is_not_admitted() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let epoch = cluster.members[0].status()["epoch"].clone();
-    let joiner = cluster.add_node(Some(cluster.members[0].address));
+    let joiner = cluster.add_joiner();
     let joining = cluster.members[joiner].arguments.clone();
     let standalone = without(&joining, &["--cluster", "--join"]);
     cluster.members[joiner].arguments.clone_from(&standalone);
     cluster.members[joiner].start();
-    assert_eq!(cluster.members[joiner].connect().cmd("SET own value"), ok());
+    cluster.members[joiner].connect().cmd_ok("SET own value");
     assert!(cluster.members[joiner].terminate().success());
 
     cluster.members[joiner].arguments = joining;
@@ -43,12 +41,11 @@ fn node_with_own_keys_is_not_admitted() {
         status["refused"].as_str().is_some_and(|text| text.contains(reason))
     });
     // The node keeps asking to join, which does not disturb the cluster.
-    set_keys(&mut cluster.members[1].connect(), 300, "value");
-    let error = cluster.members[joiner].connect().cmd_error("GET own");
-    assert!(error.starts_with("LOADING "), "{error}");
+    cluster.members[1].connect().set_each(&numbered_keys(300), "value");
+    cluster.members[joiner].connect().assert_error("GET own", "LOADING ");
     for (member, line) in [(joiner, "\nloading:1"), (1, "\nloading:0")] {
         let info = cluster.members[member].connect().cmd("INFO persistence");
-        assert!(gridkv_tests::client::text(&info).contains(line), "{info:?}");
+        assert!(text(&info).contains(line), "{info:?}");
     }
     let status = cluster.members[joiner].status();
     assert_eq!((&status["standing"], &status["epoch"]), (&"joining".into(), &0.into()));
@@ -65,9 +62,9 @@ fn node_with_own_keys_is_not_admitted() {
 /// address, reveal that a cluster exists.
 fn check_erased_first_node(spec: &Spec, is_declared_dead: bool) {
     let mut cluster = Cluster::new(3, spec);
-    unset(&mut cluster.members[0], "--bootstrap");
+    cluster.members[0].unset("--bootstrap");
     cluster.start_all();
-    assert_eq!(cluster.members[1].connect_at("all").cmd("SET key value"), ok());
+    cluster.members[1].connect_at("all").cmd_ok("SET key value");
     cluster.members[0].kill();
     if is_declared_dead {
         cluster.wait_for_state(1, 0, "dead");
@@ -93,7 +90,7 @@ fn check_erased_first_node(spec: &Spec, is_declared_dead: bool) {
     for member in [1, 2] {
         let mut client = cluster.members[member].connect();
         assert_eq!(client.cmd("GET key"), bulk("value"));
-        assert_eq!(client.cmd("SET key value"), ok());
+        client.cmd_ok("SET key value");
         assert_eq!(client.cmd("EXISTS count"), Value::Integer(0));
     }
 }
@@ -113,7 +110,7 @@ fn erased_first_node_declared_dead_acknowledges_nothing() {
 #[test]
 fn bootstrap_node_joins_an_existing_cluster() {
     let mut cluster = Cluster::start(2, &Spec::memory().with("--replicas 2"));
-    let third = cluster.add_node(Some(cluster.members[0].address));
+    let third = cluster.add_joiner();
     let arguments = &mut cluster.members[third].arguments;
     // The flag without a value means `true`.
     arguments.push("--bootstrap".to_owned());
@@ -125,9 +122,8 @@ fn bootstrap_node_joins_an_existing_cluster() {
 
 #[test]
 fn bootstrap_requires_a_cluster_address() {
-    let output = run(command(&["--bootstrap", "--listen", "off", "--admin", "off"]));
-    assert!(!output.status.success());
-    assert!(output.stderr.contains("bootstrap: needs `cluster`"), "{}", output.stderr);
+    let output = run_cli(&["--bootstrap", "--listen", "off", "--admin", "off"]);
+    output.assert_failure("bootstrap: needs `cluster`");
 }
 
 /// Runs the three commands that a new user would copy, with different addresses and directories.
@@ -159,7 +155,7 @@ fn three_commands_of_the_readme_form_a_cluster() {
     let started = Instant::now();
     cluster.start_all();
     eprint_line(&format!("a whole cluster after {:?}", started.elapsed()));
-    assert_eq!(cluster.members[0].connect().cmd("SET greeting hello"), ok());
+    cluster.members[0].connect().cmd_ok("SET greeting hello");
     assert_eq!(cluster.members[2].connect().cmd("GET greeting"), bulk("hello"));
 }
 
@@ -169,7 +165,7 @@ fn three_commands_of_the_readme_form_a_cluster() {
 fn member_handshake_prevents_a_second_cluster() {
     let mut cluster = Cluster::new(1, &Spec::memory());
     let node = &mut cluster.members[0];
-    unset(node, "--bootstrap");
+    node.unset("--bootstrap");
     node.start();
     let local = Credentials {
         identity: Identity::from_secret([7; 32]),
@@ -188,5 +184,5 @@ fn member_handshake_prevents_a_second_cluster() {
     node.wait_for_log(&["not admitted to the cluster", "it will not create a second one"]);
     let status = node.status();
     assert_eq!((&status["standing"], &status["epoch"]), (&"joining".into(), &0.into()));
-    assert!(node.connect().cmd_error("SET key value").starts_with("LOADING "));
+    node.connect().assert_error("SET key value", "LOADING ");
 }

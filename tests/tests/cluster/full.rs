@@ -1,12 +1,9 @@
 //! Clusters that reach `--max-memory` report it, and recover once the live data fits again.
 
-use gridkv_tests::client::{Client, ok, text};
+use gridkv_tests::client::{Client, ok};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::program::Finished;
 use gridkv_tests::wait_for;
 use serde_json::Value;
-
-use crate::util::run_admin;
 
 /// Writes new keys until one is rejected with `OOM`. Returns that key.
 fn fill(client: &mut Client) -> String {
@@ -14,10 +11,6 @@ fn fill(client: &mut Client) -> String {
     let mut keys = (0..10_000).map(|number| format!("key{number}"));
     let is_refused = |key: &String| client.cmd_text(&format!("SET {key} {value}")).contains("OOM ");
     keys.find(is_refused).expect("the memory becomes full")
-}
-
-fn repair(cluster: &mut Cluster, at: usize) -> Finished {
-    run_admin(cluster, at, &["repair"])
 }
 
 #[test]
@@ -42,16 +35,16 @@ fn full_cluster_reports_it_and_restarts() {
     wait_for("there is free space again", || {
         cluster.members[0].program().http_get("/readyz/writes").0 == 200
     });
-    assert!(repair(&mut cluster, 0).status.success());
+    cluster.admin(0, &["repair"]).assert_success();
     assert_eq!(client.cmd_text(&format!("EXISTS {refused}")), client.cmd_text("EXISTS absent"));
-    assert_eq!(client.cmd("SET new value"), ok());
+    client.cmd_ok("SET new value");
 }
 
 /// Collection must not wait for the repair interval, which is ten minutes by default.
 #[test]
 fn expired_keys_are_collected_without_periodic_repair() {
     let mut cluster = Cluster::new(3, &Spec::memory());
-    cluster.members.iter_mut().for_each(|member| member.set("--cores", "2"));
+    cluster.set_all("--cores", "2");
     cluster.start_all();
     let mut client = cluster.members[0].connect_at("all");
     // All keys share one hash tag, so the other core of each node has nothing to collect.
@@ -76,25 +69,19 @@ fn expired_keys_are_collected_without_periodic_repair() {
 #[test]
 fn repair_fails_while_replicas_differ() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    assert_eq!(cluster.members[2].connect().cmd("CONFIG SET maxmemory 1048576"), ok());
+    cluster.members[2].connect().cmd_ok("CONFIG SET maxmemory 1048576");
     let mut client = cluster.members[0].connect();
     let value = "v".repeat(10_000);
-    for reply in client.pipeline((0..200).map(|number| format!("SET key{number} {value}"))) {
-        assert_eq!(text(&reply), "OK");
-    }
+    let replies = client.pipeline((0..200).map(|number| format!("SET key{number} {value}")));
+    assert_eq!(replies, vec![ok(); 200]);
     // The node that runs the repair is not missing anything itself.
-    let output = repair(&mut cluster, 0);
-    assert!(
-        !output.status.success() && output.stderr.contains("its memory is full"),
-        "{}",
-        output.stderr
-    );
+    cluster.admin(0, &["repair"]).assert_failure("its memory is full");
 
-    assert_eq!(cluster.members[2].connect().cmd("CONFIG SET maxmemory 0"), ok());
-    assert!(repair(&mut cluster, 0).status.success());
+    cluster.members[2].connect().cmd_ok("CONFIG SET maxmemory 0");
+    cluster.admin(0, &["repair"]).assert_success();
     let shards = cluster.members[2].status()["shards"].as_array().unwrap().clone();
     assert_eq!(shards.iter().map(|shard| shard["keys"].as_u64().unwrap()).sum::<u64>(), 200);
 
     cluster.members[1].kill();
-    assert!(!repair(&mut cluster, 0).status.success(), "a member is missing");
+    assert!(!cluster.admin(0, &["repair"]).status.success(), "a member is missing");
 }

@@ -1,6 +1,6 @@
 //! Hashes in a cluster.
 
-use gridkv_tests::client::ok;
+use gridkv_tests::checks::check_watch_of_expiring_field;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::retry_on_stall;
 
@@ -19,12 +19,12 @@ fn fields_set_through_all_nodes_are_kept() {
             }
         });
         let mut client = cluster.members[0].connect();
-        assert_eq!(client.cmd("RENAME h moved"), ok());
+        client.cmd_ok("RENAME h moved");
         assert_eq!([client.cmd_text("COPY moved h"), client.cmd_text("COPY moved h")], ["1", "0"]);
-        assert_eq!(client.cmd("SET s v"), ok());
+        client.cmd_ok("SET s v");
         assert_eq!(client.cmd_text("SCAN 0 MATCH [hs] TYPE hash COUNT 1000000"), "0 h");
-        assert!(client.cmd_error("GET h").starts_with("WRONGTYPE"));
-        assert!(client.cmd_error("HSET s a 1").starts_with("WRONGTYPE"));
+        client.assert_error("GET h", "WRONGTYPE");
+        client.assert_error("HSET s a 1", "WRONGTYPE");
         (0..3).for_each(|node| cluster.members[node].kill());
         cluster.start_all();
         cluster.wait_until_ready();
@@ -48,24 +48,8 @@ fn large_hash_change_is_replicated_as_delta() {
     });
 }
 
-/// The expiry of a field modifies a hash even though its version stays the same.
 #[test]
 fn watch_notices_an_expired_field() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    let mut client = cluster.members[0].connect();
-    client.cmd("HSET h b 1");
-    client.cmd("HSETEX h EX 1000 FIELDS 1 later 1");
-    client.cmd("WATCH h");
-    assert!(client.exec(&[&["HSET", "h", "c", "1"]]).is_some(), "no field has expired");
-    // On a stalled machine the field may expire before it is watched.
-    gridkv_tests::wait_for("a live field is watched", || {
-        client.cmd("UNWATCH");
-        client.cmd("HSETEX h PX 100 FIELDS 1 a 1");
-        client.cmd("WATCH h");
-        client.cmd_text("HEXISTS h a") == "1"
-    });
-    gridkv_tests::wait_for("the field expires", || client.cmd_text("HEXISTS h a") == "0");
-    assert_eq!(client.exec(&[&["HSET", "h", "c", "2"]]), None);
-    client.cmd("WATCH h");
-    assert!(client.exec(&[&["HSET", "h", "c", "3"]]).is_some(), "it expired before WATCH");
+    check_watch_of_expiring_field(&mut cluster.members[0].connect());
 }

@@ -2,7 +2,7 @@
 
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{command, run};
-use gridkv_tests::{retry_on_stall, wait_for};
+use gridkv_tests::{retry_on_stall, wait_for_some};
 
 /// Reads the key on all nodes until one of them serves it under a lease. Returns that node.
 fn holder(cluster: &mut Cluster, value: &str) -> usize {
@@ -10,16 +10,13 @@ fn holder(cluster: &mut Cluster, value: &str) -> usize {
         cluster.members[node].metric("gridkv_cluster_lease_reads_total")
     };
     let before = [0, 1, 2].map(|node| count_at(cluster, node));
-    let mut found = None;
-    wait_for("a node holds a lease", || {
-        found = (0..3).find(|node| {
+    wait_for_some("a node holds a lease", || {
+        (0..3).find(|node| {
             let mut client = cluster.members[*node].connect_at("linearizable");
             assert_eq!([client.cmd_text("GET k"), client.cmd_text("GET k")], [value, value]);
             count_at(cluster, *node) > before[*node]
-        });
-        found.is_some()
-    });
-    found.expect("it was waited for")
+        })
+    })
 }
 
 #[test]
@@ -64,6 +61,5 @@ fn lease_longer_than_a_request_is_refused() {
         "--cluster 127.0.0.1:1 --admin off --read-leases true --max-clock-drift 1s --data";
     let mut program = command(&options.split(' ').collect::<Vec<_>>());
     program.arg(dir.path());
-    let output = run(program);
-    assert!(!output.status.success() && output.stderr.contains("request_timeout"), "{output:?}");
+    run(program).assert_failure("request_timeout");
 }

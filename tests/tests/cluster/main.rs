@@ -36,4 +36,3 @@ mod transactions;
 mod transports;
 mod upgrades;
 mod uploads;
-mod util;

@@ -1,6 +1,6 @@
 //! Pub/sub and client-side caching in a cluster.
 
-use gridkv_tests::client::{Client, ok};
+use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::{retry_on_stall, wait_for};
 
@@ -50,11 +50,8 @@ fn restarted_node_learns_of_subscriptions() {
     let mut subscriber = cluster.members[1].connect();
     subscriber.cmd("PSUBSCRIBE c*");
     cluster.members[2].kill();
-    assert_eq!(
-        subscriber.cmd_text("SSUBSCRIBE s"),
-        "ssubscribe s 1",
-        "a dead node holds nothing up"
-    );
+    // A dead node does not delay a subscription.
+    assert_eq!(subscriber.cmd_text("SSUBSCRIBE s"), "ssubscribe s 1");
     cluster.members[2].start();
     let mut publisher = cluster.members[2].connect();
     wait_for("a message arrives", || {
@@ -69,8 +66,7 @@ fn messages_right_after_a_restart_arrive() {
         for _ in 0..3 {
             let mut subscriber = cluster.members[1].connect();
             subscriber.cmd("SUBSCRIBE c");
-            cluster.members[2].kill();
-            cluster.members[2].start();
+            cluster.members[2].kill_and_restart();
             let mut publisher = cluster.members[2].connect();
             publisher.cmd("PUBLISH c plain");
             publisher.call(&["EVAL", "redis.call('PUBLISH', 'c', 'script')", "0"]);
@@ -99,12 +95,12 @@ fn tracking_invalidates_on_remote_writes_and_failures() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
     let (mut cache, mut writer) = (cluster.members[0].connect(), cluster.members[1].connect());
     cache.cmd("HELLO 3");
-    assert_eq!(cache.cmd("CLIENT TRACKING ON"), ok());
+    cache.cmd_ok("CLIENT TRACKING ON");
     // Most of these keys have no replica on the caching client's node.
     let mut named_count = 0;
     for key in (0..40).map(|number| format!("k{number}")) {
         assert_eq!(read_tracked(&mut cache, &key), "-");
-        assert_eq!(writer.call(&["SET", &key, "v"]), ok());
+        writer.call_ok(&["SET", &key, "v"]);
         let push = cache.reply_text();
         assert!(push == format!("invalidate {key}") || push == "invalidate -", "{push}");
         named_count += usize::from(push.ends_with(&key));

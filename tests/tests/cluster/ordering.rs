@@ -1,18 +1,17 @@
 //! A write or delete wins over earlier writes, regardless of which nodes coordinated them.
 
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
-use gridkv_tests::cluster::{Cluster, Spec};
-
-use crate::util::run_admin;
+use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::wait_for;
 
 #[test]
 fn later_write_through_another_node_wins() {
     let mut cluster = Cluster::start(5, &Spec::memory());
-    let mut clients: Vec<Client> = cluster.members.iter_mut().map(|it| it.connect()).collect();
+    let mut clients = cluster.connect_all();
     for number in 0..500 {
         let (first, second) = (number % 5, (number + 1 + number / 5 % 4) % 5);
-        assert_eq!(clients[first].cmd(&format!("SET key{number} old")), ok());
-        assert_eq!(clients[second].cmd(&format!("SET key{number} new")), ok());
+        clients[first].cmd_ok(&format!("SET key{number} old"));
+        clients[second].cmd_ok(&format!("SET key{number} new"));
         assert_eq!(clients[first].cmd(&format!("GET key{number}")), bulk("new"));
     }
 }
@@ -24,19 +23,17 @@ fn deletion_wins_over_a_write_on_one_replica() {
     cluster.members[2].kill();
     let mut client = cluster.members[0].connect_at("one");
     for key in ["a", "b", "c", "d", "e", "kept"] {
-        assert_eq!(client.cmd(&format!("SET {key} token")), ok());
+        client.cmd_ok(&format!("SET {key} token"));
     }
     cluster.members[0].kill();
-    cluster.members[1].launch();
-    cluster.members[2].launch();
-    cluster.members[1].wait_until_ready();
-    cluster.members[2].wait_until_ready();
+    cluster.members[1..].iter_mut().for_each(Member::launch);
+    cluster.members[1..].iter_mut().for_each(Member::wait_until_ready);
     let mut client = cluster.members[1].connect();
     let script = ["EVAL", "return redis.call('DEL', KEYS[1])", "1", "d"];
     for request in
         [&["DEL", "a"][..], &["UNLINK", "b"], &["GETDEL", "c"], &script, &["EXPIRE", "e", "0"]]
     {
-        gridkv_tests::wait_for("two replicas serve", || {
+        wait_for("two replicas serve", || {
             client.send(request);
             !client.reply_bytes().starts_with(b"-")
         });
@@ -46,7 +43,7 @@ fn deletion_wins_over_a_write_on_one_replica() {
 
     cluster.members[0].start();
     cluster.wait_until_ready();
-    gridkv_tests::wait_for("repair", || run_admin(&mut cluster, 1, &["repair"]).status.success());
+    wait_for("repair", || cluster.admin(1, &["repair"]).status.success());
     let mut client = cluster.members[0].connect_at("all");
     assert_eq!(client.cmd_text("EXISTS a b c d e"), client.cmd_text("EXISTS absent"));
     assert_eq!(client.cmd("GET kept"), bulk("token"));

@@ -9,11 +9,11 @@ use gridkv_cluster::WallTime;
 use gridkv_cluster::identity::{Credentials, DatagramAuth, Identity, Security, Trust};
 use gridkv_cluster::swim::{self, Input, Swim, SwimOutput};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
-use gridkv_tests::DEADLINE;
 use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::cluster::Member;
 use gridkv_tests::flood::Flood;
 use gridkv_tests::program::http_get;
+use gridkv_tests::{DEADLINE, wait_for};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::security::with_trusted_keys;
@@ -40,8 +40,8 @@ fn identity_of(member: &Member) -> Credentials {
 /// Checks that a client can authenticate, write and read.
 fn assert_serves(member: &mut Member, round: usize) {
     let mut client: Client = member.connect();
-    assert_eq!(client.cmd(&format!("AUTH {PASSWORD}")), ok());
-    assert_eq!(client.cmd(&format!("SET key {round}")), ok());
+    client.cmd_ok(&format!("AUTH {PASSWORD}"));
+    client.cmd_ok(&format!("SET key {round}"));
     assert_eq!(client.cmd("GET key"), bulk(round.to_string()));
 }
 
@@ -78,14 +78,13 @@ fn unauthenticated_flood_does_not_disturb_the_cluster() {
             assert_eq!(http_get(admin, "/readyz"), (200, "ready\n".to_owned()));
         }
         if round == 20 {
-            cluster.members[2].kill();
-            cluster.members[2].start();
+            cluster.members[2].kill_and_restart();
             // If the flood comes from the same IP address, only health probes are guaranteed a
             // connection to the admin port.
             cluster.wait_for_state(2, 0, "alive");
             let mut client = cluster.members[2].connect();
-            assert_eq!(client.cmd(&format!("AUTH {PASSWORD}")), ok());
-            gridkv_tests::wait_for("the member is back", || client.cmd("SET key 20") == ok());
+            client.cmd_ok(&format!("AUTH {PASSWORD}"));
+            wait_for("the member is back", || client.cmd("SET key 20") == ok());
             is_restarted = true;
         }
     }
@@ -121,12 +120,10 @@ fn impersonation_does_not_stop_another_member() {
         }
         swim = Swim::new(swim::Config::lan(), claimed, 1, now);
     }
-    gridkv_tests::wait_for("the forged datagrams are refused", || {
-        cluster.members[0].metric(refused) >= before + 10
-    });
+    cluster.members[0].wait_for_metric(refused, before + 10);
     // No node sends a follow-up query, so the attacker has no chance to confirm the claim.
     assert!(socket.recv_from(&mut [0; 2_048]).is_err());
-    assert_eq!(cluster.members[0].connect().cmd("SET key value"), ok());
+    cluster.members[0].connect().cmd_ok("SET key value");
 }
 
 /// A third party sends forged datagrams in the names of all members. Within 50 ms, it sends more
@@ -159,9 +156,7 @@ fn forged_datagrams_cause_no_false_deaths() {
         });
         let refused = "gridkv_cluster_datagrams_refused_total";
         let is_flooded = |member: &mut Member| member.metric(refused) > 30_000;
-        gridkv_tests::wait_for("a flood of forged datagrams", || {
-            cluster.members.iter_mut().all(is_flooded)
-        });
+        wait_for("a flood of forged datagrams", || cluster.members.iter_mut().all(is_flooded));
         stop.store(true, Ordering::Release);
     });
     for member in &mut cluster.members {

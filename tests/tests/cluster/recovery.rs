@@ -2,16 +2,14 @@
 //! peers, and only count towards quorums again once nothing can be missing.
 
 use std::path::Path;
-use std::process::Command;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok, text};
+use gridkv_tests::client::{bulk, numbered_keys, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::data::wal_files;
-use gridkv_tests::program::{command, run};
+use gridkv_tests::data::{temp_path, utf8, wal_files};
+use gridkv_tests::process::run_tool;
+use gridkv_tests::program::run_cli;
 use gridkv_tests::wait_for;
-
-use crate::util::set_keys;
 
 const KEY_COUNT: usize = 200;
 
@@ -21,11 +19,7 @@ fn file_spec(durability: &str) -> Spec {
 }
 
 fn write_keys(cluster: &mut Cluster) {
-    set_keys(&mut cluster.members[0].connect_at("all"), KEY_COUNT, "value");
-}
-
-fn is_ready(cluster: &mut Cluster, member: usize) -> bool {
-    cluster.members[member].program().http_get("/readyz").0 == 200
+    cluster.members[0].connect_at("all").set_each(&numbered_keys(KEY_COUNT), "value");
 }
 
 /// Checks that all keys are readable on all nodes at all consistency levels.
@@ -48,7 +42,7 @@ fn rolling_restart(spec: &Spec, stop: impl Fn(&mut Cluster, usize)) {
     for member in 0..3 {
         stop(&mut cluster, member);
         cluster.members[member].start();
-        wait_for("the node has recovered", || is_ready(&mut cluster, member));
+        wait_for("the node has recovered", || cluster.members[member].is_ready());
         cluster.wait_until_healthy();
     }
     assert_all_keys(&mut cluster);
@@ -79,13 +73,9 @@ fn erased_node_counts_only_after_catching_up() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     write_keys(&mut cluster);
     cluster.members[1].kill();
-    cluster.members[2].kill();
-    cluster.members[2].start();
+    cluster.members[2].kill_and_restart();
     cluster.members[2].wait_for_status("behind", |status| status["standing"] == "behind");
-    wait_for("it says why it is not ready", || {
-        let (code, text) = cluster.members[2].program().http_get("/readyz");
-        code == 503 && text.contains("may have lost acknowledged writes")
-    });
+    cluster.members[2].wait_until_unready("may have lost acknowledged writes");
     for level in ["one", "quorum", "linearizable"] {
         match cluster.members[2].connect_at(level).cmd("GET key:1") {
             Value::Error(error) => assert!(error.starts_with(b"NOQUORUM"), "{level}"),
@@ -102,7 +92,7 @@ fn erased_node_counts_only_after_catching_up() {
 fn cleanly_stopped_node_needs_no_recovery() {
     let mut cluster = Cluster::start(3, &file_spec("interval:1s"));
     let mut client = cluster.members[0].connect_at("all");
-    assert_eq!(client.cmd("SET key value"), ok());
+    client.cmd_ok("SET key value");
     cluster.members[2].terminate();
     cluster.members[2].start();
     cluster.wait_until_healthy();
@@ -127,7 +117,7 @@ fn cluster_returns_after_killing_all_nodes() {
             for level in ["one", "quorum", "linearizable"] {
                 let mut client = member.connect_at(level);
                 assert_eq!(client.cmd("DBSIZE"), found, "all nodes agree");
-                assert_eq!(client.cmd("SET new value"), ok());
+                client.cmd_ok("SET new value");
                 assert_eq!(client.cmd("GET new"), bulk("value"));
                 assert_eq!(client.cmd("DEL new"), Value::Integer(1));
             }
@@ -140,13 +130,12 @@ fn cluster_returns_after_killing_all_nodes() {
 fn killed_sole_replica_serves_after_restart() {
     let mut cluster = Cluster::start(1, &file_spec("none").with("--replicas 1"));
     let mut client = cluster.members[0].connect();
-    assert_eq!(client.cmd("SET key value"), ok());
-    cluster.members[0].kill();
-    cluster.members[0].start();
-    wait_for("it serves", || is_ready(&mut cluster, 0));
+    client.cmd_ok("SET key value");
+    cluster.members[0].kill_and_restart();
+    wait_for("it serves", || cluster.members[0].is_ready());
     let mut client = cluster.members[0].connect();
     for level in ["one", "quorum", "linearizable"] {
-        assert_eq!(client.cmd(&format!("GRIDKV CONSISTENCY {level}")), ok());
+        client.cmd_ok(&format!("GRIDKV CONSISTENCY {level}"));
         assert_eq!(client.cmd("SET key other"), ok(), "{level}");
         assert_eq!(client.cmd("GET key"), bulk("other"), "{level}");
     }
@@ -154,8 +143,7 @@ fn killed_sole_replica_serves_after_restart() {
 
 fn copy(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
-    let status = Command::new("cp").arg("-a").args([from, to]).status().expect("cp is installed");
-    assert!(status.success());
+    run_tool(&["cp", "-a", utf8(from), utf8(to)]).expect("the directory can be copied");
 }
 
 /// Simulates a machine that is restored from a snapshot. The node is one of the two that had the
@@ -174,7 +162,7 @@ fn rolled_back_directory_is_noticed_before_counting() {
     let mut client = cluster.members[0].connect_at("quorum");
     // Peers may be reported alive before the links to them have been reopened.
     wait_for("two of three serve", || client.cmd("SET key:0 newer") == ok());
-    set_keys(&mut client, KEY_COUNT, "newer");
+    client.set_each(&numbered_keys(KEY_COUNT), "newer");
     // The first report only contains the version that the store was opened with.
     for _ in 0..2 {
         cluster.members[1].wait_for_log(&["sending the durable watermark to peers"]);
@@ -222,7 +210,7 @@ fn damaged_node_counts_only_after_repair() {
     write_keys(&mut cluster);
     cluster.members[2].terminate();
     let mut client = cluster.members[0].connect_at("quorum");
-    set_keys(&mut client, KEY_COUNT, "newer");
+    client.set_each(&numbered_keys(KEY_COUNT), "newer");
     cluster.members[0].terminate();
     // Kill the node: after a clean shutdown it would leave an index and not read its files at the
     // next start.
@@ -235,7 +223,7 @@ fn damaged_node_counts_only_after_repair() {
     assert!(matches!(reply, Value::Error(_)), "{reply:?}");
     cluster.members[0].start();
     cluster.wait_until_healthy();
-    wait_for("the node has recovered", || is_ready(&mut cluster, 1));
+    wait_for("the node has recovered", || cluster.members[1].is_ready());
     assert_eq!(cluster.members[1].connect_at("one").cmd("GET key:7"), bulk("newer"));
 }
 
@@ -245,13 +233,11 @@ fn snapshot_of_recovering_node_claims_no_slots() {
     let mut cluster = Cluster::start(3, &file_spec("none"));
     write_keys(&mut cluster);
     cluster.members[1].kill();
-    cluster.members[2].kill();
-    cluster.members[2].start();
+    cluster.members[2].kill_and_restart();
     cluster.members[2].wait_for_status("behind", |status| status["standing"] == "behind");
     let path = text(&cluster.members[2].connect().cmd("GRIDKV SNAPSHOT lacking"));
-    let dir = tempfile::tempdir().unwrap();
-    let data = dir.path().join("restored").display().to_string();
-    let refused = run(command(&["restore", "--from", &path, "--data", &data]));
+    let (_root, data) = temp_path("restored");
+    let refused = run_cli(&["restore", "--from", &path, "--data", utf8(&data)]);
     assert!(refused.stderr.contains("16384 of 16384 slots are in no snapshot"), "{refused:?}");
 }
 
@@ -261,12 +247,11 @@ fn snapshot_of_recovering_node_claims_no_slots() {
 fn flush_of_empty_store_survives_a_crash() {
     let mut cluster = Cluster::start(1, &file_spec("interval:1h").with("--replicas 1"));
     let mut client = cluster.members[0].connect();
-    assert_eq!(client.cmd("SET key value"), ok());
-    assert_eq!(client.cmd("SAVE"), ok());
+    client.cmd_ok("SET key value");
+    client.cmd_ok("SAVE");
     assert_eq!(client.cmd("DEL key"), Value::Integer(1));
-    assert_eq!(client.cmd("FLUSHALL"), ok());
-    cluster.members[0].kill();
-    cluster.members[0].start();
-    wait_for("it is ready", || is_ready(&mut cluster, 0));
+    client.cmd_ok("FLUSHALL");
+    cluster.members[0].kill_and_restart();
+    wait_for("it is ready", || cluster.members[0].is_ready());
     assert_eq!(cluster.members[0].connect().cmd("GET key"), Value::Null);
 }

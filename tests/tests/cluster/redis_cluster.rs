@@ -6,27 +6,20 @@ use std::net::SocketAddr;
 
 use gridkv_cluster::Slot;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ok, text};
+use gridkv_tests::client::{Client, bulk, integer, items, ok, scan_with, text};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::wait_for;
-
-use crate::util::{items, scan};
+use gridkv_tests::{assert_contains, wait_for};
 
 /// The parsed reply to `CLUSTER SLOTS`: the host and port of each slot's nodes, master first.
 type Slots = BTreeMap<u16, Vec<(String, u16)>>;
-
-fn number<T: TryFrom<i64>>(value: &Value) -> T {
-    let Value::Integer(number) = value else { panic!("a number, not {value:?}") };
-    T::try_from(*number).ok().expect("a small number")
-}
 
 fn slots(client: &mut Client) -> Slots {
     let mut slots = Slots::new();
     for run in items(&client.cmd("CLUSTER SLOTS")) {
         let [first, last, nodes @ ..] = items(run) else { panic!("a run, not {run:?}") };
-        let node = |node| (text(&items(node)[0]), number(&items(node)[1]));
+        let node = |node| (text(&items(node)[0]), integer(&items(node)[1]));
         let nodes: Vec<_> = nodes.iter().map(node).collect();
-        for slot in number::<u16>(first)..=number::<u16>(last) {
+        for slot in integer::<u16>(first)..=integer::<u16>(last) {
             assert!(slots.insert(slot, nodes.clone()).is_none(), "slot {slot} is shown twice");
         }
     }
@@ -60,7 +53,7 @@ fn shards(client: &mut Client) -> BTreeMap<(String, u16), (BTreeSet<u16>, usize)
     let shard = |shard: &Value| {
         let [_, ranges, _, nodes] = items(shard) else { panic!("a shard, not {shard:?}") };
         let ranges = items(ranges).chunks(2);
-        let slots = ranges.flat_map(|it| number::<u16>(&it[0])..=number::<u16>(&it[1])).collect();
+        let slots = ranges.flat_map(|it| integer::<u16>(&it[0])..=integer::<u16>(&it[1])).collect();
         let nodes = items(nodes);
         let field = |node: &Value, name: &str| {
             let pairs = items(node).chunks(2);
@@ -70,7 +63,7 @@ fn shards(client: &mut Client) -> BTreeMap<(String, u16), (BTreeSet<u16>, usize)
         assert_eq!(roles[0], "master");
         assert!(roles[1..].iter().all(|role| role == "replica"), "{roles:?}");
         let (host, port) = (field(&nodes[0], "endpoint"), field(&nodes[0], "port"));
-        ((text(&host), number(&port)), (slots, nodes.len()))
+        ((text(&host), integer(&port)), (slots, nodes.len()))
     };
     items(&reply).iter().map(shard).collect()
 }
@@ -88,12 +81,12 @@ fn even_ranges_are_shown_after_joins() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--virtual-nodes 1"));
     cluster.members[0].connect().fill(300);
     for _ in 0..2 {
-        cluster.add_node(Some(cluster.members[0].address));
+        cluster.add_joiner();
     }
     cluster.start_all();
     let reads = (0..300).map(|key| format!("GET key:{key}"));
     let mut client = cluster.members[4].connect();
-    assert_eq!(client.pipeline(reads), vec![Value::Bulk(b"value".to_vec()); 300]);
+    assert_eq!(client.pipeline(reads), vec![bulk("value"); 300]);
     // One slot of each master is listed as a separate range.
     assert_eq!(items(&client.cmd("CLUSTER SLOTS")).len(), 2 * 5);
     for fields in nodes(&mut client).values() {
@@ -106,7 +99,7 @@ fn every_node_reports_the_actual_slot_placement() {
     let mut cluster = Cluster::start(5, &Spec::memory().with("--replicas 2"));
     let mut writer = cluster.members[0].connect_at("all");
     writer.fill(300);
-    let mut clients: Vec<Client> = cluster.members.iter_mut().map(|it| it.connect()).collect();
+    let mut clients = cluster.connect_all();
     let placed = slots(&mut clients[0]);
     assert_eq!(placed.len(), 16_384);
     let masters: BTreeSet<_> = placed.values().map(|nodes| nodes[0].clone()).collect();
@@ -115,7 +108,7 @@ fn every_node_reports_the_actual_slot_placement() {
     assert_eq!(placed.values().filter(|nodes| nodes.len() == 1).count(), 5);
     let mut named = BTreeSet::new();
     for run in items(&clients[1].cmd("CLUSTER SLOTS")) {
-        let master = number::<u16>(&items(&items(run)[2])[1]);
+        let master = integer::<u16>(&items(&items(run)[2])[1]);
         assert!(named.len() == 5 || items(run).len() == 3);
         named.insert(master);
     }
@@ -174,8 +167,7 @@ fn replicas_lead_a_dead_nodes_slots() {
     assert!(all.values().all(|(_, count)| *count == 3), "all have replicas of all slots: {all:?}");
     let before = slots(&mut client);
     let dead_port = cluster.members[2].program().address.port();
-    cluster.members[2].kill();
-    cluster.wait_for_state(0, 2, "dead");
+    cluster.kill_and_detect(&[2]);
     let after = slots(&mut client);
     assert_eq!(after.len(), 16_384);
     for (slot, nodes) in &after {
@@ -208,11 +200,8 @@ fn hosts(client: &mut Client) -> BTreeSet<(String, u16)> {
 #[test]
 fn clients_see_reached_and_announced_addresses() {
     let mut cluster = Cluster::new(3, &Spec::memory());
-    for member in &mut cluster.members {
-        member.host = [0, 0, 0, 0].into();
-    }
-    let named = ["--announce", "node-2.example:1234"].map(str::to_owned);
-    cluster.members[1].arguments.extend(named);
+    cluster.members.iter_mut().for_each(|member| member.host = [0, 0, 0, 0].into());
+    cluster.members[1].set("--announce", "node-2.example:1234");
     cluster.start_all();
     let ports: Vec<u16> =
         cluster.members.iter_mut().map(|it| it.program().address.port()).collect();
@@ -236,7 +225,7 @@ fn clients_see_reached_and_announced_addresses() {
     let line = text(&connect_via([127, 0, 0, 1], 0).cmd("CLUSTER NODES"));
     let hostname =
         format!("node-2.example:1234@{},node-2.example ", cluster.members[1].address.port());
-    assert!(line.contains(&hostname), "{line}");
+    assert_contains(&line, &[&hostname]);
     let status = cluster.members[0].status();
     let members = status["members"].as_array().expect("members").iter();
     let reported: BTreeSet<&str> = members.filter_map(|it| it["clients"].as_str()).collect();
@@ -248,14 +237,14 @@ fn clients_see_reached_and_announced_addresses() {
 /// once.
 fn assert_each_once(clients: &mut [Client], count: usize) {
     for options in ["COUNT 7", "COUNT 1000", "COUNT 100 MATCH key:*"] {
-        let keys: Vec<String> = clients.iter_mut().flat_map(|it| scan(it, options)).collect();
+        let keys: Vec<String> = clients.iter_mut().flat_map(|it| it.scan(options)).collect();
         assert_eq!(keys.len(), count, "each key is shown once");
         assert_eq!(keys.into_iter().collect::<BTreeSet<_>>().len(), count);
     }
     let (mut sum, mut keys) = (0, BTreeSet::new());
     for client in clients {
         let listed = client.cmd("KEYS *");
-        let part = number::<usize>(&client.cmd("DBSIZE"));
+        let part = integer::<usize>(&client.cmd("DBSIZE"));
         assert_eq!(items(&listed).len(), part);
         assert!(part > 0 && part < count, "a part of all keys: {part}");
         sum += part;
@@ -265,7 +254,7 @@ fn assert_each_once(clients: &mut [Client], count: usize) {
 }
 
 fn assert_all(client: &mut Client, count: usize) {
-    assert_eq!(scan(client, "COUNT 50").len(), count);
+    assert_eq!(client.scan("COUNT 50").len(), count);
     assert_eq!(items(&client.cmd("KEYS *")).len(), count);
     assert_eq!(client.cmd("DBSIZE"), Value::Integer(count as i64));
 }
@@ -278,30 +267,27 @@ fn scan_is_partitioned_for_cluster_aware_connections() {
     let mut cluster = Cluster::start(4, &Spec::memory());
     let mut writer = cluster.members[0].connect_at("all");
     writer.fill(COUNT);
-    let connect_all = |cluster: &mut Cluster| -> Vec<Client> {
-        cluster.members.iter_mut().map(|it| it.connect()).collect()
-    };
-    let mut aware = connect_all(&mut cluster);
+    let mut aware = cluster.connect_all();
     aware.iter_mut().for_each(|client| assert_eq!(slots(client).len(), 16_384));
     assert_each_once(&mut aware, COUNT);
-    let mut readers = connect_all(&mut cluster);
-    readers.iter_mut().for_each(|client| assert_eq!(client.cmd("READONLY"), ok()));
+    let mut readers = cluster.connect_all();
+    readers.iter_mut().for_each(|client| client.cmd_ok("READONLY"));
     assert_each_once(&mut readers, COUNT);
     // Other connections see all keys, regardless of their library and even after reading the node
     // list.
-    for client in &mut connect_all(&mut cluster) {
-        assert_eq!(client.cmd("CLIENT SETINFO LIB-NAME library"), ok());
+    for client in &mut cluster.connect_all() {
+        client.cmd_ok("CLIENT SETINFO LIB-NAME library");
         assert_all(client, COUNT);
         nodes(client);
         assert_all(client, COUNT);
     }
     // An explicit scope overrides the detection.
     for client in &mut aware {
-        assert_eq!(client.cmd("GRIDKV SCOPE"), Value::Bulk(b"node".to_vec()));
-        assert_eq!(client.cmd("GRIDKV SCOPE cluster"), ok());
+        assert_eq!(client.cmd("GRIDKV SCOPE"), bulk("node"));
+        client.cmd_ok("GRIDKV SCOPE cluster");
         assert_eq!(slots(client).len(), 16_384);
         assert_all(client, COUNT);
-        assert_eq!(client.cmd("GRIDKV SCOPE node"), ok());
+        client.cmd_ok("GRIDKV SCOPE node");
     }
     assert_each_once(&mut aware, COUNT);
 }
@@ -316,28 +302,27 @@ fn scan_misses_no_key_after_leaders_change() {
     writer.fill(COUNT);
     let mut client = cluster.members[0].connect();
     let before = slots(&mut client);
-    assert!(scan(&mut client, "COUNT 50").len() < COUNT);
-    cluster.members[2].kill();
-    cluster.wait_for_state(0, 2, "dead");
+    assert!(client.scan("COUNT 50").len() < COUNT);
+    cluster.kill_and_detect(&[2]);
     wait_for("another node leads its slots", || slots(&mut cluster.members[1].connect()) != before);
     assert_all(&mut client, COUNT);
     assert_ne!(slots(&mut client), before);
-    assert!(scan(&mut client, "COUNT 50").len() < COUNT, "it knows the new masters");
+    assert!(client.scan("COUNT 50").len() < COUNT, "it knows the new masters");
 }
 
 /// When a client sends a flush to every master, only one flush is executed.
 #[test]
 fn flush_sent_to_all_masters_runs_once() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    let mut clients: Vec<Client> = cluster.members.iter_mut().map(|it| it.connect()).collect();
+    let mut clients = cluster.connect_all();
     let epoch = |client: &mut Client| -> u64 {
         info(client, "CLUSTER INFO")["cluster_current_epoch"].parse().expect("a number")
     };
     for round in 0..2 {
-        (0..50).for_each(|it| assert_eq!(clients[0].cmd(&format!("SET key:{it} value")), ok()));
+        (0..50).for_each(|it| clients[0].cmd_ok(&format!("SET key:{it} value")));
         let before = epoch(&mut clients[0]);
         for client in &mut clients {
-            assert_eq!(client.cmd("FLUSHALL"), ok());
+            client.cmd_ok("FLUSHALL");
         }
         assert_eq!(epoch(&mut clients[0]), before + 1, "round {round}");
         for client in &mut clients {
@@ -346,12 +331,12 @@ fn flush_sent_to_all_masters_runs_once() {
         }
     }
     // Send the flushes concurrently, and then with another client's write in between.
-    assert_eq!(clients[0].cmd("SET key value"), ok());
+    clients[0].cmd_ok("SET key value");
     clients.iter_mut().for_each(|client| client.send(&["FLUSHALL"]));
     clients.iter_mut().for_each(|client| assert_eq!(client.reply(), ok()));
     assert_eq!(clients[1].cmd("DBSIZE"), Value::Integer(0));
-    assert_eq!(clients[0].cmd("SET key value"), ok());
-    assert_eq!(clients[1].cmd("FLUSHALL"), ok());
+    clients[0].cmd_ok("SET key value");
+    clients[1].cmd_ok("FLUSHALL");
     assert_eq!(clients[2].cmd("GET key"), Value::Null);
 }
 
@@ -359,21 +344,15 @@ fn flush_sent_to_all_masters_runs_once() {
 #[test]
 fn clusterscan_shows_each_key_once() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));
-    let mut clients: Vec<Client> =
-        cluster.members.iter_mut().map(|it| it.connect_at("all")).collect();
-    clients.iter_mut().for_each(|client| assert_eq!(client.cmd("READONLY"), ok()));
+    let mut clients = cluster.connect_all_at("all");
+    clients.iter_mut().for_each(|client| client.cmd_ok("READONLY"));
     let keys: Vec<String> = (0..300).map(|it| format!("{{{:02}}}:{it:03}", it / 20)).collect();
-    keys.iter().for_each(|key| assert_eq!(clients[0].call(&["SET", key, "v"]), ok()));
+    keys.iter().for_each(|key| clients[0].call_ok(&["SET", key, "v"]));
     let mut scan = |options: &str| {
-        let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
-        for at in (0..3).cycle() {
-            let reply = clients[at].cmd(&format!("CLUSTERSCAN {cursor} {options}"));
-            cursor = text(&items(&reply)[0]);
-            found.extend(items(&items(&reply)[1]).iter().map(text));
-            if cursor == "0" {
-                break;
-            }
-        }
+        let mut nodes = (0..3_usize).cycle();
+        let mut found = scan_with(|cursor| {
+            clients[nodes.next().unwrap()].cmd(&format!("CLUSTERSCAN {cursor} {options}"))
+        });
         found.sort();
         found
     };

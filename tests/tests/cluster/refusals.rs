@@ -4,29 +4,29 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use gridkv_cluster::wire::preamble::Preamble;
-use gridkv_tests::client::{bulk, ok};
+use gridkv_tests::client::bulk;
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
-use gridkv_tests::program::{command, run};
-use gridkv_tests::wait_for;
+use gridkv_tests::data::utf8;
+use gridkv_tests::process::run_tool;
+use gridkv_tests::program::run_cli;
+use gridkv_tests::{assert_contains, wait_for};
 
 #[test]
 fn node_without_cluster_address_cannot_join() {
     let data = tempfile::tempdir().unwrap();
     let data = data.path().to_str().unwrap();
     let args = ["--data", data, "--join", "127.0.0.1:9", "--listen", "off", "--admin", "off"];
-    let output = run(command(&args));
-    assert!(!output.status.success());
-    assert!(output.stderr.contains("join: needs `cluster`"), "{}", output.stderr);
+    run_cli(&args).assert_failure("join: needs `cluster`");
 }
 
 #[test]
 fn node_of_another_cluster_name_is_refused() {
     let mut cluster = Cluster::start(1, &Spec::memory());
-    let other = cluster.add_node(Some(cluster.members[0].address));
+    let other = cluster.add_joiner();
     cluster.members[other].set("--cluster-name", "other");
     cluster.members[other].start();
     cluster.members[other].wait_for_log(&["it belongs to a cluster with a different name"]);
-    assert!(cluster.members[other].connect().cmd_error("GET key").starts_with("LOADING "));
+    cluster.members[other].connect().assert_error("GET key", "LOADING ");
     assert_eq!(cluster.members[0].status()["members"].as_array().map(Vec::len), Some(1));
 }
 
@@ -36,11 +36,10 @@ fn node_of_another_cluster_name_is_refused() {
 fn flush_without_a_majority_never_happens() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let mut client = cluster.members[0].connect_at("all");
-    assert_eq!(client.cmd("SET key value"), ok());
+    client.cmd_ok("SET key value");
     cluster.members[1].kill();
     cluster.members[2].kill();
-    let error = client.cmd_error("FLUSHALL");
-    assert!(error.starts_with("NOQUORUM "), "{error}");
+    client.assert_error("FLUSHALL", "NOQUORUM ");
     cluster.start_all();
     let mut client = cluster.members[2].connect_at("all");
     wait_for("all links are up, and the key is there", || client.cmd("GET key") == bulk("value"));
@@ -53,10 +52,9 @@ fn writes_are_rejected_until_enough_nodes_join() {
     cluster.members[0].start();
     let mut client = cluster.members[0].connect();
     wait_for("it forms a cluster", || !client.cmd_error("SET key value").starts_with("LOADING "));
-    let error = client.cmd_error("SET key value");
-    assert!(error.starts_with("NOQUORUM "), "{error}");
+    client.assert_error("SET key value", "NOQUORUM ");
     cluster.start_all();
-    assert_eq!(client.cmd("SET key value"), ok());
+    client.cmd_ok("SET key value");
     assert_eq!(cluster.members[2].connect_at("all").cmd("GET key"), bulk("value"));
 }
 
@@ -68,12 +66,11 @@ fn unreachable_seed_is_retried() {
     cluster.members[1].wait_for_log(&["peer is unreachable", &address]);
     let mut client = cluster.members[1].connect();
     for request in ["SET key value", "GET key", "MGET a b", "MSET a 1 b 2", "DEL a b", "DBSIZE"] {
-        let error = client.cmd_error(request);
-        assert!(error.starts_with("LOADING "), "{request}: {error}");
+        client.assert_error(request, "LOADING ");
     }
     assert_eq!(cluster.members[1].status()["standing"], "joining");
     cluster.start_all();
-    assert_eq!(client.cmd("SET key value"), ok());
+    client.cmd_ok("SET key value");
 }
 
 #[test]
@@ -107,18 +104,17 @@ fn incompatible_protocol_version_is_reported() {
 #[test]
 fn later_duplicate_identity_exits() {
     let mut cluster = Cluster::start(3, &Spec::file());
-    assert_eq!(cluster.members[0].connect().cmd("SET key value"), ok());
+    cluster.members[0].connect().cmd_ok("SET key value");
     assert!(cluster.members[2].terminate().success());
-    let copy = cluster.add_node(Some(cluster.members[0].address));
-    let (from, to) = (cluster.members[2].data.clone(), cluster.members[copy].data.clone());
-    let copied = std::process::Command::new("cp").arg("-r").arg(from).arg(to).status().unwrap();
-    assert!(copied.success());
+    let copy = cluster.add_joiner();
+    let (from, to) = (&cluster.members[2].data, &cluster.members[copy].data);
+    run_tool(&["cp", "-r", utf8(from), utf8(to)]).unwrap();
     cluster.members[2].start();
     cluster.wait_for_state(0, 2, "alive");
     cluster.members[copy].launch();
     let (status, logged) = cluster.members[copy].wait_with_log();
     assert!(!status.success(), "{logged}");
-    assert!(logged.contains("another process with this node's identity is running"), "{logged}");
+    assert_contains(&logged, &["another process with this node's identity is running"]);
     cluster.members.truncate(3);
     cluster.wait_until_healthy();
     assert_eq!(cluster.members[2].connect().cmd("GET key"), bulk("value"));
@@ -129,5 +125,5 @@ fn later_duplicate_identity_exits() {
 fn member_rejects_an_eviction_policy() {
     let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1"));
     let error = cluster.members[0].connect().cmd_error("CONFIG SET maxmemory-policy allkeys-lfu");
-    assert!(error.contains("standalone node"), "{error}");
+    assert_contains(&error, &["standalone node"]);
 }

@@ -12,10 +12,9 @@ use std::process::Command;
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::program::{Program, command, run};
+use gridkv_tests::data::utf8;
+use gridkv_tests::program::{Program, run_cli};
 use gridkv_tests::retry_on_stall;
-
-use crate::util::utf8;
 
 const WRITES: [&str; 12] = [
     "SET flushed gone",
@@ -86,8 +85,7 @@ fn write_archive(archive: &Path) {
         write(&mut program.connect());
         if backend == "file" {
             let address = program.address.to_string();
-            let output = run(command(&["snapshot", "kept", "--node", &address]));
-            assert!(output.status.success(), "{output:?}");
+            run_cli(&["snapshot", "kept", "--node", &address]).assert_success();
         }
         assert!(program.terminate().success());
     }
@@ -111,7 +109,7 @@ fn read_directories(dir: &Path, release: &str) {
         &["check", "--data", utf8(&file)][..],
         &["restore", "--from", utf8(&snapshot), "--data", utf8(&restored)],
     ] {
-        let output = run(command(args));
+        let output = run_cli(args);
         assert!(output.status.success(), "{release}: {output:?}");
     }
     for (backend, data) in [("file", file), ("file", restored), ("lsm", lsm)] {

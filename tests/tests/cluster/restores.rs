@@ -1,19 +1,15 @@
 //! New clusters whose members restore in parallel according to a restore plan.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::member::keygen;
 use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::program::{Finished, Program, command, run};
+use gridkv_tests::data::{temp_path, utf8};
+use gridkv_tests::program::{Finished, Program, run_cli};
 
 use crate::backup::{snapshot, snapshot_paths};
-use crate::util::unset;
-
-fn path_string(path: &Path) -> String {
-    path.display().to_string()
-}
 
 /// Returns the directory that holds a member's key until the member has been restored.
 fn identity_dir(member: &Member) -> PathBuf {
@@ -26,36 +22,32 @@ pub(crate) fn new_members(count: usize) -> (Cluster, String) {
     for index in 0..count {
         cluster.add_node(None);
         let member = &mut cluster.members[index];
-        unset(member, "--bootstrap");
+        member.unset("--bootstrap");
         let key = keygen(&identity_dir(member));
         let shards = index % 2 + 1;
         lines.push_str(&format!("{} {} {key} shards={shards}\n", member.name, member.address));
     }
     let file = cluster.members[0].data.with_file_name("members");
     std::fs::write(&file, lines).expect("the file is written");
-    (cluster, path_string(&file))
+    (cluster, utf8(&file).to_owned())
 }
 
 /// Creates a restore plan next to the members file and returns its path.
 pub(crate) fn plan(members: &str, name: &str, options: &[&str]) -> String {
     let out = format!("{members}.{name}");
-    let planned = run(command(&[&["plan", "--members", members, "--out", &out], options].concat()));
-    assert!(planned.status.success(), "{planned:?}");
+    let planned = run_cli(&[&["plan", "--members", members, "--out", &out], options].concat());
+    planned.assert_success();
     out
 }
 
 pub(crate) fn restore(member: &Member, plan: &str, options: &[&str]) -> Finished {
-    let (identity, data) = (path_string(&identity_dir(member)), path_string(&member.data));
-    let words = ["restore", "--plan", plan, "--identity", &identity, "--data", &data];
-    run(command(&[&words, options].concat()))
+    let (identity, data) = (identity_dir(member), utf8(&member.data));
+    let words = ["restore", "--plan", plan, "--identity", utf8(&identity), "--data", data];
+    run_cli(&[&words, options].concat())
 }
 
 fn from_args(paths: &[String]) -> Vec<&str> {
     paths.iter().flat_map(|path| ["--from", path]).collect()
-}
-
-fn assert_refused(output: &Finished, reason: &str) {
-    assert!(!output.status.success() && output.stderr.contains(reason), "{output:?}");
 }
 
 /// A four-member cluster is restored as five members. Each has exactly its own replicas before it
@@ -66,25 +58,25 @@ fn planned_members_restore_their_own_slots() {
     let mut client = old.members[0].connect();
     assert_eq!((client.cmd("SET flushed value"), client.cmd("FLUSHALL")), (ok(), ok()));
     for key in 0..90 {
-        assert_eq!(client.cmd(&format!("SET key:{key} {key}")), ok());
+        client.cmd_ok(&format!("SET key:{key} {key}"));
     }
     for key in 0..30 {
         assert_eq!(client.cmd(&format!("DEL key:{key}")), Value::Integer(1));
     }
     let paths = snapshot_paths(&snapshot(&mut old, "all"));
-    assert_eq!(client.cmd("SET later value"), ok());
+    client.cmd_ok("SET later value");
     let other = text(&client.cmd("GRIDKV SNAPSHOT other"));
     old.members.iter_mut().for_each(Member::kill);
 
     let (mut new, members) = new_members(5);
     let (planned, all) = (plan(&members, "plan", &from_args(&paths)), from_args(&paths));
     let first = &new.members[0];
-    assert_refused(&restore(first, &planned, &all[..2]), "are missing");
-    assert_refused(&restore(first, &planned, &["--from", &other]), "the plan was created from");
+    restore(first, &planned, &all[..2]).assert_failure("are missing");
+    restore(first, &planned, &["--from", &other]).assert_failure("the plan was created from");
     let edited = std::fs::read_to_string(&planned).unwrap().replacen("n1", "n9", 1);
     std::fs::write(format!("{planned}.edited"), edited).unwrap();
-    assert_refused(&restore(first, &format!("{planned}.edited"), &all), "checksum");
-    assert_refused(&restore(&new_members(1).0.members[0], &planned, &all), "no member of the plan");
+    restore(first, &format!("{planned}.edited"), &all).assert_failure("checksum");
+    restore(&new_members(1).0.members[0], &planned, &all).assert_failure("no member of the plan");
     assert!(!first.data.exists());
 
     let mut replica_count = 0;
@@ -111,17 +103,15 @@ fn planned_members_restore_their_own_slots() {
 
     new.members[0].kill();
     std::fs::remove_dir_all(&new.members[0].data).unwrap();
-    assert_refused(&restore(&new.members[0], &planned, &all), "can restore only once");
+    restore(&new.members[0], &planned, &all).assert_failure("can restore only once");
 }
 
 /// With a replication factor of 1, a member mistaken for the planned one would report that its keys
 /// do not exist.
 #[test]
 fn member_without_the_plan_is_not_admitted() {
-    let dir = tempfile::tempdir().unwrap();
-    let data = path_string(&dir.path().join("old"));
-    let args = ["--cores", "1", "--storage", "file", "--segment", "1MiB", "--data", &data];
-    let old = Program::start(&args);
+    let (_root, data) = temp_path("old");
+    let old = Program::on_disk(&data, "--cores 1 --segment 1MiB");
     let mut client = old.connect();
     client.fill(100);
     let path = text(&client.cmd("GRIDKV SNAPSHOT all"));

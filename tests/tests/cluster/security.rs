@@ -8,38 +8,24 @@ use std::time::Duration;
 use gridkv_cluster::identity::Identity;
 use gridkv_cluster::wire::preamble::{self, Preamble};
 use gridkv_net::tls::NodeTls;
-use gridkv_tests::client::{bulk, ok};
-use gridkv_tests::cluster::member::keygen;
-use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::program::{command, run};
-
-use crate::util::{run_admin, utf8};
-
-/// Runs `gridkv keygen` with these arguments and returns the text that follows `name` in its
-/// output.
-fn keygen_line(arguments: &[&str], name: &str) -> String {
-    let mut args = vec!["keygen"];
-    args.extend(arguments);
-    let output = run(command(&args));
-    assert!(output.status.success(), "{output:?}");
-    let line = output.stdout.lines().find_map(|line| line.strip_prefix(name));
-    line.unwrap_or_else(|| panic!("{name} in {}", output.stdout)).trim().to_owned()
-}
+use gridkv_tests::assert_contains;
+use gridkv_tests::client::bulk;
+use gridkv_tests::cluster::member::{keygen, keygen_field};
+use gridkv_tests::cluster::{Cluster, Member, Spec, topology_len};
+use gridkv_tests::data::utf8;
 
 /// Starts three nodes that trust each other's keys.
 pub(crate) fn with_trusted_keys(security: &str) -> Cluster {
     let spec = Spec::memory().with("--cluster-security").with(security);
     let mut cluster = Cluster::new(3, &spec);
     let keys: Vec<String> = cluster.members.iter().map(|member| member.keygen()).collect();
-    for member in &mut cluster.members {
-        member.set("--trusted-keys", &keys.join(","));
-    }
+    cluster.set_all("--trusted-keys", &keys.join(","));
     cluster.start_all();
     cluster
 }
 
 fn keys(cluster: &Cluster) -> Vec<String> {
-    let key = |member: &Member| keygen_line(&[utf8(&member.data), "--show"], "public key");
+    let key = |member: &Member| keygen_field(&[utf8(&member.data), "--show"], "public key");
     cluster.members.iter().map(key).collect()
 }
 
@@ -48,17 +34,15 @@ fn keys(cluster: &Cluster) -> Vec<String> {
 fn assert_join_refused(cluster: &mut Cluster, index: usize, reason: &[&str]) {
     let before = cluster.members[0].status();
     cluster.members[index].start();
-    let line = cluster.members[index].wait_for_log(reason);
-    assert!(line.contains("WARN"), "{line}");
-    let error = cluster.members[index].connect().cmd_error("SET key value");
-    assert!(error.starts_with("LOADING "), "{error}");
+    assert_contains(&cluster.members[index].wait_for_log(reason), &["WARN"]);
+    cluster.members[index].connect().assert_error("SET key value", "LOADING ");
     assert_eq!(cluster.members[index].status()["standing"], "joining");
     for member in 0..3 {
         let after = cluster.members[member].status();
         assert_eq!(after["epoch"], before["epoch"]);
         assert_eq!(after["members"].as_array().map(Vec::len), Some(3), "{after:#}");
     }
-    assert_eq!(cluster.members[0].connect().cmd("SET after refusal"), ok());
+    cluster.members[0].connect().cmd_ok("SET after refusal");
     assert_eq!(cluster.members[1].connect().cmd("GET after"), bulk("refusal"));
     assert_eq!(cluster.members[index].count_in_log(reason), 1, "one clear line");
     cluster.members[index].kill();
@@ -68,18 +52,17 @@ fn assert_join_refused(cluster: &mut Cluster, index: usize, reason: &[&str]) {
 #[test]
 fn trusted_key_list_controls_admission() {
     let mut cluster = with_trusted_keys("sign");
-    assert_eq!(cluster.members[2].connect().cmd("SET key value"), ok());
+    cluster.members[2].connect().cmd_ok("SET key value");
     assert_eq!(cluster.members[1].connect().cmd("GET key"), bulk("value"));
     let keys = keys(&cluster);
 
-    let seed = Some(cluster.members[0].address);
-    let untrusted = cluster.add_node(seed);
+    let untrusted = cluster.add_joiner();
     let key = cluster.members[untrusted].keygen();
     let trusted = format!("{},{key}", keys.join(","));
     cluster.members[untrusted].set("--trusted-keys", &trusted);
     assert_join_refused(&mut cluster, untrusted, &["does not trust this node's key"]);
 
-    let unsigned = cluster.add_node(seed);
+    let unsigned = cluster.add_joiner();
     cluster.members[unsigned].set("--cluster-security", "off");
     assert_join_refused(&mut cluster, unsigned, &["only one of the two nodes signs"]);
 }
@@ -88,12 +71,11 @@ fn trusted_key_list_controls_admission() {
 fn nodes_encrypt_when_configured_to() {
     let mut cluster = with_trusted_keys("tls");
     let long = "value".repeat(1 << 20);
-    assert_eq!(cluster.members[2].connect().cmd(&format!("SET key {long}")), ok());
+    cluster.members[2].connect().cmd_ok(&format!("SET key {long}"));
     assert_eq!(cluster.members[1].connect_at("all").cmd("GET key"), bulk(&long));
     let keys = keys(&cluster);
 
-    let seed = Some(cluster.members[0].address);
-    let unencrypted = cluster.add_node(seed);
+    let unencrypted = cluster.add_joiner();
     cluster.members[unencrypted].set("--cluster-security", "sign");
     cluster.members[unencrypted].set("--trusted-keys", &keys.join(","));
     assert_join_refused(&mut cluster, unencrypted, &["the peer encrypts cluster traffic"]);
@@ -115,16 +97,10 @@ fn nodes_encrypt_when_configured_to() {
 #[test]
 fn revoked_key_is_banned_everywhere() {
     let mut cluster = with_trusted_keys("sign");
-    assert_eq!(cluster.members[0].connect().cmd("SET key value"), ok());
-    let admin = cluster.members[0].program().admin.to_string();
-    let name = cluster.members[2].name.clone();
-    let revoke = |who: &str| run(command(&["revoke", who, "--admin", &admin]));
-    assert!(revoke(&name).status.success());
-    for at in [0, 1] {
-        cluster.members[at].wait_for_status("two members", |status| {
-            let members = status["members"].as_array().expect("members");
-            members.iter().filter(|it| it["node"] != 0).count() == 2 && status["moving"] == 0
-        });
+    cluster.members[0].connect().cmd_ok("SET key value");
+    cluster.admin(0, &["revoke", "n3"]).assert_success();
+    for member in &mut cluster.members[..2] {
+        member.wait_for_status("two members", |it| topology_len(it) == 2 && it["moving"] == 0);
     }
     // Every node's list of trusted keys still contains the revoked key.
     cluster.members[2].kill();
@@ -132,11 +108,7 @@ fn revoked_key_is_banned_everywhere() {
     cluster.members[2].launch();
     cluster.members[2].wait_for_log(&["revoked"]);
     assert_eq!(cluster.members[1].connect().cmd("GET key"), bulk("value"));
-    let refused = revoke("nobody");
-    assert!(
-        !refused.status.success() && refused.stderr.contains("no member is named"),
-        "{refused:?}"
-    );
+    cluster.admin(0, &["revoke", "nobody"]).assert_failure("no member is named");
 }
 
 /// With one of three members down, a majority of the remaining members is not reachable.
@@ -144,39 +116,32 @@ fn revoked_key_is_banned_everywhere() {
 fn revocation_works_while_a_member_is_down() {
     let mut cluster = with_trusted_keys("sign");
     cluster.members[1].kill();
-    let compromised = cluster.members[2].name.clone();
-    let revoked = run_admin(&mut cluster, 0, &["revoke", &compromised]);
-    assert!(revoked.status.success(), "{revoked:?}");
-    assert!(revoked.stdout.contains("is now banned on this node"), "{revoked:?}");
+    let revoked = cluster.admin(0, &["revoke", "n3"]);
+    assert_contains(revoked.assert_success(), &["is now banned on this node"]);
     cluster.members[2].wait_for_log(&["revoked"]);
     cluster.wait_for_state(0, 2, "dead");
-    let error = cluster.members[2].connect().cmd_error("GET key");
-    assert!(error.starts_with("NOQUORUM"), "{error}");
+    cluster.members[2].connect().assert_error("GET key", "NOQUORUM");
     // The pending revocation survives a restart of the node, which then proposes it.
-    cluster.members[0].kill();
-    cluster.members[0].start();
+    cluster.members[0].kill_and_restart();
     cluster.members[1].start();
-    cluster.members[1].wait_for_status("two members", |status| {
-        let members = status["members"].as_array().expect("members");
-        members.iter().filter(|it| it["node"] != 0).count() == 2
-    });
+    cluster.members[1].wait_for_status("two members", |status| topology_len(status) == 2);
 }
 
 #[test]
 fn node_joins_once_its_key_is_trusted() {
     let mut cluster = with_trusted_keys("tls");
-    let joiner = cluster.add_node(Some(cluster.members[0].address));
+    let joiner = cluster.add_joiner();
     let key = cluster.members[joiner].keygen();
     let trusted = [&keys(&cluster)[..3], &[key]].concat().join(",");
     cluster.members[joiner].set("--trusted-keys", &trusted);
     cluster.members[joiner].start();
     cluster.members[joiner].wait_for_log(&["does not trust this node's key"]);
     for member in &mut cluster.members[..3] {
-        assert_eq!(member.connect().cmd(&format!("CONFIG SET trusted-keys {trusted}")), ok());
+        member.connect().cmd_ok(&format!("CONFIG SET trusted-keys {trusted}"));
     }
     cluster.wait_until_healthy();
     let error = cluster.members[0].connect().cmd_error("CONFIG SET trusted-keys nonsense");
-    assert!(error.contains("trusted-keys"), "{error}");
+    assert_contains(&error, &["trusted-keys"]);
 }
 
 /// Acts as a man in the middle: relays data between a dialling node and its target, with a separate
@@ -217,10 +182,8 @@ fn encrypted_links_admit_no_middleman() {
     let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
     cluster.add_node(Some(proxy.local_addr().unwrap()));
     let trusted: Vec<String> = cluster.members.iter().map(|member| member.keygen()).collect();
-    for member in &mut cluster.members {
-        member.set("--trusted-keys", &trusted.join(","));
-        member.launch();
-    }
+    cluster.set_all("--trusted-keys", &trusted.join(","));
+    cluster.members.iter_mut().for_each(Member::launch);
     let target = cluster.members[0].address;
     std::thread::spawn(move || {
         for dialled in proxy.incoming().flatten() {
@@ -235,11 +198,11 @@ fn encrypted_links_admit_no_middleman() {
 fn cluster_key_controls_admission() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, other) = (dir.path().join("ours.key"), dir.path().join("other.key"));
-    let key = keygen_line(&["--new-cluster-key", utf8(&ours)], "cluster key");
-    let other_key = keygen_line(&["--new-cluster-key", utf8(&other)], "cluster key");
+    let key = keygen_field(&["--new-cluster-key", utf8(&ours)], "cluster key");
+    let other_key = keygen_field(&["--new-cluster-key", utf8(&other)], "cluster key");
     let certify = |data: &Path, file: &Path| {
         let arguments = [utf8(data), "--cluster-key", utf8(file), "--cluster-name", "gridkv"];
-        keygen_line(&arguments, "certificate")
+        keygen_field(&arguments, "certificate")
     };
     let spec = Spec::memory().with(&format!("--cluster-security sign --cluster-key {key}"));
     let mut cluster = Cluster::new(3, &spec);
@@ -247,20 +210,20 @@ fn cluster_key_controls_admission() {
         certify(&member.data, &ours);
     }
     cluster.start_all();
-    assert_eq!(cluster.members[2].connect().cmd("SET key value"), ok());
+    cluster.members[2].connect().cmd_ok("SET key value");
     assert_eq!(cluster.members[1].connect().cmd("GET key"), bulk("value"));
 
     // This node's key is certified by another cluster's key, which it trusts.
-    let untrusted = cluster.add_node(Some(cluster.members[0].address));
+    let untrusted = cluster.add_joiner();
     certify(&cluster.members[untrusted].data, &other);
     cluster.members[untrusted].set("--cluster-key", &other_key);
     assert_join_refused(&mut cluster, untrusted, &["certificate"]);
 
     // Errors that a node can detect on its own are reported at startup.
-    let uncertified = cluster.add_node(Some(cluster.members[0].address));
+    let uncertified = cluster.add_joiner();
     let _key = keygen(&cluster.members[uncertified].data);
     cluster.members[uncertified].launch();
     let (status, logged) = cluster.members[uncertified].wait_with_log();
     assert!(!status.success());
-    assert!(logged.contains("this node has no certificate"), "{logged}");
+    assert_contains(&logged, &["this node has no certificate"]);
 }

@@ -2,7 +2,7 @@
 //! multiple keys in separate steps, and its replies never claim otherwise.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, ok, text};
+use gridkv_tests::client::{Client, bulk, error_text, items, ok, simple, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 
 const COUNT: i64 = 60;
@@ -133,20 +133,17 @@ fn multi_key_changes_are_stepwise_or_refused() {
     assert_eq!(client.cmd("MSETEX 2 a 6 b 3 EX 100"), Value::Integer(1));
     assert_eq!(client.cmd("MSETNX c 1 a 2"), Value::Integer(0));
     assert_eq!(client.cmd("BITOP OR c a b"), Value::Integer(1));
-    assert_eq!(cluster.members[2].connect().cmd("MGET a b c"), {
-        Value::Array(vec![bulk("6"), bulk("3"), bulk("7")])
-    });
+    assert_eq!(items(&cluster.members[2].connect().cmd("MGET a b c")), ["6", "3", "7"].map(bulk));
     assert_eq!(client.call(&["EVAL", "return 7", "0"]), Value::Integer(7));
-    assert_eq!(client.exec(&[&["PING"]]), Some(vec![Value::Simple(b"PONG".to_vec())]));
+    assert_eq!(client.exec(&[&["PING"]]), Some(vec![simple("PONG")]));
     let script = "return redis.call('GET', KEYS[1])";
-    let Value::Error(error) = client.call(&["EVAL", script, "2", "a", "b"]) else { panic!() };
-    assert_eq!(String::from_utf8_lossy(&error), "ERR in a cluster a script may use only one key");
-    assert_eq!(client.cmd("WATCH a"), ok());
-    let Value::Error(error) = client.try_exec(&transaction) else { panic!("it is refused") };
-    assert!(error.starts_with(b"EXECABORT "), "{error:?}");
+    let error = error_text(&client.call(&["EVAL", script, "2", "a", "b"]));
+    assert_eq!(error, "ERR in a cluster a script may use only one key");
+    client.cmd_ok("WATCH a");
+    assert!(error_text(&client.try_exec(&transaction)).starts_with("EXECABORT "));
 
     for level in ["one", "quorum", "all", "linearizable"] {
-        assert_eq!(client.cmd(&format!("GRIDKV WITH {level} SET leveled {level}")), ok());
+        client.cmd_ok(&format!("GRIDKV WITH {level} SET leveled {level}"));
         assert_eq!(client.cmd("GRIDKV WITH linearizable GET leveled"), bulk(level));
     }
 }
@@ -155,10 +152,8 @@ fn multi_key_changes_are_stepwise_or_refused() {
 fn strict_node_rejects_multi_key_transactions() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--multi strict"));
     let mut client = cluster.members[0].connect();
-    let Value::Error(error) = client.try_exec(&[&["SET", "a", "1"], &["SET", "b", "1"]]) else {
-        panic!("it is refused")
-    };
-    assert!(error.starts_with(b"EXECABORT "), "{error:?}");
+    let error = error_text(&client.try_exec(&[&["SET", "a", "1"], &["SET", "b", "1"]]));
+    assert!(error.starts_with("EXECABORT "), "{error}");
     assert_eq!(client.cmd("EXISTS a b"), Value::Integer(0));
     assert_eq!(client.exec(&[&["SET", "a", "1"], &["INCR", "a"]]).map(|it| it.len()), Some(2));
 }
@@ -167,10 +162,9 @@ fn strict_node_rejects_multi_key_transactions() {
 #[test]
 fn script_permissions_hold_on_other_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    let member = &mut cluster.members[0];
-    let mut client = member.connect();
-    assert_eq!(client.cmd("ACL SETUSER t on nopass ~t* +@all -set -@dangerous"), ok());
-    assert_eq!(client.cmd("AUTH t x"), ok());
+    let mut client = cluster.members[0].connect();
+    client.cmd_ok("ACL SETUSER t on nopass ~t* +@all -set -@dangerous");
+    client.cmd_ok("AUTH t x");
     let script = "return redis.call(ARGV[1], KEYS[1], 'v')";
     for key in (0..30).map(|number| format!("t{number}")) {
         let mut run = |eval: &str, command: &str| client.call(&[eval, script, "1", &key, command]);
@@ -184,10 +178,8 @@ fn script_permissions_hold_on_other_nodes() {
         // The internal command that nodes send each other must not bypass permissions.
         let transaction = ["GRIDKV", "BLOCK", &key, "any", "one", "3", "SET", &key, "x"];
         for prefix in [&[][..], &["GRIDKV", "WITH", "one"]] {
-            let Value::Error(error) = client.call(&[prefix, &transaction].concat()) else {
-                panic!("{key} was set")
-            };
-            assert!(error.starts_with(b"ERR unknown command"), "{}", error.escape_ascii());
+            let error = error_text(&client.call(&[prefix, &transaction].concat()));
+            assert!(error.starts_with("ERR unknown command"), "{key}: {error}");
         }
         assert_eq!(client.cmd(&format!("GET {key}")), bulk("v"));
     }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use gridkv_net::ring::Interest;
 use gridkv_net::transport::{Identity, Options, Registry, Streams};
-use gridkv_tests::client::{bulk, ok};
-use gridkv_tests::cluster::{Cluster, Spec, free_address};
-use gridkv_tests::program::{command, run};
+use gridkv_tests::assert_contains;
+use gridkv_tests::client::bulk;
+use gridkv_tests::cluster::{Cluster, Member, Spec, free_address};
+use gridkv_tests::program::run_cli;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::basics::check_cross_node_reads;
@@ -28,7 +29,7 @@ fn check_replication(mut cluster: Cluster) {
         assert!(peer["round_trip_us"].as_u64().is_some(), "{peer:#}");
     }
     let (_, page) = member.program().http_get("/metrics");
-    assert!(page.contains("gridkv_cluster_peer_messages_in_total{peer=\"n2\"} "), "{page}");
+    assert_contains(&page, &["gridkv_cluster_peer_messages_in_total{peer=\"n2\"} "]);
 }
 
 #[test]
@@ -46,10 +47,9 @@ fn cluster_replicates_over_quic() {
 fn killed_node_reconnects_over_quic() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--transport quic"));
     let long = "value".repeat(100_000);
-    assert_eq!(cluster.members[2].connect_at("all").cmd(&format!("SET key {long}")), ok());
-    cluster.members[2].kill();
-    cluster.wait_for_state(0, 2, "dead");
-    assert_eq!(cluster.members[0].connect().cmd("SET missed value"), ok());
+    cluster.members[2].connect_at("all").cmd_ok(&format!("SET key {long}"));
+    cluster.kill_and_detect(&[2]);
+    cluster.members[0].connect().cmd_ok("SET missed value");
     cluster.members[2].start();
     cluster.wait_until_healthy();
     cluster.wait_until_caught_up();
@@ -65,11 +65,11 @@ fn transport_mismatch_is_reported() {
         ["tcp", "quic", "a node with QUIC is refused"],
     ] {
         let mut cluster = Cluster::start(1, &Spec::memory().with("--transport").with(members));
-        let other = cluster.add_node(Some(cluster.members[0].address));
+        let other = cluster.add_joiner();
         cluster.members[other].set("--transport", joiner);
         cluster.members[other].launch();
         let logged = cluster.members[0].wait_for_log(&[line, "`transport` must be the same"]);
-        assert!(logged.contains("WARN"), "{logged}");
+        assert_contains(&logged, &["WARN"]);
     }
 }
 
@@ -83,12 +83,9 @@ fn invalid_transport_lists_the_valid_ones() {
         let dir = tempfile::tempdir().unwrap();
         let mut args = vec!["--cluster", &address, "--data", dir.path().to_str().unwrap()];
         args.extend(options.split(' '));
-        let output = run(command(&args));
-        assert!(!output.status.success());
-        assert!(
-            output.stderr.contains("transport") && output.stderr.contains(expected),
-            "{output:?}"
-        );
+        let output = run_cli(&args);
+        output.assert_failure("transport");
+        output.assert_failure(expected);
     }
 }
 
@@ -140,6 +137,6 @@ fn quic_links_admit_no_middleman() {
     cluster.add_node(Some(proxy));
     let target = cluster.members[0].address;
     std::thread::spawn(move || man_in_the_middle(proxy, target));
-    cluster.members.iter_mut().for_each(gridkv_tests::cluster::Member::launch);
+    cluster.members.iter_mut().for_each(Member::launch);
     cluster.members[1].wait_for_log(&["possible man-in-the-middle"]);
 }

@@ -9,7 +9,6 @@ use gridkv_tests::client::Client;
 use gridkv_tests::cluster::member::Endpoint;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::process::eprint_line;
-use gridkv_tests::program::{command, run};
 use gridkv_tests::wait_for;
 
 const MEMBER_COUNT: usize = 3;
@@ -84,28 +83,18 @@ fn rolling_upgrade_fails_no_request() {
             wait_for("clients make progress", || total.load(Ordering::Acquire) > before + 50);
             let version = cluster.members[at].metric("gridkv_cluster_protocol_version");
             assert_eq!(version, u64::from(VERSION_MIN));
-            let admin = cluster.members[at].program().admin.to_string();
             eprint_line(&format!("node {at} is drained"));
-            let drain = |wait| run(command(&["drain", "--wait", wait, "--admin", &admin]));
-            assert!(drain("0s").status.success());
-            wait_for("the node reports draining", || {
-                let (code, reason) = cluster.members[at].program().http_get("/readyz");
-                code == 503 && reason.contains("draining")
-            });
+            cluster.admin(at, &["drain", "--wait", "0s"]).assert_success();
+            cluster.members[at].wait_until_unready("draining");
             draining.store(at, Ordering::Release);
-            let output = drain("30s");
-            assert!(
-                output.stdout.contains("no clients remain"),
-                "{}{}",
-                output.stdout,
-                output.stderr
-            );
+            let output = cluster.admin(at, &["drain", "--wait", "30s"]);
+            assert!(output.stdout.contains("no clients remain"), "{output:?}");
             eprint_line(&format!("node {at} stops"));
             assert!(cluster.members[at].terminate().success());
             eprint_line(&format!("node {at} starts"));
             cluster.members[at].arguments.retain(|it| !old.contains(it));
             cluster.members[at].start();
-            wait_for("readiness", || cluster.members[at].program().http_get("/readyz").0 == 200);
+            wait_for("readiness", || cluster.members[at].is_ready());
             draining.store(NONE, Ordering::Release);
         }
         stop.store(true, Ordering::Release);

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok, text};
+use gridkv_tests::client::{bulk, text};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::program::{Finished, Program, command, run};
+use gridkv_tests::program::{Finished, Program, run_cli};
 use gridkv_tests::wait_for;
 
 use crate::restores::{new_members, plan, restore};
@@ -44,9 +44,8 @@ impl Remote {
 
     /// Returns the output lines of `gridkv snapshots`.
     fn list(&self) -> Vec<String> {
-        let listed = run(command(&["snapshots", "--at", &self.target]));
-        assert!(listed.status.success(), "{listed:?}");
-        listed.stdout.lines().map(str::to_owned).collect()
+        let listed = run_cli(&["snapshots", "--at", &self.target]);
+        listed.assert_success().lines().map(str::to_owned).collect()
     }
 
     /// Returns the names of the uploaded snapshots.
@@ -65,7 +64,7 @@ impl Remote {
     fn restore(&self, name: &str, into: &str, options: &[&str]) -> Finished {
         let data = self.path(into).display().to_string();
         let args = ["restore", "--at", &self.target, "--from", name, "--data", &data];
-        run(command(&[&args, options].concat()))
+        run_cli(&[&args, options].concat())
     }
 }
 
@@ -74,7 +73,7 @@ fn has_metric(node: &Program, line: &str) -> bool {
 }
 
 fn health(node: &Program) -> String {
-    run(command(&["status", "--admin", &node.admin.to_string()])).stdout
+    run_cli(&["status", "--admin", &node.admin.to_string()]).stdout
 }
 
 /// Corrupts the first byte of a value in the files under a directory. Returns `true` if the value
@@ -101,12 +100,12 @@ fn damaged_upload_is_reported_and_removes_nothing() {
     let remote = Remote::new();
     let node = remote.start_node();
     let mut client = node.connect();
-    assert_eq!(client.cmd("SET key first"), ok());
+    client.cmd_ok("SET key first");
     client.cmd("GRIDKV SNAPSHOT auto-1");
     wait_for("the upload completes", || has_metric(&node, "uploads_total 1"));
 
     remote.set_fault("case $2$3 in put*.log) tr s S | to put \"$3\"; exit; esac");
-    assert_eq!(client.cmd("SET key second"), ok());
+    client.cmd_ok("SET key second");
     client.cmd("GRIDKV SNAPSHOT auto-2");
     wait_for("the failure shows", || has_metric(&node, "upload_failing 1"));
     assert!(health(&node).starts_with("DEGRADED: cannot upload snapshot auto-2"));
@@ -120,10 +119,8 @@ fn damaged_upload_is_reported_and_removes_nothing() {
     wait_for("the older snapshot is pruned", || remote.names() == ["auto-2"]);
     assert!(health(&node).starts_with("OK") && has_metric(&node, "uploads_total 1"));
 
-    let intact = remote.restore("auto-2", "kept", &[]);
-    assert!(intact.status.success(), "{intact:?}");
-    let data = remote.path("kept").display().to_string();
-    let restored = Program::start(&["--cores", "1", "--storage", "file", "--data", &data]);
+    remote.restore("auto-2", "kept", &[]).assert_success();
+    let restored = Program::on_disk(remote.path("kept"), "--cores 1");
     assert_eq!(restored.connect().cmd("GET key"), bulk("second"));
 
     assert!(corrupt(&remote.path("store"), b"second"));
@@ -139,11 +136,11 @@ fn corrupt_snapshot_does_not_replace_intact_one() {
     let remote = Remote::new();
     let node = remote.start_node();
     let mut client = node.connect();
-    assert_eq!(client.cmd("SET key precious"), ok());
+    client.cmd_ok("SET key precious");
     client.cmd("GRIDKV SNAPSHOT auto-1");
     wait_for("the upload completes", || has_metric(&node, "uploads_total 1"));
     remote.set_fault("exit 1");
-    assert_eq!(client.cmd("SET key fragile"), ok());
+    client.cmd_ok("SET key fragile");
     let path = text(&client.cmd("GRIDKV SNAPSHOT auto-2"));
     assert!(corrupt(path.as_ref(), b"fragile"));
     remote.set_fault("");
@@ -170,19 +167,17 @@ fn upload_command_is_hidden_from_clients() {
     client.cmd("GRIDKV SNAPSHOT one");
     let line = node.wait_for_line("cannot upload snapshot one");
     assert!(line.to_string().contains("no entry for ***, ."), "{line}");
-    let config = run(command(&["config", "--snapshot-to", &remote.target])).stdout;
+    let config = run_cli(&["config", "--snapshot-to", &remote.target]).stdout;
     let cmdline = format!("{:?}", client.cmd("CONFIG GET *"));
     let reported = [node.lines.join("\n"), health(&node), config, cmdline];
     assert!(reported.iter().all(|it| !it.is_empty() && !it.contains(SECRET)), "{reported:?}");
 
     remote.set_fault("touch hangs; sleep 9999");
     wait_for("it is tried again", || remote.path("hangs").exists());
-    assert_eq!(client.cmd("SET key value"), ok());
-    node.signal(rustix::process::Signal::TERM);
-    assert!(node.wait().success());
+    client.cmd_ok("SET key value");
+    assert!(node.terminate().success());
 
-    let refused =
-        run(command(&["--listen", "off", "--admin", "off", "--snapshot-to", "command:x"]));
+    let refused = run_cli(&["--listen", "off", "--admin", "off", "--snapshot-to", "command:x"]);
     assert!(refused.stderr.contains("snapshots require on-disk storage"), "{refused:?}");
 }
 
@@ -212,8 +207,7 @@ fn scheduled_snapshot_of_cluster_restores_from_store() {
     let planned =
         plan(&members, "plan", &[&at[..], &["--from", "latest", "--replicas", "1"]].concat());
     for (member, scratch) in new.members.iter().zip(["0", "1GiB"]) {
-        let restored = restore(member, &planned, &[&at[..], &["--scratch", scratch]].concat());
-        assert!(restored.status.success(), "{restored:?}");
+        restore(member, &planned, &[&at[..], &["--scratch", scratch]].concat()).assert_success();
     }
     new.start_all();
     new.wait_until_ready();

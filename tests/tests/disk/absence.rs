@@ -2,7 +2,7 @@
 //! backend on a slow disk.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok};
+use gridkv_tests::client::{bulk, ok, simple};
 use gridkv_tests::gated::Gate;
 use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
 use gridkv_tests::wait_for;
@@ -20,7 +20,7 @@ fn probes() -> Vec<(&'static [&'static str], Value)> {
         (&["GETDEL", "k"], Value::Null),
         (&["STRLEN", "k"], Value::Integer(0)),
         (&["TTL", "k"], Value::Integer(-2)),
-        (&["TYPE", "k"], Value::Simple(b"none".to_vec())),
+        (&["TYPE", "k"], simple("none")),
         (&["EXPIRE", "k", "100"], Value::Integer(0)),
         (&["SET", "k", "x", "XX"], Value::Null),
         (&["RENAME", "k", "other"], Value::Error(b"ERR no such key".to_vec())),
@@ -53,21 +53,19 @@ impl GatedNode {
     /// Deletes `k` with `deletion`, and sends the probes before the deletion is durable.
     fn check(&self, deletion: &[&str], reply: &Value) {
         let (mut writer, mut other) = (self.node.connect(), self.node.connect());
-        assert_eq!(other.call(&["SET", "k", "value"]), ok());
-        assert_eq!(other.call(&["SET", "untouched", "value"]), ok());
+        other.call_ok(&["SET", "k", "value"]);
+        other.call_ok(&["SET", "untouched", "value"]);
         self.gate.close();
         writer.send(deletion);
         // Replies about the key count do not wait for durability.
         let remaining = Value::Integer(i64::from(deletion[0] != "FLUSHALL"));
         wait_for("the deletion is applied", || other.cmd("DBSIZE") == remaining);
-        let mut pending: Vec<_> = probes()
-            .into_iter()
-            .map(|(probe, reply)| {
-                let mut client = self.node.connect();
-                client.send(probe);
-                (probe, client, reply)
-            })
-            .collect();
+        let mut pending = Vec::new();
+        for (probe, reply) in probes() {
+            let mut client = self.node.connect();
+            client.send(probe);
+            pending.push((probe, client, reply));
+        }
         wait_for_replies(&self.node);
         assert!(writer.has_no_input());
         for (probe, client, _) in &mut pending {

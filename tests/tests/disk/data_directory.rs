@@ -4,10 +4,12 @@ use std::path::Path;
 
 use gridkv::{Engine, OpenError};
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok, text};
-use gridkv_tests::data::{on_disk, reopened};
+use gridkv_tests::client::{bulk, numbered_keys, ok, text};
+use gridkv_tests::data::{on_disk, reopened, temp_path, utf8};
 use gridkv_tests::node::{Node, Shape};
+use gridkv_tests::process::{eprint_line, run_tool};
 use gridkv_tests::program::Program;
+use gridkv_tests::{assert_contains, wait_for};
 
 /// Returns the error message of a node that fails to open, and checks that it is a single line.
 fn open_error(opened: Result<Engine, OpenError>) -> String {
@@ -16,33 +18,28 @@ fn open_error(opened: Result<Engine, OpenError>) -> String {
     message
 }
 
-fn key_count(node: &Node) -> Value {
-    node.connect().cmd("DBSIZE")
-}
-
 #[test]
 fn restart_with_other_core_counts_keeps_everything() {
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
+    let (_root, data) = temp_path("data");
     let node = Node::open(on_disk(Shape { cores: 2, shards: 3 }, &data));
     let mut client = node.connect();
     for number in 0..300 {
-        assert_eq!(client.cmd(&format!("SET key:{number} value-{number}")), ok());
+        client.cmd_ok(&format!("SET key:{number} value-{number}"));
     }
     for number in 0..100 {
         assert_eq!(client.cmd(&format!("DEL key:{number}")), Value::Integer(1));
     }
     assert_eq!(client.cmd("INCRBY counter 41"), Value::Integer(41));
-    assert_eq!(client.cmd("SET session open EX 1000"), ok());
-    assert_eq!(client.cmd("SET brief x PX 1"), ok());
+    client.cmd_ok("SET session open EX 1000");
+    client.cmd_ok("SET brief x PX 1");
     let expires_at = client.cmd("PEXPIRETIME session");
     node.stop();
 
     // With more cores than shards, some cores own no shard and forward their clients' requests.
     for cores in [4, 1, 2, 3] {
         let node = Node::open(reopened(cores, &data));
-        assert_eq!(node.engine.handle().shard_count(), 3);
-        let mut clients: Vec<_> = (0..node.engine.core_count()).map(|_| node.connect()).collect();
+        assert_eq!(node.handle().shard_count(), 3);
+        let mut clients: Vec<_> = (0..node.engine().core_count()).map(|_| node.connect()).collect();
         for (number, client) in (0..300).zip((0..clients.len()).cycle()) {
             let value = clients[client].cmd(&format!("GET key:{number}"));
             let expected = if number < 100 { Value::Null } else { bulk(format!("value-{number}")) };
@@ -52,68 +49,58 @@ fn restart_with_other_core_counts_keeps_everything() {
             assert_eq!(client.cmd("PEXPIRETIME session"), expires_at);
             assert_eq!(client.cmd("GET brief"), Value::Null);
             let pairs = "MSET key:100 value-100 key:101 value-101 key:102 value-102";
-            assert_eq!(client.cmd(pairs), ok());
+            client.cmd_ok(pairs);
             assert!(text(&client.cmd("INFO persistence")).contains("aof_last_write_status:ok"));
         }
         assert_eq!(clients[0].cmd("INCR counter"), Value::Integer(42));
         assert_eq!(clients[0].cmd("DECR counter"), Value::Integer(41));
-        assert_eq!(key_count(&node), Value::Integer(202));
-        node.stop();
+        assert_eq!(node.connect().cmd("DBSIZE"), Value::Integer(202));
     }
 }
 
 #[test]
 fn flush_survives_a_restart() {
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
+    let (_root, data) = temp_path("data");
     let node = Node::open(on_disk(Shape { cores: 1, shards: 2 }, &data));
     let mut client = node.connect();
-    for number in 0..100 {
-        assert_eq!(client.cmd(&format!("SET key:{number} before")), ok());
-    }
-    assert_eq!(client.cmd("FLUSHALL"), ok());
-    assert_eq!(client.cmd("SET key:1 after"), ok());
+    client.set_each(&numbered_keys(100), "before");
+    client.cmd_ok("FLUSHALL");
+    client.cmd_ok("SET key:1 after");
     node.stop();
     let node = Node::open(reopened(1, &data));
-    assert_eq!(key_count(&node), Value::Integer(1));
+    assert_eq!(node.connect().cmd("DBSIZE"), Value::Integer(1));
     assert_eq!(node.connect().cmd("GET key:1"), bulk("after"));
-    node.stop();
 }
 
 /// An unusable directory is rejected with a message that says what to do.
 #[test]
 fn unusable_directory_is_refused_with_advice() {
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
+    let (root, data) = temp_path("data");
     let shape = Shape { cores: 1, shards: 2 };
     let node = Node::open(on_disk(shape, &data));
-    node.engine.handle().blocking().snapshot(Some("first")).unwrap();
+    node.blocking().snapshot(Some("first")).unwrap();
     let error = open_error(on_disk(shape, &data).open());
     let holder = format!("already open in this process, or in process {}", std::process::id());
-    assert!(error.contains(&holder) && error.contains("close it, or use another"), "{error}");
+    assert_contains(&error, &[&holder, "close it, or use another"]);
     node.stop();
 
     let error = open_error(on_disk(Shape { cores: 1, shards: 3 }, &data).open());
-    assert!(error.contains("was created with 2 shards") && error.contains("restore"), "{error}");
+    assert_contains(&error, &["was created with 2 shards", "restore"]);
     let error = open_error(reopened(1, &data.join("snapshots/first")).open());
-    assert!(error.contains("is a snapshot: restore it into a new directory"), "{error}");
+    assert_contains(&error, &["is a snapshot: restore it into a new directory"]);
     let error = open_error(reopened(1, root.path()).open());
-    assert!(
-        error.contains("is not a GridKV directory") && error.contains("new or empty"),
-        "{error}"
-    );
+    assert_contains(&error, &["is not a GridKV directory", "new or empty"]);
 
     let shard = data.join("shard-0001");
     std::fs::rename(&shard, root.path().join("elsewhere")).unwrap();
     let error = open_error(reopened(1, &data).open());
-    assert!(error.contains("shard-0001 is missing: put it back"), "{error}");
+    assert_contains(&error, &["shard-0001 is missing: put it back"]);
     std::fs::rename(root.path().join("elsewhere"), &shard).unwrap();
 
     let manifest = data.join("MANIFEST");
     let text = std::fs::read_to_string(&manifest).unwrap();
     std::fs::write(&manifest, text.replace("shards = 2", "shards = 1")).unwrap();
-    let error = open_error(reopened(1, &data).open());
-    assert!(error.contains("MANIFEST is damaged"), "{error}");
+    assert_contains(&open_error(reopened(1, &data).open()), &["MANIFEST is damaged"]);
     std::fs::write(&manifest, &text).unwrap();
     Node::open(reopened(1, &data)).stop();
 }
@@ -125,62 +112,52 @@ struct SmallDisk<'a>(&'a Path);
 impl<'a> SmallDisk<'a> {
     fn mount(path: &'a Path) -> Option<Self> {
         std::fs::create_dir_all(path).expect("a directory can be made");
-        let mut mount = std::process::Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", "size=8m", "tmpfs"]).arg(path);
-        mount.output().is_ok_and(|it| it.status.success()).then(|| Self(path))
+        if run_tool(&["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", utf8(path)]).is_err() {
+            eprint_line("SKIPPED: no file system can be mounted here");
+            return None;
+        }
+        Some(Self(path))
     }
 
     fn resize(&self, size: &str) {
-        let mut mount = std::process::Command::new("mount");
-        mount.args(["-o", &format!("remount,size={size}")]).arg(self.0);
-        assert!(mount.status().is_ok_and(|it| it.success()));
+        let options = format!("remount,size={size}");
+        run_tool(&["mount", "-o", &options, utf8(self.0)]).expect("a tmpfs can be resized");
     }
 }
 
 impl Drop for SmallDisk<'_> {
     fn drop(&mut self) {
         // Unmount lazily, because the node of a failed test may still be using it.
-        let _ = std::process::Command::new("umount").arg("-l").arg(self.0).status();
+        let _ = run_tool(&["umount", "-l", utf8(self.0)]);
     }
 }
 
 #[test]
 fn lsm_starts_on_a_full_disk() {
-    let root = tempfile::tempdir().unwrap();
-    let path = root.path().join("disk");
-    let Some(disk) = SmallDisk::mount(&path) else {
-        gridkv_tests::process::eprint_line("SKIPPED: no file system can be mounted here");
-        return;
-    };
+    let (_root, path) = temp_path("disk");
+    let Some(disk) = SmallDisk::mount(&path) else { return };
     let open =
         || Node::open(on_disk(Shape { cores: 1, shards: 1 }, &path.join("data")).storage("lsm"));
     disk.resize("1g");
     let node = open();
-    assert_eq!(node.connect().cmd("SET kept 1"), ok());
+    node.connect().cmd_ok("SET kept 1");
     node.stop();
     disk.resize("8m");
     assert!(std::fs::write(path.join("filler"), vec![0; 8 << 20]).is_err());
 
     let node = open();
     let mut client = node.connect();
-    for request in ["SET new 1", "DEL kept"] {
-        let reply = text(&client.cmd(request));
-        assert!(reply.starts_with("DISKFULL "), "{request}: {reply}");
-    }
+    client.assert_error("SET new 1", "DISKFULL ");
+    client.assert_error("DEL kept", "DISKFULL ");
     assert_eq!(text(&client.cmd("GET kept")), "1");
     disk.resize("1g");
-    gridkv_tests::wait_for("writes are accepted again", || client.cmd("SET new 1") == ok());
-    node.stop();
+    wait_for("writes are accepted again", || client.cmd("SET new 1") == ok());
 }
 
 #[test]
 fn full_disk_rejects_writes_until_space_is_freed() {
-    let root = tempfile::tempdir().unwrap();
-    let path = root.path().join("disk");
-    let Some(_disk) = SmallDisk::mount(&path) else {
-        gridkv_tests::process::eprint_line("SKIPPED: no file system can be mounted here");
-        return;
-    };
+    let (_root, path) = temp_path("disk");
+    let Some(_disk) = SmallDisk::mount(&path) else { return };
     let data = path.join("data");
     let node = Node::open(on_disk(Shape { cores: 1, shards: 1 }, &data));
     let mut client = node.connect();
@@ -196,19 +173,16 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     assert!(text(&refused).starts_with("DISKFULL the disk is full"), "{refused:?}");
     assert!(written > 20, "{written}");
     let report = text(&client.cmd("INFO persistence"));
-    assert!(report.contains("gridkv_log_full_shards:1"), "{report}");
-    assert!(report.contains("aof_last_write_status:err"), "{report}");
+    assert_contains(&report, &["gridkv_log_full_shards:1", "aof_last_write_status:err"]);
     assert_eq!(client.call(&["GET", "key:0"]), bulk(&value));
     assert_eq!(client.call(&["SET", "another", &value]), refused);
     for number in 0..written - 2 {
         // A delete may be rejected briefly while files of dead records are being freed.
         let delete = format!("DEL key:{number}");
-        gridkv_tests::wait_for("the deletion is accepted", || {
-            client.cmd(&delete) == Value::Integer(1)
-        });
+        wait_for("the deletion is accepted", || client.cmd(&delete) == Value::Integer(1));
     }
     let is_accepted = || client.call(&["SET", "another", &value]) == ok();
-    gridkv_tests::wait_for("writes are accepted again", is_accepted);
+    wait_for("writes are accepted again", is_accepted);
     let last = written - 1;
     assert_eq!(client.cmd(&format!("GET key:{last}")), bulk(&value));
     node.stop();
@@ -217,23 +191,18 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     assert_eq!(client.cmd("GET another"), bulk(&value));
     assert_eq!(client.cmd(&format!("GET key:{last}")), bulk(&value));
     assert_eq!(client.cmd("GET key:0"), Value::Null);
-    node.stop();
 }
 
 /// Every kind of graceful shutdown preserves all data.
 #[test]
 fn orderly_exit_keeps_all_data() {
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
-    let data = data.to_str().unwrap();
-    let arguments =
-        ["--storage", "file", "--data", data, "--segment", "1MiB", "--durability", "none"];
+    let (_root, data) = temp_path("data");
     for (round, uses_command) in [(0, true), (1, false), (2, true)] {
-        let mut program = Program::start(&arguments);
+        let mut program = Program::on_disk(&data, "--segment 1MiB --durability none");
         let mut client = program.connect();
         assert_eq!(client.cmd("DBSIZE"), Value::Integer(round * 200));
         for number in 0..200 {
-            assert_eq!(client.cmd(&format!("SET key:{round}:{number} {number}")), ok());
+            client.cmd_ok(&format!("SET key:{round}:{number} {number}"));
         }
         if uses_command {
             client.send(&["SHUTDOWN"]);
@@ -253,13 +222,8 @@ fn server_stores_on_disk_by_default() {
     let mut volatile = Program::start(&["--storage", "memory"]);
     volatile.terminate();
     assert!(volatile.lines.iter().any(|line| line.contains(warning)), "{:#?}", volatile.lines);
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
-    let mut durable = Program::start(&["--storage", "file", "--data", data.to_str().unwrap()]);
+    let (_root, data) = temp_path("data");
+    let mut durable = Program::on_disk(&data, "");
     durable.terminate();
-    assert!(
-        !durable.lines.iter().any(|line| line.contains("keys are lost")),
-        "{:#?}",
-        durable.lines
-    );
+    assert_eq!(durable.count_in_log(&["keys are lost"]), 0, "{:#?}", durable.lines);
 }

@@ -10,7 +10,7 @@ use gridkv::storage::disk::{DirectDisk, Disk, FileId, Op, zeroed};
 use gridkv::storage::{Backend, MemoryStorage, Options, Retention};
 use gridkv::{Builder, OpenError};
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{encode, ok};
+use gridkv_tests::client::encode;
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 
 const FILE: FileId = FileId(1);
@@ -137,12 +137,12 @@ fn writes_are_acknowledged_after_ring_completion() {
                 assert!((0..20 * keys.len()).all(is_number), "{round}");
             }
         }
-        let store = node.engine.handle().blocking();
+        let store = node.blocking();
         assert_eq!(store.get(&keys[0]), Ok(Some(b"4000".to_vec())));
         let commits = write_count.load(Ordering::Relaxed);
         assert!((50..4_000).contains(&commits), "{commits} commits; writes must be grouped");
         // Run a multi-step command while the executor is asleep.
-        assert_eq!(clients[0].call(&["RENAME", &keys[0], "other"]), ok());
+        clients[0].call_ok(&["RENAME", &keys[0], "other"]);
         node.stop();
     }
 }

@@ -3,17 +3,17 @@
 use futures_lite::future::block_on;
 use gridkv::{BatchResult, Condition, Error, Expiry, SetOptions, SetOutcome};
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, encode, ok, text};
+use gridkv_tests::client::{Client, bulk, encode, items, numbered_keys, ok, simple, variadic};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::slow::Control;
 use gridkv_tests::wait_for;
 
-use crate::start_slow;
+use crate::{slow_nodes, start_slow};
 
 /// Waits until every core has finished all earlier work.
 fn wait_for_cores(node: &Node) {
     for _ in 0..3 {
-        block_on(node.engine.handle().run_on_all(|_| ())).expect("the cores run");
+        block_on(node.handle().run_on_all(|_| ())).expect("the cores run");
     }
 }
 
@@ -24,11 +24,10 @@ fn wait_for_read(control: &Control, key: &str) {
 /// Commands on a key keep their order while the first one waits for the disk.
 #[test]
 fn commands_keep_order_behind_a_disk_read() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         for key in node.key_per_shard() {
             let (mut first, mut second) = (node.connect(), node.connect());
-            assert_eq!(first.call(&["SET", &key, "1"]), ok());
+            first.call_ok(&["SET", &key, "1"]);
             control.put_on_disk(&key);
             first.send(&["INCR", &key]);
             wait_for_read(&control, &key);
@@ -44,7 +43,7 @@ fn commands_keep_order_behind_a_disk_read() {
             control.complete_read(&key);
             let replies = [Value::Integer(2), ok(), Value::Integer(6)];
             replies.into_iter().for_each(|reply| assert_eq!(first.reply(), reply));
-            assert_eq!(first.reply(), Value::Simple(b"PONG".to_vec()));
+            assert_eq!(first.reply(), simple("PONG"));
             // The `APPEND` runs after the waiting `INCR`. The two connections are otherwise
             // unordered, so the first one's `SET` and second `INCR` may run between the `APPEND`
             // and the `GET`.
@@ -53,24 +52,22 @@ fn commands_keep_order_behind_a_disk_read() {
             assert!(len == Value::Integer(2), "{len:?}");
             assert!(["20", "5", "6", "60"].map(bulk).contains(&value), "{value:?}");
         }
-        node.stop();
     }
 }
 
 #[test]
 fn other_keys_are_served_while_one_waits() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let (slow, quick) = (&node.shard_keys(0, 2)[0], &node.shard_keys(0, 2)[1]);
         let (mut waiting, mut other) = (node.connect(), node.connect());
-        assert_eq!(waiting.call(&["MSET", slow, "slow", quick, "quick"]), ok());
+        waiting.call_ok(&["MSET", slow, "slow", quick, "quick"]);
         control.put_on_disk(slow);
         waiting.send(&["GET", slow]);
         waiting.send(&["GET", quick]);
         wait_for_read(&control, slow);
         assert_eq!(other.call(&["GET", quick]), bulk("quick"));
-        assert_eq!(other.call(&["SET", quick, "quicker"]), ok());
-        let store = node.engine.handle().blocking();
+        other.call_ok(&["SET", quick, "quicker"]);
+        let store = node.blocking();
         assert_eq!(store.get(quick), Ok(Some(b"quicker".to_vec())));
         // Checking whether a key exists does not need its value.
         assert_eq!(store.set("fresh", "value"), Ok(()));
@@ -80,7 +77,6 @@ fn other_keys_are_served_while_one_waits() {
         control.complete_read(slow);
         assert_eq!(waiting.reply(), bulk("slow"));
         assert!(["quick", "quicker"].map(bulk).contains(&waiting.reply()));
-        node.stop();
     }
 }
 
@@ -91,7 +87,7 @@ fn forwarded_replies_survive_out_of_order_reads() {
     let keys = [node.shard_keys(0, 20), node.shard_keys(1, 20)].concat();
     let mut clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
     for key in &keys {
-        assert_eq!(clients[0].call(&["SET", key, key]), ok());
+        clients[0].call_ok(&["SET", key, key]);
     }
     for key in keys.iter().step_by(3) {
         control.put_on_disk(key);
@@ -106,7 +102,6 @@ fn forwarded_replies_survive_out_of_order_reads() {
     for client in &mut clients {
         keys.iter().for_each(|key| assert_eq!(client.reply(), bulk(key)));
     }
-    node.stop();
 }
 
 #[test]
@@ -114,11 +109,10 @@ fn multi_key_commands_wait_for_the_disk() {
     for shape in SHAPES {
         let (node, control) = start_slow(shape);
         let mut client = node.connect();
-        let keys: Vec<String> = (0..600).map(|number| format!("key:{number}")).collect();
-        let pairs: Vec<String> =
-            keys.iter().flat_map(|key| [key.clone(), format!("{key}!")]).collect();
-        assert_eq!(client.call(&[vec!["MSET".to_owned()], pairs].concat()), ok());
-        let command = |name: &str| [vec![name.to_owned()], keys.clone()].concat();
+        let keys = numbered_keys(600);
+        let pairs = keys.iter().flat_map(|key| [key.clone(), format!("{key}!")]);
+        client.call_ok(&variadic("MSET", pairs));
+        let command = |name: &str| variadic(name, &keys);
         control.complete_all_reads();
         keys.iter().step_by(2).for_each(|key| control.put_on_disk(key));
         let values = keys.iter().map(|key| bulk(format!("{key}!"))).collect();
@@ -128,54 +122,38 @@ fn multi_key_commands_wait_for_the_disk() {
         assert_eq!(client.call(&command("DEL")), Value::Integer(0));
         assert_eq!(control.reads().len(), 300, "only values that are asked for are read");
         assert_eq!(control.released_count(), usize::from(shape.shards), "each shard is asked once");
-        node.stop();
     }
 }
 
 #[test]
 fn scan_over_keys_on_disk_is_complete() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let mut client = node.connect();
-        let mut keys: Vec<String> = (0..500).map(|number| format!("key:{number}")).collect();
+        let mut keys = numbered_keys(500);
         for key in &keys {
-            assert_eq!(client.call(&["SET", key, "value"]), ok());
+            client.call_ok(&["SET", key, "value"]);
             control.put_on_disk(key);
         }
         control.complete_all_reads();
-        let (mut found, mut cursor) = (Vec::new(), "0".to_owned());
-        loop {
-            let Value::Array(reply) = client.call(&["SCAN", &cursor, "COUNT", "100"]) else {
-                panic!("an array");
-            };
-            let Value::Array(part) = &reply[1] else { panic!("an array") };
-            found.extend(part.iter().map(text));
-            cursor = text(&reply[0]);
-            if cursor == "0" {
-                break;
-            }
-        }
+        let mut found = client.scan("COUNT 100");
         found.sort_unstable();
         keys.sort_unstable();
         assert_eq!(found, keys);
-        let Value::Array(all) = client.cmd("KEYS *") else { panic!("an array") };
-        assert_eq!(all.len(), 500);
-        assert_eq!(client.cmd("FLUSHALL"), ok());
-        assert_eq!(client.call(&["SET", "only", "value"]), ok());
+        assert_eq!(items(&client.cmd("KEYS *")).len(), 500);
+        client.cmd_ok("FLUSHALL");
+        client.call_ok(&["SET", "only", "value"]);
         control.put_on_disk("only");
         assert_eq!(client.cmd("RANDOMKEY"), bulk("only"));
-        node.stop();
     }
 }
 
 /// A failed read fails only one command. Later commands proceed.
 #[test]
 fn failed_read_fails_one_command() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         for key in node.key_per_shard() {
             let mut client = node.connect();
-            assert_eq!(client.call(&["SET", &key, "value"]), ok());
+            client.call_ok(&["SET", &key, "value"]);
             control.put_on_disk(&key);
             let (get, set) = (encode(&["GET", &key]), encode(&["SET", &key, "new"]));
             client.send_raw(&[get.clone(), set, get, encode(&["PING"])].concat());
@@ -185,25 +163,23 @@ fn failed_read_fails_one_command() {
             assert_eq!(client.reply(), Value::Error(error.as_bytes().to_vec()));
             assert_eq!(client.reply(), ok());
             assert_eq!(client.reply(), bulk("new"));
-            assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
-            let store = node.engine.handle().blocking();
+            assert_eq!(client.reply(), simple("PONG"));
+            let store = node.blocking();
             control.put_on_disk(&key);
             let failed = store.get(&key).unwrap_err();
             assert!(matches!(failed, Error::Read(_)), "{failed}");
             assert_eq!(store.get_versioned("absent"), Ok(None));
         }
-        node.stop();
     }
 }
 
 #[test]
 fn writes_wait_for_wal_space() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let keys = node.key_per_shard();
         let (first, last) = (&keys[0], &keys[keys.len() - 1]);
         let mut client = node.connect();
-        assert_eq!(client.call(&["SET", first, "old"]), ok());
+        client.call_ok(&["SET", first, "old"]);
         control.fill_log();
         client.send(&["SET", first, "1"]);
         client.send(&["MSET", first, "2", last, "3", "other", "4"]);
@@ -219,18 +195,16 @@ fn writes_wait_for_wal_space() {
         assert_eq!(client.reply(), Value::Integer(1));
         let value = if first == last { Value::Null } else { bulk("3") };
         assert_eq!(client.reply(), value);
-        node.stop();
     }
 }
 
 /// Commands with several writes, each of which may have to wait.
 #[test]
 fn multi_write_commands_run_once_under_backpressure() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let keys = node.shard_keys(0, 4);
         let mut client = node.connect();
-        assert_eq!(client.call(&["SET", &keys[0], "value"]), ok());
+        client.call_ok(&["SET", &keys[0], "value"]);
         control.fill_log();
         client.send(&["RENAMENX", &keys[0], &keys[1]]);
         wait_for("the write waits for capacity", || control.capacity_waiter_count() > 0);
@@ -243,17 +217,14 @@ fn multi_write_commands_run_once_under_backpressure() {
         control.free_capacity();
         assert_eq!(client.reply(), Value::Integer(1));
         let expected = [Value::Null, bulk("value"), bulk("3"), bulk("2")].to_vec();
-        let get = [vec!["MGET".to_owned()], keys.clone()].concat();
-        assert_eq!(client.call(&get), Value::Array(expected));
-        node.stop();
+        assert_eq!(client.call(&variadic("MGET", &keys)), Value::Array(expected));
     }
 }
 
 #[test]
 fn api_calls_wait_for_the_disk() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
-        let handle = node.engine.handle();
+    for (node, control) in slow_nodes() {
+        let handle = node.handle();
         let store = handle.blocking();
         for key in node.key_per_shard() {
             store.set(&key, "1").unwrap();
@@ -280,15 +251,13 @@ fn api_calls_wait_for_the_disk() {
             });
             assert_eq!(value, Ok(Ok(Some(b"3".to_vec()))));
         }
-        node.stop();
     }
 }
 
 #[test]
 fn batch_waits_for_its_keys_together() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
-        let handle = node.engine.handle();
+    for (node, control) in slow_nodes() {
+        let handle = node.handle();
         let keys = [node.shard_keys(0, 5), node.key_per_shard()].concat();
         for key in &keys {
             handle.blocking().set(key.as_str(), "1").unwrap();
@@ -310,26 +279,24 @@ fn batch_waits_for_its_keys_together() {
         assert!(matches!(results[0], Ok(BatchResult::Sum(2))), "{results:?}");
         assert_eq!(results[1], Ok(BatchResult::Value(Some(b"2".to_vec()))));
         assert!(results.iter().all(Result::is_ok), "{results:?}");
-        node.stop();
     }
 }
 
 /// Requests that are waiting for the disk get their replies before the node shuts down.
 #[test]
 fn shutdown_answers_requests_waiting_for_disk() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let keys = node.key_per_shard();
         let mut client = node.connect();
-        keys.iter().for_each(|key| assert_eq!(client.call(&["SET", key, "value"]), ok()));
+        keys.iter().for_each(|key| client.call_ok(&["SET", key, "value"]));
         for key in &keys {
             control.put_on_disk(key);
             client.send(&["GET", key]);
             wait_for_read(&control, key);
         }
         let shards = keys.len();
-        let handle = node.engine.handle().blocking();
-        let stopping = std::thread::spawn(move || node.engine.shutdown());
+        let handle = node.blocking();
+        let stopping = std::thread::spawn(move || node.shutdown());
         wait_for("the engine rejects calls", || handle.exists("x") == Err(Error::Closed));
         assert!(client.has_no_input());
         keys.iter().for_each(|key| control.complete_read(key));

@@ -1,14 +1,16 @@
 //! Replies to writes are sent only once the writes are durable.
 
 use futures_lite::future::block_on;
-use gridkv::{Durability, Error, NodeId, Outcome, SetOptions, SetOutcome, Timestamp, Version};
+use gridkv::{
+    Durability, Error, Handle, NodeId, Outcome, SetOptions, SetOutcome, Timestamp, Version,
+};
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, encode, ok, text};
+use gridkv_tests::client::{Client, bulk, encode, items, ok, simple, text, variadic};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::slow::Control;
 use gridkv_tests::wait_for;
 
-use crate::{open_slow, start_slow, wait_for_replies};
+use crate::{open_slow, slow_nodes, start_slow, wait_for_replies};
 
 const NOT_DURABLE: &str =
     "UNKNOWN the write-ahead log could not be made durable: the write may be lost";
@@ -21,10 +23,15 @@ fn wait_for_applied(control: &Control, count: usize) {
     wait_for("the writes are applied", || control.applied_count() >= count);
 }
 
+/// Waits until `count` writes are applied and every reply that is not held has been sent.
+fn wait_until_held(node: &Node, control: &Control, count: usize) {
+    wait_for_applied(control, count);
+    wait_for_replies(node);
+}
+
 #[test]
 fn set_is_answered_when_it_is_durable() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         control.hold_commits();
         // Cover keys on the client's own core and on another one.
         let keys = node.key_per_shard();
@@ -32,8 +39,7 @@ fn set_is_answered_when_it_is_durable() {
         for client in &mut clients {
             keys.iter().for_each(|key| client.send(&["SET", key, "value"]));
         }
-        wait_for_applied(&control, 2 * keys.len());
-        wait_for_replies(&node);
+        wait_until_held(&node, &control, 2 * keys.len());
         assert!(clients.iter_mut().all(Client::has_no_input));
         control.resume_commits();
         for client in &mut clients {
@@ -46,23 +52,19 @@ fn set_is_answered_when_it_is_durable() {
 /// A multi-key command is acknowledged once all of its writes are durable.
 #[test]
 fn multi_key_replies_wait_for_all_logs() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let keys = node.key_per_shard();
         let mut client = node.connect();
         control.hold_commits();
-        let pairs: Vec<String> = keys.iter().flat_map(|key| [key.clone(), "1".into()]).collect();
-        client.send(&[vec!["MSET".to_owned()], pairs].concat());
-        wait_for_applied(&control, keys.len());
-        wait_for_replies(&node);
+        client.send(&variadic("MSET", keys.iter().flat_map(|key| [key.as_str(), "1"])));
+        wait_until_held(&node, &control, keys.len());
         assert!(client.has_no_input());
         control.resume_commits();
         assert_eq!(client.reply(), ok());
         control.hold_commits();
         let before = control.applied_count();
-        client.send(&[vec!["DEL".to_owned()], keys.clone()].concat());
-        wait_for_applied(&control, before + keys.len());
-        wait_for_replies(&node);
+        client.send(&variadic("DEL", &keys));
+        wait_until_held(&node, &control, before + keys.len());
         assert!(client.has_no_input());
         control.resume_commits();
         assert_eq!(client.reply(), Value::Integer(i64::try_from(keys.len()).unwrap()));
@@ -72,34 +74,27 @@ fn multi_key_replies_wait_for_all_logs() {
 
 #[test]
 fn api_calls_return_once_durable() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
-        let handle = node.engine.handle();
+    for (node, control) in slow_nodes() {
+        let handle = node.handle();
         for key in node.key_per_shard() {
             control.hold_commits();
             let before = control.applied_count();
-            let (caller, key) = (handle.clone(), key.clone());
+            let spawn = |call: fn(Handle, String) -> Result<(), Error>| {
+                let (handle, key) = (handle.clone(), key.clone());
+                std::thread::spawn(move || call(handle, key))
+            };
             let calls = [
-                std::thread::spawn({
-                    let (caller, key) = (caller.clone(), key.clone());
-                    move || caller.blocking().set(key, "value")
+                spawn(|handle, key| handle.blocking().set(key, "value")),
+                spawn(|handle, key| {
+                    let results = handle.batch().set(key.clone(), "value").get(key).run_blocking();
+                    results.into_iter().find_map(Result::err).map_or(Ok(()), Err)
                 }),
-                std::thread::spawn({
-                    let (caller, key) = (caller.clone(), key.clone());
-                    move || {
-                        let results =
-                            caller.batch().set(key.clone(), "value").get(key).run_blocking();
-                        results.into_iter().find_map(Result::err).map_or(Ok(()), Err)
-                    }
-                }),
-                std::thread::spawn(move || {
+                spawn(|handle, key| {
                     let bytes = key.clone().into_bytes();
-                    let set = move |shard: &mut gridkv::Shard| shard.set(&bytes, b"value");
-                    caller.blocking().run_on(key, set)?
+                    handle.blocking().run_on(key, move |shard| shard.set(&bytes, b"value"))?
                 }),
             ];
-            wait_for_applied(&control, before + 3);
-            wait_for_replies(&node);
+            wait_until_held(&node, &control, before + 3);
             assert!(calls.iter().all(|call| !call.is_finished()));
             control.resume_commits();
             for call in calls {
@@ -113,12 +108,11 @@ fn api_calls_return_once_durable() {
 /// A new value becomes visible once it is durable. Other keys are served immediately.
 #[test]
 fn value_is_shown_only_when_durable() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let keys = node.shard_keys(0, 2);
         let (fresh, durable) = (&keys[0], &keys[1]);
         let [mut writer, mut reader, mut other] = [(); 3].map(|()| node.connect());
-        assert_eq!(other.call(&["SET", durable, "old"]), ok());
+        other.call_ok(&["SET", durable, "old"]);
         control.hold_commits();
         let before = control.applied_count();
         writer.send(&["SET", fresh, "new"]);
@@ -149,8 +143,7 @@ fn value_is_shown_only_when_durable() {
 /// A held reply delays only the later replies on its own connection.
 #[test]
 fn held_reply_delays_only_its_connection() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let keys = node.key_per_shard();
         let (mut client, mut other) = (node.connect(), node.connect());
         control.hold_commits();
@@ -179,8 +172,7 @@ fn held_reply_delays_only_its_connection() {
 #[test]
 fn long_pipelines_of_writes_are_answered_in_full() {
     const COUNT: usize = 100_000;
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let mut client = node.connect();
         control.hold_commits();
         let mut sender = client.sender();
@@ -207,13 +199,12 @@ fn long_pipelines_of_writes_are_answered_in_full() {
 /// After a WAL failure, pending writes have an unknown outcome and later writes are rejected.
 #[test]
 fn failed_log_makes_held_writes_unknown() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let keys = node.shard_keys(0, 3);
         let (durable, lost, fresh) = (&keys[0], &keys[1], &keys[2]);
-        let store = node.engine.handle().blocking();
+        let store = node.blocking();
         let [mut near, mut far] = [(); 2].map(|()| node.connect());
-        assert_eq!(near.call(&["SET", durable, "old"]), ok());
+        near.call_ok(&["SET", durable, "old"]);
         control.hold_commits();
         let before = control.applied_count();
         for client in [&mut near, &mut far] {
@@ -228,11 +219,10 @@ fn failed_log_makes_held_writes_unknown() {
             let (store, lost) = (store.clone(), lost.clone());
             move || store.set(lost, "3")
         });
-        wait_for_applied(&control, before + 7);
-        wait_for_replies(&node);
+        wait_until_held(&node, &control, before + 7);
         control.fail_log();
         for client in [&mut near, &mut far] {
-            assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
+            assert_eq!(client.reply(), simple("PONG"));
             (0..4).for_each(|_| assert_eq!(client.reply(), error(NOT_DURABLE)));
             assert_eq!(client.reply(), bulk("old"));
         }
@@ -254,9 +244,7 @@ fn failed_log_makes_held_writes_unknown() {
 fn full_disk_serves_reads_and_deletions_only() {
     let (node, control) = start_slow(SHAPES[1]);
     let mut client = node.connect();
-    for key in node.key_per_shard() {
-        assert_eq!(client.call(&["SET", &key, "value"]), ok());
-    }
+    client.set_each(&node.key_per_shard(), "value");
     control.fill_disk();
     for key in node.key_per_shard() {
         let refused = client.call(&["SET", &key, "other"]);
@@ -264,7 +252,7 @@ fn full_disk_serves_reads_and_deletions_only() {
         assert_eq!(client.call(&["GET", &key]), bulk("value"));
         assert_eq!(client.call(&["DEL", &key]), Value::Integer(1));
     }
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     assert_eq!(store.set("key", "value"), Err(Error::DiskFull));
     assert_eq!(Error::DiskFull.outcome(), Outcome::NotApplied);
     node.stop();
@@ -277,9 +265,7 @@ fn flush_waits_for_every_log() {
         let (node, control) = start_slow(shape);
         let mut client = node.connect();
         let mut keys = node.key_per_shard();
-        for key in &keys {
-            assert_eq!(client.call(&["SET", key, "value"]), ok());
-        }
+        client.set_each(&keys, "value");
         // One shard's WAL is full. Another shard, which is cleared earlier (by the same core, if
         // that core has two shards), is slow to commit.
         let last_of_first_core = (shape.shards - 1) / u16::try_from(shape.cores).unwrap();
@@ -316,7 +302,7 @@ fn flush_waits_for_every_log() {
 fn write_may_choose_its_own_durability() {
     let set = |node: &Node, key: &str, durability| {
         let options = SetOptions::default().with_durability(durability);
-        let (store, key) = (node.engine.handle().blocking(), key.to_owned());
+        let (store, key) = (node.blocking(), key.to_owned());
         std::thread::spawn(move || store.set_with(key, "value", options))
     };
     for shape in SHAPES {
@@ -334,12 +320,11 @@ fn write_may_choose_its_own_durability() {
         control.hold_commits();
         let mut client = node.connect();
         for key in node.key_per_shard() {
-            assert_eq!(client.call(&["SET", &key, "value"]), ok());
+            client.call_ok(&["SET", &key, "value"]);
             assert_eq!(client.call(&["GET", &key]), bulk("value"));
             let (applied, requests) = (control.applied_count(), control.commit_requests());
             let waiting = set(&node, &key, Durability::Commit);
-            wait_for_applied(&control, applied + 1);
-            wait_for_replies(&node);
+            wait_until_held(&node, &control, applied + 1);
             assert!(!waiting.is_finished());
             assert_eq!(control.commit_requests(), requests + 1);
             control.resume_commits();
@@ -355,40 +340,35 @@ fn write_may_choose_its_own_durability() {
 fn durability_changes_within_the_stores_limits() {
     let (node, control) = open_slow(with(builder(SHAPES[1]), "durability", "interval:2s"));
     let mut client = node.connect();
-    let appendfsync = |client: &mut Client| match client.cmd("CONFIG GET appendfsync") {
-        Value::Array(pair) => text(&pair[1]),
-        other => panic!("an array, not {other:?}"),
-    };
+    let appendfsync = |client: &mut Client| text(&items(&client.cmd("CONFIG GET appendfsync"))[1]);
     assert_eq!(appendfsync(&mut client), "everysec");
     let refused = client.cmd("CONFIG SET appendfsync everysec");
     assert!(text(&refused).contains("durability = interval:2s"), "{refused:?}");
-    assert_eq!(client.cmd("CONFIG SET appendfsync always"), ok());
+    client.cmd_ok("CONFIG SET appendfsync always");
     assert_eq!(appendfsync(&mut client), "always");
     control.hold_commits();
     client.send(&["SET", "key", "value"]);
-    wait_for_applied(&control, 1);
-    wait_for_replies(&node);
+    wait_until_held(&node, &control, 1);
     assert!(client.has_no_input());
     assert_eq!(control.commit_requests(), 1);
     control.resume_commits();
     assert_eq!(client.reply(), ok());
-    assert_eq!(client.cmd("CONFIG SET appendfsync no"), ok());
+    client.cmd_ok("CONFIG SET appendfsync no");
     control.hold_commits();
-    assert_eq!(client.call(&["SET", "key", "other"]), ok());
+    client.call_ok(&["SET", "key", "other"]);
     node.stop();
 }
 
 #[test]
 fn held_replies_are_sent_before_shutdown() {
-    for shape in SHAPES {
-        let (node, control) = start_slow(shape);
+    for (node, control) in slow_nodes() {
         let keys = node.key_per_shard();
         let mut client = node.connect();
         control.hold_commits();
         keys.iter().for_each(|key| client.send(&["SET", key, "value"]));
         wait_for_applied(&control, keys.len());
-        let handle = node.engine.handle().blocking();
-        let stopping = std::thread::spawn(move || node.engine.shutdown());
+        let handle = node.blocking();
+        let stopping = std::thread::spawn(move || node.shutdown());
         wait_for("the engine rejects calls", || handle.exists("x") == Err(Error::Closed));
         assert!(client.has_no_input());
         control.resume_commits();
@@ -406,7 +386,7 @@ fn new_writes_supersede_recovered_versions() {
     control.set_version_max(before);
     let node = Node::open(control.install(builder(SHAPES[1])));
     for key in node.key_per_shard() {
-        let handle = node.engine.handle();
+        let handle = node.handle();
         block_on(handle.set(&key, "value")).unwrap();
         let written = block_on(handle.get_versioned(&key)).unwrap().unwrap();
         assert!(written.version > before);

@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::ok;
+use gridkv_tests::client::numbered_keys;
 use gridkv_tests::process::{cpu_ticks, eprint_line};
 use gridkv_tests::program::Program;
 use gridkv_tests::wait_for;
@@ -36,8 +36,8 @@ fn wal_metrics(program: &Program) -> Vec<String> {
 }
 
 /// Waits until the WAL metrics of all nodes have been stable for a while.
-fn wait_until_quiet(programs: &[&Program]) {
-    let all = || programs.iter().flat_map(|program| wal_metrics(program)).collect::<Vec<_>>();
+fn wait_until_quiet(programs: &[Program]) {
+    let all = || programs.iter().flat_map(wal_metrics).collect::<Vec<_>>();
     let (mut seen, mut since) = (all(), Instant::now());
     wait_for("nothing is written any more", || {
         let found = all();
@@ -52,37 +52,31 @@ fn wait_until_quiet(programs: &[&Program]) {
 #[test]
 fn idle_node_uses_no_cpu() {
     let root = tempfile::tempdir().unwrap();
-    let mut programs = Vec::new();
+    let (mut labels, mut programs, mut clients) = (Vec::new(), Vec::new(), Vec::new());
     for durability in ["commit", "interval:200ms", "none"] {
         for idle in ["park", "batch:100us", "spin:50us"] {
+            let label = format!("--durability {durability} --idle {idle}");
             let data = root.path().join(format!("{durability} {idle}"));
-            let data = data.to_str().unwrap();
-            let mut arguments = vec!["--storage", "file", "--data", data, "--cores", "1"];
-            arguments.extend(["--segment", "1MiB", "--durability", durability, "--idle", idle]);
-            let program = Program::start(&arguments);
+            let program = Program::on_disk(data, &format!("--cores 1 --segment 1MiB {label}"));
             let mut client = program.connect();
-            for number in 0..100 {
-                assert_eq!(client.cmd(&format!("SET key:{number} value")), ok());
-            }
+            client.set_each(&numbered_keys(100), "value");
             assert_eq!(client.cmd("DEL key:0"), Value::Integer(1));
-            programs.push((durability, idle, program, client));
+            labels.push(label);
+            programs.push(program);
+            clients.push(client);
         }
     }
-    wait_until_quiet(&programs.iter().map(|(_, _, program, _)| program).collect::<Vec<_>>());
-    let used = || -> Vec<u64> {
-        programs.iter().map(|(_, _, program, _)| cpu_ticks(program.id())).collect()
-    };
+    wait_until_quiet(&programs);
+    let used = || programs.iter().map(|program| cpu_ticks(program.id())).collect::<Vec<_>>();
     let before = used();
     std::thread::sleep(MEASURE_TIME);
     let after = used();
     let mut busy = Vec::new();
-    for (index, (durability, idle, _, _)) in programs.iter().enumerate() {
+    for (index, label) in labels.iter().enumerate() {
         let ticks = after[index] - before[index];
-        eprint_line(&format!(
-            "{durability}, {idle}: {ticks} hundredths of a second in {MEASURE_TIME:?}"
-        ));
+        eprint_line(&format!("{label}: {ticks} hundredths of a second in {MEASURE_TIME:?}"));
         if ticks > TICKS_MAX {
-            busy.push(format!("{durability}, {idle}: {ticks} ticks"));
+            busy.push(format!("{label}: {ticks} ticks"));
         }
     }
     assert!(busy.is_empty(), "CPU time used while idle: {busy:?}");

@@ -8,12 +8,12 @@
 
 use std::collections::VecDeque;
 use std::io::Read;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use gridkv_tests::DEADLINE;
 use gridkv_tests::client::{Client, encode};
+use gridkv_tests::data::temp_path;
 use gridkv_tests::process::eprint_line;
 use gridkv_tests::program::Program;
 
@@ -22,19 +22,6 @@ const OK: &[u8] = b"+OK\r\n";
 
 /// Minimum time for which pairs are counted.
 const LOAD_TIME: Duration = Duration::from_secs(3);
-
-fn metric(program: &Program, name: &str) -> u64 {
-    let (_, metrics) = program.http_get("/metrics");
-    let value = metrics.lines().find_map(|line| line.strip_prefix(&format!("{name} ")));
-    value.and_then(|it| it.parse().ok()).unwrap_or_else(|| panic!("{name} is not in {metrics}"))
-}
-
-fn start(data: &Path, interval: Duration) -> Program {
-    let data = data.to_str().expect("the path is UTF-8");
-    let interval = format!("interval:{}ms", interval.as_millis());
-    let durability = ["--durability", &interval, "--cores", "1"];
-    Program::start(&[&["--storage", "file", "--data", data][..], &durability].concat())
-}
 
 /// A client's write pattern.
 #[derive(Clone, Copy)]
@@ -105,10 +92,11 @@ fn run_writer(client: &mut Client, load: Load, stop: &AtomicBool) -> u64 {
 
 /// Writes on two connections, and fails if there were fewer syncs than the guarantee requires.
 fn assert_syncs(load: Load) {
-    let root = tempfile::tempdir().expect("a temporary directory");
-    let program = start(&root.path().join("data"), load.interval);
+    let (_root, data) = temp_path("data");
+    let options = format!("--cores 1 --durability interval:{}ms", load.interval.as_millis());
+    let program = Program::on_disk(&data, &options);
     let (syncs, records) = ("gridkv_log_syncs_total", "gridkv_log_records_total");
-    let before = (metric(&program, syncs), metric(&program, records));
+    let (syncs_before, records_before) = (program.metric(syncs), program.metric(records));
     let stop = AtomicBool::new(false);
     let clients = [program.connect(), program.connect()];
     let pair_count = std::thread::scope(|scope| {
@@ -117,8 +105,8 @@ fn assert_syncs(load: Load) {
             clients.map(|mut client| scope.spawn(move || run_writer(&mut client, load, stop)));
         writers.map(|writer| writer.join().expect("no panic")).into_iter().max()
     });
-    let sync_count = metric(&program, syncs) - before.0;
-    let record_count = metric(&program, records) - before.1;
+    let sync_count = program.metric(syncs) - syncs_before;
+    let record_count = program.metric(records) - records_before;
     eprint_line(&format!("{record_count} writes, {sync_count} syncs"));
     assert_eq!(pair_count, Some(load.pair_count()));
     assert!(sync_count >= load.pair_count(), "{sync_count} syncs for {} pairs", load.pair_count());

@@ -1,22 +1,15 @@
 //! Kills the server while clients write. `kill_rounds --rounds 50` runs a longer version.
 
+use gridkv_tests::data::temp_path;
 use gridkv_tests::durability::rounds::{Options, Summary, arguments, run};
 use gridkv_tests::process::eprint_line;
-use gridkv_tests::seed;
+use gridkv_tests::{assert_contains, seed};
 
 /// Runs three kill rounds with these server arguments.
 fn three_rounds(arguments: Vec<String>) -> Result<Summary, String> {
     let seed = seed(0x7177);
-    eprint_line(&format!("SEED={seed:#x}"));
-    let parent = tempfile::tempdir().expect("a temporary directory");
-    let options = Options {
-        round_count: 3,
-        seed,
-        program: None,
-        arguments,
-        data: parent.path().join("data"),
-        client_count: 4,
-    };
+    let (parent, data) = temp_path("data");
+    let options = Options { round_count: 3, seed, program: None, arguments, data, client_count: 4 };
     let result = run(&options, &mut eprint_line);
     if result.is_err() {
         let _kept = parent.keep();
@@ -42,6 +35,5 @@ fn acknowledged_writes_survive_kills_on_lsm() {
 #[test]
 fn harness_detects_a_volatile_store() {
     let failure = three_rounds(vec!["--storage".to_owned(), "memory".to_owned()]).unwrap_err();
-    let is_loss = failure.contains("holds nothing, but") && failure.contains("was acknowledged");
-    assert!(is_loss, "{failure}");
+    assert_contains(&failure, &["holds nothing, but", "was acknowledged"]);
 }

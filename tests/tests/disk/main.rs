@@ -17,8 +17,8 @@ mod segments;
 mod snapshots;
 
 use gridkv::Builder;
-use gridkv_core::resp::Value;
-use gridkv_tests::node::{Node, Shape, builder};
+use gridkv_tests::client::simple;
+use gridkv_tests::node::{Node, SHAPES, Shape, builder};
 use gridkv_tests::slow::Control;
 
 /// Opens a node whose disk is driven by the returned control.
@@ -31,12 +31,17 @@ fn start_slow(shape: Shape) -> (Node, Control) {
     open_slow(builder(shape))
 }
 
+/// Starts such a node of each shape, one at a time.
+fn slow_nodes() -> impl Iterator<Item = (Node, Control)> {
+    SHAPES.into_iter().map(start_slow)
+}
+
 /// Waits until every core has finished all earlier work and sent its replies.
 fn wait_for_replies(node: &Node) {
     let mut clients = [(); 4].map(|()| node.connect());
     for _ in 0..3 {
         for client in &mut clients {
-            assert_eq!(client.cmd("PING"), Value::Simple(b"PONG".to_vec()));
+            assert_eq!(client.cmd("PING"), simple("PONG"));
         }
     }
 }

@@ -2,16 +2,14 @@
 
 use std::path::Path;
 
-use gridkv_tests::client::{bulk, ok};
-use gridkv_tests::data::wal_files;
-use gridkv_tests::program::{Finished, Program, command, run};
+use gridkv_tests::assert_contains;
+use gridkv_tests::client::bulk;
+use gridkv_tests::data::{temp_path, utf8, wal_files};
+use gridkv_tests::program::{Finished, Program, command, run, run_cli};
 
 /// Starts a disk-backed node in `data`.
 fn start(data: &Path, arguments: &[&str]) -> Program {
-    let data = data.to_str().expect("the path is UTF-8");
-    let mut all = vec!["--storage", "file", "--data", data, "--segment", "1MiB", "--cores", "1"];
-    all.extend(arguments);
-    Program::start(&all)
+    Program::on_disk(data, &format!("--segment 1MiB --cores 1 {}", arguments.join(" ")))
 }
 
 /// Fills `data` with 100 keys in three shards.
@@ -19,15 +17,13 @@ fn fill(data: &Path) {
     let mut program = start(data, &["--shards", "3"]);
     let mut client = program.connect();
     for number in 0..100 {
-        assert_eq!(client.cmd(&format!("SET key:{number} value-{number}")), ok());
+        client.cmd_ok(&format!("SET key:{number} value-{number}"));
     }
     assert_eq!(program.terminate().code(), Some(0));
 }
 
 fn check(data: &Path, arguments: &[&str]) -> Finished {
-    let mut check = command(&["check", "--data", data.to_str().expect("the path is UTF-8")]);
-    check.args(arguments);
-    run(check)
+    run_cli(&[&["check", "--data", utf8(data)], arguments].concat())
 }
 
 /// Flips a bit in the record of `key`, in the first file that contains it.
@@ -45,16 +41,11 @@ fn corrupt(data: &Path, key: &str) {
 
 #[test]
 fn check_distinguishes_intact_and_damaged_directories() {
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
+    let (_root, data) = temp_path("data");
     fill(&data);
     let intact = check(&data, &[]);
-    assert_eq!(intact.status.code(), Some(0), "{intact:?}");
-    assert_eq!(
-        intact.stdout.lines().filter(|it| it.contains(": intact; ")).count(),
-        3,
-        "{intact:?}"
-    );
+    let intact_shards = intact.assert_success().lines().filter(|it| it.contains(": intact; "));
+    assert_eq!(intact_shards.count(), 3, "{intact:?}");
     assert!(intact.stdout.contains("intact: 100 keys in 3 shards"), "{intact:?}");
     let json: serde_json::Value = serde_json::from_str(&check(&data, &["--json"]).stdout).unwrap();
     assert_eq!(json["sound"], true);
@@ -63,7 +54,7 @@ fn check_distinguishes_intact_and_damaged_directories() {
 
     corrupt(&data, "value-42");
     let damaged = check(&data, &[]);
-    assert_eq!(damaged.status.code(), Some(1), "{damaged:?}");
+    damaged.assert_code(1);
     let mut reports = damaged.stdout.lines().filter(|it| it.contains("damage in "));
     let line = reports.next().unwrap();
     assert!(["segment ", "offset ", ".log"].iter().all(|part| line.contains(part)), "{line}");
@@ -76,11 +67,10 @@ fn check_distinguishes_intact_and_damaged_directories() {
 
 #[test]
 fn check_explains_an_unreadable_directory() {
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
+    let (root, data) = temp_path("data");
     let refused = |data: &Path| {
         let output = check(data, &[]);
-        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        output.assert_code(2);
         assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
         output.stderr
     };
@@ -91,7 +81,7 @@ fn check_explains_an_unreadable_directory() {
 
     let other = root.path().join("lsm");
     let mut program = Program::start(&["--storage", "lsm", "--data", other.to_str().unwrap()]);
-    assert_eq!(program.connect().cmd("SET key value"), ok());
+    program.connect().cmd_ok("SET key value");
     assert!(program.terminate().success());
     assert!(refused(&other).contains("a backend other than"));
 }
@@ -99,43 +89,35 @@ fn check_explains_an_unreadable_directory() {
 /// The CLI checks and restores a snapshot of a running node.
 #[test]
 fn live_snapshot_is_checked_and_restored() {
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
+    let (root, data) = temp_path("data");
     let mut program = start(&data, &["--shards", "3", "--password", "secret"]);
     let mut client = program.connect();
-    assert_eq!(client.cmd("AUTH secret"), ok());
+    client.cmd_ok("AUTH secret");
     for number in 0..100 {
-        assert_eq!(client.cmd(&format!("SET key:{number} value-{number}")), ok());
+        client.cmd_ok(&format!("SET key:{number} value-{number}"));
     }
     let address = program.address.to_string();
-    let refused = run(command(&["snapshot", "--admin", &program.admin.to_string(), "first"]));
+    let refused = run_cli(&["snapshot", "--admin", &program.admin.to_string(), "first"]);
     assert!(refused.stderr.contains("--cluster"), "it would ask the default address: {refused:?}");
-    let refused = run(command(&["snapshot", "--listen", &address, "first"]));
-    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    assert!(
-        refused.stderr.starts_with("gridkv: the node refused the request: NOAUTH"),
-        "{refused:?}"
-    );
+    let refused = run_cli(&["snapshot", "--listen", &address, "first"]);
+    refused.assert_code(1);
+    let expected = "gridkv: the node refused the request: NOAUTH";
+    assert!(refused.stderr.starts_with(expected), "{refused:?}");
     let mut snapshot = command(&["snapshot", "--listen", &address, "first"]);
     snapshot.env("GRIDKV_PASSWORD", "secret");
     let taken = run(snapshot);
-    assert_eq!(taken.status.code(), Some(0), "{taken:?}");
+    taken.assert_code(0);
     let path = data.join("snapshots").join("first");
     assert_eq!(taken.stdout.trim(), path.to_str().unwrap());
-    assert_eq!(client.cmd("FLUSHALL"), ok());
+    client.cmd_ok("FLUSHALL");
 
     // The snapshot can be checked while the node is running.
     assert_eq!(check(&path, &[]).status.code(), Some(0));
     let (from, to) = (path.to_str().unwrap(), root.path().join("restored"));
-    let restore = || {
-        let to = to.to_str().unwrap();
-        run(command(&["restore", "--from", from, "--data", to, "--shards", "2"]))
-    };
-    let restored = restore();
-    assert_eq!(restored.status.code(), Some(0), "{restored:?}");
-    assert!(restored.stdout.contains("restored 100 keys"), "{restored:?}");
+    let restore = || run_cli(&["restore", "--from", from, "--data", utf8(&to), "--shards", "2"]);
+    assert_contains(restore().assert_success(), &["restored 100 keys"]);
     let again = restore();
-    assert_eq!(again.status.code(), Some(1), "{again:?}");
+    again.assert_code(1);
     assert!(again.stderr.contains("not empty; restore into a new directory"), "{again:?}");
     assert_eq!(program.terminate().code(), Some(0));
 
@@ -154,10 +136,9 @@ fn restore_that_fails_leaves_no_directory() {
     let root = tempfile::tempdir().unwrap();
     let (from, to) = (root.path().join("nothing"), root.path().join("restored"));
     let restore = |from: &Path, more: &[&str]| {
-        let mut restore = command(&["restore", "--from", from.to_str().unwrap()]);
-        restore.args(["--data", to.to_str().unwrap()]).args(more);
-        let output = run(restore);
-        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        let arguments = ["restore", "--from", utf8(from), "--data", utf8(&to)];
+        let output = run_cli(&[&arguments, more].concat());
+        output.assert_code(1);
         assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
         assert!(!to.exists());
         output.stderr
@@ -165,8 +146,8 @@ fn restore_that_fails_leaves_no_directory() {
     assert!(restore(&from, &[]).contains("is not a snapshot"));
     let data = root.path().join("data");
     let mut program = start(&data, &[]);
-    assert_eq!(program.connect().cmd("SET key value"), ok());
-    assert_eq!(program.connect().cmd("SAVE"), ok());
+    program.connect().cmd_ok("SET key value");
+    program.connect().cmd_ok("SAVE");
     assert_eq!(program.terminate().code(), Some(0));
     let entry = std::fs::read_dir(data.join("snapshots")).unwrap().next().unwrap().unwrap();
     let snapshot = entry.path();
@@ -177,11 +158,8 @@ fn restore_that_fails_leaves_no_directory() {
     let mut node = command(&["--storage", "file", "--data", snapshot.to_str().unwrap()]);
     node.args(["--listen", "127.0.0.1:0", "--admin", "off"]);
     let refused = run(node);
-    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    assert!(
-        refused.stderr.contains("is a snapshot: restore it into a new directory"),
-        "{refused:?}"
-    );
+    refused.assert_code(1);
+    refused.assert_failure("is a snapshot: restore it into a new directory");
 }
 
 #[test]
@@ -190,10 +168,8 @@ fn keygen_creates_shows_and_certifies_an_identity() {
     let (data, cluster_key) = (root.path().join("data"), root.path().join("cluster.key"));
     let (data, cluster_key) = (data.to_str().unwrap(), cluster_key.to_str().unwrap());
     let keygen = |arguments: &[&str], status: i32| {
-        let mut keygen = command(&["keygen"]);
-        keygen.args(arguments);
-        let output = run(keygen);
-        assert_eq!(output.status.code(), Some(status), "{output:?}");
+        let output = run_cli(&[&["keygen"], arguments].concat());
+        output.assert_code(status);
         output
     };
     let created = keygen(&[data], 0).stdout;
@@ -204,7 +180,7 @@ fn keygen_creates_shows_and_certifies_an_identity() {
     let certify = ["--cluster-key", cluster_key, "--cluster-name", "blue"];
     let certified = keygen(&[&[data], &certify[..]].concat(), 0).stdout;
     assert!(certified.starts_with(&created), "{certified}");
-    assert!(certified.contains("identity.cert"), "{certified}");
+    assert_contains(&certified, &["identity.cert"]);
     assert_eq!(keygen(&[], 1).stderr.lines().count(), 1);
 
     // A node can start in a directory that already has an identity.

@@ -1,9 +1,11 @@
 //! WAL segment sizes: the allowed values, and the error message for other values.
 
 use gridkv::{Config, ConfigError, OpenError};
-use gridkv_tests::client::{ok, text};
+use gridkv_tests::assert_contains;
+use gridkv_tests::client::text;
+use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES, any_port, builder};
-use gridkv_tests::program::{Program, command, run};
+use gridkv_tests::program::{Program, run_cli};
 
 const INVALID_SIZES: [&str; 5] = ["128MiB", "256MiB", "4GiB", "512KiB", "3MiB"];
 const SIZE_ERROR: &str = "expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB";
@@ -11,20 +13,16 @@ const SIZE_ERROR: &str = "expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB
 /// The server rejects segment sizes that the format cannot represent.
 #[test]
 fn server_rejects_oversized_segments() {
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
-    let to = data.to_str().unwrap();
+    let (_root, data) = temp_path("data");
     for size in INVALID_SIZES {
-        let arguments = ["--storage", "file", "--data", to, "--segment", size];
-        let output = run(command(&arguments));
+        let output = run_cli(&["--storage", "file", "--data", utf8(&data), "--segment", size]);
         assert_ne!(output.status.code(), Some(0), "{output:?}");
         let error: Vec<&str> = output.stderr.lines().collect();
         assert_eq!(error.len(), 1, "{output:?}");
         assert!(error[0].contains(size) && error[0].contains(SIZE_ERROR), "{output:?}");
         assert!(!data.exists(), "nothing is left behind");
     }
-    let help = run(command(&["--help"])).stdout;
-    assert!(help.contains("a power of two, 1MiB to 64MiB"), "{help}");
+    assert_contains(&run_cli(&["--help"]).stdout, &["a power of two, 1MiB to 64MiB"]);
 }
 
 /// `restore` also rejects them, and accepts the largest allowed size.
@@ -34,23 +32,20 @@ fn restore_refuses_oversized_segments() {
     let (data, to) = (root.path().join("data"), root.path().join("restored"));
     let (data, to) = (data.to_str().unwrap(), to.to_str().unwrap());
     let mut program = Program::start(&["--storage", "file", "--data", data, "--segment", "1MiB"]);
-    assert_eq!(program.connect().cmd("SET key value"), ok());
+    program.connect().cmd_ok("SET key value");
     let taken = text(&program.connect().cmd("GRIDKV SNAPSHOT one"));
     assert!(taken.ends_with("one"), "{taken}");
     assert_eq!(program.terminate().code(), Some(0));
     let from = format!("{data}/snapshots/one");
-    let restore =
-        |size| run(command(&["restore", "--from", &from, "--data", to, "--segment", size]));
+    let restore = |size| run_cli(&["restore", "--from", &from, "--data", to, "--segment", size]);
     for size in INVALID_SIZES {
         let output = restore(size);
-        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        output.assert_code(1);
         assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
         assert!(output.stderr.contains(size) && output.stderr.contains(SIZE_ERROR), "{output:?}");
         assert!(!std::path::Path::new(to).exists(), "nothing is left behind");
     }
-    let output = restore("64MiB");
-    assert_eq!(output.status.code(), Some(0), "{output:?}");
-    assert!(output.stdout.contains("restored 1 keys"), "{output:?}");
+    assert_contains(restore("64MiB").assert_success(), &["restored 1 keys"]);
 }
 
 #[test]
@@ -70,10 +65,7 @@ fn library_rejects_invalid_segment_sizes() {
         let opened = gridkv::Engine::builder().config(config).storage("file").data(&data).open();
         let refused: OpenError = opened.unwrap_err();
         let error = refused.to_string();
-        assert!(
-            error.contains("65536 to 67108864") && error.contains(&bytes.to_string()),
-            "{error}"
-        );
+        assert_contains(&error, &["65536 to 67108864", &bytes.to_string()]);
         assert_eq!(error.lines().count(), 1, "{error}");
         assert!(!data.join("MANIFEST").exists());
     }
@@ -81,6 +73,5 @@ fn library_rejects_invalid_segment_sizes() {
     let data = root.path().join("largest");
     let opened = builder(SHAPES[0]).set("segment", "64MiB").unwrap().storage("file").data(data);
     let node = Node::open(opened);
-    assert_eq!(node.connect().cmd("SET key value"), ok());
-    node.stop();
+    node.connect().cmd_ok("SET key value");
 }

@@ -5,12 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use gridkv::{Blocking, Error, SnapshotError};
-use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok, text};
-use gridkv_tests::data::{on_disk, reopened, restore};
+use gridkv_tests::client::{Client, bulk, integer, report_field, simple, text};
+use gridkv_tests::data::{on_disk, reopened, restore, temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES, with};
-use gridkv_tests::program::{command, run};
-use gridkv_tests::wait_for;
+use gridkv_tests::program::run_cli;
+use gridkv_tests::{assert_contains, wait_for};
 
 /// Number of keys that each writer thread increments round-robin.
 const COUNTER_COUNT: usize = 40;
@@ -41,7 +40,7 @@ fn snapshot_during_writes_is_point_in_time() {
     for (shape, restored_shards) in [(SHAPES[0], 3), (SHAPES[2], 1), (SHAPES[2], 5)] {
         let root = tempfile::tempdir().unwrap();
         let node = Node::open(on_disk(shape, &root.path().join("data")));
-        let store = node.engine.handle().blocking();
+        let store = node.blocking();
         for number in 0..500 {
             store.set(format!("steady:{number}"), format!("value {number}")).unwrap();
             store.set(format!("gone:{number}"), "x").unwrap();
@@ -70,8 +69,8 @@ fn snapshot_during_writes_is_point_in_time() {
         let key_count = restore(&info.path, &data, restored_shards);
         assert_eq!(key_count, 500 + 2 * COUNTER_COUNT as u64);
         let node = Node::open(reopened(2, &data).shards(restored_shards));
-        assert_eq!(node.engine.handle().shard_count(), restored_shards);
-        let store = node.engine.handle().blocking();
+        assert_eq!(node.handle().shard_count(), restored_shards);
+        let store = node.blocking();
         for number in 0..500 {
             let value = store.get(format!("steady:{number}")).unwrap().unwrap();
             assert_eq!(value, format!("value {number}").into_bytes());
@@ -90,7 +89,6 @@ fn snapshot_during_writes_is_point_in_time() {
         // The restored node accepts writes, which supersede the restored values.
         store.set("steady:5", "newer").unwrap();
         assert_eq!(store.get("steady:5").unwrap(), Some(b"newer".to_vec()));
-        node.stop();
     }
 }
 
@@ -98,7 +96,7 @@ fn snapshot_during_writes_is_point_in_time() {
 fn snapshot_is_unchanged_by_compaction() {
     let root = tempfile::tempdir().unwrap();
     let node = Node::open(on_disk(SHAPES[0], &root.path().join("data")));
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     for number in 0..100 {
         store.set(format!("key:{number}"), format!("old {number}")).unwrap();
     }
@@ -115,46 +113,38 @@ fn snapshot_is_unchanged_by_compaction() {
     let data = root.path().join("restored");
     assert_eq!(restore(&info.path, &data, 2), 100);
     let node = Node::open(reopened(1, &data));
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     for number in 0..100 {
         let value = store.get(format!("key:{number}")).unwrap().unwrap();
         assert_eq!(value, format!("old {number}").into_bytes());
     }
-    node.stop();
 }
 
 /// Returns a field of `INFO persistence`.
-fn info(client: &mut gridkv_tests::client::Client, name: &str) -> String {
-    let report = client.cmd("INFO persistence");
-    let report = text(&report);
-    let found = report.lines().find_map(|line| line.strip_prefix(&format!("{name}:")));
-    found.unwrap_or_else(|| panic!("{name} is not in {report}")).to_owned()
+fn info(client: &mut Client, name: &str) -> String {
+    report_field(&text(&client.cmd("INFO persistence")), name)
 }
 
 #[test]
 fn bgsave_save_lastsave_and_info_report_snapshots() {
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
+    let (_root, data) = temp_path("data");
     let node = Node::open(on_disk(SHAPES[2], &data));
     let mut client = node.connect();
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    let last_save = |client: &mut gridkv_tests::client::Client| match client.cmd("LASTSAVE") {
-        Value::Integer(time) => u64::try_from(time).unwrap(),
-        other => panic!("a time, not {other:?}"),
-    };
+    let last_save = |client: &mut Client| integer::<u64>(&client.cmd("LASTSAVE"));
     let started_at = last_save(&mut client);
     assert!(started_at <= now() && started_at + 60 > now());
-    assert_eq!(client.cmd("SET key value"), ok());
+    client.cmd_ok("SET key value");
     assert_eq!(info(&mut client, "rdb_changes_since_last_save"), "1");
     assert_eq!(info(&mut client, "rdb_saves"), "0");
 
-    assert_eq!(client.cmd("BGSAVE"), Value::Simple(b"Background saving started".to_vec()));
+    assert_eq!(client.cmd("BGSAVE"), simple("Background saving started"));
     wait_for("the snapshot completes", || info(&mut client, "rdb_bgsave_in_progress") == "0");
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "ok");
     assert_eq!(info(&mut client, "rdb_changes_since_last_save"), "0");
     assert_eq!(info(&mut client, "rdb_saves"), "1");
     assert!(last_save(&mut client) >= started_at);
-    assert_eq!(client.cmd("SAVE"), ok());
+    client.cmd_ok("SAVE");
     assert_eq!(std::fs::read_dir(data.join("snapshots")).unwrap().count(), 2);
 
     wait_for("a second one is refused while one is in progress", || {
@@ -172,9 +162,8 @@ fn bgsave_save_lastsave_and_info_report_snapshots() {
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "err");
     let reply = text(&client.cmd("GRIDKV SNAPSHOT ../elsewhere"));
     assert!(reply.starts_with("ERR a snapshot name may contain only letters"), "{reply}");
-    assert_eq!(client.cmd("SAVE"), ok());
+    client.cmd_ok("SAVE");
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "ok");
-    node.stop();
 }
 
 #[test]
@@ -182,11 +171,9 @@ fn memory_store_rejects_snapshots_with_a_reason() {
     let node = Node::on_one_core();
     let mut client = node.connect();
     for command in ["BGSAVE", "SAVE", "GRIDKV SNAPSHOT"] {
-        let refused = client.cmd(command);
-        let error = text(&refused);
-        assert!(error.starts_with("ERR snapshots require on-disk storage"), "{error}");
+        client.assert_error(command, "ERR snapshots require on-disk storage");
     }
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     let refused = store.snapshot(None).unwrap_err();
     assert!(matches!(refused, SnapshotError::NotOnDisk { .. }), "{refused}");
     node.stop();
@@ -219,13 +206,10 @@ fn overwrite(store: &Blocking, acknowledged: &[AtomicU64], stop: &AtomicBool) {
 /// Restores a snapshot with the CLI, and checks that each key has at least the round that was
 /// acknowledged before the snapshot was requested.
 fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
-    let text = |path: &Path| path.to_str().expect("the path is UTF-8").to_owned();
-    let (from, to) = (text(snapshot), text(data));
-    let restored = run(command(&["restore", "--from", &from, "--data", &to]));
-    assert_eq!(restored.status.code(), Some(0), "{restored:?}");
-    assert!(restored.stdout.contains(&format!("restored {OVERWRITTEN} keys")), "{restored:?}");
+    let restored = run_cli(&["restore", "--from", utf8(snapshot), "--data", utf8(data)]);
+    assert_contains(restored.assert_success(), &[&format!("restored {OVERWRITTEN} keys")]);
     let node = Node::open(reopened(2, data));
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     for (index, rounds) in acknowledged.iter().enumerate() {
         let value = store.get(overwritten_key(index)).expect("the read succeeds");
         let value = String::from_utf8(value.expect("it was acknowledged")).expect("a text");
@@ -233,7 +217,6 @@ fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
         let found = round.expect("a round");
         assert!(found >= *rounds, "key {index}: {found}, and {rounds} was acknowledged");
     }
-    node.stop();
 }
 
 /// Snapshots taken while segments are being freed and deleted all succeed and contain every
@@ -243,12 +226,12 @@ fn snapshots_during_segment_removal_keep_acknowledged_writes() {
     const SNAPSHOTS: u64 = 20;
     let root = tempfile::tempdir().unwrap();
     let node = Node::open(on_disk(SHAPES[2], &root.path().join("data")));
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     let acknowledged: Vec<AtomicU64> = (0..OVERWRITTEN).map(|_| AtomicU64::new(0)).collect();
     let stop = AtomicBool::new(false);
     let written = || store.log_stats().unwrap().unwrap().written_bytes;
     let taken: Vec<_> = std::thread::scope(|scope| {
-        let writer = node.engine.handle().blocking();
+        let writer = node.blocking();
         let (rounds, stop) = (&acknowledged, &stop);
         scope.spawn(move || overwrite(&writer, rounds, stop));
         let take = |number: u64| {
@@ -277,8 +260,7 @@ fn snapshots_during_segment_removal_keep_acknowledged_writes() {
 
 #[test]
 fn scheduled_snapshots_are_taken_and_pruned() {
-    let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("data");
+    let (_root, data) = temp_path("data");
     let scheduled =
         with(with(on_disk(SHAPES[1], &data), "snapshot_every", "50ms"), "snapshot_keep", "3");
     let node = Node::open(scheduled);
@@ -289,14 +271,11 @@ fn scheduled_snapshots_are_taken_and_pruned() {
         names.sort_unstable();
         names
     };
-    wait_for("no other is in progress", || {
-        node.engine.handle().blocking().snapshot(Some("mine")).is_ok()
-    });
+    wait_for("no other is in progress", || node.blocking().snapshot(Some("mine")).is_ok());
     wait_for("a scheduled snapshot exists", || names().len() > 1);
     let first = names()[0].clone();
     assert!(first.starts_with("auto-"), "{first}");
     wait_for("the first snapshot is removed", || !names().contains(&first));
     wait_for("the retention limit is reached", || names().len() == 4);
     assert!(names().contains(&"mine".to_owned()));
-    node.stop();
 }

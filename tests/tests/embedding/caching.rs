@@ -11,7 +11,7 @@ use gridkv_tests::node::{Node, SHAPES, builder};
 #[test]
 fn one_caller_loads_while_others_wait() {
     let node = Node::on_one_core();
-    let store = node.engine.handle();
+    let store = node.handle();
     // After this read, lookups of the key complete immediately, so one poll takes a caller to its
     // load.
     assert_eq!(store.blocking().get("key"), Ok(None));
@@ -31,7 +31,6 @@ fn one_caller_loads_while_others_wait() {
     let racing_load = || store.set("other", "newer").map(|()| b"older".to_vec());
     let value = store.get_or_try_insert_with("other", Expiry::Never, racing_load);
     assert_eq!(value, Ok(b"newer".to_vec()));
-    node.stop();
 }
 
 #[test]
@@ -43,7 +42,7 @@ fn listener_is_notified_of_each_eviction() {
     };
     let node =
         Node::open(builder(SHAPES[0]).max_memory(1 << 20, Eviction::Random).on_removal(listener));
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     let mut evicted = BTreeSet::new();
     for number in 0..3_000 {
         store.set(number.to_string(), [7; 1_000]).unwrap();
@@ -51,7 +50,6 @@ fn listener_is_notified_of_each_eviction() {
     }
     assert_eq!(evicted.len() as u64 + store.stats().unwrap().key_count, 3_000);
     assert!(evicted.len() > 1_000);
-    node.stop();
 }
 
 /// The index of the `file` backend stores no keys, and no record is in memory after a restart.
@@ -69,7 +67,7 @@ fn listener_is_notified_of_expiry_after_restart() {
         let mut node = open();
         let options = SetOptions::default().with_expiry(Expiry::After(Duration::from_secs(1)));
         let batch =
-            node.engine.handle().batch().set_with("deleted", "", options.clone()).delete("deleted");
+            node.handle().batch().set_with("deleted", "", options.clone()).delete("deleted");
         assert!(batch.set_with("session", "", options).run_blocking().iter().all(Result::is_ok));
         if storage != "memory" {
             node.stop();
@@ -77,6 +75,5 @@ fn listener_is_notified_of_expiry_after_restart() {
         }
         let removal = removals.recv_timeout(Duration::from_secs(60));
         assert_eq!(removal, Ok((b"session".to_vec(), RemovalCause::Expired)), "{storage}");
-        node.stop();
     }
 }

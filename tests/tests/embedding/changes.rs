@@ -6,22 +6,7 @@ use std::time::Duration;
 use futures_lite::StreamExt;
 use futures_lite::future::block_on;
 use gridkv::{Change, ChangeCursor, Engine, Error, Expiry, SetOptions};
-use gridkv_tests::client::ok;
 use gridkv_tests::node::{Node, SHAPES, builder};
-
-/// The store's contents, reconstructed from the changes that a follower has read.
-#[derive(Default)]
-struct Mirror(BTreeMap<Vec<u8>, Vec<u8>>);
-
-impl Mirror {
-    fn apply(&mut self, change: Change) {
-        match change {
-            Change::Set { key, value, .. } => drop(self.0.insert(key, value)),
-            Change::Deleted { key, .. } => drop(self.0.remove(&key)),
-            other => panic!("{other:?}"),
-        }
-    }
-}
 
 /// The follower receives every change exactly once, in per-key order, for any mix of writers and
 /// any number of cores.
@@ -29,12 +14,16 @@ impl Mirror {
 fn follower_mirrors_the_store() {
     for shape in SHAPES {
         let node = Node::open(builder(shape).change_log(64 << 20));
-        let store = node.engine.handle();
+        let store = node.handle();
         let mut changes = store.changes().unwrap();
         let follower = std::thread::spawn(move || {
-            let mut mirror = Mirror::default();
+            let mut mirror: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
             while let Some(change) = block_on(changes.next()) {
-                mirror.apply(change);
+                match change {
+                    Change::Set { key, value, .. } => mirror.insert(key, value),
+                    Change::Deleted { key, .. } => mirror.remove(&key),
+                    other => panic!("{other:?}"),
+                };
             }
             mirror
         });
@@ -48,7 +37,7 @@ fn follower_mirrors_the_store() {
                         match rng.u8(..4) {
                             0 => assert!(store.delete(&key).is_ok()),
                             1 => assert!(store.append(&key, "x").is_ok()),
-                            2 => assert_eq!(client.call(&["SET", &key, &value]), ok()),
+                            2 => client.call_ok(&["SET", &key, &value]),
                             _ => assert_eq!(store.set(&key, value), Ok(())),
                         }
                     }
@@ -59,9 +48,9 @@ fn follower_mirrors_the_store() {
         let values = store.blocking().get_many(&keys).unwrap();
         node.stop();
         let mirror = follower.join().unwrap();
-        assert_eq!(mirror.0.len(), keys.len());
+        assert_eq!(mirror.len(), keys.len());
         for (key, value) in keys.iter().zip(values) {
-            assert_eq!(mirror.0.get(key), value.as_ref());
+            assert_eq!(mirror.get(key), value.as_ref());
         }
     }
 }

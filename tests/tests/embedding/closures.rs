@@ -20,7 +20,7 @@ fn panic_drops_staged_writes_and_spares_the_store() {
     for storage in ["memory", "file", "lsm"] {
         let directory = tempfile::tempdir().unwrap();
         let node = Node::open(builder(SHAPES[0]).storage(storage).data(directory.path()));
-        let store = node.engine.handle().blocking();
+        let store = node.blocking();
         store.set("key", "whole").unwrap();
         let nested = |shard: &mut Shard| shard.transaction(write_and_panic);
         assert_eq!(store.update("key", |_| panic!("on purpose")), panicked(Outcome::NotApplied));
@@ -30,28 +30,25 @@ fn panic_drops_staged_writes_and_spares_the_store() {
         assert_eq!(store.run_on_all(nested).map(drop), panicked(Outcome::Unknown));
         assert_eq!(store.take("key"), Ok(Some(b"whole".to_vec())));
         assert_eq!(store.increment("another tag", 1), Ok(1));
-        node.stop();
     }
 }
 
 #[test]
 fn future_polled_in_a_closure_fails_immediately() {
     let node = Node::on_one_core();
-    let (store, inner) = (node.engine.handle().blocking(), node.engine.handle());
+    let (store, inner) = (node.blocking(), node.handle());
     store.set("key", "value").unwrap();
     let calls =
         move |_: &mut Shard| (block_on(inner.get("key")), inner.batch().get("key").run_blocking());
     assert_eq!(store.run_on("key", calls), Ok((Err(Error::OnCore), vec![Err(Error::OnCore)])));
-    node.stop();
 }
 
 /// With one shard, all keys would be local, so the mistake would otherwise only show up on a larger
 /// machine.
 #[test]
 fn transaction_refuses_other_tags_on_any_layout() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
-        let store = node.engine.handle().blocking();
+    for node in Node::of_each_shape() {
+        let store = node.blocking();
         let write = |keys: [&'static str; 2]| {
             store.transaction(keys[0], move |shard| {
                 keys.iter().try_for_each(|key| shard.set(key.as_bytes(), b"1"))
@@ -62,7 +59,6 @@ fn transaction_refuses_other_tags_on_any_layout() {
         assert_eq!(write(["session:{1}", "{1}:bucket"]), Ok(()));
         let read = store.transaction("{1}", |shard| shard.get_many(&[b"{2}"], |_, _| {}));
         assert_eq!(read, Err(Error::WrongTag));
-        node.stop();
     }
 }
 
@@ -70,7 +66,7 @@ fn transaction_refuses_other_tags_on_any_layout() {
 fn update_gets_the_time_and_sets_the_expiry() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let node = Node::on_one_core();
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     let set = |expiry| {
         store
             .update_with("key", move |it| (Update::Set(vec![1], expiry), (it.now, it.expires_at)))
@@ -81,7 +77,6 @@ fn update_gets_the_time_and_sets_the_expiry() {
     assert_eq!(set(Expiry::Never).1, Some(now + HOUR));
     assert_eq!(set(Expiry::At(now)).1, None);
     assert_eq!(store.get("key"), Ok(None));
-    node.stop();
 }
 
 #[test]
@@ -102,8 +97,7 @@ fn values_are_aligned_and_large_ones_not_copied() {
         Ok::<_, Error>(())
     };
     let node = Node::on_one_core();
-    assert_eq!(node.engine.handle().blocking().run_on("", check), Ok(Ok(())));
-    node.stop();
+    assert_eq!(node.blocking().run_on("", check), Ok(Ok(())));
 }
 
 #[test]

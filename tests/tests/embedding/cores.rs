@@ -1,16 +1,17 @@
 //! Multiple cores act as one store: commands with keys on different cores, the distribution of
 //! clients across cores, and continued service after a core panics.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::task::Poll;
 
 use gridkv::{Error, Outcome};
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, encode, ok, text};
+use gridkv_tests::client::{
+    Client, bulk, encode, encode_line, items, numbered_keys, ok, simple, text, variadic,
+};
 use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::program::http_get;
 use gridkv_tests::wait_for;
 
 use crate::clients_per_core;
@@ -27,22 +28,16 @@ fn connect_evenly(node: &Node, count: usize) -> Vec<Client> {
 
 #[test]
 fn commands_on_many_keys_reach_all_cores() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         let mut client = node.connect();
-        let keys: Vec<String> = (0..1_000).map(|number| format!("key:{number}")).collect();
-        let args = |name: &str| -> Vec<String> {
-            std::iter::once(name.to_owned()).chain(keys.iter().cloned()).collect()
-        };
-        let pairs: Vec<String> =
-            keys.iter().flat_map(|key| [key.clone(), format!("{key}!")]).collect();
-        let set = [vec!["MSET".to_owned()], pairs.clone()].concat();
-        assert_eq!(client.call(&set), ok());
+        let keys = numbered_keys(1_000);
+        let args = |name: &str| variadic(name, &keys);
+        let pairs = || keys.iter().flat_map(|key| [key.clone(), format!("{key}!")]);
+        client.call_ok(&variadic("MSET", pairs()));
         assert_eq!(client.call(&args("EXISTS")), Value::Integer(1_000));
         let values = keys.iter().map(|key| bulk(format!("{key}!"))).collect();
         assert_eq!(client.call(&args("MGET")), Value::Array(values));
-        let set_new =
-            [vec!["MSETNX".to_owned(), "fresh".to_owned(), "1".to_owned()], pairs].concat();
+        let set_new = variadic("MSETNX fresh 1", pairs());
         assert_eq!(client.call(&set_new), Value::Integer(0));
         assert_eq!(client.cmd("EXISTS fresh"), Value::Integer(0));
         assert_eq!(client.call(&args("TOUCH")), Value::Integer(1_000));
@@ -63,8 +58,7 @@ fn very_wide_command_needs_no_more_input() {
     for shard in [0, 1] {
         // Use more keys than a connection's initial window of 16 outstanding requests, but fewer
         // than a long command has.
-        let mut args = vec!["MGET".to_owned()];
-        args.extend(node.shard_keys(shard, 100));
+        let args = variadic("MGET", node.shard_keys(shard, 100));
         // Use a new connection each time, because an old connection's window has grown.
         assert_eq!(node.connect().call(&args), Value::Array(vec![Value::Null; 100]));
     }
@@ -77,19 +71,16 @@ fn rename_across_cores_keeps_value_and_expiry() {
     let (first, second) = (&node.shard_keys(0, 1)[0], &node.shard_keys(1, 1)[0]);
     for (from, to) in [(first, second), (second, first)] {
         let mut client = node.connect();
-        assert_eq!(client.call(&["SET", from, "value", "PXAT", "9999999999999"]), ok());
+        client.call_ok(&["SET", from, "value", "PXAT", "9999999999999"]);
         assert_eq!(client.call(&["COPY", from, to]), Value::Integer(1));
         assert_eq!(client.call(&["PEXPIRETIME", to]), Value::Integer(9_999_999_999_999));
         assert_eq!(client.call(&["RENAMENX", from, to]), Value::Integer(0));
         assert_eq!(client.call(&["DEL", to]), Value::Integer(1));
         assert_eq!(client.call(&["RENAMENX", from, to]), Value::Integer(1));
-        assert_eq!(
-            client.call(&["MGET", from, to]),
-            Value::Array(vec![Value::Null, bulk("value")])
-        );
+        assert_eq!(items(&client.call(&["MGET", from, to])), [Value::Null, bulk("value")]);
         assert_eq!(client.call(&["PEXPIRETIME", to]), Value::Integer(9_999_999_999_999));
-        assert_eq!(client.call(&["SET", from, "other"]), ok());
-        assert_eq!(client.call(&["RENAME", from, to]), ok());
+        client.call_ok(&["SET", from, "other"]);
+        client.call_ok(&["RENAME", from, to]);
         assert_eq!(client.call(&["GET", to]), bulk("other"));
         assert_eq!(client.call(&["TTL", to]), Value::Integer(-1));
         assert_eq!(client.call(&["LCS", from, to]), bulk(""));
@@ -122,12 +113,11 @@ fn msetnx_sets_all_keys_or_none() {
             clients.iter_mut().map(|it| it.reply() == Value::Integer(1)).collect();
         let winners: Vec<usize> = (0..WRITERS).filter(|writer| wins[*writer]).collect();
         assert!(winners.len() <= 1, "round {round}: {winners:?}");
-        let get: Vec<String> = std::iter::once("MGET".to_owned()).chain(keys.clone()).collect();
+        let get = variadic("MGET", &keys);
         let expected = winners.first().map_or(Value::Null, |it| bulk(format!("{round}:{it}")));
         assert_eq!(reader.call(&get), Value::Array(vec![expected; keys.len()]), "round {round}");
         win_count += winners.len();
-        let delete: Vec<String> = std::iter::once("DEL".to_owned()).chain(keys.clone()).collect();
-        reader.call(&delete);
+        reader.call(&variadic("DEL", &keys));
     }
     assert!(win_count > 0, "no client won in 400 rounds");
     node.stop();
@@ -164,7 +154,7 @@ fn clients_are_spread_over_the_cores_evenly() {
     let clients: Vec<Client> = (0..100).map(|_| node.connect()).collect();
     let counts = || clients_per_core(&node);
     wait_for("all clients are served", || counts().iter().sum::<usize>() == 100);
-    let core_count = node.engine.core_count();
+    let core_count = node.engine().core_count();
     for count in counts() {
         assert!(count.abs_diff(100 / core_count) <= 2, "{:?}", counts());
     }
@@ -175,21 +165,21 @@ fn clients_are_spread_over_the_cores_evenly() {
 
 /// Makes the core that owns `key` panic.
 fn panic_on(node: &Node, key: &str) {
-    assert_eq!(node.engine.handle().blocking().set(key, POISON), Err(Error::Interrupted));
+    assert_eq!(node.blocking().set(key, POISON), Err(Error::Interrupted));
     assert_eq!(Error::Interrupted.outcome(), Outcome::Unknown);
-    wait_for("the core has stopped", || !node.engine.handle().stopped_cores().is_empty());
+    wait_for("the core has stopped", || !node.handle().stopped_cores().is_empty());
 }
 
 #[test]
 fn panic_stops_only_its_own_core() {
     let node = Node::open(with(fragile(builder(SHAPES[1])), "admin", "127.0.0.1:0"));
-    if node.engine.core_count() < 2 {
+    if node.engine().core_count() < 2 {
         return;
     }
     let (dead, alive) = (&node.shard_keys(1, 1)[0], &node.shard_keys(0, 1)[0]);
     let mut clients = connect_evenly(&node, 8);
     for client in &mut clients {
-        assert_eq!(client.call(&["SET", alive, "value"]), ok());
+        client.call_ok(&["SET", alive, "value"]);
     }
     panic_on(&node, dead);
     // The stopped core's clients are disconnected, but the other core's are not.
@@ -213,32 +203,29 @@ fn panic_stops_only_its_own_core() {
         "CLIENT LIST".to_owned(),
     ] {
         let reply = client.cmd(&line);
-        let debug = format!("{reply:?}");
         let text = match &reply {
             Value::Array(parts) => text(&parts[1]),
             other => text(other),
         };
-        assert!(text.contains("stopped"), "{line}: {debug}");
+        assert!(text.contains("stopped"), "{line}: {reply:?}");
     }
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     assert_eq!(store.get(dead), Err(Error::CoreStopped { core: 1 }));
     assert_eq!(store.set(alive, "again"), Ok(()));
-    let (status, page) =
-        gridkv_tests::program::http_get(node.engine.admin_address().unwrap(), "/healthz");
-    assert_eq!((status, page.as_str()), (503, "stopped cores: [1]\n"));
-    assert!(node.engine.shutdown().is_err(), "shutdown reports the panic");
+    assert_eq!(http_get(node.admin(), "/healthz"), (503, "stopped cores: [1]\n".to_owned()));
+    assert!(node.shutdown().is_err(), "shutdown reports the panic");
 }
 
 /// Clients of a dead core do not count towards the connection limit.
 #[test]
 fn dead_cores_clients_free_the_limit() {
     let node = Node::open(with(fragile(builder(SHAPES[1])), "max_clients", "4"));
-    if node.engine.core_count() < 2 {
+    if node.engine().core_count() < 2 {
         return;
     }
     let (dead, alive) = (&node.shard_keys(1, 1)[0], &node.shard_keys(0, 1)[0]);
     let mut clients = connect_evenly(&node, 4);
-    clients.iter_mut().for_each(|client| assert_eq!(client.call(&["SET", alive, "value"]), ok()));
+    clients.iter_mut().for_each(|client| client.call_ok(&["SET", alive, "value"]));
     panic_on(&node, dead);
     // Two of the four clients are gone, so two new ones can connect.
     for _ in 0..2 {
@@ -246,7 +233,7 @@ fn dead_cores_clients_free_the_limit() {
         assert_eq!(client.call(&["GET", alive]), bulk("value"));
         clients.push(client);
     }
-    assert_eq!(node.engine.shutdown().unwrap_err().panicked, [1]);
+    assert_eq!(node.shutdown().unwrap_err().panicked, [1]);
 }
 
 /// Covers client requests and embedded API calls that are in flight when a core stops.
@@ -254,34 +241,25 @@ fn dead_cores_clients_free_the_limit() {
 fn requests_to_a_stopping_core_are_answered() {
     for round in 0..10 {
         let node = Node::open(fragile(builder(SHAPES[1])));
-        if node.engine.core_count() < 2 {
+        if node.engine().core_count() < 2 {
             return;
         }
         let dead = node.shard_keys(1, 1)[0].clone();
-        let is_done = Arc::new(AtomicBool::new(false));
-        let failed_count = Arc::new(AtomicUsize::new(0));
-        let callers: Vec<_> = (0..8)
-            .map(|caller| {
-                let (is_done, failed_count) = (Arc::clone(&is_done), Arc::clone(&failed_count));
-                let handle = node.engine.handle();
-                let dead = dead.clone();
-                std::thread::spawn(move || {
-                    // Issue far more concurrent calls than the mailbox holds.
-                    while !is_done.load(Ordering::Acquire) {
-                        let calls = (0..400).map(|_| handle.set(&dead, format!("{caller}")));
-                        let results = futures_lite::future::block_on(join_all(calls));
-                        if results.iter().any(Result::is_err) {
-                            failed_count.fetch_add(1, Ordering::AcqRel);
-                            return;
-                        }
+        let callers: [_; 8] = std::array::from_fn(|caller| {
+            let (handle, dead) = (node.handle(), dead.clone());
+            std::thread::spawn(move || {
+                // Issue far more concurrent calls than the mailbox holds, until one fails.
+                loop {
+                    let calls = (0..400).map(|_| handle.set(&dead, format!("{caller}")));
+                    if futures_lite::future::block_on(join_all(calls)).iter().any(Result::is_err) {
+                        return;
                     }
-                })
+                }
             })
-            .collect();
+        });
         let alive = node.shard_keys(0, 1)[0].clone();
         let transaction = ["MULTI", &format!("SET {alive} v"), &format!("SET {dead} v"), "EXEC"];
-        let transaction: Vec<u8> =
-            transaction.iter().flat_map(|it| encode(&it.split(' ').collect::<Vec<_>>())).collect();
+        let transaction = transaction.map(encode_line).concat();
         let mut transaction_clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
         transaction_clients.iter_mut().for_each(|client| client.send_raw(&transaction.repeat(100)));
         // These clients must also be served while the target core's mailbox is full.
@@ -303,11 +281,10 @@ fn requests_to_a_stopping_core_are_answered() {
             assert!(reply_count <= 400);
         }
         // Transactions that were lost with the stopped core must not leave locks on the other core.
-        assert_eq!(node.connect().call(&["SET", &alive, "after"]), ok());
-        wait_for("every caller has failed", || failed_count.load(Ordering::Acquire) == 8);
-        is_done.store(true, Ordering::Release);
+        node.connect().call_ok(&["SET", &alive, "after"]);
+        wait_for("every caller has failed", || callers.iter().all(|thread| thread.is_finished()));
         callers.into_iter().for_each(|thread| thread.join().unwrap());
-        assert!(node.engine.shutdown().is_err(), "round {round}");
+        assert!(node.shutdown().is_err(), "round {round}");
     }
 }
 
@@ -331,10 +308,10 @@ async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> 
 #[test]
 fn slow_core_delays_only_its_callers() {
     let node = Node::on_two_cores();
-    if node.engine.core_count() < 2 {
+    if node.engine().core_count() < 2 {
         return;
     }
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     let (fast_key, slow_key) = (&node.shard_keys(0, 1)[0], &node.shard_keys(1, 1)[0]);
     store.set(fast_key, "value").unwrap();
     let mut clients = connect_evenly(&node, 4);
@@ -357,7 +334,7 @@ fn slow_core_delays_only_its_callers() {
     });
     let (mut greedy, mut other) = (served.remove(0), served.remove(0));
     for client in [&mut greedy, &mut other] {
-        assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
+        assert_eq!(client.reply(), simple("PONG"));
     }
     // Send more bytes than may be outstanding to one core.
     let value = "v".repeat(8 << 20);
@@ -382,7 +359,7 @@ fn cores_are_pinned_as_configured() {
     let all = cpu_count();
     for (is_pinned, expected) in [(true, 1), (false, all)] {
         let node = Node::open(builder(SHAPES[1]).pinned(is_pinned));
-        let found = node.engine.handle().blocking().run_on("key", move |_| cpu_count());
+        let found = node.blocking().run_on("key", move |_| cpu_count());
         assert_eq!(found, Ok(expected));
         node.stop();
     }

@@ -7,10 +7,10 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 #[test]
 fn hashes_are_shared_with_clients_and_followers() {
     let node = Node::open(builder(SHAPES[1]).change_log(1 << 20));
-    let (store, mut client) = (node.engine.handle().blocking(), node.connect());
+    let (store, mut client) = (node.blocking(), node.connect());
     // These reads publish the key's absence for shared reads.
     assert_eq!([store.get("h"), store.get("h")], [Ok(None), Ok(None)]);
-    let (hash, mut changes) = (node.engine.handle().hash("h"), store.changes().unwrap());
+    let (hash, mut changes) = (node.handle().hash("h"), store.changes().unwrap());
     assert_eq!(store.wait(hash.set_all([("a", "1"), ("b", "x")])), Ok(2));
     assert_eq!((store.get("h"), store.exists("h")), (Err(Error::WrongType), Ok(true)));
     assert_eq!(client.cmd_text("HINCRBY h a 1"), "2");
@@ -22,13 +22,12 @@ fn hashes_are_shared_with_clients_and_followers() {
     assert_eq!((store.wait(hash.delete("a")), store.exists("h")), (Ok(true), Ok(false)));
     store.set("h", "string").unwrap();
     assert_eq!(store.wait(hash.get("a")), Err(Error::WrongType));
-    node.stop();
 }
 
 #[test]
 fn messages_pass_between_api_and_clients() {
     let node = Node::on_two_cores();
-    let handle = node.engine.handle();
+    let handle = node.handle();
     let (mut client, mut subscriber) = (node.connect(), node.connect());
     let store = handle.blocking();
     let mut news = store.wait(handle.subscribe_matching("news.*")).unwrap();
@@ -50,10 +49,9 @@ fn messages_pass_between_api_and_clients() {
 #[test]
 fn unread_subscription_is_cut_off() {
     let node = Node::open(with(builder(SHAPES[0]), "output_limit", "1MiB"));
-    let (handle, store) = (node.engine.handle(), node.engine.handle().blocking());
+    let (handle, store) = (node.handle(), node.blocking());
     let mut unread = store.wait(handle.subscribe("c")).unwrap();
     (0..5).for_each(|_| drop(store.wait(handle.publish("c", vec![0; 600_000]))));
     assert!(unread.is_cut_off());
     assert_eq!(std::iter::from_fn(|| unread.next_within(DEADLINE)).count(), 2);
-    node.stop();
 }

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use futures_lite::future::block_on;
 use gridkv::{Engine, Error, LocalCore, OpenError, Shard};
-use gridkv_tests::client::{Client, bulk, ok};
+use gridkv_tests::client::{Client, bulk};
 use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{SHAPES, builder, with};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::with_small_cache;
 
 /// Returns `true` if the core asks to be polled within `timeout`.
 fn wants_poll(core: &LocalCore, timeout: Duration) -> bool {
@@ -39,8 +41,8 @@ fn local_core_shares_keys_with_other_threads() {
                 let mut clients: Vec<_> = (0..4).map(|_| Client::connect(address)).collect();
                 for client in &mut clients {
                     assert_eq!(client.call(&["GET", &key]), bulk("12"));
-                    assert_eq!(client.call(&["SET", &key, "12"]), ok());
-                    assert_eq!(client.cmd("SET elsewhere 1"), ok());
+                    client.call_ok(&["SET", &key, "12"]);
+                    client.cmd_ok("SET elsewhere 1");
                 }
                 assert_eq!(store.append(&key, "345"), Ok(5));
             });
@@ -59,10 +61,7 @@ fn local_core_shares_keys_with_other_threads() {
 #[test]
 fn local_cores_writes_survive_reopening() {
     let directory = tempfile::tempdir().unwrap();
-    let open = || {
-        let builder = builder(SHAPES[1]).storage("file").data(directory.path());
-        with(builder, "cache", "1MiB")
-    };
+    let open = || with_small_cache(directory.path());
     let mut core = open().open_local().unwrap();
     let key = local_key(&core);
     let local = core.local().clone();

@@ -18,9 +18,14 @@ mod shutdown;
 
 use std::sync::mpsc::{Sender, channel};
 
-use gridkv::Handle;
-use gridkv_tests::node::Node;
+use gridkv::{Builder, Handle};
+use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::http_get;
+
+/// Returns a builder for a two-core node that keeps most of its values only on disk.
+fn with_small_cache(data: &std::path::Path) -> Builder {
+    with(builder(SHAPES[1]).storage("file").data(data), "cache", "1MiB")
+}
 
 /// Blocks the core of `key` with a closure until the returned sender sends or is dropped.
 fn block_core(handle: &Handle, key: &str) -> Sender<()> {
@@ -33,8 +38,7 @@ fn block_core(handle: &Handle, key: &str) -> Sender<()> {
 }
 
 fn clients_per_core(node: &Node) -> Vec<usize> {
-    let admin = node.engine.admin_address().expect("the node has an admin port");
-    let (_, metrics) = http_get(admin, "/metrics?per_core=1");
+    let (_, metrics) = http_get(node.admin(), "/metrics?per_core=1");
     let lines = metrics.lines().filter(|line| line.starts_with("gridkv_core_clients{"));
     lines.filter_map(|line| line.split(' ').nth(1)?.parse().ok()).collect()
 }

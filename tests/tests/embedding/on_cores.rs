@@ -8,18 +8,19 @@ use std::time::Duration;
 use futures_lite::future::block_on;
 use gridkv::{Engine, Error, Outcome, SetOptions, SetOutcome, Shard};
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::client::bulk;
+use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::wait_for;
+
+use crate::with_small_cache;
 
 #[test]
 fn tasks_and_clients_see_each_others_writes() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         let mut client = node.connect();
-        let store = node.engine.handle();
+        let store = node.handle();
         for key in node.key_per_shard() {
-            assert_eq!(client.call(&["SET", &key, "1"]), ok());
+            client.call_ok(&["SET", &key, "1"]);
             let name = key.clone();
             let task = store.spawn_on(key.clone(), |local| async move {
                 assert!(local.owns(&name));
@@ -37,7 +38,6 @@ fn tasks_and_clients_see_each_others_writes() {
             assert_eq!(client.call(&["GET", &key]), bulk("100"));
             assert_eq!(client.cmd("GET elsewhere"), bulk("too"));
         }
-        node.stop();
     }
 }
 
@@ -47,7 +47,7 @@ fn waiting_task_neither_blocks_nor_crosses_cores() {
     let node = Node::on_two_cores();
     let keys = node.key_per_shard();
     let (local_key, remote_key) = (keys[0].clone(), keys[1].clone());
-    let handle = node.engine.handle();
+    let handle = node.handle();
     let task = handle.spawn_on(local_key.clone(), |local| async move {
         let result = local.with(&remote_key, |_| ());
         while local.get(&local_key).await? != Some(b"go".to_vec()) {
@@ -58,50 +58,42 @@ fn waiting_task_neither_blocks_nor_crosses_cores() {
     let task = block_on(task).unwrap();
     let mut client = node.connect();
     for _ in 0..100 {
-        assert_eq!(client.call(&["SET", &keys[0], "wait"]), ok());
+        client.call_ok(&["SET", &keys[0], "wait"]);
     }
-    assert_eq!(client.call(&["SET", &keys[0], "go"]), ok());
+    client.call_ok(&["SET", &keys[0], "go"]);
     assert_eq!(block_on(task), Ok(Err(Error::WrongShard)));
-    node.stop();
 }
 
 /// A panic stops only the task itself, and a task keeps running after its handle is dropped.
 #[test]
 fn task_panics_alone_and_survives_dropped_handle() {
     let node = Node::on_one_core();
-    let store = node.engine.handle();
+    let store = node.handle();
     let task = store.spawn_on("key", |_| async { panic!("on purpose") });
-    assert_eq!(
-        block_on(async { task.await?.await }),
-        Err::<(), _>(Error::Panicked { message: "on purpose".into(), outcome: Outcome::Unknown })
-    );
+    let panicked = Error::Panicked { message: "on purpose".into(), outcome: Outcome::Unknown };
+    assert_eq!(block_on(async { task.await?.await }), Err::<(), _>(panicked));
     drop(block_on(store.spawn_on("key", |local| async move { local.set("key", "value").await })));
     let mut client = node.connect();
     wait_for("it is written", || client.cmd("GET key") == bulk("value"));
-    assert!(node.engine.handle().stopped_cores().is_empty());
-    node.stop();
+    assert!(node.handle().stopped_cores().is_empty());
 }
 
 /// A blocking call on a core would deadlock, because the core would wait for itself.
 #[test]
 fn call_that_blocks_is_refused_on_a_core() {
     let node = Node::on_one_core();
-    let (store, blocking) = (node.engine.handle(), node.engine.handle().blocking());
+    let (store, blocking) = (node.handle(), node.blocking());
     let other = blocking.clone();
     assert_eq!(blocking.run_on("key", move |_| other.get("key")), Ok(Err(Error::OnCore)));
     let task = store.spawn_on("key", |_| async move { blocking.get("key") });
     assert_eq!(block_on(async { task.await?.await? }), Err(Error::OnCore));
-    node.stop();
 }
 
 /// A task's writes are on disk by the time they are acknowledged.
 #[test]
 fn tasks_writes_are_durable_when_reported() {
     let directory = tempfile::tempdir().unwrap();
-    let open = || {
-        let builder = builder(SHAPES[1]).storage("file").data(directory.path());
-        with(builder, "cache", "1MiB").open().unwrap()
-    };
+    let open = || with_small_cache(directory.path()).open().unwrap();
     let engine = open();
     let store = engine.handle();
     let task = store.spawn_on("key:0", |local| async move {
@@ -162,7 +154,7 @@ fn service_runs_on_each_core_until_engine_stops() {
 #[test]
 fn panicking_task_leaves_the_shard_unchanged() {
     let node = Node::on_one_core();
-    let store = node.engine.handle();
+    let store = node.handle();
     let task = store.spawn_on("key", |local| async move {
         let write = |shard: &mut Shard| {
             shard.set(b"key", b"half")?;
@@ -171,16 +163,13 @@ fn panicking_task_leaves_the_shard_unchanged() {
         };
         local.with("key", |shard| shard.transaction(write))
     });
-    assert_eq!(
-        block_on(async { task.await?.await }),
-        Err(Error::Panicked { message: "on purpose".into(), outcome: Outcome::Unknown })
-    );
+    let panicked = Error::Panicked { message: "on purpose".into(), outcome: Outcome::Unknown };
+    assert_eq!(block_on(async { task.await?.await }), Err(panicked));
     let mut client = node.connect();
     assert_eq!(client.cmd("GET key"), Value::Null);
-    assert_eq!(client.cmd("SET key whole"), ok());
+    client.cmd_ok("SET key whole");
     let store = store.blocking();
     assert_eq!(store.run_on("key", |shard| shard.get(b"key").map(|it| it.is_some())), Ok(Ok(true)));
-    node.stop();
 }
 
 /// The core is busy running the task, so it could never reply.

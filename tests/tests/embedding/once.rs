@@ -1,7 +1,6 @@
 //! Idempotent calls with a request ID, and the visibility of their stored replies.
 
 use gridkv::{Change, Condition, Error, Expiry, OnceRefusal, SetOptions, Update};
-use gridkv_tests::client::ok;
 use gridkv_tests::data::{on_disk, reopened};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 
@@ -73,8 +72,8 @@ fn id_grants_no_permissions_and_publishes_once() {
     }
     client.cmd("PUBLISH c end");
     assert_eq!(subscriber.reply_text(), "message c end");
-    assert_eq!(client.cmd("ACL SETUSER it on >secret ~own +@all -append"), ok());
-    assert_eq!(client.cmd("AUTH it secret"), ok());
+    client.cmd_ok("ACL SETUSER it on >secret ~own +@all -append");
+    client.cmd_ok("AUTH it secret");
     assert_eq!(client.cmd_text("GRIDKV ONCE id INCR own"), "1");
     for request in ["GRIDKV ONCE id INCR other", "GRIDKV ONCE new APPEND own x"] {
         assert!(client.cmd_error(request).starts_with("NOPERM"), "{request}");
@@ -82,5 +81,4 @@ fn id_grants_no_permissions_and_publishes_once() {
     let script = "return redis.call('append', KEYS[1], 'x')";
     client.call(&["GRIDKV", "ONCE", "new", "EVAL", script, "1", "own"]);
     assert_eq!(client.cmd_text("GET own"), "1");
-    node.stop();
 }

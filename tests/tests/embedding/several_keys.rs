@@ -1,8 +1,10 @@
 //! Embedded API calls that write several keys atomically.
 
 use futures_lite::future::block_on;
-use gridkv::{Engine, Error, Shard};
-use gridkv_tests::node::{SHAPES, builder, with};
+use gridkv::{Error, Shard};
+use gridkv_tests::node::{SHAPES, builder};
+
+use crate::with_small_cache;
 
 const ACCOUNT_COUNT: usize = 400;
 const INITIAL_BALANCE: i64 = 100;
@@ -54,10 +56,7 @@ fn transfers_conserve_the_total() {
     const TRANSFER_COUNT: usize = 500;
     const TOTAL: i64 = INITIAL_BALANCE * ACCOUNT_COUNT as i64;
     let directory = tempfile::tempdir().unwrap();
-    let open = || -> Engine {
-        let builder = builder(SHAPES[1]).storage("file").data(directory.path());
-        with(builder, "cache", "1MiB").open().unwrap()
-    };
+    let open = || with_small_cache(directory.path()).open().unwrap();
     let engine = open();
     let store = engine.handle();
     let blocking = store.blocking();
@@ -70,11 +69,7 @@ fn transfers_conserve_the_total() {
                 let mut rng = fastrand::Rng::with_seed(seed);
                 let results =
                     (0..TRANSFER_COUNT).map(|_| blocking.transaction("{bank}", transfer(&mut rng)));
-                results
-                    .filter(|result| {
-                        result.as_ref().is_err_and(|it| *it == TransferError::Overdrawn)
-                    })
-                    .count()
+                results.filter(|result| *result == Err(TransferError::Overdrawn)).count()
             })
         });
         let threads: Vec<_> = threads.collect();

@@ -20,7 +20,7 @@ fn reads_need_no_core() {
     for storage in ["memory", "file", "lsm"] {
         let directory = tempfile::tempdir().unwrap();
         let node = Node::open(builder(SHAPES[0]).storage(storage).data(directory.path()));
-        let (store, blocking) = (node.engine.handle(), node.engine.handle().blocking());
+        let (store, blocking) = (node.handle(), node.blocking());
         blocking.set("key", "value").unwrap();
         assert_eq!(blocking.get_many(["absent"]), Ok(vec![None]));
         let record = blocking.run_on("", |shard| shard.get_versioned(b"key")).unwrap().unwrap();
@@ -43,13 +43,12 @@ fn reads_need_no_core() {
 #[test]
 fn reader_checks_the_expiry_itself() {
     let node = Node::on_one_core();
-    let store = node.engine.handle();
+    let store = node.handle();
     let options = SetOptions::default().with_expiry(Expiry::After(Duration::from_millis(100)));
     store.blocking().set_with("key", "value", options).unwrap();
     let release = block_core(&store, "");
     wait_for("the key has expired", || poll_now(store.exists("key")) != Some(true));
     drop(release);
-    node.stop();
 }
 
 /// The permissions table has a request for every command. `KEYS` lists the keys that those requests
@@ -60,7 +59,7 @@ fn every_command_invalidates_the_keys_it_changes() {
     let table = include_str!("../../tables/rights.txt").lines().filter(|it| it.contains("@write"));
     let requests = table.filter_map(|line| Some(line.get(5..)?.split_once(" | ")?.0));
     let node = Node::start(SHAPES[2]);
-    let (store, mut client) = (node.engine.handle().blocking(), node.connect());
+    let (store, mut client) = (node.blocking(), node.connect());
     let mut changed_count = 0;
     for request in requests.chain(["EVAL redis.call([[set]],KEYS[1],2) 2 k k1"]) {
         for (has_values, is_multi) in [(true, false), (false, false), (true, true)] {
@@ -76,19 +75,17 @@ fn every_command_invalidates_the_keys_it_changes() {
         }
     }
     assert!(changed_count > 80, "{changed_count}");
-    node.stop();
 }
 
 #[test]
 fn eviction_counts_samples_as_uses() {
     let node = Node::open(builder(SHAPES[0]).max_memory(1 << 20, Eviction::Lfu));
-    let (store, mut client) = (node.engine.handle().blocking(), node.connect());
+    let (store, mut client) = (node.blocking(), node.connect());
     store.set("hot", "value").unwrap();
     assert_eq!(client.cmd("OBJECT FREQ hot"), Value::Integer(1));
     assert!((0..200_000).all(|_| store.exists("hot") == Ok(true)));
     assert!(matches!(client.cmd("OBJECT FREQ hot"), Value::Integer(7..)));
     assert!((150_000..250_000).contains(&store.stats().unwrap().shared_read_count));
-    node.stop();
 }
 
 /// The states of a key are numbered in increasing order. In odd states, the key has a value.
@@ -110,7 +107,7 @@ fn value_of(state: u64) -> Vec<u8> {
 #[expect(clippy::unwrap_used, reason = "it is the body of two tests")]
 fn check_registers(node: Node, evicts: bool) {
     let read_count = std::env::var("SHARED_READS").map_or(600_000, |it| it.parse().unwrap());
-    let store = node.engine.handle().blocking();
+    let store = node.blocking();
     let registers: [Register; 16] = Default::default();
     let read = |key: u8| {
         let Register { started, observed } = &registers[usize::from(key)];
@@ -155,7 +152,7 @@ fn check_registers(node: Node, evicts: bool) {
                 _ => store.set([key], value_of(state)).unwrap(),
             }
             written.iter().for_each(|it| {
-                it.observed.store(it.started.load(Ordering::SeqCst), Ordering::SeqCst)
+                it.observed.store(it.started.load(Ordering::SeqCst), Ordering::SeqCst);
             });
         }
     });

@@ -3,30 +3,26 @@
 use futures_lite::future::{block_on, poll_once};
 use gridkv::{Error, ShutdownError};
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{encode, ok};
+use gridkv_tests::client::{encode, ok, simple};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::wait_for;
+use gridkv_tests::{wait_for, wait_for_some};
 
 use crate::{block_core, clients_per_core};
 
 /// Returns the core that serves the only client.
 fn core_of_client(node: &Node) -> u16 {
-    let mut core = None;
-    wait_for("the client is served", || {
-        core = clients_per_core(node).iter().position(|count| *count == 1);
-        core.is_some()
-    });
-    core.and_then(|core| u16::try_from(core).ok()).expect("a core has the client")
+    let find_core = || clients_per_core(node).iter().position(|count| *count == 1);
+    u16::try_from(wait_for_some("the client is served", find_core)).expect("there are two cores")
 }
 
 /// The other core still stops, and the server would exit with an error.
 #[test]
 fn shutdown_names_a_hung_core_and_ends() {
     let node = Node::on_two_cores();
-    if node.engine.core_count() < 2 {
+    if node.engine().core_count() < 2 {
         return;
     }
-    let store = node.engine.handle();
+    let store = node.handle();
     let (hung, healthy) = (node.shard_keys(0, 1).remove(0), node.shard_keys(1, 1).remove(0));
     block_on(store.set(&healthy, "value")).unwrap();
     let release = block_core(&store, &hung);
@@ -35,7 +31,7 @@ fn shutdown_names_a_hung_core_and_ends() {
     for call in &mut calls {
         assert_eq!(block_on(poll_once(call)), None);
     }
-    let error = node.engine.shutdown().unwrap_err();
+    let error = node.shutdown().unwrap_err();
     assert_eq!(error, ShutdownError { panicked: Vec::new(), hung: vec![0] });
     assert_eq!(error.to_string(), "did not stop in time: core 0");
     drop(release);
@@ -50,7 +46,7 @@ fn shutdown_names_a_hung_core_and_ends() {
 #[test]
 fn shutdown_completes_multi_step_commands() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
-    if node.engine.core_count() < 2 {
+    if node.engine().core_count() < 2 {
         return;
     }
     let mut client = node.connect();
@@ -58,15 +54,15 @@ fn shutdown_completes_multi_step_commands() {
     let (from, to) = (node.shard_keys(core, 1).remove(0), node.shard_keys(1 - core, 1).remove(0));
     // Use another key for probing, because requests for a key that is being renamed must wait.
     let other = node.shard_keys(core, 2).remove(1);
-    assert_eq!(client.call(&["SET", &from, "value"]), ok());
+    client.call_ok(&["SET", &from, "value"]);
 
     // The other core is blocked until it is released.
-    let store = node.engine.handle();
+    let store = node.handle();
     let release = block_core(&store, &to);
     client.send_raw(&[encode(&["PING"]), encode(&["RENAME", &from, &to])].concat());
-    assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
+    assert_eq!(client.reply(), simple("PONG"));
 
-    let stopping = std::thread::spawn(move || node.engine.shutdown());
+    let stopping = std::thread::spawn(move || node.shutdown());
     wait_for("the engine takes no calls", || store.blocking().get(&other) == Err(Error::Closed));
     release.send(()).unwrap();
     assert_eq!(client.reply(), ok());
@@ -76,7 +72,7 @@ fn shutdown_completes_multi_step_commands() {
 #[test]
 fn shutdown_completes_a_multi_step_transaction() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
-    if node.engine.core_count() < 2 {
+    if node.engine().core_count() < 2 {
         return;
     }
     let mut client = node.connect();
@@ -86,11 +82,11 @@ fn shutdown_completes_a_multi_step_transaction() {
     for line in ["MULTI", &format!("INCR {local_key}"), "DBSIZE", &format!("INCR {local_key}")] {
         client.cmd(line);
     }
-    let store = node.engine.handle().blocking();
-    let release = block_core(&node.engine.handle(), &remote_key);
+    let store = node.blocking();
+    let release = block_core(&node.handle(), &remote_key);
     client.send(&["EXEC"]);
     wait_for("the first step has run", || store.get(&local_key).unwrap().is_some());
-    let stopping = std::thread::spawn(move || node.engine.shutdown());
+    let stopping = std::thread::spawn(move || node.shutdown());
     wait_for("the engine takes no calls", || store.get(&local_key) == Err(Error::Closed));
     release.send(()).unwrap();
     assert_eq!(client.reply(), Value::Array([1, 1, 2].map(Value::Integer).into()));

@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ReadEnd, bulk, encode, ok};
+use gridkv_tests::client::{Client, ReadEnd, bulk, encode, error_text, ok, simple};
 use gridkv_tests::node::{Node, SHAPES};
+use gridkv_tests::process::eprint_line;
 use gridkv_tests::program::Program;
 use gridkv_tests::seed;
-
-use crate::support::{pong, start_node};
 
 /// Sends bytes and returns everything that the node replies before it closes the connection.
 fn reply_before_close(mut client: Client, bytes: &[u8]) -> String {
@@ -59,7 +58,7 @@ fn malformed_request_gets_an_error_and_close() {
     // These are empty requests, not errors.
     let mut client = node.connect();
     client.send_raw(b"\r\n   \r\n*0\r\n*-1\r\n*-5\r\nPING\r\n");
-    assert_eq!(client.reply(), pong());
+    assert_eq!(client.reply(), simple("PONG"));
     node.stop();
 }
 
@@ -68,10 +67,8 @@ fn malformed_request_gets_an_error_and_close() {
 fn http_request_is_closed_before_its_body() {
     let node = Node::on_one_core();
     for head in ["POST / HTTP/1.1", "post / HTTP/1.1", "GET / HTTP/1.1\r\nhost: node"] {
-        let reply = reply_before_close(
-            node.connect(),
-            format!("{head}\r\n\r\nSET key value\r\n").as_bytes(),
-        );
+        let request = format!("{head}\r\n\r\nSET key value\r\n");
+        let reply = reply_before_close(node.connect(), request.as_bytes());
         assert!(reply.ends_with("not HTTP\r\n"), "{reply}");
     }
     assert_eq!(node.connect().cmd("EXISTS key"), Value::Integer(0));
@@ -80,9 +77,7 @@ fn http_request_is_closed_before_its_body() {
 
 #[test]
 fn noise_never_stops_the_node() {
-    let seed = seed(0xbad);
-    gridkv_tests::process::eprint_line(&format!("SEED={seed:#x}"));
-    let mut rng = Rng::with_seed(seed);
+    let mut rng = Rng::with_seed(seed(0xbad));
     let node = Node::on_two_cores();
     let fragments = "*3\r\n|$3\r\n|SET\r\n|$1\r\n|k\r\n|\r\n|GET k|*1\r\n$4\r\nPING\r\n|*-1\r\n|\
                   $0\r\n\r\n|\"|'|*|\0";
@@ -102,14 +97,14 @@ fn noise_never_stops_the_node() {
         let (_, end) = client.read_to_end();
         assert_ne!(end, ReadEnd::TimedOut);
     }
-    assert_eq!(node.connect().cmd("PING"), pong());
+    assert_eq!(node.connect().cmd("PING"), simple("PONG"));
     node.stop();
 }
 
 /// An oversized key or value is rejected based on its length header alone.
 #[test]
 fn oversized_argument_is_refused_by_its_header() {
-    let node = start_node(SHAPES[1], &[("max_value", "1MiB")]);
+    let node = Node::start_with(SHAPES[1], &[("max_value", "1MiB")]);
     let key_error = "-ERR key of 65537 bytes is longer than the 65536 allowed\r\n";
     for header in [
         "*2\r\n$3\r\nGET\r\n$65537\r\n",
@@ -128,43 +123,35 @@ fn oversized_argument_is_refused_by_its_header() {
     // The longest allowed key is accepted.
     let mut client = node.connect();
     let (key, value) = ("k".repeat(65_536), "v".repeat(1 << 20));
-    assert_eq!(client.call(&["SET", &key, &value]), ok());
+    client.call_ok(&["SET", &key, &value]);
     assert_eq!(client.call(&["GET", &key]), bulk(&value));
     assert_eq!(client.call(&["STRLEN", &key]), Value::Integer(1 << 20));
-    assert_eq!(
-        client.call(&["APPEND", &key, "x"]),
-        Value::Error(b"ERR string exceeds maximum allowed size (max_value)".to_vec())
-    );
+    let error = error_text(&client.call(&["APPEND", &key, "x"]));
+    assert_eq!(error, "ERR string exceeds maximum allowed size (max_value)");
     assert_eq!(client.call(&["STRLEN", &key]), Value::Integer(1 << 20));
     node.stop();
 }
 
 #[test]
 fn unauthenticated_client_has_tight_request_limits() {
-    let node = start_node(SHAPES[1], &[("password", "secret")]);
+    let node = Node::start_with(SHAPES[1], &[("password", "secret")]);
     let mut client = node.connect();
     assert_eq!(client.cmd_error("GET k"), "NOAUTH Authentication required.");
     assert_eq!(client.cmd_error("DBSIZE"), "NOAUTH Authentication required.");
-    assert!(client.cmd_error("HELLO 3").starts_with("NOAUTH HELLO must be called"));
-    assert_eq!(
-        client.cmd_error("AUTH wrong"),
-        "WRONGPASS invalid username-password pair or user is disabled."
-    );
-    assert!(client.cmd_error("AUTH other secret").starts_with("WRONGPASS"));
-    assert_eq!(
-        reply_before_close(node.connect(), b"*11\r\n"),
-        "-ERR Protocol error: unauthenticated multibulk length\r\n"
-    );
-    assert_eq!(
-        reply_before_close(node.connect(), b"*2\r\n$4\r\nAUTH\r\n$16385\r\n"),
-        "-ERR Protocol error: unauthenticated bulk length\r\n"
-    );
+    client.assert_error("HELLO 3", "NOAUTH HELLO must be called");
+    let error = client.cmd_error("AUTH wrong");
+    assert_eq!(error, "WRONGPASS invalid username-password pair or user is disabled.");
+    client.assert_error("AUTH other secret", "WRONGPASS");
+    let reply = reply_before_close(node.connect(), b"*11\r\n");
+    assert_eq!(reply, "-ERR Protocol error: unauthenticated multibulk length\r\n");
+    let reply = reply_before_close(node.connect(), b"*2\r\n$4\r\nAUTH\r\n$16385\r\n");
+    assert_eq!(reply, "-ERR Protocol error: unauthenticated bulk length\r\n");
     // Send both in one packet: the request after `AUTH` must be parsed with the wider limits.
     let value = "v".repeat(20_000);
     client.send_raw(&[encode(&["AUTH", "secret"]), encode(&["SET", "k", &value])].concat());
     assert_eq!(client.reply(), ok());
     assert_eq!(client.reply(), ok());
-    assert_eq!(client.cmd("RESET"), Value::Simple(b"RESET".to_vec()));
+    assert_eq!(client.cmd("RESET"), simple("RESET"));
     assert_eq!(client.cmd_error("GET k"), "NOAUTH Authentication required.");
     assert!(matches!(client.cmd("HELLO 2 AUTH default secret"), Value::Array(_)));
     assert_eq!(client.cmd("GET k"), bulk(&value));
@@ -175,7 +162,7 @@ fn unauthenticated_client_has_tight_request_limits() {
 fn memory_follows_arrived_not_announced_bytes() {
     let program = Program::start(&["--max-value", "512MiB"]);
     let mut first = program.connect();
-    assert_eq!(first.cmd("PING"), pong());
+    assert_eq!(first.cmd("PING"), simple("PONG"));
     let before = program.resident_bytes();
     let mut clients = Vec::new();
     for number in 0..300 {
@@ -200,7 +187,7 @@ fn many_partial_requests_block_no_client() {
     // Each connection also uses a descriptor in this process, so the count depends on its limit.
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let count = usize::try_from(limit.unwrap_or(u64::MAX) / 3).unwrap_or(usize::MAX).min(2_000);
-    gridkv_tests::process::eprint_line(&format!("{count} half-written requests"));
+    eprint_line(&format!("{count} half-written requests"));
     let program = Program::start(&[]);
     let before = program.resident_bytes();
     let mut partial_clients: Vec<Client> = (0..count).map(|_| program.connect()).collect();
@@ -210,7 +197,7 @@ fn many_partial_requests_block_no_client() {
     }
     let mut client = program.connect();
     for number in 0..200 {
-        assert_eq!(client.call(&["SET", "other", &number.to_string()]), ok());
+        client.call_ok(&["SET", "other", &number.to_string()]);
     }
     let growth = program.resident_bytes().saturating_sub(before);
     assert!(growth < (count as u64) * (16 << 10), "{growth} bytes for {count} connections");
@@ -226,7 +213,7 @@ fn many_partial_requests_block_no_client() {
 
 #[test]
 fn total_size_of_partial_requests_is_bounded() {
-    let node = start_node(SHAPES[0], &[("input_limit", "4MiB")]);
+    let node = Node::start_with(SHAPES[0], &[("input_limit", "4MiB")]);
     let chunk = vec![b'x'; 1 << 20];
     let (sender, refusals) = mpsc::channel();
     thread::scope(|scope| {
@@ -244,7 +231,7 @@ fn total_size_of_partial_requests_is_bounded() {
         for _ in 0..5 {
             assert!(refusals.recv_timeout(Duration::from_secs(20)).unwrap());
         }
-        assert_eq!(node.connect().cmd("PING"), pong());
+        assert_eq!(node.connect().cmd("PING"), simple("PONG"));
         node.stop();
         assert!((0..3).all(|_| !refusals.recv().unwrap()));
     });

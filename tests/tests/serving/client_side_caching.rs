@@ -3,35 +3,27 @@
 
 use std::collections::BTreeSet;
 
-use gridkv_tests::client::{Client, ok};
+use gridkv_tests::client::Client;
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::retry_on_stall;
 
-use crate::support::start_node;
-
 fn tracking_client(node: &Node, options: &str) -> Client {
     let mut client = node.connect();
     client.cmd("HELLO 3");
-    assert_eq!(client.cmd(format!("CLIENT TRACKING ON {options}").trim_end()), ok());
+    client.cmd_ok(format!("CLIENT TRACKING ON {options}").trim_end());
     client
 }
 
 #[test]
 fn each_kind_of_change_invalidates() {
+    const CHANGES: [&str; 7] =
+        ["SET @ 1", "INCR @", "EXPIRE @ 900", "RENAME @ x", "HSET @ a 1", "HSET @ a 2", "DEL @"];
     let temp_dir = tempfile::tempdir().unwrap();
     for node in [Node::on_two_cores(), Node::open(on_disk(SHAPES[1], temp_dir.path()))] {
         let (mut cache, mut writer) = (tracking_client(&node, ""), node.connect());
         for key in node.key_per_shard() {
-            for change in [
-                "SET @ 1",
-                "INCR @",
-                "EXPIRE @ 900",
-                "RENAME @ x",
-                "HSET @ a 1",
-                "HSET @ a 2",
-                "DEL @",
-            ] {
+            for change in CHANGES {
                 cache.cmd(&format!("EXISTS {key}"));
                 writer.cmd(&change.replace('@', &key));
                 assert_eq!(cache.reply_text(), format!("invalidate {key}"), "{change}");
@@ -54,17 +46,15 @@ fn expiry_of_keys_and_fields_invalidates() {
         writer.cmd("HSETEX h PX 500 FIELDS 1 goes 2");
         let mut cache = tracking_client(&node, "");
         assert_eq!([cache.cmd_text("GET k"), cache.cmd_text("HGET h goes")], ["v", "2"]);
-        assert_eq!(
-            BTreeSet::from([cache.reply_text(), cache.reply_text()]),
-            ["invalidate h", "invalidate k"].map(String::from).into()
-        );
+        let pushes = BTreeSet::from([cache.reply_text(), cache.reply_text()]);
+        assert_eq!(pushes, ["invalidate h", "invalidate k"].map(String::from).into());
         node.stop();
     });
 }
 
 #[test]
 fn eviction_invalidates() {
-    let node = start_node(SHAPES[0], &[("max_memory", "8MiB"), ("eviction", "allkeys-lru")]);
+    let node = Node::start_with(SHAPES[0], &[("max_memory", "8MiB"), ("eviction", "allkeys-lru")]);
     let (mut writer, value) = (node.connect(), "v".repeat(50_000));
     writer.call(&["SET", "k", &value]);
     let mut cache = tracking_client(&node, "");
@@ -100,7 +90,7 @@ fn options_choose_the_keys() {
         writer.cmd("SET {t}b v");
         assert_eq!(cache.reply_text(), "invalidate {t}b", "{options}");
     }
-    assert_eq!(writer.cmd("ACL SETUSER app on nopass ~{t}b +@all"), ok());
+    writer.cmd_ok("ACL SETUSER app on nopass ~{t}b +@all");
     let mut cache = tracking_client(&node, "BCAST");
     cache.cmd("AUTH app x");
     writer.cmd("MSET {t}a v {t}b v");
@@ -111,8 +101,7 @@ fn options_choose_the_keys() {
         ("PREFIX a", "ERR PREFIX option requires BCAST"),
         ("BCAST REDIRECT 9999", "ERR The client ID you want redirect to does not exist"),
     ] {
-        let error = cache.cmd_error(&format!("CLIENT TRACKING ON {options}"));
-        assert!(error.starts_with(expected), "{options}");
+        cache.assert_error(&format!("CLIENT TRACKING ON {options}"), expected);
     }
     node.stop();
 }

@@ -3,14 +3,12 @@
 
 use std::net::SocketAddr;
 
-use gridkv_tests::client::{Client, ok, text};
+use gridkv_tests::client::{Client, text};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, Shape, with};
 use gridkv_tests::redis::Redis;
 use gridkv_tests::script::{MatchKind, Scenario, Step, parse, render};
 use gridkv_tests::wait_for;
-
-use crate::support::start_node;
 
 const TABLES: [(&str, &str); 10] = [
     ("once.txt", include_str!("../../tables/once.txt")),
@@ -26,14 +24,14 @@ const TABLES: [(&str, &str); 10] = [
 ];
 
 fn start(shape: Shape) -> Node {
-    start_node(shape, &[("debug_commands", "true")])
+    Node::start_with(shape, &[("debug_commands", "true")])
 }
 
 /// Returns a new connection to an empty store, once it is the only connection.
 fn connect_and_flush(address: SocketAddr) -> Client {
     let mut client = Client::connect(address);
     wait_for("earlier clients are gone", || text(&client.cmd("CLIENT LIST")).lines().count() == 1);
-    assert_eq!(client.cmd("FLUSHALL"), ok());
+    client.cmd_ok("FLUSHALL");
     client
 }
 
@@ -133,10 +131,8 @@ fn diff_with_redis(file: &str, scenario: &Scenario, addresses: [SocketAddr; 2]) 
             step.replies.iter().zip(our_replies.iter().zip(&their_replies))
         {
             if !expected.are_equivalent(our, their) {
-                diffs.push(format!(
-                    "{}\n   ours {our}\n  theirs {their}",
-                    describe_step(file, step)
-                ));
+                let location = describe_step(file, step);
+                diffs.push(format!("{location}\n   ours {our}\n  theirs {their}"));
             }
         }
     }
@@ -158,10 +154,9 @@ fn info_follows_config_set() {
     let node = start(SHAPES[1]);
     let mut client = node.connect();
     let changes = "CONFIG SET maxmemory 100mb maxmemory-policy allkeys-lfu maxclients 77";
-    assert_eq!(client.cmd(changes), ok());
+    client.cmd_ok(changes);
     let report = text(&client.cmd("INFO"));
     for line in ["maxmemory:104857600", "maxmemory_policy:allkeys-lfu", "maxclients:77"] {
         assert!(report.lines().any(|it| it == line), "{line} is not in {report}");
     }
-    node.stop();
 }

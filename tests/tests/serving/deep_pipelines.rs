@@ -5,12 +5,13 @@
 use std::time::{Duration, Instant};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, encode, ok};
+use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, simple};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::node::SHAPES;
+use gridkv_tests::data::temp_path;
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::{retry_on_stall, wait_for};
 
-use crate::support::{info, start_node};
+use crate::info;
 
 const VALUE_BYTES: usize = 20_000;
 
@@ -32,7 +33,7 @@ fn send_all_then_read(client: &mut Client, keys: &[String]) {
         if round % 50 == 0 {
             requests
                 .extend([encode(&["MULTI"]), encode(&["GET", key]), encode(&["EXEC"])].concat());
-            let queued = Value::Simple(b"QUEUED".to_vec());
+            let queued = simple("QUEUED");
             expected.extend([ok(), queued, Value::Array(vec![found()])]);
         }
     }
@@ -45,10 +46,9 @@ fn send_all_then_read(client: &mut Client, keys: &[String]) {
 #[test]
 fn pipeline_may_be_written_before_reading() {
     for shape in SHAPES {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let socket = temp_dir.path().join("socket");
+        let (_root, socket) = temp_path("socket");
         let listen = format!("127.0.0.1:0,unix:{}", socket.display());
-        let node = start_node(shape, &[("listen", &listen)]);
+        let node = Node::start_with(shape, &[("listen", &listen)]);
         send_all_then_read(&mut node.connect(), &node.key_per_shard());
         send_all_then_read(&mut Client::connect_unix(&socket), &node.key_per_shard());
         node.stop();
@@ -58,7 +58,7 @@ fn pipeline_may_be_written_before_reading() {
 #[test]
 fn whole_pipeline_may_be_written_first_in_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--request-timeout 15s"));
-    let keys: Vec<String> = (0..8).map(|number| format!("key:{number}")).collect();
+    let keys = numbered_keys(8);
     send_all_then_read(&mut cluster.members[1].connect(), &keys);
 }
 
@@ -67,13 +67,11 @@ fn whole_pipeline_may_be_written_first_in_cluster() {
 #[test]
 fn non_reading_clients_delay_no_other() {
     retry_on_stall(|| {
-        let node = start_node(SHAPES[1], &[("waiting_limit", "8MiB")]);
+        let node = Node::start_with(SHAPES[1], &[("waiting_limit", "8MiB")]);
         let mut other = node.connect();
         let value = "v".repeat(1 << 20);
         let keys = node.key_per_shard();
-        for key in &keys {
-            assert_eq!(other.call(&["SET", key, &value]), ok());
-        }
+        other.set_each(&keys, &value);
         let requests: Vec<u8> =
             (0..64).flat_map(|at| encode(&["GET", &keys[at % keys.len()]])).collect();
         let mut non_readers = [(); 8].map(|()| node.connect());
@@ -93,7 +91,7 @@ fn non_reading_clients_delay_no_other() {
 #[test]
 fn long_sending_client_is_not_cut_off() {
     retry_on_stall(|| {
-        let node = start_node(SHAPES[1], &[("output_timeout", "400ms")]);
+        let node = Node::start_with(SHAPES[1], &[("output_timeout", "400ms")]);
         let mut client = node.connect();
         let echo = encode(&["ECHO", &"v".repeat(100_000)]);
         let (started_at, mut count) = (Instant::now(), 0);

@@ -3,18 +3,13 @@
 use std::time::Duration;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{ok, text};
+use gridkv_tests::client::{report_field, text};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::http_get;
 use gridkv_tests::{retry_on_stall, wait_for};
 
-use crate::support::start_node;
-
 fn metric(node: &Node, series: &str) -> f64 {
-    let (_, metrics) =
-        http_get(node.engine.admin_address().expect("the admin port is on"), "/metrics");
-    let value = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-    value.and_then(|value| value.parse().ok()).expect("the series exists")
+    report_field(&http_get(node.admin(), "/metrics").1, series)
 }
 
 /// Returns the longest event loop iteration for a cause, in seconds, as reported by the metrics.
@@ -27,8 +22,8 @@ fn longest_tick(node: &Node, cause: &str) -> f64 {
 fn long_iteration_is_reported_with_its_cause() {
     retry_on_stall(|| {
         for shape in SHAPES {
-            let node = start_node(shape, &[("admin", "127.0.0.1:0")]);
-            let store = node.engine.handle().blocking();
+            let node = Node::start_with(shape, &[("admin", "127.0.0.1:0")]);
+            let store = node.blocking();
             let stall = Duration::from_millis(200);
             store.run_on("key", move |_| std::thread::sleep(stall)).unwrap();
             // The closure's result is returned during the iteration, which is recorded only when it
@@ -41,42 +36,36 @@ fn long_iteration_is_reported_with_its_cause() {
                 assert!(longest_tick(&node, "turn") >= stall.as_secs_f64());
             }
             let report = text(&node.connect().cmd("INFO turns"));
-            let line =
-                report.lines().find_map(|it| it.strip_prefix("gridkv_turn_usec_max_mailbox:"));
-            assert!(line.expect("the field exists").parse::<u128>().unwrap() >= stall.as_micros());
+            let longest_micros: u128 = report_field(&report, "gridkv_turn_usec_max_mailbox");
+            assert!(longest_micros >= stall.as_micros());
             // The iteration is not attributed to unrelated causes.
             assert!(longest_tick(&node, "timers") < stall.as_secs_f64());
-            node.stop();
         }
     });
 }
 
 #[test]
 fn multi_step_commands_are_timed() {
-    let node = start_node(SHAPES[0], &[("admin", "127.0.0.1:0")]);
+    let node = Node::start_with(SHAPES[0], &[("admin", "127.0.0.1:0")]);
     assert_eq!(node.connect().cmd("KEYS *"), Value::Array(Vec::new()));
     assert!(longest_tick(&node, "tasks") > 0.0);
-    node.stop();
 }
 
 #[test]
 fn request_wait_time_is_reported_by_reason() {
     let data = tempfile::tempdir().unwrap();
     let path = data.path().to_str().unwrap();
-    let node =
-        start_node(SHAPES[1], &[("storage", "file"), ("data", path), ("admin", "127.0.0.1:0")]);
+    let options = [("storage", "file"), ("data", path), ("admin", "127.0.0.1:0")];
+    let node = Node::start_with(SHAPES[1], &options);
     let waited =
         |reason: &str| metric(&node, &format!("gridkv_wait_seconds_total{{for=\"{reason}\"}}"));
     assert_eq!(["core", "disk", "log", "nodes"].map(waited), [0.0; 4]);
     let mut client = node.connect();
-    for key in node.key_per_shard() {
-        assert_eq!(client.call(&["SET", &key, "value"]), ok());
-    }
+    client.set_each(&node.key_per_shard(), "value");
     // With two cores, one of the keys belongs to the client's core and one to the other core.
     wait_for("a write has waited for its log", || waited("log") > 0.0);
     wait_for("a request has waited for a core", || {
-        node.engine.core_count() == 1 || waited("core") > 0.0
+        node.engine().core_count() == 1 || waited("core") > 0.0
     });
     assert_eq!(waited("nodes"), 0.0);
-    node.stop();
 }

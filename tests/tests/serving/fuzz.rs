@@ -9,11 +9,9 @@ use std::net::{Shutdown, TcpStream};
 
 use fastrand::Rng;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, encode, text};
+use gridkv_tests::client::{Client, encode, integer, items, text};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::Program;
-
-use crate::support::start_node;
 
 /// Commands that stop the node, block it, or wait for a caller-specified time.
 const EXCLUDED: [&str; 7] =
@@ -35,14 +33,10 @@ type CommandSpec = (Vec<String>, i64);
 
 /// Collects the commands that a node lists.
 fn collect_commands(commands: &Value, specs: &mut Vec<CommandSpec>) {
-    let Value::Array(commands) = commands else { panic!("a list of commands, not {commands:?}") };
-    for command in commands {
-        let Value::Array(fields) = command else { panic!("a command, not {command:?}") };
-        let (name, Value::Integer(arity)) = (text(&fields[0]), &fields[1]) else {
-            panic!("an arity, not {:?}", fields[1])
-        };
+    for fields in items(commands).iter().map(items) {
+        let (name, arity) = (text(&fields[0]), integer::<i64>(&fields[1]));
         if !EXCLUDED.contains(&name.as_str()) {
-            specs.push((name.split('|').map(str::to_owned).collect(), *arity));
+            specs.push((name.split('|').map(str::to_owned).collect(), arity));
         }
         collect_commands(&fields[9], specs);
     }
@@ -72,7 +66,7 @@ fn fuzz_connection(node: &Node, rng: &mut Rng, commands: &[CommandSpec]) -> Resu
     let _ = socket.write_all(&input).and_then(|()| socket.shutdown(Shutdown::Write));
     let result = socket.read_to_end(&mut output);
     let is_silent = result.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
-    if !is_silent && node.engine.handle().blocking().stats().is_ok() {
+    if !is_silent && node.blocking().stats().is_ok() {
         return Ok(());
     }
     let preview = |arg: &Vec<u8>| String::from_utf8_lossy(&arg[..arg.len().min(40)]).into_owned();
@@ -128,7 +122,7 @@ fn fuzz_each_client_request_is_answered() {
     for round in first..first.saturating_add(8 * scale) {
         let mut rng = Rng::with_seed(round);
         let shape = SHAPES[rng.usize(..SHAPES.len())];
-        let node = start_node(shape, &[("max_value", "1MiB"), ("max_memory", "256MiB")]);
+        let node = Node::start_with(shape, &[("max_value", "1MiB"), ("max_memory", "256MiB")]);
         let mut commands = Vec::new();
         collect_commands(&node.connect().cmd("COMMAND"), &mut commands);
         for connection in 0..60 {
@@ -136,6 +130,5 @@ fn fuzz_each_client_request_is_answered() {
                 panic!("round {round}, connection {connection}: hang or crash after\n{input}");
             }
         }
-        node.stop();
     }
 }

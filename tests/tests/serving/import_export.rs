@@ -3,18 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, encode, ok};
+use gridkv_tests::client::{Client, bulk, encode_line, ok};
+use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::{Finished, command, run};
+use gridkv_tests::program::{Finished, run_cli};
 use gridkv_tests::redis::Redis;
-
-use crate::support::start_node;
 
 const VALKEY_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/valkey-9.1.rdb");
 
 fn import(node: &Node, file: &Path) -> Finished {
-    let file = file.to_str().expect("the path is UTF-8");
-    run(command(&["import", file, "--to", &node.address.to_string()]))
+    run_cli(&["import", utf8(file), "--to", &node.address.to_string()])
 }
 
 fn fixture(name: &str) -> PathBuf {
@@ -23,15 +21,13 @@ fn fixture(name: &str) -> PathBuf {
 
 /// Encodes commands as an append-only file.
 fn encode_aof(commands: &str) -> Vec<u8> {
-    commands.split("; ").flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>())).collect()
+    commands.split("; ").flat_map(encode_line).collect()
 }
 
 /// Returns the keys that an import reported as skipped, sorted.
 fn skipped_keys(output: &Finished) -> String {
-    let names = output
-        .stderr
-        .lines()
-        .filter_map(|line| line.strip_prefix("skipped key \"")?.split('"').next());
+    let lines = output.stderr.lines();
+    let names = lines.filter_map(|line| line.strip_prefix("skipped key \"")?.split('"').next());
     let mut names: Vec<&str> = names.collect();
     names.sort_unstable();
     names.join(" ")
@@ -43,49 +39,39 @@ fn import_reports_skipped_keys() {
     let node = Node::on_two_cores();
     let address = node.address.to_string();
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/redis-7.0.rdb");
-    let output = run(command(&["import", file, "--to", &address]));
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let output = run_cli(&["import", file, "--to", &address]);
+    output.assert_code(1);
     let expected = "6 keys were written; skipped: database 3 (1), list (1), set (2), sorted set (1), stream (1)\n";
     assert_eq!(output.stdout, expected);
     assert_eq!(skipped_keys(&output).split(' ').count(), 6, "{output:?}");
-    let partial = run(command(&["import", file, "--to", &address, "--partial"]));
+    let partial = run_cli(&["import", file, "--to", &address, "--partial"]);
     assert!(partial.status.success() && partial.stdout == expected, "{partial:?}");
     let mut client = node.connect();
     let packed = "abc".repeat(50);
-    for (key, value) in [
-        ("plain", "hello"),
-        ("number", "12345"),
-        ("small", "-7"),
-        ("packed", &packed),
-        ("later", "v"),
-    ] {
-        assert_eq!(client.call(&["GET", key]), bulk(value));
-    }
+    let values =
+        ["plain", "number", "small", "packed", "later"].map(|key| client.call(&["GET", key]));
+    assert_eq!(values, ["hello", "12345", "-7", &packed, "v"].map(bulk));
     assert_eq!(client.cmd("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
     assert_eq!(client.cmd("DBSIZE"), Value::Integer(6));
-    let output = run(command(&["import", file, "--to", &address, "--database", "3"]));
+    let output = run_cli(&["import", file, "--to", &address, "--database", "3"]);
     assert!(output.status.success() && output.stdout == "1 keys were written\n", "{output:?}");
-    let output = run(command(&["import", "/dev/null", "--to", &address]));
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
-    node.stop();
+    run_cli(&["import", "/dev/null", "--to", &address]).assert_code(1);
 }
 
 #[test]
 fn dump_is_restored_on_another_core() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         let mut client = node.connect();
         for key in node.key_per_shard() {
-            assert_eq!(client.cmd("SET from value"), ok());
+            client.cmd_ok("SET from value");
             let Value::Bulk(dumped) = client.cmd("DUMP from") else { panic!("it has a value") };
             let args: [&[u8]; 4] = [b"RESTORE", key.as_bytes(), b"5000000", &dumped];
-            assert_eq!(client.call(&args), ok());
+            client.call_ok(&args);
             assert_eq!(client.call(&["GET", &key]), bulk("value"));
             assert!(matches!(client.call(&["PTTL", &key]), Value::Integer(4_000_000..=5_000_000)));
             client.send(&args);
             assert!(matches!(client.reply(), Value::Error(text) if text.starts_with(b"BUSYKEY ")));
         }
-        node.stop();
     }
 }
 
@@ -98,7 +84,6 @@ fn file_of_valkey_9_is_imported() {
     let mut client = node.connect();
     assert_eq!(client.cmd("GET greeting"), bulk("hello"));
     assert_eq!(client.cmd("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
-    node.stop();
 }
 
 /// The file contains a stream with idempotent producers and a released entry, an array with every
@@ -112,11 +97,10 @@ fn dump_of_redis_8_8_is_imported() {
     assert_eq!([client.cmd_text("DBSIZE"), client.cmd_text("HLEN large")], ["6", "3"]);
     // The output of `DUMP small` on that server.
     let payload = b"\x19\x00\xd8\xc3,\xbb\x03\x00\x00\x17\x17\x00\x00\x00\x03\x00\x81f\x02\x81v\x02\xf4\x00\xd8\xc3,\xbb\x03\x00\x00\t\xff\x0e\x00\x80\x03\xc5\x0c\xfd\x83\xe5S";
-    assert_eq!(client.call(&[&b"RESTORE"[..], b"restored", b"0", payload]), ok());
+    client.call_ok(&[&b"RESTORE"[..], b"restored", b"0", payload]);
     for (key, field) in [("small", "f"), ("restored", "f"), ("large", "b")] {
         assert_eq!(client.call(&["HPEXPIRETIME", key, "FIELDS", "1", field]), far_expiry());
     }
-    node.stop();
 }
 
 fn far_expiry() -> Value {
@@ -133,17 +117,13 @@ fn appendonlydir_is_imported_exactly() {
         let (node, directory) = (Node::on_two_cores(), fixture(directory));
         let mut client = node.connect();
         for part in ["appendonly.aof.2.incr.aof", "appendonly.aof.2.base.rdb"] {
-            let output = import(&node, &directory.join(part));
-            assert!(
-                !output.status.success() && output.stderr.contains("only a part"),
-                "{output:?}"
-            );
+            import(&node, &directory.join(part)).assert_failure("only a part");
         }
         assert_eq!(client.cmd_text("DBSIZE"), "0");
         // The second import must not apply an increment twice.
         for path in [directory.clone(), directory.join("appendonly.aof.manifest")] {
             let output = import(&node, &path);
-            assert_eq!(output.status.code(), Some(1), "{output:?}");
+            output.assert_code(1);
             assert_eq!(skipped_keys(&output), skipped, "{output:?}");
             let strings = Value::Array(["101", "410", "1", "xy", "v"].map(bulk).into());
             assert_eq!(client.cmd("MGET counter n m scripted untouched"), strings);
@@ -153,7 +133,6 @@ fn appendonlydir_is_imported_exactly() {
             assert_eq!(client.cmd_text("EXISTS deleted replaced moved"), "0");
             assert_eq!(client.cmd_text("DBSIZE"), "9");
         }
-        node.stop();
     }
 }
 
@@ -163,15 +142,10 @@ fn incomplete_appendonlydir_imports_nothing() {
     let temp_dir = tempfile::tempdir().unwrap();
     let write =
         |name: &str, bytes: &[u8]| std::fs::write(temp_dir.path().join(name), bytes).unwrap();
-    let fails_with = |problem: &str| {
-        let output = import(&node, temp_dir.path());
-        assert!(!output.status.success() && output.stderr.contains(problem), "{output:?}");
-    };
+    let fails_with = |problem: &str| import(&node, temp_dir.path()).assert_failure(problem);
     fails_with("no *.manifest file");
-    write(
-        "log.manifest",
-        b"file gone seq 1 type h\nfile one seq 2 type i\nfile two seq 3 type i\n",
-    );
+    let manifest = b"file gone seq 1 type h\nfile one seq 2 type i\nfile two seq 3 type i\n";
+    write("log.manifest", manifest);
     write("one", &encode_aof("SET a 1; MULTI; SET b 1"));
     fails_with("two: No such file");
     write("two", &encode_aof("INCR a"));
@@ -181,7 +155,6 @@ fn incomplete_appendonlydir_imports_nothing() {
     write("one", &encode_aof("SET a 1; SELECT 1"));
     assert!(import(&node, temp_dir.path()).status.success());
     assert_eq!(client.cmd("GET a"), bulk("2"));
-    node.stop();
 }
 
 #[test]
@@ -194,11 +167,9 @@ fn damaged_file_imports_nothing() {
     changed[at] = b'j';
     for damaged in [&changed[..], &intact[..intact.len() - 8], &intact[..intact.len() / 2]] {
         std::fs::write(&path, damaged).unwrap();
-        let output = import(&node, &path);
-        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        import(&node, &path).assert_code(1);
     }
     assert_eq!(node.connect().cmd("DBSIZE"), Value::Integer(0));
-    node.stop();
 }
 
 /// Redis appends the latest commands after an RDB preamble. A flush among them must not affect the
@@ -207,9 +178,8 @@ fn damaged_file_imports_nothing() {
 fn commands_after_rdb_preamble_are_imported() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
-    assert_eq!(client.cmd("SET own value"), ok());
-    let temp_dir = tempfile::tempdir().unwrap();
-    let path = temp_dir.path().join("appendonly.aof");
+    client.cmd_ok("SET own value");
+    let (_root, path) = temp_path("appendonly.aof");
     let tail = encode_aof(
         "SELECT 0; INCR number; DEL greeting; SELECT 3; SET x y; SELECT 0; MULTI; INCR number",
     );
@@ -225,8 +195,7 @@ fn commands_after_rdb_preamble_are_imported() {
     // A file without an RDB preamble, and with a flush.
     std::fs::write(&path, encode_aof("SELECT 0; SET early 1; FLUSHALL; SELECT 0; SET late 2"))
         .unwrap();
-    let output = import(&node, &path);
-    assert!(output.status.success(), "{output:?}");
+    import(&node, &path).assert_success();
     assert_eq!(client.cmd("EXISTS early late own"), Value::Integer(2));
     // Two sessions whose first expiry time has passed. One of them was extended in time.
     let [expired, extended] =
@@ -235,14 +204,12 @@ fn commands_after_rdb_preamble_are_imported() {
     std::fs::write(&path, encode_aof(&format!("{expired}; {extended}; {rest}"))).unwrap();
     assert!(import(&node, &path).status.success());
     assert_eq!([client.cmd_text("EXISTS over n"), client.cmd_text("HLEN kept")], ["0", "2"]);
-    node.stop();
 }
 
 #[test]
 fn oversized_values_are_named_and_skipped() {
-    let node = start_node(SHAPES[1], &[("max_value", "100KiB")]);
-    let temp_dir = tempfile::tempdir().unwrap();
-    let path = temp_dir.path().join("dump.rdb");
+    let node = Node::start_with(SHAPES[1], &[("max_value", "100KiB")]);
+    let (_root, path) = temp_path("dump.rdb");
     let (mut writer, mut file) = (gridkv_core::rdb::Writer::default(), Vec::new());
     writer.begin(&mut file);
     for number in 0..2_000 {
@@ -257,53 +224,46 @@ fn oversized_values_are_named_and_skipped() {
     assert_eq!(output.stdout, "1998 keys were written; skipped: too large (2)\n", "{output:?}");
     // If the user may not query the size limit, the import still discovers it.
     let mut client = node.connect();
-    assert_eq!(client.cmd("ACL SETUSER default -config"), ok());
+    client.cmd_ok("ACL SETUSER default -config");
     for output in [output, import(&node, &path)] {
         assert_eq!((output.status.code(), &skipped_keys(&output)[..]), (Some(1), "key:1007 key:7"));
     }
-    node.stop();
 }
 
 /// An exported file can be imported again, and can be loaded by Redis if it is installed.
 #[test]
 fn exported_file_has_all_keys() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         let mut client = node.connect();
         for number in 0..5_000 {
             client.send(&["SET", &format!("key:{number}"), &number.to_string()]);
         }
         (0..5_000).for_each(|_| assert_eq!(client.reply(), ok()));
         let large = "v".repeat(10 << 20);
-        assert_eq!(client.call(&["SET", "large", &large, "PXAT", "4102444800000"]), ok());
-        let temp_dir = tempfile::tempdir().unwrap();
-        let path = temp_dir.path().join("dump.rdb");
-        let file = path.to_str().expect("the path is UTF-8");
-        let output = run(command(&["export", file, "--from", &node.address.to_string()]));
+        client.call_ok(&["SET", "large", &large, "PXAT", "4102444800000"]);
+        let (_root, path) = temp_path("dump.rdb");
+        let output = run_cli(&["export", utf8(&path), "--from", &node.address.to_string()]);
         assert!(output.stdout.starts_with("5001 keys were written to "), "{output:?}");
-        assert_eq!(client.cmd("FLUSHALL"), ok());
+        client.cmd_ok("FLUSHALL");
         assert_eq!(import(&node, &path).stdout, "5001 keys were written\n");
         assert_eq!(client.cmd("GET key:4999"), bulk("4999"));
         assert!(client.cmd("GET large") == bulk(&large));
         assert_eq!(client.cmd("PEXPIRETIME large"), Value::Integer(4_102_444_800_000));
         if let Some(redis) = Redis::load(&path) {
-            let mut redis_client = gridkv_tests::client::Client::connect(redis.address);
+            let mut redis_client = Client::connect(redis.address);
             assert_eq!(redis_client.cmd("DBSIZE"), Value::Integer(5_001));
             assert_eq!(redis_client.cmd("PEXPIRETIME large"), Value::Integer(4_102_444_800_000));
         }
-        node.stop();
     }
 }
 
 #[test]
 fn import_into_an_evicting_node_fails() {
-    let node = start_node(SHAPES[0], &[("storage", "cache"), ("max_memory", "2MiB")]);
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("log.aof");
+    let node = Node::start_with(SHAPES[0], &[("storage", "cache"), ("max_memory", "2MiB")]);
+    let (_root, file) = temp_path("log.aof");
     let commands: Vec<String> = (0..500).map(|key| format!("SETRANGE {key} 9999 x")).collect();
     std::fs::write(&file, encode_aof(&commands.join("; "))).unwrap();
     let output = import(&node, &file);
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    output.assert_code(1);
     assert!(output.stdout.contains("evicted by the node"), "{output:?}");
-    node.stop();
 }

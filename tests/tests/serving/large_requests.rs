@@ -5,11 +5,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, encode, ok};
+use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, simple};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::{retry_on_stall, wait_for};
-
-use crate::support::{pong, start_node};
 
 /// More keys than a command handles in one step.
 const KEY_COUNT: usize = 257;
@@ -19,7 +17,7 @@ const SOURCE_COUNT: usize = 80;
 
 /// Sends each variadic command with `KEY_COUNT` keys.
 fn check_variadic_commands(client: &mut Client) {
-    let keys: Vec<String> = (0..KEY_COUNT).map(|number| format!("key:{number}")).collect();
+    let keys = numbered_keys(KEY_COUNT);
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     let pairs: Vec<&str> = keys.iter().flat_map(|key| [key, "1"]).collect();
     let count = KEY_COUNT.to_string();
@@ -58,14 +56,13 @@ fn many_keys_are_answered_at_lowest_bounds() {
     let limits = [("output_limit", "64KiB"), ("waiting_limit", "1MiB"), ("input_limit", "1MiB")];
     for shape in SHAPES {
         for (name, lowest) in limits {
-            let node = start_node(shape, &[(name, lowest)]);
+            let node = Node::start_with(shape, &[(name, lowest)]);
             let mut client = node.connect();
             // A limit must not keep accounting for a large value, or for one that was rejected.
             let large = "v".repeat(700_000);
-            assert_eq!(client.call(&["SET", "large", &large]), ok());
+            client.call_ok(&["SET", "large", &large]);
             assert_eq!(client.cmd("DEL large"), Value::Integer(1));
             check_variadic_commands(&mut client);
-            node.stop();
         }
     }
 }
@@ -98,12 +95,8 @@ fn others_are_served_during_long_transactions() {
             let node = Node::start(shape);
             let mut client = node.connect();
             let value = "v".repeat(4 << 20);
-            let keys: Vec<String> = (0..node.engine.handle().shard_count())
-                .flat_map(|shard| node.shard_keys(shard, 2))
-                .collect();
-            for key in &keys {
-                assert_eq!(client.call(&["SET", key, &value]), ok());
-            }
+            let keys = node.keys_per_shard(2);
+            client.set_each(&keys, &value);
             let sources: Vec<&str> =
                 (0..SOURCE_COUNT).map(|at| keys[at % keys.len()].as_str()).collect();
             let bitop = [&["BITOP", "OR", "to"][..], &sources].concat();
@@ -119,7 +112,6 @@ fn others_are_served_during_long_transactions() {
                 assert_eq!(replies[SOURCE_COUNT..], [ok(), len.clone(), Value::Integer(2)]);
             });
             assert!(served >= 8, "{shape:?}: {served} served concurrently with EXEC");
-            node.stop();
         }
     });
 }
@@ -133,7 +125,6 @@ fn atomic_commands_have_an_argument_limit() {
     let error = Value::Error(b"ERR an atomic command has at most 32768 arguments".to_vec());
     assert_eq!(call(&["BITOP", "OR"], 32_767), error);
     assert_eq!(call(&["DEL"], 40_000), Value::Integer(0));
-    node.stop();
 }
 
 #[test]
@@ -145,15 +136,11 @@ fn hash_commands_take_many_fields() {
     let pairs: Vec<&str> = names.iter().flat_map(|name| [name, "v"]).collect();
     let mut call = |first: &[&str], rest: &[&str]| client.call(&[first, rest].concat());
     assert_eq!(call(&["HSET", "h"], &pairs), Value::Integer(131_071));
-    assert_eq!(
-        call(&["HMGET", "h"], &names),
-        Value::Array(vec![Value::Bulk(b"v".to_vec()); 131_071])
-    );
+    assert_eq!(call(&["HMGET", "h"], &names), Value::Array(vec![bulk("v"); 131_071]));
     assert_eq!(call(&["GRIDKV", "ONCE", "id", "HDEL", "h"], &names[1..]), Value::Integer(131_070));
     let error = Value::Error(b"ERR a hash command has at most 262144 arguments".to_vec());
     assert_eq!(call(&["HSET", "h", "f", "v"], &pairs), error);
     assert_eq!(call(&["GRIDKV", "ONCE", "id2", "HSET", "h", "f", "v"], &pairs), error);
-    node.stop();
 }
 
 #[test]
@@ -163,13 +150,12 @@ fn transactions_have_a_bound_on_keys() {
     let many = [&["DEL"][..], &vec!["k"; 99_999]].concat();
     let replies = client.exec(&[&many, &["INCR", "count"]]);
     assert_eq!(replies, Some(vec![Value::Integer(0), Value::Integer(1)]));
-    assert_eq!(client.cmd("MULTI"), ok());
+    client.cmd_ok("MULTI");
     client.call(&many);
     client.cmd("INCR count");
     assert_eq!(client.cmd_error("PING"), "ERR a transaction has at most 100000 requests or keys");
-    assert!(client.cmd_error("EXEC").starts_with("EXECABORT "));
+    client.assert_error("EXEC", "EXECABORT ");
     assert_eq!(client.cmd("INCR count"), Value::Integer(2));
-    node.stop();
 }
 
 /// Without a limit, these requests would take minutes, and their replies gigabytes.
@@ -181,6 +167,5 @@ fn slow_keyless_requests_of_transactions_are_bounded() {
     let replies = node.connect().exec(&requests).expect("nothing is watched");
     assert!(matches!(replies[0], Value::Array(_)));
     assert!(matches!(&replies[19_999], Value::Error(text) if text.starts_with(b"ERR not run")));
-    assert_eq!(replies[20_000..], [pong(), Value::Integer(1)]);
-    node.stop();
+    assert_eq!(replies[20_000..], [simple("PONG"), Value::Integer(1)]);
 }

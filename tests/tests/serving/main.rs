@@ -23,8 +23,14 @@ mod slots;
 mod slow_clients;
 mod sockets;
 mod subscriptions;
-mod support;
 mod tls;
 mod transactions;
 mod users;
 mod waiting;
+
+use gridkv_tests::client::{Client, report_field, text};
+
+/// Returns the value of a numeric `INFO` field.
+fn info(client: &mut Client, name: &str) -> u64 {
+    report_field(&text(&client.cmd("INFO")), name)
+}

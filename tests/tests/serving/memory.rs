@@ -1,37 +1,33 @@
 //! A node at its memory limit, and a node after a flush.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, flatten, ok};
+use gridkv_tests::client::{Client, flatten, ok, variadic};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::program::Program;
 use gridkv_tests::wait_for;
 
-use crate::support::start_node;
-
 /// Writes batches of 1,000 keys.
 fn fill(client: &mut Client, batch_count: usize, value: &str) {
     for batch in 0..batch_count {
         let pairs = (0..1_000).flat_map(|it| [format!("{batch}:{it}"), value.to_owned()]);
-        let args: Vec<String> = ["MSET".to_owned()].into_iter().chain(pairs).collect();
-        assert_eq!(client.call(&args), ok());
+        client.call_ok(&variadic("MSET", pairs));
     }
 }
 
 #[test]
 fn full_cache_accepts_large_values_and_transactions() {
     for shape in SHAPES {
-        let node = start_node(shape, &[("max_memory", "4MiB"), ("eviction", "allkeys-lru")]);
+        let node = Node::start_with(shape, &[("max_memory", "4MiB"), ("eviction", "allkeys-lru")]);
         let (mut client, large) = (node.connect(), "v".repeat(150_000));
         fill(&mut client, 80, "thirty-two bytes are this value.");
-        assert_eq!(client.call(&["SET", "a", &large]), ok());
+        client.call_ok(&["SET", "a", &large]);
         assert_eq!(client.call(&["APPEND", "a", &large]), Value::Integer(300_000));
         let replies = client.exec(&[&["SET", "b", &large], &["INCR", "n"], &["SET", "c", &large]]);
         assert_eq!(replies, Some(vec![ok(), Value::Integer(1), ok()]));
         let count = client.cmd("DBSIZE");
-        assert!(client.cmd_error("SETRANGE d 5000000 v").starts_with("OOM "));
+        client.assert_error("SETRANGE d 5000000 v", "OOM ");
         assert_eq!(client.cmd("DBSIZE"), count);
-        node.stop();
     }
 }
 
@@ -41,7 +37,7 @@ fn idle_node_releases_flushed_memory() {
     let mut client = program.connect();
     fill(&mut client, 150, &"v".repeat(1_000));
     let full = program.resident_bytes();
-    assert_eq!(client.cmd("FLUSHALL"), ok());
+    client.cmd_ok("FLUSHALL");
     wait_for("the memory is released", || program.resident_bytes() + (100 << 20) < full);
 }
 
@@ -60,7 +56,7 @@ fn transaction_evicts_none_of_its_keys() {
     let mut client = program.connect();
     fill(&mut client, 14, &"v".repeat(150));
     assert_eq!(client.cmd("SETRANGE a 1149999 v"), Value::Integer(1_150_000));
-    assert_eq!(client.cmd("RENAME a b"), ok());
+    client.cmd_ok("RENAME a b");
     let count = client.cmd("DBSIZE");
     let reply = client.try_exec(&[&["SETRANGE", "b", "2200000", "v"]]);
     assert!(matches!(reply, Value::Error(_)), "{reply:?}");
@@ -71,7 +67,7 @@ fn transaction_evicts_none_of_its_keys() {
 #[test]
 fn volatile_eviction_spares_hashes_without_a_ttl() {
     for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
-        let node = start_node(SHAPES[0], &[("max_memory", "1MiB"), ("eviction", policy)]);
+        let node = Node::start_with(SHAPES[0], &[("max_memory", "1MiB"), ("eviction", policy)]);
         let (mut client, value) = (node.connect(), "v".repeat(4_000));
         for number in 0..20 {
             client.cmd(&format!("HSETEX keep{number} EX 500 FIELDS 1 f {value}"));
@@ -80,14 +76,13 @@ fn volatile_eviction_spares_hashes_without_a_ttl() {
         client.cmd(&format!("HSETEX volatile EX 500 FIELDS 1 f {value}"));
         client.cmd("EXPIRE volatile 600");
         for number in 0..500 {
-            assert_eq!(client.cmd(&format!("SET s{number} {value} EX 1000")), ok());
+            client.cmd_ok(&format!("SET s{number} {value} EX 1000"));
         }
         // Once no candidate is left, a write must be rejected instead of waiting for one.
         let reply = (0..500).map(|it| client.cmd_text(&format!("SET p{it} {value}"))).last();
         assert!(reply.is_some_and(|it| it.starts_with("OOM ")), "{policy}");
         assert!((0..=20).all(|it| client.cmd_text(&format!("TTL keep{it}")) == "-1"), "{policy}");
         assert_eq!(client.cmd_text("EXISTS volatile"), "0", "{policy}");
-        node.stop();
     }
 }
 
@@ -96,10 +91,8 @@ fn volatile_eviction_spares_hashes_without_a_ttl() {
 #[test]
 fn transaction_memory_is_bounded() {
     for shape in SHAPES {
-        let node = start_node(
-            shape,
-            &[("max_memory", "32MiB"), ("eviction", "lru"), ("max_value", "1MiB")],
-        );
+        let options = [("max_memory", "32MiB"), ("eviction", "lru"), ("max_value", "1MiB")];
+        let node = Node::start_with(shape, &options);
         let mut client = node.connect();
         client.cmd("SETRANGE source 999999 x");
         let keys: Vec<String> = (0..20).map(|number| format!("k{number}")).collect();
@@ -122,14 +115,13 @@ fn transaction_memory_is_bounded() {
             assert!(client.exec(&requests[..3]).is_some());
             client.cmd("DEL k0 k1 k2");
         }
-        node.stop();
     }
 }
 
 #[test]
 fn transaction_reply_is_bounded() {
     for shape in SHAPES {
-        let node = start_node(shape, &[("max_memory", "16MiB"), ("max_value", "1MiB")]);
+        let node = Node::start_with(shape, &[("max_memory", "16MiB"), ("max_value", "1MiB")]);
         let mut client = node.connect();
         client.cmd("SETRANGE source 999999 x");
         for read in [&["GET", "source"][..], &["EVAL", "return ('x'):rep(1e6)", "1", "source"]] {
@@ -140,14 +132,13 @@ fn transaction_reply_is_bounded() {
             assert_eq!(client.cmd("DBSIZE"), Value::Integer(1));
             assert!(client.exec(&requests[..8]).is_some());
         }
-        node.stop();
     }
 }
 
 /// Only the last value of a key counts towards the limit, in both transactions and scripts.
 #[test]
 fn rewritten_values_count_once() {
-    let node = start_node(SHAPES[0], &[("max_memory", "2MiB"), ("max_value", "64KiB")]);
+    let node = Node::start_with(SHAPES[0], &[("max_memory", "2MiB"), ("max_value", "64KiB")]);
     let mut client = node.connect();
     assert!(client.exec(&[&["SETRANGE", "k", "60000", "x"][..]; 100]).is_some());
     let rewrite = "for i = 1, 40 do redis.call('SETRANGE', KEYS[1], 60000, i % 10) end";
@@ -157,7 +148,6 @@ fn rewritten_values_count_once() {
     let append: &[&str] = &["EVAL", "return redis.call('APPEND', KEYS[1], 'b')", "1", "k"];
     client.exec(&[&["SET", "k", "a"], append, &["EVAL", &failing, "1", "k"]]);
     assert_eq!(client.cmd_text("GET k"), "ab");
-    node.stop();
 }
 
 #[test]
@@ -167,5 +157,4 @@ fn transaction_above_a_segment_names_the_limit() {
     let requests = ["{t}a", "{t}b", "{t}c"].map(|key| ["SETRANGE", key, "400000", "x"]);
     let error = node.connect().try_exec(&requests.each_ref().map(|it| &it[..]));
     assert!(flatten(&error).contains("log segment"), "{error:?}");
-    node.stop();
 }

@@ -1,16 +1,15 @@
 //! Pub/sub on a single node.
 
-use gridkv_tests::client::{ReadEnd, encode, ok, text};
+use gridkv_tests::client::{ReadEnd, encode, ok, text, variadic};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::wait_for;
 
-use crate::support::{info, start_node};
+use crate::info;
 
 #[test]
 fn messages_reach_all_cores_in_order() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         let mut subscribers = [(); 4].map(|()| node.connect());
         subscribers[1].cmd("HELLO 3");
         for subscriber in &mut subscribers {
@@ -78,10 +77,8 @@ fn transactions_and_scripts_publish_once() {
                 client.exec(&[&["PUBLISH", "c", "m"], &["SET", first, "0"], &["SET", second, "0"]]);
             assert_eq!(replies.unwrap()[1..], [ok(), ok()]);
             client.call(&["EVAL", script, "2", first, second]);
-            assert_eq!(
-                [subscriber.reply_text(), subscriber.reply_text()],
-                ["message c m", "message c 1"]
-            );
+            assert_eq!(subscriber.reply_text(), "message c m");
+            assert_eq!(subscriber.reply_text(), "message c 1");
         }
         client.cmd("WATCH k");
         client.cmd("SET k v");
@@ -98,8 +95,7 @@ fn message_never_splits_a_long_reply() {
     let (mut subscriber, mut publisher) = (node.connect(), node.connect());
     subscriber.cmd("HELLO 3");
     subscriber.cmd("SUBSCRIBE c");
-    let keys = (0..40_000).map(|number| number.to_string());
-    let mget = encode(&["MGET".to_owned()].into_iter().chain(keys).collect::<Vec<_>>());
+    let mget = encode(&variadic("MGET", (0..40_000).map(|number| number.to_string())));
     let mut send = subscriber.sender();
     std::thread::scope(|scope| {
         scope.spawn(move || (0..3).for_each(|_| send(&mget)));
@@ -114,7 +110,7 @@ fn message_never_splits_a_long_reply() {
 
 #[test]
 fn slow_subscriber_is_cut_off_alone() {
-    let node = start_node(SHAPES[1], &[("output_limit", "1MiB")]);
+    let node = Node::start_with(SHAPES[1], &[("output_limit", "1MiB")]);
     let (mut slow, mut fast, mut publisher) = (node.connect(), node.connect(), node.connect());
     slow.cmd("SUBSCRIBE c");
     fast.cmd("SUBSCRIBE c");
@@ -132,7 +128,7 @@ fn slow_subscriber_is_cut_off_alone() {
 fn users_have_only_their_channels() {
     let node = Node::on_two_cores();
     let (mut admin, mut app, mut subscriber) = (node.connect(), node.connect(), node.connect());
-    assert_eq!(admin.cmd("ACL SETUSER app on nopass ~* +@all &app:*"), ok());
+    admin.cmd_ok("ACL SETUSER app on nopass ~* +@all &app:*");
     assert_eq!([app.cmd("AUTH app x"), subscriber.cmd("AUTH app x")], [ok(), ok()]);
     for request in
         ["PUBLISH other m", "SPUBLISH other m", "SUBSCRIBE app:1 other", "PSUBSCRIBE app:1*"]
@@ -147,7 +143,7 @@ fn users_have_only_their_channels() {
     assert_eq!(subscriber.reply_text(), "pmessage app:* app:1 m");
     app.cmd("MULTI");
     app.cmd("PUBLISH app:1 m");
-    assert_eq!(admin.cmd("ACL SETUSER app resetchannels"), ok());
+    admin.cmd_ok("ACL SETUSER app resetchannels");
     assert!(app.cmd_text("EXEC").starts_with("NOPERM"));
     assert_eq!(subscriber.read_to_end().1, ReadEnd::Closed);
     node.stop();
@@ -160,7 +156,7 @@ fn slow_subscribers_delay_no_other_channel() {
     for (subscribe, publish) in
         [("SUBSCRIBE a", "PUBLISH"), ("PSUBSCRIBE a*", "PUBLISH"), ("SSUBSCRIBE a", "SPUBLISH")]
     {
-        let node = start_node(SHAPES[0], &[("waiting_limit", "8MiB")]);
+        let node = Node::start_with(SHAPES[0], &[("waiting_limit", "8MiB")]);
         let mut slow = [(); 4].map(|()| node.connect());
         slow.iter_mut().for_each(|it| drop(it.cmd(subscribe)));
         let (mut other, mut publisher) = (node.connect(), node.connect());
@@ -187,7 +183,7 @@ fn slow_subscribers_delay_no_other_channel() {
 /// A client cannot keep its backlog by unsubscribing.
 #[test]
 fn shared_backlog_limit_cuts_off_its_holders() {
-    let node = start_node(SHAPES[0], &[("waiting_limit", "32MiB"), ("max_value", "1MiB")]);
+    let node = Node::start_with(SHAPES[0], &[("waiting_limit", "32MiB"), ("max_value", "1MiB")]);
     let (mut fast, mut publisher) = (node.connect(), node.connect());
     fast.cmd("PSUBSCRIBE *");
     let mut holders = Vec::new();

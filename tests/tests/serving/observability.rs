@@ -6,37 +6,32 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, flatten, ok, text};
+use gridkv_tests::client::{bulk, flatten, items, ok, text, variadic};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::{command, http_get, run};
-use gridkv_tests::wait_for;
-
-use crate::support::start_node;
+use gridkv_tests::program::{http_get, run_cli};
+use gridkv_tests::{assert_contains, wait_for, wait_for_some};
 
 /// Returns the rows of a reply that is an array of arrays.
 fn rows(value: &Value) -> Vec<Vec<String>> {
-    let Value::Array(rows) = value else { panic!("rows are expected, not {value:?}") };
     let row = |row: &Value| match row {
         Value::Array(cells) => cells.iter().map(flatten).collect(),
         other => vec![flatten(other)],
     };
-    rows.iter().map(row).collect()
+    items(value).iter().map(row).collect()
 }
 
 #[test]
 fn requests_are_counted_once_across_cores() {
     for shape in SHAPES {
-        let node = start_node(shape, &[("admin", "127.0.0.1:0")]);
+        let node = Node::start_with(shape, &[("admin", "127.0.0.1:0")]);
         let mut client = node.connect();
         let keys = node.key_per_shard();
         for _ in 0..10 {
             for key in &keys {
-                assert_eq!(client.call(&["SET", key, "value"]), ok());
+                client.call_ok(&["SET", key, "value"]);
                 assert_eq!(client.call(&["GET", key]), bulk("value"));
             }
-            let all: Vec<&str> =
-                std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
-            assert!(matches!(client.call(&all), Value::Array(_)));
+            assert!(matches!(client.call(&variadic("MGET", &keys)), Value::Array(_)));
         }
         // A request that is rejected before it starts is not counted.
         assert!(client.cmd_error("GET").contains("wrong number"));
@@ -46,24 +41,23 @@ fn requests_are_counted_once_across_cores() {
             wait_for(&line, || text(&client.cmd("INFO commandstats")).contains(&line));
         }
         let latencies = text(&client.cmd("INFO latencystats"));
-        assert!(latencies.contains("latency_percentiles_usec_get:p50="), "{latencies}");
+        assert_contains(&latencies, &["latency_percentiles_usec_get:p50="]);
         assert!(!text(&client.cmd("INFO")).contains("cmdstat_"), "not a default section");
         let histogram = client.cmd_text("LATENCY HISTOGRAM mget");
         assert!(histogram.starts_with("mget calls 10 histogram_usec "), "{histogram}");
         assert!(histogram.ends_with(" 10"), "the last bucket has all: {histogram}");
-        let (_, metrics) = http_get(node.engine.admin_address().unwrap(), "/metrics");
+        let (_, metrics) = http_get(node.admin(), "/metrics");
         let line = format!("gridkv_request_seconds_count{{family=\"write\"}} {expected}\n");
-        assert!(metrics.contains(&line), "{metrics}");
-        assert_eq!(client.cmd("CONFIG RESETSTAT"), ok());
+        assert_contains(&metrics, &[&line]);
+        client.cmd_ok("CONFIG RESETSTAT");
         assert!(!text(&client.cmd("INFO commandstats")).contains("cmdstat_set"));
-        node.stop();
     }
 }
 
 #[test]
 fn slow_log_shows_waits_for_stalled_core() {
     let node = Node::on_two_cores();
-    if node.engine.core_count() < 2 {
+    if node.engine().core_count() < 2 {
         return;
     }
     let (stall, keys) = (Duration::from_millis(100), node.key_per_shard());
@@ -72,35 +66,31 @@ fn slow_log_shows_waits_for_stalled_core() {
     // a while and three new ones might all go to the other core.
     let mut clients = [node.connect(), node.connect(), node.connect()];
     for key in &keys {
-        assert_eq!(clients[0].cmd("SLOWLOG RESET"), ok());
+        clients[0].cmd_ok("SLOWLOG RESET");
         let is_done = AtomicBool::new(false);
-        let mut entry = None;
-        std::thread::scope(|scope| {
+        let entry = std::thread::scope(|scope| {
             scope.spawn(|| {
-                let store = node.engine.handle().blocking();
+                let store = node.blocking();
                 // A failure below is only reported once this thread has exited, so bound its run
                 // time.
                 let deadline = std::time::Instant::now() + 2 * gridkv_tests::DEADLINE;
                 while !is_done.load(Ordering::Relaxed) && std::time::Instant::now() < deadline {
-                    store
-                        .run_on(key, move |_| std::thread::sleep(stall))
-                        .expect("the core is running");
+                    store.run_on(key, move |_| std::thread::sleep(stall)).unwrap();
                 }
             });
-            wait_for("a wait was recorded", || {
+            let entry = wait_for_some("a wait was recorded", || {
                 for client in &mut clients {
                     assert_eq!(client.call(&["GET", key]), Value::Null);
                 }
                 let mut entries = rows(&clients[0].cmd("SLOWLOG GET -1")).into_iter();
-                entry = entries.find(|row| row[3] == format!("GET {key}"));
-                entry.is_some()
+                entries.find(|row| row[3] == format!("GET {key}"))
             });
             is_done.store(true, Ordering::Relaxed);
+            entry
         });
-        let entry = entry.expect("the entry was found");
         assert!(entry[2].parse::<u128>().unwrap() > 10_000, "{entry:?}");
         assert!(entry[4].starts_with("127.0.0.1:"), "{entry:?}");
-        assert_eq!(clients[0].cmd("SLOWLOG RESET"), ok());
+        clients[0].cmd_ok("SLOWLOG RESET");
     }
     let mut client = node.connect();
     let spikes = rows(&client.cmd("LATENCY LATEST"));
@@ -112,7 +102,6 @@ fn slow_log_shows_waits_for_stalled_core() {
     assert_eq!(client.cmd("LATENCY RESET nosuch"), Value::Integer(0));
     assert!(matches!(client.cmd("LATENCY RESET mailbox"), Value::Integer(1)));
     assert!(rows(&client.cmd("LATENCY HISTORY mailbox")).is_empty());
-    node.stop();
 }
 
 #[test]
@@ -121,10 +110,10 @@ fn large_requests_and_replies_are_remembered() {
     let mut client = node.connect();
     let settings =
         "CONFIG SET commandlog-request-larger-than 1000 commandlog-reply-larger-than 1000";
-    assert_eq!(client.cmd(settings), ok());
+    client.cmd_ok(settings);
     let value = "v".repeat(2_000);
     for key in &node.key_per_shard() {
-        assert_eq!(client.call(&["SET", key, &value]), ok());
+        client.call_ok(&["SET", key, &value]);
         assert_eq!(client.call(&["GET", key]), bulk(&value));
         assert_eq!(client.call(&["GET", "absent"]), Value::Null);
         for (kind, name) in [("large-request", "SET"), ("large-reply", "GET")] {
@@ -132,19 +121,16 @@ fn large_requests_and_replies_are_remembered() {
             assert_eq!(entries.len(), 1, "{entries:?}");
             assert!(entries[0][3].starts_with(&format!("{name} {key}")), "{entries:?}");
             assert!(entries[0][2].parse::<usize>().unwrap() > value.len(), "{entries:?}");
-            assert_eq!(client.cmd(&format!("COMMANDLOG RESET {kind}")), ok());
+            client.cmd_ok(&format!("COMMANDLOG RESET {kind}"));
             assert_eq!(client.cmd(&format!("COMMANDLOG LEN {kind}")), Value::Integer(0));
         }
     }
-    let error = client.cmd_error("COMMANDLOG GET 1 quick");
-    assert!(error.starts_with("ERR type should be"), "{error}");
-    node.stop();
+    client.assert_error("COMMANDLOG GET 1 quick", "ERR type should be");
 }
 
 #[test]
 fn hot_and_large_keys_are_named() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         let mut client = node.connect();
         for number in 0..4_000 {
             let key = if number % 2 == 0 { "hot".to_owned() } else { format!("cold:{number}") };
@@ -154,15 +140,12 @@ fn hot_and_large_keys_are_named() {
         let hot = rows(&client.cmd("GRIDKV HOTKEYS COUNT 3"));
         assert_eq!(hot.first().map(|row| row[0].as_str()), Some("hot"), "{hot:?}");
         let value = "v".repeat(5_000);
-        for key in &node.key_per_shard() {
-            assert_eq!(client.call(&["SET", key, &value]), ok());
-        }
+        client.set_each(&node.key_per_shard(), &value);
         let large = rows(&client.cmd("GRIDKV BIGKEYS"));
         assert_eq!(large.len(), node.key_per_shard().len(), "{large:?}");
         assert!(large.iter().all(|row| row[1].parse::<usize>().unwrap() >= 5_000));
-        assert_eq!(client.cmd("FLUSHALL"), ok());
+        client.cmd_ok("FLUSHALL");
         assert!(rows(&client.cmd("GRIDKV BIGKEYS")).is_empty(), "all are removed");
-        node.stop();
     }
 }
 
@@ -176,8 +159,8 @@ fn next_event(lines: &mut impl Iterator<Item = std::io::Result<String>>) -> serd
 /// The status page loads no external resources and receives live updates.
 #[test]
 fn status_page_is_self_contained_and_live() {
-    let node = start_node(SHAPES[1], &[("admin", "127.0.0.1:0")]);
-    let admin = node.engine.admin_address().unwrap();
+    let node = Node::start_with(SHAPES[1], &[("admin", "127.0.0.1:0")]);
+    let admin = node.admin();
     let (status, text) = http_get(admin, "/");
     assert_eq!(status, 200);
     assert!(text.starts_with("<!doctype html>") && text.contains("new EventSource(\"live\")"));
@@ -188,7 +171,7 @@ fn status_page_is_self_contained_and_live() {
     stream.write_all(b"GET /live HTTP/1.1\r\nHost: node\r\n\r\n").unwrap();
     let mut lines = BufReader::new(stream).lines();
     let mut client = node.connect();
-    assert_eq!(client.cmd("SET key value"), ok());
+    client.cmd_ok("SET key value");
     let event = next_event(&mut lines);
     assert_eq!(event["overview"]["verdict"], "ok", "{event:#}");
     assert!(event["config"].as_str().unwrap().contains("slowlog_len"));
@@ -198,10 +181,9 @@ fn status_page_is_self_contained_and_live() {
     wait_for("samples are sent", || {
         !next_event(&mut lines)["samples"].as_array().unwrap().is_empty()
     });
-    let output = run(command(&["status", "--admin", &admin.to_string()]));
+    let output = run_cli(&["status", "--admin", &admin.to_string()]);
     assert!(output.status.success() && output.stdout.starts_with("OK\n"), "{output:?}");
     // An open status page does not delay shutdown.
     node.stop();
-    let output = run(command(&["status", "--admin", &admin.to_string()]));
-    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    run_cli(&["status", "--admin", &admin.to_string()]).assert_code(2);
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ok, text};
+use gridkv_tests::client::{Client, items, ok, simple, text};
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::redis::Redis;
 
@@ -34,12 +34,8 @@ impl Case {
             let (request, categories) =
                 line[5..].split_once(" | ").unwrap_or_else(|| (&line[5..], ""));
             let categories = categories.split_whitespace().map(str::to_owned).collect();
-            Self {
-                is_gridkv_only: line.starts_with('+'),
-                allowed: &line[1..4],
-                request,
-                categories,
-            }
+            let is_gridkv_only = line.starts_with('+');
+            Self { is_gridkv_only, allowed: &line[1..4], request, categories }
         };
         lines.map(parse).collect()
     }
@@ -65,25 +61,20 @@ fn start_with_change_log() -> Node {
 
 /// Returns the names of all commands, and the names of the commands that have subcommands.
 fn list_commands(client: &mut Client) -> (BTreeSet<String>, BTreeSet<String>) {
-    let Value::Array(infos) = client.cmd("COMMAND") else { panic!("an array") };
     let (mut all, mut containers) = (BTreeSet::new(), BTreeSet::new());
-    for info in infos {
-        let Value::Array(info) = info else { panic!("an array") };
-        let Value::Array(inner) = &info[9] else { panic!("subcommands") };
+    for info in items(&client.cmd("COMMAND")).iter().map(items) {
+        let inner = items(&info[9]);
         if !inner.is_empty() {
             containers.insert(text(&info[0]));
         }
         all.insert(text(&info[0]));
-        for info in inner {
-            let Value::Array(info) = info else { panic!("an array") };
-            all.insert(text(&info[0]));
-        }
+        all.extend(inner.iter().map(|subcommand| text(&items(subcommand)[0])));
     }
     (all, containers)
 }
 
 fn set_user(client: &mut Client, name: &str, rules: &str) {
-    assert_eq!(client.cmd(&format!("ACL SETUSER {name} reset on nopass {rules}")), ok());
+    client.cmd_ok(&format!("ACL SETUSER {name} reset on nopass {rules}"));
 }
 
 fn is_denied(reply: &Value) -> bool {
@@ -104,11 +95,9 @@ fn query_permissions(
         if denied { '.' } else { *user }
     };
     let letters = USERS.iter().map(letter).collect();
-    let Value::Array(infos) = client.cmd(&format!("COMMAND INFO {command}")) else {
-        panic!("an array")
-    };
-    let Value::Array(info) = &infos[0] else { panic!("{command} is unknown") };
-    let Value::Array(categories) = &info[6] else { panic!("categories") };
+    let infos = client.cmd(&format!("COMMAND INFO {command}"));
+    let info = items(&items(&infos)[0]);
+    let categories = items(&info[6]);
     (letters, categories.iter().map(text).collect())
 }
 
@@ -140,15 +129,10 @@ fn command_permissions_match_redis() {
         assert_eq!(categories, line.categories, "{command}");
         if let Some(redis_client) = &mut redis_client {
             let expected = (line.allowed.to_owned(), line.categories.clone());
-            assert_eq!(
-                query_permissions(redis_client, &line, &command),
-                expected,
-                "Redis: {}",
-                line.request
-            );
+            let in_redis = query_permissions(redis_client, &line, &command);
+            assert_eq!(in_redis, expected, "Redis: {}", line.request);
         }
     }
-    node.stop();
 }
 
 /// Queues a request in a transaction, revokes permissions, and executes the transaction. Returns
@@ -160,8 +144,8 @@ fn run_queued(
     rules: &str,
 ) -> Option<Value> {
     set_user(admin, "it", "~* +@all");
-    assert_eq!(client.cmd("MULTI"), ok());
-    if client.call(args) != Value::Simple(b"QUEUED".to_vec()) {
+    client.cmd_ok("MULTI");
+    if client.call(args) != simple("QUEUED") {
         let _ = client.cmd("DISCARD");
         return None;
     }
@@ -184,7 +168,7 @@ fn revoked_command_is_refused_on_every_path() {
     let (mut admin, mut client) = (node.connect(), node.connect());
     let (_, containers) = list_commands(&mut admin);
     set_user(&mut admin, "it", "~* +@all");
-    assert_eq!(client.cmd("AUTH it x"), ok());
+    client.cmd_ok("AUTH it x");
     let (mut queued_count, mut scripted_count) = (0, 0);
     for line in Case::all() {
         let (args, command) = (line.args(), line.command(&containers));
@@ -222,7 +206,6 @@ fn revoked_command_is_refused_on_every_path() {
         }
     }
     assert!(queued_count > 100 && scripted_count > 100, "{queued_count}, {scripted_count}");
-    node.stop();
 }
 
 #[test]
@@ -230,7 +213,7 @@ fn key_permissions_are_enforced_on_every_path() {
     let node = start_with_change_log();
     let (mut admin, mut client) = (node.connect(), node.connect());
     set_user(&mut admin, "it", "~* +@all");
-    assert_eq!(client.cmd("AUTH it x"), ok());
+    client.cmd_ok("AUTH it x");
     let lines = Case::all().into_iter().filter(|line| line.allowed[..2] != *"rw");
     for line in lines.filter(|line| line.request.contains(" k")) {
         let args = line.args();
@@ -255,7 +238,6 @@ fn key_permissions_are_enforced_on_every_path() {
     assert!(is_denied(&run_scripted(&mut client, &["GET", "k"], true)));
     let read = client.call(&["EVAL_RO", "return redis.call('EXISTS', KEYS[1])", "1", "k"]);
     assert!(matches!(read, Value::Integer(_)), "{read:?}");
-    node.stop();
 }
 
 #[test]
@@ -270,8 +252,7 @@ fn read_only_scripts_write_nothing() {
         assert!(matches!(&reply, Value::Error(error) if error.starts_with(expected.as_bytes())));
     }
     assert_eq!(client.cmd("EXISTS k"), Value::Integer(0));
-    assert_eq!(client.call(&["EVALSHA", &digest, "1", "k"]), ok());
-    node.stop();
+    client.call_ok(&["EVALSHA", &digest, "1", "k"]);
 }
 
 #[test]
@@ -284,5 +265,4 @@ fn client_kill_selects_by_user() {
     assert_eq!(admin.cmd_text("CLIENT KILL USER default"), "1");
     assert_eq!(alice.cmd_text("PING"), "PONG");
     assert_eq!(admin.cmd_text("CLIENT KILL USER alice"), "1");
-    node.stop();
 }

@@ -3,12 +3,10 @@
 
 use fastrand::Rng;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ReadEnd, bulk, encode, ok, text};
+use gridkv_tests::client::{ReadEnd, bulk, encode, items, numbered_keys, ok, variadic};
 use gridkv_tests::model::{Model, random_value, request};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::seed;
-
-use crate::support::start_node;
 
 /// Sends random requests in chunks of random length from another thread, and compares each reply
 /// with the model.
@@ -43,16 +41,12 @@ fn run_pipeline(node: &Node, rng: &mut Rng, model: &mut Model, count: usize) {
 
 #[test]
 fn random_pipelines_behave_like_one_store() {
-    for (index, shape) in SHAPES.into_iter().enumerate() {
-        let seed = seed(0x9176_0001 + index as u64);
-        gridkv_tests::process::eprint_line(&format!("{shape:?}: SEED={seed:#x}"));
-        let mut rng = Rng::with_seed(seed);
-        let node = Node::start(shape);
+    for (index, node) in Node::of_each_shape().enumerate() {
+        let mut rng = Rng::with_seed(seed(0x9176_0001 + index as u64));
         let mut model = Model::default();
         for _ in 0..6 {
             run_pipeline(&node, &mut rng, &mut model, 700);
         }
-        node.stop();
     }
 }
 
@@ -99,22 +93,17 @@ fn request_may_be_split_anywhere() {
     for reply in &expected {
         assert_eq!(client.reply(), *reply, "byte by byte");
     }
-    node.stop();
 }
 
 /// A client that has shut down its sending side receives all replies, followed by end of stream.
 #[test]
 fn half_closed_client_gets_all_replies() {
-    let node = start_node(SHAPES[1], &[("debug_commands", "true")]);
-    let keys: Vec<String> = (0..3_000).map(|number| format!("key:{number}")).collect();
-    let all = |name: &str| -> Vec<u8> {
-        encode(&std::iter::once(name).chain(keys.iter().map(String::as_str)).collect::<Vec<_>>())
-    };
+    let node = Node::start_with(SHAPES[1], &[("debug_commands", "true")]);
+    let keys = numbered_keys(3_000);
+    let all = |name: &str| encode(&variadic(name, &keys));
     let value = "v".repeat(3_000);
-    let pairs: Vec<&str> = keys.iter().flat_map(|key| [key.as_str(), &value]).collect();
     let mut client = node.connect();
-    client.send(&[&["MSET"][..], &pairs].concat());
-    assert_eq!(client.reply(), ok());
+    client.call_ok(&variadic("MSET", keys.iter().flat_map(|key| [key, &value])));
 
     // Cover multi-key commands, background tasks, and more output than is buffered at a time, each
     // followed by further requests.
@@ -136,7 +125,6 @@ fn half_closed_client_gets_all_replies() {
         }
         assert_eq!(client.read_to_end(), (Vec::new(), ReadEnd::Closed), "{name}");
     }
-    node.stop();
 }
 
 #[test]
@@ -168,7 +156,6 @@ fn replies_turned_off_stay_off_across_cores() {
     for number in 0..500 {
         assert_eq!(client.reply(), bulk(format!("key:{number}")));
     }
-    node.stop();
 }
 
 #[test]
@@ -184,7 +171,6 @@ fn resp3_may_be_enabled_mid_pipeline() {
     assert_eq!(client.reply_bytes(), b"*2\r\n_\r\n_\r\n");
     assert!(matches!(client.reply(), Value::Array(_)));
     assert_eq!(client.reply_bytes(), b"*2\r\n$-1\r\n$-1\r\n");
-    node.stop();
 }
 
 #[test]
@@ -201,31 +187,13 @@ fn scan_returns_each_key_once_for_any_count() {
             ("TYPE string COUNT 333", 2_000),
             ("TYPE hash COUNT 333", 0),
         ] {
-            let found = scan_all(&mut client, options);
+            let found = client.scan(options);
             let mut distinct = found.clone();
             distinct.sort_unstable();
             distinct.dedup();
             assert_eq!((found.len(), distinct.len()), (expected, expected), "{shape:?} {options}");
         }
-        let Value::Array(all) = client.cmd("KEYS key:*") else { panic!("an array") };
-        assert_eq!(all.len(), 2_000);
-        node.stop();
-    }
-}
-
-fn scan_all(client: &mut Client, options: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    let mut cursor = "0".to_owned();
-    loop {
-        let reply = client.cmd(&format!("SCAN {cursor} {options}"));
-        let Value::Array(reply) = reply else { panic!("an array") };
-        let [next, Value::Array(keys)] = &reply[..] else { panic!("a cursor and keys") };
-        assert!(keys.iter().chain([next]).all(|it| matches!(it, Value::Bulk(_))));
-        found.extend(keys.iter().map(text));
-        cursor = text(next);
-        if cursor == "0" {
-            return found;
-        }
+        assert_eq!(items(&client.cmd("KEYS key:*")).len(), 2_000);
     }
 }
 
@@ -248,5 +216,4 @@ fn values_of_any_size_round_trip() {
             assert_eq!(client.call(&[b"DEL", &key[..]]), Value::Integer(1));
         }
     }
-    node.stop();
 }

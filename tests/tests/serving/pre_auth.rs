@@ -4,12 +4,12 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use gridkv_tests::DEADLINE;
-use gridkv_tests::client::{Client, encode, ok};
-use gridkv_tests::node::SHAPES;
-use gridkv_tests::program::{Program, command, run};
+use gridkv_tests::client::{Client, encode, ok, simple};
+use gridkv_tests::node::{Node, SHAPES};
+use gridkv_tests::process::eprint_line;
+use gridkv_tests::program::{Program, command, run, run_cli};
+use gridkv_tests::{DEADLINE, assert_contains, wait_for};
 
-use crate::support::{pong, start_node};
 use crate::users::external_address;
 
 /// Returns the status code of the response to a request with these headers.
@@ -32,7 +32,7 @@ fn admin_port_requires_the_client_password() {
         assert_eq!(http_status(program.admin, request, ""), "401", "{request}");
     }
     let admin = program.admin.to_string();
-    let refused = run(command(&["status", "--admin", &admin]));
+    let refused = run_cli(&["status", "--admin", &admin]);
     assert!(refused.stderr.contains("GRIDKV_PASSWORD"), "{refused:?}");
     let mut allowed = command(&["status", "--admin", &admin]);
     allowed.env("GRIDKV_PASSWORD", "secret");
@@ -40,7 +40,7 @@ fn admin_port_requires_the_client_password() {
     // A password can be set at run time.
     let program = Program::start(&[]);
     assert_eq!(http_status(program.admin, "GET /metrics", ""), "200");
-    assert_eq!(program.connect().cmd("CONFIG SET requirepass word"), ok());
+    program.connect().cmd_ok("CONFIG SET requirepass word");
     assert_eq!(http_status(program.admin, "GET /metrics", ""), "401");
 }
 
@@ -77,16 +77,14 @@ fn admin_action_is_logged_with_its_user() {
     // `default:secret`
     let credentials = "Authorization: Basic ZGVmYXVsdDpzZWNyZXQ=\r\n";
     http_status(program.admin, "POST /repair", credentials);
-    gridkv_tests::wait_for("the request is logged", || {
-        program.read_log();
-        program.lines.iter().any(|line| line.contains("default at 127.0.0.1 requested repair"))
-    });
+    let expected = ["default at 127.0.0.1 requested repair"];
+    wait_for("the request is logged", || program.count_in_log(&expected) > 0);
 }
 
 #[test]
 fn open_admin_port_answers_local_clients_only() {
     let Some(ip) = external_address() else {
-        return gridkv_tests::process::eprint_line("no external address: skipping protected mode");
+        return eprint_line("no external address: skipping protected mode");
     };
     let mut program = Program::launch_on(command(&[]), ip, &[]);
     program.wait_until_ready().unwrap();
@@ -105,7 +103,7 @@ fn slow_request_to_admin_port_is_cut_off() {
     let mut slow = TcpStream::connect(program.admin).unwrap();
     slow.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let mut sent = 0;
-    gridkv_tests::wait_for("the connection is closed", || {
+    wait_for("the connection is closed", || {
         let is_sent = slow.write_all(b"G").is_ok();
         sent += usize::from(is_sent);
         !is_sent || matches!(slow.read(&mut [0; 64]), Ok(0))
@@ -117,10 +115,10 @@ fn slow_request_to_admin_port_is_cut_off() {
 /// authenticated clients.
 #[test]
 fn unauthenticated_input_disconnects_no_authenticated_client() {
-    let node = start_node(SHAPES[0], &[("input_limit", "4MiB"), ("password", "secret")]);
+    let node = Node::start_with(SHAPES[0], &[("input_limit", "4MiB"), ("password", "secret")]);
     let login = || {
         let mut client = node.connect();
-        assert_eq!(client.cmd("AUTH secret"), ok());
+        client.cmd_ok("AUTH secret");
         client
     };
     let mut clients: Vec<Client> = (0..4).map(|_| login()).collect();
@@ -145,7 +143,7 @@ fn unauthenticated_input_disconnects_no_authenticated_client() {
         connection.try_reply_bytes().ok()
     });
     let error = String::from_utf8(error.expect("some clients are disconnected")).unwrap();
-    assert!(error.contains("unauthenticated clients"), "{error}");
+    assert_contains(&error, &["unauthenticated clients"]);
     for client in &mut clients {
         client.send_raw(second);
         assert_eq!(client.reply(), ok());
@@ -155,17 +153,17 @@ fn unauthenticated_input_disconnects_no_authenticated_client() {
 
 #[test]
 fn unauthenticated_connections_cannot_exhaust_max_clients() {
-    let node = start_node(SHAPES[1], &[("max_clients", "40"), ("password", "secret")]);
+    let node = Node::start_with(SHAPES[1], &[("max_clients", "40"), ("password", "secret")]);
     let mut clients = Vec::new();
     let mut unauthenticated = Vec::new();
     for _ in 0..30 {
         unauthenticated.extend((0..5).map(|_| node.connect()));
         let mut client = node.connect();
-        assert_eq!(client.cmd("AUTH secret"), ok());
+        client.cmd_ok("AUTH secret");
         clients.push(client);
     }
     for client in &mut clients {
-        assert_eq!(client.cmd("PING"), pong());
+        assert_eq!(client.cmd("PING"), simple("PONG"));
     }
     node.stop();
 }

@@ -7,16 +7,18 @@ use std::process::Stdio;
 
 use gridkv_core::resp::Value;
 use gridkv_net::free_address;
-use gridkv_tests::client::{Client, ReadEnd, bulk, encode, ok, text};
-use gridkv_tests::program::{Finished, Program, command, http_get, path, run};
-use gridkv_tests::wait_for;
+use gridkv_tests::client::{
+    Client, ReadEnd, bulk, encode, items, numbered_keys, ok, report_field, simple, text,
+};
+use gridkv_tests::data::temp_path;
+use gridkv_tests::process::{KillOnDrop, eprint_line};
+use gridkv_tests::program::{Finished, Program, command, http_get, path, run, run_cli};
+use gridkv_tests::{assert_contains, wait_for, wait_for_some};
 use rustix::process::Signal;
-
-use crate::support::pong;
 
 /// Returns the single error line printed by a server that failed to start.
 fn error_line(output: &Finished) -> String {
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    output.assert_code(1);
     let error: Vec<&str> = output.stderr.lines().filter(|it| it.starts_with("gridkv: ")).collect();
     assert_eq!(error.len(), 1, "{output:?}");
     error[0].to_owned()
@@ -24,7 +26,7 @@ fn error_line(output: &Finished) -> String {
 
 /// Runs `gridkv`, expects it to fail, and returns its error line.
 fn failure(args: &[&str]) -> String {
-    error_line(&run(command(args)))
+    error_line(&run_cli(args))
 }
 
 fn config_file(text: &str) -> tempfile::NamedTempFile {
@@ -37,7 +39,7 @@ fn config_file(text: &str) -> tempfile::NamedTempFile {
 fn cli_subcommand_sends_commands() {
     let program = Program::start(&[]);
     let to = program.address.to_string();
-    let cli = |args: &[&str]| run(command(&[&["cli", "--to", &to][..], args].concat()));
+    let cli = |args: &[&str]| run_cli(&[&["cli", "--to", &to][..], args].concat());
     assert_eq!(cli(&["SET", "a", "x y"]).stdout, "OK\n");
     assert_eq!(cli(&["--level", "one", "GET", "a"]).stdout, "\"x y\"\n");
     let refused = cli(&["INCR", "a"]);
@@ -52,7 +54,7 @@ fn flags_override_variables_which_override_the_file() {
     config.args(["--max-clients", "3"]);
     config.env("GRIDKV_MAX_CLIENTS", "2").env("GRIDKV_SLOWLOG_LEN", "2");
     let output = run(config);
-    assert!(output.status.success(), "{output:?}");
+    output.assert_success();
     let table: toml::Table = output.stdout.parse().unwrap();
     assert_eq!(table["max_clients"].as_str(), Some("3"));
     assert_eq!(table["slowlog_len"].as_str(), Some("2"));
@@ -72,30 +74,25 @@ fn bad_argument_lists_the_allowed_ones() {
     let file = config_file("lisen = \"127.0.0.1:0\"\n");
     let path = file.path().to_str().unwrap();
     let error = failure(&["--config", path]);
-    assert!(error.contains("unknown option `lisen`") && error.contains(path), "{error}");
-    assert!(error.contains("listen"), "{error}");
+    assert_contains(&error, &["unknown option `lisen`", path]);
+    assert_contains(&error, &["listen"]);
 
     let mut variable = command(&["config"]);
     variable.env("GRIDKV_LISEN", "x");
     assert!(error_line(&run(variable)).contains("`lisen` in GRIDKV_LISEN"));
 
-    let error = failure(&["--cores", "many"]);
-    assert!(error.contains("--cores") && error.contains("whole number"), "{error}");
-    let error = failure(&["--eviction", "oldest"]);
-    assert!(error.contains("noeviction or lfu"), "{error}");
-    let error = failure(&["--config", "/nonexistent/file"]);
-    assert!(error.contains("/nonexistent/file"), "{error}");
+    assert_contains(&failure(&["--cores", "many"]), &["--cores", "whole number"]);
+    assert_contains(&failure(&["--eviction", "oldest"]), &["noeviction or lfu"]);
+    assert_contains(&failure(&["--config", "/nonexistent/file"]), &["/nonexistent/file"]);
     let broken = config_file("listen = [\n");
     failure(&["--config", broken.path().to_str().unwrap()]);
     let error = failure(&["--listen", "off", "--admin", "off", "--storage", "tape"]);
-    assert!(error.contains("tape") && error.contains("memory"), "{error}");
+    assert_contains(&error, &["tape", "memory"]);
     let error = failure(&["--cores", "1000", "--listen", "off", "--admin", "off"]);
-    assert!(error.contains("cores") && error.contains("may use only"), "{error}");
+    assert_contains(&error, &["cores", "may use only"]);
 
-    let output = run(command(&["--lisen", "x"]));
-    assert!(!output.status.success() && output.stderr.contains("--lisen"), "{output:?}");
-    let output = run(command(&["no-such-command"]));
-    assert!(!output.status.success() && output.stderr.contains("no-such-command"), "{output:?}");
+    run_cli(&["--lisen", "x"]).assert_failure("--lisen");
+    run_cli(&["no-such-command"]).assert_failure("no-such-command");
 }
 
 #[test]
@@ -103,12 +100,9 @@ fn port_in_use_is_reported_with_remedy() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let error = failure(&["--listen", &address, "--admin", "off"]);
-    assert!(
-        error.contains(&address) && error.contains("in use") && error.contains("`listen`"),
-        "{error}"
-    );
+    assert_contains(&error, &[&address, "in use", "`listen`"]);
     let error = failure(&["--admin", &address, "--listen", "127.0.0.1:0"]);
-    assert!(error.contains(&address) && error.contains("`admin`"), "{error}");
+    assert_contains(&error, &[&address, "`admin`"]);
 }
 
 /// Returns a client whose `DEBUG SLEEP` the node has already read.
@@ -124,14 +118,14 @@ fn sigterm_flushes_pending_replies() {
     let mut program = Program::start(&["--debug-commands", "true"]);
     let mut client = program.connect();
     let value = "v".repeat(1_000);
-    assert_eq!(client.call(&["SET", "key", &value]), ok());
+    client.call_ok(&["SET", "key", &value]);
     // The replies exceed the kernel's buffers, so some of them stay queued in the node.
     client.send_raw(&encode(&["GET", "key"]).repeat(20_000));
     client.receive().expect("the first replies have come");
     // This command starts before the signal and is still running when it arrives.
     let mut waiting = sleeping_client(&program, "0.5");
     let mut idle = program.connect();
-    assert_eq!(idle.cmd("PING"), pong());
+    assert_eq!(idle.cmd("PING"), simple("PONG"));
     program.signal(Signal::TERM);
     program.wait_for_line("stopping: sending outstanding replies to clients");
     let mut count = 0;
@@ -184,17 +178,15 @@ fn core_panic_exits_with_failure() {
     assert_eq!(program.wait().code(), Some(1));
 
     let program = Program::start(&[]);
-    let Value::Error(refused) = program.connect().cmd("DEBUG PANIC") else { panic!("an error") };
-    let refused = String::from_utf8_lossy(&refused);
-    assert!(refused.contains("DEBUG command not allowed"), "{refused}");
+    assert_contains(&program.connect().cmd_error("DEBUG PANIC"), &["DEBUG command not allowed"]);
 }
 
 #[test]
 fn admin_port_serves_health_readiness_and_metrics() {
     let mut program = Program::start(&[]);
     let mut client = program.connect();
-    assert_eq!(client.cmd("SET key value"), ok());
-    assert_eq!(client.cmd("GET key"), Value::Bulk(b"value".to_vec()));
+    client.cmd_ok("SET key value");
+    assert_eq!(client.cmd("GET key"), bulk("value"));
     assert_eq!(program.http_get("/healthz"), (200, "ok\n".to_owned()));
     assert_eq!(program.http_get("/readyz"), (200, "ready\n".to_owned()));
     assert_eq!(program.http_get("/nothing").0, 404);
@@ -263,17 +255,6 @@ fn full_pipe() -> (OwnedFd, OwnedFd) {
     (reader, writer)
 }
 
-/// A process that is killed when the test ends.
-struct KillOnDrop(std::process::Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        // Both calls fail only if the process has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// A blocked log output stalls neither the cores nor the shutdown.
 #[test]
 fn unread_log_blocks_neither_cores_nor_shutdown() {
@@ -287,8 +268,8 @@ fn unread_log_blocks_neither_cores_nor_shutdown() {
     wait_for("the node is listening", || Client::try_connect(address).is_ok());
     let mut client = Client::connect(address);
     let value = "v".repeat(128 << 10);
-    let keys: Vec<String> = (0..8).map(|number| format!("key:{number}")).collect();
-    keys.iter().for_each(|key| assert_eq!(client.call(&["SET", key, &value]), ok()));
+    let keys = numbered_keys(8);
+    keys.iter().for_each(|key| client.call_ok(&["SET", key, &value]));
     // A reply from another core exceeds the limit, so a core logs that it disconnects the client.
     for key in keys.iter().cycle().take(64) {
         let mut evicted = Client::connect(address);
@@ -298,24 +279,19 @@ fn unread_log_blocks_neither_cores_nor_shutdown() {
     }
     for _ in 0..4 {
         let mut client = Client::connect(address);
-        assert_eq!(client.call(&["SET", "key", "value"]), ok());
-        assert_eq!(client.cmd("PING"), pong());
+        client.call_ok(&["SET", "key", "value"]);
+        assert_eq!(client.cmd("PING"), simple("PONG"));
     }
     let id = rustix::process::Pid::from_child(&node.0);
     rustix::process::kill_process(id, Signal::TERM).unwrap();
-    let mut output = None;
-    wait_for("the process exits", || {
-        output = node.0.try_wait().unwrap();
-        output.is_some()
-    });
-    assert_eq!(output.unwrap().code(), Some(0));
+    assert_eq!(wait_for_some("the process exits", || node.0.try_wait().unwrap()).code(), Some(0));
 }
 
 /// A resource limit that is too low is either reported in one line or tolerated.
 #[test]
 fn low_kernel_limits_are_reported_or_tolerated() {
     if std::process::Command::new("prlimit").arg("--version").output().is_err() {
-        gridkv_tests::process::eprint_line("SKIPPED: prlimit is not installed");
+        eprint_line("SKIPPED: prlimit is not installed");
         return;
     }
     // The limit on file descriptors is too low even to start the cores.
@@ -336,13 +312,11 @@ fn low_kernel_limits_are_reported_or_tolerated() {
     // Clients beyond the limit wait, and are served as soon as others leave.
     clients.drain(..150);
     for client in &mut clients {
-        assert_eq!(client.cmd("PING"), pong());
+        assert_eq!(client.cmd("PING"), simple("PONG"));
     }
     drop(clients);
     assert_eq!(http_get(program.admin, "/healthz").0, 200);
-    wait_for("all clients are gone", || {
-        http_get(program.admin, "/metrics").1.contains("gridkv_clients 0\n")
-    });
+    wait_for("all clients are gone", || program.metric("gridkv_clients") == 0);
     assert_eq!(program.terminate().code(), Some(0));
 }
 
@@ -359,10 +333,10 @@ fn node_serves_without_locked_memory() {
         command
     };
     if !limited("true".as_ref()).status().is_ok_and(|status| status.success()) {
-        return gridkv_tests::process::eprint_line("SKIPPED: setpriv and prlimit do not work here");
+        return eprint_line("SKIPPED: setpriv and prlimit do not work here");
     }
     let mut program = Program::spawn(limited(path().as_ref()), &[]);
-    assert_eq!(program.connect().cmd("SET key value"), ok());
+    program.connect().cmd_ok("SET key value");
     assert_eq!(program.terminate().code(), Some(0));
 }
 
@@ -373,8 +347,8 @@ fn rewritten_settings_survive_a_restart() {
     let options = ["--config", file.to_str().unwrap()];
     let mut program = Program::start(&options);
     let mut client = program.connect();
-    assert_eq!(client.cmd("CONFIG SET slowlog-max-len 9 maxclients 77"), ok());
-    assert_eq!(client.cmd("CONFIG REWRITE"), ok());
+    client.cmd_ok("CONFIG SET slowlog-max-len 9 maxclients 77");
+    client.cmd_ok("CONFIG REWRITE");
     program.terminate();
     assert!(std::fs::read_to_string(&file).unwrap().starts_with("# ours\n"));
     let program = Program::start(&options);
@@ -392,10 +366,7 @@ fn sighup_reloads_the_configuration() {
     let file = config_file("slowlog_len = 7\nmax_memory = \"1GiB\"\n").into_temp_path();
     let mut program = Program::start(&["--config", file.to_str().unwrap()]);
     let mut client = program.connect();
-    let mut value_of = |name: &str| match client.cmd(&format!("CONFIG GET {name}")) {
-        Value::Array(pair) => text(&pair[1]),
-        other => panic!("{other:?}"),
-    };
+    let mut value_of = |name: &str| text(&items(&client.cmd(&format!("CONFIG GET {name}")))[1]);
     std::fs::write(&file, "slowlog_len = 9\nlog = \"debug\"\nidle = \"park\"\n").unwrap();
     program.signal(Signal::HUP);
     let line = program.wait_for_line("configuration reloaded");
@@ -410,15 +381,14 @@ fn sighup_reloads_the_configuration() {
     let line = program.wait_for_line("configuration reload failed; nothing was changed");
     assert!(line["fields"]["error"].as_str().unwrap().contains("max_memory"), "{line}");
     assert_eq!(value_of("slowlog-max-len"), "9");
-    assert_eq!(client.cmd("CONFIG SET loglevel warning"), ok());
+    client.cmd_ok("CONFIG SET loglevel warning");
     assert_eq!(program.terminate().code(), Some(0));
 }
 
 /// The test plays the role of systemd supervising a service of `Type=notify` (`sd_notify(3)`).
 #[test]
 fn supervisor_is_notified_of_the_state() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let path = temp_dir.path().join("notify");
+    let (_root, path) = temp_path("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     let mut started = command(&[]);
     started.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "2000000");
@@ -456,7 +426,7 @@ fn redis_options_suggest_their_equivalents() {
 fn subcommands_find_a_node_by_one_address() {
     let program = Program::start(&[]);
     let node = program.address.to_string();
-    let cli = |name, args: &[&str]| run(command(&[&[name, "--node", &node], args].concat()));
+    let cli = |name, args: &[&str]| run_cli(&[&[name, "--node", &node], args].concat());
     assert_eq!(cli("cli", &["INCRBY", "n", "-5"]).stdout, "(integer) -5\n");
     assert!(error_line(&cli("cli", &["-p", "7000", "PING"])).contains("'-p'"));
     assert!(cli("status", &[]).status.success());
@@ -467,7 +437,7 @@ fn subcommands_find_a_node_by_one_address() {
 #[test]
 fn manual_includes_every_referenced_page() {
     let temp_dir = tempfile::tempdir().unwrap();
-    assert!(run(command(&["man", temp_dir.path().to_str().unwrap()])).status.success());
+    assert!(run_cli(&["man", temp_dir.path().to_str().unwrap()]).status.success());
     let first =
         std::fs::read_to_string(temp_dir.path().join("gridkv.1")).unwrap().replace('\\', "");
     let referenced: Vec<&str> = first.lines().filter_map(|line| line.strip_suffix("(1)")).collect();
@@ -503,10 +473,7 @@ fn info_has_memory_fields_for_alerts() {
     let program = Program::start(&[]);
     let mut client = program.connect();
     let info = text(&client.cmd("INFO memory"));
-    let field = |name: &str| -> u64 {
-        let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        value.unwrap_or_else(|| panic!("no {name} in {info}")).parse().unwrap()
-    };
+    let field = |name: &str| report_field::<u64>(&info, name);
     assert!(field("used_memory") <= field("used_memory_peak"));
     assert!(field("used_memory_peak") < field("total_system_memory"));
     assert!(text(&client.cmd("CLIENT LIST")).contains(" omem="));
@@ -527,14 +494,12 @@ fn commands_with_key_counts_report_movablekeys() {
 
 #[test]
 fn config_check_validates_the_acl_file() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let file = temp_dir.path().join("users.acl");
-    let check = || run(command(&["config", "--check", "--acl-file", file.to_str().unwrap()]));
+    let (_root, file) = temp_path("users.acl");
+    let check = || run_cli(&["config", "--check", "--acl-file", file.to_str().unwrap()]);
     std::fs::write(&file, "user app on >word ~* +@all\n").unwrap();
     assert!(check().status.success());
     std::fs::write(&file, "user app on >word ~* +@nosuch\n").unwrap();
-    let refused = check();
-    assert!(!refused.status.success() && refused.stderr.contains("users.acl"), "{refused:?}");
+    check().assert_failure("users.acl");
 }
 
 /// The server runs in its own mount namespace, where it sees fake cgroup files.
@@ -547,7 +512,7 @@ fn all_cores_means_the_control_groups_quota() {
         command
     };
     if !in_namespace("true").status().is_ok_and(|status| status.success()) {
-        return gridkv_tests::process::eprint_line("no mount namespace: the quota is not tried");
+        return eprint_line("no mount namespace: the quota is not tried");
     }
     let version_1 = |quota: &str| {
         format!(
@@ -563,7 +528,7 @@ fn all_cores_means_the_control_groups_quota() {
         let mut command = in_namespace(&format!("{files}; {start}"));
         command.arg(path());
         let report = text(&Program::spawn(command, &["--cores", "all"]).connect().cmd("INFO"));
-        report.lines().find_map(|line| line.strip_prefix("cores:")?.parse::<u32>().ok()).unwrap()
+        report_field::<u32>(&report, "cores")
     };
     assert!(core_count(version_1("-1")) > 1 && core_count(version_2("max")) > 1);
     for quota in ["50000", "150000"] {

@@ -3,8 +3,6 @@
 use gridkv_tests::node::{Node, SHAPES};
 use redis::{Commands, Connection, ConnectionLike, ExistenceCheck, SetExpiry, SetOptions, Value};
 
-use crate::support::start_node;
-
 fn connect(node: &Node) -> Connection {
     let client = redis::Client::open(format!("redis://{}", node.address));
     client.and_then(|client| client.get_connection()).expect("the node is listening")
@@ -34,7 +32,6 @@ fn rust_client_reads_and_writes() {
     let error = client.incr::<_, _, i64>("key", 1).unwrap_err();
     assert!(error.to_string().contains("not an integer"), "{error}");
     assert!(client.check_connection());
-    node.stop();
 }
 
 #[test]
@@ -47,12 +44,11 @@ fn pipelines_of_rust_client_are_answered_in_order() {
     }
     let replies: Vec<usize> = pipe.query(&mut client).unwrap();
     assert_eq!(replies, (0..1_000).collect::<Vec<_>>());
-    node.stop();
 }
 
 #[test]
 fn rust_client_authenticates_and_uses_resp3() {
-    let node = start_node(SHAPES[1], &[("password", "secret")]);
+    let node = Node::start_with(SHAPES[1], &[("password", "secret")]);
     let address = format!("redis://:secret@{}/?protocol=resp3", node.address);
     let mut client = redis::Client::open(address).unwrap().get_connection().unwrap();
     let settings: Value =
@@ -60,5 +56,4 @@ fn rust_client_authenticates_and_uses_resp3() {
     assert!(matches!(settings, Value::Map(_)), "{settings:?}");
     let wrong = redis::Client::open(format!("redis://:wrong@{}", node.address)).unwrap();
     assert!(wrong.get_connection().is_err());
-    node.stop();
 }

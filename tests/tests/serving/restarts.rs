@@ -23,7 +23,7 @@ fn increment(stream: &TcpStream, reply_count: &AtomicU64) {
 #[test]
 fn planned_restart_loses_no_reply() {
     let data = tempfile::tempdir().unwrap();
-    let start = || Program::start(&["--storage", "file", "--data", data.path().to_str().unwrap()]);
+    let start = || Program::on_disk(data.path(), "");
     let (mut program, reply_count) = (start(), &AtomicU64::new(0));
     for _ in 0..5 {
         let target = reply_count.load(Ordering::Relaxed) + 500;

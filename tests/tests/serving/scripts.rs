@@ -2,7 +2,7 @@
 //! in `engine/core/src/scripts/lua`.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{ok, text};
+use gridkv_tests::client::text;
 use gridkv_tests::node::Node;
 
 #[test]
@@ -11,15 +11,14 @@ fn script_time_has_microseconds() {
     let mut client = node.connect();
     let script = ["EVAL", "return redis.call('TIME')[2] % 1000", "0"];
     assert!((0..100).any(|_| client.call(&script) != Value::Integer(0)));
-    node.stop();
 }
 
 #[test]
 fn script_can_check_its_permissions() {
     let node = Node::on_one_core();
     let mut client = node.connect();
-    assert_eq!(client.cmd("ACL SETUSER app on nopass +eval +set ~a*"), ok());
-    assert_eq!(client.cmd("AUTH app x"), ok());
+    client.cmd_ok("ACL SETUSER app on nopass +eval +set ~a*");
+    client.cmd_ok("AUTH app x");
     for (command, is_permitted) in
         [("'SET', 'a', 1", true), ("'SET', 'b', 1", false), ("'GET', 'a'", false)]
     {
@@ -27,5 +26,4 @@ fn script_can_check_its_permissions() {
         let reply = text(&client.call(&["EVAL", &script, "0"]));
         assert_eq!(reply, is_permitted.to_string(), "{command}");
     }
-    node.stop();
 }

@@ -1,9 +1,9 @@
 //! Tests that passwords and values do not appear in any diagnostic output.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, flatten, ok};
+use gridkv_tests::client::{Client, flatten};
 use gridkv_tests::program::Program;
-use gridkv_tests::wait_for;
+use gridkv_tests::{assert_contains, wait_for};
 
 const SECRET: &str = "s3cr3t-of-a-client";
 
@@ -47,10 +47,10 @@ fn secrets_are_in_no_log_or_page() {
     let options = ["--storage", "memory", "--log", "debug", "--admin-auth", "false"];
     let mut program = Program::start(&[&options[..], &["--password", SECRET]].concat());
     let mut client = program.connect();
-    assert_eq!(client.cmd(&format!("AUTH {SECRET}")), ok());
+    client.cmd_ok(&format!("AUTH {SECRET}"));
     let settings = "CONFIG SET slowlog-log-slower-than 0 commandlog-request-larger-than 1 \
                     commandlog-reply-larger-than 1";
-    assert_eq!(client.cmd(settings), ok());
+    client.cmd_ok(settings);
     send_secret(&mut client);
     let mut outputs = Vec::new();
     for request in [
@@ -96,6 +96,6 @@ fn first_live_event(program: &Program) -> String {
         text.split_once("data: ").is_some_and(|(_, event)| event.contains("\n\n"))
     });
     let page = String::from_utf8(page).expect("the page is UTF-8");
-    assert!(page.contains("\"slow\":[{"), "{page}");
+    assert_contains(&page, &["\"slow\":[{"]);
     page
 }

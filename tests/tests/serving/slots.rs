@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gridkv_cluster::Slot;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ok, text};
+use gridkv_tests::client::{Client, integer, items, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES};
@@ -23,17 +23,12 @@ fn key_slot(client: &mut Client, key: &str) -> Value {
 }
 
 fn count_keys(client: &mut Client, slot: u16) -> u64 {
-    match client.cmd(&format!("CLUSTER COUNTKEYSINSLOT {slot}")) {
-        Value::Integer(count) => u64::try_from(count).expect("a count"),
-        other => panic!("a count, not {other:?}"),
-    }
+    integer(&client.cmd(&format!("CLUSTER COUNTKEYSINSLOT {slot}")))
 }
 
 fn get_keys(client: &mut Client, slot: u16, count_max: u64) -> Vec<String> {
-    match client.cmd(&format!("CLUSTER GETKEYSINSLOT {slot} {count_max}")) {
-        Value::Array(keys) => keys.iter().map(text).collect(),
-        other => panic!("keys, not {other:?}"),
-    }
+    let reply = client.cmd(&format!("CLUSTER GETKEYSINSLOT {slot} {count_max}"));
+    items(&reply).iter().map(text).collect()
 }
 
 /// Returns all slots that have keys, their neighbours, and the first and last slot.
@@ -71,7 +66,6 @@ fn key_slots_match_redis_cluster() {
     }
     // The first pair of braces is empty, so the whole key is hashed.
     assert_ne!(key_slot(&mut client, "foo{}{bar}"), key_slot(&mut client, "bar"));
-    node.stop();
 }
 
 /// A slot lists exactly its live keys, for any number of cores and shards.
@@ -87,32 +81,27 @@ fn slots_list_live_keys_in_any_layout() {
             let (tagged, plain) = (0..40, 0..40);
             let names = tagged.map(|number| format!("{{user1000}}.{number}"));
             for key in names.chain(plain.map(|number| format!("key:{number}"))) {
-                assert_eq!(client.call(&["SET", &key, "value"]), ok());
+                client.call_ok(&["SET", &key, "value"]);
                 slots.entry(slot_of(&key)).or_default().insert(key);
             }
             assert_slots(&mut client, &slots);
             let tag = slot_of("user1000");
             assert_eq!(count_keys(&mut client, tag), 40);
 
-            let deleted: Vec<String> = (0..10).map(|it| format!("{{user1000}}.{it}")).collect();
-            deleted
-                .iter()
-                .for_each(|key| assert_eq!(client.call(&["DEL", key]), Value::Integer(1)));
-            let expiring: Vec<String> = (10..15).map(|it| format!("{{user1000}}.{it}")).collect();
-            expiring.iter().for_each(|key| {
-                assert_eq!(client.call(&["PEXPIRE", key, "1"]), Value::Integer(1));
-            });
-            slots
-                .entry(tag)
-                .or_default()
-                .retain(|it| !deleted.contains(it) && !expiring.contains(it));
+            // Delete ten of the tagged keys, and let five more expire.
+            for number in 0..15 {
+                let key = format!("{{user1000}}.{number}");
+                let line =
+                    if number < 10 { format!("DEL {key}") } else { format!("PEXPIRE {key} 1") };
+                assert_eq!(client.cmd(&line), Value::Integer(1));
+                slots.entry(tag).or_default().remove(&key);
+            }
             wait_for("five keys have expired", || count_keys(&mut client, tag) == 25);
             assert_slots(&mut client, &slots);
 
-            assert_eq!(client.cmd("FLUSHALL"), ok());
+            client.cmd_ok("FLUSHALL");
             let empty: Slots = slots.keys().map(|slot| (*slot, BTreeSet::new())).collect();
             assert_slots(&mut client, &empty);
-            node.stop();
         }
     }
 }
@@ -120,9 +109,8 @@ fn slots_list_live_keys_in_any_layout() {
 /// A slot with many keys is counted incrementally, and its listing honours the requested count.
 #[test]
 fn large_slot_is_counted_in_steps() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
-        let store = node.engine.handle().blocking();
+    for node in Node::of_each_shape() {
+        let store = node.blocking();
         let key_count = 20_000;
         for number in 0..key_count {
             store.set(format!("{{tag}}{number}"), "v").unwrap();
@@ -136,7 +124,6 @@ fn large_slot_is_counted_in_steps() {
         for limit in [0, 1, 7, 1_000, key_count - 1, key_count] {
             assert_eq!(get_keys(&mut client, slot, limit).len() as u64, limit);
         }
-        node.stop();
     }
 }
 
@@ -165,7 +152,6 @@ fn invalid_slot_gets_the_error_of_redis() {
     }
     let error = client.cmd_error("CLUSTER INFO");
     assert_eq!(error, "ERR This instance has cluster support disabled");
-    node.stop();
 }
 
 #[test]
@@ -173,7 +159,7 @@ fn cluster_node_counts_only_local_keys() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2 --request-timeout 15s"));
     let mut writer = cluster.members[0].connect_at("all");
     for number in 0..50 {
-        assert_eq!(writer.cmd(&format!("SET {{tag}}{number} value")), ok());
+        writer.cmd_ok(&format!("SET {{tag}}{number} value"));
     }
     let slot = slot_of("tag");
     let mut counts = Vec::new();

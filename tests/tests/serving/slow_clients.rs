@@ -3,13 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ReadEnd, bulk, encode, ok};
-use gridkv_tests::node::SHAPES;
+use gridkv_tests::client::{Client, ReadEnd, bulk, encode, items, numbered_keys, ok, simple};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::Program;
 use gridkv_tests::{DEADLINE, retry_on_stall, wait_for};
 
-use crate::support::{info, pong, start_node};
+use crate::info;
 
 #[test]
 fn unread_gigabytes_cost_little_memory() {
@@ -17,15 +16,13 @@ fn unread_gigabytes_cost_little_memory() {
     let program = Program::start(&["--output-limit", "64MiB", "--waiting-limit", "4GiB"]);
     let mut other = program.connect();
     let value = "v".repeat(4 << 20);
-    let keys: Vec<String> = (0..8).map(|number| format!("key:{number}")).collect();
-    for key in &keys {
-        assert_eq!(other.call(&["SET", key, &value]), ok());
-    }
+    let keys = numbered_keys(8);
+    other.set_each(&keys, &value);
     let before = program.resident_bytes();
     let mut non_readers: Vec<Client> = Vec::new();
     for number in 0..6 {
         let mut client = program.connect();
-        assert_eq!(client.cmd("PING"), pong(), "the client is registered");
+        assert_eq!(client.cmd("PING"), simple("PONG"), "the client is registered");
         let mut args = vec!["MGET"];
         args.extend((0..1_000).map(|it| keys[it % keys.len()].as_str()));
         // Half of the clients request one reply of 4 GB, and the others a thousand replies of 4 MB.
@@ -39,7 +36,7 @@ fn unread_gigabytes_cost_little_memory() {
     }
     let mut peak = 0;
     for number in 0..300 {
-        assert_eq!(other.call(&["SET", "other", &number.to_string()]), ok());
+        other.call_ok(&["SET", "other", &number.to_string()]);
         peak = peak.max(program.resident_bytes().saturating_sub(before));
     }
     // Each client may hold the output limit, plus the same amount in transit between the cores.
@@ -55,28 +52,25 @@ fn unread_gigabytes_cost_little_memory() {
 
 #[test]
 fn single_reply_beyond_output_limit_ends_connection() {
-    let node = start_node(SHAPES[1], &[("output_limit", "1MiB")]);
+    let node = Node::start_with(SHAPES[1], &[("output_limit", "1MiB")]);
     let mut other = node.connect();
     for number in 0..3_000 {
         let key = format!("{number}:{}", "k".repeat(1_000));
-        assert_eq!(other.call(&["SET", &key, ""]), ok());
+        other.call_ok(&["SET", &key, ""]);
     }
     let error = "ERR more keys than output_limit allows: use SCAN";
     assert_eq!(other.cmd_error("KEYS *"), error);
-    let Value::Array(all) = other.cmd("MGET a b c") else { panic!("an array") };
-    assert_eq!(all.len(), 3);
+    assert_eq!(items(&other.cmd("MGET a b c")).len(), 3);
     node.stop();
 }
 
 #[test]
 fn slow_reader_eventually_receives_all_replies() {
     retry_on_stall(|| {
-        let node = start_node(SHAPES[1], &[("output_timeout", "1s")]);
+        let node = Node::start_with(SHAPES[1], &[("output_timeout", "1s")]);
         let mut client = node.connect();
         let value = "v".repeat(8 << 20);
-        for key in node.key_per_shard() {
-            assert_eq!(client.call(&["SET", &key, &value]), ok());
-        }
+        client.set_each(&node.key_per_shard(), &value);
         let keys = node.key_per_shard();
         let requests: Vec<u8> =
             (0..8).flat_map(|it| encode(&["GET", &keys[it % keys.len()]])).collect();
@@ -100,16 +94,16 @@ fn slow_reader_eventually_receives_all_replies() {
 
 #[test]
 fn output_timeout_disconnects_a_stalled_client() {
-    let node = start_node(SHAPES[1], &[("output_timeout", "300ms")]);
+    let node = Node::start_with(SHAPES[1], &[("output_timeout", "300ms")]);
     let mut client = node.connect();
     let value = "v".repeat(16 << 20);
-    assert_eq!(client.call(&["SET", "key", &value]), ok());
+    client.call_ok(&["SET", "key", &value]);
     let mut stalled = node.connect();
-    assert_eq!(stalled.cmd("PING"), pong(), "the client is registered");
+    assert_eq!(stalled.cmd("PING"), simple("PONG"), "the client is registered");
     stalled.send(&["GET", "key"]);
     let mut observer = node.connect();
     wait_for("it is disconnected", || info(&mut observer, "connected_clients") == 2);
-    assert_eq!(client.cmd("PING"), pong());
+    assert_eq!(client.cmd("PING"), simple("PONG"));
     let (received, _) = stalled.read_to_end();
     assert!(received.len() < value.len());
     node.stop();
@@ -118,7 +112,7 @@ fn output_timeout_disconnects_a_stalled_client() {
 #[test]
 fn client_timeout_disconnects_only_idle_clients() {
     retry_on_stall(|| {
-        let node = start_node(SHAPES[1], &[("client_timeout", "1s")]);
+        let node = Node::start_with(SHAPES[1], &[("client_timeout", "1s")]);
         let mut idle: Vec<Client> = (0..4).map(|_| node.connect()).collect();
         let mut partial = node.connect();
         partial.send_raw(b"*2\r\n$3\r\nGET\r\n");
@@ -130,16 +124,16 @@ fn client_timeout_disconnects_only_idle_clients() {
         for client in idle.iter_mut().chain([&mut partial]) {
             assert_eq!(client.read_to_end(), (Vec::new(), ReadEnd::Closed));
         }
-        assert_eq!(busy.cmd("PING"), pong());
+        assert_eq!(busy.cmd("PING"), simple("PONG"));
         node.stop();
     });
 }
 
 #[test]
 fn client_beyond_max_clients_gets_an_error() {
-    let node = start_node(SHAPES[1], &[("max_clients", "5")]);
+    let node = Node::start_with(SHAPES[1], &[("max_clients", "5")]);
     let mut clients: Vec<Client> = (0..5).map(|_| node.connect()).collect();
-    clients.iter_mut().for_each(|client| assert_eq!(client.cmd("PING"), pong()));
+    clients.iter_mut().for_each(|client| assert_eq!(client.cmd("PING"), simple("PONG")));
     for _ in 0..3 {
         let (reply, _) = node.connect().read_to_end();
         assert_eq!(reply, b"-ERR max number of clients reached\r\n");
@@ -152,17 +146,17 @@ fn client_beyond_max_clients_gets_an_error() {
         client.try_reply_bytes().is_ok_and(|reply| reply == b"+PONG\r\n")
     });
     // CONFIG SET reaches all cores.
-    assert_eq!(clients[0].cmd("CONFIG SET maxclients 50"), ok());
+    clients[0].cmd_ok("CONFIG SET maxclients 50");
     let more: Vec<Client> = (0..40).map(|_| node.connect()).collect();
     for mut client in more {
-        assert_eq!(client.cmd("PING"), pong());
+        assert_eq!(client.cmd("PING"), simple("PONG"));
     }
     node.stop();
 }
 
 #[test]
 fn blocked_client_delays_no_other() {
-    let node = start_node(SHAPES[0], &[("debug_commands", "true")]);
+    let node = Node::start_with(SHAPES[0], &[("debug_commands", "true")]);
     let sleepers = |seconds: &str| -> Vec<Client> {
         let sleeper = |_| {
             let mut client = node.connect();
@@ -177,7 +171,7 @@ fn blocked_client_delays_no_other() {
     let _waiting = sleepers("3600");
     let mut client = node.connect();
     for number in 0..100 {
-        assert_eq!(client.call(&["SET", "key", &number.to_string()]), ok());
+        client.call_ok(&["SET", "key", &number.to_string()]);
     }
     for mut client in sleepers("0.01") {
         assert_eq!(client.reply(), ok());
@@ -190,10 +184,10 @@ fn blocked_client_delays_no_other() {
 fn idle_clients_cost_almost_nothing() {
     let program = Program::start(&[]);
     let mut first = program.connect();
-    assert_eq!(first.cmd("PING"), pong());
+    assert_eq!(first.cmd("PING"), simple("PONG"));
     let before = program.resident_bytes();
     let mut idle: Vec<Client> = (0..1_000).map(|_| program.connect()).collect();
-    idle.iter_mut().for_each(|client| assert_eq!(client.cmd("PING"), pong()));
+    idle.iter_mut().for_each(|client| assert_eq!(client.cmd("PING"), simple("PONG")));
     let growth = program.resident_bytes().saturating_sub(before);
     assert!(growth < 1_000 * (8 << 10), "{growth} bytes for 1000 idle clients");
     // In half a second without requests, the node uses less than a quarter of a second of CPU time.

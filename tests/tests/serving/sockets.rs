@@ -5,10 +5,10 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, ok, text};
+use gridkv_tests::assert_contains;
+use gridkv_tests::client::{Client, bulk, text};
+use gridkv_tests::data::temp_path;
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-
-use crate::support::start_node;
 
 /// Returns the `listen` option for a node that also listens on these paths.
 fn listen_option(paths: &[&Path]) -> String {
@@ -24,13 +24,13 @@ fn unix_socket_serves_and_is_removed_afterwards() {
     let [first, second] = ["a.sock", "b.sock"].map(|name| directory.path().join(name));
     for shape in SHAPES {
         let listen = listen_option(&[&first, &second]);
-        let node = start_node(shape, &[("listen", &listen), ("socket_mode", "640")]);
+        let node = Node::start_with(shape, &[("listen", &listen), ("socket_mode", "640")]);
         for path in [&first, &second] {
             let mode = path.metadata().unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o640, "{}", path.display());
         }
         let mut local = Client::connect_unix(&first);
-        assert_eq!(local.cmd("SET key value"), ok());
+        local.cmd_ok("SET key value");
         assert_eq!(Client::connect_unix(&second).cmd("GET key"), bulk("value"));
         assert_eq!(node.connect().cmd("GET key"), bulk("value"));
         let expected = format!("addr={0}:0 laddr={0}:0 ", first.display());
@@ -45,24 +45,21 @@ fn unix_socket_serves_and_is_removed_afterwards() {
 /// A stale socket file is replaced. A socket in use and a regular file are left alone.
 #[test]
 fn only_a_stale_socket_is_replaced() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("socket");
+    let (_root, path) = temp_path("socket");
     let open = || with(builder(SHAPES[0]), "listen", &listen_option(&[&path]));
     let open_error = || open().open().expect_err("the path is taken").to_string();
 
     let other = UnixListener::bind(&path).unwrap();
     // This listener never accepts and has a backlog of one connection. Probing it must not block.
     rustix::net::listen(&other, 0).unwrap();
-    let in_use = open_error();
-    assert!(in_use.contains("in use") && in_use.contains("unix:/"), "{in_use}");
+    assert_contains(&open_error(), &["in use", "unix:/"]);
     drop(other);
     assert!(path.exists(), "its file is left over");
     let node = Node::open(open());
-    assert_eq!(Client::connect_unix(&path).cmd("SET key value"), ok());
+    Client::connect_unix(&path).cmd_ok("SET key value");
     node.stop();
 
     std::fs::write(&path, "mine").unwrap();
-    let no_socket = open_error();
-    assert!(no_socket.contains("is not a socket"), "{no_socket}");
+    assert_contains(&open_error(), &["is not a socket"]);
     assert_eq!(std::fs::read(&path).unwrap(), b"mine");
 }

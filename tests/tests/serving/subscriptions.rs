@@ -1,9 +1,9 @@
 //! Tests of clients that subscribe to keyspace notifications.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ReadEnd, bulk, ok, text};
+use gridkv_tests::client::{Client, ReadEnd, bulk, simple, text, variadic};
 use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
-use gridkv_tests::wait_for;
+use gridkv_tests::{assert_contains, wait_for};
 
 fn start_with_change_log(shape: Shape) -> Node {
     Node::open(builder(shape).change_log(1 << 20))
@@ -48,8 +48,7 @@ fn subscribers_receive_changes_from_all_cores() {
         }
         // With RESP3, a subscribed connection can also send ordinary commands.
         assert_eq!(keyevent.cmd("GET other:1"), bulk("v"));
-        let listed = text(&client.cmd("CLIENT LIST"));
-        assert!(listed.contains("flags=P db=0 sub=0 psub=1"), "{listed}");
+        assert_contains(&text(&client.cmd("CLIENT LIST")), &["flags=P db=0 sub=0 psub=1"]);
         node.stop();
     }
 }
@@ -61,16 +60,16 @@ fn subscriber_is_restricted_until_it_unsubscribes() {
     let mut client = node.connect();
     client.cmd("SUBSCRIBE __keyevent@0__:set");
     client.cmd("PSUBSCRIBE __key*__:*");
-    assert!(client.cmd_error("GET k").starts_with("ERR Can't execute 'get': only"));
+    client.assert_error("GET k", "ERR Can't execute 'get': only");
     assert_eq!(client.cmd("PING"), Value::Array(vec![bulk("pong"), bulk("")]));
     assert_eq!(elements(&client.cmd("UNSUBSCRIBE")), ["unsubscribe", "__keyevent@0__:set", "1"]);
     assert_eq!(elements(&client.cmd("UNSUBSCRIBE")), ["unsubscribe", "", "1"]);
     assert_eq!(elements(&client.cmd("PUNSUBSCRIBE x")), ["punsubscribe", "x", "1"]);
     assert_eq!(elements(&client.cmd("PUNSUBSCRIBE")), ["punsubscribe", "__key*__:*", "0"]);
-    assert_eq!(client.cmd("SET k v"), ok());
+    client.cmd_ok("SET k v");
     client.cmd("SUBSCRIBE __keyevent@0__:set");
-    assert_eq!(client.cmd("RESET"), Value::Simple(b"RESET".to_vec()));
-    assert_eq!(client.cmd("SET k v"), ok());
+    assert_eq!(client.cmd("RESET"), simple("RESET"));
+    client.cmd_ok("SET k v");
     assert_eq!(client.cmd("GET k"), bulk("v"), "RESET ends the subscriptions");
     node.stop();
 }
@@ -79,7 +78,7 @@ fn subscriber_is_restricted_until_it_unsubscribes() {
 fn subscribing_without_a_source_is_refused() {
     let without_log = Node::start(SHAPES[0]);
     let error = without_log.connect().cmd_error("SUBSCRIBE __keyevent@0__:set");
-    assert!(error.contains("change_log"), "{error}");
+    assert_contains(&error, &["change_log"]);
     without_log.stop();
     let node = start_with_change_log(SHAPES[0]);
     let mut client = node.connect();
@@ -99,8 +98,8 @@ fn subscribing_without_a_source_is_refused() {
 fn subscriber_sees_only_readable_keys() {
     let node = start_with_change_log(SHAPES[1]);
     let (mut client, mut app) = (node.connect(), node.connect());
-    assert_eq!(client.cmd("ACL SETUSER app on >word ~app:* &* +@all"), ok());
-    assert_eq!(app.cmd("AUTH app word"), ok());
+    client.cmd_ok("ACL SETUSER app on >word ~app:* &* +@all");
+    app.cmd_ok("AUTH app word");
     app.cmd("PSUBSCRIBE *");
     // Keys of one core are reported in order.
     client.cmd("SET {app:1}secret v");
@@ -120,12 +119,9 @@ fn lagging_subscriber_is_cut_off() {
     let (mut lagging, mut slow) = (node.connect(), node.connect());
     lagging.cmd("SUBSCRIBE __keyevent@0__:set");
     let value = "v".repeat(10_000);
-    let mut pairs = vec!["MSET".to_owned()];
-    pairs.extend((0..50).flat_map(|key| [format!("k{key}"), value.clone()]));
-    assert_eq!(client.call(&pairs), ok());
+    client.call_ok(&variadic("MSET", (0..50).flat_map(|key| [format!("k{key}"), value.clone()])));
     let (output, end) = lagging.read_to_end();
-    let output = String::from_utf8_lossy(&output);
-    assert!(output.contains("-ERR keyspace events were missed"), "{output}");
+    assert_contains(&String::from_utf8_lossy(&output), &["-ERR keyspace events were missed"]);
     assert_eq!(end, ReadEnd::Closed);
     slow.cmd("PSUBSCRIBE __keyspace@0__:*");
     let key = "k".repeat(20_000);
@@ -141,23 +137,23 @@ fn lagging_subscriber_is_cut_off() {
 fn expensive_patterns_end_only_their_subscription() {
     let node = Node::open(builder(SHAPES[0]).change_log(8 << 20));
     let (mut client, mut app, mut heavy) = (node.connect(), node.connect(), node.connect());
-    assert_eq!(client.cmd("ACL SETUSER tenant on nopass ~* &* +@all -@dangerous"), ok());
-    assert_eq!(heavy.cmd("AUTH tenant x"), ok());
+    client.cmd_ok("ACL SETUSER tenant on nopass ~* &* +@all -@dangerous");
+    heavy.cmd_ok("AUTH tenant x");
     app.cmd("PSUBSCRIBE __keyspace@0__:app:*");
     for number in 0..1_000 {
         heavy.cmd(&format!("PSUBSCRIBE __keyspace@0__:{}{number}", "*a".repeat(30)));
     }
     let key = "a".repeat(1_000);
     for _ in 0..100 {
-        assert_eq!(client.call(&["SET", &key, "v"]), ok());
-        assert_eq!(client.cmd("SET app:1 v"), ok());
+        client.call_ok(&["SET", &key, "v"]);
+        client.cmd_ok("SET app:1 v");
         assert_eq!(next_message(&mut app).last().map(String::as_str), Some("set"));
     }
     let (output, end) = heavy.read_to_end();
     assert!(String::from_utf8_lossy(&output).contains("-ERR matching messages against"));
     assert_eq!(end, ReadEnd::Closed);
     // The same limit applies to the patterns of `KEYS` and `SCAN`.
-    assert_eq!(client.call(&["SET", &"a".repeat(20_000), "v"]), ok());
+    client.call_ok(&["SET", &"a".repeat(20_000), "v"]);
     for pattern in [format!("*{}b", "a".repeat(1_000)), "*".repeat(6_000_000) + "b"] {
         for request in [&["KEYS", &pattern][..], &["SCAN", "0", "MATCH", &pattern, "COUNT", "9999"]]
         {

@@ -6,10 +6,10 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use gridkv_tests::client::{Client, encode, ok, text};
+use gridkv_tests::client::{Client, encode, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::{Program, command, run};
-use gridkv_tests::wait_for;
+use gridkv_tests::{assert_contains, wait_for};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType,
     date_time_ymd,
@@ -92,7 +92,7 @@ impl Authority {
         let name = ServerName::try_from("127.0.0.1").expect("an address");
         let connection =
             ClientConnection::new(Arc::new(config), name).expect("the config is valid");
-        let address = node.engine.tls_address().expect("the node is listening");
+        let address = node.engine().tls_address().expect("the node is listening");
         StreamOwned::new(connection, TcpStream::connect(address).expect("the node is listening"))
     }
 }
@@ -132,7 +132,7 @@ fn tls_replies_of_any_length_keep_order() {
         }
     }
     // Plaintext clients are served concurrently, and see the same data.
-    assert_eq!(node.connect().cmd("SET k plain"), ok());
+    node.connect().cmd_ok("SET k plain");
     check_reply(&mut clients[0], &["GET", "k"], "$5\r\nplain\r\n");
     // The node sends `close_notify`, so the client knows that the stream was not truncated.
     check_reply(&mut clients[0], &["QUIT"], "+OK\r\n");
@@ -144,7 +144,7 @@ fn tls_replies_of_any_length_keep_order() {
 fn plain_client_is_refused_on_tls_port() {
     let authority = Authority::new();
     let node = authority.node(0, "off");
-    let address = node.engine.tls_address().expect("the node is listening");
+    let address = node.engine().tls_address().expect("the node is listening");
     let mut plain = Client::connect(address);
     plain.send(&["SET", "k", "v"]);
     let (received, _) = plain.read_to_end();
@@ -225,7 +225,7 @@ fn info_reports_certificate_expiry() {
     let node = authority.node(0, "off");
     let output = text(&node.connect().cmd("INFO server"));
     // 2096-02-29, in seconds since 1970.
-    assert!(output.contains("tls_certificate_ends_at:3981312000\r\n"), "{output}");
+    assert_contains(&output, &["tls_certificate_ends_at:3981312000\r\n"]);
     node.stop();
 }
 
@@ -242,13 +242,11 @@ fn admin_port_serves_over_tls() {
         cli.env("SSL_CERT_FILE", file(trusted));
         run(cli)
     };
-    let output = status(format!("https://{}", program.admin), "ca.pem");
-    assert!(output.status.success(), "{output:?}");
+    status(format!("https://{}", program.admin), "ca.pem").assert_success();
     let untrusted = Authority::new();
     std::fs::copy(untrusted.file("ca.pem"), authority.file("untrusted.pem"))
         .expect("the file is writable");
-    let refused = status(format!("https://{}", program.admin), "untrusted.pem");
-    assert!(!refused.status.success() && refused.stderr.contains("certificate"), "{refused:?}");
+    status(format!("https://{}", program.admin), "untrusted.pem").assert_failure("certificate");
     let plain = status(program.admin.to_string(), "ca.pem");
     assert!(!plain.status.success(), "{plain:?}");
 }

@@ -4,12 +4,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, encode, ok, text};
+use gridkv_tests::checks::check_watch_of_expiring_field;
+use gridkv_tests::client::{bulk, encode, items, ok, simple, text, variadic};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::wait_for;
-
-use crate::support::start_node;
 
 fn to_i64(value: &Value) -> i64 {
     match value {
@@ -23,9 +22,7 @@ fn to_i64(value: &Value) -> i64 {
 /// the same sum.
 fn check_transfers(node: &Node) {
     const TRANSFER_COUNT: usize = 500;
-    let keys: Vec<String> = (0..node.engine.handle().shard_count())
-        .flat_map(|shard| node.shard_keys(shard, 2))
-        .collect();
+    let keys = node.keys_per_shard(2);
     let is_done = AtomicBool::new(false);
     let transfer = |seed: u64| {
         let mut client = node.connect();
@@ -47,10 +44,8 @@ fn check_transfers(node: &Node) {
             while !is_done.load(Ordering::Relaxed) || read_count < 100 {
                 let found = client.exec(&gets).expect("nothing is watched");
                 assert_eq!(found.iter().map(to_i64).sum::<i64>(), 0, "EXEC {read_count}");
-                let Value::Array(found) = client.cmd(&format!("MGET {}", keys.join(" "))) else {
-                    panic!("MGET returns an array")
-                };
-                assert_eq!(found.iter().map(to_i64).sum::<i64>(), 0, "MGET {read_count}");
+                let found = client.call(&variadic("MGET", keys));
+                assert_eq!(items(&found).iter().map(to_i64).sum::<i64>(), 0, "MGET {read_count}");
                 read_count += 1;
             }
         });
@@ -62,10 +57,8 @@ fn check_transfers(node: &Node) {
 
 #[test]
 fn transaction_is_isolated() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         check_transfers(&node);
-        node.stop();
     }
 }
 
@@ -78,17 +71,15 @@ fn transaction_waiting_for_disk_is_isolated() {
     // Fill the cache, so that the accounts do not stay in memory.
     let filler = "f".repeat(60_000);
     for number in 0..100 {
-        assert_eq!(client.call(&["SET", &format!("filler:{number}"), &filler]), ok());
+        client.call_ok(&["SET", &format!("filler:{number}"), &filler]);
     }
     check_transfers(&node);
-    node.stop();
 }
 
 /// The typical use of `WATCH`: read, compute, and write unless another client wrote first.
 #[test]
 fn increments_with_watch_are_not_lost() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         let keys = node.key_per_shard();
         let (first, last) = (&keys[0], &keys[keys.len() - 1]);
         std::thread::scope(|scope| {
@@ -97,7 +88,7 @@ fn increments_with_watch_are_not_lost() {
                     let mut client = node.connect();
                     for _ in 0..200 {
                         loop {
-                            assert_eq!(client.call(&["WATCH", first, last]), ok());
+                            client.call_ok(&["WATCH", first, last]);
                             let value = (to_i64(&client.call(&["GET", first])) + 1).to_string();
                             let sets: [&[&str]; 2] =
                                 [&["SET", first, &value], &["SET", last, &value]];
@@ -112,7 +103,6 @@ fn increments_with_watch_are_not_lost() {
         let mut client = node.connect();
         assert_eq!(to_i64(&client.call(&["GET", first])), 800);
         assert_eq!(to_i64(&client.call(&["GET", last])), 800);
-        node.stop();
     }
 }
 
@@ -121,14 +111,14 @@ fn key_renamed_across_cores_exists_once() {
     let node = Node::on_two_cores();
     let keys = node.key_per_shard();
     let mut client = node.connect();
-    assert_eq!(client.call(&["SET", &keys[0], "v"]), ok());
+    client.call_ok(&["SET", &keys[0], "v"]);
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut client = node.connect();
             for _ in 0..1_000 {
-                assert_eq!(client.call(&["RENAME", &keys[0], &keys[1]]), ok());
-                assert_eq!(client.call(&["RENAME", &keys[1], &keys[0]]), ok());
+                client.call_ok(&["RENAME", &keys[0], &keys[1]]);
+                client.call_ok(&["RENAME", &keys[1], &keys[0]]);
             }
             is_done.store(true, Ordering::Relaxed);
         });
@@ -138,38 +128,28 @@ fn key_renamed_across_cores_exists_once() {
         }
         writer.join().unwrap();
     });
-    node.stop();
 }
 
 /// The queued requests of a client are bounded, and dropped when it disconnects.
 #[test]
 fn unexecuted_transactions_use_bounded_memory() {
-    let node = start_node(SHAPES[0], &[("input_limit", "8MiB")]);
+    let node = Node::start_with(SHAPES[0], &[("input_limit", "8MiB")]);
     let mut client = node.connect();
-    assert_eq!(client.cmd("MULTI"), ok());
+    client.cmd_ok("MULTI");
     let value = "v".repeat(100_000);
-    let mut queued_count = 0;
-    loop {
-        match client.call(&["SET", "key", &value]) {
-            Value::Simple(_) => queued_count += 1,
-            Value::Error(text) => {
-                assert!(text.starts_with(b"ERR too many bytes are queued for EXEC"), "{text:?}");
-                break;
-            }
-            other => panic!("{other:?}"),
-        }
+    for _ in 0..10 {
+        assert_eq!(client.call(&["SET", "key", &value]), simple("QUEUED"));
     }
-    assert_eq!(queued_count, 10);
+    client.assert_error(&format!("SET key {value}"), "ERR too many bytes are queued for EXEC");
     let aborted = "EXECABORT Transaction discarded because of previous errors.";
     assert_eq!(client.cmd_error("EXEC"), aborted);
     // Another client disconnects in the middle of a transaction.
     let mut other = node.connect();
-    assert_eq!(other.cmd("MULTI"), ok());
-    assert_eq!(other.call(&["SET", "key", &value]), Value::Simple(b"QUEUED".to_vec()));
+    other.cmd_ok("MULTI");
+    assert_eq!(other.call(&["SET", "key", &value]), simple("QUEUED"));
     drop(other);
     wait_for("the client has left", || text(&client.cmd("CLIENT LIST")).lines().count() == 1);
     assert_eq!(client.exec(&[&["SET", "key", value.as_str()][..]; 10]).unwrap().len(), 10);
-    node.stop();
 }
 
 /// Every script terminates quickly, and a script that fails has no effect.
@@ -206,7 +186,6 @@ fn endless_script_is_aborted_without_effect() {
     // The failed scripts have left the Lua state intact.
     let after = client.call(&["EVAL", "return redis.call('incr', KEYS[1])", "1", &keys[1]]);
     assert_eq!(after, Value::Integer(1));
-    node.stop();
 }
 
 /// A short request can name a large value many times.
@@ -214,7 +193,7 @@ fn endless_script_is_aborted_without_effect() {
 fn script_reads_are_limited_in_size() {
     let node = Node::on_one_core();
     let mut client = node.connect();
-    assert_eq!(client.call(&["SET", "key", &"v".repeat(4 << 20)]), ok());
+    client.call_ok(&["SET", "key", &"v".repeat(4 << 20)]);
     let mut read = |times: usize| {
         let args = ["KEYS[1]"].repeat(times).join(", ");
         client.call(&["EVAL", &format!("return #redis.call('MGET', {args})"), "1", "key"])
@@ -222,29 +201,28 @@ fn script_reads_are_limited_in_size() {
     assert_eq!(read(2), Value::Integer(2));
     let Value::Error(found) = read(20) else { panic!("80 MiB fit into 32") };
     assert!(found.starts_with(b"ERR the reply to a script's request"), "{}", found.escape_ascii());
-    node.stop();
 }
 
 /// The queued requests of one tenant leave capacity for the others.
 #[test]
 fn queued_transactions_are_limited_per_tenant() {
-    let node = start_node(SHAPES[0], &[("input_limit", "8MiB")]);
+    let node = Node::start_with(SHAPES[0], &[("input_limit", "8MiB")]);
     let mut admin = node.connect();
     for tenant in ["a", "b"] {
-        assert_eq!(admin.cmd(&format!("ACL SETUSER {tenant} on nopass ~* +@all -flushall")), ok());
+        admin.cmd_ok(&format!("ACL SETUSER {tenant} on nopass ~* +@all -flushall"));
     }
     let connect = |tenant: &str| {
         let mut client = node.connect();
-        assert_eq!(client.cmd(&format!("AUTH {tenant} x")), ok());
+        client.cmd_ok(&format!("AUTH {tenant} x"));
         client
     };
     let value = "v".repeat(500_000);
     let mut heavy: Vec<_> = (0..16).map(|_| connect("a")).collect();
     let mut refusals = Vec::new();
     for client in &mut heavy {
-        assert_eq!(client.cmd("MULTI"), ok());
+        client.cmd_ok("MULTI");
         let replies = (0..3).map(|_| client.call(&["SET", "key", &value]));
-        let refused = replies.filter(|reply| *reply != Value::Simple(b"QUEUED".to_vec()));
+        let refused = replies.filter(|reply| *reply != simple("QUEUED"));
         refusals.extend(refused.map(|reply| format!("{reply:?}")));
     }
     assert!(!refusals.is_empty());
@@ -253,12 +231,11 @@ fn queued_transactions_are_limited_per_tenant() {
     // The number of watched keys is also limited, and they are found by lookup instead of a linear
     // search.
     let keys: Vec<String> = (0..10_001).map(|number| format!("k{number}")).collect();
-    let watch = |keys: &[String]| [&["WATCH".to_owned()][..], keys].concat();
-    assert_eq!(other.call(&watch(&keys[..10_000])), ok());
-    assert_eq!(other.call(&watch(&keys[..10_000])), ok());
+    let watch = |keys: &[String]| variadic("WATCH", keys);
+    other.call_ok(&watch(&keys[..10_000]));
+    other.call_ok(&watch(&keys[..10_000]));
     assert!(matches!(other.call(&watch(&keys)), Value::Error(_)));
     assert_eq!(other.exec(&[&["GET", "k1"]]), Some(vec![Value::Null]));
-    node.stop();
 }
 
 /// Each transaction increments both keys, and a flush removes both together, so they are always
@@ -266,28 +243,24 @@ fn queued_transactions_are_limited_per_tenant() {
 #[test]
 fn flush_never_splits_a_transaction() {
     const FLUSH_COUNT: usize = 200;
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         let keys = node.key_per_shard();
         let (first, last) = (&*keys[0], &*keys[keys.len() - 1]);
         let is_done = AtomicBool::new(false);
+        let increment_both = || {
+            let mut client = node.connect();
+            while !is_done.load(Ordering::Relaxed) {
+                let sums = client.exec(&[&["INCR", first], &["INCR", last]]);
+                let sums = sums.expect("nothing is watched");
+                let is_same_key = first == last;
+                assert_eq!(to_i64(&sums[0]) + i64::from(is_same_key), to_i64(&sums[1]));
+            }
+        };
         std::thread::scope(|scope| {
-            let adders: Vec<_> = (0..4)
-                .map(|_| {
-                    scope.spawn(|| {
-                        let mut client = node.connect();
-                        while !is_done.load(Ordering::Relaxed) {
-                            let sums = client.exec(&[&["INCR", first], &["INCR", last]]);
-                            let sums = sums.expect("nothing is watched");
-                            let is_same_key = first == last;
-                            assert_eq!(to_i64(&sums[0]) + i64::from(is_same_key), to_i64(&sums[1]));
-                        }
-                    })
-                })
-                .collect();
+            let adders = [increment_both; 4].map(|adder| scope.spawn(adder));
             // Closures of the embedded API can access any key, so they also wait for transactions.
             let closure = scope.spawn(|| {
-                let store = node.engine.handle().blocking();
+                let store = node.blocking();
                 while !is_done.load(Ordering::Relaxed) {
                     let key = first.to_owned();
                     let seen =
@@ -297,13 +270,12 @@ fn flush_never_splits_a_transaction() {
             });
             let mut client = node.connect();
             for _ in 0..FLUSH_COUNT {
-                assert_eq!(client.cmd("FLUSHALL"), ok());
+                client.cmd_ok("FLUSHALL");
             }
             is_done.store(true, Ordering::Relaxed);
             adders.into_iter().for_each(|adder| adder.join().expect("both keys are equal"));
             closure.join().expect("the client is served");
         });
-        node.stop();
     }
 }
 
@@ -314,7 +286,7 @@ fn declined_read_leaves_later_input_intact() {
     let node = Node::on_two_cores();
     let (mut client, keys, value) = (node.connect(), node.key_per_shard(), "v".repeat(5 << 20));
     let (first, last) = (&keys[0], &keys[keys.len() - 1]);
-    assert_eq!(client.call(&["MSET", first, &value, last, &value]), ok());
+    client.call_ok(&["MSET", first, &value, last, &value]);
     let next = encode(&["ECHO", "next"]);
     for split_at in [2, 9, 16] {
         client.send_raw(&[&encode(&["MGET", first, last]), &next[..split_at]].concat());
@@ -322,7 +294,6 @@ fn declined_read_leaves_later_input_intact() {
         client.send_raw(&next[split_at..]);
         assert_eq!(client.reply(), bulk("next"));
     }
-    node.stop();
 }
 
 #[test]
@@ -333,28 +304,10 @@ fn reply_skip_mutes_one_whole_request() {
         client.send_raw(format!("CLIENT REPLY SKIP\r\n{skipped}\r\nECHO heard\r\n").as_bytes());
         assert_eq!(client.reply(), bulk("heard"), "{skipped}");
     }
-    node.stop();
 }
 
-/// The expiry of a field modifies a hash, although its version stays the same.
 #[test]
 fn watch_notices_an_expired_field() {
     let node = Node::on_two_cores();
-    let mut client = node.connect();
-    client.cmd("HSET h b 1");
-    client.cmd("HSETEX h EX 1000 FIELDS 1 later 1");
-    client.cmd("WATCH h");
-    assert!(client.exec(&[&["HSET", "h", "c", "1"]]).is_some(), "no field has expired");
-    // On a stalled machine the field may expire before it is watched.
-    wait_for("a live field is watched", || {
-        client.cmd("UNWATCH");
-        client.cmd("HSETEX h PX 100 FIELDS 1 a 1");
-        client.cmd("WATCH h");
-        client.cmd_text("HEXISTS h a") == "1"
-    });
-    wait_for("the field expires", || client.cmd_text("HEXISTS h a") == "0");
-    assert_eq!(client.exec(&[&["HSET", "h", "c", "2"]]), None);
-    client.cmd("WATCH h");
-    assert!(client.exec(&[&["HSET", "h", "c", "3"]]).is_some(), "it expired before WATCH");
-    node.stop();
+    check_watch_of_expiring_field(&mut node.connect());
 }

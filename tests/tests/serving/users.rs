@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use gridkv::{Config, Engine};
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{ReadEnd, ok, text};
+use gridkv_tests::assert_contains;
+use gridkv_tests::client::{Client, ReadEnd, error_text, items, ok, simple, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::process::eprint_line;
 use gridkv_tests::program::{Program, command, run};
 use tempfile::TempDir;
-
-use crate::support::{pong, start_node};
 
 /// Creates an ACL file, which exists until the returned directory is dropped.
 fn acl_file(users: &str) -> (TempDir, PathBuf) {
@@ -22,28 +22,26 @@ fn acl_file(users: &str) -> (TempDir, PathBuf) {
 #[test]
 fn acl_file_is_loaded_changed_and_saved() {
     let (_dir, file) = acl_file("# who\nuser default off\nuser ops on >secret ~* &* +@all\n");
-    let node = start_node(SHAPES[1], &[("acl_file", file.to_str().unwrap())]);
+    let node = Node::start_with(SHAPES[1], &[("acl_file", file.to_str().unwrap())]);
     let mut client = node.connect();
     assert_eq!(client.cmd_error("GET k"), "NOAUTH Authentication required.");
-    assert_eq!(client.cmd("AUTH ops secret"), ok());
-    assert_eq!(client.cmd("ACL SETUSER app on >word ~app:* +@all -@dangerous"), ok());
-    assert_eq!(client.cmd("ACL SAVE"), ok());
+    client.cmd_ok("AUTH ops secret");
+    client.cmd_ok("ACL SETUSER app on >word ~app:* +@all -@dangerous");
+    client.cmd_ok("ACL SAVE");
     node.stop();
-    let node = start_node(SHAPES[1], &[("acl_file", file.to_str().unwrap())]);
+    let node = Node::start_with(SHAPES[1], &[("acl_file", file.to_str().unwrap())]);
     let mut app = node.connect();
-    assert_eq!(app.cmd("AUTH app word"), ok());
-    assert_eq!(app.cmd("SET app:1 v"), ok());
-    assert!(app.cmd_error("FLUSHALL").starts_with("NOPERM "));
+    app.cmd_ok("AUTH app word");
+    app.cmd_ok("SET app:1 v");
+    app.assert_error("FLUSHALL", "NOPERM ");
     // The clients of a deleted user are disconnected.
     let mut client = node.connect();
-    assert_eq!(client.cmd("AUTH ops secret"), ok());
+    client.cmd_ok("AUTH ops secret");
     assert!(text(&client.cmd("CLIENT LIST")).contains("user=app"));
-    let Value::Array(log) = client.cmd("ACL LOG") else { panic!("an array") };
-    assert_eq!(log.len(), 1);
+    assert_eq!(items(&client.cmd("ACL LOG")).len(), 1);
     assert_eq!(client.cmd("ACL DELUSER app"), Value::Integer(1));
     assert_eq!(app.cmd_error("GET app:1"), "ERR the user of this connection was removed");
     assert_eq!(app.read_to_end(), (Vec::new(), ReadEnd::Closed));
-    node.stop();
 }
 
 #[test]
@@ -51,7 +49,7 @@ fn invalid_acl_file_names_its_line() {
     let (_dir, file) = acl_file("user a on\nuser b +nosuch\n");
     let options = with(builder(SHAPES[0]), "acl_file", file.to_str().unwrap());
     let error = options.open().unwrap_err().to_string();
-    assert!(error.contains("line 2: +nosuch: Unknown command"), "{error}");
+    assert_contains(&error, &["line 2: +nosuch: Unknown command"]);
 }
 
 /// Returns a non-loopback address of this machine, or `None` if it has none.
@@ -65,28 +63,26 @@ pub(crate) fn external_address() -> Option<std::net::IpAddr> {
 #[test]
 fn protected_mode_refuses_remote_clients() {
     let Some(ip) = external_address() else {
-        return gridkv_tests::process::eprint_line("no external address: skipping protected mode");
+        return eprint_line("no external address: skipping protected mode");
     };
     let listen = |protected: &str, password: &str| {
         let options = with(builder(SHAPES[1]), "listen", "0.0.0.0:0");
         Node::open(with(with(options, "protected_mode", protected), "password", password))
     };
-    let connect =
-        |node: &Node| gridkv_tests::client::Client::connect((ip, node.address.port()).into());
+    let connect = |node: &Node| Client::connect((ip, node.address.port()).into());
     let node = listen("yes", "");
     let (output, _) = connect(&node).read_to_end();
     assert!(text(&Value::Bulk(output)).starts_with("-DENIED this node has no password"));
     node.stop();
     let node = listen("no", "");
-    assert_eq!(connect(&node).cmd("SET k v"), ok());
+    connect(&node).cmd_ok("SET k v");
     node.stop();
     let node = listen("yes", "secret");
     let mut client = connect(&node);
     assert_eq!(client.cmd_error("GET k"), "NOAUTH Authentication required.");
-    assert_eq!(client.cmd("AUTH secret"), ok());
+    client.cmd_ok("AUTH secret");
     let hidden = ["requirepass", "***"].map(|it| Value::Bulk(it.into()));
     assert_eq!(client.cmd("CONFIG GET requirepass"), Value::Array(hidden.into()));
-    node.stop();
 }
 
 /// With `admin_auth`, the admin port authenticates requests against the node's users.
@@ -108,23 +104,22 @@ fn admin_port_authenticates_the_nodes_users() {
     assert!(cli("eye", "peek", &["status"]).0);
     assert!(cli("ops", "secret", &["status"]).0);
     let (_, message) = cli("eye", "secret", &["status"]);
-    assert!(message.contains("authentication required"), "{message}");
+    assert_contains(&message, &["authentication required"]);
     let (_, message) = cli("eye", "peek", &["repair"]);
-    assert!(message.contains("a user with permission to run SHUTDOWN"), "{message}");
+    assert_contains(&message, &["a user with permission to run SHUTDOWN"]);
     let (_, message) = cli("ops", "secret", &["repair"]);
     assert!(message.contains("cluster"), "authorized, but standalone: {message}");
     let mut client = program.connect();
-    assert_eq!(client.cmd("AUTH ops secret"), ok());
-    let Value::Array(log) = client.cmd("ACL LOG") else { panic!("an array") };
-    assert_eq!(log.len(), 3, "a page, a wrong password, and a command");
+    client.cmd_ok("AUTH ops secret");
+    assert_eq!(items(&client.cmd("ACL LOG")).len(), 3, "a page, a wrong password, and a command");
 }
 
 /// Returns the users of a node with their rules, and whether unauthenticated clients are served.
 fn acl_state(node: &Node, password: &str) -> (Value, bool) {
     let mut client = node.connect();
-    let is_open = client.cmd("PING") == pong();
+    let is_open = client.cmd("PING") == simple("PONG");
     if !is_open {
-        assert_eq!(client.cmd(&format!("AUTH default {password}")), ok());
+        client.cmd_ok(&format!("AUTH default {password}"));
     }
     (client.cmd("ACL LIST"), is_open)
 }
@@ -170,61 +165,55 @@ fn reload_and_start_give_same_users() {
         assert_eq!(client.cmd("ACL LOAD"), ok(), "{case}");
         assert_eq!(acl_state(&node, effective), first, "{case}: ACL LOAD");
         // This is what `SIGHUP` triggers.
-        node.engine.reload(&options(password)).unwrap();
+        node.engine().reload(&options(password)).unwrap();
         assert_eq!(acl_state(&node, effective), first, "{case}: reload");
         // Changing the password at run time gives the same users as starting with that password.
-        assert_eq!(client.cmd("CONFIG SET requirepass new"), ok());
-        assert_eq!(client.cmd("ACL LOAD"), ok());
+        client.cmd_ok("CONFIG SET requirepass new");
+        client.cmd_ok("ACL LOAD");
         let effective = if name == "without.acl" { "new" } else { effective };
         let changed = acl_state(&node, effective);
         let other = start("new");
         assert_eq!(acl_state(&other, effective), changed, "{case}: CONFIG SET");
         other.stop();
-        assert_eq!(client.cmd("ACL SAVE"), ok());
+        client.cmd_ok("ACL SAVE");
         let other = start(password);
         assert_eq!(acl_state(&other, effective), changed, "{case}: ACL SAVE");
         other.stop();
-        node.stop();
     }
 }
 
 #[test]
 fn setuser_refuses_rules_that_cannot_be_reloaded() {
     let (_dir, file) = acl_file("");
-    let node = start_node(SHAPES[0], &[("acl_file", file.to_str().unwrap())]);
+    let node = Node::start_with(SHAPES[0], &[("acl_file", file.to_str().unwrap())]);
     let mut client = node.connect();
-    let error = |value: Value| match value {
-        Value::Error(text) => String::from_utf8(text).unwrap(),
-        other => panic!("{other:?}"),
-    };
     for blank in [" ", "\n", "\r", "\t", "\u{b}", "\u{c}", "\0"] {
         for prefix in ["~", "%R~", "&"] {
             let rule = format!("{prefix}acme{blank}user");
-            let message = error(client.call(&["ACL", "SETUSER", "t", "on", &rule]));
+            let message = error_text(&client.call(&["ACL", "SETUSER", "t", "on", &rule]));
             assert!(message.ends_with("': Syntax error"), "{message}");
         }
-        let message = error(client.call(&["ACL", "SETUSER", &format!("a{blank}b"), "on"]));
+        let message = error_text(&client.call(&["ACL", "SETUSER", &format!("a{blank}b"), "on"]));
         assert_eq!(message, "ERR Usernames can't contain spaces or null characters");
     }
-    let message = error(client.call(&[&b"ACL"[..], b"SETUSER", b"t", b"~\xff"]));
+    let message = error_text(&client.call(&[&b"ACL"[..], b"SETUSER", b"t", b"~\xff"]));
     assert!(message.ends_with("must be UTF-8"), "{message}");
     // All other names and rules survive a save and load unchanged, however unusual they are.
     for (name, rule) in
         [("#x", "~#x"), ("user", "~a\u{a0}b\u{2028}"), ("on", "~~%R~"), ("\u{1}", "~\u{1}")]
     {
-        assert_eq!(client.call(&["ACL", "SETUSER", name, "on", ">a b", rule, "+@read"]), ok());
+        client.call_ok(&["ACL", "SETUSER", name, "on", ">a b", rule, "+@read"]);
     }
     let before = client.cmd("ACL LIST");
-    assert_eq!(client.cmd("ACL SAVE"), ok());
-    assert_eq!(client.cmd("ACL LOAD"), ok());
+    client.cmd_ok("ACL SAVE");
+    client.cmd_ok("ACL LOAD");
     assert_eq!(client.cmd("ACL LIST"), before);
     let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&file).unwrap());
-    assert_eq!(client.cmd("ACL SETUSER t on"), ok());
+    client.cmd_ok("ACL SETUSER t on");
     std::fs::remove_file(&file).unwrap();
-    assert_eq!(client.cmd("ACL SAVE"), ok());
+    client.cmd_ok("ACL SAVE");
     let private = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&file).unwrap());
     assert_eq!((mode & 0o600, private & 0o777), (0o600, 0o600), "it has digests of passwords");
-    node.stop();
 }
 
 /// A change to a user also applies to its clients that send no requests.
@@ -234,29 +223,27 @@ fn subscribers_follow_changes_of_their_user() {
     let mut admin = node.connect();
     let listen = |user: &str| {
         let mut client = node.connect();
-        assert_eq!(client.cmd(&format!("AUTH {user} x")), ok());
+        client.cmd_ok(&format!("AUTH {user} x"));
         client.cmd("SUBSCRIBE __keyevent@0__:set");
         client
     };
     for user in ["kept", "gone"] {
-        assert_eq!(admin.cmd(&format!("ACL SETUSER {user} on nopass ~a* &* +@all")), ok());
+        admin.cmd_ok(&format!("ACL SETUSER {user} on nopass ~a* &* +@all"));
     }
     let (mut modified, mut deleted, mut idle) = (listen("kept"), listen("gone"), node.connect());
-    assert_eq!(idle.cmd("AUTH gone x"), ok());
-    assert_eq!(admin.cmd("ACL SETUSER kept resetkeys ~b*"), ok());
+    idle.cmd_ok("AUTH gone x");
+    admin.cmd_ok("ACL SETUSER kept resetkeys ~b*");
     assert_eq!(admin.cmd("ACL DELUSER gone"), Value::Integer(1));
     // Changes to the keys of one slot are delivered in order.
     for key in ["a{1}", "b{1}"] {
-        assert_eq!(admin.cmd(&format!("SET {key} v")), ok());
+        admin.cmd_ok(&format!("SET {key} v"));
     }
-    let Value::Array(args) = modified.reply() else { panic!("a message") };
-    assert_eq!(text(&args[2]), "b{1}");
+    assert_eq!(text(&items(&modified.reply())[2]), "b{1}");
     for client in [&mut deleted, &mut idle] {
         let (output, end) = client.read_to_end();
         assert_eq!(output, b"-ERR the user of this connection was removed\r\n");
         assert_eq!(end, ReadEnd::Closed);
     }
-    node.stop();
 }
 
 #[test]
@@ -264,8 +251,8 @@ fn refusals_cannot_flood_the_log() {
     const COUNT: u64 = 3_000;
     let mut program = Program::start(&["--storage", "memory"]);
     let mut client = program.connect();
-    assert_eq!(client.cmd("ACL SETUSER t on nopass ~t:* +@all"), ok());
-    assert_eq!(client.cmd("AUTH t x"), ok());
+    client.cmd_ok("ACL SETUSER t on nopass ~t:* +@all");
+    client.cmd_ok("AUTH t x");
     let key = "k".repeat(1_000);
     for _ in 0..COUNT {
         assert!(matches!(client.call(&["GET", &key]), Value::Error(_)));

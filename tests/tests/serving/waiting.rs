@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, encode, ok, text};
+use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, scan_with, simple, variadic};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::slow::Control;
 use gridkv_tests::wait_for;
 
-use crate::support::{info, pong, start_node};
+use crate::info;
 
 const MIB: u64 = 1 << 20;
 
@@ -33,7 +33,7 @@ fn writes_waiting_for_disk_stay_bounded() {
         let control = Control::default();
         let options = with(builder(shape), "waiting_limit", "16MiB");
         let node = Node::open(control.install(options));
-        let cores = node.engine.core_count() as u64;
+        let cores = node.engine().core_count() as u64;
         let mut observer = node.connect();
         let before = info(&mut observer, "used_memory");
         control.fill_log();
@@ -43,8 +43,7 @@ fn writes_waiting_for_disk_stay_bounded() {
                 let (mut client, value) = (node.connect(), value.clone());
                 std::thread::spawn(move || {
                     let key = format!("key:{number}");
-                    client.send(&["SET", &key, &value]);
-                    assert_eq!(client.reply(), ok());
+                    client.call_ok(&["SET", &key, &value]);
                     assert_eq!(client.call(&["STRLEN", &key]), Value::Integer(1 << 20));
                 })
             })
@@ -72,12 +71,11 @@ fn large_request_waits_in_pieces() {
     for shape in SHAPES {
         let control = Control::default();
         let node = Node::open(control.install(with(builder(shape), "waiting_limit", "4MiB")));
-        let cores = node.engine.core_count() as u64;
+        let cores = node.engine().core_count() as u64;
         let (mut client, mut observer) = (node.connect(), node.connect());
         let value = "v".repeat(1 << 20);
-        let keys: Vec<String> = (0..64).map(|number| format!("key:{number}")).collect();
-        let mut args = vec!["MSET"];
-        keys.iter().for_each(|key| args.extend([key.as_str(), value.as_str()]));
+        let keys = numbered_keys(64);
+        let args = variadic("MSET", keys.iter().flat_map(|key| [key, &value]));
         control.fill_log();
         let mut send = client.sender();
         let bytes = [encode(&args), encode(&["GET", "key:63"])].concat();
@@ -96,11 +94,11 @@ fn large_request_waits_in_pieces() {
 /// Unread replies stay within their limit and delay no other client.
 #[test]
 fn unread_replies_are_bounded_and_delay_nobody() {
-    let node = start_node(SHAPES[1], &[("waiting_limit", "16MiB")]);
-    let cores = node.engine.core_count() as u64;
+    let node = Node::start_with(SHAPES[1], &[("waiting_limit", "16MiB")]);
+    let cores = node.engine().core_count() as u64;
     let mut client = node.connect();
     let value = "v".repeat(8 << 20);
-    assert_eq!(client.call(&["SET", "key", &value]), ok());
+    client.call_ok(&["SET", "key", &value]);
     let requests = encode(&["GET", "key"]).repeat(10);
     // Clients that read their replies stay connected while others are disconnected.
     let is_done = Arc::new(AtomicBool::new(false));
@@ -108,7 +106,7 @@ fn unread_replies_are_bounded_and_delay_nobody() {
         let (mut reader, is_done) = (node.connect(), Arc::clone(&is_done));
         std::thread::spawn(move || {
             while !is_done.load(Ordering::Relaxed) {
-                assert_eq!(reader.call(&["PING"]), pong());
+                assert_eq!(reader.call(&["PING"]), simple("PONG"));
             }
         })
     });
@@ -144,21 +142,15 @@ fn scan_replies_are_bounded_in_size() {
         client.send(&["SET", &key(number), ""]);
     }
     (0..5_000).for_each(|_| assert_eq!(client.reply(), ok()));
-    let (mut cursor, mut seen) = ("0".to_owned(), std::collections::BTreeSet::new());
-    loop {
-        client.send(&["SCAN", &cursor, "COUNT", "1000000000"]);
+    let keys = scan_with(|cursor| {
+        client.send(&["SCAN", cursor, "COUNT", "1000000000"]);
         let reply = client.reply_bytes();
         // Allow the size limit, plus the keys that one step of the scan finds.
         assert!(reply.len() < 4 << 20, "{} bytes", reply.len());
-        let Value::Array(parts) = gridkv_tests::client::value(&reply) else { panic!("an array") };
-        let [next, Value::Array(keys)] = &parts[..] else { panic!("a cursor and keys") };
-        keys.iter().for_each(|key| assert!(seen.insert(text(key)), "no key twice"));
-        cursor = text(next);
-        if cursor == "0" {
-            break;
-        }
-    }
-    assert_eq!(seen.len(), 5_000);
+        gridkv_tests::client::value(&reply)
+    });
+    assert_eq!(keys.len(), 5_000);
+    assert_eq!(std::collections::BTreeSet::from_iter(keys).len(), 5_000, "no key twice");
     node.stop();
 }
 
@@ -166,10 +158,9 @@ fn scan_replies_are_bounded_in_size() {
 fn table_too_large_for_lcs_is_refused() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
-    assert_eq!(client.call(&["MSET", "a", &"a".repeat(5_000), "b", &"b".repeat(5_000)]), ok());
-    let error = client.cmd_error("LCS a b");
-    assert!(error.starts_with("ERR Insufficient memory"), "{error}");
-    assert_eq!(client.call(&["SET", "b", &"a".repeat(1_000)]), ok());
+    client.call_ok(&["MSET", "a", &"a".repeat(5_000), "b", &"b".repeat(5_000)]);
+    client.assert_error("LCS a b", "ERR Insufficient memory");
+    client.call_ok(&["SET", "b", &"a".repeat(1_000)]);
     assert_eq!(client.cmd("LCS a b LEN"), Value::Integer(1_000));
     node.stop();
 }
@@ -177,24 +168,23 @@ fn table_too_large_for_lcs_is_refused() {
 /// Clients wait during `CLIENT PAUSE` and are served when it ends.
 #[test]
 fn paused_clients_are_served_afterwards() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
+    for node in Node::of_each_shape() {
         let [mut operator, mut reader, mut writer] = [(); 3].map(|()| node.connect());
-        assert_eq!(operator.cmd("SET k v"), ok());
-        assert_eq!(operator.cmd("CLIENT PAUSE 600000 WRITE"), ok());
+        operator.cmd_ok("SET k v");
+        operator.cmd_ok("CLIENT PAUSE 600000 WRITE");
         writer.send_raw(b"SET k w\r\nGET k\r\n");
         // Clients that only read are served, and see none of the waiting writes.
         assert_eq!(reader.cmd("GET k"), bulk("v"));
-        assert_eq!(operator.cmd("CLIENT PAUSE 0 ALL"), ok());
+        operator.cmd_ok("CLIENT PAUSE 0 ALL");
         reader.send(&["GET", "k"]);
         assert_eq!(operator.cmd("CLIENT ID"), operator.cmd("CLIENT ID"), "CLIENT is not paused");
         assert!(writer.has_no_input() && reader.has_no_input());
-        assert_eq!(operator.cmd("CLIENT UNPAUSE"), ok());
+        operator.cmd_ok("CLIENT UNPAUSE");
         assert_eq!((writer.reply(), writer.reply()), (ok(), bulk("w")));
         assert!([bulk("v"), bulk("w")].contains(&reader.reply()), "either may be first");
         // A pause also ends when its timeout expires.
-        assert_eq!(operator.cmd("CLIENT PAUSE 1"), ok());
-        assert_eq!(writer.cmd("SET k x"), ok());
+        operator.cmd_ok("CLIENT PAUSE 1");
+        writer.cmd_ok("SET k x");
         assert!(operator.cmd_error("CLIENT PAUSE -1").contains("out of range"));
         node.stop();
     }

@@ -111,10 +111,9 @@ impl StoreTarget {
         if self.workload.time_to_live.is_some() {
             return unsupported("it does not support expiry: omit --ttl".to_owned());
         }
-        let refused = self.workload.mix.shares().iter().find(|it| !is_supported(it.0));
-        refused.map_or(Ok(()), |it| {
-            unsupported(format!("it does not support {}", self.workload.operation_name(it.0)))
-        })
+        let refused = self.workload.mix.operations().find(|&it| !is_supported(it));
+        let Some(operation) = refused else { return Ok(()) };
+        unsupported(format!("it does not support {}", self.workload.operation_name(operation)))
     }
 }
 
@@ -138,13 +137,13 @@ impl Target for StoreTarget {
         }
         let store = self.store.as_ref().expect("prepared above");
         let is_batch = self.measure.engine.calls == CallStyle::Batch;
-        let calls = |_| -> Box<dyn StoreClient> {
+        let new_client = |_| -> Box<dyn StoreClient> {
             Box::new(SessionCalls { session: store.session(), is_batch })
         };
-        let calls = (0..self.measure.threads).map(calls).collect();
+        let clients = (0..self.measure.threads).map(new_client).collect();
         // The store has no dedicated CPU, so callers are unpinned unless `--client-cpus` is given.
         let cpus = self.measure.client_cpus.as_ref().map_or_else(BTreeSet::new, |it| it.0.clone());
-        run_load(calls, &self.workload, &self.measure, &cpus)
+        run_load(clients, &self.workload, &self.measure, &cpus)
     }
 
     fn release(&mut self) {
@@ -169,7 +168,9 @@ impl StoreClient for SessionCalls {
         let mut outcomes = Vec::with_capacity(ops.len());
         for group in ops.chunks(group_len) {
             match self.session.run(group, &mut touch) {
-                Ok(found) => outcomes.extend(found.into_iter().map(|it| Ok(outcome(it)))),
+                Ok(hits) => {
+                    outcomes.extend(hits.into_iter().map(RequestOutcome::hit_or_miss).map(Ok));
+                }
                 Err(error) => outcomes.extend(group.iter().map(|_| Err(error.to_string()))),
             }
         }
@@ -190,10 +191,6 @@ fn to_op(request: &OwnedRequest) -> Op<'_> {
             unreachable!("rejected when the target was prepared")
         }
     }
-}
-
-fn outcome(is_found: bool) -> RequestOutcome {
-    if is_found { RequestOutcome::Success } else { RequestOutcome::Miss }
 }
 
 /// Touches a value, as the minimum work that a caller would do with it.

@@ -84,19 +84,24 @@ impl Store for RedbStore {
 
 struct RedbSession {
     store: RedbStore,
-    /// The cached view and the commit count at which it was taken.
-    view: Option<(u64, ReadOnlyTable<Bytes, Bytes>)>,
+    view: Option<View>,
+}
+
+struct View {
+    table: ReadOnlyTable<Bytes, Bytes>,
+    /// The commit count from before the view was taken.
+    commits: u64,
 }
 
 impl RedbSession {
     fn view(&mut self) -> Result<&ReadOnlyTable<Bytes, Bytes>, Error> {
         let commits = self.store.commits.load(Ordering::Acquire);
-        if self.view.as_ref().is_none_or(|it| it.0 != commits) {
+        if self.view.as_ref().is_none_or(|view| view.commits != commits) {
             self.view = None;
             let table = self.store.database.begin_read()?.open_table(TABLE)?;
-            self.view = Some((commits, table));
+            self.view = Some(View { table, commits });
         }
-        Ok(&self.view.as_ref().expect("the view was just refreshed").1)
+        Ok(&self.view.as_ref().expect("the view was just refreshed").table)
     }
 }
 

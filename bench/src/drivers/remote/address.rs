@@ -52,7 +52,7 @@ pub(super) struct Endpoint {
 impl Endpoint {
     /// Resolves `HOST:PORT` to an endpoint.
     pub(super) fn tcp(server: &str) -> Result<Self, TargetError> {
-        let host = server.rsplit_once(':').map_or(server, |it| it.0);
+        let host = server.rsplit_once(':').map_or(server, |(host, _port)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         Ok(Self { address: resolve(server)?.into(), host })
     }
@@ -104,10 +104,12 @@ pub(super) struct Address {
 pub struct Readiness(Arc<AtomicU32>);
 
 impl Readiness {
+    const CAPACITY: usize = u32::BITS as usize;
+
     /// Marks server `index` (0 to 31) as ready or not. Connections to a server that is not ready
     /// close once their replies have arrived, and are replaced by connections to other servers.
     pub fn set(&self, index: usize, is_ready: bool) {
-        assert!(index < 32, "at most 32 servers can be tracked");
+        assert!(index < Self::CAPACITY, "at most 32 servers can be tracked");
         let bit = 1 << index;
         if is_ready {
             self.0.fetch_and(!bit, Ordering::Relaxed);
@@ -117,7 +119,7 @@ impl Readiness {
     }
 
     pub(super) fn is_ready(&self, index: usize) -> bool {
-        index >= 32 || self.0.load(Ordering::Relaxed) & (1 << index) == 0
+        index >= Self::CAPACITY || self.0.load(Ordering::Relaxed) & (1 << index) == 0
     }
 }
 
@@ -162,13 +164,11 @@ impl Address {
             (false, Some(file)) => Trust::File(file.clone()),
             (false, None) => Trust::System,
         };
+        let tls = is_tls.then(|| TlsConnector::new(&trust)).transpose();
         Ok(Self {
             protocol: if scheme == "memcached" { Protocol::Memcached } else { Protocol::Resp },
             endpoints,
-            tls: is_tls
-                .then(|| TlsConnector::new(&trust))
-                .transpose()
-                .map_err(|reason| invalid(&reason))?,
+            tls: tls.map_err(|reason| invalid(&reason))?,
             handshake: handshake_commands(user, &options),
             peers: options.peers,
             wait_replicas: options.wait,
@@ -186,6 +186,11 @@ impl Address {
     /// one.
     pub(super) fn failover_count(&self) -> usize {
         if self.routes_by_slot() { 1 } else { self.endpoints.len() }
+    }
+
+    /// Returns the number of request queues; see `lanes`.
+    pub(super) fn lane_count(&self) -> usize {
+        if self.routes_by_slot() { self.endpoints.len() } else { 1 }
     }
 
     /// Finds the endpoint for an address reported by a cluster, which may omit the host.
@@ -264,10 +269,8 @@ fn resolve(host_and_port: &str) -> Result<SocketAddr, TargetError> {
 }
 
 fn resolve_error(target: &str, reason: &str) -> TargetError {
-    TargetError::Resolve {
-        target: crate::options::mask_url_passwords(target),
-        source: io::Error::other(reason.to_owned()),
-    }
+    let target = crate::options::mask_url_passwords(target);
+    TargetError::Resolve { target, source: io::Error::other(reason) }
 }
 
 #[cfg(test)]
@@ -287,9 +290,8 @@ mod tests {
 
     #[test]
     fn address_options_are_parsed_or_refused() {
-        let address =
-            Address::parse("resp://127.0.0.1:1,[::1]:4?wait=1&peers=127.0.0.1:2,127.0.0.1:3")
-                .unwrap();
+        let url = "resp://127.0.0.1:1,[::1]:4?wait=1&peers=127.0.0.1:2,127.0.0.1:3";
+        let address = Address::parse(url).unwrap();
         assert_eq!(address.name(), "127.0.0.1:1,[::1]:4");
         assert_eq!(address.endpoints[1].host, "::1");
         assert_eq!((address.wait_replicas, address.peers.len()), (Some(1), 2));

@@ -65,7 +65,8 @@ struct AgentResult {
     recorder: Recorder,
     buckets: Vec<WireBucket>,
     window: Duration,
-    partial: Option<String>,
+    #[serde(rename = "partial")]
+    abort_reason: Option<String>,
     busy_share: f64,
     starved_share: f64,
 }
@@ -183,7 +184,7 @@ fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
         recorder: phase.recorder,
         buckets: phase.timeline.export(),
         window: phase.window,
-        partial: phase.failure.map(error_text).or_else(interrupt::reason),
+        abort_reason: phase.failure.map(error_text).or_else(interrupt::reason),
         busy_share: phase.busy_share,
         starved_share: phase.starved_share,
     };
@@ -193,10 +194,8 @@ fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
 /// Runs the load on `target` from the configured agents, and merges their results.
 pub(super) fn run_load(target: &RemoteTarget) -> Result<PhaseResult, TargetError> {
     let options = &target.options;
-    let failed = |index: usize, reason: String| TargetError::Agent {
-        agent: options.agents[index].clone(),
-        reason,
-    };
+    let agents = &options.agents;
+    let failed = |index: usize, reason| TargetError::Agent { agent: agents[index].clone(), reason };
     let streams = (0..options.agents.len())
         .map(|index| submit_job(target, index).map_err(|reason| failed(index, reason)));
     let streams: Vec<TcpStream> = streams.collect::<Result<_, _>>()?;
@@ -225,8 +224,7 @@ pub(super) fn run_load(target: &RemoteTarget) -> Result<PhaseResult, TargetError
         let results = threads.into_iter().map(|it| it.join().expect("a reader does not panic"));
         (results.collect::<Vec<_>>(), server)
     });
-    let mut phase =
-        PhaseResult { server, ..PhaseResult::new(Vec::new(), Timeline::new(measure_at), None) };
+    let mut phase = PhaseResult::new(Vec::new(), Timeline::new(measure_at), None, server);
     for (index, result) in results.into_iter().enumerate() {
         let result = result.map_err(|reason| failed(index, reason))?;
         let operation_count = target.workload.operation_names().len();
@@ -237,7 +235,8 @@ pub(super) fn run_load(target: &RemoteTarget) -> Result<PhaseResult, TargetError
         phase.timeline.import(&result.buckets);
         phase.window = phase.window.max(result.window);
         phase.failure =
-            phase.failure.or_else(|| result.partial.map(|reason| failed(index, reason)));
+            phase.failure.or_else(|| result.abort_reason.map(|reason| failed(index, reason)));
+        // One saturated agent is enough to distort the results, so report the worst.
         phase.busy_share = phase.busy_share.max(result.busy_share);
         phase.starved_share = phase.starved_share.max(result.starved_share);
     }

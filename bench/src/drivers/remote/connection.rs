@@ -89,6 +89,14 @@ pub(super) enum ReadResult {
     Closed(String),
 }
 
+/// The command to which the next reply belongs, if each write is followed by `WAIT`.
+enum NextReply {
+    Request,
+    Wait,
+    /// This `WAIT` refers to earlier writes and succeeds, so its reply is discarded.
+    WaitAfterRejection,
+}
+
 pub(super) struct Connection {
     pub(super) stream: Stream,
     pub(super) opened_at: Instant,
@@ -105,11 +113,7 @@ pub(super) struct Connection {
     /// True if epoll is watching the socket for writability.
     pub(super) awaits_writable: bool,
     address: Arc<Address>,
-    commands: Arc<[CustomCommand]>,
-    /// True if the reply to the oldest write has arrived, but the reply to its `WAIT` has not.
-    expects_wait_reply: bool,
-    /// True if the next reply belongs to the `WAIT` after a rejected write, and must be discarded.
-    discards_next_reply: bool,
+    expected: NextReply,
     output: Vec<u8>,
     written: usize,
     scanner: ReplyScanner,
@@ -122,22 +126,14 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Connects to one of the servers, blocking until the connection is established.
-    pub(super) fn connect(
-        address: &Arc<Address>,
-        commands: &Arc<[CustomCommand]>,
-        endpoint: usize,
-    ) -> io::Result<Self> {
+    pub(super) fn connect(address: &Arc<Address>, endpoint: usize) -> io::Result<Self> {
         let socket = address.endpoints[endpoint].connect(CONNECT_TIMEOUT)?;
         socket.set_nonblocking(true)?;
-        Self::new(socket, address, commands, endpoint)
+        Self::new(socket, address, endpoint)
     }
 
     /// Starts a non-blocking connect to one of the servers.
-    pub(super) fn start_connect(
-        address: &Arc<Address>,
-        commands: &Arc<[CustomCommand]>,
-        endpoint: usize,
-    ) -> io::Result<Self> {
+    pub(super) fn start_connect(address: &Arc<Address>, endpoint: usize) -> io::Result<Self> {
         let server = &address.endpoints[endpoint].address;
         let socket = Socket::new(server.domain(), Type::STREAM, None)?;
         socket.set_nonblocking(true)?;
@@ -146,48 +142,35 @@ impl Connection {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::INPROGRESS) => true,
             Err(error) => return Err(error),
         };
-        let connection = Self::new(socket, address, commands, endpoint)?;
-        Ok(Self { is_connecting, ..connection })
+        Ok(Self { is_connecting, ..Self::new(socket, address, endpoint)? })
     }
 
-    fn new(
-        socket: Socket,
-        address: &Arc<Address>,
-        commands: &Arc<[CustomCommand]>,
-        endpoint: usize,
-    ) -> io::Result<Self> {
+    fn new(socket: Socket, address: &Arc<Address>, endpoint: usize) -> io::Result<Self> {
         let Endpoint { address: server, host } = &address.endpoints[endpoint];
         if !server.is_unix() {
             socket.set_tcp_nodelay(true)?;
         }
         let now = Instant::now();
-        let mut connection = Self {
+        let handshake =
+            InFlight { stage: Stage::Handshake, ..InFlight::new(RequestSpec::NONE, now, now) };
+        Ok(Self {
             opened_at: now,
             stream: Stream::new(socket, address.tls.as_ref(), host)?,
             endpoint,
-            in_flight: VecDeque::new(),
+            in_flight: vec![handshake; address.handshake.len()].into(),
             is_connecting: false,
             has_replied: false,
             is_ready: false,
             awaits_writable: false,
             address: Arc::clone(address),
-            commands: Arc::clone(commands),
-            expects_wait_reply: false,
-            discards_next_reply: false,
-            output: Vec::new(),
+            expected: NextReply::Request,
+            output: address.handshake.concat(),
             written: 0,
             scanner: ReplyScanner::new(),
             input: vec![0; INPUT_BYTES],
             consumed: 0,
             filled: 0,
-        };
-        for command in &address.handshake {
-            connection.output.extend_from_slice(command);
-            let entry =
-                InFlight { stage: Stage::Handshake, ..InFlight::new(RequestSpec::NONE, now, now) };
-            connection.in_flight.push_back(entry);
-        }
-        Ok(connection)
+        })
     }
 
     /// Returns true if requests may be pushed.
@@ -205,7 +188,12 @@ impl Connection {
 
     /// Appends a request, to be sent by [`Connection::flush`].
     #[inline(always)]
-    pub(super) fn push(&mut self, entry: InFlight, generator: &mut Generator) {
+    pub(super) fn push(
+        &mut self,
+        entry: InFlight,
+        generator: &mut Generator,
+        commands: &[CustomCommand],
+    ) {
         let (request, out) = (generator.build_request(entry.spec), &mut self.output);
         let (key, value, time_to_live) = (request.key, request.value, request.time_to_live);
         match (self.address.protocol, entry.stage) {
@@ -214,10 +202,12 @@ impl Connection {
             (Protocol::Memcached, Stage::Write) => {
                 memcached::encode_store(out, b"set ", key, value, time_to_live);
             }
-            (Protocol::Resp, _) => encode(out, &request, &self.commands),
+            (Protocol::Resp, _) => encode(out, &request, commands),
             (Protocol::Memcached, _) => memcached::encode(out, &request),
         }
-        if let Some(replicas) = self.address.wait_replicas.filter(|_| entry.is_write()) {
+        if let Some(replicas) = self.address.wait_replicas
+            && entry.is_write()
+        {
             encode_wait(&mut self.output, replicas);
         }
         self.in_flight.push_back(entry);
@@ -304,29 +294,24 @@ impl Connection {
             let Some(mut reply) = scanned else { return Ok(None) };
             self.consumed += reply.len;
             let Some(replicas) = self.address.wait_replicas else { return Ok(Some(reply)) };
-            if std::mem::take(&mut self.discards_next_reply) {
-                continue;
-            }
-            if !self.in_flight.front().is_some_and(InFlight::is_write) {
-                return Ok(Some(reply));
-            }
-            if !self.expects_wait_reply {
-                // After a rejected write, `WAIT` refers to earlier writes and succeeds, so skip its
-                // reply.
-                if reply.kind == ReplyKind::Error {
-                    self.discards_next_reply = true;
+            let is_write = self.in_flight.front().is_some_and(InFlight::is_write);
+            match std::mem::replace(&mut self.expected, NextReply::Request) {
+                NextReply::WaitAfterRejection => {}
+                _ if !is_write => return Ok(Some(reply)),
+                NextReply::Request if reply.kind == ReplyKind::Error => {
+                    self.expected = NextReply::WaitAfterRejection;
                     return Ok(Some(reply));
                 }
-                self.expects_wait_reply = true;
-                continue;
+                NextReply::Request => self.expected = NextReply::Wait,
+                NextReply::Wait => {
+                    let text = self.reply_text(reply);
+                    let count = text.strip_prefix(':').and_then(|count| count.parse::<u32>().ok());
+                    if count.is_none_or(|count| count < replicas) {
+                        reply.kind = ReplyKind::Error;
+                    }
+                    return Ok(Some(reply));
+                }
             }
-            self.expects_wait_reply = false;
-            let text = self.reply_text(reply);
-            let count = text.strip_prefix(':').and_then(|count| count.parse::<u32>().ok());
-            if count.is_none_or(|count| count < replicas) {
-                reply.kind = ReplyKind::Error;
-            }
-            return Ok(Some(reply));
         }
     }
 

@@ -16,6 +16,9 @@ const VERSION_FIELDS: [(&str, &str); 4] = [
     ("redis_version", "Redis"),
 ];
 
+/// Limit on the version text, which is untrusted and appears in reports.
+const VERSION_LEN_MAX: usize = 20;
+
 /// Resolves `url` to an address, which lists all primaries if requests are routed by slot. Also
 /// returns the server's name and version if it reports them. Fails if no server is reachable.
 /// Individual members of a cluster may be down.
@@ -23,6 +26,7 @@ pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), TargetErr
     let mut address = Address::parse(url)?;
     let mut probes: Vec<_> =
         (0..address.endpoints.len()).map(|it| Probe::open(&address, it)).collect();
+    // If every probe failed, report the error of the first.
     let probed = probes.iter().position(Result::is_ok).unwrap_or(0);
     let mut probe = probes.swap_remove(probed)?;
     if address.protocol != Protocol::Resp {
@@ -48,7 +52,8 @@ pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), TargetErr
 fn server_version(info: &Info) -> Option<String> {
     let (version, name) =
         VERSION_FIELDS.iter().find_map(|(field, name)| Some((info.get(*field)?, name)))?;
-    let version: String = version.chars().filter(char::is_ascii_graphic).take(20).collect();
+    let version: String =
+        version.chars().filter(char::is_ascii_graphic).take(VERSION_LEN_MAX).collect();
     Some(format!("{name} {version}"))
 }
 

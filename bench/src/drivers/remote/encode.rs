@@ -70,10 +70,8 @@ fn encode_argument(out: &mut Vec<u8>, argument: &[u8]) {
 }
 
 pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32) {
-    encode_command(
-        out,
-        &[b"WAIT", itoa::Buffer::new().format(replicas).as_bytes(), WAIT_TIMEOUT_MILLIS],
-    );
+    let mut digits = itoa::Buffer::new();
+    encode_command(out, &[b"WAIT", digits.format(replicas).as_bytes(), WAIT_TIMEOUT_MILLIS]);
 }
 
 #[cfg(test)]

@@ -38,8 +38,7 @@ pub(super) struct Redirect {
 
 impl Lanes {
     pub(super) fn new(address: &Address) -> Self {
-        let count = if address.routes_by_slot() { address.endpoints.len() } else { 1 };
-        let lanes = (0..count).map(|_| Lane::default()).collect();
+        let lanes = (0..address.lane_count()).map(|_| Lane::default()).collect();
         Self { slot_owners: address.slot_owners.clone(), lanes, queued_count: 0 }
     }
 
@@ -72,7 +71,9 @@ impl Lanes {
     /// Dequeues the oldest request of a lane.
     #[inline]
     pub(super) fn dequeue(&mut self, lane: usize) -> Option<(RequestSpec, Instant)> {
-        self.lanes[lane].queued.pop_front().inspect(|_| self.queued_count -= 1)
+        let request = self.lanes[lane].queued.pop_front()?;
+        self.queued_count -= 1;
+        Some(request)
     }
 
     /// Returns the ready queue for `endpoint`. Without routing by slot, all endpoints share one
@@ -91,8 +92,10 @@ impl Lanes {
     /// measurement.
     pub(super) fn apply_redirect(&mut self, error: &str, address: &Address) -> Option<Redirect> {
         let mut words = error.split(' ');
-        let is_ask = words.next().filter(|it| ["MOVED", "ASK"].contains(it))? == "ASK";
-        let owner = self.slot_owners.get_mut(words.next()?.parse::<usize>().ok()?)?;
+        let kind @ ("MOVED" | "ASK") = words.next()? else { return None };
+        let is_ask = kind == "ASK";
+        let slot: usize = words.next()?.parse().ok()?;
+        let owner = self.slot_owners.get_mut(slot)?;
         let (host, port) = words.next()?.rsplit_once(':')?;
         let endpoint = address.find_endpoint(host, port.parse().ok()?)?;
         if !is_ask {

@@ -67,7 +67,7 @@ fn append(out: &mut Vec<u8>, parts: &[&[u8]]) {
 /// Scans the reply at the start of `input`. Returns `None` if it is incomplete.
 pub(super) fn scan_reply(input: &[u8]) -> Result<Option<ScannedReply>, String> {
     let mut consumed = 0;
-    let mut kind = ReplyKind::Null;
+    let mut has_value = false;
     loop {
         let rest = &input[consumed..];
         let Some(end) = rest.iter().take(LINE_BYTES_MAX).position(|it| *it == b'\n') else {
@@ -76,28 +76,27 @@ pub(super) fn scan_reply(input: &[u8]) -> Result<Option<ScannedReply>, String> {
         };
         let line = rest[..end].trim_ascii_end();
         consumed += end + 1;
-        let word = line.split(|it| *it == b' ').next().unwrap_or_default();
-        kind = match word {
+        let malformed = || format!("{:?}", String::from_utf8_lossy(line));
+        let mut words = line.split(|it| *it == b' ');
+        let kind = match words.next().unwrap_or_default() {
             // `VALUE <key> <flags> <bytes>`, followed by the data and CRLF.
             b"VALUE" => {
-                let len = line.split(|it| *it == b' ').nth(3).and_then(parse_number);
-                let len = len.ok_or_else(|| format!("{:?}", String::from_utf8_lossy(line)))?;
-                consumed = consumed.saturating_add(len).saturating_add(2);
+                let len = words.nth(2).and_then(parse_number).ok_or_else(malformed)?;
+                consumed = consumed.saturating_add(len).saturating_add(b"\r\n".len());
                 if consumed > input.len() {
                     return Ok(None);
                 }
-                ReplyKind::Value
+                has_value = true;
+                continue;
             }
-            b"END" => return Ok(Some(ScannedReply { len: consumed, kind })),
+            b"END" if has_value => ReplyKind::Value,
             b"STORED" | b"DELETED" | b"OK" | b"VERSION" => ReplyKind::Value,
-            b"NOT_FOUND" | b"NOT_STORED" => ReplyKind::Null,
+            b"END" | b"NOT_FOUND" | b"NOT_STORED" => ReplyKind::Null,
             b"ERROR" | b"CLIENT_ERROR" | b"SERVER_ERROR" => ReplyKind::Error,
             number if parse_number(number).is_some() => ReplyKind::Value,
-            _ => return Err(format!("{:?}", String::from_utf8_lossy(line))),
+            _ => return Err(malformed()),
         };
-        if word != b"VALUE" {
-            return Ok(Some(ScannedReply { len: consumed, kind }));
-        }
+        return Ok(Some(ScannedReply { len: consumed, kind }));
     }
 }
 

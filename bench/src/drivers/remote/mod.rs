@@ -24,7 +24,6 @@ use address::{Address, Protocol};
 use connection::Connection;
 use driver::{Driver, Limit, Plan, ThreadResult};
 use probe::Probe;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::{
     GeneratorUsage, IdleConnections, LoadMemory, LoadPhase, Measurement, Preparation, ServerUsage,
@@ -33,11 +32,11 @@ use super::{
 use crate::interrupt;
 use crate::options::MeasureOptions;
 use crate::pace::{LoadShare, Schedule};
-use crate::proc::{CpuUsage, ProcessSet, online_cpus};
+use crate::proc::{CpuUsage, ProcessSet, online_cpus, raise_open_file_limit};
 use crate::progress::{Goal, Progress};
 use crate::record::Recorder;
 use crate::timeline::Timeline;
-use crate::workload::{CustomCommand, Generator, Operation, Partition, Workload};
+use crate::workload::{Generator, Operation, Partition, Workload};
 
 pub use address::{PASSWORD_VARIABLE, Readiness};
 pub use profile::WorkloadProfile;
@@ -59,6 +58,7 @@ pub struct RemoteTarget {
     options: MeasureOptions,
     server: Option<ProcessSet>,
     client_cpus: BTreeSet<usize>,
+    /// Held only to keep the connections of `--idle-connections` open.
     idle: Vec<Probe>,
     on_tick: RefCell<Option<TickCallback>>,
 }
@@ -81,7 +81,7 @@ struct PhaseResult {
 struct ThreadLoad {
     requests: Generator,
     schedule: Option<Schedule>,
-    end: Limit,
+    limit: Limit,
     pipeline: usize,
 }
 
@@ -110,6 +110,8 @@ impl RemoteTarget {
         workload: Workload,
         options: MeasureOptions,
     ) -> Result<Self, TargetError> {
+        // If the limit stays too low, the failing connection reports the error.
+        let _ = raise_open_file_limit();
         // Check before connecting, and again once it is known whether requests are routed by slot.
         check_supported(&Address::parse(url)?, &workload)?;
         let (address, program) = discovery::discover(url)?;
@@ -146,15 +148,17 @@ impl RemoteTarget {
     }
 
     /// Returns a handle for notifying the load threads of which servers are ready.
-    #[must_use]
     pub fn readiness(&self) -> Readiness {
         self.address.readiness.clone()
     }
 
+    fn resident_bytes(&self) -> Option<u64> {
+        self.server.as_ref()?.resident_bytes()
+    }
+
     fn load(&self) -> Result<LoadPhase, TargetError> {
-        let resident = || self.server.as_ref().and_then(ProcessSet::resident_bytes);
         let was_empty = Probe::open(&self.address, 0).ok().and_then(|mut probe| probe.is_empty());
-        let before = resident();
+        let before = self.resident_bytes();
         let thread_count = self.options.threads as u64;
         let phase = Phase {
             warmup: Duration::ZERO,
@@ -165,9 +169,9 @@ impl RemoteTarget {
         };
         let result = self.run_threads(phase, |thread, _| {
             let keys = self.workload.load_range(thread as u64, thread_count);
-            let end = Limit::Requests(keys.end - keys.start);
+            let limit = Limit::Requests(keys.end - keys.start);
             let requests = self.workload.load_requests(keys);
-            ThreadLoad { requests, schedule: None, end, pipeline: LOADING_PIPELINE }
+            ThreadLoad { requests, schedule: None, limit, pipeline: LOADING_PIPELINE }
         })?;
         if let Some(failure) = result.failure {
             return Err(failure);
@@ -181,28 +185,21 @@ impl RemoteTarget {
                 first_error: errors.first_error_reply.unwrap_or_else(|| "connection lost".into()),
             });
         }
-        let memory = before.zip(resident()).filter(|_| self.options.report_rss);
+        let after = if self.options.report_rss { self.resident_bytes() } else { None };
+        let memory = before
+            .zip(after)
+            .map(|(before, after)| LoadMemory::new(before, after, &self.workload, was_empty));
         let seconds = result.window.as_secs_f64();
-        Ok(LoadPhase {
-            keys,
-            seconds,
-            rate: keys as f64 / seconds,
-            errors,
-            growth: None,
-            memory: memory
-                .map(|(before, after)| LoadMemory::new(before, after, &self.workload, was_empty)),
-        })
+        Ok(LoadPhase { keys, seconds, rate: keys as f64 / seconds, errors, growth: None, memory })
     }
 
     fn open_idle(&mut self, count: usize) -> Result<IdleConnections, TargetError> {
-        let resident = || self.server.as_ref().and_then(ProcessSet::resident_bytes);
-        let before = resident();
-        raise_open_file_limit();
+        let before = self.resident_bytes();
         for _ in 0..count {
             let endpoint = self.idle.len() % self.address.endpoints.len();
             self.idle.push(Probe::open(&self.address, endpoint)?);
         }
-        let after = resident();
+        let after = self.resident_bytes();
         let growth = before.zip(after).map(|(before, after)| after as f64 - before as f64);
         Ok(IdleConnections {
             connections: count,
@@ -215,33 +212,28 @@ impl RemoteTarget {
     /// Returns this machine's connection count. Each thread gets at least one connection, or one
     /// per primary if requests are routed by slot.
     fn connection_count(&self) -> usize {
-        let lane_count = self.address.endpoints.len() / self.address.failover_count();
         let share = self.agent_share.portion(self.options.connections as u64) as usize;
-        share.max(self.options.threads * lane_count)
+        share.max(self.options.threads * self.address.lane_count())
     }
 
     fn connect_all(&self) -> Result<Vec<Vec<Connection>>, TargetError> {
-        raise_open_file_limit();
-        let (threads, commands) = (self.options.threads, self.workload.commands.clone().into());
+        let threads = self.options.threads;
         let mut by_thread: Vec<Vec<Connection>> = (0..threads).map(|_| Vec::new()).collect();
         for index in 0..self.connection_count() {
+            // With routing by slot, every thread needs a connection to every primary.
             let server = if self.address.routes_by_slot() { index / threads } else { index };
-            by_thread[index % threads].push(self.connect(&commands, server)?);
+            by_thread[index % threads].push(self.connect(server)?);
         }
         Ok(by_thread)
     }
 
     /// Connects to the server at `index`, or to the next reachable one.
-    fn connect(
-        &self,
-        commands: &Arc<[CustomCommand]>,
-        index: usize,
-    ) -> Result<Connection, TargetError> {
+    fn connect(&self, index: usize) -> Result<Connection, TargetError> {
         let server_count = self.address.endpoints.len();
         let mut failure = None;
         for attempt in 0..self.address.failover_count() {
             let endpoint = (index + attempt) % server_count;
-            match Connection::connect(&self.address, commands, endpoint) {
+            match Connection::connect(&self.address, endpoint) {
                 Ok(connection) => return Ok(connection),
                 Err(error) => failure = failure.or(Some(error)),
             }
@@ -250,10 +242,8 @@ impl RemoteTarget {
         Err(TargetError::Connect { target: self.address.name(), source })
     }
 
-    fn tick(&self, phase: Phase<'_>, measure_at: Instant) {
-        let is_measured = !matches!(phase.goal, Goal::Loading(_));
+    fn tick(&self, measure_at: Instant) {
         if let Some(elapsed) = Instant::now().checked_duration_since(measure_at)
-            && is_measured
             && let Some(on_tick) = &mut *self.on_tick.borrow_mut()
         {
             on_tick(elapsed);
@@ -275,51 +265,51 @@ impl RemoteTarget {
         let timeline = Timeline::new(measure_at);
         let mut drivers = Vec::new();
         for (thread, connections) in connections.into_iter().enumerate() {
-            let ThreadLoad { requests, schedule, end, pipeline } = thread_load(thread, start);
+            let ThreadLoad { requests, schedule, limit, pipeline } = thread_load(thread, start);
             let deadline = phase.duration.map(|it| measure_at + it);
             let plan = Plan {
                 address: Arc::clone(&self.address),
-                commands: self.workload.commands.clone().into(),
+                commands: self.workload.commands.clone(),
                 connections,
                 pipeline,
                 schedule,
                 requests,
                 measure_at,
-                limit: end,
+                limit,
                 reply_timeout: self.options.reply_timeout,
                 request_timeout: self.options.request_timeout,
                 reconnect_for: self.options.reconnect_for,
-                recorder: Recorder::with_window(timeline.writer(), measure_at, deadline),
             };
-            drivers.push(Driver::new(plan, &stop)?);
+            let recorder = Recorder::with_window(timeline.writer(), measure_at, deadline);
+            drivers.push(Driver::new(plan, recorder, &stop)?);
         }
-        if !matches!(phase.goal, Goal::Loading(_)) {
+        let is_measured = !matches!(phase.goal, Goal::Loading(_));
+        if is_measured {
             crate::prometheus::set_timeline(&timeline);
         }
         let is_aborted = || interrupt::is_set() || phase.is_cancelled.load(Ordering::Relaxed);
         let mut progress = Progress::new(phase.goal);
-        let (outcomes, server) = thread::scope(|scope| {
+        let (results, server) = thread::scope(|scope| {
             let cpus = &self.client_cpus;
             let run_pinned = |driver: Driver<'_>| pin_load_thread(cpus).map(|()| driver.run());
             let threads: Vec<_> =
                 drivers.into_iter().map(|it| scope.spawn(move || run_pinned(it))).collect();
             let mut is_running = || {
                 progress.tick(&timeline);
-                self.tick(phase, measure_at);
+                if is_measured {
+                    self.tick(measure_at);
+                }
                 stop.fetch_or(is_aborted(), Ordering::Relaxed);
                 !stop.load(Ordering::Relaxed)
                     && !threads.iter().all(thread::ScopedJoinHandle::is_finished)
             };
             let server = self.sample_server_cpu(measure_at, phase.duration, &mut is_running);
-            let outcomes: Result<Vec<ThreadResult>, TargetError> = threads
-                .into_iter()
-                .map(|it| it.join().expect("a load thread does not panic"))
-                .collect();
-            outcomes.map(|it| (it, server))
-        })?;
+            let joined = threads.into_iter().map(|it| it.join().expect("a driver does not panic"));
+            (joined.collect::<Result<Vec<_>, _>>(), server)
+        });
         drop(progress);
-        let duration = phase.duration.filter(|_| !is_aborted());
-        Ok(PhaseResult { server, ..PhaseResult::new(outcomes, timeline, duration) })
+        let duration = if is_aborted() { None } else { phase.duration };
+        Ok(PhaseResult::new(results?, timeline, duration, server))
     }
 
     /// Waits until the measurement window ends or `is_running` returns false. Returns the server's
@@ -359,7 +349,7 @@ impl RemoteTarget {
             let thread = machine.index * options.threads + thread;
             let share = LoadShare { index: thread, count: machine.count * options.threads };
             let schedule = options.pace().schedule(start, share, self.workload.schedule_seed());
-            let end = match options.requests {
+            let limit = match options.requests {
                 Some(total) => Limit::Requests(share.portion(total)),
                 None => Limit::Deadline(start + options.warmup + options.duration),
             };
@@ -367,7 +357,7 @@ impl RemoteTarget {
                 (self.connection_count().div_ceil(options.threads) * options.pipeline) as u64;
             let part = Partition { index: thread as u64, count: share.count as u64, in_flight_max };
             let requests = self.workload.requests(part);
-            ThreadLoad { requests, schedule, end, pipeline: options.pipeline }
+            ThreadLoad { requests, schedule, limit, pipeline: options.pipeline }
         })
     }
 }
@@ -377,6 +367,7 @@ impl PhaseResult {
         outcomes: Vec<ThreadResult>,
         timeline: Arc<Timeline>,
         duration: Option<Duration>,
+        server: Option<CpuUsage>,
     ) -> Self {
         let measure_at = timeline.origin();
         let mut recorder = Recorder::default();
@@ -396,7 +387,7 @@ impl PhaseResult {
             None => measured,
         };
         let (busy_share, starved_share) = (time.busy_share(), time.starved_share());
-        Self { recorder, timeline, window, failure, server: None, busy_share, starved_share }
+        Self { recorder, timeline, window, failure, server, busy_share, starved_share }
     }
 }
 
@@ -433,7 +424,7 @@ impl Target for RemoteTarget {
             server,
             generator: Some(GeneratorUsage {
                 threads: options.threads * options.agents.len().max(1),
-                cpus: if is_local { self.client_cpus.clone() } else { BTreeSet::new() },
+                pinned_cpus: if is_local { self.client_cpus.clone() } else { BTreeSet::new() },
                 busy_share: result.busy_share,
                 starved_share: result.starved_share,
             }),
@@ -455,9 +446,7 @@ fn check_supported(address: &Address, workload: &Workload) -> Result<(), TargetE
     if address.protocol == Protocol::Resp {
         return Ok(());
     }
-    if let Some(reason) =
-        workload.mix.shares().iter().find_map(|it| memcached::unsupported_reason(it.0))
-    {
+    if let Some(reason) = workload.mix.operations().find_map(memcached::unsupported_reason) {
         return unsupported(reason.to_owned());
     }
     if workload.key_sizes.max() > memcached::KEY_BYTES_MAX {
@@ -471,14 +460,6 @@ fn check_supported(address: &Address, workload: &Workload) -> Result<(), TargetE
 fn free_cpus(server: &ProcessSet) -> BTreeSet<usize> {
     let pinned = server.pinned_cpus();
     if pinned.is_empty() { BTreeSet::new() } else { &online_cpus() - &pinned }
-}
-
-/// Raises the open file limit to its maximum. If that is still too low, the failing connection
-/// reports the error.
-fn raise_open_file_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    let _ = setrlimit(Resource::Nofile, raised);
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! A separate blocking connection for control commands.
 
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
 
 use gridkv_core::resp::{ReplyKind, ReplyScanner, Value, encode_command, parse_reply};
@@ -27,8 +27,7 @@ impl Probe {
     /// Connects to one of the servers, sends the handshake, and checks that the server replies.
     pub(super) fn open(address: &Address, endpoint: usize) -> Result<Self, TargetError> {
         let server = &address.endpoints[endpoint];
-        let target = || server.name();
-        let connect_error = |source| TargetError::Connect { target: target(), source };
+        let connect_error = |source| TargetError::Connect { target: server.name(), source };
         let socket = server.connect(TIMEOUT).map_err(connect_error)?;
         socket.set_read_timeout(Some(TIMEOUT)).map_err(connect_error)?;
         socket.set_write_timeout(Some(TIMEOUT)).map_err(connect_error)?;
@@ -40,32 +39,10 @@ impl Probe {
             Protocol::Memcached => b"version\r\n",
         };
         for command in address.handshake.iter().map(Vec::as_slice).chain([ping]) {
-            let (kind, text) = probe.round_trip(command).map_err(|error| match error.kind() {
-                _ if error.to_string().contains("peer certificate") => {
-                    let hint = "add ?ca=FILE, or ?insecure=yes for a self-signed certificate";
-                    connect_error(io::Error::other(format!("{error}; {hint}")))
-                }
-                io::ErrorKind::InvalidData => {
-                    TargetError::Protocol { target: target(), cause: error.to_string() }
-                }
-                io::ErrorKind::WouldBlock => connect_error(io::Error::other(
-                    "the server accepts connections but does not reply",
-                )),
-                _ => connect_error(error),
-            })?;
+            let (kind, text) =
+                probe.round_trip(command).map_err(|error| handshake_error(server.name(), error))?;
             if kind == ReplyKind::Error {
-                // A server without `HELLO` echoes its arguments, which include the password.
-                let text = text.split(", with args").next().unwrap_or_default();
-                let hint = if text.starts_with("NOAUTH") {
-                    "; give the password as resp://USER:PASSWORD@HOST:PORT or in \
-                     GRIDKV_BENCH_PASSWORD"
-                } else {
-                    ""
-                };
-                return Err(TargetError::Refused {
-                    target: target(),
-                    text: format!("{text}{hint}"),
-                });
+                return Err(refusal(server.name(), &text));
             }
         }
         Ok(probe)
@@ -139,7 +116,7 @@ impl Probe {
                 Protocol::Resp => scanner.scan(&input).map_err(|error| error.to_string()),
                 Protocol::Memcached => memcached::scan_reply(&input),
             };
-            let invalid = |cause: String| io::Error::new(io::ErrorKind::InvalidData, cause);
+            let invalid = |cause: String| io::Error::new(ErrorKind::InvalidData, cause);
             if let Some(reply) = scanned.map_err(invalid)? {
                 let text = String::from_utf8_lossy(&input[..reply.len]);
                 return Ok((reply.kind, text.trim_start_matches('-').trim_end().to_owned()));
@@ -149,4 +126,30 @@ impl Probe {
             }
         }
     }
+}
+
+fn handshake_error(target: String, error: io::Error) -> TargetError {
+    let cause = error.to_string();
+    let source = match error.kind() {
+        _ if cause.contains("peer certificate") => {
+            let hint = "add ?ca=FILE, or ?insecure=yes for a self-signed certificate";
+            io::Error::other(format!("{cause}; {hint}"))
+        }
+        ErrorKind::InvalidData => return TargetError::Protocol { target, cause },
+        // The read timeout has expired.
+        ErrorKind::WouldBlock => {
+            io::Error::other("the server accepts connections but does not reply")
+        }
+        _ => error,
+    };
+    TargetError::Connect { target, source }
+}
+
+fn refusal(target: String, reply: &str) -> TargetError {
+    // A server without `HELLO` echoes its arguments, which include the password.
+    let mut text = reply.split(", with args").next().unwrap_or_default().to_owned();
+    if text.starts_with("NOAUTH") {
+        text += "; give the password as resp://USER:PASSWORD@HOST:PORT or in GRIDKV_BENCH_PASSWORD";
+    }
+    TargetError::Refused { target, text }
 }

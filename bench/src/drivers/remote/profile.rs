@@ -75,12 +75,10 @@ impl WorkloadProfile {
         let (address, _) = discover(url)?;
         let mut profile = Self::default();
         for (index, endpoint) in address.endpoints.iter().enumerate() {
-            let added =
-                profile.sample_server(&mut Probe::open(&address, index)?, address.endpoints.len());
-            added.map_err(|error| TargetError::Refused {
-                target: endpoint.name(),
-                text: error.to_string(),
-            })?;
+            let mut probe = Probe::open(&address, index)?;
+            let sampled = profile.sample_server(&mut probe, address.endpoints.len());
+            let target = endpoint.name();
+            sampled.map_err(|error| TargetError::Refused { target, text: error.to_string() })?;
         }
         Ok(profile)
     }
@@ -142,7 +140,6 @@ impl WorkloadProfile {
 
     /// Returns the derived command-line arguments, grouped with the names of the options that
     /// override them.
-    #[must_use]
     pub fn arguments(&self) -> Vec<(&'static [&'static str], Vec<String>)> {
         let mut arguments: Vec<(&[&str], Vec<String>)> = Vec::new();
         if let Some(mix) = self.mix_arguments() {
@@ -185,36 +182,30 @@ impl WorkloadProfile {
     }
 
     /// Describes the sample, and the commands above 1 % of the calls that the workload omits.
-    #[must_use]
     pub fn describe(&self) -> String {
         let total: f64 = self.calls.values().sum();
-        let is_known =
-            |name: &str| OPERATIONS.iter().flat_map(|it| it.0.split(' ')).any(|it| it == name);
+        let known = || OPERATIONS.iter().flat_map(|(commands, ..)| commands.split(' '));
+        let is_known = |name: &str| known().any(|it| it == name);
         let others =
             self.calls.iter().filter(|(name, calls)| !is_known(name) && **calls > total / 100.0);
         let others: Vec<String> =
             others.map(|(name, calls)| format!("{name} {:.0} %", calls / total * 100.0)).collect();
-        let omitted = if others.is_empty() {
-            String::new()
-        } else {
-            format!("; omitted: {}", others.join(", "))
-        };
-        format!(
-            "{total:.0} calls since the server started, {} of {} keys sampled{omitted}",
-            self.key_sizes.len(),
-            self.key_count
-        )
+        let sampled = format!("{} of {} keys sampled", self.key_sizes.len(), self.key_count);
+        let text = format!("{total:.0} calls since the server started, {sampled}");
+        if others.is_empty() { text } else { format!("{text}; omitted: {}", others.join(", ")) }
     }
 }
 
-/// Formats sizes in the syntax of `--value-size`, preserving their mean.
+/// Formats a non-empty sample in the syntax of `--value-size`, preserving its mean.
 fn format_sizes(mut sizes: Vec<usize>) -> String {
     sizes.sort_unstable();
     let mut counts = BTreeMap::<usize, usize>::new();
     for group in sizes.chunks(sizes.len().div_ceil(SIZE_GROUPS_MAX)) {
         *counts.entry(group.iter().sum::<usize>() / group.len()).or_default() += group.len();
     }
-    if let Some((size, _)) = counts.first_key_value().filter(|_| counts.len() == 1) {
+    if counts.len() == 1
+        && let Some(size) = counts.keys().next()
+    {
         return size.to_string();
     }
     counts.iter().map(|(size, count)| format!("{size}:{count}")).collect::<Vec<_>>().join(",")

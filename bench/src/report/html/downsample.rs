@@ -33,22 +33,13 @@ pub(super) fn downsample(points: &[(f64, f64)], x: Scale, y: Scale) -> Vec<PlotP
 
 /// Returns the indexes of the points to keep from a run, in ascending order.
 fn representatives(run: &[PlotPoint]) -> Vec<usize> {
-    let mut drawn = run.iter().enumerate().filter_map(|(index, it)| Some((index, (*it)?.1)));
-    let gap = run.iter().position(Option::is_none);
-    let mut indexes: Vec<usize> = gap.into_iter().collect();
-    if let Some((first, value)) = drawn.next() {
-        let (mut low, mut high, mut last) = ((first, value), (first, value), first);
-        for (index, value) in drawn {
-            last = index;
-            if value < low.1 {
-                low = (index, value);
-            }
-            if value > high.1 {
-                high = (index, value);
-            }
-        }
-        indexes.extend([first, low.0, high.0, last]);
-    }
+    let drawn = || run.iter().enumerate().filter_map(|(index, it)| it.map(|(_, y)| (index, y)));
+    // Of equal extremes, `min_by` keeps the first.
+    let lowest = drawn().min_by(|(_, a), (_, b)| a.total_cmp(b));
+    let highest = drawn().min_by(|(_, a), (_, b)| b.total_cmp(a));
+    let kept = [drawn().next(), lowest, highest, drawn().next_back()];
+    let mut indexes: Vec<usize> = kept.into_iter().flatten().map(|(index, _)| index).collect();
+    indexes.extend(run.iter().position(Option::is_none));
     indexes.sort_unstable();
     indexes.dedup();
     indexes

@@ -34,19 +34,15 @@ mod tests {
 
     #[test]
     fn escaped_text_has_no_markup() {
-        assert_eq!(
-            escape_html("<b a='1' c=\"2\">&"),
-            "&lt;b a=&#39;1&#39; c=&quot;2&quot;&gt;&amp;"
-        );
+        let escaped = escape_html("<b a='1' c=\"2\">&");
+        assert_eq!(escaped, "&lt;b a=&#39;1&#39; c=&quot;2&quot;&gt;&amp;");
         assert_eq!(escape_single_quoted("{\"a\":\"'<\"}"), "{\"a\":\"&#39;&lt;\"}");
     }
 
     #[test]
     fn control_and_bidi_characters_are_replaced() {
-        assert_eq!(
-            escape_html("a\u{1b}[31m\0\r\u{202e}\u{2067}b\u{85}"),
-            "a\u{fffd}[31m\u{fffd}\u{fffd}\u{fffd}\u{fffd}b\u{fffd}"
-        );
+        let escaped = escape_html("a\u{1b}[31m\0\r\u{202e}\u{2067}b\u{85}");
+        assert_eq!(escaped, "a\u{fffd}[31m\u{fffd}\u{fffd}\u{fffd}\u{fffd}b\u{fffd}");
         assert_eq!(escape_html("two\n\tlines \u{b5}s"), "two\n\tlines \u{b5}s");
     }
 }

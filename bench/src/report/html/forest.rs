@@ -11,6 +11,9 @@ use crate::statistics::Estimate;
 const EXTENT_MIN: f64 = 1.25;
 const EXTENT_MAX: f64 = 100.0;
 
+/// Distance from the center to either end of the scale. The rest leaves space for a marker.
+const HALF_WIDTH_PERCENT: f64 = 47.0;
+
 /// Ratios with their confidence intervals.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ForestPlot {
@@ -22,16 +25,18 @@ pub struct ForestPlot {
 
 pub(super) fn draw(forest: &ForestPlot, out: &mut String) {
     let bounds = |it: &Estimate| it.interval().unwrap_or((it.mean, it.mean));
-    let all_bounds = forest.rows.iter().flat_map(|it| <[f64; 2]>::from(bounds(&it.1)));
+    let all_bounds = forest.rows.iter().flat_map(|(_, ratio)| <[f64; 2]>::from(bounds(ratio)));
     let extent = all_bounds.map(|it| it.max(1.0 / it)).fold(EXTENT_MIN, f64::max).min(EXTENT_MAX);
     // The scale is logarithmic, so that 0.5 and 2 are equally far from 1.
-    let x_position =
-        |ratio: f64| format!("{:.1}%", 50.0 + 47.0 * ratio.log(extent).clamp(-1.0, 1.0));
+    let x_position = |ratio: f64| {
+        format!("{:.1}%", 50.0 + HALF_WIDTH_PERCENT * ratio.log(extent).clamp(-1.0, 1.0))
+    };
     let title = escape_html(&forest.title);
     append_line!(out, "<figure class=\"forest\">\n<figcaption>{title}</figcaption>\n<div>");
     for (name, ratio) in &forest.rows {
         let (low, high) = bounds(ratio);
         let is_significant = ratio.interval().is_some() && (low > 1.0 || high < 1.0);
+        // These are the first and the last series color of `page.css`.
         let class = if is_significant { "s0" } else { "s5" };
         let [low, mean, high] = [low, ratio.mean, high].map(x_position);
         append_line!(

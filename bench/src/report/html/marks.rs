@@ -109,10 +109,10 @@ fn assign_rows(
         let width = text.chars().count() as f64 * char_width;
         let left = (x + GAP).min(right - width).max(0.0);
         let row = choose_row(&ends, x, left);
-        if row == ends.len() {
-            ends.push(f64::MIN);
+        match ends.get_mut(row) {
+            Some(end) => *end = left + width,
+            None => ends.push(left + width),
         }
-        ends[row] = left + width;
         marks.push(PlacedMark { x, left, row, text, label: label.to_owned() });
     }
     marks

@@ -33,9 +33,8 @@ mod plot;
 mod scale;
 
 use escape::escape_html;
-use serde::Serialize;
 
-use super::NoteCode;
+use super::notes::{Note, NoteCode, NoteKind};
 
 pub use forest::ForestPlot;
 pub use marks::Mark;
@@ -63,46 +62,6 @@ pub struct Page {
     pub notes: Vec<Note>,
     /// The tables, plots and text of the page.
     pub sections: Vec<Section>,
-}
-
-/// A caveat that affects the interpretation of the results.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Note {
-    /// The machine-readable code.
-    pub code: NoteCode,
-    /// The severity.
-    pub kind: NoteKind,
-    /// The message.
-    pub text: String,
-}
-
-/// The severity of a note.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum NoteKind {
-    /// The measurement is incomplete.
-    Partial,
-    /// The run failed, and its results are unreliable.
-    Failure,
-    /// Reports whether other processes interfered.
-    Machine,
-    /// The results may be misleading.
-    Warning,
-    /// Useful information.
-    Information,
-}
-
-impl NoteKind {
-    /// Returns the label that precedes the note's text.
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Partial => "Partial",
-            Self::Failure => "Failure",
-            Self::Machine => "Machine",
-            Self::Warning => "Warning",
-            Self::Information => "Note",
-        }
-    }
 }
 
 /// A part of the page.
@@ -139,7 +98,6 @@ impl Table {
 }
 
 /// Renders the page as HTML.
-#[must_use]
 pub fn render(page: &Page) -> String {
     render_with_nonce(page, &format!("{:032x}", fastrand::u128(..)))
 }
@@ -189,10 +147,9 @@ fn write_header(page: &Page, out: &mut String) {
     for sentence in &page.summary {
         append_line!(out, "<p class=\"answer\">{}</p>", escape_html(sentence));
     }
-    page.notes
-        .iter()
-        .filter(|it| it.kind != NoteKind::Information)
-        .for_each(|it| write_note(it, out));
+    for note in page.notes.iter().filter(|it| it.kind != NoteKind::Information) {
+        write_note(note, out);
+    }
     write_contents(page, out);
     out.push_str("</header>\n");
 }
@@ -204,30 +161,23 @@ fn write_note(note: &Note, out: &mut String) {
         _ if note.code == NoteCode::MachineQuiet => "information",
         NoteKind::Machine | NoteKind::Warning => "warning",
     };
-    let (label, text) = (note.kind.name(), escape_html(&note.text));
-    append_line!(
-        out,
-        "<p class=\"note {class}\" role=\"note\"><strong>{label}</strong> {text}</p>"
-    );
+    let content = format!("<strong>{}</strong> {}", note.kind.name(), escape_html(&note.text));
+    append_line!(out, "<p class=\"note {class}\" role=\"note\">{content}</p>");
 }
 
 /// Writes the last section of the page: the command, the setup and the informational notes.
 fn write_methodology(page: &Page, out: &mut String) {
-    append_line!(
-        out,
-        "<h2>Methodology</h2>\n<pre><code>{}</code></pre>",
-        escape_html(&page.command)
-    );
+    let command = escape_html(&page.command);
+    append_line!(out, "<h2>Methodology</h2>\n<pre><code>{command}</code></pre>");
     out.push_str("<table class=\"facts\">\n<tbody>\n");
     for (name, fact) in &page.facts {
         let (name, fact) = (escape_html(name), escape_html(fact));
         append_line!(out, "<tr><th scope=\"row\">{name}</th><td>{fact}</td></tr>");
     }
     out.push_str("</tbody>\n</table>\n");
-    page.notes
-        .iter()
-        .filter(|it| it.kind == NoteKind::Information)
-        .for_each(|it| write_note(it, out));
+    for note in page.notes.iter().filter(|it| it.kind == NoteKind::Information) {
+        write_note(note, out);
+    }
 }
 
 fn write_contents(page: &Page, out: &mut String) {

@@ -8,6 +8,13 @@ use crate::report::units::trim_zeros;
 /// Relative tolerance for rounding errors in the ends of a range.
 const EPSILON: f64 = 1e-9;
 
+/// Tolerance for rounding errors in ticks, relative to the step or the length of the axis.
+const TICK_EPSILON: f64 = 1e-6;
+
+/// Limits within which arithmetic on plotted values neither overflows nor underflows.
+const MAGNITUDE_MAX: f64 = 1e300;
+const MAGNITUDE_MIN: f64 = 1e-300;
+
 /// The approximate number of steps to which a range is rounded.
 const ROUNDING_STEPS: usize = 6;
 
@@ -47,11 +54,10 @@ impl Scale {
 
     /// Projects `value` onto the scale. Returns `None` if it cannot be plotted.
     pub(super) fn project(self, value: f64) -> Option<f64> {
-        // Sums and differences of larger values could overflow.
-        let is_in_range = value.is_finite() && value.abs() <= 1e300;
+        let is_in_range = value.is_finite() && value.abs() <= MAGNITUDE_MAX;
         match self {
             Self::Linear | Self::Integer => is_in_range.then_some(value),
-            Self::Log => (is_in_range && value >= 1e-300).then(|| value.log10()),
+            Self::Log => (is_in_range && value >= MAGNITUDE_MIN).then(|| value.log10()),
             Self::Percentile => (0.0..1.0).contains(&value).then(|| -(1.0 - value).log10()),
         }
     }
@@ -79,8 +85,10 @@ impl AxisRange {
     /// Returns the smallest range that contains all plottable values, or `None` if no value is
     /// plottable.
     pub(super) fn enclosing(scale: Scale, values: impl Iterator<Item = f64>) -> Option<Self> {
-        let points = values.filter_map(|it| scale.project(it)).map(|it| (it, it));
-        let (low, high) = points.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
+        let mut projected = values.filter_map(|it| scale.project(it));
+        let first = projected.next()?;
+        let (low, high) =
+            projected.fold((first, first), |(low, high), it| (low.min(it), high.max(it)));
         // Widen a range that consists of a single value.
         Some(match scale {
             Scale::Percentile => Self { scale, low: 0.0, high: high.max(1.0) },
@@ -158,15 +166,16 @@ impl AxisRange {
     }
 
     fn tick(&self, value: f64, label: String, is_major: bool) -> Option<Tick> {
-        let position =
-            self.position(value).filter(|position| (-1e-6..=1.0 + 1e-6).contains(position))?;
-        Some(Tick { position, label, is_major })
+        let position = self.position(value)?;
+        let is_visible = (-TICK_EPSILON..=1.0 + TICK_EPSILON).contains(&position);
+        is_visible.then_some(Tick { position, label, is_major })
     }
 
     fn even_ticks(&self, low: f64, high: f64, count: usize) -> Vec<Tick> {
         let step = tick_step(low, high, count);
-        let first = (low / step - 1e-6).ceil();
+        let first = (low / step - TICK_EPSILON).ceil();
         let largest = low.abs().max(high.abs());
+        // Generate more candidates than can fit; `tick` drops those beyond the range.
         let values = (0..=4 * count).map(|index| (first + index as f64) * step);
         values.filter_map(|it| self.tick(it, tick_label(it, step, largest), true)).collect()
     }
@@ -203,7 +212,7 @@ impl AxisRange {
 
 /// Returns the spacing for about `count` evenly spaced ticks: 1, 2 or 5 times a power of ten.
 fn tick_step(low: f64, high: f64, count: usize) -> f64 {
-    let step_min = ((high - low) / count.max(1) as f64).max(1e-300);
+    let step_min = ((high - low) / count.max(1) as f64).max(MAGNITUDE_MIN);
     let decade = 10_f64.powf(step_min.log10().floor());
     let mantissa =
         [1.0, 2.0, 5.0].into_iter().find(|it| *it >= step_min / decade * (1.0 - EPSILON));
@@ -213,7 +222,7 @@ fn tick_step(low: f64, high: f64, count: usize) -> f64 {
 /// Formats a tick label for an axis whose ticks are `step` apart and end at `largest`.
 pub(super) fn tick_label(value: f64, step: f64, largest: f64) -> String {
     let size = value.abs();
-    if size < step.abs() * 1e-6 {
+    if size < step.abs() * TICK_EPSILON {
         return "0".to_owned();
     }
     if !(1e-4..1e15).contains(&largest) || size < 1e-4 {
@@ -228,9 +237,10 @@ pub(super) fn tick_label(value: f64, step: f64, largest: f64) -> String {
         1e3.. if largest >= 1e4 => (1e3, " k"),
         _ => (1.0, ""),
     };
+    // Use the fewest decimals that represent the step exactly.
     let is_whole = |decimals: &i32| {
         let scaled = step.abs() / unit * 10_f64.powi(*decimals);
-        scaled > 0.5 && (scaled - scaled.round()).abs() < 1e-6 * scaled
+        scaled > 0.5 && (scaled - scaled.round()).abs() < TICK_EPSILON * scaled
     };
     let decimals = (0..9).find(is_whole).unwrap_or(9);
     let text = format!("{:.*}", usize::try_from(decimals).unwrap_or(0), value / unit);

@@ -19,19 +19,13 @@ fn page(sections: Vec<Section>) -> Page {
 
 fn every_section() -> Vec<Section> {
     let axis = Axis { label: HOSTILE.into(), unit: HOSTILE.into(), scale: Scale::Linear };
+    let cells = vec![HOSTILE.to_owned(); 2];
+    let table = |header, rows| Table { caption: HOSTILE.to_owned(), header, rows };
     vec![
         Section::Heading(HOSTILE.to_owned()),
         Section::Text(HOSTILE.to_owned()),
-        Section::Table(Table {
-            caption: HOSTILE.to_owned(),
-            header: vec![HOSTILE.to_owned(); 2],
-            rows: vec![vec![HOSTILE.to_owned(); 2]],
-        }),
-        Section::Details(Table {
-            caption: HOSTILE.to_owned(),
-            header: Vec::new(),
-            rows: Vec::new(),
-        }),
+        Section::Table(table(cells.clone(), vec![cells])),
+        Section::Details(table(Vec::new(), Vec::new())),
         Section::Forest(ForestPlot {
             title: HOSTILE.to_owned(),
             rows: vec![(HOSTILE.to_owned(), crate::statistics::Estimate::single(2.0))],

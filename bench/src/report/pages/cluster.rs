@@ -1,6 +1,6 @@
 //! The page for `cluster`.
 
-use super::plots::{axis, latency_over_time, rate_over_time, solid, time_series};
+use super::plots::{axis, latency_over_time, rate_over_time, solid, time_plot, time_series};
 use super::run;
 use crate::cluster::effects::FaultEffect;
 use crate::report::html::{Mark, Page, Plot, Scale, Table};
@@ -18,19 +18,19 @@ pub(in crate::report) fn page(report: &ClusterReport) -> Page {
         runs: vec![metrics.clone()],
         ..Row::default()
     };
-    let mut page = Page::new(name, &report.setup, &[], metrics.abort_reason.as_ref(), &[&row]);
+    let mut page = Page::new(name, &report.setup, &[], metrics.abort_reason.as_deref(), &[&row]);
     page.summary = run::summary(&row, metrics);
     page.notes.push(NoteCode::OneMachine.note(
         "All nodes and the load generator shared the CPUs and the disk of this machine. A cluster \
          on separate machines gives different results.",
     ));
     let level = report.consistency.as_deref().unwrap_or("as configured");
-    let options = [
-        format!("replication factor {}, consistency {level}", report.replicas),
-        report.node_options.join(" "),
-    ];
+    let mut nodes = format!("replication factor {}, consistency {level}", report.replicas);
+    if !report.node_options.is_empty() {
+        append!(nodes, "; {}", report.node_options.join(" "));
+    }
     page.facts.splice(0..0, facts::cpu_usage(metrics));
-    page.facts.push(facts::fact("nodes", options.join("; ").trim_end_matches("; ")));
+    page.facts.push(facts::fact("nodes", nodes));
     if !report.effects.is_empty() {
         page.add_table(effects_table(&report.effects));
         let width = metrics.timeline.first().map_or(0.0, |it| it.seconds);
@@ -73,23 +73,20 @@ fn effects_table(effects: &[FaultEffect]) -> Table {
 }
 
 fn over_time_plots(report: &ClusterReport) -> Vec<Plot> {
-    let marks: Vec<Mark> = report
-        .events
-        .iter()
-        .map(|it| Mark { at: it.at_seconds, label: it.action.clone() })
-        .collect();
+    let marks = report.events.iter().map(|it| Mark { at: it.at_seconds, label: it.action.clone() });
+    let marks: Vec<Mark> = marks.collect();
     let timeline = &report.metrics.timeline;
     let rate = solid("throughput", time_series(timeline, |it| Some(it.rate)));
     let mut plots = vec![rate_over_time(vec![rate], &marks), latency_over_time(timeline, &marks)];
     if timeline.iter().any(|it| it.errors > 0) {
         let errors = time_series(timeline, |it| Some(it.errors as f64 / it.seconds));
-        plots.push(Plot {
-            title: "Failed requests over time".to_owned(),
-            x: axis("time", "s", Scale::Linear),
-            y: axis("errors", "1/s", Scale::Linear),
-            series: vec![solid("errors", errors)],
-            marks,
-        });
+        let y = axis("errors", "1/s", Scale::Linear);
+        plots.push(time_plot(
+            "Failed requests over time",
+            y,
+            vec![solid("errors", errors)],
+            &marks,
+        ));
     }
     plots
 }

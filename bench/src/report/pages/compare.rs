@@ -1,33 +1,37 @@
 //! The pages for `compare`: two interleaved targets, or two saved reports.
 
 use super::plots::{
-    axis, latency_axis, percentile_plot, rate_over_time, scale_latency_unit, solid, time_series,
+    axis, latency_axis, percentile_plot, scale_latency_unit, solid, throughput_axis, time_plot,
+    time_series,
 };
 use crate::report::html::{Page, Plot, Scale, Table};
 use crate::report::kinds::median_run;
-use crate::report::units::{ABSENT, estimate, factor, interval, interval_suffix, or_absent};
+use crate::report::units::{estimate, factor, interval_cell, interval_suffix, or_absent};
 use crate::report::{
-    BaselineReport, CompareReport, Comparison, NoteCode, facts, merge_latencies, tables,
+    BaselineReport, CompareReport, Comparison, LoopKind, NoteCode, facts, merge_latencies, tables,
 };
 use crate::rounds::Row;
 use crate::statistics::{Estimate, Ratio, Verdict};
 use crate::summary::{Metric, Summary};
 
+/// Two open loops achieved the same rate if their throughput differs by less than this fraction.
+const SAME_RATE_TOLERANCE: f64 = 0.01;
+
 pub(in crate::report) fn page(report: &CompareReport) -> Page {
     let Comparison { abort_reason, a, b, ratios } = &report.comparison;
     let (rows, names) = ([a, b], [a.name.as_str(), b.name.as_str()]);
-    let mut page = Page::new(names.join(" vs. "), &report.setup, &[], abort_reason.as_ref(), &rows);
+    let mut page =
+        Page::new(names.join(" vs. "), &report.setup, &[], abort_reason.as_deref(), &rows);
     add_ratios(&mut page, names, [a.means, b.means], ratios);
-    // In an open loop, both targets are offered the same rate.
-    if report.setup.load.pace == "open"
-        && ratios.rate.is_some_and(|it| (it.estimate.mean - 1.0).abs() < 0.01)
+    // Both targets kept up with the offered rate, so replace the sentence on throughput.
+    if report.setup.load.pace == LoopKind::Open
+        && ratios.rate.is_some_and(|it| (it.estimate.mean - 1.0).abs() < SAME_RATE_TOLERANCE)
     {
         page.summary[0] = format!("{} compared with {}, at the same rate:", a.name, b.name);
     }
-    let errors = rows.map(|it| facts::errors(&it.runs));
-    if errors != ["none"; 2] {
-        page.summary
-            .push(format!("ERRORS in {}: {}; in {}: {}.", a.name, errors[0], b.name, errors[1]));
+    if a.has_errors() || b.has_errors() {
+        let (a_errors, b_errors) = (facts::errors(&a.runs), facts::errors(&b.runs));
+        page.summary.push(format!("ERRORS in {}: {a_errors}; in {}: {b_errors}.", a.name, b.name));
     }
     let curves = rows.map(|it| solid(&it.name, merge_latencies(&it.runs).curve()));
     let title = "Latency by percentile, all runs of each target combined";
@@ -41,9 +45,9 @@ pub(in crate::report) fn page(report: &CompareReport) -> Page {
     let median = |row: &Row| {
         Some(solid(&row.name, time_series(&median_run(&row.runs)?.timeline, |it| Some(it.rate))))
     };
-    let medians = rate_over_time(rows.into_iter().filter_map(median).collect(), &[]);
-    let title = "Throughput over time, in the median run".to_owned();
-    page.add_plots("Over time", [Plot { title, ..medians }]);
+    let medians = rows.into_iter().filter_map(median).collect();
+    let title = "Throughput over time, in the median run";
+    page.add_plots("Over time", [time_plot(title, throughput_axis(), medians, &[])]);
     page.with_runs(&rows)
 }
 
@@ -70,7 +74,7 @@ fn add_ratios(
     means: [Summary<Estimate>; 2],
     ratios: &Summary<Ratio>,
 ) {
-    let others = Metric::ALL[1..].iter().filter_map(|metric| {
+    let others = Metric::ALL.iter().filter(|it| **it != Metric::Rate).filter_map(|metric| {
         let ratio = ratios.get(*metric)?;
         let name = if *metric == Metric::Cpu { "CPU time per request" } else { metric.name() };
         Some(if matches!(ratio.verdict, Verdict::Higher | Verdict::Lower) {
@@ -85,17 +89,12 @@ fn add_ratios(
     let named_ratios = Metric::ALL.map(|it| (it.name().to_owned(), ratios.get(it)));
     page.add_forest(format!("{a} divided by {b}"), named_ratios);
     let row = |metric: Metric| {
-        let sides =
-            means.map(|side| or_absent(side.get(metric), |it| tables::formatter(metric)(it.mean)));
+        let [a_mean, b_mean] = means.map(|side| tables::mean_cell(&side, metric));
         let ratio = ratios.get(metric);
-        let bounds =
-            ratio.and_then(|it| interval(it.estimate, factor)).unwrap_or_else(|| ABSENT.to_owned());
-        let last = [
-            or_absent(ratio, |it| factor(it.estimate.mean)),
-            bounds,
-            verdict_label(ratio).to_owned(),
-        ];
-        [metric.name().to_owned()].into_iter().chain(sides).chain(last).collect()
+        let mean_ratio = or_absent(ratio, |it| factor(it.estimate.mean));
+        let interval = interval_cell(ratio.map(|it| it.estimate), factor);
+        let verdict = verdict_label(ratio).to_owned();
+        vec![metric.name().to_owned(), a_mean, b_mean, mean_ratio, interval, verdict]
     };
     let caption = "Geometric means, with joint 95 % confidence intervals";
     let header = ["", a, b, "ratio", "interval", Table::VERDICT_COLUMN];
@@ -133,6 +132,5 @@ fn pair_plot(title: &str, rows: [&Row; 2], metric: Metric) -> Plot {
         let values = row.rounds.iter().map(|it| it.get(metric).unwrap_or(f64::NAN));
         solid(&row.name, (1..).map(f64::from).zip(values).collect())
     };
-    let (x, y) = (axis("pair", "", Scale::Integer), axis("throughput", "req/s", Scale::Linear));
-    Plot { title: title.to_owned(), x, y, series: rows.map(line).into(), marks: Vec::new() }
+    Plot::new(title, axis("pair", "", Scale::Integer), throughput_axis(), rows.map(line).into())
 }

@@ -3,15 +3,24 @@
 use std::collections::BTreeMap;
 
 use super::plots::{axis, dashed, latency_axis, retain_plottable, scale_latency_unit, solid};
-use crate::report::html::{Mark, Note, Page, Plot, Scale, Section, Table};
-use crate::report::units::{ABSENT, interval, interval_suffix, number, or_absent, time};
-use crate::report::{NoteCode, RunMetrics, tables};
+use crate::report::html::{Mark, Page, Plot, Scale, Section, Table};
+use crate::report::notes::{Note, NoteCode};
+use crate::report::units::{interval_cell, interval_suffix, number, or_absent, time};
+use crate::report::{RunMetrics, tables};
 use crate::rounds::Row;
 use crate::rounds::knee::{Bound, FailureReason};
-use crate::statistics::{Estimate, Spread};
+use crate::statistics::Spread;
+use crate::summary::Metric;
 
 /// Runs whose rates are within this factor are merged into one point of a curve.
 const POINT_WIDTH: f64 = 1.15;
+
+/// Rates outside these multiples of the saturation point count as far from it.
+const FAR_BELOW_KNEE: f64 = 0.6;
+const FAR_ABOVE_KNEE: f64 = 1.4;
+
+/// A latency below this multiple of the bound counts as close to it.
+const NEAR_BOUND: f64 = 1.25;
 
 /// With more targets than this, the curves are plotted but not tabulated.
 const CURVE_TABLES_MAX: usize = 3;
@@ -36,11 +45,9 @@ pub(super) fn summary(row: &Row, bound: Bound) -> String {
         0 => String::new(),
         missed => format!(", and no rate passed in {missed} of {} rounds", row.rounds.len()),
     };
-    format!(
-        "{name} sustains {qualifier}{} requests per second{} within a {bound}{rounds}.",
-        number(knee.mean),
-        interval_suffix(knee, number)
-    )
+    let (rate, interval) = (number(knee.mean), interval_suffix(knee, number));
+    let throughput = format!("{qualifier}{rate} requests per second{interval}");
+    format!("{name} sustains {throughput} within a {bound}{rounds}.")
 }
 
 /// Adds the plot of latency against offered load and the tables. `remark` returns the verdict for
@@ -88,14 +95,13 @@ fn curve_plot(rows: &[Row], curves: &[Vec<CurvePoint>], bound: Bound) -> Plot {
 }
 
 fn knee_cells(row: &Row, remark: &str) -> Vec<String> {
-    let mean_time = |estimate: Option<Estimate>| or_absent(estimate, |it| time(it.mean));
     let remarks = [remark, limiting_factor(row)].into_iter().filter(|it| !it.is_empty());
     vec![
         row.name.clone(),
-        or_absent(row.means.rate, |it| number(it.mean)),
-        row.means.rate.and_then(|it| interval(it, number)).unwrap_or_else(|| ABSENT.to_owned()),
-        mean_time(row.means.p50_us),
-        mean_time(row.means.server_cpu_us_per_request),
+        tables::mean_cell(&row.means, Metric::Rate),
+        interval_cell(row.means.rate, number),
+        tables::mean_cell(&row.means, Metric::P50),
+        tables::mean_cell(&row.means, Metric::Cpu),
         remarks.collect::<Vec<_>>().join("; "),
     ]
 }
@@ -116,8 +122,8 @@ fn curve_table(name: &str, curve: &[CurvePoint], bound: Bound) -> Table {
 fn flat_curve_note(row: &Row, curve: &[CurvePoint], bound: Bound) -> Option<Note> {
     let knee = row.means.rate?.mean;
     let point = curve.iter().rfind(|point| match point.offered / knee {
-        ..0.6 => point.latency_us > bound.latency_us,
-        1.4.. => point.latency_us < bound.latency_us * 1.25,
+        ..FAR_BELOW_KNEE => point.latency_us > bound.latency_us,
+        FAR_ABOVE_KNEE.. => point.latency_us < bound.latency_us * NEAR_BOUND,
         _ => false,
     })?;
     Some(NoteCode::FlatCurve.note(format!(

@@ -29,7 +29,7 @@ impl Page {
         title: String,
         setup: &Setup,
         params: &[SweepParam],
-        abort_reason: Option<&String>,
+        abort_reason: Option<&str>,
         rows: &[&Row],
     ) -> Self {
         let mut facts = Vec::new();

@@ -10,6 +10,10 @@ pub(super) fn axis(label: &str, unit: &str, scale: Scale) -> Axis {
     Axis { label: label.to_owned(), unit: unit.to_owned(), scale }
 }
 
+pub(super) fn throughput_axis() -> Axis {
+    axis("throughput", "req/s", Scale::Linear)
+}
+
 /// Creates a latency axis. The unit is microseconds until [`scale_latency_unit`] converts the plot.
 pub(super) fn latency_axis(label: &str) -> Axis {
     axis(label, "us", Scale::Log)
@@ -17,12 +21,12 @@ pub(super) fn latency_axis(label: &str) -> Axis {
 
 /// Converts the plot to milliseconds if the midpoint of its logarithmic axis is at least 1 ms.
 pub(super) fn scale_latency_unit(mut plot: Plot) -> Plot {
-    let values = plot.series.iter().flat_map(|it| &it.points).map(|it| it.1);
+    let values = plot.series.iter().flat_map(|it| &it.points).map(|&(_, y)| y);
     let values = values.filter(|it| it.is_finite() && *it > 0.0);
     let (low, high) = (values.clone().fold(f64::INFINITY, f64::min), values.fold(0.0, f64::max));
     if high > 0.0 && (low * high).sqrt() >= 1000.0 {
         "ms".clone_into(&mut plot.y.unit);
-        plot.series.iter_mut().flat_map(|it| &mut it.points).for_each(|it| it.1 /= 1000.0);
+        plot.series.iter_mut().flat_map(|it| &mut it.points).for_each(|(_, y)| *y /= 1000.0);
     }
     plot
 }
@@ -42,21 +46,15 @@ pub(super) fn retain_plottable(mut plot: Plot) -> Option<Plot> {
         Scale::Log => value.is_finite() && value > 0.0,
         Scale::Percentile => (0.0..1.0).contains(&value),
     };
-    let (x, y) = (plot.x.scale, plot.y.scale);
-    plot.series.retain(|it| {
-        it.points.iter().any(|point| is_plottable(x, point.0) && is_plottable(y, point.1))
-    });
+    let is_drawn =
+        |&(x, y): &(f64, f64)| is_plottable(plot.x.scale, x) && is_plottable(plot.y.scale, y);
+    plot.series.retain(|series| series.points.iter().any(is_drawn));
     (!plot.series.is_empty()).then_some(plot)
 }
 
 pub(super) fn percentile_plot(title: &str, series: Vec<Series>) -> Plot {
-    scale_latency_unit(Plot {
-        title: title.to_owned(),
-        x: axis("percentile", "", Scale::Percentile),
-        y: latency_axis("latency"),
-        series,
-        marks: Vec::new(),
-    })
+    let x = axis("percentile", "", Scale::Percentile);
+    scale_latency_unit(Plot::new(title, x, latency_axis("latency"), series))
 }
 
 /// Returns a metric as a time series, which is empty if the timeline has fewer than two points.
@@ -68,14 +66,12 @@ pub(super) fn time_series(timeline: &[TimelinePoint], metric: Extractor) -> Vec<
     timeline.iter().map(|it| (middle(it), metric(it).unwrap_or(f64::NAN))).collect()
 }
 
+pub(super) fn time_plot(title: &str, y: Axis, series: Vec<Series>, marks: &[Mark]) -> Plot {
+    Plot { marks: marks.to_vec(), ..Plot::new(title, axis("time", "s", Scale::Linear), y, series) }
+}
+
 pub(super) fn rate_over_time(series: Vec<Series>, marks: &[Mark]) -> Plot {
-    Plot {
-        title: "Throughput over time".to_owned(),
-        x: axis("time", "s", Scale::Linear),
-        y: axis("throughput", "req/s", Scale::Linear),
-        series,
-        marks: marks.to_vec(),
-    }
+    time_plot("Throughput over time", throughput_axis(), series, marks)
 }
 
 /// Plots the latency percentiles of the requests that completed in each timeline interval.
@@ -86,12 +82,6 @@ pub(super) fn latency_over_time(timeline: &[TimelinePoint], marks: &[Mark]) -> P
         ("p99", |it| it.p99_us),
         ("p50", |it| it.p50_us),
     ];
-    let series = lines.map(|(name, metric)| solid(name, time_series(timeline, metric)));
-    scale_latency_unit(Plot {
-        title: "Latency over time".to_owned(),
-        x: axis("time", "s", Scale::Linear),
-        y: latency_axis("latency"),
-        series: series.into(),
-        marks: marks.to_vec(),
-    })
+    let series = lines.map(|(name, metric)| solid(name, time_series(timeline, metric))).into();
+    scale_latency_unit(time_plot("Latency over time", latency_axis("latency"), series, marks))
 }

@@ -13,7 +13,7 @@ use crate::summary::Metric;
 pub(in crate::report) fn page(report: &RunReport) -> Page {
     let RunReport { setup, abort_reason, row, metrics } = report;
     let mut page =
-        Page::new(format!("{} under load", row.name), setup, &[], abort_reason.as_ref(), &[row]);
+        Page::new(format!("{} under load", row.name), setup, &[], abort_reason.as_deref(), &[row]);
     page.summary = summary(row, metrics);
     page.facts.splice(0..0, facts::cpu_usage(metrics));
     let mut latencies = tables::latencies(metrics);
@@ -37,16 +37,14 @@ pub(super) fn summary(row: &Row, run: &RunMetrics) -> Vec<String> {
     let rate = get(Metric::Rate).unwrap_or(Estimate::single(0.0));
     let offered =
         run.offered_rate.map(|it| format!(" of {} offered", number(it))).unwrap_or_default();
-    let errors = match facts::errors(&row.runs).as_str() {
-        "none" => "without errors".to_owned(),
-        counts => format!("with ERRORS: {counts}"),
+    let errors = if row.has_errors() {
+        format!("with ERRORS: {}", facts::errors(&row.runs))
+    } else {
+        "without errors".to_owned()
     };
-    let throughput = format!(
-        "{} served {} requests per second{}{offered}, {errors}.",
-        row.name,
-        number(rate.mean),
-        interval_suffix(rate, number)
-    );
+    let (mean, interval) = (number(rate.mean), interval_suffix(rate, number));
+    let throughput =
+        format!("{} served {mean} requests per second{interval}{offered}, {errors}.", row.name);
     let latencies = get(Metric::P50).zip(get(Metric::P99)).map(|(p50, p99)| {
         format!("Latency was {} at p50 and {} at p99.", estimate(p50, time), estimate(p99, time))
     });

@@ -3,9 +3,9 @@
 
 use super::compare::rate_sentence;
 use super::knees;
-use super::plots::{axis, latency_axis, scale_latency_unit, solid};
+use super::plots::{axis, latency_axis, scale_latency_unit, solid, throughput_axis};
 use crate::report::html::{Axis, Page, Plot, Scale, Series, Table};
-use crate::report::units::{ABSENT, interval, interval_suffix, number, or_absent};
+use crate::report::units::{interval_cell, interval_suffix, number};
 use crate::report::{SweepReport, facts, tables};
 use crate::rounds::{Row, rate_ratio};
 use crate::server::Bindings;
@@ -20,15 +20,15 @@ const SCATTER_POINTS_MAX: usize = 12;
 pub(in crate::report) fn page(report: &SweepReport) -> Page {
     let rows: Vec<&Row> = report.rows.iter().collect();
     let names = |names: Vec<&str>| names.join(" and ");
-    let title = if report.params.is_empty() {
-        format!("Capacity of {}", names(rows.iter().map(|it| it.name.as_str()).collect()))
-    } else {
+    let title = if report.is_sweep() {
         format!("Sweep of {}", names(report.params.iter().map(|it| it.name.as_str()).collect()))
+    } else {
+        format!("Capacity of {}", names(rows.iter().map(|it| it.name.as_str()).collect()))
     };
     let mut page =
-        Page::new(title, &report.setup, &report.params, report.abort_reason.as_ref(), &rows);
+        Page::new(title, &report.setup, &report.params, report.abort_reason.as_deref(), &rows);
     match report.knee_bound() {
-        Some(bound) if report.params.is_empty() => {
+        Some(bound) if !report.is_sweep() => {
             page.summary = rows.iter().map(|it| knees::summary(it, bound)).collect();
             for (index, other) in rows.iter().enumerate().skip(1) {
                 let ratio = rate_ratio(&report.rows, 0, index);
@@ -39,16 +39,17 @@ pub(in crate::report) fn page(report: &SweepReport) -> Page {
         }
         Some(bound) => {
             page.summary = summary(report);
-            knees::add_sections(&mut page, &report.rows, bound, |it| {
-                verdict(report, it).to_owned()
-            });
+            let remark = |index| verdict(report, index).to_owned();
+            knees::add_sections(&mut page, &report.rows, bound, remark);
         }
         None => {
             page.summary = summary(report);
             page.add_table(points_table(report));
         }
     }
-    if let Some(best) = report.best.first().filter(|_| !report.params.is_empty()) {
+    if report.is_sweep()
+        && let Some(best) = report.best.first()
+    {
         add_forest(&mut page, report, *best);
     }
     let lines = SweepLines::new(report);
@@ -62,7 +63,7 @@ pub(in crate::report) fn page(report: &SweepReport) -> Page {
 }
 
 fn add_forest(page: &mut Page, report: &SweepReport, base: usize) {
-    let others = report.rows.iter().enumerate().filter(|it| it.0 != base);
+    let others = report.rows.iter().enumerate().filter(|&(index, _)| index != base);
     let ratios =
         others.map(|(index, row)| (row.name.clone(), rate_ratio(&report.rows, index, base)));
     page.add_forest(format!("Throughput relative to {}", report.rows[base].name), ratios);
@@ -76,13 +77,10 @@ fn summary(report: &SweepReport) -> Vec<String> {
     };
     let row = &report.rows[*first];
     let rate = row.means.rate.expect("the best point has a throughput result");
-    let metric = format!(
-        "{} requests per second{}{within}",
-        number(rate.mean),
-        interval_suffix(rate, number)
-    );
+    let interval = interval_suffix(rate, number);
+    let throughput = format!("{} requests per second{interval}{within}", number(rate.mean));
     if others.is_empty() {
-        return vec![format!("The best point is {}: {metric}.", row.name)];
+        return vec![format!("The best point is {}: {throughput}.", row.name)];
     }
     let names: Vec<&str> = report.best.iter().map(|it| report.rows[*it].name.as_str()).collect();
     let first = if row.means.server_cpu_us_per_request.is_some() {
@@ -97,7 +95,7 @@ fn summary(report: &SweepReport) -> Vec<String> {
     };
     vec![
         format!("No single best point: {reason} {}.", names.join(", ")),
-        format!("{first} is {}: {metric}.", row.name),
+        format!("{first} is {}: {throughput}.", row.name),
     ]
 }
 
@@ -120,11 +118,8 @@ fn verdict(report: &SweepReport, index: usize) -> &'static str {
 
 fn points_table(report: &SweepReport) -> Table {
     let cells = report.rows.iter().enumerate().map(|(index, row)| {
-        let cell =
-            |metric| or_absent(row.means.get(metric), |it| tables::formatter(metric)(it.mean));
-        let [rate, p50, p99, p99_9, cpu] = Metric::ALL.map(cell);
-        let bounds =
-            row.means.rate.and_then(|it| interval(it, number)).unwrap_or_else(|| ABSENT.to_owned());
+        let [rate, p50, p99, p99_9, cpu] = Metric::ALL.map(|it| tables::mean_cell(&row.means, it));
+        let bounds = interval_cell(row.means.rate, number);
         let errors = facts::errors(&row.runs);
         let outcome = verdict(report, index).to_owned();
         vec![row.name.clone(), rate, bounds, p50, p99, p99_9, cpu, errors, outcome]
@@ -142,8 +137,14 @@ fn mean(row: &Row, metric: Metric) -> f64 {
 struct SweepLines<'a> {
     param: &'a str,
     scale: Scale,
-    /// The lines by name. A single line has an empty name.
-    lines: Vec<(String, Vec<(f64, &'a Row)>)>,
+    lines: Vec<Line<'a>>,
+}
+
+struct Line<'a> {
+    /// The value of the other parameter, as in `threads=2`; empty if there is none.
+    name: String,
+    /// The values of the numeric parameter in ascending order, each with its row.
+    points: Vec<(f64, &'a Row)>,
 }
 
 impl<'a> SweepLines<'a> {
@@ -153,33 +154,33 @@ impl<'a> SweepLines<'a> {
         let param = report.params.iter().find(|param| {
             param.values.len() > 1 && param.values.iter().all(|value| parse(value).is_some())
         })?;
-        let mut lines: Vec<(String, Vec<(f64, &Row)>)> = Vec::new();
+        let mut lines: Vec<Line<'a>> = Vec::new();
         for point in &report.rows {
             let Some(at) = point.params.get(&param.name).and_then(|it| parse(it)) else { continue };
             let mut others: Bindings = point.params.clone();
             others.remove(&param.name);
             let name = facts::params(&others);
-            match lines.iter_mut().find(|it| it.0 == name) {
-                Some(line) => line.1.push((at, point)),
-                None => lines.push((name, vec![(at, point)])),
+            match lines.iter_mut().find(|line| line.name == name) {
+                Some(line) => line.points.push((at, point)),
+                None => lines.push(Line { name, points: vec![(at, point)] }),
             }
         }
-        lines.iter_mut().for_each(|it| it.1.sort_by(|a, b| a.0.total_cmp(&b.0)));
-        let scale = choose_scale(lines.iter().flat_map(|it| &it.1).map(|it| it.0));
+        lines.iter_mut().for_each(|line| line.points.sort_by(|(a, _), (b, _)| a.total_cmp(b)));
+        let scale = choose_scale(lines.iter().flat_map(|line| &line.points).map(|&(at, _)| at));
         Some(Self { param: &param.name, scale, lines })
     }
 
     fn series(&self, name: &str, metric: Metric) -> Vec<Series> {
-        let line = |(other, points): &(String, Vec<(f64, &Row)>)| {
-            let values = points.iter().map(|(at, row)| (*at, mean(row, metric)));
-            solid(if self.lines.len() == 1 { name } else { other }, values.collect())
+        let to_series = |line: &Line<'_>| {
+            let values = line.points.iter().map(|(at, row)| (*at, mean(row, metric)));
+            solid(if self.lines.len() == 1 { name } else { line.name.as_str() }, values.collect())
         };
-        self.lines.iter().map(line).collect()
+        self.lines.iter().map(to_series).collect()
     }
 
     fn plot(&self, title: &str, y: Axis, series: Vec<Series>) -> Plot {
         let x = axis(self.param, "", self.scale);
-        Plot { title: format!("{title} by {}", self.param), x, y, series, marks: Vec::new() }
+        Plot::new(&format!("{title} by {}", self.param), x, y, series)
     }
 }
 
@@ -197,21 +198,17 @@ fn choose_scale(values: impl Iterator<Item = f64> + Clone) -> Scale {
 }
 
 fn param_plots(lines: &SweepLines<'_>) -> Vec<Plot> {
-    let rate = axis("throughput", "req/s", Scale::Linear);
-    let mut plots = vec![lines.plot("Throughput", rate, lines.series("throughput", Metric::Rate))];
-    let percentiles = [("p50", Metric::P50), ("p99", Metric::P99), ("p99.9", Metric::P99_9)];
+    let rates = lines.series("throughput", Metric::Rate);
+    let mut plots = vec![lines.plot("Throughput", throughput_axis(), rates)];
+    let percentiles = [Metric::P50, Metric::P99, Metric::P99_9];
+    let series = |metric: Metric| lines.series(metric.name(), metric);
     if lines.lines.len() == 1 {
-        let series =
-            percentiles.iter().rev().flat_map(|(name, metric)| lines.series(name, *metric));
-        plots.push(scale_latency_unit(lines.plot(
-            "Latency",
-            latency_axis("latency"),
-            series.collect(),
-        )));
+        let all = percentiles.into_iter().rev().flat_map(series).collect();
+        plots.push(scale_latency_unit(lines.plot("Latency", latency_axis("latency"), all)));
     } else {
-        for (name, metric) in percentiles {
-            let series = lines.series(name, metric);
-            plots.push(scale_latency_unit(lines.plot(name, latency_axis(name), series)));
+        for metric in percentiles {
+            let name = metric.name();
+            plots.push(scale_latency_unit(lines.plot(name, latency_axis(name), series(metric))));
         }
     }
     let cpu = axis("CPU time per request", "us", Scale::Linear);
@@ -222,28 +219,18 @@ fn param_plots(lines: &SweepLines<'_>) -> Vec<Plot> {
 /// Plots p99 latency against throughput, which shows how a target saturates.
 fn saturation_plot(report: &SweepReport, lines: Option<&SweepLines<'_>>) -> Plot {
     let coordinates = |it: &Row| (mean(it, Metric::Rate), mean(it, Metric::P99));
-    let series = match lines {
-        Some(lines) => lines
-            .lines
-            .iter()
-            .map(|(other, points)| {
-                let name = format!("{other}, increasing {}", lines.param);
-                let points = points.iter().map(|(_, row)| coordinates(row));
-                solid(name.trim_start_matches(", "), points.collect())
-            })
-            .collect(),
-        None if report.rows.len() <= SCATTER_POINTS_MAX => report
-            .rows
-            .iter()
-            .map(|it| solid(facts::params(&it.params), vec![coordinates(it)]))
-            .collect(),
-        None => Vec::new(),
-    };
-    scale_latency_unit(Plot {
-        title: "p99 by throughput".to_owned(),
-        x: axis("throughput", "req/s", Scale::Linear),
-        y: latency_axis("p99"),
-        series,
-        marks: Vec::new(),
-    })
+    let mut series = Vec::new();
+    if let Some(SweepLines { param, lines, .. }) = lines {
+        for line in lines {
+            let name = format!("{}, increasing {param}", line.name);
+            let points = line.points.iter().map(|(_, row)| coordinates(row));
+            series.push(solid(name.trim_start_matches(", "), points.collect()));
+        }
+    } else if report.rows.len() <= SCATTER_POINTS_MAX {
+        for row in &report.rows {
+            series.push(solid(facts::params(&row.params), vec![coordinates(row)]));
+        }
+    }
+    let plot = Plot::new("p99 by throughput", throughput_axis(), latency_axis("p99"), series);
+    scale_latency_unit(plot)
 }

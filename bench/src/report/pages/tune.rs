@@ -18,8 +18,9 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
     let bound = finals.bound.expect("a saturation point search has a bound");
     let rows: Vec<&Row> = finals.rows.iter().collect();
     let title = "Options for this workload".to_owned();
-    let mut page = Page::new(title, &finals.setup, &[], finals.abort_reason.as_ref(), &rows);
+    let mut page = Page::new(title, &finals.setup, &[], finals.abort_reason.as_deref(), &rows);
     page.summary = summary(report);
+    page.summary.extend(report.chosen.iter().map(|it| format!("Options: {}.", facts::params(it))));
     let winner = finals.best.first().copied();
     let highest = winner.and_then(|it| rows[it].means.rate).map_or(0.0, |it| it.mean);
     if let Some(limit) = report.generator_rate.filter(|it| highest > it * GENERATOR_SHARE_MAX) {
@@ -38,20 +39,9 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
     }
     page.notes.sort_by_key(|it| it.kind);
     page.facts.extend(machine_facts(report));
-    page.add_forest(
-        "Closed-loop throughput relative to the defaults".to_owned(),
-        report.trials.iter().map(|it| (it.row.name.clone(), it.ratios.rate)),
-    );
-    let cells = |trial: &Trial| {
-        let mean = |ratio: Option<Ratio>| or_absent(ratio, |it| factor(it.estimate.mean));
-        let ratios = &trial.ratios;
-        let rate = or_absent(ratios.rate, |it| estimate(it.estimate, factor));
-        let (p99, cpu) = (mean(ratios.p99_us), mean(ratios.server_cpu_us_per_request));
-        vec![trial.row.name.clone(), rate, p99, cpu, trial_verdict(report, trial)]
-    };
-    let header = ["", "throughput", "p99", "CPU", Table::VERDICT_COLUMN];
-    let caption = "One option at a time, relative to the defaults";
-    page.add_table(tables::table(caption, &header, report.trials.iter().map(cells)));
+    let ratios = report.trials.iter().map(|it| (it.row.name.clone(), it.ratios.rate));
+    page.add_forest("Closed-loop throughput relative to the defaults".to_owned(), ratios);
+    page.add_table(trials_table(report));
     if report.server_cpu_count == 1 {
         page.add_text(
             "More cores were not tried: the server had one CPU and the load generator the \
@@ -65,9 +55,21 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
     page.with_runs(&all)
 }
 
+fn trials_table(report: &TuneReport) -> Table {
+    let mean = |ratio: Option<Ratio>| or_absent(ratio, |it| factor(it.estimate.mean));
+    let cells = report.trials.iter().map(|trial| {
+        let rate = or_absent(trial.ratios.rate, |it| estimate(it.estimate, factor));
+        let (p99, cpu) = (mean(trial.ratios.p99_us), mean(trial.ratios.server_cpu_us_per_request));
+        vec![trial.row.name.clone(), rate, p99, cpu, trial_verdict(report, trial)]
+    });
+    let header = ["", "throughput", "p99", "CPU", Table::VERDICT_COLUMN];
+    tables::table("One option at a time, relative to the defaults", &header, cells)
+}
+
 fn summary(report: &TuneReport) -> Vec<String> {
     let rows = &report.finals.rows;
     let bound = report.finals.bound.expect("a saturation point search has a bound");
+    // Without a winner, describe the defaults, which are the first finalist.
     let winner = report.finals.best.first().copied().unwrap_or(0);
     let mut sentences = vec![knees::summary(&rows[winner], bound)];
     if let Some((required, knee)) = report.required_rate.zip(rows[winner].means.rate) {
@@ -77,17 +79,15 @@ fn summary(report: &TuneReport) -> Vec<String> {
             _ => "possibly not enough",
         };
         let headroom = factor(knee.mean / required);
-        sentences.push(format!(
-            "That is {headroom} times the {} that you need: {assessment}.",
-            number(required)
-        ));
+        let required = number(required);
+        sentences
+            .push(format!("That is {headroom} times the {required} that you need: {assessment}."));
     }
     for competitor in report.finalist_count..rows.len() {
         sentences.push(knees::summary(&rows[competitor], bound));
         let ratio = rate_ratio(rows, winner, competitor);
         sentences.push(rate_sentence("GridKV", "sustains", &rows[competitor].name, ratio));
     }
-    sentences.extend(report.chosen.iter().map(|it| format!("Options: {}.", facts::params(it))));
     sentences
 }
 
@@ -95,15 +95,11 @@ fn machine_facts(report: &TuneReport) -> Vec<facts::Fact> {
     let idle = &report.idle_machine;
     let [others, stolen] = [idle.others_share, idle.stolen_share].map(|it| or_absent(it, percent));
     let governor = idle.governor.as_ref().map(|it| format!("; governor {it}")).unwrap_or_default();
-    let idle_text = format!(
-        "other processes use {others} of the CPUs, steal time is {stolen}{governor}; a sync takes \
-         {}",
-        time(idle.sync_us)
-    );
-    let limit = report
-        .generator_rate
-        .map(|it| facts::fact("generator", format!("{} req/s against a no-op server", number(it))));
-    [facts::fact("idle machine", idle_text)].into_iter().chain(limit).collect()
+    let cpus = format!("other processes use {others} of the CPUs, steal time is {stolen}");
+    let idle_text = format!("{cpus}{governor}; a sync takes {}", time(idle.sync_us));
+    let limit = report.generator_rate.map(|it| number(it) + " req/s against a no-op server");
+    let generator = limit.map(|text| facts::fact("generator", text));
+    [facts::fact("idle machine", idle_text)].into_iter().chain(generator).collect()
 }
 
 fn trial_verdict(report: &TuneReport, trial: &Trial) -> String {
@@ -121,6 +117,7 @@ fn trial_verdict(report: &TuneReport, trial: &Trial) -> String {
     }
 }
 
+/// Returns `None` if no options were chosen or the benchmark stopped early.
 pub(in crate::report) fn toml(report: &TuneReport) -> Option<String> {
     let chosen = report.chosen.as_ref().filter(|_| report.finals.abort_reason.is_none())?;
     let setup = &report.finals.setup;
@@ -129,8 +126,7 @@ pub(in crate::report) fn toml(report: &TuneReport) -> Option<String> {
     text.extend(
         facts::setup(setup, &[]).iter().map(|(name, fact)| comment(&format!("{name}: {fact}"))),
     );
-    // Omit the last sentence, which lists the options that follow.
-    text.extend(summary(report).iter().rev().skip(1).rev().map(|it| comment(it)));
+    text.extend(summary(report).iter().map(|it| comment(it)));
     for (option, value) in chosen {
         text.push('\n');
         for trial in report.trials.iter().filter(|it| it.option == option) {

@@ -1,8 +1,8 @@
 //! The search for the saturation point (knee): the highest rate at which a target meets a latency
 //! bound.
 //!
-//! A [`KneeSearch`] is a state machine without I/O. [`KneeSearch::next_rate`] returns the rate to offer, and
-//! [`KneeSearch::on_point`] takes the result.
+//! A [`KneeSearch`] is a state machine without I/O. [`KneeSearch::next_rate`] returns the rate to
+//! offer, and [`KneeSearch::on_point`] takes the result.
 //!
 //! 1. From the initial rate, step up until a rate fails or down until one passes, with growing
 //!    steps.
@@ -52,7 +52,6 @@ pub struct Bound {
 
 impl Bound {
     /// Creates a bound of `time` at `percentile`.
-    #[must_use]
     pub fn new(percentile: f64, time: Duration) -> Self {
         Self { percentile, latency_us: time.as_secs_f64() * 1e6 }
     }
@@ -145,7 +144,6 @@ impl KneeSearch {
     /// # Panics
     ///
     /// Panics if `start`, `uncertainty` or `precision` is not positive.
-    #[must_use]
     pub fn new(bound: Bound, start: f64, uncertainty: f64, precision: f64) -> Self {
         assert!(start > 0.0 && uncertainty > 0.0 && precision > 0.0);
         Self {
@@ -161,7 +159,6 @@ impl KneeSearch {
     }
 
     /// Returns the next rate to offer, or `None` if the search is complete.
-    #[must_use]
     pub const fn next_rate(&self) -> Option<f64> {
         self.rate
     }
@@ -174,7 +171,10 @@ impl KneeSearch {
         match reason {
             None => self.outcome.knee = Some(point),
             Some(_) if self.is_retry => return,
-            Some(_) => (self.outcome.failing, self.outcome.reason) = (Some(point), reason),
+            Some(_) => {
+                self.outcome.failing = Some(point);
+                self.outcome.reason = reason;
+            }
         }
         let offered = |point: &Option<Point>| point.as_ref().map(|it| it.offered);
         self.rate = match (offered(&self.outcome.knee), offered(&self.outcome.failing)) {
@@ -188,7 +188,6 @@ impl KneeSearch {
     }
 
     /// Returns the result of the search.
-    #[must_use]
     pub fn into_outcome(self) -> SearchResult {
         self.outcome
     }

@@ -7,11 +7,15 @@ use gridkv_core::rdb::{Commands, Entries, Value};
 use super::{BYTES_MAX, Builder, COMMAND_NAME_LEN_MAX, VALUE_BYTES_MAX, clamped_len};
 use crate::workload::Operation;
 
+/// Number of leading bytes from which the format is detected.
+const HEAD_BYTES: u64 = 64;
+
 /// Adds the contents of a file to `builder`, detecting the format from its first bytes.
 pub(super) fn read(mut file: impl Read, builder: &mut Builder) -> io::Result<()> {
     let mut head = Vec::new();
-    file.by_ref().take(64).read_to_end(&mut head)?;
+    file.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
     let has_prefix = |prefix: &str| head.starts_with(prefix.as_bytes());
+    // `MONITOR` output starts with an optional `OK` line, a timestamp and ` [`.
     let after_time = head.iter().position(|it| !b"0123456789.OK\r\n".contains(it));
     let is_monitor = after_time.is_some_and(|at| at > 0 && head[at..].starts_with(b" ["));
     let input = BufReader::new(head.as_slice().chain(file));
@@ -34,11 +38,12 @@ fn read_rdb(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
     let mut entries = Entries::new(input)?;
     while builder.has_capacity() {
         let Some(entry) = entries.next().transpose()? else {
+            // If the dump is the preamble of an append-only file, commands follow.
             return read_aof(entries.into_inner(), builder);
         };
         match entry.value {
             Value::String(value) => {
-                _ = builder.intern_key(&entry.key, Some(clamped_len(&value)), true)
+                builder.intern_key(&entry.key, Some(clamped_len(&value)), true);
             }
             Value::Hash(_) => builder.record_skipped("of type hash"),
             Value::Other(kind) => builder.record_skipped(&format!("of type {kind}")),
@@ -52,7 +57,7 @@ fn read_aof(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
         match arguments {
             _ if !builder.has_capacity() => break,
             Ok(arguments) => {
-                builder.add_command(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
+                builder.add_command(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>());
             }
             // The file of a running server may end in the middle of a command.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
@@ -103,8 +108,8 @@ fn unquote(text: &[u8]) -> Option<Vec<Vec<u8>>> {
                     b'n' => b'\n',
                     b'r' => b'\r',
                     b't' => b'\t',
-                    b'a' => 7,
-                    b'b' => 8,
+                    b'a' => b'\x07',
+                    b'b' => b'\x08',
                     b'x' => {
                         let hex = [bytes.next()?, bytes.next()?];
                         u8::from_str_radix(str::from_utf8(&hex).ok()?, 16).ok()?
@@ -151,21 +156,24 @@ fn read_csv(input: impl Read, builder: &mut Builder) -> io::Result<()> {
             let size = text.parse().ok().filter(|it| *it <= VALUE_BYTES_MAX);
             size.ok_or_else(|| invalid(line, "the size must be a number of bytes up to 512 MiB"))
         });
-        let operation = match operation_column.map(word).transpose()?.as_deref() {
-            None => None,
-            Some("get" | "gets" | "read") => Some(Operation::Get),
-            Some("set" | "add" | "replace" | "write") => Some(Operation::Set),
-            Some("del" | "delete") => Some(Operation::Delete),
-            Some("exists") => Some(Operation::Exists),
-            Some("incr") => Some(Operation::Increment),
-            Some("append") => Some(Operation::Append),
-            Some(other) => {
-                let name: String = other.chars().take(COMMAND_NAME_LEN_MAX).collect();
-                builder.record_skipped(&name.escape_debug().to_string());
-                continue;
-            }
-        };
+        let name = operation_column.map(word).transpose()?;
+        let operation = name.as_deref().and_then(csv_operation);
+        if let (Some(unknown), None) = (name, operation) {
+            let name: String = unknown.chars().take(COMMAND_NAME_LEN_MAX).collect();
+            builder.record_skipped(&name.escape_debug().to_string());
+            continue;
+        }
         builder.add_request(operation, cell(key_column)?, size.transpose()?);
     }
     Ok(())
+}
+
+fn csv_operation(name: &str) -> Option<Operation> {
+    match name {
+        "get" | "gets" | "read" => Some(Operation::Get),
+        "set" | "add" | "replace" | "write" => Some(Operation::Set),
+        "del" | "delete" => Some(Operation::Delete),
+        "exists" | "incr" | "append" => Operation::from_name(name),
+        _ => None,
+    }
 }

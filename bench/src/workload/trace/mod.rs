@@ -70,6 +70,7 @@ pub(super) struct Step {
     pub(super) operation: Option<Operation>,
     pub(super) key: u32,
     pub(super) value_len: Option<u32>,
+    /// The RESP encoding in [`Trace::bytes`]; empty unless the request is replayed verbatim.
     command: Range<usize>,
 }
 
@@ -89,13 +90,11 @@ impl Trace {
     }
 
     /// Returns the number of keys that `--load` writes.
-    #[must_use]
     pub fn loaded_count(&self) -> u64 {
         self.keys.partition_point(|it| it.is_loaded) as u64
     }
 
     /// Returns the operation mix, or `None` if the files do not specify operations.
-    #[must_use]
     pub fn mix(&self) -> Option<Mix> {
         let mut counts = BTreeMap::new();
         for step in &self.steps {
@@ -105,7 +104,6 @@ impl Trace {
     }
 
     /// Returns the commands that [`Operation::Command`] indexes.
-    #[must_use]
     pub fn commands(&self) -> Vec<CustomCommand> {
         let parsed =
             self.command_names.iter().map(|name| CustomCommand::parse(&format!("{name}={name}")));
@@ -113,7 +111,6 @@ impl Trace {
     }
 
     /// Describes the size of the trace and anything that was skipped.
-    #[must_use]
     pub fn describe(&self) -> String {
         let mut text = format!("replay of {} keys", self.keys.len());
         if self.has_steps() {
@@ -212,7 +209,10 @@ impl Builder {
     /// Adds a request that the generator will encode.
     fn add_request(&mut self, operation: Option<Operation>, key: &[u8], value_len: Option<u32>) {
         let key = self.intern_key(key, value_len, true);
-        self.trace.keys[key as usize].is_loaded &= operation != Some(Operation::Increment);
+        // `INCR` fails on the random bytes that `--load` writes.
+        if operation == Some(Operation::Increment) {
+            self.trace.keys[key as usize].is_loaded = false;
+        }
         self.trace.steps.push(Step { operation, key, value_len, command: 0..0 });
     }
 
@@ -226,6 +226,7 @@ impl Builder {
         }
         let operation = self.operation(&name, arguments.len());
         let Some(operation) = operation else { return self.record_skipped(&name) };
+        // These operations are recognized only with at least three arguments.
         let value_len = matches!(operation, Operation::Set | Operation::Append)
             .then(|| clamped_len(arguments[2]));
         // The first key of a script follows its source and the key count.
@@ -235,10 +236,13 @@ impl Builder {
             ["get", "mget", "getex", "getdel", "getrange", "strlen"].contains(&&*name);
         let key = self.intern_key(text, value_len, reads_string);
         if name == "mget" {
-            arguments.iter().skip(2).for_each(|it| _ = self.intern_key(it, None, true));
+            for other_key in arguments.iter().skip(2) {
+                self.intern_key(other_key, None, true);
+            }
         }
-        self.trace.keys[key as usize].is_loaded &=
-            !name.starts_with("incr") && !name.starts_with("decr");
+        if name.starts_with("incr") || name.starts_with("decr") {
+            self.trace.keys[key as usize].is_loaded = false;
+        }
         let start = self.trace.bytes.len();
         encode_command(&mut self.trace.bytes, arguments);
         let command = start..self.trace.bytes.len();

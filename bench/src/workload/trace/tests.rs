@@ -30,11 +30,8 @@ fn format_requests(workload: &Workload, mut generator: Generator, count: u64) ->
 }
 
 fn requests(workload: &Workload, count: u64) -> Vec<String> {
-    format_requests(
-        workload,
-        workload.requests(Partition { index: 0, count: 1, in_flight_max: 1 }),
-        count,
-    )
+    let whole = Partition { index: 0, count: 1, in_flight_max: 1 };
+    format_requests(workload, workload.requests(whole), count)
 }
 
 fn loaded(workload: &Workload) -> Vec<String> {

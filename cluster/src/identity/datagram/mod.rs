@@ -64,11 +64,12 @@ use std::time::Duration;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::certificate::{CERTIFICATE_BYTES, Certificate};
+use super::credentials::{Credentials, hash_name};
 use super::key::{Digest, SIGNATURE_BYTES};
 use super::public_key::{KEY_BYTES, PublicKey};
+use super::sender::Sender;
 use super::trust::{Mode, Security, Trust};
 use super::window::{Budget, ReplayWindow};
-use super::{Credentials, Sender, hash_name};
 use crate::model::MemberId;
 use crate::time::WallTime;
 use crate::wire::take;
@@ -93,6 +94,8 @@ const HEADER_BYTES: usize = 16;
 const UNSIGNED_BYTES: usize = HEADER_BYTES + 8 + 8;
 const SIGNED_BYTES: usize = HEADER_BYTES + KEY_BYTES + 8 + 8;
 const CHECKSUM_OFFSET: usize = UNSIGNED_BYTES - 8;
+/// Sequence numbers that a process may use per millisecond without reaching its successor's.
+const SEQUENCES_PER_MS: u64 = 1 << 16;
 /// Maximum number of tracked senders. It equals the maximum size of the membership list.
 const SENDERS_MAX: usize = 10_000;
 const CONTEXT: &str = "gridkv 1 datagram";
@@ -132,7 +135,6 @@ pub enum DatagramError {
 }
 
 /// Returns true if the bytes look like a GridKV datagram of any format version.
-#[must_use]
 pub fn is_datagram(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
@@ -160,7 +162,6 @@ pub struct DatagramStats {
 
 impl DatagramStats {
     /// Returns the number of datagrams that were not accepted.
-    #[must_use]
     pub const fn refused(&self) -> u64 {
         self.replayed
             + self.forged
@@ -220,10 +221,9 @@ impl DatagramAuth {
     /// # Panics
     ///
     /// Panics if `started_ms` exceeds [`WallTime::MAX`].
-    #[must_use]
     pub fn new(started_ms: u64) -> Self {
         assert!(started_ms <= WallTime::MAX.as_millis());
-        Self { next_sequence: started_ms << 16, ..Self::default() }
+        Self { next_sequence: started_ms * SEQUENCES_PER_MS, ..Self::default() }
     }
 
     /// Forces each sender's certificate to be verified again with its next datagram. Called when
@@ -244,7 +244,6 @@ impl DatagramAuth {
     }
 
     /// Returns the counters since creation.
-    #[must_use]
     pub const fn stats(&self) -> DatagramStats {
         self.stats
     }

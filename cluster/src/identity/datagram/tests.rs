@@ -57,13 +57,17 @@ fn expected_sender(sender: &Credentials) -> Sender {
     }
 }
 
+fn new_auth() -> DatagramAuth {
+    DatagramAuth::new(STARTED_MS)
+}
+
 fn seal_once(sender: &Credentials) -> Vec<u8> {
-    DatagramAuth::new(STARTED_MS).seal(sender, WALL, PAYLOAD)
+    new_auth().seal(sender, WALL, PAYLOAD)
 }
 
 /// Returns the result of opening a datagram at a fresh receiver.
 fn open_once(receiver: &Credentials, bytes: &[u8]) -> Result<Sender, DatagramError> {
-    DatagramAuth::new(STARTED_MS).open(receiver, usual(WALL), bytes).map(|(sender, _)| sender)
+    new_auth().open(receiver, usual(WALL), bytes).map(|(sender, _)| sender)
 }
 
 #[test]
@@ -71,8 +75,7 @@ fn datagram_carries_sender_and_payload() {
     let overheads = [32, 128, 192];
     for ((sender, receiver), overhead) in pairs().into_iter().zip(overheads) {
         for payload in [&b""[..], PAYLOAD, &[7; PAYLOAD_BYTES_MAX]] {
-            let (mut signer, mut verifier) =
-                (DatagramAuth::new(STARTED_MS), DatagramAuth::new(STARTED_MS));
+            let (mut signer, mut verifier) = (new_auth(), new_auth());
             let bytes = signer.seal(&sender, WALL, payload);
             assert_eq!(bytes.len(), payload.len() + overhead);
             let opened = verifier.open(&receiver, usual(WALL), &bytes);
@@ -85,7 +88,7 @@ fn datagram_carries_sender_and_payload() {
 #[test]
 fn modified_datagram_is_rejected_without_state() {
     for (sender, receiver) in pairs() {
-        let (bytes, mut verifier) = (seal_once(&sender), DatagramAuth::new(STARTED_MS));
+        let (bytes, mut verifier) = (seal_once(&sender), new_auth());
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
@@ -131,8 +134,7 @@ fn truncated_or_oversized_datagram_is_dropped() {
 fn datagram_is_accepted_once() {
     let [_, signed @ ..] = pairs();
     for (sender, receiver) in signed {
-        let (mut signer, mut verifier) =
-            (DatagramAuth::new(STARTED_MS), DatagramAuth::new(STARTED_MS));
+        let (mut signer, mut verifier) = (new_auth(), new_auth());
         let bytes: Vec<_> = (0..70).map(|_| signer.seal(&sender, WALL, PAYLOAD)).collect();
         let mut open = |at: usize| verifier.open(&receiver, usual(WALL), &bytes[at]).map(|_| ());
         assert_eq!([open(5), open(5)], [Ok(()), Err(DatagramError::Replayed)]);
@@ -151,8 +153,8 @@ fn datagram_is_accepted_once() {
 #[test]
 fn replay_window_survives_restarts_and_clock_resets() {
     let (sender, receiver) = (listed(1, &[2]), listed(2, &[1]));
-    let mut verifier = DatagramAuth::new(STARTED_MS);
-    let mut before = DatagramAuth::new(STARTED_MS);
+    let mut verifier = new_auth();
+    let mut before = new_auth();
     let old: Vec<_> = (0..9).map(|_| before.seal(&sender, WALL, PAYLOAD)).collect();
     assert!(verifier.open(&receiver, usual(WALL), &old[7]).is_ok());
     let later = DatagramAuth::new(STARTED_MS + 1).seal(&sender, WALL, PAYLOAD);
@@ -180,7 +182,7 @@ fn clock_offset_limit_is_enforced() {
     for (wall, is_accepted) in
         [(WALL + edge, true), (WALL - edge, true), (WALL + over, false), (WALL - over, false)]
     {
-        let opened = DatagramAuth::new(STARTED_MS).open(&receiver, usual(wall), &bytes).map(|_| ());
+        let opened = new_auth().open(&receiver, usual(wall), &bytes).map(|_| ());
         assert_eq!(opened, if is_accepted { Ok(()) } else { Err(DatagramError::Skewed) });
     }
 }
@@ -225,7 +227,7 @@ fn certificate_must_match_cluster_and_cluster_key() {
 #[test]
 fn certificate_is_verified_once() {
     let (sender, receiver) = (certified(1, 999, "blue"), certified(2, 999, "blue"));
-    let (mut signer, mut verifier) = (DatagramAuth::new(STARTED_MS), DatagramAuth::new(STARTED_MS));
+    let (mut signer, mut verifier) = (new_auth(), new_auth());
     for _ in 0..3 {
         let bytes = signer.seal(&sender, WALL, PAYLOAD);
         assert!(verifier.open(&receiver, usual(WALL), &bytes).is_ok());
@@ -239,9 +241,9 @@ fn certificate_is_verified_once() {
 #[test]
 fn flood_is_throttled_without_starving_others() {
     let receiver = listed(2, &[1, 3, 4]);
-    let mut verifier = DatagramAuth::new(STARTED_MS);
-    let (known, mut signer) = (listed(1, &[2]), DatagramAuth::new(STARTED_MS));
-    let (flooded, mut flood) = (listed(3, &[2]), DatagramAuth::new(STARTED_MS));
+    let mut verifier = new_auth();
+    let (known, mut signer) = (listed(1, &[2]), new_auth());
+    let (flooded, mut flood) = (listed(3, &[2]), new_auth());
     let first = signer.seal(&known, WALL, PAYLOAD);
     assert!(verifier.open(&receiver, usual(WALL), &first).is_ok());
     let first = flood.seal(&flooded, WALL, PAYLOAD);
@@ -267,10 +269,10 @@ fn flood_is_throttled_without_starving_others() {
 fn senders_share_one_total_bound() {
     let numbers: Vec<u16> = (10..22).collect();
     let receiver = listed(2, &numbers);
-    let mut verifier = DatagramAuth::new(STARTED_MS);
+    let mut verifier = new_auth();
     let mut forged = Vec::new();
     for number in numbers {
-        let (sender, mut signer) = (listed(number, &[2]), DatagramAuth::new(STARTED_MS));
+        let (sender, mut signer) = (listed(number, &[2]), new_auth());
         let bytes = signer.seal(&sender, WALL, PAYLOAD);
         assert!(verifier.open(&receiver, usual(WALL), &bytes).is_ok());
         let mut bytes = signer.seal(&sender, WALL, PAYLOAD);
@@ -292,11 +294,10 @@ fn senders_share_one_total_bound() {
 fn spoofed_identity_cannot_exhaust_member_budget() {
     let receiver = listed(2, &[1, 3, 4]);
     let (known, unseen) = (listed(1, &[2]), listed(3, &[2]));
-    let mut verifier = DatagramAuth::new(STARTED_MS);
+    let mut verifier = new_auth();
     let address = usual(WALL).from;
     verifier.set_members([(unseen.identity.id(), address)].into_iter());
-    let (mut signer, mut new_signer) =
-        (DatagramAuth::new(STARTED_MS), DatagramAuth::new(STARTED_MS));
+    let (mut signer, mut new_signer) = (new_auth(), new_auth());
     let first = signer.seal(&known, WALL, PAYLOAD);
     assert!(verifier.open(&receiver, usual(WALL), &first).is_ok());
     for member in [&known, &unseen] {
@@ -310,10 +311,8 @@ fn spoofed_identity_cannot_exhaust_member_budget() {
     assert_eq!(verifier.stats().forged, u64::from(VERIFICATIONS_PER_SENDER) - 1);
     for (member, signer) in [(&known, &mut signer), (&unseen, &mut new_signer)] {
         let bytes = signer.seal(member, WALL, PAYLOAD);
-        assert_eq!(
-            verifier.open(&receiver, usual(WALL), &bytes),
-            Ok((expected_sender(member), PAYLOAD))
-        );
+        let opened = verifier.open(&receiver, usual(WALL), &bytes);
+        assert_eq!(opened, Ok((expected_sender(member), PAYLOAD)));
     }
 }
 
@@ -321,7 +320,7 @@ fn spoofed_identity_cannot_exhaust_member_budget() {
 #[test]
 fn senders_address_is_that_of_its_last_datagram() {
     let (sender, receiver) = (listed(1, &[2]), listed(2, &[1]));
-    let (mut signer, mut verifier) = (DatagramAuth::new(STARTED_MS), DatagramAuth::new(STARTED_MS));
+    let (mut signer, mut verifier) = (new_auth(), new_auth());
     for arrival in [usual(WALL), unknown(WALL)] {
         let bytes = signer.seal(&sender, WALL, PAYLOAD);
         assert!(verifier.open(&receiver, arrival, &bytes).is_ok());

@@ -38,7 +38,7 @@ use std::mem;
 use x25519_dalek::{PublicKey as EphemeralPublic, StaticSecret};
 
 use super::introduction::{Hello, Introduction, Kind, decode_proof, encode_proof, take_signature};
-use super::key::{Digest, Identity};
+use super::key::Digest;
 use super::public_key::PublicKey;
 use super::refusal::Refusal;
 use super::trust::{Mode, Security};
@@ -161,7 +161,6 @@ impl Handshake {
     /// # Panics
     ///
     /// Panics if the cluster name is invalid: see [`Credentials::validate`].
-    #[must_use]
     pub fn respond(local: &Credentials, hello: Hello, random: [u8; 32], target: u16) -> Self {
         assert!(is_cluster_name(&local.cluster));
         Self { state: State::AwaitInitiator { hello, random, target } }
@@ -170,7 +169,6 @@ impl Handshake {
     /// Returns the initiator's description of itself, which is validated but not authenticated yet.
     /// This is useful when the initiator closes the connection as soon as it has identified the
     /// responder.
-    #[must_use]
     pub const fn claimed_hello(&self) -> Option<&Hello> {
         match &self.state {
             State::AwaitProof { peer, .. } => Some(&peer.hello),
@@ -179,7 +177,6 @@ impl Handshake {
     }
 
     /// Returns the identity that the initiator claims, like [`Handshake::claimed_hello`].
-    #[must_use]
     pub fn claimed_id(&self) -> Option<MemberId> {
         match &self.state {
             State::AwaitProof { peer, .. } => Some(peer.key.id()),
@@ -231,7 +228,7 @@ fn reply_to_initiator(
     let (secret, mut message) = introduce(local, Kind::Responder, hello, random, target);
     let transcript = transcript(bytes, &message);
     if local.security.is_signing() {
-        message.extend(sign(&local.identity, SIGNED_BY_RESPONDER, &transcript));
+        message.extend(local.identity.sign(&signing_digest(SIGNED_BY_RESPONDER, &transcript)));
     }
     Ok((Step::Send(message), State::AwaitProof { secret, transcript, peer }))
 }
@@ -257,9 +254,8 @@ fn reply_to_responder(
     if !peer.key.verify(&signing_digest(SIGNED_BY_RESPONDER, &transcript), &signature) {
         return Err(Refusal::BadSignature);
     }
-    let [to_responder, to_initiator] = session_keys(secret, &peer, &transcript)?;
-    let keys = SessionKeys { send: to_responder, receive: to_initiator };
-    let proof = sign(&local.identity, SIGNED_BY_INITIATOR, &transcript);
+    let keys = initiator_keys(secret, &peer, &transcript)?;
+    let proof = local.identity.sign(&signing_digest(SIGNED_BY_INITIATOR, &transcript));
     let send = Some(encode_proof(mode, Some(proof)));
     Ok(Step::Finished { send, peer: to_peer(&peer, Some(keys)) })
 }
@@ -283,8 +279,8 @@ fn verify_proof(
     if !peer.key.verify(&signing_digest(SIGNED_BY_INITIATOR, transcript), &signature) {
         return Err(Refusal::BadSignature);
     }
-    let [to_responder, to_initiator] = session_keys(secret, peer, transcript)?;
-    let keys = SessionKeys { send: to_initiator, receive: to_responder };
+    let initiator = initiator_keys(secret, peer, transcript)?;
+    let keys = SessionKeys { send: initiator.receive, receive: initiator.send };
     Ok(Step::Finished { send: None, peer: to_peer(peer, Some(keys)) })
 }
 
@@ -311,6 +307,7 @@ fn verify_peer(
     if let Security::Sign(trust) = &local.security {
         trust.verify_peer(peer.key, peer.certificate, &local.cluster)?;
     }
+    // A node that belongs to no cluster yet has ID 0 and may connect to any.
     let cluster_id = peer.hello.cluster_id;
     if cluster_id != hello.cluster_id && cluster_id != 0 && hello.cluster_id != 0 {
         return Err(Refusal::WrongClusterId { cluster_id });
@@ -358,24 +355,21 @@ fn signing_digest(role: &str, transcript: &Digest) -> Digest {
     blake3::derive_key(role, transcript)
 }
 
-fn sign(identity: &Identity, role: &str, transcript: &Digest) -> [u8; 64] {
-    identity.sign(&signing_digest(role, transcript))
-}
-
-/// Derives the session keys for frames to the responder and to the initiator.
-fn session_keys(
+/// Derives the session keys as the initiator uses them. The responder swaps them.
+fn initiator_keys(
     secret: &StaticSecret,
     peer: &Introduction,
     transcript: &Digest,
-) -> Result<[[u8; 32]; 2], Refusal> {
+) -> Result<SessionKeys, Refusal> {
     let shared = secret.diffie_hellman(&EphemeralPublic::from(peer.ephemeral));
     if !shared.was_contributory() {
         return Err(Refusal::WeakKey);
     }
     let material = [&shared.as_bytes()[..], &transcript[..]].concat();
-    let keys = [TO_RESPONDER, TO_INITIATOR].map(|context| blake3::derive_key(context, &material));
-    assert!(keys[0] != keys[1]);
-    Ok(keys)
+    let send = blake3::derive_key(TO_RESPONDER, &material);
+    let receive = blake3::derive_key(TO_INITIATOR, &material);
+    assert!(send != receive);
+    Ok(SessionKeys { send, receive })
 }
 
 fn to_peer(peer: &Introduction, keys: Option<SessionKeys>) -> Peer {

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::identity::{Certificate, MESSAGE_BYTES_MAX, Reason, Trust};
+use crate::identity::{Certificate, Identity, MESSAGE_BYTES_MAX, Reason, Trust};
 
 const TARGET: u16 = 3;
 
@@ -278,17 +278,12 @@ fn refusals_distinguish_cluster_shard_and_security() {
     assert_eq!(refusal(&red, &responder), Refusal::WrongCluster { name: "red".to_owned() });
     let unsigned = local(1, Security::Off);
     assert_eq!(refusal(&unsigned, &responder), Refusal::Security { signs: false });
-    assert_eq!(
-        refusal(&listed(1, &[2]), &local(2, Security::Off)),
-        Refusal::Security { signs: true }
-    );
     let initiator = listed(1, &[2]);
+    assert_eq!(refusal(&initiator, &local(2, Security::Off)), Refusal::Security { signs: true });
     let (_, first) = Handshake::initiate(&initiator, hello(1), [1; 32], TARGET + 1);
     let mut server = Handshake::respond(&responder, hello(2), [2; 32], TARGET);
-    assert_eq!(
-        server.on_message(&responder, &first).unwrap_err(),
-        Refusal::WrongShard { target: TARGET + 1 }
-    );
+    let refused = server.on_message(&responder, &first).unwrap_err();
+    assert_eq!(refused, Refusal::WrongShard { target: TARGET + 1 });
 }
 
 /// Two clusters with the same name cannot connect, but a node without a cluster can connect to

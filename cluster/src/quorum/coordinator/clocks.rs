@@ -25,12 +25,13 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::super::op::{OpError, OpId, OpMeta, Outcome};
 use super::ops::{OpState, QueuedOp};
 use super::{Coordinator, CoordinatorOutput, View, request_id};
 use crate::model::{NodeId, Timestamp, Version};
+use crate::quorum::op::{OpError, OpId, OpMeta, Outcome};
 use crate::time::{Instant, Now, WallTime};
 use crate::topology::Member;
+use crate::topology::replica_set::majority;
 use crate::wire::message::{PeerRequest, PeerRequestKind, encode_key};
 
 /// Interval between clock requests. A reply stays valid for twice as long.
@@ -71,9 +72,8 @@ impl ClockCheck {
 impl Coordinator {
     /// Returns the reason why clock problems reject or delay writes, or `None` if writes are
     /// accepted.
-    #[must_use]
     pub fn clock_error(&self, now: Now) -> Option<OpError> {
-        let has_majority = self.clock_check.has_majority || self.knows_majority_of_clocks();
+        let has_majority = self.knows_majority_of_clocks();
         if self.member_view().is_some() && !(has_majority && self.is_past_quiet_period(now)) {
             return Some(OpError::ClocksUnheard);
         }
@@ -81,6 +81,7 @@ impl Coordinator {
         if self.skew.is_ahead(now, drift_max) {
             return Some(OpError::ClockAhead);
         }
+        // Every clock has reached the epoch, so only the drift is checked.
         if self.skew.is_behind(now, drift_max, WallTime::EPOCH) {
             return Some(OpError::ClockBehind);
         }
@@ -91,8 +92,7 @@ impl Coordinator {
     /// Returns true if versions may be issued: a majority of the clocks is known and the quiet
     /// period has ended.
     pub(super) fn may_issue_versions(&mut self, now: Now) -> bool {
-        self.clock_check.has_majority =
-            self.clock_check.has_majority || self.knows_majority_of_clocks();
+        self.clock_check.has_majority = self.knows_majority_of_clocks();
         self.clock_check.has_majority && self.is_past_quiet_period(now)
     }
 
@@ -116,7 +116,7 @@ impl Coordinator {
     /// only for the quiet period.
     pub(super) fn quiet_deadline(&self) -> Option<Instant> {
         let is_waiting = self.clock_check.has_majority && self.clock_check.has_waiters();
-        self.clock_check.quiet_until.filter(|_| is_waiting)
+        if is_waiting { self.clock_check.quiet_until } else { None }
     }
 
     /// Queues an operation until versions may be issued. If its deadline would expire first, it
@@ -138,31 +138,29 @@ impl Coordinator {
         assert!(self.view.is_some(), "a majority implies a cluster");
         for id in std::mem::take(&mut self.clock_check.waiting) {
             match self.ops.remove(id) {
-                Some(OpState::Queued(meta, op)) => {
-                    self.start_or_queue(now, id, meta, op);
-                }
+                Some(OpState::Queued(meta, op)) => self.start_or_queue(now, id, meta, op),
                 _ => unreachable!("a queued operation is waiting"),
             }
         }
     }
 
     fn knows_majority_of_clocks(&self) -> bool {
+        if self.clock_check.has_majority {
+            return true;
+        }
         let Some(view) = self.member_view() else { return false };
         let members = view.topology.active_members().map(Member::node);
         let others = members.filter(|node| view.local != Some(*node));
-        let known_count = others.filter(|node| self.skew.has_replied(*node)).count();
-        (known_count + 1) * 2 > view.topology.active_members().count()
+        let known_count = 1 + others.filter(|node| self.skew.has_replied(*node)).count();
+        known_count >= majority(view.topology.active_members().count())
     }
 
     pub(super) fn next_clock_query(&self) -> Option<Instant> {
         let view = self.member_view()?;
         let has_others = view.reachable.iter().any(|node| view.local != Some(*node));
-        let delay = if self.clock_check.has_majority {
-            CLOCK_QUERY_INTERVAL
-        } else {
-            CLOCK_QUERY_RETRY_DELAY
-        };
-        has_others.then(|| self.clock_check.queried_at.map_or(Instant::ZERO, |at| at + delay))
+        let ClockCheck { has_majority, queried_at, .. } = self.clock_check;
+        let delay = if has_majority { CLOCK_QUERY_INTERVAL } else { CLOCK_QUERY_RETRY_DELAY };
+        has_others.then(|| queried_at.map_or(Instant::ZERO, |at| at + delay))
     }
 
     /// Requests the clocks of members that have not replied recently, if a request is due.

@@ -50,14 +50,15 @@ impl Coordinator {
         self.assert_drained();
         assert!(slice.entries.len() <= LogSlice::COUNT_MAX);
         let Some(view) = &self.view else { return };
-        let epoch_for_peer = |entry: &AlignedVec| {
-            let mutation = mutation::access(entry).expect("a local archive is valid");
-            let set = view.placement.replica_set(Slot::for_key(mutation.key).first());
-            set.nodes().contains(&peer).then_some(set.epoch())
-        };
-        let entries =
-            slice.entries.iter().filter_map(|entry| Some((entry, epoch_for_peer(entry)?)));
-        let entries: Vec<(&AlignedVec, u64)> = entries.collect();
+        // The log has all writes of this core. The peer gets those for the keys that it stores.
+        let mut entries = Vec::new();
+        for entry in &slice.entries {
+            let slot = Slot::for_key(mutation::access_local(entry).key);
+            let set = view.placement.replica_set(slot.first());
+            if set.nodes().contains(&peer) {
+                entries.push((entry, set.epoch()));
+            }
+        }
         let can_send = self.is_reachable(peer);
         let slice_end =
             SliceEnd { next: slice.next, lost_count: slice.lost_count, is_last: slice.is_last };
@@ -65,6 +66,7 @@ impl Coordinator {
         let deadline = now.at + self.config.request_timeout;
         for (entry, epoch) in entries {
             if !can_send {
+                // Failing the batch makes catch-up repeat it when the peer returns.
                 self.catch_up.on_reply(now.at, peer, false);
                 continue;
             }

@@ -1,30 +1,29 @@
 //! Handles operations that are decided before all replicas have replied, including read repair.
 //!
 //! For a write, the coordinator keeps its sync log position for each replica that has not replied:
-//! see [`UnconfirmedWrites`](super::super::unconfirmed). For a read, it keeps the resulting record while
-//! capacity allows. The last replica usually replies a moment later and is sent the record if its
-//! own is older. Under load, or when a replica is stalled, the oldest of these reads are dropped
-//! without a repair. Catch-up or a later read then repairs the stale replicas.
+//! see [`UnconfirmedWrites`](crate::quorum::unconfirmed). For a read, it keeps the resulting record
+//! while capacity allows. The last replica usually replies a moment later and is sent the record if
+//! its own is older. Under load, or when a replica is stalled, the oldest of these reads are
+//! dropped without a repair. Catch-up or a later read then repairs the stale replicas.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::super::account::{Account, Charge};
-use super::super::expiry;
-use super::super::op::{OpId, ReplicaRecord, Status, Targets};
-use super::super::read::{QuorumRead, ReadProgress};
 use super::{Coordinator, CoordinatorOutput, refusal_status};
 use crate::model::NodeId;
-use crate::mutation::Archive;
-use crate::mutation::{self, Mutation};
+use crate::mutation::{self, Archive, Mutation};
+use crate::quorum::account::{Account, Charge};
+use crate::quorum::expiry;
+use crate::quorum::op::{OpId, ReplicaRecord, Status, Targets};
+use crate::quorum::read::{QuorumRead, ReadProgress};
 use crate::time::{Instant, Now};
-use crate::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};
+use crate::wire::message::{NO_REPLY, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};
 
 /// Limits on the number of decided reads waiting for replies, and on the bytes of their records.
 const LATE_COUNT_MAX: usize = 1_024;
 const LATE_BYTES_MAX: usize = 1 << 20;
 
-/// Decided reads that are still waiting for some replies.
+/// Decided reads that are still waiting for some replies. Each holds at least one record.
 #[derive(Debug, Default)]
 pub(super) struct LateReads {
     reads: BTreeMap<OpId, QuorumRead>,
@@ -103,6 +102,7 @@ impl Coordinator {
     ) {
         match reply.kind {
             ReplyKind::Written { .. } | ReplyKind::Accepted => return,
+            // Only advances the clock, because a decided write is not retried.
             ReplyKind::Preempted { by } => drop(self.on_preempted(now, by.into())),
             _ => {}
         }
@@ -129,12 +129,11 @@ impl Coordinator {
     ) {
         let Some(mut read) = self.late_reads.remove(id) else { return };
         let progress = match reply.kind {
-            ReplyKind::Found { is_in_order: is_accepted } => {
+            ReplyKind::Found { is_accepted } => {
                 let rank = expiry::rank_of(mutation);
                 let record = mutation.filter(|_| read.needs_record(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
-                let found = ReplicaRecord { from, rank, is_accepted, record, charge: None };
-                read.on_record(found)
+                read.on_record(ReplicaRecord { from, rank, is_accepted, record, charge: None })
             }
             ReplyKind::Refused { reason, .. } => read.on_failure(from, refusal_status(reason)),
             _ => ReadProgress::Pending,
@@ -150,9 +149,8 @@ impl Coordinator {
     fn read_repair(&mut self, read: &mut QuorumRead) {
         let Some((mutation, to)) = read.take_stale() else { return };
         self.stats.read_repairs += to.len() as u64;
-        // Request ID 0 asks for no reply.
-        let request =
-            PeerRequest { id: 0, epoch: read.targets.epoch(), kind: PeerRequestKind::Repair };
+        let epoch = read.targets.epoch();
+        let request = PeerRequest { id: NO_REPLY, epoch, kind: PeerRequestKind::Repair };
         self.outputs.push_back(CoordinatorOutput::Send { to, request, mutation, brief: None });
     }
 }

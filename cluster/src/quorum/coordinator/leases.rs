@@ -1,4 +1,4 @@
-//! The coordinator's handling of [read leases](super::super::lease). It serves reads under the
+//! The coordinator's handling of [read leases](crate::quorum::lease). It serves reads under the
 //! leases that its node holds, and parks any reply that names a lease until the holder has also
 //! replied. To the operation, a parked reply looks like a slow one.
 
@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use smallvec::{SmallVec, smallvec};
 
-use super::super::account::Charge;
-use super::super::expiry::rank_of;
-use super::super::lease::{self, HeldLeases};
-use super::super::op::{Level, OpId, OpMeta, Status, Targets};
-use super::super::read::{LeaseUse, QuorumRead};
-use super::super::round::Phase;
 use super::late_replies::charge_for;
 use super::ops::OpState;
 use super::{Archive, Coordinator, CoordinatorOutput, request_id, split_request_id};
 use crate::model::{NodeId, Version};
 use crate::mutation::{self, Mutation};
 use crate::probe;
+use crate::quorum::account::Charge;
+use crate::quorum::expiry::rank_of;
+use crate::quorum::lease::{self, HeldLeases};
+use crate::quorum::op::{Level, OpId, OpMeta, Status, Targets};
+use crate::quorum::read::{LeaseUse, QuorumRead};
+use crate::quorum::round::Phase;
 use crate::quorum::thresholds::Quorum;
 use crate::time::{Instant, Now};
 use crate::wire::message::{Lease, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};
@@ -113,7 +113,8 @@ impl Coordinator {
         let Some(local) = view.local_replica(*token).filter(may_hold) else { return };
         let set = view.placement.replica_set(*token);
         if let Some(version) = self.leases.held.leased_version(now, *token, key, set.epoch()) {
-            (read.targets, read.quorum) = (Targets::single(local, set), Quorum::stable(1));
+            read.targets = Targets::single(local, set);
+            read.quorum = Quorum::stable(1);
             read.lease_use = LeaseUse::Held(version);
         } else {
             self.request_lease(now, read);
@@ -171,7 +172,7 @@ impl Coordinator {
     pub(super) fn store_lease(&mut self, id: OpId, record: Option<&Archive>) {
         let Some(OpState::Read(read)) = self.ops.get_mut(id) else { return };
         let LeaseUse::Requesting { sent, term } = read.lease_use else { return };
-        let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
+        let record = record.map(|it| mutation::access_local(it));
         let version = rank_of(record.as_ref()).version;
         let key = (read.meta.token, Rc::clone(&read.meta.key));
         self.leases.held.insert(key, read.targets.epoch(), version, sent, term);
@@ -200,15 +201,9 @@ impl Coordinator {
             // The operation times out by then, however long the peer claims that the lease lasts.
             let deadline = now.at + time_left(lease).min(self.config.request_timeout);
             let holder = lease.holder;
-            self.leases.park(ParkedReply {
-                from,
-                reply,
-                record,
-                _charge,
-                holder,
-                deadline,
-                repair: None,
-            });
+            let parked =
+                ParkedReply { from, reply, record, _charge, holder, deadline, repair: None };
+            self.leases.park(parked);
         } else {
             self.route_reply(now, from, reply, mutation);
         }
@@ -254,6 +249,7 @@ impl Coordinator {
             let parked =
                 self.leases.take(request, |it| it.from == from).expect("the reply is parked");
             self.unpark(now, &parked, kind);
+            // Delivering a reply may release one that was skipped.
             index = 0;
         }
     }
@@ -284,8 +280,7 @@ impl Coordinator {
     }
 
     fn unpark(&mut self, now: Now, parked: &ParkedReply, kind: ReplyKind) {
-        let record = parked.record.as_ref();
-        let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
+        let record = parked.record.as_ref().map(|it| mutation::access_local(it));
         self.route_reply(now, parked.from, Reply { kind, ..parked.reply }, record.as_ref());
     }
 

@@ -48,7 +48,7 @@ use self::late_replies::LateReads;
 use self::leases::Leases;
 use self::ops::{OpState, OpTable, QueuedOp};
 use self::retries::RetryTimers;
-use self::rounds::{Computation, RmwKind};
+use self::rounds::{Computation, KeyQueue, RmwKind};
 use self::skew::ClockSkew;
 pub use self::stats::Stats;
 use super::account::Account;
@@ -65,7 +65,7 @@ use crate::mutation::Mutation;
 use crate::quorum::thresholds::{Quorum, QuorumPolicy, Quorums};
 use crate::time::{Instant, Now, WallTime};
 use crate::token::Token;
-use crate::topology::replica_set::ReplicaSet;
+use crate::topology::replica_set::{ReplicaSet, majority};
 use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
 
 /// Delay before retrying a replica that has a different topology.
@@ -80,8 +80,8 @@ pub struct Config {
     pub quorums: Quorums,
     /// Maximum tolerated clock offset between nodes.
     pub drift_max: Duration,
-    /// Enables requesting and granting read leases: see [`Grants`](super::Grants). The leases of
-    /// other nodes are always honored.
+    /// Enables requesting and granting [read leases](super::LeaseGrants). The leases of other nodes
+    /// are always honored.
     pub has_read_leases: bool,
     /// Maximum number of in-flight operations.
     pub op_count_max: usize,
@@ -160,8 +160,8 @@ pub struct Coordinator {
     late_reads: LateReads,
     unconfirmed: UnconfirmedWrites,
     rounds: BTreeMap<OpId, Round>,
-    /// For each key with a round in flight: the round and the operations queued behind it.
-    key_queues: BTreeMap<Rc<[u8]>, (OpId, VecDeque<OpId>)>,
+    /// The keys with a round in flight.
+    key_queues: BTreeMap<Rc<[u8]>, KeyQueue>,
     pipelines: Pipelines,
     retries: RetryTimers,
     /// Computations waiting for the driver, keyed by the operation being computed.
@@ -180,7 +180,6 @@ pub struct Coordinator {
 impl Coordinator {
     /// Creates a coordinator without a cluster. `clock` must resume above every timestamp that the
     /// node has ever used.
-    #[must_use]
     pub fn new(config: Config, clock: HybridClock, seed: u64) -> Self {
         Self {
             config,
@@ -213,25 +212,21 @@ impl Coordinator {
     }
 
     /// Returns the view most recently passed to [`Coordinator::on_view`].
-    #[must_use]
     pub fn view(&self) -> Option<&Rc<View>> {
         self.view.as_ref()
     }
 
     /// Returns the counters since startup.
-    #[must_use]
     pub fn stats(&self) -> Stats {
         self.stats
     }
 
     /// Returns the number of in-flight operations.
-    #[must_use]
     pub fn op_count(&self) -> usize {
         self.ops.count()
     }
 
     /// Returns the bytes of keys, values and records held by in-flight operations.
-    #[must_use]
     pub fn op_bytes(&self) -> usize {
         self.account.bytes()
     }
@@ -243,7 +238,6 @@ impl Coordinator {
 
     /// Returns the number of sync log entries that were overwritten before every peer had received
     /// them.
-    #[must_use]
     pub fn lost_count(&self) -> u64 {
         self.catch_up.lost_count()
     }
@@ -251,12 +245,11 @@ impl Coordinator {
     /// Returns the time before which an expiry has passed on every clock, so that a replica may
     /// free the value. Returns `None` unless a majority of the members has recently confirmed that
     /// this node's clock is not ahead.
-    #[must_use]
     pub fn expiry_horizon(&self, now: Now) -> Option<WallTime> {
         let member_count = self.view.as_ref()?.topology.active_members().count();
-        let confirming_peer_count = self.skew.confirming_peer_count(now, self.config.drift_max);
         // This node counts towards the majority.
-        ((confirming_peer_count + 1) * 2 > member_count).then(|| now.wall - self.config.drift_max)
+        let confirming_count = 1 + self.skew.confirming_peer_count(now, self.config.drift_max);
+        (confirming_count >= majority(member_count)).then(|| now.wall - self.config.drift_max)
     }
 
     /// Returns how far each peer's clock was ahead of this node's at the last sample, in
@@ -266,7 +259,6 @@ impl Coordinator {
     }
 
     /// Returns the sequence number of the next sync log entry.
-    #[must_use]
     pub fn next_sequence(&self) -> u64 {
         self.next_sequence
     }
@@ -288,7 +280,6 @@ impl Coordinator {
 
     /// Returns the time at which to call [`Coordinator::handle_timeout`] if no other event occurs
     /// first.
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let deadlines = [
             self.ops.next_deadline(),
@@ -355,8 +346,8 @@ impl Coordinator {
 
     /// Starts an operation, or queues it behind the round in flight for its key.
     fn start_or_queue(&mut self, now: Now, id: OpId, meta: OpMeta, op: QueuedOp) {
-        if let Some((_, queue)) = self.key_queues.get_mut(&meta.key) {
-            queue.push_back(id);
+        if let Some(queue) = self.key_queues.get_mut(&meta.key) {
+            queue.waiting.push_back(id);
             self.ops.insert(id, OpState::Queued(meta, op));
         } else {
             self.start(now, id, meta, op);
@@ -377,8 +368,8 @@ impl Coordinator {
     }
 
     fn policy(&self) -> QuorumPolicy {
-        let copies_min = self.view.as_ref().map_or(1, |view| view.topology.acks_min());
-        QuorumPolicy { quorums: self.config.quorums, acks_min: copies_min }
+        let acks_min = self.view.as_ref().map_or(1, |view| view.topology.acks_min());
+        QuorumPolicy { quorums: self.config.quorums, acks_min }
     }
 
     /// Returns the replicas of a token and the required quorum. Fails the operation if too few
@@ -391,7 +382,8 @@ impl Coordinator {
     ) -> Option<(Targets, Quorum)> {
         let targets = self.member_view().ok_or(OpError::NoCluster).and_then(|view| {
             let set = view.placement.replica_set(token);
-            reachable_targets(view, set, quorum_for(set))
+            let quorum = quorum_for(set);
+            Ok((reachable_targets(view, set, quorum)?, quorum))
         });
         targets.inspect_err(|error| self.complete(id, Outcome::NotApplied(*error))).ok()
     }
@@ -440,9 +432,8 @@ impl Coordinator {
     ) {
         let mut to = SmallVec::new();
         for (node, status) in &mut targets.nodes {
-            if matches!(status, Status::Unsent | Status::RetryPending(_))
-                && self.is_reachable(*node)
-            {
+            let is_due = matches!(status, Status::Unsent | Status::RetryPending(_));
+            if is_due && self.is_reachable(*node) {
                 *status = Status::Sent;
                 to.push(*node);
             }
@@ -490,12 +481,10 @@ impl Coordinator {
                     self.on_read_reply(now, id, from, reply, mutation);
                 }
                 Some(OpState::Repair(peer, _)) if *peer == from => {
+                    use ReplyKind::{Preempted, Written};
                     // A preempted write is obsolete: a newer version was promised or accepted and
                     // will reach the peer.
-                    let is_confirmed = matches!(
-                        reply.kind,
-                        ReplyKind::Written { .. } | ReplyKind::Preempted { .. }
-                    );
+                    let is_confirmed = matches!(reply.kind, Written { .. } | Preempted { .. });
                     self.complete_repair(now, id, is_confirmed);
                 }
                 Some(_) => {}
@@ -547,8 +536,8 @@ impl Coordinator {
                 self.on_read_progress(now, id, progress);
             }
             Some(OpState::Queued(meta, _)) => {
-                if let Some((_, queue)) = self.key_queues.get_mut(&meta.key) {
-                    queue.retain(|it| *it != id);
+                if let Some(queue) = self.key_queues.get_mut(&meta.key) {
+                    queue.waiting.retain(|it| *it != id);
                 }
                 let error = if self.clock_check.dequeue(id) {
                     OpError::ClocksUnheard
@@ -581,10 +570,7 @@ impl Coordinator {
         let op_count = self.ops.count();
         assert!(self.rounds.len() * 2 <= op_count, "a round has at least one operation");
         assert!(self.clock_check.waiting_count() <= op_count, "queued operations are in flight");
-        assert!(
-            self.round_reads.len() <= op_count,
-            "each saved record belongs to a read in flight"
-        );
+        assert!(self.round_reads.len() <= op_count, "each saved record has a read in flight");
         assert!(op_count > 0 || self.account.bytes() == 0, "an idle coordinator holds no bytes");
         assert!(self.pipelines.count() <= op_count, "a pipeline has a write in flight");
         assert!(self.next_sequence > 0);
@@ -595,14 +581,14 @@ impl Coordinator {
     /// Checks the invariants that are too expensive for release builds.
     #[cfg(debug_assertions)]
     fn assert_rounds(&self) {
-        for (key, (id, queue)) in &self.key_queues {
+        for (key, KeyQueue { round: id, waiting }) in &self.key_queues {
             let round = self.rounds.get(id).expect("the round of a key is in flight");
             assert_eq!(*key, round.meta.key);
             assert!(matches!(self.ops.get(*id), Some(OpState::Round)));
             assert!(!round.ops.is_empty(), "a round without operations is removed");
             let state = |op: &OpId| self.ops.get(*op);
             assert!(round.ops.iter().all(|op| matches!(state(op), Some(OpState::Rmw(..)))));
-            assert!(queue.iter().all(|op| matches!(state(op), Some(OpState::Queued(..)))));
+            assert!(waiting.iter().all(|op| matches!(state(op), Some(OpState::Queued(..)))));
         }
     }
 
@@ -632,34 +618,30 @@ impl Coordinator {
 
 /// Packs the operation ID (high 56 bits) and the attempt number (low 8 bits) into a request ID.
 const fn request_id(id: OpId, attempt: u8) -> u64 {
-    id.0 << 8 | attempt as u64
+    id.0 << u8::BITS | attempt as u64
 }
 
 /// Splits a request ID into the operation and the attempt number.
-#[must_use]
 pub const fn split_request_id(id: u64) -> (OpId, u8) {
-    (OpId(id >> 8), (id & 0xff) as u8)
+    (OpId(id >> u8::BITS), (id & 0xff) as u8)
 }
 
 /// Returns the first operation ID. It differs between cores, so an ID is very likely unique across
 /// the cluster. It has at most 48 bits, which leaves enough IDs for years of operations.
 const fn first_op_id(seed: u64) -> u64 {
+    // Adding 1 keeps every request ID distinct from `NO_REPLY`.
     (seed >> 32 << 16) + 1
 }
 
 /// Returns the replicas of a key, or an error if fewer are reachable than the quorum requires.
-fn reachable_targets(
-    view: &View,
-    set: &ReplicaSet,
-    quorum: Quorum,
-) -> Result<(Targets, Quorum), OpError> {
+fn reachable_targets(view: &View, set: &ReplicaSet, quorum: Quorum) -> Result<Targets, OpError> {
     let mut sent = Targets::new(set);
     for (node, status) in &mut sent.nodes {
         *status = if view.reachable.contains(node) { Status::Sent } else { Status::Unsent };
     }
-    match sent.shortfall(quorum, |it| it == Status::Sent) {
-        None => Ok((Targets::new(set), quorum)),
-        Some((reachable, needed)) => Err(OpError::TooFew { reachable, needed }),
+    match sent.quorum_error(quorum) {
+        None => Ok(Targets::new(set)),
+        Some(error) => Err(error),
     }
 }
 

@@ -5,12 +5,12 @@
 
 use std::collections::VecDeque;
 
-use super::super::op::{OpId, OpMeta, Targets};
-use super::super::read::QuorumRead;
-use super::super::write::QuorumWrite;
 use super::rounds::RmwKind;
 use crate::model::NodeId;
 use crate::mutation::Draft;
+use crate::quorum::op::{OpId, OpMeta, Targets};
+use crate::quorum::read::QuorumRead;
+use crate::quorum::write::QuorumWrite;
 use crate::time::Instant;
 
 /// The state of one entry in the table.
@@ -76,11 +76,12 @@ impl OpTable {
         OpId(self.first_id + self.entries.len() as u64 - 1)
     }
 
-    /// Sets or replaces the entry for `id`.
+    /// Sets or replaces the entry for `id`. An empty entry lasts only until the next `trim`.
     pub(super) fn insert(&mut self, id: OpId, entry: OpState) {
         let index = self.index(id).expect("an in-flight operation has an entry");
-        let previous = self.entries[index].replace(Box::new(entry));
-        self.count += usize::from(previous.is_none());
+        if self.entries[index].replace(Box::new(entry)).is_none() {
+            self.count += 1;
+        }
     }
 
     pub(super) fn remove(&mut self, id: OpId) -> Option<OpState> {

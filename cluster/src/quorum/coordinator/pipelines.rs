@@ -1,13 +1,13 @@
-//! The coordinator's handling of [pipelines](super::super::pipelines): unblocks and retries their
+//! The coordinator's handling of [pipelines](crate::quorum::pipelines): unblocks and retries their
 //! operations.
 
 use std::time::Duration;
 
-use super::super::op::{OpId, OpMeta};
-use super::super::write::WriteProgress;
 use super::Coordinator;
 use super::ops::OpState;
 use crate::probe;
+use crate::quorum::op::{OpId, OpMeta};
+use crate::quorum::write::WriteProgress;
 use crate::time::Now;
 
 impl Coordinator {
@@ -48,7 +48,8 @@ impl Coordinator {
         assert_eq!(ops[0], first, "a blocked write is not retried by itself");
         // Under a steady stream of consensus rounds, a version is obsolete by the time it arrives.
         // From the second retry on, the version therefore leads the clock by the write's elapsed
-        // time, so that the next round is ordered after it.
+        // time, so that the next round is ordered after it. The lead stays well within the drift
+        // that replicas accept.
         let remaining = write.meta.deadline.saturating_since(now.at);
         let elapsed = self.config.request_timeout.saturating_sub(remaining);
         let lead_max = if write.was_retried() { self.config.drift_max / 4 } else { Duration::ZERO };

@@ -2,10 +2,6 @@
 
 use std::rc::Rc;
 
-use super::super::expiry;
-use super::super::op::{Level, OpError, OpId, OpMeta, Outcome, ReplicaRecord, Status, Targets};
-use super::super::read::{LeaseUse, QuorumRead, ReadProgress};
-use super::super::write::{QuorumWrite, WriteProgress};
 use super::late_replies::charge_for;
 use super::ops::{OpState, QueuedOp};
 use super::rounds::RmwKind;
@@ -15,7 +11,11 @@ use super::{
 };
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
+use crate::quorum::expiry;
+use crate::quorum::op::{Level, OpError, OpId, OpMeta, Outcome, ReplicaRecord, Status, Targets};
+use crate::quorum::read::{LeaseUse, QuorumRead, ReadProgress};
 use crate::quorum::thresholds::Quorum;
+use crate::quorum::write::{QuorumWrite, WriteProgress};
 use crate::time::Now;
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::{Reason, Reply, ReplyKind, encode_key};
@@ -97,13 +97,15 @@ impl Coordinator {
         };
         let Some(OpState::Write(write)) = self.ops.get_mut(id) else { return };
         let newer = newer.unwrap_or(Version::ZERO);
-        let progress = match (status, write.attempt == attempt) {
-            (Status::Superseded, true) => write.on_superseded(from, newer),
-            (_, true) => write.on_reply(from, status, replaced),
-            (Status::Acked | Status::Superseded, false) => {
-                return write.on_stale_reply(attempt, from, newer);
+        if write.attempt != attempt {
+            if matches!(status, Status::Acked | Status::Superseded) {
+                write.on_stale_reply(attempt, from, newer);
             }
-            (_, false) => return,
+            return;
+        }
+        let progress = match status {
+            Status::Superseded => write.on_superseded(from, newer),
+            _ => write.on_reply(from, status, replaced),
         };
         if matches!(status, Status::RetryPending(_)) {
             self.retries.schedule(now.at + RETRY_DELAY, id);
@@ -158,7 +160,8 @@ impl Coordinator {
             return self.on_lease_read_reply(now, id, version, reply, mutation);
         }
         let progress = match reply.kind {
-            ReplyKind::Found { is_in_order: is_accepted } => {
+            ReplyKind::Found { is_accepted } => {
+                // A lease needs a grant in every remote reply, and lasts as long as the shortest.
                 let local = || self.view.as_ref().and_then(|view| view.local);
                 if let LeaseUse::Requesting { term, .. } = &mut read.lease_use
                     && local() != Some(from)

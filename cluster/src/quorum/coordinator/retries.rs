@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::op::OpId;
+use crate::quorum::op::OpId;
 use crate::time::Instant;
 
 /// The pending retry of each operation that has one.
@@ -38,8 +38,10 @@ impl RetryTimers {
 
     /// Removes the first retry that is due.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<OpId> {
-        let (at, id) = *self.by_time.first().filter(|(at, _)| *at <= now)?;
-        self.by_time.remove(&(at, id));
+        if self.next_deadline()? > now {
+            return None;
+        }
+        let (_, id) = self.by_time.pop_first()?;
         self.by_op.remove(&id);
         Some(id)
     }

@@ -8,21 +8,21 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::super::expiry;
-use super::super::op::{
-    Computed, Level, OpError, OpId, OpMeta, Outcome, Rank, ReplicaRecord, Status, Targets,
-};
-use super::super::round::{Phase, Round, RoundProgress};
-use super::RETRY_DELAY;
 use super::late_replies::charge_for;
 use super::ops::{OpState, QueuedOp};
 use super::{
-    Archive, Coordinator, CoordinatorOutput, reachable_targets, refusal_status, request_id,
+    Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, reachable_targets, refusal_status,
+    request_id,
 };
 use crate::hash::delta;
 use crate::model::{NodeId, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::probe;
+use crate::quorum::expiry;
+use crate::quorum::op::{
+    Computed, Level, OpError, OpId, OpMeta, Outcome, Rank, ReplicaRecord, Status, Targets,
+};
+use crate::quorum::round::{Phase, Round, RoundProgress};
 use crate::quorum::thresholds::Quorum;
 use crate::time::{Now, WallTime};
 use crate::topology::replica_set::ReplicaSet;
@@ -41,6 +41,12 @@ pub(super) enum RmwKind {
     Read,
     /// The client has supplied the new value.
     Put(Draft),
+}
+
+/// A key's round in flight, and the operations queued behind it.
+pub(super) struct KeyQueue {
+    pub(super) round: OpId,
+    pub(super) waiting: VecDeque<OpId>,
 }
 
 /// The state of a round while the results of its operations are computed.
@@ -94,8 +100,8 @@ impl Coordinator {
         if let Some(error) = self.clock_error(now) {
             return self.complete(id, Outcome::NotApplied(error));
         }
-        if let Some((_, queue)) = self.key_queues.get_mut(&meta.key) {
-            queue.push_back(id);
+        if let Some(queue) = self.key_queues.get_mut(&meta.key) {
+            queue.waiting.push_back(id);
             self.ops.insert(id, OpState::Queued(meta, QueuedOp::Rmw(kind)));
             return;
         }
@@ -111,15 +117,14 @@ impl Coordinator {
         let round_id = self.ops.allocate();
         self.ops.insert(round_id, OpState::Round);
         let mut round: Option<Round> = None;
-        while let Some(id) = queue.front().copied() {
-            let is_rmw = matches!(self.ops.get_mut(id), Some(OpState::Queued(_, QueuedOp::Rmw(_))));
-            if !is_rmw {
-                break;
-            }
+        while let Some(&id) = queue.front()
+            && let Some(OpState::Queued(_, QueuedOp::Rmw(_))) = self.ops.get(id)
+        {
             queue.pop_front();
             let Some(OpState::Queued(meta, QueuedOp::Rmw(kind))) = self.ops.remove(id) else {
                 unreachable!("the operation is a read-modify-write")
             };
+            // The quorum is a placeholder: each attempt sets it from the current replicas.
             let round = round.get_or_insert_with(|| Round::new(meta.clone(), Quorum::stable(1)));
             round.ops.push(id);
             self.ops.insert(id, OpState::Rmw(meta, kind));
@@ -127,14 +132,14 @@ impl Coordinator {
         let round = round.expect("the queue starts with a read-modify-write");
         assert_eq!(key, round.meta.key);
         self.rounds.insert(round_id, round);
-        let previous = self.key_queues.insert(key, (round_id, queue));
+        let previous = self.key_queues.insert(key, KeyQueue { round: round_id, waiting: queue });
         assert!(previous.is_none(), "a key has one round at a time");
         self.start_attempt(now, round_id);
     }
 
     /// Starts the operations that were queued behind a completed round.
     fn start_queued(&mut self, now: Now, key: &Rc<[u8]>) {
-        let Some((_, mut queue)) = self.key_queues.remove(key) else { return };
+        let Some(KeyQueue { waiting: mut queue, .. }) = self.key_queues.remove(key) else { return };
         while let Some(id) = queue.front().copied() {
             match self.ops.remove(id) {
                 Some(OpState::Queued(meta, QueuedOp::Rmw(kind))) => {
@@ -161,10 +166,9 @@ impl Coordinator {
         let set = view.placement.replica_set(round.meta.token);
         let quorum = Quorum::for_write(Level::Linearizable, set, policy);
         let targets = match reachable_targets(view, set, quorum) {
-            Ok((targets, _)) => targets,
+            Ok(targets) => targets,
             Err(error) => return self.fail_round(now, id, error),
         };
-        let round = self.rounds.get_mut(&id).expect("the round is in flight");
         let ballot = self.clock.tick_ballot(now.timestamp(), round.ops.len());
         round.quorum = quorum;
         if round.attempt_count > 0 {
@@ -210,8 +214,8 @@ impl Coordinator {
             return (is_replica && round.attempt_count == 1)
                 .then(|| (PeerRequestKind::PrepareBrief, Rc::clone(full_request)));
         }
-        let [base, new] = [round.base_record()?, full_request]
-            .map(|it| mutation::access(it).expect("a local archive is valid"));
+        let base = mutation::access_local(round.base_record()?);
+        let new = mutation::access_local(full_request);
         Some((PeerRequestKind::AcceptDelta, delta::encode(&base, &new)?))
     }
 
@@ -234,41 +238,25 @@ impl Coordinator {
             return;
         }
         let progress = match reply.kind {
-            ReplyKind::Promised { is_in_order: is_accepted } => {
+            ReplyKind::Promised { is_accepted } => {
                 let rank = expiry::rank_of(mutation);
                 let record = mutation.filter(|_| round.needs_record(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
                 let charge = charge_for(&self.account, record.as_ref());
                 round.on_promise(ReplicaRecord { from, rank, is_accepted, record, charge })
             }
-            ReplyKind::PromisedBrief { is_in_order: is_accepted } => {
+            ReplyKind::PromisedBrief { is_accepted } => {
                 let rank = Rank { has_value: true, ..expiry::rank_of(mutation) };
-                round.on_promise(ReplicaRecord {
-                    from,
-                    rank,
-                    is_accepted,
-                    record: None,
-                    charge: None,
-                })
+                let promise = ReplicaRecord { from, rank, is_accepted, record: None, charge: None };
+                round.on_promise(promise)
             }
-            ReplyKind::BaseMissing => {
-                let Some(mutation) =
-                    round.proposed.clone().filter(|_| round.phase == Phase::Accepting)
-                else {
-                    return;
-                };
-                let request = PeerRequest {
-                    id: reply.id,
-                    epoch: round.targets.epoch(),
-                    kind: PeerRequestKind::Accept,
-                };
+            ReplyKind::BaseMissing if round.phase == Phase::Accepting => {
+                let Some(mutation) = round.proposed.clone() else { return };
+                let epoch = round.targets.epoch();
+                let request = PeerRequest { id: reply.id, epoch, kind: PeerRequestKind::Accept };
                 let to = smallvec::smallvec![from];
-                return self.outputs.push_back(CoordinatorOutput::Send {
-                    to,
-                    request,
-                    mutation,
-                    brief: None,
-                });
+                let send_in_full = CoordinatorOutput::Send { to, request, mutation, brief: None };
+                return self.outputs.push_back(send_in_full);
             }
             ReplyKind::Accepted => round.on_accepted(from),
             _ => match status {
@@ -289,9 +277,7 @@ impl Coordinator {
             RoundProgress::ValueMissing => {
                 // The local replica usually has the value, so wait if its reply is still pending.
                 let local = self.view.as_ref().and_then(|view| view.local);
-                if local.and_then(|local| self.rounds[&id].targets.status(local))
-                    == Some(Status::Sent)
-                {
+                if local.is_some_and(|local| self.rounds[&id].targets.awaits(local)) {
                     self.retries.schedule(now.at + RETRY_DELAY, id);
                 } else {
                     self.retry_round(now, id);
@@ -305,8 +291,8 @@ impl Coordinator {
             RoundProgress::Preempted => {
                 let round = self.rounds.get_mut(&id).expect("the round is in flight");
                 // Use randomized exponential backoff, so that two proposers do not keep colliding.
-                let bound = 1_u64 << round.attempt_count.min(6);
-                let delay = Duration::from_micros(self.rng.u64(100..=1_000 * bound));
+                let bound_ms = 1_u64 << round.attempt_count.min(BACKOFF_MAX.as_millis().ilog2());
+                let delay = Duration::from_micros(self.rng.u64(100..=1_000 * bound_ms));
                 self.retries.schedule(now.at + delay.min(BACKOFF_MAX), id);
             }
             RoundProgress::Failed(error) => self.fail_round(now, id, error),
@@ -314,14 +300,7 @@ impl Coordinator {
     }
 
     pub(super) fn fail_round_requests(&mut self, now: Now, node: NodeId) {
-        let is_in_flight = |round: &Round| round.targets.status(node) == Some(Status::Sent);
-        let ids: Vec<OpId> = self
-            .rounds
-            .iter()
-            .filter(|(_, round)| is_in_flight(round))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in ids {
+        for id in self.round_ids(|round| round.targets.awaits(node)) {
             let Some(round) = self.rounds.get_mut(&id) else { continue };
             let progress = round.on_failure(node, Status::Lost);
             self.on_round_progress(now, id, progress);
@@ -371,31 +350,28 @@ impl Coordinator {
 
     /// Computes the new value by applying the round's operations to `record`, in order.
     fn compute(&mut self, now: Now, id: OpId, record: Option<Archive>, version: Version) {
-        let (wall, writers, shared_reads) = (now.wall, SmallVec::new(), Vec::new());
         let is_expired = match self.is_expired(now, record.as_ref()) {
             Ok(is_expired) => is_expired,
             Err(error) => return self.fail_round(now, id, error),
         };
         let round = &self.rounds[&id];
         assert_eq!(round.phase, Phase::Computing);
-        let remaining = round.ops.iter().copied().collect();
         // A read may report a record as expired only once a tombstone for it has been chosen.
         let record = if is_expired {
             Some(expiry::tombstone(&round.meta.key, round.ballot))
         } else {
             record
         };
-        let has_changed = is_expired;
         let computing = Computation {
             round: id,
-            remaining,
+            remaining: round.ops.iter().copied().collect(),
             record,
-            has_changed,
+            has_changed: is_expired,
             has_noop_delete: false,
-            writers,
-            shared_reads,
+            writers: SmallVec::new(),
+            shared_reads: Vec::new(),
             version,
-            wall,
+            wall: now.wall,
         };
         self.compute_next(now, computing);
     }
@@ -406,26 +382,19 @@ impl Coordinator {
             match self.ops.get_mut(op) {
                 Some(OpState::Rmw(_, RmwKind::Read)) => {
                     let writer_count = computing.has_changed.then_some(computing.writers.len());
-                    computing.shared_reads.push(SharedRead {
-                        op,
-                        record: computing.record.clone(),
-                        writer_count,
-                    });
+                    let record = computing.record.clone();
+                    computing.shared_reads.push(SharedRead { op, record, writer_count });
                 }
                 Some(OpState::Rmw(_, RmwKind::Compute)) => {
                     let record = computing.record.clone();
-                    self.outputs.push_back(CoordinatorOutput::Compute {
-                        op,
-                        record,
-                        version: ballot,
-                    });
+                    let output = CoordinatorOutput::Compute { op, record, version: ballot };
+                    self.outputs.push_back(output);
                     let previous = self.computing.insert(op, computing);
                     assert!(previous.is_none(), "an operation has one computation in flight");
                     return;
                 }
-                Some(OpState::Rmw(_, RmwKind::Put(draft))) => {
-                    computing.put(op, draft, ballot);
-                }
+                Some(OpState::Rmw(_, RmwKind::Put(draft))) => computing.put(op, draft, ballot),
+                // The operation has timed out.
                 _ => {}
             }
         }
@@ -518,13 +487,8 @@ impl Coordinator {
             // Append only now, because the sync log must not spread a value that was not chosen.
             let sequence = self.append_log(Rc::clone(proposed));
             let deadline = now.at + self.config.request_timeout;
-            self.track_unconfirmed(
-                now,
-                &round.targets,
-                request_id(id, round.attempt),
-                sequence,
-                deadline,
-            );
+            let request = request_id(id, round.attempt);
+            self.track_unconfirmed(now, &round.targets, request, sequence, deadline);
         }
         for op in &round.ops {
             let Some(OpState::Rmw(_, kind)) = self.ops.remove(*op) else { continue };
@@ -568,8 +532,7 @@ impl Coordinator {
             unreachable!("the operation is a read-modify-write")
         };
         self.round_reads.remove(&op);
-        let (id, _) = self.key_queues.get(&meta.key).expect("the round is in flight");
-        let id = *id;
+        let id = self.key_queues.get(&meta.key).expect("the round is in flight").round;
         let round = self.rounds.get_mut(&id).expect("the round is in flight");
         round.ops.retain(|it| *it != op);
         // The round's proposal includes this operation, and may be retried.

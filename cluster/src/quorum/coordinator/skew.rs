@@ -29,8 +29,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::super::op::OpId;
 use crate::model::NodeId;
+use crate::quorum::op::OpId;
 use crate::time::{Instant, Now, WallTime};
 
 /// Time for which a clock reading stays valid.
@@ -45,14 +45,15 @@ const SEND_TIMES_MAX: usize = 2_048;
 type Offset = i64;
 
 /// Readings of one peer's clock.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct PeerClock {
     /// The last reading, and how far it was ahead of this node's wall clock.
     last_reading: WallTime,
     ahead_ms: i64,
     /// The greatest lower bound in the current window and in the previous one. A window lasts half
     /// of [`READING_TTL`].
-    lower: [Option<Offset>; 2],
+    lower: Option<Offset>,
+    previous_lower: Option<Offset>,
     window_start: Instant,
     /// The latest upper bound, and when it was obtained.
     upper: Option<(Offset, Instant)>,
@@ -64,7 +65,7 @@ impl PeerClock {
     }
 
     fn has_reached(&self, bound: Offset) -> bool {
-        self.lower.iter().flatten().any(|lower| *lower >= bound)
+        self.lower.max(self.previous_lower).is_some_and(|lower| lower >= bound)
     }
 }
 
@@ -79,10 +80,8 @@ pub(super) struct ClockSkew {
 impl ClockSkew {
     /// Records that requests with IDs from `id` on are sent at `at` or later.
     pub(super) fn record_send(&mut self, id: OpId, at: Instant) {
-        assert!(
-            self.send_times.back().is_none_or(|(last, _)| *last < id),
-            "operation IDs increase"
-        );
+        let is_newest = self.send_times.back().is_none_or(|(last, _)| *last < id);
+        assert!(is_newest, "operation IDs increase");
         let is_due = |(_, last): &(OpId, Instant)| at.saturating_since(*last) >= SEND_TIME_INTERVAL;
         if self.send_times.back().is_none_or(is_due) {
             self.send_times.push_back((id, at));
@@ -94,21 +93,16 @@ impl ClockSkew {
 
     /// Records a peer's clock reading `remote` from a frame that was just received.
     pub(super) fn record_reading(&mut self, now: Now, from: NodeId, remote: WallTime) {
-        let lower = offset(remote, now.at);
-        let peer = self.peers.entry(from).or_insert(PeerClock {
-            last_reading: remote,
-            ahead_ms: 0,
-            lower: [None; 2],
-            window_start: now.at,
-            upper: None,
-        });
+        let new_peer = || PeerClock { window_start: now.at, ..PeerClock::default() };
+        let peer = self.peers.entry(from).or_insert_with(new_peer);
         let elapsed = now.at.saturating_since(peer.window_start);
         let windows = elapsed.as_nanos() / (READING_TTL / 2).as_nanos();
         if windows > 0 {
-            peer.lower = [None, peer.lower[0].filter(|_| windows == 1)];
+            peer.previous_lower = if windows == 1 { peer.lower } else { None };
+            peer.lower = None;
             peer.window_start = now.at;
         }
-        peer.lower[0] = peer.lower[0].max(Some(lower));
+        peer.lower = peer.lower.max(Some(offset(remote, now.at)));
         peer.last_reading = remote;
         peer.ahead_ms = millis(remote) - millis(now.wall);
     }
@@ -117,10 +111,9 @@ impl ClockSkew {
     pub(super) fn record_reply(&mut self, now: Instant, from: NodeId, request: OpId) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let next = self.send_times.partition_point(|(id, _)| *id <= request);
-        let Some((_, sent_at)) = next.checked_sub(1).and_then(|it| self.send_times.get(it)) else {
-            return;
-        };
-        peer.upper = Some((offset(peer.last_reading, *sent_at), now));
+        let Some(index) = next.checked_sub(1) else { return };
+        let (_, sent_at) = self.send_times[index];
+        peer.upper = Some((offset(peer.last_reading, sent_at), now));
     }
 
     pub(super) fn has_replied(&self, node: NodeId) -> bool {
@@ -136,14 +129,9 @@ impl ClockSkew {
     /// behind this node.
     pub(super) fn is_ahead(&self, now: Now, drift_max: Duration) -> bool {
         let bound = offset(now.wall - drift_max, now.at);
-        let (mut count, mut behind_count) = (0, 0);
-        for (upper, at) in self.peers.values().filter_map(|peer| peer.upper) {
-            if now.at.saturating_since(at) <= READING_TTL {
-                count += 1;
-                behind_count += usize::from(upper < bound);
-            }
-        }
-        behind_count * 2 > count
+        let uppers = self.peers.values().filter_map(|peer| peer.upper);
+        let recent = uppers.filter(|(_, at)| now.at.saturating_since(*at) <= READING_TTL);
+        is_true_for_most(recent.map(|(upper, _)| upper < bound))
     }
 
     /// Returns the number of peers whose recent readings prove that they are at most `drift_max`
@@ -158,12 +146,8 @@ impl ClockSkew {
     pub(super) fn is_behind(&self, now: Now, drift_max: Duration, time: WallTime) -> bool {
         let drift_bound = offset(now.wall + drift_max, now.at) + 1;
         let bound = drift_bound.max(offset(time - drift_max, now.at));
-        let (mut count, mut ahead_count) = (0, 0);
-        for peer in self.peers.values().filter(|it| it.is_recent(now.at)) {
-            count += 1;
-            ahead_count += usize::from(peer.has_reached(bound));
-        }
-        ahead_count * 2 > count
+        let recent = self.peers.values().filter(|it| it.is_recent(now.at));
+        is_true_for_most(recent.map(|peer| peer.has_reached(bound)))
     }
 
     /// Returns how far each peer's clock was ahead of this node's at the last reading, in
@@ -171,6 +155,10 @@ impl ClockSkew {
     pub(super) fn offsets(&self) -> impl Iterator<Item = (NodeId, i64)> {
         self.peers.iter().map(|(node, peer)| (*node, peer.ahead_ms))
     }
+}
+
+fn is_true_for_most(votes: impl Iterator<Item = bool>) -> bool {
+    votes.map(|vote| if vote { 1_i32 } else { -1 }).sum::<i32>() > 0
 }
 
 fn millis(time: WallTime) -> i64 {

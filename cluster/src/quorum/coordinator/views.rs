@@ -1,18 +1,18 @@
 //! The coordinator's handling of cluster changes: member reachability and replica placement.
 //!
 //! An operation continues across a topology change. If the replica set of its key has changed, the
-//! request is resent to all replicas: see also [`Round`](super::super::round).
+//! request is resent to all replicas: see also [`Round`](crate::quorum::round).
 
 use std::rc::Rc;
 
-use super::super::op::{OpId, OpMeta, Status, Targets};
-use super::super::read::LeaseUse;
-use super::super::round::{Phase, Round};
-use super::super::view::View;
 use super::Coordinator;
 use super::ops::OpState;
 use crate::model::{NodeId, Version};
+use crate::quorum::op::{OpId, OpMeta, Status, Targets};
+use crate::quorum::read::LeaseUse;
+use crate::quorum::round::{Phase, Round};
 use crate::quorum::thresholds::Quorum;
+use crate::quorum::view::View;
 use crate::time::Now;
 use crate::topology::Member;
 use crate::wire::message::encode_key;
@@ -85,7 +85,7 @@ impl Coordinator {
         }
     }
 
-    fn round_ids(&self, predicate: impl Fn(&Round) -> bool) -> Vec<OpId> {
+    pub(super) fn round_ids(&self, predicate: impl Fn(&Round) -> bool) -> Vec<OpId> {
         self.rounds.iter().filter(|(_, round)| predicate(round)).map(|(id, _)| *id).collect()
     }
 
@@ -120,19 +120,18 @@ impl Coordinator {
             }
             Some(OpState::Read(read)) => {
                 // On a retry, replicas grant no lease, or one for a different replica set.
-                if let LeaseUse::Held(_) = std::mem::replace(&mut read.lease_use, LeaseUse::Unused)
-                {
+                let lease_use = std::mem::replace(&mut read.lease_use, LeaseUse::Unused);
+                if matches!(lease_use, LeaseUse::Held(_)) {
                     return self.fall_back_to_majority(now, id);
                 }
                 let set = view.placement.replica_set(read.meta.token);
                 read.quorum = Quorum::for_read(read.meta.level, set, policy);
-                let local = view.local_replica(read.meta.token);
-                match local.filter(|_| read.quorum == Quorum::stable(1)) {
-                    Some(local) => {
+                match view.local_replica(read.meta.token) {
+                    Some(local) if read.quorum == Quorum::stable(1) => {
                         read.targets = Targets::single(local, set);
                         read.discard_reply(local);
                     }
-                    None => read.retarget(set),
+                    _ => read.retarget(set),
                 }
                 Rc::new(encode_key(&read.meta.key, Version::ZERO))
             }
@@ -145,9 +144,7 @@ impl Coordinator {
     pub(super) fn retry(&mut self, now: Now, id: OpId) {
         match self.ops.get(id) {
             _ if self.rounds.contains_key(&id) => self.retry_round(now, id),
-            Some(OpState::Write(write)) if write.is_contended() => {
-                self.retry_pipeline(now, id);
-            }
+            Some(OpState::Write(write)) if write.is_contended() => self.retry_pipeline(now, id),
             _ => self.resend(now, id),
         }
     }

@@ -11,7 +11,6 @@ use crate::topology::tests::topology;
 use crate::wire::message::PeerRequest;
 
 const ACCEPTED: ReplyKind = ReplyKind::Accepted;
-const MERGED: ReplyKind = ReplyKind::Written { replaced: false };
 
 struct Acceptor {
     replica: Replica,
@@ -61,11 +60,11 @@ fn preempted(by: u64) -> ReplyKind {
 }
 
 fn found(is_accepted: bool) -> ReplyKind {
-    ReplyKind::Found { is_in_order: is_accepted }
+    ReplyKind::Found { is_accepted }
 }
 
 fn promised(is_accepted: bool) -> ReplyKind {
-    ReplyKind::Promised { is_in_order: is_accepted }
+    ReplyKind::Promised { is_accepted }
 }
 
 /// A record merged below a promise is returned, but not as accepted.
@@ -75,7 +74,7 @@ fn merge_below_a_promise_is_reported_unsure() {
     assert_eq!(acceptor.send(Accept, 5), ACCEPTED);
     assert_eq!(acceptor.send(Read, 0), found(true));
     assert_eq!(acceptor.send(Prepare, 9), promised(true));
-    assert_eq!(acceptor.send(Repair, 7), MERGED);
+    assert_eq!(acceptor.send(Repair, 7), WRITTEN);
     assert_eq!(acceptor.send(Read, 0), found(false));
     assert_eq!(acceptor.send(Prepare, 11), promised(false), "the first may still proceed");
     assert_eq!(acceptor.send(Accept, 11), ACCEPTED);
@@ -86,7 +85,7 @@ fn merge_below_a_promise_is_reported_unsure() {
 fn merge_below_a_promise_is_not_accepted() {
     let mut acceptor = Acceptor::new();
     assert_eq!(acceptor.send(Prepare, 9), promised(true));
-    assert_eq!(acceptor.send(Repair, 7), MERGED);
+    assert_eq!(acceptor.send(Repair, 7), WRITTEN);
     // The promised proposer continues from an empty key.
     assert_eq!(acceptor.send(Accept, 7), preempted(9));
     assert_eq!(acceptor.send(Accept, 9), ACCEPTED);

@@ -33,12 +33,9 @@ fn concurrent_changes_of_one_key_add_up() {
         }
     }
     cluster.run();
-    let results: Vec<OpResult> = ops.iter().map(|op| cluster.results[op].clone()).collect();
-    let done = results.iter().filter(|result| is_acknowledged(result)).count();
-    let unknown = results
-        .iter()
-        .filter(|result| matches!(result, OpResult::Done(Outcome::Unknown(_))))
-        .count();
+    let results = || ops.iter().map(|op| &cluster.results[op]);
+    let done = results().filter(|it| is_acknowledged(it)).count();
+    let unknown = results().filter(|it| matches!(it, OpResult::Done(Outcome::Unknown(_)))).count();
     let OpResult::Value(Some(sum)) = cluster.read(2, b"n", Level::Linearizable) else { panic!() };
     let sum: usize = String::from_utf8(sum).unwrap().parse().unwrap();
     assert!((done..=done + unknown).contains(&sum), "{done} {unknown} {sum}");
@@ -52,13 +49,11 @@ fn missing_quorum_fails_without_sending() {
     cluster.set_down(2, true);
     assert!(is_acknowledged(&cluster.write(1, b"k", b"one", Level::Quorum)));
     let too_few = OpError::TooFew { reachable: 2, needed: 3 };
-    let all = cluster.write(1, b"k", b"two", Level::All);
-    assert_eq!(all, not_applied(too_few));
+    assert_eq!(cluster.write(1, b"k", b"two", Level::All), not_applied(too_few));
     cluster.set_down(3, true);
     for level in [Level::Quorum, Level::Linearizable] {
         let too_few = OpError::TooFew { reachable: 1, needed: 2 };
-        let result = cluster.write(1, b"k", b"three", level);
-        assert_eq!(result, not_applied(too_few));
+        assert_eq!(cluster.write(1, b"k", b"three", level), not_applied(too_few));
         assert_eq!(cluster.read(1, b"k", level), not_applied(too_few));
     }
     assert_eq!(cluster.read(1, b"k", Level::One), text("one"));
@@ -70,10 +65,8 @@ fn unresponsive_replica_makes_write_unknown() {
     // Nodes 2 and 3 are down, but node 1 has not detected it.
     cluster.down.extend([NodeId(2), NodeId(3)]);
     let result = cluster.write(1, b"k", b"one", Level::Quorum);
-    assert!(
-        matches!(result, OpResult::Done(Outcome::Unknown(OpError::TimedOut { .. }))),
-        "{result:?}"
-    );
+    let timed_out = matches!(result, OpResult::Done(Outcome::Unknown(OpError::TimedOut { .. })));
+    assert!(timed_out, "{result:?}");
     let result = cluster.read(1, b"k", Level::Quorum);
     assert!(matches!(result, OpResult::Done(Outcome::NotApplied(_))), "{result:?}");
 }
@@ -137,7 +130,7 @@ fn abandoned_promise_does_not_block_repair() {
         response.reply.unwrap().kind
     };
     assert_eq!(send(Repair), WRITTEN);
-    assert_eq!(send(Read), ReplyKind::Found { is_in_order: false });
+    assert_eq!(send(Read), ReplyKind::Found { is_accepted: false });
     cluster.down.clear();
     assert_eq!(cluster.read(1, b"n", Level::Linearizable), text("7"));
     assert_eq!(cluster.read(1, b"n", Level::Linearizable), text("7"));
@@ -146,16 +139,12 @@ fn abandoned_promise_does_not_block_repair() {
 #[test]
 fn unapplied_write_never_spreads() {
     let mut cluster = Cluster::new(3);
-    for node in cluster.nodes.values_mut() {
-        node.store.is_full = true;
-    }
+    cluster.stores().for_each(|store| store.is_full = true);
     let refused = Outcome::NotApplied(OpError::Refused(Reason::DiskFull));
     for level in [Level::One, Level::Linearizable] {
         assert_eq!(cluster.write(1, b"k", b"one", level), OpResult::Done(refused), "{level:?}");
     }
-    for node in cluster.nodes.values_mut() {
-        node.store.is_full = false;
-    }
+    cluster.stores().for_each(|store| store.is_full = false);
     // This write is appended to the sync log, and one peer misses it.
     cluster.down.insert(NodeId(3));
     assert!(is_acknowledged(&cluster.write(1, b"other", b"two", Level::Quorum)));
@@ -191,8 +180,7 @@ fn write_below_promise_is_retried_above_it() {
     for _ in 0..3 {
         cluster.deliver_one();
     }
-    let write = write_op(b"k", b"7");
-    let write = cluster.begin(2, b"k", Level::All, write);
+    let write = cluster.begin(2, b"k", Level::All, write_op(b"k", b"7"));
     cluster.run();
     assert!(is_acknowledged(&cluster.results[&change]));
     assert!(is_acknowledged(&cluster.results[&write]));
@@ -220,14 +208,11 @@ fn node_with_fast_clock_rejects_writes() {
     cluster.ahead_ms.insert(NodeId(1), 3_600_000);
     assert_eq!(cluster.read(1, b"k", Level::All), OpResult::Value(None));
     for level in [Level::One, Level::Quorum, Level::Linearizable] {
-        let result = cluster.write(1, b"k", b"one", level);
-        assert_eq!(result, not_applied(OpError::ClockAhead));
+        assert_eq!(cluster.write(1, b"k", b"one", level), not_applied(OpError::ClockAhead));
     }
     cluster.ahead_ms.clear();
-    assert!(
-        is_acknowledged(&cluster.write(1, b"k", b"one", Level::One)),
-        "the clock was corrected"
-    );
+    let result = cluster.write(1, b"k", b"one", Level::One);
+    assert!(is_acknowledged(&result), "the clock was corrected");
 }
 
 /// A paused node does not mistake delayed frames for evidence that its clock is ahead.
@@ -256,13 +241,9 @@ fn paused_node_is_not_judged_ahead() {
 #[test]
 fn write_below_a_flush_is_retried_above() {
     let mut cluster = Cluster::new(3);
-    let floor = Version {
-        timestamp: Timestamp::last_of(cluster.wall() + Duration::from_millis(100)),
-        node: NodeId(9),
-    };
-    for node in cluster.nodes.values_mut() {
-        node.store.floor = floor;
-    }
+    let timestamp = Timestamp::last_of(cluster.wall() + Duration::from_millis(100));
+    let floor = Version { timestamp, node: NodeId(9) };
+    cluster.stores().for_each(|store| store.floor = floor);
     for level in [Level::Quorum, Level::Linearizable] {
         let result = cluster.write(1, b"k", b"v", level);
         let OpResult::Done(Outcome::Acknowledged { version, .. }) = result else {
@@ -291,8 +272,7 @@ fn timed_out_change_stays_in_its_round() {
     // The other two operations share a round, whose proposal no replica accepts for a while.
     cluster.is_frozen = true;
     cluster.run_until(Instant::ZERO + CONFIG.request_timeout * 5 / 4);
-    let result = cluster.results[&early].clone();
-    assert!(matches!(result, OpResult::Done(Outcome::Unknown(_))), "{result:?}");
+    assert_unknown(&cluster.results[&early]);
     assert!(!cluster.results.contains_key(&late));
     cluster.is_frozen = false;
     assert!(is_acknowledged(&cluster.finish(late)));

@@ -63,12 +63,11 @@ fn clock_ahead_from_start_gives_no_version() {
     let write = script.begin(b"k", Level::One, put());
     let ahead = Duration::from_secs(600);
     for (node, request) in take_clock_queries(&mut script) {
-        let wall = script.now().wall - ahead;
-        script.reply_clock(node, request, wall);
+        script.reply_clock(node, request, script.now().wall - ahead);
     }
     assert_eq!(script.results[&write], not_applied(OpError::ClockAhead));
     let read = script.begin(b"k", Level::One, OpKind::Read);
-    script.reply(1, ReplyKind::Found { is_in_order: true }, None);
+    script.reply(1, ReplyKind::Found { is_accepted: true }, None);
     assert_eq!(script.results[&read], OpResult::Value(None));
     assert!(script.coordinator.clock_mut().latest().wall() < script.now().wall - ahead);
 }
@@ -141,8 +140,7 @@ fn slow_clock_issues_no_version() {
     let mut script = Script::without_clock_replies(3);
     let write = script.begin(b"k", Level::Quorum, put());
     for (node, request) in take_clock_queries(&mut script) {
-        let wall = script.now().wall + CONFIG.drift_max * 2;
-        script.reply_clock(node, request, wall);
+        script.reply_clock(node, request, script.now().wall + CONFIG.drift_max * 2);
     }
     assert_eq!(script.results[&write], not_applied(OpError::ClockBehind));
 }
@@ -152,8 +150,8 @@ fn slow_clock_issues_no_version() {
 fn only_unheard_clocks_are_asked_again() {
     let mut script = Script::without_clock_replies(5);
     let queries = take_clock_queries(&mut script);
-    let (first, request, wall) = (queries[0].0, queries[0].1, script.now().wall);
-    script.reply_clock(first, request, wall);
+    let (first, request) = queries[0];
+    script.reply_clock(first, request, script.now().wall);
     script.run_for(Duration::from_millis(199));
     assert_eq!(take_clock_queries(&mut script), []);
     script.run_for(Duration::from_millis(1));
@@ -169,8 +167,7 @@ fn clock_problem_is_reported() {
     let mut script = Script::without_clock_replies(3);
     assert_eq!(clock_error(&script), Some(OpError::ClocksUnheard));
     let (node, request) = take_clock_queries(&mut script)[0];
-    let wall = script.now().wall;
-    script.reply_clock(node, request, wall);
+    script.reply_clock(node, request, script.now().wall);
     assert_eq!(clock_error(&script), None);
 
     let mut again = Script::restarted(3, Timestamp(1));
@@ -188,11 +185,8 @@ fn versions_may_lead_by_the_allowed_drift() {
     script.coordinator.clock_mut().advance_past(Timestamp::from_wall(far));
     assert_eq!(clock_error(&script), None);
     script.coordinator.clock_mut().advance_past(Timestamp::last_of(far));
-    assert_eq!(
-        clock_error(&script),
-        Some(OpError::VersionsAhead),
-        "the next is a millisecond later"
-    );
+    // The next version is a millisecond later.
+    assert_eq!(clock_error(&script), Some(OpError::VersionsAhead));
 }
 
 /// Removing a member that has not replied reduces the majority that is needed.
@@ -201,8 +195,7 @@ fn removed_members_clock_is_not_awaited() {
     let mut script = Script::without_clock_replies(4);
     let queries = take_clock_queries(&mut script);
     let write = script.begin(b"k", Level::One, put());
-    let wall = script.now().wall;
-    script.reply_clock(queries[0].0, queries[0].1, wall);
+    script.reply_clock(queries[0].0, queries[0].1, script.now().wall);
     assert!(script.sent.is_empty(), "two of four");
     let topology = script.coordinator.view().unwrap().topology.clone();
     let fourth = Change::Remove(topology.members[3].id);

@@ -110,27 +110,23 @@ fn former_replicas_writes_are_remembered_not_counted() {
     let mut script = Script::new(3);
     let write = write_op(&key, b"v");
     let op = script.begin(&key, Level::Quorum, write.clone());
-    let written = ReplyKind::Written { replaced: false };
-    script.reply(2, written, None);
+    script.reply(2, WRITTEN, None);
     script.install(after.clone());
     assert_eq!(script.last().to, [1, 4, 3].map(NodeId), "all present replicas are asked");
-    script.reply(1, written, None);
+    script.reply(1, WRITTEN, None);
     assert!(!script.results.contains_key(&op), "one of the two is no replica any more");
-    script.reply(4, written, None);
+    script.reply(4, WRITTEN, None);
     assert!(is_acknowledged(&script.results[&op]));
 
     let mut script = Script::new(3);
     let op = script.begin(&key, Level::Quorum, write);
-    script.reply(2, written, None);
+    script.reply(2, WRITTEN, None);
     script.install(after);
     for replica in [1, 3, 4] {
         script.refuse(replica, Reason::DiskFull);
     }
-    let result = script.results[&op].clone();
-    assert!(
-        matches!(result, OpResult::Done(Outcome::Unknown(_))),
-        "a copy was left behind: {result:?}"
-    );
+    // The former replica still has a copy.
+    assert_unknown(&script.results[&op]);
 }
 
 #[test]

@@ -20,16 +20,13 @@ fn replica_versions(cluster: &Cluster, key: &[u8]) -> Vec<Option<(Version, bool)
 fn write(cluster: &mut Cluster, at: u16, ttl: Duration, level: Level) -> WallTime {
     let expires_at = cluster.wall() + ttl;
     let kind = OpKind::Write(Draft::new(b"k", Some(b"1"), Some(expires_at)));
-    let op = cluster.begin(at, b"k", level, kind);
-    cluster.run_briefly();
-    assert!(is_acknowledged(&cluster.results[&op]), "{:?}", cluster.results[&op]);
+    let result = cluster.execute(at, level, kind);
+    assert!(is_acknowledged(&result), "{result:?}");
     expires_at
 }
 
 fn read(cluster: &mut Cluster, at: u16, level: Level) -> OpResult {
-    let op = cluster.begin(at, b"k", level, OpKind::Read);
-    cluster.run_briefly();
-    cluster.results[&op].clone()
+    cluster.execute(at, level, OpKind::Read)
 }
 
 fn free_value(store: &mut kit::Store) {
@@ -87,8 +84,7 @@ fn wrong_clock_expires_no_key_linearizably() {
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
     cluster.down.clear();
     for level in [Level::Linearizable, Level::Quorum] {
-        let result = read(&mut cluster, 1, level);
-        assert_eq!(result, not_applied(OpError::ClockAhead), "{level:?}");
+        assert_eq!(read(&mut cluster, 1, level), not_applied(OpError::ClockAhead), "{level:?}");
     }
     assert_eq!(read(&mut cluster, 3, Level::Linearizable), text("1"));
     for stored in cluster.nodes.values().map(|it| &it.store.records[&b"k"[..]]) {
@@ -106,9 +102,7 @@ fn change_judges_expiry_by_the_proposer() {
         cluster.ahead_ms.insert(NodeId(1), -ahead_ms);
         write(&mut cluster, 2, Duration::from_secs(1), Level::All);
         cluster.advance(Duration::from_millis(800));
-        let change = cluster.begin(2, b"k", Level::Linearizable, OpKind::Rmw);
-        cluster.run_briefly();
-        assert!(is_acknowledged(&cluster.results[&change]));
+        assert!(is_acknowledged(&cluster.execute(2, Level::Linearizable, OpKind::Rmw)));
         assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("2"), "{ahead_ms} ms");
     }
 }
@@ -143,7 +137,7 @@ fn value_beats_absence_at_equal_versions() {
 fn freed_value_counts_as_expired() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 1, Duration::from_secs(60), Level::All);
-    cluster.nodes.values_mut().for_each(|node| free_value(&mut node.store));
+    cluster.stores().for_each(free_value);
     assert_eq!(read(&mut cluster, 1, Level::Quorum), OpResult::Value(None));
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), OpResult::Value(None));
     let chosen = replica_versions(&cluster, b"k");
@@ -159,9 +153,7 @@ fn change_of_expired_key_deletes_it_everywhere() {
     write(&mut cluster, 2, Duration::from_secs(1), Level::All);
     cluster.advance(Duration::from_millis(800));
     cluster.computed = Some(Computed::Keep);
-    let change = cluster.begin(1, b"k", Level::Linearizable, OpKind::Rmw);
-    cluster.run_briefly();
-    assert!(is_acknowledged(&cluster.results[&change]));
+    assert!(is_acknowledged(&cluster.execute(1, Level::Linearizable, OpKind::Rmw)));
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), OpResult::Value(None));
 }
 
@@ -192,12 +184,10 @@ fn lagging_clock_shows_no_expired_value() {
     cluster.advance(Duration::from_millis(59_600));
     // The key may have expired by a clock that is ahead within the allowed drift.
     for level in [Level::Quorum, Level::Linearizable] {
-        let result = read(&mut cluster, 1, level);
-        assert_eq!(result, not_applied(OpError::ClockBehind), "{level:?}");
+        assert_eq!(read(&mut cluster, 1, level), not_applied(OpError::ClockBehind), "{level:?}");
     }
-    let change = cluster.begin(1, b"k", Level::Linearizable, OpKind::Rmw);
-    cluster.run_briefly();
-    assert!(!is_acknowledged(&cluster.results[&change]), "it would resurrect the key");
+    let change = cluster.execute(1, Level::Linearizable, OpKind::Rmw);
+    assert!(!is_acknowledged(&change), "it would resurrect the key");
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
     cluster.ahead_ms.clear();
     assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "the clock was corrected");

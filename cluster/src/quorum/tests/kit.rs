@@ -101,6 +101,9 @@ pub(super) enum Packet {
     Reply(Reply, Option<AlignedVec>),
 }
 
+/// An operation and the node that coordinates it.
+type NodeOp = (NodeId, OpId);
+
 pub(super) struct Cluster {
     pub(super) nodes: BTreeMap<NodeId, Node>,
     pub(super) wire: VecDeque<(NodeId, NodeId, Packet)>,
@@ -116,8 +119,8 @@ pub(super) struct Cluster {
     pub(super) now: Instant,
     /// How far each node's clock is ahead of true time, in milliseconds.
     pub(super) ahead_ms: BTreeMap<NodeId, i64>,
-    pub(super) results: BTreeMap<(NodeId, OpId), OpResult>,
-    keys: BTreeMap<(NodeId, OpId), Vec<u8>>,
+    pub(super) results: BTreeMap<NodeOp, OpResult>,
+    keys: BTreeMap<NodeOp, Vec<u8>>,
 }
 
 impl Cluster {
@@ -163,13 +166,11 @@ impl Cluster {
         Now::new(self.now, WallTime::from_millis(millis))
     }
 
-    pub(super) fn begin(
-        &mut self,
-        at: u16,
-        key: &[u8],
-        level: Level,
-        kind: OpKind,
-    ) -> (NodeId, OpId) {
+    pub(super) fn stores(&mut self) -> impl Iterator<Item = &mut Store> {
+        self.nodes.values_mut().map(|node| &mut node.store)
+    }
+
+    pub(super) fn begin(&mut self, at: u16, key: &[u8], level: Level, kind: OpKind) -> NodeOp {
         let at = NodeId(at);
         let now = self.now(at);
         let coordinator = &mut self.nodes.get_mut(&at).unwrap().coordinator;
@@ -307,7 +308,14 @@ impl Cluster {
         }
     }
 
-    pub(super) fn finish(&mut self, op: (NodeId, OpId)) -> OpResult {
+    /// Runs an operation on the key `k`, which must complete within [`Self::run_briefly`].
+    pub(super) fn execute(&mut self, at: u16, level: Level, kind: OpKind) -> OpResult {
+        let op = self.begin(at, b"k", level, kind);
+        self.run_briefly();
+        self.results[&op].clone()
+    }
+
+    pub(super) fn finish(&mut self, op: NodeOp) -> OpResult {
         self.run();
         self.results[&op].clone()
     }

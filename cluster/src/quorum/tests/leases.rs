@@ -131,7 +131,7 @@ fn lease_beyond_the_deadline_acknowledges_nothing() {
     let reply = Reply { id: script.last().id, kind: WRITTEN, lease };
     script.coordinator.on_reply(script.now(), NodeId(2), reply, None);
     script.run_for(CONFIG.request_timeout);
-    assert!(matches!(script.results[&op], OpResult::Done(Outcome::Unknown(_))));
+    assert_unknown(&script.results[&op]);
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn holder_that_preempts_a_write_is_repaired() {
     script.assert_sent(Repair, &[3]);
     assert!(!script.results.contains_key(&op));
     script.reply(3, WRITTEN, None);
-    assert!(matches!(script.results[&op], OpResult::Done(Outcome::Acknowledged { .. })));
+    assert!(is_acknowledged(&script.results[&op]));
 }
 
 /// Found by the simulator: the reply arrived after the parked reply that waited for it was gone.

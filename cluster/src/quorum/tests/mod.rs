@@ -45,6 +45,11 @@ fn write_op(key: &[u8], value: &[u8]) -> OpKind {
     OpKind::Write(Draft::new(key, Some(value), None))
 }
 
+#[track_caller]
+fn assert_unknown(result: &OpResult) {
+    assert!(matches!(result, OpResult::Done(Outcome::Unknown(_))), "{result:?}");
+}
+
 fn not_applied(error: OpError) -> OpResult {
     OpResult::Done(Outcome::NotApplied(error))
 }

@@ -50,9 +50,7 @@ fn conflict_does_not_wait_for_a_frozen_replica() {
     let replicas = replicas(&cluster);
     cluster.nodes.get_mut(&NodeId(replicas[1])).unwrap().store.records.clear();
     cluster.down.insert(NodeId(replicas[2]));
-    let new = cluster.begin(other, KEY, Level::Quorum, set("new"));
-    cluster.run_briefly();
-    assert!(is_acknowledged(&cluster.results[&new]));
+    assert!(is_acknowledged(&cluster.execute(other, Level::Quorum, set("new"))));
     assert_eq!(cluster.read(other, KEY, Level::Quorum), text("new"));
 }
 
@@ -132,10 +130,10 @@ fn other_clients_do_not_wait_for_a_write() {
 #[test]
 fn write_refused_by_all_is_never_applied() {
     let mut cluster = Cluster::new(3);
-    cluster.nodes.values_mut().for_each(|node| node.store.is_full = true);
+    cluster.stores().for_each(|store| store.is_full = true);
     let refused = not_applied(OpError::Refused(Reason::DiskFull));
     assert_eq!(cluster.write(1, KEY, b"v", Level::Quorum), refused);
-    cluster.nodes.values_mut().for_each(|node| node.store.is_full = false);
+    cluster.stores().for_each(|store| store.is_full = false);
     cluster.run();
     assert_eq!(cluster.read(1, KEY, Level::All), OpResult::Value(None));
 }
@@ -146,9 +144,7 @@ fn delete_nothing(cluster: &mut Cluster) -> usize {
     cluster.now = cluster.now + Duration::from_millis(1);
     cluster.computed = Some(Computed::KeepDeleted);
     let at = replicas(cluster)[0];
-    let delete = cluster.begin(at, KEY, Level::Linearizable, OpKind::Rmw);
-    cluster.run_briefly();
-    assert!(is_acknowledged(&cluster.results[&delete]));
+    assert!(is_acknowledged(&cluster.execute(at, Level::Linearizable, OpKind::Rmw)));
     cluster.nodes.values().map(|node| node.store.records.len()).sum()
 }
 
@@ -184,9 +180,9 @@ fn deletion_covers_a_write_on_a_minority() {
 fn unconfirmed_write_is_not_replayed() {
     let (mut cluster, other) = after_write_with_fast_clock();
     cluster.advance(Duration::from_secs(1));
-    cluster.nodes.values_mut().for_each(|node| node.store.records.clear());
+    cluster.stores().for_each(|store| store.records.clear());
     let write = cluster.begin(other, KEY, Level::Quorum, set("token"));
     cluster.wire.retain(|(.., sent)| !matches!(sent, Packet::PeerRequest(..)));
-    assert!(matches!(cluster.finish(write), OpResult::Done(Outcome::Unknown(_))));
+    assert_unknown(&cluster.finish(write));
     assert_eq!(cluster.read(other, KEY, Level::All), OpResult::Value(None));
 }

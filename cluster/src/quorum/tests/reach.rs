@@ -202,8 +202,7 @@ fn flush_voids_earlier_promises() {
     script.reply(1, promised(), None);
     let before = script.last().id;
     let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
-    let cleared = topology(3, 3).apply(&Change::Flush(at.0, 2));
-    script.install(cleared.unwrap().unwrap());
+    script.install(topology(3, 3).with(&Change::Flush(at.0, 2)));
     assert_ne!(script.last().id, before);
     assert_eq!(script.last().kind, Prepare);
     assert!(script.last().record().version.timestamp > at, "the ballot exceeds the cutoff");
@@ -223,8 +222,7 @@ fn flush_voids_possibly_accepted_values() {
             (1..=3).for_each(|replica| script.preempt(replica));
         }
         let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
-        let cleared = topology(3, 3).apply(&Change::Flush(at.0, 2));
-        script.install(cleared.unwrap().unwrap());
+        script.install(topology(3, 3).with(&Change::Flush(at.0, 2)));
         let unknown = OpResult::Done(Outcome::Unknown(OpError::Contended));
         assert_eq!(script.results.get(&op), is_accepted.then_some(&unknown));
     }
@@ -295,9 +293,7 @@ fn preempted_round_backs_off_up_to_bound() {
     script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     let mut pauses = Vec::new();
     for _ in 0..12 {
-        for replica in 1..=3 {
-            script.preempt(replica);
-        }
+        (1..=3).for_each(|replica| script.preempt(replica));
         let before = script.now;
         script.run_until_sent(Prepare);
         pauses.push(script.now.saturating_since(before));
@@ -318,8 +314,7 @@ fn reconnected_replica_is_asked_for_pending_work() {
         cluster.set_down(2, true);
         cluster.down.insert(NodeId(3));
         let read = cluster.begin(1, b"k", level, OpKind::Read);
-        let write = write_op(b"other", b"w");
-        let write = cluster.begin(1, b"other", level, write);
+        let write = cluster.begin(1, b"other", level, write_op(b"other", b"w"));
         cluster.run_briefly();
         assert_eq!((cluster.results.get(&read), cluster.results.get(&write)), (None, None));
         cluster.set_down(2, false);

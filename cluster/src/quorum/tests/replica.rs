@@ -98,9 +98,9 @@ fn preempted(number: u64) -> ReplyKind {
     ReplyKind::Preempted { by: version(number).into() }
 }
 
-const FOUND_ACCEPTED: ReplyKind = ReplyKind::Found { is_in_order: true };
-const FOUND_MERGED: ReplyKind = ReplyKind::Found { is_in_order: false };
-const PROMISED: ReplyKind = ReplyKind::Promised { is_in_order: true };
+const FOUND_ACCEPTED: ReplyKind = ReplyKind::Found { is_accepted: true };
+const FOUND_MERGED: ReplyKind = ReplyKind::Found { is_accepted: false };
+const PROMISED: ReplyKind = ReplyKind::Promised { is_accepted: true };
 
 /// The reply to a write waits for the appended record, or for the newer record that superseded it.
 #[test]
@@ -203,16 +203,10 @@ fn restart_treats_the_bound_as_promised() {
             assert_eq!(one.send(kind, &mutation), by_bound, "{kind:?}");
         }
     }
-    assert_eq!(
-        one.read(),
-        (FOUND_MERGED, Some(b"a".to_vec())),
-        "a promise for it may be forgotten"
-    );
+    assert_eq!(one.read(), (FOUND_MERGED, Some(b"a".to_vec())), "a promise may be forgotten");
     let beyond = Version { timestamp: Timestamp(bound.timestamp.0 + 1), node: NodeId(2) };
-    assert_eq!(
-        one.send(Accept, &Mutation { version: beyond, ..put(b"c", 0) }),
-        ReplyKind::Accepted
-    );
+    let beyond_bound = Mutation { version: beyond, ..put(b"c", 0) };
+    assert_eq!(one.send(Accept, &beyond_bound), ReplyKind::Accepted);
     assert_eq!(one.read(), (FOUND_ACCEPTED, Some(b"c".to_vec())));
 }
 

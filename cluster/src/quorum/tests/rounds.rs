@@ -41,8 +41,7 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     // The first operation's deadline passes.
     script.now = script.now + CONFIG.request_timeout / 2;
     script.run_until_sent(Prepare);
-    let result = &script.results[&early];
-    assert!(matches!(result, OpResult::Done(Outcome::Unknown(_))), "{result:?}");
+    assert_unknown(&script.results[&early]);
     // The second attempt's majority has not seen the first, and no replica accepts the second.
     script.reply_majority(promised(), Some(&base));
     assert_eq!(script.last().kind, Accept);
@@ -84,9 +83,8 @@ fn unapplied_change_is_in_no_later_try() {
 
 /// Makes two replicas without a record promise and accept.
 fn promise_and_accept(script: &mut Script) {
-    for kind in [promised(), ReplyKind::Accepted] {
-        script.reply_majority(kind, None);
-    }
+    script.reply_majority(promised(), None);
+    script.reply_majority(ReplyKind::Accepted, None);
 }
 
 /// If all results shared a version, a compare-and-set on an earlier result would overwrite the

@@ -261,11 +261,11 @@ impl Script {
 }
 
 pub(super) fn promised() -> ReplyKind {
-    ReplyKind::Promised { is_in_order: true }
+    ReplyKind::Promised { is_accepted: true }
 }
 
 pub(super) fn found() -> ReplyKind {
-    ReplyKind::Found { is_in_order: true }
+    ReplyKind::Found { is_accepted: true }
 }
 
 /// A record of a key, with a small version number.

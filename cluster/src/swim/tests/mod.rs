@@ -11,6 +11,7 @@ use super::*;
 const SECOND: Duration = Duration::from_secs(1);
 const START: Instant = Instant::ZERO;
 const CLUSTER: u64 = 1;
+const PING: Body = Body::Ping { target: MemberId(1), nonce: 5 };
 
 fn address(id: u64) -> SocketAddr {
     SocketAddr::from(((0x0a00_0001 + u32::try_from(id).unwrap()).to_be_bytes(), 7_000))
@@ -49,6 +50,16 @@ fn datagram(swim: &mut Swim, now: Instant, bytes: &[u8]) -> Vec<SwimOutput> {
     outputs(swim)
 }
 
+fn hear_gossip(swim: &mut Swim, now: Instant, from: Member, claims: &[Member]) -> Vec<SwimOutput> {
+    let bytes = packet(from, Body::Gossip, claims);
+    datagram(swim, now, &bytes)
+}
+
+fn timeout(swim: &mut Swim, now: Instant) -> Vec<SwimOutput> {
+    swim.handle(now, Input::Timeout);
+    outputs(swim)
+}
+
 fn exchange(swim: &mut Swim, now: Instant, bytes: &[u8]) -> Vec<SwimOutput> {
     swim.handle(now, Input::Exchange { bytes, sender: Sender::Unverified });
     outputs(swim)
@@ -74,8 +85,7 @@ fn sent(outputs: &[SwimOutput]) -> Vec<(SocketAddr, Packet)> {
 fn ping_adds_sender_and_is_acked() {
     let mut swim = new_swim(Config::lan());
     let two = member(2, State::Alive, 0);
-    let ping = Body::Ping { target: MemberId(1), nonce: 5 };
-    let outputs = datagram(&mut swim, START, &packet(two, ping, &[]));
+    let outputs = datagram(&mut swim, START, &packet(two, PING, &[]));
     assert_eq!(changes(&outputs), [two]);
     let sent = sent(&outputs);
     assert_eq!(sent.len(), 1);
@@ -115,7 +125,7 @@ fn own_suspicion_is_refuted_immediately() {
 fn exhausted_incarnations_begin_a_new_run() {
     let mut swim = new_swim(Config::lan());
     let claimed_state = member(1, State::Dead, u32::MAX);
-    datagram(&mut swim, START, &packet(member(2, State::Alive, 0), Body::Gossip, &[claimed_state]));
+    hear_gossip(&mut swim, START, member(2, State::Alive, 0), &[claimed_state]);
     let local = swim.member(MemberId(1)).unwrap();
     assert_eq!((local.run, local.incarnation, local.state), (1_001, 0, State::Alive));
 }
@@ -137,14 +147,11 @@ fn highest_run_is_refuted_by_incarnation() {
 #[test]
 fn incarnation_is_raised_only_by_its_owner() {
     let mut swim = new_swim(Config::lan());
-    let two = member(2, State::Alive, 4);
-    let claims = [member(3, State::Alive, 2)];
-    datagram(&mut swim, START, &packet(two, Body::Gossip, &claims));
+    hear_gossip(&mut swim, START, member(2, State::Alive, 4), &[member(3, State::Alive, 2)]);
     let mut now = START;
     for _ in 0..200 {
         now = swim.poll_timeout().unwrap().max(now);
-        swim.handle(now, Input::Timeout);
-        outputs(&mut swim);
+        timeout(&mut swim, now);
     }
     assert_eq!(swim.member(MemberId(2)), Some(&member(2, State::Dead, 4)));
     assert_eq!(swim.member(MemberId(3)), Some(&member(3, State::Dead, 2)));
@@ -155,7 +162,7 @@ fn death_of_unknown_member_is_ignored() {
     let mut swim = new_swim(Config::lan());
     let claims = [member(3, State::Dead, 0), member(4, State::Left, 0)];
     let two = member(2, State::Alive, 0);
-    datagram(&mut swim, START, &packet(two, Body::Gossip, &claims));
+    hear_gossip(&mut swim, START, two, &claims);
     exchange(&mut swim, START, &packet(two, Body::ExchangeReply, &claims));
     assert_eq!(swim.members().count(), 2);
 }
@@ -179,9 +186,9 @@ fn stale_alive_claim_is_corrected_to_sender() {
     let mut swim = new_swim(Config::lan());
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Dead, 0));
     let alive = Member { state: State::Alive, ..three };
-    datagram(&mut swim, START, &packet(two, Body::Gossip, &[alive]));
-    datagram(&mut swim, START, &packet(two, Body::Gossip, &[three]));
-    let replies = sent(&datagram(&mut swim, START, &packet(two, Body::Gossip, &[alive])));
+    hear_gossip(&mut swim, START, two, &[alive]);
+    hear_gossip(&mut swim, START, two, &[three]);
+    let replies = sent(&hear_gossip(&mut swim, START, two, &[alive]));
     assert_eq!(replies.len(), 1);
     assert_eq!(replies[0].1.claims.iter().map(|it| it.member).collect::<Vec<_>>(), [three]);
     let request = packet(two, Body::ExchangeRequest, &[]);
@@ -192,25 +199,22 @@ fn stale_alive_claim_is_corrected_to_sender() {
 
 #[test]
 fn forgotten_member_returns_only_by_refuting() {
-    let config = Config { forget_after: SECOND, ..Config::lan() };
-    let mut swim = new_swim(config);
+    let mut swim = new_swim(Config { forget_after: SECOND, ..Config::lan() });
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Alive, 0));
     let dead = Member { state: State::Dead, ..three };
-    datagram(&mut swim, START, &packet(two, Body::Gossip, &[three]));
-    datagram(&mut swim, START, &packet(two, Body::Gossip, &[dead]));
+    hear_gossip(&mut swim, START, two, &[three]);
+    hear_gossip(&mut swim, START, two, &[dead]);
     let now = START + SECOND;
-    swim.handle(now, Input::Timeout);
-    assert!(outputs(&mut swim).contains(&SwimOutput::Forgotten(MemberId(3))));
-    let replies = sent(&datagram(&mut swim, now, &packet(two, Body::Gossip, &[three])));
+    assert!(timeout(&mut swim, now).contains(&SwimOutput::Forgotten(MemberId(3))));
+    let replies = sent(&hear_gossip(&mut swim, now, two, &[three]));
     assert_eq!(replies[0].1.claims[0].member, dead);
     exchange(&mut swim, now, &packet(two, Body::ExchangeReply, &[three]));
     assert_eq!(swim.member(MemberId(3)), None);
     // The node receives the claim about itself and supersedes it.
-    let ping = Body::Ping { target: MemberId(1), nonce: 5 };
-    let replies = sent(&datagram(&mut swim, now, &packet(three, ping, &[])));
+    let replies = sent(&datagram(&mut swim, now, &packet(three, PING, &[])));
     assert_eq!(replies[0].1.claims[0].member, dead);
     let refuted = Member { incarnation: 1, ..three };
-    datagram(&mut swim, now, &packet(refuted, ping, &[]));
+    datagram(&mut swim, now, &packet(refuted, PING, &[]));
     assert_eq!(swim.member(MemberId(3)), Some(&refuted));
 }
 
@@ -219,7 +223,7 @@ fn forgotten_member_returns_only_by_refuting() {
 fn death_in_an_exchange_becomes_a_suspicion() {
     let mut swim = new_swim(Config::lan());
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Alive, 0));
-    datagram(&mut swim, START, &packet(two, Body::Gossip, &[three]));
+    hear_gossip(&mut swim, START, two, &[three]);
     let dead = Member { state: State::Dead, ..three };
     let outputs = exchange(&mut swim, START, &packet(two, Body::ExchangeReply, &[dead]));
     let suspect = Member { state: State::Suspect, ..three };
@@ -233,11 +237,11 @@ fn death_in_an_exchange_becomes_a_suspicion() {
 fn new_run_wins_at_any_address() {
     let mut swim = new_swim(Config::lan());
     let old = member(2, State::Alive, 9);
-    datagram(&mut swim, START, &packet(old, Body::Gossip, &[]));
+    hear_gossip(&mut swim, START, old, &[]);
     let left = member(2, State::Left, 9);
-    datagram(&mut swim, START, &packet(member(3, State::Alive, 0), Body::Gossip, &[left]));
+    hear_gossip(&mut swim, START, member(3, State::Alive, 0), &[left]);
     let new = Member { run: 2_000, address: address(8), ..member(2, State::Alive, 0) };
-    let outputs = datagram(&mut swim, START, &packet(new, Body::Gossip, &[]));
+    let outputs = hear_gossip(&mut swim, START, new, &[]);
     assert_eq!(changes(&outputs), [new]);
     assert_eq!(swim.member(MemberId(2)), Some(&new));
 }
@@ -257,8 +261,7 @@ fn newer_epoch_is_reported_once() {
         }));
     }
     assert_eq!(emitted, [(address(2), 6), (address(2), 9)]);
-    let ping = Body::Ping { target: MemberId(1), nonce: 5 };
-    let replies = sent(&datagram(&mut swim, START, &packet(sender, ping, &[])));
+    let replies = sent(&datagram(&mut swim, START, &packet(sender, PING, &[])));
     assert_eq!(replies[0].1.header.epoch, 5);
 }
 
@@ -284,14 +287,9 @@ fn impersonated_packet_is_ignored() {
     let earlier = Member { run: 1, address: address(3), ..member(1, State::Alive, 0) };
     let left = member(2, State::Left, 0);
     for claimed in [earlier, member(2, State::Alive, 0), left] {
-        for body in
-            [Body::Gossip, Body::Ack { nonce: 1 }, Body::Ping { target: MemberId(1), nonce: 1 }]
-        {
-            let bytes = packet(claimed, body, &[]);
-            swim.handle(
-                START,
-                Input::Datagram { from: address(3), sender: impostor, bytes: &bytes },
-            );
+        for body in [Body::Gossip, Body::Ack { nonce: 1 }, PING] {
+            let bytes = &packet(claimed, body, &[]);
+            swim.handle(START, Input::Datagram { from: address(3), sender: impostor, bytes });
         }
         let bytes = packet(claimed, Body::ExchangeRequest, &[]);
         swim.handle(START, Input::Exchange { sender: impostor, bytes: &bytes });
@@ -308,18 +306,16 @@ fn impersonated_packet_is_ignored() {
 fn leaving_node_announces_it_and_stops() {
     let mut swim = new_swim(Config::lan());
     let two = member(2, State::Alive, 0);
-    datagram(&mut swim, START, &packet(two, Body::Gossip, &[]));
+    hear_gossip(&mut swim, START, two, &[]);
     swim.handle(START, Input::Leave);
     let announcements = sent(&outputs(&mut swim));
     assert_eq!(announcements[0].1.header.sender, member(1, State::Left, 0));
-    let ping = Body::Ping { target: MemberId(1), nonce: 5 };
-    assert_eq!(datagram(&mut swim, START, &packet(two, ping, &[])), []);
+    assert_eq!(datagram(&mut swim, START, &packet(two, PING, &[])), []);
     swim.handle(START, Input::Join(&[address(3)]));
     assert_eq!(outputs(&mut swim), []);
     let mut rounds = 0;
     while let Some(at) = swim.poll_timeout() {
-        swim.handle(at, Input::Timeout);
-        outputs(&mut swim);
+        timeout(&mut swim, at);
         rounds += 1;
         assert!(rounds < 20, "the node stops sending");
     }
@@ -337,10 +333,9 @@ fn full_member_list_evicts_dead_members() {
     exchange(&mut swim, START, &flood(3..count + 1_003, State::Alive));
     assert_eq!(swim.members().count(), MEMBERS_MAX + 1);
     assert_eq!(swim.stats().refused_member_count, 1_001);
-    let left = packet(two, Body::Gossip, &[member(3, State::Left, 0)]);
-    datagram(&mut swim, START, &left);
+    hear_gossip(&mut swim, START, two, &[member(3, State::Left, 0)]);
     let late = member(count + 2_000, State::Alive, 0);
-    let outputs = datagram(&mut swim, START, &packet(late, Body::Gossip, &[]));
+    let outputs = hear_gossip(&mut swim, START, late, &[]);
     assert!(outputs.contains(&SwimOutput::Forgotten(MemberId(3))));
     assert_eq!(swim.member(late.id), Some(&late));
     assert_eq!(swim.members().count(), MEMBERS_MAX + 1);
@@ -349,12 +344,10 @@ fn full_member_list_evicts_dead_members() {
 #[test]
 fn paused_node_restarts_its_probes() {
     let mut swim = new_swim(Config::lan());
-    datagram(&mut swim, START, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
+    hear_gossip(&mut swim, START, member(2, State::Alive, 0), &[]);
     let now = swim.poll_timeout().unwrap();
-    swim.handle(now, Input::Timeout);
-    outputs(&mut swim);
-    swim.handle(now + SECOND * 30, Input::Timeout);
-    assert_eq!(changes(&outputs(&mut swim)), []);
+    timeout(&mut swim, now);
+    assert_eq!(changes(&timeout(&mut swim, now + SECOND * 30)), []);
     assert_eq!(swim.local_health(), 1);
     assert_eq!(swim.stats().pause_count, 1);
     assert_eq!(swim.stats().failed_probe_count, 0);

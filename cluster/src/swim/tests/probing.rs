@@ -20,8 +20,7 @@ fn await_packet(
 ) -> Vec<(SocketAddr, Packet)> {
     for _ in 0..1_000 {
         *now = swim.poll_timeout().unwrap().max(*now);
-        swim.handle(*now, Input::Timeout);
-        let sent = sent(&outputs(swim));
+        let sent = sent(&timeout(swim, *now));
         if sent.iter().any(|(_, it)| predicate(&it.body)) {
             return sent;
         }
@@ -116,8 +115,7 @@ fn indirect_probe_only_relays_the_ack() {
 #[test]
 fn refutation_is_disseminated() {
     let (mut swim, mut now) = with_members(4);
-    let gossip = packet(member(2, State::Alive, 0), Body::Gossip, &[member(1, State::Dead, 0)]);
-    datagram(&mut swim, now, &gossip);
+    hear_gossip(&mut swim, now, member(2, State::Alive, 0), &[member(1, State::Dead, 0)]);
     let gossip_packet = await_packet(&mut swim, &mut now, |it| *it == Body::Gossip);
     let claims: Vec<Member> = gossip_packet[0].1.claims.iter().map(|it| it.member).collect();
     assert_eq!(claims[0], member(1, State::Alive, 1));
@@ -127,7 +125,7 @@ fn refutation_is_disseminated() {
 fn stale_member_receives_correction() {
     let (mut swim, now) = with_members(3);
     let newer = Member { run: 2_000, ..member(2, State::Alive, 0) };
-    datagram(&mut swim, now, &packet(member(3, State::Alive, 0), Body::Gossip, &[newer]));
+    hear_gossip(&mut swim, now, member(3, State::Alive, 0), &[newer]);
     let outdated = packet(member(2, State::Alive, 7), Body::Gossip, &[]);
     let emitted = sent(&datagram(&mut swim, now, &outdated));
     assert_eq!((emitted.len(), emitted[0].1.claims[0].member), (1, newer));
@@ -137,13 +135,12 @@ fn stale_member_receives_correction() {
 fn suspicion_does_not_expire_during_pause() {
     let (mut swim, now) = with_members(2);
     let suspect = member(2, State::Suspect, 0);
-    datagram(&mut swim, now, &packet(member(3, State::Alive, 0), Body::Gossip, &[suspect]));
+    hear_gossip(&mut swim, now, member(3, State::Alive, 0), &[suspect]);
     let awake = now + SECOND * 30;
-    swim.handle(awake, Input::Timeout);
-    outputs(&mut swim);
+    timeout(&mut swim, awake);
     assert_eq!(swim.member(MemberId(2)), Some(&suspect));
     let refuted = member(2, State::Alive, 1);
-    datagram(&mut swim, awake, &packet(refuted, Body::Gossip, &[]));
+    hear_gossip(&mut swim, awake, refuted, &[]);
     assert_eq!(swim.member(MemberId(2)), Some(&refuted));
 }
 
@@ -153,7 +150,7 @@ fn revived_member_is_asked_for_an_exchange() {
     // A member that was just heard over its link is not declared dead.
     now = now + Config::lan().probe_interval;
     let dead = member(2, State::Dead, 0);
-    datagram(&mut swim, now, &packet(member(3, State::Left, 0), Body::Gossip, &[dead]));
+    hear_gossip(&mut swim, now, member(3, State::Left, 0), &[dead]);
     assert_eq!(swim.member(MemberId(2)), Some(&dead));
     let dead_probe = await_packet(&mut swim, &mut now, is_ping);
     let Body::Ping { nonce, .. } = dead_probe[0].1.body else { panic!("expected a ping") };
@@ -182,8 +179,7 @@ fn link_activity_prevents_death() {
         let end = now + time;
         while let Some(at) = swim.poll_timeout().filter(|at| *at <= end) {
             now = at.max(now);
-            swim.handle(now, Input::Timeout);
-            outputs(swim);
+            timeout(swim, now);
             if is_link_active {
                 swim.handle(now, Input::LinkActivity(MemberId(2)));
                 outputs(swim);
@@ -192,7 +188,7 @@ fn link_activity_prevents_death() {
         now
     };
     let at = run(&mut swim, SECOND * 20, true);
-    datagram(&mut swim, at, &packet(member(3, State::Alive, 1), Body::Gossip, &[dead]));
+    hear_gossip(&mut swim, at, member(3, State::Alive, 1), &[dead]);
     let state = |swim: &Swim| swim.member(MemberId(2)).map(|it| it.state);
     assert_eq!(state(&swim), Some(State::Suspect));
     run(&mut swim, SECOND * 20, true);

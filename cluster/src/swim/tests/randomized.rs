@@ -12,7 +12,7 @@ proptest! {
     #[test]
     fn invalid_packet_changes_nothing(bytes: Vec<u8>) {
         let mut swim = new_swim(Config::lan());
-        datagram(&mut swim, START, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
+        hear_gossip(&mut swim, START, member(2, State::Alive, 0), &[]);
         let before = observable_state(&swim);
         prop_assert_eq!(datagram(&mut swim, START, &bytes), []);
         prop_assert_eq!(exchange(&mut swim, START, &bytes), []);
@@ -45,8 +45,7 @@ proptest! {
             bytes[at] = byte;
             datagram(&mut swim, now, &bytes);
             now = swim.poll_timeout().map_or(now, |it| it.max(now));
-            swim.handle(now, Input::Timeout);
-            outputs(&mut swim);
+            timeout(&mut swim, now);
         }
     }
 }

@@ -81,15 +81,12 @@ impl DurableState {
     }
 }
 
-/// Returns the token secret from a node's persisted state, or `None` if the state has no topology.
-#[must_use]
+/// Returns the token secret from a persisted state, or `None` if it is corrupt or has no topology.
 pub fn persisted_token_secret(durable: &[u8]) -> Option<[u8; 16]> {
     Some(DurableState::decode(durable).ok()?.current?.token_secret)
 }
 
-/// Returns the cluster's protocol version from a node's persisted state, or `None` if the state has
-/// no topology.
-#[must_use]
+/// Like [`persisted_token_secret`], for the cluster's protocol version.
 pub fn persisted_version(durable: &[u8]) -> Option<u16> {
     Some(DurableState::decode(durable).ok()?.current?.version)
 }

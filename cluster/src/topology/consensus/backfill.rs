@@ -1,5 +1,5 @@
-//! Batches backfill reports. Every change is a new epoch for all nodes, so one member proposes the
-//! reports of all members together.
+//! Proposes the reports of anti-entropy: completed garbage collection rounds and backfills. Every
+//! change is a new epoch for all nodes, so one member proposes all backfill reports together.
 //!
 //! A member that has backfilled slots reports them to one voter, which all members choose in the
 //! same way. It also queues the report as its own change request, and proposes it itself if that
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::proposer::ChangeOptions;
 use super::{Consensus, Request};
-use crate::model::NodeId;
+use crate::model::{NodeId, Timestamp};
 use crate::time::Instant;
 use crate::topology::Change;
 use crate::topology::slots::{BACKFILL_COUNT_MAX, Backfill};
@@ -24,12 +24,27 @@ pub(super) const BATCH_DELAY: Duration = Duration::from_millis(100);
 const BATCH_DELAY_FACTOR_MAX: usize = 16;
 
 impl Consensus {
+    /// Proposes that this node has completed anti-entropy in a garbage collection round.
+    pub(super) fn on_gc_report(&mut self, now: Instant, round: u64, floor: Timestamp) {
+        let change = Change::GcReport { id: self.local.member.id, round, floor: floor.0 };
+        let is_recorded = self.current().is_none_or(|it| it.apply(&change) == Ok(None));
+        let is_queued = self.queue.iter().any(|request| match request.change {
+            Change::GcReport { round: queued_round, .. } => queued_round == round,
+            _ => false,
+        });
+        if !is_recorded && !is_queued {
+            self.enqueue(now, ChangeOptions::default(), change);
+        }
+    }
+
     /// Reports slots that this node has backfilled, so that the members can agree to complete their
     /// migration.
     pub(super) fn on_backfilled(&mut self, now: Instant, ranges: Vec<Backfill>) {
         let local = self.local.member.id;
         let reports = self.batch_reports(now, ranges.into_iter().map(|it| (local, it)).collect());
-        if let Some(to) = self.batching_voter().filter(|_| !reports.is_empty()) {
+        if !reports.is_empty()
+            && let Some(to) = self.batching_voter()
+        {
             self.send(to, Request::Backfilled(reports));
         }
     }
@@ -62,6 +77,7 @@ impl Consensus {
                 remaining = &remaining[count..];
             }
         }
+        // Read before enqueuing, which would schedule the proposal without the batch delay.
         let is_unscheduled = is_idle && self.retry_at.is_none();
         if !remaining.is_empty() {
             self.enqueue(now, ChangeOptions::default(), Change::Backfilled(remaining.to_vec()));

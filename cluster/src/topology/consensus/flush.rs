@@ -34,11 +34,11 @@ impl Consensus {
     ) {
         let epoch = Epoch(self.stamp.epoch);
         for request in requests {
-            match cutoff.filter(|_| request.tag.is_some()) {
-                Some(cutoff) => {
+            match cutoff {
+                Some(cutoff) if request.tag.is_some() => {
                     self.flushes.push(PendingFlush { request, epoch, cutoff, check_at: now });
                 }
-                None => self.finish_request(&request, Ok(epoch)),
+                _ => self.finish_request(&request, Ok(epoch)),
             }
         }
         self.complete_flushes(now);
@@ -64,7 +64,7 @@ impl Consensus {
                 self.finish_request(&flush.request, Ok(flush.epoch));
             } else if remaining > CHANGE_TIMEOUT + drift_max * 3 {
                 // A clock is off by more than the drift limit. Fail instead of waiting, possibly
-                // for hours.
+                // for hours. The flush has taken effect, so it must not be reported as refused.
                 let request = ChangeRequest { has_sent_accept: true, ..flush.request };
                 self.finish_request(&request, Err(Refusal::ClocksApart));
             } else {
@@ -82,7 +82,7 @@ impl Proposal {
         // A member that has promised accepts no writes until its clock has passed the other
         // members' clocks at the time of the promise.
         let are_all_frozen =
-            !self.has_promise_timed_out && self.drift_max + PROPOSAL_TIMEOUT <= FREEZE_TIME;
+            !self.has_promise_timed_out && self.context.drift_max + PROPOSAL_TIMEOUT <= FREEZE_TIME;
         let is_pending = self.change.is_flush() && !are_all_frozen;
         is_pending.then_some(Timestamp(self.value.flush_timestamp))
     }

@@ -118,6 +118,7 @@ impl Observed {
     }
 
     pub(crate) fn response(&self, source: &mut Source<'_>) -> Response {
+        const REFUSALS: [Refusal; 3] = [Refusal::HoldsOwnData, Refusal::Full, Refusal::Busy];
         match source.below(8) {
             0 => Response::Update(self.update(source)),
             7 => Response::Lagging(self.stamp(source)),
@@ -130,11 +131,7 @@ impl Observed {
             3 => Response::Accepted { voter: member(source).id, ballot: self.ballot(source) },
             4 => Response::Nack(self.ballot(source)),
             5 => Response::Pending,
-            _ => Response::Rejected(source.pick(&[
-                Refusal::HoldsOwnData,
-                Refusal::Full,
-                Refusal::Busy,
-            ])),
+            _ => Response::Rejected(source.pick(&REFUSALS)),
         }
     }
 }
@@ -182,15 +179,11 @@ fn member(source: &mut Source<'_>) -> Member {
 pub(crate) fn local_config(source: &mut Source<'_>) -> LocalConfig {
     let number = 1 + u16::from(source.byte() % 4);
     let seeds = (1..=u16::from(source.byte() % 4)).map(|it| valid_member(it).address).collect();
-    let forming = source.pick(&[
-        BootstrapMode::Immediately,
-        BootstrapMode::AfterListening,
-        BootstrapMode::Never,
-    ]);
+    let modes = [BootstrapMode::Immediately, BootstrapMode::AfterListening, BootstrapMode::Never];
     LocalConfig {
         member: valid_member(number),
         seeds,
-        bootstrap: forming,
+        bootstrap: source.pick(&modes),
         replica_count: 3,
         acks_min: 0,
         token_secret: [7; 16],
@@ -339,16 +332,14 @@ impl Harness {
     }
 }
 
-fn run_arbitrary_inputs(source: &mut Source<'_>) {
-    let mut harness = Harness::new(source);
-    while !source.is_empty() {
-        harness.step(source);
-    }
-}
-
 #[test]
 fn fuzz_consensus_survives_arbitrary_input() {
-    fuzz::run!(2_000, 1_500, run_arbitrary_inputs);
+    fuzz::run!(2_000, 1_500, |source| {
+        let mut harness = Harness::new(source);
+        while !source.is_empty() {
+            harness.step(source);
+        }
+    });
 }
 
 #[test]

@@ -1,19 +1,19 @@
-//! Joining a cluster: the joining node's requests and the members' replies.
+//! Joining or bootstrapping a cluster: the new node's requests, the members' replies, and the
+//! addresses at which nodes are reached until the topology has them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::proposer::ChangeOptions;
 use super::request::{Request, Response};
 use super::update::{Stamp, TopologyUpdate};
 use super::{
-    Consensus, ConsensusOutput, LISTEN_INTERVAL_COUNT, LISTEN_TIME, LocalConfig, PendingFetch,
-    REQUEST_INTERVAL, ReplyTo,
+    Consensus, ConsensusOutput, LISTEN_INTERVAL_COUNT, LISTEN_TIME, LocalConfig, REQUEST_INTERVAL,
+    ReplyTo,
 };
-use crate::model::{MemberId, Timestamp};
+use crate::model::MemberId;
 use crate::state::Survey;
 use crate::time::Instant;
-use crate::topology::{Change, Epoch, Member, Refusal, Topology, placeholder_address};
+use crate::topology::{Change, Member, Refusal, Topology, placeholder_address};
 use crate::wire::VERSION_LOSS;
 
 /// What a node states about itself in a [`Request::Join`].
@@ -26,7 +26,6 @@ pub(super) struct JoinClaim<'a> {
 
 impl Consensus {
     /// Returns true if the topology does not contain this node's current description.
-    #[must_use]
     pub fn must_join(&self) -> bool {
         let Some(current) = &self.durable.current else { return true };
         let local = &self.local.member;
@@ -48,6 +47,7 @@ impl Consensus {
     /// Returns the change needed to free an address that the topology still assigns to another
     /// member that has moved. That member later announces its new address itself.
     fn release_address(&self, current: &Topology, joiner: &Member) -> Option<Change> {
+        // Only an existing member may take over an address.
         current.member(joiner.id())?;
         let has_address = |it: &&Member| it.id != joiner.id && it.address == joiner.address;
         let occupant = current.members.iter().find(has_address)?;
@@ -61,19 +61,6 @@ impl Consensus {
     pub fn on_data_loss_suspected(&mut self, now: Instant, store: u64) {
         self.local.member.store = store;
         self.join_at = Some(now);
-    }
-
-    /// Proposes that this node has completed anti-entropy in a garbage collection round.
-    pub(super) fn on_gc_report(&mut self, now: Instant, round: u64, floor: Timestamp) {
-        let change = Change::GcReport { id: self.local.member.id, round, floor: floor.0 };
-        let is_recorded = self.current().is_none_or(|it| it.apply(&change) == Ok(None));
-        let is_queued = self.queue.iter().any(|request| match request.change {
-            Change::GcReport { round: queued_round, .. } => queued_round == round,
-            _ => false,
-        });
-        if !is_recorded && !is_queued {
-            self.enqueue(now, ChangeOptions::default(), change);
-        }
     }
 
     /// Returns true if this node is known to hold no data.
@@ -90,16 +77,6 @@ impl Consensus {
     pub(super) fn on_local_survey(&mut self, now: Instant, survey: Survey) {
         self.local_survey = Some(survey);
         self.join_at = self.must_join().then_some(now);
-    }
-
-    /// Requests the newer topology from the node that reported it.
-    pub(super) fn on_newer_epoch(&mut self, now: Instant, from: SocketAddr, epoch: Epoch) {
-        if epoch.0 < self.durable.next_epoch() {
-            return;
-        }
-        self.on_cluster_seen(from);
-        self.fetch = Some(PendingFetch { from, epoch, retry_at: now + REQUEST_INTERVAL });
-        self.send(from, Request::Fetch(self.stamp));
     }
 
     /// Records that a cluster with this name exists, which prevents this node from bootstrapping
@@ -162,27 +139,6 @@ impl Consensus {
         self.join_at = Some(now + REQUEST_INTERVAL);
     }
 
-    /// Retries the request for a newer topology until it arrives. It goes round-robin to the node
-    /// that reported it, all members, and all other known nodes, which may have joined since. The
-    /// retries are needed because an epoch is reported only once.
-    pub(super) fn fetch_newer(&mut self, now: Instant) {
-        let Some(PendingFetch { from, epoch, .. }) = self.fetch.take() else { return };
-        if epoch.0 < self.durable.next_epoch() {
-            return;
-        }
-        let members = self.durable.current.iter().flat_map(|current| &current.members);
-        let known = members
-            .map(|member| self.address_of(member))
-            .chain(self.address_overrides.values().copied());
-        let mut candidates: Vec<SocketAddr> = std::iter::once(from).chain(known).collect();
-        candidates.retain(|address| *address != self.local.member.address);
-        if let Some(address) = candidates.get(self.fetch_count % candidates.len().max(1)) {
-            self.send(*address, Request::Fetch(self.stamp));
-        }
-        self.fetch_count += 1;
-        self.fetch = Some(PendingFetch { from, epoch, retry_at: now + REQUEST_INTERVAL });
-    }
-
     /// Validates a join request, queues the change that admits the node, and returns the reply.
     pub(super) fn on_join(
         &mut self,
@@ -223,10 +179,10 @@ impl Consensus {
             Ok(_) if has_foreign_data => Refusal::HoldsOwnData,
             Ok(_) => {
                 self.enqueue_once(now, change);
-                return self
-                    .join_refusals
-                    .remove(&id)
-                    .map_or(Response::Pending, Response::Rejected);
+                let Some(earlier) = self.join_refusals.remove(&id) else {
+                    return Response::Pending;
+                };
+                earlier
             }
         };
         Response::Rejected(refusal)

@@ -1,11 +1,44 @@
-//! The Paxos learner: installs chosen topologies, and computes the updates that other nodes lack.
+//! The Paxos learner: fetches and installs chosen topologies, and computes other nodes' updates.
 
+use std::net::SocketAddr;
+
+use super::request::Request;
 use super::update::{self, Stamp, Step, TopologyUpdate};
-use super::{ChangeRequest, Consensus, ConsensusOutput, REQUEST_INTERVAL};
+use super::{ChangeRequest, Consensus, ConsensusOutput, PendingFetch, REQUEST_INTERVAL};
 use crate::time::Instant;
-use crate::topology::Topology;
+use crate::topology::{Epoch, Topology};
 
 impl Consensus {
+    /// Requests the newer topology from the node that reported it.
+    pub(super) fn on_newer_epoch(&mut self, now: Instant, from: SocketAddr, epoch: Epoch) {
+        if epoch.0 < self.durable.next_epoch() {
+            return;
+        }
+        self.on_cluster_seen(from);
+        self.fetch = Some(PendingFetch { from, epoch, retry_at: now + REQUEST_INTERVAL });
+        self.send(from, Request::Fetch(self.stamp));
+    }
+
+    /// Retries the request for a newer topology until it arrives. It goes round-robin to the node
+    /// that reported it, all members, and all other known nodes, which may have joined since. The
+    /// retries are needed because an epoch is reported only once.
+    pub(super) fn fetch_newer(&mut self, now: Instant) {
+        let Some(PendingFetch { from, epoch, .. }) = self.fetch.take() else { return };
+        if epoch.0 < self.durable.next_epoch() {
+            return;
+        }
+        let members = self.durable.current.iter().flat_map(|current| &current.members);
+        let mut candidates = vec![from];
+        candidates.extend(members.map(|member| self.address_of(member)));
+        candidates.extend(self.address_overrides.values());
+        candidates.retain(|address| *address != self.local.member.address);
+        if let Some(address) = candidates.get(self.fetch_count % candidates.len().max(1)) {
+            self.send(*address, Request::Fetch(self.stamp));
+        }
+        self.fetch_count += 1;
+        self.fetch = Some(PendingFetch { from, epoch, retry_at: now + REQUEST_INTERVAL });
+    }
+
     /// Returns the update that brings a node from topology `known` to the latest one.
     pub(super) fn update_since(&self, known: Stamp) -> TopologyUpdate {
         if known == self.stamp {
@@ -37,19 +70,29 @@ impl Consensus {
         }
         let current = self.durable.current.as_ref().ok_or(Stamp::NONE)?;
         let applied_count = self.stamp.epoch.checked_sub(base.epoch).ok_or(self.stamp)?;
-        let changes = usize::try_from(applied_count)
-            .ok()
-            .and_then(|applied_count| changes.get(applied_count..));
+        let changes = usize::try_from(applied_count).ok().and_then(|count| changes.get(count..));
         let changes = changes.expect("a valid update has one change per epoch");
         let (topology, stamp, steps) =
             update::apply_changes(current, self.stamp, changes).ok_or(Stamp::NONE)?;
         if stamp != latest {
+            // The replay diverged from the sender's topology, so ask for a snapshot.
             return Err(Stamp::NONE);
         }
-        if self.learn(now, &topology, stamp, Some(&steps)) {
+        self.learn_steps(now, &topology, stamp, steps);
+        Ok(())
+    }
+
+    /// Learns the topology that `steps` lead to, and retains them for lagging nodes.
+    pub(super) fn learn_steps(
+        &mut self,
+        now: Instant,
+        topology: &Topology,
+        stamp: Stamp,
+        steps: Vec<Step>,
+    ) {
+        if self.learn(now, topology, stamp, Some(&steps)) {
             self.history.extend(steps);
         }
-        Ok(())
     }
 
     /// Learns a chosen topology. `steps` are the changes since the previous one, if known. Returns
@@ -62,6 +105,7 @@ impl Consensus {
         steps: Option<&[Step]>,
     ) -> bool {
         self.on_cluster_seen(topology.members[0].address);
+        // A joining node must not bring data into the cluster.
         if self.current().is_none() && !self.is_member(topology) && !self.is_empty_joiner() {
             return false;
         }
@@ -89,13 +133,19 @@ impl Consensus {
         }
         self.join_at = self.must_join().then_some(now + REQUEST_INTERVAL);
         let has_flushed = previous.is_some_and(|it| it.flush_cutoff() < topology.flush_cutoff());
+        self.revise_queue(topology, steps, has_flushed);
+        self.retry_at = (!self.queue.is_empty()).then(|| now + self.proposal_delay());
+        true
+    }
+
+    /// Completes or drops the queued change requests that a newly learned topology settles.
+    fn revise_queue(&mut self, topology: &Topology, steps: Option<&[Step]>, has_flushed: bool) {
         // A stale change request must not readmit a node that has joined and left in the meantime.
         // A node that still wants to join repeats its request.
         let is_stale = |request: &ChangeRequest| {
-            let id = request.change.joiner().filter(|_| request.tag.is_none());
-            let was_admitted =
-                |steps: &[Step]| steps.iter().any(|(_, change)| change.joiner() == id);
-            id.is_some() && steps.is_none_or(was_admitted)
+            let joiner = request.change.joiner();
+            let was_admitted = |steps: &[Step]| steps.iter().any(|it| it.change.joiner() == joiner);
+            joiner.is_some() && request.tag.is_none() && steps.is_none_or(was_admitted)
         };
         self.queue.retain(|it| !is_stale(it));
         for mut request in std::mem::take(&mut self.queue) {
@@ -109,7 +159,5 @@ impl Consensus {
                 Err(refusal) => self.finish_request(&request, Err(refusal)),
             }
         }
-        self.retry_at = (!self.queue.is_empty()).then(|| now + self.proposal_delay());
-        true
     }
 }

@@ -11,13 +11,14 @@ use super::update::{Stamp, TopologyUpdate};
 use super::{Consensus, ConsensusOutput, REQUEST_INTERVAL, Request};
 use crate::time::Instant;
 use crate::topology::Topology;
+use crate::topology::replica_set::majority;
 
 impl Consensus {
     /// Handles the first topology that no longer contains this node.
     pub(super) fn on_removed(&mut self, now: Instant, before: &Topology, after: &Topology) {
         self.has_left = true;
         let remaining = before.voters().filter(|node| after.by_node(*node).is_some());
-        let must_announce = remaining.count() * 2 <= before.voters().count();
+        let must_announce = remaining.count() < majority(before.voters().count());
         // No member replies to the owner of a revoked key.
         if must_announce && !after.revoked.contains(&self.local.member.key) {
             self.announce_departure_at = Some(now);

@@ -102,6 +102,9 @@ const PROMISE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Each of that proposer's two phases may wait for an unreachable member. Without the backoff,
 /// dueling proposers that all try to complete an accepted change would preempt each other forever.
 const PROPOSER_BACKOFF: Duration = PROMISE_TIMEOUT.saturating_mul(2);
+/// Time after which an acceptor proposes to complete a change that it has accepted, unless another
+/// member has done so. Random jitter adds up to as much again.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 /// Time for which a change request is retried.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval between join requests, and between requests for a newer topology.
@@ -132,10 +135,6 @@ pub struct LocalConfig {
     /// Maximum clock offset between two members.
     pub drift_max: Duration,
 }
-
-/// Time after which an acceptor proposes to complete a change that it has accepted, unless another
-/// member has done so. Random jitter adds up to as much again.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 
 /// A queued change, which is proposed until it is chosen, refused or timed out.
 struct ChangeRequest {
@@ -182,8 +181,8 @@ pub struct Consensus {
     /// This node's next ballot must have a higher timestamp than this.
     ballot_min: u64,
     wall: WallTime,
-    /// The proposal in flight, with its deadline.
-    proposal: Option<(Proposal, Instant)>,
+    /// The proposal in flight.
+    proposal: Option<Proposal>,
     /// Time at which to stop waiting for promises beyond a majority.
     promise_deadline: Option<Instant>,
     queue: VecDeque<ChangeRequest>,
@@ -289,13 +288,11 @@ impl Consensus {
     }
 
     /// Returns the local node's description.
-    #[must_use]
     pub const fn local(&self) -> &LocalConfig {
         &self.local
     }
 
     /// Returns the latest chosen topology.
-    #[must_use]
     pub fn current(&self) -> Option<&Topology> {
         self.durable.current.as_ref()
     }
@@ -306,13 +303,11 @@ impl Consensus {
     }
 
     /// Returns true while the node must not accept writes.
-    #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.freeze.is_some()
     }
 
     /// Returns true while this node listens for an existing cluster before bootstrapping one.
-    #[must_use]
     pub fn is_listening(&self) -> bool {
         self.listening.is_some()
     }
@@ -355,13 +350,12 @@ impl Consensus {
 
     /// Returns the time at which to call `handle(now, Input::Timeout)` if no other event occurs
     /// first.
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let deadlines = [
-            self.proposal.as_ref().map(|(_, deadline)| *deadline),
+            self.proposal.as_ref().map(|proposal| proposal.context.deadline),
             self.promise_deadline,
             // The next proposal waits for the current one to complete.
-            self.retry_at.filter(|_| self.proposal.is_none()),
+            if self.proposal.is_none() { self.retry_at } else { None },
             self.freeze.map(|freeze| freeze.expires_at),
             self.join_at,
             self.fetch.map(|fetch| fetch.retry_at),
@@ -388,23 +382,7 @@ impl Consensus {
                 if let Some(response) = self.sync_to_base(now, &update, base) {
                     return self.respond(reply_to, response);
                 }
-                if ballot <= self.durable.vote.promised {
-                    return self.nack(reply_to);
-                }
-                self.back_off(now, ballot);
-                if !must_freeze {
-                    return self.promise(reply_to, ballot, 0);
-                }
-                self.start_freeze(now);
-                self.pending_prepares.insert(reply_to, (base, ballot));
-                self.outputs.push_back(ConsensusOutput::Survey(reply_to));
-                if self.pending_prepares.len() > PREPARE_COUNT_MAX {
-                    // Its survey may have been lost. A proposer that still needs the promise
-                    // retries.
-                    let (oldest, _) =
-                        self.pending_prepares.pop_first().expect("a prepare is waiting");
-                    self.nack(oldest);
-                }
+                self.on_prepare(now, reply_to, ballot, must_freeze);
             }
             Request::Accept { update, base, ballot, change } => {
                 if let Some(response) = self.sync_to_base(now, &update, base) {
@@ -436,6 +414,25 @@ impl Consensus {
             Some(Response::Lagging(self.stamp))
         } else {
             Some(Response::Update(self.update_since(base)))
+        }
+    }
+
+    /// Handles a prepare request whose base is this node's latest topology.
+    fn on_prepare(&mut self, now: Instant, reply_to: ReplyTo, ballot: Ballot, must_freeze: bool) {
+        if ballot <= self.durable.vote.promised {
+            return self.nack(reply_to);
+        }
+        self.back_off(now, ballot);
+        if !must_freeze {
+            return self.promise(reply_to, ballot, 0);
+        }
+        self.start_freeze(now);
+        self.pending_prepares.insert(reply_to, (self.stamp, ballot));
+        self.outputs.push_back(ConsensusOutput::Survey(reply_to));
+        if self.pending_prepares.len() > PREPARE_COUNT_MAX {
+            // Its survey may have been lost. A proposer that still needs the promise retries.
+            let (oldest, _) = self.pending_prepares.pop_first().expect("a prepare is waiting");
+            self.nack(oldest);
         }
     }
 
@@ -498,18 +495,18 @@ impl Consensus {
     /// Phase 1b. `latest` is the surveyed clock timestamp, or 0 without a survey.
     fn promise(&mut self, reply_to: ReplyTo, ballot: Ballot, latest: u64) {
         let accepted = self.durable.vote.accepted.clone();
-        assert!(self.durable.vote.promise(ballot), "the ballot is above the promise");
+        let has_promised = self.durable.vote.promise(ballot);
+        assert!(has_promised, "the ballot is above the promise");
         self.persist();
         let voter = self.local.member.id;
         self.respond(reply_to, Response::Promised { voter, ballot, accepted, latest });
     }
 
     fn on_response(&mut self, now: Instant, from: SocketAddr, response: Response) {
-        if !matches!(
-            response,
-            Response::Update(TopologyUpdate::UpToDate) | Response::Lagging(Stamp::NONE)
-        ) {
-            self.on_cluster_seen(from);
+        match response {
+            // A node without a cluster sends these too.
+            Response::Update(TopologyUpdate::UpToDate) | Response::Lagging(Stamp::NONE) => {}
+            _ => self.on_cluster_seen(from),
         }
         match response {
             Response::Update(TopologyUpdate::Snapshot(topology)) if self.is_foreign(&topology) => {
@@ -536,7 +533,7 @@ impl Consensus {
             }
             Response::Nack(ballot) => {
                 self.ballot_min = self.ballot_min.max(ballot.timestamp);
-                if self.proposal.as_ref().is_some_and(|(proposal, _)| proposal.ballot < ballot) {
+                if self.proposal.as_ref().is_some_and(|it| it.context.ballot < ballot) {
                     self.abort_proposal(now, Refusal::Busy);
                     self.back_off(now, ballot);
                 }
@@ -562,7 +559,7 @@ impl Consensus {
         if self.promise_deadline.is_some_and(|at| at <= now) {
             self.on_promise_timeout(now);
         }
-        if self.proposal.as_ref().is_some_and(|(_, deadline)| *deadline <= now) {
+        if self.proposal.as_ref().is_some_and(|proposal| proposal.context.deadline <= now) {
             self.abort_proposal(now, Refusal::NoMajority);
         }
         if self.freeze.is_some_and(|freeze| freeze.expires_at <= now) {
@@ -616,15 +613,12 @@ impl Consensus {
 
     fn assert_invariants(&self) {
         assert!(!self.is_listening() || self.current().is_none(), "a cluster is bootstrapped once");
-        if let Some((proposal, _)) = &self.proposal {
+        if let Some(proposal) = &self.proposal {
             assert_eq!(proposal.base.epoch + 1, self.durable.next_epoch());
         }
         assert!(self.queue.len() <= QUEUE_LEN_MAX);
         assert!(self.pending_prepares.len() <= PREPARE_COUNT_MAX);
-        assert!(
-            self.pending_prepares.is_empty() || self.freeze.is_some(),
-            "a surveyed node is frozen"
-        );
+        assert!(self.pending_prepares.is_empty() || self.is_frozen(), "a surveyed node is frozen");
     }
 }
 

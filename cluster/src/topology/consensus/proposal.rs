@@ -18,6 +18,8 @@ use super::acceptor::Ballot;
 use super::request::Request;
 use super::update::{Stamp, TopologyUpdate};
 use crate::model::{NodeId, Timestamp};
+use crate::time::Instant;
+use crate::topology::replica_set::majority;
 use crate::topology::{Change, FLUSH_TIMESTAMP_MAX, Member, Topology};
 
 /// The state of a proposal after an event, which determines the caller's next step.
@@ -41,27 +43,34 @@ pub(super) struct Promise {
     pub(super) latest: u64,
 }
 
+/// The parameters of a proposal, which are fixed when it starts.
+#[derive(Default)]
+pub(super) struct ProposalContext {
+    pub(super) base_stamp: Stamp,
+    pub(super) ballot: Ballot,
+    pub(super) started_at: Timestamp,
+    pub(super) deadline: Instant,
+    /// Maximum clock offset between two members.
+    pub(super) drift_max: Duration,
+    /// Number of queued change requests, of which the first is proposed. Without any, the proposal
+    /// only completes an accepted change.
+    pub(super) queue_len: usize,
+    /// True if members must freeze writes and report their clocks, as a flush requires.
+    pub(super) must_freeze: bool,
+}
+
 /// The proposer's state for one ballot.
 pub(super) struct Proposal {
     pub(super) base: Topology,
-    base_stamp: Stamp,
-    pub(super) ballot: Ballot,
+    pub(super) context: ProposalContext,
     pub(super) change: Change,
     /// The topology after the change.
     pub(super) value: Topology,
-    /// True if members must freeze writes and report their clocks, as a flush requires.
-    pub(super) must_freeze: bool,
-    /// True while the value is this proposer's own change, not one adopted from a promise.
+    /// True if the change is the first queued request, not a no-op or one adopted from a promise.
     pub(super) is_original: bool,
-    /// Wall clock at the start of the proposal, as a timestamp.
-    pub(super) started_at: u64,
-    /// Maximum clock offset between two members.
-    pub(super) drift_max: Duration,
     /// True if phase 1 ended without all promises, so the flush must cover the clocks of
     /// unreachable members.
     pub(super) has_promise_timed_out: bool,
-    /// Number of change requests queued when the proposal started, including the proposed one.
-    pub(super) queue_len: usize,
     promises: BTreeMap<NodeId, Promise>,
     accepted_by: Vec<NodeId>,
     is_accepting: bool,
@@ -71,24 +80,18 @@ impl Proposal {
     /// Creates a proposal for the change from `base` to `value`.
     pub(super) fn new(
         base: Topology,
-        stamp: Stamp,
         change: Change,
         value: Topology,
-        ballot: Ballot,
+        context: ProposalContext,
     ) -> Self {
         assert_eq!(value.epoch, base.epoch + 1);
         Self {
             base,
-            base_stamp: stamp,
-            ballot,
-            must_freeze: change.is_flush(),
             change,
             value,
-            is_original: true,
-            started_at: 0,
-            drift_max: Duration::ZERO,
+            is_original: context.queue_len > 0,
+            context,
             has_promise_timed_out: false,
-            queue_len: 1,
             promises: BTreeMap::new(),
             accepted_by: Vec::new(),
             is_accepting: false,
@@ -97,34 +100,33 @@ impl Proposal {
 
     /// Returns the request for the current phase, with `update` attached for a lagging receiver.
     pub(super) fn request(&self, update: TopologyUpdate) -> Request {
-        let (base, ballot) = (self.base_stamp, self.ballot);
+        let ProposalContext { base_stamp: base, ballot, must_freeze, .. } = self.context;
         if self.is_accepting {
             Request::Accept { update, base, ballot, change: self.change.clone() }
         } else {
-            Request::Prepare { update, base, ballot, must_freeze: self.must_freeze }
+            Request::Prepare { update, base, ballot, must_freeze }
         }
     }
 
-    /// Returns the receivers of the current phase's request. The flag is true for nodes that are
-    /// not members yet.
-    pub(super) fn receivers(&self) -> impl Iterator<Item = (&Member, bool)> {
+    /// Returns the receivers of the current phase's request, which may include a joining node.
+    pub(super) fn receivers(&self) -> impl Iterator<Item = &Member> {
         self.targets().into_iter().map(|node| {
-            let known = self.base.by_node(node);
-            let member = self.value.by_node(node).or(known).expect("targets are members");
-            (member, known.is_none())
+            let member = self.value.by_node(node).or_else(|| self.base.by_node(node));
+            member.expect("targets are members")
         })
     }
 
     /// Replaces the proposed change. Returns false if it does not apply to the base.
     fn set_change(&mut self, change: Change) -> bool {
         let Ok(Some(value)) = self.base.apply(&change) else { return false };
-        (self.change, self.value) = (change, value);
+        self.change = change;
+        self.value = value;
         true
     }
 
     /// Returns the nodes that the current phase is sent to.
     fn targets(&self) -> Vec<NodeId> {
-        let mut targets: Vec<NodeId> = if self.must_freeze && !self.is_accepting {
+        let mut targets: Vec<NodeId> = if self.awaits_extra_promises() {
             self.base.members.iter().map(Member::node).collect()
         } else {
             self.base.voters().collect()
@@ -148,7 +150,8 @@ impl Proposal {
         self.promises.insert(from, Promise { accepted, ..promise });
         let has_promised = |node: &NodeId| self.promises.contains_key(node);
         let all_promised = self.base.members.iter().all(|it| has_promised(&it.node()));
-        if !is_majority(self.base.voters(), has_promised) || (self.must_freeze && !all_promised) {
+        let awaits_member = self.context.must_freeze && !all_promised;
+        if awaits_member || !is_majority(self.base.voters(), has_promised) {
             return Progress::Pending;
         }
         self.select_value()
@@ -166,7 +169,7 @@ impl Proposal {
         if !self.awaits_extra_promises() || !is_majority(self.base.voters(), has_promised) {
             return Progress::Pending;
         }
-        let drift_bound = Timestamp(self.started_at).wall() + self.drift_max;
+        let drift_bound = self.context.started_at.wall() + self.context.drift_max;
         let cutoff_bound = Timestamp(self.base.flush_timestamp).wall() + PROMISE_TIMEOUT;
         let clock_bound = Timestamp::from_wall(drift_bound.max(cutoff_bound)).0;
         self.has_promise_timed_out = true;
@@ -176,7 +179,7 @@ impl Proposal {
 
     /// Returns true while the proposal waits for more promises than a majority.
     pub(super) fn awaits_extra_promises(&self) -> bool {
-        self.must_freeze && !self.is_accepting
+        self.context.must_freeze && !self.is_accepting
     }
 
     /// Selects the value for phase 2 from the promises.
@@ -184,7 +187,7 @@ impl Proposal {
         let accepted = self.promises.values().filter_map(|it| it.accepted.as_ref());
         let highest = accepted.max_by_key(|(ballot, _)| *ballot);
         if let Some((_, highest)) = highest.filter(|(_, highest)| self.may_be_chosen(highest)) {
-            if highest.is_flush() && !self.must_freeze {
+            if highest.is_flush() && !self.context.must_freeze {
                 return Progress::MustFreeze;
             }
             let highest = highest.clone();
@@ -240,12 +243,8 @@ impl Proposal {
 }
 
 fn is_majority(voters: impl Iterator<Item = NodeId>, has_voted: impl Fn(&NodeId) -> bool) -> bool {
-    let (mut count, mut vote_count) = (0, 0);
-    for voter in voters {
-        count += 1;
-        vote_count += usize::from(has_voted(&voter));
-    }
-    vote_count * 2 > count
+    let voters: Vec<NodeId> = voters.collect();
+    voters.iter().copied().filter(has_voted).count() >= majority(voters.len())
 }
 
 #[cfg(test)]
@@ -255,15 +254,14 @@ mod tests {
     use crate::time::WallTime;
     use crate::topology::tests::{member, topology};
 
-    const BALLOT: Ballot = Ballot { timestamp: 9, proposer: 1 };
-
     fn empty_promise() -> Promise {
         Promise { accepted: None, latest: 0 }
     }
 
     fn proposal(base: &Topology, change: &Change) -> Proposal {
-        let value = base.with(change);
-        Proposal::new(base.clone(), Stamp::new(base), change.clone(), value, BALLOT)
+        let must_freeze = change.is_flush();
+        let context = ProposalContext { queue_len: 1, must_freeze, ..ProposalContext::default() };
+        Proposal::new(base.clone(), change.clone(), base.with(change), context)
     }
 
     #[test]
@@ -283,11 +281,7 @@ mod tests {
     fn leaving_member_votes_with_those_that_stay() {
         let base = topology(2, 1);
         let mut proposal = proposal(&base, &Change::Leave { id: member(2).id, is_forced: true });
-        assert_eq!(
-            proposal.on_promise(NodeId(1), empty_promise()),
-            Pending,
-            "only half of the voters"
-        );
+        assert_eq!(proposal.on_promise(NodeId(1), empty_promise()), Pending, "half of the voters");
         assert_eq!(proposal.on_promise(NodeId(2), empty_promise()), Promised);
         assert_eq!(proposal.on_accepted(NodeId(1)), Pending, "only the new voters");
         assert_eq!(proposal.on_accepted(NodeId(2)), Chosen);
@@ -332,7 +326,7 @@ mod tests {
         let found = Change::Flush(7, 1);
         for must_freeze in [false, true] {
             let mut proposal = proposal(&base, &Change::Join(member(4)));
-            proposal.must_freeze = must_freeze;
+            proposal.context.must_freeze = must_freeze;
             let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, found.clone()));
             proposal.on_promise(NodeId(1), Promise { accepted: accepted.clone(), latest: 0 });
             let progress = proposal.on_promise(NodeId(2), Promise { accepted, latest: 0 });
@@ -414,7 +408,8 @@ mod tests {
         ] {
             let base = topology(3, 3).with(&Change::Flush(cleared, 1));
             let mut proposal = proposal(&base, &Change::Flush(cleared + 1, 1));
-            (proposal.started_at, proposal.drift_max) = (at(10_000), Duration::from_millis(500));
+            proposal.context.started_at = Timestamp(at(10_000));
+            proposal.context.drift_max = Duration::from_millis(500);
             proposal.on_promise(NodeId(1), Promise { latest: 5, ..empty_promise() });
             assert_eq!(proposal.on_promise_timeout(), Pending, "no majority yet");
             proposal.on_promise(NodeId(3), Promise { latest, ..empty_promise() });
@@ -439,11 +434,8 @@ mod tests {
     #[test]
     fn invalid_accepted_change_is_not_proposed() {
         let base = topology(3, 3);
-        for found in [
-            Change::Flush(0, 0),
-            Change::Leave { id: 99, is_forced: false },
-            Change::Join(member(2)),
-        ] {
+        let unknown_leaves = Change::Leave { id: 99, is_forced: false };
+        for found in [Change::Flush(0, 0), unknown_leaves, Change::Join(member(2))] {
             let mut proposal = proposal(&base, &Change::Flush(7, 1));
             let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, found));
             proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });

@@ -6,14 +6,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::acceptor::Ballot;
-use super::proposal::{Progress, Proposal};
+use super::proposal::{Progress, Proposal, ProposalContext};
 use super::request::Request;
-use super::update::{Stamp, TopologyUpdate};
+use super::update::{Stamp, Step, TopologyUpdate};
 use super::{
     CHANGE_TIMEOUT, ChangeRequest, Consensus, ConsensusOutput, Failure, PROMISE_TIMEOUT,
     PROPOSAL_TIMEOUT, PROPOSER_BACKOFF, QUEUE_LEN_MAX, Tag,
 };
-use crate::model::{MemberId, NodeId};
+use crate::model::{MemberId, NodeId, Timestamp};
 use crate::time::Instant;
 use crate::topology::{Change, EPOCH_MAX, Epoch, Refusal, Topology};
 
@@ -85,43 +85,57 @@ impl Consensus {
         }
         let base = self.durable.current.clone().filter(|base| self.is_member(base));
         let Some(base) = base else { return self.wait_for_membership(now) };
-        let is_requested = !self.queue.is_empty();
-        let (change, value) = match self.queue.front().map(|it| it.resolve(&base)) {
-            Some(Ok(Some(next))) => next,
-            Some(Ok(None)) | Some(Err(_)) => {
-                let request = self.queue.pop_front().expect("the queue is not empty");
-                let result = request.resolve(&base).map(|_| base.epoch());
-                self.finish_request(&request, result);
-                self.retry_at = (!self.queue.is_empty()).then_some(now);
-                return;
-            }
-            None if self.has_accepted() && base.epoch < EPOCH_MAX => {
-                (Change::Noop, Topology { epoch: base.epoch + 1, ..base.clone() })
-            }
-            None => return,
-        };
-        // A ballot has the layout of a hybrid timestamp: milliseconds above a 16-bit counter.
-        let wall = (self.wall.as_millis() << 16).min(Ballot::TIMESTAMP_MAX - 1);
-        let ballot_floor = self.ballot_min.max(self.durable.vote.promised.timestamp).max(wall);
-        if ballot_floor >= Ballot::TIMESTAMP_MAX {
+        let Some((change, value)) = self.next_change(now, &base) else { return };
+        let started_at = Timestamp::from_wall(self.wall).min(Timestamp(Ballot::TIMESTAMP_MAX - 1));
+        let Some(ballot) = self.next_ballot(started_at) else {
             // A node has exhausted the ballot space, so no further value can be chosen.
             for request in std::mem::take(&mut self.queue) {
                 self.finish_request(&request, Err(Refusal::NoMajority));
             }
             return;
-        }
-        self.ballot_min = ballot_floor + 1;
-        let ballot = Ballot { timestamp: self.ballot_min, proposer: self.local.member.id };
-        let mut proposal = Proposal::new(base, self.stamp, change, value, ballot);
-        proposal.is_original = is_requested;
-        proposal.started_at = wall;
-        proposal.drift_max = self.local.drift_max;
-        proposal.queue_len = self.queue.len();
-        proposal.must_freeze |= self.must_freeze;
+        };
+        let context = ProposalContext {
+            base_stamp: self.stamp,
+            ballot,
+            started_at,
+            deadline: now + PROPOSAL_TIMEOUT,
+            drift_max: self.local.drift_max,
+            queue_len: self.queue.len(),
+            must_freeze: self.must_freeze || change.is_flush(),
+        };
+        let proposal = Proposal::new(base, change, value, context);
         self.promise_deadline = proposal.awaits_extra_promises().then_some(now + PROMISE_TIMEOUT);
-        self.proposal = Some((proposal, now + PROPOSAL_TIMEOUT));
+        self.proposal = Some(proposal);
         self.updated_peers.clear();
         self.send_to_targets();
+    }
+
+    /// Returns the change to propose and the resulting topology. If the first queued request is
+    /// refused or has no effect, completes it instead.
+    fn next_change(&mut self, now: Instant, base: &Topology) -> Option<(Change, Topology)> {
+        let Some(request) = self.queue.front() else {
+            // Phase 1 replaces the no-op with the accepted change if that may have been chosen.
+            let noop = || (Change::Noop, Topology { epoch: base.epoch + 1, ..base.clone() });
+            return (self.has_accepted() && base.epoch < EPOCH_MAX).then(noop);
+        };
+        let result = match request.resolve(base) {
+            Ok(Some(next)) => return Some(next),
+            Ok(None) => Ok(base.epoch()),
+            Err(refusal) => Err(refusal),
+        };
+        self.finish_first_request(result);
+        self.retry_at = (!self.queue.is_empty()).then_some(now);
+        None
+    }
+
+    /// Issues a ballot above the clock and above all known ballots, unless none is left.
+    fn next_ballot(&mut self, clock: Timestamp) -> Option<Ballot> {
+        let floor = self.ballot_min.max(self.durable.vote.promised.timestamp).max(clock.0);
+        if floor >= Ballot::TIMESTAMP_MAX {
+            return None;
+        }
+        self.ballot_min = floor + 1;
+        Some(Ballot { timestamp: self.ballot_min, proposer: self.local.member.id })
     }
 
     /// Backs off so that another member's proposal can complete.
@@ -135,8 +149,7 @@ impl Consensus {
     /// Holds the change requests of a non-member until it becomes a member or they time out.
     fn wait_for_membership(&mut self, now: Instant) {
         while self.queue.front().is_some_and(|it| it.deadline <= now) {
-            let request = self.queue.pop_front().expect("the queue is not empty");
-            self.finish_request(&request, Err(Refusal::NoMajority));
+            self.finish_first_request(Err(Refusal::NoMajority));
         }
         self.retry_at = self.queue.front().map(|it| it.deadline);
     }
@@ -144,7 +157,7 @@ impl Consensus {
     /// Stops waiting for promises beyond a majority.
     pub(super) fn on_promise_timeout(&mut self, now: Instant) {
         self.promise_deadline = None;
-        let Some((proposal, _)) = &mut self.proposal else { return };
+        let Some(proposal) = &mut self.proposal else { return };
         let progress = proposal.on_promise_timeout();
         if proposal.awaits_extra_promises() {
             self.promise_deadline = Some(now + PROMISE_TIMEOUT);
@@ -155,20 +168,19 @@ impl Consensus {
     /// Records that accept requests are being sent for the first change request, if it is the
     /// proposed value.
     fn record_accept_sent(&mut self) {
-        let is_original = self.proposal.as_ref().is_some_and(|(proposal, _)| proposal.is_original);
-        if let Some(request) = self.queue.front_mut().filter(|_| is_original) {
+        let is_proposed = self.proposal.as_ref().is_some_and(|proposal| proposal.is_original);
+        if is_proposed && let Some(request) = self.queue.front_mut() {
             request.has_sent_accept = true;
         }
     }
 
     /// Sends the request for the current phase. A joining node also receives the current topology.
     pub(super) fn send_to_targets(&mut self) {
-        let (proposal, _) = self.proposal.as_ref().expect("a proposal is in flight");
-        for (member, is_new) in proposal.receivers() {
-            let update = if is_new {
-                TopologyUpdate::snapshot(&proposal.base)
-            } else {
-                TopologyUpdate::UpToDate
+        let proposal = self.proposal.as_ref().expect("a proposal is in flight");
+        for member in proposal.receivers() {
+            let update = match proposal.base.by_node(member.node()) {
+                Some(_) => TopologyUpdate::UpToDate,
+                None => TopologyUpdate::snapshot(&proposal.base),
             };
             let to = self.address_of(member);
             self.outputs.push_back(ConsensusOutput::PeerRequest(to, proposal.request(update)));
@@ -183,11 +195,10 @@ impl Consensus {
             return;
         }
         let update = self.update_since(known);
-        let is_receiver =
-            |it: &Proposal| it.receivers().any(|(member, _)| self.address_of(member) == from);
-        let request = match self.proposal.as_ref().filter(|(proposal, _)| is_receiver(proposal)) {
-            Some((proposal, _)) => proposal.request(update),
-            None => Request::Learn(update),
+        let is_receiver = |it: &Proposal| it.receivers().any(|to| self.address_of(to) == from);
+        let request = match &self.proposal {
+            Some(proposal) if is_receiver(proposal) => proposal.request(update),
+            _ => Request::Learn(update),
         };
         self.send(from, request);
     }
@@ -199,10 +210,10 @@ impl Consensus {
         voter: u64,
         ballot: Ballot,
     ) -> Option<(&mut Proposal, NodeId)> {
-        let (proposal, _) = self.proposal.as_mut()?;
+        let proposal = self.proposal.as_mut()?;
         let member = proposal.value.member(MemberId(voter));
         let node = member.or_else(|| proposal.base.member(MemberId(voter)))?.node();
-        (proposal.ballot == ballot).then_some((proposal, node))
+        (proposal.context.ballot == ballot).then_some((proposal, node))
     }
 
     pub(super) fn on_progress(&mut self, now: Instant, progress: Progress) {
@@ -217,7 +228,7 @@ impl Consensus {
                 self.abort_proposal(now, Refusal::Busy);
             }
             Progress::Chosen => {
-                let (proposal, _) = self.proposal.take().expect("a proposal is in flight");
+                let proposal = self.proposal.take().expect("a proposal is in flight");
                 let fulfilled = self.take_fulfilled(&proposal);
                 let cutoff = proposal.pending_cutoff();
                 self.notify_learners(now, proposal);
@@ -233,7 +244,7 @@ impl Consensus {
         if !proposal.is_original {
             return Vec::new();
         }
-        let batch_len = if proposal.change.is_flush() { proposal.queue_len } else { 1 };
+        let batch_len = if proposal.change.is_flush() { proposal.context.queue_len } else { 1 };
         let (mut fulfilled, mut remaining) = (Vec::new(), VecDeque::new());
         for (index, request) in std::mem::take(&mut self.queue).into_iter().enumerate() {
             let is_fulfilled = index == 0 || (index < batch_len && request.change.is_flush());
@@ -264,29 +275,32 @@ impl Consensus {
             };
             ConsensusOutput::PeerRequest(address, Request::Learn(update))
         };
-        let mut learn_requests: VecDeque<_> = addresses.into_iter().map(learn_request).collect();
-        // A sole member treats an unpersisted change as not chosen, so it must persist before it
-        // announces.
-        if base.members.len() > 1 {
-            self.outputs.append(&mut learn_requests);
+        let announcements: Vec<_> = addresses.into_iter().map(learn_request).collect();
+        let step = Step { base: before, change };
+        if base.members.len() == 1 {
+            // A sole member treats an unpersisted change as not chosen, so it must persist first.
+            self.learn_steps(now, &value, latest, vec![step]);
+            self.outputs.extend(announcements);
+        } else {
+            self.outputs.extend(announcements);
+            self.learn_steps(now, &value, latest, vec![step]);
         }
-        let steps = vec![(before, change)];
-        if self.learn(now, &value, latest, Some(&steps)) {
-            self.history.extend(steps);
-        }
-        self.outputs.append(&mut learn_requests);
     }
 
     /// Aborts the current proposal. The change request is retried until it times out.
     pub(super) fn abort_proposal(&mut self, now: Instant, refusal: Refusal) {
         self.proposal = None;
-        let has_timed_out = self.queue.front().is_some_and(|it| it.deadline <= now);
-        if has_timed_out && let Some(request) = self.queue.pop_front() {
-            self.finish_request(&request, Err(refusal));
+        if self.queue.front().is_some_and(|it| it.deadline <= now) {
+            self.finish_first_request(Err(refusal));
         }
         let delay = Duration::from_millis(self.rng.u64(RETRY_DELAY_MS));
         let has_more = !self.queue.is_empty() || self.has_accepted();
         self.retry_at = has_more.then_some(now + delay);
+    }
+
+    fn finish_first_request(&mut self, result: Result<Epoch, Refusal>) {
+        let request = self.queue.pop_front().expect("the queue is not empty");
+        self.finish_request(&request, result);
     }
 
     /// Reports the result of a request. A failed join is reported when that node asks again.

@@ -30,7 +30,6 @@ impl Stamp {
     pub const NONE: Self = Self { epoch: 0, hash: 0 };
 
     /// Computes the stamp of a topology, which requires serializing all of it.
-    #[must_use]
     pub fn new(topology: &Topology) -> Self {
         Self { epoch: topology.epoch, hash: xxh3_64(&topology.encode()) }
     }
@@ -73,7 +72,11 @@ impl TopologyUpdate {
 }
 
 /// A change, with the stamp of the topology before it.
-pub(super) type Step = (Stamp, Change);
+#[derive(Debug)]
+pub(super) struct Step {
+    pub(super) base: Stamp,
+    pub(super) change: Change,
+}
 
 /// The most recent chosen changes, oldest first. Each applies to the result of its predecessor.
 #[derive(Debug, Default)]
@@ -96,8 +99,8 @@ impl History {
 
     /// Returns the changes since `base` if they are still retained.
     pub(super) fn changes_since(&self, base: Stamp, latest: Stamp) -> Option<TopologyUpdate> {
-        let from = self.steps.iter().position(|(before, _)| *before == base)?;
-        let changes = self.steps.range(from..).map(|(_, change)| change.clone()).collect();
+        let from = self.steps.iter().position(|step| step.base == base)?;
+        let changes = self.steps.range(from..).map(|step| step.change.clone()).collect();
         Some(TopologyUpdate::Changes { base, changes, latest })
     }
 }
@@ -113,8 +116,8 @@ pub(super) fn apply_changes(
     let mut steps = Vec::with_capacity(changes.len());
     for change in changes {
         latest = latest.apply(change).ok()??;
-        let before = std::mem::replace(&mut stamp, Stamp::new(&latest));
-        steps.push((before, change.clone()));
+        steps.push(Step { base: stamp, change: change.clone() });
+        stamp = Stamp::new(&latest);
     }
     Some((latest, stamp, steps))
 }
@@ -141,13 +144,11 @@ mod tests {
         let changes = [Change::Join(member(3)), Change::Flush(7, 1), Change::SetReplicas(2, 0)];
         let stamp = Stamp::new(&base);
         let (latest, last, steps) = apply_changes(&base, stamp, &changes).unwrap();
-        let second = steps[1].0;
+        let second = steps[1].base;
         let mut history = History::default();
         history.extend(steps);
-        assert!(
-            history.changes_since(last, last).is_none()
-                && history.changes_since(Stamp::NONE, last).is_none()
-        );
+        assert_eq!(history.changes_since(last, last), None);
+        assert_eq!(history.changes_since(Stamp::NONE, last), None);
         let changes = changes[1..].to_vec();
         let update =
             TopologyUpdate::Changes { base: second, changes: changes.clone(), latest: last };
@@ -155,8 +156,8 @@ mod tests {
         let known = base.with(&Change::Join(member(3)));
         let (reached, reached_stamp, _) = apply_changes(&known, second, &changes).unwrap();
         assert_eq!((reached, reached_stamp), (latest, last));
-        for number in 0..1_000 {
-            history.extend(vec![(Stamp { epoch: number, hash: 0 }, Change::Noop)]);
+        for epoch in 0..1_000 {
+            history.extend(vec![Step { base: Stamp { epoch, hash: 0 }, change: Change::Noop }]);
         }
         assert_eq!(history.steps.len(), CHANGE_COUNT_MAX);
     }

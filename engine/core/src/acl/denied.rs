@@ -66,13 +66,11 @@ impl Denial {
 
     /// Returns the error message without its code.
     pub fn message(&self, user: &User) -> String {
+        let (name, command) = (&user.name, &self.object);
         match self.reason {
             Reason::Key => "No permissions to access a key".to_owned(),
             Reason::Channel => "No permissions to access a channel".to_owned(),
-            _ => format!(
-                "User {} has no permissions to run the '{}' command",
-                user.name, self.object
-            ),
+            _ => format!("User {name} has no permissions to run the '{command}' command"),
         }
     }
 
@@ -84,8 +82,8 @@ impl Denial {
             _ => "no permission to execute the command or subcommand",
         };
         Failure::text(format!(
-            "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This \
-             command is no longer allowed for the following reason: {reason}"
+            "NOPERM ACLs rules changed between the moment the transaction was accumulated and the \
+             EXEC call. This command is no longer allowed for the following reason: {reason}"
         ))
     }
 }

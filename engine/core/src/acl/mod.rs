@@ -86,9 +86,10 @@ impl User {
     /// Returns true if a login with `password` succeeds. The comparison takes constant time.
     pub fn verify_password(&self, password: &[u8]) -> bool {
         let digest = password_digest(password);
-        let found =
-            self.passwords.iter().fold(false, |found, it| found | constant_time_eq(it, &digest));
-        self.is_enabled && (self.is_nopass || found)
+        // Unlike `any`, the fold does not stop at the first match.
+        let matches = self.passwords.iter().map(|stored| constant_time_eq(stored, &digest));
+        let is_known = matches.fold(false, |is_known, is_match| is_known | is_match);
+        self.is_enabled && (self.is_nopass || is_known)
     }
 
     /// Returns true if all commands and keys are allowed. Channels are checked separately, because
@@ -239,10 +240,8 @@ mod tests {
                 assert_eq!(is_allowed(&second, request), expected, "{rules}: {request}");
             }
         }
-        assert!(
-            user("on nopass ~* +@all").is_unrestricted()
-                && !user("on nopass ~* +@all -get").is_unrestricted()
-        );
+        assert!(user("on nopass ~* +@all").is_unrestricted());
+        assert!(!user("on nopass ~* +@all -get").is_unrestricted());
         for invalid in ["+nosuch", "+@nosuch", "~", "#abc", "%X~a", "<none", "!00", "what"] {
             assert!(User::new("it").apply(invalid).is_err(), "{invalid}");
         }

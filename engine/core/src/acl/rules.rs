@@ -25,14 +25,25 @@ impl KeyRule {
         Self { pattern: "*".to_owned(), reads: true, writes: true }
     }
 
+    /// Parses `~pattern`, optionally preceded by `%R`, `%W` or `%RW`.
+    fn parse(rule: &str) -> Option<Self> {
+        let (access, pattern) = rule.split_once('~')?;
+        let (reads, writes) = match access.to_ascii_uppercase().as_str() {
+            "" | "%RW" | "%WR" => (true, true),
+            "%R" => (true, false),
+            "%W" => (false, true),
+            _ => return None,
+        };
+        (!pattern.is_empty()).then(|| Self { pattern: pattern.to_owned(), reads, writes })
+    }
+
     pub(crate) fn is_all(&self) -> bool {
         *self == Self::all()
     }
 
     pub(crate) fn allows(&self, key: &[u8], KeyUse { reads, writes, .. }: KeyUse) -> bool {
-        (self.reads || !reads)
-            && (self.writes || !writes)
-            && glob::matches(self.pattern.as_bytes(), key)
+        let is_access_allowed = (self.reads || !reads) && (self.writes || !writes);
+        is_access_allowed && glob::matches(self.pattern.as_bytes(), key)
     }
 }
 
@@ -282,21 +293,15 @@ impl Selector {
         match prefix {
             '+' | '-' => return self.commands.apply(prefix == '+', rest),
             '&' if self.has_all_channels() => {
-                return Err("Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not \
-                    have any effect. Try 'resetchannels' to start with an empty list of channels".to_owned());
+                let message = "Adding a pattern after the * pattern (or the 'allchannels' flag) is \
+                    not valid and does not have any effect. Try 'resetchannels' to start with an \
+                    empty list of channels";
+                return Err(message.to_owned());
             }
             '&' if self.channels.iter().any(|existing| existing == rest) => {}
             '&' => self.channels.push(rest.to_owned()),
             '~' | '%' => {
-                let (access, pattern) = rule.split_once('~').ok_or_else(syntax_error)?;
-                let (reads, writes) = match access.to_ascii_uppercase().as_str() {
-                    _ if pattern.is_empty() => return Err(syntax_error()),
-                    "" | "%RW" | "%WR" => (true, true),
-                    "%R" => (true, false),
-                    "%W" => (false, true),
-                    _ => return Err(syntax_error()),
-                };
-                let rule = KeyRule { pattern: pattern.to_owned(), reads, writes };
+                let rule = KeyRule::parse(rule).ok_or_else(syntax_error)?;
                 if !self.keys.contains(&rule) {
                     self.keys.push(rule);
                 }
@@ -319,11 +324,7 @@ impl fmt::Display for Selector {
 }
 
 impl User {
-    /// Applies a rule to the user.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason if the rule is invalid.
+    /// Applies a rule to the user. Fails with the reason if the rule is invalid.
     pub fn apply(&mut self, rule: &str) -> Result<(), String> {
         match rule.to_ascii_lowercase().as_str() {
             "on" => self.is_enabled = true,

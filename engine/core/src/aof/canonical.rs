@@ -50,11 +50,13 @@ fn fields_position(args: &Args) -> Option<usize> {
     (2..args.len()).find(|at| is_keyword(&args[*at], "FIELDS"))
 }
 
+/// Returns the Unix time in milliseconds that lies `amount` units after `now`.
+fn to_absolute(amount: &[u8], unit_millis: i64, now: WallTime) -> Option<Vec<u8>> {
+    let millis = integer(amount).ok()?.checked_mul(unit_millis)?;
+    Some(millis.checked_add_unsigned(now.as_millis())?.to_string().into_bytes())
+}
+
 fn make_expiry_absolute(args: &mut Args, now: WallTime) {
-    let to_absolute = |amount: &[u8], unit_millis: i64| {
-        let millis = integer(amount).ok()?.checked_mul(unit_millis)?;
-        Some(millis.checked_add_unsigned(now.as_millis())?.to_string().into_bytes())
-    };
     let is_absolute = |args: &Args| args.iter().skip(4).any(|arg| is_keyword(arg, "ABSTTL"));
     let (name, unit_millis) = match &args[0][..] {
         b"expire" => ("pexpireat", 1_000),
@@ -65,22 +67,26 @@ fn make_expiry_absolute(args: &mut Args, now: WallTime) {
             args.push(b"ABSTTL".to_vec());
             ("restore", 1)
         }
-        _ => {
-            for at in option_positions(args) {
-                let unit_millis = if is_keyword(&args[at], "EX") { 1_000 } else { 1 };
-                if (is_keyword(&args[at], "EX") || is_keyword(&args[at], "PX"))
-                    && let Some(time) = args.get(at + 1).and_then(|it| to_absolute(it, unit_millis))
-                {
-                    args[at] = b"PXAT".to_vec();
-                    args[at + 1] = time;
-                }
-            }
-            return;
-        }
+        _ => return make_options_absolute(args, now),
     };
-    if let Some(time) = args.get(2).and_then(|amount| to_absolute(amount, unit_millis)) {
+    if let Some(time) = args.get(2).and_then(|amount| to_absolute(amount, unit_millis, now)) {
         args[0] = name.into();
         args[2] = time;
+    }
+}
+
+/// Replaces the options `EX` and `PX` with `PXAT`.
+fn make_options_absolute(args: &mut Args, now: WallTime) {
+    for at in option_positions(args) {
+        let unit_millis = match &args[at] {
+            option if is_keyword(option, "EX") => 1_000,
+            option if is_keyword(option, "PX") => 1,
+            _ => continue,
+        };
+        if let Some(time) = args.get(at + 1).and_then(|it| to_absolute(it, unit_millis, now)) {
+            args[at] = b"PXAT".to_vec();
+            args[at + 1] = time;
+        }
     }
 }
 
@@ -98,12 +104,12 @@ fn option_positions(args: &Args) -> Vec<usize> {
         b"getex" | b"increx" => (2, args.len()),
         b"msetex" => (pair_count().unwrap_or(0).saturating_add(1).saturating_mul(2), args.len()),
         b"hsetex" | b"hgetex" => (2, fields_position(args).unwrap_or(0)),
-        _ => (0, 0),
+        _ => return Vec::new(),
     };
     let mut positions = Vec::new();
     while at < end {
         positions.push(at);
-        at += 1 + usize::from(is_comparison(&args[at]));
+        at += if is_comparison(&args[at]) { 2 } else { 1 };
     }
     positions
 }
@@ -119,6 +125,7 @@ pub(super) fn remove_conditions(args: &mut Args) {
     if !matches!(&args[0][..], b"set" | b"msetex") {
         return;
     }
+    // The extra element is for the operand position of the last option.
     let mut is_removed = vec![false; args.len() + 1];
     for at in option_positions(args) {
         let has_operand = is_comparison(&args[at]);

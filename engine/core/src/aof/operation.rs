@@ -168,7 +168,8 @@ fn store_target(args: &Args, mut at: usize) -> Vec<usize> {
         if stores {
             target = vec![at + 1];
         }
-        at += 1 + usize::from(stores || is_keyword(arg, "BY") || is_keyword(arg, "GET"));
+        let has_operand = stores || is_keyword(arg, "BY") || is_keyword(arg, "GET");
+        at += if has_operand { 2 } else { 1 };
     }
     target
 }
@@ -199,7 +200,6 @@ impl TouchedKeys {
     }
 
     /// Returns true if a command may refer to `key`. `O(log n)`.
-    #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         self.0.contains(&xxh3_64(key))
     }

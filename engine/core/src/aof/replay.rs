@@ -117,7 +117,6 @@ impl Replay {
     /// Creates a replay. `store` must be an empty in-memory store for all tokens of `token_key`,
     /// without eviction. A key whose value grows beyond `value_bytes_max` is skipped. Relative
     /// expiries count from `now`. `libraries` are the names of the function libraries in the dump.
-    #[must_use]
     pub fn new(
         store: Box<dyn Storage>,
         token_key: TokenKey,
@@ -146,10 +145,10 @@ impl Replay {
         let state = match value {
             Value::String(value) => self.store(ValueType::String, &value, expires_at)?,
             Value::Hash(value) => self.store(ValueType::Hash, &value, expires_at)?,
-            Value::Other(kind) => KeyState::Skipped(
-                Reason::from_dump(kind),
-                expires_at.map_or(Expiry::Never, Expiry::At),
-            ),
+            Value::Other(kind) => {
+                let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
+                KeyState::Skipped(Reason::from_dump(kind), expiry)
+            }
         };
         self.put(database, &key, state);
         Ok(())
@@ -161,11 +160,7 @@ impl Replay {
     }
 
     /// Applies a logged command. The cost is that of the command on an in-memory node, plus
-    /// `O(log n)` per key.
-    ///
-    /// # Errors
-    ///
-    /// [`OutOfMemory`]. If a command fails for another reason, its keys are marked as skipped.
+    /// `O(log n)` per key. If it fails other than with [`OutOfMemory`], its keys are skipped.
     pub fn apply(&mut self, mut args: Vec<Vec<u8>>) -> Result {
         canonicalize(&mut args, self.now);
         match Operation::classify(&args) {
@@ -216,7 +211,6 @@ impl Replay {
     }
 
     /// Ends the replay.
-    #[must_use]
     pub fn finish(self) -> ReplayResult {
         let origins = self.databases.iter().filter_map(|(number, it)| Some((it.origin?, *number)));
         ReplayResult { destinations: origins.collect(), replay: self }
@@ -232,8 +226,9 @@ impl Replay {
     }
 
     fn put(&mut self, database: u64, key: &[u8], state: KeyState) {
-        let replaced = self.database(database).keys.insert(slot_key(key), state);
-        replaced.into_iter().for_each(|state| self.release(&state));
+        if let Some(replaced) = self.database(database).keys.insert(slot_key(key), state) {
+            self.release(&replaced);
+        }
     }
 
     fn take(&mut self, key: &[u8]) -> Option<KeyState> {
@@ -356,7 +351,8 @@ impl Replay {
         }
         let mut request: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         positions.iter().zip(&keys).for_each(|(at, key)| request[*at] = &ids[&key[..]]);
-        let (mut scope, mut reply) = (TxnScope::for_shard(&mut self.shard), Vec::new());
+        let mut scope = TxnScope::for_shard(&mut self.shard);
+        let mut reply = Vec::new();
         run_request(command, &request, &mut scope, Protocol::Resp2, &mut reply)
             .expect("a store in memory never waits");
         for (key, id) in &ids {
@@ -390,14 +386,13 @@ impl Replay {
         for (key, key_use) in uses.into_iter().filter(|(_, key_use)| key_use.writes) {
             let is_deleted = key_use.flags.contains(&"delete") && command.group != "hash";
             let is_replaced = is_deleted || key_use.flags.contains(&"OW");
+            let changes_only_expiry = command.group == "generic" && !is_replaced;
             match self.state(key).cloned() {
                 _ if reads_inexact => self.skip_inexact(key, "computed from a skipped key"),
                 Some(KeyState::Skipped(_, expiry)) if keeps_expiry && expiry != Expiry::Never => {
                     self.skip_inexact(key, "inherits the expiry of a skipped key");
                 }
-                Some(KeyState::Skipped(reason, _))
-                    if command.group == "generic" && !is_replaced =>
-                {
+                Some(KeyState::Skipped(reason, _)) if changes_only_expiry => {
                     self.put(self.selected, key, KeyState::Skipped(reason, expiry_set_by(args)));
                 }
                 Some(KeyState::Skipped(Reason::Inexact(reason), _)) if !is_replaced => {
@@ -434,6 +429,7 @@ impl Replay {
                 self.libraries.remove(&text(name));
             }
             [action, ..] if is_keyword(action, "FLUSH") => self.libraries.clear(),
+            // The payload of `FUNCTION RESTORE` is not parsed, so the names are unknown.
             _ => drop(self.libraries.insert("(restored)".to_owned())),
         }
     }
@@ -460,7 +456,6 @@ pub struct ReplayResult {
 impl ReplayResult {
     /// Returns the final state of a dump key that no command refers to, or `None` if it was
     /// flushed. `O(log n)`.
-    #[must_use]
     pub fn untouched(&self, entry: Entry) -> Option<RecoveredKey> {
         let Entry { mut database, key, value, expires_at } = entry;
         if self.replay.is_dump_flushed {

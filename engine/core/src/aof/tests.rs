@@ -78,10 +78,8 @@ fn every_write_command_of_the_table_is_replayed() {
     for command in writes.filter(|command| !command.is_script() && !command.has(Flag::Internal)) {
         let mut request = vec![b"1".to_vec(); command.arity.unsigned_abs() as usize];
         request[0] = command.name.into();
-        let is_replayed = matches!(
-            Operation::classify(&request),
-            Operation::Execute(..) | Operation::Transfer(_)
-        );
+        let operation = Operation::classify(&request);
+        let is_replayed = matches!(operation, Operation::Execute(..) | Operation::Transfer(_));
         assert!(is_replayed, "{}", command.name);
     }
 }

@@ -4,7 +4,7 @@
 use super::failure::{Failure, Result};
 use super::key_use::{KeyUses, READS, UPDATES};
 use super::scope::TxnScope;
-use super::strings::{check_len, len_to_i64};
+use super::strings::{check_len, clamp_range, len_to_i64};
 use super::{KeyCall, integer, is_keyword, parse_number};
 use crate::error::Error;
 use crate::resp::Reply;
@@ -81,11 +81,7 @@ fn parse_range(args: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
     let count = len_to_i64(len) * (8 / unit);
     let start = args.first().map_or(Ok(0), |arg| integer(arg))?;
     let end = args.get(1).map_or(Ok(-1), |arg| integer(arg))?;
-    let to_absolute = |index: i64| if index < 0 { (count + index).max(0) } else { index };
-    let (start, end) = (to_absolute(start), to_absolute(end).min(count - 1));
-    if start > end {
-        return Ok(None);
-    }
+    let Some((start, end)) = clamp_range(start, end, count) else { return Ok(None) };
     let bits = |index: i64| u64::try_from(index * unit).expect("the index is within the value");
     Ok(Some((bits(start), bits(end + 1) - 1)))
 }
@@ -101,18 +97,24 @@ pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
     // BITCOUNT checks their order before clamping.
     let bound = |index: usize| integer(args.get(index)?).ok();
     let is_reversed = bound(0).zip(bound(1)).is_some_and(|(start, end)| end < start && start < 0);
-    let range = parse_range(args, value.len())?.filter(|_| !is_reversed);
-    let count = range.map_or(0, |(first, last)| {
-        let bytes = &value[byte_index(first)..=byte_index(last)];
-        let (words, rest) = bytes.as_chunks();
-        let all: u64 = words.iter().map(|it| u64::from(u64::from_ne_bytes(*it).count_ones())).sum();
-        let all = all + rest.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>();
-        let before = bytes[0] & !(0xff_u8 >> (first % 8));
-        let after = bytes[bytes.len() - 1] & (0x7f_u8 >> (last % 8));
-        all - u64::from(before.count_ones() + after.count_ones())
-    });
+    let count = match parse_range(args, value.len())? {
+        Some(range) if !is_reversed => count_ones(value, range),
+        _ => 0,
+    };
     call.reply.integer(i64::try_from(count).unwrap_or(i64::MAX));
     Ok(())
+}
+
+/// Counts the set bits of the bytes that the range touches, minus those outside of the range.
+fn count_ones(value: &[u8], (first, last): BitRange) -> u64 {
+    let bytes = &value[byte_index(first)..=byte_index(last)];
+    let (words, rest) = bytes.as_chunks();
+    let word_ones = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones());
+    let rest_ones = rest.iter().map(|byte| byte.count_ones());
+    let total: u64 = word_ones.chain(rest_ones).map(u64::from).sum();
+    let before = bytes[0] & !(0xff_u8 >> (first % 8));
+    let after = bytes[bytes.len() - 1] & (0x7f_u8 >> (last % 8));
+    total - u64::from(before.count_ones() + after.count_ones())
 }
 
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`: returns the position of the first matching bit.
@@ -197,18 +199,17 @@ pub enum BitOp {
 impl BitOp {
     /// Parses the operation from the arguments of a `BITOP` request.
     pub fn parse(args: &[&[u8]]) -> Result<Self> {
-        let names = [
-            ("AND", Self::And),
-            ("OR", Self::Or),
-            ("XOR", Self::Xor),
-            ("NOT", Self::Not),
-            ("DIFF", Self::Diff),
-            ("DIFF1", Self::Diff1),
-            ("ANDOR", Self::AndOr),
-            ("ONE", Self::One),
-        ];
-        let entry = names.into_iter().find(|(name, _)| is_keyword(args[1], name));
-        let (_, operation) = entry.ok_or(Failure::Syntax)?;
+        let operation = match args[1] {
+            name if is_keyword(name, "AND") => Self::And,
+            name if is_keyword(name, "OR") => Self::Or,
+            name if is_keyword(name, "XOR") => Self::Xor,
+            name if is_keyword(name, "NOT") => Self::Not,
+            name if is_keyword(name, "DIFF") => Self::Diff,
+            name if is_keyword(name, "DIFF1") => Self::Diff1,
+            name if is_keyword(name, "ANDOR") => Self::AndOr,
+            name if is_keyword(name, "ONE") => Self::One,
+            _ => return Err(Failure::Syntax),
+        };
         let source_count = args.len() - 3;
         if operation == Self::Not && source_count != 1 {
             return Err(Failure::text("ERR BITOP NOT must be called with a single source key."));
@@ -244,7 +245,8 @@ impl BitAccumulator {
         }
     }
 
-    /// Returns the result. Call it after all sources have been added.
+    /// Returns the result once all sources have been added. Idempotent, because a request that has
+    /// to wait before it writes the result calls this again.
     pub fn finish(&mut self, operation: BitOp) -> &[u8] {
         if std::mem::replace(&mut self.is_finished, true) {
             return &self.bits;

@@ -5,7 +5,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::failure::{Failure, Result};
 use super::scope::TxnScope;
-use super::strings::{TimeUnit, add_floats, parse_expiry, parse_float};
+use super::strings::{add_floats, parse_expiry_option, parse_float};
 use super::{KeyCall, integer, is_keyword, parse_number, text};
 use crate::error::Error;
 use crate::resp::{Protocol, Reply};
@@ -60,9 +60,10 @@ impl<'a> Condition<'a> {
 
 fn parse_digest(arg: &[u8]) -> Result<u64> {
     let is_digest = arg.len() == 16 && arg.iter().all(u8::is_ascii_hexdigit);
-    let text = std::str::from_utf8(arg).ok().filter(|_| is_digest);
-    let digest = text.and_then(|text| u64::from_str_radix(text, 16).ok());
-    digest.ok_or_else(|| Failure::text("ERR digest must be exactly 16 hexadecimal characters"))
+    match u64::from_str_radix(&text(arg), 16) {
+        Ok(digest) if is_digest => Ok(digest),
+        _ => Err(Failure::text("ERR digest must be exactly 16 hexadecimal characters")),
+    }
 }
 
 /// `DIGEST key`: XXH3-64 of the value.
@@ -87,9 +88,10 @@ pub(super) fn delete_if(call: &mut KeyCall<'_, '_>) -> Result {
         call.reply.integer(i64::from(is_deleted));
         return Ok(());
     };
-    let condition =
-        Condition::parse(arg, &mut rest)?.filter(|condition| !condition.checks_existence_only());
-    let condition = condition.filter(|_| rest.next().is_none()).ok_or(Failure::Syntax)?;
+    let condition = Condition::parse(arg, &mut rest)?.ok_or(Failure::Syntax)?;
+    if condition.checks_existence_only() || rest.next().is_some() {
+        return Err(Failure::Syntax);
+    }
     delete_matching(call, condition)
 }
 
@@ -123,9 +125,8 @@ fn parse_increment<'a>(args: &[&'a [u8]], now: WallTime) -> Result<IncrementOpti
     while let Some(arg) = rest.next() {
         let is_float = is_keyword(arg, "BYFLOAT");
         if is_float || is_keyword(arg, "BYINT") {
-            let delta = parsed.delta.replace(rest.next().ok_or(Failure::Syntax)?);
             parsed.is_float = is_float;
-            if delta.is_some() {
+            if parsed.delta.replace(rest.next().ok_or(Failure::Syntax)?).is_some() {
                 return Err(Failure::Syntax);
             }
         } else if is_keyword(arg, "LBOUND") {
@@ -142,9 +143,7 @@ fn parse_increment<'a>(args: &[&'a [u8]], now: WallTime) -> Result<IncrementOpti
             let expiry = if is_keyword(arg, "PERSIST") {
                 Expiry::Never
             } else {
-                let unit = TimeUnit::from_option(arg).ok_or(Failure::Syntax)?;
-                let amount = rest.next().ok_or(Failure::Syntax)?;
-                Expiry::At(parse_expiry(unit, amount, now, "increx")?)
+                Expiry::At(parse_expiry_option(arg, rest.next(), now, "increx")?)
             };
             if parsed.expiry.replace(expiry).is_some() {
                 return Err(Failure::Syntax);
@@ -167,15 +166,15 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
     let is_allowed = options.condition.is_none_or(|condition| condition.holds(value));
     let current = value.unwrap_or(b"0").to_vec();
     let add = if options.is_float { add_float } else { add_integer };
-    let numbers = match add(&current, &options)?.filter(|_| is_allowed) {
-        Some(Increment { sum, added }) => {
+    let numbers = match add(&current, &options)? {
+        Some(Increment { sum, added }) if is_allowed => {
             let may_set_expiry = !options.only_if_no_expiry || previous_expiry.is_none();
             let expiry = options.expiry.filter(|_| may_set_expiry).unwrap_or(Expiry::Keep);
             let expires_at = expiry.resolve(call.shard.now(), previous_expiry);
             call.shard.write_or_remove(call.key, sum.as_bytes(), expires_at)?;
             [sum, added]
         }
-        None => [text(&current), "0".to_owned()],
+        _ => [text(&current), "0".to_owned()],
     };
     call.reply.array(2);
     for digits in numbers {
@@ -257,9 +256,7 @@ pub(super) fn set_all(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Repl
         } else if is_keyword(arg, "KEEPTTL") {
             keeps_ttl = true;
         } else {
-            let unit = TimeUnit::from_option(arg).ok_or(Failure::Syntax)?;
-            let amount = rest.next().ok_or(Failure::Syntax)?;
-            expires_at = Some(parse_expiry(unit, amount, now, "msetex")?);
+            expires_at = Some(parse_expiry_option(arg, rest.next(), now, "msetex")?);
         }
     }
     let mut is_allowed = true;

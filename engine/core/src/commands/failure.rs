@@ -5,7 +5,7 @@ use std::fmt;
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::wire::message::Reason;
 
-use crate::error::{Error, OnceRefusal};
+use crate::error::{Error, OnceRefusal, Outcome};
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -19,7 +19,6 @@ pub enum Failure {
     NoSuchKey,
     Arity(String),
     InvalidExpire(String),
-    CoreStopped,
     WrongPassword,
     Store(Error),
     /// A message that includes its error code.
@@ -51,43 +50,41 @@ impl fmt::Display for Failure {
             Self::WrongPassword => {
                 f.write_str("WRONGPASS invalid username-password pair or user is disabled.")
             }
-            Self::CoreStopped | Self::Store(Error::CoreStopped { .. }) => {
-                f.write_str("ERR the core that owns the key has stopped")
-            }
-            Self::Store(
-                Error::OutOfMemory { .. }
-                | Error::NotApplied { why: OpError::Refused(Reason::OutOfMemory) },
-            ) => f.write_str("OOM command not allowed when used memory > 'maxmemory'."),
-            Self::Store(error @ Error::TransactionOutOfMemory { .. }) => write!(f, "OOM {error}"),
-            Self::Store(Error::WrongType) => {
-                f.write_str("WRONGTYPE Operation against a key holding the wrong kind of value")
-            }
-            Self::Store(Error::ValueTooLarge { .. }) => {
-                f.write_str("ERR string exceeds maximum allowed size (max_value)")
-            }
-            Self::Store(error @ Error::DiskFull) => write!(f, "DISKFULL {error}"),
-            // Use the Redis error code, so that clients recognize it.
-            Self::Store(error @ Error::LogFailed) => write!(f, "MISCONF {error}"),
-            Self::Store(
-                error @ (Error::NotDurable
-                | Error::Partly(_)
-                | Error::Unknown { .. }
-                | Error::TopologyUnknown { .. }),
-            ) => write!(f, "UNKNOWN {error}"),
-            // LOADING is the only code that clients retry automatically.
-            Self::Store(error @ Error::NotApplied { why: OpError::NoCluster }) => {
-                write!(f, "LOADING {error}")
-            }
-            Self::Store(error @ (Error::NotApplied { .. } | Error::TopologyRefused { .. })) => {
-                write!(f, "NOQUORUM {error}")
-            }
-            Self::Store(error @ Error::Once(OnceRefusal::Full)) => write!(f, "TRYAGAIN {error}"),
-            Self::Store(Error::Interrupted) => {
-                f.write_str("UNKNOWN the core stopped while the command was in flight")
-            }
-            Self::Store(error) => write!(f, "ERR {error}"),
+            Self::Store(error) => write_store_error(error, f),
             Self::Text(text) => f.write_str(text),
         }
+    }
+}
+
+/// Writes the error code and message that a client receives for an error of the store.
+fn write_store_error(error: &Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match error {
+        Error::CoreStopped { .. } => f.write_str("ERR the core that owns the key has stopped"),
+        Error::OutOfMemory { .. }
+        | Error::NotApplied { why: OpError::Refused(Reason::OutOfMemory) } => {
+            f.write_str("OOM command not allowed when used memory > 'maxmemory'.")
+        }
+        Error::TransactionOutOfMemory { .. } => write!(f, "OOM {error}"),
+        Error::WrongType => {
+            f.write_str("WRONGTYPE Operation against a key holding the wrong kind of value")
+        }
+        Error::ValueTooLarge { .. } => {
+            f.write_str("ERR string exceeds maximum allowed size (max_value)")
+        }
+        Error::DiskFull => write!(f, "DISKFULL {error}"),
+        // Use the Redis error code, so that clients recognize it.
+        Error::LogFailed => write!(f, "MISCONF {error}"),
+        // LOADING is the only code that clients retry automatically.
+        Error::NotApplied { why: OpError::NoCluster } => write!(f, "LOADING {error}"),
+        Error::NotApplied { .. } | Error::TopologyRefused { .. } => write!(f, "NOQUORUM {error}"),
+        Error::Once(OnceRefusal::Full) => write!(f, "TRYAGAIN {error}"),
+        Error::Interrupted => {
+            f.write_str("UNKNOWN the core stopped while the command was in flight")
+        }
+        // These belong to the embedded API and have no code of their own.
+        Error::TimedOut { .. } | Error::Panicked { .. } => write!(f, "ERR {error}"),
+        _ if error.outcome() == Outcome::Unknown => write!(f, "UNKNOWN {error}"),
+        _ => write!(f, "ERR {error}"),
     }
 }
 
@@ -96,7 +93,6 @@ mod tests {
     use gridkv_cluster::topology::Refusal;
 
     use super::*;
-    use crate::error::Outcome;
 
     /// A client receives UNKNOWN if and only if the request may have taken effect.
     #[test]

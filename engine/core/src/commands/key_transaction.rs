@@ -104,14 +104,15 @@ pub fn parse_sequence(arg: &[u8]) -> Result<u64> {
 /// `GRIDKV BLOCK key version multi | one ...`: sent between cluster nodes for a single-key MULTI,
 /// and by a client session for `GRIDKV ONCE`.
 pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
-    let (once, mut args) = match &call.args[5..] {
+    let [_, _, _, watch, kind, body @ ..] = call.args else { return Err(Failure::Syntax) };
+    let (once, mut args) = match body {
         [ONCE, id, sequence, rest @ ..] => (Some((id, parse_sequence(sequence)?)), rest),
         args => (None, args),
     };
     if !call.shard.is_dry_run() && once.is_none() {
         return Err(Failure::text("ERR this command is internal to the nodes of a cluster"));
     }
-    if let Some(watch) = parse_watch(call.key.bytes, call.args[3])?
+    if let Some(watch) = parse_watch(call.key.bytes, watch)?
         && !watch.is_unchanged(call.shard, call.key)?
     {
         call.reply.null_array();
@@ -120,10 +121,11 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     let user = take_user(&mut args)?;
     let requests = parse_requests(call.key.bytes, args)?;
     let protocol = call.reply.protocol();
-    if call.args[4] == b"multi" {
+    if *kind == b"multi" {
         call.reply.array(requests.len());
     }
-    let (out, mut messages) = (call.reply.buffer(), Vec::new());
+    let out = call.reply.buffer();
+    let mut messages = Vec::new();
     let mut run = |shard: &mut Shard, out: &mut Vec<u8>| {
         run_requests(shard, &requests, user.as_ref(), protocol, out).map(|it| messages = it)
     };
@@ -163,9 +165,7 @@ fn run_requests(
         }
         match request {
             Step::Reply(reply) => out.extend_from_slice(reply),
-            Step::Run(command, args) => {
-                run_request(command, args, &mut scope, protocol, out)?;
-            }
+            Step::Run(command, args) => run_request(command, args, &mut scope, protocol, out)?,
         }
     }
     Ok(scope.published)

@@ -16,28 +16,28 @@ pub struct KeyUse {
 }
 
 impl KeyUse {
-    const fn new(flags: &'static [&'static str], reads: bool, writes: bool) -> Self {
-        Self { flags, reads, writes }
+    const fn write_only(flags: &'static [&'static str]) -> Self {
+        Self { flags, reads: false, writes: true }
     }
 }
 
 /// Checks the existence or metadata of a key. Any permission on the key is sufficient.
-const METADATA: KeyUse = KeyUse::new(&["RO"], false, false);
-pub(crate) const READ: KeyUse = KeyUse::new(&["RO", "access"], true, false);
+const METADATA: KeyUse = KeyUse { flags: &["RO"], reads: false, writes: false };
+pub(crate) const READ: KeyUse = KeyUse { flags: &["RO", "access"], reads: true, writes: false };
 /// Replaces the value.
-const SET: KeyUse = KeyUse::new(&["OW", "update"], false, true);
+const SET: KeyUse = KeyUse::write_only(&["OW", "update"]);
 /// Sets the value if the key is absent.
-const ADD: KeyUse = KeyUse::new(&["OW", "insert"], false, true);
-const APPEND: KeyUse = KeyUse::new(&["RW", "insert"], false, true);
+const ADD: KeyUse = KeyUse::write_only(&["OW", "insert"]);
+const APPEND: KeyUse = KeyUse::write_only(&["RW", "insert"]);
 /// Modifies the record without returning its value.
-const CHANGE: KeyUse = KeyUse::new(&["RW", "update"], false, true);
+const CHANGE: KeyUse = KeyUse::write_only(&["RW", "update"]);
 /// Modifies the value and returns it.
-const UPDATE: KeyUse = KeyUse::new(&["RW", "access", "update"], true, true);
-const DELETE: KeyUse = KeyUse::new(&["RM", "delete"], false, true);
+const UPDATE: KeyUse = KeyUse { flags: &["RW", "access", "update"], reads: true, writes: true };
+const DELETE: KeyUse = KeyUse::write_only(&["RM", "delete"]);
 /// Removes part of the value.
-const REMOVE: KeyUse = KeyUse::new(&["RW", "delete"], false, true);
+const REMOVE: KeyUse = KeyUse::write_only(&["RW", "delete"]);
 /// Returns the value and removes it.
-const TAKE: KeyUse = KeyUse::new(&["RW", "access", "delete"], true, true);
+const TAKE: KeyUse = KeyUse { flags: &["RW", "access", "delete"], reads: true, writes: true };
 
 /// The accesses to a command's leading keys, in order. The last entry applies to all remaining
 /// keys.
@@ -114,9 +114,7 @@ impl Command {
             let is_last = index + 1 == uses.len();
             let start = first + index * step;
             // Convert an absolute position into one relative to the first key.
-            let distance = usize::try_from(last).map_or(last, |last| {
-                isize::try_from(last.saturating_sub(start)).expect("positions are small")
-            });
+            let distance = if last < 0 { last } else { (last - start.cast_signed()).max(0) };
             KeySeries { key_use: *key_use, first: start, last: if is_last { distance } else { 0 } }
         };
         uses.iter().enumerate().map(series).collect()
@@ -131,9 +129,7 @@ mod tests {
     fn uses(request: &str) -> Vec<String> {
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
         let key_uses = lookup(&args).unwrap().key_uses(&args);
-        key_uses
-            .map(|(key, usage)| format!("{} {}", key.escape_ascii(), usage.flags.join(" ")))
-            .collect()
+        key_uses.map(|(key, it)| format!("{} {}", key.escape_ascii(), it.flags.join(" "))).collect()
     }
 
     #[test]

@@ -56,10 +56,8 @@ pub(super) struct ExpiryCondition {
 impl ExpiryCondition {
     /// Returns true if the conditions hold. No expiry compares as later than any time.
     pub(super) fn holds(&self, current: Option<WallTime>, new: WallTime) -> bool {
-        !(self.nx && current.is_some()
-            || self.xx && current.is_none()
-            || self.gt && current.is_none_or(|current| new <= current)
-            || self.lt && current.is_some_and(|current| new >= current))
+        let Some(current) = current else { return !self.xx && !self.gt };
+        !self.nx && (!self.gt || new > current) && (!self.lt || new < current)
     }
 }
 
@@ -89,10 +87,10 @@ pub(super) fn parse_expiry_condition(args: &[&[u8]]) -> Result<ExpiryCondition> 
 fn set_expiry(call: &mut KeyCall<'_, '_>, unit: TimeUnit, name: &str) -> Result {
     let amount = integer(call.args[2])?;
     let condition = parse_expiry_condition(&call.args[3..])?;
-    let Some(expires_at) = unit.to_wall_time(amount, call.shard.now()) else {
-        return Err(Failure::InvalidExpire(name.to_owned()));
-    };
+    let overflow = || Failure::InvalidExpire(name.to_owned());
+    let expires_at = unit.to_wall_time(amount, call.shard.now()).ok_or_else(overflow)?;
     let Some(record) = call.shard.peek(call.key)? else {
+        // An unconditional expiry in the past is a deletion.
         if expires_at <= call.shard.now() && call.args.len() == 3 {
             call.shard.note_noop_delete();
         }
@@ -123,14 +121,19 @@ fn reply_expiry(call: &mut KeyCall<'_, '_>, convert: impl FnOnce(u64, u64) -> u6
     // The key was live at the lookup, but time may have passed since.
     let convert = |at: WallTime| convert(at.as_millis().max(now), now).cast_signed();
     let record = call.shard.peek(call.key)?;
-    call.reply
-        .integer(record.map_or(TTL_ABSENT, |it| it.expires_at.map_or(TTL_NO_EXPIRY, convert)));
+    let time = record.map_or(TTL_ABSENT, |it| it.expires_at.map_or(TTL_NO_EXPIRY, convert));
+    call.reply.integer(time);
     Ok(())
 }
 
-/// `TTL key`: seconds, rounded as Redis does.
+/// Converts milliseconds to the nearest second, as Redis does.
+pub(super) const fn round_to_seconds(millis: u64) -> u64 {
+    (millis + 500) / 1_000
+}
+
+/// `TTL key`
 pub(super) fn ttl(call: &mut KeyCall<'_, '_>) -> Result {
-    reply_expiry(call, |at, now| (at - now + 500) / 1_000)
+    reply_expiry(call, |at, now| round_to_seconds(at - now))
 }
 
 /// `PTTL key`
@@ -140,7 +143,7 @@ pub(super) fn ttl_millis(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `EXPIRETIME key`
 pub(super) fn expire_time(call: &mut KeyCall<'_, '_>) -> Result {
-    reply_expiry(call, |at, _| (at + 500) / 1_000)
+    reply_expiry(call, |at, _| round_to_seconds(at))
 }
 
 /// `PEXPIRETIME key`

@@ -6,7 +6,7 @@
 //! | [`Run::PerKey`] | once per key, on the core that owns that key | DEL, EXISTS, MGET, MSET |
 //! | [`Run::Session`] | immediately, on the client's core | PING, HELLO, CLIENT ID |
 //! | [`Run::Task`] | as an incremental task that blocks only its own client | SCAN, INFO |
-//! | [`Run::MultiKey`] | atomically on all its keys, as a [`transaction`](crate::transaction) | RENAME, EVAL |
+//! | [`Run::MultiKey`] | atomically on all its keys, as a [`crate::transaction`] | RENAME, EVAL |
 //!
 //! # Atomicity
 //!
@@ -324,14 +324,13 @@ impl Command {
     /// gives the key count.
     pub fn key_indexes(&self, arg_count: usize) -> impl Iterator<Item = usize> + use<> {
         let KeySpec { first, last, step } = self.keys;
-        let first = if last == KeySpec::COUNTED { 0 } else { first };
-        let last = if last < 0 {
-            arg_count.saturating_sub(last.unsigned_abs())
-        } else {
-            last.unsigned_abs()
+        let end = match last {
+            _ if first == 0 || last == KeySpec::COUNTED => 0,
+            ..0 => arg_count.saturating_sub(last.unsigned_abs()) + 1,
+            _ => last.unsigned_abs() + 1,
         };
-        let end = if first == 0 { 0 } else { (last + 1).min(arg_count) };
-        (first.max(1)..end.max(1)).step_by(step.max(1))
+        // A command without keys has a step of 0, which `step_by` rejects.
+        (first..end.min(arg_count)).step_by(step.max(1))
     }
 
     /// Runs the part of a request that concerns one key, on the core that owns the key. Appends the
@@ -382,9 +381,8 @@ pub(crate) fn parse_number<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
 /// Checks the length of a channel name or pattern.
 pub fn check_channel(name: &[u8]) -> Result<(), Failure> {
     if name.len() > KEY_BYTES_MAX {
-        return Err(Failure::text(format!(
-            "ERR the channel name exceeds the limit of {KEY_BYTES_MAX} bytes"
-        )));
+        let text = format!("ERR the channel name exceeds the limit of {KEY_BYTES_MAX} bytes");
+        return Err(Failure::Text(text));
     }
     Ok(())
 }

@@ -125,19 +125,19 @@ pub(super) fn set_all_if_absent(
     if args.len().is_multiple_of(2) {
         return Err(Failure::Arity("msetnx".to_owned()));
     }
-    let pair_count = args.len() / 2;
+    let (pairs, _) = args[1..].as_chunks::<2>();
     let mut are_absent = true;
     let mut progress = scope.take_progress();
     // The first pass checks all keys, and the second writes them.
-    scope.run_parts(&mut progress, 2 * pair_count, |scope, _, index| {
-        let pair = &args[1 + index % pair_count * 2..][..2];
-        let key = scope.key(pair[0]);
+    scope.run_parts(&mut progress, 2 * pairs.len(), |scope, _, index| {
+        let [key, value] = pairs[index % pairs.len()];
+        let key = scope.key(key);
         let shard = scope.shard_mut(key.token);
-        if index < pair_count {
-            shard.check_sizes(key, pair[1])?;
+        if index < pairs.len() {
+            shard.check_sizes(key, value)?;
             are_absent = !shard.contains(key)?;
         } else {
-            shard.write(key, pair[1], None)?;
+            shard.write(key, value, None)?;
         }
         Ok(are_absent)
     })?;

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 #[cfg(feature = "commands")]
 use super::bits::BitAccumulator;
-use super::failure::Failure;
+use super::failure::{Failure, Result as CommandResult};
 use super::time_limit::TimeLimit;
 use super::{Command, Flag, KeyOp, Run, text};
 use crate::account::WorkBudget;
@@ -170,18 +170,12 @@ impl<'s> TxnScope<'s> {
 
     /// Buffers a message until the writes commit. Returns the number of its subscribers on this
     /// node.
-    fn publish(
-        &mut self,
-        kind: TopicKind,
-        channel: &[u8],
-        payload: &[u8],
-    ) -> Result<usize, Failure> {
+    fn publish(&mut self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> CommandResult<usize> {
         super::check_channel(channel)?;
         if self.published.len() + channel.len() + payload.len() > published::BYTES_MAX {
-            return Err(Failure::text(format!(
-                "ERR a transaction may publish at most {} bytes",
-                published::BYTES_MAX
-            )));
+            let text =
+                format!("ERR a transaction may publish at most {} bytes", published::BYTES_MAX);
+            return Err(Failure::Text(text));
         }
         Entry::Message { kind, channel, payload }.encode(&mut self.published);
         let changed = match &self.target {
@@ -231,18 +225,19 @@ impl<'s> TxnScope<'s> {
         &mut self,
         progress: &mut Progress,
         count: usize,
-        mut part: impl FnMut(&mut Self, &mut Progress, usize) -> Result<bool, Failure>,
-    ) -> Result<(), Failure> {
+        mut part: impl FnMut(&mut Self, &mut Progress, usize) -> CommandResult<bool>,
+    ) -> CommandResult {
         let first = progress.done_count;
         while progress.done_count < count {
             let time_limit = self.script_time_limit.as_ref();
             if time_limit.is_some_and(|it| it.is_reached(&**self.budget().clock())) {
                 return Err(Failure::text("ERR the script exceeded its time limit"));
             }
-            let must_pause = progress.done_count > first && self.must_pause();
-            let outcome = match must_pause {
-                true => Err(Failure::Store(Error::Busy)),
-                false => part(self, progress, progress.done_count),
+            // Each step runs at least one part, so that the request makes progress.
+            let outcome = if progress.done_count > first && self.must_pause() {
+                Err(Failure::Store(Error::Busy))
+            } else {
+                part(self, progress, progress.done_count)
             };
             self.budget().add_time(PART_TIME);
             match outcome {
@@ -284,9 +279,8 @@ pub(crate) fn run_request(
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let start_len = out.len();
-    if let Some(refusal) =
-        scope.script_denial(command, args).or_else(|| scope.size_error(start_len))
-    {
+    let refusal = scope.script_denial(command, args).or_else(|| scope.size_error(start_len));
+    if let Some(refusal) = refusal {
         Reply::new(out, protocol).error(refusal);
         return Ok(());
     }
@@ -381,6 +375,7 @@ fn run_per_key(
             out.truncate(progress.reply_start);
             Reply::new(out, protocol).error(failure);
         }
+        // A key failed, and its error is the reply.
         (Ok(()), _) if progress.done_count < key_count => {}
         (Ok(()), KeyOp::Count(_)) => Reply::new(out, protocol).integer(progress.match_count),
         (Ok(()), KeyOp::Set) => Reply::new(out, protocol).ok(),

@@ -61,13 +61,19 @@ impl TimeUnit {
     }
 }
 
-/// Parses the time of an option, which must be positive.
-pub(super) fn parse_expiry(
-    unit: TimeUnit,
-    amount: &[u8],
+/// Parses `EX`, `PX`, `EXAT` or `PXAT` with the argument after it. `name` is that of the command.
+pub(super) fn parse_expiry_option(
+    option: &[u8],
+    amount: Option<&[u8]>,
     now: WallTime,
     name: &str,
 ) -> Result<WallTime> {
+    let unit = TimeUnit::from_option(option).ok_or(Failure::Syntax)?;
+    parse_expiry(unit, amount.ok_or(Failure::Syntax)?, now, name)
+}
+
+/// Parses a time, which must be positive.
+fn parse_expiry(unit: TimeUnit, amount: &[u8], now: WallTime, name: &str) -> Result<WallTime> {
     let amount = integer(amount)?;
     let expires_at = if amount > 0 { unit.to_wall_time(amount, now) } else { None };
     expires_at.ok_or_else(|| Failure::InvalidExpire(name.to_owned()))
@@ -88,9 +94,7 @@ fn parse_set<'a>(args: &[&'a [u8]], now: WallTime) -> Result<SetOptions<'a>> {
         } else if is_keyword(arg, "KEEPTTL") {
             parsed.expiry = Expiry::Keep;
         } else {
-            let (unit, amount) =
-                TimeUnit::from_option(arg).zip(rest.next()).ok_or(Failure::Syntax)?;
-            parsed.expiry = Expiry::At(parse_expiry(unit, amount, now, "set")?);
+            parsed.expiry = Expiry::At(parse_expiry_option(arg, rest.next(), now, "set")?);
         }
     }
     Ok(parsed)
@@ -115,36 +119,27 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
         return Ok(());
     }
     let now = call.shard.now();
-    let options = parse_set(&call.args[3..], now)?;
-    let reads_value =
-        options.returns_old || options.condition.is_some_and(|it| !it.checks_existence_only());
+    let SetOptions { condition, returns_old, expiry } = parse_set(&call.args[3..], now)?;
+    let reads_value = returns_old || condition.is_some_and(|it| !it.checks_existence_only());
     let mut previous_expiry = None;
-    let holds = if reads_value || options.expiry == Expiry::Keep {
+    let holds = if reads_value || expiry == Expiry::Keep {
         let current =
             if reads_value { call.shard.read(call.key)? } else { call.shard.read_any(call.key)? };
         previous_expiry = current.and_then(|record| record.expires_at);
-        if options.returns_old {
-            call.reply.bulk_or_null(current.map(|record| record.value));
+        let previous_value = current.map(|record| record.value);
+        if returns_old {
+            call.reply.bulk_or_null(previous_value);
         }
-        options
-            .condition
-            .is_none_or(|condition| condition.holds(current.map(|record| record.value)))
+        condition.is_none_or(|condition| condition.holds(previous_value))
+    } else if let Some(condition) = condition {
+        call.shard.touch(call.key)? == matches!(condition, Condition::Present)
     } else {
-        match options.condition {
-            Some(condition) => {
-                call.shard.touch(call.key)? == matches!(condition, Condition::Present)
-            }
-            None => true,
-        }
+        true
     };
     if holds {
-        call.shard.write_or_remove(
-            call.key,
-            value,
-            options.expiry.resolve(now, previous_expiry),
-        )?;
+        call.shard.write_or_remove(call.key, value, expiry.resolve(now, previous_expiry))?;
     }
-    match (options.returns_old, holds) {
+    match (returns_old, holds) {
         (true, _) => {}
         (false, true) => call.reply.ok(),
         (false, false) => call.reply.null(),
@@ -199,10 +194,7 @@ pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let expires_at = match call.args[2..] {
         [] => return get(call),
         [arg] if is_keyword(arg, "PERSIST") => None,
-        [arg, amount] => {
-            let unit = TimeUnit::from_option(arg).ok_or(Failure::Syntax)?;
-            Some(parse_expiry(unit, amount, now, "getex")?)
-        }
+        [option, amount] => Some(parse_expiry_option(option, Some(amount), now, "getex")?),
         _ => return Err(Failure::Syntax),
     };
     get(call)?;
@@ -237,17 +229,18 @@ pub(super) fn get_range(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-fn slice(value: &[u8], start: i64, end: i64) -> &[u8] {
-    let len = len_to_i64(value.len());
-    if start < 0 && end < 0 && start > end {
-        return &[];
-    }
+/// Clamps an inclusive range, whose negative ends count from `len`. Returns `None` if it is empty.
+pub(super) fn clamp_range(start: i64, end: i64, len: i64) -> Option<(i64, i64)> {
     let to_absolute = |index: i64| if index < 0 { (len + index).max(0) } else { index };
-    // Clamp the positions to the first and last byte.
     let (start, end) = (to_absolute(start), to_absolute(end).min(len - 1));
-    if start > end {
+    (start <= end).then_some((start, end))
+}
+
+fn slice(value: &[u8], start: i64, end: i64) -> &[u8] {
+    if end < start && start < 0 {
         return &[];
     }
+    let Some((start, end)) = clamp_range(start, end, len_to_i64(value.len())) else { return &[] };
     let index = |at: i64| usize::try_from(at).expect("the index is within the value");
     &value[index(start)..=index(end)]
 }
@@ -333,6 +326,7 @@ pub(super) fn add_floats(a: &[u8], b: &[u8]) -> Result<String> {
     if let (Some(a), Some(b)) = (parse_decimal(a), parse_decimal(b))
         && let Some(sum) = a.checked_add(b)
     {
+        // Redis prints at most 17 decimal places.
         return Ok(sum.round_dp(17).normalize().to_string());
     }
     let sum = float_a + float_b;

@@ -74,11 +74,8 @@ impl Command {
 
     /// Adds one key whose access depends on the arguments.
     const fn with_varying_key(self, by_args: KeyUsesFn) -> Self {
-        Self {
-            keys: ONE_KEY,
-            uses: AccessSpec { broadest: UPDATES, by_args: Some(by_args) },
-            ..self
-        }
+        let uses = AccessSpec { broadest: UPDATES, by_args: Some(by_args) };
+        Self { keys: ONE_KEY, uses, ..self }
     }
 }
 
@@ -571,18 +568,18 @@ fn pack(name: &[u8]) -> Option<u128> {
     let packed = match len {
         1 => u128::from(name[0]),
         2..4 => {
-            let [first, last] =
-                [name.first_chunk()?, name.last_chunk()?].map(|it| u16::from_le_bytes(*it));
+            let first = u16::from_le_bytes(*name.first_chunk()?);
+            let last = u16::from_le_bytes(*name.last_chunk()?);
             u128::from(first) | u128::from(last) << (8 * (len - 2))
         }
         4..8 => {
-            let [first, last] =
-                [name.first_chunk()?, name.last_chunk()?].map(|it| u32::from_le_bytes(*it));
+            let first = u32::from_le_bytes(*name.first_chunk()?);
+            let last = u32::from_le_bytes(*name.last_chunk()?);
             u128::from(first) | u128::from(last) << (8 * (len - 4))
         }
         8..=16 => {
-            let [first, last] =
-                [name.first_chunk()?, name.last_chunk()?].map(|it| u64::from_le_bytes(*it));
+            let first = u64::from_le_bytes(*name.first_chunk()?);
+            let last = u64::from_le_bytes(*name.last_chunk()?);
             u128::from(first) | u128::from(last) << (8 * (len - 8))
         }
         _ => return None,
@@ -623,6 +620,7 @@ pub fn resolve<'a>(
     subcommand: impl FnOnce() -> Option<&'a [u8]>,
 ) -> Option<&'static Command> {
     let command = find(name)?;
+    // `COMMAND` has subcommands, but also runs on its own.
     if matches!(command.run, Run::Container) || command.name == "command" {
         return Some(find_subcommand(command, subcommand()).unwrap_or(command));
     }
@@ -649,7 +647,7 @@ pub fn all() -> &'static [Command] {
     ALL
 }
 
-/// Returns the index of a command in the table.
+/// Returns the index of a command, which must be a reference into the table.
 pub fn index_of(command: &Command) -> usize {
     (std::ptr::from_ref(command).addr() - all().as_ptr().addr()) / size_of::<Command>()
 }

@@ -20,7 +20,8 @@ pub(crate) struct TimeLimit {
 }
 
 impl TimeLimit {
-    /// Creates a limit that starts counting at [`TimeLimit::start`].
+    /// Creates a limit that starts counting at [`TimeLimit::start`]. `time_max` must be at least
+    /// [`UNMEASURED_TIME`].
     pub(crate) fn new(time_max: Duration) -> Self {
         Self { time_max, check_at: Cell::default(), deadline: Cell::default() }
     }
@@ -41,6 +42,7 @@ impl TimeLimit {
         let deadline =
             self.deadline.get().unwrap_or_else(|| cpu_now + self.time_max - UNMEASURED_TIME);
         self.deadline.set(Some(deadline));
+        // CPU time passes no faster than real time, so the limit cannot be reached earlier.
         self.check_at.set(now + deadline.saturating_sub(cpu_now));
         cpu_now >= deadline
     }

@@ -7,40 +7,41 @@ use super::table::all;
 const DATA_TYPES: [(&str, &str); 8] = [
     (
         "lists",
-        "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH LPUSHX LRANGE LREM LSET \
-         LTRIM RPOP RPOPLPUSH RPUSH RPUSHX",
+        "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH \
+         LPUSHX LRANGE LREM LSET LTRIM RPOP RPOPLPUSH RPUSH RPUSHX",
     ),
     (
         "sets",
-        "SADD SCARD SDIFF SDIFFSTORE SINTER SINTERCARD SINTERSTORE SISMEMBER SMEMBERS SMISMEMBER SMOVE SPOP SRANDMEMBER \
-         SREM SSCAN SUNION SUNIONSTORE",
+        "SADD SCARD SDIFF SDIFFSTORE SINTER SINTERCARD SINTERSTORE SISMEMBER SMEMBERS SMISMEMBER \
+         SMOVE SPOP SRANDMEMBER SREM SSCAN SUNION SUNIONSTORE",
     ),
     (
         "sorted sets",
-        "BZMPOP BZPOPMAX BZPOPMIN ZADD ZCARD ZCOUNT ZDIFF ZDIFFSTORE ZINCRBY ZINTER ZINTERCARD ZINTERSTORE ZLEXCOUNT \
-         ZMPOP ZMSCORE ZPOPMAX ZPOPMIN ZRANDMEMBER ZRANGE ZRANGEBYLEX ZRANGEBYSCORE ZRANGESTORE ZRANK ZREM ZREMRANGEBYLEX \
-         ZREMRANGEBYRANK ZREMRANGEBYSCORE ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE ZREVRANK ZSCAN ZSCORE ZUNION \
-         ZUNIONSTORE",
+        "BZMPOP BZPOPMAX BZPOPMIN ZADD ZCARD ZCOUNT ZDIFF ZDIFFSTORE ZINCRBY ZINTER ZINTERCARD \
+         ZINTERSTORE ZLEXCOUNT ZMPOP ZMSCORE ZPOPMAX ZPOPMIN ZRANDMEMBER ZRANGE ZRANGEBYLEX \
+         ZRANGEBYSCORE ZRANGESTORE ZRANK ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE \
+         ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE ZREVRANK ZSCAN ZSCORE ZUNION ZUNIONSTORE",
     ),
     (
         "streams",
-        "XACK XACKDEL XADD XAUTOCLAIM XCFGSET XCLAIM XDEL XDELEX XGROUP XIDMPRECORD XINFO XLEN XNACK XPENDING XRANGE \
-         XREAD XREADGROUP XREVRANGE XSETID XTRIM",
+        "XACK XACKDEL XADD XAUTOCLAIM XCFGSET XCLAIM XDEL XDELEX XGROUP XIDMPRECORD XINFO XLEN \
+         XNACK XPENDING XRANGE XREAD XREADGROUP XREVRANGE XSETID XTRIM",
     ),
     (
         "geospatial indexes",
-        "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO GEORADIUS_RO GEOSEARCH \
-         GEOSEARCHSTORE",
+        "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO \
+         GEORADIUS_RO GEOSEARCH GEOSEARCHSTORE",
     ),
     ("HyperLogLogs", "PFADD PFCOUNT PFDEBUG PFMERGE"),
     (
         "arrays",
-        "ARCOUNT ARDEL ARDELRANGE ARGET ARGETRANGE ARGREP ARINFO ARINSERT ARLASTITEMS ARLEN ARMGET ARMSET ARNEXT AROP \
-         ARRING ARSCAN ARSEEK ARSET",
+        "ARCOUNT ARDEL ARDELRANGE ARGET ARGETRANGE ARGREP ARINFO ARINSERT ARLASTITEMS ARLEN ARMGET \
+         ARMSET ARNEXT AROP ARRING ARSCAN ARSEEK ARSET",
     ),
     (
         "vector sets",
-        "VADD VCARD VDIM VEMB VGETATTR VINFO VISMEMBER VLINKS VRANDMEMBER VRANGE VREM VSETATTR VSIM",
+        "VADD VCARD VDIM VEMB VGETATTR VINFO VISMEMBER VLINKS VRANDMEMBER VRANGE VREM VSETATTR \
+         VSIM",
     ),
 ];
 
@@ -52,18 +53,18 @@ pub fn data_type_of(name: &str) -> Option<&'static str> {
 
 /// The remaining commands and ACL categories that exist only in Redis 8 or Valkey 9.
 const OTHER_NAMES: &str = "\
-    bgrewriteaof client|capa client|import-source \
-    cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations \
-    cluster|count-failure-reports cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslot \
-    cluster|flushslots cluster|forget cluster|getslotmigrations cluster|links cluster|meet cluster|migrateslots \
-    cluster|migration cluster|myshardid cluster|replicas cluster|replicate cluster|reset cluster|saveconfig \
-    cluster|set-config-epoch cluster|setslot cluster|slaves cluster|slot-stats cluster|syncslots failover fcall \
-    fcall_ro function|delete function|dump function|kill function|load function|restore function|stats hotkeys \
-    latency|graph lolwut memory|doctor memory|malloc-stats memory|purge memory|stats migrate module|load module|loadex \
-    module|unload monitor move pfselftest psync replicaof restore-asking role script|debug script|kill \
-    script|show slaveof sort sort_ro swapdb trimslots \
-    @array @bloom @cms @cuckoo @geo @hyperloglog @json @list \
-    @search @set @sortedset @stream @tdigest @timeseries @topk";
+    bgrewriteaof client|capa client|import-source cluster|addslots cluster|addslotsrange \
+    cluster|bumpepoch cluster|cancelslotmigrations cluster|count-failure-reports cluster|delslots \
+    cluster|delslotsrange cluster|failover cluster|flushslot cluster|flushslots cluster|forget \
+    cluster|getslotmigrations cluster|links cluster|meet cluster|migrateslots cluster|migration \
+    cluster|myshardid cluster|replicas cluster|replicate cluster|reset cluster|saveconfig \
+    cluster|set-config-epoch cluster|setslot cluster|slaves cluster|slot-stats cluster|syncslots \
+    failover fcall fcall_ro function|delete function|dump function|kill function|load \
+    function|restore function|stats hotkeys latency|graph lolwut memory|doctor memory|malloc-stats \
+    memory|purge memory|stats migrate module|load module|loadex module|unload monitor move \
+    pfselftest psync replicaof restore-asking role script|debug script|kill script|show slaveof \
+    sort sort_ro swapdb trimslots @array @bloom @cms @cuckoo @geo @hyperloglog @json @list @search \
+    @set @sortedset @stream @tdigest @timeseries @topk";
 
 /// The command prefixes (before the dot) of the modules bundled with Redis 8.
 const MODULES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];
@@ -92,10 +93,8 @@ mod tests {
 
     #[test]
     fn families_contain_only_unsupported_commands() {
-        assert_eq!(
-            (data_type_of("lpush"), data_type_of("XINFO")),
-            (Some("lists"), Some("streams"))
-        );
+        assert_eq!(data_type_of("lpush"), Some("lists"));
+        assert_eq!(data_type_of("XINFO"), Some("streams"));
         assert_eq!(data_type_of("FOO"), None);
         let supported = all().iter().map(|command| command.name);
         let misclassified: Vec<&str> = supported.filter(|name| is_unsupported(name)).collect();

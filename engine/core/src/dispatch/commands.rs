@@ -11,8 +11,8 @@
 //! it did, which requires consensus.
 //!
 //! A `ReplicatedRequest` wraps a client request or an embedded API call. It is held by a
-//! `QueuedRequest` until it starts, and then by either a `PendingRequest` (coordinated by this
-//! core) or a `ForwardedRequest` (run by another node).
+//! `QueuedRequest` until it starts, and then by either a `CoordinatedRequest` (run by this core) or
+//! a `ForwardedRequest` (run by another node).
 //!
 //! The reply is held until the operation completes, and is replaced by an error if the operation
 //! fails.
@@ -45,13 +45,6 @@ pub struct LookupStats {
     pub hit_count: u64,
     /// Reads that found no value.
     pub miss_count: u64,
-}
-
-impl LookupStats {
-    fn record(&mut self, is_hit: bool) {
-        self.hit_count += u64::from(is_hit);
-        self.miss_count += u64::from(!is_hit);
-    }
 }
 
 /// A request that has not started yet.
@@ -235,7 +228,7 @@ impl Replication {
             // No store can hold such a key, and the longest key that a client may send would not
             // fit into a message.
             let error = Error::KeyTooLarge { bytes, max_bytes: KEY_BYTES_MAX };
-            return self.finish(queued.request, Err(error), Version::ZERO);
+            return self.finish(queued.request, Err(error));
         }
         let is_write = request.access() != Access::Read;
         match request.ordering_key().and_then(|it| self.barriers.queue_for(it, is_write)) {
@@ -257,7 +250,7 @@ impl Replication {
                 if !request.is_from_peer() && self.forwarder.must_wait(token, Route::Local, None) {
                     self.forwarder.enqueue(token, QueuedRequest { request, level, is_local_only });
                 } else {
-                    self.finish(request, Ok(()), Version::ZERO);
+                    self.finish(request, Ok(Version::ZERO));
                 }
                 return;
             }
@@ -270,13 +263,16 @@ impl Replication {
         let proposer = if may_forward { self.remote_proposer(now, token) } else { None };
         // A peer forwarded the request because it considers this node the preferred proposer. This
         // node must therefore propose it or relay it, but never forward it again.
-        let proposer = proposer.filter(|(_, route)| !is_from_peer || *route == Route::Relay);
-        let forwarded = proposer
-            .and_then(|(to, route)| Some((to, route, self.encode_command(now, &request, route)?)));
+        let forwarded = match proposer {
+            Some((to, route)) if !is_from_peer || route == Route::Relay => {
+                self.encode_command(now, &request, route).map(|entry| (to, route, entry))
+            }
+            _ => None,
+        };
         let route = forwarded.as_ref().map_or(Route::Local, |(_, route, _)| *route);
         let to = forwarded.as_ref().map(|(to, ..)| to.node);
         let needs_consensus =
-            class == OpClass::Rmw || level == Level::Linearizable && class == OpClass::Write;
+            class == OpClass::Rmw || (class == OpClass::Write && level == Level::Linearizable);
         // The node that forwarded a request is responsible for its ordering.
         let must_wait = match route {
             Route::Local if is_from_peer => {
@@ -308,7 +304,7 @@ impl Replication {
         if shards.was_rekeyed() && shards.token_key().token(key) != token {
             // The request was made before the node joined the cluster.
             let error = Error::NotApplied { why: OpError::NoCluster };
-            return self.complete_op(pending, Err(error), Version::ZERO);
+            return self.complete_op(pending, Err(error));
         }
         let op =
             self.coordinator.begin(now, pending.request.client(), token, key, pending.level, kind);
@@ -328,14 +324,18 @@ impl Replication {
         let mut pending = self.pending.remove(&op).expect("an operation completes only once");
         assert_eq!(pending.class, OpClass::Read, "only reads get a record");
         self.traces.end(now.at, SpanPart::Operation(op), "done");
-        let found =
+        let stored =
             record.as_ref().map(|it| mutation::access(it).expect("a local archive is valid"));
-        self.lookups.record(found.is_some_and(|it| it.value.is_some()));
-        let found = found.map_or(Version::ZERO, |record| record.version);
+        if stored.is_some_and(|it| it.value.is_some()) {
+            self.lookups.hit_count += 1;
+        } else {
+            self.lookups.miss_count += 1;
+        }
+        let read_version = stored.map_or(Version::ZERO, |record| record.version);
         let version = self.coordinator.clock_mut().peek(now.wall);
         let effect = pending.request.dry_run(shards, DryRun::with_record(record, version));
         assert!(!matches!(effect, Effect::Write(_)), "a read command does not write");
-        self.complete_op(pending, Ok(()), found);
+        self.complete_op(pending, Ok(read_version));
     }
 
     /// Computes the result of a read-modify-write from the current record, at the coordinator's
@@ -373,47 +373,36 @@ impl Replication {
         };
         self.traces.end(now.at, SpanPart::Operation(op), label);
         let pending = self.pending.remove(&op).expect("an operation completes only once");
-        let error = match outcome {
-            Outcome::Acknowledged { version, .. } => {
-                return self.complete_op(pending, Ok(()), version);
-            }
-            Outcome::NotApplied(OpError::Refused(Reason::DiskFull)) => Error::DiskFull,
-            Outcome::NotApplied(why) => Error::NotApplied { why },
-            Outcome::Unknown(why) => Error::Unknown { why },
+        let result = match outcome {
+            Outcome::Acknowledged { version, .. } => Ok(version),
+            Outcome::NotApplied(OpError::Refused(Reason::DiskFull)) => Err(Error::DiskFull),
+            Outcome::NotApplied(why) => Err(Error::NotApplied { why }),
+            Outcome::Unknown(why) => Err(Error::Unknown { why }),
         };
-        self.complete_op(pending, Err(error), Version::ZERO);
+        self.complete_op(pending, result);
     }
 
     /// Completes a request that this core coordinated: replies to the client and requeues the
     /// requests that were waiting for it.
-    fn complete_op(
-        &mut self,
-        pending: PendingRequest,
-        result: Result<(), Error>,
-        version: Version,
-    ) {
+    fn complete_op(&mut self, pending: PendingRequest, result: Result<Version, Error>) {
         let waiting = self.forwarder.finish_local(pending.request.token(), pending.local_kind());
         let held = pending.barrier_key().map(|sequence| self.barriers.finish_read(sequence));
-        self.finish(pending.request, result, version);
+        self.finish(pending.request, result);
         // A client's held requests arrived after those of its requests that wait for the key.
         self.requeue_front(held.unwrap_or_default());
         self.requeue_front(waiting);
     }
 
-    /// Sends the result of a request to its client or caller.
-    pub(super) fn finish(
-        &mut self,
-        request: ReplicatedRequest,
-        result: Result<(), Error>,
-        version: Version,
-    ) {
+    /// Sends the result of a request to its client or caller. The version is that of the record
+    /// that was read or written, or zero if there is none.
+    pub(super) fn finish(&mut self, request: ReplicatedRequest, result: Result<Version, Error>) {
         match request {
             ReplicatedRequest::Job(mut job) => {
-                job.on_version(version);
-                self.completed.push_back(CompletedRequest::Job { job, result });
+                job.on_version(*result.as_ref().unwrap_or(&Version::ZERO));
+                self.completed.push_back(CompletedRequest::Job { job, result: result.map(drop) });
             }
             ReplicatedRequest::Client { request, part, out } => match result {
-                Ok(()) => self.reply(request.reply_to, part, out, version),
+                Ok(version) => self.reply(request.reply_to, part, out, version),
                 Err(error) => self.fail(request.reply_to, error),
             },
         }

@@ -15,8 +15,9 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct FlushProgress {
-    /// All records up to this version must be removed. Those up to `completed` already have been.
+    /// All records up to this version must be removed.
     target: Version,
+    /// All records up to this version have been removed.
     completed: Version,
     /// The ticket with which the flush waits for space in a write-ahead log.
     wait: Option<Wait>,
@@ -75,6 +76,7 @@ impl Replication {
                 shards.take_holds();
                 self.flush.completed = target;
             }
+            // Clearing stops at the first shard that has to wait, so there is only one ticket.
             Err(Error::Busy) => self.flush.wait = shards.take_waits().pop(),
             Err(Error::DiskFull) => {
                 self.flush.retry_at = Some(now.at + DISK_FULL_RETRY_DELAY);

@@ -21,8 +21,7 @@
 //! - [`readiness`]: checks whether requests at `quorum` would be served
 //! - [`traces`]: timing of sampled operations
 //!
-//! Events arrive through [`Core::replicate`](crate::machine::Core::replicate), which also drains
-//! the outputs.
+//! Events arrive through [`crate::machine::Core::replicate`], which also drains the outputs.
 //!
 //! # Invariants
 //!
@@ -117,7 +116,7 @@ pub struct ReplicationSetup {
     pub seed: u64,
 }
 
-/// One core's share of a cluster node.
+/// The state machine that coordinates a core's requests and serves its replicas.
 pub struct Replication {
     coordinator: Coordinator,
     grants: LeaseGrants,
@@ -137,6 +136,7 @@ pub struct Replication {
     slot_cleanup: SlotCleanup,
     tombstone_gc: TombstoneGc,
     watermarks: Watermarks,
+    /// [`Instant::ZERO`] before the first event.
     last_event_at: Instant,
     /// After a process pause, forwarded requests are rejected until this time.
     reject_until: Instant,
@@ -175,9 +175,10 @@ impl Replication {
         // wall clock.
         let opened_at =
             shards.iter().map(Shard::highest_version).max().unwrap_or_default().timestamp;
+        // This node's ID is not known before the first cluster state.
         let clock = HybridClock::new(NodeId(0), opened_at, config.drift_max);
         let shards = shards.iter().map(Shard::range).collect();
-        let (log, reader) = sync_log(sync_log_bytes);
+        let (sync_log, sync_reader) = sync_log(sync_log_bytes);
         let repair_config = anti_entropy::Config {
             request_timeout: config.request_timeout,
             quorums: config.quorums,
@@ -193,8 +194,8 @@ impl Replication {
             quorums: config.quorums,
             grants: LeaseGrants::new(config.has_read_leases.then_some(config.drift_max)),
             coordinator: Coordinator::new(config, clock, seed),
-            sync_log: log,
-            sync_reader: reader,
+            sync_log,
+            sync_reader,
             state: None,
             anti_entropy,
             failing: BTreeSet::new(),
@@ -605,21 +606,21 @@ impl Replication {
                 let key = mutation::access(&mutation).expect("a local archive is valid").key;
                 // A message without a key goes to the peer's shard that this core already has a
                 // link to.
-                let any_token = shards.token_bounds().map(|(first, _)| first);
-                let any_token = any_token.filter(|_| request.kind == PeerRequestKind::Clock);
-                let token = any_token.unwrap_or_else(|| Slot::for_key(key).first());
+                let token = match shards.first_token() {
+                    Some(first) if request.kind == PeerRequestKind::Clock => first,
+                    _ => Slot::for_key(key).first(),
+                };
                 self.traces.begin_requests(now.at, &to, request, key);
                 let Some((kind, brief)) = brief else {
                     return self.send(&to, request, token, &mutation);
                 };
                 let local = self.local_node();
                 for node in to {
-                    let (kind, archive) = if Some(node) == local {
-                        (request.kind, &mutation)
+                    if Some(node) == local {
+                        self.send(&[node], request, token, &mutation);
                     } else {
-                        (kind, &brief)
-                    };
-                    self.send(&[node], PeerRequest { kind, ..request }, token, archive);
+                        self.send(&[node], PeerRequest { kind, ..request }, token, &brief);
+                    }
                 }
             }
             CoordinatorOutput::Record { op, record } => self.on_record(now, shards, op, record),
@@ -667,11 +668,9 @@ impl Replication {
     }
 
     fn assert_invariants(&self) {
-        assert!(
-            self.coordinator_outputs.is_empty()
-                && self.local_requests.is_empty()
-                && self.local_replies.is_empty()
-        );
+        assert!(self.coordinator_outputs.is_empty());
+        assert!(self.local_requests.is_empty());
+        assert!(self.local_replies.is_empty());
         assert!(self.queued.is_empty(), "all queued requests have started");
     }
 }

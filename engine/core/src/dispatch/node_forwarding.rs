@@ -164,27 +164,22 @@ impl Forwarder {
     /// for those that run locally or on a third node, and vice versa. Every request waits behind
     /// those that are already queued.
     pub(super) fn must_wait(&self, token: Token, route: Route, to: Option<NodeId>) -> bool {
-        self.queues.get(&token).is_some_and(|queue| {
-            let conflict_count = match route {
-                Route::Local => queue.forwarded_count,
-                Route::Forward if queue.forwarded_to != to => {
-                    queue.local_count + queue.forwarded_count
-                }
-                Route::Forward => queue.local_count,
-                Route::Relay => queue.local_count + queue.peer_count,
-            };
-            conflict_count > 0 || !queue.waiting.is_empty()
-        })
+        let Some(queue) = self.queues.get(&token) else { return false };
+        let conflict_count = match route {
+            Route::Local => queue.forwarded_count,
+            Route::Forward if queue.forwarded_to != to => queue.local_count + queue.forwarded_count,
+            Route::Forward => queue.local_count,
+            Route::Relay => queue.local_count + queue.peer_count,
+        };
+        conflict_count > 0 || !queue.waiting.is_empty()
     }
 
     /// Returns true if a request from another node's client must wait until this node's relayed
     /// requests have completed. It waits for nothing else, so two nodes never wait for each other.
     pub(super) fn must_peer_request_wait(&self, token: Token) -> bool {
         let is_peer_request = |it: &QueuedRequest| it.request.is_from_peer();
-        let queue = self.queues.get(&token);
-        queue.is_some_and(|queue| {
-            queue.relayed_count > 0 || queue.waiting.iter().any(is_peer_request)
-        })
+        let Some(queue) = self.queues.get(&token) else { return false };
+        queue.relayed_count > 0 || queue.waiting.iter().any(is_peer_request)
     }
 
     pub(super) fn enqueue(&mut self, token: Token, queued: QueuedRequest) {
@@ -195,7 +190,9 @@ impl Forwarder {
     pub(super) fn start_local(&mut self, token: Token, kind: LocalKind) {
         let queue = self.queues.entry(token).or_default();
         *queue.counter_for(kind) += 1;
-        queue.plain_write_count += u32::from(kind == LocalKind::PlainWrite);
+        if kind == LocalKind::PlainWrite {
+            queue.plain_write_count += 1;
+        }
     }
 
     pub(super) fn has_plain_writes(&self, token: Token) -> bool {
@@ -210,7 +207,9 @@ impl Forwarder {
         kind: LocalKind,
     ) -> VecDeque<QueuedRequest> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
-        queue.plain_write_count -= u32::from(kind == LocalKind::PlainWrite);
+        if kind == LocalKind::PlainWrite {
+            queue.plain_write_count -= 1;
+        }
         let count = queue.counter_for(kind);
         assert!(*count > 0, "a completed local request was counted at its start");
         *count -= 1;
@@ -221,7 +220,9 @@ impl Forwarder {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
         assert!(queue.forwarded_count > 0, "the request was counted when it was forwarded");
         queue.forwarded_count -= 1;
-        queue.relayed_count -= u32::from(is_relayed);
+        if is_relayed {
+            queue.relayed_count -= 1;
+        }
         assert!(queue.relayed_count <= queue.forwarded_count, "a relay counts as forwarding");
         self.take_unblocked(token)
     }
@@ -324,7 +325,9 @@ impl Replication {
         let queue = self.forwarder.queues.entry(token).or_default();
         queue.forwarded_count += 1;
         queue.forwarded_to = Some(to.node);
-        queue.relayed_count += u32::from(is_relayed);
+        if is_relayed {
+            queue.relayed_count += 1;
+        }
         self.outputs.push_back(ReplicationOutput::Command { to, id, encoded });
     }
 
@@ -392,8 +395,9 @@ impl Replication {
     /// Notifies a peer that its request has not started and never will.
     pub(super) fn reject_command(&mut self, link: LinkId, id: u64) {
         let clock = self.coordinator.clock_mut().latest();
-        let (version, end) = (Version::ZERO, CommandOutcome::NotStarted);
-        let encoded = CommandReply { id, clock, version, outcome: end, bytes: &[] }.encode();
+        let outcome = CommandOutcome::NotStarted;
+        let encoded =
+            CommandReply { id, clock, version: Version::ZERO, outcome, bytes: &[] }.encode();
         self.outputs.push_back(ReplicationOutput::CommandReply { link, encoded });
     }
 
@@ -413,8 +417,8 @@ impl Replication {
         let mut count = 0;
         while !rest.is_empty() {
             count += 1;
-            let CommandReply { id, clock, version, outcome: end, bytes } =
-                CommandReply::decode(&mut rest)?;
+            let reply = CommandReply::decode(&mut rest)?;
+            let id = reply.id;
             if self.forwarder.in_flight.get(&id).is_some_and(|forwarded| forwarded.node != from) {
                 // The request was forwarded to a different node, and only that node's reply counts.
                 continue;
@@ -422,8 +426,8 @@ impl Replication {
             // The client's next request must be ordered after the write that the peer made for it.
             // A clock that is too far ahead can be ignored, because no replica has accepted its
             // versions.
-            let _ = self.coordinator.clock_mut().observe(clock, now.wall);
-            let part = match end {
+            let _ = self.coordinator.clock_mut().observe(reply.clock, now.wall);
+            let part = match reply.outcome {
                 CommandOutcome::Reply => ReplyPart::Reply,
                 CommandOutcome::Count(counts) => ReplyPart::Count(counts),
                 CommandOutcome::Failed if self.forwarder.is_retried_locally(id) => {
@@ -439,7 +443,7 @@ impl Replication {
             if let Some(forwarded) = self.forwarder.in_flight.remove(&id) {
                 self.traces.end(now.at, SpanPart::Forwarded(id, forwarded.node), "answered");
                 let token = forwarded.request.token();
-                self.deliver_peer_reply(forwarded.request, part, end, bytes, version);
+                self.deliver_peer_reply(forwarded.request, part, reply);
                 self.complete_forwarded(token, forwarded.is_relayed);
             }
         }
@@ -449,14 +453,10 @@ impl Replication {
 
     /// Completes the forwarded requests that match `should_abandon` with an unknown outcome.
     pub(super) fn abandon_forwarded(&mut self, should_abandon: impl Fn(&ForwardedRequest) -> bool) {
-        let forwarded = &self.forwarder.in_flight;
-        let ids: Vec<u64> =
-            forwarded.iter().filter(|it| should_abandon(it.1)).map(|it| *it.0).collect();
-        for id in ids {
-            let forwarded =
-                self.forwarder.in_flight.remove(&id).expect("the request was forwarded");
+        let abandoned = self.forwarder.in_flight.extract_if(.., |_, it| should_abandon(it));
+        for (_, forwarded) in abandoned.collect::<Vec<_>>() {
             let token = forwarded.request.token();
-            self.finish(forwarded.request, Err(NO_REPLY), Version::ZERO);
+            self.finish(forwarded.request, Err(NO_REPLY));
             self.complete_forwarded(token, forwarded.is_relayed);
         }
     }
@@ -464,14 +464,14 @@ impl Replication {
     /// Starts avoiding the nodes with timed-out requests, and stops avoiding those whose period has
     /// ended. Returns true if the set of avoided nodes changed.
     pub(super) fn update_avoided(&mut self, now: Now) -> bool {
-        let Forwarder { avoided, in_flight: forwarded, .. } = &mut self.forwarder;
+        let Forwarder { avoided, in_flight, .. } = &mut self.forwarder;
         let previous_len = avoided.len();
         avoided.retain(|_, expiry| *expiry > now.at);
-        let has_expired = avoided.len() < previous_len;
-        let timed_out = forwarded.values().take_while(|forwarded| forwarded.deadline <= now.at);
-        let expiry = now.at + AVOIDANCE_PERIOD;
-        let new_count = timed_out.filter(|it| avoided.insert(it.node, expiry).is_none()).count();
-        has_expired || new_count > 0
+        let mut has_changed = avoided.len() < previous_len;
+        for timed_out in in_flight.values().take_while(|it| it.deadline <= now.at) {
+            has_changed |= avoided.insert(timed_out.node, now.at + AVOIDANCE_PERIOD).is_none();
+        }
+        has_changed
     }
 
     /// Passes a peer's reply on to the sender of the request.
@@ -479,19 +479,17 @@ impl Replication {
         &mut self,
         request: ReplicatedRequest,
         part: ReplyPart,
-        end: CommandOutcome,
-        bytes: &[u8],
-        version: Version,
+        CommandReply { outcome, bytes, version, .. }: CommandReply<'_>,
     ) {
         match request {
             ReplicatedRequest::Client { request, .. } => {
-                self.send_reply(request.reply_to, part, end, bytes.to_vec(), version);
+                self.send_reply(request.reply_to, part, outcome, bytes.to_vec(), version);
             }
             ReplicatedRequest::Job(mut job) => {
                 let is_decoded =
                     equivalent::decode_reply(&part, bytes).is_some_and(|it| job.on_reply(it));
-                let result = if is_decoded { Ok(()) } else { Err(NO_REPLY) };
-                self.finish(ReplicatedRequest::Job(job), result, version);
+                let result = if is_decoded { Ok(version) } else { Err(NO_REPLY) };
+                self.finish(ReplicatedRequest::Job(job), result);
             }
         }
     }

@@ -32,7 +32,7 @@ pub enum ReplicationOutput {
     /// Send a reply to a peer's coordinator.
     Response { link: LinkId, reply: Reply, record: Option<AlignedVec> },
     /// Forward a client request to a peer. If it cannot be sent, call
-    /// [`on_send_failed`](super::Replication::on_unsent).
+    /// [`on_send_failed`](super::Replication::on_send_failed).
     Command { to: PeerShard, id: u64, encoded: Vec<u8> },
     /// Send the reply to a request that a peer forwarded.
     CommandReply { link: LinkId, encoded: Vec<u8> },

@@ -93,14 +93,11 @@ impl Replication {
                 AntiEntropyOutput::PeerRequest { to, token, request, query: mutation } => {
                     let to = self.state.as_ref().and_then(|state| peer_shard(state, to, token));
                     let Some(to) = to else { continue };
-                    self.outputs.push_back(ReplicationOutput::PeerRequest {
-                        to,
-                        request,
-                        mutation,
-                    });
+                    let output = ReplicationOutput::PeerRequest { to, request, mutation };
+                    self.outputs.push_back(output);
                 }
                 AntiEntropyOutput::Merge { request, record } => {
-                    self.local_requests.push_back((request, record))
+                    self.local_requests.push_back((request, record));
                 }
                 // Anti-entropy repeats these three outputs. Drop them until the removal of deleted
                 // keys is durable, so that a crash cannot resurrect those keys.

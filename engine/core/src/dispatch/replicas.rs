@@ -58,11 +58,8 @@ impl Replication {
         mutation: &Mutation<'_>,
     ) {
         // Any shard can serve a message without a key.
-        let any_token = shards
-            .token_bounds()
-            .map(|(first, _)| first)
-            .filter(|_| request.kind == PeerRequestKind::Clock);
-        let token = any_token.unwrap_or(token);
+        let is_keyless = request.kind == PeerRequestKind::Clock;
+        let token = if is_keyless { shards.first_token().unwrap_or(token) } else { token };
         if !shards.owns(token) {
             // The peer assumes a different shard count until it receives the new topology.
             return;
@@ -72,14 +69,8 @@ impl Replication {
         let context = self.replica_context(now, &view, &is_recovered);
         let shard = shards.by_token(token);
         let previous_bytes = shard.waiting_bytes();
-        shard.handle_request(
-            self.coordinator.clock_mut(),
-            &context,
-            source,
-            token,
-            request,
-            mutation,
-        );
+        let clock = self.coordinator.clock_mut();
+        shard.handle_request(clock, &context, source, token, request, mutation);
         self.account.replace(previous_bytes, shard.waiting_bytes());
         while let Some(response) = shard.poll_reply() {
             self.deliver_reply(now, response);

@@ -44,8 +44,7 @@ impl Replication {
     pub(super) fn start_slot_cleanup(&mut self, shards: &Shards) {
         // A node that is not a member keeps its data.
         let is_member = self.local_node().is_some();
-        self.slot_cleanup.cursor =
-            shards.token_bounds().map(|(first, _)| first).filter(|_| is_member);
+        self.slot_cleanup.cursor = if is_member { shards.first_token() } else { None };
     }
 
     /// Schedules the removal of a deleted key's record, unless a newer record replaces it first.
@@ -94,24 +93,27 @@ impl Replication {
         let mut next = Some(cursor);
         // Most ranges are empty by now.
         let mut ranges_left = RANGES_PER_TICK;
-        while let Some(first) = next.filter(|first| *first <= end && ranges_left > 0) {
-            let last = state.placement.run_end(first).min(end);
-            next = last.next();
-            if !state.placement.replica_set(first).nodes().contains(&local) {
-                ranges_left -= 1;
-                // A range also ends at a shard boundary.
-                let last = last.min(shards.by_token(first).range().last());
-                next = last.next();
-                if let Some(resume_at) =
-                    shards.by_token(first).purge_range(first, last, ENTRIES_PER_TICK)
-                {
-                    if resume_at == first {
-                        self.slot_cleanup.retry_at = now + RETRY_DELAY;
-                    }
-                    next = Some(resume_at);
-                    break;
-                }
+        while let Some(first) = next
+            && first <= end
+            && ranges_left > 0
+        {
+            let run_end = state.placement.run_end(first).min(end);
+            if state.placement.replica_set(first).nodes().contains(&local) {
+                next = run_end.next();
+                continue;
             }
+            ranges_left -= 1;
+            let shard = shards.by_token(first);
+            // A range also ends at a shard boundary.
+            let last = run_end.min(shard.range().last());
+            if let Some(resume_at) = shard.purge_range(first, last, ENTRIES_PER_TICK) {
+                if resume_at == first {
+                    self.slot_cleanup.retry_at = now + RETRY_DELAY;
+                }
+                next = Some(resume_at);
+                break;
+            }
+            next = last.next();
         }
         assert!(next.is_none_or(|next| next >= cursor), "the slot scan never moves backwards");
         self.slot_cleanup.cursor = next.filter(|next| *next <= end);

@@ -35,7 +35,7 @@ impl Replication {
         if has_advanced || is_due {
             gc.horizon = agreed.horizon();
             gc.round = agreed.round;
-            gc.cursor = shards.token_bounds().map(|(first, _)| first);
+            gc.cursor = shards.first_token();
         }
     }
 

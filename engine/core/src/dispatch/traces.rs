@@ -166,15 +166,8 @@ impl Tracer {
             && let Some(OpenSpan { operation, name, key, started_at }) = self.open.remove(&part)
         {
             let duration = now.saturating_since(started_at);
-            self.completed.push_back(Span {
-                part,
-                operation,
-                name,
-                key,
-                started_at,
-                duration,
-                outcome,
-            });
+            let span = Span { part, operation, name, key, started_at, duration, outcome };
+            self.completed.push_back(span);
         }
     }
 
@@ -209,15 +202,10 @@ mod tests {
 
     #[test]
     fn reply_after_the_outcome_is_still_timed() {
-        let mut traces = Tracer::default();
-        traces.set_sample(1);
+        let mut traces = Tracer { one_in: 1, ..Tracer::default() };
         traces.begin(at(0), SpanPart::Operation(OpId(7)), "set", b"k");
-        traces.begin_requests(
-            at(0),
-            &[NodeId(1), NodeId(2)],
-            request(7 << 8, PeerRequestKind::Write),
-            b"k",
-        );
+        let write = request(7 << 8, PeerRequestKind::Write);
+        traces.begin_requests(at(0), &[NodeId(1), NodeId(2)], write, b"k");
         traces.end(at(1), SpanPart::ReplicaRequest(7 << 8, NodeId(1)), "answered");
         traces.end(at(1), SpanPart::Operation(OpId(7)), "done");
         traces.end(at(90), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), "answered");
@@ -230,8 +218,7 @@ mod tests {
 
     #[test]
     fn read_modify_writes_take_their_round_id() {
-        let mut traces = Tracer::default();
-        traces.set_sample(1);
+        let mut traces = Tracer { one_in: 1, ..Tracer::default() };
         for (op, key) in [(1, b"a"), (2, b"a"), (3, b"b")] {
             traces.begin(at(0), SpanPart::Operation(OpId(op)), "incr", key);
         }

@@ -61,14 +61,8 @@ struct LocalWatermarks {
 
 impl LocalWatermarks {
     const fn new(shard: u16, durable: Version, position: LogPosition) -> Self {
-        Self {
-            shard,
-            at_startup: durable,
-            durable,
-            pending: durable,
-            position,
-            sent: Version::ZERO,
-        }
+        let sent = Version::ZERO;
+        Self { shard, at_startup: durable, durable, pending: durable, position, sent }
     }
 }
 
@@ -97,8 +91,8 @@ pub(super) struct Watermarks {
     /// The ID of this node's store in the topology. Every watermark includes it.
     store: Option<u64>,
     check: RollbackCheck,
-    /// By node and shard: the store ID and its latest durable version.
-    peers: BTreeMap<(NodeId, u16), (u64, Version)>,
+    /// The latest watermark of each peer and shard.
+    peers: BTreeMap<(NodeId, u16), StoreWatermark>,
     /// The peers to which the watermarks are sent.
     recipients: BTreeSet<NodeId>,
     send_at: Option<Instant>,
@@ -162,11 +156,10 @@ impl Watermarks {
             self.send_at = self.send_at.or(Some(now.at + SEND_INTERVAL));
         }
         let is_serving = state.replica_state == ReplicaState::Serving;
+        let has_lost_records = || shards.iter().any(Shard::has_lost_records);
         match &mut self.check {
             _ if state.local.is_none() => {}
-            RollbackCheck::NotStarted
-                if is_serving && shards.iter().any(Shard::has_lost_records) =>
-            {
+            RollbackCheck::NotStarted if is_serving && has_lost_records() => {
                 self.check = RollbackCheck::Failed { send_at: now.at };
             }
             RollbackCheck::NotStarted if is_serving => {
@@ -176,19 +169,16 @@ impl Watermarks {
                 // it was empty.
                 let peers = |shard: u16| alive_peers.iter().map(move |node| (*node, shard));
                 let awaited = self.local.iter().flat_map(|local| peers(local.shard)).collect();
-                self.check = RollbackCheck::Querying {
-                    awaited,
-                    query_at: now.at,
-                    deadline: now.at + timeout,
-                };
+                let deadline = now.at + timeout;
+                self.check = RollbackCheck::Querying { awaited, query_at: now.at, deadline };
             }
             RollbackCheck::Querying { awaited, .. } => {
-                awaited.retain(|(node, _)| alive_peers.contains(node))
+                awaited.retain(|(node, _)| alive_peers.contains(node));
             }
-            RollbackCheck::NotStarted | RollbackCheck::Failed { .. }
-                if is_serving || state.replica_state == ReplicaState::Frozen => {}
             RollbackCheck::NotStarted | RollbackCheck::Failed { .. } => {
-                self.check = RollbackCheck::Unnecessary
+                if !is_serving && state.replica_state != ReplicaState::Frozen {
+                    self.check = RollbackCheck::Unnecessary;
+                }
             }
             RollbackCheck::Passed | RollbackCheck::Unnecessary => {}
         }
@@ -245,6 +235,12 @@ impl Replication {
             *send_at = now.at + SEND_INTERVAL;
             self.outputs.push_back(ReplicationOutput::DataLossSuspected(store));
         }
+        self.send_watermarks(now, shards, store);
+    }
+
+    /// Schedules a send after new writes. When it is due, sends the watermarks that have advanced.
+    fn send_watermarks(&mut self, now: Now, shards: &Shards, store: u64) {
+        let Self { state: Some(state), watermarks, outputs, .. } = self else { return };
         let logs = || shards.iter().filter(|shard| shard.has_log());
         let has_new_writes =
             |(local, shard): (&LocalWatermarks, &Shard)| shard.appended() > local.position;
@@ -272,11 +268,10 @@ impl Replication {
             if local.durable > local.sent {
                 local.sent = local.durable;
                 tracing::debug!(own.shard = local.shard, "sending the durable watermark to peers");
+                let watermark = StoreWatermark { shard: local.shard, store, version: local.sent };
                 for node in &watermarks.recipients {
-                    let watermark =
-                        StoreWatermark { shard: local.shard, store, version: local.durable };
                     let kind = PeerRequestKind::StoreWatermark;
-                    self.outputs.extend(peer_request(state, *node, kind, watermark));
+                    outputs.extend(peer_request(state, *node, kind, watermark));
                 }
             }
         }
@@ -285,7 +280,7 @@ impl Replication {
     /// Returns the latest watermark that a peer has sent for each of its shards.
     pub fn peer_watermarks(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
         let of_peer = self.watermarks.peers.iter().filter(move |((node, _), _)| *node == peer);
-        of_peer.map(|((_, shard), (_, version))| (*shard, *version))
+        of_peer.map(|(_, watermark)| (watermark.shard, watermark.version))
     }
 
     /// Stores a peer's watermark, or replies to its query for one.
@@ -297,12 +292,11 @@ impl Replication {
         mutation: &Mutation<'_>,
     ) {
         let Some((shard, store)) = decode_watermark(mutation) else { return };
-        let stored =
-            self.watermarks.peers.get(&(from, shard)).filter(|(stored, _)| *stored == store);
-        let stored = stored.map_or(Version::ZERO, |(_, version)| *version);
+        let stored = self.watermarks.peers.get(&(from, shard)).filter(|it| it.store == store);
+        let stored = stored.map_or(Version::ZERO, |it| it.version);
         if request.kind == PeerRequestKind::StoreWatermark {
-            let latest = stored.max(mutation.version);
-            self.watermarks.peers.insert((from, shard), (store, latest));
+            let version = stored.max(mutation.version);
+            self.watermarks.peers.insert((from, shard), StoreWatermark { shard, store, version });
             return;
         }
         let kind = ReplyKind::StoredWatermark { mark: stored.into() };
@@ -374,11 +368,8 @@ mod tests {
             let mut watermarks = querying();
             watermarks.set_store(Some(1));
             watermarks.on_stored_watermark(PEER, request_id(0), version(mark));
-            assert_eq!(
-                matches!(watermarks.check, RollbackCheck::Failed { .. }),
-                is_failed,
-                "{mark}"
-            );
+            let has_failed = matches!(watermarks.check, RollbackCheck::Failed { .. });
+            assert_eq!(has_failed, is_failed, "{mark}");
         }
     }
 

@@ -31,6 +31,8 @@ use crate::wait::{DurablePoints, Wait, Waits};
 /// Transactions with larger replies run one at a time, so that a core never builds many such
 /// replies concurrently.
 const LARGE_REPLY_BYTES: usize = 1 << 20;
+/// The number of keys whose records a new branch prefetches.
+const PREFETCH_COUNT_MAX: usize = 32;
 
 /// The state of a branch. The order of the variants matters, because states are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -190,7 +192,7 @@ impl Core {
         if must_wait && let Some((core, id)) = execution.back_off(self.id) {
             self.send(core, TxnMessage::Commit(id, Commit::default()));
         }
-        self.shards.prefetch(&tokens[..tokens.len().min(32)]);
+        self.shards.prefetch(&tokens[..tokens.len().min(PREFETCH_COUNT_MAX)]);
         self.branches.last_id.0 += 1;
         let id = self.branches.last_id;
         execution.participant(self.id).branch = Some(id);
@@ -307,16 +309,14 @@ impl Core {
             branch.commit.prepare(&mut self.shards)?;
             return Ok(BranchState::Locked);
         }
-        let Some(execution) =
-            branch.execution.as_mut().filter(|_| branch.state != BranchState::Writing)
-        else {
+        let is_writing = branch.state == BranchState::Writing;
+        let (Some(execution), false) = (&mut branch.execution, is_writing) else {
             branch.commit.resume(&mut self.shards)?;
             return Ok(BranchState::Reporting);
         };
         if branch.state == BranchState::Copying {
-            self.branches.with_memory_budget(id, execution, |it| {
-                it.copy_records(self.id, &mut self.shards)
-            })?;
+            let copy = |it: &mut Execution| it.copy_records(self.id, &mut self.shards);
+            self.branches.with_memory_budget(id, execution, copy)?;
             return Ok(BranchState::Copied);
         }
         if let Some(core) = execution.next_core() {
@@ -337,9 +337,7 @@ impl Core {
         if !needs_votes {
             return Ok(BranchState::Writing);
         }
-        for participant in
-            execution.participants.iter_mut().filter(|participant| !participant.commit.is_empty())
-        {
+        for participant in execution.participants.iter_mut().filter(|it| !it.commit.is_empty()) {
             let to = participant.branch.expect("a transaction runs with all its locks");
             let commit = std::mem::take(&mut participant.commit);
             let from = BranchAddress { core: self.id, id };
@@ -364,13 +362,14 @@ impl Core {
     /// an empty commit if its own writes failed.
     fn unlock_branch(&mut self, branch: &mut Branch) {
         if let Some(execution) = &mut branch.execution {
-            for participant in
-                execution.participants.iter_mut().filter(|participant| participant.core != self.id)
-            {
+            for participant in execution.participants.iter_mut().filter(|it| it.core != self.id) {
                 let Some(id) = participant.branch else { continue };
                 let commit = std::mem::take(&mut participant.commit);
                 let commit = if branch.failure.is_none() { commit } else { Commit::default() };
-                execution.report_count += usize::from(!commit.is_empty());
+                // A participant reports only if it has writes.
+                if !commit.is_empty() {
+                    execution.report_count += 1;
+                }
                 self.links.send(participant.core, TxnMessage::Commit(id, commit));
             }
         }

@@ -79,7 +79,7 @@ pub struct QueueLengths {
 /// The state machine of one core. A driver repeats these steps:
 ///
 /// 1. Pass in the inputs that have arrived: requests ([`Core::run`], [`Core::transact`],
-///    [`Core::start_job`]), [`Mail`] from other cores, and messages from peers ([`Core::replicate`]).
+///    [`Core::start_job`]), [`Mail`] from other cores, and peer messages ([`Core::replicate`]).
 /// 2. Call [`Core::run_iteration`] and execute the outputs of [`Core::poll_output`].
 /// 3. Send mail ([`Core::post`]), then sleep until [`Core::poll_timeout`] or the next event.
 ///
@@ -108,12 +108,7 @@ pub struct Core {
 }
 
 impl Core {
-    /// Creates a core from freshly opened stores.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the number of stores differs from the number of shards that the layout assigns to
-    /// the core.
+    /// Creates a core from freshly opened stores. Panics unless each of its shards has one.
     pub fn new(setup: CoreSetup) -> Self {
         let id = setup.id;
         let account = Account::default();
@@ -135,8 +130,8 @@ impl Core {
         }
     }
 
-    /// Runs one event loop iteration: advances the stores, retries the work that was waiting for
-    /// them, and releases replies that have become durable. Returns true if any such work was done.
+    /// Runs the storage step of an event loop iteration: advances the stores, retries the work that
+    /// waited for them, and releases durable replies. Returns true if any such work was done.
     pub fn run_iteration(&mut self, now: Now) -> bool {
         self.budget().reset();
         self.shards.tick(now.at);
@@ -153,12 +148,8 @@ impl Core {
         }
         has_run |= self.advance_transactions();
         for StuckWork { name, waited } in self.disk_queue.poll_stuck(now.at) {
-            tracing::warn!(
-                core = self.id,
-                name,
-                ?waited,
-                "a request is still waiting for the disk"
-            );
+            let core = self.id;
+            tracing::warn!(core, name, ?waited, "a request is still waiting for the disk");
         }
         if has_run {
             // Submit new writes to the disk now instead of at the next event.
@@ -210,7 +201,7 @@ impl Core {
                 CompletedRequest::Request { reply_to, part, bytes } => {
                     self.send_reply(reply_to, part, &bytes);
                 }
-                CompletedRequest::Job { job, result: end } => self.complete_job(job, end),
+                CompletedRequest::Job { job, result } => self.complete_job(job, result),
             }
         }
         while let Some(output) = self.replication.as_mut()?.poll_output() {

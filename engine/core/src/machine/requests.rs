@@ -43,7 +43,7 @@ impl Core {
         let RequestHeader { command, protocol, token, .. } = header;
         if self.shards.owns(token) {
             let run = |shard: &mut Shard| command.run_part(shard, token, args, out, protocol);
-            // Reads and writes differ only while locks are held.
+            // The access matters only for lock conflicts, so skip its lookup without locks.
             let access = if self.has_locks() { command.access() } else { Access::Write };
             if let Some(done) = self.try_run(token, access, run) {
                 return Some(done);
@@ -54,8 +54,8 @@ impl Core {
     }
 
     /// Runs work on a key of this core, unless it must wait for replicas, earlier work, a lock or
-    /// the disk. After `None`, nothing has changed and the caller must pass the same work to
-    /// [`Core::defer_job`].
+    /// the disk. After `None`, nothing has changed and the caller must queue the same work, for
+    /// example with [`Core::defer_job`].
     #[inline]
     pub fn try_run<T>(
         &mut self,
@@ -84,7 +84,7 @@ impl Core {
                 unreachable!("a request is forwarded between cores at most once")
             };
             if self.links.is_stopped(owner) {
-                return self.fail(reply_to, &Failure::CoreStopped);
+                return self.fail(reply_to, &Error::CoreStopped { core: owner }.into());
             }
             return self.links.send_request(owner, slot, header, args);
         }
@@ -115,8 +115,8 @@ impl Core {
         }
     }
 
-    /// Runs a job that does not have to wait at the gate, or queues it behind earlier work on its
-    /// key.
+    /// Runs a job that need not wait for all locks to be released, or queues it behind earlier work
+    /// on its key.
     pub(super) fn start_ungated(&mut self, mut job: Box<dyn Job>) {
         let is_blocked = job.token().is_some_and(|token| self.is_blocked(token, job.access()));
         let holds = if is_blocked { None } else { self.run_job(&mut *job) };
@@ -266,9 +266,8 @@ impl Core {
     /// Sends a job's result. Also publishes its key to the read index, because the caller is likely
     /// to read it again.
     pub(super) fn complete_job(&mut self, job: Box<dyn Job>, result: Result<(), Error>) {
-        if let (Some(token), Access::Read | Access::Write, Ok(())) =
-            (job.token(), job.access(), &result)
-        {
+        let is_keyed = matches!(job.access(), Access::Read | Access::Write);
+        if let Some(token) = job.token().filter(|_| is_keyed && result.is_ok()) {
             self.publish(Key { bytes: job.key(), token }, job.level());
         }
         job.finish(result);
@@ -277,10 +276,10 @@ impl Core {
     /// Publishes a key to the read index, so that other threads can read it directly. Does nothing
     /// unless this core could serve a read at `level` immediately.
     pub fn publish(&mut self, key: Key<'_>, level: Level) {
-        let can_serve_level = self
-            .replication
-            .as_ref()
-            .is_none_or(|it| level == Level::One && it.serves_locally(key.token));
+        let can_serve_level = match &self.replication {
+            Some(replication) => level == Level::One && replication.serves_locally(key.token),
+            None => true,
+        };
         // A call that started before the node joined its cluster has a token computed with the old
         // token key.
         let is_token_current =

@@ -112,6 +112,10 @@ impl Pair {
         self.drain_outputs();
     }
 
+    fn send_all(&mut self, lines: &[&str]) {
+        lines.iter().for_each(|line| self.send(line));
+    }
+
     fn exec(&mut self, lines: &[&str]) {
         let mut transaction = Transaction::multi();
         for (command, args) in lines.iter().map(|line| parse(line)) {
@@ -174,9 +178,7 @@ impl Pair {
 /// spaces.
 pub(crate) fn replies(lines: &[&str]) -> Vec<String> {
     let mut pair = Pair::new(None);
-    for line in lines {
-        pair.send(line);
-    }
+    pair.send_all(lines);
     pair.run_until_idle();
     pair.replies
 }
@@ -184,9 +186,7 @@ pub(crate) fn replies(lines: &[&str]) -> Vec<String> {
 #[test]
 fn forwarded_requests_travel_in_one_batch() {
     let mut pair = Pair::new(None);
-    for line in ["INCR a", "INCR b", "INCR a"] {
-        pair.send(line);
-    }
+    pair.send_all(&["INCR a", "INCR b", "INCR a"]);
     assert_eq!(pair.replies, ["", ":1", ""]);
     assert_eq!(pair.run_until_idle(), 2);
     assert_eq!(pair.replies, [":1", ":1", ":2"]);
@@ -204,8 +204,7 @@ fn transaction_over_two_cores_takes_two_batches() {
 fn locked_key_delays_no_other_key() {
     let mut pair = Pair::new(None);
     pair.exec(&["INCR a", "INCR b"]);
-    pair.send("INCR b");
-    pair.send("INCR c");
+    pair.send_all(&["INCR b", "INCR c"]);
     assert_eq!(pair.replies, ["", "", ":1"]);
     pair.run_until_idle();
     assert_eq!(pair.replies[1], ":2");
@@ -215,9 +214,7 @@ fn locked_key_delays_no_other_key() {
 fn shared_lock_admits_readers_until_a_writer_waits() {
     let mut pair = Pair::new(None);
     pair.exec(&["GET a", "GET b"]);
-    for line in ["GET b", "INCR b", "GET b"] {
-        pair.send(line);
-    }
+    pair.send_all(&["GET b", "INCR b", "GET b"]);
     assert_eq!(pair.replies, ["", "$-1", "", ""]);
     pair.run_until_idle();
     assert_eq!(pair.replies, ["*2 $-1 $-1", "$-1", ":1", "$1 1"]);
@@ -241,8 +238,7 @@ fn flush_waits_for_a_transaction_in_flight() {
 fn stopped_core_leaves_unknown_outcomes_and_no_lock() {
     let mut pair = Pair::new(None);
     pair.exec(&["INCR a", "INCR b"]);
-    pair.send("INCR a");
-    pair.send("INCR b");
+    pair.send_all(&["INCR a", "INCR b"]);
     pair.cores[0].on_core_stopped(1);
     pair.drain_outputs();
     let codes: Vec<_> = pair.replies.iter().filter_map(|it| it.split(' ').next()).collect();
@@ -254,9 +250,7 @@ fn stopped_core_leaves_unknown_outcomes_and_no_lock() {
 fn read_of_a_write_waits_for_the_log() {
     let mut pair = Pair::new(Some(&SimulatedDisk::new(1, Faults::NONE)));
     pair.run_until_idle();
-    for line in ["SET b 1", "GET b", "GET c"] {
-        pair.send(line);
-    }
+    pair.send_all(&["SET b 1", "GET b", "GET c"]);
     assert_eq!(pair.replies, ["", "", "$-1"]);
     pair.run_until_idle();
     assert_eq!(pair.replies, ["+OK", "$1 1", "$-1"]);
@@ -270,8 +264,7 @@ fn write_stays_behind_a_read_from_disk() {
     pair.run_until_idle();
     disk.crash();
     let mut pair = Pair::new(Some(&disk));
-    pair.send("GET b");
-    pair.send("SET b 2");
+    pair.send_all(&["GET b", "SET b 2"]);
     assert_eq!(pair.cores[0].queue_lengths().disk, 2);
     pair.run_until_idle();
     assert_eq!(pair.replies, ["$1 1", "+OK"]);
@@ -331,10 +324,8 @@ fn full_store_refuses_the_whole_transaction() {
         pair.send(&format!("SET {source} 1"));
         pair.run_until_idle();
         for (id, core) in pair.cores.iter_mut().enumerate() {
-            let bytes = if id == full { 2 } else { 1 << 30 };
-            core.shards
-                .iter_mut()
-                .for_each(|it| it.set_memory_limit(Some(bytes), Eviction::Refuse));
+            let limit = Some(if id == full { 2 } else { 1 << 30 });
+            core.shards.iter_mut().for_each(|it| it.set_memory_limit(limit, Eviction::Refuse));
         }
         pair.exec(&[&format!("RENAME {source} {target}")]);
         pair.run_until_idle();

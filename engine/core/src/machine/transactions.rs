@@ -83,18 +83,24 @@ impl Core {
         transaction: Transaction,
         reply_slot: ReplySlot,
     ) -> Option<Completed<Vec<u8>>> {
-        let mut progress = TransactionProgress::default();
-        let keys = transaction.keys().map(|(key, _)| key);
-        let run =
-            |shards: &mut Shards| transaction.resume(TxnScope::for_core(shards), &mut progress);
-        let Some(Completed { result, hold }) =
-            self.try_run_on_keys(keys, transaction.access(), run)
-        else {
+        let Some(Completed { result, hold }) = self.try_run_transaction(&transaction) else {
             self.begin(transaction, reply_slot);
             return None;
         };
         let to_reply = |error: Error| error_reply(&error.into(), transaction.is_multi());
-        Some(Completed { result: result.map_or_else(to_reply, |()| progress.out), hold })
+        Some(Completed { result: result.map_or_else(to_reply, |progress| progress.out), hold })
+    }
+
+    /// Runs an entire transaction through [`Core::try_run_on_keys`].
+    fn try_run_transaction(
+        &mut self,
+        transaction: &Transaction,
+    ) -> Option<Completed<Result<TransactionProgress, Error>>> {
+        let mut progress = TransactionProgress::default();
+        let keys = transaction.keys().map(|(key, _)| key);
+        let run = |it: &mut Shards| transaction.resume(TxnScope::for_core(it), &mut progress);
+        let Completed { result, hold } = self.try_run_on_keys(keys, transaction.access(), run)?;
+        Some(Completed { result: result.map(|()| progress), hold })
     }
 
     /// Runs a one-request transaction without copying it, and appends the reply to `out`. After
@@ -134,10 +140,8 @@ impl Core {
         let mut tokens: SmallVec<[Token; 32]> = SmallVec::new();
         for token in keys.map(|key| self.shards.token_key().token(key)) {
             assert!(self.replication.is_none(), "replicated keys are modified one at a time");
-            if !self.shards.owns(token)
-                || self.is_blocked(token, access)
-                || tokens.len() == FAST_PATH_KEY_COUNT_MAX
-            {
+            let is_available = self.shards.owns(token) && !self.is_blocked(token, access);
+            if !is_available || tokens.len() == FAST_PATH_KEY_COUNT_MAX {
                 return None;
             }
             tokens.push(token);
@@ -158,6 +162,7 @@ impl Core {
             self.shards.in_transaction(work)
         };
         self.shards.discard_waits();
+        // All keys share one log, so there is at most one hold.
         let hold = self.shards.take_holds().pop();
         (result != Err(Error::Busy)).then_some(Completed { result, hold })
     }
@@ -222,9 +227,7 @@ impl Core {
                 Some(progress) => self.report_done(execution, progress),
                 None => self.on_visit(execution),
             },
-            TxnMessage::Prepare(id, commit, from) => {
-                self.branches.on_prepare(id, commit, from);
-            }
+            TxnMessage::Prepare(id, commit, from) => self.branches.on_prepare(id, commit, from),
             TxnMessage::Vote(id, vote) => self.branches.on_vote(id, vote),
             TxnMessage::Commit(id, commit) => self.branches.on_commit(id, commit),
             TxnMessage::Report(report) => self.on_report(report),
@@ -234,24 +237,20 @@ impl Core {
     /// Runs another core's transaction immediately, like a local client's, if all its keys are on
     /// this core and have no write-ahead log.
     fn try_run_forwarded(&mut self, execution: &Execution) -> Option<TransactionProgress> {
-        let Execution { id, transaction, access, participants: stops, .. } = execution;
+        let Execution { id, transaction, access, participants, .. } = execution;
         let is_plain = *access != Access::Any && transaction.fallback_bytes.is_none();
-        if id.origin == self.id || stops.len() > 1 || !is_plain || self.shards.have_logs() {
+        if id.origin == self.id || participants.len() > 1 || !is_plain || self.shards.have_logs() {
             return None;
         }
-        let mut progress = TransactionProgress::default();
-        let keys = transaction.keys().map(|(key, _)| key);
-        let run =
-            |shards: &mut Shards| transaction.resume(TxnScope::for_core(shards), &mut progress);
-        self.try_run_on_keys(keys, *access, run)?.result.ok().map(|()| progress)
+        self.try_run_transaction(transaction)?.result.ok()
     }
 
     fn report_done(&mut self, mut execution: Box<Execution>, progress: TransactionProgress) {
         execution.progress = progress;
-        let TransactionId { origin: home, number } = execution.id;
+        let TransactionId { origin, number } = execution.id;
         let report =
             Report { number, failure: None, has_written: true, execution: Some(execution) };
-        self.send(home, TxnMessage::Report(report));
+        self.send(origin, TxnMessage::Report(report));
     }
 
     fn on_report(&mut self, report: Report) {

@@ -20,8 +20,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// their names.
 const CHANGED_BYTES_MAX: usize = 8 << 20;
 
-/// Topics, each with a flag that is true if this node subscribes to it.
-type Update = Vec<(Topic, bool)>;
+/// An update that the peer has not acknowledged yet.
+#[derive(Debug, Default)]
+struct Update {
+    /// Each topic has a flag that is true if this node subscribes to it.
+    topics: Vec<(Topic, bool)>,
+    /// The interest version that the peer knows in full once it has this update.
+    completed_version: Option<u64>,
+}
 
 #[derive(Debug, Default)]
 struct PeerState {
@@ -29,8 +35,7 @@ struct PeerState {
     position: Position,
     /// Topics whose state the peer may not know.
     unsent: BTreeSet<Topic>,
-    /// The topics of the unacknowledged update, and the version that it completes, if any.
-    in_flight: Option<(Update, Option<u64>)>,
+    in_flight: Option<Update>,
     /// When to send the next message even if nothing has changed.
     due_at: Option<Instant>,
     /// True if any update of the series contained a topic.
@@ -58,7 +63,6 @@ pub struct Announcer {
 
 impl Announcer {
     /// Creates an announcer. `seed` must differ from run to run.
-    #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self { peers: BTreeMap::new(), last_series: seed, version: 0 }
     }
@@ -109,9 +113,8 @@ impl Announcer {
             }
         }
         let reachable = self.peers.values().filter(|peer| !peer.is_unreachable);
-        members.is_some()
-            && directory
-                .confirm(reachable.map(|peer| peer.acked_version).min().unwrap_or(self.version))
+        let acked_version = reachable.map(|peer| peer.acked_version).min();
+        members.is_some() && directory.confirm(acked_version.unwrap_or(self.version))
     }
 
     /// Applies an update from a peer and returns the acknowledgement. Returns `None` while the peer
@@ -146,7 +149,7 @@ impl Announcer {
             return;
         }
         peer.changed_bytes = 0;
-        if let Some((_, Some(version))) = peer.in_flight.take() {
+        if let Some(version) = peer.in_flight.take().and_then(|update| update.completed_version) {
             peer.acked_version = version;
         }
         if !peer.must_check {
@@ -160,7 +163,7 @@ impl PeerState {
         let mut unsent = BTreeSet::new();
         for kind in [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard, TopicKind::Changes] {
             directory.for_each_topic(kind, |name| {
-                _ = unsent.insert(Topic { kind, name: name.to_vec() })
+                unsent.insert(Topic { kind, name: name.to_vec() });
             });
         }
         let position = Position { series, sequence: 0 };
@@ -188,18 +191,19 @@ impl PeerState {
             }
             self.has_topics |= !topics.is_empty();
             self.position.sequence += 1;
-            self.in_flight = Some((topics, self.unsent.is_empty().then_some(version)));
+            let completed_version = self.unsent.is_empty().then_some(version);
+            self.in_flight = Some(Update { topics, completed_version });
         } else if !is_due {
             return None;
         }
         self.due_at = Some(now + RETRANSMIT_INTERVAL);
         self.must_check = false;
-        let (topics, _) = self.in_flight.get_or_insert_with(|| {
+        let update = self.in_flight.get_or_insert_with(|| {
             // Use a new number. Repeating the first update without its topics would be accepted by
             // a peer that has lost the series.
             self.position.sequence += 1;
-            (Vec::new(), None)
+            Update::default()
         });
-        Some(PeerMessage::Interest(self.position, topics.clone()))
+        Some(PeerMessage::Interest(self.position, update.topics.clone()))
     }
 }

@@ -61,7 +61,6 @@ pub struct ChangedKeys {
 
 impl ChangedKeys {
     /// Creates a collector that records nothing unless the directory has tracking clients.
-    #[must_use]
     pub fn new(directory: Arc<Directory>) -> Self {
         Self { directory, ..Self::default() }
     }
@@ -101,7 +100,8 @@ impl ChangedKeys {
         // The writer may cache its own write without reading it.
         if let StoreEvent::Applied(_, mutation) = event
             && let mutation = mutation.without_receipts()
-            && let Some(value) = mutation.value.filter(|_| writer != 0)
+            && let Some(value) = mutation.value
+            && writer != 0
         {
             let hash = (mutation.value_type == ValueType::Hash).then_some(value);
             self.on_cached(key, hash, mutation.expires_at, mutation.version.timestamp.wall());

@@ -28,13 +28,23 @@ use crate::glob;
 /// patterns are treated as matching for routing, and their subscribers' cores do the exact check.
 const MATCH_STEPS_MAX: u64 = 1_000_000;
 
-/// No more topics are added to an interest update once it reaches this size. A smaller update
-/// therefore completes the node's interest.
+/// No more topics are added to an interest update once it reaches this size.
 pub(super) const UPDATE_BYTES_MAX: usize = 256 << 10;
+/// The size of a topic in an update, excluding its name. All nodes must use the same value.
+const TOPIC_OVERHEAD_BYTES: usize = 32;
+/// The number of variants of [`TopicKind`].
+pub(super) const KIND_COUNT: usize = 4;
+/// The name of the only topic of [`TopicKind::Changes`].
+pub(super) const CHANGES_NAME: &[u8] = b"";
 
-/// Returns the size that a topic adds to an update. All nodes must compute the same value.
+/// Returns the size that a topic adds to an update.
 pub(super) const fn update_bytes(topic: &Topic) -> usize {
-    topic.name.len() + 32
+    topic.name.len() + TOPIC_OVERHEAD_BYTES
+}
+
+/// Returns true if an update is not full, which means that its sender had no more topics to send.
+fn completes_interest(update: &[(Topic, bool)]) -> bool {
+    update.iter().map(|(topic, _)| update_bytes(topic)).sum::<usize>() < UPDATE_BYTES_MAX
 }
 
 /// Receives messages outside the cores. It is called on the publisher's thread and must not block.
@@ -88,23 +98,30 @@ impl Audience {
     }
 }
 
+/// The subscriptions of another node.
+#[derive(Debug, Default)]
+struct PeerInterest {
+    /// The position of its last update.
+    position: Position,
+    topics: BTreeSet<Topic>,
+    /// True once all its topics have arrived.
+    is_synced: bool,
+}
+
 #[derive(Debug, Default)]
 struct Table {
     /// Indexed by topic kind.
-    topics: [BTreeMap<Vec<u8>, Audience>; 4],
-    /// For each node, the position of its last update and all its topics.
-    peers: BTreeMap<NodeId, (Position, BTreeSet<Topic>)>,
+    topics: [BTreeMap<Vec<u8>, Audience>; KIND_COUNT],
+    peers: BTreeMap<NodeId, PeerInterest>,
     /// The reachable other members; `None` unless this node is a member.
     members: Option<BTreeSet<NodeId>>,
-    /// The peers whose topics have all arrived.
-    synced_peers: BTreeSet<NodeId>,
     /// For each node that tracks changed keys, a number that identifies when it started.
     /// `last_tracking_epoch` is the last number issued.
     tracking_epochs: BTreeMap<NodeId, u64>,
     last_tracking_epoch: u64,
     /// In a cluster, the topics that gained their first or lost their last local subscriber since
     /// the announcer last took them.
-    unannounced: Option<BTreeSet<Topic>>,
+    unannounced: BTreeSet<Topic>,
 }
 
 impl Table {
@@ -125,11 +142,11 @@ impl Table {
     fn set_peer(&mut self, node: NodeId, topic: &Topic, is_subscribed: bool) {
         if topic.kind == TopicKind::Changes {
             self.last_tracking_epoch += 1;
-            _ = if is_subscribed {
-                self.tracking_epochs.insert(node, self.last_tracking_epoch)
+            if is_subscribed {
+                self.tracking_epochs.insert(node, self.last_tracking_epoch);
             } else {
-                self.tracking_epochs.remove(&node)
-            };
+                self.tracking_epochs.remove(&node);
+            }
         }
         self.update(topic, |audience| match is_subscribed {
             true => audience.add_node(node),
@@ -138,15 +155,15 @@ impl Table {
     }
 
     fn remove_peer(&mut self, node: NodeId) {
-        self.synced_peers.remove(&node);
-        let (_, topics) = self.peers.remove(&node).unwrap_or_default();
-        topics.iter().for_each(|topic| self.set_peer(node, topic, false));
+        let peer = self.peers.remove(&node).unwrap_or_default();
+        peer.topics.iter().for_each(|topic| self.set_peer(node, topic, false));
     }
 }
 
 /// The subscriptions known to a node, shared by all its threads.
 #[derive(Debug, Default)]
 pub struct Directory {
+    is_clustered: bool,
     table: RwLock<Table>,
     version: AtomicU64,
     /// Counts the changes to this node's set of topics. `confirmed_version` is the latest change
@@ -162,10 +179,8 @@ pub struct Directory {
 impl Directory {
     /// Creates a directory whose changes are consumed by an
     /// [`Announcer`](super::announcer::Announcer).
-    #[must_use]
     pub fn for_cluster() -> Self {
-        let table = Table { unannounced: Some(BTreeSet::new()), ..Table::default() };
-        Self { table: RwLock::new(table), ..Self::default() }
+        Self { is_clustered: true, ..Self::default() }
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Table> {
@@ -175,7 +190,7 @@ impl Directory {
     fn write<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut table);
-        let tracking = table.topics[TopicKind::Changes as usize].get(&[][..]);
+        let tracking = table.topics[TopicKind::Changes as usize].get(CHANGES_NAME);
         self.is_tracked.store(tracking.is_some(), Ordering::SeqCst);
         self.is_tracked_locally.store(tracking.is_some_and(|it| it.count > 0), Ordering::SeqCst);
         self.version.fetch_add(1, Ordering::SeqCst);
@@ -184,10 +199,8 @@ impl Directory {
 
     fn update_local(&self, topic: &Topic, change: impl FnOnce(&mut Audience)) {
         self.write(|table| {
-            if table.update(topic, change)
-                && let Some(unannounced) = &mut table.unannounced
-            {
-                unannounced.insert(topic.clone());
+            if table.update(topic, change) && self.is_clustered {
+                table.unannounced.insert(topic.clone());
                 self.interest_version.fetch_add(1, Ordering::SeqCst);
             }
         });
@@ -210,7 +223,9 @@ impl Directory {
             audience.count -= 1;
             match subscriber {
                 Subscriber::Client(core) => audience.cores.retain_mut(|(index, count)| {
-                    *count -= usize::from(index == core);
+                    if index == core {
+                        *count -= 1;
+                    }
                     *count > 0
                 }),
                 Subscriber::Listener(listener) => {
@@ -254,12 +269,12 @@ impl Directory {
                 }
             }
         }
-        if kind != TopicKind::Changes && table.unannounced.is_some() {
+        if kind != TopicKind::Changes && self.is_clustered {
             audience.is_joining = table.members.is_none();
-            let members = table.members.iter().flatten();
-            members
-                .filter(|it| !table.synced_peers.contains(it))
-                .for_each(|it| audience.add_node(*it));
+            let is_synced = |node: &NodeId| table.peers.get(node).is_some_and(|it| it.is_synced);
+            for node in table.members.iter().flatten().filter(|node| !is_synced(node)) {
+                audience.add_node(*node);
+            }
         }
         (audience, MATCH_STEPS_MAX - steps)
     }
@@ -308,8 +323,7 @@ impl Directory {
     /// they complete.
     pub(super) fn take_unannounced(&self) -> (BTreeSet<Topic>, u64) {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
-        let topics = table.unannounced.as_mut().map(std::mem::take).unwrap_or_default();
-        (topics, self.interest_version())
+        (std::mem::take(&mut table.unannounced), self.interest_version())
     }
 
     /// Applies an interest update from a peer. Returns false if an earlier update is missing.
@@ -319,28 +333,32 @@ impl Directory {
         position: Position,
         topics: Vec<(Topic, bool)>,
     ) -> bool {
-        let last = self.read().peers.get(&node).map(|(last, _)| *last);
+        // Only the announcer changes `peers`, so this reading stays valid without the lock.
+        let last = self.read().peers.get(&node).map(|peer| peer.position);
         let last = last.filter(|last| last.series == position.series);
-        if position.sequence <= last.map_or(0, |it| it.sequence) {
+        let last_sequence = last.map_or(0, |last| last.sequence);
+        if position.sequence <= last_sequence {
             return true;
         }
-        if position.sequence - 1 != last.map_or(0, |it| it.sequence) {
+        if position.sequence != last_sequence + 1 {
             return false;
         }
         self.write(|table| {
             if last.is_none() {
                 table.remove_peer(node);
             }
-            let bytes: usize = topics.iter().map(|(topic, _)| update_bytes(topic)).sum();
-            if bytes < UPDATE_BYTES_MAX {
-                table.synced_peers.insert(node);
-            }
-            let (_, mut existing) = table.peers.remove(&node).unwrap_or_default();
+            let mut peer = table.peers.remove(&node).unwrap_or_default();
+            peer.position = position;
+            peer.is_synced |= completes_interest(&topics);
             for (topic, is_subscribed) in topics {
                 table.set_peer(node, &topic, is_subscribed);
-                _ = if is_subscribed { existing.insert(topic) } else { existing.remove(&topic) };
+                if is_subscribed {
+                    peer.topics.insert(topic);
+                } else {
+                    peer.topics.remove(&topic);
+                }
             }
-            table.peers.insert(node, (position, existing));
+            table.peers.insert(node, peer);
         });
         true
     }

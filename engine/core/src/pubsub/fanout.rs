@@ -18,7 +18,7 @@ use std::sync::Arc;
 use gridkv_cluster::Instant;
 
 use super::directory::Directory;
-use super::router::{COPY_BYTES_MAX, DELIVERY_WORK, Delivery};
+use super::router::{COPY_BYTES_MAX, DELIVERY_WORK, Delivery, messages};
 use super::subscriptions::{KEYEVENT, KEYSPACE, Recipient, Subscriptions};
 use super::{Entry, Topic, TopicKind};
 use crate::account::WorkBudget;
@@ -52,18 +52,19 @@ pub enum Disconnect {
 
 impl Disconnect {
     /// The error to send after the queued messages; `None` if the connection is closed without one.
-    #[must_use]
     pub const fn error(self) -> Option<&'static str> {
         match self {
             Self::Backlog => None,
             Self::MissedMessages => Some(
-                "ERR messages were missed: a subscribed channel received more than this core can deliver",
+                "ERR messages were missed: a subscribed channel received more than this core can \
+                 deliver",
             ),
             Self::MissedEvents => {
                 Some("ERR keyspace events were missed: more was written than `change_log` retains")
             }
             Self::SlowPatterns => Some(
-                "ERR matching messages against these subscriptions takes too long: use fewer or simpler patterns",
+                "ERR matching messages against these subscriptions takes too long: use fewer or \
+                 simpler patterns",
             ),
         }
     }
@@ -159,13 +160,6 @@ struct Sender<'a, X> {
     limits: Limits,
 }
 
-fn messages(run: &[u8]) -> impl Iterator<Item = (TopicKind, &[u8], &[u8])> {
-    Entry::decode_all(run).filter_map(|entry| match entry {
-        Entry::Message { kind, channel, payload } => Some((kind, channel, payload)),
-        _ => None,
-    })
-}
-
 /// Returns the length in bytes of the run at the start of `batch`, or 0 if `batch` is empty.
 fn run_len(batch: &[u8]) -> usize {
     let topic_of = |entry| match entry {
@@ -193,7 +187,7 @@ fn encode_header<'o>(
     channel: &[u8],
 ) -> Reply<'o> {
     let mut reply = Reply::new(out, protocol);
-    reply.push(3 + usize::from(pattern.is_some()));
+    reply.push(if pattern.is_some() { 4 } else { 3 });
     reply.bulk(match (pattern, kind) {
         (Some(_), _) => b"pmessage",
         (None, TopicKind::Shard) => b"smessage",
@@ -328,7 +322,6 @@ impl OutputState {
 
 impl<C: Copy> Fanout<C> {
     /// Creates the fan-out of `core`. Its work is charged to `budget`.
-    #[must_use]
     pub fn new(core: usize, directory: Arc<Directory>, budget: WorkBudget) -> Self {
         Self {
             subscriptions: Subscriptions::new(core, directory),
@@ -351,21 +344,18 @@ impl<C: Copy> Fanout<C> {
 
     /// Returns true if [`Fanout::deliver`] has work to do.
     #[inline]
-    #[must_use]
     pub fn has_work(&self) -> bool {
         !self.batches.is_empty() || !self.lossy_topics.is_empty() || self.task.is_some()
     }
 
     /// Returns the bytes of the shared frames that connections still reference.
-    #[must_use]
     pub fn shared_bytes(&self) -> usize {
         self.encoder.frames.live_bytes()
     }
 
-    /// Returns the argument for [`Replies::fill_output`](crate::replies::Replies::fill_output), in
-    /// bytes. It shrinks as the number of subscribers grows, which bounds both their private copies
-    /// and the work of one iteration.
-    #[must_use]
+    /// Returns the argument for [`fill_output`](crate::replies::ReplyQueue::fill_output), in bytes.
+    /// It shrinks as the number of subscribers grows, which bounds both their private copies and
+    /// the work of one iteration.
     pub fn chunk_bytes(&self) -> usize {
         (2 * WorkBudget::PER_TICK / self.subscriptions.subscriber_count().max(1))
             .clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
@@ -437,8 +427,8 @@ impl<C: Copy> Fanout<C> {
                 None => Some(Disconnect::SlowPatterns),
                 Some(matches) => (!matches.is_empty()).then_some(Disconnect::MissedMessages),
             };
-            if let Some(reason) =
-                reason.filter(|_| connections.output_state(recipient.connection).is_some())
+            if let Some(reason) = reason
+                && connections.output_state(recipient.connection).is_some()
             {
                 connections.disconnect(recipient.connection, reason);
             }
@@ -475,6 +465,7 @@ impl<C: Copy> Fanout<C> {
         connections: &mut impl Connections<C>,
     ) {
         self.subscriptions.renew_budgets(now);
+        // A paused run may still need its cached frames.
         let saved_cache = std::mem::take(&mut self.encoder.cache);
         let keyspace_channel = [KEYSPACE, key].concat();
         let keyevent_channel = [KEYEVENT, name].concat();

@@ -19,12 +19,19 @@ pub const STALENESS_MAX: Duration = Duration::from_millis(1_500);
 /// have come from that peer.
 const GAP_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The last batch from one core of a peer.
+#[derive(Debug)]
+struct LastBatch {
+    position: Position,
+    /// The time up to which the core's changes are known.
+    known_until: WallTime,
+}
+
 #[derive(Debug)]
 struct Peer {
     watched_since: WallTime,
     core_count: u32,
-    /// The last batch of each core, and the time up to which its changes are known.
-    cores: BTreeMap<u32, (Position, WallTime)>,
+    cores: BTreeMap<u32, LastBatch>,
 }
 
 impl Peer {
@@ -35,7 +42,7 @@ impl Peer {
     fn is_overdue(&self, now: WallTime) -> bool {
         let missing_since =
             (self.cores.len() < self.core_count as usize).then_some(self.watched_since);
-        let known_until = self.cores.values().map(|(_, at)| *at);
+        let known_until = self.cores.values().map(|last| last.known_until);
         known_until.chain(missing_since).any(|at| differ_by(at, now, STALENESS_MAX))
     }
 }
@@ -61,10 +68,11 @@ impl GapDetector {
             peer.cores.clear();
         }
         let known_until = WallTime::from_millis(head.wall_ms.min(now.as_millis()));
-        let previous = peer.cores.insert(head.core, (head.position, known_until));
-        let expected =
-            previous.map(|(last, _)| Position { sequence: last.sequence.wrapping_add(1), ..last });
-        expected != Some(head.position)
+        let batch = LastBatch { position: head.position, known_until };
+        let Some(LastBatch { position: last, .. }) = peer.cores.insert(head.core, batch) else {
+            return true;
+        };
+        head.position != Position { sequence: last.sequence.wrapping_add(1), ..last }
     }
 
     /// Returns true if changes may have been missed. `alive` lists the peers whose replicas may
@@ -75,7 +83,7 @@ impl GapDetector {
             self.peers.entry(*node).or_insert_with(|| Peer::new(now));
         }
         let is_due = self.last_gap_at.is_none_or(|at| differ_by(at, now, GAP_INTERVAL));
-        let has_gap = has_lost_peer || is_due && self.peers.values().any(|it| it.is_overdue(now));
+        let has_gap = has_lost_peer || (is_due && self.peers.values().any(|it| it.is_overdue(now)));
         if has_gap {
             self.last_gap_at = Some(now);
         }

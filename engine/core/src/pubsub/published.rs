@@ -23,7 +23,6 @@ pub(crate) fn attach(reply: &mut Vec<u8>, entries: &[u8]) {
 
 /// Splits `bytes` into the reply for the client and the attached entries.
 #[inline]
-#[must_use]
 pub fn detach(bytes: &[u8]) -> (&[u8], &[u8]) {
     let split = || {
         let (rest, len) = bytes.strip_suffix(&[0])?.split_last_chunk()?;

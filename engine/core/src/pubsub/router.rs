@@ -22,7 +22,7 @@ use gridkv_cluster::wire::pubsub::{ChangesHeader, Entry, PeerMessage, Position, 
 use gridkv_cluster::{Instant, NodeId, Now, WallTime};
 
 use super::changed::ChangedKeys;
-use super::directory::{Audience, Directory};
+use super::directory::{Audience, CHANGES_NAME, Directory, KIND_COUNT};
 use super::gaps::HEARTBEAT_INTERVAL;
 use super::reserve::Reserve;
 use crate::account::WorkBudget;
@@ -39,6 +39,14 @@ pub const DELIVERY_WORK: usize = 64;
 /// Maximum number of cached audiences. Names longer than `CACHED_NAME_BYTES_MAX` are not cached.
 const CACHED_COUNT_MAX: usize = 4_096;
 const CACHED_NAME_BYTES_MAX: usize = 256;
+
+/// Returns the kind, channel and payload of each message among encoded entries.
+pub(super) fn messages(entries: &[u8]) -> impl Iterator<Item = (TopicKind, &[u8], &[u8])> {
+    Entry::decode_all(entries).filter_map(|entry| match entry {
+        Entry::Message { kind, channel, payload } => Some((kind, channel, payload)),
+        _ => None,
+    })
+}
 
 /// Limits on the backlog of one core. Work is counted as in [`WorkBudget`].
 #[derive(Clone, Copy, Debug)]
@@ -229,11 +237,12 @@ pub struct Router {
     budget: WorkBudget,
     /// The directory version for which the cached audiences, indexed by topic kind, are valid.
     audiences_version: u64,
-    audiences: [BTreeMap<Vec<u8>, Rc<Audience>>; 4],
+    audiences: [BTreeMap<Vec<u8>, Rc<Audience>>; KIND_COUNT],
     outboxes: Vec<Outbox>,
     has_mail: bool,
-    /// The congested core that publishers wait for. `congestion` numbers the current congestion.
+    /// The congested core that publishers wait for.
     congested_core: Option<usize>,
+    /// The number of the current or next congestion, counted from 1.
     congestion: u64,
     link_reserves: BTreeMap<NodeId, Reserve>,
     peer_messages: BTreeMap<NodeId, Vec<u8>>,
@@ -254,7 +263,6 @@ pub struct Router {
 impl Router {
     /// Creates the router of `core`. `backlogs` has one entry per core. `seed` must differ from run
     /// to run.
-    #[must_use]
     pub fn new(
         core: usize,
         backlogs: &[Arc<Backlog>],
@@ -304,9 +312,8 @@ impl Router {
 
     fn audience(&mut self, kind: TopicKind, name: &[u8]) -> Rc<Audience> {
         let version = self.directory().version();
-        if version != self.audiences_version
-            || self.audiences[kind as usize].len() >= CACHED_COUNT_MAX
-        {
+        let is_full = self.audiences[kind as usize].len() >= CACHED_COUNT_MAX;
+        if version != self.audiences_version || is_full {
             self.audiences_version = version;
             self.audiences = Default::default();
         }
@@ -356,11 +363,9 @@ impl Router {
         if self.pre_join.is_empty() || !self.directory().is_member() {
             return;
         }
-        for entry in Entry::decode_all(&std::mem::take(&mut self.pre_join)) {
-            if let Entry::Message { kind, channel, payload } = entry {
-                let audience = self.audience(kind, channel);
-                self.send_to_peers(&audience, entry, payload.len());
-            }
+        for (kind, channel, payload) in messages(&std::mem::take(&mut self.pre_join)) {
+            let audience = self.audience(kind, channel);
+            self.send_to_peers(&audience, Entry::Message { kind, channel, payload }, payload.len());
         }
     }
 
@@ -372,19 +377,15 @@ impl Router {
 
     /// Sends the messages of a transaction.
     pub fn publish_all(&mut self, publisher: &mut Publisher, entries: &[u8]) {
-        for entry in Entry::decode_all(entries) {
-            if let Entry::Message { kind, channel, payload } = entry {
-                self.publish(publisher, kind, channel, payload);
-            }
+        for (kind, channel, payload) in messages(entries) {
+            self.publish(publisher, kind, channel, payload);
         }
     }
 
     /// Passes the messages of a peer to this node's subscribers.
     pub fn on_peer_messages(&mut self, entries: &[u8]) {
-        for entry in Entry::decode_all(entries) {
-            if let Entry::Message { kind, channel, payload } = entry {
-                self.send_local(&mut Publisher::default(), kind, channel, payload);
-            }
+        for (kind, channel, payload) in messages(entries) {
+            self.send_local(&mut Publisher::default(), kind, channel, payload);
         }
     }
 
@@ -415,7 +416,7 @@ impl Router {
 
     /// Passes invalidation entries to the cores with tracking clients. `None` invalidates all keys.
     pub fn invalidate(&mut self, entries: Option<&[u8]>) {
-        for (core, _) in &self.audience(TopicKind::Changes, b"").cores {
+        for (core, _) in &self.audience(TopicKind::Changes, CHANGES_NAME).cores {
             let outbox = &mut self.outboxes[*core];
             match entries.filter(|_| outbox.accepts_invalidations()) {
                 Some(entries) => outbox.batch.changes.extend_from_slice(entries),
@@ -496,15 +497,13 @@ impl Router {
         if !self.directory().is_tracked() {
             return self.streams.clear();
         }
-        let audience = self.audience(TopicKind::Changes, b"");
+        let audience = self.audience(TopicKind::Changes, CHANGES_NAME);
         // A node that stopped and restarted tracking may have missed changes.
-        if std::mem::replace(&mut self.streams_version, self.audiences_version)
-            != self.audiences_version
-        {
-            let tracking_epochs = self.directory().tracking_epochs();
-            self.streams
-                .retain(|node, _| tracking_epochs.get(node) == self.tracking_epochs.get(node));
-            self.tracking_epochs = tracking_epochs;
+        if self.streams_version != self.audiences_version {
+            self.streams_version = self.audiences_version;
+            let epochs = self.directory().tracking_epochs();
+            self.streams.retain(|node, _| epochs.get(node) == self.tracking_epochs.get(node));
+            self.tracking_epochs = epochs;
         }
         for node in &audience.nodes {
             let (position, due_at) = self.streams.entry(*node).or_insert_with(|| {
@@ -516,11 +515,11 @@ impl Router {
             }
             position.sequence += 1;
             *due_at = now.at + HEARTBEAT_INTERVAL;
-            let [core, core_count] = [self.core, self.outboxes.len()]
-                .map(|it| u32::try_from(it).expect("the core count fits into u32"));
+            let core = u32::try_from(self.core).expect("a core index fits into u32");
+            let core_count = self.outboxes.len().try_into().expect("the core count fits into u32");
             let wall_ms = now.wall.as_millis();
-            let head = ChangesHeader { position: *position, core, core_count, wall_ms };
-            self.peer_changes.push((*node, PeerMessage::Changes(head, changes.clone())));
+            let header = ChangesHeader { position: *position, core, core_count, wall_ms };
+            self.peer_changes.push((*node, PeerMessage::Changes(header, changes.clone())));
         }
     }
 
@@ -556,11 +555,9 @@ impl Router {
         }
         let reserve = self.link_reserves.entry(node).or_default();
         let all = std::mem::take(entries);
-        for entry in Entry::decode_all(&all) {
-            if let Entry::Message { kind, channel, payload } = entry
-                && reserve.admit((kind, channel), payload.len(), self.limits.reserve_bytes)
-            {
-                entry.encode(entries);
+        for (kind, channel, payload) in messages(&all) {
+            if reserve.admit((kind, channel), payload.len(), self.limits.reserve_bytes) {
+                Entry::Message { kind, channel, payload }.encode(entries);
             }
         }
         entries.len() == all.len()
@@ -568,10 +565,9 @@ impl Router {
 
     /// Returns the next message for a peer. The driver drops a message that it cannot send.
     pub fn poll_peer(&mut self) -> Option<(NodeId, PeerMessage)> {
-        let messages = self
-            .peer_messages
-            .pop_first()
-            .map(|(node, entries)| (node, PeerMessage::Messages(entries)));
-        messages.or_else(|| self.peer_changes.pop())
+        match self.peer_messages.pop_first() {
+            Some((node, entries)) => Some((node, PeerMessage::Messages(entries))),
+            None => self.peer_changes.pop(),
+        }
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use gridkv_cluster::Instant;
 use smallvec::SmallVec;
 
-use super::directory::{self, Directory};
+use super::directory::{self, Directory, KIND_COUNT};
 use super::{Topic, TopicKind};
 use crate::account::{ClientAccounts, ClientCharge, ENTRY_BYTES};
 use crate::commands::check_channel;
@@ -63,8 +63,8 @@ pub struct Subscriptions<C> {
     core: usize,
     directory: Arc<Directory>,
     subscribers: BTreeMap<u64, Subscriber<C>>,
-    /// The subscribers of each channel, and of each shard channel.
-    channels: [BTreeMap<Vec<u8>, BTreeMap<u64, C>>; 2],
+    /// The subscribers of each channel, indexed by [`TopicKind`]. Patterns are not stored here.
+    channels: [BTreeMap<Vec<u8>, BTreeMap<u64, C>>; KIND_COUNT],
     pattern_clients: BTreeSet<u64>,
     /// Subscribers with a name that a keyspace event can match.
     event_clients: BTreeSet<u64>,
@@ -84,7 +84,7 @@ struct UserTotals {
 struct Subscriber<C> {
     connection: C,
     /// Indexed by [`TopicKind`].
-    names: [BTreeSet<Vec<u8>>; 3],
+    names: [BTreeSet<Vec<u8>>; KINDS.len()],
     event_name_count: usize,
     user: Option<String>,
     charge: ClientCharge,
@@ -105,6 +105,7 @@ pub(super) struct Recipient<'a, C> {
     pub(super) steps: u64,
 }
 
+/// The kinds to which a client can subscribe.
 const KINDS: [TopicKind; 3] = [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard];
 
 const fn memory_bytes(name: &[u8]) -> usize {
@@ -113,7 +114,6 @@ const fn memory_bytes(name: &[u8]) -> usize {
 
 /// Returns true if a keyspace event can match a subscription. For a pattern this may be a false
 /// positive.
-#[must_use]
 pub fn may_match_events(kind: TopicKind, name: &[u8]) -> bool {
     let is_special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b'\\');
     let special = name.iter().position(is_special).filter(|_| kind == TopicKind::Pattern);
@@ -166,9 +166,8 @@ impl<C: Copy> Subscriptions<C> {
             _ => (CHANNEL_COUNT_MAX, "channels"),
         };
         if self.counts(requester.client)[kind as usize] >= count_max {
-            return Err(Failure::text(format!(
-                "ERR a client may subscribe to at most {count_max} {noun}"
-            )));
+            let text = format!("ERR a client may subscribe to at most {count_max} {noun}");
+            return Err(Failure::Text(text));
         }
         let user = requester.user.filter(|_| kind == TopicKind::Pattern);
         user.and_then(|user| self.users.get(user)).map_or(Ok(()), UserTotals::check)
@@ -204,9 +203,8 @@ impl<C: Copy> Subscriptions<C> {
         });
         if let Err(limit_name) = subscriber.charge.add(memory_bytes(name)) {
             self.prune(client);
-            return Err(Failure::text(format!(
-                "ERR too many bytes are held for {limit_name} (input_limit)"
-            )));
+            let text = format!("ERR too many bytes are held for {limit_name} (input_limit)");
+            return Err(Failure::Text(text));
         }
         subscriber.names[kind as usize].insert(name.to_vec());
         if may_match_events(kind, name) {
@@ -219,11 +217,11 @@ impl<C: Copy> Subscriptions<C> {
                 self.users.entry(user.clone()).or_default().pattern_count += 1;
             }
         } else {
-            let channels = &mut self.channels[usize::from(kind == TopicKind::Shard)];
+            let channels = &mut self.channels[kind as usize];
             channels.entry(name.to_vec()).or_default().insert(client, connection);
         }
-        self.directory
-            .add(&Topic { kind, name: name.to_vec() }, directory::Subscriber::Client(self.core));
+        let topic = Topic { kind, name: name.to_vec() };
+        self.directory.add(&topic, directory::Subscriber::Client(self.core));
         Ok(())
     }
 
@@ -232,14 +230,15 @@ impl<C: Copy> Subscriptions<C> {
         let Some(subscriber) = self.subscribers.get_mut(&client) else { return };
         let Some(name) = subscriber.names[kind as usize].take(name) else { return };
         subscriber.charge.subtract(memory_bytes(&name));
-        subscriber.event_name_count -= usize::from(may_match_events(kind, &name));
+        if may_match_events(kind, &name) {
+            subscriber.event_name_count -= 1;
+        }
         if kind == TopicKind::Pattern {
-            if let Some(totals) = subscriber.user.as_ref().and_then(|user| self.users.get_mut(user))
-            {
+            if let Some(totals) = subscriber.user.as_ref().and_then(|it| self.users.get_mut(it)) {
                 totals.pattern_count -= 1;
             }
         } else {
-            let channels = &mut self.channels[usize::from(kind == TopicKind::Shard)];
+            let channels = &mut self.channels[kind as usize];
             let subscribers = channels.get_mut(&name).expect("a channel has its subscribers");
             subscribers.remove(&client);
             if subscribers.is_empty() {
@@ -282,25 +281,21 @@ impl<C: Copy> Subscriptions<C> {
     }
 
     /// Returns the numbers of a client's channels, patterns and shard channels.
-    #[must_use]
     pub fn counts(&self, client: u64) -> [usize; 3] {
         self.subscribers.get(&client).map_or([0; 3], |it| it.names.each_ref().map(BTreeSet::len))
     }
 
     /// Returns the number of clients with subscriptions.
-    #[must_use]
     pub fn subscriber_count(&self) -> usize {
         self.subscribers.len()
     }
 
     /// Returns true if a keyspace event can match any subscription.
-    #[must_use]
     pub fn wants_events(&self) -> bool {
         !self.event_clients.is_empty()
     }
 
     /// Returns the sorted names of a client's subscriptions of one kind.
-    #[must_use]
     pub fn names(&self, client: u64, kind: TopicKind) -> Vec<Vec<u8>> {
         let subscriber = self.subscribers.get(&client);
         subscriber.iter().flat_map(|it| &it.names[kind as usize]).cloned().collect()
@@ -309,9 +304,8 @@ impl<C: Copy> Subscriptions<C> {
     /// Returns true if `is_allowed` accepts every subscription of a client.
     pub fn all_allowed(&self, client: u64, is_allowed: impl Fn(TopicKind, &[u8]) -> bool) -> bool {
         let Some(subscriber) = self.subscribers.get(&client) else { return true };
-        KINDS
-            .into_iter()
-            .all(|kind| subscriber.names[kind as usize].iter().all(|name| is_allowed(kind, name)))
+        let names = |kind: TopicKind| subscriber.names[kind as usize].iter();
+        KINDS.into_iter().all(|kind| names(kind).all(|name| is_allowed(kind, name)))
     }
 
     /// Visits the subscribers of a channel and the clients with patterns, once each, in ID order
@@ -323,13 +317,12 @@ impl<C: Copy> Subscriptions<C> {
         mut visit: impl FnMut(Recipient<'_, C>) -> bool,
     ) -> Option<u64> {
         let free_steps = FREE_PASS_COUNT * (channel.len() as u64 + 16);
-        let exact = self.channels[usize::from(kind == TopicKind::Shard)].get(channel);
+        let exact = self.channels[kind as usize].get(channel);
         let mut exact = exact.into_iter().flat_map(|all| all.range(first..)).peekable();
-        let mut pattern_clients = self
-            .pattern_clients
-            .range(first..)
-            .take_while(|_| kind == TopicKind::Channel)
-            .peekable();
+        // Patterns do not match shard channels.
+        let pattern_clients = self.pattern_clients.range(first..);
+        let mut pattern_clients =
+            pattern_clients.take_while(|_| kind == TopicKind::Channel).peekable();
         loop {
             let candidates =
                 [exact.peek().map(|(client, _)| **client), pattern_clients.peek().map(|it| **it)];
@@ -403,8 +396,10 @@ impl<C: Copy> Subscriber<C> {
         let charged =
             compared.map_or(MESSAGE_WORK_MAX, |()| MESSAGE_WORK_MAX.saturating_sub(steps_left));
         self.work += charged;
-        totals.into_iter().for_each(|totals| totals.work += charged);
-        let matches = compared.filter(|()| self.work <= WORK_MAX).map(|()| matches);
+        if let Some(totals) = totals {
+            totals.work += charged;
+        }
+        let matches = (compared.is_some() && self.work <= WORK_MAX).then_some(matches);
         let steps = MESSAGE_WORK_MAX + free_steps - steps_left;
         Recipient { connection: self.connection, matches, steps }
     }

@@ -247,10 +247,8 @@ fn congestion_delays_and_drops_only_heavy_traffic() {
     router.publish(&mut light, TopicKind::Channel, &[1], b"m");
     router.invalidate(Some(b"entries"));
     let second = take_deliveries(&mut router);
-    assert_eq!(
-        (&second[0].lossy_topics, second[0].invalidates_all),
-        (&BTreeSet::from([channel(0)]), false)
-    );
+    assert_eq!(second[0].lossy_topics, BTreeSet::from([channel(0)]));
+    assert!(!second[0].invalidates_all);
     drop((first, second));
     assert!(router.has_work(WallTime::EPOCH) && router.poll_decongested());
     assert!(!router.must_wait(heavy, PublishIntent::Certain));
@@ -276,8 +274,7 @@ fn value_that_was_read_is_invalidated_at_expiry() {
     assert!(!router.has_work(at(9)) && router.has_work(at(10)));
     router.collect_changes(Now::new(Instant::ZERO, at(10)));
     let deliveries = take_deliveries(&mut router);
-    assert!(
-        Entry::decode_all(&deliveries[0].changes).eq([Entry::Changed { key: b"k", writer: 0 }])
-    );
+    let changed = Entry::Changed { key: b"k", writer: 0 };
+    assert!(Entry::decode_all(&deliveries[0].changes).eq([changed]));
     assert!(!router.has_work(at(30)));
 }

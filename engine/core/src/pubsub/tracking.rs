@@ -55,7 +55,6 @@ pub struct TrackingTable<C> {
 
 impl<C> TrackingTable<C> {
     /// Creates an empty table. `seed` keys the hashes.
-    #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self { seed, clients: BTreeMap::new(), reads: BTreeSet::new(), prefixes: BTreeMap::new() }
     }
@@ -129,12 +128,9 @@ impl<C> TrackingTable<C> {
             let Entry::Changed { key, writer } = entry else { continue };
             let hash = xxh3_64_with_seed(key, self.seed);
             // A client that is not notified of its own write may keep caching the key.
+            let skips_own = |(options, _): &(Options, C)| options.skips_own_writes;
             let is_notified = |&(_, client): &(u64, u64)| {
-                client != writer
-                    || self
-                        .clients
-                        .get(&client)
-                        .is_none_or(|(options, _)| !options.skips_own_writes)
+                client != writer || !self.clients.get(&client).is_some_and(skips_own)
             };
             for (_, client) in self.reads.extract_if((hash, 0)..=(hash, u64::MAX), is_notified) {
                 if let Some(tracker @ (options, _)) = self.clients.get(&client)
@@ -143,8 +139,20 @@ impl<C> TrackingTable<C> {
                     notify(client, tracker, Some(&[key]));
                 }
             }
-            changed.extend((!self.prefixes.is_empty()).then_some((key, writer)));
+            if !self.prefixes.is_empty() {
+                changed.push((key, writer));
+            }
         }
+        self.notify_prefixes(changed, notify);
+    }
+
+    /// Notifies the clients in [`Mode::Broadcast`]. `changed` holds each key with its writer.
+    fn notify_prefixes(
+        &self,
+        mut changed: Vec<(&[u8], u64)>,
+        mut notify: impl FnMut(u64, &(Options, C), Option<&[&[u8]]>),
+    ) {
+        // Sorting makes the keys with a common prefix adjacent.
         changed.sort_unstable();
         let mut keys = Vec::new();
         for (prefix, clients) in &self.prefixes {
@@ -152,9 +160,8 @@ impl<C> TrackingTable<C> {
             let matching = &from[..from.partition_point(|(key, _)| key.starts_with(prefix))];
             for client in clients.iter().take_while(|_| !matching.is_empty()) {
                 let tracker @ (options, _) = &self.clients[client];
-                let notified = matching
-                    .iter()
-                    .filter(|(_, writer)| writer != client || !options.skips_own_writes);
+                let is_skipped = |writer: &u64| writer == client && options.skips_own_writes;
+                let notified = matching.iter().filter(|(_, writer)| !is_skipped(writer));
                 keys.clear();
                 keys.extend(notified.map(|(key, _)| *key));
                 keys.dedup();

@@ -107,12 +107,9 @@ mod tests {
         let expected: [&[&[u8]]; 2] = [&[b"SELECT", b"0"], &[b"SET", b"k", b"\r\n"]];
         assert_eq!(all, expected);
         for len in 0..file.len() {
-            let results: Vec<_> = Commands::new(&file[..len])
-                .map(|result| result.map_err(|error| error.kind()))
-                .collect();
+            let error = Commands::new(&file[..len]).find_map(Result::err);
             let is_complete = [0, 8, 31].contains(&len);
-            let is_truncated =
-                results.last().is_some_and(|it| *it == Err(ErrorKind::UnexpectedEof));
+            let is_truncated = error.is_some_and(|it| it.kind() == ErrorKind::UnexpectedEof);
             assert_eq!(is_truncated, !is_complete, "cut at {len}");
         }
     }

@@ -5,7 +5,8 @@
 //! | 4 | a count, then names and values | none |
 //! | 13, 16 | ziplist, listpack | none |
 //! | 22 (Valkey) | as type 4 | 8 bytes after each value; all ones for none |
-//! | 22, 24 (Redis) | as type 4 | a length before each name; 0 for none. In type 24 it is the offset from a leading time, plus 1 |
+//! | 22 (Redis) | as type 4 | a length before each name; 0 for none |
+//! | 24 | as type 4 | as in type 22, but the offset from a leading time, plus 1 |
 //! | 23, 25 | listpack; type 25 has a leading time | an element after each value; 0 for none |
 
 use std::io::{self, BufRead};
@@ -16,7 +17,7 @@ use smallvec::SmallVec;
 
 use super::packed::PackedFormat;
 use super::{Decoder, Dialect, TYPE_HASH, Value, invalid};
-use crate::shard::parse_integer;
+use crate::commands::parse_number;
 
 const TYPE_ZIPLIST: u8 = 13;
 const TYPE_LISTPACK: u8 = 16;
@@ -27,8 +28,15 @@ const TYPE_LISTPACK_EX: u8 = 25;
 /// The type name reported for a hash that is skipped because of its size.
 pub(super) const TOO_LONG: &str = "hash that is too long";
 
-/// A name, a value, and an expiry in milliseconds.
-type OwnedField = (Vec<u8>, Vec<u8>, Option<u64>);
+struct OwnedField {
+    name: Vec<u8>,
+    value: Vec<u8>,
+    /// A Unix time in milliseconds.
+    expires_at: Option<u64>,
+}
+
+/// The fields of a hash, or `None` if they are too long or too many.
+type OwnedFields = Option<Vec<OwnedField>>;
 
 impl<R: BufRead> Decoder<R> {
     pub(super) fn hash(&mut self, kind: u8) -> io::Result<Value> {
@@ -44,12 +52,12 @@ impl<R: BufRead> Decoder<R> {
         };
         let expiries = std::mem::take(&mut self.field_expiries);
         let Some(mut fields) = fields else { return Ok(Value::Other(TOO_LONG)) };
-        for ((.., expires_at), time) in fields.iter_mut().zip(expiries.as_chunks().0) {
-            *expires_at = decode_expiry(*time);
+        for (field, time) in fields.iter_mut().zip(expiries.as_chunks().0) {
+            field.expires_at = decode_expiry(*time);
         }
         let mut edits: SmallVec<[_; 4]> = SmallVec::with_capacity(fields.len());
-        for (name, value, at) in &fields {
-            let expires_at = at.map(WallTime::from_millis);
+        for OwnedField { name, value, expires_at } in &fields {
+            let expires_at = expires_at.map(WallTime::from_millis);
             edits.push(Edit::Set(Field { name, value, expires_at }));
         }
         Edit::normalize(&mut edits);
@@ -67,13 +75,10 @@ impl<R: BufRead> Decoder<R> {
         (self.string_bytes_max / 16).max(1_024)
     }
 
-    /// Reads the fields of an unpacked hash. Returns `None` if they are too long or too many.
-    fn plain_fields(
-        &mut self,
-        kind: u8,
-        first_expiry: Option<u64>,
-    ) -> io::Result<Option<Vec<OwnedField>>> {
-        let (count, mut bytes) = (self.len()?, 0);
+    /// Reads an unpacked hash. One that is too long is still consumed, to reach the next key.
+    fn plain_fields(&mut self, kind: u8, first_expiry: Option<u64>) -> io::Result<OwnedFields> {
+        let count = self.len()?;
+        let mut bytes = 0;
         let mut fields = (count <= self.field_count_max()).then(Vec::new);
         for _ in 0..count {
             let mut expires_at = None;
@@ -90,20 +95,17 @@ impl<R: BufRead> Decoder<R> {
             }
             // Compressed strings can expand to many times their input size.
             bytes += (name.len() + value.len() + 3) as u64;
-            fields.take_if(|_| bytes > self.string_bytes_max);
-            if let Some(fields) = &mut fields {
-                fields.push((name, value, expires_at));
+            if bytes > self.string_bytes_max {
+                fields = None;
+            } else if let Some(fields) = &mut fields {
+                fields.push(OwnedField { name, value, expires_at });
             }
         }
         Ok(fields)
     }
 
-    /// Reads a packed hash of `stride` elements per field. Returns `None` if it has too many.
-    fn packed_fields(
-        &mut self,
-        packing: PackedFormat,
-        stride: usize,
-    ) -> io::Result<Option<Vec<OwnedField>>> {
+    /// Reads a packed hash of `stride` elements per field: name, value and possibly expiry.
+    fn packed_fields(&mut self, packing: PackedFormat, stride: usize) -> io::Result<OwnedFields> {
         let count_max =
             usize::try_from(self.field_count_max()).unwrap_or(usize::MAX / stride) * stride;
         let elements = packing.decode(&self.string()?, count_max + 1);
@@ -114,9 +116,9 @@ impl<R: BufRead> Decoder<R> {
         let mut elements = elements
             .ok_or_else(|| invalid("a hash has an invalid ziplist or listpack encoding"))?;
         let field = |chunk: &mut [Vec<u8>]| {
-            let at =
-                chunk.get(2).and_then(|at| parse_integer(at)?.try_into().ok()).filter(|at| *at > 0);
-            (std::mem::take(&mut chunk[0]), std::mem::take(&mut chunk[1]), at)
+            let time = chunk.get(2).and_then(|time| parse_number::<u64>(time));
+            let (name, value) = (std::mem::take(&mut chunk[0]), std::mem::take(&mut chunk[1]));
+            OwnedField { name, value, expires_at: time.filter(|time| *time > 0) }
         };
         Ok(Some(elements.chunks_exact_mut(stride).map(field).collect()))
     }

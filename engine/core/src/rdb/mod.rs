@@ -136,11 +136,7 @@ pub struct Entries<R> {
 }
 
 impl<R: BufRead> Entries<R> {
-    /// Reads the header of a file.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the input is not a Redis or Valkey dump, has an invalid version, or cannot be read.
+    /// Reads the header of a file. Fails unless it is a Redis or Valkey dump with a valid version.
     pub fn new(input: R) -> io::Result<Self> {
         let mut input = Decoder::new(input, Dialect::Redis);
         let header: [u8; 9] = input.array()?;
@@ -160,14 +156,12 @@ impl<R: BufRead> Entries<R> {
     }
 
     /// Returns the names of the function libraries skipped so far.
-    #[must_use]
     pub fn libraries(&self) -> &[String] {
         &self.libraries
     }
 
     /// Returns the input that follows the dump. An append-only file may start with a dump and
     /// continue with [`Commands`].
-    #[must_use]
     pub fn into_inner(self) -> R {
         self.input.input
     }
@@ -179,11 +173,10 @@ impl<R: BufRead> Entries<R> {
         let expected = self.input.checksum.clone().finalize();
         let stored = u64::from_le_bytes(self.input.array()?);
         // Zero means that the file has no checksum (`rdbchecksum no`).
-        if stored == 0 || stored == expected {
-            Ok(())
-        } else {
-            Err(invalid("the checksum is wrong"))
+        if stored != 0 && stored != expected {
+            return Err(invalid("the checksum is wrong"));
         }
+        Ok(())
     }
 
     /// Reads the next key. Returns `None` at the end of the dump.
@@ -372,6 +365,11 @@ enum Prefix {
 
 /// Decompresses LZF, which consists of literal runs and back-references. Returns `None` if the data
 /// is invalid or does not expand to `len` bytes.
+///
+/// ```text
+///   000LLLLL bytes                  L + 1 literal bytes
+///   LLLDDDDD [extra L] DDDDDDDD     copy L + 2 bytes from D + 1 bytes back; extra if LLL is 7
+/// ```
 fn decompress_lzf(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     while let Some((control, rest)) = packed.split_first() {
@@ -403,7 +401,6 @@ fn decompress_lzf(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
 }
 
 /// Encodes a value like `DUMP`. Restoring a hash with field expiries requires Valkey 9.
-#[must_use]
 pub fn dump(value_type: ValueType, value: &[u8], now: WallTime) -> Vec<u8> {
     let mut out = Vec::with_capacity(value.len() + 32);
     let has_expiries =
@@ -541,14 +538,11 @@ mod tests {
     #[test]
     fn each_dialect_has_its_own_types() {
         let string = b"\x00\x01k\x01v";
-        let valkey =
-            [&b"\xf3\x01j\x01\x05\x06"[..], b"\x16\x01h\x01\x01f\x01v", &[0xff; 8], string]
-                .concat();
-        let redis =
-            [&b"\xf3\x01spec\x02\x05\x00"[..], b"\x16\x01h\x01\x07\x01f\x01v", string].concat();
+        let valkey = [&b"\xf3\x01j\x01\x05\x06\x16\x01h\x01\x01f\x01v"[..], &[0xff; 8], string];
+        let redis = [&b"\xf3\x01spec\x02\x05\x00"[..], b"\x16\x01h\x01\x07\x01f\x01v", string];
         let expected = Ok(vec!["h false".to_owned(), "k true".to_owned()]);
-        assert_eq!(keys(&file(b"VALKEY080", &valkey)), expected);
-        assert_eq!(keys(&file(b"REDIS0013", &redis)), expected);
+        assert_eq!(keys(&file(b"VALKEY080", &valkey.concat())), expected);
+        assert_eq!(keys(&file(b"REDIS0013", &redis.concat())), expected);
         for head in [b"VALKEY011", b"REDIS0080", b"REDIS00x1", b"SOMETHING"] {
             assert!(keys(&file(head, string)).is_err());
         }
@@ -586,7 +580,8 @@ mod tests {
     proptest! {
         #[test]
         fn dump_round_trips(value in prop::collection::vec(any::<u8>(), 0..20_000)) {
-            prop_assert_eq!(restore(&dump(ValueType::String, &value, WallTime::EPOCH), 20_000), Ok((ValueType::String, value)));
+            let payload = dump(ValueType::String, &value, WallTime::EPOCH);
+            prop_assert_eq!(restore(&payload, 20_000), Ok((ValueType::String, value)));
         }
 
         #[test]

@@ -69,7 +69,8 @@ fn listpack_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
     // The element's length follows in 7-bit groups. If all its bits are ones, some writers prepend
     // a group of zeros.
     let group_count = (initial_len - rest.len()).ilog2() as usize / 7 + 1;
-    take(rest, group_count + usize::from(*rest.first()? == 0))?;
+    let has_zero_group = *rest.first()? == 0;
+    take(rest, group_count + usize::from(has_zero_group))?;
     Some(element)
 }
 
@@ -119,9 +120,8 @@ mod tests {
     #[test]
     fn length_of_all_ones_has_two_forms() {
         for back_len in [&[0x7f, 0xff][..], &[0, 0xff, 0xff]] {
-            let listpack =
-                [&[0xf0][..], &16_378_u32.to_le_bytes(), &[b'x'; 16_378], back_len, b"\x05\x01"]
-                    .concat();
+            let len = 16_378_u32.to_le_bytes();
+            let listpack = [&[0xf0][..], &len, &[b'x'; 16_378], back_len, b"\x05\x01"].concat();
             assert!(decoded(PackedFormat::Listpack, &listpack).ends_with("x 5"));
         }
     }

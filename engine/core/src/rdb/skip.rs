@@ -1,24 +1,35 @@
 //! Skips the values of data types that GridKV does not store. A dump has no length prefix for a
 //! value, so the entire structure has to be parsed to find the next key.
 //!
-//! | type | layout (`n` is a length, `s` a string, `[..]` a counted list, a number is that many bytes) |
+//! Below, `n` is a length, `s` a string, `[..]` a counted list, and a number that many bytes.
+//!
+//! | type | layout |
 //! |---|---|
 //! | 1, 2, 14 | `[s]` |
 //! | 3, 5 | `[s score]`; the score is text in type 3 and 8 bytes in type 5 |
 //! | 18 | `[n s]` |
 //! | 7 | `n`, then tagged module values up to tag 0 |
-//! | 15, 19, 21, 26, 27 | entries `[s s]`, counters, `[group]`; from 26 on also the idempotent producers |
-//! | 28 | count, flag, the insert position if the flag is set; for each element index, tag and `s` or 8 |
+//! | 15, 19, 21, 26, 27 | entries `[s s]`, counters, `[group]`; from 26 on also the producers |
+//! | 28 | count, flag, the insert position if flagged; per element its index, tag and `s` or 8 |
 //! | others | `s` |
 
 use std::io::{self, BufRead};
 
 use super::{Decoder, Dialect, invalid};
 
+const LIST: u8 = 1;
+const SET: u8 = 2;
+const ZSET: u8 = 3;
+const ZSET_BINARY: u8 = 5;
+const MODULE: u8 = 7;
+const QUICKLIST: u8 = 14;
+const STREAM: u8 = 15;
+const QUICKLIST_2: u8 = 18;
 const STREAM_WITH_COUNTERS: u8 = 19;
 const STREAM_WITH_ACTIVE_TIME: u8 = 21;
 const STREAM_WITH_PRODUCERS: u8 = 26;
 const STREAM_WITH_NACKS: u8 = 27;
+const ARRAY: u8 = 28;
 
 impl<R: BufRead> Decoder<R> {
     pub(super) fn skip_strings(&mut self, count: u64) -> io::Result<()> {
@@ -43,21 +54,22 @@ impl<R: BufRead> Decoder<R> {
     /// Skips a value whose type is known, and is neither a string nor a supported hash.
     pub(super) fn skip_value(&mut self, kind: u8) -> io::Result<()> {
         match kind {
-            1 | 2 | 14 => self.skip_list(|input| input.skip_strings(1)),
-            3 | 5 => self.skip_list(|input| {
+            LIST | SET | QUICKLIST => self.skip_list(|input| input.skip_strings(1)),
+            ZSET | ZSET_BINARY => self.skip_list(|input| {
                 input.skip_strings(1)?;
-                if kind == 5 { input.skip::<8>() } else { input.skip_score() }
+                if kind == ZSET_BINARY { input.skip::<8>() } else { input.skip_score() }
             }),
-            18 => self.skip_list(|input| {
+            QUICKLIST_2 => self.skip_list(|input| {
                 input.skip_lens(1)?;
                 input.skip_strings(1)
             }),
-            7 => {
+            MODULE => {
                 self.skip_lens(1)?;
                 self.skip_module()
             }
-            15 | 19 | 21 | 26 | 27 => self.skip_stream(kind),
-            28 => self.skip_array(),
+            STREAM | STREAM_WITH_COUNTERS | STREAM_WITH_ACTIVE_TIME => self.skip_stream(kind),
+            STREAM_WITH_PRODUCERS | STREAM_WITH_NACKS => self.skip_stream(kind),
+            ARRAY => self.skip_array(),
             _ => self.skip_strings(1),
         }
     }
@@ -82,6 +94,7 @@ impl<R: BufRead> Decoder<R> {
         }
     }
 
+    /// Skips tagged values. The tags from 0 on: end, signed, unsigned, float, double, string.
     pub(super) fn skip_module(&mut self) -> io::Result<()> {
         loop {
             match self.len()? {

@@ -15,7 +15,7 @@ use crate::shard::Versioned;
 const MAGIC: &[u8] = b"REDIS0009";
 
 /// Writes a file incrementally: call [`Writer::begin`], then [`Writer::entry`] for each key, then
-/// [`Writer::end`].
+/// [`Writer::finish`].
 pub struct Writer {
     checksum: Digest<'static, u64, Table<16>>,
 }

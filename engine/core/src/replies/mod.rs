@@ -175,8 +175,8 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         }
     }
 
-    /// Returns the sequence number that the next [`ReplyQueue::reserve`] will return, unless a reply is
-    /// written first.
+    /// Returns the sequence number that the next [`ReplyQueue::reserve`] will return, unless a
+    /// reply is written first.
     #[inline]
     pub fn next_sequence(&self) -> u64 {
         self.first_sequence + self.slots.len() as u64 - u64::from(self.has_unused_slot())
@@ -204,7 +204,9 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
             self.queued_bytes -= self.slots.back().map_or(0, QueuedReply::len);
         }
         self.waiting_count += 1;
-        self.waiting_value_count += usize::from(gather == Gather::Value);
+        if gather == Gather::Value {
+            self.waiting_value_count += 1;
+        }
         self.push(QueuedReply::Waiting(PendingReply {
             gather,
             protocol,
@@ -218,6 +220,10 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         self.first_sequence + self.slots.len() as u64 - 1
     }
 
+    fn slot_index(&self, sequence: u64) -> usize {
+        usize::try_from(sequence - self.first_sequence).expect("the slot index fits into usize")
+    }
+
     /// Adds one part of a reply. The last part completes the reply.
     pub fn deliver(
         &mut self,
@@ -225,8 +231,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         part: ReplyPart,
         bytes: &[u8],
     ) -> Option<CompletedReply<B>> {
-        let index = usize::try_from(sequence - self.first_sequence)
-            .expect("the slot index fits into usize");
+        let index = self.slot_index(sequence);
         let QueuedReply::Waiting(waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
         };
@@ -252,8 +257,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
 
     /// Completes a reply with a list of chunks.
     pub fn deliver_chunks(&mut self, sequence: u64, chunks: Vec<Vec<u8>>) -> CompletedReply<B> {
-        let index = usize::try_from(sequence - self.first_sequence)
-            .expect("the slot index fits into usize");
+        let index = self.slot_index(sequence);
         let (mut all, waiting) = match &mut self.slots[index] {
             QueuedReply::Waiting(waiting) => (VecDeque::new(), waiting),
             QueuedReply::Streamed(chunks, _, waiting) => (std::mem::take(chunks), waiting),
@@ -269,8 +273,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
 
     /// Adds a chunk to a reply that is still being produced.
     pub fn stream(&mut self, sequence: u64, chunk: Vec<u8>) {
-        let index = usize::try_from(sequence - self.first_sequence)
-            .expect("the slot index fits into usize");
+        let index = self.slot_index(sequence);
         if let QueuedReply::Waiting(waiting) = &self.slots[index] {
             self.slots[index] = QueuedReply::Streamed(VecDeque::new(), 0, waiting.clone());
         }
@@ -297,7 +300,9 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
             unreachable!("the slot is waiting for its reply");
         };
         self.waiting_count -= 1;
-        self.waiting_value_count -= usize::from(waiting.gather == Gather::Value);
+        if waiting.gather == Gather::Value {
+            self.waiting_value_count -= 1;
+        }
         if index + 1 < self.slots.len() {
             self.queued_bytes = self.queued_bytes - self.slots[index].len() + slot.len();
         }
@@ -397,28 +402,17 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         hold_state: impl Fn(DurablePoint) -> HoldState,
         on_released: impl FnMut(H, usize),
     ) -> Vec<u8> {
-        let output = self.take_ready(hold_state, on_released);
+        let output = if self.marks.is_empty() {
+            std::mem::take(&mut self.output)
+        } else {
+            let lost = || encode_error(Failure::Store(Error::NotDurable));
+            let sendable_len = self.marks.release(&mut self.output, hold_state, lost, on_released);
+            let held = self.output[sendable_len..].to_vec();
+            self.output.truncate(sendable_len);
+            std::mem::replace(&mut self.output, held)
+        };
         self.flush();
         output
-    }
-
-    #[inline]
-    fn take_ready(
-        &mut self,
-        hold_state: impl Fn(DurablePoint) -> HoldState,
-        on_released: impl FnMut(H, usize),
-    ) -> Vec<u8> {
-        if self.marks.is_empty() {
-            return std::mem::take(&mut self.output);
-        }
-        let lost = || encode_error(Failure::Store(Error::NotDurable));
-        let len = self.marks.release(&mut self.output, hold_state, lost, on_released);
-        if len == self.output.len() {
-            return std::mem::take(&mut self.output);
-        }
-        let held = self.output[len..].to_vec();
-        self.output.truncate(len);
-        std::mem::replace(&mut self.output, held)
     }
 
     /// Returns the first hold in the output, if any.
@@ -510,7 +504,7 @@ mod tests {
         let first = wait(&mut replies, Gather::Count, 2, false);
         replies.buffer().extend_from_slice(b"+NEXT\r\n");
         replies.deliver(first, ReplyPart::Count(true), b"");
-        replies.deliver(first, ReplyPart::Failed, Failure::CoreStopped.to_string().as_bytes());
+        replies.deliver(first, ReplyPart::Failed, b"ERR the core has stopped");
         assert!(output(&mut replies).ends_with("+NEXT\r\n"));
         assert!(replies.is_drained());
     }

@@ -17,6 +17,7 @@ pub struct SharedFrame(Rc<Frame>);
 #[derive(Debug)]
 struct Frame {
     bytes: Vec<u8>,
+    /// [`FrameAllocator::position`] when the frame was created.
     position: u64,
     _charge: ChargeGuard,
 }
@@ -24,7 +25,6 @@ struct Frame {
 impl SharedFrame {
     /// Returns the encoded bytes.
     #[inline]
-    #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.0.bytes
     }
@@ -93,28 +93,24 @@ impl DeferredPushes {
 
     /// Returns the number of bytes to send, including those of shared frames.
     #[inline]
-    #[must_use]
     pub const fn len(&self) -> usize {
         self.bytes.len() + self.shared_bytes
     }
 
     /// Returns true if there is nothing to send.
     #[inline]
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Returns the memory used by this connection alone, in bytes.
     #[inline]
-    #[must_use]
     pub const fn private_bytes(&self) -> usize {
         self.bytes.len() + self.frames.len() * REFERENCE_BYTES
     }
 
     /// Returns the backlog of shared frames in `replies` and in these deferred messages, or `None`
     /// if there are none.
-    #[must_use]
     pub fn shared_backlog<B: Clone, H: Copy + PartialEq>(
         &self,
         replies: &ReplyQueue<B, H>,
@@ -130,16 +126,17 @@ impl DeferredPushes {
         let Self { bytes, frames, .. } = std::mem::take(self);
         let mut start = 0;
         for (end, frame) in frames {
-            replies.buffer().extend_from_slice(&bytes[std::mem::replace(&mut start, end)..end]);
+            replies.buffer().extend_from_slice(&bytes[start..end]);
             replies.share(&frame);
+            start = end;
         }
         replies.buffer().extend_from_slice(&bytes[start..]);
     }
 }
 
 impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
-    /// Appends a reference to a frame, in constant time. [`ReplyQueue::fill_output`] copies it later,
-    /// chunk by chunk.
+    /// Appends a reference to a frame, in constant time. [`ReplyQueue::fill_output`] copies it
+    /// later, chunk by chunk.
     pub fn share(&mut self, frame: &SharedFrame) {
         self.shared_bytes += frame.bytes().len();
         self.shared_count += 1;
@@ -147,8 +144,8 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     }
 
     /// Copies from the leading shared frames until the output has `bytes_max` bytes. The driver
-    /// calls this just before [`ReplyQueue::take_output`], so a connection holds private copies only
-    /// of what it is sending.
+    /// calls this just before [`ReplyQueue::take_output`], so a connection holds private copies
+    /// only of what it is sending.
     #[inline]
     pub fn fill_output(&mut self, bytes_max: impl FnOnce() -> usize) {
         if self.shared_count > 0 {
@@ -202,7 +199,8 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
                 *slot = QueuedReply::Ready(Vec::new(), HoldMarks::default());
             }
         }
-        (self.shared_bytes, self.shared_count) = (0, 0);
+        self.shared_bytes = 0;
+        self.shared_count = 0;
         self.queued_bytes = self.slots.iter().rev().skip(1).map(QueuedReply::len).sum();
         self.flush();
     }
@@ -218,8 +216,8 @@ mod tests {
 
     #[test]
     fn shared_frames_keep_their_place_among_replies() {
-        let (mut frames, mut replies) =
-            (FrameAllocator::default(), ReplyQueue::<(), ()>::default());
+        let mut frames = FrameAllocator::default();
+        let mut replies = ReplyQueue::<(), ()>::default();
         let sequence = replies.reserve(Gather::One, Protocol::Resp2, 1, false, ());
         replies.share(&frames.create(b"bcdef".to_vec()));
         let mut deferred = DeferredPushes::default();

@@ -35,41 +35,30 @@ pub struct Arguments {
 
 impl Arguments {
     /// Creates an empty list without allocating.
-    #[must_use]
     pub const fn new() -> Self {
         Self { spans: Vec::new(), unquoted: Vec::new() }
     }
 
     /// Returns the number of arguments.
     #[inline]
-    #[must_use]
     pub fn len(&self) -> usize {
         self.spans.len()
     }
 
     /// Returns true if there are no arguments.
     #[inline]
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }
 
-    /// Returns argument `index` of the request at the start of `input`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `index` is out of range or `input` is shorter than the request.
+    /// Returns argument `index` of the request at the start of `input`. Panics if `index` is out of
+    /// range or `input` is shorter than the request.
     #[inline]
-    #[must_use]
     pub fn get<'a>(&'a self, index: usize, input: &'a [u8]) -> &'a [u8] {
         self.resolve(self.spans[index], input)
     }
 
-    /// Returns all arguments of the request at the start of `input`, in order.
-    ///
-    /// # Panics
-    ///
-    /// The iterator panics if `input` is shorter than the request.
+    /// Returns all arguments, in order. `input` must start with the entire request.
     pub fn iter<'a>(
         &'a self,
         input: &'a [u8],

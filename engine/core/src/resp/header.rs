@@ -44,7 +44,6 @@ pub(super) fn parse_short_bulk_header(rest: &[u8]) -> Option<(usize, usize)> {
 /// has a few short arguments. This is only a guess for prefetching: the second argument is the key
 /// of most commands.
 #[inline]
-#[must_use]
 pub fn peek_key(input: &[u8]) -> Option<&[u8]> {
     let [b'*', b'2'..=b'9', b'\r', b'\n', name @ ..] = input else { return None };
     let (header_len, len) = parse_short_bulk_header(name)?;
@@ -72,6 +71,7 @@ pub(super) fn write_header(out: &mut Vec<u8>, kind: u8, number: usize) {
 /// Appends a bulk string.
 #[inline]
 pub(super) fn write_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
+    // 24 bytes cover the header and the final CRLF.
     out.reserve(bytes.len() + 24);
     write_header(out, b'$', bytes.len());
     out.extend_from_slice(bytes);

@@ -107,9 +107,7 @@ mod tests {
     use super::*;
 
     fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
-        let mut args = Arguments::new();
-        split_words(line, &mut args)?;
-        Ok(args.iter(line).map(<[u8]>::to_vec).collect())
+        split_line(line).ok_or(UnbalancedQuotes)
     }
 
     #[test]

@@ -38,7 +38,6 @@ pub struct Limits {
 impl Limits {
     /// Creates limits with the Redis defaults for lines and counts, and the given argument and
     /// request sizes.
-    #[must_use]
     pub const fn new(bulk_bytes_max: usize, request_bytes_max: usize) -> Self {
         Self {
             inline_bytes_max: 64 * 1024,
@@ -51,7 +50,6 @@ impl Limits {
 
     /// Returns the same limits for an unauthenticated client, which as in Redis may send at most 10
     /// arguments of at most 16,384 bytes each.
-    #[must_use]
     pub const fn unauthenticated(self) -> Self {
         Self { authentication: Authentication::Pending, ..self }
     }

@@ -41,7 +41,6 @@ impl<'a> Reply<'a> {
     }
 
     /// Returns the protocol version.
-    #[must_use]
     pub fn protocol(&self) -> Protocol {
         self.protocol
     }
@@ -132,10 +131,6 @@ impl<'a> Reply<'a> {
     }
 
     /// Writes a map header. `len` key-value pairs must follow.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `2 * len` overflows a `usize`.
     pub fn map(&mut self, len: usize) {
         match self.protocol {
             Protocol::Resp2 => {
@@ -249,6 +244,7 @@ pub(crate) fn write_double(out: &mut Vec<u8>, value: f64) {
 }
 
 /// Appends the number with these decimal `digits`, the first of which has the weight `10^exponent`.
+/// The thresholds for the exponent form are those of `fpconv_dtoa`, which Redis uses.
 fn write_digits(out: &mut Vec<u8>, digits: &[u8], exponent: isize) {
     let len = digits.len() as isize; // At most 17.
     let last_exponent = exponent - (len - 1);

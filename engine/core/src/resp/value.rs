@@ -44,9 +44,7 @@ pub enum Value {
 ///
 /// [`ReplyError`] if the reply is malformed or nested more than 64 levels deep.
 pub fn parse_reply(input: &[u8]) -> Result<Option<(Value, usize)>, ReplyError> {
-    let Some(scanned) = scan_reply(input)? else {
-        return Ok(None);
-    };
+    let Some(scanned) = scan_reply(input)? else { return Ok(None) };
     let mut reader = Reader { input: &input[..scanned.len], position: 0 };
     let value = reader.read(DEPTH_MAX)?;
     assert_eq!(reader.position, scanned.len);
@@ -63,7 +61,7 @@ impl Reader<'_> {
     fn read(&mut self, depth_left: usize) -> Result<Value, ReplyError> {
         let depth_left = depth_left.checked_sub(1).ok_or(ReplyError::TooDeep)?;
         let mut element = self.next_element()?;
-        while element.tag == b'|' {
+        while element.is_attribute() {
             self.read_all(element.child_count, depth_left)?;
             element = self.next_element()?;
         }
@@ -90,11 +88,8 @@ impl Reader<'_> {
             },
             b'%' => {
                 let read_pair = |_| Ok((self.read(depth_left)?, self.read(depth_left)?));
-                Value::Map(
-                    (0..element.child_count / 2)
-                        .map(read_pair)
-                        .collect::<Result<_, ReplyError>>()?,
-                )
+                let pairs = (0..element.child_count / 2).map(read_pair);
+                Value::Map(pairs.collect::<Result<_, ReplyError>>()?)
             }
             b'~' => Value::Set(self.read_all(element.child_count, depth_left)?),
             b'>' => Value::Push(self.read_all(element.child_count, depth_left)?),

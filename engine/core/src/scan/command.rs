@@ -1,7 +1,7 @@
 //! SCAN, CLUSTERSCAN and KEYS: plans the steps of a request and builds its reply.
 //!
-//! A [`ScanCommand`] is a sans-I/O state machine. Its driver repeatedly calls [`ScanCommand::poll_step`],
-//! executes that step on a core or in the cluster, and passes the result to [`ScanCommand::on_step`].
+//! A [`ScanCommand`] is a sans-I/O state machine. Its driver executes each step from
+//! [`ScanCommand::poll_step`] on a core or in the cluster, and calls [`ScanCommand::on_step`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -76,10 +76,6 @@ impl ScanCommand {
     /// - `CLUSTERSCAN cursor [MATCH pattern] [COUNT n] [TYPE type] [SLOT slot]`, as in Valkey 9.1.
     ///   The cursor has the form `0-{TAG}-POSITION`. Clients send it to the master of its hash tag,
     ///   but any node accepts it.
-    ///
-    /// # Errors
-    ///
-    /// The Redis errors for an invalid cursor or option.
     pub fn parse(args: &[impl AsRef<[u8]>], reply_bytes_max: usize) -> Result<Self, Failure> {
         let (name, first) = (args[0].as_ref(), args[1].as_ref());
         let mut scan = Self {
@@ -173,11 +169,8 @@ impl ScanCommand {
         Some(StepRequest { from, budget, pattern: self.pattern.clone() })
     }
 
-    /// Adds the matching keys of a step that used `cost` of the budget.
-    ///
-    /// # Errors
-    ///
-    /// Fails if matching the pattern took too long, or if the reply to KEYS is too large.
+    /// Adds the matching keys of a step that used `cost` of the budget. Fails if matching the
+    /// pattern took too long, or if the reply to KEYS is too large.
     pub fn on_step(&mut self, (keys, next): ScanStep<Token>, cost: usize) -> Result<(), Failure> {
         if self.pattern.steps_left.load(Ordering::Relaxed) == 0 {
             return Err(Failure::text("ERR matching the keys against this pattern takes too long"));
@@ -257,18 +250,20 @@ static SLOT_TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
         number += 1;
         let slot = Slot::for_key(itoa::Buffer::new().format(number).as_bytes());
         let tag = &mut tags[usize::from(slot.number())];
-        remaining -= usize::from(*tag == 0);
+        if *tag == 0 {
+            remaining -= 1;
+        }
         *tag = number;
     }
     tags
 });
 
+/// Parses the argument of `TYPE`. Returns `None` for a Redis type that GridKV does not store.
 fn parse_type(arg: &[u8]) -> Result<Option<ValueType>, Failure> {
     let supported =
         [ValueType::String, ValueType::Hash].into_iter().find(|it| is_keyword(arg, it.name()));
-    if supported.is_none()
-        && !["list", "set", "zset", "stream"].iter().any(|it| is_keyword(arg, it))
-    {
+    let is_redis_only = ["list", "set", "zset", "stream"].iter().any(|it| is_keyword(arg, it));
+    if supported.is_none() && !is_redis_only {
         return Err(Failure::text(format!("ERR unknown type name '{}'", text(arg))));
     }
     Ok(supported)

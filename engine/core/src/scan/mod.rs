@@ -68,11 +68,7 @@ impl FromStr for Cursor {
 pub type ScanStep<P> = (Vec<Vec<u8>>, Option<P>);
 
 /// Scans about `budget` index slots on the core that owns `from`. The next step may belong to
-/// another core.
-///
-/// # Errors
-///
-/// [`Error::Busy`] if keys must first be read from disk.
+/// another core. Fails with [`Error::Busy`] if keys must first be read from disk.
 pub fn by_token(
     shards: &mut Shards,
     from: Token,
@@ -89,11 +85,7 @@ pub fn by_token(
 }
 
 /// Scans about `budget` keys of a range in byte order, in the shard that owns `token`. Returns
-/// `None` if the shard does not keep that order.
-///
-/// # Errors
-///
-/// [`Error::Busy`] if keys must first be read from disk.
+/// `None` if the shard does not keep that order. Fails like [`by_token`].
 pub fn by_key(
     shards: &mut Shards,
     token: Token,
@@ -111,7 +103,6 @@ const STEP_BYTES: usize = 1 << 20;
 
 /// Merges, in key order, the steps that all shards have made from the same start key. The result
 /// ends at the earliest position at which one of them stopped.
-#[must_use]
 pub fn merge(steps: Vec<ScanStep<Vec<u8>>>) -> ScanStep<Vec<u8>> {
     let mut resume_at = steps.iter().filter_map(|(_, next)| next.as_ref()).min().cloned();
     let mut merged: Vec<Vec<u8>> = steps.into_iter().flat_map(|(keys, _)| keys).collect();

@@ -27,7 +27,7 @@ use crate::error::Error;
 /// slots.
 const QUERY_ALL_MEMBERS_MAX: usize = 8;
 
-/// A position in a scan, ordered by token or by key alone.
+/// A position in a scan. In byte order the token is always [`Token::MIN`], so the key decides.
 pub type Position = (Token, Vec<u8>);
 
 /// A key that at least one node returned.
@@ -46,6 +46,7 @@ pub struct ReplicatedStep {
     quorums: Quorums,
     call: Call,
     unqueried: VecDeque<NodeId>,
+    /// `usize::MAX` if all nodes are queried.
     replies_needed: usize,
     responders: Vec<NodeId>,
     /// For each key, the nodes that returned it.
@@ -67,9 +68,8 @@ impl ReplicatedStep {
     ) -> Self {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let call = |to: Token| Call::Scan { from: from.0, to: to.0, budget };
-        if state.topology.members.len() <= QUERY_ALL_MEMBERS_MAX
-            || state.topology.migrating_count() > 0
-        {
+        let is_small = state.topology.members.len() <= QUERY_ALL_MEMBERS_MAX;
+        if is_small || state.topology.migrating_count() > 0 {
             return Self::new(state, quorums, call(Token::MAX));
         }
         let sorted_replicas = |token| {
@@ -86,6 +86,7 @@ impl ReplicatedStep {
         let mut step = Self::new(state, quorums, call(to));
         step.replies_needed = quorums.read_size(replicas.len());
         step.unqueried.retain(|node| replicas.contains(node));
+        // Query this node first.
         step.unqueried.make_contiguous().sort_by_key(|node| Some(*node) != step.state.local);
         step.resume_at = to.next().map(|token| (token, Vec::new()));
         step
@@ -115,9 +116,10 @@ impl ReplicatedStep {
     /// Returns the next node to query, or `None` if the step is complete. A node that fails is
     /// skipped.
     pub fn poll_call(&mut self) -> Option<(NodeId, Call)> {
-        let node =
-            self.unqueried.pop_front().filter(|_| self.responders.len() < self.replies_needed)?;
-        Some((node, self.call.clone()))
+        if self.responders.len() >= self.replies_needed {
+            return None;
+        }
+        Some((self.unqueried.pop_front()?, self.call.clone()))
     }
 
     /// Handles the reply of a node.
@@ -125,7 +127,10 @@ impl ReplicatedStep {
         let (keys, next) = match reply {
             CallReply::Keys(keys, next) => (keys, next.map(|next| (Token(next), Vec::new()))),
             CallReply::Range(keys, next) => (keys, next.map(|next| (Token::MIN, next))),
-            other => return self.is_unordered |= other == CallReply::Unordered,
+            other => {
+                self.is_unordered |= other == CallReply::Unordered;
+                return;
+            }
         };
         self.responders.push(node);
         let is_by_token = matches!(self.call, Call::Scan { .. });
@@ -156,10 +161,7 @@ impl ReplicatedStep {
     }
 
     /// Returns the keys whose tokens are wanted, in order, and the position at which to resume.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotApplied`] if fewer replicas of some token have replied than a read requires.
+    /// Fails with [`Error::NotApplied`] unless a read quorum has replied for every token.
     pub fn finish(
         self,
         is_selected: impl Fn(Token) -> bool,

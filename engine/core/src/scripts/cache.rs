@@ -11,9 +11,10 @@ use crate::commands::failure::Failure;
 
 /// Maximum total size of the registered scripts, in bytes. The oldest are evicted first.
 const SCRIPT_BYTES_MAX: usize = 16 << 20;
+/// The length of a SHA-1 in hexadecimal.
+const DIGEST_LEN: usize = 40;
 
 /// Returns the SHA-1 of a script in hexadecimal.
-#[must_use]
 pub fn digest(script: &[u8]) -> String {
     format!("{:x}", Sha1::digest(script))
 }
@@ -80,14 +81,10 @@ impl ScriptCache {
         }
     }
 
-    /// Returns the script with this digest, ignoring case.
-    ///
-    /// # Errors
-    ///
-    /// `NOSCRIPT` if the digest is unknown.
+    /// Returns the script with this digest, ignoring case, or fails with `NOSCRIPT`.
     pub fn find(&mut self, registry: &ScriptRegistry, digest: &[u8]) -> Result<Arc<[u8]>, Failure> {
         let unknown = || Failure::text("NOSCRIPT No matching script. Please use EVAL.");
-        let mut digest = <[u8; 40]>::try_from(digest).map_err(|_| unknown())?;
+        let mut digest = <[u8; DIGEST_LEN]>::try_from(digest).map_err(|_| unknown())?;
         digest.make_ascii_lowercase();
         self.invalidate_if_stale(registry);
         if let Some(source) = self.by_digest.get(&digest[..]) {

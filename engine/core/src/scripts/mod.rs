@@ -12,6 +12,8 @@ pub mod cache;
 #[cfg(feature = "scripts")]
 pub mod lua;
 
+#[cfg(feature = "scripts")]
+use self::lua::run;
 use crate::commands::failure::{Failure, Result};
 use crate::commands::integer;
 use crate::commands::scope::TxnScope;
@@ -28,9 +30,6 @@ pub(crate) fn eval(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'
     };
     scope.atomically(|scope| run(scope, args[1], keys, arguments, reply))
 }
-
-#[cfg(feature = "scripts")]
-use self::lua::run;
 
 #[cfg(not(feature = "scripts"))]
 fn run(_: &mut TxnScope<'_>, _: &[u8], _: &[&[u8]], _: &[&[u8]], _: &mut Reply<'_>) -> Result {

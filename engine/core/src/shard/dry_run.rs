@@ -4,7 +4,7 @@
 //! In a cluster, a command runs on its shard as on a single node, but the shard has an overlay that
 //! supplies the known record and captures the write. A command that reads before the record is
 //! known fails with [`Error::Busy`], as if its value were on disk, and is retried once the cluster
-//! has returned the record. The write is serialized here, exactly once.
+//! has returned the record. The write is serialized here for the replicas and the sync log.
 
 use gridkv_cluster::mutation::{self, Archive};
 use gridkv_cluster::{Draft, Mutation, Token, Version};
@@ -12,7 +12,7 @@ use gridkv_storage::Record;
 
 use super::records::RecordDecoder;
 use super::{Key, Overlay, Shard};
-use crate::error::Error;
+use crate::error::{Error, Result};
 
 /// The effect of a dry run.
 #[derive(Clone, Debug)]
@@ -60,7 +60,7 @@ impl DryRun {
         Self { archive: record, is_fetched: true, version, effect: Effect::None }
     }
 
-    fn read(&mut self) -> Result<Option<Record<'_>>, Error> {
+    fn read(&mut self) -> Result<Option<Record<'_>>> {
         if !self.is_known() {
             self.effect = Effect::NeedsRecord;
             return Err(Error::Busy);
@@ -148,7 +148,7 @@ impl Shard {
     }
 
     /// Reads the record of a key for which [`Shard::is_in_overlay`] is true.
-    pub(super) fn read_overlay(&mut self, key: &[u8]) -> Result<Option<Record<'_>>, Error> {
+    pub(super) fn read_overlay(&mut self, key: &[u8]) -> Result<Option<Record<'_>>> {
         let record = match &mut self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.read()?,
             Some(Overlay::WriteSet(writes)) => writes.read(key),
@@ -186,11 +186,7 @@ impl Shard {
 
     /// Buffers a write in the overlay. Returns true if it is known to replace a value.
     #[cold]
-    pub(super) fn write_overlay(
-        &mut self,
-        token: Token,
-        mutation: Mutation<'_>,
-    ) -> Result<bool, Error> {
+    pub(super) fn write_overlay(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
         if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay {
             return Ok(dry_run.write(&mutation));
         }

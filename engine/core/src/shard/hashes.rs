@@ -10,7 +10,7 @@ use gridkv_storage::{Patch, Record};
 use smallvec::{SmallVec, smallvec};
 
 use super::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
-use crate::error::Error;
+use crate::error::{Error, Result};
 
 /// Edits of one hash, in any order. If several apply to one field, the last one wins.
 pub(crate) type Edits<'a> = SmallVec<[Edit<'a>; 4]>;
@@ -30,19 +30,19 @@ pub struct ShardHash<'a> {
 
 impl<'a> ShardHash<'a> {
     /// Returns the value of a field, borrowed from the store.
-    pub fn get(self, field: &[u8]) -> Result<Option<&'a [u8]>, Error> {
+    pub fn get(self, field: &[u8]) -> Result<Option<&'a [u8]>> {
         let (key, now) = (self.shard.checked_key(self.key)?, self.shard.now);
         Ok(self.shard.read_hash(key)?.get(field, now).map(|field| field.value))
     }
 
     /// Returns the names and values of all fields in name order, borrowed from the store.
-    pub fn all(self) -> Result<impl Iterator<Item = (&'a [u8], &'a [u8])>, Error> {
+    pub fn all(self) -> Result<impl Iterator<Item = (&'a [u8], &'a [u8])>> {
         let (key, now) = (self.shard.checked_key(self.key)?, self.shard.now);
         Ok(self.shard.read_hash(key)?.live(now).map(|field| (field.name, field.value)))
     }
 
     /// Sets a field without an expiry. Returns true if the field is new.
-    pub fn set(self, field: &[u8], value: &[u8]) -> Result<bool, Error> {
+    pub fn set(self, field: &[u8], value: &[u8]) -> Result<bool> {
         self.set_all([(field, value)]).map(|new_count| new_count > 0)
     }
 
@@ -50,14 +50,14 @@ impl<'a> ShardHash<'a> {
     pub fn set_all<'f>(
         self,
         fields: impl IntoIterator<Item = (&'f [u8], &'f [u8])>,
-    ) -> Result<usize, Error> {
+    ) -> Result<usize> {
         let key = self.shard.checked_key(self.key)?;
         let set = |(name, value)| Edit::Set(Field { name, value, expires_at: None });
         self.shard.edit_hash(key, &mut fields.into_iter().map(set).collect())
     }
 
     /// Removes a field, and the key if that was its last field. Returns true if the field existed.
-    pub fn delete(self, field: &[u8]) -> Result<bool, Error> {
+    pub fn delete(self, field: &[u8]) -> Result<bool> {
         let key = self.shard.checked_key(self.key)?;
         self.shard.edit_hash(key, &mut smallvec![Edit::Remove(field)]).map(|count| count > 0)
     }
@@ -65,13 +65,13 @@ impl<'a> ShardHash<'a> {
     /// Adds `delta` to the decimal integer in a field and returns the sum. The field keeps its
     /// expiry, and an absent field counts as 0. Can also fail with [`Error::NotAnInteger`] or
     /// [`Error::Overflow`].
-    pub fn increment(self, field: &[u8], delta: i64) -> Result<i64, Error> {
+    pub fn increment(self, field: &[u8], delta: i64) -> Result<i64> {
         let key = self.shard.checked_key(self.key)?;
         self.shard.increment_field(key, field, delta)
     }
 }
 
-fn hash_fields(record: Option<Record<'_>>) -> Result<Fields<'_>, Error> {
+fn hash_fields(record: Option<Record<'_>>) -> Result<Fields<'_>> {
     match record {
         None => Ok(Fields::default()),
         Some(Record { value, value_type: ValueType::Hash, .. }) => Ok(Fields::new(value)),
@@ -89,29 +89,27 @@ impl Shard {
     /// Returns the fields of a key, which are empty if it is absent. Counts as an access to the
     /// key.
     #[inline]
-    pub(crate) fn read_hash(&mut self, key: Key<'_>) -> Result<Fields<'_>, Error> {
+    pub(crate) fn read_hash(&mut self, key: Key<'_>) -> Result<Fields<'_>> {
         self.require_wire_version(VERSION_HASHES)?;
         hash_fields(self.read_any(key)?)
     }
 
     /// Applies `edits` as one write, or writes nothing if they have no effect. A hash without
     /// fields is deleted. Returns the absolute change in the number of live fields.
-    pub(crate) fn edit_hash(
-        &mut self,
-        key: Key<'_>,
-        edits: &mut Edits<'_>,
-    ) -> Result<usize, Error> {
+    pub(crate) fn edit_hash(&mut self, key: Key<'_>, edits: &mut Edits<'_>) -> Result<usize> {
         self.require_wire_version(VERSION_HASHES)?;
-        if let [edit] = edits[..]
-            && self.overlay.is_none()
-            && !self.has_log
-            && let now = self.now
+        let may_patch = self.overlay.is_none() && !self.has_log;
+        let now = self.now;
+        if may_patch
+            && let [edit] = edits[..]
             && let Some(splice) = hash_fields(self.peek(key)?)?.splice(edit, now)
         {
-            let is_set = matches!(edit, Edit::Set(_));
-            if !is_set && !splice.field_existed() || self.edit_in_place(key, &splice) {
-                let changes_count =
-                    is_set != splice.field_existed() && !matches!(edit, Edit::Expire(..));
+            let changes_count = match (edit, splice.field_existed()) {
+                (Edit::Set(_), existed) => !existed,
+                (_, false) => return Ok(0),
+                (edit, true) => matches!(edit, Edit::Remove(_)),
+            };
+            if self.edit_in_place(key, &splice) {
                 return Ok(usize::from(changes_count));
             }
         }
@@ -138,7 +136,7 @@ impl Shard {
         key: Key<'_>,
         edits: &mut Edits<'_>,
         scratch: &mut Vec<u8>,
-    ) -> Result<usize, Error> {
+    ) -> Result<usize> {
         let now = self.now;
         let record = self.peek(key)?;
         let (fields, expires_at) = (hash_fields(record)?, record.and_then(|it| it.expires_at));
@@ -161,12 +159,7 @@ impl Shard {
         Ok(old_count.abs_diff(remaining))
     }
 
-    pub(crate) fn increment_field(
-        &mut self,
-        key: Key<'_>,
-        name: &[u8],
-        delta: i64,
-    ) -> Result<i64, Error> {
+    pub(crate) fn increment_field(&mut self, key: Key<'_>, name: &[u8], delta: i64) -> Result<i64> {
         let now = self.now;
         let field = self.read_hash(key)?.get(name, now);
         let current =
@@ -185,7 +178,7 @@ impl Shard {
         key: Key<'_>,
         value: &[u8],
         expires_at: Option<WallTime>,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         self.require_wire_version(VERSION_HASHES)?;
         let fields = Fields::new(value);
         let record_expires_at = fields.record_expiry(expires_at);

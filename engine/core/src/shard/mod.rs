@@ -48,7 +48,7 @@ pub use self::hashes::{FieldMap, ShardHash};
 pub use self::once::RequestId;
 pub use self::update::{Current, Update};
 use crate::account::WorkBudget;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::Source;
 pub(crate) use crate::resp::header::parse_integer;
@@ -110,7 +110,7 @@ pub enum Condition {
 }
 
 impl Condition {
-    fn is_met_by(&self, current: Option<Record<'_>>) -> Result<bool, Error> {
+    fn is_met_by(&self, current: Option<Record<'_>>) -> Result<bool> {
         Ok(match self {
             Self::Always => true,
             Self::Absent => current.is_none(),
@@ -250,10 +250,11 @@ pub struct Shard {
     has_log: bool,
     /// True if the shard's changes can be followed.
     has_change_log: bool,
-    /// The node's durability setting. The next two fields hold that of the store and that of the
-    /// current write.
+    /// The node's current durability setting.
     durability: Durability,
+    /// The setting with which the store was opened.
     store_durability: Durability,
+    /// The setting for the current write.
     write_durability: Durability,
     /// The store's log state as of its last report, cached here because every read checks it.
     appended: LogPosition,
@@ -406,7 +407,7 @@ impl Shard {
     ///
     /// [`Error::WrongShard`], [`Error::WrongType`], [`Error::Read`].
     #[inline]
-    pub fn get(&mut self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
+    pub fn get(&mut self, key: &[u8]) -> Result<Option<&[u8]>> {
         let key = self.checked_key(key)?;
         Ok(self.read(key)?.map(|record| record.value))
     }
@@ -423,7 +424,7 @@ impl Shard {
         &mut self,
         keys: &[&[u8]],
         mut visit: impl FnMut(usize, Option<&[u8]>),
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         const BATCH: usize = 32;
         keys.iter().try_for_each(|key| self.check_tag(key))?;
         // The first batch is checked below, using the tokens that it needs anyway.
@@ -457,7 +458,7 @@ impl Shard {
     /// # Errors
     ///
     /// As [`Shard::get`].
-    pub fn get_versioned(&mut self, key: &[u8]) -> Result<Option<Versioned>, Error> {
+    pub fn get_versioned(&mut self, key: &[u8]) -> Result<Option<Versioned>> {
         let key = self.checked_key(key)?;
         Ok(self.read(key)?.map(Versioned::from))
     }
@@ -470,7 +471,7 @@ impl Shard {
     /// [`Error::ValueTooLarge`], [`Error::Busy`]; with a store on disk also [`Error::Read`],
     /// [`Error::DiskFull`], [`Error::LogFailed`]. The key is unchanged.
     #[inline]
-    pub fn set(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
+    pub fn set(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         let key = self.checked_key(key)?;
         self.write(key, value, None).map(|_| ())
     }
@@ -486,7 +487,7 @@ impl Shard {
         key: &[u8],
         value: &[u8],
         options: &SetOptions,
-    ) -> Result<SetOutcome, Error> {
+    ) -> Result<SetOutcome> {
         let key = self.checked_key(key)?;
         self.write_durability = options.durability.unwrap_or(self.durability);
         let result = self.set_if(key, value, options);
@@ -494,12 +495,7 @@ impl Shard {
         result
     }
 
-    fn set_if(
-        &mut self,
-        key: Key<'_>,
-        value: &[u8],
-        options: &SetOptions,
-    ) -> Result<SetOutcome, Error> {
+    fn set_if(&mut self, key: Key<'_>, value: &[u8], options: &SetOptions) -> Result<SetOutcome> {
         let mut previous_expiry = None;
         // Checking existence does not require reading the value.
         let keeps_expiry = options.expiry == Expiry::Keep;
@@ -526,7 +522,7 @@ impl Shard {
     ///
     /// [`Error::WrongShard`]; with a store on disk also [`Error::Busy`], [`Error::DiskFull`],
     /// [`Error::LogFailed`]. The key is unchanged.
-    pub fn delete(&mut self, key: &[u8]) -> Result<bool, Error> {
+    pub fn delete(&mut self, key: &[u8]) -> Result<bool> {
         let key = self.checked_key(key)?;
         self.remove(key)
     }
@@ -536,7 +532,7 @@ impl Shard {
     /// # Errors
     ///
     /// As [`Shard::set`].
-    pub fn compare_and_delete(&mut self, key: &[u8], version: Version) -> Result<bool, Error> {
+    pub fn compare_and_delete(&mut self, key: &[u8], version: Version) -> Result<bool> {
         let key = self.checked_key(key)?;
         if self.version_of(key)? == Some(version) { self.remove(key) } else { Ok(false) }
     }
@@ -546,7 +542,7 @@ impl Shard {
     /// # Errors
     ///
     /// As [`Shard::set`].
-    pub fn take(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+    pub fn take(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let key = self.checked_key(key)?;
         let value = self.read(key)?.map(|record| record.value.to_vec());
         self.remove(key)?;
@@ -559,7 +555,7 @@ impl Shard {
     /// # Errors
     ///
     /// As [`Shard::set`].
-    pub fn append(&mut self, key: &[u8], suffix: &[u8]) -> Result<usize, Error> {
+    pub fn append(&mut self, key: &[u8], suffix: &[u8]) -> Result<usize> {
         let key = self.checked_key(key)?;
         self.append_value(key, suffix)
     }
@@ -569,7 +565,7 @@ impl Shard {
     /// # Errors
     ///
     /// [`Error::WrongShard`].
-    pub fn exists(&mut self, key: &[u8]) -> Result<bool, Error> {
+    pub fn exists(&mut self, key: &[u8]) -> Result<bool> {
         let key = self.checked_key(key)?;
         self.touch(key)
     }
@@ -580,7 +576,7 @@ impl Shard {
     /// # Errors
     ///
     /// [`Error::NotAnInteger`], [`Error::Overflow`], and as [`Shard::set`].
-    pub fn increment(&mut self, key: &[u8], delta: i64) -> Result<i64, Error> {
+    pub fn increment(&mut self, key: &[u8], delta: i64) -> Result<i64> {
         let key = self.checked_key(key)?;
         self.increment_value(key, delta)
     }
@@ -591,7 +587,7 @@ impl Shard {
     /// # Errors
     ///
     /// As [`Shard::get`].
-    pub fn expires_at(&mut self, key: &[u8]) -> Result<Option<Option<WallTime>>, Error> {
+    pub fn expires_at(&mut self, key: &[u8]) -> Result<Option<Option<WallTime>>> {
         let key = self.checked_key(key)?;
         Ok(self.peek(key)?.map(|record| record.expires_at))
     }
@@ -601,7 +597,7 @@ impl Shard {
     /// # Errors
     ///
     /// As [`Shard::set`].
-    pub fn expire(&mut self, key: &[u8], expiry: Expiry) -> Result<bool, Error> {
+    pub fn expire(&mut self, key: &[u8], expiry: Expiry) -> Result<bool> {
         let key = self.checked_key(key)?;
         match expiry {
             Expiry::Keep => self.contains(key),
@@ -650,13 +646,13 @@ impl Shard {
     }
 
     #[inline]
-    fn check_tag(&self, key: &[u8]) -> Result<(), Error> {
+    fn check_tag(&self, key: &[u8]) -> Result<()> {
         let is_allowed = self.hash_tag.as_deref().is_none_or(|tag| tag == hash_tag(key));
         if is_allowed { Ok(()) } else { Err(Error::WrongTag) }
     }
 
     /// Computes the token of a key, after checking that the current call may access it.
-    fn checked_key<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>, Error> {
+    fn checked_key<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>> {
         self.check_tag(bytes)?;
         let key = self.key(bytes);
         if self.range.contains(key.token) { Ok(key) } else { Err(Error::WrongShard) }

@@ -16,7 +16,7 @@ use gridkv_storage::{Lookup, Record};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::{Key, Overlay, Shard, Versioned};
-use crate::error::{Error, OnceRefusal};
+use crate::error::{Error, OnceRefusal, Result};
 
 /// Minimum retention of a reply. redis-py 8 times out after eleven attempts of five seconds, plus
 /// the pauses between them.
@@ -32,7 +32,6 @@ pub struct RequestId {
 
 impl RequestId {
     /// Creates the ID of the request with these arguments, `id` and `sequence` number.
-    #[must_use]
     pub fn new(id: &[u8], sequence: u64, args: &[&[u8]]) -> Self {
         let mut hasher = Xxh3::new();
         for arg in args {
@@ -63,6 +62,7 @@ impl Shard {
         work: impl FnOnce(&mut Self) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
         self.require_wire_version(VERSION_RECEIPTS)?;
+        // Loads the record, so that `raw_record` finds it.
         self.peek(key)?;
         match receipts_of(self.raw_record(key)).find(|prior| prior.id == id.id) {
             Some(prior) if prior.sequence > id.sequence => return reject(OnceRefusal::Superseded),
@@ -82,7 +82,7 @@ impl Shard {
         })
     }
 
-    fn add_receipt(&mut self, key: Key<'_>, id: RequestId, reply: &[u8]) -> Result<(), Error> {
+    fn add_receipt(&mut self, key: Key<'_>, id: RequestId, reply: &[u8]) -> Result<()> {
         let Some(record) = self.raw_record(key) else { return reject(OnceRefusal::RemovesKey) };
         if reply.len() > REPLY_BYTES_MAX {
             return reject(OnceRefusal::AnswerTooLarge);
@@ -94,11 +94,8 @@ impl Shard {
         let Some((value_type, value)) = receipts::join(value_type, value, all) else {
             return reject(OnceRefusal::Full);
         };
-        let mutation = Mutation {
-            value: Some(&value),
-            value_type,
-            ..Mutation::new(key.bytes, None, record.version)
-        };
+        let mutation =
+            Mutation { value_type, ..Mutation::new(key.bytes, Some(&value), record.version) };
         self.write_raw(key, mutation.with_expiry(record.expires_at)).map(drop)
     }
 
@@ -108,7 +105,7 @@ impl Shard {
         &mut self,
         key: Key<'_>,
         mutation: Mutation<'_>,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         let mut unexpired =
             receipts_of(self.raw_record(key)).filter(|it| it.expires_at > self.now).peekable();
         if unexpired.peek().is_none() {
@@ -122,7 +119,7 @@ impl Shard {
 
     /// Returns a copy of the record of `key` including its receipts, which a transaction must write
     /// back. Counts as an access.
-    pub(crate) fn copy_record(&mut self, key: Key<'_>) -> Result<Option<Versioned>, Error> {
+    pub(crate) fn copy_record(&mut self, key: Key<'_>) -> Result<Option<Versioned>> {
         let decoded = self.read_any(key)?.map(Versioned::from);
         Ok(self.record_with_receipts(key).map(Versioned::from).or(decoded))
     }

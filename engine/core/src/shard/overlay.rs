@@ -18,7 +18,7 @@ use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
 
 use super::{Overlay, Shard, Versioned};
-use crate::error::Error;
+use crate::error::{Error, Result};
 
 /// A transaction may always hold this many bytes of values, regardless of other transactions.
 pub(crate) const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
@@ -94,20 +94,19 @@ impl WriteSet {
     /// Creates the write set of a transaction that has read these records.
     pub(crate) fn from_records(records: impl IntoIterator<Item = KeyRecord>) -> Self {
         let read = |KeyRecord { key, token, record }| {
-            let version = record.as_ref().map_or(Version::ZERO, |record| record.version);
-            let expires_at = record.as_ref().and_then(|record| record.expires_at);
-            let value_type = record.as_ref().map(|record| record.value_type).unwrap_or_default();
-            let value = record.map(|record| record.value);
-            let entry = Entry {
+            let absent = Entry {
                 is_dirty: false,
                 token,
-                value,
-                value_type,
-                version,
-                expires_at,
+                value: None,
+                value_type: ValueType::default(),
+                version: Version::ZERO,
+                expires_at: None,
                 undo_index: 0,
             };
-            (key, entry)
+            let Some(Versioned { value, value_type, version, expires_at }) = record else {
+                return (key, absent);
+            };
+            (key, Entry { value: Some(value), value_type, version, expires_at, ..absent })
         };
         let writes: BTreeMap<_, _> = records.into_iter().map(read).collect();
         Self { bytes: writes.values().map(Entry::bytes).sum(), entries: writes, ..Self::default() }
@@ -118,7 +117,7 @@ impl WriteSet {
     }
 
     /// Fails if a write has exceeded the memory bound.
-    pub(crate) fn check(&self) -> Result<(), Error> {
+    pub(crate) fn check(&self) -> Result<()> {
         self.error.clone().map_or(Ok(()), Err)
     }
 
@@ -127,12 +126,9 @@ impl WriteSet {
         let mut dirty: Vec<_> =
             self.entries.into_iter().filter(|(_, entry)| entry.is_dirty).collect();
         dirty.sort_unstable_by_key(|(_, entry)| entry.version);
-        let to_write = |(key, Entry { token, value, value_type, expires_at, .. })| KeyWrite {
-            key,
-            token,
-            value,
-            value_type,
-            expires_at,
+        let to_write = |(key, entry)| {
+            let Entry { token, value, value_type, expires_at, .. } = entry;
+            KeyWrite { key, token, value, value_type, expires_at }
         };
         dirty.into_iter().map(to_write).collect()
     }
@@ -180,8 +176,8 @@ impl WriteSet {
         &mut self,
         token: Token,
         mutation: &Mutation<'_>,
-        check: impl FnOnce(usize) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+        check: impl FnOnce(usize) -> Result<()>,
+    ) -> Result<()> {
         let Mutation { key, value, value_type, version, expires_at } = *mutation;
         let existing = self.entries.get_mut(key);
         // A rollback needs only the first version of a key after a savepoint.
@@ -191,7 +187,7 @@ impl WriteSet {
                 && self.undo_log.get(undo_index).is_some_and(|(saved_key, _)| saved_key == key)
         };
         let must_save = !self.savepoints.last().is_none_or(is_saved);
-        let freed = existing.as_ref().filter(|_| !must_save).map_or(0, |existing| existing.bytes());
+        let freed = if must_save { 0 } else { existing.as_deref().map_or(0, Entry::bytes) };
         let bytes = self.bytes - freed + value.map_or(0, <[u8]>::len);
         if bytes > self.bytes {
             check(bytes).inspect_err(|error| self.error = Some(error.clone()))?;
@@ -226,6 +222,11 @@ impl WriteSet {
 }
 
 impl Shard {
+    /// Returns the bytes that a transaction needs for two values of the maximum size.
+    const fn transaction_bytes_min(&self) -> usize {
+        self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES)
+    }
+
     /// Returns the maximum bytes of values that one transaction may hold. All large transactions of
     /// a core together may hold twice as much.
     ///
@@ -238,18 +239,15 @@ impl Shard {
             (limit / 8).max(free / 2).saturating_mul(self.shard_count.into())
         });
         let allowed = usize::try_from(allowed.min(TRANSACTION_BYTES_MAX)).unwrap_or(usize::MAX);
-        allowed.max(self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES))
+        allowed.max(self.transaction_bytes_min())
     }
 
     /// Returns the maximum size of a transaction's reply: the node's memory limit, or the size
     /// needed to return two values of the maximum size if that is larger.
     pub(crate) fn reply_bytes_max(&self) -> usize {
-        let limit = self
-            .memory_limit
-            .map_or(u64::MAX, |(limit, _)| limit.saturating_mul(self.shard_count.into()));
-        let min_bytes =
-            self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES);
-        usize::try_from(limit).unwrap_or(usize::MAX).max(min_bytes)
+        let Some((shard_limit, _)) = self.memory_limit else { return usize::MAX };
+        let node_limit = shard_limit.saturating_mul(self.shard_count.into());
+        usize::try_from(node_limit).unwrap_or(usize::MAX).max(self.transaction_bytes_min())
     }
 
     /// Checks that a transaction may hold `bytes` of values while the other transactions of this
@@ -259,7 +257,7 @@ impl Shard {
         &self,
         bytes: usize,
         concurrent_bytes: usize,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         if bytes <= SMALL_TRANSACTION_BYTES {
             return Ok(());
         }
@@ -270,7 +268,7 @@ impl Shard {
     }
 
     /// Adds a write to the open write set.
-    pub(super) fn stage(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<(), Error> {
+    pub(super) fn stage(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<()> {
         let mut writes = self.suspend_write_set();
         let concurrent_bytes = writes.concurrent_bytes;
         let check = |bytes| self.check_transaction_bytes(bytes, concurrent_bytes);
@@ -280,7 +278,7 @@ impl Shard {
     }
 
     /// Fails if a write of the open transaction has exceeded the memory bound.
-    pub(crate) fn check_write_set(&self) -> Result<(), Error> {
+    pub(crate) fn check_write_set(&self) -> Result<()> {
         match &self.overlay {
             Some(Overlay::WriteSet(writes)) => writes.check(),
             _ => Ok(()),
@@ -327,7 +325,7 @@ impl Shard {
     }
 
     /// Checks that mutations can be applied now. Fails like [`Shard::write`].
-    pub(crate) fn admit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<(), Error> {
+    pub(crate) fn admit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<()> {
         if mutations.is_empty() {
             return Ok(());
         }
@@ -343,13 +341,10 @@ impl Shard {
 
     /// Like [`Shard::admit`], for mutations that were already admitted once. If other writes have
     /// used their memory since, the store exceeds its limit by that amount.
-    pub(crate) fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<(), Error> {
+    pub(crate) fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<()> {
         let admitted = self.admit(mutations);
-        let (Err(Error::OutOfMemory { .. }), Some((bytes, eviction))) =
-            (&admitted, self.memory_limit)
-        else {
-            return admitted;
-        };
+        let Err(Error::OutOfMemory { .. }) = admitted else { return admitted };
+        let Some((bytes, eviction)) = self.memory_limit else { return admitted };
         self.replica.store_mut().set_memory_limit(Some(bytes.saturating_mul(2)), eviction);
         let admitted = self.admit(mutations);
         self.replica.store_mut().set_memory_limit(Some(bytes), eviction);
@@ -407,7 +402,7 @@ impl Shard {
     }
 
     /// Checks that the writes of the transaction can be applied now. Fails like [`Shard::write`].
-    pub(crate) fn admit_write_set(&mut self) -> Result<(), Error> {
+    pub(crate) fn admit_write_set(&mut self) -> Result<()> {
         let writes = self.suspend_write_set();
         let admitted = writes.check().and_then(|()| self.admit(&writes.mutations()));
         self.resume_write_set(writes);
@@ -416,7 +411,7 @@ impl Shard {
 
     /// Admits and applies the writes of the transaction, or drops them. Fails like
     /// [`Shard::admit_write_set`].
-    pub(crate) fn commit_write_set(&mut self) -> Result<(), Error> {
+    pub(crate) fn commit_write_set(&mut self) -> Result<()> {
         let writes = self.suspend_write_set();
         writes.check()?;
         let mutations = writes.mutations();

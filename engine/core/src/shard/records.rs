@@ -9,12 +9,12 @@ use gridkv_storage::{Lookup, Record};
 
 use super::{Key, Shard};
 use crate::account::WorkBudget;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 
 /// Returns the record, or `WrongType` if it is not a string.
 #[inline]
-pub(crate) fn require_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>, Error> {
+pub(crate) fn require_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>> {
     let is_string = record.is_none_or(|it| it.value_type == ValueType::String);
     if is_string { Ok(record) } else { Err(Error::WrongType) }
 }
@@ -61,25 +61,25 @@ impl Shard {
     /// Returns the string under `key`, or [`Error::WrongType`] for another type. Counts as an
     /// access to the key.
     #[inline]
-    pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+    pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
         require_string(self.lookup::<true>(key)?)
     }
 
     /// Like `read`, but treats other types as absent, as multi-key reads do.
     #[inline]
-    pub fn read_if_string(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+    pub fn read_if_string(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
         Ok(self.read_any(key)?.filter(|record| record.value_type == ValueType::String))
     }
 
     /// Returns the record of `key`, of any type. Counts as an access to the key.
     #[inline]
-    pub fn read_any(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+    pub fn read_any(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
         self.lookup::<true>(key)
     }
 
     /// Returns the record of `key`, of any type. Does not count as an access.
     #[inline]
-    pub fn peek(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+    pub fn peek(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
         self.lookup::<false>(key)
     }
 
@@ -91,7 +91,7 @@ impl Shard {
 
     /// Looks up a record. `TOUCH` selects whether that counts as an access for eviction.
     #[inline(always)]
-    fn lookup<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+    fn lookup<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
         if self.is_in_overlay(key.bytes) {
             return self.read_overlay(key.bytes);
         }
@@ -126,7 +126,7 @@ impl Shard {
         value_type: ValueType,
         value: &[u8],
         expires_at: Option<WallTime>,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         match value_type {
             ValueType::Hash => self.write_hash(key, value, expires_at),
             _ => self.write(key, value, expires_at),
@@ -137,7 +137,7 @@ impl Shard {
     /// because a read-modify-write could otherwise be forwarded to a node that does not know its
     /// command.
     #[inline]
-    pub(super) const fn require_wire_version(&self, needed: u16) -> Result<(), Error> {
+    pub(super) const fn require_wire_version(&self, needed: u16) -> Result<()> {
         if self.wire_version >= needed { Ok(()) } else { Err(Error::NotUpgraded) }
     }
 

@@ -8,7 +8,7 @@ use gridkv_storage::replica::Response;
 use gridkv_storage::{LogPosition, ReadError};
 
 use super::Shard;
-use crate::error::Error;
+use crate::error::Result;
 use crate::reply_to::Source;
 use crate::wait::Wait;
 
@@ -53,7 +53,7 @@ impl Shard {
     }
 
     /// Visits the tokens and versions of accepted mutations. See
-    /// [`Replicable::scan_versions`](gridkv_storage::Replicable::walk_versions).
+    /// [`gridkv_storage::Replicable::scan_versions`].
     pub(crate) fn scan_versions(
         &self,
         range: TokenRange,
@@ -64,7 +64,7 @@ impl Shard {
     }
 
     /// Drops records that have migrated to other nodes. See
-    /// [`Replicable::purge_range`](gridkv_storage::Replicable::forget).
+    /// [`gridkv_storage::Replicable::purge_range`].
     pub(crate) fn purge_range(
         &mut self,
         first: Token,
@@ -75,8 +75,7 @@ impl Shard {
         self.replica.purge_range(first, last, budget)
     }
 
-    /// Removes tombstones. See
-    /// [`Replicable::purge_tombstones`](gridkv_storage::Replicable::forget_dead).
+    /// Removes tombstones. See [`gridkv_storage::Replicable::purge_tombstones`].
     pub(crate) fn purge_tombstones(
         &mut self,
         from: Token,
@@ -130,7 +129,7 @@ impl Shard {
     }
 
     /// Permanently removes all records up to `version`. Fails like [`Shard::set`].
-    pub(crate) fn clear_through(&mut self, version: Version) -> Result<(), Error> {
+    pub(crate) fn clear_through(&mut self, version: Version) -> Result<()> {
         if self.replica.store().cleared() >= version {
             return Ok(());
         }

@@ -3,12 +3,12 @@
 use gridkv_cluster::Timestamp;
 
 use super::Shard;
-use crate::error::Error;
+use crate::error::Result;
 
 #[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// Retains all write-ahead log files until [`Shard::unpin_files`]. Returns the highest timestamp that
-    /// this shard has issued or that any coordinator has written to it.
+    /// Retains all write-ahead log files until [`Shard::unpin_files`]. Returns the highest
+    /// timestamp that this shard has issued or that any coordinator has written to it.
     pub fn pin_files(&mut self) -> Timestamp {
         self.replica.store_mut().pin();
         self.clock.latest().max(self.replica.store().version_max().timestamp)
@@ -25,7 +25,7 @@ impl Shard {
     }
 
     /// Rolls the write-ahead log, so that all writes so far are in immutable files.
-    pub fn roll_log(&mut self) -> Result<(), Error> {
+    pub fn roll_log(&mut self) -> Result<()> {
         self.replica.store_mut().roll().map_err(|error| self.on_store_error(error))
     }
 

@@ -14,7 +14,7 @@ use gridkv_storage::{
 use super::dependencies::Dependencies;
 use super::{KEY_BYTES_MAX, Key, Overlay, SMALL_VALUE_BYTES, Shard, parse_integer};
 use crate::account::WorkBudget;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::wait::{Completed, DurablePoint, HoldState, Wait, Waits};
 
 /// Maximum total size of the values that a transaction requests from disk at once.
@@ -23,13 +23,14 @@ const READ_BATCH_BYTES_MAX: usize = 256 << 20;
 /// The largest scratch buffer that a shard keeps. Allocating one for each rewrite of a growing
 /// value would leave resident pages behind in every size class of the allocator.
 const SCRATCH_BYTES_MAX: usize = 4 << 20;
+/// A scratch buffer up to this size is kept as it is.
 const SMALL_SCRATCH_BYTES: usize = 128 << 10;
 
 /// The operations of commands. Keys carry the tokens that were computed to find the shard.
 #[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
     /// Returns true if the key has a value, without loading it. Counts as an access to the key.
-    pub(crate) fn touch(&mut self, key: Key<'_>) -> Result<bool, Error> {
+    pub(crate) fn touch(&mut self, key: Key<'_>) -> Result<bool> {
         if self.is_in_overlay(key.bytes) {
             return self.read_any(key).map(|record| record.is_some());
         }
@@ -47,7 +48,7 @@ impl Shard {
     /// [`Shard::touch`] for when a client may cache the result, which must then be invalidated when
     /// the record expires.
     #[cold]
-    fn touch_tracked(&mut self, key: Key<'_>) -> Result<bool, Error> {
+    fn touch_tracked(&mut self, key: Key<'_>) -> Result<bool> {
         let store = self.replica.store_mut();
         let expiry = match store.get(key.token, key.bytes, self.now) {
             Lookup::Absent => return Ok(false),
@@ -64,7 +65,7 @@ impl Shard {
 
     /// Returns true if the key has a value, without loading it. Does not count as an access.
     #[inline]
-    pub(crate) fn contains(&mut self, key: Key<'_>) -> Result<bool, Error> {
+    pub(crate) fn contains(&mut self, key: Key<'_>) -> Result<bool> {
         if self.is_in_overlay(key.bytes) {
             return self.read_overlay(key.bytes).map(|record| record.is_some());
         }
@@ -84,7 +85,7 @@ impl Shard {
         key: Key<'_>,
         value: &[u8],
         expires_at: Option<WallTime>,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         self.write_record(key, ValueType::String, value, expires_at)
     }
 
@@ -95,7 +96,8 @@ impl Shard {
         value_type: ValueType,
         value: &[u8],
         expires_at: Option<WallTime>,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
+        // `apply` assigns the version.
         let version = Version::ZERO;
         let mutation =
             Mutation { key: key.bytes, value: Some(value), value_type, version, expires_at };
@@ -107,11 +109,7 @@ impl Shard {
 
     /// Writes a value in its stored form.
     #[inline]
-    pub(super) fn write_raw(
-        &mut self,
-        key: Key<'_>,
-        mutation: Mutation<'_>,
-    ) -> Result<bool, Error> {
+    pub(super) fn write_raw(&mut self, key: Key<'_>, mutation: Mutation<'_>) -> Result<bool> {
         let value = mutation.value.unwrap_or_default();
         self.budget.add(value.len());
         self.check_sizes(key, value)?;
@@ -128,7 +126,7 @@ impl Shard {
         key: Key<'_>,
         value: &[u8],
         expires_at: Option<WallTime>,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         if expires_at.is_none_or(|time| time > self.now) {
             self.write(key, value, expires_at)
         } else if self.is_dry_run() {
@@ -142,7 +140,7 @@ impl Shard {
     }
 
     /// Checks the size limits of a key and a value.
-    pub(crate) fn check_sizes(&self, key: Key<'_>, value: &[u8]) -> Result<(), Error> {
+    pub(crate) fn check_sizes(&self, key: Key<'_>, value: &[u8]) -> Result<()> {
         if key.bytes.len() > KEY_BYTES_MAX {
             return Err(Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX });
         }
@@ -155,7 +153,7 @@ impl Shard {
 
     /// Deletes a key. Returns whether it had a value; if not, nothing is written.
     #[inline]
-    pub fn remove(&mut self, key: Key<'_>) -> Result<bool, Error> {
+    pub fn remove(&mut self, key: Key<'_>) -> Result<bool> {
         if !self.contains(key)? {
             self.note_noop_delete();
             return Ok(false);
@@ -164,7 +162,7 @@ impl Shard {
     }
 
     /// Returns the version of the key's value, without loading it. Does not count as an access.
-    pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>, Error> {
+    pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>> {
         if self.is_in_overlay(key.bytes) {
             return self.read_overlay(key.bytes).map(|found| found.map(|record| record.version));
         }
@@ -180,7 +178,7 @@ impl Shard {
     }
 
     /// Appends to the value of `key`, or sets it if there is none. Returns the new length.
-    pub(crate) fn append_value(&mut self, key: Key<'_>, suffix: &[u8]) -> Result<usize, Error> {
+    pub(crate) fn append_value(&mut self, key: Key<'_>, suffix: &[u8]) -> Result<usize> {
         let max_bytes = self.value_bytes_max;
         self.rewrite(key, |value, _| {
             let bytes = value.len() + suffix.len();
@@ -198,7 +196,7 @@ impl Shard {
         &mut self,
         key: Key<'_>,
         expires_at: Option<WallTime>,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool> {
         if expires_at.is_some_and(|time| time <= self.now) {
             return self.remove(key);
         }
@@ -229,7 +227,7 @@ impl Shard {
         })
     }
 
-    pub fn increment_value(&mut self, key: Key<'_>, delta: i64) -> Result<i64, Error> {
+    pub fn increment_value(&mut self, key: Key<'_>, delta: i64) -> Result<i64> {
         self.rewrite(key, |value, exists| {
             let current =
                 if exists { parse_integer(value).ok_or(Error::NotAnInteger)? } else { 0 };
@@ -241,7 +239,7 @@ impl Shard {
     }
 
     /// Assigns a version to a mutation and applies it.
-    fn apply(&mut self, token: Token, mut mutation: Mutation<'_>) -> Result<bool, Error> {
+    fn apply(&mut self, token: Token, mut mutation: Mutation<'_>) -> Result<bool> {
         if self.overlay.is_some() {
             return self.write_overlay(token, mutation);
         }
@@ -328,7 +326,7 @@ impl Shard {
         from: Token,
         budget: usize,
         visit: &mut dyn FnMut(Entry<'_>),
-    ) -> Result<Option<Token>, Error> {
+    ) -> Result<Option<Token>> {
         self.hold_for_scan();
         match self.replica.store_mut().scan(from, budget, self.now, visit) {
             Step::Done(next) => Ok(next),
@@ -336,15 +334,14 @@ impl Shard {
         }
     }
 
-    /// Visits keys in byte order: see
-    /// [`Keyspace::scan_range`](gridkv_storage::Keyspace::walk_range). Returns `None` if the shard
-    /// does not keep that order.
+    /// Visits keys in byte order: see [`gridkv_storage::Keyspace::scan_range`]. Returns `None` if
+    /// the shard does not keep that order.
     pub fn scan_range(
         &mut self,
         range: &KeyRange,
         budget: usize,
         visit: &mut dyn FnMut(&[u8]),
-    ) -> Result<Option<Option<Vec<u8>>>, Error> {
+    ) -> Result<Option<Option<Vec<u8>>>> {
         self.hold_for_scan();
         match self.replica.store_mut().scan_range(range, budget, self.now, visit) {
             None => Ok(self.scan_view(range, budget, visit)),
@@ -353,7 +350,7 @@ impl Shard {
         }
     }
 
-    pub fn random_key(&mut self) -> Result<Option<Vec<u8>>, Error> {
+    pub fn random_key(&mut self) -> Result<Option<Vec<u8>>> {
         self.hold_for_scan();
         match self.replica.store_mut().random(self.now) {
             Step::Done(entry) => Ok(entry.map(|entry| entry.key.to_vec())),
@@ -383,7 +380,7 @@ impl Shard {
         self.value_bytes_max
     }
 
-    pub(crate) fn clear(&mut self) -> Result<(), Error> {
+    pub(crate) fn clear(&mut self) -> Result<()> {
         let version = self.clock.tick(self.now);
         self.replica.clear(version).map_err(|error| self.on_store_error(error))?;
         self.on_write();
@@ -407,7 +404,7 @@ impl Shard {
 impl Shard {
     /// Prepares to read a record: holds the reply until the record is durable and, for a call that
     /// cannot be retried, loads the value synchronously.
-    pub(super) fn prepare_read(&mut self, key: Key<'_>) -> Result<(), Error> {
+    pub(super) fn prepare_read(&mut self, key: Key<'_>) -> Result<()> {
         self.hold_for_key(key);
         if self.is_blocking && self.is_on_disk(key) {
             self.load_blocking(key)?;
@@ -416,7 +413,7 @@ impl Shard {
     }
 
     /// For a call that cannot be retried, loads the key synchronously if its existence is unknown.
-    fn load_if_unknown(&mut self, key: Key<'_>) -> Result<(), Error> {
+    fn load_if_unknown(&mut self, key: Key<'_>) -> Result<()> {
         if self.is_blocking
             && self.replica.store().peek(key.token, key.bytes, self.now) == Lookup::Unknown
         {
@@ -425,7 +422,7 @@ impl Shard {
         Ok(())
     }
 
-    fn load_blocking(&mut self, key: Key<'_>) -> Result<(), Error> {
+    fn load_blocking(&mut self, key: Key<'_>) -> Result<()> {
         let pinned = self.replica.store_mut().load_blocking(key.token, key.bytes);
         self.pinned.push(pinned.map_err(Error::from)?);
         Ok(())
@@ -633,8 +630,7 @@ impl Shard {
         self.has_change_log = true;
     }
 
-    /// Makes changes visible to followers. See
-    /// [`Replicated::publish_changes`](gridkv_storage::replica::Replicated::publish_changes).
+    /// See [`gridkv_storage::replica::ReplicaStore::publish_changes`].
     pub fn publish_changes(&mut self) -> bool {
         self.replica.publish_changes()
     }

@@ -4,7 +4,7 @@ use gridkv_cluster::WallTime;
 use rkyv::util::AlignedVec;
 
 use super::{Expiry, Shard};
-use crate::error::Error;
+use crate::error::Result;
 
 /// The alignment of lent values, in bytes.
 const ALIGNMENT: usize = 8;
@@ -51,13 +51,14 @@ impl Shard {
     /// # Errors
     ///
     /// As [`Shard::get`].
-    pub fn get_aligned(&mut self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
+    pub fn get_aligned(&mut self, key: &[u8]) -> Result<Option<&[u8]>> {
         let key = self.checked_key(key)?;
         let mut buffer = self.take_buffer();
         let is_aligned =
             self.read(key)?.map(|it| std::ptr::eq(align(it.value, &mut buffer), it.value));
         self.aligned = buffer;
         match is_aligned {
+            // The first borrow had to end before the buffer was put back.
             Some(true) => Ok(self.peek(key)?.map(|record| record.value)),
             Some(false) => Ok(Some(&self.aligned)),
             None => Ok(None),
@@ -74,7 +75,7 @@ impl Shard {
         &mut self,
         key: &[u8],
         change: impl FnOnce(Option<&[u8]>) -> (Option<Vec<u8>>, T),
-    ) -> Result<T, Error> {
+    ) -> Result<T> {
         self.update_with(key, |current| {
             let (value, result) = change(current.value);
             (value.into(), result)
@@ -91,7 +92,7 @@ impl Shard {
         &mut self,
         key: &[u8],
         change: impl FnOnce(Current<'_>) -> (Update, T),
-    ) -> Result<T, Error> {
+    ) -> Result<T> {
         let key = self.checked_key(key)?;
         let now = self.now;
         let mut buffer = self.take_buffer();

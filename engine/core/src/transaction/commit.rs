@@ -4,7 +4,7 @@ use gridkv_cluster::{Mutation, Token};
 use smallvec::SmallVec;
 
 use crate::account::WorkBudget;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::shard::overlay::KeyWrite;
 use crate::shard::{Key, Shard};
 use crate::shards::{Shards, try_map_all};
@@ -35,7 +35,7 @@ impl Commit {
 
     /// Applies the writes. Fails like [`Shard::set`]. After [`Error::Busy`], the next call resumes
     /// where this one stopped.
-    pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<(), Error> {
+    pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<()> {
         if self.is_flush {
             for shard in shards.iter_mut().skip(self.done_count) {
                 shard.clear()?;
@@ -65,13 +65,13 @@ impl Commit {
     }
 
     /// Checks that all shards would accept their writes. Fails like [`Commit::resume`].
-    pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<(), Error> {
+    pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<()> {
         self.admit(shards)?;
         self.is_prepared = true;
         Ok(())
     }
 
-    fn admit(&self, shards: &mut Shards) -> Result<ShardMutations<'_>, Error> {
+    fn admit(&self, shards: &mut Shards) -> Result<ShardMutations<'_>> {
         if shards.have_logs() {
             // Some stores must read from disk to know whether a key exists.
             try_map_all(&self.writes, |write| {
@@ -89,16 +89,16 @@ impl Commit {
 
     /// Admits the writes, and applies them if they must be applied together or fit into this
     /// iteration. Returns the number applied.
-    fn admit_and_apply(&self, shards: &mut Shards) -> Result<usize, Error> {
+    fn admit_and_apply(&self, shards: &mut Shards) -> Result<usize> {
         let by_shard = self.admit(shards)?;
-        if shards.have_logs() || writes_per_tick(&self.writes) == self.writes.len() {
-            for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
-                shard.apply_all(mutations);
-            }
-            shards.budget().add(self.writes.iter().map(cost).sum());
-            return Ok(self.writes.len());
+        if !shards.have_logs() && writes_per_tick(&self.writes) < self.writes.len() {
+            return Ok(0);
         }
-        Ok(0)
+        for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
+            shard.apply_all(mutations);
+        }
+        shards.budget().add(self.writes.iter().map(cost).sum());
+        Ok(self.writes.len())
     }
 }
 

@@ -87,6 +87,7 @@ pub(crate) struct Participant {
     /// Set while the transaction holds its locks on this core.
     pub(crate) branch: Option<BranchId>,
     pub(crate) commit: Commit,
+    /// The range of this core's keys in [`Execution::keys`].
     keys: Range<usize>,
 }
 
@@ -125,18 +126,16 @@ impl Execution {
         let mut keys = Vec::with_capacity(transaction.request_count());
         // Among the uses of one key, those that need its value sort first and survive
         // deduplication.
-        keys.extend(
-            transaction
-                .keys()
-                .map(|(key, needs_value)| (shards.token_key().token(key), key, !needs_value)),
-        );
+        for (key, needs_value) in transaction.keys() {
+            keys.push((shards.token_key().token(key), key, !needs_value));
+        }
         keys.sort_unstable();
         keys.dedup_by_key(|(token, key, _)| (*token, *key));
         let mut participants: SmallVec<[Participant; 2]> = SmallVec::new();
-        for on_core in keys.chunk_by(|a, b| shards.core_of(a.0) == shards.core_of(b.0)) {
+        let core_of = |(token, ..): &(Token, &[u8], bool)| shards.core_of(*token);
+        for on_core in keys.chunk_by(|a, b| core_of(a) == core_of(b)) {
             let first = participants.last().map_or(0, |participant| participant.keys.end);
-            participants
-                .push(Participant::new(shards.core_of(on_core[0].0), first..first + on_core.len()));
+            participants.push(Participant::new(core_of(&on_core[0]), first..first + on_core.len()));
         }
         if participants.is_empty() {
             // Scripts without keys still need a shard to run on.
@@ -174,29 +173,19 @@ impl Execution {
     }
 
     pub(crate) fn core_ids(&self) -> CoreIds {
-        self.participants
-            .iter()
-            .map(|participant| participant.core)
-            .chain([self.id.origin])
-            .collect()
+        self.participants.iter().map(|it| it.core).chain([self.id.origin]).collect()
     }
 
     pub(crate) fn first_core(&self) -> usize {
-        let includes_origin =
-            self.participants.iter().any(|participant| participant.core == self.id.origin);
-        if includes_origin && self.access != Access::Any {
-            self.id.origin
-        } else {
-            self.participants[0].core
-        }
+        let origin = self.id.origin;
+        let starts_at_origin =
+            self.access != Access::Any && self.participants.iter().any(|it| it.core == origin);
+        if starts_at_origin { origin } else { self.participants[0].core }
     }
 
     /// Returns the lowest core on which the transaction holds no locks yet.
     pub(crate) fn next_core(&self) -> Option<usize> {
-        self.participants
-            .iter()
-            .find(|participant| participant.branch.is_none())
-            .map(|participant| participant.core)
+        self.participants.iter().find(|it| it.branch.is_none()).map(|it| it.core)
     }
 
     pub(crate) fn participant(&mut self, core: usize) -> &mut Participant {
@@ -216,10 +205,8 @@ impl Execution {
     /// branch whose locks must be released there. Only the client's core is visited out of order,
     /// so there is at most one such core.
     pub(crate) fn back_off(&mut self, core: usize) -> Option<(usize, BranchId)> {
-        let participant = self
-            .participants
-            .iter_mut()
-            .find(|participant| participant.core > core && participant.branch.is_some())?;
+        let mut locked = self.participants.iter_mut().filter(|it| it.branch.is_some());
+        let participant = locked.find(|it| it.core > core)?;
         for key in &mut self.keys[participant.keys.clone()] {
             self.value_bytes -= key.entry.record.take().map_or(0, |record| record.value.len());
             key.is_copied = false;
@@ -279,13 +266,11 @@ impl Execution {
         shard.set_now(saved_now);
         self.value_bytes = overlay.bytes();
         assert!(!shard.must_retry(), "a transaction accesses only its declared keys");
-        self.check_size(self.progress.out.len())?;
-        if self.transaction.fallback_bytes.is_none()
-            && self.progress.out.len() > shard.reply_bytes_max()
-        {
-            return Err(Failure::text(
-                "OOM the reply of the transaction exceeds 'maxmemory'; nothing was written",
-            ));
+        let reply_bytes = self.progress.out.len();
+        self.check_size(reply_bytes)?;
+        if self.transaction.fallback_bytes.is_none() && reply_bytes > shard.reply_bytes_max() {
+            let text = "OOM the reply of the transaction exceeds 'maxmemory'; nothing was written";
+            return Err(Failure::text(text));
         }
         if let Err(error) = result {
             self.overlay = (error == Error::Busy).then_some(overlay);
@@ -301,13 +286,9 @@ impl Execution {
 
     /// Returns true if one core could reject its writes after another has applied its own.
     pub(crate) fn needs_votes(&self, shards: &Shards) -> bool {
-        (shards.have_logs() || shards.iter().any(Shard::has_memory_limit))
-            && self
-                .participants
-                .iter()
-                .filter(|participant| !participant.commit.writes.is_empty())
-                .count()
-                > 1
+        let may_reject = shards.have_logs() || shards.iter().any(Shard::has_memory_limit);
+        let writers = self.participants.iter().filter(|it| !it.commit.writes.is_empty());
+        may_reject && writers.count() > 1
     }
 
     pub(crate) const fn value_bytes(&self) -> usize {
@@ -317,9 +298,8 @@ impl Execution {
     fn check_size(&self, bytes: usize) -> Result<(), Failure> {
         let max = self.transaction.fallback_bytes.unwrap_or(VALUE_BYTES_MAX);
         if bytes > max {
-            return Err(Failure::text(format!(
-                "ERR the values of the transaction exceed the limit of {max} bytes"
-            )));
+            let text = format!("ERR the values of the transaction exceed the limit of {max} bytes");
+            return Err(Failure::Text(text));
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ use smallvec::SmallVec;
 
 use crate::commands::scope::{PART_TIME, PermissionCheck, Progress, TxnScope, run_request};
 use crate::commands::{Command, Flag, Run};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::job::Access;
 use crate::pubsub::published;
 use crate::resp::{Protocol, Reply, encode_command};
@@ -96,7 +96,7 @@ impl Watch {
     /// # Errors
     ///
     /// As [`Shard::peek`].
-    pub fn capture(shard: &mut Shard, key: Key<'_>) -> Result<Self, Error> {
+    pub fn capture(shard: &mut Shard, key: Key<'_>) -> Result<Self> {
         let now = shard.now();
         let record = shard.peek(key)?;
         let hash = record.filter(|record| record.value_type == ValueType::Hash);
@@ -108,7 +108,7 @@ impl Watch {
     }
 
     /// Returns true if the key is unmodified. Does not load its value.
-    pub(crate) fn is_unchanged(&self, shard: &mut Shard, key: Key<'_>) -> Result<bool, Error> {
+    pub(crate) fn is_unchanged(&self, shard: &mut Shard, key: Key<'_>) -> Result<bool> {
         let has_expired = self.field_expires_at.is_some_and(|at| at <= shard.now());
         Ok(shard.version_of(key)? == self.version && !has_expired)
     }
@@ -249,10 +249,11 @@ impl Transaction {
         &'s self,
         scope: TxnScope<'s>,
         progress: &mut TransactionProgress,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let scope = &mut scope.with_permissions(self.permissions.as_deref());
         scope.may_pause = true;
         let TransactionProgress { next, request, published, out } = progress;
+        // Only the first step finds the output empty.
         if self.is_multi && out.is_empty() {
             for watch in &self.watches {
                 let key = scope.key(&watch.key);
@@ -288,8 +289,9 @@ impl Transaction {
         &self,
         shard: &mut Shard,
         copies: Vec<KeyRecord>,
-    ) -> Result<(Vec<u8>, Vec<KeyWrite>), Error> {
-        let (mut overlay, mut out) = (WriteSet::from_records(copies), Vec::new());
+    ) -> Result<(Vec<u8>, Vec<KeyWrite>)> {
+        let mut overlay = WriteSet::from_records(copies);
+        let mut out = Vec::new();
         shard.with_write_set(&mut overlay, |shard| {
             let scope =
                 &mut TxnScope::for_shard(shard).with_permissions(self.permissions.as_deref());
@@ -298,12 +300,7 @@ impl Transaction {
         Ok((out, overlay.into_writes()))
     }
 
-    fn run_request(
-        &self,
-        index: usize,
-        scope: &mut TxnScope<'_>,
-        out: &mut Vec<u8>,
-    ) -> Result<(), Error> {
+    fn run_request(&self, index: usize, scope: &mut TxnScope<'_>, out: &mut Vec<u8>) -> Result<()> {
         if let Some(reply) = self.reply(index) {
             out.extend_from_slice(reply);
             return Ok(());

@@ -12,7 +12,7 @@ mod work;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use gridkv_cluster::quorum::{Level, Level as Consistency};
+use gridkv_cluster::quorum::{Level, Level as Consistency, OpError};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::{ShardRange, Token, Version};
 use gridkv_core::commands::failure::Failure;
@@ -40,12 +40,12 @@ struct KeyRequest {
     access: Access,
     key: Vec<u8>,
     /// The size of the payload that the call holds in addition to its key.
-    bytes: usize,
+    payload_bytes: usize,
 }
 
 impl KeyRequest {
-    fn write(key: Vec<u8>, bytes: usize) -> Self {
-        Self { access: Access::Write, key, bytes }
+    fn write(key: Vec<u8>, payload_bytes: usize) -> Self {
+        Self { access: Access::Write, key, payload_bytes }
     }
 }
 
@@ -308,10 +308,11 @@ impl Handle {
         if let Some(cluster) = self.node.cluster {
             return cluster.clear(self).await;
         }
-        self.transact(0, Core::flush_all).await.map(drop).map_err(|failure| match failure {
-            Failure::Store(error) => error,
-            other => unreachable!("a flush fails only with a storage error: {other}"),
-        })
+        match self.transact(CONTROL_CORE, Core::flush_all).await {
+            Ok(_) => Ok(()),
+            Err(Failure::Store(error)) => Err(error),
+            Err(other) => unreachable!("a flush fails only with a storage error: {other}"),
+        }
     }
 
     /// Starts a transaction on a core and waits for its reply.
@@ -357,9 +358,7 @@ impl Handle {
         let cluster_state = self.on_core(CONTROL_CORE, |state: &mut CoreState| {
             state.core.replication.as_ref().and_then(|replication| replication.state().cloned())
         });
-        cluster_state
-            .await?
-            .ok_or(Error::NotApplied { why: gridkv_cluster::quorum::OpError::NoCluster })
+        cluster_state.await?.ok_or(Error::NotApplied { why: OpError::NoCluster })
     }
 
     pub(crate) fn node(&self) -> &Arc<Node> {
@@ -374,8 +373,8 @@ impl Handle {
         key: Vec<u8>,
         work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.on_owner_with(KeyRequest { access, key, bytes: 0 }, work, ReplicationHooks::default())
-            .await
+        let request = KeyRequest { access, key, payload_bytes: 0 };
+        self.on_owner_with(request, work, ReplicationHooks::default()).await
     }
 
     /// In a cluster, builds the equivalent command so that the call can be forwarded to another
@@ -383,25 +382,22 @@ impl Handle {
     fn forwarding_hooks<T>(
         &self,
         args: impl FnOnce() -> Option<OwnedArgs>,
-        parse_reply: fn(Value) -> Option<T>,
+        decode: fn(Value) -> Option<T>,
     ) -> ReplicationHooks<T> {
         let args = if self.is_replicated() { args() } else { None };
-        ReplicationHooks {
-            set_version: None,
-            equivalent: args.map(|args| EquivalentCommand { args, decode: parse_reply }),
-        }
+        let equivalent = args.map(|args| EquivalentCommand { args, decode });
+        ReplicationHooks { set_version: None, equivalent }
     }
 
     /// Like [`Handle::on_owner`], with a payload size and replication hooks.
     async fn on_owner_with<T: Send + 'static>(
         &self,
-        KeyRequest { access, key, bytes }: KeyRequest,
+        KeyRequest { access, key, payload_bytes }: KeyRequest,
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
         hooks: ReplicationHooks<T>,
     ) -> Result<T, Error> {
         let token = self.token_of(&key);
-        let header =
-            JobHeader { access, key: key.clone(), level: self.level, payload_bytes: bytes };
+        let header = JobHeader { access, key: key.clone(), level: self.level, payload_bytes };
         let work = move |shards: &mut Shards| work(shards.by_token(token), &key);
         let (job, receiver) = retryable_with_key(header, Some(token), work, hooks);
         let core = self.node.layout.core_of(token);
@@ -475,10 +471,8 @@ impl Handle {
         work: impl FnOnce(&mut C) -> T + Send + 'static,
     ) -> Result<oneshot::AsyncReceiver<T>, Error> {
         let (sender, receiver) = oneshot::async_channel();
-        let call = move |target: &mut C| {
-            // The receiver may have been dropped.
-            let _ = sender.send(work(target));
-        };
+        // The receiver may have been dropped.
+        let call = move |target: &mut C| drop(sender.send(work(target)));
         self.post(core, C::message(Box::new(call))).await?;
         Ok(receiver)
     }

@@ -156,7 +156,11 @@ fn should_sample() -> bool {
     thread_local! {
         static SKIP_COUNT: Cell<u8> = const { Cell::new(SAMPLE_INTERVAL / 2) };
     }
-    let remaining = SKIP_COUNT.get().checked_sub(1);
-    SKIP_COUNT.set(remaining.unwrap_or_else(|| fastrand::u8(..SAMPLE_INTERVAL * 2 - 1)));
-    remaining.is_none()
+    if let Some(remaining) = SKIP_COUNT.get().checked_sub(1) {
+        SKIP_COUNT.set(remaining);
+        return false;
+    }
+    // The mean distance between samples is `SAMPLE_INTERVAL`.
+    SKIP_COUNT.set(fastrand::u8(..SAMPLE_INTERVAL * 2 - 1));
+    true
 }

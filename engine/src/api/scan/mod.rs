@@ -21,9 +21,9 @@ use gridkv_storage::KeyRange;
 
 use crate::api::handle::Handle;
 use crate::runtime::mailbox::Message;
+use crate::runtime::plugin::ScanStep;
 
-/// A batch of keys and the position at which to resume.
-type StepResult<P = Token> = Result<(Vec<Vec<u8>>, Option<P>), Error>;
+type StepResult<P = Token> = Result<ScanStep<P>, Error>;
 
 /// The remaining part of a scan.
 #[derive(Clone, Debug, Default)]
@@ -83,6 +83,7 @@ impl Handle {
             let (found, resume_at) = step_by_token(self, from, range).await?;
             keys.extend(found);
             next = resume_at;
+            // Not every token has a cursor, so scan on until a step ends at one that does.
             if let Some(cursor) = resume_at.and_then(Cursor::before) {
                 return Ok(ScanPage { keys, next: Some(cursor) });
             }
@@ -94,7 +95,9 @@ impl Handle {
 /// A scan over keys; see [`Handle::keys`]. It also implements [`Stream`].
 pub struct Keys {
     handle: Handle,
+    /// The keys of the last step that have not been returned yet.
     buffered: VecDeque<Vec<u8>>,
+    /// Where the next step starts; `None` after the last step.
     position: Option<Position>,
     step: Option<Pin<Box<dyn Future<Output = StepResult<Position>> + Send>>>,
 }

@@ -12,12 +12,13 @@ use gridkv_storage::KeyRange;
 
 use super::start_step;
 use crate::api::handle::Handle;
+use crate::runtime::plugin::ScanStep;
 
 /// The number of keys requested from each shard per step.
 const STEP_KEYS: usize = 256;
 
 /// A sorted batch of keys and the key at which to resume.
-type OrderedStep = (Vec<Vec<u8>>, Option<Vec<u8>>);
+type OrderedStep = ScanStep<Vec<u8>>;
 
 /// Returns the next keys of a range, or `None` if a store does not maintain key order.
 pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<OrderedStep>, Error> {

@@ -109,8 +109,7 @@ impl RunningCommand<'_> {
         self.child.stdout.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
         self.child.stderr.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
         loop {
-            // Check for exit first: everything written before the exit is then already in the
-            // pipes.
+            // Check for exit first: all earlier output is then already in the pipes.
             let status = self.child.try_wait()?;
             self.write_input()?;
             read_available(&mut self.child.stdout, &mut self.stdout)?;
@@ -151,10 +150,10 @@ impl RunningCommand<'_> {
             stderr.as_ref().map(|pipe| PollFd::new(pipe, PollFlags::IN)),
         ];
         let mut pipes: Vec<_> = pipes.into_iter().flatten().collect();
-        let timeout =
-            Timespec::try_from(if pipes.is_empty() { EXIT_POLL_INTERVAL } else { POLL_INTERVAL });
+        let interval = if pipes.is_empty() { EXIT_POLL_INTERVAL } else { POLL_INTERVAL };
+        let timeout = Timespec::try_from(interval).expect("the interval fits in a timespec");
         // A signal only shortens the wait.
-        let _ = poll(&mut pipes, Some(&timeout.expect("the interval fits in a timespec")));
+        let _ = poll(&mut pipes, Some(&timeout));
     }
 
     fn kill(&mut self) {

@@ -54,7 +54,6 @@ impl fmt::Display for SnapshotId {
 
 /// Returns the owner name for uploads from a data directory. `member` is empty for a standalone
 /// node.
-#[must_use]
 pub fn owner(member: &str, directory_id: &str) -> String {
     let label = if member.is_empty() { STANDALONE_LABEL.to_owned() } else { member_label(member) };
     format!("{label}-{directory_id:.ID_DIGITS$}")
@@ -123,8 +122,7 @@ pub fn list_parts(store: &dyn Store) -> Result<Vec<UploadedPart>, String> {
         }));
     }
     parts.sort_unstable();
-    // A node that crashes before recording an upload repeats it, and may find damage the second
-    // time.
+    // An upload that is repeated after a crash may find damage only the second time.
     parts.dedup_by(|next, previous| (&next.id, &next.owner) == (&previous.id, &previous.owner));
     Ok(parts)
 }
@@ -178,7 +176,6 @@ impl Receipt {
     }
 
     /// Returns the members that have no undamaged part of the snapshot `id` among the given parts.
-    #[must_use]
     pub fn missing_members(&self, id: &SnapshotId, parts: &[UploadedPart]) -> Vec<&str> {
         let intact = parts.iter().filter(|it| it.id == *id && !it.is_damaged);
         let intact: Vec<&str> = intact.map(UploadedPart::member).collect();

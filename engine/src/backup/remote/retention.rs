@@ -35,23 +35,25 @@ pub(super) fn prune(
     let mut files = list_files(store, &uploaded.owner)?;
     let local_parts: Vec<&UploadedPart> =
         parts.iter().filter(|it| it.owner == uploaded.owner).collect();
-    // If the listing omitted receipts, every snapshot would look like the remains of a failed
-    // upload.
+    // If the listing omitted receipts, every snapshot would look like a failed upload.
     if !local_parts.iter().any(|it| it.id == uploaded.id) || !files.contains_key(&uploaded.id) {
         return Err(format!("the store does not list {}, which was just uploaded", uploaded.id));
     }
     let (mut complete_count, mut removed) = (0, Vec::new());
     for part in local_parts.iter().rev().filter(|it| it.id.name.starts_with(SCHEDULED_PREFIX)) {
         if complete_count < keep {
-            complete_count += usize::from(is_complete(store, part, &parts, &files)?);
+            if is_complete(store, part, &parts, &files)? {
+                complete_count += 1;
+            }
             continue;
         }
         store.delete(&part.receipt_key())?;
         remove_files(store, part, &files.remove(&part.id).unwrap_or_default())?;
         removed.push(part.id.clone());
     }
-    for (id, paths) in files.into_iter().filter(|(id, _)| local_parts.iter().all(|it| it.id != *id))
-    {
+    // Files without a receipt are the remains of failed uploads.
+    files.retain(|id, _| local_parts.iter().all(|part| part.id != *id));
+    for (id, paths) in files {
         let part = UploadedPart { id, owner: uploaded.owner.clone(), is_damaged: false };
         // The listing may be truncated, so also request the receipt by name.
         if store.get(&part.receipt_key()).is_err() {
@@ -81,7 +83,10 @@ fn is_complete(
     parts: &[UploadedPart],
     files: &Files,
 ) -> Result<bool, String> {
-    let Some(listed) = files.get(&part.id).filter(|_| !part.is_damaged) else { return Ok(false) };
+    if part.is_damaged {
+        return Ok(false);
+    }
+    let Some(listed) = files.get(&part.id) else { return Ok(false) };
     let Ok(receipt) = Receipt::parse(&store.get(&part.receipt_key())?) else { return Ok(false) };
     let has_files = receipt.files.iter().all(|file| listed.contains(&file.path));
     Ok(has_files && receipt.missing_members(&part.id, parts).is_empty())

@@ -9,7 +9,7 @@ use object_store::path::Path;
 use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
 use tokio::runtime::{Builder, Runtime};
 
-use super::target::{CallLimits, POLL_INTERVAL, RESPONSE_BYTES_MAX, Store, without_secrets};
+use super::target::{CallLimits, POLL_INTERVAL, RESPONSE_BYTES_MAX, Store, redact};
 
 /// Number of retries per request. The uploader also retries, and reports the failure in the
 /// meantime.
@@ -109,5 +109,5 @@ fn describe_error(error: &object_store::Error) -> String {
     let causes = std::iter::successors(std::error::Error::source(error), |it| it.source());
     let cause = causes.last().map(ToString::to_string).filter(|it| !text.contains(it.as_str()));
     let detail = code.map(|(code, _)| code.to_owned()).or(cause).unwrap_or_default();
-    without_secrets(&format!("{head} {detail}"), &[])
+    redact(&format!("{head} {detail}"), &[])
 }

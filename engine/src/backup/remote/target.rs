@@ -79,18 +79,14 @@ impl FromStr for SnapshotTarget {
 
 fn parse_s3(path: &str) -> Result<Kind, String> {
     if !cfg!(feature = "s3") {
-        return Err(
-            "gridkv was built without S3; rebuild it with `--features s3`, or use command:PROGRAM"
-                .to_owned(),
-        );
+        let remedy = "rebuild it with `--features s3`, or use command:PROGRAM";
+        return Err(format!("gridkv was built without S3; {remedy}"));
     }
     let path = path.trim_end_matches('/');
     if !path.split('/').all(is_safe_component) {
-        return Err(
-            "expected s3://BUCKET/PREFIX of letters, digits, `-`, `_` and `.`; credentials and the \
-                    endpoint are read from AWS_* variables"
-                .to_owned(),
-        );
+        let usage = "expected s3://BUCKET/PREFIX of letters, digits, `-`, `_` and `.`; credentials \
+                     and the endpoint are read from AWS_* variables";
+        return Err(usage.to_owned());
     }
     let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
     Ok(Kind::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() })

@@ -117,10 +117,9 @@ fn receipt_paths_cannot_escape_the_snapshot() {
         assert_eq!(Receipt::parse(text.as_bytes()).is_ok(), is_valid, "{path}");
     }
     let owners = ["a/b", "a_2fb", "..", "-r", "a b"].map(|name| owner(name, "00"));
-    assert!(
-        owners.iter().all(|it| target::is_safe_component(it) && !it.starts_with('-')),
-        "{owners:?}"
-    );
+    for owner in &owners {
+        assert!(target::is_safe_component(owner) && !owner.starts_with('-'), "{owner}");
+    }
     assert_ne!(owners[0], owners[1]);
 }
 
@@ -138,11 +137,8 @@ fn target_is_shown_without_its_arguments() {
 /// Creates a store whose command is a shell script.
 fn shell(script: &str, timeout: Duration) -> command::CommandStore {
     let arguments = ["-c", script, "--key=hush"].map(str::to_owned);
-    command::CommandStore::new(
-        "sh",
-        &arguments,
-        target::CallLimits { timeout, quit: Arc::default() },
-    )
+    let limits = target::CallLimits { timeout, quit: Arc::default() };
+    command::CommandStore::new("sh", &arguments, limits)
 }
 
 const TIMEOUT: Duration = Duration::from_secs(600);

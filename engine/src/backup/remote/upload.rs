@@ -29,10 +29,11 @@ pub(super) fn upload(
         return Ok((uploaded, 0));
     }
     let mut files = Vec::new();
-    let logs = snapshot.segments.iter().map(|(path, _)| (path.as_str(), true));
-    for (path, is_log) in SnapshotFiles::METADATA.map(|it| (it, false)).into_iter().chain(logs) {
+    let segments = snapshot.segments.iter().map(|(path, _)| path.as_str());
+    for path in SnapshotFiles::METADATA.into_iter().chain(segments) {
         let bytes = snapshot.read(path).map_err(|error| error.to_string())?;
-        if is_log && has_damaged_records(&bytes) {
+        let is_segment = !SnapshotFiles::METADATA.contains(&path);
+        if is_segment && has_damaged_records(&bytes) {
             tracing::error!(name = name.as_str(), path, "a snapshot file has damaged records");
             uploaded.is_damaged = true;
         }

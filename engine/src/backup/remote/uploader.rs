@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
 
-use super::receipt::UploadedPart;
+use super::receipt::{SnapshotId, UploadedPart};
 use super::retention::prune;
 use super::target::Store;
 use super::upload::upload;
@@ -38,8 +38,8 @@ pub(crate) struct UploadMetrics {
     /// The operation that failed in the last round. The cause is only logged, because it comes from
     /// the remote store and the health output is public.
     failure: Option<String>,
-    /// The cut and name of the newest damaged uploaded snapshot.
-    damaged: Option<(u64, String)>,
+    /// The newest snapshot that was uploaded with damaged records.
+    damaged: Option<SnapshotId>,
     /// The snapshot being uploaded.
     current: Option<SnapshotName>,
 }
@@ -47,17 +47,17 @@ pub(crate) struct UploadMetrics {
 impl UploadMetrics {
     /// Describes any problem that needs an operator's attention.
     pub(crate) fn describe_problem(&self) -> Option<String> {
-        let damaged = self.damaged.as_ref().filter(|(cut_ms, _)| *cut_ms >= self.newest_ms);
-        let damaged =
-            damaged.map(|(_, name)| format!("snapshot {name} was uploaded with damaged records"));
-        self.failure.clone().or(damaged).map(|it| format!("{it}; see the log"))
+        if let Some(failure) = &self.failure {
+            return Some(format!("{failure}; see the log"));
+        }
+        let damaged = self.damaged.as_ref().filter(|id| id.cut_ms >= self.newest_ms)?;
+        Some(format!("snapshot {} was uploaded with damaged records; see the log", damaged.name))
     }
 }
 
 #[derive(Default)]
 struct Shared {
     metrics: Mutex<UploadMetrics>,
-    thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Shared {
@@ -70,6 +70,8 @@ impl Shared {
 /// A handle to the upload thread. Dropping it signals the thread to stop.
 pub(crate) struct Uploader {
     shared: Arc<Shared>,
+    /// `None` once the thread has been joined.
+    thread: Mutex<Option<JoinHandle<()>>>,
     quit: Arc<AtomicBool>,
     unparker: parking::Unparker,
 }
@@ -97,8 +99,7 @@ impl Uploader {
         };
         let thread = std::thread::Builder::new().name("gridkv-upload".to_owned());
         let thread = thread.spawn(move || worker.run(&parker))?;
-        *shared.thread.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
-        Ok(Self { shared, quit, unparker })
+        Ok(Self { shared, thread: Mutex::new(Some(thread)), quit, unparker })
     }
 
     /// Notifies the thread of a new snapshot.
@@ -118,7 +119,7 @@ impl Uploader {
     /// Aborts the current upload and waits for the thread to exit.
     pub(crate) fn stop(&self) {
         self.request_quit();
-        let thread = self.shared.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(thread) = thread {
             // A thread that panicked has already reported its panic.
             let _ = thread.join();
@@ -191,8 +192,8 @@ impl UploadWorker {
             let result = self.upload_one(&name);
             self.shared.metrics().current = None;
             if let Err(reason) = result {
-                let failed = self
-                    .record_failure(&format!("cannot upload snapshot {}", name.as_str()), &reason);
+                let operation = format!("cannot upload snapshot {}", name.as_str());
+                let failed = self.record_failure(&operation, &reason);
                 failure = failure.or(failed);
                 tried.push(name);
             }
@@ -213,7 +214,7 @@ impl UploadWorker {
         metrics.sent_count += 1;
         metrics.sent_bytes += bytes;
         if uploaded.is_damaged {
-            metrics.damaged = metrics.damaged.take().max(Some((id.cut_ms, id.name.clone())));
+            metrics.damaged = metrics.damaged.take().max(Some(id.clone()));
         } else {
             metrics.newest_ms = metrics.newest_ms.max(id.cut_ms);
         }

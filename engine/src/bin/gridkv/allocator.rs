@@ -11,8 +11,7 @@ const PURGE_INTERVAL: Duration = Duration::from_millis(400);
 /// Up to this memory limit per core, the process does not use transparent huge pages.
 const SMALL_LIMIT_BYTES: u64 = 128 << 20;
 
-// SAFETY: this is the declaration in `mimalloc.h`, and any thread may call the function at any
-// time.
+// SAFETY: this is the declaration in `mimalloc.h`. Any thread may call it at any time.
 unsafe extern "C" {
     safe fn mi_collect(force: bool);
 }

@@ -3,37 +3,30 @@
 #[expect(unsafe_code, reason = "one function of mimalloc has no wrapper in its crate")]
 mod allocator;
 mod cli;
+mod log;
 mod supervisor;
 
 // The binary's tests are built together with the library's fuzz targets, so they must link the
 // fuzzing engine.
 #[cfg(test)]
 use bolero as _;
-use std::io::IsTerminal;
 use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::error::ContextKind;
 use clap::{Arg, ArgMatches, Command};
 use gridkv::storage::{Backend, Registry, Retention};
-use gridkv::{Config, Engine, LogFormat, OPTIONS, OptionInfo, ReloadReport};
+use gridkv::{Config, Engine, OPTIONS, OptionInfo, ReloadReport};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::stdio::stderr;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
-use tracing_subscriber::{EnvFilter, reload};
 
 use self::allocator::Purger;
+use self::log::Log;
 use self::supervisor::Supervisor;
-
-/// Minimum interval between warnings about dropped log lines.
-const DROPPED_WARNING_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Maximum number of log lines queued for writing.
-const LOG_LINES_MAX: usize = 8_192;
 
 /// Interval at which the main thread checks for signals and shutdown requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -49,15 +42,7 @@ fn main() -> ExitCode {
             let _ = error.print();
             return ExitCode::SUCCESS;
         }
-        Err(error) => {
-            let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-            // Redis hints apply only to the node's flags, not to those of the tools.
-            let is_tool = cli::commands()
-                .any(|it| std::env::args_os().nth(1).is_some_and(|first| first == it.get_name()));
-            let hint =
-                flag.filter(|_| !is_tool).and_then(|flag| cli::redis_options::hint_for_flag(&flag));
-            return fail(&hint.unwrap_or_else(|| summarize_usage_error(&error.to_string())));
-        }
+        Err(error) => return fail(&describe_usage_error(&error)),
     };
     let (subcommand, matches) = matches.subcommand().unwrap_or(("node", &matches));
     let hide_error = hide_secrets(matches);
@@ -73,7 +58,7 @@ fn main() -> ExitCode {
         "doctor" => return cli::doctor::run(&config),
         _ => {}
     }
-    let mut log = match start_log(&config) {
+    let mut log = match Log::start(&config) {
         Ok(log) => log,
         Err(error) => return fail(&error),
     };
@@ -130,48 +115,6 @@ fn hide_secrets(matches: &ArgMatches) -> Option<std::io::Error> {
 
 fn flag_name(option: &OptionInfo) -> String {
     format!("--{}", option.name.replace('_', "-"))
-}
-
-/// The log writer thread and its filter.
-struct Log {
-    dropped: ErrorCounter,
-    /// The value of `dropped` at the last warning.
-    reported_count: usize,
-    reported_at: Instant,
-    guard: WorkerGuard,
-    filter: String,
-    set_filter: Box<dyn Fn(EnvFilter) -> Result<(), reload::Error>>,
-}
-
-impl Log {
-    /// Warns about newly dropped log lines, rate-limited.
-    fn report_dropped(&mut self) {
-        let count = self.dropped.dropped_lines();
-        if count > self.reported_count && self.reported_at.elapsed() >= DROPPED_WARNING_INTERVAL {
-            tracing::warn!(count, "log lines were dropped because the log is read too slowly");
-            self.reported_count = count;
-            self.reported_at = Instant::now();
-        }
-    }
-
-    /// Applies `filter` if it differs from the current one.
-    fn update_filter(&mut self, filter: String) {
-        if self.filter == filter {
-            return;
-        }
-        let changed = EnvFilter::try_new(&filter).map_err(|error| error.to_string());
-        match changed.and_then(|new| (self.set_filter)(new).map_err(|error| error.to_string())) {
-            Ok(()) => tracing::info!(filter, "log filter changed"),
-            Err(error) => tracing::warn!(filter, error, "cannot change the log filter"),
-        }
-        self.filter = filter;
-    }
-
-    /// Flushes the remaining lines, waiting at most a second in case the reader is stuck.
-    fn finish(mut self) {
-        self.report_dropped();
-        drop(self.guard);
-    }
 }
 
 /// Defines the command line. Every configuration option is a flag, with or without a subcommand.
@@ -231,46 +174,6 @@ fn load_config(matches: &ArgMatches) -> Result<Config, String> {
         }
     }
     Ok(config)
-}
-
-/// Installs the global log subscriber and the panic hook.
-fn start_log(config: &Config) -> Result<Log, String> {
-    let filter = EnvFilter::try_new(&config.log)
-        .map_err(|error| format!("log = {}: {error}", config.log))?;
-    // A core never waits for a slow log reader: lines beyond this limit are dropped.
-    let (writer, guard) = NonBlockingBuilder::default()
-        .lossy(true)
-        .buffered_lines_limit(LOG_LINES_MAX)
-        .thread_name("gridkv-log")
-        .finish(std::io::stderr());
-    let dropped = writer.error_counter();
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(writer)
-        .with_ansi(std::io::stderr().is_terminal());
-    let set_filter: Box<dyn Fn(EnvFilter) -> Result<(), reload::Error>>;
-    let started = match config.log_format {
-        LogFormat::Human => {
-            let log = log.with_filter_reloading();
-            let filter = log.reload_handle();
-            set_filter = Box::new(move |new| filter.reload(new));
-            log.try_init()
-        }
-        LogFormat::Json => {
-            let log = log.json().with_filter_reloading();
-            let filter = log.reload_handle();
-            set_filter = Box::new(move |new| filter.reload(new));
-            log.try_init()
-        }
-    };
-    started.map_err(|error| error.to_string())?;
-    // Report panics through the log, so that a slow reader of stderr cannot block the thread.
-    std::panic::set_hook(Box::new(|panic| {
-        let backtrace = std::backtrace::Backtrace::capture();
-        tracing::error!(%panic, %backtrace, "a thread has panicked");
-    }));
-    let filter = config.log.clone();
-    Ok(Log { dropped, reported_count: 0, reported_at: Instant::now(), guard, filter, set_filter })
 }
 
 /// Makes SIGHUP set `reload`, and SIGTERM and SIGINT set `stop`.
@@ -365,8 +268,18 @@ fn raise_descriptor_limit(max_clients: usize) {
     }
 }
 
-/// Extracts the message and the tip from a clap error, omitting the usage text.
-fn summarize_usage_error(error: &str) -> String {
+/// Returns a hint for a Redis flag, or else clap's message and tip without the usage text.
+fn describe_usage_error(error: &clap::Error) -> String {
+    // Redis hints apply only to the node's flags, not to those of the tools.
+    let subcommand = std::env::args_os().nth(1).unwrap_or_default();
+    let is_tool = cli::commands().any(|tool| subcommand == tool.get_name());
+    if !is_tool
+        && let Some(flag) = error.get(ContextKind::InvalidArg)
+        && let Some(hint) = cli::redis_options::hint_for_flag(&flag.to_string())
+    {
+        return hint;
+    }
+    let error = error.to_string();
     let parts = error.split("\n\n").take_while(|part| !part.starts_with("Usage:"));
     let parts: Vec<&str> = parts.map(|part| part.trim().trim_start_matches("error: ")).collect();
     format!("{} (gridkv --help lists the options)", parts.join("; "))

@@ -42,24 +42,29 @@ impl Supervisor {
         if let Some(check) = self.check.take_if(|it| it.is_finished())
             && let Ok(Ok(health)) = check.join()
         {
-            if !self.is_ready && health.verdict() != HealthVerdict::Down {
-                self.is_ready = true;
-                notify(&[NotifyState::Ready]);
-            }
-            if self.watchdog.is_some() {
-                notify(&[NotifyState::Watchdog]);
-            }
-            let status = health.to_string();
-            if status != self.status {
-                notify(&[NotifyState::Status(&status)]);
-                self.status = status;
-            }
+            self.report(&health);
         }
         if self.is_supervised && self.check.is_none() && Instant::now() >= self.next_check_at {
-            self.next_check_at = Instant::now()
-                + self.watchdog.map_or(CHECK_INTERVAL, |it| CHECK_INTERVAL.min(it / 4));
+            // Ping several times per watchdog timeout, so that one late check is harmless.
+            let interval = self.watchdog.map_or(CHECK_INTERVAL, |it| CHECK_INTERVAL.min(it / 4));
+            self.next_check_at = Instant::now() + interval;
             let handle = self.handle.clone();
             self.check = Some(std::thread::spawn(move || block_on(handle.health())));
+        }
+    }
+
+    fn report(&mut self, health: &Health) {
+        if !self.is_ready && health.verdict() != HealthVerdict::Down {
+            self.is_ready = true;
+            notify(&[NotifyState::Ready]);
+        }
+        if self.watchdog.is_some() {
+            notify(&[NotifyState::Watchdog]);
+        }
+        let status = health.to_string();
+        if status != self.status {
+            notify(&[NotifyState::Status(&status)]);
+            self.status = status;
         }
     }
 

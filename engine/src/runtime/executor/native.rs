@@ -35,8 +35,7 @@ pub(super) struct GlommioScheduler {
 
 impl GlommioScheduler {
     pub(super) fn new() -> Result<Self, GlommioError<()>> {
-        // glommio's rings and I/O memory serve only tasks. The node's sockets and files use the
-        // data ring.
+        // glommio's rings and I/O memory serve only tasks. The node itself uses the data ring.
         let builder =
             LocalExecutorBuilder::new(Placement::Unbound).io_memory(64 << 10).ring_depth(64);
         Ok(Self { executor: builder.make()?, queues: OnceCell::new(), is_busy: Rc::default() })

@@ -22,8 +22,14 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 
 use super::{AsyncFd, LocalFuture, Priority, Scheduler};
 
-/// Timer wakers, ordered by deadline and sequence number.
-type Timers = Rc<RefCell<BTreeMap<(Instant, u64), Waker>>>;
+type Timers = Rc<RefCell<BTreeMap<TimerKey, Waker>>>;
+
+/// Orders timers by deadline. The ID separates those with equal deadlines.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TimerKey {
+    deadline: Instant,
+    id: u64,
+}
 
 pub(super) struct PortableScheduler {
     tasks: LocalExecutor<'static>,
@@ -65,8 +71,8 @@ impl PortableScheduler {
     fn poll_events(&self) {
         let now = Instant::now();
         let sources = self.sources.borrow();
-        let due: Vec<_> =
-            self.timers.borrow_mut().extract_if(..=(now, u64::MAX), |_, _| true).collect();
+        let last_due = TimerKey { deadline: now, id: u64::MAX };
+        let due: Vec<_> = self.timers.borrow_mut().extract_if(..=last_due, |_, _| true).collect();
         due.into_iter().for_each(|(_, waker)| waker.wake());
         let awaited: Vec<_> = sources.iter().filter(|it| it.waker.borrow().is_some()).collect();
         self.signal.doorbell.mark_asleep();
@@ -74,8 +80,8 @@ impl PortableScheduler {
         if is_woken && awaited.is_empty() {
             return self.signal.doorbell.mark_awake();
         }
-        let deadline =
-            if is_woken { Some(now) } else { self.timers.borrow().keys().next().map(|key| key.0) };
+        let next_deadline = || self.timers.borrow().keys().next().map(|key| key.deadline);
+        let deadline = if is_woken { Some(now) } else { next_deadline() };
         let timeout = deadline.and_then(|it| Timespec::try_from(it - now).ok());
         let descriptors = awaited.iter().map(|source| &source.descriptor).chain([&self.wake_fd]);
         let mut fds: Vec<_> = descriptors.map(|it| PollFd::new(it, PollFlags::IN)).collect();
@@ -85,6 +91,7 @@ impl PortableScheduler {
         for (index, _) in fds.iter().enumerate().filter(|(_, fd)| !fd.revents().is_empty()) {
             match awaited.get(index) {
                 Some(source) => source.waker.take().into_iter().for_each(Waker::wake),
+                // The last descriptor is `wake_fd`, which a read resets.
                 None => drop(rustix::io::read(&self.wake_fd, &mut [0; 8])),
             }
         }
@@ -93,8 +100,7 @@ impl PortableScheduler {
 
 impl Scheduler for PortableScheduler {
     fn run(&self, main: LocalFuture<'_>) {
-        // Run one task at a time, so that an always-ready task cannot starve the event loop of I/O
-        // events.
+        // Run one task at a time, so that an always-ready task cannot hold up I/O events.
         let tasks = async {
             loop {
                 self.tasks.tick().await;
@@ -113,8 +119,8 @@ impl Scheduler for PortableScheduler {
     }
 
     fn sleep(&self, duration: Duration) -> LocalFuture<'static> {
-        let key =
-            (Instant::now() + duration, self.next_timer_id.replace(self.next_timer_id.get() + 1));
+        let id = self.next_timer_id.replace(self.next_timer_id.get() + 1);
+        let key = TimerKey { deadline: Instant::now() + duration, id };
         let timer = Timer { timers: Rc::clone(&self.timers), key };
         Box::pin(poll_fn(move |context| timer.poll(context)))
     }
@@ -133,12 +139,12 @@ impl Scheduler for PortableScheduler {
 /// A pending sleep. Dropping it cancels the timer.
 struct Timer {
     timers: Timers,
-    key: (Instant, u64),
+    key: TimerKey,
 }
 
 impl Timer {
     fn poll(&self, context: &Context<'_>) -> Poll<()> {
-        if Instant::now() >= self.key.0 {
+        if Instant::now() >= self.key.deadline {
             return Poll::Ready(());
         }
         self.timers.borrow_mut().insert(self.key, context.waker().clone());
@@ -163,9 +169,10 @@ impl AsyncFd for Rc<Source> {
     fn readable(&self) -> LocalFuture<'_> {
         let mut is_registered = false;
         Box::pin(poll_fn(move |context| {
-            if std::mem::replace(&mut is_registered, true) && self.waker.borrow().is_none() {
+            if is_registered && self.waker.borrow().is_none() {
                 return Poll::Ready(());
             }
+            is_registered = true;
             self.waker.replace(Some(context.waker().clone()));
             Poll::Pending
         }))

@@ -139,8 +139,7 @@ fn inode_of(path: &Path) -> io::Result<(u64, u64)> {
 #[derive(Debug)]
 pub(crate) struct SocketFile {
     path: Arc<Path>,
-    /// Device and inode number, because another process may have replaced the file with its own
-    /// socket.
+    /// Device and inode number, because another process may replace the file with its own socket.
     inode: (u64, u64),
 }
 
@@ -160,14 +159,12 @@ pub(crate) fn retry_while_in_use<T>(try_bind: impl Fn() -> io::Result<T>) -> io:
     const RETRY_INTERVAL: Duration = Duration::from_millis(5);
     let started_at = Instant::now();
     loop {
-        match try_bind() {
-            Err(error)
-                if error.kind() == io::ErrorKind::AddrInUse && started_at.elapsed() < TIMEOUT =>
-            {
-                std::thread::sleep(RETRY_INTERVAL);
-            }
-            result => return result,
+        let result = try_bind();
+        let is_in_use = result.as_ref().is_err_and(|it| it.kind() == io::ErrorKind::AddrInUse);
+        if !is_in_use || started_at.elapsed() >= TIMEOUT {
+            return result;
         }
+        std::thread::sleep(RETRY_INTERVAL);
     }
 }
 

@@ -24,6 +24,9 @@ use std::time::Duration;
 /// Minimum interval between two reports of evicted connections.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Selects the /64 network of an IPv6 address.
+const IPV6_NETWORK_MASK: u128 = u128::MAX << 64;
+
 /// The limits of a listener.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PreAuthLimits {
@@ -54,7 +57,7 @@ impl Network {
         match address.map(|it| it.to_canonical()) {
             None => Self(0),
             Some(IpAddr::V4(ip)) => Self(ip.to_ipv6_mapped().to_bits()),
-            Some(IpAddr::V6(ip)) => Self(ip.to_bits() >> 64 << 64),
+            Some(IpAddr::V6(ip)) => Self(ip.to_bits() & IPV6_NETWORK_MASK),
         }
     }
 }
@@ -73,11 +76,13 @@ struct Connection<T> {
 pub(crate) struct PreAuth<K, T> {
     pub(crate) limits: PreAuthLimits,
     connections: BTreeMap<K, Connection<T>>,
+    /// All connections, by sequence number.
     by_age: BTreeMap<u64, K>,
     /// The connections that have sent nothing, oldest first.
     silent: BTreeMap<u64, K>,
-    /// The pool for unknown addresses, then the pool for known addresses.
-    pools: [Pool<K>; 2],
+    /// The connections from known addresses.
+    known: Pool<K>,
+    unknown: Pool<K>,
     next_sequence: u64,
     evicted_count: u64,
     unreported_count: u64,
@@ -103,7 +108,8 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> PreAuth<K, T> {
             connections: BTreeMap::new(),
             by_age: BTreeMap::new(),
             silent: BTreeMap::new(),
-            pools: [pool(), pool()],
+            known: pool(),
+            unknown: pool(),
             next_sequence: 0,
             evicted_count: 0,
             unreported_count: 0,
@@ -130,42 +136,36 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> PreAuth<K, T> {
         self.count_evictions(evicted.len());
         let (sequence, is_known) = (self.next_sequence, origin.is_known);
         self.next_sequence += 1;
-        let previous = self
-            .connections
-            .insert(key, Connection { network, is_known, sequence, admitted_at: now });
+        let connection = Connection { network, is_known, sequence, admitted_at: now };
+        let previous = self.connections.insert(key, connection);
         assert!(previous.is_none(), "a connection is admitted only once");
         self.by_age.insert(sequence, key);
         self.silent.insert(sequence, key);
-        self.pools[usize::from(is_known)]
-            .update(network, |connections| connections.insert(sequence, key).is_none());
+        let pool = if is_known { &mut self.known } else { &mut self.unknown };
+        pool.update(network, |connections| connections.insert(sequence, key).is_none());
         evicted
     }
 
-    /// Returns the connection to evict before another one from this network can be admitted, if
-    /// any.
+    /// Returns the connection to evict, if any, before another one from this network is admitted.
     fn eviction_candidate(&self, network: Network, is_known: bool) -> Option<K> {
-        let pool = &self.pools[usize::from(is_known)];
+        let pool = if is_known { &self.known } else { &self.unknown };
         let same_network = pool.by_network.get(&network);
         let network_count = same_network.map_or(0, BTreeMap::len);
         let (largest_count, _, largest) = *pool.by_size.last()?;
-        let network = if network_count >= self.limits.count_per_address.max(1) {
-            network
-        } else if pool.len < self.limits.count_max.max(1) {
+        // A limit of 0 counts as 1, because a new connection is always admitted.
+        let is_network_full = network_count >= self.limits.count_per_address.max(1);
+        if !is_network_full && pool.len < self.limits.count_max.max(1) {
             return None;
-        } else if network_count >= largest_count {
-            network
-        } else {
-            largest
-        };
+        }
+        let evicts_own = is_network_full || network_count >= largest_count;
+        let network = if evicts_own { network } else { largest };
         pool.by_network[&network].first_key_value().map(|(_, key)| *key)
     }
 
-    /// Evicts and returns the oldest connection from the unknown address that has the most
-    /// connections.
+    /// Evicts and returns the oldest connection of the unknown address with the most connections.
     pub(crate) fn evict_one(&mut self) -> Option<K> {
-        let pool = &self.pools[0];
-        let (_, _, largest) = pool.by_size.last()?;
-        let (_, &key) = pool.by_network[largest].first_key_value()?;
+        let (_, _, largest) = self.unknown.by_size.last()?;
+        let (_, &key) = self.unknown.by_network[largest].first_key_value()?;
         self.remove(key);
         self.count_evictions(1);
         Some(key)
@@ -180,14 +180,12 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> PreAuth<K, T> {
 
     /// Removes a connection that has authenticated or closed. Returns whether it was present.
     pub(crate) fn remove(&mut self, key: K) -> bool {
-        let Some(Connection { network, is_known, sequence, .. }) = self.connections.remove(&key)
-        else {
-            return false;
-        };
+        let Some(connection) = self.connections.remove(&key) else { return false };
+        let Connection { network, is_known, sequence, .. } = connection;
         self.by_age.remove(&sequence);
         self.silent.remove(&sequence);
-        self.pools[usize::from(is_known)]
-            .update(network, |connections| connections.remove(&sequence).is_some());
+        let pool = if is_known { &mut self.known } else { &mut self.unknown };
+        pool.update(network, |connections| connections.remove(&sequence).is_some());
         true
     }
 
@@ -195,15 +193,12 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> PreAuth<K, T> {
     /// changes first.
     pub(crate) fn poll_timeout(&self) -> Option<T> {
         let admitted_at = |key: &K| self.connections[key].admitted_at;
-        let auth_deadline =
-            self.by_age.values().next().map(|key| admitted_at(key) + self.limits.auth_timeout);
-        let silent = self.silent.values().next().filter(|_| self.is_half_full());
-        let silent = silent.map(|key| admitted_at(key) + self.limits.first_bytes_timeout);
-        [auth_deadline, silent].into_iter().flatten().min()
-    }
-
-    fn is_half_full(&self) -> bool {
-        self.len() > self.limits.count_max / 2
+        let auth_deadline = admitted_at(self.by_age.values().next()?) + self.limits.auth_timeout;
+        let is_half_full = self.len() > self.limits.count_max / 2;
+        if is_half_full && let Some(silent) = self.silent.values().next() {
+            return Some(auth_deadline.min(admitted_at(silent) + self.limits.first_bytes_timeout));
+        }
+        Some(auth_deadline)
     }
 
     /// Removes and returns the connections that have timed out.
@@ -238,8 +233,7 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> PreAuth<K, T> {
 }
 
 impl<K> Pool<K> {
-    /// Adds or removes one connection of a network. `change` must return true to confirm that it
-    /// did.
+    /// Adds or removes one connection of a network. `change` must confirm that by returning true.
     fn update(&mut self, network: Network, change: impl FnOnce(&mut BTreeMap<u64, K>) -> bool) {
         let connections = self.by_network.entry(network).or_default();
         let rank = |connections: &BTreeMap<u64, K>| {

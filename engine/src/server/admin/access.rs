@@ -80,7 +80,7 @@ fn requires_authentication(handle: &Handle) -> bool {
     node.config.admin_auth.unwrap_or_else(|| !node.server().users.allows_anonymous())
 }
 
-/// Returns the user of a request that passed [`check`], for logging. Returns `None` if the port
+/// Returns the user of a request that passed [`authorize`], for logging. Returns `None` if the port
 /// does not require authentication.
 pub(super) fn user_name(request: &HttpRequest, handle: &Handle) -> Option<String> {
     let (name, _) = request.credentials.as_ref().filter(|_| requires_authentication(handle))?;

@@ -24,9 +24,8 @@ impl HealthLog {
         let previous = std::mem::replace(&mut self.verdict, verdict);
         if verdict == HealthVerdict::Ok {
             if previous != HealthVerdict::Ok {
-                let elapsed = Duration::from_secs(
-                    now.saturating_duration_since(self.unhealthy_since).as_secs(),
-                );
+                let elapsed = now.saturating_duration_since(self.unhealthy_since);
+                let elapsed = Duration::from_secs(elapsed.as_secs());
                 events.info(format!("OK again after {}", humantime::format_duration(elapsed)));
             }
             self.logged_kinds.clear();

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::health_log::HealthLog;
 use crate::api::handle::Handle;
-use crate::peers::status::Status;
+use crate::peers::status::{MemberState, Status};
 use crate::runtime::clock::wall_time;
 use crate::server::commands::latency::request_stats;
 use crate::telemetry::metrics::Totals;
@@ -44,7 +44,7 @@ pub(super) struct Sample {
     memory_bytes: u64,
     disk_bytes: u64,
     /// Name and state of each member.
-    members: Vec<(String, &'static str)>,
+    members: Vec<(String, MemberState)>,
 }
 
 #[derive(Debug, Default)]
@@ -68,16 +68,17 @@ impl History {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes samples until [`History::end`].
+    /// Takes samples until [`History::stop`]. Only one thread may run this.
     pub(super) fn run_sampler(&self, handle: &Handle) {
         let mut previous = block_on(request_stats(handle)).unwrap_or_default();
         let mut health_log = HealthLog::new(Instant::now());
         while self.wait_interval() {
+            let number = self.lock().next_number;
             // A stopped or hung core yields no sample, and the page shows the gap.
-            if let Ok((sample, current)) = block_on(take_sample(handle, &previous)) {
+            if let Ok((sample, current)) = block_on(take_sample(handle, number, &previous)) {
                 previous = current;
                 handle.node().reports().set_latencies(sample.p99());
-                let number = self.push(sample);
+                self.push(sample);
                 if number.is_multiple_of(SAMPLES_PER_REPORT) && handle.is_replicated() {
                     // This fails if the node has not joined a cluster yet.
                     let _ = block_on(crate::peers::reports::poll_reports(handle));
@@ -89,17 +90,14 @@ impl History {
         }
     }
 
-    /// Appends a sample and returns the sequence number assigned to it.
-    fn push(&self, sample: Sample) -> u64 {
+    fn push(&self, sample: Sample) {
         let mut state = self.lock();
-        let number = state.next_number;
-        state.next_number += 1;
-        state.samples.push_back(Sample { number, ..sample });
+        state.next_number = sample.next_number();
+        state.samples.push_back(sample);
         if state.samples.len() > SAMPLE_COUNT_MAX {
             state.samples.pop_front();
         }
         self.changed.notify_all();
-        number
     }
 
     /// Waits until the next sample is due. Returns `false` if recording has stopped.
@@ -133,8 +131,9 @@ impl Sample {
 
     /// Returns the p99 read and write latency in microseconds, or 0 if there were no requests.
     fn p99(&self) -> [u32; 2] {
+        let [reads, writes, _] = self.latencies;
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
-        [0, 1].map(|group| self.latencies[group].map_or(0, |[_, p99, _]| p99.ceil() as u32))
+        [reads, writes].map(|group| group.map_or(0, |[_, p99, _]| p99.ceil() as u32))
     }
 }
 
@@ -142,6 +141,7 @@ impl Sample {
 #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
 async fn take_sample(
     handle: &Handle,
+    number: u64,
     previous: &RequestStats,
 ) -> Result<(Sample, RequestStats), Error> {
     let current = request_stats(handle).await?;
@@ -162,7 +162,7 @@ async fn take_sample(
     let members =
         if handle.is_replicated() { Status::collect(handle).await?.members } else { Vec::new() };
     let sample = Sample {
-        number: 0,
+        number,
         at: wall_time().as_millis(),
         rates,
         latencies,

@@ -78,16 +78,12 @@ async fn collect_event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, E
     let mut slow = handle.on_all_cores(slow).await?.concat();
     slow.sort_by_key(|entry| std::cmp::Reverse(entry.at));
     slow.truncate(ROW_COUNT);
-    let slow = slow.into_iter().map(|entry| {
-        let args: Vec<&[u8]> = entry.arguments.iter().map(Vec::as_slice).collect();
-        let words = name_and_keys(&args).into_iter().map(text).collect();
-        SlowRequest {
-            at: entry.at.as_millis(),
-            micros: entry.amount,
-            words,
-            client: entry.client_address,
-        }
-    });
+    let slow =
+        slow.into_iter().map(|SlowEntry { at, amount, arguments, client_address, .. }| {
+            let args: Vec<&[u8]> = arguments.iter().map(Vec::as_slice).collect();
+            let words = name_and_keys(&args).into_iter().map(text).collect();
+            SlowRequest { at: at.as_millis(), micros: amount, words, client: client_address }
+        });
     let hot = hot_keys(handle, ROW_COUNT).await?;
     let big = big_keys(handle, ROW_COUNT).await?;
     let config = |host: &mut ServerCore| host.state.settings.to_string();

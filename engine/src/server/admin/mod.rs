@@ -24,7 +24,7 @@ mod pre_auth;
 mod routes;
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
@@ -194,29 +194,34 @@ fn accept_loop(
         }
         for _ in 0..ACCEPT_BATCH_MAX {
             match listener.accept() {
-                Ok((stream, client)) => {
-                    let Some(id) = service.pre_auth.admit(&stream, client) else {
-                        continue;
-                    };
-                    let connection = PendingConnection { stream, client, id };
-                    if service.tls.is_some() {
-                        // An encrypted request cannot be peeked at, so it gets a thread
-                        // immediately.
-                        spawn_connection(connection, service);
-                    } else if let Err(error) = pending.add(connection) {
-                        tracing::warn!(%error, "admin port: cannot register a connection with epoll");
-                        service.pre_auth.release(id);
-                    }
-                }
+                Ok((stream, client)) => admit(stream, client, &mut pending, service),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) if !is_stopping.load(Ordering::Acquire) => {
+                Err(_) if is_stopping.load(Ordering::Acquire) => break,
+                Err(error) => {
                     tracing::warn!(%error, "admin port: accept failed; check the open file limit");
                     std::thread::sleep(ACCEPT_BACKOFF);
                     break;
                 }
-                Err(_) => break,
             }
         }
+    }
+}
+
+/// Starts waiting for the request of a new connection.
+fn admit(
+    stream: TcpStream,
+    client: SocketAddr,
+    pending: &mut PendingConnections,
+    service: &Arc<Service>,
+) {
+    let Some(id) = service.pre_auth.admit(&stream, client) else { return };
+    let connection = PendingConnection { stream, client, id };
+    if service.tls.is_some() {
+        // An encrypted request cannot be peeked at, so it gets a thread immediately.
+        spawn_connection(connection, service);
+    } else if let Err(error) = pending.add(connection) {
+        tracing::warn!(%error, "admin port: cannot register a connection with epoll");
+        service.pre_auth.release(id);
     }
 }
 
@@ -283,7 +288,7 @@ fn serve_authorized(
     client: SocketAddr,
     service: &Service,
 ) -> io::Result<()> {
-    let Service { handle, history, stream_count: page_count, .. } = service;
+    let Service { handle, history, stream_count, .. } = service;
     let route = if request.method == Method::Get { routes::get } else { routes::post };
     let response = route(&request.target, handle).unwrap_or_else(Response::unavailable);
     if request.method == Method::Post {
@@ -299,7 +304,7 @@ fn serve_authorized(
         (200, "/live") => {
             // After a 503, the browser reconnects with a delay.
             let overloaded = Response { status: 503, body: String::new() };
-            with_limit(page_count, STREAM_COUNT_MAX, || live::stream(stream, handle, history))
+            with_limit(stream_count, STREAM_COUNT_MAX, || live::stream(stream, handle, history))
                 .unwrap_or_else(|| respond(stream, PLAIN_TEXT, &overloaded))
         }
         (200, "/") => respond(stream, HTML, &response),
@@ -363,6 +368,25 @@ struct HttpRequest {
 }
 
 impl HttpRequest {
+    fn from_head(head: &httparse::Request<'_, '_>) -> Option<Self> {
+        let header = |name: &str| {
+            let header = head.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?;
+            Some(String::from_utf8_lossy(header.value).into_owned())
+        };
+        Some(Self {
+            method: match head.method? {
+                "GET" => Method::Get,
+                "POST" => Method::Post,
+                _ => return None,
+            },
+            target: head.path?.to_owned(),
+            credentials: head.headers.iter().find_map(parse_credentials),
+            host: header("host"),
+            origin: header("origin"),
+            fetch_site: header("sec-fetch-site"),
+        })
+    }
+
     /// Returns true for a liveness or readiness probe.
     fn is_probe(&self) -> bool {
         self.method == Method::Get && PROBE_PATHS.contains(&self.target.as_str())
@@ -374,7 +398,7 @@ fn parse_credentials(header: &httparse::Header<'_>) -> Option<(Vec<u8>, Vec<u8>)
     if !header.name.eq_ignore_ascii_case("authorization") {
         return None;
     }
-    let (scheme, encoded) = header.value.split_at_checked(6)?;
+    let (scheme, encoded) = header.value.split_at_checked("basic ".len())?;
     let decoded = BASE64_STANDARD.decode(encoded.trim_ascii()).ok()?;
     let colon = decoded.iter().position(|byte| *byte == b':')?;
     let is_basic = scheme.eq_ignore_ascii_case(b"basic ");
@@ -402,24 +426,7 @@ fn read_request(stream: &mut impl Read) -> io::Result<Option<HttpRequest>> {
         let mut request = httparse::Request::new(&mut headers);
         match request.parse(&head) {
             Ok(httparse::Status::Partial) => {}
-            Ok(httparse::Status::Complete(_)) => {
-                let method = match request.method {
-                    Some("GET") => Method::Get,
-                    Some("POST") => Method::Post,
-                    _ => return Ok(None),
-                };
-                let credentials = request.headers.iter().find_map(parse_credentials);
-                let Some(target) = request.path.map(str::to_owned) else { return Ok(None) };
-                let header = |name: &str| {
-                    let mut headers = request.headers.iter();
-                    let found = headers.find(|header| header.name.eq_ignore_ascii_case(name))?;
-                    Some(String::from_utf8_lossy(found.value).into_owned())
-                };
-                let (host, origin) = (header("host"), header("origin"));
-                let fetch_site = header("sec-fetch-site");
-                let request = HttpRequest { method, target, credentials, host, origin, fetch_site };
-                return Ok(Some(request));
-            }
+            Ok(httparse::Status::Complete(_)) => return Ok(HttpRequest::from_head(&request)),
             Err(_) => return Ok(None),
         }
     }

@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use crate::api::handle::Handle;
 use crate::peers::events::Event;
+use crate::peers::reports::local_report;
 use crate::peers::status::Status;
 use crate::server::driver::ServerCore;
 use crate::telemetry::metrics::Totals;
@@ -60,14 +61,13 @@ struct ClusterTotals {
 impl ClusterTotals {
     async fn collect(handle: &Handle, status: &Status) -> Result<Self, Error> {
         let peers = handle.node().reports().unexpired().into_iter().map(|(_, report)| report);
-        let all: Vec<Report> =
-            peers.chain([crate::peers::reports::local_report(handle).await?]).collect();
-        let slowest = |at: usize| all.iter().map(|it| it.p99_us[at]).max().unwrap_or(0);
+        let all: Vec<Report> = peers.chain([local_report(handle).await?]).collect();
+        let slowest = |family: usize| all.iter().map(|it| it.p99_us[family]).max().unwrap_or(0);
         let quorums = handle.node().config.cluster.quorums();
         let replicas = status.leaders.as_ref().map(|leaders| leaders.replica_counts(quorums));
         Ok(Self {
             commands_per_second: all.iter().map(|it| it.ops_per_second).sum(),
-            p99_us: [0, 1].map(slowest),
+            p99_us: std::array::from_fn(slowest),
             free_bytes: all.iter().filter_map(|it| it.free_bytes).min(),
             replicas: replicas.map(|it| (it.min, it.target)),
         })

@@ -76,12 +76,13 @@ impl PendingConnections {
             timeout.map(|it| Timespec::try_from(it).expect("the timeout fits a timespec"));
         let mut events: Vec<Event> = Vec::with_capacity(EVENT_COUNT_MAX);
         match epoll::wait(&self.epoll, spare_capacity(&mut events), timespec.as_ref()) {
-            Err(error) if error != rustix::io::Errno::INTR => return Err(error.into()),
-            _ => {}
+            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
         }
         let mut result = PollResult::default();
         for Event { flags, data, .. } in events {
             let id = data.u64();
+            // The listener's event only ends the wait. The caller accepts the connections.
             let Some(connection) = self.by_id.get(&id) else { continue };
             let hangup = EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR;
             let destination = match request_state(&connection.stream) {
@@ -130,9 +131,8 @@ mod tests {
         }
         let request = b"GET /healthz HTTP/1.1\r\n\r\n";
         // Idle, partial request, complete request, invalid request, and closed.
-        for (client, bytes) in
-            clients.iter_mut().zip([&b""[..], &request[..9], request, b"\x00\x01", b""])
-        {
+        let inputs = [&b""[..], &request[..9], request, b"\x00\x01", b""];
+        for (client, bytes) in clients.iter_mut().zip(inputs) {
             client.write_all(bytes).unwrap();
         }
         clients.truncate(4);

@@ -31,6 +31,7 @@ pub(super) struct PreAuthClients {
 
 struct State {
     unauthenticated: PreAuth<u64, Instant>,
+    /// Duplicates of the sockets, for peeking and for eviction.
     sockets: BTreeMap<u64, TcpStream>,
     /// Connections whose probe was passed to a thread. Once the thread has read the probe, peeking
     /// at the socket no longer finds it.
@@ -67,9 +68,8 @@ impl State {
 
 impl PreAuthClients {
     pub(super) fn new() -> Self {
-        let unauthenticated = PreAuth::new(LIMITS);
         let state = State {
-            unauthenticated,
+            unauthenticated: PreAuth::new(LIMITS),
             sockets: BTreeMap::new(),
             probes: BTreeSet::new(),
             next_id: 0,

@@ -18,10 +18,9 @@ fn reply_outcome(call: &mut SessionCall<'_, '_>, outcome: Result<(), String>) ->
 
 /// Converts arguments to text, rejecting invalid UTF-8. Lossy conversion would change the meaning
 /// of names and rules.
-fn parse_utf8<'w>(args: &[&'w [u8]]) -> Result<Vec<&'w str>> {
-    let exact = |arg: &&'w [u8]| std::str::from_utf8(arg).ok();
-    let texts = args.iter().map(exact).collect::<Option<_>>();
-    texts.ok_or_else(|| Failure::text("ERR Names, passwords and rules of users must be UTF-8"))
+fn parse_utf8<'a>(args: &[&'a [u8]]) -> Result<Vec<&'a str>> {
+    let texts: Result<Vec<_>, _> = args.iter().copied().map(std::str::from_utf8).collect();
+    texts.map_err(|_| Failure::text("ERR Names, passwords and rules of users must be UTF-8"))
 }
 
 /// `ACL SETUSER name [rule ...]`
@@ -102,7 +101,7 @@ pub(super) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
         [] => {
             let all = all().iter().flat_map(rules::categories);
             let names: std::collections::BTreeSet<&str> = all.collect();
-            names.into_iter().map(|name| name[1..].to_owned()).collect()
+            names.into_iter().map(|name| name.trim_start_matches('@').to_owned()).collect()
         }
         [category] => {
             let category = text(category).to_ascii_lowercase();
@@ -163,17 +162,17 @@ pub(super) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ACL LOG [count | RESET]`
 pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
-    let entries = &call.state.shared.users.acl_log;
+    let acl_log = &call.state.shared.users.acl_log;
     let count = match call.arguments.get(2) {
         Some(arg) if is_keyword(arg, "RESET") => {
-            entries.clear();
+            acl_log.clear();
             call.reply.ok();
             return Ok(());
         }
         Some(arg) => usize::try_from(integer(arg)?).unwrap_or(0),
         None => 10,
     };
-    let entries = entries.recent(count);
+    let entries = acl_log.recent(count);
     let now = crate::runtime::clock::wall_time().as_millis();
     call.reply.array(entries.len());
     for entry in &entries {

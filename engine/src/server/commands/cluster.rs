@@ -1,5 +1,5 @@
 //! Cluster commands: `CLUSTER INFO`, `NODES`, `MYID`, `SHARDS` and `SLOTS`, the commands on the
-//! keys of a slot, and `GRIDKV CONSISTENCY` and `SCOPE`.
+//! keys of a slot, `WAIT`, `WAITAOF`, and `GRIDKV CONSISTENCY` and `SCOPE`.
 //!
 //! The replies show the actual slot placement ([`redis_view`](crate::peers::redis_view)). Any node
 //! still serves any key: a client is never redirected.
@@ -22,7 +22,7 @@ use super::{Result, SessionCall, TaskCall, parse_level};
 use crate::api::handle::Handle;
 use crate::api::health::HealthVerdict;
 use crate::peers::redis_view::{RedisClusterView, RedisNode};
-use crate::peers::status::Status;
+use crate::peers::status::{MemberState, Status};
 
 /// Number of index positions examined per step when scanning a slot, which covers 100 to 200 keys.
 /// At the end of the slot, the rest of the step is wasted on the keys that follow it.
@@ -97,8 +97,8 @@ pub(crate) async fn nodes(call: TaskCall) -> Result {
             if node.endpoint.address().is_none() { format!(",{host}") } else { String::new() };
         let role = if node.is_self { "myself,master" } else { "master" };
         let flags = match (node.state, node.is_reachable) {
-            ("alive", true) => role.to_owned(),
-            ("alive" | "suspect", _) => format!("{role},fail?"),
+            (MemberState::Alive, true) => role.to_owned(),
+            (MemberState::Alive | MemberState::Suspect, _) => format!("{role},fail?"),
             _ => format!("{role},fail"),
         };
         let link = if node.is_reachable { "connected" } else { "disconnected" };
@@ -204,8 +204,8 @@ pub(crate) async fn count_keys_in_slot(call: TaskCall) -> Result {
     let slot = slot.ok_or_else(|| Failure::text("ERR Invalid slot"))?;
     let (mut next, mut count) = (Some(slot.first()), 0_usize);
     while let Some(from) = next {
-        let visited;
-        (visited, next) = scan_step(&call.handle, from, |_| ()).await?;
+        let (visited, resume_at) = scan_step(&call.handle, from, |_| ()).await?;
+        next = resume_at;
         count += visited.len();
     }
     call.reply(|reply| reply.number(count));
@@ -223,8 +223,8 @@ pub(crate) async fn keys_in_slot(call: TaskCall) -> Result {
     let (mut next, mut count, mut bytes) = (Some(slot.first()), 0, 0);
     let (mut chunks, mut chunk) = (vec![Vec::new()], Vec::new());
     while let Some(from) = next.filter(|_| count < count_max) {
-        let mut keys;
-        (keys, next) = scan_step(&call.handle, from, <[u8]>::to_vec).await?;
+        let (mut keys, resume_at) = scan_step(&call.handle, from, <[u8]>::to_vec).await?;
+        next = resume_at;
         keys.truncate(count_max - count);
         bytes += keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
         if bytes > limit {
@@ -272,7 +272,7 @@ async fn scan_step<T: Send + 'static>(
 /// `GRIDKV CONSISTENCY [one | quorum | all | linearizable | N]`: gets or sets the consistency level
 /// of this connection.
 pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result {
-    let arg = match call.arguments[2..] {
+    match call.arguments[2..] {
         [] => {
             let level = match call.client.consistency {
                 Level::One => "one".to_owned(),
@@ -282,13 +282,13 @@ pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result {
                 Level::Count(count) => count.to_string(),
             };
             call.reply.bulk(level.as_bytes());
-            return Ok(());
         }
-        [arg] => arg,
+        [arg] => {
+            call.client.consistency = parse_level(arg)?;
+            call.reply.ok();
+        }
         _ => return Err(Failure::Arity("gridkv|consistency".to_owned())),
-    };
-    call.client.consistency = parse_level(arg)?;
-    call.reply.ok();
+    }
     Ok(())
 }
 
@@ -313,6 +313,7 @@ fn acked_replica_count(call: &SessionCall<'_, '_>) -> i64 {
 /// `WAIT numreplicas timeout`. Returns immediately, because a write is acknowledged only once it is
 /// on as many replicas as its consistency level requires.
 pub(crate) fn wait(call: &mut SessionCall<'_, '_>) -> Result {
+    // The arguments are only validated.
     integer(call.arguments[1])?;
     integer(call.arguments[2])?;
     let count = acked_replica_count(call);

@@ -28,6 +28,8 @@ fn subcommands(container: &str) -> impl Iterator<Item = &'static Command> {
 /// Maximum length of a pattern for command or setting names. All names are matched without
 /// yielding.
 const PATTERN_BYTES_MAX: usize = 1_024;
+/// Maximum length of an unknown subcommand as quoted in the error.
+const QUOTED_BYTES_MAX: usize = 128;
 
 pub(crate) fn checked_pattern(pattern: &[u8]) -> Result<&[u8]> {
     if pattern.len() <= PATTERN_BYTES_MAX {
@@ -65,16 +67,14 @@ pub(crate) fn command_count(call: &mut SessionCall<'_, '_>) -> Result {
 pub(crate) fn command_info(call: &mut SessionCall<'_, '_>) -> Result {
     let names = call.arguments.get(2..).unwrap_or_default();
     check_count(names)?;
-    if names.is_empty() {
-        call.reply.array(top_level().count());
-        for command in top_level() {
-            write_info(&mut call.reply, command);
-        }
-        return Ok(());
-    }
-    call.reply.array(names.len());
-    for name in names {
-        match find_by_name(name) {
+    let commands: Vec<Option<&Command>> = if names.is_empty() {
+        top_level().map(Some).collect()
+    } else {
+        names.iter().map(|name| find_by_name(name)).collect()
+    };
+    call.reply.array(commands.len());
+    for command in commands {
+        match command {
             Some(command) => write_info(&mut call.reply, command),
             None => call.reply.null(),
         }
@@ -133,21 +133,14 @@ fn write_info(reply: &mut Reply<'_>, command: &Command) {
     let flags = command.flags.iter().filter_map(|flag| flag.name());
     // For these commands, clients find the keys with `COMMAND GETKEYS`.
     let flags: Vec<_> = flags.chain(has_numkeys.then_some("movablekeys")).collect();
-    reply.set(flags.len());
-    flags.into_iter().for_each(|flag| reply.simple(flag));
+    reply.simple_set(&flags);
     reply.integer(first);
     reply.integer(last);
     reply.integer(step);
-    let categories = categories(command);
-    reply.set(categories.len());
-    for category in categories {
-        reply.simple(category);
-    }
+    reply.simple_set(&categories(command));
     let tips = tips(command.name);
     reply.set(tips.len());
-    for tip in tips {
-        reply.bulk(tip.as_bytes());
-    }
+    tips.iter().for_each(|tip| reply.bulk(tip.as_bytes()));
     let all_series = command.key_series();
     reply.set(all_series.len());
     all_series.iter().for_each(|series| write_key_spec(reply, command, series));
@@ -163,9 +156,8 @@ fn write_key_spec(reply: &mut Reply<'_>, command: &Command, series: &KeySeries) 
     reply.map(3);
     reply.bulk(b"flags");
     let variable_flag = command.uses.by_args.is_some().then_some(&"variable_flags");
-    let flags = series.key_use.flags.iter().chain(variable_flag);
-    reply.set(flags.clone().count());
-    flags.for_each(|flag| reply.simple(flag));
+    let flags: Vec<&str> = series.key_use.flags.iter().chain(variable_flag).copied().collect();
+    reply.simple_set(&flags);
     let step = ("keystep", to_i64(command.keys.step));
     if command.keys.last == KeySpec::COUNTED {
         write_search(reply, "begin_search", "index", &[("index", to_i64(series.first) - 1)]);
@@ -221,31 +213,25 @@ fn write_docs(reply: &mut Reply<'_>, command: &Command) {
 
 /// `COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]`
 pub(crate) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
-    let filter = match call.arguments[2..] {
-        [] => None,
+    let mut commands: Vec<&Command> = top_level().collect();
+    match call.arguments[2..] {
+        [] => {}
         [arg, kind, value] if is_keyword(arg, "FILTERBY") => {
-            Some((kind, checked_pattern(value)?.to_ascii_lowercase()))
+            let value = checked_pattern(value)?.to_ascii_lowercase();
+            if is_keyword(kind, "MODULE") {
+                commands.clear();
+            } else if is_keyword(kind, "ACLCAT") {
+                let category = format!("@{}", text(&value));
+                commands.retain(|command| categories(command).contains(&category.as_str()));
+            } else if is_keyword(kind, "PATTERN") {
+                commands.retain(|command| glob::matches(&value, command.name.as_bytes()));
+            } else {
+                return Err(Failure::Syntax);
+            }
         }
         _ => return Err(Failure::Syntax),
-    };
-    let is_selected = |command: &&'static Command| -> Result<bool> {
-        let Some((kind, value)) = &filter else { return Ok(true) };
-        match kind {
-            _ if is_keyword(kind, "MODULE") => Ok(false),
-            _ if is_keyword(kind, "ACLCAT") => {
-                let name = format!("@{}", text(value));
-                Ok(categories(command).contains(&name.as_str()))
-            }
-            _ if is_keyword(kind, "PATTERN") => Ok(glob::matches(value, command.name.as_bytes())),
-            _ => Err(Failure::Syntax),
-        }
-    };
-    let mut names = Vec::new();
-    for command in top_level() {
-        if is_selected(&command)? {
-            names.push(command.name);
-        }
     }
+    let names: Vec<&str> = commands.iter().map(|command| command.name).collect();
     call.reply.bulk_array(&names);
     Ok(())
 }
@@ -265,27 +251,24 @@ pub(crate) fn command_get_keys_and_flags(call: &mut SessionCall<'_, '_>) -> Resu
     for (key, key_use) in command.key_uses(request) {
         call.reply.array(2);
         call.reply.bulk(key);
-        call.reply.set(key_use.flags.len());
-        key_use.flags.iter().for_each(|flag| call.reply.simple(flag));
+        call.reply.simple_set(key_use.flags);
     }
     Ok(())
 }
 
 /// Returns the command of a request and its key arguments.
 fn resolve_keys<'a>(request: &[&'a [u8]]) -> Result<(&'static Command, Vec<&'a [u8]>)> {
-    let found = find(request[0]);
     let subcommand = |container: &'static Command| {
         let name = text(request.get(1)?).to_ascii_lowercase();
         subcommands(container.name).find(|it| it.name.ends_with(&format!("|{name}")))
     };
-    let command = match found {
+    let command = match find(request[0]) {
         Some(container) if matches!(container.run, Run::Container) => subcommand(container),
-        found => found,
+        command => command,
     };
     let command = command.ok_or_else(|| Failure::text("ERR Invalid command specified"))?;
     if !command.accepts_arity(request.len()) {
-        let text = "ERR Invalid number of arguments specified for command";
-        return Err(Failure::text(text));
+        return Err(Failure::text("ERR Invalid number of arguments specified for command"));
     }
     let keys = command.key_args(request);
     if keys.is_empty() {
@@ -300,10 +283,9 @@ pub(crate) fn container_help(call: &mut SessionCall<'_, '_>) -> Result {
     let name = command.name.to_ascii_uppercase();
     let requested = call.arguments[1];
     if !is_keyword(requested, "HELP") {
-        let requested = text(&requested[..requested.len().min(128)]);
-        return Err(Failure::text(format!(
-            "ERR unknown subcommand '{requested}'. Try {name} HELP."
-        )));
+        let requested = text(&requested[..requested.len().min(QUOTED_BYTES_MAX)]);
+        let message = format!("ERR unknown subcommand '{requested}'. Try {name} HELP.");
+        return Err(Failure::text(message));
     }
     let mut lines =
         vec![format!("{name} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:")];

@@ -41,14 +41,11 @@ pub(super) async fn info(call: TaskCall) -> Result {
         && !call.handle.cluster_state().await.is_ok_and(|state| state.local.is_some());
     let data = InfoData { totals, settings, request_stats, is_loading };
     let mut report = String::new();
-    for (name, write) in SECTIONS {
-        if is_requested(name) {
+    for (title, write) in SECTIONS {
+        if is_requested(&title.to_ascii_lowercase()) {
             if !report.is_empty() {
                 report.push_str("\r\n");
             }
-            let mut title = name.to_string();
-            let capitals = if name == "cpu" { 3 } else { 1 };
-            title[..capitals].make_ascii_uppercase();
             let _ = write!(report, "# {title}\r\n");
             write(&mut report, &call, &data);
         }
@@ -75,25 +72,26 @@ impl InfoData {
     }
 }
 
+/// A section's title and its writer. Clients select a section by its title, in any case.
 type Section = (&'static str, fn(&mut String, &TaskCall, &InfoData));
 
 /// Sections that are shown only if requested by name or with `all`.
 const OPTIONAL_SECTIONS: [&str; 2] = ["commandstats", "latencystats"];
 
 const SECTIONS: [Section; 13] = [
-    ("server", info_server),
-    ("clients", info_clients),
-    ("memory", info_memory),
-    ("persistence", info_persistence),
-    ("stats", info_stats),
-    ("turns", info_event_loop),
-    ("replication", info_replication),
-    ("cpu", info_cpu),
-    ("commandstats", |report, _, metrics| write_command_stats(report, &metrics.request_stats)),
-    ("errorstats", info_errors),
-    ("latencystats", |report, _, metrics| write_latency_stats(report, &metrics.request_stats)),
-    ("cluster", info_cluster),
-    ("keyspace", info_keyspace),
+    ("Server", info_server),
+    ("Clients", info_clients),
+    ("Memory", info_memory),
+    ("Persistence", info_persistence),
+    ("Stats", info_stats),
+    ("Turns", info_event_loop),
+    ("Replication", info_replication),
+    ("CPU", info_cpu),
+    ("Commandstats", |report, _, data| write_command_stats(report, &data.request_stats)),
+    ("Errorstats", info_errors),
+    ("Latencystats", |report, _, data| write_latency_stats(report, &data.request_stats)),
+    ("Cluster", info_cluster),
+    ("Keyspace", info_keyspace),
 ];
 
 fn field(report: &mut String, name: &str, value: impl std::fmt::Display) {
@@ -134,7 +132,7 @@ fn info_clients(report: &mut String, _: &TaskCall, data: &InfoData) {
     field(report, "connected_clients", data.totals.all.client_count);
     field(report, "maxclients", data.setting("maxclients"));
     field(report, "blocked_clients", 0);
-    field(report, "tracking_clients", data.totals.all.tracking_counts[0]);
+    field(report, "tracking_clients", data.totals.all.tracking_client_count);
     field(report, "pubsub_clients", data.totals.all.subscriber_count);
 }
 
@@ -247,27 +245,19 @@ fn info_stats(report: &mut String, call: &TaskCall, data: &InfoData) {
     field(report, "evicted_keys", store.evicted_count);
     field(report, "keyspace_hits", store.hit_count);
     field(report, "keyspace_misses", store.miss_count);
-    let kinds = [
-        ("pubsub_channels", TopicKind::Channel),
-        ("pubsub_patterns", TopicKind::Pattern),
-        ("pubsubshard_channels", TopicKind::Shard),
-    ];
-    for (name, kind) in kinds {
-        field(report, name, call.handle.node().pubsub.directory.topic_count(kind));
-    }
+    let directory = &call.handle.node().pubsub.directory;
+    field(report, "pubsub_channels", directory.topic_count(TopicKind::Channel));
+    field(report, "pubsub_patterns", directory.topic_count(TopicKind::Pattern));
+    field(report, "pubsubshard_channels", directory.topic_count(TopicKind::Shard));
     field(report, "gridkv_pubsub_unsent_batches", counters.unsent_messages);
-    field(report, "tracking_total_items", data.totals.all.tracking_counts[1]);
-    field(report, "tracking_total_prefixes", data.totals.all.tracking_counts[2]);
+    field(report, "tracking_total_items", data.totals.all.tracked_read_count);
+    field(report, "tracking_total_prefixes", data.totals.all.tracked_prefix_count);
     field(report, "total_error_replies", counters.errors.total);
     let refusals = &call.handle.node().server().users.acl_log;
-    for (name, reason) in [
-        ("auth", Reason::Login),
-        ("cmd", Reason::Command),
-        ("key", Reason::Key),
-        ("channel", Reason::Channel),
-    ] {
-        field(report, &format!("acl_access_denied_{name}"), refusals.count(reason));
-    }
+    field(report, "acl_access_denied_auth", refusals.count(Reason::Login));
+    field(report, "acl_access_denied_cmd", refusals.count(Reason::Command));
+    field(report, "acl_access_denied_key", refusals.count(Reason::Key));
+    field(report, "acl_access_denied_channel", refusals.count(Reason::Channel));
     field(report, "client_output_buffer_limit_disconnections", counters.output_disconnects);
     field(report, "forwarded_requests", counters.forwarded);
 }

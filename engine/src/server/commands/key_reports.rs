@@ -44,36 +44,21 @@ pub(crate) async fn big_keys(
         *largest = bytes.max(*largest);
     }
     let candidates: Vec<Vec<u8>> = by_key.keys().cloned().collect();
-    let measure = move |host: &mut ServerCore| {
-        let shards = &mut host.state.core.shards;
-        let mut sizes = Vec::new();
-        for bytes in &candidates {
-            let key = Key::new(shards.token_key(), bytes);
-            if shards.owns(key.token) {
-                sizes.push((bytes.clone(), shards.by_token(key.token).record_bytes(key)));
-            }
-        }
-        sizes
-    };
-    let is_replicated = handle.is_replicated();
+    let measure = move |host: &mut ServerCore| record_sizes(host, &candidates);
     let mut deleted = Vec::new();
     for (key, bytes) in handle.on_all_cores(measure).await?.into_iter().flatten() {
-        match bytes {
-            Some(bytes) => drop(by_key.insert(key, usize::try_from(bytes).unwrap_or(usize::MAX))),
-            None if is_replicated => {}
-            None => {
-                by_key.remove(&key);
-                deleted.push(key);
-            }
+        if let Some(bytes) = bytes {
+            by_key.insert(key, usize::try_from(bytes).unwrap_or(usize::MAX));
+        } else if !handle.is_replicated() {
+            // In a cluster, a missing record may be on another node.
+            by_key.remove(&key);
+            deleted.push(key);
         }
     }
     if !deleted.is_empty() {
         let remove_deleted = move |host: &mut ServerCore| {
-            host.state
-                .recorder
-                .requests
-                .hot_keys
-                .remove_large(|key| deleted.iter().any(|it| it == key));
+            let hot_keys = &mut host.state.recorder.requests.hot_keys;
+            hot_keys.remove_large(|key| deleted.iter().any(|it| it == key));
         };
         handle.on_all_cores(remove_deleted).await?;
     }
@@ -81,6 +66,19 @@ pub(crate) async fn big_keys(
     keys.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
     keys.truncate(count);
     Ok(keys)
+}
+
+/// Returns those `keys` that this core owns, each with the size of its record if it has one.
+fn record_sizes(host: &mut ServerCore, keys: &[Vec<u8>]) -> Vec<(Vec<u8>, Option<u64>)> {
+    let shards = &mut host.state.core.shards;
+    let mut sizes = Vec::new();
+    for bytes in keys {
+        let key = Key::new(shards.token_key(), bytes);
+        if shards.owns(key.token) {
+            sizes.push((bytes.clone(), shards.by_token(key.token).record_bytes(key)));
+        }
+    }
+    sizes
 }
 
 fn parse_count(call: &TaskCall) -> Result<usize> {

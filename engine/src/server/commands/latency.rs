@@ -100,12 +100,11 @@ pub(crate) async fn latest(call: TaskCall) -> Result {
 
 /// `LATENCY HISTORY event`
 pub(crate) async fn history(call: TaskCall) -> Result {
-    let spikes = collect_spikes(&call.handle).await?;
-    let event = text(&call.arguments[2]);
-    let found = spikes.0.get(event.as_str());
+    let Spikes(mut events) = collect_spikes(&call.handle).await?;
+    let spikes = events.remove(text(&call.arguments[2]).as_str()).unwrap_or_default();
     call.reply(|reply| {
-        reply.array(found.map_or(0, std::collections::VecDeque::len));
-        for spike in found.into_iter().flatten() {
+        reply.array(spikes.len());
+        for spike in spikes {
             reply.array(2);
             reply.number(spike.second);
             reply.number(spike.elapsed.as_millis());
@@ -123,8 +122,7 @@ pub(crate) async fn reset(call: TaskCall) -> Result {
         let removed = spikes.extract_if(.., |cause, _| is_selected(cause));
         removed.map(|(cause, _)| cause).collect::<Vec<_>>()
     };
-    let mut cleared: Vec<_> =
-        call.handle.on_all_cores(clear_spikes).await?.into_iter().flatten().collect();
+    let mut cleared = call.handle.on_all_cores(clear_spikes).await?.concat();
     cleared.sort_unstable();
     cleared.dedup();
     call.reply(|reply| reply.number(cleared.len()));
@@ -133,24 +131,21 @@ pub(crate) async fn reset(call: TaskCall) -> Result {
 
 /// `LATENCY DOCTOR`
 pub(crate) async fn doctor(call: TaskCall) -> Result {
-    let spikes = collect_spikes(&call.handle).await?;
+    let Spikes(events) = collect_spikes(&call.handle).await?;
     let threshold = |host: &mut ServerCore| host.state.settings.latency_threshold;
     let threshold = call.handle.on_core(call.core, threshold).await?;
-    let mut report = String::new();
     let Some(threshold) = threshold else {
         let off = "Latency monitoring is off. Enable it with CONFIG SET latency-monitor-threshold \
                    MILLISECONDS.\n";
         call.reply(|reply| reply.verbatim(*b"txt", off.as_bytes()));
         return Ok(());
     };
-    for (cause, spikes) in spikes.0 {
+    let mut report = String::new();
+    for (cause, spikes) in events {
         let longest = spikes.iter().map(|it| it.elapsed).max().unwrap_or_default();
-        let _ = writeln!(
-            report,
-            "{cause}: {} latency spikes above {threshold:?}, the longest {longest:.0?}. {}",
-            spikes.len(),
-            advice(cause)
-        );
+        let summary = format!("{} latency spikes above {threshold:?}", spikes.len());
+        let _ =
+            writeln!(report, "{cause}: {summary}, the longest {longest:.0?}. {}", advice(cause));
     }
     if report.is_empty() {
         let _ = writeln!(report, "No latency spike above {threshold:?} was observed.");
@@ -239,9 +234,8 @@ pub(crate) async fn log_len(call: TaskCall) -> Result {
 /// `SLOWLOG RESET`, `COMMANDLOG RESET type`
 pub(crate) async fn log_reset(call: TaskCall) -> Result {
     let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| parse_log_kind(arg))?;
-    call.handle
-        .on_all_cores(move |host: &mut ServerCore| host.state.recorder.requests.slowlog.clear(kind))
-        .await?;
+    let clear = move |host: &mut ServerCore| host.state.recorder.requests.slowlog.clear(kind);
+    call.handle.on_all_cores(clear).await?;
     call.reply_ok();
     Ok(())
 }

@@ -147,18 +147,19 @@ pub(super) async fn bitop(call: TaskCall) -> Result {
 /// `MSETEX` in a cluster: any existence condition is checked for all keys before the first is
 /// written.
 pub(super) async fn msetex(call: TaskCall) -> Result {
-    let mut found = Vec::new();
+    let mut records = Vec::new();
     let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
     let command = resolve(args[0], || None).expect("the command is in the table");
     let mut keys = BTreeSet::new();
     for key in command.key_args(&args).into_iter().filter(|key| keys.insert(*key)) {
         let record = get_any(&call.handle, key).await?;
-        found.push(KeyRecord { token: call.handle.token_of(key), key: key.to_vec(), record });
+        records.push(KeyRecord { token: call.handle.token_of(key), key: key.to_vec(), record });
     }
-    let token = found.first().map_or(Token::MIN, |found| found.token);
+    // The command runs on copies of the records, so any shard will do.
+    let token = records.first().map_or(Token::MIN, |record| record.token);
     let mut transaction = Transaction::single(command, &args);
     transaction.protocol = call.protocol;
-    let run = move |shards: &mut Shards| transaction.run_on_copies(shards.by_token(token), found);
+    let run = move |shards: &mut Shards| transaction.run_on_copies(shards.by_token(token), records);
     let (reply, written) =
         call.handle.on_shards(call.handle.node().layout.core_of(token), run).await??;
     for KeyWrite { key, value, expires_at, .. } in written {
@@ -230,16 +231,14 @@ async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
     if handle.is_replicated() {
         return Ok([handle.get(a).await?, handle.get(b).await?].map(Option::unwrap_or_default));
     }
-    let mget = Transaction::single(
-        resolve(b"mget", || None).expect("MGET is a command"),
-        &[b"mget", a, b],
-    );
+    let command = resolve(b"mget", || None).expect("MGET is a command");
+    let mget = Transaction::single(command, &[b"mget", a, b]);
     let reply =
         handle.transact(call.core, |core, on_end| core.begin_with_callback(mget, on_end)).await?;
     let Ok(Some((Value::Array(mut values), _))) = parse_reply(&reply) else {
         return Err(Failure::text("ERR the values are too long to compare"));
     };
-    Ok([0, 1].map(|at| match &mut values[at] {
+    Ok(std::array::from_fn(|index| match &mut values[index] {
         Value::Bulk(value) => std::mem::take(value),
         _ => Vec::new(),
     }))

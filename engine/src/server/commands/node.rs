@@ -1,7 +1,6 @@
 //! Commands on the node as a whole: `CONFIG`, `CLIENT LIST`, `CLIENT KILL`, `SHUTDOWN` and `DEBUG`.
 
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gridkv_core::commands::failure::Failure;
@@ -16,30 +15,31 @@ use crate::config::{ClientAddress, Config};
 use crate::server::driver::ServerCore;
 use crate::server::session::{Client, Session};
 
+const DEBUG_SLEEP_MAX: Duration = Duration::from_secs(3_600);
+
 /// Returns the options that have a Redis name, with their values in Redis's format.
 pub(super) fn redis_settings(
     settings: &Config,
     listen: Option<SocketAddr>,
 ) -> Vec<(&'static str, String)> {
     let socket = settings.listen.iter().find_map(ClientAddress::path);
-    let threshold = settings
-        .slowlog_threshold
-        .map_or_else(|| "-1".to_owned(), |threshold| threshold.as_micros().to_string());
+    let threshold = to_redis_limit(settings.slowlog_threshold.map(|it| it.as_micros()));
     let latency = settings.latency_threshold.unwrap_or_default();
     let sync = match settings.durability {
         Durability::Commit => "always",
         Durability::Interval(_) => "everysec",
         Durability::None => "no",
     };
-    let has_wal = settings.is_on_disk();
+    let yes_no = |is_set: bool| if is_set { "yes" } else { "no" }.to_owned();
+    // Secrets are never shown, even to clients that know them.
+    let masked = |secret: &str| if secret.is_empty() { "" } else { "***" }.to_owned();
     let has_changes = settings.change_log.is_some();
-    let is_in_cluster = settings.cluster.address.is_some();
     vec![
         ("appendfsync", sync.to_owned()),
-        ("appendonly", if has_wal { "yes" } else { "no" }.to_owned()),
+        ("appendonly", yes_no(settings.is_on_disk())),
         ("bind", listen.map_or_else(String::new, |address| address.ip().to_string())),
-        ("cluster-enabled", if is_in_cluster { "yes" } else { "no" }.to_owned()),
-        ("cluster-secret", if settings.cluster.secret.is_empty() { "" } else { "***" }.to_owned()),
+        ("cluster-enabled", yes_no(settings.cluster.address.is_some())),
+        ("cluster-secret", masked(&settings.cluster.secret)),
         ("databases", "1".to_owned()),
         ("dir", settings.data.display().to_string()),
         ("maxclients", settings.max_clients.to_string()),
@@ -48,9 +48,8 @@ pub(super) fn redis_settings(
         ("notify-keyspace-events", if has_changes { "KEg$h" } else { "" }.to_owned()),
         ("port", listen.map_or(0, |address| address.port()).to_string()),
         ("proto-max-bulk-len", settings.max_value.to_string()),
-        ("protected-mode", if settings.is_protected { "yes" } else { "no" }.to_owned()),
-        // The password is never shown, even to clients that know it.
-        ("requirepass", if settings.password.is_empty() { "" } else { "***" }.to_owned()),
+        ("protected-mode", yes_no(settings.is_protected)),
+        ("requirepass", masked(&settings.password)),
         ("save", String::new()),
         ("commandlog-execution-slower-than", threshold.clone()),
         ("commandlog-large-reply-max-len", settings.slowlog_len.to_string()),
@@ -122,9 +121,9 @@ fn to_gridkv_setting(name: &str, value: &str) -> Option<(&'static str, String)> 
     })
 }
 
-/// Formats an optional size as Redis does, with -1 for off.
-fn to_redis_limit(bytes: Option<usize>) -> String {
-    bytes.map_or_else(|| "-1".to_owned(), |bytes| bytes.to_string())
+/// Formats an optional limit as Redis does, with -1 for off.
+fn to_redis_limit(limit: Option<impl ToString>) -> String {
+    limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string())
 }
 
 /// Converts a Redis size, where a negative value means off, to GridKV's syntax.
@@ -175,7 +174,6 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
 }
 
 /// `CONFIG REWRITE`
-#[expect(clippy::unused_async, reason = "task handlers are async")]
 pub(super) async fn config_rewrite(call: TaskCall) -> Result {
     let node = call.handle.node();
     let no_file = || Failure::text("ERR The server is running without a config file");
@@ -230,9 +228,8 @@ pub(super) async fn client_list(call: TaskCall) -> Result {
 
 /// Parses a Redis client type. Only `normal` and `pubsub` clients exist here.
 fn parse_client_type(arg: &[u8]) -> Result<&'static str> {
-    let known = ["normal", "pubsub", "master", "replica", "slave"]
-        .into_iter()
-        .find(|it| is_keyword(arg, it));
+    let types = ["normal", "pubsub", "master", "replica", "slave"];
+    let known = types.into_iter().find(|it| is_keyword(arg, it));
     known.ok_or_else(|| Failure::text(format!("ERR Unknown client type '{}'", text(arg))))
 }
 
@@ -334,7 +331,6 @@ fn kill_on_core(host: &mut ServerCore, filter: &KillFilter, caller: u64) -> usiz
 }
 
 /// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE]`: requests a graceful shutdown, like SIGTERM.
-#[expect(clippy::unused_async, reason = "task handlers are async")]
 pub(super) async fn shutdown(call: TaskCall) -> Result {
     let has_flag = |name: &str| call.arguments[1..].iter().any(|arg| is_keyword(arg, name));
     if has_flag("SAVE") && has_flag("NOSAVE") {
@@ -348,7 +344,7 @@ pub(super) async fn shutdown(call: TaskCall) -> Result {
             return Err(Failure::Syntax);
         }
     }
-    call.handle.node().shutdown_requested.store(true, Ordering::Release);
+    call.handle.node().request_shutdown();
     // As in Redis, the connection is closed without a reply.
     Ok(())
 }
@@ -377,7 +373,7 @@ pub(super) async fn debug_sleep(call: TaskCall) -> Result {
     let seconds = text(&call.arguments[2]).parse::<f64>().ok();
     let duration = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());
     let duration = duration.ok_or(Failure::NotAFloat)?;
-    crate::runtime::executor::sleep(duration.min(Duration::from_secs(3_600))).await;
+    crate::runtime::executor::sleep(duration.min(DEBUG_SLEEP_MAX)).await;
     call.reply_ok();
     Ok(())
 }

@@ -19,7 +19,6 @@ impl From<SnapshotError> for Failure {
 }
 
 /// `BGSAVE [SCHEDULE]`: starts a snapshot named after the current time.
-#[expect(clippy::unused_async, reason = "task handlers are async")]
 pub(super) async fn background_save(call: TaskCall) -> Result {
     match &call.arguments[1..] {
         [] => {}
@@ -42,7 +41,6 @@ pub(super) async fn save(call: TaskCall) -> Result {
 
 /// `LASTSAVE`: returns the time at which the last successful snapshot was requested, or the node's
 /// start time if there is none.
-#[expect(clippy::unused_async, reason = "task handlers are async")]
 pub(super) async fn last_save(call: TaskCall) -> Result {
     let saved_at = call.handle.node().snapshots.metrics().saved_at;
     call.reply(|reply| reply.number(saved_at.as_millis() / 1_000));

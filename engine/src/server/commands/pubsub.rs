@@ -12,6 +12,7 @@ use gridkv_core::pubsub::tracking::{Mode, Options};
 use gridkv_core::shard::KEY_BYTES_MAX;
 
 use super::reply::ReplyExt as _;
+use super::session::parse_on_off;
 use super::{Result, SessionCall, TaskCall};
 use crate::server::driver::ServerCore;
 use crate::server::feed::invalidations::PREFIX_COUNT_MAX;
@@ -19,13 +20,10 @@ use crate::server::feed::invalidations::PREFIX_COUNT_MAX;
 /// Maximum number of steps for matching all channels against a pattern, about 50 ms.
 const LIST_STEPS_MAX: u64 = 50_000_000;
 
-/// Returns the topic kind of a `PUBSUB` subcommand. Those for shard channels start with `S`.
+/// Returns the topic kind of a `PUBSUB` subcommand.
 fn topic_kind(call: &SessionCall<'_, '_>) -> TopicKind {
-    if call.arguments[1][0].eq_ignore_ascii_case(&b's') {
-        TopicKind::Shard
-    } else {
-        TopicKind::Channel
-    }
+    let is_sharded = call.arguments[1].to_ascii_uppercase().starts_with(b"SHARD");
+    if is_sharded { TopicKind::Shard } else { TopicKind::Channel }
 }
 
 /// `PUBSUB CHANNELS [pattern]`, `PUBSUB SHARDCHANNELS [pattern]`
@@ -50,10 +48,8 @@ pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
             None => names = None,
         }
     });
-    let names = names.ok_or_else(|| {
-        Failure::text("ERR matching the channels against this pattern takes too long")
-    })?;
-    call.reply.bulk_array(&names);
+    let message = "ERR matching the channels against this pattern takes too long";
+    call.reply.bulk_array(&names.ok_or_else(|| Failure::text(message))?);
     Ok(())
 }
 
@@ -80,10 +76,11 @@ pub(super) async fn tracking(call: TaskCall) -> Result {
     if let Some(id) = redirect.map(i64::cast_unsigned) {
         let find = move |host: &mut ServerCore| host.server.register_redirect(&mut host.state, id);
         let core = call.handle.on_all_cores(find).await?.into_iter().position(|is_found| is_found);
-        let core = core.ok_or_else(|| {
-            Failure::text("ERR The client ID you want redirect to does not exist")
-        })?;
-        options.iter_mut().for_each(|it| it.redirect = Some(ClientRef { id, core }));
+        let message = "ERR The client ID you want redirect to does not exist";
+        let core = core.ok_or_else(|| Failure::text(message))?;
+        if let Some(options) = &mut options {
+            options.redirect = Some(ClientRef { id, core });
+        }
     }
     let connection = call.reply_slot.connection.into();
     let track =
@@ -96,30 +93,31 @@ pub(super) async fn tracking(call: TaskCall) -> Result {
 /// Parses `CLIENT TRACKING`. Returns the options, or `None` for `OFF`, and the client ID of
 /// `REDIRECT`.
 fn parse_tracking(args: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
-    const FLAGS: [&str; 4] = ["BCAST", "OPTIN", "OPTOUT", "NOLOOP"];
-    let mut flags = [false; FLAGS.len()];
+    let (mut is_broadcast, mut opts_in, mut opts_out) = (false, false, false);
+    let mut skips_own_writes = false;
     let mut prefixes = Vec::new();
     let mut redirect = None;
     let mut rest = args[1..].iter();
     while let Some(arg) = rest.next() {
-        if let Some(index) = FLAGS.iter().position(|flag| is_keyword(arg, flag)) {
-            flags[index] = true;
-        } else if is_keyword(arg, "PREFIX") {
-            prefixes.push(&rest.next().ok_or(Failure::Syntax)?[..]);
-        } else if !is_keyword(arg, "REDIRECT") {
-            return Err(Failure::Syntax);
-        } else if redirect.replace(integer(rest.next().ok_or(Failure::Syntax)?)?).is_some() {
-            return Err(Failure::text("ERR A client can only redirect to a single other client"));
+        let mut value = || rest.next().ok_or(Failure::Syntax);
+        match arg {
+            _ if is_keyword(arg, "BCAST") => is_broadcast = true,
+            _ if is_keyword(arg, "OPTIN") => opts_in = true,
+            _ if is_keyword(arg, "OPTOUT") => opts_out = true,
+            _ if is_keyword(arg, "NOLOOP") => skips_own_writes = true,
+            _ if is_keyword(arg, "PREFIX") => prefixes.push(value()?.as_slice()),
+            _ if is_keyword(arg, "REDIRECT") => {
+                if redirect.replace(integer(value()?)?).is_some() {
+                    let message = "ERR A client can only redirect to a single other client";
+                    return Err(Failure::text(message));
+                }
+            }
+            _ => return Err(Failure::Syntax),
         }
     }
-    if !is_keyword(&args[0], "ON") {
-        return if is_keyword(&args[0], "OFF") {
-            Ok((None, redirect))
-        } else {
-            Err(Failure::Syntax)
-        };
+    if !parse_on_off(&args[0])? {
+        return Ok((None, redirect));
     }
-    let [is_broadcast, opts_in, opts_out, skips_own_writes] = flags;
     let mode = match (is_broadcast, opts_in, opts_out) {
         (false, ..) if !prefixes.is_empty() => {
             Err("ERR PREFIX option requires BCAST mode to be enabled")
@@ -132,7 +130,9 @@ fn parse_tracking(args: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
         _ => Ok(Mode::Reads),
     };
     let mode = mode.map_err(Failure::text)?;
-    prefixes.extend((is_broadcast && prefixes.is_empty()).then_some(&b""[..]));
+    if is_broadcast && prefixes.is_empty() {
+        prefixes.push(b"");
+    }
     let prefixes = checked_prefixes(&prefixes)?;
     Ok((Some(Options { mode, prefixes, skips_own_writes, redirect: None }), redirect))
 }
@@ -145,12 +145,13 @@ fn checked_prefixes(prefixes: &[&[u8]]) -> Result<BTreeSet<Vec<u8>>> {
         );
         return Err(Failure::text(text));
     }
-    let mut sorted: Vec<(&[u8], usize)> = prefixes.iter().copied().zip(0..).collect();
-    sorted.sort_unstable();
-    if let Some(pair) = sorted.windows(2).find(|pair| pair[1].0.starts_with(pair[0].0)) {
+    // In sorted order, a prefix is directly followed by one that extends it, if there is any.
+    let mut order: Vec<usize> = (0..prefixes.len()).collect();
+    order.sort_by_key(|index| prefixes[*index]);
+    let overlaps = |pair: &&[usize]| prefixes[pair[1]].starts_with(prefixes[pair[0]]);
+    if let Some(&[a, b]) = order.windows(2).find(overlaps) {
         // Name the two in the order in which the client sent them.
-        let [first, second] =
-            [pair[0].1.min(pair[1].1), pair[0].1.max(pair[1].1)].map(|at| text(prefixes[at]));
+        let (first, second) = (text(prefixes[a.min(b)]), text(prefixes[a.max(b)]));
         return Err(Failure::text(format!(
             "ERR Prefix '{first}' overlaps with another provided prefix '{second}'. Prefixes for a \
              single client must not overlap."
@@ -167,11 +168,11 @@ pub(super) fn caching(call: &mut SessionCall<'_, '_>) -> Result {
              or OPTOUT mode enabled",
         ));
     };
-    let choices = [("YES", Mode::OptIn, "OPTIN"), ("NO", Mode::OptOut, "OPTOUT")];
-    let (arg, mode, name) = choices
-        .into_iter()
-        .find(|it| is_keyword(call.arguments[2], it.0))
-        .ok_or(Failure::Syntax)?;
+    let (arg, mode, name) = match call.arguments[2] {
+        arg if is_keyword(arg, "YES") => ("YES", Mode::OptIn, "OPTIN"),
+        arg if is_keyword(arg, "NO") => ("NO", Mode::OptOut, "OPTOUT"),
+        _ => return Err(Failure::Syntax),
+    };
     if tracking.mode != mode {
         let text = format!(
             "ERR CLIENT CACHING {arg} is only valid when tracking is enabled in {name} mode."

@@ -1,4 +1,6 @@
-//! Reads of one key of any type, for commands that run as tasks.
+//! Reads of keys of any type, for commands that run as tasks.
+
+use std::task::Poll;
 
 use gridkv_cluster::ValueType;
 use gridkv_core::error::Error;
@@ -20,4 +22,21 @@ pub(super) async fn type_of(handle: &Handle, key: &[u8]) -> Result<Option<ValueT
         Ok(shard.peek(shard.key(key))?.map(|record| record.value_type))
     };
     handle.on_owner(Access::Read, key.to_vec(), inspect).await
+}
+
+/// Runs the futures concurrently and returns their results in order.
+pub(super) async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
+    let mut futures: Vec<_> = futures.into_iter().map(|it| (Box::pin(it), None)).collect();
+    std::future::poll_fn(|context| {
+        let mut progress = Poll::Ready(());
+        for (future, result) in futures.iter_mut().filter(|(_, result)| result.is_none()) {
+            match future.as_mut().poll(context) {
+                Poll::Ready(output) => *result = Some(output),
+                Poll::Pending => progress = Poll::Pending,
+            }
+        }
+        progress
+    })
+    .await;
+    futures.into_iter().map(|(_, result)| result.expect("every future has completed")).collect()
 }

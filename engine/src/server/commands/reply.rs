@@ -6,6 +6,7 @@ pub(super) trait ReplyExt {
     /// Writes an integer, or `i64::MAX` if it does not fit.
     fn number(&mut self, value: impl TryInto<i64>);
     fn bulk_array(&mut self, items: &[impl AsRef<[u8]>]);
+    fn simple_set(&mut self, items: &[&str]);
     /// Writes one key and value of a map.
     fn bulk_entry(&mut self, key: &str, value: &str);
     fn number_entry(&mut self, key: &str, value: impl TryInto<i64>);
@@ -19,6 +20,11 @@ impl ReplyExt for Reply<'_> {
     fn bulk_array(&mut self, items: &[impl AsRef<[u8]>]) {
         self.array(items.len());
         items.iter().for_each(|item| self.bulk(item.as_ref()));
+    }
+
+    fn simple_set(&mut self, items: &[&str]) {
+        self.set(items.len());
+        items.iter().for_each(|item| self.simple(item));
     }
 
     fn bulk_entry(&mut self, key: &str, value: &str) {

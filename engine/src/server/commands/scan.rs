@@ -12,10 +12,9 @@ use gridkv_core::scan::STEP_SLOTS;
 use gridkv_core::scan::command::{ScanCommand, StepRequest};
 use gridkv_core::shards::Shards;
 
-use super::reads::type_of;
+use super::reads::{join_all, type_of};
 use super::reply::ReplyExt as _;
 use super::scope::scope_leaders;
-use super::sync::join_all;
 use super::{Result, TaskCall};
 use crate::api::handle::Handle;
 use crate::api::scan::step_local;
@@ -57,12 +56,12 @@ async fn filter_by_type(
     keys: Vec<Vec<u8>>,
     value_type: Option<ValueType>,
 ) -> Result<Vec<Vec<u8>>, Error> {
-    const READ_COUNT: usize = 32;
+    const READ_CONCURRENCY: usize = 32;
     if value_type.is_none() {
         return Ok(keys);
     }
     let mut matching = Vec::new();
-    for keys in keys.chunks(READ_COUNT) {
+    for keys in keys.chunks(READ_CONCURRENCY) {
         let types = join_all(keys.iter().map(|key| type_of(handle, key)).collect()).await;
         for (key, found) in keys.iter().zip(types) {
             matching.extend((found? == value_type).then(|| key.clone()));

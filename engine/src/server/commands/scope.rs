@@ -1,4 +1,5 @@
-//! The scope of `SCAN`, `KEYS` and `DBSIZE` in a cluster.
+//! The client state that tasks share with their session: its [`Liveness`], and the scope of `SCAN`,
+//! `KEYS` and `DBSIZE` in a cluster.
 //!
 //! A client that talks to a single node expects all keys from it, and gets them. A cluster-aware
 //! client queries every master and combines the results, so each master must report only the slots

@@ -1,4 +1,5 @@
-//! SCRIPT LOAD, SCRIPT EXISTS and SCRIPT FLUSH.
+//! The `SCRIPT` subcommands, and the rejection of a multi-key `EVAL` in a cluster. Scripts run in
+//! [`gridkv_core::scripts`].
 
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::scripts::cache::digest;
@@ -6,7 +7,6 @@ use gridkv_core::scripts::cache::digest;
 use super::{Result, SessionCall, TaskCall};
 
 /// Rejects a multi-key `EVAL` in a cluster, where the keys cannot be modified atomically.
-#[expect(clippy::unused_async, reason = "task handlers are async")]
 pub(super) async fn eval_in_cluster(_: TaskCall) -> Result {
     Err(Failure::text("ERR in a cluster a script may use only one key"))
 }
@@ -31,7 +31,7 @@ pub(super) fn exists(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `SCRIPT FLUSH [ASYNC | SYNC]`
+/// `SCRIPT FLUSH [ASYNC | SYNC]`. The mode is ignored: the flush always completes before the reply.
 pub(super) fn flush(call: &mut SessionCall<'_, '_>) -> Result {
     call.state.shared.scripts.clear();
     call.reply.ok();

@@ -86,15 +86,13 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
 /// `AUTH [username] password`
 pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[1..] {
-        [password] => {
-            if call.state.shared.users.allows_anonymous() {
-                return Err(Failure::text(
-                    "ERR AUTH <password> called without any password configured for the default \
-                     user. Are you sure your configuration is correct?",
-                ));
-            }
-            authenticate(call.client, call.state, b"default", password)?;
+        [_] if call.state.shared.users.allows_anonymous() => {
+            return Err(Failure::text(
+                "ERR AUTH <password> called without any password configured for the default \
+                 user. Are you sure your configuration is correct?",
+            ));
         }
+        [password] => authenticate(call.client, call.state, DEFAULT_USER.as_bytes(), password)?,
         [user, password] => authenticate(call.client, call.state, user, password)?,
         _ => return Err(Failure::Syntax),
     }
@@ -123,15 +121,11 @@ pub(super) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
     let mut credentials = None;
     let mut name = None;
     if let Some(version) = call.arguments.get(1) {
-        protocol = match integer(version) {
-            Ok(2) => Protocol::Resp2,
-            Ok(3) => Protocol::Resp3,
-            Ok(_) => return Err(Failure::text("NOPROTO unsupported protocol version")),
-            Err(_) => {
-                return Err(Failure::text(
-                    "ERR Protocol version is not an integer or out of range",
-                ));
-            }
+        let message = "ERR Protocol version is not an integer or out of range";
+        protocol = match integer(version).map_err(|_| Failure::text(message))? {
+            2 => Protocol::Resp2,
+            3 => Protocol::Resp3,
+            _ => return Err(Failure::text("NOPROTO unsupported protocol version")),
         };
         let mut rest = call.arguments[2..].iter();
         while let Some(arg) = rest.next() {
@@ -186,6 +180,7 @@ pub(super) fn client_id(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `CLIENT INFO`
 pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
+    // A handler has no access to its session, so the memory use is reported as 0.
     let line = describe_client(call.client, call.state, 0, 0);
     call.reply.verbatim(*b"txt", line.as_bytes());
     Ok(())
@@ -275,15 +270,14 @@ pub(super) fn set_client_info(call: &mut SessionCall<'_, '_>) -> Result {
     } else if is_keyword(attribute, "LIB-VER") {
         (&mut call.client.library_version, "lib-ver")
     } else {
-        let text = format!("ERR Unrecognized option '{}'", text(attribute));
-        return Err(Failure::text(text));
+        return Err(Failure::text(format!("ERR Unrecognized option '{}'", text(attribute))));
     };
     *target = checked_name(value, name)?;
     call.reply.ok();
     Ok(())
 }
 
-fn parse_on_off(arg: &[u8]) -> Result<bool> {
+pub(super) fn parse_on_off(arg: &[u8]) -> Result<bool> {
     match arg {
         _ if is_keyword(arg, "ON") => Ok(true),
         _ if is_keyword(arg, "OFF") => Ok(false),

@@ -9,7 +9,6 @@
 //! the file, because this node cannot be the master of a Redis replica; the connection is closed. A
 //! client that reads slowly applies backpressure to the scan.
 
-use std::task::Poll;
 use std::time::Duration;
 
 use gridkv_cluster::Token;
@@ -21,7 +20,7 @@ use gridkv_core::scan::Cursor;
 use gridkv_core::shard::{Key, Versioned};
 use gridkv_core::shards::{Shards, try_map_all};
 
-use super::reads::get_any;
+use super::reads::{get_any, join_all};
 use super::{Result, SessionCall, TaskCall};
 use crate::api::handle::Handle;
 use crate::runtime::clock::wall_time;
@@ -48,10 +47,9 @@ pub(super) async fn sync(call: TaskCall) -> Result {
         let page = call.handle.scan(from, "").await?;
         let mut keys = page.keys;
         while !keys.is_empty() {
-            let found = read_batch(&call.handle, &mut keys).await?;
-            for (key, record) in &found {
+            for (key, record) in read_batch(&call.handle, &mut keys).await? {
                 if let Some(record) = record {
-                    writer.entry(&mut out, key, record, wall_time());
+                    writer.entry(&mut out, &key, &record, wall_time());
                 }
             }
             send_chunk(&call, std::mem::take(&mut out)).await?;
@@ -67,7 +65,7 @@ pub(super) async fn sync(call: TaskCall) -> Result {
     Ok(())
 }
 
-/// Removes some keys from the end of `keys` and reads them.
+/// Removes at least one key from the end of `keys`, which must not be empty, and reads them.
 async fn read_batch(
     handle: &Handle,
     keys: &mut Vec<Vec<u8>>,
@@ -85,8 +83,9 @@ async fn read_batch(
     let mut local_keys = keys.split_off(keys.len() - count);
     // Read at least one key, and as many as fit in one iteration. Disk reads are issued together.
     let read = move |shards: &mut Shards| {
-        let (effort, rest) = (shards.budget().clone(), local_keys.iter().enumerate());
-        let within_budget = rest.take_while(|(at, _)| *at == 0 || !effort.is_spent());
+        let budget = shards.budget().clone();
+        let numbered = local_keys.iter().enumerate();
+        let within_budget = numbered.take_while(|(index, _)| *index == 0 || !budget.is_spent());
         let records = try_map_all(within_budget, |(_, key)| {
             let key = Key::new(shards.token_key(), key);
             Ok(shards.by_token(key.token).peek(key)?.map(Versioned::from))
@@ -96,25 +95,6 @@ async fn read_batch(
     let (mut local_keys, records) = handle.run_retryable(core, read).await?;
     keys.extend(local_keys.split_off(records.len()));
     Ok(local_keys.into_iter().zip(records).collect())
-}
-
-/// Runs the futures concurrently and returns their results in order.
-pub(super) async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
-    let mut futures: Vec<_> = futures.into_iter().map(|it| (Box::pin(it), None)).collect();
-    std::future::poll_fn(|context| {
-        let mut all_ready = true;
-        for (future, result) in &mut futures {
-            if result.is_none()
-                && let Poll::Ready(output) = future.as_mut().poll(context)
-            {
-                *result = Some(output);
-            }
-            all_ready &= result.is_some();
-        }
-        if all_ready { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-    futures.into_iter().map(|(_, result)| result.expect("every future has completed")).collect()
 }
 
 /// Sends a chunk of the reply and waits until the client has read most of the earlier data.
@@ -128,6 +108,7 @@ async fn send_chunk(call: &TaskCall, mut chunk: Vec<u8>) -> Result {
             Some(unread_bytes) if unread_bytes < UNREAD_BYTES_MAX => return Ok(()),
             Some(_) => sleep(POLL_INTERVAL).await,
         }
+        // An empty chunk only polls the number of unread bytes.
         chunk = Vec::new();
     }
 }

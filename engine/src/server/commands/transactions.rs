@@ -76,9 +76,9 @@ pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
     if call.client.multi.is_some() {
         return Err(Failure::text("ERR MULTI calls can not be nested"));
     }
-    let share = call.state.accounts_for(&call.client.user).charge();
+    let memory = call.state.accounts_for(&call.client.user).charge();
     let multi =
-        Multi { transaction: Transaction::multi(), is_aborted: false, memory: share, key_count: 0 };
+        Multi { transaction: Transaction::multi(), is_aborted: false, memory, key_count: 0 };
     call.client.multi = Some(Box::new(multi));
     call.reply.ok();
     Ok(())
@@ -158,10 +158,13 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Erro
 
 /// Returns true if the command may be queued in a transaction.
 pub(crate) fn may_be_queued(command: &Command) -> bool {
-    !matches!(command.name, "shutdown" | "save" | "sync" | "gridkv|snapshot")
-        && !matches!(command.run, Run::Subscribe(_) | Run::Unsubscribe(_) | Run::WithLevel | Run::Once)
+    match (command.name, &command.run) {
+        ("shutdown" | "save" | "sync" | "gridkv|snapshot", _) => false,
         // A transaction has one user, one protocol and one reply.
-        && !matches!(command.name, "auth" | "hello" | "client|reply")
+        ("auth" | "hello" | "client|reply", _) => false,
+        (_, Run::Subscribe(_) | Run::Unsubscribe(_) | Run::WithLevel | Run::Once) => false,
+        _ => true,
+    }
 }
 
 /// Returns true if the command runs immediately, instead of being queued, between `MULTI` and

@@ -132,9 +132,8 @@ impl Server {
             merge_options(previous, &mut options)?;
         }
         if options.prefixes.len() > PREFIX_COUNT_MAX {
-            return Err(Failure::text(format!(
-                "ERR a client can track at most {PREFIX_COUNT_MAX} prefixes"
-            )));
+            let message = format!("ERR a client can track at most {PREFIX_COUNT_MAX} prefixes");
+            return Err(Failure::text(message));
         }
         let mut share = state.accounts_for(&client.user).charge();
         let bytes = options.prefixes.iter().map(|it| 2 * (it.len() + ENTRY_BYTES)).sum();
@@ -183,6 +182,7 @@ impl Server {
             let keys = readable.as_deref().or(keys);
             let bytes =
                 keys.unwrap_or_default().iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum();
+            // Over the budget, `None` invalidates all keys instead of listing them.
             let keys = keys.filter(|_| bytes <= budget);
             budget = budget.saturating_sub(bytes);
             match options.redirect {
@@ -217,7 +217,9 @@ impl Server {
                 let Some((options, id)) = state.feed.trackers.get(client) else { return };
                 let Some(to) = options.redirect else { return };
                 let Some(session) = serving_session(&mut self.sessions, *id) else { return };
-                session.client.tracking.iter_mut().for_each(|it| it.is_redirect_broken = true);
+                if let Some(tracking) = &mut session.client.tracking {
+                    tracking.is_redirect_broken = true;
+                }
                 if session.client.protocol == Protocol::Resp3 {
                     let mut reply = Reply::new(session.push_buffer(), Protocol::Resp3);
                     reply.push(2);

@@ -50,10 +50,8 @@ impl OutputQueues<'_> {
 impl Connections<ConnectionId> for OutputQueues<'_> {
     fn output_state(&mut self, id: ConnectionId) -> Option<OutputState> {
         let session = serving_session(&mut self.server.sessions, id)?;
-        Some(OutputState {
-            protocol: session.client.protocol,
-            backlog_bytes: session.queued_bytes(),
-        })
+        let backlog_bytes = session.queued_bytes();
+        Some(OutputState { protocol: session.client.protocol, backlog_bytes })
     }
 
     fn may_read(&mut self, id: ConnectionId, key: &[u8]) -> bool {
@@ -76,7 +74,10 @@ impl Connections<ConnectionId> for OutputQueues<'_> {
             return session.fail_connection(&Failure::text(error));
         }
         let client = &session.client.address;
-        tracing::warn!(%client, "a subscriber's backlog exceeds output_limit or waiting_limit; disconnecting");
+        tracing::warn!(
+            %client,
+            "a subscriber's backlog exceeds output_limit or waiting_limit; disconnecting"
+        );
         session.abort(now);
         self.counters.output_disconnects += 1;
         self.server.ring.close(id);

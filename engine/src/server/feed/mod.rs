@@ -62,7 +62,8 @@ impl Feed {
         kind: TopicKind,
         name: &[u8],
     ) -> Result<(), Failure> {
-        let (owner, now) = (state.accounts_for(&client.user), state.instant());
+        let accounts = state.accounts_for(&client.user);
+        let now = state.instant();
         let feed = &mut state.feed;
         if may_match_events(kind, name) && feed.changes.is_none() {
             match Changes::on_core(&state.base.node, state.base.id) {
@@ -73,7 +74,7 @@ impl Feed {
             }
         }
         let user = (!client.user.is_unrestricted()).then_some(&client.user.name[..]);
-        let subscriber = SubscribingClient { client: client.id, connection, user, accounts: owner };
+        let subscriber = SubscribingClient { client: client.id, connection, user, accounts };
         let result = feed.fanout.subscriptions.subscribe(now, &subscriber, kind, name);
         feed.drop_unused_stream();
         result
@@ -104,11 +105,9 @@ impl Feed {
     /// Returns true if the client's user has permission for all of its subscriptions.
     pub(crate) fn permits_subscriptions(&self, client: &Client) -> bool {
         let Client { id, user, .. } = client;
+        let subscriptions = &self.fanout.subscriptions;
         user.has_all_permissions()
-            || self
-                .fanout
-                .subscriptions
-                .all_allowed(*id, |kind, name| user.may_subscribe(kind, name))
+            || subscriptions.all_allowed(*id, |kind, name| user.may_subscribe(kind, name))
     }
 }
 
@@ -117,9 +116,8 @@ fn serving_session(
     sessions: &mut [Option<Box<Session>>],
     id: ConnectionId,
 ) -> Option<&mut Session> {
-    sessions[id.slot()]
-        .as_deref_mut()
-        .filter(|it| it.connection == id && it.phase == Phase::Serving)
+    let session = sessions[id.slot()].as_deref_mut()?;
+    (session.connection == id && session.phase == Phase::Serving).then_some(session)
 }
 
 /// The connections that received pushes in this iteration, without duplicates.

@@ -1,17 +1,19 @@
 //! The state of a client.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use gridkv_cluster::quorum::Level;
 use gridkv_core::account::ClientAccounts;
-use gridkv_core::acl::User;
+use gridkv_core::acl::{DEFAULT_USER, User};
 use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
 use crate::server::commands::scope::{Liveness, ScopeCell, TaskClient};
 use crate::server::commands::transactions::{Multi, Watches};
 use crate::server::feed::invalidations::Tracking;
+use crate::server::state::ServerState;
 
 /// The `CLIENT REPLY` mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,6 +66,42 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// Creates the state of a new connection, as the default user.
+    pub(crate) fn new(
+        state: &ServerState,
+        remote: ClientAddress,
+        local: Option<ClientAddress>,
+    ) -> Self {
+        Self {
+            id: state.shared.next_client_id.fetch_add(1, Ordering::Relaxed),
+            address: remote,
+            local_address: local,
+            name: Vec::new(),
+            library_name: Vec::new(),
+            library_version: Vec::new(),
+            protocol: Protocol::Resp2,
+            is_authenticated: state.shared.users.allows_anonymous(),
+            user: state.shared.users.get(DEFAULT_USER).unwrap_or_default(),
+            users_version: state.shared.users.version(),
+            certificate_user: None,
+            wrong_password_count: 0,
+            reply_mode: ReplyMode::On,
+            no_evict: false,
+            no_touch: false,
+            connected_at: state.now,
+            active_at: state.now,
+            last_command: "NULL",
+            wants_close: false,
+            consistency: Level::Quorum,
+            scope: ScopeCell::default(),
+            subscription_counts: [0; 3],
+            tracking: None,
+            multi: None,
+            watches: Watches::default(),
+            liveness: Liveness::default(),
+        }
+    }
+
     /// Returns the ID of the client that receives its invalidations: 0 for itself, or -1 if
     /// tracking is off.
     pub(crate) fn redirect_id(&self) -> i64 {

@@ -52,13 +52,6 @@ const BATCH_COUNT: usize = 32;
 const STEP_KEYS_MAX: usize = 256;
 const STEP_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum number of arguments of a command without keys, which runs in one step.
-const ARGUMENT_COUNT_MAX: usize = 10_000;
-/// The limit for a command that writes atomically. `MSET`, `MGET` and `DEL` run key by key.
-const ATOMIC_ARGUMENT_COUNT_MAX: usize = 32_768;
-/// The limit for a command on the fields of one hash. A field costs much less than a key.
-const HASH_ARGUMENT_COUNT_MAX: usize = 262_144;
-
 /// Initial and maximum number of replies from other cores that one connection may wait for.
 const WINDOW_INITIAL: usize = 16;
 const WINDOW_MAX: usize = 1_024;
@@ -91,6 +84,21 @@ impl RequestBatch {
         };
         Self { requests: std::iter::repeat_with(parsed).take(BATCH_COUNT).collect() }
     }
+}
+
+/// The reason why parsing a batch stopped.
+enum ParseEnd {
+    /// The batch is full, or its last request must run before the next one is parsed.
+    BatchFull,
+    Incomplete,
+    Failed(Failure),
+}
+
+/// A batch stopped before its end. The offset is that of the request at which to resume.
+enum EarlyStop {
+    /// The state of the session determines whether it can continue.
+    Recheck(usize),
+    Pause(usize, Pause),
 }
 
 /// The lifecycle state of a session.
@@ -224,10 +232,8 @@ impl Session {
                 // The last one may be declined and rerun, and no push may precede its reply.
                 if replay.offset < replay.bytes.len() || self.barrier.is_some() {
                     self.replay = Some(replay);
-                    return (
-                        consumed,
-                        if self.barrier.is_some() { Pause::AwaitsReplies } else { pause },
-                    );
+                    let pause = if self.barrier.is_some() { Pause::AwaitsReplies } else { pause };
+                    return (consumed, pause);
                 }
                 self.end_request();
             }
@@ -273,17 +279,17 @@ impl Session {
             }
             let mut batch = std::mem::take(&mut state.batch);
             let (count, parsed_to, stop) = self.parse(state, input, consumed, &mut batch);
-            let served = self.execute(state, input, &mut batch.requests[..count]);
+            let early_stop = self.execute(state, input, &mut batch.requests[..count]);
             state.batch = batch;
             self.flush_reads(state);
-            if let Some((served_to, pause)) = served {
+            if let Some(early_stop) = early_stop {
                 // Only part of the batch has run. The rest is parsed again when it can proceed.
                 self.parser = Parser::new();
-                consumed = served_to;
-                match pause {
-                    Some(pause) => return (consumed, pause),
-                    None => continue,
+                match early_stop {
+                    EarlyStop::Pause(offset, pause) => return (offset, pause),
+                    EarlyStop::Recheck(offset) => consumed = offset,
                 }
+                continue;
             }
             consumed = parsed_to;
             match stop {
@@ -355,20 +361,15 @@ impl Session {
                     let arguments = &parsed.arguments;
                     let subcommand = || (arguments.len() > 1).then(|| arguments.get(1, request));
                     parsed.command = resolve(arguments.get(0, request), subcommand);
-                    match parsed.command {
-                        Some(command) if !command.is_barrier() => {
-                            let argument_count = parsed.arguments.len();
-                            if !command.accepts_arity(argument_count) {
-                                continue;
-                            }
-                            let key = parsed.arguments.get(command.keys.first, request);
-                            parsed.token = token_key.token(key);
-                            tokens.push(parsed.token);
-                            if argument_count > STEP_KEYS_MAX {
-                                break ParseEnd::BatchFull;
-                            }
+                    let Some(command) = parsed.command.filter(|it| !it.is_barrier()) else {
+                        break ParseEnd::BatchFull;
+                    };
+                    if command.accepts_arity(arguments.len()) {
+                        parsed.token = token_key.token(arguments.get(command.keys.first, request));
+                        tokens.push(parsed.token);
+                        if arguments.len() > STEP_KEYS_MAX {
+                            break ParseEnd::BatchFull;
                         }
-                        _ => break ParseEnd::BatchFull,
                     }
                 }
                 Ok(Step::Empty { consumed: len }) => consumed += len,
@@ -403,23 +404,20 @@ impl Session {
             return None;
         }
         let command = resolve(name, || None)?;
-        let is_key =
-            command.key_indexes(usize::MAX / 2).take_while(|it| *it <= index).any(|it| it == index);
-        is_key.then(|| {
-            Failure::text(format!(
-                "ERR key of {len} bytes is longer than the {KEY_BYTES_MAX} allowed"
-            ))
-        })
+        // Assume more arguments than any request has, so that every key position is listed.
+        let mut key_indexes = command.key_indexes(usize::MAX / 2).take_while(|it| *it <= index);
+        let message =
+            || format!("ERR key of {len} bytes is longer than the {KEY_BYTES_MAX} allowed");
+        key_indexes.any(|it| it == index).then(|| Failure::text(message()))
     }
 
-    /// Executes requests. Returns `None` if all were started. Otherwise returns the offset of the
-    /// first that was not, and the reason to pause unless it is one of this connection's replies.
+    /// Executes requests. Returns `None` if all were started, or if the session is closing.
     fn execute(
         &mut self,
         state: &mut ServerState,
         input: &[u8],
         requests: &mut [ParsedRequest],
-    ) -> Option<(usize, Option<Pause>)> {
+    ) -> Option<EarlyStop> {
         for parsed in requests {
             if self.phase != Phase::Serving {
                 return None;
@@ -427,24 +425,14 @@ impl Session {
             let joins_reads =
                 self.join_or_flush_reads(state, parsed.command, parsed.arguments.len());
             if self.pause_reason(state).is_some() {
-                return Some((parsed.start, None));
+                return Some(EarlyStop::Recheck(parsed.start));
             }
-            if state.core.budget().is_spent() {
-                return Some((parsed.start, Some(Pause::Yield)));
-            }
-            if let Some(command) = parsed.command
-                && let Some(pause) = state.admission_pause(command, parsed.token)
-            {
-                return Some((parsed.start, Some(pause)));
-            }
-            if state.routing.router.is_congested()
-                && parsed.command.is_some_and(|it| self.is_throttled(state, it))
-            {
-                return Some((parsed.start, Some(Pause::Blocked)));
+            if let Some(pause) = self.backpressure(state, parsed) {
+                return Some(EarlyStop::Pause(parsed.start, pause));
             }
             self.awaits_all = !joins_reads && self.must_await_all(state, parsed);
             if self.awaits_all {
-                return Some((parsed.start, None));
+                return Some(EarlyStop::Recheck(parsed.start));
             }
             let request = &input[parsed.start..parsed.end];
             let arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
@@ -464,24 +452,35 @@ impl Session {
             state.recorder.requests.end(request.len(), reply_bytes, has_failed);
             let sizes = RequestSizes { request_bytes: request.len(), reply_bytes };
             state.log_if_large(sizes, &arguments, &self.client);
-            if let Some(key) = arguments.get(command.keys.first).filter(|_| command.keys.first > 0)
+            if command.keys.first > 0
+                && let Some(key) = arguments.get(command.keys.first)
             {
-                state.recorder.requests.hot_keys.record(
-                    parsed.token,
-                    key,
-                    reply_bytes.max(request.len()),
-                );
+                let bytes = reply_bytes.max(request.len());
+                state.recorder.requests.hot_keys.record(parsed.token, key, bytes);
             }
             if let Some(incremental) = &mut self.incremental {
                 // The request stays at the front of the input until it is complete.
                 drop(arguments);
                 incremental.request = std::mem::take(&mut parsed.arguments);
                 incremental.len = parsed.end - parsed.start;
-                return Some((parsed.start, None));
+                return Some(EarlyStop::Recheck(parsed.start));
             }
             self.end_request();
         }
         None
+    }
+
+    /// Returns the reason why the core cannot take this request now.
+    #[inline]
+    fn backpressure(&self, state: &ServerState, parsed: &ParsedRequest) -> Option<Pause> {
+        if state.core.budget().is_spent() {
+            return Some(Pause::Yield);
+        }
+        let command = parsed.command?;
+        state.admission_pause(command, parsed.token).or_else(|| {
+            let is_congested = state.routing.router.is_congested();
+            (is_congested && self.is_throttled(state, command)).then_some(Pause::Blocked)
+        })
     }
 
     /// Checks a request's preconditions and permissions, and starts it if they are met.
@@ -534,6 +533,7 @@ impl Session {
             self.deferred_pushes.release(&mut self.replies);
         }
         if let Some(tracking) = &mut self.client.tracking {
+            // `CLIENT CACHING` applies to the next request, or to all requests of a transaction.
             tracking.has_caching_override &=
                 self.client.multi.is_some() || self.client.last_command == "client|caching";
         }
@@ -663,17 +663,8 @@ impl Session {
     /// Returns the memory held for the client, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let replay_bytes = self.replay.as_ref().map_or(0, |replay| replay.bytes.len());
-        let session_bytes = size_of::<Self>()
-            + self.input.capacity()
-            + self.deferred_pushes.private_bytes()
-            + replay_bytes;
-        session_bytes + self.replies.memory_bytes() + self.sending_bytes
+        let output_bytes =
+            self.replies.memory_bytes() + self.deferred_pushes.private_bytes() + self.sending_bytes;
+        size_of::<Self>() + self.input.capacity() + replay_bytes + output_bytes
     }
-}
-
-/// The reason why parsing a batch stopped.
-enum ParseEnd {
-    BatchFull,
-    Incomplete,
-    Failed(Failure),
 }

@@ -37,6 +37,7 @@ impl Session {
             }
             Transaction::single(inner, request)
         };
+        // `parse_once` has checked that there is exactly one key.
         let key = inner.key_args(request)[0];
         let encoded = encode(&transaction, key, &self.client.user, Some((args[2], sequence)));
         self.run_key_transaction(state, &encoded.iter().map(Vec::as_slice).collect::<Args<'_>>());
@@ -81,9 +82,7 @@ impl Session {
             return assert_eq!(self.defer_barrier(state, args), reply_slot);
         };
         if result == ReplyPart::Reply {
-            let reply_len = state.publish_attached(&mut self.publisher, &out[reply_start..]).len();
-            out.truncate(reply_start + reply_len);
-            state.counters.errors.count_reply(&out[reply_start..]);
+            return self.complete_atomic(state, reply_start, hold);
         }
         self.complete_local(state, reply_start, result, hold);
     }

@@ -15,7 +15,6 @@ use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::Reply;
 
 use super::{Phase, Session};
-use crate::runtime::routing::PubSub;
 use crate::server::driver::ServerCore;
 use crate::server::feed::Feed;
 use crate::server::state::ServerState;
@@ -54,7 +53,8 @@ impl Session {
         });
         // In a cluster, an empty deferred reply holds back the confirmations until the other nodes
         // know of the subscriptions.
-        if state.node.pubsub.has_unconfirmed() {
+        let directory = &state.node.pubsub.directory;
+        if directory.confirmed_version() < directory.interest_version() {
             let reply_slot = self.defer_reply(state, Gather::One, 1, args);
             state.when_confirmed(Box::new(move |host: &mut ServerCore| {
                 host.server.deliver_chunks(&mut host.state, reply_slot, Vec::new());
@@ -136,9 +136,9 @@ impl Session {
     /// Like [`Session::push_buffer`], for a frame that is queued by reference.
     pub(crate) fn push_shared(&mut self, frame: &SharedFrame) {
         if self.is_within_reply() {
-            self.deferred_pushes.share(frame)
+            self.deferred_pushes.share(frame);
         } else {
-            self.replies.share(frame)
+            self.replies.share(frame);
         }
     }
 
@@ -213,19 +213,9 @@ impl Session {
         // Completing a transaction may run the writes of other clients, which must not be
         // attributed to this one.
         let is_direct_write = matches!(command.run, Run::Key(_) | Run::PerKey(_) | Run::Once);
-        state.core.shards.changed_keys().set_noloop_client(if is_direct_write {
-            header.noloop_client
-        } else {
-            0
-        });
+        let writer = if is_direct_write { header.noloop_client } else { 0 };
+        state.core.shards.changed_keys().set_noloop_client(writer);
         self.admit(state, header, command, args, request_bytes);
         state.core.shards.changed_keys().set_noloop_client(0);
-    }
-}
-
-impl PubSub {
-    /// Returns true if other nodes may not know of a subscription yet.
-    pub(crate) fn has_unconfirmed(&self) -> bool {
-        self.directory.confirmed_version() < self.directory.interest_version()
     }
 }

@@ -14,8 +14,9 @@ use gridkv_core::resp::Parser;
 use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::Completed;
 
+use super::admission::ATOMIC_ARGUMENT_COUNT_MAX;
 use super::transaction::Replay;
-use super::{ATOMIC_ARGUMENT_COUNT_MAX, ReplyMode, Session};
+use super::{ReplyMode, Session};
 use crate::server::state::ServerState;
 
 /// Maximum total size of the values in one isolated read.
@@ -92,14 +93,14 @@ impl Session {
                 return false;
             }
             Some(Completed { hold, .. }) => {
-                self.complete_local(state, reply_start, ReplyPart::Reply, hold)
+                self.complete_local(state, reply_start, ReplyPart::Reply, hold);
             }
             None => {
                 let mut reads = Box::new(Transaction::single(command, args));
                 reads.protocol = protocol;
                 reads.fallback_bytes = Some(bytes_max);
-                self.reads =
-                    ReadBatch::Pending(reads, self.defer_reply(state, Gather::One, 1, &args[1..]));
+                let reply_slot = self.defer_reply(state, Gather::One, 1, &args[1..]);
+                self.reads = ReadBatch::Pending(reads, reply_slot);
                 if self.is_replaying {
                     self.flush_reads(state);
                 }
@@ -127,6 +128,7 @@ impl Session {
         sequence: u64,
         reads: &Transaction,
     ) {
+        // Complete the reserved slot with no bytes. The replayed requests reserve their own.
         self.deliver_chunks(sequence, Vec::new());
         if reads.request_count() == 1 {
             self.reads = ReadBatch::Declined;

@@ -83,18 +83,12 @@ impl Session {
         match command.run {
             Run::Key(_) => self.run_key(state, header, args),
             Run::PerKey(each) => self.run_each(state, command, each, args),
-            Run::Container | Run::Session | Run::Task => {
-                self.run_handler(state, command, args);
-            }
+            Run::Container | Run::Session | Run::Task => self.run_handler(state, command, args),
             Run::Exec => self.exec(state),
             Run::WithLevel => self.run_with(state, args),
             Run::Once => self.run_once(state, args),
-            Run::Subscribe(kind) => {
-                self.subscribe(state, command, kind, args);
-            }
-            Run::Unsubscribe(kind) => {
-                self.unsubscribe(state, command, kind, args);
-            }
+            Run::Subscribe(kind) => self.subscribe(state, command, kind, args),
+            Run::Unsubscribe(kind) => self.unsubscribe(state, command, kind, args),
             Run::Publish(kind) => self.publish(state, kind, args),
             Run::EvalSha => unreachable!("a digest is replaced by its script before it runs"),
             Run::MultiKey(_) => self.run_atomic(state, command, args),
@@ -131,6 +125,7 @@ impl Session {
 
     #[inline]
     pub(super) const fn header(&self, command: &'static Command, token: Token) -> RequestHeader {
+        // Client IDs start at 1, so 0 matches no client.
         let writer = match &self.client.tracking {
             Some(tracking) if tracking.skips_own_writes => self.client.id,
             _ => 0,
@@ -286,9 +281,8 @@ impl Session {
         each: KeyOp,
         args: &[&[u8]],
     ) {
-        if reads::is_isolated(state, command, args.len())
-            && self.read_isolated(state, command, args)
-        {
+        let is_isolated = reads::is_isolated(state, command, args.len());
+        if is_isolated && self.read_isolated(state, command, args) {
             return;
         }
         let key_count = command.key_indexes(args.len()).count();

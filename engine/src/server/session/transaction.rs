@@ -16,8 +16,7 @@ use gridkv_core::reply_to::ReplyPart;
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Reply, encode_command};
 use gridkv_core::transaction::{Args, Transaction};
-use gridkv_core::wait::Completed;
-use smallvec::SmallVec;
+use gridkv_core::wait::{Completed, DurablePoint};
 
 use super::Session;
 use crate::server::commands::parse_level;
@@ -170,10 +169,8 @@ impl Session {
     /// Rejects the queued requests for which the client's user has since lost permission.
     fn recheck_permissions(&self, state: &ServerState, transaction: &mut Transaction) {
         for index in 0..transaction.request_count() {
-            let result = self
-                .client
-                .user
-                .check(transaction.original_command(index), &transaction.args(index));
+            let command = transaction.original_command(index);
+            let result = self.client.user.check(command, &transaction.args(index));
             let Err(denied) = result else { continue };
             let mut error = Vec::new();
             Reply::new(&mut error, self.client.protocol).error(denied.failure_at_exec());
@@ -195,26 +192,34 @@ impl Session {
         let (permissions, protocol) = (self.permissions(), self.client.protocol);
         let request =
             AtomicRequest { command, args, protocol, permissions: permissions.as_deref() };
-        state
-            .core
-            .shards
-            .changed_keys()
-            .set_noloop_client(self.header(command, Token::MIN).noloop_client);
+        let writer = self.header(command, Token::MIN).noloop_client;
+        state.core.shards.changed_keys().set_noloop_client(writer);
         let out = self.replies.buffer();
         let reply_start = out.len();
         let done = state.core.try_run_atomic(request, out);
         state.core.shards.changed_keys().set_noloop_client(0);
         if let Some(Completed { hold, .. }) = done {
-            let reply_len = state.publish_attached(&mut self.publisher, &out[reply_start..]).len();
-            out.truncate(reply_start + reply_len);
-            state.counters.errors.count_reply(&out[reply_start..]);
-            return self.complete_local(state, reply_start, ReplyPart::Reply, hold);
+            return self.complete_atomic(state, reply_start, hold);
         }
         let mut transaction = Transaction::single(command, args);
         transaction.permissions = permissions;
         transaction.protocol = protocol;
         let reply_slot = self.defer_barrier(state, &[]);
         state.core.begin(transaction, reply_slot);
+    }
+
+    /// Like [`Session::complete_local`], for a reply that may have published messages attached.
+    pub(super) fn complete_atomic(
+        &mut self,
+        state: &mut ServerState,
+        start: usize,
+        hold: Option<DurablePoint>,
+    ) {
+        let out = self.replies.buffer();
+        let reply_len = state.publish_attached(&mut self.publisher, &out[start..]).len();
+        out.truncate(start + reply_len);
+        state.counters.errors.count_reply(&out[start..]);
+        self.complete_local(state, start, ReplyPart::Reply, hold);
     }
 
     /// Returns the permissions that apply to the client's scripts, or `None` if they are
@@ -250,10 +255,8 @@ impl Session {
         let (mut deadline, mut is_over_budget) = (None, false);
         for index in 0..transaction.request_count() {
             let command = transaction.command(index);
-            if command.keys.first > 0
-                || command.runs_in_transaction()
-                || transaction.reply(index).is_some()
-            {
+            let is_keyless = command.keys.first == 0 && !command.runs_in_transaction();
+            if !is_keyless || transaction.reply(index).is_some() {
                 continue;
             }
             let reply_start = self.replies.buffer().len();
@@ -311,7 +314,7 @@ impl Session {
     ) {
         self.run_keyless(state, &mut transaction);
         let args = encode(&transaction, key, &self.client.user, None);
-        let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+        let args: Args<'_> = args.iter().map(Vec::as_slice).collect();
         let command = resolve(b"gridkv", || Some(b"block")).expect("the command is in the table");
         let token = state.core.shards.token_key().token(key);
         self.run(state, self.header(command, token), &args);

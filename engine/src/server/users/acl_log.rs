@@ -1,7 +1,7 @@
 //! Records denied requests and failed authentications: the most recent entries, counters, and
 //! rate-limited logging.
 //!
-//! The first refusal for a given user and reason is logged immediately. Further ones within a
+//! The first denial for a given user and reason is logged immediately. Further ones within a
 //! second are counted and then logged as one line, so that a client cannot flood the log.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -21,7 +21,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// a mistyped password.
 const UNKNOWN_USER: &str = "(unknown)";
 
-/// An entry of `ACL LOG`. Repeated refusals are counted in the existing entry.
+/// An entry of `ACL LOG`. Repeated denials are counted in the existing entry.
 #[derive(Clone, Debug)]
 pub(crate) struct AclLogEntry {
     pub(crate) id: u64,
@@ -35,7 +35,7 @@ pub(crate) struct AclLogEntry {
     pub(crate) updated_at_ms: u64,
 }
 
-/// The refusals for one user and reason since they were last logged.
+/// The denials for one user and reason since they were last logged.
 #[derive(Debug)]
 struct Throttle {
     logged_at: Instant,
@@ -47,7 +47,7 @@ struct Throttle {
 struct State {
     entries: VecDeque<AclLogEntry>,
     next_id: u64,
-    /// Keyed by user and reason. An entry is removed after a second without a refusal.
+    /// Keyed by user and reason. An entry is removed after a second without a denial.
     throttles: BTreeMap<(String, Reason), Throttle>,
 }
 
@@ -63,7 +63,7 @@ impl AclLog {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records and counts a refusal. `user` is `None` if the user does not exist.
+    /// Records and counts a denial. `user` is `None` if the user does not exist.
     pub(crate) fn record(
         &self,
         denied: Denial,
@@ -79,7 +79,7 @@ impl AclLog {
         state.add_entry(denied, context, user, client);
     }
 
-    /// Logs the suppressed refusals whose interval has elapsed. Called on every tick.
+    /// Logs the suppressed denials whose interval has elapsed. Called on every tick.
     pub(crate) fn tick(&self, now: Instant) {
         let mut state = self.state();
         state.throttles.retain(|(user, reason), throttle| {
@@ -96,12 +96,12 @@ impl AclLog {
         });
     }
 
-    /// Returns the number of refusals for `reason` since the node started.
+    /// Returns the number of denials for `reason` since the node started.
     pub(crate) fn count(&self, reason: Reason) -> u64 {
         self.counts[reason as usize].load(Ordering::Relaxed)
     }
 
-    /// Returns the most recent refusals, newest first.
+    /// Returns the most recent denials, newest first.
     pub(crate) fn recent(&self, count: usize) -> Vec<AclLogEntry> {
         self.state().entries.iter().take(count).cloned().collect()
     }
@@ -112,7 +112,7 @@ impl AclLog {
 }
 
 impl State {
-    /// Logs a refusal, or only counts it if one for this user and reason was logged recently.
+    /// Logs a denial, or only counts it if one for this user and reason was logged recently.
     fn log(&mut self, denied: &Denial, user: &str, client: &str, now: Instant) {
         let (reason, object) = (denied.reason, &denied.object);
         if let Some(throttle) = self.throttles.get_mut(&(user.to_owned(), reason)) {
@@ -125,12 +125,11 @@ impl State {
         tracing::warn!(user, reason = reason.name(), object, client, "refused");
     }
 
-    /// Adds a refusal to `ACL LOG`, merging it with an identical entry.
+    /// Adds a denial to `ACL LOG`, merging it with an identical entry.
     fn add_entry(&mut self, denied: Denial, context: &'static str, user: &str, client: String) {
         let now = crate::runtime::clock::wall_time().as_millis();
-        let is_same = |it: &AclLogEntry| {
-            it.denied == denied && it.context == context && it.user.as_str() == user
-        };
+        let is_same =
+            |it: &AclLogEntry| it.denied == denied && it.context == context && it.user == user;
         if let Some(index) = self.entries.iter().position(is_same) {
             let old = self.entries.remove(index).expect("the entry is in the log");
             let entry = AclLogEntry { count: old.count + 1, updated_at_ms: now, client, ..old };
@@ -153,8 +152,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use gridkv_core::acl::denied::OBJECT_BYTES_MAX;
+
+    use super::*;
 
     #[test]
     fn refusals_are_counted_and_bounded() {

@@ -1,5 +1,4 @@
-//! Users and their permissions for commands and keys, following the Redis ACL rules as far as they
-//! apply to strings.
+//! Users and their permissions for commands, keys and channels, following the Redis ACL rules.
 //!
 //! A connection holds the user that it authenticated as. A user with all permissions adds no
 //! overhead, because its commands are not checked. When any user changes, each connection looks up

@@ -114,6 +114,7 @@ impl HotKeys {
             self.skip -= 1;
             return false;
         }
+        // The mean of this range is `SAMPLED_ONE_IN - 1`.
         self.skip = self.random.u32(0..SAMPLED_ONE_IN * 2 - 1);
         true
     }
@@ -125,12 +126,12 @@ impl HotKeys {
     /// Returns the hottest keys in descending order.
     pub(crate) fn hot(&self, now: Instant) -> Vec<HotKey> {
         let elapsed = now.saturating_duration_since(self.windows.previous_start);
+        // The lower bound avoids dividing by almost zero just after startup.
         let seconds = elapsed.as_secs_f64().max(0.1);
         let mut hot: Vec<HotKey> = Vec::new();
         let tracked = self.windows.current.keys.iter().chain(&self.windows.previous.keys);
-        for KeyCount { key, count, error, .. } in
-            tracked.filter(|it| it.count - it.error >= SAMPLES_MIN)
-        {
+        let frequent = tracked.filter(|it| it.count - it.error >= SAMPLES_MIN);
+        for KeyCount { key, count, error, .. } in frequent {
             let per_second = f64::from(count - error) * f64::from(SAMPLED_ONE_IN) / seconds;
             match hot.iter_mut().find(|it| it.key == *key) {
                 Some(tracked) => tracked.per_second += per_second,
@@ -157,9 +158,8 @@ impl HotKeys {
         }
         self.large.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
         self.large.truncate(LARGE_COUNT);
-        if let [.., (_, smallest)] = self.large[..]
-            && self.large.len() == LARGE_COUNT
-        {
+        // Once the list is full, a key must displace its last entry.
+        if let Some((_, smallest)) = self.large.get(LARGE_COUNT - 1) {
             self.large_min = smallest + 1;
         }
     }

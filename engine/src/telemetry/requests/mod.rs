@@ -141,10 +141,8 @@ impl RequestStats {
     pub(crate) fn add(&mut self, other: &Self) {
         self.commands.resize(all().len(), None);
         for (ours, theirs) in self.commands.iter_mut().zip(&other.commands) {
-            match (ours.as_deref_mut(), theirs) {
-                (Some(ours), Some(theirs)) => ours.add(theirs),
-                (None, Some(theirs)) => *ours = Some(theirs.clone()),
-                (_, None) => {}
+            if let Some(theirs) = theirs {
+                ours.get_or_insert_with(|| Box::new(CommandLatency::new())).add(theirs);
             }
         }
         self.requests.add(&other.requests);
@@ -159,16 +157,15 @@ impl RequestStats {
 
     /// Returns the totals for read commands, write commands and all others.
     pub(crate) fn families(&self) -> [(&'static str, CommandLatency); 3] {
-        let mut families = ["read", "write", "other"].map(|name| (name, CommandLatency::new()));
+        let [mut reads, mut writes, mut others] = std::array::from_fn(|_| CommandLatency::new());
         for (command, latency) in self.commands() {
-            let family = match command {
-                _ if command.has(Flag::ReadOnly) => 0,
-                _ if command.has(Flag::Write) => 1,
-                _ => 2,
-            };
-            families[family].1.add(latency);
+            match command {
+                _ if command.has(Flag::ReadOnly) => reads.add(latency),
+                _ if command.has(Flag::Write) => writes.add(latency),
+                _ => others.add(latency),
+            }
         }
-        families
+        [("read", reads), ("write", writes), ("other", others)]
     }
 }
 
@@ -243,7 +240,7 @@ impl Requests {
         HeldRequests { index: self.current.take().map(index_of), at: self.now }
     }
 
-    /// Called when the reply to the current request is deferred. `arguments` are the arguments of the
+    /// Called when the reply to the current request is deferred. `arguments` are those of the
     /// request or of one of its parts.
     pub(crate) fn defer_reply(&mut self, arguments: &[&[u8]]) -> RequestStart {
         let command = self.current.take();
@@ -362,10 +359,8 @@ mod tests {
         requests.begin(command("get"));
         let key = [b'k'; 100];
         let loggable = requests.defer_reply(&[b"GET", &key]).key();
-        assert!(
-            loggable.starts_with(&key[..KEY_PREFIX_BYTES])
-                && loggable.ends_with(b"(68 more bytes)")
-        );
+        assert!(loggable.starts_with(&key[..KEY_PREFIX_BYTES]));
+        assert!(loggable.ends_with(b"(68 more bytes)"));
         requests.begin(command("auth"));
         assert_eq!(requests.defer_reply(&[b"AUTH", b"secret"]).key(), b"");
     }

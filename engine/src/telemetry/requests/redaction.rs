@@ -19,7 +19,8 @@ pub(crate) fn redacted_arguments<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
         return arguments.to_vec();
     }
     let mut indexes = command.name_and_key_positions(arguments);
-    indexes.extend(1..=command.channels(arguments).1.len());
+    let (_, channels) = command.channels(arguments);
+    indexes.extend(1..=channels.len());
     let mut redacted = vec![REDACTED; arguments.len()];
     indexes.into_iter().for_each(|index| redacted[index] = arguments[index]);
     redacted

@@ -68,15 +68,15 @@ impl Slowlog {
         entry_count_max: usize,
         at: WallTime,
         arguments: &[&[u8]],
-        client: (String, Vec<u8>),
+        (client_address, client_name): (String, Vec<u8>),
     ) {
         let mut logged: Vec<Vec<u8>> =
             arguments.iter().take(ARGUMENT_COUNT_MAX).map(|it| truncated(it, it.len())).collect();
         if arguments.len() > ARGUMENT_COUNT_MAX {
+            // The note replaces the last argument that would have fit.
             let omitted = arguments.len() - ARGUMENT_COUNT_MAX + 1;
             logged[ARGUMENT_COUNT_MAX - 1] = format!("... ({omitted} more arguments)").into_bytes();
         }
-        let (client_address, client_name) = client;
         let log = &mut self.0[kind as usize];
         let id = log.next_id;
         log.next_id += 1;

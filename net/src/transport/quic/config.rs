@@ -48,9 +48,7 @@ impl Configs {
         let reset_key = hmac::Key::new(hmac::HMAC_SHA256, reset_key.as_ref());
         let mut endpoint = EndpointConfig::new(Arc::new(reset_key));
         endpoint.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
-        endpoint
-            .max_udp_payload_size(PACKET_BYTES_MAX)
-            .expect("the packet size is above QUIC's minimum");
+        endpoint.max_udp_payload_size(PACKET_BYTES_MAX).expect("the size is above QUIC's minimum");
 
         let transport = Arc::new(transport_config(options.peer_timeout));
         let (server, client) = NodeTls::new(identity.secret(), &identity.public().0).quic_configs();

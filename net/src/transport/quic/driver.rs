@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use gridkv_cluster::identity::is_datagram;
 use quinn_proto::{
-    ClientConfig, ConnectionHandle, DatagramEvent, Dir, Endpoint, Event, Incoming, StreamEvent,
-    StreamId,
+    ClientConfig, Connection, ConnectionHandle, DatagramEvent, Dir, Endpoint, Event, Incoming,
+    StreamEvent, StreamId,
 };
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
@@ -103,6 +103,7 @@ impl Driver {
             udp,
             client,
             endpoint_id: u64::from_le_bytes(random),
+            // Probe at least twice before the peer times out.
             probe_interval: options.keepalive.min(options.peer_timeout / 3),
             handshake_timeout: options.peer_timeout,
             peers: BTreeMap::new(),
@@ -258,18 +259,25 @@ impl Driver {
             return;
         }
         match self.endpoint.accept(incoming, now, &mut self.send_buffer, None) {
-            Ok((handle, connection)) => {
-                let token = self.next_token();
-                let deadline = now + self.handshake_timeout;
-                self.peers.insert(handle, Peer::new(connection, canonical(from), token, deadline));
-                self.due.insert(handle);
-            }
+            Ok((handle, connection)) => self.add_peer(now, handle, connection, canonical(from)),
             Err(error) => {
                 if let Some(transmit) = error.response {
                     self.udp.send(&transmit, &self.send_buffer);
                 }
             }
         }
+    }
+
+    fn add_peer(
+        &mut self,
+        now: Instant,
+        handle: ConnectionHandle,
+        quic: Connection,
+        to: SocketAddr,
+    ) {
+        let peer = Peer::new(quic, to, self.next_token(), now + self.handshake_timeout);
+        self.peers.insert(handle, peer);
+        self.due.insert(handle);
     }
 
     /// Executes the commands of the cores. Returns true if the thread must stop.
@@ -302,9 +310,7 @@ impl Driver {
                 // The server name is a placeholder that is never sent.
                 let connecting = self.endpoint.connect(now, self.client.clone(), to, "node");
                 let (handle, connection) = connecting.map_err(|error| error.to_string())?;
-                let token = self.next_token();
-                let deadline = now + self.handshake_timeout;
-                self.peers.insert(handle, Peer::new(connection, address, token, deadline));
+                self.add_peer(now, handle, connection, address);
                 self.by_address.insert(address, handle);
                 handle
             }
@@ -368,6 +374,11 @@ impl Driver {
 
     fn on_event(&mut self, handle: ConnectionHandle, event: Event) {
         let peer = self.peers.get_mut(&handle).expect("the connection exists");
+        let address = peer.address;
+        // A full inbox counts as a lossy network.
+        let deliver = |bytes| {
+            self.shared.datagrams.try_push((bytes, address), DATAGRAM_COUNT_MAX);
+        };
         match event {
             Event::Connected => {
                 peer.on_connected();
@@ -383,19 +394,15 @@ impl Driver {
                 self.on_connection_lost(handle, &reason.to_string());
             }
             Event::DatagramReceived => {
-                while let Some(bytes) = peer.receive_datagram() {
-                    self.shared.datagrams.try_push((bytes, peer.address), DATAGRAM_COUNT_MAX);
-                }
+                std::iter::from_fn(|| peer.receive_datagram()).for_each(deliver);
             }
             Event::Stream(StreamEvent::Opened { dir: Dir::Uni }) => {
-                for bytes in peer.accept_stream_datagrams() {
-                    self.shared.datagrams.try_push((bytes, peer.address), DATAGRAM_COUNT_MAX);
-                }
+                peer.accept_stream_datagrams().into_iter().for_each(deliver);
             }
             Event::Stream(StreamEvent::Opened { dir: Dir::Bi }) => self.accept_streams(handle),
             Event::Stream(StreamEvent::Readable { id }) if id.dir() == Dir::Uni => {
                 if let Some(bytes) = peer.read_stream_datagram(id) {
-                    self.shared.datagrams.try_push((bytes, peer.address), DATAGRAM_COUNT_MAX);
+                    deliver(bytes);
                 }
             }
             Event::Stream(StreamEvent::Readable { id } | StreamEvent::Writable { id }) => {
@@ -450,7 +457,10 @@ impl Driver {
             let _ = rustix::io::write(&socket, &[CONNECTED]);
         }
         if let Err(error) = registered {
-            tracing::warn!(%error, "cannot set up the socket for a QUIC stream; refusing the stream");
+            tracing::warn!(
+                %error,
+                "cannot set up the socket for a QUIC stream; refusing the stream"
+            );
             refuse_stream(peer, id);
             return false;
         }

@@ -10,7 +10,7 @@
 //! One thread drives the protocol (quinn-proto, a sans-I/O state machine) and bridges each stream
 //! to one end of a Unix socket pair. A core holds the other end and treats it like a TCP socket.
 //!
-//! - **Identity:** TLS 1.3 with the nodes' own keys, as in [`crate::tls::Nodes`]. Any key is
+//! - **Identity:** TLS 1.3 with the nodes' own keys, as in [`crate::tls::NodeTls`]. Any key is
 //!   accepted. The name of the socket pair records the proven key, and the nodes verify it inside
 //!   the stream.
 //! - **Backpressure:** a bridge reads from its socket only what QUIC accepts, and from QUIC only
@@ -99,10 +99,8 @@ pub(super) fn open(options: &Options) -> io::Result<Endpoint> {
     let thread = std::thread::Builder::new().name("gridkv-quic".to_owned());
     let thread = Some(thread.spawn(move || driver.run())?);
     let quic = Arc::new(Quic { shared, thread });
-    Ok(Endpoint {
-        streams: Arc::clone(&quic) as Arc<dyn Streams>,
-        datagrams: Box::new(QuicDatagrams(quic)),
-    })
+    let datagrams = Box::new(QuicDatagrams(Arc::clone(&quic)));
+    Ok(Endpoint { streams: quic, datagrams })
 }
 
 /// Creates a connected pair of Unix sockets: one for the node, and one for the thread.

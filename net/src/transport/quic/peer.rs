@@ -167,27 +167,28 @@ impl Peer {
     pub(super) fn read_stream_datagram(&mut self, id: StreamId) -> Option<Vec<u8>> {
         let bytes = self.partial_datagrams.get_mut(&id)?;
         let mut stream = self.connection.recv_stream(id);
-        let mut outcome = Err(ReadError::Blocked);
-        if let Ok(mut chunks) = stream.read(true) {
-            outcome = loop {
-                match chunks.next(DATAGRAM_BYTES_MAX) {
-                    Ok(Some(chunk)) => bytes.extend_from_slice(&chunk.bytes),
-                    Ok(None) => break Ok(()),
-                    Err(error) => break Err(error),
-                }
-                if bytes.len() > DATAGRAM_BYTES_MAX {
-                    break Err(ReadError::Reset(ERROR_CODE));
-                }
-            };
-            let _ = chunks.finalize();
+        let mut chunks = stream.read(true).ok()?;
+        let outcome = loop {
+            match chunks.next(DATAGRAM_BYTES_MAX) {
+                Ok(Some(chunk)) => bytes.extend_from_slice(&chunk.bytes),
+                Ok(None) => break Ok(()),
+                Err(error) => break Err(error),
+            }
+            if bytes.len() > DATAGRAM_BYTES_MAX {
+                break Err(ReadError::Reset(ERROR_CODE));
+            }
+        };
+        // The driver transmits in any case.
+        let _ = chunks.finalize();
+        match outcome {
+            Ok(()) => self.partial_datagrams.remove(&id),
+            Err(ReadError::Blocked) => None,
+            Err(ReadError::Reset(_)) => {
+                let _ = stream.stop(ERROR_CODE);
+                self.partial_datagrams.remove(&id);
+                None
+            }
         }
-        if outcome == Err(ReadError::Blocked) {
-            return None;
-        }
-        if outcome.is_err() {
-            let _ = stream.stop(ERROR_CODE);
-        }
-        self.partial_datagrams.remove(&id).filter(|_| outcome.is_ok())
     }
 }
 

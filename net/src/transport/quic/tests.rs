@@ -65,10 +65,7 @@ fn unvalidated_peer_gets_no_state_or_amplification() {
         let from = SocketAddr::from((Ipv4Addr::LOCALHOST, 1_024 + number));
         driver.on_packet(PacketMeta { from, to: None, ecn: None }, BytesMut::from(&packet[..]));
         driver.process_pending();
-        assert!(
-            driver.send_buffer.len() <= 3 * packet.len(),
-            "the amplification limit is exceeded"
-        );
+        assert!(driver.send_buffer.len() <= 3 * packet.len(), "too much amplification");
         assert!(driver.peers.is_empty(), "a peer with an unvalidated address has a connection");
     }
 }

@@ -1,7 +1,7 @@
 //! A disk backed by the files of a real directory, using direct I/O to bypass the page cache.
 //!
-//! Once the directory is open, no call blocks except [`Disk::read_blocking`] and [`Disk::wait`]. Each
-//! operation goes through the [`IoPort`] as a series of submissions.
+//! Once the directory is open, no call blocks except [`Disk::read_blocking`] and [`Disk::wait`].
+//! Each operation goes through the [`IoPort`] as a series of submissions.
 //!
 //! # Invariants
 //!
@@ -31,7 +31,9 @@ use rustix::io::Errno;
 
 use self::creation::{Creation, NewFile, Progress};
 use super::port::{CompletedWork, Inbox, IoPort, Work};
-use super::{BLOCK_BYTES, Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, is_out_of_space};
+use super::{
+    Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, assert_aligned, is_out_of_space,
+};
 
 /// The `statfs` magic numbers of copy-on-write file systems: btrfs, bcachefs and ZFS.
 const COPY_ON_WRITE_FILE_SYSTEMS: [rustix::fs::FsWord; 3] = [0x9123_683e, 0xca45_1a4e, 0x2fc1_2fc1];
@@ -59,10 +61,18 @@ impl OpenFile {
     }
 }
 
+/// An unlinked file that has no other hard link and still occupies space.
+#[derive(Debug)]
+struct RemovedFile {
+    fd: Rc<OwnedFd>,
+    remaining_bytes: u64,
+}
+
 /// The step of an operation that is in flight, which determines how its completion is handled.
 #[derive(Debug)]
 enum PendingOp {
     Read(FileId),
+    /// A write or a sync.
     Write(FileId),
     Create(Box<Creation>),
     Unlink(FileId),
@@ -90,9 +100,8 @@ pub struct DirectDisk {
     files: BTreeMap<FileId, OpenFile>,
     in_flight: BTreeMap<OpId, PendingOp>,
     completed: VecDeque<Completion>,
-    /// Unlinked files that have no other hard link and still occupy space, each with its remaining
-    /// size in bytes.
-    removed: VecDeque<(Rc<OwnedFd>, u64)>,
+    /// [`Disk::release_space`] truncates these in steps, one file at a time.
+    removed: VecDeque<RemovedFile>,
     /// True if the file system is known to allocate new blocks for overwrites (copy-on-write).
     is_copy_on_write: bool,
     /// Descriptors to close once no in-flight operation uses them.
@@ -110,6 +119,8 @@ impl DirectDisk {
         let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
         let fd = rustix::fs::open(directory, flags, Mode::empty());
         let fd = fd.map_err(|error| with_path(error.into(), directory))?;
+        let is_copy_on_write = rustix::fs::fstatfs(&fd)
+            .is_ok_and(|it| COPY_ON_WRITE_FILE_SYSTEMS.contains(&it.f_type));
         let mut disk = Self {
             port,
             inbox: Inbox::default(),
@@ -122,7 +133,7 @@ impl DirectDisk {
             in_flight: BTreeMap::new(),
             completed: VecDeque::new(),
             removed: VecDeque::new(),
-            is_copy_on_write: false,
+            is_copy_on_write,
             pending_close: Vec::new(),
             last_id: 0,
         };
@@ -132,8 +143,6 @@ impl DirectDisk {
                 disk.open_file(file).map_err(|error| with_path(error, &directory.join(&name)))?;
             }
         }
-        disk.is_copy_on_write = rustix::fs::fstatfs(&disk.directory)
-            .is_ok_and(|it| COPY_ON_WRITE_FILE_SYSTEMS.contains(&it.f_type));
         // Make the directory entries that an earlier process created or removed durable.
         rustix::fs::fsync(&disk.directory).map_err(|error| with_path(error.into(), directory))?;
         disk.initial_files = disk.files.iter().map(|(id, file)| (*id, file.bytes)).collect();
@@ -282,8 +291,7 @@ impl DirectDisk {
         let pending = self.in_flight.remove(&id).expect("an operation completes only once");
         match pending {
             PendingOp::Read(file) => {
-                // In the meantime, the file may have been removed and another one created with the
-                // same name.
+                // The file may have been removed since, and another created with the same name.
                 if let Some(entry) = self.files.get_mut(&file)
                     && let Work::Read { fd, .. } = &work
                     && Rc::ptr_eq(fd, &entry.fd)
@@ -295,6 +303,7 @@ impl DirectDisk {
             PendingOp::Write(file) => {
                 let entry = self.files.get_mut(&file).expect("a file outlives its operations");
                 entry.write_count -= 1;
+                // The file is fully allocated, so only copy-on-write can run out of space here.
                 self.is_copy_on_write |= result.as_ref().is_err_and(is_out_of_space);
                 self.complete(id, result, into_buffer(work));
             }
@@ -351,7 +360,7 @@ impl DirectDisk {
         // A file that is still hard-linked from a snapshot must not be truncated.
         let is_unlinked = rustix::fs::fstat(&entry.fd).is_ok_and(|stat| stat.st_nlink == 0);
         if is_unlinked {
-            self.removed.push_back((entry.fd, entry.bytes));
+            self.removed.push_back(RemovedFile { fd: entry.fd, remaining_bytes: entry.bytes });
         } else {
             self.pending_close.push(entry.fd);
         }
@@ -368,7 +377,7 @@ impl DirectDisk {
                 self.submit_step(id, PendingOp::SyncTruncated, work);
             }
             // The kernel is too old to truncate through io_uring, so all space is released at once.
-            _ => self.removed.front_mut().expect("the file is being removed").1 = 0,
+            _ => self.removed.front_mut().expect("the file is being removed").remaining_bytes = 0,
         }
     }
 
@@ -445,19 +454,19 @@ impl Disk for DirectDisk {
 
     fn release_space(&mut self, bytes: u64) -> bool {
         assert!(bytes > 0, "a step must free at least one byte");
-        let Some((fd, remaining_bytes)) = self.removed.front_mut() else { return false };
+        let Some(file) = self.removed.front_mut() else { return false };
         // The file is still used by in-flight reads or by the previous truncation step.
-        if Rc::strong_count(fd) > 1 {
+        if Rc::strong_count(&file.fd) > 1 {
             return true;
         }
-        if *remaining_bytes > bytes {
-            *remaining_bytes -= bytes;
-            let work = Work::Truncate { fd: Rc::clone(fd), bytes: *remaining_bytes };
+        if file.remaining_bytes > bytes {
+            file.remaining_bytes -= bytes;
+            let work = Work::Truncate { fd: Rc::clone(&file.fd), bytes: file.remaining_bytes };
             let id = self.next_id();
             self.submit_step(id, PendingOp::Truncate, work);
             return true;
         }
-        self.pending_close.extend(self.removed.pop_front().map(|(fd, _)| fd));
+        self.pending_close.extend(self.removed.pop_front().map(|file| file.fd));
         self.close_unused_fds();
         !self.removed.is_empty()
     }
@@ -470,16 +479,9 @@ impl Disk for DirectDisk {
 
     fn is_hard_linked(&self, file: FileId) -> bool {
         let open = self.files.get(&file);
-        // If the link count cannot be read, assume that the file is shared so that it is not
-        // overwritten.
+        // If the link count is unknown, assume a link, so that the file is not overwritten.
         open.is_some_and(|open| rustix::fs::fstat(&open.fd).map_or(true, |stat| stat.st_nlink > 1))
     }
-}
-
-fn assert_aligned(offset: u64, buffer: &Buffer) {
-    assert!(offset.is_multiple_of(BLOCK_BYTES as u64));
-    assert!(buffer.len().is_multiple_of(BLOCK_BYTES));
-    assert!(!buffer.is_empty());
 }
 
 fn into_buffer(work: Work) -> Option<Buffer> {
@@ -494,9 +496,9 @@ pub(crate) fn parse_file_name(name: &str) -> Option<FileId> {
     if name == FileId::CHECKPOINT.name() {
         return Some(FileId::CHECKPOINT);
     }
-    let digits = name.strip_suffix(".log")?;
-    let is_number = digits.len() == 10 && digits.bytes().all(|it| it.is_ascii_digit());
-    digits.parse().ok().filter(|_| is_number).map(FileId)
+    let file = FileId(name.strip_suffix(".log")?.parse().ok()?);
+    // Accept only the canonical spelling of the number.
+    (file.name() == name).then_some(file)
 }
 
 fn with_path(error: io::Error, path: &Path) -> io::Error {

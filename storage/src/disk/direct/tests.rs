@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use rustix::event::{EventfdFlags, eventfd};
 
 use super::*;
+use crate::disk::BLOCK_BYTES;
 use crate::disk::contract::{self, FILE, create, read, run, run_ok, wait_all, write};
 
 const METHODS: [SyncMethod; 2] = [SyncMethod::Fdatasync, SyncMethod::Dsync];

@@ -54,6 +54,8 @@ const SECTOR_BYTES: usize = 512;
 
 const PRIVATE_RING_ENTRIES: u32 = 64;
 
+/// A token has the index of its slot in this many low bits, and the slot's generation above them.
+const SLOT_BITS: u32 = u32::BITS;
 /// Limits a slot's generation to 24 bits, so that a token fits in 56 bits.
 const GENERATION_MASK: u32 = (1 << 24) - 1;
 
@@ -124,6 +126,7 @@ impl Job {
                 bytes: buffer[transferred..].as_mut_ptr(),
                 offset: *offset + transferred as u64,
             },
+            // Only a write with `SyncMethod::Fdatasync` has a step after its last byte.
             Work::Write { fd, buffer, .. } if transferred == buffer.len() => {
                 Syscall::Sync { fd: fd.as_raw_fd(), is_data_only: true }
             }
@@ -155,8 +158,7 @@ impl Job {
     ///
     /// # Safety
     ///
-    /// `result` must be the kernel's result for this job's [`Job::next_syscall`], and must be passed only
-    /// once.
+    /// `result` must be the kernel's result for this job's [`Job::next_syscall`], passed only once.
     unsafe fn on_result(&mut self, result: i32) -> Option<io::Result<()>> {
         if let Work::Close { fd } = &mut self.work {
             // The kernel closes the descriptor even on error, unless the close was cancelled before
@@ -173,16 +175,16 @@ impl Job {
         };
         match &mut self.work {
             Work::Read { buffer, .. } => {
-                let end = advance_transfer(&mut self.transferred, count, buffer.len());
-                end.map(|it| it.map_err(|()| io::ErrorKind::UnexpectedEof.into()))
+                let stalled = io::ErrorKind::UnexpectedEof;
+                advance_transfer(&mut self.transferred, count, buffer.len(), stalled)
             }
             // This is the result of the sync that follows the write.
             Work::Write { buffer, .. } if self.transferred == buffer.len() => Some(Ok(())),
             Work::Write { buffer, durable, .. } => {
-                match advance_transfer(&mut self.transferred, count, buffer.len())? {
+                let stalled = io::ErrorKind::WriteZero;
+                match advance_transfer(&mut self.transferred, count, buffer.len(), stalled)? {
                     Ok(()) if *durable == Some(SyncMethod::Fdatasync) => None,
-                    Ok(()) => Some(Ok(())),
-                    Err(()) => Some(Err(io::ErrorKind::WriteZero.into())),
+                    result => Some(result),
                 }
             }
             Work::Open { opened, .. } => {
@@ -200,9 +202,14 @@ impl Job {
     }
 }
 
-/// Records `count` more bytes as transferred. Returns `None` if bytes remain, or an error if the
-/// transfer made no progress.
-fn advance_transfer(transferred: &mut usize, count: usize, len: usize) -> Option<Result<(), ()>> {
+/// Records `count` more of `len` bytes as transferred. Returns `None` if bytes remain, or the error
+/// `stalled` if the transfer made no progress.
+fn advance_transfer(
+    transferred: &mut usize,
+    count: usize,
+    len: usize,
+    stalled: io::ErrorKind,
+) -> Option<io::Result<()>> {
     assert!(*transferred + count <= len, "the kernel transferred more bytes than requested");
     if *transferred + count == len {
         *transferred = len;
@@ -210,7 +217,7 @@ fn advance_transfer(transferred: &mut usize, count: usize, len: usize) -> Option
     }
     let count = count - count % SECTOR_BYTES;
     *transferred += count;
-    if count == 0 { Some(Err(())) } else { None }
+    if count == 0 { Some(Err(stalled.into())) } else { None }
 }
 
 /// A slot of the table. Its generation changes on reuse, so that stale tokens are detected.
@@ -278,7 +285,7 @@ impl JobTable {
             }
             job.is_submitted = true;
             self.in_flight += 1;
-            let token = (u64::from(entry.generation) << 32) | u64::from(slot);
+            let token = (u64::from(entry.generation) << SLOT_BITS) | u64::from(slot);
             return Some((token, job.next_syscall()));
         }
         None
@@ -291,15 +298,14 @@ impl JobTable {
     /// The kernel must have completed the operation of `token` with `result`, and the completion
     /// must be passed only once.
     unsafe fn complete(&mut self, token: u64, result: i32) {
-        let slot = token as u32; // The upper half is the generation.
+        let (generation, slot) = (token >> SLOT_BITS, token as u32);
         let entry = self.slots.get_mut(slot as usize).expect("the token was issued by this table");
-        assert_eq!(u64::from(entry.generation), token >> 32, "an operation completes only once");
+        assert_eq!(u64::from(entry.generation), generation, "an operation completes only once");
         let job = entry.job.as_mut().expect("an operation completes only once");
         assert!(job.is_submitted, "an operation completes only once");
         job.is_submitted = false;
         self.in_flight -= 1;
-        // SAFETY: the caller guarantees that this is the kernel's result for this job, passed only
-        // once.
+        // SAFETY: the caller guarantees that this is the kernel's result for this job, passed once.
         match unsafe { job.on_result(result) } {
             None => self.queue.push_back(slot),
             Some(result) => {
@@ -379,6 +385,7 @@ struct PortState {
     // still in flight.
     ring: RefCell<Option<PrivateRing>>,
     workers: Option<RefCell<Workers>>,
+    /// True if `drive` makes blocking calls: the port has workers, or a ring could not be created.
     is_ringless: Cell<bool>,
     table: RefCell<JobTable>,
 }
@@ -401,7 +408,7 @@ impl IoPort {
         Self::default()
     }
 
-    /// Creates a port that uses worker threads instead of io_uring; see [`IoPort::dispatch_to_workers`].
+    /// Creates a port that uses [worker threads](IoPort::dispatch_to_workers) instead of io_uring.
     /// Each completion is signalled by a write to `eventfd`.
     #[must_use]
     pub fn with_workers(eventfd: OwnedFd) -> Self {

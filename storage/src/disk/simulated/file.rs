@@ -181,6 +181,7 @@ impl File {
             let newest = newest.bytes.clone();
             versions.retain(|it| !it.is_doomed);
             let is_torn = !versions.is_empty() && rng.u8(..4) == 0;
+            // A prefix of the versions reaches the disk. A torn block has parts of the next one.
             let persisted_count = rng.usize(0..=versions.len() - usize::from(is_torn));
             if persisted_count > 0 {
                 self.durable[block.clone()].copy_from_slice(&versions[persisted_count - 1].bytes);
@@ -192,9 +193,11 @@ impl File {
             let sectors = self.durable[block].chunks(SECTOR_BYTES).zip(newest.chunks(SECTOR_BYTES));
             let lost = sectors.filter(|(surviving, written)| surviving != written).count();
             counts.lost_sector_count += lost as u64;
-            counts.torn_block_count += u64::from(is_torn && lost > 0);
-            counts.lost_block_count += u64::from(!is_torn && lost > 0);
-            counts.kept_block_count += u64::from(lost == 0);
+            match lost {
+                0 => counts.kept_block_count += 1,
+                _ if is_torn => counts.torn_block_count += 1,
+                _ => counts.lost_block_count += 1,
+            }
         }
     }
 

@@ -140,7 +140,6 @@ impl fmt::Debug for SimulatedDisk {
 
 impl SimulatedDisk {
     /// Creates an empty disk.
-    #[must_use]
     pub fn new(seed: u64, faults: Faults) -> Self {
         Self::from_image(seed, faults, &Image { files: BTreeMap::new() })
     }
@@ -155,7 +154,6 @@ impl SimulatedDisk {
 
     /// Returns an image of the durable data. Two disks created from one image start in the same
     /// state.
-    #[must_use]
     pub fn snapshot_image(&self) -> Image {
         let state = self.state.borrow();
         let files = state.files.iter().map(|(id, file)| (*id, file.durable().to_vec()));
@@ -168,38 +166,32 @@ impl SimulatedDisk {
     }
 
     /// Returns the current fault settings.
-    #[must_use]
     pub fn faults(&self) -> Faults {
         self.state.borrow().faults
     }
 
     /// Returns the event counters.
-    #[must_use]
     pub fn counts(&self) -> Counts {
         self.state.borrow().counts
     }
 
     /// Returns a hash of all operations and their results. Two runs with the same seed produce the
     /// same hash.
-    #[must_use]
     pub fn event_hash(&self) -> u64 {
         self.state.borrow().event_hash
     }
 
     /// Returns the number of operations in flight.
-    #[must_use]
     pub fn in_flight_count(&self) -> usize {
         self.state.borrow().in_flight_count()
     }
 
     /// Returns true if no operation is in flight and no completion is waiting to be polled.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         self.state.borrow().is_idle()
     }
 
     /// Returns true if the next poll will return a completion.
-    #[must_use]
     pub fn has_completion(&self) -> bool {
         self.state.borrow().has_completion()
     }

@@ -16,12 +16,20 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::file::File;
 use super::{Counts, Faults};
-use crate::disk::{BLOCK_BYTES, Buffer, Completion, FileId, Op, OpId};
+use crate::disk::{BLOCK_BYTES, Buffer, Completion, FileId, Op, OpId, assert_aligned};
 
 /// Maximum number of polls that a normal operation takes. The minimum is one.
 const POLL_COUNT_MAX: u64 = 8;
 /// Maximum number of additional polls that a slow operation takes.
 const SLOW_POLL_COUNT_MAX: u64 = 1_000;
+
+/// Orders in-flight operations by the poll at which they complete, and randomly within a poll.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CompletionOrder {
+    completes_at: u64,
+    tiebreak: u64,
+    id: OpId,
+}
 
 struct InFlight {
     id: OpId,
@@ -57,8 +65,7 @@ pub(super) struct DiskState {
     /// Number of polls so far.
     now: u64,
     last_id: u64,
-    /// In-flight operations, ordered by the poll at which they complete, with random tie-breaking.
-    in_flight: BTreeMap<(u64, u64, OpId), InFlight>,
+    in_flight: BTreeMap<CompletionOrder, InFlight>,
     completed: VecDeque<Completion>,
 }
 
@@ -96,9 +103,8 @@ impl DiskState {
 
     /// Returns true if a completion is ready, or is due at the next poll.
     pub(super) fn has_completion(&self) -> bool {
-        let next = self.in_flight.first_key_value();
-        !self.completed.is_empty()
-            || next.is_some_and(|((completes_at, ..), _)| *completes_at <= self.now + 1)
+        let next = self.in_flight.keys().next();
+        !self.completed.is_empty() || next.is_some_and(|next| next.completes_at <= self.now + 1)
     }
 
     /// Submits an operation, and picks the poll at which it completes.
@@ -106,10 +112,9 @@ impl DiskState {
         let id = self.new_id();
         self.assert_preconditions(&op);
         self.count(&op);
-        let rejection = self.rejection(&op);
+        let rejection = self.check(&op).err();
         let mut item = InFlight { id, op, started_at: self.now, rejection, is_filled: false };
-        // A read may or may not see a concurrent write, so fill the buffer either now or on
-        // completion.
+        // A read may or may not see a concurrent write, so fill its buffer now or on completion.
         let is_filled = self.rng.bool() && item.rejection.is_none();
         if let Op::Read { file, offset, buffer } = &mut item.op
             && is_filled
@@ -124,7 +129,7 @@ impl DiskState {
         }
         let tiebreak = self.rng.u64(..);
         self.record_event(&item.op, id, completes_at);
-        self.in_flight.insert((completes_at, tiebreak, id), item);
+        self.in_flight.insert(CompletionOrder { completes_at, tiebreak, id }, item);
         id
     }
 
@@ -156,9 +161,7 @@ impl DiskState {
         if self.is_power_lost() {
             return Err(Errno::IO.into());
         }
-        if let Some(rejection) = self.read_rejection(file, offset, buffer.len()) {
-            return Err(rejection);
-        }
+        self.check_read(file, offset, buffer)?;
         self.maybe_fail_read()?;
         self.fill_buffer(file, offset, buffer);
         self.hash_values(&[u64::from(file.0), offset, xxh3_64(buffer)]);
@@ -183,8 +186,10 @@ impl DiskState {
         self.epoch += 1;
         self.unfreed_bytes = 0;
         self.power_lost_at = None;
-        self.counts.crash_count += u64::from(cause == Interruption::Crash);
-        self.counts.kill_count += u64::from(cause == Interruption::Kill);
+        match cause {
+            Interruption::Crash => self.counts.crash_count += 1,
+            Interruption::Kill => self.counts.kill_count += 1,
+        }
         self.hash_values(&[self.epoch, self.counts.lost_sector_count]);
     }
 
@@ -193,6 +198,7 @@ impl DiskState {
         match op {
             Op::Create { file, bytes, .. } => {
                 let block_count = to_usize(bytes) / BLOCK_BYTES;
+                // The creation has not started, or leaves an empty, a short or a complete file.
                 let block_count = match self.rng.u8(..4) {
                     0 => return,
                     1 => 0,
@@ -234,7 +240,7 @@ impl DiskState {
         }
         self.now += 1;
         while let Some(entry) = self.in_flight.first_entry() {
-            if entry.key().0 > self.now {
+            if entry.key().completes_at > self.now {
                 break;
             }
             let item = entry.remove();
@@ -287,10 +293,13 @@ impl DiskState {
         Ok(())
     }
 
+    fn used_bytes(&self) -> u64 {
+        self.files.values().map(|file| file.len() as u64).sum()
+    }
+
     fn create(&mut self, file: FileId, bytes: u64) -> io::Result<()> {
         self.files.remove(&file);
-        let used_bytes: u64 = self.files.values().map(|it| it.len() as u64).sum();
-        if self.faults.capacity_bytes.is_some_and(|capacity| used_bytes + bytes > capacity) {
+        if self.faults.capacity_bytes.is_some_and(|limit| self.used_bytes() + bytes > limit) {
             self.counts.disk_full_count += 1;
             return Err(Errno::NOSPC.into());
         }
@@ -301,8 +310,7 @@ impl DiskState {
     fn write(&mut self, id: FileId, offset: u64, bytes: &[u8], is_durable: bool) -> io::Result<()> {
         let has_failed = self.chance(self.faults.write_failure)
             || (is_durable && self.chance(self.faults.sync_failure));
-        let used_bytes: u64 = self.files.values().map(|item| item.len() as u64).sum();
-        let is_full = self.faults.capacity_bytes.is_some_and(|capacity| used_bytes >= capacity);
+        let is_full = self.faults.capacity_bytes.is_some_and(|limit| self.used_bytes() >= limit);
         let file = self.files.get_mut(&id).expect("a file is not removed while it is written");
         let offset = to_usize(offset);
         if has_failed {
@@ -375,35 +383,28 @@ impl DiskState {
         self.in_flight.values().filter(move |it| it.op.file() == file && it.rejection.is_none())
     }
 
-    /// Returns the error for an operation that cannot succeed, in cases that are not a bug in the
-    /// caller.
-    fn rejection(&self, op: &Op) -> Option<io::Error> {
+    /// Fails if an operation cannot succeed, for a reason that is not a bug in the caller.
+    fn check(&self, op: &Op) -> io::Result<()> {
         match op {
-            Op::Create { .. } => None,
-            Op::Read { file, offset, buffer } => self.read_rejection(*file, *offset, buffer.len()),
-            Op::Delete { file } | Op::Sync { file } | Op::Write { file, .. } => {
-                self.file_rejection(*file)
-            }
+            Op::Create { .. } => Ok(()),
+            Op::Read { file, offset, buffer } => self.check_read(*file, *offset, buffer),
+            Op::Delete { .. } | Op::Sync { .. } | Op::Write { .. } => self.check_file(op.file()),
         }
     }
 
-    /// Returns `ENOENT` if the file does not exist, or is being created or removed.
-    fn file_rejection(&self, file: FileId) -> Option<io::Error> {
-        let is_changing = |it: &InFlight| matches!(it.op, Op::Create { .. } | Op::Delete { .. });
-        let is_changing = self.operations_on(file).any(is_changing);
-        (is_changing || !self.files.contains_key(&file)).then(|| Errno::NOENT.into())
+    /// Fails with `ENOENT` if the file does not exist, or is being created or removed.
+    fn check_file(&self, file: FileId) -> io::Result<()> {
+        let is_change = |it: &InFlight| matches!(it.op, Op::Create { .. } | Op::Delete { .. });
+        let is_usable = self.files.contains_key(&file) && !self.operations_on(file).any(is_change);
+        if is_usable { Ok(()) } else { Err(Errno::NOENT.into()) }
     }
 
-    fn read_rejection(&self, id: FileId, offset: u64, len: usize) -> Option<io::Error> {
-        assert!(offset.is_multiple_of(BLOCK_BYTES as u64));
-        assert!(len.is_multiple_of(BLOCK_BYTES));
-        assert!(len > 0);
-        if let Some(rejection) = self.file_rejection(id) {
-            return Some(rejection);
-        }
-        let file_len = self.files.get(&id).map_or(0, File::len) as u64;
-        let is_inside = offset.checked_add(len as u64).is_some_and(|end| end <= file_len);
-        (!is_inside).then(|| io::ErrorKind::UnexpectedEof.into())
+    fn check_read(&self, file: FileId, offset: u64, buffer: &Buffer) -> io::Result<()> {
+        assert_aligned(offset, buffer);
+        self.check_file(file)?;
+        let file_len = self.files[&file].len() as u64;
+        let is_inside = offset.checked_add(buffer.len() as u64).is_some_and(|end| end <= file_len);
+        if is_inside { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 
     /// Checks that the caller has waited for operations that must come first.
@@ -426,9 +427,7 @@ impl DiskState {
                 );
             }
             Op::Write { file, offset, buffer, .. } => {
-                assert!(offset.is_multiple_of(BLOCK_BYTES as u64));
-                assert!(buffer.len().is_multiple_of(BLOCK_BYTES));
-                assert!(!buffer.is_empty());
+                assert_aligned(*offset, buffer);
                 if let Some(file) = self.files.get(file) {
                     let end = to_usize(*offset) + buffer.len();
                     assert!(end <= file.len(), "a write must not extend its file");
@@ -453,12 +452,12 @@ impl DiskState {
 
     /// Returns true with the given probability.
     fn chance(&mut self, probability: f64) -> bool {
-        // Always draw a number, so that the random stream does not depend on which faults are
-        // enabled.
+        // Always draw, so that the random stream does not depend on which faults are enabled.
         self.rng.f64() < probability
     }
 
-    /// Adds an operation and its result to the hash of all events.
+    /// Adds an operation to the hash of all events. `outcome` is its due time at submission, and
+    /// its success at completion.
     fn record_event(&mut self, op: &Op, id: OpId, outcome: u64) {
         let (kind, offset, bytes) = match op {
             Op::Create { bytes, .. } => (0, *bytes, 0),

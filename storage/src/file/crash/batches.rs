@@ -27,7 +27,8 @@ impl Simulation {
             Err(error) => return self.on_rejected(error),
         }
         let position = self.store.appended();
-        self.batches.push((written[0].1.version, written.iter().map(|it| it.0.clone()).collect()));
+        let (_, first) = &written[0];
+        self.batches.push((first.version, written.iter().map(|(key, _)| key.clone()).collect()));
         for (key, written) in written {
             self.model.entry(key).or_default().pending.push((position, written));
         }

@@ -13,8 +13,9 @@ mod purge;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Mutex;
 
-use gridkv_cluster::{NodeId, Timestamp};
+use gridkv_cluster::Timestamp;
 
 use super::*;
 use crate::backend::parts::*;
@@ -24,6 +25,8 @@ use crate::disk::{Faults, SharedSpace, SimulatedDisk};
 /// Default number of seeds. CI sets `SEEDS` to run more.
 const SEED_COUNT: u64 = 250;
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
+
+type OpenResult = Result<(FileStorage<SimulatedDisk>, RecoveryReport), RecoveryError>;
 
 /// The state of a key after one write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -241,10 +244,7 @@ impl Simulation {
 
     fn next_version(&mut self) -> Version {
         self.version += 1;
-        Version {
-            timestamp: Timestamp(Timestamp::from_wall(START).0 + self.version),
-            node: NodeId(1),
-        }
+        contract::version(Timestamp::from_wall(START).0 + self.version)
     }
 
     fn write(&mut self, value_lens: Range<usize>) {
@@ -381,20 +381,17 @@ impl Simulation {
         let found = self.get(&key);
         let history = self.model.entry(key.clone()).or_default().clone();
         let possible = history.possible();
-        if let Ok(found) = found {
-            let state = possible.iter().rev().find(|it| self.live_value(it.as_ref()) == found);
-            let state = state.unwrap_or_else(|| {
-                let key = String::from_utf8_lossy(&key);
-                panic!("{key} during the run: {found:?}, not one of {possible:?}")
-            });
-            if history.pending.is_empty() {
-                // A state that was exposed to a client must survive.
-                let exposed = History { acknowledged: state.clone(), ..History::default() };
-                self.model.insert(key, exposed);
-            }
-        } else {
+        let Ok(found) = found else {
             let can_fail = self.disk.faults().read_failure > 0.0 || self.flips_bits;
             assert!(can_fail, "a read failed without an injected fault");
+            return;
+        };
+        let Some(state) = possible.iter().rfind(|it| self.live_value(it.as_ref()) == found) else {
+            panic!("{} during the run: {found:?}, not one of {possible:?}", key.escape_ascii());
+        };
+        if history.pending.is_empty() {
+            // A state that was exposed to a client must survive.
+            self.model.insert(key, History { acknowledged: state.clone(), ..History::default() });
         }
     }
 
@@ -448,15 +445,12 @@ impl Simulation {
         }
     }
 
-    fn open(&self) -> Result<(FileStorage<SimulatedDisk>, RecoveryReport), RecoveryError> {
+    fn open(&self) -> OpenResult {
         FileStorage::open(self.disk.clone(), self.file_options.clone(), &self.options, self.now)
     }
 
     /// Opens the store, possibly after some attempts that are aborted by faults or a crash.
-    fn reopen(
-        &mut self,
-        is_flipped: bool,
-    ) -> Result<(FileStorage<SimulatedDisk>, RecoveryReport), RecoveryError> {
+    fn reopen(&mut self, is_flipped: bool) -> OpenResult {
         self.disk.set_faults(Faults::NONE);
         if !is_flipped {
             for _ in 0..self.rng.u8(..3) {
@@ -514,9 +508,8 @@ impl Simulation {
                 self.model.remove(&key);
                 continue;
             };
-            let chosen =
-                states.iter().rev().find(|state| self.live_value(state.as_ref()) == found).cloned();
-            let Some(chosen) = chosen else {
+            let chosen = states.iter().rfind(|state| self.live_value(state.as_ref()) == found);
+            let Some(chosen) = chosen.cloned() else {
                 assert!(
                     is_damaged,
                     "{}: found {:?}, acknowledged {:?}, maybe {:?}, later {:?}",
@@ -547,14 +540,12 @@ impl Simulation {
     /// Checks the statistics against the data, and each file's live bytes against the index.
     fn check_statistics(&mut self) {
         self.store.collect_expired(10_000, self.now);
-        let mut expected: Vec<_> = self
-            .model
-            .iter()
-            .filter_map(|(key, history)| {
-                Some((key, self.live_value(history.acknowledged.as_ref())?.1))
-            })
-            .map(|(key, value)| (contract::token_of(key), key.clone(), value))
-            .collect();
+        let mut expected = Vec::new();
+        for (key, history) in &self.model {
+            if let Some((_, value)) = self.live_value(history.acknowledged.as_ref()) {
+                expected.push((contract::token_of(key), key.clone(), value));
+            }
+        }
         expected.sort();
         let (now, budget) = (self.now, self.rng.usize(1..100));
         assert_eq!(contract::scan_all(&mut self.store, budget, now), expected);
@@ -609,26 +600,14 @@ fn acknowledged_writes_survive_crashes() {
     let count = seed_count();
     let first = env_number("FIRST_SEED").unwrap_or(0);
     let threads = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-    let coverage = std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..threads)
-            .map(|thread| {
-                scope.spawn(move || {
-                    let mut coverage = Coverage::default();
-                    let seeds = (first..first + count).filter(|seed| seed % threads == thread);
-                    seeds.for_each(|seed| coverage.add(&run_seed(seed)));
-                    coverage
-                })
-            })
-            .collect();
-        let mut coverage = Coverage::default();
-        for worker in workers {
-            match worker.join() {
-                Ok(part) => coverage.add(&part),
-                Err(panic) => std::panic::resume_unwind(panic),
-            }
+    let coverage = Mutex::new(Coverage::default());
+    std::thread::scope(|scope| {
+        for thread in 0..threads {
+            let seeds = (first..first + count).filter(move |seed| seed % threads == thread);
+            scope.spawn(|| seeds.map(run_seed).for_each(|run| coverage.lock().unwrap().add(&run)));
         }
-        coverage
     });
+    let coverage = coverage.into_inner().unwrap();
     println!("{count} seeds: {coverage:?}");
     assert!(coverage.crashes >= count);
     if count >= 1_000 {

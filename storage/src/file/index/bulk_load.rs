@@ -33,7 +33,7 @@ pub(crate) enum MergeEvent<'a> {
 impl LoadBatch {
     /// Creates an empty batch with capacity for about `count` records.
     pub(crate) fn with_capacity(count: usize) -> Self {
-        // Almost no group exceeds this size, unless positions are clustered.
+        // The mean plus four standard deviations: enough unless positions are clustered.
         let capacity = (count >> ROOT_BITS) + 4 * (count >> ROOT_BITS).isqrt();
         let group = || Group { entries: Vec::with_capacity(capacity), extras: Vec::new() };
         Self { groups: (0..1 << ROOT_BITS).map(|_| group()).collect(), len: 0 }
@@ -61,10 +61,6 @@ impl LoadBatch {
 }
 
 impl Group {
-    fn unpack(&self, entry: &Entry, extra: Option<usize>) -> RecordMeta {
-        entry.unpack(extra.map(|at| &self.extras[at]))
-    }
-
     /// Fills this group with the newest record of each key in `unsorted`, in sorted order. If two
     /// records have the same version, the later one wins.
     pub(super) fn fill_sorted(
@@ -75,23 +71,24 @@ impl Group {
     ) {
         unsorted.sort_indices(order);
         let extra_indices = unsorted.extra_indices();
-        let extra_of = |at: usize| extra_indices.get(at).map(|extra_index| *extra_index as usize);
+        let extra_of = |at: usize| {
+            unsorted.entries[at].has_extra().then(|| &unsorted.extras[extra_indices[at] as usize])
+        };
         self.entries.clear();
         self.extras.clear();
         let mask = unsorted.index_mask();
         let mut latest: Option<usize> = None;
         for at in order.iter().map(|element| (element & mask) as usize) {
             let entry = &unsorted.entries[at];
-            let extra = extra_of(at).filter(|_| entry.has_extra());
+            let extra = extra_of(at);
             if let Some(latest) = latest
                 && unsorted.entries[latest].sort_key() == entry.sort_key()
             {
-                let previous = &unsorted.entries[latest];
-                let previous =
-                    unsorted.unpack(previous, extra_of(latest).filter(|_| previous.has_extra()));
-                if unsorted.unpack(entry, extra).version < previous.version {
+                let previous = unsorted.entries[latest].unpack(extra_of(latest));
+                if entry.unpack(extra).version < previous.version {
                     continue;
                 }
+                // Report the older record as if it had been inserted and then replaced.
                 notify(MergeEvent::Added(&previous));
                 notify(MergeEvent::Superseded(&previous));
                 if self.entries.pop().is_some_and(|entry| entry.has_extra()) {
@@ -100,12 +97,9 @@ impl Group {
             }
             latest = Some(at);
             self.entries.push(*entry);
-            self.extras.extend(extra.map(|at| unsorted.extras[at]));
+            self.extras.extend(extra.copied());
         }
-        assert!(
-            self.entries.is_empty() == unsorted.entries.is_empty(),
-            "each key has a newest record"
-        );
+        assert_eq!(self.entries.is_empty(), order.is_empty(), "each key has a newest record");
     }
 
     /// Returns a mask that covers any array index into the group.

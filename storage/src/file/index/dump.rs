@@ -35,24 +35,21 @@ impl Index {
     /// Serializes the index, one partition at a time.
     pub(crate) fn dump<E>(&self, write: &mut dyn FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
         let mut out = Vec::new();
-        let mut position = 0;
-        loop {
+        let mut next_position = Some(0);
+        while let Some(position) = next_position {
             let partition = self.partition(position);
             out.clear();
-            for count in
-                [usize::from(partition.depth()), partition.len(), partition.extras().len(), 0]
-            {
+            let depth = usize::from(partition.depth());
+            for count in [depth, partition.len(), partition.extras().len(), 0] {
                 let count = u32::try_from(count).expect("the counts of a partition fit in u32");
                 out.extend_from_slice(&count.to_le_bytes());
             }
             partition.entries().iter().for_each(|entry| entry.encode(&mut out));
             partition.extras().iter().for_each(|extra| extra.encode(&mut out));
             write(&out)?;
-            position = partition.end(position);
-            if position == 0 {
-                return Ok(());
-            }
+            next_position = partition.end(position);
         }
+        Ok(())
     }
 }
 
@@ -78,15 +75,16 @@ impl DumpReader {
         let mut unparsed = &bytes[..];
         while unparsed.len() >= HEADER_BYTES {
             let depth = u8::try_from(u32_at(unparsed, 0)).ok()?;
-            let (entries, extras) = (u32_at(unparsed, 4) as usize, u32_at(unparsed, 8) as usize);
+            let entry_count = u32_at(unparsed, 4) as usize;
+            let extra_count = u32_at(unparsed, 8) as usize;
             let is_plausible = (ROOT_BITS as u8..=DEPTH_MAX).contains(&depth)
-                && entries <= COUNT_MAX
-                && extras <= entries;
+                && entry_count <= COUNT_MAX
+                && extra_count <= entry_count;
             if !is_plausible {
                 return None;
             }
-            let entries_end = HEADER_BYTES + entries * ENTRY_BYTES;
-            let end = entries_end + extras * EXTRA_BYTES;
+            let entries_end = HEADER_BYTES + entry_count * ENTRY_BYTES;
+            let end = entries_end + extra_count * EXTRA_BYTES;
             if unparsed.len() < end {
                 break;
             }
@@ -115,7 +113,7 @@ impl DumpReader {
             self.index.totals.add(&meta);
         }
         self.index.timestamp_max = self.index.timestamp_max.max(partition.timestamp_max());
-        self.next_position = Some(partition.end(position)).filter(|end| *end != 0);
+        self.next_position = partition.end(position);
         self.index.add_partition(position, partition);
         Some(())
     }

@@ -110,11 +110,6 @@ impl RecordMeta {
         format::record_bytes(self.payload_bytes as usize) as u64
     }
 
-    /// Returns true if the record has a value with an expiry.
-    pub(super) const fn can_expire(&self) -> bool {
-        self.expires_at.is_some() && !self.is_tombstone
-    }
-
     /// Returns true if all fields fit into an entry, so that no extra is needed.
     #[inline]
     fn fits_inline(&self) -> bool {
@@ -277,7 +272,8 @@ impl Extra {
     }
 
     /// Appends five little-endian words: the high part of the sort key, the expiry (0 for none),
-    /// the timestamp, the packed node id, flag and low part of the sort key, and the payload size.
+    /// the timestamp, a packed word, and the payload size. The packed word has the node id at
+    /// bit 0, `is_value_freed` at bit 16 and the low part of the sort key at bit 32.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let node = u64::from(self.version.node.0)
             | u64::from(self.is_value_freed) << 16

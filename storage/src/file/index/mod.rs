@@ -262,7 +262,8 @@ impl Index {
             let number = self.trie.leaf(position(first));
             let partition = self.partitions.get_mut(number);
             let end = partition.end(position(first));
-            let count = entries.partition_point(|entry| end == 0 || position(entry) < end);
+            let count =
+                entries.partition_point(|entry| end.is_none_or(|end| position(entry) < end));
             let batch = &entries[..count];
             if partition.len() + count > ENTRY_COUNT_MAX
                 && let Some(depth) = partition.split_depth(batch)
@@ -374,10 +375,7 @@ impl Index {
                 visit(partition.key_id(at), partition.meta(at));
             }
             examined += partition.len() - first + 1;
-            position = partition.end(position);
-            if position == 0 || position > to {
-                return None;
-            }
+            position = partition.end(position).filter(|end| *end <= to)?;
             if examined >= budget {
                 return Some(position);
             }

@@ -60,9 +60,8 @@ impl Partition {
         entries: impl ExactSizeIterator<Item = Entry>,
         extras: impl Iterator<Item = Extra>,
     ) -> Option<Self> {
-        let bytes = allocation_bytes(entries.len() * size_of::<Entry>());
         let mut partition = Self::new(position, depth);
-        partition.entries.reserve_exact(bytes / size_of::<Entry>());
+        partition.entries.reserve_exact(capacity_for(entries.len()));
         partition.entries.extend(entries);
         partition.extras.extend(extras);
         partition.extras.shrink_to_fit();
@@ -90,11 +89,11 @@ impl Partition {
         self.depth
     }
 
-    /// Returns the first position after the partition, given any position `inside` it. Wraps to 0
+    /// Returns the first position after the partition, given any position `inside` it, or `None`
     /// for the last partition.
-    pub(super) const fn end(&self, inside: u64) -> u64 {
-        let span = 1_u64 << (64 - self.depth as u32);
-        (inside & !(span - 1)).wrapping_add(span)
+    pub(super) const fn end(&self, inside: u64) -> Option<u64> {
+        let last = inside | (u64::MAX >> self.depth);
+        last.checked_add(1)
     }
 
     pub(super) fn key_id(&self, at: usize) -> KeyId {
@@ -278,8 +277,7 @@ impl Partition {
         let mut from = self.entries.len();
         let mut to = from + new.len();
         if to > self.entries.capacity() {
-            let bytes = allocation_bytes(to * size_of::<Entry>());
-            self.entries.reserve_exact(bytes / size_of::<Entry>() - from);
+            self.entries.reserve_exact(capacity_for(to) - from);
         }
         self.entries.resize(to, Entry::ZERO);
         let mut extras = extras.iter().rev();
@@ -290,8 +288,9 @@ impl Partition {
             while at > 0 && self.entries[at - 1].sort_key() > sort_key {
                 at -= 1;
             }
-            self.entries.copy_within(at..from, to - (from - at));
-            (from, to) = (at, to - (from - at));
+            to -= from - at;
+            self.entries.copy_within(at..from, to);
+            from = at;
             if at > 0 && self.entries[at - 1].sort_key() == sort_key {
                 let previous = self.meta(at - 1);
                 if meta.version >= previous.version {
@@ -314,10 +313,9 @@ impl Partition {
     /// Updates the timestamp and expiry bounds for a new entry, and stores its extra.
     fn track_entry(&mut self, meta: &RecordMeta, extra: Option<Extra>) {
         self.timestamp_max = self.timestamp_max.max(meta.version.timestamp);
-        if meta.can_expire() {
-            self.expiry_min = self.expiry_min.min(meta.expires_at.unwrap_or(WallTime::MAX));
-        }
         if let Some(extra) = extra {
+            // Every record with an expiry has an extra.
+            self.expiry_min = self.expiry_min.min(extra.expires_at().unwrap_or(WallTime::MAX));
             let at = self.extra_index(extra.sort_key).expect_err("an entry has one extra");
             self.extras.insert(at, extra);
         }
@@ -341,8 +339,7 @@ impl Partition {
 
     /// Frees the spare capacity of the arrays.
     pub(super) fn shrink(&mut self) {
-        let bytes = allocation_bytes(self.entries.len() * size_of::<Entry>());
-        self.entries.shrink_to(bytes / size_of::<Entry>());
+        self.entries.shrink_to(capacity_for(self.entries.len()));
         self.extras.shrink_to_fit();
     }
 
@@ -396,4 +393,9 @@ impl Partition {
         }
         found.map(|sort_key| sort_key.key_id(self.root))
     }
+}
+
+/// Rounds a number of entries up to fill the allocator's size class.
+const fn capacity_for(count: usize) -> usize {
+    allocation_bytes(count * size_of::<Entry>()) / size_of::<Entry>()
 }

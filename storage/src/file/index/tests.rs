@@ -58,13 +58,8 @@ fn random_key_id(rng: &mut Rng, clustering: Clustering) -> KeyId {
 }
 
 fn inline_meta(rng: &mut Rng) -> RecordMeta {
-    let meta = RecordMeta {
-        expires_at: None,
-        is_tombstone: false,
-        payload_bytes: 116,
-        ..random_meta(rng)
-    };
-    RecordMeta { version: Version::ZERO, ..meta }
+    let meta = RecordMeta { version: Version::ZERO, payload_bytes: 116, ..random_meta(rng) };
+    RecordMeta { expires_at: None, is_tombstone: false, ..meta }
 }
 
 /// Returns a position that is uniform within one hash tag, or else within the entire index.
@@ -264,17 +259,13 @@ fn sampling_is_uniform_in_clustered_partitions() {
         let mut counts = BTreeMap::new();
         for _ in 0..count * DRAWS_PER_KEY {
             let tries = (0..64).find_map(|_| index.sample(rng.u64(..), rng.u64(..)));
-            let found = tries
-                .or_else(|| index.find_random(rng.u64(..), rng.u64(..), 4_096, |_| true))
-                .unwrap();
-            *counts.entry(found.0).or_insert(0) += 1;
+            let fallback = || index.find_random(rng.u64(..), rng.u64(..), 4_096, |_| true);
+            let (key_id, _) = tries.or_else(fallback).unwrap();
+            *counts.entry(key_id).or_insert(0) += 1;
         }
         assert_eq!(counts.len(), count);
         let bounds = DRAWS_PER_KEY / 4..DRAWS_PER_KEY * 5 / 2;
-        assert!(
-            counts.values().all(|times| bounds.contains(times)),
-            "{count} keys, {clustering:?}"
-        );
+        assert!(counts.values().all(|it| bounds.contains(it)), "{count} keys, {clustering:?}");
     }
 }
 

@@ -72,6 +72,7 @@ impl<D: Disk> Wal<D> {
             Priority::Deletion if is_last_segment && self.expects_space => bytes,
             Priority::Deletion if is_last_segment => bytes - reserve_bytes(bytes),
             Priority::Deletion => 0,
+            // Space that becomes free must restore the ballast first.
             Priority::Client if self.is_ballast_missing() && self.cannot_create_file() => bytes,
             Priority::Client | Priority::Repair if is_last_segment => bytes,
             Priority::Client | Priority::Repair if self.may_roll(priority) => 0,
@@ -108,7 +109,10 @@ impl<D: Disk> Wal<D> {
     /// If the active segment is the last, returns how many bytes of records compaction can copy
     /// into it. Half of the free space is left for their table of contents entries.
     pub(in crate::file) fn last_segment_space(&self) -> Option<u64> {
-        let active = self.active.as_ref().filter(|_| self.is_last_segment())?;
+        if !self.is_last_segment() {
+            return None;
+        }
+        let active = self.active.as_ref()?;
         let toc = toc_bytes(active.toc.count() as usize);
         let used = active.end + toc + 4 * BLOCK_BYTES;
         Some(active.bytes.saturating_sub(used) as u64 / 2)
@@ -138,8 +142,8 @@ impl<D: Disk> Wal<D> {
         self.expects_space = expects_space;
     }
 
-    /// Limits the bytes that clients may append until [`Wal::add_credit`] is called. `None` removes
-    /// the limit.
+    /// Limits the bytes that clients may append until [`Wal::add_credit`] is called. A limit that
+    /// is already in effect keeps its balance. `None` removes the limit.
     pub(in crate::file) fn set_credit(&mut self, credit: Option<u64>) {
         self.credit = credit.map(|credit| self.credit.unwrap_or(credit));
     }

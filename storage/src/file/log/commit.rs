@@ -7,7 +7,7 @@ use gridkv_cluster::Instant;
 use super::{COMMIT_BYTES_MAX, Purpose, Wal};
 use crate::backend::{Durability, LogPosition};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, is_out_of_space};
-use crate::file::format::{CommitHeader, LogLocation, SegmentId};
+use crate::file::format::{CommitHeader, LogLocation, SegmentId, size_u32};
 
 /// Maximum number of commit buffers kept for reuse.
 const POOL_LEN_MAX: usize = 4;
@@ -27,7 +27,7 @@ pub(super) struct Commit {
 /// The write or sync that the WAL is waiting for.
 pub(super) enum InFlight {
     Commit { commit: Commit, is_durable: bool, started_at: Instant },
-    Sync { covers: LogPosition, started_at: Instant },
+    Sync { started_at: Instant },
 }
 
 impl<D: Disk> Wal<D> {
@@ -36,10 +36,9 @@ impl<D: Disk> Wal<D> {
         assert!(self.in_flight.is_none(), "one commit is written at a time");
         assert_eq!(commit.position.0, self.written.0 + 1, "commits are written in order");
         self.queue_bytes -= commit.bytes.len();
-        let bytes = u32::try_from(commit.bytes.len()).expect("a commit is in a segment");
         let header = CommitHeader {
             index: commit.index,
-            bytes,
+            bytes: size_u32(commit.bytes.len()),
             record_count: commit.record_count,
             durable_end: self.durable_end,
             version_max: self.version_max,
@@ -57,18 +56,16 @@ impl<D: Disk> Wal<D> {
         self.counters.commit_count += 1;
         self.counters.written_bytes += copy.len() as u64;
         self.submit(Purpose::Commit, Op::Write { file, offset, buffer: copy, is_durable });
-        let started_at = self.now;
-        self.in_flight = Some(InFlight::Commit { commit, is_durable, started_at });
+        self.in_flight = Some(InFlight::Commit { commit, is_durable, started_at: self.now });
     }
 
-    /// Makes written commits durable.
+    /// Starts making written commits durable. At least one file must be unsynced.
     pub(super) fn sync(&mut self) {
         assert!(self.in_flight.is_none(), "nothing is written during a sync");
         // Sync the oldest file first. Only the sync of the last advances the durable position.
         let file = self.unsynced[0];
-        let covers = if self.unsynced.len() == 1 { self.written } else { self.durable };
         self.submit(Purpose::Commit, Op::Sync { file });
-        self.in_flight = Some(InFlight::Sync { covers, started_at: self.now });
+        self.in_flight = Some(InFlight::Sync { started_at: self.now });
     }
 
     /// Handles the completion of a commit write or a sync.
@@ -78,13 +75,14 @@ impl<D: Disk> Wal<D> {
             return self.on_failed(in_flight, error);
         }
         self.on_writable();
-        let started_at = match in_flight {
+        match in_flight {
             InFlight::Commit { commit, is_durable, started_at } => {
                 self.written = commit.position;
-                let end = (commit.offset + commit.bytes.len()) as u32;
-                self.written_end = (commit.segment, end);
+                let end = size_u32(commit.offset + commit.bytes.len());
+                self.written_end = LogLocation::new(commit.segment, end);
                 if is_durable {
-                    self.set_durable(commit.position, self.written_end);
+                    self.mark_written_durable();
+                    self.record_sync(started_at);
                 } else {
                     self.unsynced_since.get_or_insert(commit.opened_at);
                     if !self.unsynced.contains(&commit.file) {
@@ -93,24 +91,23 @@ impl<D: Disk> Wal<D> {
                 }
                 self.recycle(commit.bytes);
                 buffer.into_iter().for_each(|buffer| self.recycle(buffer));
-                if !is_durable {
-                    return;
-                }
-                started_at
             }
-            InFlight::Sync { covers, started_at } => {
+            InFlight::Sync { started_at } => {
                 self.unsynced.remove(0);
                 if self.unsynced.is_empty() {
-                    self.set_durable(covers, self.written_end);
+                    self.mark_written_durable();
                 }
-                started_at
+                self.record_sync(started_at);
             }
-        };
-        let nanos = self.now.saturating_since(started_at).as_nanos();
+        }
+    }
+
+    fn record_sync(&mut self, started_at: Instant) {
+        let elapsed = self.now.saturating_since(started_at);
+        let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
         self.counters.sync_count += 1;
-        self.counters.sync_nanos_last = u64::try_from(nanos).unwrap_or(u64::MAX);
-        self.counters.sync_nanos_max =
-            self.counters.sync_nanos_max.max(self.counters.sync_nanos_last);
+        self.counters.sync_nanos_last = nanos;
+        self.counters.sync_nanos_max = self.counters.sync_nanos_max.max(nanos);
     }
 
     /// Handles a failed write or sync. The records of an unwritten commit stay readable in memory.
@@ -136,13 +133,12 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    fn set_durable(&mut self, position: LogPosition, end: LogLocation) {
-        assert!(position >= self.durable);
-        assert!(position <= self.written, "a durable position was written");
-        self.durable = position;
-        self.durable_end = end;
-        // Only one write is in flight at a time, so all written data is now either durable or still
-        // tracked as unsynced.
+    /// Marks all written commits as durable. Only one write or sync is in flight at a time, so
+    /// none was written after the completed operation started.
+    fn mark_written_durable(&mut self) {
+        assert!(self.written >= self.durable, "a durable position was written");
+        self.durable = self.written;
+        self.durable_end = self.written_end;
         self.unsynced_since = None;
     }
 }

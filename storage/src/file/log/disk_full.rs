@@ -96,10 +96,9 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true if a write is pending, whose outcome will show whether space is available.
     fn has_pending_writes(&self) -> bool {
-        let commits = self.queue.len() + usize::from(self.open.is_some());
-        let (needs_spare, needs_free) = self.needed_files();
-        let needs_file = needs_spare || needs_free || !self.pending_free.is_empty();
-        commits > 0 || !self.sealing.is_empty() || needs_file || self.is_busy()
+        let has_commits = !self.queue.is_empty() || self.open.is_some();
+        let needs_file = self.needs_spare() || self.needs_free() || !self.pending_free.is_empty();
+        has_commits || !self.sealing.is_empty() || needs_file || self.is_busy()
     }
 
     /// Returns true if a record must be rejected because it could not be written.

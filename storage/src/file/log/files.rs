@@ -7,7 +7,7 @@ use gridkv_cluster::Instant;
 
 use super::{DISK_FULL_RETRY, FIRST_FILE_BYTES, Purpose, Wal, fits};
 use crate::disk::{Disk, FileId, Op, is_out_of_space};
-use crate::file::format::{SegmentHeader, SegmentId};
+use crate::file::format::{SegmentHeader, SegmentId, size_u32};
 use crate::file::index::FILE_COUNT_MAX;
 
 /// Pause after removing a free file, and after each step that releases its space.
@@ -46,6 +46,7 @@ pub(in crate::file) enum FileState {
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::file) struct FileMeta {
     pub(in crate::file) state: FileState,
+    /// The segment in the file. Segments are numbered from 1, so 0 means none.
     pub(in crate::file) id: SegmentId,
     /// Size in bytes.
     pub(in crate::file) bytes: u32,
@@ -79,7 +80,7 @@ impl FileMeta {
     }
 }
 
-/// The two oldest segments.
+/// The two oldest segments. A missing one counts as `SegmentId(u32::MAX)`, newer than any origin.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::file) struct OldestSegments {
     oldest: Option<(SegmentId, FileId)>,
@@ -107,38 +108,45 @@ impl<D: Disk> Wal<D> {
             return;
         }
         self.reserve_ballast();
-        let (needs_spare, needs_free) = self.needed_files();
-        if needs_spare && let Some(file) = self.take_free() {
+        if self.needs_spare()
+            && let Some(file) = self.take_free()
+        {
             if let Some(undersized) = self.spare.take() {
                 self.push_free(undersized);
             }
             return self.write_header(file);
         }
-        if needs_spare || (needs_free && self.free.is_empty()) {
+        if self.needs_new_file() {
             self.create();
         }
     }
 
-    /// Returns whether a spare file is needed, and whether an additional free file is needed.
-    pub(super) fn needed_files(&self) -> (bool, bool) {
-        let Some(active) = &self.active else { return (true, false) };
-        // Writes are rejected until the ballast is restored.
-        let is_urgently_needed = self.waiting_record_bytes.is_some()
-            || (self.is_ballast_missing() && self.cannot_create_file());
-        let is_spare_missing = self.spare.is_none_or(|spare| !self.is_large_enough(spare));
-        let needs_spare = is_spare_missing && (is_urgently_needed || active.end > active.bytes / 8);
-        // The free file is requested later than the spare, to give compaction a chance to supply
-        // it.
-        (needs_spare, is_urgently_needed || active.end > active.bytes / 2)
+    /// Returns true if writes are held back until another file is available.
+    fn is_file_awaited(&self) -> bool {
+        self.waiting_record_bytes.is_some()
+            || (self.is_ballast_missing() && self.cannot_create_file())
+    }
+
+    pub(super) fn needs_spare(&self) -> bool {
+        let Some(active) = &self.active else { return true };
+        let is_missing = self.spare.is_none_or(|spare| !self.is_large_enough(spare));
+        is_missing && (self.is_file_awaited() || active.end > active.bytes / 8)
+    }
+
+    /// A free file is requested later than the spare, so that compaction may supply it first.
+    pub(super) fn needs_free(&self) -> bool {
+        let Some(active) = &self.active else { return false };
+        self.is_file_awaited() || active.end > active.bytes / 2
+    }
+
+    fn needs_new_file(&self) -> bool {
+        self.needs_spare() || (self.needs_free() && self.free.is_empty())
     }
 
     /// Returns the time at which to retry creating a file, if one is still needed.
     pub(super) fn create_due_at(&self) -> Option<Instant> {
-        let (needs_spare, needs_free) = self.needed_files();
-        let is_needed = needs_spare || (needs_free && self.free.is_empty());
-        self.full_until
-            .or(self.create_retry_at)
-            .filter(|_| is_needed && !self.is_closed && !self.is_preparing)
+        let is_waiting = self.needs_new_file() && !self.is_closed && !self.is_preparing;
+        if is_waiting { self.full_until.or(self.create_retry_at) } else { None }
     }
 
     /// Returns true if a file is large enough for the record that is waiting for the next segment.
@@ -192,13 +200,13 @@ impl<D: Disk> Wal<D> {
         while bytes >= 2 * FIRST_FILE_BYTES && bytes as u64 > live_bytes {
             bytes /= 2;
         }
-        while !self.waiting_record_bytes.is_none_or(|record_len| fits(bytes, record_len))
+        while self.waiting_record_bytes.is_some_and(|record_len| !fits(bytes, record_len))
             && bytes < self.segment_bytes
         {
             bytes *= 2;
         }
         self.next_file_bytes = (bytes * 2).min(self.segment_bytes);
-        let size = u32::try_from(bytes).expect("a segment has at most 64 MiB");
+        let size = size_u32(bytes);
         self.files[vacant] = Some(FileMeta::new(FileState::Preparing, SegmentId(0), size));
         self.is_preparing = true;
         let op = Op::Create { file, bytes: bytes as u64, write_zeros: true };
@@ -265,14 +273,14 @@ impl<D: Disk> Wal<D> {
     /// Handles the completion of a header write. The file becomes the active one or the spare.
     pub(super) fn complete_header(&mut self, file: FileId, result: &io::Result<()>) {
         self.is_preparing = false;
-        if let Err(error) = result {
-            if is_out_of_space(error) {
+        match result {
+            Ok(()) => self.on_writable(),
+            Err(error) if is_out_of_space(error) => {
                 self.push_free(file);
                 return self.on_out_of_space(error);
             }
-            return self.fail(error);
+            Err(error) => return self.fail(error),
         }
-        self.on_writable();
         self.durable_marks = self.pending_marks;
         if self.active.is_none() {
             // This first header of the run has recorded where the preceding WAL ends.

@@ -57,11 +57,11 @@ pub(super) use self::files::{FileMeta, FileState, OldestSegments};
 use self::seal::SealJob;
 use super::format::{
     COMMIT_HEADER_BYTES, DATA_START, Kind, LogLocation, RecordHeader, SegmentId, TocEntry,
-    append_record, record_bytes, record_bytes_max,
+    append_record, record_bytes, record_bytes_max, size_u32,
 };
 use super::index::Location;
 use super::toc::TocBuilder;
-use crate::backend::{Durability, LogPosition};
+use crate::backend::{Durability, LogPosition, LogStats};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId, SpaceHandle};
 
 /// A commit is closed when another record would take it beyond this size.
@@ -109,6 +109,7 @@ pub(super) enum AppendError {
     Full,
     /// The disk has no space even for writes into existing files.
     Unwritable,
+    /// An earlier write or sync has failed.
     Failed,
 }
 
@@ -134,6 +135,7 @@ impl Priority {
 /// A record to append, with the fields of its table of contents entry.
 pub(super) struct Append<'a> {
     pub(super) kind: Kind,
+    /// The segment in which a copied tombstone was first written; `None` for the active segment.
     pub(super) origin: Option<SegmentId>,
     pub(super) mutation: &'a Mutation<'a>,
     pub(super) token: Token,
@@ -141,27 +143,15 @@ pub(super) struct Append<'a> {
     pub(super) priority: Priority,
 }
 
-/// Statistics of the WAL. See `LogStats` for the meaning of the fields.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Counters {
-    pub(super) commit_count: u64,
-    pub(super) sync_count: u64,
-    /// Number and total size of the records appended by clients.
-    pub(super) record_count: u64,
-    pub(super) record_bytes: u64,
-    /// Total size of all commits.
-    pub(super) written_bytes: u64,
-    pub(super) sync_nanos_last: u64,
-    pub(super) sync_nanos_max: u64,
-}
-
 /// The state of a WAL as determined by recovery.
+#[derive(Default)]
 pub(super) struct RecoveredWal {
     pub(super) files: Vec<Option<FileMeta>>,
     /// The highest segment number in any file header.
     pub(super) segment_max: SegmentId,
     pub(super) version_max: Version,
     pub(super) floor: Version,
+    pub(super) promised: Version,
 }
 
 /// The write-ahead log of one shard.
@@ -243,7 +233,10 @@ pub(super) struct Wal<D> {
     /// True once the WAL is closed to appends.
     is_closed: bool,
     now: Instant,
-    pub(super) counters: Counters,
+    /// Counts of records, commits and syncs. The store supplies the other statistics.
+    pub(super) counters: LogStats,
+    /// Total size of the records appended by clients.
+    pub(super) client_bytes: u64,
     buffer_pool: Vec<Buffer>,
     /// The file that was last marked as free.
     last_freed: Option<FileId>,
@@ -264,12 +257,11 @@ impl<D: Disk> Wal<D> {
         recovered: RecoveredWal,
         token_key_id: u64,
     ) -> Self {
-        let RecoveredWal { files, segment_max, version_max, floor } = recovered;
+        let RecoveredWal { files, segment_max, version_max, floor, promised } = recovered;
         let numbered = (0..).map(FileId).zip(&files);
         let is_free = |file: &Option<FileMeta>| file.is_some_and(|it| it.state == FileState::Free);
         let free = numbered.filter(|(_, file)| is_free(file)).map(|(number, _)| number).collect();
         let largest = files.iter().flatten().map(|file| file.bytes as usize).max();
-        let next_file_bytes = largest.map_or(FIRST_FILE_BYTES, |bytes| bytes * 2);
         Self {
             disk,
             segment_bytes,
@@ -282,7 +274,7 @@ impl<D: Disk> Wal<D> {
             pending_free: Vec::new(),
             is_preparing: false,
             waiting_record_bytes: None,
-            next_file_bytes: next_file_bytes.min(segment_bytes),
+            next_file_bytes: largest.map_or(FIRST_FILE_BYTES, |size| size * 2).min(segment_bytes),
             next_segment: SegmentId(segment_max.0 + 1),
             open: None,
             queue: VecDeque::new(),
@@ -292,14 +284,14 @@ impl<D: Disk> Wal<D> {
             position: LogPosition(0),
             written: LogPosition(0),
             durable: LogPosition(0),
-            durable_end: (SegmentId(0), 0),
-            written_end: (SegmentId(0), 0),
+            durable_end: LogLocation::default(),
+            written_end: LogLocation::default(),
             unsynced: Vec::new(),
             sync_target: LogPosition(0),
             unsynced_since: None,
             version_max,
             floor,
-            promised: Version::ZERO,
+            promised,
             promise_segment: SegmentId(0),
             token_key_id,
             prior_end: None,
@@ -319,7 +311,8 @@ impl<D: Disk> Wal<D> {
             has_failed: false,
             is_closed: false,
             now: Instant::ZERO,
-            counters: Counters::default(),
+            counters: LogStats::default(),
+            client_bytes: 0,
             buffer_pool: Vec::new(),
             last_freed: None,
             deleted_at: Instant::ZERO,
@@ -386,8 +379,7 @@ impl<D: Disk> Wal<D> {
         let header = RecordHeader { kind: append.kind, origin };
         append_record(active.id, header, append.mutation, &mut open.bytes);
         assert!(open.offset + open.bytes.len() <= offset + bytes);
-        let offset = u32::try_from(offset).expect("a segment has at most 64 MiB");
-        let payload = u32::try_from(payload).expect("a record fits a segment");
+        let offset = size_u32(offset);
         let Mutation { version, expires_at, .. } = *append.mutation;
         active.toc.push(&TocEntry {
             token: append.token,
@@ -397,7 +389,7 @@ impl<D: Disk> Wal<D> {
             kind: append.kind,
             origin,
             offset,
-            payload_bytes: payload,
+            payload_bytes: size_u32(payload),
         });
         open.record_count += 1;
         if append.kind == Kind::Promise {
@@ -419,7 +411,7 @@ impl<D: Disk> Wal<D> {
     pub(super) fn next_location(&self) -> Option<LogLocation> {
         let active = self.active.as_ref()?;
         let end = self.open.as_ref().map_or(active.end, |open| open.offset + open.bytes.len());
-        Some((active.id, u32::try_from(end).expect("a segment has at most 64 MiB")))
+        Some(LogLocation::new(active.id, size_u32(end)))
     }
 
     /// Opens a new commit at the end of the active segment.
@@ -452,7 +444,7 @@ impl<D: Disk> Wal<D> {
         active.end += commit.bytes.len().next_multiple_of(BLOCK_BYTES);
         active.commit_index += 1;
         assert!(active.end <= active.bytes, "an admitted record fits its file");
-        let end = u32::try_from(active.end).expect("a segment has at most 64 MiB");
+        let end = size_u32(active.end);
         let file = active.file;
         self.queue_bytes += commit.bytes.len();
         self.queue.push_back(commit);
@@ -462,13 +454,14 @@ impl<D: Disk> Wal<D> {
     /// Rolls over to the next segment to make space for a record of `bytes` bytes.
     fn roll(&mut self, priority: Priority, bytes: usize) -> Result<(), AppendError> {
         self.release_ballast(priority);
-        let spare = self.spare.filter(|_| self.may_roll(priority));
-        let fits = |spare: &FileId| fits(self.file(*spare).bytes as usize, bytes);
-        let Some(spare) = spare.filter(fits) else {
+        let is_usable = |spare: &FileId| {
+            self.may_roll(priority) && fits(self.file(*spare).bytes as usize, bytes)
+        };
+        let Some(spare) = self.spare.filter(is_usable) else {
             self.waiting_record_bytes = Some(self.waiting_record_bytes.unwrap_or(0).max(bytes));
             // A deletion waits for the space that compaction is about to free.
             let should_wait = !priority.adds_data() && self.expects_space;
-            let is_full = self.full_until.is_some() && !should_wait;
+            let is_full = self.cannot_create_file() && !should_wait;
             return Err(if is_full { AppendError::Full } else { AppendError::Busy });
         };
         self.spare = None;
@@ -487,14 +480,10 @@ impl<D: Disk> Wal<D> {
         let FileMeta { id, bytes, .. } = *self.file(file);
         *self.file_mut(file) = FileMeta::new(FileState::Active, id, bytes);
         self.file_mut(file).data_end = DATA_START as u32;
-        self.active = Some(ActiveSegment {
-            file,
-            id,
-            bytes: bytes as usize,
-            end: DATA_START,
-            commit_index: 0,
-            toc: TocBuilder::new(bytes as usize),
-        });
+        let bytes = bytes as usize;
+        let toc = TocBuilder::new(bytes);
+        let end = DATA_START;
+        self.active = Some(ActiveSegment { file, id, bytes, end, commit_index: 0, toc });
     }
 
     /// Returns the end of a file's written commits, whether or not they are durable.

@@ -24,8 +24,7 @@ impl<D: Disk> Wal<D> {
         if self.is_backing_off() {
             return [self.blocked_until, self.delete_due_at()].into_iter().flatten().min();
         }
-        let is_idle = self.in_flight.is_none();
-        let commit = self.flush_deadline().filter(|_| is_idle);
+        let commit = if self.in_flight.is_none() { self.flush_deadline() } else { None };
         [self.create_due_at(), commit, self.delete_due_at()].into_iter().flatten().min()
     }
 

@@ -6,13 +6,14 @@ use std::io;
 use super::{ActiveSegment, FileMeta, FileState, Purpose, Wal};
 use crate::backend::LogPosition;
 use crate::disk::{Buffer, Disk, FileId, Op, is_out_of_space};
-use crate::file::format::{SegmentId, TocEntry, toc_bytes};
+use crate::file::format::{SegmentId, TocEntry, size_u32, toc_bytes};
 use crate::file::toc::TocBuilder;
 
 /// A segment that is being sealed.
 pub(super) struct SealJob {
     pub(super) id: SegmentId,
     file: FileId,
+    file_bytes: usize,
     data_end: usize,
     /// All commits of the segment are durable once the WAL is durable up to this position.
     pub(super) last_commit: LogPosition,
@@ -41,50 +42,44 @@ impl<D: Disk> Wal<D> {
     pub(super) fn start_sealing(&mut self, active: ActiveSegment) {
         assert!(self.open.is_none(), "the open commit must be closed before its segment");
         assert_eq!(self.file(active.file).state, FileState::Active);
-        self.file_mut(active.file).state = FileState::Sealing;
-        self.sealing.push_back(SealJob {
-            id: active.id,
-            file: active.file,
-            data_end: active.end,
-            last_commit: self.position,
-            stage: SealStage::AwaitingSync(active.toc),
-            is_writing: false,
-        });
+        self.queue_seal(active, self.position);
+    }
+
+    fn queue_seal(&mut self, segment: ActiveSegment, last_commit: LogPosition) {
+        let ActiveSegment { id, file, bytes: file_bytes, end: data_end, toc, .. } = segment;
+        self.file_mut(file).state = FileState::Sealing;
+        let stage = SealStage::AwaitingSync(toc);
+        let job = SealJob { id, file, file_bytes, data_end, last_commit, stage, is_writing: false };
+        self.sealing.push_back(job);
+    }
+
+    /// Rebuilds the state of a segment that recovery has scanned.
+    fn rebuild_segment(&self, file: FileId, entries: &[TocEntry]) -> ActiveSegment {
+        let FileMeta { id, data_end, bytes, .. } = *self.file(file);
+        let bytes = bytes as usize;
+        let toc = TocBuilder::from_entries(bytes, entries);
+        ActiveSegment { file, id, bytes, end: data_end as usize, commit_index: 0, toc }
     }
 
     /// Starts sealing a segment that recovery found unsealed, using its recovered entries.
     pub(in crate::file) fn seal_recovered(&mut self, file: FileId, entries: &[TocEntry]) {
-        let FileMeta { id, data_end, bytes, .. } = *self.file(file);
-        let mut toc = TocBuilder::new(bytes as usize);
-        entries.iter().for_each(|entry| toc.push(entry));
-        self.file_mut(file).state = FileState::Sealing;
-        self.sealing.push_back(SealJob {
-            id,
-            file,
-            data_end: data_end as usize,
-            last_commit: LogPosition(0),
-            stage: SealStage::AwaitingSync(toc),
-            is_writing: false,
-        });
+        // Recovery has synced the file, so there is no commit to wait for.
+        self.queue_seal(self.rebuild_segment(file, entries), LogPosition(0));
     }
 
     /// Reactivates a segment that contains these records and no data after them.
-    pub(in crate::file) fn resume_segment<'e>(
+    pub(in crate::file) fn resume_segment(
         &mut self,
         file: FileId,
         commit_index: u32,
-        entries: impl Iterator<Item = &'e TocEntry>,
+        entries: &[TocEntry],
     ) {
         assert!(self.active.is_none());
         assert!(self.sealing.is_empty());
-        let FileMeta { id, data_end, bytes, .. } = *self.file(file);
-        let mut toc = TocBuilder::new(bytes as usize);
-        entries.for_each(|entry| toc.push(entry));
         self.file_mut(file).state = FileState::Active;
         // This run continues the previous run's segment, so no header needs to record its end.
         self.prior_end = None;
-        let (bytes, end) = (bytes as usize, data_end as usize);
-        self.active = Some(ActiveSegment { file, id, bytes, end, commit_index, toc });
+        self.active = Some(ActiveSegment { commit_index, ..self.rebuild_segment(file, entries) });
     }
 
     /// Returns true if the WAL cannot make progress: no operation is in flight, and either writes
@@ -96,18 +91,14 @@ impl<D: Disk> Wal<D> {
 
     /// Writes the next chunk of the table of contents of a segment whose records are durable.
     pub(super) fn write_toc(&mut self) {
-        let version_max = self.version_max;
         let Some(job) = self.sealing.front_mut() else { return };
         if job.is_writing || job.last_commit > self.durable {
             return;
         }
         if let SealStage::AwaitingSync(toc) = &mut job.stage {
-            let file_bytes =
-                self.files[job.file.0 as usize].expect("the segment has a file").bytes as usize;
             let toc = std::mem::take(toc);
-            let data_end = u32::try_from(job.data_end).expect("a segment has at most 64 MiB");
-            let trailer = toc.trailer(data_end, version_max);
-            let offset = (file_bytes - toc_bytes(toc.count() as usize)) as u64;
+            let trailer = toc.trailer(size_u32(job.data_end), self.version_max);
+            let offset = (job.file_bytes - toc_bytes(toc.count() as usize)) as u64;
             let chunks = toc.finish(job.id, &trailer);
             job.stage = SealStage::Writing { chunks, offset };
         }

@@ -4,6 +4,7 @@ use super::seal::SealJob;
 use super::{Commit, InFlight, Wal};
 use crate::backend::LogPosition;
 use crate::disk::{Buffer, Disk};
+use crate::file::format::LogLocation;
 use crate::file::index::Location;
 
 impl<D: Disk> Wal<D> {
@@ -34,7 +35,7 @@ impl<D: Disk> Wal<D> {
     /// Returns the WAL position at which a record becomes durable, or `None` if it already is.
     pub(in crate::file) fn pending_position(&self, location: Location) -> Option<LogPosition> {
         if self.durable == self.position
-            || (self.file(location.file).id, location.offset) < self.durable_end
+            || LogLocation::new(self.file(location.file).id, location.offset) < self.durable_end
         {
             return None;
         }

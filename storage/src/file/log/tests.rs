@@ -27,12 +27,8 @@ impl Fixture {
         }
         let file =
             |bytes: &usize| Some(FileMeta::new(FileState::Free, SegmentId(0), *bytes as u32));
-        let found = RecoveredWal {
-            files: free.iter().map(file).collect(),
-            segment_max: SegmentId(7),
-            version_max: Version::ZERO,
-            floor: Version::ZERO,
-        };
+        let files = free.iter().map(file).collect();
+        let found = RecoveredWal { files, segment_max: SegmentId(7), ..RecoveredWal::default() };
         let log = Wal::new(disk.clone(), segment_bytes, durability, found, 1);
         assert_eq!(log.due_at(), None, "a free file may hold the only copy of the promise");
         let mut fx = Self { log, disk, now: Instant::ZERO, version: 0 };
@@ -374,14 +370,9 @@ fn written_prefix_ends_at_first_unfinished_commit() {
 fn oldest_segment_can_exclude_any_file() {
     for ids in [[3, 5, 4, 9], [5, 3, 9, 4], [9, 5, 4, 3], [4, 9, 3, 5]] {
         let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Commit);
-        let file =
-            |id: u32| Some(FileMeta::new(FileState::Sealed, SegmentId(id), SEGMENT_BYTES as u32));
-        fx.log.files = ids.map(file).to_vec();
-        fx.log.files.push(Some(FileMeta::new(
-            FileState::Spare,
-            SegmentId(1),
-            SEGMENT_BYTES as u32,
-        )));
+        let file = |state, id| Some(FileMeta::new(state, SegmentId(id), SEGMENT_BYTES as u32));
+        fx.log.files = ids.map(|id| file(FileState::Sealed, id)).to_vec();
+        fx.log.files.push(file(FileState::Spare, 1));
         let oldest_segments = fx.log.oldest_segments();
         for (number, id) in (0..).zip(ids) {
             let oldest = if id == 3 { SegmentId(4) } else { SegmentId(3) };

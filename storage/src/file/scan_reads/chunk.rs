@@ -11,6 +11,7 @@ const COUNT_MAX: usize = 2 << 10;
 /// in the time of one additional operation.
 const GAP_BYTES_MAX: usize = 32 << 10;
 
+/// A record that a chunk reads, in full or up to the end of its key.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ChunkRecord {
     /// Index of the record in its window.
@@ -44,15 +45,10 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
-    pub(super) fn new(record: ChunkRecord) -> Self {
+    pub(super) fn new(window_id: u64, record: ChunkRecord) -> Self {
+        let file = record.meta.location.file;
         let offset = record.offset() / BLOCK_BYTES * BLOCK_BYTES;
-        Self {
-            window_id: 0,
-            file: record.meta.location.file,
-            offset,
-            end: record.end(),
-            records: vec![record],
-        }
+        Self { window_id, file, offset, end: record.end(), records: vec![record] }
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -64,20 +60,19 @@ impl Chunk {
         record.offset() - self.offset
     }
 
-    /// Adds a record if it is close enough. Returns true if it was added.
+    /// Adds a record if it closely follows the last one and fits. Returns true if it was added.
     pub(super) fn try_add(&mut self, record: ChunkRecord) -> bool {
-        let last = self.records.last().map_or(0, ChunkRecord::offset);
+        let last = self.records.last().expect("a chunk starts with one record");
         let end = self.end.max(record.end());
-        let is_close = record.meta.location.file == self.file
-            && record.offset() > last
-            && record.offset() <= self.end + GAP_BYTES_MAX
-            && end - self.offset <= BYTES_MAX
-            && self.records.len() < COUNT_MAX;
-        if is_close {
-            self.end = end;
-            self.records.push(record);
+        let follows = record.meta.location.file == self.file && record.offset() > last.offset();
+        let is_near = record.offset() <= self.end + GAP_BYTES_MAX;
+        let fits = end - self.offset <= BYTES_MAX && self.records.len() < COUNT_MAX;
+        if !(follows && is_near && fits) {
+            return false;
         }
-        is_close
+        self.end = end;
+        self.records.push(record);
+        true
     }
 }
 
@@ -90,24 +85,20 @@ mod tests {
 
     fn record(file: u32, offset: usize, bytes: usize) -> ChunkRecord {
         let offset = u32::try_from(offset).unwrap();
-        ChunkRecord {
-            item: 0,
-            key_id: KeyId { position: 0, fingerprint: 0 },
-            meta: RecordMeta {
-                location: Location { file: FileId(file), offset },
-                version: Version::ZERO,
-                expires_at: None,
-                payload_bytes: 0,
-                is_tombstone: false,
-            },
-            bytes,
-            needs_value: false,
-        }
+        let key_id = KeyId { position: 0, fingerprint: 0 };
+        let meta = RecordMeta {
+            location: Location { file: FileId(file), offset },
+            version: Version::ZERO,
+            expires_at: None,
+            payload_bytes: 0,
+            is_tombstone: false,
+        };
+        ChunkRecord { item: 0, key_id, meta, bytes, needs_value: false }
     }
 
     #[test]
     fn chunk_accepts_only_nearby_later_records() {
-        let mut chunk = Chunk::new(record(1, 9_000, 200));
+        let mut chunk = Chunk::new(1, record(1, 9_000, 200));
         assert_eq!((chunk.offset, chunk.len()), (8_192, 4_096));
         assert!(!chunk.try_add(record(2, 9_500, 200)), "another file");
         assert!(!chunk.try_add(record(1, 8_500, 200)), "before the last record");

@@ -230,19 +230,18 @@ impl<D: Disk> FileStorage<D> {
     /// Shortens a step so that it ends before a record that is not in memory. Returns the number of
     /// records to visit and the token at which to resume, or `None` if the step must wait for a
     /// read first.
-    pub(super) fn truncate_step<T>(
+    pub(super) fn truncate_step(
         &self,
         mode: ScanMode,
         from: u64,
-        found: &[T],
-        missing: usize,
-        position: impl Fn(&T) -> u64,
+        items: &[ScanItem],
+        missing_index: usize,
     ) -> Option<(usize, Token)> {
         let loaded_end = self.scan_reads.loaded_end(mode, from)?;
-        let missing = position(&found[missing]);
+        let missing = items[missing_index].key_id.position;
         // Keys with the same position are visited together.
-        let count = found.partition_point(|it| position(it) < missing);
-        let last = position(found[..count].last()?);
+        let count = items.partition_point(|item| item.key_id.position < missing);
+        let last = items[..count].last()?.key_id.position;
         let end = if loaded_end > last { missing.min(loaded_end) } else { missing };
         let token = self.range.token_at(end)?;
         let aligned = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
@@ -262,10 +261,9 @@ impl<D: Disk> FileStorage<D> {
 
     /// Selects the next keys for one window.
     fn select_keys(&mut self) {
-        let Some(at) = self.scan_reads.windows.iter().position(|it| it.select_from.is_some())
-        else {
-            return;
-        };
+        let mut windows = self.scan_reads.windows.iter();
+        let Some(at) = windows.position(|it| it.select_from.is_some()) else { return };
+        // Take the window out while it is filled, because `resident_key` searches the others.
         let mut window = self.scan_reads.windows.remove(at);
         let from = window.select_from.take().expect("the window is being selected");
         let budget = (window.count_max - window.count()).min(KEYS_PER_TICK);
@@ -311,8 +309,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    fn start_chunk(&mut self, window: &mut ScanWindow, mut chunk: Chunk) {
-        chunk.window_id = window.id;
+    fn start_chunk(&mut self, window: &mut ScanWindow, chunk: Chunk) {
         window.reads_in_flight += 1;
         self.log.file_mut(chunk.file).reader_count += 1;
         let mut buffer = self.scan_reads.buffers.pop().unwrap_or_default();
@@ -352,7 +349,7 @@ impl<D: Disk> FileStorage<D> {
                     break;
                 }
             } else {
-                chunk = Some(Chunk::new(part));
+                chunk = Some(Chunk::new(window.id, part));
                 if is_solo_read {
                     window.unread.pop();
                     break;
@@ -399,7 +396,7 @@ impl<D: Disk> FileStorage<D> {
         let at = at.expect("a window outlives its reads");
         let mut window = self.scan_reads.windows.remove(at);
         window.reads_in_flight -= 1;
-        let bytes = buffer.filter(|_| result.is_ok());
+        let bytes = if result.is_ok() { buffer } else { None };
         for part in &chunk.records {
             let found = bytes.as_ref().map(|bytes| &bytes[chunk.offset_of(part)..]);
             if found.is_some_and(|found| self.extract(&mut window, segment, part, found)) {

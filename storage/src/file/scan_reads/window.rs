@@ -54,7 +54,7 @@ pub(super) struct ScanWindow {
     from: u64,
     /// The position after the window; `None` if it extends to the end of the index.
     pub(super) end: Option<u64>,
-    /// The position from which more keys are to be selected.
+    /// The position from which more keys are to be selected; `None` once selection has ended.
     pub(super) select_from: Option<u64>,
     pub(super) count_max: usize,
     /// The records, in index order.
@@ -110,8 +110,10 @@ impl ScanWindow {
     }
 
     fn index_of(&self, key_id: KeyId) -> Option<usize> {
-        let spans = self.contains(key_id.position);
-        spans.then(|| self.items.binary_search_by_key(&key_id, |it| it.key_id).ok()).flatten()
+        if !self.contains(key_id.position) {
+            return None;
+        }
+        self.items.binary_search_by_key(&key_id, |item| item.key_id).ok()
     }
 
     /// Returns what has been read of a record. It never has an expiry, and may lack the value.
@@ -153,14 +155,13 @@ impl ScanWindow {
     pub(super) fn put(&mut self, item: u32, record: &Mutation<'_>) {
         let Mutation { key, value, value_type, version, .. } = *record;
         // The window may have been shortened.
-        if let Some(item) = self.items.get_mut(item as usize) {
-            let len = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a record fits a segment");
-            let start = len(&self.bytes);
-            self.bytes.extend_from_slice(key);
-            self.bytes.extend_from_slice(value.unwrap_or_default());
-            let (key_len, value_len) = (len(key), value.map(len));
-            item.span = Some(Span { start, key_len, value_len, value_type, version });
-        }
+        let Some(item) = self.items.get_mut(item as usize) else { return };
+        let len = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a record fits a segment");
+        let start = len(&self.bytes);
+        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(value.unwrap_or_default());
+        let (key_len, value_len) = (len(key), value.map(len));
+        item.span = Some(Span { start, key_len, value_len, value_type, version });
     }
 
     /// Requeues a record to be read on its own.
@@ -175,6 +176,7 @@ impl ScanWindow {
             let middle = self.items[self.items.len() / 2].key_id.position;
             let count = self.items.partition_point(|it| it.key_id.position < middle);
             if count == 0 {
+                // Keys that share a position cannot be split across windows.
                 return;
             }
             self.items.truncate(count);

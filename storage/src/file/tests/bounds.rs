@@ -32,7 +32,7 @@ fn run_reclaim(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
     let now = Instant::from_nanos(1 << 40);
     for done in 0..count {
         store.tick(now);
-        if store.reclaim_due_at().is_none() {
+        if !store.is_reclaiming_memory {
             return done + 1;
         }
     }
@@ -43,7 +43,7 @@ fn run_reclaim(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
 fn lowered_limit_is_reached_without_writes() {
     let mut store = filled(&SimulatedDisk::new(1, Faults::NONE), 30_000);
     run_reclaim(&mut store, 10);
-    assert_eq!(store.reclaim_due_at(), None);
+    assert!(!store.is_reclaiming_memory);
     let limit = 3 << 20;
     store.set_memory_limit(Some(limit), Eviction::Lfu);
     assert_eq!(store.cache.stats().key_count, 30_000, "nothing was evicted yet");
@@ -55,7 +55,7 @@ fn lowered_limit_is_reached_without_writes() {
     let count = run_reclaim(&mut store, 1_000);
     assert!((5..1_000).contains(&count), "{count} ticks");
     assert!(store.memory_bytes() <= limit);
-    assert_eq!(store.reclaim_due_at(), None);
+    assert!(!store.is_reclaiming_memory);
     assert_eq!(store.stats().key_count, 30_001);
 }
 

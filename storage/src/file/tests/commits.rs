@@ -12,8 +12,7 @@ use crate::file::format::DATA_START;
 
 #[test]
 fn writes_during_a_commit_are_grouped() {
-    let disk = SimulatedDisk::new(1, Faults::NONE);
-    let mut fx = Fixture::open(disk.clone(), file_options(1 << 20, 0));
+    let (mut fx, disk) = Fixture::with_options(1, file_options(1 << 20, 0));
     for round in 0..50_u32 {
         fx.run_until_idle(&disk);
         let before = fx.stats();
@@ -172,10 +171,9 @@ impl SteadyWriter {
     const TICK: Duration = Duration::from_millis(1);
 
     fn new(seed: u64, interval: Duration, faults: Faults) -> Self {
-        let disk = SimulatedDisk::new(seed, Faults::NONE);
         let durability = Durability::Interval(interval);
-        let mut fx =
-            Fixture::open(disk.clone(), FileOptions { durability, ..file_options(16 << 20, 0) });
+        let (mut fx, disk) =
+            Fixture::with_options(seed, FileOptions { durability, ..file_options(16 << 20, 0) });
         fx.run_until_idle(&disk);
         disk.set_faults(faults);
         let rng = Rng::with_seed(seed);
@@ -183,9 +181,10 @@ impl SteadyWriter {
         Self { fx, now, pending, rng, accepted_count: 0, rejected_count: 0 }
     }
 
-    /// Returns the age of the oldest accepted write that is not durable.
-    fn pending_age(&self) -> Duration {
-        self.pending.front().map_or(Duration::ZERO, |(_, at)| self.now - *at)
+    /// Checks that every write accepted at least `interval` ago is durable.
+    fn assert_durable_within(&self, interval: Duration) {
+        let age = self.pending.front().map_or(Duration::ZERO, |(_, at)| self.now - *at);
+        assert!(age < interval, "{age:?} at {:?}", self.now);
     }
 
     /// Writes or deletes a key. Returns false if the write was rejected.
@@ -221,12 +220,7 @@ fn steady_load_is_durable_within_the_interval() {
         for _ in 0..5_000 {
             assert!(writer.write(), "no client waits");
             writer.tick();
-            assert!(
-                writer.pending_age() < interval,
-                "{:?} at {:?}",
-                writer.pending_age(),
-                writer.now
-            );
+            writer.assert_durable_within(interval);
         }
         let sync_count = writer.fx.stats().sync_count;
         assert!((50..200).contains(&sync_count), "{sync_count} syncs in 50 intervals");
@@ -242,12 +236,7 @@ fn slow_disk_blocks_writes_past_the_interval() {
         let mut writer = SteadyWriter::new(seed, interval, faults);
         for _ in 0..30_000 {
             if writer.write() {
-                assert!(
-                    writer.pending_age() < interval,
-                    "{:?} at {:?}",
-                    writer.pending_age(),
-                    writer.now
-                );
+                writer.assert_durable_within(interval);
             }
             writer.tick();
         }

@@ -23,7 +23,8 @@ fn assert_survives(mut fx: Fixture, disk: &SimulatedDisk, model: &Model) {
     fx.assert_contents(model);
 }
 
-fn overwrite(fx: &mut Fixture, model: &mut Model, rounds: u32) {
+fn overwrite(fx: &mut Fixture, rounds: u32) -> Model {
+    let mut model = Model::new();
     for round in 0..rounds {
         for number in 0..KEY_COUNT {
             let key = key(number);
@@ -35,13 +36,13 @@ fn overwrite(fx: &mut Fixture, model: &mut Model, rounds: u32) {
             }
         }
     }
+    model
 }
 
 #[test]
 fn overwrites_keep_space_amplification_bounded() {
     let (mut fx, disk) = Fixture::new(1);
-    let mut model = Model::new();
-    overwrite(&mut fx, &mut model, 20);
+    let model = overwrite(&mut fx, 20);
     fx.run_until_idle(&disk);
     assert_is_bounded(&fx);
     assert_survives(fx, &disk, &model);
@@ -51,8 +52,7 @@ fn overwrites_keep_space_amplification_bounded() {
 #[test]
 fn compaction_catches_up_by_itself() {
     let (mut fx, disk) = Fixture::new(2);
-    let mut model = Model::new();
-    overwrite(&mut fx, &mut model, 20);
+    let model = overwrite(&mut fx, 20);
     fx.run_by_deadlines(&disk);
     assert_is_bounded(&fx);
     assert_survives(fx, &disk, &model);
@@ -92,9 +92,8 @@ fn light_load_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
 #[test]
 fn compaction_yields_to_readers_under_light_writes() {
     let with_readers = light_load_bytes_per_second(true, false);
-    let others = [(false, false), (true, true)];
     let others =
-        others.map(|(has_readers, is_full)| light_load_bytes_per_second(has_readers, is_full));
+        [light_load_bytes_per_second(false, false), light_load_bytes_per_second(true, true)];
     println!("{:.0} MB/s, and {others:.0?} B/s", with_readers / 1e6);
     assert!(with_readers < 64e6);
     assert!(others.into_iter().all(|it| it > 100e6), "without readers, or without free space");
@@ -103,8 +102,7 @@ fn compaction_yields_to_readers_under_light_writes() {
 #[test]
 fn live_segment_is_not_rewritten() {
     for (segment_bytes, value_bytes, count) in [(64 << 10, 1_000, 1_000), (1 << 20, 16, 60_000)] {
-        let disk = SimulatedDisk::new(8, Faults::NONE);
-        let mut fx = Fixture::open(disk.clone(), file_options(segment_bytes, 0));
+        let (mut fx, disk) = Fixture::with_options(8, file_options(segment_bytes, 0));
         for number in 0..count {
             fx.set(&key(number), &vec![7; value_bytes]);
             if number % 100 == 0 {
@@ -120,7 +118,7 @@ fn live_segment_is_not_rewritten() {
 #[test]
 fn deleting_everything_leaves_a_few_segments() {
     let (mut fx, disk) = Fixture::new(3);
-    overwrite(&mut fx, &mut Model::new(), 2);
+    overwrite(&mut fx, 2);
     for number in 0..KEY_COUNT {
         fx.delete(&key(number));
         fx.tick();

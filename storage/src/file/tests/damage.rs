@@ -8,6 +8,9 @@ use crate::file::format::{
 };
 use crate::file::toc::TocBuilder;
 
+/// The offsets of the two copies of a segment's header.
+const HEADER_OFFSETS: [u64; 2] = [0, BLOCK_BYTES as u64];
+
 /// Writes keys with 1 kB values, five per commit.
 fn fill(fx: &mut Fixture, model: &mut Model, numbers: std::ops::Range<u32>, byte: u8) {
     for number in numbers {
@@ -45,7 +48,7 @@ fn only_damage(damages: &[Damage]) -> &Damage {
 }
 
 fn flip_headers(disk: &SimulatedDisk, file: FileId) {
-    [0, BLOCK_BYTES as u64].into_iter().for_each(|at| disk.flip_bit(file, at + 24, 0));
+    HEADER_OFFSETS.into_iter().for_each(|at| disk.flip_bit(file, at + 24, 0));
 }
 
 fn segment_of(fx: &Fixture, file: FileId) -> u32 {
@@ -220,20 +223,24 @@ fn segment_without_headers_is_quarantined() {
     }
 }
 
-#[test]
-fn torn_tail_is_truncated_without_damage_report() {
-    let (mut fx, disk) = Fixture::new(6);
-    let mut model = Model::new();
-    fill(&mut fx, &mut model, 0..30, 1);
+/// Writes a commit of three blocks, loses the second in a crash, and reopens the store.
+fn tear_tail(mut fx: Fixture, disk: &SimulatedDisk) -> Fixture {
     fx.set(b"torn", &[7; 10_000]);
     fx.commit();
     let (file, offset) = fx.location_of(b"torn");
     disk.crash();
     let torn_at = offset - COMMIT_HEADER_BYTES as u64 + BLOCK_BYTES as u64;
     disk.corrupt(file, torn_at, &[0; BLOCK_BYTES]);
-    let mut fx = fx.reopen(disk.clone());
-    assert_eq!(fx.recovered.damages, []);
+    let fx = fx.reopen(disk.clone());
     assert_eq!(fx.recovered.torn_bytes, 3 * BLOCK_BYTES as u64);
+    fx
+}
+
+#[test]
+fn torn_tail_is_truncated_without_damage_report() {
+    let (fx, disk, model) = unsealed_log(6);
+    let mut fx = tear_tail(fx, &disk);
+    assert_eq!(fx.recovered.damages, []);
     assert_eq!(fx.stats().damaged_count, 0);
     fx.assert_contents(&model);
     assert_eq!(check_offline(&disk), []);
@@ -242,8 +249,7 @@ fn torn_tail_is_truncated_without_damage_report() {
 /// Creates a WAL whose table of contents spans many chunks, for tests that tear its last commit.
 /// Returns the store, the disk, the active segment and the acknowledged data.
 fn log_with_large_toc(durability: Durability) -> (Fixture, SimulatedDisk, SegmentId, Model) {
-    let disk = SimulatedDisk::new(13, Faults::NONE);
-    let mut fx = Fixture::open(disk.clone(), FileOptions { durability, ..small_options() });
+    let (mut fx, disk) = Fixture::with_options(13, FileOptions { durability, ..small_options() });
     let mut model = Model::new();
     for number in 0..600 {
         fx.set(&key(number), b"v");
@@ -256,12 +262,7 @@ fn log_with_large_toc(durability: Durability) -> (Fixture, SimulatedDisk, Segmen
 }
 
 /// Writes the key `after` and crashes as soon as it is durable.
-fn acknowledge_and_crash(
-    fx: &mut Fixture,
-    disk: &SimulatedDisk,
-    model: &mut Model,
-    torn: SegmentId,
-) {
+fn commit_and_crash(fx: &mut Fixture, disk: &SimulatedDisk, model: &mut Model, torn: SegmentId) {
     fx.set(b"after", b"acknowledged");
     model.insert(b"after".to_vec(), b"acknowledged".to_vec());
     fx.store.request_commit();
@@ -276,17 +277,10 @@ fn acknowledge_and_crash(
 /// torn segment is sealed.
 #[test]
 fn write_after_a_torn_tail_survives_crashes() {
-    let (mut fx, disk, segment, mut model) = log_with_large_toc(Durability::Commit);
-    fx.set(b"torn", &[7; 10_000]);
-    fx.commit();
-    let (file, offset) = fx.location_of(b"torn");
-    disk.crash();
-    let torn_at = offset - COMMIT_HEADER_BYTES as u64 + BLOCK_BYTES as u64;
-    disk.corrupt(file, torn_at, &[0; BLOCK_BYTES]);
-    let mut fx = fx.reopen(disk.clone());
-    assert_eq!(fx.recovered.torn_bytes, 3 * BLOCK_BYTES as u64);
+    let (fx, disk, segment, mut model) = log_with_large_toc(Durability::Commit);
+    let mut fx = tear_tail(fx, &disk);
     for _ in 0..3 {
-        acknowledge_and_crash(&mut fx, &disk, &mut model, segment);
+        commit_and_crash(&mut fx, &disk, &mut model, segment);
         fx = fx.reopen(disk.clone());
         assert_eq!((fx.recovered.damages.as_slice(), fx.recovered.torn_bytes), (&[][..], 0));
     }
@@ -310,7 +304,7 @@ fn records_after_a_hole_stay_absent() {
     let mut fx = fx.reopen(disk.clone());
     assert_eq!(fx.recovered.damages, []);
     for _ in 0..3 {
-        acknowledge_and_crash(&mut fx, &disk, &mut model, segment);
+        commit_and_crash(&mut fx, &disk, &mut model, segment);
         fx = fx.reopen(disk.clone());
         assert_eq!(fx.recovered.damages, []);
     }
@@ -319,9 +313,7 @@ fn records_after_a_hole_stay_absent() {
 
 fn open_error(disk: &SimulatedDisk) -> String {
     let before = disk.snapshot_image();
-    let Err(error) = Fixture::try_open(disk.clone(), small_options()) else {
-        panic!("opening must fail")
-    };
+    let error = Fixture::try_open(disk.clone(), small_options()).err().expect("opening must fail");
     assert_eq!(disk.snapshot_image(), before, "nothing was changed");
     error.to_string()
 }
@@ -342,9 +334,7 @@ fn file_of_another_format_is_refused() {
     let (fx, disk, _) = five_segment_log(8);
     let (file, _) = fx.location_of(&key(0));
     disk.crash();
-    [0, BLOCK_BYTES as u64]
-        .into_iter()
-        .for_each(|at| disk.corrupt(file, at + 16, &9_u32.to_le_bytes()));
+    HEADER_OFFSETS.into_iter().for_each(|at| disk.corrupt(file, at + 16, &9_u32.to_le_bytes()));
     let expected =
         "has format 9, but this version reads formats 3 to 5: use the version that wrote it";
     assert_eq!(open_error(&disk), format!("{} {expected}", file.name()));

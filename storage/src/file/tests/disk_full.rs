@@ -122,12 +122,8 @@ fn store_starts_on_an_unwritable_disk() {
 #[test]
 fn write_waits_for_space_of_another_log() {
     let space = SharedSpace::default();
-    let open = |seed| {
-        let disk = SimulatedDisk::new(seed, Faults::NONE);
-        let fx =
-            Fixture::open(disk.clone(), FileOptions { space: space.clone(), ..small_options() });
-        (fx, disk)
-    };
+    let open =
+        |seed| Fixture::with_options(seed, FileOptions { space: space.clone(), ..small_options() });
     let ((mut releasing, _), (mut waiting, disk)) = (open(1), open(2));
     (0..2_000).for_each(|number| releasing.set(&key(number), &[1; 300]));
     releasing.commit();

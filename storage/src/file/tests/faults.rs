@@ -15,8 +15,7 @@ fn write_counts(disk: &SimulatedDisk) -> [u64; 5] {
 }
 
 fn check_after_failure(durability: Durability, faults: Faults) {
-    let disk = SimulatedDisk::new(1, Faults::NONE);
-    let mut fx = Fixture::open(disk.clone(), FileOptions { durability, ..small_options() });
+    let (mut fx, disk) = Fixture::with_options(1, FileOptions { durability, ..small_options() });
     let mut model = BTreeMap::new();
     for number in 0..100_u32 {
         fx.set(&number.to_be_bytes(), &[7; 1_000]);
@@ -188,8 +187,7 @@ fn try_delete(fx: &mut Fixture, key: &[u8]) -> bool {
 /// Each restart uses another file until none can be created, and then resumes the last one.
 #[test]
 fn restarts_on_full_disk_reuse_last_file() {
-    let disk = SimulatedDisk::new(7, Faults::NONE);
-    let mut fx = Fixture::open(disk.clone(), file_options(4 * SEGMENT_BYTES, 0));
+    let (mut fx, disk) = Fixture::with_options(7, file_options(4 * SEGMENT_BYTES, 0));
     let mut model = BTreeMap::new();
     disk.set_faults(capacity(4 * 5));
     fill_up(&mut fx, &mut model);
@@ -212,8 +210,7 @@ fn deletions_free_a_full_disk_across_crashes() {
     // One seed takes four times as long as a seed of the crash test.
     let seed_count = (crash::seed_count() / 5).min(200);
     for seed in 0..seed_count {
-        let disk = SimulatedDisk::new(seed, Faults::NONE);
-        let mut fx = Fixture::open(disk.clone(), small_options());
+        let (mut fx, disk) = Fixture::new(seed);
         let mut rng = Rng::with_seed(seed);
         let mut model = BTreeMap::new();
         let mut segment_count = 5 + seed % 3;
@@ -292,8 +289,7 @@ fn freed_space_wakes_the_waiters() {
 
 #[test]
 fn failed_log_wakes_the_waiters() {
-    let disk = SimulatedDisk::new(6, Faults::NONE);
-    let mut fx = Fixture::open(disk.clone(), file_options(32 << 20, 0));
+    let (mut fx, disk) = Fixture::with_options(6, file_options(32 << 20, 0));
     let ticket = (0_u32..).find_map(|number| {
         match fx.write(&number.to_be_bytes(), Some(&[7; 10_000]), None) {
             Ok(_) => None,

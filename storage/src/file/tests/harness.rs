@@ -222,8 +222,12 @@ impl<D: Disk> Fixture<D> {
 impl Fixture {
     /// Creates a store on a new disk, and returns it with a second handle to that disk.
     pub(super) fn new(seed: u64) -> (Self, SimulatedDisk) {
+        Self::with_options(seed, small_options())
+    }
+
+    pub(super) fn with_options(seed: u64, options: FileOptions) -> (Self, SimulatedDisk) {
         let disk = SimulatedDisk::new(seed, Faults::NONE);
-        (Self::open(disk.clone(), small_options()), disk)
+        (Self::open(disk.clone(), options), disk)
     }
 
     /// Simulates a power failure and recovers the store.

@@ -42,9 +42,8 @@ fn file_options(segment_bytes: u32, cache_bytes_max: u64) -> FileOptions {
 
 #[test]
 fn contract_holds_with_large_and_tiny_cache() {
-    for cache_bytes in [64 << 20, 32 << 10] {
-        check_contract(1 << 20, cache_bytes);
-    }
+    check_contract(1 << 20, 64 << 20);
+    check_contract(1 << 20, 32 << 10);
 }
 
 #[test]

@@ -52,19 +52,30 @@ impl Scanner {
     }
 }
 
-/// Runs scans to completion, calling `between` after each event loop iteration. Returns the number
-/// of iterations.
-fn run(fx: &mut Fixture, scanners: &mut [Scanner], mut between: impl FnMut(&mut Fixture)) -> usize {
+/// Runs scans to completion, calling `between` after each event loop iteration.
+fn run(fx: &mut Fixture, scanners: &mut [Scanner], mut between: impl FnMut(&mut Fixture)) {
     let mut ready = Vec::new();
-    for tick in 0..50_000 {
+    for _ in 0..50_000 {
         if scanners.iter().all(|scanner| scanner.from.is_none()) {
-            return tick;
+            return;
         }
         scanners.iter_mut().for_each(|scanner| scanner.advance(fx, &mut ready));
         ready.extend(fx.poll_tickets());
         between(fx);
     }
     panic!("the scan does not terminate");
+}
+
+/// Runs one scan to completion, and checks that it finds exactly `keys`.
+fn check_scan(
+    fx: &mut Fixture,
+    is_replica: bool,
+    keys: &[Vec<u8>],
+    between: impl FnMut(&mut Fixture),
+) {
+    let mut scanner = Scanner::new(is_replica);
+    run(fx, std::slice::from_mut(&mut scanner), between);
+    scanner.assert_found(keys);
 }
 
 fn keys(count: u32) -> Vec<Vec<u8>> {
@@ -84,8 +95,7 @@ fn cold_store(count: u32, value_bytes: usize) -> (Fixture, SimulatedDisk) {
         }
     }
     fx.store.close();
-    let fx = fx.reopen(disk.clone());
-    (fx, disk)
+    (fx.reopen(disk.clone()), disk)
 }
 
 #[test]
@@ -105,12 +115,9 @@ fn scan_reads_in_log_order() {
     for is_replica in [false, true] {
         let (mut fx, disk) = cold_store(12_000, 100);
         let before = disk.counts().read_count;
-        let mut scanners = [Scanner::new(is_replica)];
-        run(&mut fx, &mut scanners, |_| {});
+        check_scan(&mut fx, is_replica, &keys(12_000), |_| {});
         let read_count = disk.counts().read_count - before;
         assert!(read_count <= 200, "{read_count} reads");
-        let [scanner] = scanners;
-        scanner.assert_found(&keys(12_000));
     }
 }
 
@@ -118,15 +125,13 @@ fn scan_reads_in_log_order() {
 fn scan_completes_while_its_keys_are_rewritten() {
     for is_replica in [false, true] {
         let (mut fx, _) = cold_store(2_000, 50);
-        let (mut next, mut scanners) = (0, [Scanner::new(is_replica)]);
-        run(&mut fx, &mut scanners, |fx| {
+        let mut next = 0;
+        check_scan(&mut fx, is_replica, &keys(2_000), |fx| {
             for _ in 0..20 {
                 fx.set(&key(next % 2_000), &[8; 60]);
                 next += 7;
             }
         });
-        let [scanner] = scanners;
-        scanner.assert_found(&keys(2_000));
     }
 }
 

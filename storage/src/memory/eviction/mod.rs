@@ -44,6 +44,15 @@ const fn is_volatile(eviction: Eviction) -> bool {
     !matches!(eviction, Eviction::Refuse | Eviction::Lfu | Eviction::Lru | Eviction::Random)
 }
 
+/// The value of a record to the policy. The lowest rank is evicted first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    primary: u64,
+    tiebreak: u64,
+}
+
+const LOWEST_RANK: Rank = Rank { primary: 0, tiebreak: 0 };
+
 /// The LFU state: access frequencies and the window of new keys.
 pub(super) struct Lfu {
     pub(super) sketch: Sketch,
@@ -230,12 +239,8 @@ impl MemoryStorage {
         }
         self.waiters.last_ticket += 1;
         let ticket = Ticket(self.waiters.last_ticket);
-        self.waiters.queue.push_back(Waiter {
-            ticket,
-            needed_bytes,
-            protected: protected.to_vec(),
-            requested_at: now,
-        });
+        let protected = protected.to_vec();
+        self.waiters.queue.push_back(Waiter { ticket, needed_bytes, protected, requested_at: now });
         Error::Busy(ticket)
     }
 
@@ -283,34 +288,39 @@ impl MemoryStorage {
         !item.is_tombstone() && (!is_volatile(self.eviction) || item.key_expiry().is_some())
     }
 
-    /// Ranks a record according to the policy. The lowest rank is evicted first.
-    fn rank(&self, token: Token, slot: SlotRef, now: WallTime) -> (u64, u64) {
+    fn rank(&self, token: Token, slot: SlotRef, now: WallTime) -> Rank {
         let item = self.table.item(slot);
         let timestamp = item.version().timestamp;
         match (&self.lfu, self.eviction) {
             (Some(lfu), _) => {
-                ((timestamp > lfu.window[0]).into(), lfu.sketch.frequency(token).into())
+                let is_in_window = timestamp > lfu.window[0];
+                Rank { primary: is_in_window.into(), tiebreak: lfu.sketch.frequency(token).into() }
             }
             (None, Eviction::Lru | Eviction::VolatileLru) => {
-                ((STAMP_AGE_MAX - stamp_age(Table::stamp(slot), now)).into(), timestamp.0)
+                let recency = STAMP_AGE_MAX - stamp_age(Table::stamp(slot), now);
+                Rank { primary: recency.into(), tiebreak: timestamp.0 }
             }
-            (None, Eviction::VolatileTtl) => (item.key_expiry().map_or(0, WallTime::as_millis), 0),
-            (None, _) => (0, 0),
+            (None, Eviction::VolatileTtl) => {
+                Rank { primary: item.key_expiry().map_or(0, WallTime::as_millis), tiebreak: 0 }
+            }
+            (None, _) => LOWEST_RANK,
         }
+    }
+
+    /// Returns the token of an item if it may be evicted.
+    fn evictable_token(&self, item: Item<'_>, protected: &[Token]) -> Option<Token> {
+        let token = self.is_candidate(item).then(|| self.table.token_of(item))?;
+        protected.binary_search(&token).is_err().then_some(token)
     }
 
     /// Samples a few random records and returns the lowest ranked, or the first expired one.
     fn sample_victim(&mut self, protected: &[Token], now: WallTime) -> Option<SlotRef> {
-        let mut lowest: Option<((u64, u64), SlotRef)> = None;
+        let mut lowest: Option<(Rank, SlotRef)> = None;
         let mut sampled = 0;
         for _ in 0..SAMPLE_BUCKETS_MAX {
             for slot in self.table.sample_bucket(&mut self.rng) {
                 let item = self.table.item(slot);
-                let token = self.is_candidate(item).then(|| self.table.token_of(item));
-                let Some(token) = token.filter(|token| protected.binary_search(token).is_err())
-                else {
-                    continue;
-                };
+                let Some(token) = self.evictable_token(item, protected) else { continue };
                 if is_expired(item, now) {
                     return Some(slot);
                 }
@@ -319,18 +329,15 @@ impl MemoryStorage {
                     lowest = Some((rank, slot));
                 }
                 sampled += 1;
-                // No record can rank below zero, so stop early.
-                if sampled == SAMPLE_LEN || rank == (0, 0) {
+                if sampled == SAMPLE_LEN || rank == LOWEST_RANK {
                     return lowest.map(|(_, slot)| slot);
                 }
             }
         }
         lowest.map(|(_, slot)| slot).or_else(|| {
             let (segment, bucket) = (self.rng.u64(..), self.rng.usize(..));
-            self.table.find_first(segment, bucket, SEARCH_SLOTS, |item| {
-                self.is_candidate(item)
-                    && protected.binary_search(&self.table.token_of(item)).is_err()
-            })
+            let is_evictable = |item: Item<'_>| self.evictable_token(item, protected).is_some();
+            self.table.find_first(segment, bucket, SEARCH_SLOTS, is_evictable)
         })
     }
 }

@@ -17,21 +17,14 @@ fn written() -> Vec<(Token, Version)> {
     written
 }
 
-fn compare(
-    fixture: &mut Fixture,
-    range: TokenRange,
-    newer_than: Timestamp,
-    summary: Summary,
-) -> AlignedVec {
-    let encoded = ComparisonRequest { range, newer_than, summary }.encode();
+fn compare(fixture: &mut Fixture, range: TokenRange, after: Timestamp, has: Summary) -> AlignedVec {
+    let encoded = ComparisonRequest { range, newer_than: after, summary: has }.encode();
     let Mutation { key, value, .. } = mutation::access(&encoded).expect("it was just encoded");
     fixture.request(1, PeerRequestKind::Compare, 1, key, value, 1);
-    let Some((1, ReplyKind::Compared { is_complete: true }, Some(reply))) =
-        fixture.run_until_idle().pop()
-    else {
-        panic!("expected a comparison reply");
-    };
-    reply
+    match fixture.run_until_idle().pop() {
+        Some((1, ReplyKind::Compared { is_complete: true }, Some(reply))) => reply,
+        _ => panic!("expected a comparison reply"),
+    }
 }
 
 /// A peer that follows the continuation tokens receives exactly the records that it is missing,
@@ -100,9 +93,9 @@ fn peer_learns_of_garbage_collected_deletions() {
 fn reply_sizes(fixture: &mut Fixture, newer_than: u64) -> Vec<(usize, usize)> {
     let (mut first, mut received) = (Token(0), Vec::new());
     loop {
-        let range = TokenRange::new(first, Token::MAX).unwrap();
+        let range = TokenRange::new(first, Token::MAX).expect("an ordered range");
         let bytes = compare(fixture, range, Timestamp(newer_than), Summary::Versions(Vec::new()));
-        let reply = ComparisonReply::decode(&mutation::access(&bytes).unwrap());
+        let reply = ComparisonReply::decode(&mutation::access(&bytes).expect("a valid archive"));
         let Ok(ComparisonReply::Records(records)) = reply else { panic!("{reply:?}") };
         received.push((records.iter().count(), bytes.len()));
         let Some(next) = records.next else { return received };

@@ -102,15 +102,8 @@ impl Fixture {
     ) {
         let context = context(&self.view);
         let mutation = Mutation::new(key, value, version(timestamp));
-        let peer_request = PeerRequest { id: request_id, epoch: EPOCH, kind };
-        self.shard.on_request(
-            &mut self.clock,
-            &context,
-            source,
-            token_of(key),
-            peer_request,
-            &mutation,
-        );
+        let request = PeerRequest { id: request_id, epoch: EPOCH, kind };
+        self.shard.on_request(&mut self.clock, &context, source, token_of(key), request, &mutation);
         self.take_replies();
     }
 
@@ -174,7 +167,7 @@ impl Fixture {
 }
 
 fn value_of(record: Option<&AlignedVec>) -> Option<Vec<u8>> {
-    mutation::access(record?).unwrap().value.map(<[u8]>::to_vec)
+    mutation::access(record?).expect("a valid archive").value.map(<[u8]>::to_vec)
 }
 
 #[test]

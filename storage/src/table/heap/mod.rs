@@ -19,7 +19,7 @@
 //!
 //! The cells of a size class form one sequence that spans several pages. A freed cell is a *hole*,
 //! which the next item of that class reuses. When more than 1/32 of a class's cells are holes, its
-//! last item is repeatedly [moved](Heap::next_step) into a hole until few remain, and the emptied
+//! last item is repeatedly [moved](Heap::relocate) into a hole until few remain, and the emptied
 //! pages at the end are returned to the arena. Memory use therefore follows the current sizes of
 //! the records rather than their past sizes. A class with few cells uses small pages, which bounds
 //! the unused part of its last page.
@@ -90,7 +90,6 @@ const _: () = assert!(cfg!(target_endian = "little"), "a hole's mark must overla
 ///
 /// These are the size classes of mimalloc: multiples of 16 up to 128, then four classes per
 /// doubling, then whole pages. With another allocator, the memory total is only an estimate.
-#[must_use]
 pub(crate) const fn allocation_bytes(size: usize) -> usize {
     const PAGES_FROM: usize = 512 << 10;
     if size <= 128 {
@@ -128,7 +127,6 @@ const fn cell_bytes(bytes: usize) -> usize {
 }
 
 /// Returns the memory used by the item of `mutation`, in bytes.
-#[must_use]
 pub(super) const fn item_bytes(mutation: &Mutation<'_>) -> usize {
     cell_bytes(encoded_len(mutation))
 }
@@ -329,10 +327,11 @@ impl Heap {
     /// Prefetches up to the first three cache lines of an item.
     #[inline]
     pub(super) fn prefetch(&self, slot: HeapSlot) {
+        const LINE_BYTES: usize = 64;
         let address = self.address(slot);
         prefetch_line(address);
-        prefetch_line(address + 64);
-        prefetch_line(address + self.bytes_of(slot).min(129) - 1);
+        prefetch_line(address + LINE_BYTES);
+        prefetch_line(address + (self.bytes_of(slot) - 1).min(2 * LINE_BYTES));
     }
 
     /// Returns the memory used by an item, in bytes.
@@ -526,13 +525,13 @@ impl Heap {
 
     fn compact_class(&mut self, class: usize) -> CompactionStep {
         let cells = &self.classes[class];
-        let last =
-            cells.last_cell().filter(|_| cells.holes.len() > cells.cell_count / COMPACTED_DIVISOR);
-        let Some(last) = last else {
+        let has_many_holes = cells.holes.len() > cells.cell_count / COMPACTED_DIVISOR;
+        if !has_many_holes {
             self.classes[class].is_sparse = false;
             self.sparse_classes.pop();
             return CompactionStep::Continue;
-        };
+        }
+        let last = cells.last_cell().expect("a size class with holes has cells");
         let Some(index) = self.hole_index(last) else { return CompactionStep::Move(last) };
         let holes = &mut self.classes[class].holes;
         holes.swap_remove(index);
@@ -552,15 +551,12 @@ impl Heap {
         !slot.is_large() && slot.cell() == cell
     }
 
-    /// Moves the item that [`Heap::compaction_step`] just returned into a hole, and returns its new slot.
+    /// Moves the item that [`Heap::compaction_step`] just chose into a hole. Returns its new slot.
     pub(super) fn relocate(&mut self, slot: HeapSlot) -> HeapSlot {
         let cell_bytes = self.bytes_of(slot);
         let class = class_of(cell_bytes);
-        assert_eq!(
-            self.classes[class].last_cell(),
-            Some(slot.cell()),
-            "only the last item is moved"
-        );
+        let last_cell = self.classes[class].last_cell();
+        assert_eq!(last_cell, Some(slot.cell()), "only the last item is moved");
         let hole = self.classes[class].holes.pop().expect("a sparse size class has holes");
         let from = with_exposed_provenance::<u8>(self.address(slot));
         let to = with_exposed_provenance_mut(self.cell_address(hole));

@@ -413,8 +413,7 @@ impl Segment {
         let mut positions = Vec::with_capacity(self.item_count as usize);
         for_each_slot(&self.buckets, &items.heap, |slot| positions.push(items.position_of(slot)));
         let (path, counts) = heavy_path(&positions, self.depth, depth_max);
-        let first = self.depth + 1;
-        let mut new_segments: Vec<_> = (first..)
+        let mut new_segments: Vec<_> = (self.depth + 1..)
             .zip(&counts)
             .map(|(depth, count)| Self::with_array(depth, array_len_for(*count)))
             .collect();
@@ -425,8 +424,9 @@ impl Segment {
         let mut positions = positions.into_iter();
         drain(&mut self.buckets, &items.heap, |tag, slot| {
             let position = positions.next().expect("a position was computed for every item");
-            let shared_bits = u64::leading_zeros(position ^ path) as usize;
-            let target = (shared_bits - usize::from(first - 1)).min(new_segments.len());
+            // An item goes to the segment of the bit at which it leaves the path, if it does.
+            let bits_on_path = u64::leading_zeros(position ^ path) - u32::from(self.depth);
+            let target = (bits_on_path as usize).min(new_segments.len());
             let segment = new_segments.get_mut(target).unwrap_or(&mut retained);
             distance_sums[target] += segment.insert(position, tag, slot, &items.heap);
         });
@@ -474,8 +474,8 @@ impl Segment {
     }
 
     #[inline]
-    pub(super) const fn bucket(&self, index: usize) -> Option<&Bucket> {
-        if index < self.buckets.len() { Some(&self.buckets[index]) } else { None }
+    pub(super) fn bucket(&self, index: usize) -> Option<&Bucket> {
+        self.buckets.get(index)
     }
 
     pub(super) fn locations(&self) -> impl Iterator<Item = Location> {
@@ -551,9 +551,11 @@ impl Segment {
             }
         }
         for slot in self.buckets[bucket].occupied() {
-            let expiring = Some(self.buckets[bucket].slot(slot)).filter(|slot| slot.has_expiry());
-            let expires_at = expiring.and_then(|slot| heap.item(slot).expires_at());
-            let Some(expires_at) = expires_at else { continue };
+            let heap_slot = self.buckets[bucket].slot(slot);
+            if !heap_slot.has_expiry() {
+                continue;
+            }
+            let Some(expires_at) = heap.item(heap_slot).expires_at() else { continue };
             if expires_at <= now {
                 return Some(slot);
             }

@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use gridkv_cluster::Version;
@@ -9,30 +9,28 @@ use super::*;
 impl Segment {
     pub(in crate::table) fn assert_invariants(&self, items: &Items) {
         let mut overflow_count = vec![0_u64; self.buckets.len()];
-        let mut counts = (0, 0);
+        let (mut item_count, mut expiring_count) = (0, 0);
         for location in self.locations() {
             let slot = self.slot(location);
             let item = items.heap.item(slot);
-            let token = items.token_of(item);
+            let tag = Tag::from_token(items.token_of(item).0);
             let position = items.position_of(slot);
-            let found = self.find(position, Tag::from_token(token.0), item.key(), &items.heap);
-            assert_eq!(found, Some((location, slot)));
-            let last = self.probe_end(position, Tag::from_token(token.0), &items.heap);
-            let has_candidate =
-                self.buckets[last].candidates(Tag::from_token(token.0)).next().is_some();
+            assert_eq!(self.find(position, tag, item.key(), &items.heap), Some((location, slot)));
+            let last = self.probe_end(position, tag, &items.heap);
+            let has_candidate = self.buckets[last].candidates(tag).next().is_some();
             assert!(last == location.bucket() || has_candidate, "the prefetch probe stopped early");
             let mut index = self.home(position);
             while index != location.bucket() {
                 overflow_count[index] += 1;
                 index = self.next_bucket(index);
             }
-            counts.0 += 1;
-            counts.1 += u32::from(slot.has_expiry());
+            item_count += 1;
+            expiring_count += u32::from(slot.has_expiry());
             let can_expire = !item.is_tombstone() && item.expires_at().is_some();
             assert_eq!(slot.has_expiry(), can_expire);
             assert!(self.timestamp_max >= item.version().timestamp);
         }
-        assert_eq!((self.item_count, self.expiring_count), counts);
+        assert_eq!((self.item_count, self.expiring_count), (item_count, expiring_count));
         for (bucket, overflow_count) in self.buckets.iter().zip(overflow_count) {
             assert!([overflow_count, 255].contains(&bucket.overflow_count().into()));
         }
@@ -83,13 +81,13 @@ proptest! {
     ) {
         let mut items = empty_items();
         let mut segment = Segment::new(0);
-        let mut model = BTreeMap::new();
+        let mut model = BTreeSet::new();
         for (is_insertion, number, spread) in changes {
             // The tokens are adjacent, share a home bucket, or are spread out.
             let token = number << (spread * 28);
             let (key, tag) = (token.to_be_bytes(), Tag::from_token(token));
             let found = segment.find(token, tag, &key, &items.heap);
-            prop_assert_eq!(found.is_some(), model.contains_key(&token));
+            prop_assert_eq!(found.is_some(), model.contains(&token));
             match found {
                 Some((location, _)) if !is_insertion => {
                     let slot = segment.remove(location, &items);
@@ -102,7 +100,7 @@ proptest! {
                         segment.grow(&items);
                     }
                     insert(&mut segment, &mut items, token, (number % 3 == 0).then_some(number));
-                    model.insert(token, ());
+                    model.insert(token);
                 }
                 _ => {}
             }
@@ -113,7 +111,7 @@ proptest! {
             return Ok(());
         }
         let Split { path, new_segments } = segment.split(20, &items);
-        prop_assert!(model.contains_key(&path));
+        prop_assert!(model.contains(&path));
         prop_assert_eq!(new_segments.len(), usize::from(segment.depth));
         let mut item_count = segment.item_count;
         for (depth, other) in (1..).zip(&new_segments) {
@@ -173,10 +171,8 @@ fn arrays_fill_the_size_classes_of_the_allocator() {
         let bytes = array_bytes(len);
         assert!(bytes - len * BUCKET_BYTES <= BUCKET_BYTES, "{len} buckets waste memory");
     }
-    assert_eq!(
-        lens,
-        [1, 2, 4, 5, 6, 8, 11, 13, 16, 19, 23, 27, 32, 39, 47, 55, 64, 79, 95, 111, 127]
-    );
+    let expected = [1, 2, 4, 5, 6, 8, 11, 13, 16, 19, 23, 27, 32, 39, 47, 55, 64, 79, 95, 111, 127];
+    assert_eq!(lens, expected);
     for count in 0..2_000 {
         assert!(item_count_max(array_len_for(count)) >= count);
     }

@@ -201,6 +201,7 @@ impl Trie {
         let mut capacity = node.children.capacity();
         while bits_left > bits_max {
             (bits_left, bits_max) = (bits_left - bits_max, NODE_BITS_MAX);
+            // The list of children at most doubles, and `Vec` starts at a capacity of 4.
             bytes += vec_bytes::<Node>((capacity + 4) * 2);
             bytes += vec_bytes::<Entry>(1 << bits_left.min(NODE_BITS_MAX));
             capacity = 0;

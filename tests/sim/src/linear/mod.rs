@@ -131,9 +131,9 @@ struct Search<'a> {
 impl<'a> Search<'a> {
     fn new(calls: Vec<Call<'a>>, drift_max: Option<Duration>) -> Self {
         let remaining = calls.iter().filter(|call| call.completed_at.is_some()).count();
-        let done = vec![0; calls.len().div_ceil(64)];
+        let linearized = vec![0; calls.len().div_ceil(64)];
         let (state, visited) = (KeyState::default(), HashSet::new());
-        Self { calls, linearized: done, state, drift_max, first: 0, remaining, visited }
+        Self { calls, linearized, state, drift_max, first: 0, remaining, visited }
     }
 
     fn state_hash(&self) -> u128 {

@@ -4,13 +4,8 @@ use gridkv_cluster::quorum::Level;
 use super::*;
 use crate::history::OldValue;
 
-fn operation(
-    kind: OpKind,
-    value: &str,
-    from: u64,
-    to: Option<u64>,
-    outcome: OpOutcome,
-) -> Operation {
+/// Returns an acknowledged operation.
+fn operation(kind: OpKind, value: &str, from: u64, to: u64) -> Operation {
     Operation {
         client: 0,
         node: 0,
@@ -22,29 +17,28 @@ fn operation(
         expected: None,
         expires_at: None,
         invoked_at: Instant::from_nanos(from),
-        completed_at: to.map(Instant::from_nanos),
+        completed_at: Some(Instant::from_nanos(to)),
         old_value: None,
-        outcome,
+        outcome: OpOutcome::Acknowledged(None),
     }
 }
 
 fn write(value: &str, from: u64, to: u64) -> Operation {
-    operation(OpKind::Write, value, from, Some(to), OpOutcome::Acknowledged(None))
+    operation(OpKind::Write, value, from, to)
 }
 
 fn unknown_write(value: &str, from: u64) -> Operation {
-    operation(OpKind::Write, value, from, None, OpOutcome::Unknown)
+    Operation { completed_at: None, outcome: OpOutcome::Unknown, ..write(value, from, from) }
 }
 
 fn read(value: Option<&str>, from: u64, to: u64) -> Operation {
-    let value = value.map(|it| it.as_bytes().to_vec());
-    operation(OpKind::Read, "", from, Some(to), OpOutcome::Found(Some((Version::ZERO, value))))
+    let outcome = OpOutcome::Found(Some((Version::ZERO, value.map(Vec::from))));
+    Operation { outcome, ..operation(OpKind::Read, "", from, to) }
 }
 
 fn update(kind: OpKind, value: &str, before: Option<&str>, from: u64, to: u64) -> Operation {
-    let before = Some(OldValue::Exactly(before.map(|it| it.as_bytes().to_vec())));
-    let outcome = OpOutcome::Acknowledged(None);
-    Operation { old_value: before, ..operation(kind, value, from, Some(to), outcome) }
+    let old_value = Some(OldValue::Exactly(before.map(Vec::from)));
+    Operation { old_value, ..operation(kind, value, from, to) }
 }
 
 fn verdict(operations: &[Operation]) -> Verdict {
@@ -60,7 +54,7 @@ fn sequential_history_is_linearizable() {
         update(OpKind::Append, "b,", Some("a,"), 6, 7),
         read(Some("a,b,"), 8, 9),
         update(OpKind::SetIfAbsent, "c,", Some("a,b,"), 10, 11),
-        operation(OpKind::Delete, "", 12, Some(13), OpOutcome::Acknowledged(None)),
+        operation(OpKind::Delete, "", 12, 13),
         update(OpKind::SetIfAbsent, "d,", None, 14, 15),
         read(Some("d,"), 16, 17),
     ];
@@ -108,25 +102,18 @@ fn unknown_operation_applies_late_or_never() {
 
 #[test]
 fn unapplied_operation_is_not_seen() {
-    let refused = operation(OpKind::Write, "a,", 0, Some(1), OpOutcome::NotApplied);
+    let refused = Operation { outcome: OpOutcome::NotApplied, ..write("a,", 0, 1) };
     assert!(matches!(verdict(&[refused, read(Some("a,"), 2, 3)]), Verdict::Violation(_)));
 }
 
 /// Two increments must not both read the same value.
 #[test]
 fn lost_update_is_not_linearizable() {
-    let history = [
-        update(OpKind::Increment, "", None, 0, 10),
-        update(OpKind::Increment, "", None, 1, 11),
-        read(Some("1"), 20, 21),
-    ];
-    assert!(matches!(verdict(&history), Verdict::Violation(_)));
-    let history = [
-        update(OpKind::Increment, "", None, 0, 10),
-        update(OpKind::Increment, "", Some("1"), 1, 11),
-        read(Some("2"), 20, 21),
-    ];
-    assert_eq!(verdict(&history), Verdict::Linearizable);
+    let increment = |before, from| update(OpKind::Increment, "", before, from, from + 10);
+    let lost = [increment(None, 0), increment(None, 1), read(Some("1"), 20, 21)];
+    assert!(matches!(verdict(&lost), Verdict::Violation(_)));
+    let kept = [increment(None, 0), increment(Some("1"), 1), read(Some("2"), 20, 21)];
+    assert_eq!(verdict(&kept), Verdict::Linearizable);
 }
 
 #[test]
@@ -149,9 +136,7 @@ fn long_history_of_many_clients_is_decided() {
 /// Returns a 1 ms write of a value that expires one second after the start of the run.
 fn expiring_write(value: &str, from_ms: u64) -> Operation {
     let expires_at = Some(WallTime::from_millis(WALL_START + 1_000));
-    let at = Instant::from_nanos(from_ms * 1_000_000);
-    let completed = Some(at + Duration::from_millis(1));
-    Operation { expires_at, invoked_at: at, completed_at: completed, ..write(value, 0, 0) }
+    Operation { expires_at, ..write(value, from_ms * 1_000_000, (from_ms + 1) * 1_000_000) }
 }
 
 fn read_at(value: Option<&str>, from_ms: u64) -> Operation {
@@ -172,10 +157,7 @@ fn key_expires_once_within_the_drift() {
     assert!(matches!(verdict(&again), Verdict::Violation(_)));
     let unseen = [expiring_write("a,", 0), write("b,", 2_000_000_000, 2_000_000_001)];
     assert_eq!(verdict(&unseen), Verdict::Linearizable);
-    let absent = [
-        expiring_write("a,", 0),
-        update(OpKind::SetIfAbsent, "b,", None, 900_000_000, 901_000_000),
-        read_at(Some("b,"), 3_000),
-    ];
+    let set_if_absent = update(OpKind::SetIfAbsent, "b,", None, 900_000_000, 901_000_000);
+    let absent = [expiring_write("a,", 0), set_if_absent, read_at(Some("b,"), 3_000)];
     assert_eq!(verdict(&absent), Verdict::Linearizable, "the new value has no expiry");
 }

@@ -26,11 +26,8 @@ pub(super) fn check(world: &mut World) {
             newest = newest_collected(world, &operations);
         }
         for write in operations {
-            let Some(version) = write.written_version().filter(|it| *it > flush_cutoff(world))
-            else {
-                continue;
-            };
-            if must_survive(world, write, write.quorum) {
+            let Some(version) = write.written_version() else { continue };
+            if version > flush_cutoff(world) && must_survive(world, write, write.quorum) {
                 checked += 1;
                 assert!(newest >= version, "key-{key} has {newest:?} only: {write:?}");
             }

@@ -21,10 +21,8 @@ pub(super) fn check(world: &mut World) {
             if let Some((version, value)) = found {
                 let mut later = operations.iter().filter(|it| it.invoked_at > backup.completed_at);
                 let late = later.find(|it| it.written_version() == Some(*version));
-                assert!(
-                    late.is_none() && version.timestamp <= backup.cut,
-                    "a later write: {late:?}"
-                );
+                let is_before_cut = version.timestamp <= backup.cut;
+                assert!(late.is_none() && is_before_cut, "a later write: {late:?}");
                 // Only reads reveal the resulting value for every kind of write.
                 for read in &operations {
                     if let OpOutcome::Found(Some((read_version, Some(seen)))) = &read.outcome

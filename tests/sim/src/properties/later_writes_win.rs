@@ -51,10 +51,8 @@ fn check_value(
     let first = value.split_inclusive(|byte| *byte == b',').next().unwrap_or_default();
     let mut sources = all.iter().filter(|it| it.value == first && it.may_have_written()).peekable();
     if let Some(source) = sources.peek().copied() {
-        assert!(
-            !sources.all(|it| precedes(world, it, later)),
-            "an earlier write has won:\n{source:?}\n{later:?}\n{read:?}"
-        );
+        let has_won = sources.all(|it| precedes(world, it, later));
+        assert!(!has_won, "an earlier write has won:\n{source:?}\n{later:?}\n{read:?}");
     }
 }
 
@@ -70,12 +68,9 @@ fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Op
             && flush.success().is_none_or(|(replied, _)| replied >= later.invoked_at)
     });
     let has_wild_jumps = world.options.faults.wild_jump.is_some();
-    assert!(
-        all.iter().any(may_remove)
-            || may_be_flushed
-            || has_wild_jumps && !world.monitor.flushes.is_empty(),
-        "a write has lost to an earlier deletion:\n{later:?}\n{read:?}"
-    );
+    let has_wild_flush = has_wild_jumps && !world.monitor.flushes.is_empty();
+    let may_be_absent = all.iter().any(may_remove) || may_be_flushed || has_wild_flush;
+    assert!(may_be_absent, "a write has lost to an earlier deletion:\n{later:?}\n{read:?}");
 }
 
 /// Returns `true` if `consistency.md` guarantees that `later` wins over `earlier`.

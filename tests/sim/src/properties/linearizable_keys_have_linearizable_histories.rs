@@ -55,19 +55,11 @@ pub(crate) fn flushes(world: &World, key: usize) -> Vec<Operation> {
             && !world.may_outlive_flush(key, applied.epoch, applied.started_at);
         let completed = applied.installed_at.filter(|_| is_certain);
         Operation {
-            client: usize::MAX,
-            node: 0,
-            key,
-            kind: OpKind::Flush,
-            level: Level::Linearizable,
             quorum: 0,
-            value: Vec::new(),
-            expected: None,
-            expires_at: None,
             invoked_at: applied.started_at,
             completed_at: completed,
-            old_value: None,
             outcome: completed.map_or(OpOutcome::Unknown, |_| OpOutcome::Acknowledged(None)),
+            ..world.probe_operation(0, key, OpKind::Flush, Level::Linearizable)
         }
     };
     world.applied_flushes().into_iter().map(flush).collect()

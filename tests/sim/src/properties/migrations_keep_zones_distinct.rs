@@ -23,15 +23,11 @@ pub(super) fn check(monitor: &Monitor, topology: &Topology) {
     for run in topology.slots.iter().filter(|run| run.epoch == topology.epoch) {
         // A migration that started while a zone was missing completes first (seed 0x52889).
         let earlier = previous.slots.iter().find(|earlier| earlier.last >= run.last);
-        if earlier.is_none_or(|earlier| earlier.next != run.next)
-            && run.next.len() == count
-            && run.current.len() == count
-            && zone_count(&run.current) == count
-        {
-            assert!(
-                zone_count(&run.next) == count,
-                "a migration puts two replicas into one zone: {run:?}"
-            );
+        let is_new = earlier.is_none_or(|earlier| earlier.next != run.next);
+        let was_distinct = run.current.len() == count && zone_count(&run.current) == count;
+        if is_new && was_distinct && run.next.len() == count {
+            let is_distinct = zone_count(&run.next) == count;
+            assert!(is_distinct, "a migration puts two replicas into one zone: {run:?}");
         }
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct Monitor {
     pub(crate) voted: BTreeSet<(u64, usize)>,
     pub(super) tap: Tap,
     /// The peak numbers of items held by any process.
-    pub(super) peak: Usage,
+    pub(crate) peak: Usage,
 }
 
 /// The installation of a topology on a node.
@@ -83,14 +83,6 @@ pub(super) struct AppliedFlush {
 }
 
 impl Monitor {
-    pub(crate) fn record_peak(&mut self, usage: &Usage) {
-        let peak = &mut self.peak;
-        peak.ops = peak.ops.max(usage.ops);
-        peak.promises = peak.promises.max(usage.promises);
-        peak.parked = peak.parked.max(usage.parked);
-        peak.held_replies = peak.held_replies.max(usage.held_replies);
-    }
-
     /// Returns the time at which a node first had this epoch or a later one.
     pub(super) fn installed_at(&self, node: usize, epoch: u64) -> Option<Instant> {
         self.install(node, epoch).map(|it| it.at)
@@ -200,12 +192,8 @@ impl World {
 
     /// Records that a node has requested a flush.
     pub(crate) fn on_flush_requested(&mut self, node: usize, version: Version) {
-        self.monitor.flushes.push(FlushRequest {
-            node,
-            version,
-            started_at: self.now,
-            reply: None,
-        });
+        let request = FlushRequest { node, version, started_at: self.now, reply: None };
+        self.monitor.flushes.push(request);
     }
 
     /// Records the result of a flush request.

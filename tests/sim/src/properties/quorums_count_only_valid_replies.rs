@@ -33,10 +33,8 @@ pub(crate) fn quorums_count_only_valid_replies(world: &mut World, index: usize, 
         let is_lost = sent.run < world.nodes[sent.replica].run
             && member(sent.replica).is_some_and(|member| member.store > sent.store);
         let is_current = kind == PeerRequestKind::Write || sent.request.epoch >= set.epoch();
-        sent.request.kind == kind
-            && sent.arrived_at >= operation.invoked_at
-            && is_current
-            && !is_lost
+        let is_own = sent.request.kind == kind && sent.arrived_at >= operation.invoked_at;
+        is_own && is_current && !is_lost
     };
     let replies = monitor.tap.replied.get(&(operation.node, operation.key)).into_iter().flatten();
     let mut replicas: BTreeSet<usize> = replies.filter(is_valid).map(|it| it.replica).collect();
@@ -47,9 +45,7 @@ pub(crate) fn quorums_count_only_valid_replies(world: &mut World, index: usize, 
     let count = set.current().len();
     let needed =
         operation.quorum.min(if operation.level == Level::All { count } else { count / 2 + 1 });
-    assert!(
-        replicas.len() >= needed,
-        "a quorum counts stale answers: only {replicas:?} hold: {operation:?}"
-    );
+    let has_quorum = replicas.len() >= needed;
+    assert!(has_quorum, "a quorum counts stale answers: only {replicas:?} hold: {operation:?}");
     world.report.count("checked: quorums");
 }

@@ -7,9 +7,7 @@ use crate::world::{World, node_of};
 pub(super) fn check(world: &mut World, coordinator: usize, repair: &TappedRequest) {
     let Some(process) = &world.nodes[coordinator].process else { return };
     let Some((topology, placement)) = process.topology().zip(process.placement()) else { return };
-    let Some(peer) = topology.member(world.nodes[repair.replica].id(repair.replica)) else {
-        return;
-    };
+    let Some(peer) = topology.member(world.member_id(repair.replica)) else { return };
     let set = placement.replica_set(token_of_key(repair.key));
     // Otherwise the write may have been addressed to a node that is no longer a replica.
     if set.epoch() == repair.request.epoch && set.nodes().contains(&peer.node()) {

@@ -14,10 +14,8 @@ pub(super) fn check(world: &mut World) {
         for scan in &key_scans {
             let count = scan.returned.iter().filter(|it| it.key == name).count();
             let is_stable = is_stable(world, &operations, scan);
-            assert!(
-                count == 1 || (count == 0 && !is_stable),
-                "key-{key} is shown {count} times: {scan:?}"
-            );
+            let is_valid = count == 1 || (count == 0 && !is_stable);
+            assert!(is_valid, "key-{key} is shown {count} times: {scan:?}");
             checked += u64::from(is_stable);
         }
     }

@@ -73,16 +73,9 @@ impl World {
         let node = &self.nodes[replica];
         let topology = node.process.as_ref().and_then(|process| process.topology());
         let (run, store, epoch) = (node.run, node.store_id, topology.map_or(0, |it| it.epoch));
-        let tapped = TappedRequest {
-            request,
-            key,
-            version,
-            arrived_at: self.now,
-            replica,
-            run,
-            store,
-            epoch,
-        };
+        let arrived_at = self.now;
+        let tapped =
+            TappedRequest { request, key, version, arrived_at, replica, run, store, epoch };
         self.monitor.tap.requests.insert((conn, request.id), tapped);
         if request.kind == PeerRequestKind::Write {
             let newest = self.monitor.tap.newest.entry((replica, key)).or_default();

@@ -10,9 +10,7 @@ use crate::world::node_of;
 pub(super) fn check(monitor: &Monitor, topology: &Topology) {
     let collected = topology.gc.horizon();
     let previous = monitor.topologies.get(&(topology.epoch - 1));
-    let Some(previous) = previous.filter(|it| it.gc.horizon() < collected) else {
-        return;
-    };
+    let Some(previous) = previous.filter(|it| it.gc.horizon() < collected) else { return };
     let first = |condition: &dyn Fn(&Topology) -> bool| {
         monitor.topologies.values().find(|it| condition(it))
     };

@@ -52,11 +52,8 @@ impl Connection {
         let node = &mut *shared.borrow_mut();
         node.sockets.push(Socket::default());
         node.last_reply_at = node.iteration_count;
-        Self {
-            node: Rc::clone(shared),
-            core: node.random_core(),
-            id: node.sockets.len() as u64 - 1,
-        }
+        let id = node.sockets.len() as u64 - 1;
+        Self { node: Rc::clone(shared), core: node.random_core(), id }
     }
 
     pub(super) fn node(&self) -> RefMut<'_, Node> {

@@ -119,18 +119,14 @@ impl Subscriber {
         let (channels, patterns): (&[_], &[_]) =
             if is_bystander { (&QUIET, &["q*"]) } else { (&BUSY, &["b*", "busy:1*"]) };
         let mut topics: Vec<_> = channels.iter().copied().filter(|_| rng.bool()).collect();
-        topics.extend(
-            patterns.iter().filter(|_| rng.u8(..3) == 0).map(|it| (TopicKind::Pattern, *it)),
-        );
+        let patterns = patterns.iter().filter(|_| rng.u8(..3) == 0);
+        topics.extend(patterns.map(|it| (TopicKind::Pattern, *it)));
+        let speeds = [0, 5_000, usize::MAX];
         Self {
             core: rng.usize(..core_count),
             protocol: if rng.bool() { Protocol::Resp2 } else { Protocol::Resp3 },
             topics,
-            bytes_per_round: if is_bystander {
-                usize::MAX
-            } else {
-                [0, 5_000, usize::MAX][rng.usize(..3)]
-            },
+            bytes_per_round: if is_bystander { usize::MAX } else { speeds[rng.usize(..3)] },
             replies: ReplyQueue::default(),
             is_bystander,
             expected: vec![VecDeque::new(); core_count],

@@ -200,10 +200,8 @@ impl Connection {
             let Ok(watch) = self.call(self.core_of(token), job, job_result).await else { return };
             watches.push(watch);
         }
-        let Some(lists) = parse_lists(&self.command(format!("MGET {}", keys.join(" "))).await)
-        else {
-            return;
-        };
+        let reply = self.command(format!("MGET {}", keys.join(" "))).await;
+        let Some(lists) = parse_lists(&reply) else { return };
         assert_eq!(watches.len(), lists.len());
         // `WATCH` does not detect a key that is created and then deleted again.
         if !watches.iter().map(|it| it.version.is_none()).eq(lists.iter().map(Vec::is_empty)) {
@@ -338,9 +336,8 @@ impl Connection {
         };
         let (mut all, mut cursor) = (Vec::new(), "0".to_owned());
         loop {
-            let reply = self
-                .scan_command(&format!("{name} {cursor} MATCH {FILLER}* COUNT {budget}"))
-                .await?;
+            let line = format!("{name} {cursor} MATCH {FILLER}* COUNT {budget}");
+            let reply = self.scan_command(&line).await?;
             let Value::Array(parts) = reply else { panic!("expected an array from {name}") };
             cursor = String::from_utf8(bulk_bytes(&parts[0])).expect("a cursor is text");
             all.extend(keys_in(&parts[1]));

@@ -23,7 +23,6 @@ pub struct Detections {
 /// # Panics
 ///
 /// Panics if some node does not notice a kill or a restart within two minutes.
-#[must_use]
 pub fn detections(options: Options, count: usize, kill_count: usize) -> Detections {
     assert!(count > 1);
     let mut sim = Simulation::cluster(options, count);
@@ -77,7 +76,6 @@ pub struct FalsePositives {
 
 /// Runs `count` nodes for `time` on a network that loses `options.loss_percent` percent of
 /// datagrams.
-#[must_use]
 pub fn false_positives(options: Options, count: usize, time: Duration) -> FalsePositives {
     let mut sim = Simulation::cluster(Options { loss_percent: 0, ..options }, count);
     sim.run_for(Duration::from_secs(10));
@@ -125,7 +123,6 @@ pub struct Join {
 /// # Panics
 ///
 /// Panics if the nodes do not converge within ten minutes.
-#[must_use]
 pub fn join(options: Options, count: usize) -> Join {
     let mut sim = Simulation::new(options);
     let seeds = [0, 1, 2].map(Simulation::address);

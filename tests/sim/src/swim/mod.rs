@@ -14,8 +14,7 @@ mod measure;
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -48,7 +47,6 @@ pub struct Options {
 
 impl Options {
     /// Returns the options of a loss-free data centre network.
-    #[must_use]
     pub const fn lan(seed: u64) -> Self {
         Self {
             config: Config::lan(),
@@ -78,7 +76,8 @@ pub struct Simulation {
     now: Instant,
     nodes: Vec<Node>,
     by_address: BTreeMap<SocketAddr, usize>,
-    queue: BinaryHeap<Reverse<Event>>,
+    /// Scheduled events, by time and sequence number.
+    queue: BTreeMap<(Instant, u64), Event>,
     event_count: u64,
     rng: fastrand::Rng,
     hash: u64,
@@ -96,15 +95,8 @@ struct Node {
     timer_at: Option<Instant>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Event {
-    at: Instant,
-    sequence: u64,
-    kind: EventKind,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum EventKind {
+#[derive(Debug)]
+enum Event {
     Timer { node: usize },
     Datagram { from: usize, to: usize, source: SocketAddr, bytes: Vec<u8> },
     Exchange { from: usize, to: usize, bytes: Vec<u8> },
@@ -112,7 +104,6 @@ enum EventKind {
 
 impl Simulation {
     /// Creates a network with no nodes.
-    #[must_use]
     pub fn new(options: Options) -> Self {
         assert!(options.delay_min <= options.delay_max);
         assert!(options.loss_percent <= 100);
@@ -121,7 +112,7 @@ impl Simulation {
             now: Instant::ZERO + Duration::from_secs(1),
             nodes: Vec::new(),
             by_address: BTreeMap::new(),
-            queue: BinaryHeap::new(),
+            queue: BTreeMap::new(),
             event_count: 0,
             rng: fastrand::Rng::with_seed(xxh3_64_with_seed(b"network", options.seed)),
             hash: options.seed,
@@ -134,7 +125,6 @@ impl Simulation {
     /// # Panics
     ///
     /// Panics if they do not converge within two minutes.
-    #[must_use]
     pub fn cluster(options: Options, count: usize) -> Self {
         let mut simulation = Self::new(options);
         for _ in 0..count {
@@ -147,7 +137,6 @@ impl Simulation {
     }
 
     /// Returns the address of the node at `index`.
-    #[must_use]
     pub fn address(index: usize) -> SocketAddr {
         let host = u32::try_from(index).expect("the node index fits u32") + 1;
         SocketAddr::new(Ipv4Addr::from(0x0a00_0000 + host).into(), 7_000)
@@ -218,7 +207,7 @@ impl Simulation {
         self.nodes[node].is_paused = false;
         self.fire_timer(node);
         for event in std::mem::take(&mut self.nodes[node].backlog) {
-            self.deliver(event.kind);
+            self.deliver(event);
         }
     }
 
@@ -250,7 +239,7 @@ impl Simulation {
     /// Runs the simulation for `time`.
     pub fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
-        while self.queue.peek().is_some_and(|it| it.0.at <= end) {
+        while self.queue.keys().next().is_some_and(|(at, _)| *at <= end) {
             self.step();
         }
         self.now = end;
@@ -277,22 +266,22 @@ impl Simulation {
     }
 
     fn step(&mut self) {
-        let Some(Reverse(event)) = self.queue.pop() else { return };
-        assert!(event.at >= self.now);
-        self.now = event.at;
-        let node = match &event.kind {
-            EventKind::Timer { node } => {
+        let Some(((at, _), event)) = self.queue.pop_first() else { return };
+        assert!(at >= self.now);
+        self.now = at;
+        let node = match &event {
+            Event::Timer { node } => {
                 let host = &mut self.nodes[*node];
-                if host.timer_at == Some(event.at) {
+                if host.timer_at == Some(at) {
                     host.timer_at = None;
                     self.fire_timer(*node);
                 }
                 return;
             }
-            EventKind::Datagram { to, .. } | EventKind::Exchange { to, .. } => &mut self.nodes[*to],
+            Event::Datagram { to, .. } | Event::Exchange { to, .. } => &mut self.nodes[*to],
         };
         if !node.is_paused {
-            self.deliver(event.kind);
+            self.deliver(event);
         } else if node.backlog.len() < BACKLOG_MAX {
             node.backlog.push(event);
         }
@@ -312,14 +301,14 @@ impl Simulation {
         self.drain_outputs(node);
     }
 
-    fn deliver(&mut self, kind: EventKind) {
-        let (from, to, input) = match &kind {
-            EventKind::Timer { .. } => unreachable!("timers fire elsewhere"),
-            EventKind::Datagram { from, to, source, bytes } => {
+    fn deliver(&mut self, event: Event) {
+        let (from, to, input) = match &event {
+            Event::Timer { .. } => unreachable!("timers fire elsewhere"),
+            Event::Datagram { from, to, source, bytes } => {
                 let sender = Sender::Verified(self.nodes[*from].local.id);
                 (*from, *to, Input::Datagram { from: *source, sender, bytes })
             }
-            EventKind::Exchange { from, to, bytes } => {
+            Event::Exchange { from, to, bytes } => {
                 let sender = Sender::Verified(self.nodes[*from].local.id);
                 (*from, *to, Input::Exchange { sender, bytes })
             }
@@ -344,12 +333,12 @@ impl Simulation {
                         continue;
                     };
                     let source = self.nodes[node].local.address;
-                    self.send(EventKind::Datagram { from: node, to: index, source, bytes });
+                    self.send(Event::Datagram { from: node, to: index, source, bytes });
                 }
                 SwimOutput::Exchange { to, bytes } => {
                     self.record(&[2, node as u64, xxh3_64_with_seed(&bytes, 0)]);
                     let Some(&to) = self.by_address.get(&to) else { continue };
-                    self.send(EventKind::Exchange { from: node, to, bytes });
+                    self.send(Event::Exchange { from: node, to, bytes });
                 }
                 output => {
                     self.record(&[3, node as u64]);
@@ -363,19 +352,19 @@ impl Simulation {
             && host.timer_at.is_none_or(|armed_at| at < armed_at)
         {
             host.timer_at = Some(at);
-            self.push(at, EventKind::Timer { node });
+            self.push(at, Event::Timer { node });
         }
     }
 
-    fn send(&mut self, kind: EventKind) {
+    fn send(&mut self, event: Event) {
         let spread = self.options.delay_max - self.options.delay_min;
         let delay = self.options.delay_min + spread * self.rng.u32(0..1_000) / 1_000;
-        self.push(self.now + delay, kind);
+        self.push(self.now + delay, event);
     }
 
-    fn push(&mut self, at: Instant, kind: EventKind) {
+    fn push(&mut self, at: Instant, event: Event) {
         self.event_count += 1;
-        self.queue.push(Reverse(Event { at, sequence: self.event_count, kind }));
+        self.queue.insert((at, self.event_count), event);
     }
 
     fn record(&mut self, numbers: &[u64]) {
@@ -389,25 +378,21 @@ impl Simulation {
     }
 
     /// Returns a hash of all events so far.
-    #[must_use]
     pub const fn hash(&self) -> u64 {
         self.hash
     }
 
     /// Returns the simulated time.
-    #[must_use]
     pub const fn now(&self) -> Instant {
         self.now
     }
 
     /// Returns the state machine of a running node.
-    #[must_use]
     pub fn swim(&self, node: usize) -> Option<&Swim> {
         self.nodes[node].swim.as_ref()
     }
 
     /// Returns the identity of a node in its latest run.
-    #[must_use]
     pub fn local(&self, node: usize) -> LocalNode {
         self.nodes[node].local
     }
@@ -418,7 +403,6 @@ impl Simulation {
     }
 
     /// Returns the state of `other` as seen by a running node.
-    #[must_use]
     pub fn state_seen_by(&self, node: usize, other: usize) -> Option<State> {
         let id = self.nodes[other].local.id;
         self.swim(node)?.member(id).map(|it| it.state)
@@ -431,7 +415,6 @@ impl Simulation {
 
     /// Returns `true` if every running node considers exactly the running nodes alive, each with
     /// its current run and address.
-    #[must_use]
     pub fn has_converged(&self) -> bool {
         let local_entry = |node: &Node| node.swim.as_ref()?.member(node.local.id).copied();
         let expected: Vec<_> = self.nodes.iter().filter_map(local_entry).collect();
@@ -443,7 +426,6 @@ impl Simulation {
     }
 
     /// Returns the sum of one counter over the running nodes.
-    #[must_use]
     pub fn total(&self, counter: impl Fn(&Stats) -> u64) -> u64 {
         self.nodes.iter().filter_map(|it| it.swim.as_ref()).map(|it| counter(it.stats())).sum()
     }

@@ -96,20 +96,17 @@ impl CheckReport {
 
 impl Ledger {
     /// Creates the ledger of a client that has written nothing yet.
-    #[must_use]
     pub fn new(client: u16, keys: KeyLayout) -> Self {
         let known = vec![State::Absent; keys.count()];
         Self { client, keys, sequence: 0, known, pending: VecDeque::new() }
     }
 
     /// Returns the client's ID.
-    #[must_use]
     pub fn client(&self) -> u16 {
         self.client
     }
 
     /// Returns the client's keys.
-    #[must_use]
     pub fn keys(&self) -> KeyLayout {
         self.keys
     }
@@ -163,11 +160,8 @@ impl Ledger {
         if is_expected {
             return Ok(());
         }
-        Err(format!(
-            "{}: {:?} was answered with {reply:?}, although it held {previous}",
-            self.name(write.key),
-            write.write_op
-        ))
+        let (name, op) = (self.name(write.key), write.write_op);
+        Err(format!("{name}: {op:?} was answered with {reply:?}, although it held {previous}"))
     }
 
     /// Records that another client has read this write, which proves that it and all earlier writes

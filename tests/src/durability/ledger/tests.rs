@@ -119,10 +119,8 @@ fn unanswered_writes_allow_any_prefix() {
         assert!(verify(&mut ledger, [value(5), None, None]).is_err());
     }
     let message = verify(&mut ledger_with(&writes[..3], 2), [value(1), None, None]).unwrap_err();
-    assert!(
-        message.ends_with("was acknowledged, then nothing sent without an answer"),
-        "{message}"
-    );
+    let suffix = "was acknowledged, then nothing sent without an answer";
+    assert!(message.ends_with(suffix), "{message}");
 }
 
 #[test]

@@ -73,7 +73,7 @@ pub(super) enum Limit {
 /// The work of one thread.
 pub(super) struct Plan {
     pub(super) address: Arc<Address>,
-    pub(super) commands: Arc<[CustomCommand]>,
+    pub(super) commands: Vec<CustomCommand>,
     pub(super) connections: Vec<Connection>,
     pub(super) pipeline: usize,
     /// `None` for a closed loop.
@@ -87,7 +87,6 @@ pub(super) struct Plan {
     pub(super) request_timeout: Option<Duration>,
     /// How long to keep retrying unreachable servers.
     pub(super) reconnect_for: Duration,
-    pub(super) recorder: Recorder,
 }
 
 /// The results of one thread.
@@ -138,7 +137,11 @@ pub(super) struct Driver<'a> {
 }
 
 impl<'a> Driver<'a> {
-    pub(super) fn new(mut plan: Plan, stop: &'a AtomicBool) -> Result<Self, TargetError> {
+    pub(super) fn new(
+        plan: Plan,
+        recorder: Recorder,
+        stop: &'a AtomicBool,
+    ) -> Result<Self, TargetError> {
         let epoll = epoll::create(CreateFlags::CLOEXEC).map_err(syscall_error("epoll_create"))?;
         let now = Instant::now();
         let mut driver = Self {
@@ -153,7 +156,7 @@ impl<'a> Driver<'a> {
             checked_at: now,
             retry_states: vec![RetryState::default(); plan.connections.len()],
             generations: vec![0; plan.connections.len()],
-            recorder: std::mem::take(&mut plan.recorder),
+            recorder,
             plan,
             stop,
             epoll,
@@ -193,7 +196,8 @@ impl<'a> Driver<'a> {
         let mut events = Vec::with_capacity(EVENTS_MAX);
         let mut idle_since = None;
         while !self.stop.load(Ordering::Relaxed) {
-            let (now, in_flight) = (Instant::now(), self.in_flight);
+            let now = Instant::now();
+            let in_flight_before = self.in_flight;
             self.spin_time += idle_since.map_or(Duration::ZERO, |since| now - since);
             let is_sending = self.is_sending(now);
             if is_sending {
@@ -213,9 +217,10 @@ impl<'a> Driver<'a> {
             }
             let sleep = self.poll_timeout(now, is_sending);
             self.wait(&mut events, sleep)?;
-            idle_since = (sleep.is_zero() && events.is_empty() && self.in_flight == in_flight)
-                .then_some(now);
-            if idle_since.is_some() && self.in_flight > 0 {
+            let is_idle =
+                sleep.is_zero() && events.is_empty() && self.in_flight == in_flight_before;
+            idle_since = is_idle.then_some(now);
+            if is_idle && self.in_flight > 0 {
                 // The kernel may complete a server's durable write in a worker thread on this CPU,
                 // which would otherwise have to wait for the end of this thread's time slice.
                 std::thread::yield_now();
@@ -276,11 +281,10 @@ impl<'a> Driver<'a> {
                 let connection = &mut self.plan.connections[index];
                 connection.is_ready = false;
                 for _ in 0..batch {
-                    let spec = self
-                        .lanes
-                        .dequeue(lane)
-                        .map_or_else(|| self.plan.requests.next_spec(), |it| it.0);
-                    connection.push(InFlight::new(spec, now, now), &mut self.plan.requests);
+                    let generator = &mut self.plan.requests;
+                    let queued = self.lanes.dequeue(lane);
+                    let spec = queued.map_or_else(|| generator.next_spec(), |(spec, _)| spec);
+                    connection.push(InFlight::new(spec, now, now), generator, &self.plan.commands);
                 }
                 self.in_flight += batch;
                 let start = Instant::now();
@@ -325,7 +329,9 @@ impl<'a> Driver<'a> {
             && self.lanes.queued_count() < QUEUED_MAX
         {
             self.lanes.enqueue_next(&mut self.plan.requests, intended_at);
-            self.measured_count += u64::from(intended_at >= self.plan.measure_at);
+            if intended_at >= self.plan.measure_at {
+                self.measured_count += 1;
+            }
             self.advance_schedule();
         }
         for lane in 0..self.lanes.count() {
@@ -355,7 +361,7 @@ impl<'a> Driver<'a> {
         if connection.is_flushed() {
             self.unflushed.push(index);
         }
-        connection.push(request, &mut self.plan.requests);
+        connection.push(request, &mut self.plan.requests, &self.plan.commands);
     }
 
     fn flush_pushed(&mut self) -> Result<(), TargetError> {
@@ -381,7 +387,10 @@ impl<'a> Driver<'a> {
 
     /// Records the requests that were due but not sent, with their waiting time so far.
     fn record_unsent(&mut self, now: Instant) {
-        for lane in (0..self.lanes.count()).filter(|_| self.plan.schedule.is_some()) {
+        if self.plan.schedule.is_none() {
+            return;
+        }
+        for lane in 0..self.lanes.count() {
             while let Some((_, intended_at)) = self.lanes.dequeue(lane) {
                 if intended_at >= self.plan.measure_at {
                     self.recorder.record_unsent(now - intended_at);
@@ -534,7 +543,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Records the requests that [`Self::end`] has grouped as completed at `now`.
+    /// Records the requests that [`Self::complete`] has grouped as completed at `now`.
     fn record_completed(&mut self, now: Instant) {
         let Some((completion, count)) = self.completed.take() else { return };
         let Completion { started_at, sent_at, operation, outcome } = completion;

@@ -75,33 +75,28 @@ impl Driver<'_> {
 
     /// Tries the next server at once. After all servers have failed, backs off, or gives up if
     /// `reconnect_for` has elapsed.
-    fn retry(&mut self, index: usize, cause: &str, now: Instant) -> Result<(), TargetError> {
+    fn retry(&mut self, index: usize, error: &str, now: Instant) -> Result<(), TargetError> {
         self.deregister(index);
-        let connection = &self.plan.connections[index];
         let state = &mut self.retry_states[index];
         let is_first = state.first_error.is_none();
-        let (since, first_error) =
-            state.first_error.get_or_insert_with(|| (now, cause.to_owned())).clone();
-        state.attempts += usize::from(!is_first || !connection.has_replied);
-        let server_count = self.plan.address.failover_count();
-        if state.attempts > 0 && state.attempts.is_multiple_of(server_count) {
-            if now - since >= self.plan.reconnect_for {
-                let retry_error = if is_first {
-                    "the server closes connections without replying".to_owned()
-                } else {
-                    cause.to_owned()
-                };
-                let target = self.plan.address.name();
-                return Err(TargetError::ConnectionLost {
-                    target,
-                    cause: first_error,
-                    retry_error,
-                });
-            }
+        let (failing_since, cause) =
+            state.first_error.get_or_insert_with(|| (now, error.to_owned())).clone();
+        // Losing a connection that has worked is not a failed attempt.
+        if is_first && self.plan.connections[index].has_replied {
+            return self.reconnect(index);
+        }
+        state.attempts += 1;
+        let has_tried_all = state.attempts.is_multiple_of(self.plan.address.failover_count());
+        if !has_tried_all {
+            return self.reconnect(index);
+        }
+        if now - failing_since < self.plan.reconnect_for {
             state.retry_at = Some(now + RETRY_BACKOFF);
             return Ok(());
         }
-        self.reconnect(index)
+        let error = if is_first { "the server closes connections without replying" } else { error };
+        let target = self.plan.address.name();
+        Err(TargetError::ConnectionLost { target, cause, retry_error: error.to_owned() })
     }
 
     /// Removes a connection from all queues and from epoll.
@@ -114,18 +109,20 @@ impl Driver<'_> {
         connection.is_ready = false;
     }
 
-    /// Connects to the next server that is ready.
+    /// Connects to the next ready server, or to the next one if none is ready. With routing by
+    /// slot, a connection keeps its server.
     fn reconnect(&mut self, index: usize) -> Result<(), TargetError> {
         self.retry_states[index].retry_at = None;
         let Address { readiness, endpoints, .. } = &*self.plan.address;
         let previous = self.plan.connections[index].endpoint;
-        let steps =
-            if self.plan.address.failover_count() == 1 { 0..=0 } else { 1..=endpoints.len() };
-        let mut candidates = steps.map(|step| (previous + step) % endpoints.len());
-        let endpoint =
-            candidates.clone().find(|it| readiness.is_ready(*it)).or_else(|| candidates.next());
-        let endpoint = endpoint.expect("an address has at least one server");
-        match Connection::start_connect(&self.plan.address, &self.plan.commands, endpoint) {
+        let next = |step: usize| (previous + step) % endpoints.len();
+        let endpoint = if self.plan.address.routes_by_slot() {
+            previous
+        } else {
+            let ready = (1..=endpoints.len()).map(next).find(|&it| readiness.is_ready(it));
+            ready.unwrap_or_else(|| next(1))
+        };
+        match Connection::start_connect(&self.plan.address, endpoint) {
             Ok(connection) => {
                 self.plan.connections[index] = connection;
                 self.register(index)

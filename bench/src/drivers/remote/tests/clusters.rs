@@ -6,6 +6,7 @@ use gridkv_cluster::Slot;
 use gridkv_core::rdb::Commands;
 
 use super::*;
+use crate::workload::CustomCommand;
 
 #[derive(Default)]
 struct FakeCluster {

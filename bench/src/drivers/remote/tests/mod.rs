@@ -177,8 +177,7 @@ fn stall_delays_every_request_due_during_it() {
         }
         OK
     });
-    let options = "-c 1 -P 10000 --rate 4000 --arrivals fixed -n 4000 --warmup 0s";
-    let measurement = server.target(options).measure().unwrap();
+    let measurement = server.measure("-c 1 -P 10000 --rate 4000 --arrivals fixed -n 4000");
     // At 4000 requests per second, every request due in the first 80 ms of the stall waits at least
     // 20 ms.
     let late = measurement.recorder.merged_latencies().count_above(Duration::from_millis(20));
@@ -216,10 +215,8 @@ fn connection_that_ends_is_counted_and_replaced() {
 #[test]
 fn dying_server_leaves_a_partial_result() {
     // One connection for the initial probe, then four for the load.
-    let server = FakeServer::start_with_limit(
-        5,
-        |number, _| if number > 500 { Reaction::Close } else { OK },
-    );
+    let handler = |number: u64, _: &[u8]| if number > 500 { Reaction::Close } else { OK };
+    let server = FakeServer::start_with_limit(5, handler);
     let measurement = server.measure("-n 100000 -c 4");
     let reason = measurement.abort_reason.unwrap();
     let expected = format!("{} failed during the run", server.address);
@@ -231,8 +228,7 @@ fn dying_server_leaves_a_partial_result() {
 #[test]
 fn unresponsive_server_times_out() {
     let server = FakeServer::start(|_, _| Reaction::Reply(b""));
-    let options = "-n 100 -c 2 --warmup 0s --reply-timeout 50ms";
-    let measurement = server.target(options).measure().unwrap();
+    let measurement = server.measure("-n 100 -c 2 --reply-timeout 50ms");
     let reason = measurement.abort_reason.unwrap();
     assert!(reason.contains("sent no reply for "), "{reason}");
     assert_eq!(measurement.recorder.errors.unanswered, 2);

@@ -27,8 +27,7 @@ fn counting_server() -> (FakeServer, Counts) {
 fn read_modify_write_counts_as_one_request() {
     for pace in ["-P 16", "-P 4 --rate 50000"] {
         let (server, counts) = counting_server();
-        let options = format!("-n 3001 -c 3 --warmup 0s --mix rmw=0.5,get=0.5 {pace}");
-        let measurement = server.target(&options).measure().unwrap();
+        let measurement = server.measure(&format!("-n 3001 -c 3 --mix rmw=0.5,get=0.5 {pace}"));
         let recorder = &measurement.recorder;
         assert_eq!(recorder.completed, 3001, "{pace}");
         let count = |operation| recorder.latencies(operation).unwrap().count();
@@ -105,11 +104,8 @@ fn connections_are_spread_over_all_servers() {
 fn lost_connections_fail_over_to_another_server() {
     let (healthy, _) = counting_server();
     // Accept one connection for the probe and three for the load, then stop listening.
-    let failing =
-        FakeServer::start_with_limit(
-            4,
-            |_, name| if name == b"GET" { Reaction::Close } else { OK },
-        );
+    let close_on_get = |_: u64, name: &[u8]| if name == b"GET" { Reaction::Close } else { OK };
+    let failing = FakeServer::start_with_limit(4, close_on_get);
     let url = format!("resp://{},{}", healthy.address, failing.address);
     let measurement = measure(&url, "-n 20000 -c 6 --reads 1");
     assert_eq!(measurement.abort_reason, None);
@@ -189,7 +185,7 @@ fn start_tls() -> (SocketAddr, tempfile::NamedTempFile) {
             let session = ServerConnection::new(Arc::clone(&config)).unwrap();
             let stream = StreamOwned::new(session, stream.unwrap());
             thread::spawn(move || {
-                serve(stream, &|_, name| default_reply(name), &AtomicU64::new(0))
+                serve(stream, &|_, name| default_reply(name), &AtomicU64::new(0));
             });
         }
     });
@@ -217,10 +213,8 @@ fn untrusted_certificate_is_refused_by_default() {
     let (address, _certificate) = start_tls();
     let text = open_error(&format!("resps://{address}"));
     assert!(text.contains("invalid peer certificate"), "{text}");
-    assert_eq!(
-        measure(&format!("resps://{address}?insecure=yes"), "-n 100").recorder.completed,
-        100
-    );
+    let insecure = measure(&format!("resps://{address}?insecure=yes"), "-n 100");
+    assert_eq!(insecure.recorder.completed, 100);
     // A plaintext connection to a TLS server fails.
     let text = open_error(&format!("resp://{address}"));
     assert!(text.contains(&address.to_string()), "{text}");

@@ -36,6 +36,13 @@ pub struct Plot {
     pub marks: Vec<Mark>,
 }
 
+impl Plot {
+    /// Creates a plot without marks.
+    pub fn new(title: &str, x: Axis, y: Axis, series: Vec<Series>) -> Self {
+        Self { title: title.to_owned(), x, y, series, marks: Vec::new() }
+    }
+}
+
 /// One line of a plot.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Series {
@@ -57,9 +64,13 @@ pub enum SeriesStyle {
 }
 
 /// The CSS class of a figure and the width of its view box.
-pub(super) type Size = (&'static str, f64);
-pub(super) const WIDE: Size = ("wide", 760.0);
-pub(super) const NARROW: Size = ("narrow", 420.0);
+pub(super) struct Size {
+    class: &'static str,
+    width: f64,
+}
+
+pub(super) const WIDE: Size = Size { class: "wide", width: 760.0 };
+pub(super) const NARROW: Size = Size { class: "narrow", width: 420.0 };
 
 const PLOT_HEIGHT: f64 = 300.0;
 const RIGHT_MARGIN: f64 = 34.0;
@@ -97,18 +108,9 @@ impl Frame {
     /// Computes the layout. Returns `None` if no point can be plotted.
     fn new(plot: &Plot, lines: &[Vec<PlotPoint>], width: f64) -> Option<Self> {
         let points = || lines.iter().flatten().flatten();
-        // A linear y axis includes zero, so that heights are proportional to values.
-        let zero = (plot.y.scale == Scale::Linear).then_some(0.0);
-        let y = AxisRange::enclosing(plot.y.scale, points().map(|it| it.1))?;
-        let y =
-            AxisRange::enclosing(plot.y.scale, points().map(|it| it.1).chain(zero)).unwrap_or(y);
         let mark_values = plot.marks.iter().map(|it| it.at);
-        let x_values = points().map(|it| it.0).chain(mark_values);
-        let x = AxisRange::enclosing(plot.x.scale, x_values.clone())?;
-        // So does a linear x axis. Other scales show parameter values, which may be far from zero.
-        let zero = (plot.x.scale == Scale::Linear).then_some(0.0);
-        let x = AxisRange::enclosing(plot.x.scale, x_values.chain(zero)).unwrap_or(x);
-        let y = y.rounded();
+        let x = axis_range(plot.x.scale, points().map(|&(x, _)| x).chain(mark_values))?;
+        let y = axis_range(plot.y.scale, points().map(|&(_, y)| y))?.rounded();
         let y_ticks = y.ticks(TICK_COUNT_Y);
         let label_len = y_ticks.iter().map(|it| it.label.len()).max().unwrap_or(0);
         let left = (label_len as f64 * CHAR_WIDTH + 14.0).max(40.0);
@@ -134,8 +136,19 @@ impl Frame {
     }
 }
 
+/// Returns the range of the plottable values, if any. A linear axis also includes zero, so that
+/// lengths are proportional to values.
+fn axis_range(scale: Scale, values: impl Iterator<Item = f64> + Clone) -> Option<AxisRange> {
+    let range = AxisRange::enclosing(scale, values.clone())?;
+    if scale == Scale::Linear {
+        AxisRange::enclosing(scale, values.chain([0.0]))
+    } else {
+        Some(range)
+    }
+}
+
 /// Appends the plot to `out` as a figure element.
-pub(super) fn draw(plot: &Plot, (class, width): Size, out: &mut String) {
+pub(super) fn draw(plot: &Plot, Size { class, width }: Size, out: &mut String) {
     let sample =
         |series: &Series| downsample::downsample(&series.points, plot.x.scale, plot.y.scale);
     let lines: Vec<Vec<PlotPoint>> = plot.series.iter().map(sample).collect();
@@ -215,19 +228,13 @@ fn round_significant(value: f64) -> f64 {
 fn write_legend(plot: &Plot, lines: &[Vec<PlotPoint>], out: &mut String) {
     out.push_str("<ul class=\"legend\">\n");
     for (index, (series, samples)) in plot.series.iter().zip(lines).enumerate() {
-        let dashes = dashes(index, series.style);
-        let color = index % COLOR_COUNT;
         let count = samples.iter().flatten().count();
         let marker =
             if count <= MARKED_POINTS_MAX { marker(index, 23.0, 6.0) } else { String::new() };
         let note = if count == 0 { " (no data)" } else { "" };
-        append_line!(
-            out,
-            "<li><svg class=\"swatch\" viewBox=\"0 0 46 12\" aria-hidden=\"true\"><g \
-             class=\"s{color}\"><path class=\"line\" stroke-dasharray=\"{dashes}\" d=\"M0 6H46\"/>\
-             <path class=\"marker\" d=\"{marker}\"/></g></svg>{}{note}</li>",
-            escape_html(&series.name)
-        );
+        out.push_str("<li><svg class=\"swatch\" viewBox=\"0 0 46 12\" aria-hidden=\"true\">");
+        out.push_str(&series_group(index, series.style, "M0 6H46", &marker));
+        append_line!(out, "</svg>{}{note}</li>", escape_html(&series.name));
     }
     out.push_str("</ul>\n");
 }
@@ -240,7 +247,7 @@ fn dashes(index: usize, style: SeriesStyle) -> &'static str {
     all[index / COLOR_COUNT % all.len()]
 }
 
-/// Returns the SVG path of a point marker. Series differ in shape as well as in color.
+/// Returns the SVG path of a series' point marker: a circle, square, triangle or diamond.
 fn marker(index: usize, x: f64, y: f64) -> String {
     match index % 4 {
         0 => format!("M{:.1} {y:.1}a3.4 3.4 0 1 0 6.8 0a3.4 3.4 0 1 0-6.8 0Z", x - 3.4),
@@ -269,28 +276,15 @@ fn write_axes(plot: &Plot, frame: &Frame, out: &mut String) {
         write_label(&mut labels, "tick end", x, y, &tick.label);
     }
     for tick in x_labels {
-        write_label(
-            &mut labels,
-            "tick middle",
-            frame.x_at(tick.position),
-            bottom + 18.0,
-            &tick.label,
-        );
+        let (x, y) = (frame.x_at(tick.position), bottom + 18.0);
+        write_label(&mut labels, "tick middle", x, y, &tick.label);
     }
     write_label(&mut labels, "axis", 2.0, 16.0, &truncated_title(&plot.y, frame));
-    let center = (left + right) / 2.0;
-    write_label(
-        &mut labels,
-        "axis middle",
-        center,
-        bottom + 39.0,
-        &truncated_title(&plot.x, frame),
-    );
-    append_line!(
-        out,
-        "<path class=\"grid\" d=\"{grid}\"/>\n<path class=\"frame\" d=\"M{left:.1} \
-         {top:.1}V{bottom:.1}H{right:.1}\"/>\n{labels}"
-    );
+    let x_title = truncated_title(&plot.x, frame);
+    write_label(&mut labels, "axis middle", (left + right) / 2.0, bottom + 39.0, &x_title);
+    append_line!(out, "<path class=\"grid\" d=\"{grid}\"/>");
+    append_line!(out, "<path class=\"frame\" d=\"M{left:.1} {top:.1}V{bottom:.1}H{right:.1}\"/>");
+    append_line!(out, "{labels}");
 }
 
 /// Selects ticks whose labels do not overlap, preferring major ticks. `extent` returns the center
@@ -313,11 +307,8 @@ fn non_overlapping(ticks: &[Tick], extent: impl Fn(&Tick) -> (f64, f64)) -> Vec<
 }
 
 fn write_label(out: &mut String, class: &str, x: f64, y: f64, text: &str) {
-    append_line!(
-        out,
-        "<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{}</text>",
-        escape_html(text)
-    );
+    let text = escape_html(text);
+    append_line!(out, "<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{text}</text>");
 }
 
 fn write_series(
@@ -339,13 +330,14 @@ fn write_series(
             }
         }
     }
-    append_line!(
-        out,
-        "<g class=\"s{}\"><path class=\"line\" stroke-dasharray=\"{}\" d=\"{path}\"/><path \
-         class=\"marker\" d=\"{markers}\"/></g>",
-        index % COLOR_COUNT,
-        dashes(index, style)
-    );
+    append_line!(out, "{}", series_group(index, style, &path, &markers));
+}
+
+/// Returns the SVG group that draws a line and its markers in the style of series `index`.
+fn series_group(index: usize, style: SeriesStyle, line: &str, markers: &str) -> String {
+    let (color, dashes) = (index % COLOR_COUNT, dashes(index, style));
+    let line = format!("<path class=\"line\" stroke-dasharray=\"{dashes}\" d=\"{line}\"/>");
+    format!("<g class=\"s{color}\">{line}<path class=\"marker\" d=\"{markers}\"/></g>")
 }
 
 /// Returns the text baseline of a row of labels.
@@ -356,13 +348,9 @@ fn mark_baseline(row: usize) -> f64 {
 fn write_mark_lines(frame: &Frame, out: &mut String) {
     for mark in &frame.label_layout.marks {
         let top = mark_baseline(mark.row) - 8.0;
-        append_line!(
-            out,
-            "<path class=\"mark\" d=\"M{:.1} {top:.1}V{:.1}\"><title>{}</title></path>",
-            mark.x,
-            frame.bottom,
-            escape_html(&mark.label)
-        );
+        let path = format!("M{:.1} {top:.1}V{:.1}", mark.x, frame.bottom);
+        let label = escape_html(&mark.label);
+        append_line!(out, "<path class=\"mark\" d=\"{path}\"><title>{label}</title></path>");
     }
 }
 

@@ -10,13 +10,7 @@ fn plot(points: Vec<Vec<(f64, f64)>>, x: Scale, y: Scale) -> Plot {
         points,
         style: SeriesStyle::Solid,
     });
-    Plot {
-        title: "rate".to_owned(),
-        x: axis("time", "s", x),
-        y: axis("rate", "req/s", y),
-        series: series.collect(),
-        marks: Vec::new(),
-    }
+    Plot::new("rate", axis("time", "s", x), axis("rate", "req/s", y), series.collect())
 }
 
 fn render(plot: &Plot) -> String {

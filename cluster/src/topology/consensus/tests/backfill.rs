@@ -60,11 +60,9 @@ fn backfill_delay_grows_with_backfilling_members() {
     let report = Request::Backfilled(vec![(member(2).id, range)]);
     assert_eq!(outputs(&mut consensus), [Output::PeerRequest(member(1).address, report)]);
     // The node's core repeats its report.
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Backfilled(vec![range]));
-    assert_eq!(outputs(&mut consensus), []);
+    assert_eq!(step(&mut consensus, Input::Backfilled(vec![range])), []);
     // Reports from other members do not wait that long.
-    let other = Request::Backfilled(vec![(member(1).id, range)]);
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), other));
+    ask(&mut consensus, 1, Request::Backfilled(vec![(member(1).id, range)]));
     assert_eq!(consensus.poll_timeout(), Some(Instant::ZERO + BATCH_DELAY));
 }
 
@@ -97,8 +95,7 @@ fn backfills_of_many_members_commit_together() {
 fn slots_migrate_without_the_batching_voter() {
     let mut net = Net::new(5);
     net.isolated.push(member(2).address);
-    let gone = Change::Remove(member(2).id);
-    net.handle(1, Input::Propose(gone));
+    net.handle(1, Input::Propose(Change::Remove(member(2).id)));
     net.run(Duration::from_secs(1));
     backfill_all(&mut net);
 }

@@ -28,6 +28,11 @@ fn deliver(consensus: &mut Consensus, from: u16, response: Response) -> Vec<Outp
     step(consensus, Input::Response(member(from).address, response))
 }
 
+/// Like [`step`], for a request.
+fn ask(consensus: &mut Consensus, reply_to: u64, request: Request) -> Vec<Output> {
+    step(consensus, Input::Request(ReplyTo(reply_to), request))
+}
+
 fn snapshot_of(topology: &Topology) -> Response {
     Response::Update(TopologyUpdate::snapshot(topology))
 }
@@ -150,8 +155,7 @@ fn lone_moved_member_agrees_on_its_address() {
 fn second_of_two() -> (Consensus, Topology) {
     let mut consensus = new_node(net::config(2));
     let base = topology(2, 3);
-    let learn = Request::Learn(TopologyUpdate::snapshot(&base));
-    step(&mut consensus, Input::Request(ReplyTo(1), learn));
+    ask(&mut consensus, 1, Request::Learn(TopologyUpdate::snapshot(&base)));
     (consensus, base)
 }
 
@@ -199,8 +203,7 @@ fn finishing_an_accepted_change_does_not_spin() {
 fn survey_expires_with_its_freeze() {
     let (mut consensus, base) = second_of_two();
     let (wall, mut now) = (WallTime::EPOCH, Instant::ZERO);
-    consensus.handle(now, wall, Input::Request(ReplyTo(2), prepare(&base, EARLY)));
-    assert_eq!(outputs(&mut consensus), [Output::Survey(ReplyTo(2))]);
+    assert_eq!(ask(&mut consensus, 2, prepare(&base, EARLY)), [Output::Survey(ReplyTo(2))]);
     assert!(consensus.is_frozen());
     now = now + FREEZE_TIME;
     consensus.handle(now, wall, Input::Timeout);
@@ -222,8 +225,7 @@ fn joining_node_with_keys_is_refused_harmlessly() {
     let joiner = member(4).address;
     net.nonempty.push(joiner);
     net.start(4);
-    let newer_epoch = Input::NewerEpoch(member(1).address, Epoch(3));
-    net.handle(4, newer_epoch);
+    net.handle(4, Input::NewerEpoch(member(1).address, Epoch(3)));
     for _ in 0..50 {
         net.run(Duration::from_millis(100));
         assert!((1..=3).all(|number| !net.node(number).is_frozen()));
@@ -245,23 +247,20 @@ fn joining_node_accepts_admission_only_while_empty() {
     let base = topology(2, 3);
     for is_empty in [true, false] {
         let mut consensus = new_node(net::config(3));
-        let (wall, now) = (WallTime::EPOCH, Instant::ZERO);
-        consensus.handle(now, wall, Input::Timeout);
-        assert_eq!(outputs(&mut consensus), [Output::Survey(ReplyTo::LOCAL_SURVEY)]);
+        assert_eq!(step(&mut consensus, Input::Timeout), [Output::Survey(ReplyTo::LOCAL_SURVEY)]);
         let survey = Survey { is_empty, latest: 0 };
-        consensus.handle(now, wall, Input::Surveyed(ReplyTo::LOCAL_SURVEY, survey));
+        let sent = step(&mut consensus, Input::Surveyed(ReplyTo::LOCAL_SURVEY, survey));
         let join =
             Request::Join { member: member(3), cluster: 0, is_empty, replaces: String::new() };
-        assert_eq!(outputs(&mut consensus), [Output::PeerRequest(member(1).address, join)]);
+        assert_eq!(sent, [Output::PeerRequest(member(1).address, join)]);
         let accept = Request::Accept {
             update: TopologyUpdate::snapshot(&base),
             base: Stamp::new(&base),
             ballot: EARLY,
             change: Change::Join(member(3)),
         };
-        consensus.handle(now, wall, Input::Request(ReplyTo(1), accept));
         let accepted = Output::Response(ReplyTo(1), accepted_by(3, EARLY));
-        assert_eq!(outputs(&mut consensus).contains(&accepted), is_empty);
+        assert_eq!(ask(&mut consensus, 1, accept).contains(&accepted), is_empty);
         assert_eq!(consensus.current().is_some(), is_empty, "only an empty node installs it");
     }
 }
@@ -310,8 +309,7 @@ fn first_node_listens_before_forming_a_cluster() {
 
 #[test]
 fn cluster_takes_its_first_nodes_settings() {
-    let config = LocalConfig { acks_min: 2, ..net::config(1) };
-    let consensus = new_node(config);
+    let consensus = new_node(LocalConfig { acks_min: 2, ..net::config(1) });
     let first = Topology { acks_min: 2, ..Topology::bootstrap(7, [7; 16], 3, member(1)) };
     assert_eq!(consensus.current(), Some(&first));
     assert_eq!(persisted_token_secret(&encode_durable_state(&first)), Some([7; 16]));
@@ -338,10 +336,8 @@ fn live_cluster_is_joined_instead_of_formed() {
     let (other, lost) = (member(2).address, Member { id: 99, ..member(1) });
     consensus.handle(now, wall, Input::NewerEpoch(other, Epoch(2)));
     let received = Output::Rejected(other, Refusal::ClusterLives);
-    assert_eq!(
-        outputs(&mut consensus),
-        [received.clone(), Output::PeerRequest(other, Request::Fetch(Stamp::NONE))]
-    );
+    let fetch = Output::PeerRequest(other, Request::Fetch(Stamp::NONE));
+    assert_eq!(outputs(&mut consensus), [received.clone(), fetch]);
     let end = now + Duration::from_secs(3_600);
     let (seen, installed_at) = run(&mut consensus, now, end);
     assert_eq!(installed_at, None);
@@ -349,8 +345,7 @@ fn live_cluster_is_joined_instead_of_formed() {
     // The node asks to join the cluster in which a member has its address.
     let topology = Topology::bootstrap(5, [5; 16], 3, lost);
     let topology = topology.with(&Change::Join(member(2)));
-    let response = snapshot_of(&topology);
-    consensus.handle(end, wall, Input::Response(other, response));
+    consensus.handle(end, wall, Input::Response(other, snapshot_of(&topology)));
     assert_eq!(consensus.current(), Some(&topology));
     outputs(&mut consensus);
     let (seen, _) = run(&mut consensus, end + REQUEST_INTERVAL, end + REQUEST_INTERVAL * 2);
@@ -392,8 +387,7 @@ fn nonmember_redirects_joining_node_to_members() {
     run(&mut consensus, Instant::ZERO, Instant::ZERO + REQUEST_INTERVAL);
     let snapshot = snapshot_of(&topology(2, 3));
     deliver(&mut consensus, 1, snapshot.clone());
-    let sent = step(&mut consensus, Input::Request(ReplyTo(1), join(4)));
-    assert!(sent.contains(&Output::Response(ReplyTo(1), snapshot)));
+    assert!(ask(&mut consensus, 1, join(4)).contains(&Output::Response(ReplyTo(1), snapshot)));
 }
 
 /// A ballot at the integer limit would overflow in the proposer and block all votes forever.
@@ -413,11 +407,9 @@ fn exhausted_ballot_is_malformed() {
     // Once the maximum ballot has been used, a node reports that no change can be chosen.
     let mut consensus = new_node(net::config(1));
     outputs(&mut consensus);
-    let (wall, refused) = (WallTime::EPOCH, Response::Nack(highest_valid));
-    consensus.handle(Instant::ZERO, wall, Input::Response(member(2).address, refused));
-    consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Flush(1, 1)));
+    assert_eq!(deliver(&mut consensus, 2, Response::Nack(highest_valid)), []);
     let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
-    assert_eq!(outputs(&mut consensus), [done]);
+    assert_eq!(step(&mut consensus, Input::ChangeRequest(Tag(1), Change::Flush(1, 1))), [done]);
 }
 
 /// An epoch never has two chosen topologies, so a message about a second one is forged.
@@ -426,10 +418,9 @@ fn votes_need_the_current_base() {
     let (mut consensus, base) = second_of_two();
     let forged = Topology { replica_count: 1, ..base.clone() };
     let requests = [prepare(&forged, EARLY), accept(&forged, EARLY, FLUSH)];
-    for (reply_to, request) in (10..).map(ReplyTo).zip(requests) {
-        consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(reply_to, request));
-        let current = snapshot_of(&base);
-        assert_eq!(outputs(&mut consensus), [Output::Response(reply_to, current)]);
+    for (reply_to, request) in (10..).zip(requests) {
+        let current = Output::Response(ReplyTo(reply_to), snapshot_of(&base));
+        assert_eq!(ask(&mut consensus, reply_to, request), [current]);
     }
 }
 
@@ -437,20 +428,16 @@ fn votes_need_the_current_base() {
 #[test]
 fn lagging_voter_catches_up_within_the_attempt() {
     let (mut consensus, base) = second_of_two();
-    let wall = WallTime::EPOCH;
     let join = Change::Join(member(3));
     let next = base.with(&join);
-    let early = Input::Request(ReplyTo(2), prepare(&next, EARLY));
-    consensus.handle(Instant::ZERO, wall, early);
-    let lagging = Response::Lagging(Stamp::new(&base));
-    assert_eq!(outputs(&mut consensus), [Output::Response(ReplyTo(2), lagging)]);
+    let lagging = Output::Response(ReplyTo(2), Response::Lagging(Stamp::new(&base)));
+    assert_eq!(ask(&mut consensus, 2, prepare(&next, EARLY)), [lagging]);
     let (changes, latest) = (vec![join], Stamp::new(&next));
     let update = TopologyUpdate::Changes { base: Stamp::new(&base), changes, latest };
     let again = Request::Prepare { update, base: latest, ballot: EARLY, must_freeze: false };
-    consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(3), again));
+    let promised = Output::Response(ReplyTo(3), promised_by(2, EARLY));
+    assert_eq!(ask(&mut consensus, 3, again).last(), Some(&promised));
     assert_eq!(consensus.current(), Some(&next));
-    let promised = promised_by(2, EARLY);
-    assert_eq!(outputs(&mut consensus).last(), Some(&Output::Response(ReplyTo(3), promised)));
 }
 
 /// The proposer sends missing changes once, so a node that cannot apply them causes no further
@@ -478,15 +465,12 @@ fn lagging_voter_is_updated_once() {
 #[test]
 fn mismatched_changes_fetch_the_whole_topology() {
     let (mut consensus, base) = second_of_two();
-    let (from, wall) = (member(1).address, WallTime::EPOCH);
     let latest = Stamp { epoch: base.epoch + 1, hash: 1 };
     let update =
         TopologyUpdate::Changes { base: Stamp::new(&base), changes: vec![Change::Noop], latest };
-    let received = Input::Response(from, Response::Update(update));
-    consensus.handle(Instant::ZERO, wall, received.clone());
-    assert_eq!(outputs(&mut consensus), [Output::PeerRequest(from, Request::Fetch(Stamp::NONE))]);
-    consensus.handle(Instant::ZERO, wall, received);
-    assert_eq!(outputs(&mut consensus), [], "once");
+    let fetch = Output::PeerRequest(member(1).address, Request::Fetch(Stamp::NONE));
+    assert_eq!(deliver(&mut consensus, 1, Response::Update(update.clone())), [fetch]);
+    assert_eq!(deliver(&mut consensus, 1, Response::Update(update)), [], "once");
     assert_eq!(consensus.current(), Some(&base));
 }
 
@@ -510,9 +494,8 @@ fn stale_join_readmits_no_departed_member() {
     assert_eq!(base.members.len(), 3, "the node held no replicas");
     let update = TopologyUpdate::Changes { base: first, changes, latest: Stamp::new(&base) };
     for number in 1..=3 {
-        let received =
-            Input::Response(member(number % 3 + 1).address, Response::Update(update.clone()));
-        net.handle(number, received);
+        let from = member(number % 3 + 1).address;
+        net.handle(number, Input::Response(from, Response::Update(update.clone())));
     }
     net.packets.clear();
     net.run(Duration::from_secs(5));
@@ -581,15 +564,12 @@ fn replacement_follows_the_topology() {
 #[test]
 fn joining_node_with_keys_reports_refusal() {
     let mut consensus = new_node(net::config(3));
-    let (from, wall) = (member(1).address, WallTime::EPOCH);
+    let from = member(1).address;
     let full = Survey { is_empty: false, latest: 0 };
-    consensus.handle(Instant::ZERO, wall, Input::Surveyed(ReplyTo::LOCAL_SURVEY, full));
-    consensus.handle(Instant::ZERO, wall, Input::NewerEpoch(from, Epoch(2)));
-    outputs(&mut consensus);
-    let snapshot = TopologyUpdate::Snapshot(Box::new(topology(2, 3)));
-    consensus.handle(Instant::ZERO, wall, Input::Response(from, Response::Update(snapshot)));
+    step(&mut consensus, Input::Surveyed(ReplyTo::LOCAL_SURVEY, full));
+    step(&mut consensus, Input::NewerEpoch(from, Epoch(2)));
     let received = Output::Rejected(from, Refusal::HoldsOwnData);
-    assert!(outputs(&mut consensus).contains(&received));
+    assert!(deliver(&mut consensus, 1, snapshot_of(&topology(2, 3))).contains(&received));
     assert!(consensus.current().is_none() && consensus.fetch.is_none());
 }
 
@@ -614,8 +594,7 @@ fn sent_requests(consensus: &mut Consensus, count: usize) -> Vec<(SocketAddr, Re
 #[test]
 fn seeds_and_members_are_contacted_round_robin() {
     let seeds: Vec<SocketAddr> = (1..=3).map(|number| member(number).address).collect();
-    let config = LocalConfig { seeds: seeds.clone(), ..net::config(9) };
-    let mut joiner = new_node(config);
+    let mut joiner = new_node(LocalConfig { seeds: seeds.clone(), ..net::config(9) });
     let order = |sent: Vec<(SocketAddr, Request)>| -> Vec<SocketAddr> {
         sent.into_iter().map(|(to, _)| to).collect()
     };
@@ -646,9 +625,8 @@ fn join_rejects_nonempty_node_and_queues_once() {
     let mut try_join = |cluster, is_empty| {
         let replaces = String::new();
         let join = Request::Join { member: member(3), cluster, is_empty, replaces };
-        consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join));
         let is_response = |it: &Output| matches!(it, Output::Response(..));
-        let response = outputs(&mut consensus).into_iter().find(is_response);
+        let response = ask(&mut consensus, 1, join).into_iter().find(is_response);
         (response, consensus.queue.len())
     };
     let rejected = |refusal| Some(Output::Response(ReplyTo(1), Response::Rejected(refusal)));

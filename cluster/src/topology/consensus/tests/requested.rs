@@ -172,12 +172,8 @@ fn proposer_backs_off_until_value_is_chosen() {
             consensus.handle(now, wall, Input::Timeout);
         }
         let waited = now.saturating_since(Instant::ZERO);
-        let expected = if is_notified {
-            Duration::ZERO..=Duration::ZERO
-        } else {
-            PROPOSER_BACKOFF..=PROPOSER_BACKOFF * 2
-        };
-        assert!(expected.contains(&waited), "{waited:?}");
+        let backoff = if is_notified { Duration::ZERO } else { PROPOSER_BACKOFF };
+        assert!((backoff..=backoff * 2).contains(&waited), "{waited:?}");
     }
 }
 
@@ -186,10 +182,8 @@ fn proposer_backs_off_until_value_is_chosen() {
 #[test]
 fn leaving_voter_stays_until_the_other_knows() {
     let mut net = Net::new(2);
-    net.handle(
-        2,
-        Input::ChangeRequest(Tag(1), Change::Leave { id: member(2).id, is_forced: true }),
-    );
+    let leave = Change::Leave { id: member(2).id, is_forced: true };
+    net.handle(2, Input::ChangeRequest(Tag(1), leave));
     net.deliver_until(|sent| matches!(sent.packet, Packet::Request(_, Request::Learn(_))));
     net.isolated.push(member(1).address);
     net.run(Duration::from_secs(10));

@@ -120,7 +120,7 @@ fn snapshot_is_forwarded_as_snapshot() {
 #[test]
 fn queued_join_survives_other_changes() {
     let (mut consensus, base) = second_of_two();
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join(3)));
+    ask(&mut consensus, 1, join(3));
     let change = Change::SetReplicas(1, 0);
     let latest = Stamp::new(&base.with(&change));
     let update = TopologyUpdate::Changes { base: Stamp::new(&base), changes: vec![change], latest };
@@ -143,11 +143,8 @@ fn admission_timeout_is_explained_once() {
             fire_timeout(&mut consensus, &mut now);
         }
     }
-    let (pending, refused) = (Response::Pending, Response::Rejected(Refusal::NoMajority));
-    assert_eq!(
-        responses,
-        [pending.clone(), refused, pending].map(|it| Output::Response(ReplyTo(1), it))
-    );
+    let expected = [Response::Pending, Response::Rejected(Refusal::NoMajority), Response::Pending];
+    assert_eq!(responses, expected.map(|it| Output::Response(ReplyTo(1), it)));
 }
 
 /// The joining node restarted at another address after the sole member had accepted its admission,
@@ -156,15 +153,13 @@ fn admission_timeout_is_explained_once() {
 fn moved_joining_node_votes_at_new_address() {
     let mut consensus = new_node(net::config(1));
     let elsewhere = member(9).address;
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join(2)));
-    let ballot = outputs(&mut consensus).into_iter().find_map(|output| match output {
+    let ballot = ask(&mut consensus, 1, join(2)).into_iter().find_map(|output| match output {
         Output::PeerRequest(_, Request::Prepare { ballot, .. }) => Some(ballot),
         _ => None,
     });
     consensus.set_address_overrides([(member(2).id(), elsewhere)].into());
     let promised = promised_by(1, ballot.expect("an attempt was begun"));
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Response(member(1).address, promised));
-    let sent = outputs(&mut consensus).into_iter().filter_map(|output| match output {
+    let sent = deliver(&mut consensus, 1, promised).into_iter().filter_map(|output| match output {
         Output::PeerRequest(to, Request::Accept { .. }) => Some(to),
         _ => None,
     });

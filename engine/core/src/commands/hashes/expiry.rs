@@ -7,7 +7,7 @@ use gridkv_cluster::hash::{Edit, Field};
 
 use super::{ReplyBudget, Result, reply_with_fields};
 use crate::commands::failure::Failure;
-use crate::commands::keys::{TTL_ABSENT, TTL_NO_EXPIRY, parse_expiry_condition};
+use crate::commands::keys::{TTL_ABSENT, TTL_NO_EXPIRY, parse_expiry_condition, round_to_seconds};
 use crate::commands::strings::TimeUnit;
 use crate::commands::{KeyCall, integer, is_keyword, text};
 use crate::resp::Reply;
@@ -23,11 +23,10 @@ fn split_fields(args: Args<'_>, step: usize) -> Result<(Args<'_>, Args<'_>)> {
     let at = args.iter().position(|arg| is_keyword(arg, "FIELDS")).ok_or_else(invalid_count)?;
     let (count, fields) = args[at + 1..].split_first().ok_or_else(invalid_count)?;
     let len = usize::try_from(integer(count)?).ok().and_then(|count| count.checked_mul(step));
-    if len == Some(fields.len()) && !fields.is_empty() {
-        Ok((&args[..at], fields))
-    } else {
-        Err(invalid_count())
+    if len != Some(fields.len()) || fields.is_empty() {
+        return Err(invalid_count());
     }
+    Ok((&args[..at], fields))
 }
 
 /// Returns the fields of a command that takes no options.
@@ -38,9 +37,8 @@ fn only_fields(args: Args<'_>) -> Result<Args<'_>> {
 
 /// Parses a non-negative time. `name` is the command name as the client sent it.
 fn parse_time(unit: TimeUnit, amount: &[u8], now: WallTime, name: &[u8]) -> Result<WallTime> {
-    let time = Some(integer(amount)?)
-        .filter(|it| *it >= 0)
-        .and_then(|amount| unit.to_wall_time(amount, now));
+    let amount = integer(amount)?;
+    let time = if amount >= 0 { unit.to_wall_time(amount, now) } else { None };
     time.ok_or_else(|| Failure::InvalidExpire(text(name).to_ascii_lowercase()))
 }
 
@@ -135,7 +133,7 @@ fn reply_expiries(call: &mut KeyCall<'_, '_>, convert: fn(u64, u64) -> u64) -> R
 }
 
 pub(in crate::commands) fn ttl(call: &mut KeyCall<'_, '_>) -> Result {
-    reply_expiries(call, |at, now| (at - now + 500) / 1_000)
+    reply_expiries(call, |at, now| round_to_seconds(at - now))
 }
 
 pub(in crate::commands) fn ttl_millis(call: &mut KeyCall<'_, '_>) -> Result {
@@ -143,7 +141,7 @@ pub(in crate::commands) fn ttl_millis(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 pub(in crate::commands) fn expire_time(call: &mut KeyCall<'_, '_>) -> Result {
-    reply_expiries(call, |at, _| (at + 500) / 1_000)
+    reply_expiries(call, |at, _| round_to_seconds(at))
 }
 
 pub(in crate::commands) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Result {
@@ -219,10 +217,10 @@ pub(in crate::commands) fn set_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let SetOptions { key_exists, fields_exist, expiry } = parse_set_options(options, now)?;
     let (pairs, _) = pairs.as_chunks::<2>();
     let fields = call.shard.read_hash(call.key)?;
+    let has_field = |name: &[u8]| fields.get(name, now).is_some();
+    let all_fields_are = |present: bool| pairs.iter().all(|[name, _]| has_field(name) == present);
     let holds = key_exists.is_none_or(|must_exist| must_exist == (fields.live_count(now) > 0))
-        && fields_exist.is_none_or(|must_exist| {
-            pairs.iter().all(|[name, _]| must_exist == fields.get(name, now).is_some())
-        });
+        && fields_exist.is_none_or(all_fields_are);
     if holds {
         let edit = |&[name, value]: &[_; 2]| {
             let expires_at = match expiry.unwrap_or(Expiry::Never) {

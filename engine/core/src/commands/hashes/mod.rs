@@ -43,6 +43,7 @@ fn reply_with_fields(
 }
 
 /// The bytes remaining for a reply that can repeat fields.
+#[derive(Clone)]
 struct ReplyBudget(usize);
 
 impl ReplyBudget {
@@ -57,10 +58,9 @@ impl ReplyBudget {
     }
 
     fn charge(&mut self, bytes: usize) -> Result {
-        let remaining = self.0.checked_sub(bytes.saturating_add(FIELD_WORK));
-        self.0 = remaining.ok_or_else(|| {
-            Failure::text("ERR the reply would be too long because it repeats fields")
-        })?;
+        let too_long =
+            || Failure::text("ERR the reply would be too long because it repeats fields");
+        self.0 = self.0.checked_sub(bytes.saturating_add(FIELD_WORK)).ok_or_else(too_long)?;
         Ok(())
     }
 
@@ -211,8 +211,13 @@ pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Parses the count and the `WITHVALUES` option of HRANDFIELD.
-fn parse_random(args: &[&[u8]]) -> Result<Option<(i64, bool)>> {
+/// The options of HRANDFIELD.
+struct RandomOptions {
+    count: i64,
+    has_values: bool,
+}
+
+fn parse_random(args: &[&[u8]]) -> Result<Option<RandomOptions>> {
     let Some((count, rest)) = args.split_first() else { return Ok(None) };
     let count = integer(count)?;
     let has_values = match rest {
@@ -224,7 +229,19 @@ fn parse_random(args: &[&[u8]]) -> Result<Option<(i64, bool)>> {
     if has_values && count.abs() > i64::MAX / 2 {
         return Err(Failure::text("ERR value is out of range"));
     }
-    Ok(Some((count, has_values)))
+    Ok(Some(RandomOptions { count, has_values }))
+}
+
+/// Returns `count` distinct indexes below `len`, in order. Requires `count <= len`. This is Floyd's
+/// algorithm (Bentley, "A sample of brilliance", 1987).
+fn sample_distinct(rng: &mut fastrand::Rng, len: usize, count: usize) -> Vec<usize> {
+    let mut chosen = BTreeSet::new();
+    for last in len - count..len {
+        if !chosen.insert(rng.usize(..=last)) {
+            chosen.insert(last);
+        }
+    }
+    chosen.into_iter().collect()
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`: a negative count allows repeats.
@@ -234,29 +251,24 @@ pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
     let mut rng = call.shard.fork_rng();
     reply_with_fields(call, |reply, fields, now| {
         let len = fields.live_count(now);
+        // Fields can be indexed in place unless some have expired.
         let live: Option<Vec<_>> =
             (len < fields.stored_count()).then(|| fields.live(now).collect());
         let field_at =
             |index| live.as_ref().map_or_else(|| fields.field_at(index), |live| live[index]);
-        let Some((count, has_values)) = options else {
+        let Some(RandomOptions { count, has_values }) = options else {
             reply.bulk_or_null((len > 0).then(|| field_at(rng.usize(..len)).name));
             return Ok(());
         };
         let sample_size = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
         let indexes: Vec<usize> = if count < 0 && len > 0 {
-            ReplyBudget(budget.0).charge(sample_size.saturating_mul(FIELD_WORK))?;
+            // Reject an excessive count before allocating its indexes.
+            budget.clone().charge(sample_size.saturating_mul(FIELD_WORK))?;
             std::iter::repeat_with(|| rng.usize(..len)).take(sample_size).collect()
         } else if sample_size >= len {
             (0..len).collect()
         } else {
-            // Floyd's sampling algorithm (Bentley, "A sample of brilliance", 1987).
-            let mut chosen = BTreeSet::new();
-            for last in len - sample_size..len {
-                if !chosen.insert(rng.usize(..=last)) {
-                    chosen.insert(last);
-                }
-            }
-            chosen.into_iter().collect()
+            sample_distinct(&mut rng, len, sample_size)
         };
         let is_nested = has_values && reply.protocol() == Protocol::Resp3;
         reply.array(indexes.len() * if has_values && !is_nested { 2 } else { 1 });
@@ -332,7 +344,7 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
         budget.add(FIELD_WORK * fields.stored_count() + match_work);
         reply.array(2);
         reply.bulk(itoa::Buffer::new().format(if end >= END { 0 } else { end }).as_bytes());
-        reply.array(matched.len() * (1 + usize::from(scan.has_values)));
+        reply.array(if scan.has_values { 2 * matched.len() } else { matched.len() });
         for field in matched {
             reply.bulk(field.name);
             if scan.has_values {

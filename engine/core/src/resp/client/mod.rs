@@ -76,7 +76,6 @@ pub struct ScannedReply {
 impl ScannedReply {
     /// Returns true if the server rejected the command.
     #[inline]
-    #[must_use]
     pub fn is_error(&self) -> bool {
         self.kind == ReplyKind::Error
     }
@@ -111,7 +110,6 @@ impl Default for ReplyScanner {
 
 impl ReplyScanner {
     /// Creates a scanner at the start of a reply.
-    #[must_use]
     pub const fn new() -> Self {
         Self { position: 0, values_left: 1, kind: None, input_len_min: 1, line_end_min: 0 }
     }
@@ -143,13 +141,15 @@ impl ReplyScanner {
 
     #[inline]
     fn consume(&mut self, element: &Element) -> Result<(), ReplyError> {
-        // If one value remains and it is not an attribute, it is the reply itself.
-        if self.values_left == 1 && self.kind.is_none() && element.tag != b'|' {
-            self.kind = Some(element.kind());
+        if !element.is_attribute() {
+            // The first value that no attribute contains is the reply itself.
+            if self.values_left == 1 && self.kind.is_none() {
+                self.kind = Some(element.kind());
+            }
+            self.values_left -= 1;
         }
-        self.values_left = (self.values_left - u64::from(element.tag != b'|'))
-            .checked_add(element.child_count)
-            .ok_or(ReplyError::InvalidLength)?;
+        self.values_left =
+            self.values_left.checked_add(element.child_count).ok_or(ReplyError::InvalidLength)?;
         self.position = element.end;
         self.line_end_min = element.end;
         Ok(())
@@ -171,6 +171,8 @@ pub(super) struct Element {
     pub(super) end: usize,
 }
 
+type ReadResult = Result<ReadOutcome, ReplyError>;
+
 /// The result of reading an element that may be incomplete.
 pub(super) enum ReadOutcome {
     Complete(Element),
@@ -185,22 +187,14 @@ pub(super) enum ReadOutcome {
 impl Element {
     /// Reads the element at `position`, whose line does not end before `line_end_min`.
     #[inline]
-    pub(super) fn read(
-        input: &[u8],
-        position: usize,
-        line_end_min: usize,
-    ) -> Result<ReadOutcome, ReplyError> {
+    pub(super) fn read(input: &[u8], position: usize, line_end_min: usize) -> ReadResult {
         if let Some((header_len, bulk_len)) = parse_short_bulk_header(&input[position..]) {
             return Self::bulk(input, b'$', position + header_len, bulk_len, position);
         }
         Self::read_line(input, position, line_end_min)
     }
 
-    fn read_line(
-        input: &[u8],
-        position: usize,
-        line_end_min: usize,
-    ) -> Result<ReadOutcome, ReplyError> {
+    fn read_line(input: &[u8], position: usize, line_end_min: usize) -> ReadResult {
         if let Some(&tag) = input.get(position)
             && !TAGS.contains(&tag)
         {
@@ -246,15 +240,9 @@ impl Element {
         Ok(ReadOutcome::Complete(element))
     }
 
-    /// Reads a bulk element whose text of `bulk_len` bytes starts at `start`.
+    /// Reads the bulk element at `position`, whose text of `bulk_len` bytes starts at `start`.
     #[inline]
-    fn bulk(
-        input: &[u8],
-        tag: u8,
-        start: usize,
-        bulk_len: usize,
-        position: usize,
-    ) -> Result<ReadOutcome, ReplyError> {
+    fn bulk(input: &[u8], tag: u8, start: usize, bulk_len: usize, position: usize) -> ReadResult {
         let text_end = start.checked_add(bulk_len).ok_or(ReplyError::InvalidLength)?;
         let end = text_end.checked_add(2).ok_or(ReplyError::InvalidLength)?;
         match input.get(text_end..end) {
@@ -265,6 +253,12 @@ impl Element {
             }
             Some(_) => Err(ReplyError::Unterminated),
         }
+    }
+
+    /// Returns true for an attribute, which annotates the next value and is not a value itself.
+    #[inline]
+    pub(super) const fn is_attribute(&self) -> bool {
+        self.tag == b'|'
     }
 
     fn kind(&self) -> ReplyKind {

@@ -13,6 +13,8 @@ fn bulk(text: &str) -> Value {
 
 #[test]
 fn every_type_is_read() {
+    let nested = Value::Array(vec![Value::Array(vec![Value::Integer(1)]), Value::Null]);
+    let big_number = Value::BigNumber(b"123456789012345678901234567890".to_vec());
     for (input, value) in [
         ("+OK\r\n", Value::Simple(b"OK".to_vec())),
         ("-ERR no\r\n", Value::Error(b"ERR no".to_vec())),
@@ -24,10 +26,7 @@ fn every_type_is_read() {
         ("*-1\r\n", Value::Null),
         ("_\r\n", Value::Null),
         ("*0\r\n", Value::Array(Vec::new())),
-        (
-            "*2\r\n*1\r\n:1\r\n$-1\r\n",
-            Value::Array(vec![Value::Array(vec![Value::Integer(1)]), Value::Null]),
-        ),
+        ("*2\r\n*1\r\n:1\r\n$-1\r\n", nested),
         ("%1\r\n+a\r\n:1\r\n", Value::Map(vec![(Value::Simple(b"a".to_vec()), Value::Integer(1))])),
         ("~1\r\n:1\r\n", Value::Set(vec![Value::Integer(1)])),
         (">1\r\n$1\r\nx\r\n", Value::Push(vec![bulk("x")])),
@@ -36,10 +35,7 @@ fn every_type_is_read() {
         ("#t\r\n", Value::Boolean(true)),
         ("#f\r\n", Value::Boolean(false)),
         ("=6\r\ntxt:hi\r\n", Value::Verbatim(*b"txt", b"hi".to_vec())),
-        (
-            "(123456789012345678901234567890\r\n",
-            Value::BigNumber(b"123456789012345678901234567890".to_vec()),
-        ),
+        ("(123456789012345678901234567890\r\n", big_number),
         ("|1\r\n+ttl\r\n:9\r\n$1\r\nx\r\n", bulk("x")),
         ("*1\r\n|1\r\n+ttl\r\n:9\r\n:3\r\n", Value::Array(vec![Value::Integer(3)])),
     ] {

@@ -65,20 +65,17 @@ struct PartialRequest {
 
 impl Parser {
     /// Creates a parser at the start of a request.
-    #[must_use]
     pub const fn new() -> Self {
         Self { partial: None }
     }
 
     /// Returns true if a request has been partially received.
-    #[must_use]
     pub fn is_within_request(&self) -> bool {
         self.partial.is_some()
     }
 
     /// Returns the minimum length of the incomplete request, based on the lengths announced so far.
     /// Returns 0 between requests.
-    #[must_use]
     pub fn announced_len(&self) -> usize {
         self.partial.as_ref().map_or(0, |partial| partial.input_len_min)
     }
@@ -86,7 +83,6 @@ impl Parser {
     /// Returns the index and announced length of the argument that is being received, and the
     /// command name. Returns `None` until both the name and the length have arrived. `input` must
     /// be the input of the last call of [`Parser::parse`].
-    #[must_use]
     pub fn pending_argument<'a>(&'a self, input: &'a [u8]) -> Option<(usize, usize, &'a [u8])> {
         let partial = self.partial.as_ref()?;
         let len = partial.cursor.bulk_len?;
@@ -165,25 +161,21 @@ impl Parser {
 /// leaves everything else, including errors, to [`Cursor::advance`].
 #[inline]
 fn parse_fast(input: &[u8], limits: &Limits, arguments: &mut Arguments) -> Cursor {
-    let [b'*', count @ b'1'..=b'9', b'\r', b'\n', ..] = *input else {
-        return Cursor::START;
-    };
+    let [b'*', count @ b'1'..=b'9', b'\r', b'\n', ..] = *input else { return Cursor::START };
     let mut remaining = usize::from(count - b'0');
     if remaining > limits.multibulk_count_max {
         return Cursor::START;
     }
     let request_bytes_max = limits.request_bytes_max.min(OFFSET_MAX);
-    let mut position = 4;
+    let mut position = "*1\r\n".len();
     while remaining > 0 {
         let Some((header_len, bulk_len)) = parse_short_bulk_header(&input[position..]) else {
             break;
         };
         let start = position + header_len;
         let end = start + bulk_len;
-        if input.get(end..end + 2) != Some(b"\r\n")
-            || bulk_len > limits.bulk_bytes_max
-            || end + 2 > request_bytes_max
-        {
+        let is_within_limits = bulk_len <= limits.bulk_bytes_max && end + 2 <= request_bytes_max;
+        if !is_within_limits || input.get(end..end + 2) != Some(b"\r\n") {
             break;
         }
         arguments.push_range(start, bulk_len);

@@ -77,22 +77,20 @@ fn requests_without_arguments_are_empty() {
 #[test]
 fn protocol_errors_match_redis() {
     for (stream, text) in [
-        ("*x\r\n", "Protocol error: invalid multibulk length"),
-        ("*1\rx", "Protocol error: invalid multibulk length"),
-        ("*1048577\r\n", "Protocol error: invalid multibulk length"),
-        ("*1\r\n$-1\r\n", "Protocol error: invalid bulk length"),
-        ("*1\r\n$536870913\r\n", "Protocol error: invalid bulk length"),
-        ("*1\r\nfoo", "Protocol error: expected '$', got 'f'"),
-        ("*1\r\n\0", "Protocol error: expected '$', got '\\x00'"),
-        ("*1\r\n\r\n", "Protocol error: expected '$', got '\\x0d'"),
-        ("GET \"key\r\n", "Protocol error: unbalanced quotes in request"),
+        ("*x\r\n", "invalid multibulk length"),
+        ("*1\rx", "invalid multibulk length"),
+        ("*1048577\r\n", "invalid multibulk length"),
+        ("*1\r\n$-1\r\n", "invalid bulk length"),
+        ("*1\r\n$536870913\r\n", "invalid bulk length"),
+        ("*1\r\nfoo", "expected '$', got 'f'"),
+        ("*1\r\n\0", "expected '$', got '\\x00'"),
+        ("*1\r\n\r\n", "expected '$', got '\\x0d'"),
+        ("GET \"key\r\n", "unbalanced quotes in request"),
+        ("*1\r\n$1\r\nab\r\n", "expected a line end after a bulk of the announced length"),
     ] {
-        assert_eq!(error_message(stream.as_bytes(), &LIMITS), text, "{stream:?}");
+        let expected = format!("Protocol error: {text}");
+        assert_eq!(error_message(stream.as_bytes(), &LIMITS), expected, "{stream:?}");
     }
-    assert_eq!(
-        error_message(b"*1\r\n$1\r\nab\r\n", &LIMITS),
-        "Protocol error: expected a line end after a bulk of the announced length"
-    );
 }
 
 #[test]

@@ -156,7 +156,10 @@ fn pack(call: &Call<'_>) -> Result<LuaString> {
     let mut position = 1;
     while let Some(Item { option, size, padding }) = format.next_item(out.len())? {
         out.resize(out.len() + padding, 0);
-        position += usize::from(option != b'x');
+        // A padding byte takes no argument.
+        if option != b'x' {
+            position += 1;
+        }
         let start = out.len();
         match option {
             b'x' => out.push(0),

@@ -80,14 +80,12 @@ impl<'a, 's> CommandRunner<'a, 's> {
             return self.run_keyless(command, args, &mut Reply::new(out, protocol));
         }
         if self.access == Access::Read && command.has(Flag::Write) {
-            return Err(Failure::text(
-                "ERR Write commands are not allowed from read-only scripts.",
-            ));
+            let text = "ERR Write commands are not allowed from read-only scripts.";
+            return Err(Failure::text(text));
         }
         if !command.key_args(args).iter().all(|key| self.keys.contains(key)) {
-            return Err(Failure::text(
-                "ERR Script attempted to access a key that is not among its KEYS",
-            ));
+            let text = "ERR Script attempted to access a key that is not among its KEYS";
+            return Err(Failure::text(text));
         }
         Ok(run_request(command, args, self.scope, protocol, out)?)
     }

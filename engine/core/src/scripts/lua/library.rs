@@ -83,6 +83,7 @@ fn seed_random(call: &Call<'_>) -> Result<()> {
 }
 
 /// Returns the next random number in the range `0..1`, or `None` if the script has not set a seed.
+/// The constants are those of POSIX `lrand48`.
 fn next_random(context: &Context) -> Option<f64> {
     const MAX: u64 = (1 << 31) - 1;
     let state =

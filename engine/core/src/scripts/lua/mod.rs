@@ -111,7 +111,7 @@ impl Interpreter {
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let context = Rc::new(Context::new(clock));
         let (globals, runner) = library::environment(&lua, &context)?;
-        let names = [lua.create_string("KEYS")?, lua.create_string("ARGV")?];
+        let argument_names = [lua.create_string("KEYS")?, lua.create_string("ARGV")?];
         // The sandbox also protects tables that scripts can reach indirectly, such as the string
         // metatable.
         lua.sandbox(true)?;
@@ -119,15 +119,7 @@ impl Interpreter {
         let checked = Rc::clone(&context);
         lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
         let compiled = BTreeMap::new();
-        Ok(Self {
-            lua,
-            runner,
-            globals,
-            argument_names: names,
-            compiled,
-            compiled_bytes: 0,
-            context,
-        })
+        Ok(Self { lua, runner, globals, argument_names, compiled, compiled_bytes: 0, context })
     }
 
     fn compile(&mut self, source: &[u8]) -> mlua::Result<Function> {

@@ -101,9 +101,8 @@ fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
     let mut values = MultiValue::new();
     while !input.rest.is_empty() && (unpacks_all || values.len() < limit) {
         if values.len() == RESULT_COUNT_MAX {
-            return Err(Error::runtime(
-                "too many return values at once; use unpack_one or unpack_limit instead.",
-            ));
+            let message = "too many return values at once; use unpack_one or unpack_limit instead.";
+            return Err(Error::runtime(message));
         }
         values.push_back(input.value(0)?);
     }
@@ -137,9 +136,8 @@ impl<'a> Decoder<'a> {
     fn value(&mut self, depth: usize) -> Result<Value> {
         self.call.context.check()?;
         if depth > UNPACK_DEPTH_MAX {
-            return Err(Error::runtime(format!(
-                "More than {UNPACK_DEPTH_MAX} nested tables in input."
-            )));
+            let message = format!("More than {UNPACK_DEPTH_MAX} nested tables in input.");
+            return Err(Error::runtime(message));
         }
         let number = match Marker::from_u8(self.array::<1>()?[0]) {
             Marker::Null => return Ok(Value::Nil),

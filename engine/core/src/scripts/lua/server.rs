@@ -39,6 +39,7 @@ pub(super) fn allocate<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> Result
     if bytes > UNCHECKED_BYTES_MAX || lua.used_memory() > GARBAGE_BYTES_MAX {
         return make();
     }
+    // In mlua, a limit of 0 means no limit.
     lua.set_memory_limit(0)?;
     let created = make();
     lua.set_memory_limit(MEMORY_BYTES_MAX)?;
@@ -174,9 +175,8 @@ fn log(call: &Call<'_>) -> Result<()> {
     if call.args.len() < 2 {
         return Err(Error::runtime("server.log() requires two arguments or more."));
     }
-    let level = call
-        .integer(1)
-        .map_err(|_| Error::runtime("First argument must be a number (log level)."))?;
+    let not_a_number = |_| Error::runtime("First argument must be a number (log level).");
+    let level = call.integer(1).map_err(not_a_number)?;
     if !(0..=3).contains(&level) {
         return Err(Error::runtime("Invalid log level."));
     }

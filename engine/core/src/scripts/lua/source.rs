@@ -23,9 +23,8 @@ pub(super) fn compile(
     globals: &Table,
 ) -> mlua::Result<Function> {
     if source.len() > SCRIPT_BYTES_MAX {
-        return Err(Error::runtime(format!(
-            "the script exceeds the limit of {SCRIPT_BYTES_MAX} bytes"
-        )));
+        let message = format!("the script exceeds the limit of {SCRIPT_BYTES_MAX} bytes");
+        return Err(Error::runtime(message));
     }
     let source = strip_luau_escapes(source);
     let chunk = lua.load(&*source).set_name(name).set_mode(ChunkMode::Text);
@@ -70,7 +69,9 @@ fn strip_luau_escapes(source: &[u8]) -> Cow<'_, [u8]> {
     if !source.windows(2).any(is_luau_escape) {
         return Cow::Borrowed(source);
     }
-    let (mut out, mut rest, mut quote) = (Vec::with_capacity(source.len()), source, None);
+    let mut out = Vec::with_capacity(source.len());
+    let mut rest = source;
+    let mut quote = None;
     while let Some(first) = rest.first() {
         let len = match (quote, rest) {
             (Some(_), _) if is_luau_escape(rest) => {

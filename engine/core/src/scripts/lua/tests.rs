@@ -125,11 +125,8 @@ fn time_limit_holds_within_native_calls() {
 fn costly_character_set_is_rejected() {
     let mut shard = shard(Duration::ZERO);
     for call in ["match(p)", "find(p)", "gmatch(p)()", "gsub(p, '')"] {
-        let script = |len| {
-            format!(
-                "local p = '^[' .. ('b'):rep({len}) .. 'a]*$' return #{{('a'):rep(12000):{call}}}"
-            )
-        };
+        let matching = format!("return #{{('a'):rep(12000):{call}}}");
+        let script = |len| format!("local p = '^[' .. ('b'):rep({len}) .. 'a]*$' {matching}");
         assert!(eval(&mut shard, &script(10), 0).starts_with(':'), "{call}");
         let reply = eval(&mut shard, &script(12_000), 0);
         assert!(reply.contains("the pattern is too long"), "{call}: {reply}");

@@ -1,11 +1,13 @@
 //! Converts between RESP replies and Lua values, with the rules of Valkey.
 //!
-//! | reply | Lua | | reply | Lua |
-//! |---|---|---|---|---|
-//! | null | `false`; `nil` in RESP3 | | map | `{map = {key = value}}` |
-//! | status, error | `{ok = text}`, `{err = text}` | | set | `{set = {member = true}}` |
-//! | integer, bulk string, array | number, string, sequence | | double, big number | `{double = 1.5}`, `{big_number = text}` |
-//! | boolean | boolean | | verbatim | `{verbatim_string = {format = "txt", string = text}}` |
+//! | reply | Lua |
+//! |---|---|
+//! | null | `false`; `nil` in RESP3 |
+//! | boolean, integer, bulk string, array | boolean, number, string, sequence |
+//! | status, error | `{ok = text}`, `{err = text}` |
+//! | map, set | `{map = {key = value}}`, `{set = {member = true}}` |
+//! | double, big number | `{double = 1.5}`, `{big_number = text}` |
+//! | verbatim | `{verbatim_string = {format = "txt", string = text}}` |
 
 use mlua::{Error, IntoLua, Lua, LuaString, Result, Table, Value as LuaValue};
 
@@ -120,7 +122,8 @@ fn write_scalar(reply: &mut Reply<'_>, table: &Table, context: &Context) -> Resu
     {
         let format = single_line(&format)?;
         context.charge_output(text.as_bytes().len())?;
-        reply.verbatim([0, 1, 2].map(|at| *format.get(at).unwrap_or(&b' ')), &text.as_bytes());
+        let padded_format = std::array::from_fn(|at| *format.get(at).unwrap_or(&b' '));
+        reply.verbatim(padded_format, &text.as_bytes());
     } else {
         return Ok(false);
     }

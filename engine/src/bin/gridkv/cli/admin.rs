@@ -1,4 +1,4 @@
-//! Requests to the admin port of a running node.
+//! Connections to a running node, and requests to its admin port.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
@@ -14,9 +14,19 @@ use gridkv_net::tls;
 use super::{flag, required};
 
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
-const GET_TIMEOUT: Duration = Duration::from_secs(10);
+
+struct Method {
+    name: &'static str,
+    timeout: Duration,
+    /// Describes a status other than 200.
+    failure: &'static str,
+}
+
+const GET: Method =
+    Method { name: "GET", timeout: Duration::from_secs(10), failure: "returned an error" };
 /// A POST may start a long operation.
-const POST_TIMEOUT: Duration = Duration::from_secs(3_600);
+const POST: Method =
+    Method { name: "POST", timeout: Duration::from_secs(3_600), failure: "refused the request" };
 
 /// A connection to a node, with or without TLS.
 pub(super) trait NodeStream: Read + Write {}
@@ -33,11 +43,9 @@ pub(super) fn connect<'a>(
     let tls_address = address.strip_prefix(tls_scheme);
     let without_scheme = tls_address.unwrap_or(address);
     let (user, address) = without_scheme.rsplit_once('@').unwrap_or(("default", without_scheme));
-    let connect_error = |error: std::io::Error| {
-        format!(
-            "cannot connect to {address}: {error}; check that the node is running at that address"
-        )
-    };
+    let remedy = "check that the node is running at that address";
+    let connect_error =
+        |error: std::io::Error| format!("cannot connect to {address}: {error}; {remedy}");
     if let Some(path) = address.strip_prefix("unix:") {
         let stream = UnixStream::connect(path).map_err(connect_error)?;
         stream.set_read_timeout(timeout).map_err(connect_error)?;
@@ -108,9 +116,18 @@ fn reachable_address(bound: SocketAddr, node_address: &str) -> Result<String, St
     Ok(bound.to_string())
 }
 
-/// Sends a GET or POST request to the node's admin port and returns the response body.
-pub(super) fn send_request(address: &str, method: &str, target: &str) -> Result<String, String> {
-    let timeout = if method == "GET" { GET_TIMEOUT } else { POST_TIMEOUT };
+/// Sends a GET request to the node's admin port and returns the response body.
+pub(super) fn get(address: &str, target: &str) -> Result<String, String> {
+    send_request(address, &GET, target)
+}
+
+/// Sends a POST request to the node's admin port and returns the response body.
+pub(super) fn post(address: &str, target: &str) -> Result<String, String> {
+    send_request(address, &POST, target)
+}
+
+fn send_request(address: &str, method: &Method, target: &str) -> Result<String, String> {
+    let Method { name: method, timeout, failure } = *method;
     let (user, mut stream) = connect(address, "https://", Some(timeout))?;
     let io_error = |error: std::io::Error| format!("{address} did not respond: {error}");
     let mut authorization = String::new();
@@ -130,7 +147,6 @@ pub(super) fn send_request(address: &str, method: &str, target: &str) -> Result<
         return Ok(body.to_owned());
     }
     let reason = if body.is_empty() { head.lines().next().unwrap_or_default() } else { body };
-    let failure = if method == "GET" { "returned an error" } else { "refused the request" };
     Err(format!("{address} {failure}: {}", reason.trim_end()))
 }
 

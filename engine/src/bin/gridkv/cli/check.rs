@@ -74,10 +74,8 @@ fn check_directory(directory: &Directory) -> Result<Vec<ShardReport>, String> {
     let reports = check_shards(directory)?;
     let is_empty = |report: &ShardReport| report.segment_count == 0 && report.damages.is_empty();
     if reports.iter().all(is_empty) && !is_file_backend(directory) {
-        return Err(
-            "cannot check this directory: it was written by a backend other than `--storage file`"
-                .to_owned(),
-        );
+        let reason = "it was written by a backend other than `--storage file`";
+        return Err(format!("cannot check this directory: {reason}"));
     }
     Ok(reports)
 }

@@ -2,16 +2,13 @@
 //!
 //! Lines are parsed like inline commands on the server, so quoting works as in `redis-cli`.
 
-use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::io::{BufRead as _, IsTerminal as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command};
-use gridkv_core::resp::{
-    Arguments, Limits, Parser, ProtocolError, Step, Value, encode_command, parse_reply,
-};
+use gridkv_core::resp::{Arguments, Limits, Parser, ProtocolError, Step, Value, encode_command};
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -20,6 +17,7 @@ use rustyline::validate::Validator;
 use rustyline::{Config, Context, Editor, Helper};
 
 use super::admin::{NodeStream, connect, node_flag};
+use super::target::next_reply;
 use super::{flag, optional, print_line, required};
 
 /// The consistency levels accepted by `GRIDKV CONSISTENCY` and `GRIDKV WITH`.
@@ -28,17 +26,15 @@ const LEVELS: [&str; 4] = ["one", "quorum", "all", "linearizable"];
 const SENSITIVE_WORDS: [&str; 4] = ["auth", "hello", "acl", "requirepass"];
 const HISTORY_FILE: &str = ".gridkv_history";
 const HISTORY_LINES_MAX: usize = 1_000;
-const CHUNK_BYTES: usize = 16 << 10;
 
 pub(super) fn command() -> Command {
     let command = Arg::new("command").value_name("COMMAND").num_args(0..).trailing_var_arg(true);
+    let help = "the command to send; without one, commands are read from standard input";
     Command::new("cli")
         .about("sends a command to a node, or opens an interactive prompt")
         .arg(node_flag())
         .arg(flag("level", "LEVEL", "the consistency level of the commands").value_parser(LEVELS))
-        .arg(
-            command.help("the command to send; without one, commands are read from standard input"),
-        )
+        .arg(command.help(help))
 }
 
 pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, String> {
@@ -94,19 +90,7 @@ impl Connection {
     }
 
     fn read_reply(&mut self) -> Result<Value, String> {
-        loop {
-            let parsed = parse_reply(&self.input_buffer).map_err(|error| error.to_string())?;
-            if let Some((value, len)) = parsed {
-                self.input_buffer.drain(..len);
-                return Ok(value);
-            }
-            let mut chunk = [0; CHUNK_BYTES];
-            match self.stream.read(&mut chunk) {
-                Ok(0) => return Err("the node closed the connection".to_owned()),
-                Ok(len) => self.input_buffer.extend_from_slice(&chunk[..len]),
-                Err(error) => return Err(format!("connection failed: {error}")),
-            }
-        }
+        next_reply(&mut self.stream, &mut self.input_buffer)
     }
 
     /// Runs the command given on the command line. An error reply results in a failure exit status.
@@ -193,6 +177,7 @@ impl Connection {
             self.run_line(line)?;
         }
         if let Some(history) = &history {
+            // A home directory that is not writable must not fail the session.
             let _ = editor.save_history(history);
         }
         Ok(ExitCode::SUCCESS)
@@ -272,23 +257,20 @@ fn format_reply(value: &Value) -> String {
 
 fn write_value(out: &mut String, value: &Value, indent: usize) {
     let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let text: Cow<'_, str> = match value {
-        Value::Null => "(nil)".into(),
-        Value::Simple(text) | Value::Verbatim(_, text) => to_text(text).into(),
-        Value::Error(text) => format!("(error) {}", to_text(text)).into(),
-        Value::Integer(number) => format!("(integer) {number}").into(),
-        Value::Bulk(bytes) => format!("\"{}\"", bytes.escape_ascii()).into(),
-        Value::Double(number) => format!("(double) {number}").into(),
-        Value::Boolean(is_true) => if *is_true { "(true)" } else { "(false)" }.into(),
-        Value::BigNumber(digits) => to_text(digits).into(),
+    let text = match value {
+        Value::Null => "(nil)".to_owned(),
+        Value::Simple(text) | Value::Verbatim(_, text) => to_text(text),
+        Value::Error(text) => format!("(error) {}", to_text(text)),
+        Value::Integer(number) => format!("(integer) {number}"),
+        Value::Bulk(bytes) => format!("\"{}\"", bytes.escape_ascii()),
+        Value::Double(number) => format!("(double) {number}"),
+        Value::Boolean(boolean) => format!("({boolean})"),
+        Value::BigNumber(digits) => to_text(digits),
         Value::Array(values) | Value::Set(values) | Value::Push(values) => {
-            return write_rows(out, values.len(), indent, |out, index, indent| {
-                write_value(out, &values[index], indent);
-            });
+            return write_rows(out, values, indent, write_value);
         }
         Value::Map(pairs) => {
-            return write_rows(out, pairs.len(), indent, |out, index, indent| {
-                let (key, value) = &pairs[index];
+            return write_rows(out, pairs, indent, |out, (key, value), indent| {
                 write_value(out, key, indent);
                 out.push_str(" => ");
                 write_value(out, value, indent);
@@ -299,22 +281,17 @@ fn write_value(out: &mut String, value: &Value, indent: usize) {
 }
 
 /// Writes numbered rows, aligned with the first.
-fn write_rows(
-    out: &mut String,
-    count: usize,
-    indent: usize,
-    row: impl Fn(&mut String, usize, usize),
-) {
-    if count == 0 {
+fn write_rows<T>(out: &mut String, rows: &[T], indent: usize, write: fn(&mut String, &T, usize)) {
+    if rows.is_empty() {
         return out.push_str("(empty)");
     }
-    let width = count.to_string().len();
-    for index in 0..count {
+    let width = rows.len().to_string().len();
+    for (index, row) in rows.iter().enumerate() {
         if index > 0 {
             let _ = write!(out, "\n{:indent$}", "");
         }
         let _ = write!(out, "{:>width$}) ", index + 1);
-        row(out, index, indent + width + 2);
+        write(out, row, indent + width + ") ".len());
     }
 }
 

@@ -124,10 +124,9 @@ fn check_memory(report: &Report, config: &Config) {
             report.warn(subject, "without max_memory, the node can use all of it");
         }
         Some(limit) if limit > allowed / 10 * 9 => {
-            let remedy = format!(
-                "max_memory = {} leaves too little memory for client connections",
-                format_bytes(limit)
-            );
+            let limit = format_bytes(limit);
+            let remedy =
+                format!("max_memory = {limit} leaves too little memory for client connections");
             report.warn(subject, remedy);
         }
         _ => report.pass(subject),

@@ -2,7 +2,7 @@
 //! that Redis and Valkey can load.
 
 use std::fs::File;
-use std::io::{BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 
 use clap::{Arg, ArgMatches, Command};
 use gridkv::WallTime;
@@ -49,7 +49,8 @@ struct Totals {
 fn export(file: &str, address: &str) -> Result<Totals, String> {
     // Write to a temporary file, so that an existing file is replaced only by a complete one.
     let temp_path = format!("{file}.part");
-    let exported = export_to(&temp_path, address).and_then(|totals| {
+    let exported = download(&temp_path, address).and_then(|()| {
+        let totals = verify(&temp_path).map_err(|error| format!("{temp_path}: {error}"))?;
         std::fs::rename(&temp_path, file).map_err(|error| format!("{file}: {error}"))?;
         Ok(totals)
     });
@@ -60,11 +61,11 @@ fn export(file: &str, address: &str) -> Result<Totals, String> {
     exported
 }
 
-/// Streams a dump from the node into the file at `temp_path`, then verifies the file.
-fn export_to(temp_path: &str, address: &str) -> Result<Totals, String> {
+/// Streams a dump from the node into the file at `temp_path`.
+fn download(temp_path: &str, address: &str) -> Result<(), String> {
     let mut stream = open(address)?;
-    let read_error = |error: std::io::Error| format!("{address}: {error}");
-    let file_error = |error: std::io::Error| format!("{temp_path}: {error}");
+    let read_error = |error: io::Error| format!("{address}: {error}");
+    let file_error = |error: io::Error| format!("{temp_path}: {error}");
     stream.write_all(b"*1\r\n$4\r\nSYNC\r\n").map_err(read_error)?;
     let mut input = BufReader::with_capacity(CHUNK_BYTES, stream);
     let mut line = Vec::new();
@@ -86,7 +87,6 @@ fn export_to(temp_path: &str, address: &str) -> Result<Totals, String> {
     // Hold back the last bytes, because they may be the EOF marker.
     let mut pending = Vec::new();
     let mut chunk = vec![0; CHUNK_BYTES];
-    let mut bytes = 0;
     while pending != marker {
         let len = input.read(&mut chunk).map_err(read_error)?;
         if len == 0 {
@@ -95,20 +95,23 @@ fn export_to(temp_path: &str, address: &str) -> Result<Totals, String> {
         pending.extend_from_slice(&chunk[..len]);
         let writable_len = pending.len().saturating_sub(MARKER_BYTES);
         file.write_all(&pending[..writable_len]).map_err(file_error)?;
-        bytes += writable_len as u64;
         pending.drain(..writable_len);
     }
     let file = file.into_inner().map_err(|error| file_error(error.into_error()))?;
-    file.sync_all().map_err(file_error)?;
-    // Read the file back to verify its format and checksum.
-    let written = BufReader::with_capacity(1 << 20, File::open(temp_path).map_err(file_error)?);
-    let (mut key_count, mut expiring_count) = (0, 0);
-    for entry in Entries::new(written).map_err(file_error)? {
-        if let Value::Hash(hash) = entry.map_err(file_error)?.value {
-            expiring_count +=
-                usize::from(Fields::new(&hash).next_expiry(WallTime::EPOCH).is_some());
+    file.sync_all().map_err(file_error)
+}
+
+/// Reads a dump back, which verifies its format and checksum.
+fn verify(path: &str) -> io::Result<Totals> {
+    let file = File::open(path)?;
+    let mut totals = Totals { key_count: 0, bytes: file.metadata()?.len(), expiring_count: 0 };
+    for entry in Entries::new(BufReader::with_capacity(CHUNK_BYTES, file))? {
+        totals.key_count += 1;
+        if let Value::Hash(hash) = entry?.value
+            && Fields::new(&hash).next_expiry(WallTime::EPOCH).is_some()
+        {
+            totals.expiring_count += 1;
         }
-        key_count += 1;
     }
-    Ok(Totals { key_count, bytes, expiring_count })
+    Ok(totals)
 }

@@ -21,11 +21,9 @@ pub(super) fn commands() -> [Command; 2] {
     let completions = Command::new("completions")
         .about("prints a completion script for a shell")
         .arg(shell.value_parser(value_parser!(Shell)).help("the target shell"));
-    let man = Command::new("man").about("prints the manual page (roff)").arg(
-        Arg::new("directory")
-            .value_name("DIR")
-            .help("writes the page to this directory instead, with one page per subcommand"),
-    );
+    let help = "writes the page to this directory instead, with one page per subcommand";
+    let directory = Arg::new("directory").value_name("DIR").help(help);
+    let man = Command::new("man").about("prints the manual page (roff)").arg(directory);
     [completions, man]
 }
 

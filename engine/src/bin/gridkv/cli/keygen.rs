@@ -20,7 +20,7 @@ use gridkv::identity_files::{
 };
 use gridkv_cluster::identity::{Certificate, Identity, is_cluster_name};
 
-use super::{error_chain, flag, optional, print_line, switch};
+use super::{error_chain, flag, optional, print_line, required, switch};
 
 pub(super) fn command() -> Command {
     let directory = Arg::new("directory").value_name("DIR");
@@ -40,19 +40,18 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
     let value = |name: &str| optional(matches, name);
-    let result = match (value("new-cluster-key"), value("directory")) {
-        (Some(file), _) => generate_cluster_key(Path::new(file)),
-        (None, Some(directory)) => {
-            let directory = Path::new(directory);
-            match value("cluster-key").zip(value("cluster-name")) {
-                Some((file, name)) => issue_certificate(directory, Path::new(file), name),
-                None if matches.get_flag("show") => show(directory),
-                None => generate_identity(directory),
-            }
+    let lines = if let Some(file) = value("new-cluster-key") {
+        generate_cluster_key(Path::new(file))?
+    } else {
+        let directory = Path::new(required(matches, "directory"));
+        match value("cluster-key").zip(value("cluster-name")) {
+            Some((file, name)) => issue_certificate(directory, Path::new(file), name)?,
+            None if matches.get_flag("show") => show(directory)?,
+            None => generate_identity(directory)?,
         }
-        (None, None) => Err("keygen needs a directory".to_owned()),
     };
-    result.map(|lines| print_line(&lines.join("\n")))
+    print_line(&lines.join("\n"));
+    Ok(())
 }
 
 fn generate_identity(directory: &Path) -> Result<Vec<String>, String> {

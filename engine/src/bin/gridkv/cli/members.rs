@@ -8,7 +8,7 @@ use clap::{Arg, ArgMatches, Command};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::admin::{admin_address, admin_flags, send_request};
+use super::admin::{self, admin_address, admin_flags};
 use super::{flag, optional, print_line, required, switch};
 
 /// Interval at which progress is polled.
@@ -29,36 +29,31 @@ pub(super) fn commands() -> [Command; 8] {
     let min_copies =
         "minimum number of replicas that must acknowledge a write [default: unchanged]";
     let lost_writes = "accepts the loss of acknowledged writes that no other member has";
+    let drain = "prepares a node for shutdown: redirects its clients to other nodes and waits for \
+                 them to disconnect";
+    let force_leave = "proceeds even if fewer members remain than the replication factor; without \
+                       a write quorum, writes are rejected until `gridkv replicas` lowers the \
+                       replication factor";
+    let remove =
+        "removes a permanently lost member and re-replicates its data from the other replicas";
+    let revoked = "the public key, or the name of the member that holds it; that member is removed";
     [
         Command::new("drain")
-            .about(
-                "prepares a node for shutdown: redirects its clients to other nodes and waits for \
-                 them to disconnect",
-            )
+            .about(drain)
             .arg(switch("undo", "stops draining and serves clients again"))
             .arg(wait.value_parser(humantime::parse_duration).conflicts_with("undo")),
         Command::new("leave")
             .about("migrates a running node's data to other members and waits until the node exits")
-            .arg(switch(
-                "force",
-                "proceeds even if fewer members remain than the replication factor; without a \
-                 write quorum, writes are rejected until `gridkv replicas` lowers the replication \
-                 factor",
-            ))
+            .arg(switch("force", force_leave))
             .arg(&no_wait),
         Command::new("remove")
-            .about(
-                "removes a permanently lost member and re-replicates its data from the other \
-                 replicas",
-            )
+            .about(remove)
             .arg(member("the member's name or ID"))
             .arg(switch("force", "removes the member even if it is alive"))
             .arg(&accept_loss),
         Command::new("revoke")
             .about("permanently bans a node's key on all members")
-            .arg(member(
-                "the public key, or the name of the member that holds it; that member is removed",
-            ))
+            .arg(member(revoked))
             .arg(accept_loss),
         Command::new("cancel")
             .about("cancels a leave or a removal that has not finished")
@@ -95,12 +90,14 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Result<(), String> {
         "cancel" => format!("/cancel?member={}", encoded_member(matches)),
         "recover" => "/recover".to_owned(),
         "replicas" => {
+            // 0 leaves the minimum unchanged.
             let min_copies = optional(matches, "min-copies").unwrap_or("0");
             format!("/replicas?count={}&min_copies={min_copies}", required(matches, "count"))
         }
-        _ => return repair(address, !is_set("no-wait")),
+        "repair" => return repair(address, !is_set("no-wait")),
+        _ => unreachable!("{name} is not one of `commands`"),
     };
-    print_line(send_request(address, "POST", &target)?.trim_end());
+    print_line(admin::post(address, &target)?.trim_end());
     match name {
         "drain" if !is_set("undo") => {
             let timeout = matches.get_one::<Duration>("wait").copied();
@@ -121,7 +118,7 @@ fn encoded_member(matches: &ArgMatches) -> String {
 fn wait_until_drained(address: &str, timeout: Duration) {
     let started_at = Instant::now();
     let mut last_printed = None;
-    while let Ok(text) = send_request(address, "GET", "/status") {
+    while let Ok(text) = admin::get(address, "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let client_count = status["clients"].as_u64().unwrap_or_default();
         if client_count == 0 {
@@ -145,7 +142,7 @@ fn repair(address: &str, should_wait: bool) -> Result<(), String> {
     let target = format!("/repair?id={}", RandomState::new().hash_one(std::process::id()));
     let mut printed = None;
     loop {
-        let text = send_request(address, "POST", &target)?;
+        let text = admin::post(address, &target)?;
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let Some(pending) = status["pending"].as_u64() else {
             return Err(format!("{address} does not report the progress of a repair"));
@@ -156,11 +153,9 @@ fn repair(address: &str, should_wait: bool) -> Result<(), String> {
             if !problems.is_empty() {
                 return Err(format!("replicas may still differ: {}", problems.join("; ")));
             }
-            print_line(if should_wait {
-                "all replicas are equal"
-            } else {
-                "the repair has started"
-            });
+            let summary =
+                if should_wait { "all replicas are equal" } else { "the repair has started" };
+            print_line(summary);
             return Ok(());
         }
         if printed.replace(pending) != Some(pending) {
@@ -173,7 +168,7 @@ fn repair(address: &str, should_wait: bool) -> Result<(), String> {
 /// Prints the migration progress of a leaving node until it stops responding.
 fn wait_until_left(address: &str) {
     let mut last_printed = None;
-    while let Ok(text) = send_request(address, "GET", "/status") {
+    while let Ok(text) = admin::get(address, "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let moving = status["moving"].as_u64().unwrap_or_default();
         if last_printed.replace(moving) != Some(moving) && moving > 0 {

@@ -1,5 +1,5 @@
-//! The subcommands of the `gridkv` binary: `check`, `cli`, `snapshot`, `snapshots`, `plan`,
-//! `restore`, `import`, `export`, `keygen`, `status`, and the cluster management commands.
+//! The subcommands of the `gridkv` binary, other than `node`. `config` and `doctor` take the
+//! options of a node and are dispatched by `main`; all others are dispatched by [`run`].
 //!
 //! Each reports an error in one line that includes the remedy, and exits with a status that scripts
 //! can distinguish.

@@ -23,7 +23,7 @@ use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::topology::{Change, Member, Topology};
 use gridkv_storage::directory::Directory;
 
-use super::plan_file::{Plan, PlannedSource, directory_id, expand_ranges};
+use super::plan_file::{Plan, PlannedSource, SlotRange, directory_id, expand_ranges};
 use super::sources::{self, Sources, write_new};
 use super::{flag, print_line, random_bytes, required};
 
@@ -108,18 +108,16 @@ fn parse_members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member
         let is_duplicate = |it: &&Member| {
             it.id == member.id || it.name == member.name || it.address == member.address
         };
-        if let Some(other) = members.iter().find(is_duplicate) {
-            return Err(format!(
-                "{location}: {} already has this name, address or key",
-                other.name
-            ));
+        if let Some(Member { name, .. }) = members.iter().find(is_duplicate) {
+            return Err(format!("{location}: {name} already has this name, address or key"));
         }
         members.push(member);
     }
     Ok(members)
 }
 
-/// Parses one line of the members file. `location` names the line in error messages.
+/// Parses one line of the members file. `location` names the line in error messages. The member's
+/// `node` and `store` are assigned later, in [`build_topology`].
 fn parse_member(fields: &[&str], location: &str, mut config: Config) -> Result<Member, String> {
     let [name, address, key, options @ ..] = fields else {
         return Err(format!("{location}: expected NAME ADDRESS PUBLIC_KEY"));
@@ -139,13 +137,13 @@ fn parse_member(fields: &[&str], location: &str, mut config: Config) -> Result<M
         .parse()
         .map_err(|_| format!("{location}: expected a public key from `gridkv keygen`"))?;
     let address = config.cluster.address.filter(|it| !it.ip().is_unspecified() && it.port() != 0);
+    let unreachable = || format!("{location}: other nodes cannot reach that address");
     Ok(Member {
         id: key.id().0,
         node: 0,
         key: key.0,
         name: config.cluster.node_name,
-        address: address
-            .ok_or_else(|| format!("{location}: other nodes cannot reach that address"))?,
+        address: address.ok_or_else(unreachable)?,
         client_endpoint: None,
         zone: config.cluster.zone,
         weight: config.cluster.virtual_nodes,
@@ -219,17 +217,22 @@ enum Coverage {
 /// A slot is restored by merging all its complete replicas, because each may have missed writes. A
 /// slot that had just migrated has fewer claims than the others if its new owner had not yet
 /// learned of the move. Such a slot is restored from all snapshots.
-fn restore_ranges(claims: &[Option<&[(u16, u16)]>], coverage: Coverage) -> Vec<Vec<(u16, u16)>> {
-    let to_slot_set = |runs: &Option<&[(u16, u16)]>| -> BTreeSet<Slot> {
-        runs.map_or_else(|| Slot::all().collect(), |runs| expand_ranges(runs).collect())
+fn restore_ranges(claims: &[Option<&[SlotRange]>], coverage: Coverage) -> Vec<Vec<SlotRange>> {
+    let to_slot_set = |ranges: &Option<&[SlotRange]>| match ranges {
+        Some(ranges) => expand_ranges(ranges).collect(),
+        // The snapshot of a standalone node contains all slots.
+        None => Slot::all().collect(),
     };
     let claims: Vec<BTreeSet<Slot>> = claims.iter().map(to_slot_set).collect();
     let mut counts = vec![0_usize; SLOT_COUNT.into()];
     claims.iter().flatten().for_each(|slot| counts[usize::from(slot.number())] += 1);
     let mut sorted = counts.clone();
     sorted.sort_unstable();
-    let expected_count =
-        if coverage == Coverage::Full { sorted[sorted.len() / 2].max(1) } else { 1 };
+    let expected_count = match coverage {
+        // Snapshots do not record the replication factor, so estimate it as the median.
+        Coverage::Full => sorted[sorted.len() / 2].max(1),
+        Coverage::Partial => 1,
+    };
     let runs = |claimed: &BTreeSet<Slot>| {
         let is_restored =
             |it: &Slot| counts[usize::from(it.number())] < expected_count || claimed.contains(it);
@@ -303,14 +306,12 @@ mod tests {
     /// Slot 5 has migrated from the first member to the third, which has not learned of it yet.
     #[test]
     fn underclaimed_slot_is_restored_from_all_snapshots() {
-        let claims: [&[(u16, u16)]; 3] = [&[(0, 4), (6, 9)], &[(0, LAST)], &[(10, LAST)]];
+        let claims: [&[SlotRange]; 3] = [&[(0, 4), (6, 9)], &[(0, LAST)], &[(10, LAST)]];
         let claims = claims.map(Some);
         let expected = [vec![(0, 9)], vec![(0, LAST)], vec![(5, 5), (10, LAST)]];
         assert_eq!(restore_ranges(&claims, Coverage::Full), expected);
         assert_eq!(restore_ranges(&claims, Coverage::Partial)[2], [(10, LAST)]);
-        assert_eq!(
-            restore_ranges(&[Some(&[]), Some(&[(0, 0)])], Coverage::Partial),
-            [[(1, LAST)], [(0, LAST)]]
-        );
+        let unclaimed = restore_ranges(&[Some(&[]), Some(&[(0, 0)])], Coverage::Partial);
+        assert_eq!(unclaimed, [[(1, LAST)], [(0, LAST)]]);
     }
 }

@@ -34,6 +34,9 @@ const FORMAT_VERSION: u64 = 1;
 
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
+/// The numbers of the first and the last slot of a range.
+pub(super) type SlotRange = (u16, u16);
+
 /// The inputs that all members of a new cluster restore from.
 pub(super) struct Plan {
     pub(super) window: RestoreWindow,
@@ -49,7 +52,7 @@ pub(super) struct PlannedSource {
     pub(super) member: String,
     /// ID of the data directory from which the snapshot was taken.
     pub(super) directory: String,
-    pub(super) slots: Vec<(u16, u16)>,
+    pub(super) slots: Vec<SlotRange>,
 }
 
 impl PlannedSource {
@@ -65,6 +68,7 @@ impl PlannedSource {
 struct PlanFile {
     format: u64,
     cut: String,
+    /// The timestamp and the node of a version.
     cleared: (String, u16),
     topology: String,
     sources: Vec<PlannedSource>,
@@ -87,13 +91,11 @@ impl Plan {
         let mut bytes = Vec::new();
         let read = std::fs::File::open(path)
             .and_then(|it| it.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-        read.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        Self::parse(&bytes).map_err(|reason| {
-            format!(
-                "{} is not a valid plan ({reason}); copy the file written by `gridkv plan` again",
-                path.display()
-            )
-        })
+        let path = path.display();
+        read.map_err(|error| format!("cannot read {path}: {error}"))?;
+        let remedy = "copy the file written by `gridkv plan` again";
+        Self::parse(&bytes)
+            .map_err(|reason| format!("{path} is not a valid plan ({reason}); {remedy}"))
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, String> {
@@ -119,23 +121,22 @@ impl Plan {
     ) -> Vec<(&PlannedSource, BTreeSet<Slot>)> {
         let placement = Placement::new(&self.topology);
         let is_replica = |slot: &Slot| placement.replicas(slot.first()).contains(&member.node());
-        let sources = self
-            .sources
-            .iter()
-            .map(|it| (it, expand_ranges(&it.slots).filter(is_replica).collect()));
-        sources.filter(|(_, slots): &(_, BTreeSet<Slot>)| !slots.is_empty()).collect()
+        let portions = self.sources.iter().filter_map(|source| {
+            let slots: BTreeSet<Slot> = expand_ranges(&source.slots).filter(is_replica).collect();
+            (!slots.is_empty()).then_some((source, slots))
+        });
+        portions.collect()
     }
 }
 
 /// Returns the ID of a member's data directory, by which other members recognize the store that the
 /// plan assigned to it.
 pub(super) fn directory_id(cluster: u64, member: &Member) -> u128 {
-    // The names of remote snapshot copies use a prefix of the ID, so the prefix must differ between
-    // directories.
+    // Uploaded snapshots are named by a prefix of the ID, so it must differ between directories.
     u128::from(cluster ^ member.id) << 64 | u128::from(member.id)
 }
 
 /// Iterates over the slots of inclusive ranges.
-pub(super) fn expand_ranges(ranges: &[(u16, u16)]) -> impl Iterator<Item = Slot> {
+pub(super) fn expand_ranges(ranges: &[SlotRange]) -> impl Iterator<Item = Slot> {
     ranges.iter().flat_map(|(first, last)| (*first..=*last).map_while(Slot::new))
 }

@@ -51,12 +51,8 @@ pub(crate) fn hint_for_file(text: &str) -> Option<String> {
         .filter(|(name, _)| text.lines().any(|line| sets_option(line, name)))
         .map(|(name, equivalent)| format!("for {name} use {equivalent}"))
         .collect();
-    (!hints.is_empty()).then(|| {
-        format!(
-            "a Redis configuration file, but TOML is expected, as printed by `gridkv config`: {}",
-            hints.join("; ")
-        )
-    })
+    let problem = "a Redis configuration file, but TOML is expected, as printed by `gridkv config`";
+    (!hints.is_empty()).then(|| format!("{problem}: {}", hints.join("; ")))
 }
 
 #[cfg(test)]

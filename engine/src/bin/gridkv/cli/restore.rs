@@ -39,17 +39,14 @@ pub(super) fn command() -> Command {
     let identity = "the member's `gridkv keygen` directory; the key is moved out of it";
     let scratch = "with --at: disk space for fetched files; files that do not fit are fetched \
                    twice [default: a quarter of the free disk]";
+    let plan = flag("plan", "FILE", plan).requires("identity");
     Command::new("restore")
         .about("creates a data directory from a snapshot")
         .args(sources::flags())
         .arg(flag("data", "DIR", data).required(true))
         .arg(flag("shards", "N", "the number of shards [default: same as the snapshot]"))
         .arg(flag("segment", "SIZE", segment))
-        .arg(
-            flag("plan", "FILE", plan)
-                .requires("identity")
-                .conflicts_with_all(["shards", "partial"]),
-        )
+        .arg(plan.conflicts_with_all(["shards", "partial"]))
         .arg(flag("identity", "DIR", identity).requires("plan"))
         .arg(flag("scratch", "SIZE", scratch).requires("at"))
 }
@@ -92,18 +89,17 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, destination: &Path) -> Resu
     let identity = Path::new(required(matches, "identity"));
     let member = find_member(plan, identity)?;
     let planned_sources = plan.required_sources(member);
-    let sources = match sources::open_store(matches)?.filter(|_| !matches.contains_id("from")) {
-        Some(store) => {
-            let owners: Vec<_> = planned_sources
-                .iter()
-                .map(|(source, _)| owner(&source.member, &source.directory))
-                .collect();
+    let sources = match sources::open_store(matches)? {
+        // Without `--from`, the plan selects the snapshot by its cut.
+        Some(store) if !matches.contains_id("from") => {
+            let planned = planned_sources.iter().map(|(source, _)| source);
+            let owners: Vec<_> = planned.map(|it| owner(&it.member, &it.directory)).collect();
             let mut parts = list_parts(&*store)?;
             let cut_ms = plan.window.cut.wall().as_millis();
             parts.retain(|it| it.id.cut_ms == cut_ms && owners.contains(&it.owner));
             Sources::from_store(store, parts, destination)?
         }
-        None => Sources::open(matches, destination)?,
+        _ => Sources::open(matches, destination)?,
     };
     let portions = select_portions(plan, planned_sources, &sources)?;
     let mut files = vec![(TOPOLOGY.into(), encode_durable_state(&plan.topology))];
@@ -200,11 +196,8 @@ fn directory_settings(
         }
     }
     let shard_count = config.shards.unwrap_or(default_shard_count);
-    Ok(DirectorySettings {
-        shard_count,
-        segment_bytes: config.segment,
-        token_secret: random_bytes()?,
-    })
+    let token_secret = random_bytes()?;
+    Ok(DirectorySettings { shard_count, segment_bytes: config.segment, token_secret })
 }
 
 /// A restore job: the contents of the new directory.
@@ -264,9 +257,9 @@ impl Restore<'_> {
     fn report(&self, restored: &RestoreStats, destination: &str) -> Result<(), String> {
         let RestoreStats { key_count, damaged_count, missing_count, .. } = *restored;
         let fetched_bytes = self.sources.fetched_bytes();
-        let check = match self.sources.snapshots.first().filter(|_| fetched_bytes.is_none()) {
-            Some(source) => format!("`gridkv check --data {}`", source.label),
-            None => "`gridkv check` on a local copy of its files".to_owned(),
+        let check = match (self.sources.snapshots.first(), fetched_bytes) {
+            (Some(local), None) => format!("`gridkv check --data {}`", local.label),
+            _ => "`gridkv check` on a local copy of its files".to_owned(),
         };
         if damaged_count > 0 {
             return Err(format!(

@@ -23,20 +23,15 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
-    let result = if matches.get_flag("cluster") {
-        snapshot_cluster(matches)
-    } else {
-        snapshot_node(matches)
-    };
-    result.map(|output| print_line(&output))
+    let take = if matches.get_flag("cluster") { snapshot_cluster } else { snapshot_node };
+    print_line(&take(matches)?);
+    Ok(())
 }
 
-/// Takes a cluster-wide snapshot. Returns one line per member, with its name and snapshot
-/// directory.
+/// Takes a cluster-wide snapshot. Returns one line per member, with its name and directory.
 fn snapshot_cluster(matches: &ArgMatches) -> Result<String, String> {
     let name = matches.get_one::<String>("name").ok_or("a cluster snapshot requires a name")?;
-    let result =
-        admin::send_request(&admin_address(matches)?, "POST", &format!("/snapshot?name={name}"))?;
+    let result = admin::post(&admin_address(matches)?, &format!("/snapshot?name={name}"))?;
     Ok(result.trim_end().to_owned())
 }
 

@@ -69,18 +69,16 @@ impl Sources {
         let sources = match (open_store(matches)?, &from[..]) {
             (_, []) => return Err("specify --from, or --at with --plan".to_owned()),
             (None, paths) => {
-                let all = paths.iter().map(|path| open_local(path)).collect::<Result<_, _>>()?;
-                Self { snapshots: all, scratch: None }
+                let opened = paths.iter().map(|path| open_local(path));
+                Self { snapshots: opened.collect::<Result<_, _>>()?, scratch: None }
             }
             (Some(store), [name]) => {
                 let parts = select_parts(&*store, name)?;
                 Self::from_store(store, parts, destination)?
             }
             (Some(_), _) => {
-                return Err(
-                    "with --at, specify --from only once: it selects all parts of the snapshot"
-                        .to_owned(),
-                );
+                let reason = "it selects all parts of the snapshot";
+                return Err(format!("with --at, specify --from only once: {reason}"));
             }
         };
         let first = &sources.snapshots[0];
@@ -101,8 +99,8 @@ impl Sources {
         destination: &Path,
     ) -> Result<Self, String> {
         let scratch = Scratch::create(store, destination)?;
-        let all = parts.into_iter().map(|part| scratch.open(part)).collect::<Result<_, _>>()?;
-        Ok(Self { snapshots: all, scratch: Some(scratch) })
+        let snapshots = parts.into_iter().map(|it| scratch.open(it)).collect::<Result<_, _>>()?;
+        Ok(Self { snapshots, scratch: Some(scratch) })
     }
 
     /// Fails if the snapshots do not cover all slots, unless `--partial` is given. Returns true if
@@ -175,11 +173,9 @@ fn select_parts(store: &dyn Store, selector: &str) -> Result<Vec<UploadedPart>, 
     if let Some(named) = all.iter().rfind(is_match) {
         return Ok(all.iter().filter(|part| part.id == named.id).cloned().collect());
     }
+    let remedy = "list the snapshots with `gridkv snapshots --at TARGET`";
     if selector != LATEST {
-        return Err(format!(
-            "snapshot `{selector}` not found; list the snapshots with `gridkv snapshots --at \
-             TARGET`"
-        ));
+        return Err(format!("snapshot `{selector}` not found; {remedy}"));
     }
     for parts in all.chunk_by(|previous, next| previous.id == next.id).rev() {
         let UploadedPart { id, is_damaged, .. } = &parts[0];
@@ -188,8 +184,7 @@ fn select_parts(store: &dyn Store, selector: &str) -> Result<Vec<UploadedPart>, 
         }
         print_line(&format!("skipping {id}, which is incomplete"));
     }
-    Err("no complete snapshot found; list the snapshots with `gridkv snapshots --at TARGET`"
-        .to_owned())
+    Err(format!("no complete snapshot found; {remedy}"))
 }
 
 /// A temporary directory for fetched files, removed on drop.
@@ -211,13 +206,8 @@ impl Scratch {
         // Leave most of the disk for the restored directory.
         let free_bytes = rustix::fs::statvfs(&path).map_or(0, |it| it.f_bavail * it.f_frsize);
         let budget_bytes = Cell::new(free_bytes / 4);
-        Ok(Self {
-            store,
-            path,
-            budget_bytes,
-            transient_shard: RefCell::new(None),
-            fetched_bytes: Cell::new(0),
-        })
+        let transient_shard = RefCell::new(None);
+        Ok(Self { store, path, budget_bytes, transient_shard, fetched_bytes: Cell::new(0) })
     }
 
     /// Fetches the metadata of a remote snapshot, and checks it against the receipt.
@@ -229,11 +219,10 @@ impl Scratch {
         receipt.files.iter().filter(is_metadata).try_for_each(|it| self.fetch(&part, it))?;
         let label = format!("{} of {}", part.id, part.owner);
         // A shard with a missing file would otherwise appear intact.
-        let logs = SnapshotFiles::open(&path).map_err(|error| error_chain(&error))?.segments;
+        let segments = SnapshotFiles::open(&path).map_err(|error| error_chain(&error))?.segments;
         let uploaded: BTreeSet<_> = receipt.files.iter().map(|it| (&it.path, it.bytes)).collect();
-        if let Some((file, _)) =
-            logs.iter().find(|(file, bytes)| !uploaded.contains(&(file, *bytes)))
-        {
+        let unlisted = segments.iter().find(|(file, bytes)| !uploaded.contains(&(file, *bytes)));
+        if let Some((file, _)) = unlisted {
             return Err(format!("the receipt of {label} does not list {file}"));
         }
         let (directory, info) =
@@ -292,6 +281,7 @@ struct Gaps {
 }
 
 impl Gaps {
+    /// `None` stands for the snapshot of a standalone node, which contains all slots.
     fn new(parts: &[Option<&ClusterPart>]) -> Self {
         let has_slot = |part: &ClusterPart, slot| {
             part.slots.iter().any(|(first, last)| (*first..=*last).contains(&slot))
@@ -318,10 +308,8 @@ impl Display for Gaps {
                  {members}, or restore the available data with --partial"
             )
         } else {
-            write!(
-                f,
-                "without the snapshots of {members}: writes that only they had received are missing"
-            )
+            let loss = "writes that only they had received are missing";
+            write!(f, "without the snapshots of {members}: {loss}")
         }
     }
 }

@@ -11,26 +11,27 @@ use clap::{ArgMatches, Command};
 use gridkv_cluster::token::SLOT_COUNT;
 use serde_json::Value;
 
-use super::admin::{admin_address, admin_flags, send_request};
+use super::admin::{self, admin_address, admin_flags};
 use super::{format_bytes, print_line, switch};
 
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The ANSI sequences that move the cursor home and erase the display.
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+
 const EXIT_DEGRADED: u8 = 1;
 const EXIT_DOWN: u8 = 2;
 
 pub(super) fn command() -> Command {
+    let about = "shows the node's health, members, shards and replication lag (exit status 1 if \
+                 degraded, 2 if down)";
+    let watch = switch("watch", "refreshes every two seconds until interrupted");
     Command::new("status")
-        .about(
-            "shows the node's health, members, shards and replication lag (exit status 1 if \
-             degraded, 2 if down)",
-        )
+        .about(about)
         .args(admin_flags())
         .arg(switch("json", "prints one JSON object instead of tables"))
-        .arg(
-            switch("watch", "refreshes every two seconds until interrupted").conflicts_with("json"),
-        )
+        .arg(watch.conflicts_with("json"))
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
@@ -44,13 +45,12 @@ fn show(matches: &ArgMatches) -> Result<ExitCode, String> {
     let address = &admin_address(matches)?;
     if matches.get_flag("json") {
         // The JSON contains the verdict, so the exit status does not reflect it.
-        let result = send_request(address, "GET", "/status").map(|it| print_line(it.trim_end()));
+        let result = admin::get(address, "/status").map(|it| print_line(it.trim_end()));
         return Ok(result.map_or_else(|error| crate::fail(&error), |()| ExitCode::SUCCESS));
     }
     while matches.get_flag("watch") {
         let (Ok((output, _)) | Err(output)) = fetch_status(address);
-        // Clears the screen first.
-        print_line(&format!("\x1b[H\x1b[2J{}", output.trim_end()));
+        print_line(&format!("{CLEAR_SCREEN}{}", output.trim_end()));
         std::thread::sleep(WATCH_INTERVAL);
     }
     let (output, status) = fetch_status(address)?;
@@ -60,7 +60,7 @@ fn show(matches: &ArgMatches) -> Result<ExitCode, String> {
 
 /// Returns the formatted status of a node and the exit status.
 fn fetch_status(address: &str) -> Result<(String, u8), String> {
-    let text = send_request(address, "GET", "/status")?;
+    let text = admin::get(address, "/status")?;
     let status = serde_json::from_str::<Value>(&text)
         .map_err(|error| format!("{address} sent an invalid status: {error}"))?;
     let exit_status = match status["verdict"].as_str() {
@@ -111,16 +111,10 @@ fn format_status(status: &Value) -> String {
     if rows("members").is_empty() && status["cluster"].is_null() {
         return out;
     }
-    let _ = writeln!(
-        out,
-        "node {}  cluster {}  epoch {}  protocol {}  replicas {}  {}",
-        display(&status["node"]),
-        display(&status["cluster"]),
-        display(&status["epoch"]),
-        display(&status["protocol"]),
-        display(&status["replicas"]),
-        display(&status["standing"]),
-    );
+    for name in ["node", "cluster", "epoch", "protocol", "replicas"] {
+        let _ = write!(out, "{name} {}  ", display(&status[name]));
+    }
+    let _ = writeln!(out, "{}", display(&status["standing"]));
     if let Some(reason) = status["refused"].as_str() {
         let _ = writeln!(out, "not admitted to the cluster: {reason}");
     }
@@ -153,6 +147,7 @@ fn format_status(status: &Value) -> String {
 /// Writes the topology changes in progress and related advice.
 fn write_changes(out: &mut String, status: &Value) {
     if let Some(moving) = status["moving"].as_u64().filter(|moving| *moving > 0) {
+        // The age of the migration in seconds, and the number of slots at its start.
         let since: Vec<_> =
             items(&status["moving_since"]).iter().filter_map(Value::as_u64).collect();
         let estimate = match since[..] {
@@ -161,10 +156,8 @@ fn write_changes(out: &mut String, status: &Value) {
             }
             _ => String::new(),
         };
-        let _ = writeln!(
-            out,
-            "\n{moving} of {SLOT_COUNT} slots are migrating to other members{estimate}"
-        );
+        let slots = format!("{moving} of {SLOT_COUNT} slots");
+        let _ = writeln!(out, "\n{slots} are migrating to other members{estimate}");
     }
     for member in items(&status["leaving"]) {
         let _ = writeln!(out, "{} is leaving", display(member));
@@ -188,11 +181,8 @@ fn write_changes(out: &mut String, status: &Value) {
         }
     }
     if let Some(range_count) = status["lacking"].as_u64().filter(|range_count| *range_count > 0) {
-        let _ = writeln!(
-            out,
-            "\n{range_count} ranges of this node's replicas may be missing writes and are being \
-             recovered"
-        );
+        let state = "may be missing writes and are being recovered";
+        let _ = writeln!(out, "\n{range_count} ranges of this node's replicas {state}");
     }
 }
 

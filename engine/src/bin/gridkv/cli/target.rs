@@ -1,9 +1,9 @@
-//! A pipelined connection for writing keys to a node.
+//! RESP connections to a node: single requests, and a [`Pipeline`] for writing many keys.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use gridkv_core::resp::{ReplyScanner, Value, encode_command, parse_reply};
+use gridkv_core::resp::{Value, encode_command, parse_reply};
 
 use super::admin::{NodeStream, connect};
 
@@ -31,7 +31,8 @@ pub(super) struct Pipeline {
     requests: Vec<u8>,
     pending: Vec<Request>,
     replies: Vec<u8>,
-    rejections: Vec<Rejection>,
+    /// The keys that the node has rejected because their values exceed its limit.
+    pub(super) oversized_keys: Vec<Vec<u8>>,
     /// Number of keys that the node has written.
     pub(super) written_count: u64,
 }
@@ -42,15 +43,6 @@ struct Request {
     key: Vec<u8>,
 }
 
-/// A key that the node has rejected because of its value.
-pub(super) struct Rejection {
-    pub(super) key: Vec<u8>,
-    pub(super) reason: String,
-}
-
-/// The rejection reason for a value that exceeds the node's limit.
-pub(super) const TOO_LARGE: &str = "larger than the node's --max-value";
-
 impl Pipeline {
     pub(super) fn connect(address: &str) -> Result<Self, String> {
         let mut target = Self {
@@ -60,7 +52,7 @@ impl Pipeline {
             requests: Vec::new(),
             pending: Vec::new(),
             replies: Vec::new(),
-            rejections: Vec::new(),
+            oversized_keys: Vec::new(),
             written_count: 0,
         };
         // Without permission for `CONFIG GET`, the limit stays unknown until a value exceeds it.
@@ -73,6 +65,7 @@ impl Pipeline {
         Ok(target)
     }
 
+    /// Replaces a key with a string. `expires_at` is a Unix time in milliseconds.
     pub(super) fn set(
         &mut self,
         key: &[u8],
@@ -92,6 +85,7 @@ impl Pipeline {
         payload: &[u8],
         expires_at: Option<u64>,
     ) -> Result<(), String> {
+        // For `RESTORE`, 0 means no expiry.
         let time = expires_at.unwrap_or(0).to_string();
         self.enqueue(&[b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"], key)
     }
@@ -103,11 +97,6 @@ impl Pipeline {
         let info = String::from_utf8_lossy(&info);
         let count = info.lines().find_map(|line| line.strip_prefix("evicted_keys:")?.parse().ok());
         Ok(count.unwrap_or(0))
-    }
-
-    /// Returns the keys that the node has rejected since the last call.
-    pub(super) fn take_rejections(&mut self) -> Vec<Rejection> {
-        std::mem::take(&mut self.rejections)
     }
 
     /// Queues a write to `key`, and flushes the batch if it is full.
@@ -143,7 +132,7 @@ impl Pipeline {
         self.requests.clear();
         self.pending.clear();
         self.replies.clear();
-        self.rejections.push(Rejection { key, reason: TOO_LARGE.to_owned() });
+        self.oversized_keys.push(key);
         Ok(())
     }
 
@@ -168,8 +157,7 @@ impl Pipeline {
                     request.end = requests.len();
                     retries.push(request);
                 } else if text.contains("(max_value)") {
-                    self.rejections
-                        .push(Rejection { key: request.key, reason: TOO_LARGE.to_owned() });
+                    self.oversized_keys.push(request.key);
                 } else {
                     let name = request.key.escape_ascii();
                     return Err(format!("{} rejected {name}: {text}", self.address));
@@ -228,19 +216,17 @@ pub(super) fn server_info(address: &str) -> Result<String, String> {
 }
 
 /// Reads the next reply. `received` holds bytes that have already been read.
-fn next_reply(stream: &mut Box<dyn NodeStream>, received: &mut Vec<u8>) -> Result<Value, String> {
-    let mut scanner = ReplyScanner::new();
+pub(super) fn next_reply(stream: &mut impl Read, received: &mut Vec<u8>) -> Result<Value, String> {
     let mut chunk = [0; 16 << 10];
     loop {
-        if let Some(scanned) = scanner.scan(received).map_err(|error| error.to_string())? {
-            let reply: Vec<u8> = received.drain(..scanned.len).collect();
-            let parsed = parse_reply(&reply).map_err(|error| error.to_string())?;
-            return Ok(parsed.expect("the reply is complete").0);
+        if let Some((reply, len)) = parse_reply(received).map_err(|error| error.to_string())? {
+            received.drain(..len);
+            return Ok(reply);
         }
         match stream.read(&mut chunk) {
             Ok(0) => return Err("the node closed the connection".to_owned()),
             Ok(len) => received.extend_from_slice(&chunk[..len]),
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(format!("connection failed: {error}")),
         }
     }
 }

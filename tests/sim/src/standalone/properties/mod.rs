@@ -21,10 +21,8 @@ use crate::report::Report;
 
 pub(super) fn check(history: &History, report: &mut Report) {
     for entry in &history.operations {
-        report.add(
-            "checked: isolation",
-            transactions_are_isolated_and_atomic::check(history, entry).into(),
-        );
+        let is_checked = transactions_are_isolated_and_atomic::check(history, entry);
+        report.add("checked: isolation", is_checked.into());
         report.add("checked: renames", renamed_key_has_one_name::check(history, entry).into());
         report.add("checked: reads", reads_see_acknowledged_writes::check(history, entry).into());
         report.add("checked: order", replies_leave_in_order::check(history, entry).into());

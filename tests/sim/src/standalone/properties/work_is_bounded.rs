@@ -54,10 +54,8 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
     ];
     for (((name, bound), before), after) in bounds.into_iter().zip(before).zip(costs(node)) {
         let cost = (after - before) / client_count as u64;
-        node.report.record_max(
-            &format!("most {name} of {kind}, in percent of the bound"),
-            cost * 100 / bound,
-        );
+        let counter = format!("most {name} of {kind}, in percent of the bound");
+        node.report.record_max(&counter, cost * 100 / bound);
         assert!(cost <= bound, "too many {name}: {cost} for {kind} of {key_count} keys");
     }
 }

@@ -8,6 +8,13 @@ use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// Returns a cluster that has been running for five seconds.
+fn settled_cluster(options: Options, count: usize) -> Simulation {
+    let mut sim = Simulation::cluster(options, count);
+    sim.run_for(SECOND * 5);
+    sim
+}
+
 fn all_see(sim: &Simulation, other: usize, state: State) -> bool {
     sim.running().all(|node| sim.state_seen_by(node, other) == Some(state))
 }
@@ -48,8 +55,7 @@ fn killed_node_is_dead_within_three_seconds() {
 #[test]
 fn links_keep_members_alive_without_datagrams() {
     for (seed, count) in [(0, 3), (1, 3), (2, 5), (3, 12)] {
-        let mut sim = Simulation::cluster(Options::lan(seed), count);
-        sim.run_for(SECOND * 5);
+        let mut sim = settled_cluster(Options::lan(seed), count);
         sim.take_observations();
         sim.set_loss(100);
         sim.run_for(SECOND * 120);
@@ -66,8 +72,7 @@ fn links_keep_members_alive_without_datagrams() {
 
 #[test]
 fn idle_cluster_sends_only_probes_and_exchanges() {
-    let mut sim = Simulation::cluster(Options::lan(1), 3);
-    sim.run_for(SECOND * 5);
+    let mut sim = settled_cluster(Options::lan(1), 3);
     let probes_before = sim.total(|it| it.probe_count);
     let datagrams_before = sim.total(|it| it.datagram_out_count);
     let exchanges_before = sim.total(|it| it.exchange_out_count);
@@ -185,8 +190,7 @@ fn forgotten_node_returns_without_seeds() {
 #[test]
 fn node_restarts_at_any_address() {
     for (seed, address) in [(7, 2), (8, 9)] {
-        let mut sim = Simulation::cluster(Options::lan(seed), 5);
-        sim.run_for(SECOND * 5);
+        let mut sim = settled_cluster(Options::lan(seed), 5);
         sim.kill(2);
         sim.run_for(Duration::from_millis(300));
         sim.start(2, Simulation::address(address));
@@ -203,8 +207,7 @@ fn node_restarts_at_any_address() {
 #[test]
 fn node_returns_with_an_earlier_clock() {
     for address in [2, 9] {
-        let mut sim = Simulation::cluster(Options::lan(9), 5);
-        sim.run_for(SECOND * 5);
+        let mut sim = settled_cluster(Options::lan(9), 5);
         sim.kill(2);
         sim.run_for(SECOND);
         sim.start_at_wall(2, Simulation::address(address), 1_000);
@@ -224,12 +227,10 @@ fn node_returns_with_an_earlier_clock() {
 #[test]
 fn paused_node_rejoins_without_declaring_deaths() {
     for seed in 10..20 {
-        let mut sim = Simulation::cluster(Options::lan(seed), 5);
-        sim.run_for(SECOND * 5);
+        let mut sim = settled_cluster(Options::lan(seed), 5);
         sim.pause(1);
         sim.run_for(SECOND * 30);
-        let observations = sim.take_observations();
-        assert_eq!(deaths(&observations), 4, "the others declare it dead");
+        assert_eq!(deaths(&sim.take_observations()), 4, "the others declare it dead");
         sim.resume(1);
         assert!(await_convergence(&mut sim, SECOND * 10) < SECOND * 2);
         sim.run_for(SECOND * 30);
@@ -269,8 +270,7 @@ fn joining_nodes_never_learn_of_dead_members() {
 #[test]
 fn resumed_node_does_not_resurrect_forgotten_member() {
     let config = Config { forget_after: SECOND * 20, ..Config::lan() };
-    let mut sim = Simulation::cluster(Options { config, ..Options::lan(23) }, 6);
-    sim.run_for(SECOND * 5);
+    let mut sim = settled_cluster(Options { config, ..Options::lan(23) }, 6);
     sim.pause(1);
     sim.kill(5);
     sim.run_for(SECOND * 60);
@@ -287,8 +287,7 @@ fn resumed_node_does_not_resurrect_forgotten_member() {
 
 #[test]
 fn leave_spreads_quickly_and_is_not_a_death() {
-    let mut sim = Simulation::cluster(Options::lan(24), 20);
-    sim.run_for(SECOND * 5);
+    let mut sim = settled_cluster(Options::lan(24), 20);
     sim.take_observations();
     sim.input(7, Input::Leave);
     sim.run_for(Duration::from_millis(50));
@@ -303,18 +302,14 @@ fn leave_spreads_quickly_and_is_not_a_death() {
 #[test]
 fn later_duplicate_identity_gets_the_conflict() {
     for loss_percent in [0, 20] {
-        let options = Options { loss_percent, ..Options::lan(25) };
-        let mut sim = Simulation::cluster(options, 4);
-        sim.run_for(SECOND * 5);
+        let mut sim = settled_cluster(Options { loss_percent, ..Options::lan(25) }, 4);
         let duplicate = sim.add_node_with_id(MemberId(3));
         sim.input(duplicate, Input::Join(&[Simulation::address(0)]));
         sim.run_for(SECOND * 15);
         let reported = conflicts(&sim.take_observations());
         assert!(!reported.is_empty());
-        assert!(
-            reported.iter().all(|it| *it == (duplicate, Simulation::address(2))),
-            "{reported:?}"
-        );
+        let expected = (duplicate, Simulation::address(2));
+        assert!(reported.iter().all(|it| *it == expected), "{reported:?}");
         // The driver stops the later process, after which the first one is a member again.
         sim.kill(duplicate);
         await_convergence(&mut sim, SECOND * 30);

@@ -1,4 +1,4 @@
-//! `cjson.decode`.
+//! `cjson.decode`: a parser with an explicit stack and the error messages of Lua CJSON.
 
 use mlua::{Error, LuaString, Result, Table, Value};
 
@@ -62,10 +62,9 @@ pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Resul
         loop {
             token = decoder.next_token()?;
             let Some(OpenTable { table, key, len }) = stack.last_mut() else {
-                return if matches!(token, Token::End) {
-                    Ok(value)
-                } else {
-                    Err(decoder.expected("the end", &token))
+                return match token {
+                    Token::End => Ok(value),
+                    other => Err(decoder.expected("the end", &other)),
                 };
             };
             *len += 1;
@@ -96,10 +95,9 @@ impl Decoder<'_> {
         if depth <= self.settings.decode_depth_max.min(DEPTH_MAX) {
             return Ok(());
         }
-        Err(Error::runtime(format!(
-            "Found too many nested data structures ({depth}) at character {}",
-            self.position
-        )))
+        let at = self.position;
+        let message = format!("Found too many nested data structures ({depth}) at character {at}");
+        Err(Error::runtime(message))
     }
 
     /// Takes `token` as a key, reads the colon, and replaces `token` with the first token of the
@@ -175,15 +173,14 @@ impl Decoder<'_> {
             None => numeral_len(unsigned, 10),
         };
         let numeral = &text[..sign_len + len];
-        let number = match is_hex {
-            true => {
-                self.call.lua.coerce_number(Value::String(self.call.lua.create_string(numeral)?))?
-            }
-            false => str::from_utf8(numeral).ok().and_then(|it| it.parse().ok()),
+        let number = if is_hex {
+            self.call.lua.coerce_number(Value::String(self.call.lua.create_string(numeral)?))?
+        } else {
+            str::from_utf8(numeral).ok().and_then(|it| it.parse().ok())
         };
-        Ok(match number.filter(|_| is_allowed) {
-            Some(number) => (Token::Scalar(Value::Number(number)), numeral.len()),
-            None => (Token::Invalid("invalid number"), 0),
+        Ok(match number {
+            Some(number) if is_allowed => (Token::Scalar(Value::Number(number)), numeral.len()),
+            _ => (Token::Invalid("invalid number"), 0),
         })
     }
 
@@ -241,7 +238,8 @@ fn numeral_len(text: &[u8], radix: u32) -> usize {
         return end;
     }
     let exponent_at = end + 1 + usize::from(matches!(text.get(end + 1), Some(b'-' | b'+')));
-    Some(digits_end(exponent_at, 10)).filter(|it| *it > exponent_at).unwrap_or(end)
+    let exponent_end = digits_end(exponent_at, 10);
+    if exponent_end > exponent_at { exponent_end } else { end }
 }
 
 /// Decodes the `\uXXXX` escape or surrogate pair at the start of `text`. Returns the character and

@@ -1,4 +1,4 @@
-//! `cjson.encode`.
+//! `cjson.encode`: a serializer with an explicit stack of open tables.
 
 use mlua::{Error, Result, Table, Value};
 
@@ -64,18 +64,16 @@ impl Encoder<'_> {
             return Err(Error::runtime(format!("Cannot serialise, excessive nesting ({depth})")));
         }
         let shape = self.call.table_shape(table)?;
-        let is_sparse = |len: &usize| {
-            sparse_ratio > 0 && *len > sparse_safe_len.max(shape.count * sparse_ratio)
-        };
+        // An empty table is written as an object.
         let array_len = shape.last_index.filter(|len| *len > 0);
-        if array_len.as_ref().is_some_and(is_sparse)
-            && self.settings.converts_sparse_arrays == Switch::Off
-        {
+        let dense_len_max = sparse_safe_len.max(shape.count * sparse_ratio);
+        let is_sparse = sparse_ratio > 0 && array_len.is_some_and(|len| len > dense_len_max);
+        if is_sparse && self.settings.converts_sparse_arrays == Switch::Off {
             return Err(Error::runtime("Cannot serialise table: excessively sparse array"));
         }
-        let (keys, len) = match array_len.filter(|len| !is_sparse(len)) {
-            Some(len) => (None, len),
-            None => {
+        let (keys, len) = match array_len {
+            Some(len) if !is_sparse => (None, len),
+            _ => {
                 self.call.context.check_buffer((self.key_count + shape.count) * KEY_BYTES)?;
                 let pairs = table.pairs::<Value, Value>();
                 let keys = pairs.map(|pair| Ok(pair?.0)).collect::<Result<Vec<_>>>()?;
@@ -98,7 +96,9 @@ impl Encoder<'_> {
             self.key_count -= finished.keys.map_or(0, |keys| keys.len());
         }
         let Some(open) = self.open.last_mut() else { return Ok(None) };
-        self.out.extend((open.written_count > 0).then_some(b','));
+        if open.written_count > 0 {
+            self.out.push(b',');
+        }
         open.written_count += 1;
         let Some(keys) = &open.keys else {
             return open.table.raw_get(open.written_count).map(Some);

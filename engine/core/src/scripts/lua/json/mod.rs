@@ -93,6 +93,7 @@ const FUNCTIONS: [(&str, Function); 9] = [
 pub(super) fn library(lua: &Lua, natives: &Registrar) -> Result<Table> {
     let library = lua.create_table_from([("_NAME", "cjson"), ("_VERSION", "2.1.0")])?;
     library.raw_set("null", Value::NULL)?;
+    // The settings, with the number of the script run to which they belong.
     let stored = Rc::new(Cell::new((0, DEFAULTS)));
     for (name, function) in FUNCTIONS {
         let stored = Rc::clone(&stored);
@@ -143,9 +144,8 @@ fn switch(call: &Call<'_>, setting: &mut Switch, allowed: &[Switch]) -> Result<V
             _ => return Err(call.bad_argument(1, "invalid option")),
         },
     };
-    if *setting == Switch::Null {
-        "null".into_lua(call.lua)
-    } else {
-        Ok(Value::Boolean(*setting == Switch::On))
+    match *setting {
+        Switch::Null => "null".into_lua(call.lua),
+        setting => Ok(Value::Boolean(setting == Switch::On)),
     }
 }

@@ -27,22 +27,23 @@ use gridkv_storage::{Eviction, MemoryStorage, Options, Tombstones};
 use self::source::Source;
 use super::admin::node_flag;
 use super::doctor::available_memory_bytes;
-use super::target::{Pipeline, Rejection, TOO_LARGE};
+use super::target::Pipeline;
 use super::{flag, print_line, random_bytes, required, switch};
 
 /// Maximum number of bytes printed of a skipped key.
 const PRINTED_KEY_BYTES_MAX: usize = 1 << 10;
+/// The reason for skipping a value that exceeds the node's limit.
+const TOO_LARGE: &str = "larger than the node's --max-value";
 /// The maximum value size of Redis, in bytes.
 const VALUE_BYTES_MAX: usize = 512 << 20;
 
 pub(super) fn command() -> Command {
     let path = Arg::new("file").value_name("PATH").required(true);
     let database = flag("database", "N", "imports database N and ignores the others [default: 0]");
+    let about = "copies the strings and hashes of a Redis or Valkey dump or append-only log to a \
+                 running node";
     Command::new("import")
-        .about(
-            "copies the strings and hashes of a Redis or Valkey dump or append-only log to a \
-             running node",
-        )
+        .about(about)
         .arg(path.help("a dump.rdb, an appendonlydir, its manifest, or a single append-only file"))
         .arg(node_flag())
         .arg(database.value_parser(value_parser!(u64)))
@@ -167,8 +168,8 @@ impl Importer {
         })?;
         recovered.into_keys().try_for_each(|key| self.write(key))?;
         self.target.flush_batch()?;
-        for Rejection { key, reason } in self.target.take_rejections() {
-            self.skip_key(&key, "too large", &reason);
+        for key in std::mem::take(&mut self.target.oversized_keys) {
+            self.skip_key(&key, "too large", TOO_LARGE);
         }
         let evicted_count = self.target.evicted_count()?.saturating_sub(evicted_before);
         if evicted_count > 0 {
@@ -179,17 +180,23 @@ impl Importer {
 
     fn write(&mut self, recovered: RecoveredKey) -> Result<(), String> {
         let RecoveredKey { database, key, value, expires_at } = recovered;
+        if self.database.is_some_and(|chosen| chosen != database) {
+            return Ok(());
+        }
         let expires_at = expires_at.map(|at| WallTime::from_millis(at).as_millis());
         let live_count = |hash: &[u8]| Fields::new(hash).live_count(self.now);
         let is_expired = expires_at.is_some_and(|at| at <= self.now.as_millis())
             || matches!(&value, Ok(Value::Hash(hash)) if live_count(hash) == 0);
+        if is_expired {
+            self.report.expired_count += 1;
+            return Ok(());
+        }
+        if self.database.is_none() && database != 0 {
+            let category = format!("database {database}");
+            self.skip_key(&key, &category, &format!("in {category}; see --database"));
+            return Ok(());
+        }
         match value {
-            _ if self.database.is_some_and(|chosen| chosen != database) => {}
-            _ if is_expired => self.report.expired_count += 1,
-            _ if self.database.is_none() && database != 0 => {
-                let category = format!("database {database}");
-                self.skip_key(&key, &category, &format!("in {category}; see --database"));
-            }
             Err(reason) => self.skip_key(&key, "not reproducible", &reason),
             Ok(Value::Other(kind)) => {
                 self.skip_key(&key, kind, &format!("unsupported type: {kind}"));
@@ -216,10 +223,8 @@ impl Importer {
             self.skip("function library", &format!("function library {name:?}"));
         }
         for (name, count) in recovered.opaque_commands() {
-            let description = format!(
-                "{count} {name:?} commands, which may also have changed keys that they do not name"
-            );
-            self.skip("unsupported command", &description);
+            let risk = "which may also have changed keys that they do not name";
+            self.skip("unsupported command", &format!("{count} {name:?} commands, {risk}"));
         }
         if source.is_truncated {
             let description = "the incomplete command or transaction at the end of the log";

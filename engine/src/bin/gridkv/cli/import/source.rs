@@ -45,12 +45,15 @@ impl Source {
     pub(super) fn open(path: &Path) -> Result<Self, String> {
         let paths = resolve(path)?;
         let parts = paths.into_iter().map(InputFile::open).collect::<Result<Vec<_>, _>>()?;
+        // An empty file is valid only if a manifest lists it.
         if matches!(&parts[..], [only] if only.len == 0 && only.path == path) {
             return Err(file_error(path, "the file is empty"));
         }
         let mut source = Self::default();
         for mut part in parts {
-            if let Some(previous) = source.parts.last().filter(|_| source.is_truncated) {
+            if source.is_truncated
+                && let Some(previous) = source.parts.last()
+            {
                 let problem = "truncated, but not the last file of the log";
                 return Err(file_error(&previous.path, problem));
             }
@@ -64,6 +67,7 @@ impl Source {
     /// commands name.
     fn validate(&mut self, part: &mut InputFile) -> io::Result<()> {
         let mut input = part.reader(0)?;
+        // A log starts with a command (`*`) or an annotation (`#`).
         let has_dump = !matches!(input.fill_buf()?.first(), None | Some(b'*' | b'#'));
         if has_dump && !self.parts.is_empty() {
             return Err(io::Error::other("an incremental file must begin with a command"));
@@ -74,7 +78,8 @@ impl Source {
             entries.by_ref().try_for_each(|entry| entry.map(drop))?;
             self.libraries = entries.libraries().to_vec();
             input = entries.into_inner();
-            dump_len = part.len - input.get_ref().limit() - input.buffer().len() as u64;
+            let unread_len = input.get_ref().limit() + input.buffer().len() as u64;
+            dump_len = part.len - unread_len;
         }
         let (mut command_count, mut is_in_transaction) = (0, false);
         for (index, command) in Commands::new(input).enumerate() {
@@ -88,15 +93,19 @@ impl Source {
                     return Err(io::Error::other(format!("command {}: {error}", index + 1)));
                 }
             };
-            is_in_transaction |= arguments[0].eq_ignore_ascii_case(b"MULTI");
-            is_in_transaction &= !arguments[0].eq_ignore_ascii_case(b"EXEC");
+            if arguments[0].eq_ignore_ascii_case(b"MULTI") {
+                is_in_transaction = true;
+            } else if arguments[0].eq_ignore_ascii_case(b"EXEC") {
+                is_in_transaction = false;
+            }
             if !is_in_transaction {
                 command_count = index + 1;
             }
             self.touched.add(arguments);
         }
         self.is_truncated |= is_in_transaction;
-        (part.dump_len, part.command_count) = (dump_len, command_count);
+        part.dump_len = dump_len;
+        part.command_count = command_count;
         Ok(())
     }
 
@@ -129,10 +138,9 @@ impl InputFile {
         mut visit: impl FnMut(Vec<Vec<u8>>) -> Result<(), String>,
     ) -> Result<(), String> {
         let read_error = |error| file_error(&self.path, error);
-        let commands = Commands::new(self.reader(self.dump_len).map_err(read_error)?);
-        commands
-            .take(self.command_count)
-            .try_for_each(|arguments| visit(arguments.map_err(read_error)?))
+        let input = self.reader(self.dump_len).map_err(read_error)?;
+        let mut commands = Commands::new(input).take(self.command_count);
+        commands.try_for_each(|arguments| visit(arguments.map_err(read_error)?))
     }
 }
 
