@@ -27,7 +27,7 @@ use gridkv_cluster::mutation;
 use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
 
 const BODY_BYTES: [usize; 3] = [64, 1 << 10, 64 << 10];
-const SEALS: [(&str, Integrity); 2] =
+const INTEGRITY_MODES: [(&str, Integrity); 2] =
     [("checksum", Integrity::Checksum), ("key", Integrity::Mac([7; 32]))];
 const WALL_MS: u64 = 1_700_000_000_000;
 
@@ -43,12 +43,12 @@ fn main() {
 }
 
 fn write(criterion: &mut Criterion) {
-    for (name, seal) in SEALS {
+    for (name, integrity) in INTEGRITY_MODES {
         let mut group = criterion.benchmark_group(format!("frames/write/{name}"));
         for bytes in BODY_BYTES {
             let body = vec![7; bytes];
             let mut writer = FrameWriter::default();
-            writer.set_integrity(seal);
+            writer.set_integrity(integrity);
             let mut out = Vec::with_capacity(2 * bytes);
             group.throughput(Throughput::Bytes(bytes as u64));
             group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
@@ -64,14 +64,14 @@ fn write(criterion: &mut Criterion) {
 }
 
 fn read(criterion: &mut Criterion) {
-    for (name, seal) in SEALS {
+    for (name, integrity) in INTEGRITY_MODES {
         let mut group = criterion.benchmark_group(format!("frames/read/{name}"));
         for bytes in BODY_BYTES {
             let count = (READ_BYTES / bytes).min(64);
             let body = vec![7; bytes];
             let (mut writer, mut reader) = (FrameWriter::default(), FrameReader::default());
-            writer.set_integrity(seal);
-            reader.set_authenticated(seal);
+            writer.set_integrity(integrity);
+            reader.set_authenticated(integrity);
             group.throughput(Throughput::Bytes((bytes * count) as u64));
             group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
                 // Frame counters must keep increasing, so the input is regenerated for each

@@ -51,12 +51,12 @@ fn run_interleaved<const N: usize>(
 }
 
 /// Executes the `run` command.
-pub(crate) fn run(options: &RunOptions, command: String) -> Result<RunReport, String> {
+pub(crate) fn run(options: &RunOptions, command_line: String) -> Result<RunReport, String> {
     let deployment =
         Deployment::new(&options.target, &options.commands, "", "--cmd").map_err(error_text)?;
     let mut testbed = Testbed::new(&options.server);
     testbed.add_deployments([(deployment, None)], &options.measure)?;
-    let setup = Setup::from_options(command, &options.measure, &testbed.targets())?;
+    let setup = Setup::from_options(command_line, &options.measure, &testbed.targets())?;
     let ([row], abort_reason) = run_interleaved(&mut testbed, options.rounds)?;
     Ok(RunReport::new(setup, row, abort_reason))
 }
@@ -74,15 +74,22 @@ pub(crate) fn build_testbed(options: &CompareOptions) -> Result<Testbed, String>
 }
 
 /// Executes `compare` for two targets.
-pub(crate) fn targets(options: &CompareOptions, command: String) -> Result<CompareReport, String> {
+pub(crate) fn targets(
+    options: &CompareOptions,
+    command_line: String,
+) -> Result<CompareReport, String> {
     let mut testbed = build_testbed(options)?;
-    let setup = Setup::from_options(command, &options.measure, &testbed.targets())?;
+    let setup = Setup::from_options(command_line, &options.measure, &testbed.targets())?;
     let ([a, b], abort_reason) = run_interleaved(&mut testbed, options.pairs)?;
     Ok(CompareReport { setup, comparison: Comparison::new(a, b, abort_reason) })
 }
 
 /// Executes `compare` for two saved reports of `run` or `capacity`. Ratios are new divided by old.
-pub(crate) fn files(old: &Path, new: &Path, command: String) -> Result<BaselineReport, String> {
+pub(crate) fn files(
+    old: &Path,
+    new: &Path,
+    command_line: String,
+) -> Result<BaselineReport, String> {
     let names = [new, old].map(|path| path.display().to_string());
     let (old, new) = (read_report(old)?, read_report(new)?);
     let changes = CONDITIONS
@@ -93,7 +100,7 @@ pub(crate) fn files(old: &Path, new: &Path, command: String) -> Result<BaselineR
         |metric| Ratio::unpaired(&new.samples(metric), &old.samples(metric), Metric::ALL.len());
     Ok(BaselineReport {
         schema: SCHEMA,
-        command,
+        command: command_line,
         names,
         means: [Summary::means(&new.rounds), Summary::means(&old.rounds)],
         ratios: Summary::from_fn(ratio),

@@ -99,32 +99,40 @@ pub fn execute(command: Command, argv: &[String]) -> Result<(), ExitError> {
         output.fail_if.iter().try_for_each(|it| it.check_unit(basis))?;
         serve_metrics(output.prometheus)?;
     }
-    let line = shell_join(&mask_argument_passwords(argv));
+    let command_line = shell_join(&mask_argument_passwords(argv));
     match &command {
-        Command::Capacity(args) => {
-            finish(&args.output, &SweepPlan::for_capacity(args)?.run(line)?, basis)
-        }
+        Command::Capacity(args) => publish_and_check(
+            &args.output,
+            &SweepPlan::for_capacity(args)?.run(command_line)?,
+            basis,
+        ),
         Command::Tune(args) => {
-            let report = tune::run(args, line)?;
+            let report = tune::run(args, command_line)?;
             // Publish the report even if the options cannot be saved.
             let saved = report.to_toml().map_or(Ok(()), |toml| std::fs::write(&args.toml, toml));
-            finish(&args.output, &report, basis)?;
+            publish_and_check(&args.output, &report, basis)?;
             Ok(saved.map_err(|error| format!("cannot write {}: {error}", args.toml.display()))?)
         }
-        Command::Run(args) => finish(&args.output, &compare::run(args, line)?, basis),
+        Command::Run(args) => {
+            publish_and_check(&args.output, &compare::run(args, command_line)?, basis)
+        }
         Command::Compare(args) => match (&args.a, &args.b) {
             (CompareOperand::File(old), CompareOperand::File(new)) => {
-                finish(&args.output, &compare::files(old, new, line)?, basis)
+                publish_and_check(&args.output, &compare::files(old, new, command_line)?, basis)
             }
-            _ if args.compares_knees() => {
-                finish(&args.output, &SweepPlan::for_comparison(args)?.run(line)?, basis)
-            }
-            _ => finish(&args.output, &compare::targets(args, line)?, basis),
+            _ if args.compares_knees() => publish_and_check(
+                &args.output,
+                &SweepPlan::for_comparison(args)?.run(command_line)?,
+                basis,
+            ),
+            _ => publish_and_check(&args.output, &compare::targets(args, command_line)?, basis),
         },
         Command::Sweep(args) => {
-            finish(&args.output, &SweepPlan::for_sweep(args)?.run(line)?, basis)
+            publish_and_check(&args.output, &SweepPlan::for_sweep(args)?.run(command_line)?, basis)
         }
-        Command::Cluster(args) => finish(&args.output, &run_cluster(args, line)?, basis),
+        Command::Cluster(args) => {
+            publish_and_check(&args.output, &run_cluster(args, command_line)?, basis)
+        }
         Command::Scenario(args) => Ok(scenario::run(args)?),
         Command::Respond(args) => Ok(run_responder(args)?),
         Command::Transport(args) => Ok(transport::run(args)?),
@@ -133,7 +141,11 @@ pub fn execute(command: Command, argv: &[String]) -> Result<(), ExitError> {
 }
 
 /// Publishes a report, then checks it for failures and `--fail-if` conditions.
-fn finish(output: &OutputOptions, report: &impl Report, basis: Basis) -> Result<(), ExitError> {
+fn publish_and_check(
+    output: &OutputOptions,
+    report: &impl Report,
+    basis: Basis,
+) -> Result<(), ExitError> {
     publish(output, report).map_err(|error| format!("cannot write the report: {error}"))?;
     if let Some(failure) = report.failure() {
         return Err(ExitError::Failure(failure));
@@ -147,7 +159,7 @@ fn finish(output: &OutputOptions, report: &impl Report, basis: Basis) -> Result<
     Ok(())
 }
 
-fn run_cluster(options: &ClusterOptions, command: String) -> Result<ClusterReport, String> {
+fn run_cluster(options: &ClusterOptions, command_line: String) -> Result<ClusterReport, String> {
     let workload = options.measure.workload.workload()?;
     // Validate the fault schedule before starting any node.
     options.faults().map_err(error_text)?;
@@ -156,7 +168,8 @@ fn run_cluster(options: &ClusterOptions, command: String) -> Result<ClusterRepor
     }
     prometheus::set_target("cluster");
     let run = cluster::run(options, &workload).map_err(error_text)?;
-    let setup = Setup::new(command, &workload, &options.measure, std::slice::from_ref(&run.target));
+    let setup =
+        Setup::new(command_line, &workload, &options.measure, std::slice::from_ref(&run.target));
     Ok(ClusterReport::new(setup, options, run))
 }
 

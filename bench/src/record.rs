@@ -214,7 +214,7 @@ impl RequestOutcome {
 
     /// Returns true if the request failed.
     #[inline]
-    pub fn is_error(self) -> bool {
+    pub fn is_failure(self) -> bool {
         matches!(self, Self::Error | Self::Unanswered)
     }
 }

@@ -149,7 +149,7 @@ impl Testbed {
     }
 
     fn try_measure(&mut self, index: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
-        let name = self.activate(index)?;
+        let target_name = self.activate(index)?;
         let Slot { contender, workload, state, .. } = &self.slots[index];
         let run_number = state.as_ref().map_or(0, |it| it.run_count);
         let workload = &Workload { run_number, ..workload.clone() };
@@ -158,14 +158,15 @@ impl Testbed {
         measure.rate = rate.or(measure.rate);
         measure.workload.run_number = run_number;
         // An embedded engine is reopened, and therefore reloaded, for every run.
-        measure.load &= workload.key_count > 0 && !servers.loaded.contains(&name);
-        let mut target = drivers::open(&name, workload, &measure).map_err(error_text)?;
+        measure.load &= workload.key_count > 0 && !servers.loaded.contains(&target_name);
+        let mut target = drivers::open(&target_name, workload, &measure).map_err(error_text)?;
         let preparation = target.prepare().map_err(error_text)?;
-        if measure.load && matches!(name, TargetName::Remote(_)) {
-            servers.loaded.push(name.clone());
+        if measure.load && matches!(target_name, TargetName::Remote(_)) {
+            servers.loaded.push(target_name.clone());
         }
         let is_managed = servers.is_managed;
-        let state = TargetState { target: name.to_string(), preparation, ..TargetState::default() };
+        let state =
+            TargetState { target: target_name.to_string(), preparation, ..TargetState::default() };
         self.slots[index].state.get_or_insert(state);
         prometheus::set_target(&self.name(index));
         let (before, started_at) = (self.cpu_seconds(), Instant::now());
@@ -210,9 +211,9 @@ impl Testbed {
                 && set.values == values
                 && (!set.is_managed || set.workload == *workload)
         };
-        let found = self.servers.iter().position(is_reusable).map(|at| self.servers.remove(at));
+        let reusable = self.servers.iter().position(is_reusable).map(|at| self.servers.remove(at));
         self.servers.iter_mut().for_each(|it| it.running.pause());
-        let mut servers = if let Some(servers) = found {
+        let mut servers = if let Some(servers) = reusable {
             servers
         } else {
             let is_managed = deployment.program().is_some();

@@ -263,7 +263,7 @@ impl TimelineWriter {
         outcome: RequestOutcome,
         count: u32,
     ) {
-        let errors = if outcome.is_error() { count } else { 0 };
+        let errors = if outcome.is_failure() { count } else { 0 };
         self.add(now, latency, count, count.into(), errors.into());
     }
 

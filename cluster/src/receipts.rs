@@ -34,7 +34,7 @@ pub struct Receipt<'a> {
     /// Sequence number of the request within that ID.
     pub sequence: u64,
     /// Hash of the request.
-    pub request: u64,
+    pub request_hash: u64,
     /// Time after which a write may drop the receipt.
     pub expires_at: WallTime,
     /// The reply, at most [`REPLY_BYTES_MAX`] bytes.
@@ -59,7 +59,7 @@ impl<'a> Iterator for Receipts<'a> {
         Some(Receipt {
             id: u128::from_le_bytes(*id),
             sequence: u64::from_le_bytes(*sequence),
-            request: u64::from_le_bytes(*request),
+            request_hash: u64::from_le_bytes(*request),
             expires_at: WallTime::from_millis(u64::from_le_bytes(*expires_at)),
             reply,
         })
@@ -96,7 +96,7 @@ pub fn join<'a>(
     receipts: impl Iterator<Item = Receipt<'a>>,
 ) -> Option<(ValueType, Vec<u8>)> {
     let mut bytes = value.to_vec();
-    for Receipt { id, sequence, request, expires_at, reply } in receipts {
+    for Receipt { id, sequence, request_hash: request, expires_at, reply } in receipts {
         let len = u16::try_from(reply.len()).expect("a reply's length fits u16");
         bytes.extend(id.to_le_bytes());
         bytes.extend(sequence.to_le_bytes());
@@ -126,7 +126,7 @@ mod tests {
             let receipts = all.iter().map(|(id, sequence, request, until, reply)| Receipt {
                 id: *id,
                 sequence: *sequence,
-                request: *request,
+                request_hash: *request,
                 expires_at: WallTime::from_millis((*until).into()),
                 reply,
             });

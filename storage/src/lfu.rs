@@ -49,7 +49,7 @@ const HALVING_MASK: u64 = 0x7777_7777_7777_7777;
 pub(crate) struct Sketch {
     words: Box<[u64]>,
     /// Index of the first cache-line-aligned word.
-    start: usize,
+    first_word: usize,
     /// Number of blocks, a power of two. A block is one cache line of counters.
     block_count: usize,
     /// Number of accesses in which every word is halved once.
@@ -74,7 +74,7 @@ impl Sketch {
         let start = words.as_ptr().align_offset(CACHE_LINE_BYTES);
         assert!(start < WORDS_PER_BLOCK, "a cache line boundary lies within the first block");
         let period = block_count as u64 * KEYS_PER_BLOCK * ACCESSES_PER_KEY;
-        Self { words, start, block_count, period, halving_debt: 0, halving_cursor: 0 }
+        Self { words, first_word: start, block_count, period, halving_debt: 0, halving_cursor: 0 }
     }
 
     /// Sets the ageing rate from the number of keys in the full store.
@@ -92,12 +92,12 @@ impl Sketch {
 
     #[inline]
     fn block(&self, index: usize) -> &[u64] {
-        &self.words[self.start + index * WORDS_PER_BLOCK..][..WORDS_PER_BLOCK]
+        &self.words[self.first_word + index * WORDS_PER_BLOCK..][..WORDS_PER_BLOCK]
     }
 
     #[inline]
     fn block_mut(&mut self, index: usize) -> &mut [u64] {
-        &mut self.words[self.start + index * WORDS_PER_BLOCK..][..WORDS_PER_BLOCK]
+        &mut self.words[self.first_word + index * WORDS_PER_BLOCK..][..WORDS_PER_BLOCK]
     }
 
     fn block_count_for(memory_bytes_max: Option<u64>) -> usize {
@@ -151,7 +151,7 @@ impl Sketch {
         self.halving_debt += self.word_count() as u64;
         while self.halving_debt >= self.period {
             self.halving_debt -= self.period;
-            let word = &mut self.words[self.start + self.halving_cursor];
+            let word = &mut self.words[self.first_word + self.halving_cursor];
             *word = (*word >> 1) & HALVING_MASK;
             self.halving_cursor = (self.halving_cursor + 1) & (self.word_count() - 1);
         }

@@ -88,7 +88,7 @@ struct Cli {
     /// Number of rounds. Each store runs once per round.
     #[arg(long = "pairs", value_name = "PAIRS", default_value_t = 5)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    pairs: u32,
+    round_count: u32,
     /// Load generation options.
     #[command(flatten)]
     measure: MeasureOptions,
@@ -131,8 +131,8 @@ fn main() -> ExitCode {
         let _ = writeln!(io::stdout(), "stores: skipped because --dir DIR was not given");
         return ExitCode::SUCCESS;
     }
-    let command = std::env::args().collect::<Vec<_>>().join(" ");
-    match execute(&Cli::parse(), command) {
+    let command_line = std::env::args().collect::<Vec<_>>().join(" ");
+    match execute(&Cli::parse(), command_line) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             print_failure(&failure);
@@ -141,20 +141,20 @@ fn main() -> ExitCode {
     }
 }
 
-fn execute(cli: &Cli, command: String) -> Result<(), String> {
+fn execute(cli: &Cli, command_line: String) -> Result<(), String> {
     let workload = cli.measure.workload.workload()?;
     cli.measure.check(&TargetName::Embedded)?;
     fs::create_dir_all(&cli.dir).map_err(|it| path_error(&cli.dir, &it))?;
     reject_tmpfs(cli)?;
     interrupt::install_handlers().map_err(|it| it.to_string())?;
-    let setup = Setup::new(command, &workload, &cli.measure, &[TargetName::Embedded]);
-    let (runs, partial) = run_rounds(cli, &workload)?;
-    let report = Report::new(setup, cli, runs, partial.clone());
+    let setup = Setup::new(command_line, &workload, &cli.measure, &[TargetName::Embedded]);
+    let (runs, abort_reason) = run_rounds(cli, &workload)?;
+    let report = Report::new(setup, cli, runs, abort_reason.clone());
     report::print(&report).map_err(|it| format!("cannot write the report: {it}"))?;
     if let Some(path) = &cli.json {
         write_json(path, &report).map_err(|it| format!("cannot write {path}: {it}"))?;
     }
-    partial.map_or(Ok(()), Err)
+    abort_reason.map_or(Ok(()), Err)
 }
 
 /// Rejects tmpfs for `--durability commit`, because a sync succeeds there without any disk I/O.
@@ -173,7 +173,7 @@ fn reject_tmpfs(cli: &Cli) -> Result<(), String> {
 /// Runs all rounds. Returns the runs of each store and, if the benchmark stopped early, the reason.
 fn run_rounds(cli: &Cli, workload: &Workload) -> Result<(Vec<Vec<Run>>, Option<String>), String> {
     let mut runs = vec![Vec::new(); cli.stores.len()];
-    for round in 0..cli.pairs {
+    for round in 0..cli.round_count {
         for (index, &kind) in cli.stores.iter().enumerate() {
             match run_store(cli, workload, kind) {
                 Ok(run) => runs[index].push(run),

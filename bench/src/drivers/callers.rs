@@ -67,15 +67,15 @@ pub fn run_load(
     let goal = options.requests.map_or(Goal::Duration(options.duration), Goal::Requests);
     let mut progress = Progress::new(goal);
     let on_poll = &mut || progress.tick(&timeline);
-    let (outcomes, usage) = run_callers(callers.collect(), cpus, measure_at, duration, on_poll)?;
+    let (results, usage) = run_callers(callers.collect(), cpus, measure_at, duration, on_poll)?;
     drop(progress);
     let mut recorder = Recorder::default();
     let mut finished_at = measure_at;
     let mut time = ThreadTime::default();
-    for outcome in outcomes {
-        recorder.merge(&outcome.recorder);
-        finished_at = finished_at.max(outcome.finished_at);
-        time.merge(outcome.time);
+    for result in results {
+        recorder.merge(&result.recorder);
+        finished_at = finished_at.max(result.finished_at);
+        time.merge(result.time);
     }
     let elapsed = finished_at - measure_at;
     let window = if crate::interrupt::is_set() { elapsed } else { duration.unwrap_or(elapsed) };
@@ -129,9 +129,9 @@ fn run_callers(
         let before = process.cpu_usage();
         wait_until(duration.map(|it| measure_at + it));
         let usage = process.cpu_usage().zip(before).map(|(after, before)| after.since(before));
-        let outcomes: Result<Vec<ThreadResult>, TargetError> =
+        let results: Result<Vec<ThreadResult>, TargetError> =
             threads.into_iter().map(|it| it.join().expect("a caller does not panic")).collect();
-        outcomes.map(|it| (it, usage))
+        results.map(|it| (it, usage))
     })
 }
 
@@ -270,8 +270,8 @@ impl Caller {
     }
 }
 
-fn next_request(requests: &mut Generator, started_at: Instant) -> OwnedRequest {
-    let request = requests.next_request();
+fn next_request(generator: &mut Generator, started_at: Instant) -> OwnedRequest {
+    let request = generator.next_request();
     OwnedRequest {
         operation: request.operation,
         key: request.key.to_vec(),

@@ -333,19 +333,19 @@ impl ShardLoad {
             count = count.min(usize::try_from(*remaining).unwrap_or(usize::MAX));
             *remaining -= count as u64;
         }
-        let timed = self.batch_size.min(count);
+        let timed_count = self.batch_size.min(count);
         let mut tally = Tally::default();
         let mut last_operation = Operation::Get;
-        let mut start = Instant::now();
+        let mut timed_from = Instant::now();
         let mut keys: Vec<&[u8]> = Vec::with_capacity(self.batch_size);
         let mut next = self.next_request;
         let mut remaining = count;
         while remaining > 0 {
             // A short batch comes before the timed one, so that the timed one is full.
-            let batch = if remaining > timed {
-                (remaining - timed).min(self.batch_size)
+            let batch = if remaining > timed_count {
+                (remaining - timed_count).min(self.batch_size)
             } else {
-                start = Instant::now();
+                timed_from = Instant::now();
                 remaining
             };
             remaining -= batch;
@@ -377,7 +377,7 @@ impl ShardLoad {
                 errors: tally.errors,
                 first_error: tally.first_error.map(|it| it.to_string()),
             };
-            let sample = Sample { ended_at: now, response: now - start, service: None };
+            let sample = Sample { ended_at: now, response: now - timed_from, service: None };
             self.recorder.record_group(last_operation, sample, &group);
         }
         now

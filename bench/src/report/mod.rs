@@ -72,23 +72,23 @@ pub struct Setup {
 impl Setup {
     /// Like [`Setup::new`], with the workload built from `options`.
     pub(crate) fn from_options(
-        command: String,
+        command_line: String,
         options: &MeasureOptions,
         targets: &[TargetName],
     ) -> Result<Self, String> {
-        Ok(Self::new(command, &options.workload.workload()?, options, targets))
+        Ok(Self::new(command_line, &options.workload.workload()?, options, targets))
     }
 
     /// Describes a run that starts now on this machine.
     pub fn new(
-        command: String,
+        command_line: String,
         workload: &Workload,
         options: &MeasureOptions,
         targets: &[TargetName],
     ) -> Self {
         Self {
             schema: SCHEMA,
-            command,
+            command: command_line,
             date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             machine: Machine::detect(),
             workload: WorkloadReport::new(workload),

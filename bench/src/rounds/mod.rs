@@ -205,7 +205,7 @@ impl Row {
         while let Some(rate) = knee.next_rate() {
             knee.on_point(search_point(rate, self.run(measure, Some(rate), Some(bound))?, bound));
         }
-        let outcome = knee.into_outcome();
+        let outcome = knee.into_result();
         let knee_rate = outcome.knee.as_ref().map(|it| it.offered);
         self.searches.push(outcome);
         let Some(rate) = knee_rate else { return Ok(Summary::default()) };

@@ -22,7 +22,7 @@ use crate::{compare, error_text};
 
 /// A validated set of contenders, ready to be measured.
 pub(crate) struct SweepPlan {
-    arena: Testbed,
+    testbed: Testbed,
     measure: MeasureOptions,
     params: Vec<SweepParam>,
     procedure: Procedure,
@@ -84,27 +84,27 @@ impl SweepPlan {
             testbed.targets().iter().try_for_each(|it| measure.check_search(it))?;
         }
         let measure = measure.clone();
-        Ok(Self { arena: testbed, measure, params: Vec::new(), procedure, round_count })
+        Ok(Self { testbed, measure, params: Vec::new(), procedure, round_count })
     }
 
     /// Measures all contenders. A failure or a signal yields a partial report, or an error if no
     /// run has been recorded yet.
-    pub(crate) fn run(mut self, command: String) -> Result<SweepReport, String> {
-        let targets = self.arena.targets();
-        let mut setup = Setup::from_options(command, &self.measure, &targets)?;
+    pub(crate) fn run(mut self, command_line: String) -> Result<SweepReport, String> {
+        let targets = self.testbed.targets();
+        let mut setup = Setup::from_options(command_line, &self.measure, &targets)?;
         self.params.iter().for_each(|it| setup.load.mark_swept(&it.name));
         let mut rows: Vec<Row> = (0..targets.len()).map(Row::new).collect();
         let mut result = (0..self.round_count as usize).try_for_each(|round| {
             // Rotate the order, so that no contender always runs first.
             let first = round * rows.len().div_ceil(self.round_count as usize);
             let mut rows: Vec<&mut Row> = rows.iter_mut().collect();
-            run_round(&mut self.arena, &mut rows, first, self.procedure)
+            run_round(&mut self.testbed, &mut rows, first, self.procedure)
         });
         if let Some((bound, _)) = self.procedure.bound.zip(self.procedure.search) {
             setup.load.mark_rate_swept();
-            result = result.and_then(|()| complete_curves(&mut self.arena, &mut rows, bound));
+            result = result.and_then(|()| complete_curves(&mut self.testbed, &mut rows, bound));
         }
-        rows.iter_mut().for_each(|it| it.copy_metadata(&self.arena));
+        rows.iter_mut().for_each(|it| it.copy_metadata(&self.testbed));
         let abort_reason = match result {
             Err(reason) if rows.iter().all(|it| it.runs.is_empty()) => return Err(reason),
             result => result.err(),
@@ -160,7 +160,7 @@ mod tests {
         let options = options("resp://h:1 --knob pipeline=1,8 --knob threads=1..2+1");
         let plan = SweepPlan::for_sweep(&options).unwrap();
         let pairs: Vec<_> = (0..4)
-            .map(|it| &plan.arena.contender(it).measure)
+            .map(|it| &plan.testbed.contender(it).measure)
             .map(|it| (it.pipeline, it.threads))
             .collect();
         assert_eq!(pairs, [(1, 1), (1, 2), (8, 1), (8, 2)]);

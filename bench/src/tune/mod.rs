@@ -40,7 +40,7 @@ const TRIALS_SHARE: f64 = 0.55;
 const SEARCHES_SHARE: f64 = 0.95;
 
 /// Executes the `tune` command.
-pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, String> {
+pub(crate) fn run(options: &TuneOptions, command_line: String) -> Result<TuneReport, String> {
     let started_at = Instant::now();
     let procedure = options.search.procedure()?;
     let bound = procedure.bound.expect("a search has a bound");
@@ -48,7 +48,7 @@ pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, 
     let directory = options.server.base_dir();
     let idle_machine = IdleMachine::measure(&directory)
         .map_err(|error| format!("cannot write to {}: {error}", directory.display()))?;
-    let mut setup = Setup::from_options(command, &tuner.measure, &[tuner.target()])?;
+    let mut setup = Setup::from_options(command_line, &tuner.measure, &[tuner.target()])?;
     setup.load.mark_rate_swept();
     let generator_rate = tuner.generator_rate()?;
     // Start each competitor once, so that a bad command fails before minutes have been spent.

@@ -96,19 +96,19 @@ pub struct Generator {
 #[derive(Clone, Copy, Debug)]
 struct InsertedKeys {
     initial_count: u64,
-    part: Partition,
+    partition: Partition,
     count: u64,
 }
 
 impl InsertedKeys {
     fn key(&self, number: u64) -> u64 {
-        self.initial_count + number * self.part.count + self.part.index
+        self.initial_count + number * self.partition.count + self.partition.index
     }
 
     /// Returns the key that is `age` keys older than the newest one that is known to exist.
     #[inline]
     fn key_by_age(&self, age: u64) -> u64 {
-        let acknowledged = self.count.saturating_sub(self.part.in_flight_max);
+        let acknowledged = self.count.saturating_sub(self.partition.in_flight_max);
         match acknowledged.checked_sub(age + 1) {
             Some(number) => self.key(number),
             None => (self.initial_count - 1).saturating_sub(age - acknowledged),
@@ -117,27 +117,33 @@ impl InsertedKeys {
 }
 
 impl Generator {
-    pub(super) fn for_run(workload: &Workload, part: Partition) -> Self {
+    pub(super) fn for_run(workload: &Workload, partition: Partition) -> Self {
         let keys = match &workload.trace {
             Some(trace) if trace.has_steps() => KeySource::Replayed {
-                next: trace.first_step(workload.run_number) + part.index,
-                stride: part.count,
+                next: trace.first_step(workload.run_number) + partition.index,
+                stride: partition.count,
             },
             _ => KeySource::Sampled(KeySampler::new(workload.key_count, workload.distribution)),
         };
-        let stream = part.index | u64::from(workload.run_number) << RUN_SHIFT;
-        Self::new(workload, keys, workload.mix.clone(), part, stream)
+        let stream = partition.index | u64::from(workload.run_number) << RUN_SHIFT;
+        Self::new(workload, keys, workload.mix.clone(), partition, stream)
     }
 
     pub(super) fn for_loading(workload: &Workload, keys: Range<u64>) -> Self {
         // The complement avoids the streams of load threads, which count from 0.
         let stream = !keys.start;
-        let part = Partition { index: 0, count: 1, in_flight_max: 0 };
+        let partition = Partition { index: 0, count: 1, in_flight_max: 0 };
         let keys = KeySource::Sequence { next: keys.start, keys };
-        Self::new(workload, keys, Mix::from_read_share(0.0), part, stream)
+        Self::new(workload, keys, Mix::from_read_share(0.0), partition, stream)
     }
 
-    fn new(workload: &Workload, keys: KeySource, mix: Mix, part: Partition, stream: u64) -> Self {
+    fn new(
+        workload: &Workload,
+        keys: KeySource,
+        mix: Mix,
+        partition: Partition,
+        stream: u64,
+    ) -> Self {
         let recorded_max = workload.trace.as_ref().map_or(0, |it| it.value_bytes_max());
         let bytes_max = workload.value_sizes.max().max(recorded_max);
         Self {
@@ -153,7 +159,7 @@ impl Generator {
             trace: workload.trace.clone(),
             values: ValuePool::new(workload.seed, bytes_max, workload.is_distinct),
             rows: Vec::new(),
-            inserted: InsertedKeys { initial_count: workload.key_count, part, count: 0 },
+            inserted: InsertedKeys { initial_count: workload.key_count, partition, count: 0 },
         }
     }
 

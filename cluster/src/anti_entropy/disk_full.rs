@@ -62,7 +62,7 @@ impl AntiEntropy {
             probe!(true, "tombstone skipped on a full disk");
             pass.refusal = Some(Reason::DiskFull);
             if let Some(peer) = self.sections[pass.section_index].peer_mut(pass.peer) {
-                peer.has_skipped = true;
+                peer.has_skipped_tombstones = true;
             }
         }
         !has_record
@@ -88,7 +88,7 @@ impl Section {
             return;
         }
         for peer in self.peers.iter_mut().filter(|it| it.node != node) {
-            if std::mem::take(&mut peer.has_skipped) {
+            if std::mem::take(&mut peer.has_skipped_tombstones) {
                 peer.started_at = None;
                 peer.due_at = now;
             }

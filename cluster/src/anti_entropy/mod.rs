@@ -60,7 +60,7 @@ pub use self::stats::{PeerProgress, Stats};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{Archive, Mutation};
 use crate::probe;
-use crate::quorum::{OpError, Quorums, View};
+use crate::quorum::{OpError, QuorumConfig, View};
 use crate::time::{Instant, Now};
 use crate::token::{ShardRange, Token};
 use crate::topology::slots::Backfill;
@@ -86,7 +86,7 @@ pub struct Config {
     /// Timeout for a peer's reply.
     pub request_timeout: Duration,
     /// Read and write quorum sizes at consistency level `quorum`.
-    pub quorums: Quorums,
+    pub quorums: QuorumConfig,
     /// Maximum tolerated clock offset between nodes.
     pub drift_max: Duration,
     /// Interval between comparisons of the same section with the same peer.
@@ -167,7 +167,7 @@ pub enum AntiEntropyOutput {
     Backfilled(Vec<Backfill>),
     /// This core has compared all its sections in this [garbage collection](crate::topology::gc)
     /// round. All writes up to the timestamp had arrived before it. Repeated until the round ends.
-    Settled(u64, Timestamp),
+    GcReport(u64, Timestamp),
     /// This core's shards hold every record that peers can provide. Repeated until the topology
     /// reflects it.
     Recovered {
@@ -196,7 +196,7 @@ pub struct AntiEntropy {
     missed_since: BTreeMap<NodeId, Timestamp>,
     /// The [`arrival_horizon`] of the newest record in the stores when they were opened. Peer
     /// records newer than this may have been missed.
-    opened_at: Timestamp,
+    startup_horizon: Timestamp,
     /// Time of the next comparison.
     next_pass_at: Option<Instant>,
     report_at: Option<Instant>,
@@ -224,7 +224,7 @@ impl AntiEntropy {
             pass: None,
             request_id: REQUEST_ID_MIN,
             missed_since: BTreeMap::new(),
-            opened_at: arrival_horizon(opened_at, config.drift_max),
+            startup_horizon: arrival_horizon(opened_at, config.drift_max),
             next_pass_at: None,
             report_at: None,
             throttled_until: Instant::ZERO,
@@ -288,7 +288,7 @@ impl AntiEntropy {
         let was_reachable =
             |node: &NodeId| previous.as_ref().is_some_and(|it| it.reachable.contains(node));
         for node in view.reachable.iter().filter(|node| !was_reachable(node)) {
-            let newer_than = self.missed_since.remove(node).unwrap_or(self.opened_at);
+            let newer_than = self.missed_since.remove(node).unwrap_or(self.startup_horizon);
             let delay = if self.is_recovering() { Duration::ZERO } else { RECONNECT_DELAY };
             self.schedule_comparison(*node, now.at + delay, newer_than);
         }
@@ -337,7 +337,7 @@ impl AntiEntropy {
         let mut previous = previous.into_iter().peekable();
         let is_recovering = self.is_recovering();
         for section in &mut self.sections {
-            section.peers.iter_mut().for_each(|it| it.newer_than = self.opened_at);
+            section.peers.iter_mut().for_each(|it| it.newer_than = self.startup_horizon);
             let is_before = |it: &Section| it.range.first < section.range.first;
             while previous.next_if(is_before).is_some() {}
             let is_needed = is_recovering || section.needs_backfill(view);
@@ -365,7 +365,7 @@ impl AntiEntropy {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let collected = self.purged_through();
+        let purged_through = self.purged_through();
         let ignored_up_to = self.ignored_through();
         let trusted_through = self.trusted_deletions_through();
         let needs_old = self.needs_old_records_from(from, versions);
@@ -380,7 +380,7 @@ impl AntiEntropy {
         let ignored_up_to = if is_complete { Version::ZERO } else { ignored_up_to };
         let has_subranges = matches!(response, ComparisonReply::Subranges(_));
         probe!(has_subranges, "copies that differ in some parts");
-        let merging_count = pass.on_reply(now.at, versions, is_complete, &response);
+        let merge_count = pass.on_reply(now.at, versions, is_complete, &response);
         let ComparisonReply::Records(records) = response else { return };
         if is_complete {
             let is_deleted = |(token, version): &(Token, Version)| {
@@ -391,7 +391,7 @@ impl AntiEntropy {
                 self.outputs.push_back(AntiEntropyOutput::Purge(token, version));
             }
         }
-        if merging_count == 0 {
+        if merge_count == 0 {
             return;
         }
         if let Some(rate) = self.config.bytes_per_second {
@@ -406,7 +406,7 @@ impl AntiEntropy {
         for (archive, mutation) in records.iter().map_while(Result::ok) {
             // A tombstone or expired record may already be purged here but not yet on the peer.
             let is_expired = mutation.expires_at.is_some_and(|at| at <= now.wall);
-            let is_purged = mutation.version <= collected
+            let is_purged = mutation.version <= purged_through
                 && (mutation.value.is_none() || is_expired || distrusts_old);
             let is_ignored = mutation.version <= ignored_up_to;
             let is_unwanted = is_purged || is_ignored;
@@ -506,19 +506,19 @@ impl AntiEntropy {
         let Some(view) = self.view.clone() else { return };
         self.report_at = self.is_incomplete.then_some(now + REPORT_INTERVAL);
         let is_recovering = self.is_recovering();
-        let mut filled: Vec<Backfill> = Vec::new();
+        let mut backfills: Vec<Backfill> = Vec::new();
         let is_filled = |it: &&Section| it.needs_backfill(&view) && it.is_backfilled(is_recovering);
         for &Section { range, epoch, .. } in self.sections.iter().filter(is_filled) {
             let (first, last) = (range.first.slot().number(), range.last.slot().number());
-            match filled.last_mut() {
+            match backfills.last_mut() {
                 Some(previous) if previous.last + 1 == first && previous.epoch == epoch => {
                     previous.last = last;
                 }
-                _ => filled.push(Backfill { first, last, epoch }),
+                _ => backfills.push(Backfill { first, last, epoch }),
             }
         }
-        if !filled.is_empty() {
-            self.outputs.push_back(AntiEntropyOutput::Backfilled(filled));
+        if !backfills.is_empty() {
+            self.outputs.push_back(AntiEntropyOutput::Backfilled(backfills));
         }
         let mut current = self.sections.iter().filter(|it| it.is_replica);
         if is_recovering && current.all(Section::is_recovered) {

@@ -74,7 +74,7 @@ pub(super) struct Pass {
     in_flight: Option<PendingRange>,
     /// Number of merges in flight.
     merge_count: usize,
-    is_complete: bool,
+    is_peer_complete: bool,
     has_failed: bool,
     /// The reason for the local store's most recent rejection of a record.
     pub(super) refusal: Option<Reason>,
@@ -103,7 +103,7 @@ impl Pass {
             pending: vec![PendingRange { range: section.range, differs: peer.has_missed_writes() }],
             in_flight: None,
             merge_count: 0,
-            is_complete: true,
+            is_peer_complete: true,
             has_failed: false,
             refusal: None,
             started_at: now,
@@ -128,7 +128,7 @@ impl Pass {
             // Records that are not merged yet would be returned again in the next reply.
             (_, 1..) => PassProgress::Waiting,
             (false, 0) => PassProgress::Ready,
-            (true, 0) => PassProgress::Done { is_complete: self.is_complete },
+            (true, 0) => PassProgress::Done { is_complete: self.is_peer_complete },
         }
     }
 
@@ -188,7 +188,7 @@ impl Pass {
     ) -> usize {
         let Some(PendingRange { range, .. }) = self.in_flight.take() else { return 0 };
         self.deadline = now + self.timeout;
-        self.is_complete &= is_complete;
+        self.is_peer_complete &= is_complete;
         match reply {
             ComparisonReply::Equal => {}
             ComparisonReply::Subranges(remote) => {
@@ -203,8 +203,8 @@ impl Pass {
                 }
             }
             ComparisonReply::TooMany => {
-                let parts = (0..SUBRANGE_COUNT).rev().filter_map(|index| range.subrange(index));
-                self.pending.extend(parts.map(|range| PendingRange { range, differs: false }));
+                let subranges = (0..SUBRANGE_COUNT).rev().filter_map(|index| range.subrange(index));
+                self.pending.extend(subranges.map(|range| PendingRange { range, differs: false }));
             }
             ComparisonReply::Records(records) => {
                 if let Some(first) = records.next {
@@ -278,13 +278,13 @@ pub fn compare(
     newer_than: Timestamp,
     remote: Digest,
 ) -> ComparisonReply<'static> {
-    let (mut local, mut parts) = (Digest::default(), vec![Digest::default(); SUBRANGE_COUNT]);
+    let (mut local, mut subranges) = (Digest::default(), vec![Digest::default(); SUBRANGE_COUNT]);
     // The requester's digest covers at most a quarter of this budget. If this node has far more
     // keys, the requester compares smaller ranges instead.
     let next = versions.scan_versions(range, 4 * DIGEST_KEY_COUNT, &mut |token, version| {
         if version.timestamp > newer_than {
             local.add(token, version);
-            parts[range.subrange_index(token)].add(token, version);
+            subranges[range.subrange_index(token)].add(token, version);
         }
     });
     if next.is_some_and(|next| range.contains(next)) {
@@ -292,6 +292,6 @@ pub fn compare(
     } else if local == remote {
         ComparisonReply::Equal
     } else {
-        ComparisonReply::Subranges(parts)
+        ComparisonReply::Subranges(subranges)
     }
 }

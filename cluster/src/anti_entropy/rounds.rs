@@ -125,7 +125,7 @@ impl AntiEntropy {
                 // The clock may have been wrong at the start of the round or may be wrong now.
                 let floor =
                     self.round.floor.min(arrival_horizon(now.timestamp(), self.config.drift_max));
-                self.outputs.push_back(AntiEntropyOutput::Settled(self.round.number, floor));
+                self.outputs.push_back(AntiEntropyOutput::GcReport(self.round.number, floor));
             }
         }
         self.round.check_at = Some(now.at + REPORT_INTERVAL);

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::digest::TokenRange;
 use crate::model::{NodeId, Timestamp};
-use crate::quorum::{Quorums, View};
+use crate::quorum::{QuorumConfig, View};
 use crate::time::Instant;
 use crate::token::{ShardRange, Slot, Token};
 use crate::topology::replica_set::majority;
@@ -48,7 +48,7 @@ pub(super) struct Peer {
     /// The reason why the local store rejected a record in the last comparison.
     pub(super) refusal: Option<Reason>,
     /// True if this peer's tombstones were [skipped](super::disk_full).
-    pub(super) has_skipped: bool,
+    pub(super) has_skipped_tombstones: bool,
     /// True if a value below the fence was fetched from this peer since the last successful
     /// comparison.
     pub(super) has_sent_old_value: bool,
@@ -176,14 +176,16 @@ impl Section {
 
     /// Inherits the peer state of the section that this one replaces.
     pub(super) fn inherit_from(&mut self, old: Self) {
-        let is_same = old.epoch == self.epoch;
-        if is_same || self.peers.iter().map(|it| it.node).eq(old.peers.iter().map(|it| it.node)) {
+        let is_same_epoch = old.epoch == self.epoch;
+        if is_same_epoch
+            || self.peers.iter().map(|it| it.node).eq(old.peers.iter().map(|it| it.node))
+        {
             for (peer, old) in self.peers.iter_mut().zip(old.peers) {
                 *peer = Peer { is_gone: peer.is_gone, ..old };
             }
         }
         self.has_ignored_old = old.has_ignored_old;
-        if !is_same {
+        if !is_same_epoch {
             for peer in &mut self.peers {
                 peer.merged = MergeState::Pending;
                 peer.started_at = None;
@@ -203,7 +205,7 @@ impl Section {
 pub(super) fn build_sections(
     view: &View,
     shards: &[ShardRange],
-    quorums: Quorums,
+    quorums: QuorumConfig,
     slots_max: u16,
     due_at: Instant,
 ) -> Vec<Section> {
@@ -289,7 +291,8 @@ mod tests {
         for (count, replica_count) in [(1, 3), (3, 3), (5, 3), (6, 2), (4, 1)] {
             let view = view(count, replica_count, 1);
             let shards: Vec<ShardRange> = (0..3).map(|shard| ShardRange::new(shard, 3)).collect();
-            let sections = build_sections(&view, &shards, Quorums::default(), 256, Instant::ZERO);
+            let sections =
+                build_sections(&view, &shards, QuorumConfig::default(), 256, Instant::ZERO);
             let mut slot_count = 0;
             for section in &sections {
                 let TokenRange { first, last } = section.range;
@@ -312,7 +315,7 @@ mod tests {
     #[test]
     fn merged_peers_intersect_every_write_quorum() {
         let sections = |view: View| {
-            build_sections(&view, &[ShardRange::WHOLE], Quorums::default(), 256, Instant::ZERO)
+            build_sections(&view, &[ShardRange::WHOLE], QuorumConfig::default(), 256, Instant::ZERO)
         };
         let is_complete = |merged: &[MergeState]| {
             let mut section = sections(view(5, 5, 1)).remove(0);

@@ -13,7 +13,7 @@ use crate::wire::comparison::{ComparisonRequest, ReplyWriter, Summary};
 
 const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
-    quorums: Quorums { write: None, read: None },
+    quorums: QuorumConfig { write: None, read: None },
     drift_max: Duration::from_millis(500),
     interval: Duration::from_secs(600),
     bytes_per_second: None,
@@ -197,7 +197,7 @@ impl Cluster {
                 assert_eq!(removed, Some(version));
             }
             AntiEntropyOutput::Backfilled(filled) => self.filled.extend(filled),
-            AntiEntropyOutput::Settled(round, floor) => self.settled.push((round, floor)),
+            AntiEntropyOutput::GcReport(round, floor) => self.settled.push((round, floor)),
         }
     }
 

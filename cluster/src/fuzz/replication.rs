@@ -12,7 +12,7 @@ use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::quorum::{
     Applied, Archive, ClientId, Computed, Config, Context, Coordinator, CoordinatorOutput, Level,
-    LogSlice, OpId, OpKind, Quorums, RecordError, RecordStore, Replica, ReplicaState, View,
+    LogSlice, OpId, OpKind, QuorumConfig, RecordError, RecordStore, Replica, ReplicaState, View,
 };
 use crate::time::{Instant, Now, WallTime};
 use crate::token::{Slot, Token};
@@ -25,7 +25,7 @@ use crate::wire::message::{
 
 const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
-    quorums: Quorums { write: None, read: None },
+    quorums: QuorumConfig { write: None, read: None },
     drift_max: Duration::from_millis(500),
     has_read_leases: true,
     op_count_max: 32,

@@ -80,7 +80,7 @@ impl<'a> Plan<'a> {
 
     /// Like `keep`, but drops the fields that have expired by `now`.
     fn keep_live(&mut self, old: &Fields<'a>, mut indexes: Range<usize>, now: Option<WallTime>) {
-        if let Some(now) = now.filter(|now| old.has_expired(*now)) {
+        if let Some(now) = now.filter(|now| old.has_expired_field(*now)) {
             for index in indexes.clone().filter(|index| old.expiry_ms(*index) <= now.as_millis()) {
                 self.keep(old, indexes.start..index);
                 indexes.start = index + 1;
@@ -165,12 +165,12 @@ impl<'a> Fields<'a> {
     ) -> usize {
         let (mut plan, mut next) = (Plan::default(), 0);
         for edit in edits {
-            let found = self.search(edit.name());
+            let position = self.search(edit.name());
             // The names in a corrupt value may be unsorted, so never move backwards.
-            let index = found.unwrap_or_else(|index| index).max(next);
+            let index = position.unwrap_or_else(|index| index).max(next);
             plan.keep_live(self, next..index, now);
-            next = found.map_or(index, |found| index.max(found + 1));
-            match (*edit, found) {
+            next = position.map_or(index, |position| index.max(position + 1));
+            match (*edit, position) {
                 (Edit::Set(field), _) => plan.add(field),
                 (Edit::Expire(_, expires_at), Ok(index)) => {
                     plan.add(Field { expires_at, ..self.field_at(index) });
@@ -200,15 +200,15 @@ impl<'a> Fields<'a> {
     /// Returns the earliest field expiry after one field's expiry is set to `new`, or after the
     /// field is removed if `new` is `None`. Returns `None` if no expiry would remain or the
     /// record's own expiry might change.
-    fn first_expiry_after(&self, found: Result<usize, usize>, new: Option<u64>) -> Option<u64> {
+    fn first_expiry_after(&self, position: Result<usize, usize>, new: Option<u64>) -> Option<u64> {
         let first = self.first_expiry_ms();
-        let old = found.ok().map(|index| self.expiry_ms(index));
+        let old = position.ok().map(|index| self.expiry_ms(index));
         if old == new {
             return Some(first);
         }
         // The record's expiry is unaffected as long as another field never expires.
-        (0..self.count).find(|index| Ok(*index) != found && self.expiry_ms(*index) == NEVER)?;
-        let others_min = match found {
+        (0..self.count).find(|index| Ok(*index) != position && self.expiry_ms(*index) == NEVER)?;
+        let others_min = match position {
             Ok(index) if old == Some(first) => {
                 self.earliest_expiry(0..index).min(self.earliest_expiry(index + 1..self.count))
             }
@@ -222,21 +222,21 @@ impl<'a> Fields<'a> {
     #[inline]
     #[must_use]
     pub fn splice<'e>(&self, edit: Edit<'e>, now: WallTime) -> Option<Splice<'e>> {
-        let found = self.search(edit.name());
+        let position = self.search(edit.name());
         let (field, expiry_ms) = match edit {
             Edit::Set(field) => (Some(field), Some(encode_expiry(field.expires_at))),
             Edit::Remove(_) => (None, None),
-            Edit::Expire(..) if found.is_err() => return None,
+            Edit::Expire(..) if position.is_err() => return None,
             Edit::Expire(_, at) => (None, Some(encode_expiry(at))),
         };
         let first_expiry = match self.has_expiries() {
-            true if self.has_expired(now) => return None,
-            true => Some(self.first_expiry_after(found, expiry_ms)?),
+            true if self.has_expired_field(now) => return None,
+            true => Some(self.first_expiry_after(position, expiry_ms)?),
             false if self.count == 0 || expiry_ms.is_some_and(|it| it != NEVER) => return None,
             false => None,
         };
-        let index = found.unwrap_or_else(|index| index);
-        let old = self.span(index..index + usize::from(found.is_ok()));
+        let index = position.unwrap_or_else(|index| index);
+        let old = self.span(index..index + usize::from(position.is_ok()));
         // Rejects a corrupt index.
         self.entries.get(old.clone())?;
         let new_len = match &edit {
@@ -251,14 +251,15 @@ impl<'a> Fields<'a> {
             expiry_ms,
             first_expiry,
             is_wide,
-            count: self.count,
+            old_count: self.count,
             entry_bytes,
             index,
-            field_existed: found.is_ok(),
-            old,
+            field_existed: position.is_ok(),
+            old_span: old,
             new_len,
         };
-        let is_same_width = needs_wide_index(entry_bytes - splice.old.len() + new_len) == is_wide;
+        let is_same_width =
+            needs_wide_index(entry_bytes - splice.old_span.len() + new_len) == is_wide;
         (is_same_width && splice.new_count() > 0).then_some(splice)
     }
 }
@@ -273,12 +274,12 @@ pub struct Splice<'a> {
     /// The earliest expiry of all fields, if the value stores expiries.
     first_expiry: Option<u64>,
     is_wide: bool,
-    count: usize,
+    old_count: usize,
     entry_bytes: usize,
     index: usize,
     field_existed: bool,
     /// Byte range of the replaced entry, relative to the first entry.
-    old: Range<usize>,
+    old_span: Range<usize>,
     new_len: usize,
 }
 
@@ -289,7 +290,7 @@ impl Splice<'_> {
     }
 
     fn new_count(&self) -> usize {
-        self.count + usize::from(self.expiry_ms.is_some()) - usize::from(self.field_existed)
+        self.old_count + usize::from(self.expiry_ms.is_some()) - usize::from(self.field_existed)
     }
 
     /// Returns the offset in the value at which the end of field `index` is stored.
@@ -307,7 +308,8 @@ impl Splice<'_> {
 
     /// Returns the length of the value after the edit, in bytes.
     pub fn value_len(&self) -> usize {
-        self.expiry_offset(self.new_count(), self.new_count()) + self.entry_bytes - self.old.len()
+        self.expiry_offset(self.new_count(), self.new_count()) + self.entry_bytes
+            - self.old_span.len()
             + self.new_len
     }
 
@@ -319,18 +321,18 @@ impl Splice<'_> {
     /// Panics if `bytes` is shorter than the value before or after the edit.
     #[inline]
     pub fn apply(&self, bytes: &mut [u8]) {
-        let Self { count, is_wide, .. } = *self;
+        let Self { old_count: count, is_wide, .. } = *self;
         let new_count = self.new_count();
         let entries_start = self.expiry_offset(count, count);
         // Index of the following field, before and after the edit.
         let old_next = self.index + usize::from(self.field_existed);
         let new_next = self.index + usize::from(self.expiry_ms.is_some());
-        let mut cursor = self.expiry_offset(new_count, new_count) + self.old.start;
+        let mut cursor = self.expiry_offset(new_count, new_count) + self.old_span.start;
         // Three regions move: the later ends with the earlier expiries, the later expiries with the
         // earlier entries, and the later entries.
         let front = self.end_offset(old_next)..self.expiry_offset(count, self.index);
-        let middle = self.expiry_offset(count, old_next)..entries_start + self.old.start;
-        let back = entries_start + self.old.end..entries_start + self.entry_bytes;
+        let middle = self.expiry_offset(count, old_next)..entries_start + self.old_span.start;
+        let back = entries_start + self.old_span.end..entries_start + self.entry_bytes;
         let mut moves = [
             (front, self.end_offset(new_next)),
             (middle, self.expiry_offset(new_count, new_next)),
@@ -344,7 +346,11 @@ impl Splice<'_> {
             bytes.copy_within(from, to);
         }
         let later_ends = self.end_offset(new_next)..self.end_offset(new_count);
-        shift_offsets(&mut bytes[later_ends], self.new_len.wrapping_sub(self.old.len()), is_wide);
+        shift_offsets(
+            &mut bytes[later_ends],
+            self.new_len.wrapping_sub(self.old_span.len()),
+            is_wide,
+        );
         write_uint(&mut bytes[1..], new_count, is_wide);
         if let Some(first) = self.first_expiry {
             // The earliest expiry is stored directly before those of the fields.
@@ -355,7 +361,7 @@ impl Splice<'_> {
             }
         }
         let Some(field) = &self.field else { return };
-        let end = self.old.start + self.new_len;
+        let end = self.old_span.start + self.new_len;
         write_uint(&mut bytes[self.end_offset(self.index)..], end, is_wide);
         encode_entry(field, |part| {
             bytes[cursor..][..part.len()].copy_from_slice(part);

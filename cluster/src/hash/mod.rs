@@ -93,9 +93,9 @@ impl<'a> Fields<'a> {
         let (count, rest) = rest.split_at_checked(width(is_wide))?;
         let count = read_uint(count, 0, is_wide);
         let (ends, rest) = rest.split_at_checked(count * width(is_wide))?;
-        let time_count = if flags & HAS_EXPIRIES == 0 { 0 } else { HEADER_EXPIRY_COUNT + count };
-        let (times, entries) = rest.split_at_checked(time_count * EXPIRY_BYTES)?;
-        Some(Self { count, is_wide, ends, expiries: times.as_chunks().0, entries })
+        let expiry_count = if flags & HAS_EXPIRIES == 0 { 0 } else { HEADER_EXPIRY_COUNT + count };
+        let (expiries, entries) = rest.split_at_checked(expiry_count * EXPIRY_BYTES)?;
+        Some(Self { count, is_wide, ends, expiries: expiries.as_chunks().0, entries })
     }
 
     /// Returns the number of fields, including expired ones.
@@ -110,7 +110,7 @@ impl<'a> Fields<'a> {
 
     /// Returns the number of live fields. Takes constant time unless a field has expired.
     pub fn live_count(&self, now: WallTime) -> usize {
-        if !self.has_expired(now) {
+        if !self.has_expired_field(now) {
             return self.count;
         }
         (0..self.count).filter(|index| self.expiry_ms(*index) > now.as_millis()).count()
@@ -126,13 +126,13 @@ impl<'a> Fields<'a> {
         self.expiries.get(FIRST_EXPIRY_INDEX).map_or(NEVER, |at| u64::from_le_bytes(*at))
     }
 
-    fn has_expired(&self, now: WallTime) -> bool {
+    fn has_expired_field(&self, now: WallTime) -> bool {
         self.first_expiry_ms() <= now.as_millis()
     }
 
     /// Returns the earliest field expiry after `now`.
     pub fn next_expiry(&self, now: WallTime) -> Option<WallTime> {
-        if !self.has_expired(now) {
+        if !self.has_expired_field(now) {
             return decode_expiry(self.first_expiry_ms());
         }
         let expiries = (0..self.count).map(|index| self.expiry_ms(index));

@@ -16,7 +16,7 @@ fn identity(number: u8) -> Identity {
     Identity::from_secret([number; 32])
 }
 
-fn local(number: u8, mode: Mode) -> Credentials {
+fn credentials(number: u8, mode: Mode) -> Credentials {
     let public = |number| identity(number).public();
     let security = match mode {
         Mode::Unsigned => Security::Off,
@@ -43,7 +43,7 @@ fn run_handshakes(source: &mut Source<'_>) {
     let (mut handshakes, mut messages) = (Vec::new(), vec![Vec::new()]);
     for index in 0..4_u8 {
         let number = 1 + source.byte() % 4;
-        let local = local(number, modes[usize::from(index) / 2]);
+        let local = credentials(number, modes[usize::from(index) / 2]);
         let (hello, random) = (hello(source, number), [index; 32]);
         let end = if index % 2 == 0 {
             let (handshake, first) = Handshake::initiate(&local, hello, random, TARGET);
@@ -80,10 +80,10 @@ fn run_handshakes(source: &mut Source<'_>) {
 /// Delivers datagrams from a few senders, one of them untrusted, in any order and at any time.
 fn deliver_datagrams(source: &mut Source<'_>) {
     let mode = source.pick(&MODES);
-    let receiver = local(1, mode);
+    let receiver = credentials(1, mode);
     let mut verifier = DatagramAuth::new(1_000);
     let mut senders: Vec<(Credentials, DatagramAuth)> =
-        (2..=4).map(|it| (local(it, mode), DatagramAuth::new(1_000))).collect();
+        (2..=4).map(|it| (credentials(it, mode), DatagramAuth::new(1_000))).collect();
     let mut wall = WallTime::from_millis(1_700_000_000_000);
     let (mut captured, mut accepted) = (Vec::new(), Vec::<(Sender, Vec<u8>)>::new());
     while !source.is_empty() {
@@ -93,10 +93,10 @@ fn deliver_datagrams(source: &mut Source<'_>) {
             wall + source.delay()
         };
         if source.one_in(3) || captured.is_empty() {
-            let (local, seal) = &mut senders[source.below(3)];
+            let (local, signer) = &mut senders[source.below(3)];
             // Each datagram has a distinct payload.
             let payload = [&captured.len().to_le_bytes()[..], &source.bytes(4)].concat();
-            captured.push(seal.seal(local, wall, &payload));
+            captured.push(signer.seal(local, wall, &payload));
         }
         let mut bytes = source.pick(&captured);
         source.maybe_corrupt(&mut bytes);

@@ -184,8 +184,8 @@ pub(super) fn decode_proof(
     bytes: &[u8],
 ) -> Result<Option<[u8; SIGNATURE_BYTES]>, DecodeError> {
     let mut rest = bytes;
-    let found = take_header(&mut rest, Kind::Proof)?;
-    if found != mode as u8 {
+    let received_mode = take_header(&mut rest, Kind::Proof)?;
+    if received_mode != mode as u8 {
         return Err(DecodeError::Malformed);
     }
     take_zeros::<4>(&mut rest).ok_or(DecodeError::Malformed)?;
@@ -224,9 +224,9 @@ fn put_header(bytes: &mut Vec<u8>, kind: Kind, mode: u8) {
 
 /// Parses the header of a message of this kind, and returns its mode.
 fn take_header(rest: &mut &[u8], kind: Kind) -> Result<u8, DecodeError> {
-    let [found, mode] = take(rest).ok_or(DecodeError::Malformed)?;
+    let [received_kind, mode] = take(rest).ok_or(DecodeError::Malformed)?;
     let version = u16::from_le_bytes(take(rest).ok_or(DecodeError::Malformed)?);
-    if found != kind as u8 {
+    if received_kind != kind as u8 {
         return Err(DecodeError::Malformed);
     }
     if version == VERSION { Ok(mode) } else { Err(DecodeError::Version(version)) }

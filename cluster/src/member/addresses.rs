@@ -31,7 +31,7 @@ pub(super) struct AddressBook {
     /// The latest known process of each member.
     processes: BTreeMap<MemberId, Process>,
     /// Client addresses that processes have announced but that the topology does not contain yet.
-    clients: BTreeMap<MemberId, (Process, Option<Endpoint>)>,
+    client_endpoints: BTreeMap<MemberId, (Process, Option<Endpoint>)>,
 }
 
 /// The start time and address of a member's process.
@@ -51,7 +51,7 @@ impl AddressBook {
             |id| previous.member(id).map(addresses_of) == committed.member(id).map(addresses_of);
         let has_no_address =
             |id| committed.member(id).is_some_and(|it| is_placeholder_address(it.address));
-        self.clients.retain(|id, _| is_unchanged(*id));
+        self.client_endpoints.retain(|id, _| is_unchanged(*id));
         self.processes.retain(|id, _| is_live(*id) || is_unchanged(*id) || has_no_address(*id));
     }
 
@@ -68,10 +68,10 @@ impl AddressBook {
             if member.id == local.id {
                 member.address = local.address;
                 member.client_endpoint.clone_from(&local.client_endpoint);
-            } else if let Some((process, clients)) = self.clients.get(&member.id())
+            } else if let Some((process, endpoint)) = self.client_endpoints.get(&member.id())
                 && self.processes.get(&member.id()) == Some(process)
             {
-                member.client_endpoint.clone_from(clients);
+                member.client_endpoint.clone_from(endpoint);
             }
         }
         current
@@ -104,7 +104,7 @@ impl Member {
             && let Some(process @ (_, address)) = self.addresses.processes.get(&id).copied()
             && address == member.address
         {
-            self.addresses.clients.insert(id, (process, member.client_endpoint.clone()));
+            self.addresses.client_endpoints.insert(id, (process, member.client_endpoint.clone()));
             self.publish_addresses(now);
         }
     }
@@ -129,7 +129,7 @@ impl Member {
 
     pub(super) fn on_seeds(&mut self, now: Now, seeds: Vec<SocketAddr>) {
         self.send_to_consensus(now, consensus::Input::Seeds(seeds));
-        self.new_members = Some(self.peer_addresses());
+        self.new_peer_addresses = Some(self.peer_addresses());
     }
 
     /// Returns all addresses where other nodes may be: the members' committed and current

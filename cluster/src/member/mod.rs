@@ -124,7 +124,7 @@ pub enum Input<'a> {
     /// A core has backfilled slots that are migrating to this node.
     Backfilled(Vec<Backfill>),
     /// A core has completed its comparisons in a garbage collection round.
-    Settled {
+    GcReport {
         /// Index of the core.
         core: usize,
         /// Number of cores on the node.
@@ -197,7 +197,7 @@ pub struct Member {
     published: Option<ClusterState>,
     /// Pending updates from consensus to the failure detector.
     new_epoch: Option<u64>,
-    new_members: Option<Vec<SocketAddr>>,
+    new_peer_addresses: Option<Vec<SocketAddr>>,
     /// This node's requests to itself.
     loopback: VecDeque<Request>,
     /// Dead members that [`Swim`] has forgotten. Unlike members not heard from yet, they are not
@@ -217,7 +217,7 @@ pub struct Member {
     recovered_cores: BTreeSet<usize>,
     /// Reports of the cores that have completed their comparisons in the current garbage collection
     /// round.
-    settled: BTreeMap<usize, GcReport>,
+    gc_reports: BTreeMap<usize, GcReport>,
     outputs: VecDeque<MemberOutput>,
     /// Outputs held for the disk; `None` while no write is in flight.
     deferred: Option<VecDeque<MemberOutput>>,
@@ -241,7 +241,7 @@ impl Member {
     /// Composes the two state machines at startup. Outputs may be available immediately.
     pub fn new(now: Now, swim: Swim, consensus: Consensus, config: Config) -> Self {
         let mut machine = Self {
-            new_members: Some(consensus.local().seeds.clone()),
+            new_peer_addresses: Some(consensus.local().seeds.clone()),
             swim_deadline: swim.poll_timeout(),
             swim,
             consensus,
@@ -258,7 +258,7 @@ impl Member {
             evict_at: config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL),
             reported_refusal: None,
             recovered_cores: BTreeSet::new(),
-            settled: BTreeMap::new(),
+            gc_reports: BTreeMap::new(),
             outputs: VecDeque::new(),
             deferred: None,
         };
@@ -308,18 +308,18 @@ impl Member {
                 self.send_to_consensus(now, consensus::Input::ChangeRequest(tag, change));
             }
             Input::ForcedChange(tag, change) => {
-                self.send_to_consensus(now, consensus::Input::ChangeRequestWithLoss(tag, change));
+                self.send_to_consensus(now, consensus::Input::ForcedChange(tag, change));
             }
             Input::DataLossSuspected(store) => {
                 self.recovered_cores.clear();
                 self.consensus.on_data_loss_suspected(now.at, store);
             }
             Input::Recovered { core, core_count } => self.on_recovered(now, core, core_count),
-            Input::Backfilled(filled) => {
-                self.send_to_consensus(now, consensus::Input::Backfilled(filled));
+            Input::Backfilled(backfills) => {
+                self.send_to_consensus(now, consensus::Input::Backfilled(backfills));
             }
-            Input::Settled { core, core_count, settled } => {
-                self.on_settled(now, core, core_count, settled);
+            Input::GcReport { core, core_count, settled } => {
+                self.on_gc_report(now, core, core_count, settled);
             }
         }
         self.drain(now);
@@ -434,18 +434,18 @@ impl Member {
         assert!(core < core_count);
         self.recovered_cores.insert(core);
         if self.recovered_cores.len() == core_count {
-            self.send_to_consensus(now, consensus::Input::CaughtUp);
+            self.send_to_consensus(now, consensus::Input::Recovered);
         }
     }
 
-    fn on_settled(&mut self, now: Now, core: usize, core_count: usize, settled: GcReport) {
+    fn on_gc_report(&mut self, now: Now, core: usize, core_count: usize, core_report: GcReport) {
         assert!(core < core_count);
-        self.settled.retain(|_, report| report.round == settled.round);
-        self.settled.insert(core, settled);
-        if self.settled.len() == core_count {
+        self.gc_reports.retain(|_, report| report.round == core_report.round);
+        self.gc_reports.insert(core, core_report);
+        if self.gc_reports.len() == core_count {
             let is_alone = self.state.as_ref().is_some_and(|it| it.topology.members.len() == 1);
-            let floor = GcReport::combined_floor(self.settled.values().copied(), is_alone);
-            self.send_to_consensus(now, consensus::Input::GcReport(settled.round, floor));
+            let floor = GcReport::combined_floor(self.gc_reports.values().copied(), is_alone);
+            self.send_to_consensus(now, consensus::Input::GcReport(core_report.round, floor));
         } else if self.state.as_ref().is_some_and(|state| !state.is_collecting) {
             self.republish_state(now);
         }
@@ -484,7 +484,7 @@ impl Member {
             if let Some(epoch) = self.new_epoch.take() {
                 let member_count = self.committed.as_ref().map_or(0, |it| it.members.len());
                 self.send_to_swim(now, swim::Input::Topology { epoch, member_count });
-            } else if let Some(members) = self.new_members.take() {
+            } else if let Some(members) = self.new_peer_addresses.take() {
                 self.send_to_swim(now, swim::Input::Join(&members));
             } else {
                 break;
@@ -595,7 +595,7 @@ impl Member {
         let topology = self.set_committed(topology);
         self.outputs.extend(self.committed.clone().map(MemberOutput::Installed));
         self.publish_state(now, topology, placement);
-        self.new_members = Some(self.peer_addresses());
+        self.new_peer_addresses = Some(self.peer_addresses());
         if self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Empty) {
             self.outputs.push_back(MemberOutput::DataLost);
         }
@@ -639,7 +639,7 @@ impl Member {
             replica_state,
             has_restarted: self.consensus.has_restarted() || replica_state == ReplicaState::Empty,
             is_collecting: !topology.gc.reported.is_empty()
-                || self.settled.values().any(|it| it.round == topology.gc.round),
+                || self.gc_reports.values().any(|it| it.round == topology.gc.round),
             topology,
             placement,
         };
@@ -659,7 +659,11 @@ impl Member {
     }
 
     fn assert_invariants(&self) {
-        assert!(self.loopback.is_empty() && self.new_epoch.is_none() && self.new_members.is_none());
+        assert!(
+            self.loopback.is_empty()
+                && self.new_epoch.is_none()
+                && self.new_peer_addresses.is_none()
+        );
         let installed = self.consensus.current().map(|it| it.epoch);
         let published = self.state.as_ref().map(|it| it.topology.epoch);
         assert_eq!(installed, published, "the cores have the installed topology");

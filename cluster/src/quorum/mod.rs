@@ -59,5 +59,5 @@ pub use self::replica::{
     Applied, Busy, Context, Hold, PROMISE_BOUND_MARGIN, PROMISE_COUNT_MAX, RecordError,
     RecordStore, Replica, ReplicaState, Response, admit_anti_entropy,
 };
-pub use self::thresholds::Quorums;
+pub use self::thresholds::QuorumConfig;
 pub use self::view::View;

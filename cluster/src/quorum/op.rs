@@ -5,7 +5,7 @@ use std::rc::Rc;
 use smallvec::SmallVec;
 
 use super::account::Charge;
-use super::thresholds::Quorum;
+use super::thresholds::JointQuorum;
 use crate::model::{NodeId, Version};
 use crate::mutation::{Archive, Draft};
 use crate::time::Instant;
@@ -241,7 +241,11 @@ impl Targets {
 
     /// Returns true if the replicas matching `predicate` form a quorum in both sets.
     #[inline]
-    pub(super) fn has_quorum(&self, quorum: Quorum, predicate: impl Fn(Status) -> bool) -> bool {
+    pub(super) fn has_quorum(
+        &self,
+        quorum: JointQuorum,
+        predicate: impl Fn(Status) -> bool,
+    ) -> bool {
         self.shortfall(quorum, predicate).is_none()
     }
 
@@ -249,7 +253,7 @@ impl Targets {
     #[inline]
     pub(super) fn shortfall(
         &self,
-        quorum: Quorum,
+        quorum: JointQuorum,
         predicate: impl Fn(Status) -> bool,
     ) -> Option<Shortfall> {
         let (mut current, mut next) = (0, 0);
@@ -267,13 +271,13 @@ impl Targets {
 
     /// Returns the reason why this attempt can no longer reach its quorum, or `None` if it can.
     #[inline]
-    pub(super) fn quorum_error(&self, quorum: Quorum) -> Option<OpError> {
+    pub(super) fn quorum_error(&self, quorum: JointQuorum) -> Option<OpError> {
         let Shortfall { count, needed } = self.shortfall(quorum, Status::may_ack)?;
         let too_few = OpError::TooFew { reachable: count, needed };
         Some(self.last_refusal().map_or(too_few, OpError::Refused))
     }
 
-    pub(super) fn timeout_error(&self, quorum: Quorum) -> OpError {
+    pub(super) fn timeout_error(&self, quorum: JointQuorum) -> OpError {
         match (self.last_refusal(), self.shortfall(quorum, |it| it == Status::Acked)) {
             (Some(reason), _) => OpError::Refused(reason),
             (None, Some(acks)) => OpError::TimedOut { answered: acks.count, needed: acks.needed },
@@ -405,7 +409,7 @@ pub(super) mod tests {
     fn joint_quorum_reports_the_short_set() {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
         let mut joint = Targets::new(&ReplicaSet::joint(&nodes([1, 2, 3]), &nodes([2, 3, 4]), 1));
-        let quorum = Quorum { current: 2, next: 2 };
+        let quorum = JointQuorum { current: 2, next: 2 };
         let mut shortfall_after = |node, status| {
             joint.set_status(NodeId(node), status);
             joint.shortfall(quorum, |it| it == Acked)
@@ -423,7 +427,7 @@ pub(super) mod tests {
     fn timeout_counts_the_slower_set() {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
         let set = ReplicaSet::joint(&nodes([1, 2, 3]), &nodes([3, 4, 5]), 1);
-        let quorum = Quorum { current: 2, next: 2 };
+        let quorum = JointQuorum { current: 2, next: 2 };
         let error = |statuses: &[(u16, Status)]| {
             let mut joint = Targets::new(&set);
             for &(node, status) in statuses {

@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use super::op::{Level, OpError, OpMeta, Rank, ReplicaRecord, Status, Targets, newest};
 use crate::model::{NodeId, Version};
 use crate::mutation::Archive;
-use crate::quorum::thresholds::Quorum;
+use crate::quorum::thresholds::JointQuorum;
 use crate::time::Now;
 use crate::topology::replica_set::ReplicaSet;
 
@@ -52,7 +52,7 @@ pub(super) enum LeaseUse {
 pub(super) struct QuorumRead {
     pub(super) meta: OpMeta,
     pub(super) targets: Targets,
-    pub(super) quorum: Quorum,
+    pub(super) quorum: JointQuorum,
     replies: SmallVec<[ReplicaRecord; 5]>,
     /// The attempt number. Replies to earlier attempts are ignored.
     pub(super) attempt: u8,
@@ -63,7 +63,7 @@ pub(super) struct QuorumRead {
 }
 
 impl QuorumRead {
-    pub(super) fn new(meta: OpMeta, targets: Targets, quorum: Quorum) -> Self {
+    pub(super) fn new(meta: OpMeta, targets: Targets, quorum: JointQuorum) -> Self {
         Self {
             meta,
             targets,
@@ -199,7 +199,7 @@ mod tests {
 
     /// Returns a read that was sent to three replicas and needs two replies.
     fn sent_read(level: Level) -> QuorumRead {
-        QuorumRead::new(op_meta(level), sent_targets(), Quorum::stable(2))
+        QuorumRead::new(op_meta(level), sent_targets(), JointQuorum::stable(2))
     }
 
     /// Returns a replica's reply: a version, with or without a value.

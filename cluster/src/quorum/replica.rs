@@ -278,10 +278,10 @@ impl Replica {
         token: Token,
         key: &[u8],
     ) -> Result<Response, RecordError> {
-        let found = store.latest(token, key)?;
-        let is_accepted = self.is_accepted(key, found.as_ref());
+        let stored = store.latest(token, key)?;
+        let is_accepted = self.is_accepted(key, stored.as_ref());
         probe!(self.is_overtaken(key), "overtaken read");
-        let record = found.as_ref().map(mutation::encode);
+        let record = stored.as_ref().map(mutation::encode);
         let reply = Some(Reply::new(id, ReplyKind::Found { is_accepted }));
         Ok(Response { reply, record, hold: Hold::Record })
     }
@@ -416,11 +416,11 @@ impl Replica {
         if ballot <= bound {
             return Ok(Response::preempted(id, bound));
         }
-        let found = store.latest(token, key)?;
-        let is_accepted = self.is_accepted(key, found.as_ref());
+        let stored = store.latest(token, key)?;
+        let is_accepted = self.is_accepted(key, stored.as_ref());
         let is_brief = kind == PeerRequestKind::PrepareBrief
-            && found.as_ref().and_then(delta::large_hash).is_some();
-        let record = found
+            && stored.as_ref().and_then(delta::large_hash).is_some();
+        let record = stored
             .map(|it| mutation::encode(&Mutation { value: it.value.filter(|_| !is_brief), ..it }));
         if ballot > store.promise_bound() {
             let bound_time = ballot.timestamp.wall() + PROMISE_BOUND_MARGIN;
@@ -448,10 +448,10 @@ impl Replica {
     }
 
     /// Returns true if the key's record was accepted, not merged by a repair.
-    fn is_accepted(&self, key: &[u8], found: Option<&Mutation<'_>>) -> bool {
-        let Some(found) = found else { return true };
-        probe!(found.version <= self.floor, "unsure below the floor");
-        found.version > self.floor && !self.is_overtaken(key)
+    fn is_accepted(&self, key: &[u8], stored: Option<&Mutation<'_>>) -> bool {
+        let Some(stored) = stored else { return true };
+        probe!(stored.version <= self.floor, "unsure below the floor");
+        stored.version > self.floor && !self.is_overtaken(key)
     }
 
     fn is_overtaken(&self, key: &[u8]) -> bool {

@@ -54,7 +54,7 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use super::op::{OpError, OpId, OpMeta, Rank, ReplicaRecord, Status, Targets, newest};
-use super::thresholds::Quorum;
+use super::thresholds::JointQuorum;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::Archive;
 use crate::probe;
@@ -98,13 +98,13 @@ pub(super) struct Round {
     /// The operations that share this round.
     pub(super) ops: SmallVec<[OpId; 2]>,
     pub(super) targets: Targets,
-    pub(super) quorum: Quorum,
+    pub(super) quorum: JointQuorum,
     pub(super) phase: Phase,
     pub(super) ballot: Version,
     /// The versions of intermediate results, which a later operation of the round has replaced.
     pub(super) interim_versions: BTreeMap<OpId, Version>,
     /// Part of the request ID. Each prepare and accept increments it, to identify stale replies.
-    pub(super) attempt: u8,
+    pub(super) phase_sequence: u8,
     pub(super) attempt_count: u32,
     /// True if the key's replica set changed while the driver was computing the new value.
     pub(super) must_retarget: bool,
@@ -116,13 +116,13 @@ pub(super) struct Round {
     pub(super) proposed: Option<Archive>,
     /// The ballots that some replica may have accepted. All of them proposed `retained`, which was
     /// computed from the version `base`.
-    uncertain: SmallVec<[Version; 2]>,
+    uncertain_ballots: SmallVec<[Version; 2]>,
     retained: Option<Archive>,
-    base: Version,
+    base_version: Version,
 }
 
 impl Round {
-    pub(super) fn new(meta: OpMeta, quorum: Quorum) -> Self {
+    pub(super) fn new(meta: OpMeta, quorum: JointQuorum) -> Self {
         Self {
             meta,
             ops: SmallVec::new(),
@@ -131,15 +131,15 @@ impl Round {
             phase: Phase::Backoff,
             ballot: Version::ZERO,
             interim_versions: BTreeMap::new(),
-            attempt: 0,
+            phase_sequence: 0,
             attempt_count: 0,
             must_retarget: false,
             is_value_missing: false,
             promises: SmallVec::new(),
             proposed: None,
-            uncertain: SmallVec::new(),
+            uncertain_ballots: SmallVec::new(),
             retained: None,
-            base: Version::ZERO,
+            base_version: Version::ZERO,
         }
     }
 
@@ -149,7 +149,7 @@ impl Round {
         assert_eq!(self.phase, Phase::Backoff, "one attempt at a time");
         self.targets = targets;
         self.ballot = ballot;
-        self.attempt = self.attempt.wrapping_add(1);
+        self.phase_sequence = self.phase_sequence.wrapping_add(1);
         self.attempt_count += 1;
         self.promises.clear();
         self.proposed = None;
@@ -168,7 +168,7 @@ impl Round {
     pub(super) fn accept(&mut self, targets: Targets, proposed: Archive) {
         assert_eq!(self.phase, Phase::Computing);
         self.targets = targets;
-        self.attempt = self.attempt.wrapping_add(1);
+        self.phase_sequence = self.phase_sequence.wrapping_add(1);
         self.proposed = Some(proposed);
         self.phase = Phase::Accepting;
     }
@@ -202,16 +202,16 @@ impl Round {
         if self.is_value_missing {
             return RoundProgress::ValueMissing;
         }
-        if self.uncertain.is_empty() {
-            self.base = newest.rank.version;
-            if self.ops.len() > 1 && self.base >= self.version_before(self.ops.len() - 1) {
+        if self.uncertain_ballots.is_empty() {
+            self.base_version = newest.rank.version;
+            if self.ops.len() > 1 && self.base_version >= self.version_before(self.ops.len() - 1) {
                 // The first result would be older than the record that it replaces.
                 self.phase = Phase::Backoff;
                 return RoundProgress::Preempted;
             }
         } else {
             let version = newest.rank.version;
-            if version != self.base && !self.uncertain.contains(&version) {
+            if version != self.base_version && !self.uncertain_ballots.contains(&version) {
                 return RoundProgress::Failed(OpError::Contended);
             }
             self.phase = Phase::Computing;
@@ -233,7 +233,7 @@ impl Round {
     /// Waits for all replicas to confirm that they have nothing newer than the majority. If they do
     /// not, `record` is proposed.
     pub(super) fn confirm(&mut self, record: Archive) -> RoundProgress {
-        assert!(self.is_unanimous() && self.uncertain.is_empty());
+        assert!(self.is_unanimous() && self.uncertain_ballots.is_empty());
         self.retained = Some(record);
         self.phase = Phase::Confirming;
         self.evaluate()
@@ -248,7 +248,7 @@ impl Round {
     }
 
     fn evaluate_confirmations(&mut self) -> RoundProgress {
-        let has_newer = self.promises.iter().any(|it| it.rank.version > self.base);
+        let has_newer = self.promises.iter().any(|it| it.rank.version > self.base_version);
         if has_newer || self.targets.count(|it| !matches!(it, Status::Acked | Status::Sent)) > 0 {
             return self.abandon_confirmation();
         }
@@ -257,7 +257,7 @@ impl Round {
         }
         self.phase = Phase::Complete;
         // Nothing was written, so the operations report the version that they read.
-        self.ballot = self.base;
+        self.ballot = self.base_version;
         RoundProgress::Chosen
     }
 
@@ -317,21 +317,21 @@ impl Round {
     pub(super) fn record_uncertain(&mut self) {
         if self.phase == Phase::Accepting && self.targets.may_be_applied() {
             assert!(self.proposed.is_some(), "a possibly accepted round has a proposal");
-            assert!(self.uncertain.last().is_none_or(|last| *last < self.ballot));
-            self.uncertain.push(self.ballot);
-            probe!(self.uncertain.len() == 2, "two uncertain tries");
+            assert!(self.uncertain_ballots.last().is_none_or(|last| *last < self.ballot));
+            self.uncertain_ballots.push(self.ballot);
+            probe!(self.uncertain_ballots.len() == 2, "two uncertain tries");
             self.retained.clone_from(&self.proposed);
         }
     }
 
     /// Returns true if a flush with the cutoff `through` covers an uncertain attempt.
     pub(super) fn was_flushed(&self, through: Version) -> bool {
-        self.uncertain.iter().any(|ballot| *ballot <= through)
+        self.uncertain_ballots.iter().any(|ballot| *ballot <= through)
     }
 
     /// Returns true if a replica may have accepted a proposal, or may still accept one.
     pub(super) fn may_be_applied(&self) -> bool {
-        !self.uncertain.is_empty()
+        !self.uncertain_ballots.is_empty()
             || (self.phase == Phase::Accepting && self.targets.may_be_applied())
     }
 }
@@ -365,7 +365,7 @@ mod tests {
 
     /// Returns a round that has sent `Prepare` to three replicas.
     fn preparing() -> Round {
-        let mut round = Round::new(op_meta(Level::Linearizable), Quorum::stable(2));
+        let mut round = Round::new(op_meta(Level::Linearizable), JointQuorum::stable(2));
         round.prepare(sent_targets(), version(100));
         round
     }
@@ -520,14 +520,14 @@ mod tests {
     #[test]
     fn phases_and_tries_have_distinct_numbers() {
         let mut round = preparing();
-        let mut numbers = vec![round.attempt];
+        let mut numbers = vec![round.phase_sequence];
         round.on_promise(promise(1, 5));
         round.on_promise(promise(2, 5));
         round.accept(sent_targets(), archive(b"new", 100));
-        numbers.push(round.attempt);
+        numbers.push(round.phase_sequence);
         round.abort_attempt();
         round.prepare(sent_targets(), version(200));
-        numbers.push(round.attempt);
+        numbers.push(round.phase_sequence);
         assert_eq!((numbers, round.attempt_count), (vec![1, 2, 3], 2));
         assert!(round.proposed.is_none(), "a new attempt has no proposal");
     }

@@ -7,7 +7,7 @@ use crate::topology::replica_set::{ReplicaSet, majority};
 
 /// The configured quorum sizes for [`Level::Quorum`]; `None` means a majority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Quorums {
+pub struct QuorumConfig {
     /// Number of replicas that must acknowledge a write.
     pub write: Option<u8>,
     /// Number of replicas that must reply to a read.
@@ -16,7 +16,7 @@ pub struct Quorums {
 
 /// The number of replicas that an operation needs in each set. A replica may count in both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Quorum {
+pub(super) struct JointQuorum {
     pub(super) current: usize,
     /// 0 unless the slot is migrating.
     pub(super) next: usize,
@@ -25,13 +25,13 @@ pub(super) struct Quorum {
 /// The quorum rules of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QuorumPolicy {
-    pub(super) quorums: Quorums,
+    pub(super) quorums: QuorumConfig,
     /// Minimum number of replicas that must acknowledge a write at [`Level::Quorum`],
     /// [`Level::All`] and [`Level::Linearizable`].
     pub(super) acks_min: usize,
 }
 
-impl Quorums {
+impl QuorumConfig {
     /// Returns the write quorum for a set of `len` replicas, which is at least `acks_min`.
     pub fn write_size(self, len: usize, acks_min: usize) -> usize {
         self.effective_size(self.write, len).max(acks_min)
@@ -70,7 +70,7 @@ impl Quorums {
     }
 }
 
-impl Quorum {
+impl JointQuorum {
     /// Returns a quorum of `current` replicas for a slot that is not migrating.
     pub(super) const fn stable(current: usize) -> Self {
         Self { current, next: 0 }
@@ -111,7 +111,7 @@ impl Quorum {
 mod tests {
     use super::*;
 
-    const MAJORITIES: Quorums = Quorums { write: None, read: None };
+    const MAJORITIES: QuorumConfig = QuorumConfig { write: None, read: None };
     const POLICY: QuorumPolicy = QuorumPolicy { quorums: MAJORITIES, acks_min: 2 };
 
     fn set(current: &[u16], next: &[u16]) -> ReplicaSet {
@@ -123,13 +123,13 @@ mod tests {
     fn moving_slot_needs_its_quorum_in_both_sets() {
         let migrating = set(&[1, 2, 3], &[4, 2, 3]);
         for (level, count) in [(Level::One, 1), (Level::Quorum, 2), (Level::All, 3)] {
-            let both = Quorum { current: count, next: count };
-            assert_eq!(Quorum::for_write(level, &migrating, POLICY), both, "{level:?}");
+            let both = JointQuorum { current: count, next: count };
+            assert_eq!(JointQuorum::for_write(level, &migrating, POLICY), both, "{level:?}");
         }
-        assert_eq!(Quorum::for_read(Level::One, &migrating, POLICY), Quorum::stable(1));
-        let both = Quorum { current: 2, next: 2 };
-        assert_eq!(Quorum::for_read(Level::Linearizable, &migrating, POLICY), both);
-        assert_eq!(Quorum::for_read(Level::Quorum, &migrating, POLICY), both);
+        assert_eq!(JointQuorum::for_read(Level::One, &migrating, POLICY), JointQuorum::stable(1));
+        let both = JointQuorum { current: 2, next: 2 };
+        assert_eq!(JointQuorum::for_read(Level::Linearizable, &migrating, POLICY), both);
+        assert_eq!(JointQuorum::for_read(Level::Quorum, &migrating, POLICY), both);
     }
 
     /// A cluster that is still growing acknowledges no write with fewer replicas than the minimum.
@@ -137,25 +137,29 @@ mod tests {
     fn growing_cluster_enforces_write_minimum() {
         let single = set(&[1], &[1]);
         for level in [Level::Quorum, Level::All, Level::Linearizable] {
-            assert_eq!(Quorum::for_write(level, &single, POLICY), Quorum::stable(2), "{level:?}");
+            assert_eq!(
+                JointQuorum::for_write(level, &single, POLICY),
+                JointQuorum::stable(2),
+                "{level:?}"
+            );
         }
-        assert_eq!(Quorum::for_write(Level::One, &single, POLICY), Quorum::stable(1));
-        assert_eq!(Quorum::for_read(Level::Quorum, &single, POLICY), Quorum::stable(1));
+        assert_eq!(JointQuorum::for_write(Level::One, &single, POLICY), JointQuorum::stable(1));
+        assert_eq!(JointQuorum::for_read(Level::Quorum, &single, POLICY), JointQuorum::stable(1));
         let alone = QuorumPolicy { acks_min: 1, ..POLICY };
-        assert_eq!(Quorum::for_write(Level::Quorum, &single, alone), Quorum::stable(1));
+        assert_eq!(JointQuorum::for_write(Level::Quorum, &single, alone), JointQuorum::stable(1));
     }
 
     #[test]
     fn read_and_write_quorums_always_intersect() {
         for (write, read) in (0..=6).flat_map(|write| (0..=6).map(move |read| (write, read))) {
             let configured = |count: u8| (count > 0).then_some(count);
-            let quorums = Quorums { write: configured(write), read: configured(read) };
+            let quorums = QuorumConfig { write: configured(write), read: configured(read) };
             for len in 1..=8 {
                 let (write, read) = (quorums.write_size(len, 1), quorums.read_size(len));
                 assert!(write + read > len && write <= len && read <= len, "{quorums:?} of {len}");
             }
         }
-        let configured = Quorums { write: Some(3), read: Some(1) };
+        let configured = QuorumConfig { write: Some(3), read: Some(1) };
         assert_eq!((configured.write_size(3, 2), configured.read_size(3)), (3, 1));
     }
 

@@ -27,7 +27,7 @@
 use super::op::{OpError, OpMeta, Outcome, Status, Targets};
 use crate::model::{NodeId, Version};
 use crate::mutation::{Archive, Draft};
-use crate::quorum::thresholds::Quorum;
+use crate::quorum::thresholds::JointQuorum;
 use crate::topology::replica_set::ReplicaSet;
 
 /// The state of a write after an event.
@@ -47,7 +47,7 @@ pub(super) enum WriteProgress {
 pub(super) struct QuorumWrite {
     pub(super) meta: OpMeta,
     pub(super) targets: Targets,
-    pub(super) quorum: Quorum,
+    pub(super) quorum: JointQuorum,
     draft: Draft,
     version: Version,
     /// The attempt number in the request ID. It wraps around.
@@ -70,7 +70,7 @@ impl QuorumWrite {
     pub(super) const fn new(
         meta: OpMeta,
         targets: Targets,
-        quorum: Quorum,
+        quorum: JointQuorum,
         draft: Draft,
         version: Version,
     ) -> Self {
@@ -247,7 +247,7 @@ mod tests {
     /// Returns a write that was sent to three replicas.
     fn sent_write(needed: usize) -> QuorumWrite {
         let draft = Draft::new(b"k", Some(b"v"), None);
-        let quorum = Quorum::stable(needed);
+        let quorum = JointQuorum::stable(needed);
         QuorumWrite::new(op_meta(Level::Quorum), sent_targets(), quorum, draft, Version::ZERO)
     }
 

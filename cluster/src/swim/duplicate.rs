@@ -27,7 +27,7 @@ const PING_COUNT_MAX: u32 = 5;
 
 /// A current or recent liveness check of the other process.
 #[derive(Debug)]
-pub(super) struct Check {
+pub(super) struct DuplicateCheck {
     other: Member,
     nonce: u64,
     phase: Phase,
@@ -55,7 +55,7 @@ impl Swim {
         }
         let nonce = self.rng.u64(..);
         let phase = Phase::Pinging { sent_count: 0 };
-        self.duplicate = Some(Check { other: *other, nonce, phase, next_at: self.now });
+        self.duplicate = Some(DuplicateCheck { other: *other, nonce, phase, next_at: self.now });
         self.run_duplicate_check();
     }
 
@@ -72,7 +72,7 @@ impl Swim {
         let Some(check) = self.duplicate.as_mut().filter(|it| it.next_at <= self.now) else {
             return;
         };
-        let Check { other, nonce, .. } = *check;
+        let DuplicateCheck { other, nonce, .. } = *check;
         match check.phase {
             Phase::Pinging { sent_count } if sent_count < PING_COUNT_MAX => {
                 check.phase = Phase::Pinging { sent_count: sent_count + 1 };

@@ -104,12 +104,12 @@ pub struct Swim {
     suspicions: BTreeMap<MemberId, Suspicion>,
     probes: probe::Probes,
     contact: contact::ContactTimers,
-    duplicate: Option<duplicate::Check>,
+    duplicate: Option<duplicate::DuplicateCheck>,
     /// Time at which a frame last arrived on each live member's link.
     link_seen_at: BTreeMap<MemberId, Instant>,
     gossip_at: Option<Instant>,
     /// See [`Self::local_health`].
-    health: u32,
+    health_multiplier: u32,
     epoch: u64,
     /// The highest epoch reported in a [`SwimOutput::Epoch`].
     peer_epoch_max: u64,
@@ -150,7 +150,7 @@ impl Swim {
             duplicate: None,
             link_seen_at: BTreeMap::new(),
             gossip_at: None,
-            health: 0,
+            health_multiplier: 0,
             epoch: 0,
             peer_epoch_max: 0,
             outputs: VecDeque::new(),
@@ -234,7 +234,7 @@ impl Swim {
     /// Returns Lifeguard's local health multiplier, from 0 (healthy) to 8. At `h`, probe intervals
     /// and timeouts are `h + 1` times as long.
     pub const fn local_health(&self) -> u32 {
-        self.health
+        self.health_multiplier
     }
 
     /// Returns the counters since startup.
@@ -309,7 +309,7 @@ impl Swim {
 
     fn raise_health_multiplier(&mut self, amount: u32) {
         if self.config.is_lifeguard {
-            self.health = (self.health + amount).min(HEALTH_MAX);
+            self.health_multiplier = (self.health_multiplier + amount).min(HEALTH_MAX);
         }
     }
 
@@ -410,8 +410,8 @@ impl Swim {
         assert!(self.updates.len() <= self.roster.len() + 1);
         assert!(self.suspicions.len() <= self.roster.live_count());
         assert!(self.link_seen_at.len() <= self.roster.live_count());
-        assert!(self.health <= HEALTH_MAX);
-        assert!(self.config.is_lifeguard || self.health == 0);
+        assert!(self.health_multiplier <= HEALTH_MAX);
+        assert!(self.config.is_lifeguard || self.health_multiplier == 0);
     }
 }
 

@@ -70,8 +70,8 @@ impl Probes {
 }
 
 impl Swim {
-    fn scaled(&self, time: Duration) -> Duration {
-        time * (self.health + 1)
+    fn scaled_by_health(&self, time: Duration) -> Duration {
+        time * (self.health_multiplier + 1)
     }
 
     pub(super) fn run_probes(&mut self) {
@@ -89,14 +89,14 @@ impl Swim {
 
     fn start_probe(&mut self) {
         assert!(self.probes.pending.is_none());
-        self.probes.next_at = self.now + self.scaled(self.config.probe_interval);
+        self.probes.next_at = self.now + self.scaled_by_health(self.config.probe_interval);
         let Some(target) = self.roster.next_in_round(&mut self.rng) else { return };
         self.stats.probe_count += 1;
         let nonce = self.rng.u64(..);
         self.probes.pending = Some(Probe {
             target: target.id,
             nonce,
-            indirect_at: Some(self.now + self.scaled(self.config.probe_timeout)),
+            indirect_at: Some(self.now + self.scaled_by_health(self.config.probe_timeout)),
             ping_req_count: 0,
             nack_count: 0,
             is_acked: false,
@@ -173,7 +173,7 @@ impl Swim {
         pending.indirect_at = None;
         if !pending.is_acked {
             pending.is_acked = true;
-            self.health = self.health.saturating_sub(1);
+            self.health_multiplier = self.health_multiplier.saturating_sub(1);
         }
     }
 

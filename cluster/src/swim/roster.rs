@@ -99,7 +99,7 @@ impl Roster {
             return Ok(None);
         }
         let (_, oldest) = *self.forget_queue.first().ok_or(Full)?;
-        self.add_forgotten(oldest);
+        self.forget(oldest);
         Ok(Some(oldest))
     }
 
@@ -219,11 +219,11 @@ impl Roster {
         if at > now {
             return None;
         }
-        self.add_forgotten(id);
+        self.forget(id);
         Some(id)
     }
 
-    fn add_forgotten(&mut self, id: MemberId) {
+    fn forget(&mut self, id: MemberId) {
         let member = self.members.remove(&id).expect("a dead member is in the roster");
         assert!(!member.state.is_live());
         self.cancel_forget(id);

@@ -17,7 +17,7 @@ pub(super) struct Suspicion {
     started_at: Instant,
     timeout_min: Duration,
     /// Number of confirmations that reduce the timeout to its minimum.
-    expected: usize,
+    confirmations_expected: usize,
     /// The originator and at most the expected number of confirmers.
     accusers: BTreeSet<MemberId>,
     /// True if this node's own probe failed. It then keeps notifying the suspected member.
@@ -34,7 +34,7 @@ impl Suspicion {
         Self {
             started_at: now,
             timeout_min,
-            expected,
+            confirmations_expected: expected,
             accusers: [accuser].into(),
             is_local: false,
             is_contacted: false,
@@ -44,7 +44,7 @@ impl Suspicion {
     /// Returns true if the confirmation counts, in which case the claim should be disseminated.
     pub(super) fn confirm(&mut self, accuser: MemberId) -> bool {
         assert!(!self.accusers.is_empty(), "a suspicion has an originator");
-        self.accusers.len() <= self.expected && self.accusers.insert(accuser)
+        self.accusers.len() <= self.confirmations_expected && self.accusers.insert(accuser)
     }
 
     pub(super) fn any_accuser(&self) -> MemberId {
@@ -53,8 +53,9 @@ impl Suspicion {
 
     pub(super) fn deadline(&self, config: &Config) -> Instant {
         let confirmed = self.accusers.len() - 1;
-        assert!(confirmed <= self.expected);
-        self.started_at + config.suspicion_timeout(self.timeout_min, confirmed, self.expected)
+        assert!(confirmed <= self.confirmations_expected);
+        self.started_at
+            + config.suspicion_timeout(self.timeout_min, confirmed, self.confirmations_expected)
     }
 
     /// Extends the timeout, for example by the length of a pause of this node.

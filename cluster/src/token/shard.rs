@@ -19,7 +19,7 @@ pub struct ShardRange {
     count: u16,
     /// The first slot, and the number of slots.
     first: u16,
-    len: u16,
+    slot_count: u16,
     /// Number of bits by which offsets are shifted left to obtain positions.
     shift: u8,
 }
@@ -47,7 +47,7 @@ impl ShardRange {
         let used_bits = u16::BITS - (len - 1).leading_zeros();
         #[expect(clippy::cast_possible_truncation, reason = "at most 14")]
         let shift = (SLOT_BITS - used_bits) as u8;
-        Self { index, count, first, len, shift }
+        Self { index, count, first, slot_count: len, shift }
     }
 
     /// Returns the shard that owns `token` on a node with `count` shards.
@@ -79,7 +79,7 @@ impl ShardRange {
 
     /// Iterates over the shard's slots in order.
     pub fn slots(self) -> impl Iterator<Item = Slot> {
-        (self.first..self.first + self.len).map(Slot)
+        (self.first..self.first + self.slot_count).map(Slot)
     }
 
     /// Returns true if the shard owns `token`.
@@ -117,7 +117,7 @@ impl ShardRange {
     /// Returns the last token of the shard.
     #[must_use]
     pub const fn last(self) -> Token {
-        Slot(self.first + self.len - 1).last()
+        Slot(self.first + self.slot_count - 1).last()
     }
 }
 

@@ -446,7 +446,7 @@ mod tests {
     #[test]
     fn replication_factor_and_write_minimum_are_validated() {
         let before = topology(3, 3);
-        for (count, min_count, copies_min) in [
+        for (count, min_count, acks_min) in [
             (0, 0, None),
             (17, 0, None),
             (2, 3, None),
@@ -456,7 +456,7 @@ mod tests {
             (1, 0, Some(1)),
         ] {
             let changed = before.apply(&Change::SetReplicas(count, min_count));
-            let expected = copies_min.ok_or(Refusal::TooManyReplicas);
+            let expected = acks_min.ok_or(Refusal::TooManyReplicas);
             assert_eq!(changed.map(|it| it.unwrap().acks_min), expected, "{count} {min_count}");
         }
     }

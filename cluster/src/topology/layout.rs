@@ -150,8 +150,8 @@ impl Layout {
     /// Returns the last slot of the run that contains `slot`, and the run's target replicas.
     pub(super) fn run_at(&self, slot: Slot) -> (u16, &Replicas) {
         let index = self.runs.partition_point(|(last, _)| *last < slot.number());
-        let (last, members) = &self.runs[index];
-        (*last, members)
+        let (last, replicas) = &self.runs[index];
+        (*last, replicas)
     }
 }
 

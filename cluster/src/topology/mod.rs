@@ -438,9 +438,9 @@ pub(crate) mod tests {
     }
 
     fn slot_epochs(topology: &Topology) -> Vec<u64> {
-        let mut since: Vec<u64> = topology.slots.iter().map(|run| run.epoch).collect();
-        since.dedup();
-        since
+        let mut epochs: Vec<u64> = topology.slots.iter().map(|run| run.epoch).collect();
+        epochs.dedup();
+        epochs
     }
 
     #[test]

@@ -32,23 +32,23 @@ impl Placement {
         let mut run_ends = Vec::new();
         let mut sets: Vec<ReplicaSet> = Vec::new();
         let mut slot_runs = Vec::with_capacity(SLOT_COUNT.into());
-        let mut first = 0;
+        let mut next_slot = 0;
         // Split the topology's runs where the layout's preference order changes.
         for run in &topology.slots {
-            while first <= run.last {
-                let (end, target) = layout.run_at(Slot::new(first).expect("the slot is valid"));
-                let last = Slot::new(end.min(run.last)).expect("the slot is valid");
-                first = last.number() + 1;
+            while next_slot <= run.last {
+                let (end, target) = layout.run_at(Slot::new(next_slot).expect("the slot is valid"));
+                let last_slot = Slot::new(end.min(run.last)).expect("the slot is valid");
+                next_slot = last_slot.number() + 1;
                 let set = ordered_replica_set(run, target);
                 if sets.last() == Some(&set) {
-                    *run_ends.last_mut().expect("each set has a last slot") = last.last();
+                    *run_ends.last_mut().expect("each set has a last slot") = last_slot.last();
                 } else {
                     sets.push(set);
-                    run_ends.push(last.last());
+                    run_ends.push(last_slot.last());
                 }
                 let index =
                     u16::try_from(sets.len() - 1).expect("there is at most one run per slot");
-                slot_runs.resize(first.into(), index);
+                slot_runs.resize(next_slot.into(), index);
             }
         }
         assert_eq!(run_ends.last(), Some(&Token::MAX));

@@ -22,7 +22,7 @@ const REPLY_HEADER_BYTES: usize = 8 + 8 + 8 + 2 + 1 + 4;
 
 /// A client command forwarded to another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Command<'a> {
+pub struct ForwardedCommand<'a> {
     /// ID chosen by the sender and echoed in the reply.
     pub id: u64,
     /// The command must not start after this time.
@@ -46,7 +46,7 @@ pub enum CommandOutcome {
     /// The command had no effect. The bytes give the reason.
     Failed,
     /// The command may have taken effect, or may still do so. The bytes give the reason.
-    Uncertain,
+    Unknown,
     /// The command did not start and never will.
     NotStarted,
 }
@@ -66,7 +66,7 @@ pub struct CommandReply<'a> {
     pub bytes: &'a [u8],
 }
 
-impl<'a> Command<'a> {
+impl<'a> ForwardedCommand<'a> {
     /// Serializes the command.
     ///
     /// # Panics
@@ -76,16 +76,16 @@ impl<'a> Command<'a> {
     pub fn encode(&self) -> Vec<u8> {
         assert!(!self.args.is_empty(), "a command has a name");
         let args_bytes = self.args.iter().map(|arg| 4 + arg.len()).sum::<usize>();
-        let mut entry = Vec::with_capacity(COMMAND_HEADER_BYTES + args_bytes);
-        entry.extend_from_slice(&self.id.to_le_bytes());
-        entry.extend_from_slice(&self.deadline.as_millis().to_le_bytes());
-        entry.extend([self.protocol, self.is_relayed.into()]);
-        entry.extend_from_slice(&encode_len(self.args.len()));
+        let mut bytes = Vec::with_capacity(COMMAND_HEADER_BYTES + args_bytes);
+        bytes.extend_from_slice(&self.id.to_le_bytes());
+        bytes.extend_from_slice(&self.deadline.as_millis().to_le_bytes());
+        bytes.extend([self.protocol, self.is_relayed.into()]);
+        bytes.extend_from_slice(&encode_len(self.args.len()));
         for arg in &self.args {
-            entry.extend_from_slice(&encode_len(arg.len()));
-            entry.extend_from_slice(arg);
+            bytes.extend_from_slice(&encode_len(arg.len()));
+            bytes.extend_from_slice(arg);
         }
-        entry
+        bytes
     }
 
     /// Parses one command from the front of `rest` and advances past it.
@@ -120,22 +120,22 @@ impl<'a> CommandReply<'a> {
     /// Panics if the reply is 4 GiB or larger.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut entry = Vec::with_capacity(REPLY_HEADER_BYTES + self.bytes.len());
-        entry.extend_from_slice(&self.id.to_le_bytes());
-        entry.extend_from_slice(&self.clock.0.to_le_bytes());
-        entry.extend_from_slice(&self.version.timestamp.0.to_le_bytes());
-        entry.extend_from_slice(&self.version.node.0.to_le_bytes());
-        entry.push(match self.outcome {
+        let mut bytes = Vec::with_capacity(REPLY_HEADER_BYTES + self.bytes.len());
+        bytes.extend_from_slice(&self.id.to_le_bytes());
+        bytes.extend_from_slice(&self.clock.0.to_le_bytes());
+        bytes.extend_from_slice(&self.version.timestamp.0.to_le_bytes());
+        bytes.extend_from_slice(&self.version.node.0.to_le_bytes());
+        bytes.push(match self.outcome {
             CommandOutcome::Reply => 0,
             CommandOutcome::Count(false) => 1,
             CommandOutcome::Count(true) => 2,
             CommandOutcome::Failed => 3,
             CommandOutcome::NotStarted => 4,
-            CommandOutcome::Uncertain => 5,
+            CommandOutcome::Unknown => 5,
         });
-        entry.extend_from_slice(&encode_len(self.bytes.len()));
-        entry.extend_from_slice(self.bytes);
-        entry
+        bytes.extend_from_slice(&encode_len(self.bytes.len()));
+        bytes.extend_from_slice(self.bytes);
+        bytes
     }
 
     /// Parses one reply from the front of `rest` and advances past it.
@@ -158,7 +158,7 @@ impl<'a> CommandReply<'a> {
             2 => CommandOutcome::Count(true),
             3 => CommandOutcome::Failed,
             4 => CommandOutcome::NotStarted,
-            5 => CommandOutcome::Uncertain,
+            5 => CommandOutcome::Unknown,
             _ => return None,
         };
         Some(Self { id, clock, version, outcome, bytes: take_prefixed(rest)? })
@@ -185,7 +185,7 @@ mod tests {
         CommandOutcome::Count(true),
         CommandOutcome::Failed,
         CommandOutcome::NotStarted,
-        CommandOutcome::Uncertain,
+        CommandOutcome::Unknown,
     ];
 
     /// Returns a distinct version for each pair of numbers.
@@ -202,17 +202,17 @@ mod tests {
             ),
         ) {
             let mut body = Vec::new();
-            let commands: Vec<Command<'_>> = commands.iter().map(|(id, at, protocol, words)| Command {
+            let commands: Vec<ForwardedCommand<'_>> = commands.iter().map(|(id, at, protocol, words)| ForwardedCommand {
                 id: *id,
                 deadline: WallTime::from_millis(*at),
                 protocol: protocol.0,
                 is_relayed: protocol.1,
                 args: words.iter().map(Vec::as_slice).collect(),
             }).collect();
-            body.extend(commands.iter().flat_map(Command::encode));
+            body.extend(commands.iter().flat_map(ForwardedCommand::encode));
             let mut rest = &body[..];
             for command in commands {
-                prop_assert_eq!(Command::decode(&mut rest), Ok(command));
+                prop_assert_eq!(ForwardedCommand::decode(&mut rest), Ok(command));
             }
             prop_assert!(rest.is_empty());
         }

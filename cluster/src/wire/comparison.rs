@@ -187,10 +187,10 @@ impl ReplyWriter {
         match reply {
             ComparisonReply::Equal => value.push(EQUAL),
             ComparisonReply::TooMany => value.push(TOO_MANY),
-            ComparisonReply::Subranges(parts) => {
-                assert_eq!(parts.len(), SUBRANGE_COUNT);
+            ComparisonReply::Subranges(subranges) => {
+                assert_eq!(subranges.len(), SUBRANGE_COUNT);
                 value.push(SUBRANGES);
-                for part in parts {
+                for part in subranges {
                     value.extend_from_slice(&part.count.to_le_bytes());
                     value.extend_from_slice(&part.sum.to_le_bytes());
                 }
@@ -351,10 +351,12 @@ mod tests {
 
     #[test]
     fn replies_round_trip() {
-        let parts = vec![Digest { count: 1, sum: 2 }; SUBRANGE_COUNT];
-        for reply in
-            [ComparisonReply::Equal, ComparisonReply::TooMany, ComparisonReply::Subranges(parts)]
-        {
+        let subranges = vec![Digest { count: 1, sum: 2 }; SUBRANGE_COUNT];
+        for reply in [
+            ComparisonReply::Equal,
+            ComparisonReply::TooMany,
+            ComparisonReply::Subranges(subranges),
+        ] {
             let bytes = ReplyWriter::digests(&reply).finish(None);
             assert_eq!(ComparisonReply::decode(&mutation::access(&bytes).unwrap()), Ok(reply));
         }

@@ -1,7 +1,7 @@
 //! Feeds arbitrary and corrupted bytes to each decoder in this module: see [`crate::fuzz`].
 
 use super::call::{Call, CallReply};
-use super::command::{Command, CommandReply};
+use super::command::{CommandReply, ForwardedCommand};
 use super::comparison::{ComparisonReply, ComparisonRequest};
 use super::frame::FrameReader;
 use super::message::{self, Message};
@@ -34,7 +34,7 @@ fn run_decoders(bytes: &[u8]) {
     }
     let _ = (Call::decode(bytes), CallReply::decode(bytes), body::read(bytes));
     let mut rest = bytes;
-    while !rest.is_empty() && Command::decode(&mut rest).is_ok() {}
+    while !rest.is_empty() && ForwardedCommand::decode(&mut rest).is_ok() {}
     let mut rest = bytes;
     while !rest.is_empty() && CommandReply::decode(&mut rest).is_ok() {}
     let aligned = super::aligned(bytes);

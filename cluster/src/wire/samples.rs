@@ -8,7 +8,7 @@
 use std::fmt::Write;
 
 use super::call::{Call, CallReply, ClientFamily, Report};
-use super::command::{Command, CommandOutcome, CommandReply};
+use super::command::{CommandOutcome, CommandReply, ForwardedCommand};
 use super::comparison::{ComparisonReply, ComparisonRequest, ReplyWriter, Summary};
 use super::frame::{FrameWriter, Kind};
 use super::message::{
@@ -163,7 +163,7 @@ fn comparisons() -> Vec<Vec<u8>> {
 }
 
 fn commands() -> Vec<Vec<u8>> {
-    let command = Command {
+    let command = ForwardedCommand {
         id: 6,
         deadline: WallTime::from_millis(5),
         protocol: 3,

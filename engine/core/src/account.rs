@@ -54,7 +54,7 @@ impl Account {
 }
 
 /// The work that a core has done since it last yielded, measured in bytes of requests, replies and
-/// values. Once it reaches [`WorkBudget::PER_TICK`], the core yields to other work and resumes
+/// values. Once it reaches [`WorkBudget::PER_ITERATION`], the core yields to other work and resumes
 /// later.
 #[derive(Clone, Debug)]
 pub struct WorkBudget {
@@ -64,7 +64,7 @@ pub struct WorkBudget {
 
 impl WorkBudget {
     /// The budget of one event loop iteration: a few milliseconds of work.
-    pub const PER_TICK: usize = 8 << 20;
+    pub const PER_ITERATION: usize = 8 << 20;
     /// The fixed cost of a request, in addition to its bytes.
     pub const REQUEST: usize = 4 << 10;
 
@@ -97,7 +97,7 @@ impl WorkBudget {
     /// Returns true if the budget is exhausted and the core should yield.
     #[inline]
     pub fn is_spent(&self) -> bool {
-        self.spent.bytes() >= Self::PER_TICK
+        self.spent.bytes() >= Self::PER_ITERATION
     }
 
     /// Resets the counter to zero.
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn budget_stays_exhausted_until_reset() {
         let budget = WorkBudget::new(Rc::new(crate::clock::ManualClock::default()));
-        budget.add(WorkBudget::PER_TICK - 1_000_000);
+        budget.add(WorkBudget::PER_ITERATION - 1_000_000);
         assert!(!budget.is_spent());
         budget.add_time(Duration::from_millis(1));
         assert!(budget.is_spent());

@@ -15,7 +15,7 @@ use gridkv_storage::LogPosition;
 
 use crate::job::Job;
 use crate::locks::BranchId;
-use crate::reply_to::{ReplyPart, ReplyTo};
+use crate::reply_to::{PartOutcome, ReplyTo};
 use crate::wait::{DurablePoint, DurablePoints};
 
 /// All replies that wait for one durable point.
@@ -24,7 +24,7 @@ pub(crate) struct HeldReplies {
     /// Connections whose next reply is held.
     pub(crate) connections: Vec<u64>,
     /// The destination, kind and length in `bytes` of each reply part.
-    parts: Vec<(ReplyTo, ReplyPart, u32)>,
+    parts: Vec<(ReplyTo, PartOutcome, u32)>,
     /// The bytes of the reply parts, concatenated.
     bytes: Vec<u8>,
     /// Jobs, each with the durable points that it still has to wait for.
@@ -35,7 +35,7 @@ pub(crate) struct HeldReplies {
 
 impl HeldReplies {
     /// Returns the reply parts, each with its destination.
-    pub(crate) fn parts(&self) -> impl Iterator<Item = (ReplyTo, ReplyPart, &[u8])> {
+    pub(crate) fn parts(&self) -> impl Iterator<Item = (ReplyTo, PartOutcome, &[u8])> {
         let mut rest = &self.bytes[..];
         self.parts.iter().map(move |(reply_to, part, len)| {
             let (part_bytes, remainder) = rest.split_at(*len as usize);
@@ -51,12 +51,12 @@ pub(crate) struct CommitQueue {
     batches: BTreeMap<DurablePoint, HeldReplies>,
     /// The number of reply parts, jobs and branches. Connections keep their own replies, so this
     /// can be 0 while the queue is not empty.
-    count: usize,
+    owned_reply_count: usize,
 }
 
 impl CommitQueue {
-    pub(crate) const fn count(&self) -> usize {
-        self.count
+    pub(crate) const fn owned_reply_count(&self) -> usize {
+        self.owned_reply_count
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -67,10 +67,10 @@ impl CommitQueue {
         &mut self,
         point: DurablePoint,
         reply_to: ReplyTo,
-        part: ReplyPart,
+        part: PartOutcome,
         bytes: &[u8],
     ) {
-        self.count += 1;
+        self.owned_reply_count += 1;
         let batch = self.batches.entry(point).or_default();
         let len = u32::try_from(bytes.len()).expect("a reply is below 4 GiB");
         batch.parts.push((reply_to, part, len));
@@ -81,12 +81,12 @@ impl CommitQueue {
     /// remaining points. Panics if `points` is empty: such a job can finish immediately.
     pub(crate) fn hold_job(&mut self, job: Box<dyn Job>, mut points: DurablePoints) {
         let point = points.remove(0);
-        self.count += 1;
+        self.owned_reply_count += 1;
         self.batches.entry(point).or_default().jobs.push((job, points));
     }
 
     pub(crate) fn hold_branch(&mut self, point: DurablePoint, id: BranchId) {
-        self.count += 1;
+        self.owned_reply_count += 1;
         self.batches.entry(point).or_default().branches.push(id);
     }
 
@@ -105,7 +105,7 @@ impl CommitQueue {
         let first = DurablePoint { shard, position: LogPosition(0) };
         let last = DurablePoint { shard, position: through };
         let (point, batch) = self.batches.extract_if(first..=last, |_, _| true).next()?;
-        self.count -= batch.parts.len() + batch.jobs.len() + batch.branches.len();
+        self.owned_reply_count -= batch.parts.len() + batch.jobs.len() + batch.branches.len();
         Some((point, batch))
     }
 }
@@ -122,13 +122,18 @@ mod tests {
         let reply_to = |id| ReplyTo::Core { core: 1, id };
         for (number, at) in [(0, point(1, 7)), (1, point(1, 5)), (2, point(0, 9)), (3, point(1, 5))]
         {
-            queue.hold_part(at, reply_to(number), ReplyPart::Reply, number.to_string().as_bytes());
+            queue.hold_part(
+                at,
+                reply_to(number),
+                PartOutcome::Reply,
+                number.to_string().as_bytes(),
+            );
         }
         let (at, batch) = queue.pop_through(1, LogPosition(6)).unwrap();
         assert_eq!(at, point(1, 5));
         let parts: Vec<_> = batch.parts().collect();
-        let expected: [(ReplyTo, ReplyPart, &[u8]); 2] =
-            [(reply_to(1), ReplyPart::Reply, b"1"), (reply_to(3), ReplyPart::Reply, b"3")];
+        let expected: [(ReplyTo, PartOutcome, &[u8]); 2] =
+            [(reply_to(1), PartOutcome::Reply, b"1"), (reply_to(3), PartOutcome::Reply, b"3")];
         assert_eq!(parts, expected);
         assert!(queue.pop_through(1, LogPosition(6)).is_none());
         assert!(queue.pop_through(2, LogPosition(u64::MAX)).is_none());

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
-use crate::reply_to::{ReplyPart, ReplySlot, ReplyTo};
+use crate::reply_to::{PartOutcome, ReplySlot, ReplyTo};
 use crate::request::RequestHeader;
 use crate::transaction::execution::TxnMessage;
 
@@ -60,7 +60,7 @@ pub struct RequestBatch {
     first_id: u64,
     requests: Vec<BatchedRequest>,
     /// The lengths of all arguments, in order.
-    lengths: Vec<u32>,
+    arg_lengths: Vec<u32>,
     /// The arguments, concatenated.
     bytes: Vec<u8>,
     cursor: BatchCursor,
@@ -70,7 +70,7 @@ pub struct RequestBatch {
 #[derive(Clone, Copy, Default)]
 struct BatchCursor {
     request: usize,
-    length: usize,
+    arg: usize,
     byte: usize,
 }
 
@@ -86,7 +86,7 @@ pub struct ReplyBatch {
 struct BatchedReply {
     /// The number of the request.
     id: u64,
-    part: ReplyPart,
+    part: PartOutcome,
     len: u32,
 }
 
@@ -109,7 +109,7 @@ struct CoreLink {
     /// one.
     outstanding: VecDeque<Option<Outstanding>>,
     first_id: u64,
-    waiting_bytes: usize,
+    outstanding_bytes: usize,
 }
 
 /// The links to all other cores.
@@ -121,8 +121,8 @@ pub(crate) struct CoreLinks {
     /// iteration does not grow with the number of cores.
     dirty: Vec<u64>,
     /// The count and total size of all outstanding requests.
-    waiting_count: usize,
-    waiting_bytes: usize,
+    outstanding_count: usize,
+    outstanding_bytes: usize,
 }
 
 impl CoreLinks {
@@ -144,19 +144,19 @@ impl CoreLinks {
     }
 
     #[inline]
-    pub(crate) fn waiting_bytes(&self) -> usize {
-        self.waiting_bytes
+    pub(crate) fn outstanding_bytes(&self) -> usize {
+        self.outstanding_bytes
     }
 
-    pub(crate) const fn waiting_count(&self) -> usize {
-        self.waiting_count
+    pub(crate) const fn outstanding_count(&self) -> usize {
+        self.outstanding_count
     }
 
     /// Returns true if a connection may send more requests to `core`. Always true for this core.
     #[inline]
     pub(crate) fn has_capacity(&self, core: usize) -> bool {
         let link = &self.links[core];
-        link.outstanding.len() < REQUEST_COUNT_MAX && link.waiting_bytes < REQUEST_BYTES_MAX
+        link.outstanding.len() < REQUEST_COUNT_MAX && link.outstanding_bytes < REQUEST_BYTES_MAX
     }
 
     /// Adds a request to the next batch for `core`.
@@ -179,27 +179,27 @@ impl CoreLinks {
         let mut request_bytes = 0;
         for arg in args {
             let len = u32::try_from(arg.len()).expect("an argument is below 2 GiB");
-            link.requests.lengths.push(len);
+            link.requests.arg_lengths.push(len);
             link.requests.bytes.extend_from_slice(arg);
             request_bytes += len;
         }
         let arg_count = u32::try_from(args.len()).expect("bounded by the parser");
         link.requests.requests.push(BatchedRequest { header, arg_count });
         link.outstanding.push_back(Some(Outstanding { reply_slot, request_bytes }));
-        link.waiting_bytes += request_bytes as usize;
-        self.waiting_bytes += request_bytes as usize;
-        self.waiting_count += 1;
+        link.outstanding_bytes += request_bytes as usize;
+        self.outstanding_bytes += request_bytes as usize;
+        self.outstanding_count += 1;
     }
 
     /// Adds a reply to the next batch for `core`.
-    pub(crate) fn send_reply(&mut self, core: usize, id: u64, part: ReplyPart, bytes: &[u8]) {
+    pub(crate) fn send_reply(&mut self, core: usize, id: u64, part: PartOutcome, bytes: &[u8]) {
         let replies = &mut self.link_for_write(core).replies;
         replies.bytes.extend_from_slice(bytes);
         replies.push(id, part, bytes.len());
     }
 
     /// Sends a transaction message to another core.
-    pub(crate) fn send(&mut self, core: usize, message: TxnMessage) {
+    pub(crate) fn send_txn_message(&mut self, core: usize, message: TxnMessage) {
         assert_ne!(core, self.local_core);
         self.link_for_write(core).messages.push(message);
     }
@@ -209,13 +209,13 @@ impl CoreLinks {
     }
 
     /// Returns the reply buffer of the next batch for `core`. After writing a reply to it, call
-    /// [`CoreLinks::commit_reply`].
+    /// [`CoreLinks::finish_reply`].
     pub(crate) fn reply_buffer(&mut self, core: usize) -> &mut Vec<u8> {
         &mut self.links[core].replies.bytes
     }
 
     /// Adds the reply that occupies the last `len` bytes of the buffer.
-    pub(crate) fn commit_reply(&mut self, core: usize, id: u64, part: ReplyPart, len: usize) {
+    pub(crate) fn finish_reply(&mut self, core: usize, id: u64, part: PartOutcome, len: usize) {
         self.link_for_write(core).replies.push(id, part, len);
     }
 
@@ -223,18 +223,18 @@ impl CoreLinks {
     pub(crate) fn match_replies<'a>(
         &mut self,
         batch: &'a ReplyBatch,
-    ) -> Vec<(ReplySlot, ReplyPart, &'a [u8])> {
+    ) -> Vec<(ReplySlot, PartOutcome, &'a [u8])> {
         let link = &mut self.links[batch.from];
         let mut replies = Vec::with_capacity(batch.parts.len());
-        self.waiting_count -= batch.parts.len();
+        self.outstanding_count -= batch.parts.len();
         let mut bytes = &batch.bytes[..];
         for &BatchedReply { id, part, len } in &batch.parts {
             let index =
                 usize::try_from(id - link.first_id).expect("the request index fits into usize");
             let Outstanding { reply_slot, request_bytes } =
                 link.outstanding[index].take().expect("a request gets only one reply");
-            link.waiting_bytes -= request_bytes as usize;
-            self.waiting_bytes -= request_bytes as usize;
+            link.outstanding_bytes -= request_bytes as usize;
+            self.outstanding_bytes -= request_bytes as usize;
             while let Some(None) = link.outstanding.front() {
                 link.outstanding.pop_front();
                 link.first_id += 1;
@@ -253,8 +253,8 @@ impl CoreLinks {
         link.replies = ReplyBatch::new(self.local_core);
         link.messages.clear();
         link.is_stopped = true;
-        self.waiting_bytes -= std::mem::take(&mut link.waiting_bytes);
-        self.waiting_count -= link.outstanding.iter().flatten().count();
+        self.outstanding_bytes -= std::mem::take(&mut link.outstanding_bytes);
+        self.outstanding_count -= link.outstanding.iter().flatten().count();
         link.first_id += link.outstanding.len() as u64;
         link.outstanding.drain(..).flatten().map(|request| request.reply_slot).collect()
     }
@@ -331,12 +331,12 @@ impl RequestBatch {
             prefetch(core, &tokens);
             for request in requests {
                 let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
-                for &len in &self.lengths[cursor.length..][..request.arg_count as usize] {
+                for &len in &self.arg_lengths[cursor.arg..][..request.arg_count as usize] {
                     args.push(&self.bytes[cursor.byte..][..len as usize]);
                     cursor.byte += len as usize;
                 }
                 let id = self.first_id + cursor.request as u64;
-                cursor.length += args.len();
+                cursor.arg += args.len();
                 cursor.request += 1;
                 if !serve(core, ReplyTo::Core { core: self.from, id }, request.header, &args) {
                     break 'batch;
@@ -361,9 +361,9 @@ impl ReplyBatch {
     }
 
     /// Adds the reply that occupies the last `len` bytes of the buffer.
-    fn push(&mut self, id: u64, part: ReplyPart, len: usize) {
+    fn push(&mut self, id: u64, part: PartOutcome, len: usize) {
         let len = u32::try_from(len).expect("a reply is below 4 GiB");
-        assert!(part != ReplyPart::Wait, "a part that must wait is never sent as a reply");
+        assert!(part != PartOutcome::Wait, "a part that must wait is never sent as a reply");
         self.parts.push(BatchedReply { id, part, len });
     }
 }

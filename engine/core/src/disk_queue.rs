@@ -53,7 +53,7 @@ impl Work {
         }
     }
 
-    fn bytes(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         match self {
             Self::Request(request) => request.memory_bytes(),
             Self::Job(job) => job.memory_bytes(),
@@ -117,7 +117,7 @@ pub(crate) struct DiskQueue {
     /// Empty queues are removed.
     queues: BTreeMap<QueueId, VecDeque<QueueEntry>>,
     tickets: BTreeMap<Wait, QueueId>,
-    keyless_count: u64,
+    last_keyless_id: u64,
     next_check_at: Instant,
     len: usize,
     bytes: usize,
@@ -152,9 +152,9 @@ impl DiskQueue {
     /// can have `waits`.
     pub(crate) fn push(&mut self, token: Option<Token>, work: Work, waits: Waits) {
         if token.is_none() {
-            self.keyless_count += 1;
+            self.last_keyless_id += 1;
         }
-        let id = token.map_or(QueueId::Keyless(self.keyless_count), QueueId::Key);
+        let id = token.map_or(QueueId::Keyless(self.last_keyless_id), QueueId::Key);
         let has_overtaken = !waits.is_empty() && self.queues.contains_key(&id);
         assert!(!has_overtaken, "work must not overtake its key's queue");
         let mut entry = QueueEntry {
@@ -182,7 +182,7 @@ impl DiskQueue {
         waits: Waits,
     ) -> &mut VecDeque<QueueEntry> {
         self.len += 1;
-        self.bytes += entry.work.bytes();
+        self.bytes += entry.work.memory_bytes();
         self.account.add(entry.work.uncharged_bytes());
         entry.pending_ticket_count = waits.len();
         for wait in waits {
@@ -217,7 +217,7 @@ impl DiskQueue {
             self.queues.remove(&id);
         }
         self.len -= 1;
-        self.bytes -= entry.work.bytes();
+        self.bytes -= entry.work.memory_bytes();
         self.account.subtract(entry.work.uncharged_bytes());
         assert!(self.len > 0 || self.bytes == 0, "an empty queue has no bytes");
         Some(entry)

@@ -7,7 +7,7 @@
 //! Calls without an equivalent command run on the local node: a closure cannot be sent, and no
 //! command returns a version.
 
-use crate::reply_to::ReplyPart;
+use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Value, parse_reply};
 use crate::shard::{Condition, Expiry, SetOptions, SetOutcome};
 
@@ -112,11 +112,11 @@ fn expiry_args(expiry: Expiry, [relative, absolute]: [&[u8]; 2]) -> Option<[Vec<
 }
 
 /// Decodes the reply from another node.
-pub(crate) fn decode_reply(part: &ReplyPart, bytes: &[u8]) -> Option<Value> {
+pub(crate) fn decode_reply(part: &PartOutcome, bytes: &[u8]) -> Option<Value> {
     match part {
-        ReplyPart::Count(counts) => Some(Value::Integer((*counts).into())),
-        ReplyPart::Reply => parse_reply(bytes).ok().flatten().map(|(value, _)| value),
-        ReplyPart::Failed | ReplyPart::Wait => None,
+        PartOutcome::Count(counts) => Some(Value::Integer((*counts).into())),
+        PartOutcome::Reply => parse_reply(bytes).ok().flatten().map(|(value, _)| value),
+        PartOutcome::Failed | PartOutcome::Wait => None,
     }
 }
 

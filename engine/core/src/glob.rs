@@ -9,77 +9,81 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
 
 /// Like [`matches()`], but subtracts its steps from `steps_left`. Returns `None` if they run out.
 pub fn matches_within(pattern: &[u8], text: &[u8], steps_left: &mut u64) -> Option<bool> {
-    let (mut p, mut t) = (0, 0);
+    let (mut pattern_at, mut text_at) = (0, 0);
     // The pattern position after the last `*`, and the end of the text that it has matched.
     let mut backtrack: Option<(usize, usize)> = None;
-    while t < text.len() {
+    while text_at < text.len() {
         *steps_left = steps_left.checked_sub(1)?;
-        if pattern.get(p) == Some(&b'*') {
-            p += 1;
-            if p == pattern.len() {
+        if pattern.get(pattern_at) == Some(&b'*') {
+            pattern_at += 1;
+            if pattern_at == pattern.len() {
                 return Some(true);
             }
-            backtrack = Some((p, t));
+            backtrack = Some((pattern_at, text_at));
             continue;
         }
-        let (next, is_match) = match_one(pattern, p, text[t]);
+        let (next, is_match) = match_one(pattern, pattern_at, text[text_at]);
         // A long character class costs extra steps.
-        *steps_left = steps_left.checked_sub((next - p) as u64 / 4)?;
+        *steps_left = steps_left.checked_sub((next - pattern_at) as u64 / 4)?;
         if is_match {
-            p = next;
-            t += 1;
+            pattern_at = next;
+            text_at += 1;
         } else if let Some((after_star, from)) = backtrack {
             backtrack = Some((after_star, from + 1));
-            p = after_star;
-            t = from + 1;
+            pattern_at = after_star;
+            text_at = from + 1;
         } else {
             return Some(false);
         }
     }
-    let star_count = pattern[p..].iter().take_while(|byte| **byte == b'*').count();
+    let star_count = pattern[pattern_at..].iter().take_while(|byte| **byte == b'*').count();
     *steps_left = steps_left.checked_sub(star_count as u64)?;
-    Some(p + star_count == pattern.len())
+    Some(pattern_at + star_count == pattern.len())
 }
 
-/// Matches one byte against the element at `p`. Returns the start of the next element, and whether
+/// Matches one byte against the element at `pattern_at`. Returns the start of the next element, and whether
 /// the byte matches.
-fn match_one(pattern: &[u8], p: usize, byte: u8) -> (usize, bool) {
-    match pattern.get(p) {
-        None => (p, false),
-        Some(b'?') => (p + 1, true),
-        Some(b'[') => match_class(pattern, p + 1, byte),
-        Some(b'\\') if p + 1 < pattern.len() => (p + 2, pattern[p + 1] == byte),
-        Some(literal) => (p + 1, *literal == byte),
+fn match_one(pattern: &[u8], pattern_at: usize, byte: u8) -> (usize, bool) {
+    match pattern.get(pattern_at) {
+        None => (pattern_at, false),
+        Some(b'?') => (pattern_at + 1, true),
+        Some(b'[') => match_class(pattern, pattern_at + 1, byte),
+        Some(b'\\') if pattern_at + 1 < pattern.len() => {
+            (pattern_at + 2, pattern[pattern_at + 1] == byte)
+        }
+        Some(literal) => (pattern_at + 1, *literal == byte),
     }
 }
 
-/// Matches one byte against the class whose first byte is at `p`. An unclosed class ends with the
+/// Matches one byte against the class whose first byte is at `pattern_at`. An unclosed class ends with the
 /// pattern.
-fn match_class(pattern: &[u8], mut p: usize, byte: u8) -> (usize, bool) {
-    let is_negated = pattern.get(p) == Some(&b'^');
+fn match_class(pattern: &[u8], mut pattern_at: usize, byte: u8) -> (usize, bool) {
+    let is_negated = pattern.get(pattern_at) == Some(&b'^');
     if is_negated {
-        p += 1;
+        pattern_at += 1;
     }
     let mut is_in_class = false;
-    while let Some(&element) = pattern.get(p) {
+    while let Some(&element) = pattern.get(pattern_at) {
         match element {
-            b']' => return (p + 1, is_in_class != is_negated),
-            b'\\' if p + 1 < pattern.len() => {
-                is_in_class |= pattern[p + 1] == byte;
-                p += 2;
+            b']' => return (pattern_at + 1, is_in_class != is_negated),
+            b'\\' if pattern_at + 1 < pattern.len() => {
+                is_in_class |= pattern[pattern_at + 1] == byte;
+                pattern_at += 2;
             }
-            first if pattern.get(p + 1) == Some(&b'-') && p + 2 < pattern.len() => {
-                let last = pattern[p + 2];
+            first
+                if pattern.get(pattern_at + 1) == Some(&b'-') && pattern_at + 2 < pattern.len() =>
+            {
+                let last = pattern[pattern_at + 2];
                 is_in_class |= (first.min(last)..=first.max(last)).contains(&byte);
-                p += 3;
+                pattern_at += 3;
             }
             literal => {
                 is_in_class |= literal == byte;
-                p += 1;
+                pattern_at += 1;
             }
         }
     }
-    (p, is_in_class != is_negated)
+    (pattern_at, is_in_class != is_negated)
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub struct LinkId(pub u32);
 
 /// The destination of a replica's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum ReplicaReplyTo {
     /// This core's own coordinator.
     Local,
     /// A peer's coordinator.
@@ -39,7 +39,7 @@ pub(crate) enum Source {
 
 /// The result of one single-key part of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReplyPart {
+pub enum PartOutcome {
     /// The reply was written.
     Reply,
     /// A per-key result of a counting command: true if the key counts.

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use crate::account::{Account, ChargeGuard};
 use crate::commands::Command;
 use crate::job::Access;
-use crate::reply_to::{ReplyPart, ReplyTo};
+use crate::reply_to::{PartOutcome, ReplyTo};
 use crate::resp::Protocol;
 use crate::shard::Shard;
 
@@ -97,7 +97,7 @@ impl Request {
     }
 
     /// Runs the command, and appends the reply to `out`.
-    pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> ReplyPart {
+    pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> PartOutcome {
         let args: SmallVec<[&[u8]; 8]> = self.args().collect();
         self.command.run_part(shard, self.token, &args, out, self.protocol)
     }

@@ -95,8 +95,8 @@ impl Handle {
     /// Creates an empty batch, which costs one message per core instead of one per key.
     #[must_use]
     pub fn batch(&self) -> Batch {
-        let cores = (0..self.node().layout.core_count).map(|_| Vec::new()).collect();
-        Batch { handle: self.clone(), items_by_core: cores, count: 0 }
+        let items_by_core = (0..self.node().layout.core_count).map(|_| Vec::new()).collect();
+        Batch { handle: self.clone(), items_by_core, count: 0 }
     }
 
     /// Returns the values of `keys` in order, using one message per core instead of one per key.

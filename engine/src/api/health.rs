@@ -318,7 +318,7 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
 /// Returns one line for each reason why requests at `quorum` cannot be served.
 fn describe_unready(reasons: &[&UnreadyReason]) -> Vec<String> {
     let mut lines = BTreeSet::new();
-    let mut slots = 0_u32;
+    let mut unreachable_slots = 0_u32;
     let (mut incomplete_count, mut range_count) = (0, 0);
     for reason in reasons {
         let line = match reason {
@@ -340,7 +340,7 @@ fn describe_unready(reasons: &[&UnreadyReason]) -> Vec<String> {
                 continue;
             }
             UnreadyReason::NoQuorum(count) => {
-                slots += u32::from(*count);
+                unreachable_slots += u32::from(*count);
                 continue;
             }
         };
@@ -353,8 +353,10 @@ fn describe_unready(reasons: &[&UnreadyReason]) -> Vec<String> {
              ranges have yet to be recovered from the other replicas"
         ));
     }
-    if slots > 0 {
-        lines.push(format!("too few replicas of {slots} of {SLOT_COUNT} slots can be reached"));
+    if unreachable_slots > 0 {
+        lines.push(format!(
+            "too few replicas of {unreachable_slots} of {SLOT_COUNT} slots can be reached"
+        ));
     }
     lines
 }

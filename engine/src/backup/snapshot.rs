@@ -170,7 +170,7 @@ struct Part {
 
 struct SnapshotState {
     metrics: SnapshotMetrics,
-    part: Option<Part>,
+    latest_part: Option<Part>,
     thread: Option<JoinHandle<()>>,
     /// The time at which the next scheduled snapshot is due.
     due_at: Option<Instant>,
@@ -216,7 +216,7 @@ impl Snapshots {
         };
         let state = Mutex::new(SnapshotState {
             metrics,
-            part: None,
+            latest_part: None,
             thread: None,
             due_at,
             cluster_wide_count: 0,
@@ -326,7 +326,7 @@ impl Snapshots {
     /// Returns the result of this node's part of the named cluster-wide snapshot, or `None` while
     /// it is in progress.
     pub(crate) fn part_result(&self, name: &str) -> Option<PartResult> {
-        match &self.state().part {
+        match &self.state().latest_part {
             Some(part) if part.name == name => part.result.clone(),
             _ => Some(Err("the node has since restarted or started another snapshot".to_owned())),
         }
@@ -381,14 +381,14 @@ pub(crate) fn start(
     }
     let started_at = Instant::now();
     if cut.is_some() {
-        state.part = Some(Part { name: name.as_str().to_owned(), result: None });
+        state.latest_part = Some(Part { name: name.as_str().to_owned(), result: None });
         if name.as_str().starts_with(SCHEDULED_PREFIX) {
             state.cluster_wide_count += 1;
             state.due_at = handle.node().config.snapshot_every.map(|every| started_at + every);
         }
     }
     let handle = Handle::for_command(handle.node());
-    let coordinator = Coordinator { handle, data, name, cut, created_at, started_at };
+    let coordinator = Coordinator { handle, data, name, cluster_cut: cut, created_at, started_at };
     let run = move || {
         let result = coordinator.run();
         // The directory is released before the result is sent.
@@ -418,7 +418,7 @@ struct Coordinator {
     data: Arc<DataDir>,
     name: SnapshotName,
     /// The agreed cut of a cluster-wide snapshot; `None` for a local one.
-    cut: Option<Timestamp>,
+    cluster_cut: Option<Timestamp>,
     created_at: WallTime,
     started_at: Instant,
 }
@@ -455,9 +455,9 @@ impl Coordinator {
     /// Records the result of [`Self::take`], which allows the next snapshot to start.
     fn record(&self, result: &Result<(SnapshotInfo, u64), SnapshotError>, took: Duration) {
         let mut state = self.handle.node().snapshots.state();
-        if self.cut.is_some() {
+        if self.cluster_cut.is_some() {
             state.needs_local_snapshot |= result.is_err() && self.is_scheduled();
-            if let Some(part) = &mut state.part {
+            if let Some(part) = &mut state.latest_part {
                 debug_assert!(part.name == self.name.as_str() && part.result.is_none());
                 let path = result.as_ref().map(|(info, _)| info.path.display().to_string());
                 part.result = Some(path.map_err(ToString::to_string));
@@ -500,7 +500,7 @@ impl Coordinator {
         let local = state.local.and_then(|local| state.topology.by_node(local));
         let local = local.ok_or(Error::NotApplied { why: OpError::NoCluster })?;
         let is_complete = block_on(self.handle.on_all_cores(is_complete))?.into_iter().all(|it| it);
-        if !is_complete && self.cut.is_some() {
+        if !is_complete && self.cluster_cut.is_some() {
             return Err(SnapshotError::Behind);
         }
         let is_replica_of = |slot: &Slot| {
@@ -523,7 +523,7 @@ impl Coordinator {
     ) -> Result<Option<ClusterPart>, SnapshotError> {
         let Some((initial, current)) = initial.zip(self.ownership()?) else { return Ok(None) };
         // A slot that moved in the meantime might be missing from every member's snapshot.
-        if initial.slots != current.slots && self.cut.is_some() {
+        if initial.slots != current.slots && self.cluster_cut.is_some() {
             return Err(SnapshotError::Moved);
         }
         let mut slots: Vec<(u16, u16)> = Vec::new();
@@ -545,7 +545,7 @@ impl Coordinator {
 
     /// Waits, for a bounded time, until the wall clock has passed the cut.
     fn wait_for_cut(&self, cut: Timestamp) {
-        let (wait_until, timeout) = if self.cut.is_some() {
+        let (wait_until, timeout) = if self.cluster_cut.is_some() {
             // The clocks of other nodes may lag by up to the allowed drift.
             (cut.wall() + self.handle.node().config.cluster.clock_drift_max, CUT_WAIT_MAX)
         } else {
@@ -564,7 +564,7 @@ impl Coordinator {
         let latest = pins.pin()?;
         let ownership = self.ownership()?;
         let local_cut = Timestamp::last_of(wall_time().max(latest.wall()));
-        let cut = self.cut.unwrap_or(local_cut);
+        let cut = self.cluster_cut.unwrap_or(local_cut);
         if latest > cut {
             return Err(SnapshotError::Ahead);
         }

@@ -109,7 +109,7 @@ impl Control {
                     break;
                 }
             };
-            let token = context.links.next_token();
+            let token = context.links.allocate_token();
             let origin = context.links.origin(address);
             let evicted = self.acceptor.unauthenticated.admit(now, token, origin);
             self.acceptor.evict(context.ring, now, evicted);
@@ -197,12 +197,12 @@ impl Links {
         shard: u16,
         now: Instant,
     ) {
-        let id = LinkId(self.next_token());
+        let id = LinkId(self.allocate_token());
         let evicted = self.unauthenticated.admit(now, id, self.origin(address));
         self.evict(ring, now, evicted);
         let transport_key = self.transport.peer_key(&socket);
         let connection = ring.adopt(socket);
-        let handshake = Handshake::respond(&self.local, self.hello, random_bytes(), shard);
+        let handshake = Handshake::respond(&self.credentials, self.hello, random_bytes(), shard);
         let deadline = now + self.transport.connect_timeout;
         let state = LinkState::Handshaking(connection, Box::new(handshake), deadline);
         let mut link = Link::accepted(address, shard, state);

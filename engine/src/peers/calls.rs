@@ -109,8 +109,8 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
         let cluster_state = handle.cluster_state().await?;
         let mut all_cleared = true;
         for node in &cluster_state.alive {
-            let response = self::call(handle, *node, call.clone()).await;
-            all_cleared &= response == Ok(CallReply::Bool(true));
+            let reply = self::call(handle, *node, call.clone()).await;
+            all_cleared &= reply == Ok(CallReply::Bool(true));
         }
         if all_cleared {
             return Ok(());
@@ -137,13 +137,13 @@ impl Control {
     ) -> Result<(), &'static str> {
         let (tag, bytes) = bytes.split_first().ok_or("empty call frame")?;
         if *tag == body::REPLY {
-            let (id, response) = CallReply::decode(bytes)?;
+            let (id, reply) = CallReply::decode(bytes)?;
             // Ignore the reply if the call has timed out, or was sent to another node.
             if self.calls.pending.get(&id).is_some_and(|call| call.link == link)
                 && let Some(call) = self.calls.pending.remove(&id)
             {
                 // The receiver may have been dropped.
-                let _ = call.reply_to.send(response);
+                let _ = call.reply_to.send(reply);
             }
             return Ok(());
         }
@@ -160,11 +160,11 @@ impl Control {
         self.calls.incoming_count += 1;
         let handle = Handle::for_command(context.node);
         context.tasks.spawn_detached(Priority::Background, async move {
-            let response = serve(&handle, call).await;
+            let reply = serve(&handle, call).await;
             let finish = move |host: &mut PeerHost| {
                 host.with_control(|control, context| {
                     control.calls.incoming_count -= 1;
-                    send_reply(context, link, id, &response);
+                    send_reply(context, link, id, &reply);
                 });
             };
             // Fails only when the core has stopped.

@@ -180,7 +180,7 @@ fn resolve_change(host: &PeerHost, request: &AdminRequest) -> Result<Change, Str
             Ok(Change::Remove(target.id))
         }
         AdminRequest::Revoke { member, .. } => {
-            if !control.local.security.is_signing() {
+            if !control.credentials.security.is_signing() {
                 let cause = "node authentication is disabled (cluster_security)";
                 return Err(format!("cannot revoke a key: {cause}"));
             }

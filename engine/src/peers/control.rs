@@ -28,7 +28,7 @@ use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::Datagrams;
 
-use super::Cluster;
+use super::PeerState;
 use super::acceptor::Acceptor;
 use super::calls::{Calls, survey_cores};
 use super::host::{self, PeerHost};
@@ -66,8 +66,8 @@ pub(super) struct Migration {
 /// The state held only by the control core.
 pub(crate) struct Control {
     pub(crate) member: Member,
-    pub(crate) seal: DatagramAuth,
-    pub(super) local: Arc<Credentials>,
+    pub(crate) datagram_auth: DatagramAuth,
+    pub(super) credentials: Arc<Credentials>,
     datagrams: Box<dyn Datagrams>,
     state_writer: StateWriter,
     seeds: Seeds,
@@ -97,7 +97,7 @@ pub(crate) struct Control {
 
 pub(crate) struct ControlSetup {
     pub(crate) member: Member,
-    pub(crate) local: Arc<Credentials>,
+    pub(crate) credentials: Arc<Credentials>,
     pub(crate) run_id: u64,
     pub(crate) datagrams: Box<dyn Datagrams>,
     pub(crate) listener: Arc<OwnedFd>,
@@ -123,8 +123,8 @@ impl Control {
         ring.watch(Arc::clone(setup.datagrams.descriptor()), Interest::Readable, GOSSIP_TOKEN);
         Self {
             member: setup.member,
-            seal: DatagramAuth::new(setup.run_id),
-            local: setup.local,
+            datagram_auth: DatagramAuth::new(setup.run_id),
+            credentials: setup.credentials,
             datagrams: setup.datagrams,
             state_writer: StateWriter::new(setup.topology_file),
             seeds: setup.seeds,
@@ -235,7 +235,8 @@ impl Control {
             match output {
                 MemberOutput::Persist(bytes) => self.state_writer.start_write(context.node, bytes),
                 MemberOutput::Datagram { to, bytes } => {
-                    let sealed = self.seal.seal(&self.local, context.now.wall, &bytes);
+                    let sealed =
+                        self.datagram_auth.seal(&self.credentials, context.now.wall, &bytes);
                     self.datagrams.send(to, &sealed);
                 }
                 MemberOutput::Exchange { to, bytes } => {
@@ -305,7 +306,7 @@ impl Control {
         let topology = &state.topology;
         if self.cluster_state.as_ref().is_none_or(|it| !Arc::ptr_eq(&it.topology, topology)) {
             let members = topology.members.iter();
-            self.seal.set_members(members.map(|it| (it.id(), it.address)));
+            self.datagram_auth.set_members(members.map(|it| (it.id(), it.address)));
         }
         self.cluster_state = Some(Box::new(state));
         self.stale_cores = (0..node.ports.len()).collect();
@@ -364,9 +365,10 @@ impl Control {
         let mut buffer = [0; DATAGRAM_BUFFER_BYTES];
         for _ in 0..BATCH_COUNT_MAX {
             let Some((len, from)) = self.datagrams.receive(&mut buffer) else { break };
-            let local = Arc::clone(&self.local);
+            let local = Arc::clone(&self.credentials);
             let arrival = Arrival { wall: context.now.wall, from };
-            let Ok((sender, bytes)) = self.seal.open(&local, arrival, &buffer[..len]) else {
+            let Ok((sender, bytes)) = self.datagram_auth.open(&local, arrival, &buffer[..len])
+            else {
                 continue;
             };
             if matches!(sender, Sender::Verified(id) if context.links.is_revoked(id)) {
@@ -388,7 +390,7 @@ impl Control {
     ) -> Result<(), &'static str> {
         let peer = context.links.get_mut(link).and_then(|link| link.peer);
         let peer = peer.ok_or("the peer has not identified itself")?;
-        let is_proven = self.local.security.is_signing();
+        let is_proven = self.credentials.security.is_signing();
         let sender = if is_proven { Sender::Verified(peer) } else { Sender::Unverified };
         self.notify_member(context, Input::LinkActivity(peer));
         if kind == Kind::Exchange {
@@ -425,7 +427,7 @@ impl PeerHost {
     ) -> Option<T> {
         let now = self.state().time();
         let (state, cluster, ring) = self.peer_parts();
-        let Cluster { links, control, .. } = cluster?;
+        let PeerState { links, control, .. } = cluster?;
         let control = control.as_deref_mut()?;
         let (node, tasks) = (&state.node, &state.tasks);
         let mut context = ControlContext { now, core: state.id, links, ring, node, tasks };

@@ -90,14 +90,14 @@ mod tests {
     /// Bytes before the first entry.
     const PREFIX_BYTES: usize = HEADER_BYTES + 4 + 1;
 
-    fn push(batches: &mut FrameQueue, byte: u8, len: usize) {
-        batches.frame_for(len).unwrap().extend_from_slice(&vec![byte; len]);
+    fn push(queue: &mut FrameQueue, byte: u8, len: usize) {
+        queue.frame_for(len).unwrap().extend_from_slice(&vec![byte; len]);
     }
 
-    fn take_bodies(batches: &mut FrameQueue) -> Vec<(u8, usize)> {
+    fn take_bodies(queue: &mut FrameQueue) -> Vec<(u8, usize)> {
         let bodies =
-            batches.take().map(|frame| (frame[PREFIX_BYTES], frame.len() - PREFIX_BYTES)).collect();
-        assert_eq!(batches.queued_bytes(), 0);
+            queue.take().map(|frame| (frame[PREFIX_BYTES], frame.len() - PREFIX_BYTES)).collect();
+        assert_eq!(queue.queued_bytes(), 0);
         bodies
     }
 
@@ -105,29 +105,26 @@ mod tests {
     /// frame.
     #[test]
     fn batch_splits_into_enough_frames() {
-        let mut batches = FrameQueue::tagged(9);
+        let mut queue = FrameQueue::tagged(9);
         let (third, oversized) = (BATCH_BYTES_MAX / 3, BATCH_BYTES_MAX + 1);
         for (byte, len) in [(1, third), (1, third), (2, third), (3, oversized), (4, 10), (4, 10)] {
-            push(&mut batches, byte, len);
+            push(&mut queue, byte, len);
         }
-        assert_eq!(batches.queued_bytes(), third * 3 + oversized + 20 + 4 * PREFIX_BYTES);
-        assert_eq!(
-            take_bodies(&mut batches),
-            [(1, third * 2), (2, third), (3, oversized), (4, 20)]
-        );
-        push(&mut batches, 5, 1);
-        assert_eq!(take_bodies(&mut batches), [(5, 1)]);
+        assert_eq!(queue.queued_bytes(), third * 3 + oversized + 20 + 4 * PREFIX_BYTES);
+        assert_eq!(take_bodies(&mut queue), [(1, third * 2), (2, third), (3, oversized), (4, 20)]);
+        push(&mut queue, 5, 1);
+        assert_eq!(take_bodies(&mut queue), [(5, 1)]);
     }
 
     #[test]
     fn oversized_message_is_refused_before_copying() {
-        let mut batches = FrameQueue::tagged(9);
-        push(&mut batches, 1, 10);
-        assert!(batches.frame_for(BODY_BYTES_MAX).is_none());
-        assert!(batches.frame_for(usize::MAX).is_none());
-        assert_eq!(take_bodies(&mut batches), [(1, 10)]);
+        let mut queue = FrameQueue::tagged(9);
+        push(&mut queue, 1, 10);
+        assert!(queue.frame_for(BODY_BYTES_MAX).is_none());
+        assert!(queue.frame_for(usize::MAX).is_none());
+        assert_eq!(take_bodies(&mut queue), [(1, 10)]);
         // The largest value with the longest key fits.
         let value_and_key = (512 << 20) + gridkv_core::shard::KEY_BYTES_MAX;
-        assert!(batches.frame_for(value_and_key + OVERHEAD_BYTES_MAX).is_some());
+        assert!(queue.frame_for(value_and_key + OVERHEAD_BYTES_MAX).is_some());
     }
 }

@@ -3,7 +3,7 @@
 use gridkv_core::dispatch::Replication;
 use gridkv_net::ring::DataRing;
 
-use super::Cluster;
+use super::PeerState;
 use super::control::Control;
 use crate::runtime::mailbox::{Call, CallTarget, Message};
 use crate::runtime::plugin::Driver;
@@ -12,9 +12,9 @@ use crate::runtime::state::CoreState;
 /// A [`Driver`] that has connections to other nodes.
 pub(crate) trait PeerDriver: Driver {
     /// Like [`Driver::parts`], with the connections; `None` outside a cluster.
-    fn peer_parts(&mut self) -> (&mut CoreState, Option<&mut Cluster>, &mut DataRing);
+    fn peer_parts(&mut self) -> (&mut CoreState, Option<&mut PeerState>, &mut DataRing);
 
-    fn cluster(&self) -> Option<&Cluster>;
+    fn cluster(&self) -> Option<&PeerState>;
 }
 
 /// The modules of `peers` implement their event handlers as methods of this type.
@@ -31,7 +31,7 @@ impl PeerHost {
         self.cluster()?.control.as_deref()
     }
 
-    pub(super) fn cluster_mut(&mut self) -> &mut Cluster {
+    pub(super) fn cluster_mut(&mut self) -> &mut PeerState {
         self.peer_parts().1.expect("the node is in a cluster")
     }
 }

@@ -81,7 +81,7 @@ pub fn certificate_path(directory: &Path) -> PathBuf {
 
 /// Returns the initial store ID of the data directory with this ID. The store ID changes when the
 /// store loses data.
-pub fn first_store(directory_id: &str) -> u64 {
+pub fn initial_store_id(directory_id: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(directory_id.as_bytes())
 }
 

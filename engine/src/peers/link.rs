@@ -53,8 +53,8 @@ impl Target {
 }
 
 impl From<PeerShard> for Target {
-    fn from(place: PeerShard) -> Self {
-        Self { node: Some(place.node), address: place.address, shard: place.shard }
+    fn from(peer: PeerShard) -> Self {
+        Self { node: Some(peer.node), address: peer.address, shard: peer.shard }
     }
 }
 
@@ -87,9 +87,9 @@ pub(super) struct Link {
     pub(super) other_frames: Vec<(Kind, Vec<u8>)>,
     /// The unsent final handshake message, and the integrity check of the frames that follow it.
     pub(super) final_handshake_message: Option<Vec<u8>>,
-    pub(super) seal_after_handshake: Option<Integrity>,
+    pub(super) next_send_integrity: Option<Integrity>,
     /// The integrity check of the peer's frames after the handshake.
-    pub(super) receive_seal: Integrity,
+    pub(super) receive_integrity: Integrity,
     /// The peer's authenticated identity.
     pub(super) peer: Option<MemberId>,
     /// The peer's key as authenticated by the transport, if the transport encrypts.
@@ -124,8 +124,8 @@ impl Link {
             command_replies: FrameQueue::tagged(body::REPLY),
             other_frames: Vec::new(),
             final_handshake_message: None,
-            seal_after_handshake: None,
-            receive_seal: Integrity::Checksum,
+            next_send_integrity: None,
+            receive_integrity: Integrity::Checksum,
             peer: None,
             transport_key: None,
             tls: None,
@@ -184,9 +184,8 @@ impl Link {
     /// Queues a command (`tag` is [`body::REQUEST`]) or its reply ([`body::REPLY`]). Returns
     /// `false` if it is too large for a frame.
     pub(super) fn push_command(&mut self, tag: u8, entry: &[u8]) -> bool {
-        let batches =
-            if tag == body::REPLY { &mut self.command_replies } else { &mut self.commands };
-        let Some(frame) = batches.frame_for(entry.len()) else { return false };
+        let queue = if tag == body::REPLY { &mut self.command_replies } else { &mut self.commands };
+        let Some(frame) = queue.frame_for(entry.len()) else { return false };
         frame.extend_from_slice(entry);
         self.traffic.messages_out += 1;
         true
@@ -209,7 +208,7 @@ impl Link {
         *self = Self {
             failure_count: self.failure_count + 1,
             traffic: self.traffic,
-            receive_seal: self.receive_seal,
+            receive_integrity: self.receive_integrity,
             ..Self::new(self.target, self.address, self.shard, state)
         };
     }
@@ -242,8 +241,8 @@ impl Link {
         for body in queued.map(|(_, body)| body).chain(self.final_handshake_message.take()) {
             body::write(&mut self.writer, Kind::Handshake, wall_ms, &body, out);
         }
-        if let Some(seal) = self.seal_after_handshake.take() {
-            self.writer.set_integrity(seal);
+        if let Some(integrity) = self.next_send_integrity.take() {
+            self.writer.set_integrity(integrity);
         }
     }
 

@@ -51,7 +51,7 @@ const NO_CLUSTER: u64 = 0;
 
 /// The peer links of one core, with their indexes and counters.
 pub(crate) struct Links {
-    pub(super) local: Arc<Credentials>,
+    pub(super) credentials: Arc<Credentials>,
     pub(super) hello: Hello,
     pub(super) transport: PeerTransport,
     pub(super) links: BTreeMap<LinkId, Link>,
@@ -63,7 +63,7 @@ pub(crate) struct Links {
     by_target: BTreeMap<Target, LinkId>,
     /// Indexed by the connection's ring slot.
     by_slot: Vec<Option<(ConnectionId, LinkId)>>,
-    next_id: u32,
+    next_ring_token: u32,
     /// Traffic totals of closed links, by member.
     pub(super) closed_link_traffic: BTreeMap<NodeId, Traffic>,
     flush_queue: Vec<LinkId>,
@@ -101,7 +101,7 @@ pub(crate) struct Links {
 impl Links {
     pub(crate) fn new(local: Arc<Credentials>, hello: Hello, transport: PeerTransport) -> Self {
         Self {
-            local,
+            credentials: local,
             hello,
             unauthenticated: PreAuth::new(pre_auth_limits(transport.connect_timeout)),
             transport,
@@ -109,7 +109,7 @@ impl Links {
             unopened: BTreeSet::new(),
             by_target: BTreeMap::new(),
             by_slot: Vec::new(),
-            next_id: FIRST_LINK_TOKEN,
+            next_ring_token: FIRST_LINK_TOKEN,
             closed_link_traffic: BTreeMap::new(),
             flush_queue: Vec::new(),
             closing: Vec::new(),
@@ -192,7 +192,7 @@ impl Links {
 
     /// Replaces the trusted keys. Links to peers that are no longer trusted must reconnect.
     pub(super) fn set_trust(&mut self, local: &Arc<Credentials>) {
-        self.local = Arc::clone(local);
+        self.credentials = Arc::clone(local);
         let Security::Sign(Trust::Keys(keys)) = &local.security else { return };
         self.retain_peers(&keys.iter().map(PublicKey::id).collect());
     }
@@ -220,9 +220,9 @@ impl Links {
     }
 
     /// Allocates a ring token for a link.
-    pub(super) fn next_token(&mut self) -> u32 {
-        let token = self.next_id;
-        self.next_id = self.next_id.checked_add(1).unwrap_or(FIRST_LINK_TOKEN);
+    pub(super) fn allocate_token(&mut self) -> u32 {
+        let token = self.next_ring_token;
+        self.next_ring_token = self.next_ring_token.checked_add(1).unwrap_or(FIRST_LINK_TOKEN);
         token
     }
 
@@ -254,17 +254,17 @@ impl Links {
     /// or their store ID differs from the topology because they lost data. The second have a
     /// failing link, so messages to them would be lost.
     pub(super) fn unavailable_nodes(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
-        let (mut unavailable, mut failing) = (BTreeSet::new(), BTreeSet::new());
+        let (mut unconnected, mut failing) = (BTreeSet::new(), BTreeSet::new());
         for link in self.unopened.iter().filter_map(|id| self.links.get(id)) {
             let Some(node) = link.shard_peer() else { continue };
-            unavailable.insert(node);
+            unconnected.insert(node);
             if link.is_failing() {
                 failing.insert(node);
             }
         }
         let is_replaced = |(node, store): &(&NodeId, &u64)| self.stores.get(node) != Some(store);
-        unavailable.extend(self.reported_stores.iter().filter(is_replaced).map(|(node, _)| *node));
-        (unavailable, failing)
+        unconnected.extend(self.reported_stores.iter().filter(is_replaced).map(|(node, _)| *node));
+        (unconnected, failing)
     }
 
     pub(super) fn is_member_ip(&self, ip: IpAddr) -> bool {
@@ -367,7 +367,7 @@ impl Links {
         if let Some(id) = self.by_target.get(&target) {
             return *id;
         }
-        let id = LinkId(self.next_token());
+        let id = LinkId(self.allocate_token());
         self.links.insert(id, Link::dialled(target, Instant::ZERO));
         self.unopened.insert(id);
         self.by_target.insert(target, id);
@@ -455,14 +455,14 @@ impl Links {
             Ok(socket) => socket,
             Err(error) => return self.fail(ring, id, now, &error.to_string()),
         };
-        let proven_key = self.transport.peer_key(&socket);
+        let transport_key = self.transport.peer_key(&socket);
         let connection = ring.adopt(socket);
         let (handshake, first) =
-            Handshake::initiate(&self.local, self.hello, random_bytes(), target.shard);
+            Handshake::initiate(&self.credentials, self.hello, random_bytes(), target.shard);
         let link = self.links.get_mut(&id).expect("the link exists");
         let deadline = now + self.transport.connect_timeout;
         link.state = LinkState::Handshaking(connection, Box::new(handshake), deadline);
-        link.transport_key = proven_key;
+        link.transport_key = transport_key;
         link.tls = self.transport.tls.as_ref().map(|tls| Box::new(tls.dial()));
         link.other_frames.insert(0, (Kind::Handshake, first));
         self.flush_queue.push(id);
@@ -476,7 +476,7 @@ impl Links {
         id: LinkId,
         bytes: &[u8],
     ) -> Result<Option<LinkChange>, String> {
-        let local = Arc::clone(&self.local);
+        let local = Arc::clone(&self.credentials);
         let Some(link) = self.links.get_mut(&id) else { return Ok(None) };
         let LinkState::Handshaking(connection, handshake, _) = &mut link.state else {
             return Err("the peer repeated its handshake".to_owned());
@@ -550,8 +550,8 @@ impl Links {
             // Either authentication is off, or encryption already authenticates the data.
             _ => (Integrity::Checksum, Integrity::Checksum),
         };
-        link.receive_seal = receive;
-        link.seal_after_handshake = Some(send);
+        link.receive_integrity = receive;
+        link.next_send_integrity = Some(send);
         link.state = LinkState::Open(connection);
         self.unopened.remove(&id);
         self.unauthenticated.remove(id);
@@ -564,8 +564,8 @@ impl Links {
     }
 
     /// Returns the integrity check of the peer's frames on a newly opened link.
-    pub(super) fn receive_seal(&self, id: LinkId) -> Integrity {
-        self.links.get(&id).map_or(Integrity::Checksum, |link| link.receive_seal)
+    pub(super) fn receive_integrity(&self, id: LinkId) -> Integrity {
+        self.links.get(&id).map_or(Integrity::Checksum, |link| link.receive_integrity)
     }
 
     pub(super) fn remove(&mut self, id: LinkId) -> Option<Link> {

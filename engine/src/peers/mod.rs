@@ -63,7 +63,7 @@ mod transport;
 pub(crate) mod trust;
 
 use gridkv_cluster::Instant;
-use gridkv_cluster::quorum::{Config, Quorums};
+use gridkv_cluster::quorum::{Config, QuorumConfig};
 use gridkv_core::pubsub::announcer::Announcer;
 use gridkv_core::pubsub::directory::Directory;
 use gridkv_net::ring::{ConnectionId, Received};
@@ -88,7 +88,7 @@ pub(crate) enum LinkEvent {
 }
 
 /// One core's connections to the cluster.
-pub(crate) struct Cluster {
+pub(crate) struct PeerState {
     pub(crate) links: Links,
     /// Present only on the control core.
     pub(crate) control: Option<Box<Control>>,
@@ -101,7 +101,7 @@ pub(crate) struct Cluster {
     pub(crate) events: Vec<LinkEvent>,
 }
 
-impl Cluster {
+impl PeerState {
     pub(crate) fn new(core: usize, links: Links) -> Self {
         let announcer = (core == CONTROL_CORE).then(|| Announcer::new(fastrand::u64(..)));
         Self {
@@ -139,7 +139,7 @@ fn coordinator_config(options: &ClusterConfig) -> Config {
 }
 
 impl ClusterConfig {
-    pub(crate) const fn quorums(&self) -> Quorums {
-        Quorums { write: self.write_quorum, read: self.read_quorum }
+    pub(crate) const fn quorums(&self) -> QuorumConfig {
+        QuorumConfig { write: self.write_quorum, read: self.read_quorum }
     }
 }

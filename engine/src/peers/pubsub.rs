@@ -16,7 +16,7 @@ use gridkv_core::pubsub::gaps::GapDetector;
 use gridkv_core::pubsub::router::Router;
 use gridkv_core::reply_to::LinkId;
 
-use super::Cluster;
+use super::PeerState;
 use super::host::PeerHost;
 use super::link::{QUEUED_BYTES_MAX, Target};
 use super::links::Links;
@@ -76,7 +76,7 @@ impl PeerHost {
     pub(crate) fn route_to_peers(&mut self, now: Now) {
         let (state, Some(cluster), ring) = self.peer_parts() else { return };
         let CoreState { core, routing, node, counters, .. } = state;
-        let Cluster { links, announcer, has_announcer_input, .. } = cluster;
+        let PeerState { links, announcer, has_announcer_input, .. } = cluster;
         let directory = &*node.pubsub.directory;
         counters.unsent_messages += routing.router.take_dropped_count();
         // The control core may learn of the membership before this one does.
@@ -102,10 +102,10 @@ impl PeerHost {
             if announcer.run_iteration(now.at, directory, alive.as_ref(), announce) {
                 node.ports.iter().for_each(|port| port.doorbell().ring());
             }
-            let mut streams = node.invalidation_streams();
+            let mut gap_detector = node.gap_detector();
             if !directory.is_tracked_locally() {
-                *streams = GapDetector::default();
-            } else if streams.poll_gap(now.wall, &alive.unwrap_or_default()) {
+                *gap_detector = GapDetector::default();
+            } else if gap_detector.poll_gap(now.wall, &alive.unwrap_or_default()) {
                 routing.router.invalidate(None);
             }
         }
@@ -119,7 +119,7 @@ impl PeerHost {
         match (message, &mut cluster.announcer) {
             (PeerMessage::Messages(entries), _) => routing.router.on_peer_messages(&entries),
             (PeerMessage::Changes(head, entries), _) => {
-                let has_gap = node.invalidation_streams().on_batch(now.wall, from, head);
+                let has_gap = node.gap_detector().on_batch(now.wall, from, head);
                 routing.router.invalidate((!has_gap).then_some(&entries));
             }
             (PeerMessage::Interest(position, topics), Some(announcer)) => {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use gridkv_cluster::Token;
 use gridkv_cluster::model::NodeId;
-use gridkv_cluster::quorum::Quorums;
+use gridkv_cluster::quorum::QuorumConfig;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::Topology;
@@ -97,7 +97,7 @@ impl Leaders {
     }
 
     /// Counts the reachable replicas and checks if one more failure can be tolerated.
-    pub(crate) fn replica_counts(&self, quorums: Quorums) -> ReplicaCounts {
+    pub(crate) fn replica_counts(&self, quorums: QuorumConfig) -> ReplicaCounts {
         let target = usize::from(self.topology.replica_count);
         let (mut min, mut max, mut is_critical) = (usize::MAX, 0, false);
         for (from, _) in self.runs() {
@@ -191,7 +191,11 @@ pub(crate) struct RedisClusterView {
 impl RedisClusterView {
     /// Builds the view from `status`. `local_endpoint` is the address that the client connected to,
     /// which is reported as this node's address.
-    pub(crate) fn new(status: &Status, local_endpoint: Option<Endpoint>, quorums: Quorums) -> Self {
+    pub(crate) fn new(
+        status: &Status,
+        local_endpoint: Option<Endpoint>,
+        quorums: QuorumConfig,
+    ) -> Self {
         let mut view = Self::default();
         let reachable = |node: u16| {
             status.leaders.as_ref().is_some_and(|it| it.reachable.contains(&NodeId(node)))
@@ -224,7 +228,7 @@ impl RedisClusterView {
         &mut self,
         leaders: &Leaders,
         indexes: &BTreeMap<NodeId, usize>,
-        quorums: Quorums,
+        quorums: QuorumConfig,
     ) {
         for (from, slot_count) in leaders.runs() {
             let replicas = leaders.placement.replicas(from);
@@ -256,7 +260,7 @@ impl RedisClusterView {
         set: &ReplicaSet,
         leaders: &Leaders,
         indexes: &BTreeMap<NodeId, usize>,
-        quorums: Quorums,
+        quorums: QuorumConfig,
     ) {
         let is_suspected = |node: NodeId| {
             indexes.get(&node).is_some_and(|index| self.nodes[*index].state == MemberState::Suspect)
@@ -395,7 +399,7 @@ mod tests {
     fn unreachable_replicas_are_not_counted() {
         // New members do not hold replicas yet.
         let counts = |count, reachable: &[u16]| {
-            leaders(count, 1, reachable, &[]).replica_counts(Quorums::default())
+            leaders(count, 1, reachable, &[]).replica_counts(QuorumConfig::default())
         };
         let one = ReplicaCounts { min: 1, target: 2, is_uniform: true, is_critical: true };
         assert_eq!((counts(1, &[1]), counts(3, &[1, 2, 3])), (one, one));

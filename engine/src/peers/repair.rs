@@ -53,16 +53,16 @@ pub(super) async fn repair_local(handle: &Handle, id: u64) -> Result<CallReply, 
         host.parts().0.core.replication.as_mut().map(|it| it.repair(now, id)).unwrap_or_default()
     };
     let cores = handle.on_all_cores(repair).await?;
-    let obstacles = cores.iter().flat_map(|core| &core.failures);
-    let problems: BTreeSet<String> = obstacles
-        .filter_map(|(peer, obstacle)| Some(describe(*obstacle, &topology.by_node(*peer)?.name)))
+    let failures = cores.iter().flat_map(|core| &core.failures);
+    let problems: BTreeSet<String> = failures
+        .filter_map(|(peer, failure)| Some(describe(*failure, &topology.by_node(*peer)?.name)))
         .collect();
     let pending = cores.iter().map(|core| core.pending_count as u64).sum();
     Ok(CallReply::Repair(pending, problems.into_iter().collect()))
 }
 
-fn describe(obstacle: RepairFailure, peer: &str) -> String {
-    let cause = match obstacle {
+fn describe(failure: RepairFailure, peer: &str) -> String {
+    let cause = match failure {
         RepairFailure::Unreachable => return format!("cannot reach {peer}"),
         RepairFailure::Refused(Reason::OutOfMemory) => "its memory is full",
         RepairFailure::Refused(Reason::DiskFull) => "its disk is full",

@@ -44,7 +44,7 @@ impl PeerHost {
         now: Now,
         step: impl FnOnce(&mut Replication, &mut Shards) -> T,
     ) -> Option<T> {
-        let result = self.parts().0.core.replicate(step);
+        let result = self.parts().0.core.with_replication(step);
         self.drain(now);
         result
     }
@@ -64,26 +64,26 @@ impl PeerHost {
                 let is_sent = cluster.links.send_command(to, &encoded);
                 return (!is_sent).then_some(Undelivered::Command(id));
             }
-            ReplicationOutput::Response { link, reply, record } => {
+            ReplicationOutput::PeerReply { link, reply, record } => {
                 cluster.links.send_reply(link, reply, record.as_deref().unwrap_or_default());
             }
             ReplicationOutput::CommandReply { link, encoded } => {
                 cluster.links.send_command_reply(link, &encoded);
             }
             ReplicationOutput::Span(span) => self.log_span(&span),
-            ReplicationOutput::Backfilled(filled) => {
-                control::try_notify(&self.state().node, Input::Backfilled(filled));
+            ReplicationOutput::Backfilled(backfills) => {
+                control::try_notify(&self.state().node, Input::Backfilled(backfills));
             }
             ReplicationOutput::GcReport(settled) => {
                 let (core, core_count) = (self.state().id, self.state().node.ports.len());
-                let input = Input::Settled { core, core_count, settled };
+                let input = Input::GcReport { core, core_count, settled };
                 control::try_notify(&self.state().node, input);
             }
             ReplicationOutput::DataLossSuspected(store) => {
                 let node = &self.state().node;
                 control::try_post(node, move |host| host.on_data_loss_suspected(store));
             }
-            ReplicationOutput::CaughtUp { unverified_count } => {
+            ReplicationOutput::Recovered { unverified_count } => {
                 if unverified_count > 0 {
                     tracing::warn!(
                         parts = unverified_count,

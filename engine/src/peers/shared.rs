@@ -28,7 +28,7 @@ impl Node {
 
     /// Locks the positions of the invalidation streams from other members. Any core may receive a
     /// batch of them.
-    pub(super) fn invalidation_streams(&self) -> MutexGuard<'_, GapDetector> {
+    pub(super) fn gap_detector(&self) -> MutexGuard<'_, GapDetector> {
         let streams: &Mutex<GapDetector> = self.extension().expect("the plugin keeps the streams");
         streams.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -25,7 +25,7 @@ use super::control::{Control, ControlSetup};
 use super::links::{Links, random_bytes};
 use super::seeds::{Seeds, resolve};
 use super::transport::PeerTransport;
-use super::{Cluster, ban, coordinator_config, identity_files, state_writer, trust};
+use super::{PeerState, ban, coordinator_config, identity_files, state_writer, trust};
 use crate::config::{ClusterConfig, Config};
 use crate::error::{OpenError, invalid_option};
 use crate::runtime::node::CONTROL_CORE;
@@ -46,7 +46,7 @@ const SECTION_SLOTS: u16 = 256;
 
 /// Cluster state shared by all cores of a node.
 pub(crate) struct ClusterNode {
-    local: Arc<Credentials>,
+    credentials: Arc<Credentials>,
     /// The transport, held for the cores until they have stopped. It listens for peers on the
     /// member's address.
     transport: Mutex<Option<PeerTransport>>,
@@ -87,24 +87,28 @@ impl ClusterNode {
         let identity = identity_files::load_or_create(path)
             .map_err(|error| invalid_option("data", &error.to_string()))?;
         let security = trust::load_security(config, &identity, path)?;
-        let local = Credentials { identity, security, cluster: options.name.clone() };
-        local.validate().map_err(|error| invalid_option("cluster_name", &error.to_string()))?;
+        let credentials = Credentials { identity, security, cluster: options.name.clone() };
+        credentials
+            .validate()
+            .map_err(|error| invalid_option("cluster_name", &error.to_string()))?;
         // An in-memory store gets a new ID at each start.
         let store = match config.is_on_disk().then(|| losses_at_startup(path)) {
-            Some(Ok(losses)) => identity_files::first_store(directory.id()).wrapping_add(losses),
+            Some(Ok(losses)) => {
+                identity_files::initial_store_id(directory.id()).wrapping_add(losses)
+            }
             // The loss is recorded at a later start. Until then, each start uses a new store ID.
             Some(Err(error)) if is_out_of_space(&error) => random_u64(),
             Some(Err(source)) => return Err(data_error(path, source)),
             None => random_u64(),
         };
-        let run = started_at.as_millis();
-        let hello = Hello { address, store, epoch: 0, started_ms: run, cluster_id: 0 };
-        let (transport, datagrams) = PeerTransport::open(options, transports, bind, &local)?;
-        let mut member = local_member(options, &local.identity, address, shard_count, store);
+        let started_ms = started_at.as_millis();
+        let hello = Hello { address, store, epoch: 0, started_ms, cluster_id: 0 };
+        let (transport, datagrams) = PeerTransport::open(options, transports, bind, &credentials)?;
+        let mut member = local_member(options, &credentials.identity, address, shard_count, store);
         member.client_endpoint = client_endpoint(config, listen_address, address);
-        tracing::info!(id = %local.identity.id(), name = member.name, %address, "cluster node");
+        tracing::info!(id = %credentials.identity.id(), name = member.name, %address, "cluster node");
         let node = Self {
-            local: Arc::new(local),
+            credentials: Arc::new(credentials),
             transport: Mutex::new(Some(transport)),
             hello,
             member,
@@ -123,8 +127,8 @@ impl ClusterNode {
     }
 
     /// Returns the node's identity and its trust configuration as of startup.
-    pub(super) const fn local(&self) -> &Arc<Credentials> {
-        &self.local
+    pub(super) const fn credentials(&self) -> &Arc<Credentials> {
+        &self.credentials
     }
 
     /// Returns the cluster's token secret, if the node has been a member before.
@@ -213,12 +217,12 @@ impl ClusterNode {
         config: &Config,
         core: usize,
         ring: &mut DataRing,
-    ) -> Result<Cluster, OpenError> {
+    ) -> Result<PeerState, OpenError> {
         let transport = self.transport.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let transport = transport.expect("the transport outlives the cores");
         let listener = Arc::clone(transport.streams.accept_fd());
         let mut cluster =
-            Cluster::new(core, Links::new(Arc::clone(&self.local), self.hello, transport));
+            PeerState::new(core, Links::new(Arc::clone(&self.credentials), self.hello, transport));
         let revoked = ban::load(self.directory()).map_err(|error| {
             invalid_option("data", &format!("cannot read the revoked keys: {error}"))
         })?;
@@ -258,7 +262,7 @@ impl ClusterNode {
         let address = self.hello.address;
         let datagrams = self.datagrams.lock().unwrap_or_else(PoisonError::into_inner).take();
         let swim_local = swim::LocalNode {
-            id: self.local.identity.id(),
+            id: self.credentials.identity.id(),
             address,
             started_ms: self.hello.started_ms,
             cluster: xxh3_64(options.name.as_bytes()),
@@ -304,7 +308,7 @@ impl ClusterNode {
         let config = member::Config { evict_after: options.evict_after };
         let setup = ControlSetup {
             member: member::Member::new(now, swim, consensus, config),
-            local: Arc::clone(&self.local),
+            credentials: Arc::clone(&self.credentials),
             run_id: self.hello.started_ms,
             datagrams: datagrams.expect("the control core has the gossip socket"),
             listener,

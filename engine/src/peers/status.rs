@@ -184,7 +184,7 @@ struct CoreStatus {
     shards: Vec<ShardStatus>,
     /// For each lagging peer, [`LagStatus::writes`] and [`LagStatus::lost`].
     lags: Vec<(NodeId, u64, u64)>,
-    skews: Vec<(NodeId, i64)>,
+    clock_skews_ms: Vec<(NodeId, i64)>,
     anti_entropy: BTreeMap<NodeId, PeerProgress>,
     peers: BTreeMap<NodeId, PeerMetrics>,
     recovering_ranges: usize,
@@ -229,7 +229,7 @@ impl Status {
         status.state = if control.is_listening { "forming" } else { "joining" };
         status.refused.clone_from(&control.refused);
         status.metrics.merge(&control.metrics);
-        let skews = cores.iter().flat_map(|core| &core.skews).copied().collect();
+        let skews = cores.iter().flat_map(|core| &core.clock_skews_ms).copied().collect();
         let absence_max = node.config.cluster.absence_max.as_secs();
         status.add_members(&control, &skews, absence_max);
         status.leaders.clone_from(&control.leaders);
@@ -260,7 +260,7 @@ impl Status {
         &mut self,
         control: &ControlStatus,
         skews: &BTreeMap<NodeId, i64>,
-        absence_max: u64,
+        absence_seconds_max: u64,
     ) {
         let swim_members: BTreeMap<u64, &swim::Member> =
             control.members.iter().map(|member| (member.id.0, member)).collect();
@@ -289,7 +289,8 @@ impl Status {
                     is_self: member.id == control.local_id,
                     clock_skew_ms: skews.get(&member.node()).copied(),
                     silent_seconds,
-                    is_overdue: silent_seconds.is_some_and(|seconds| seconds >= absence_max),
+                    is_overdue: silent_seconds
+                        .is_some_and(|seconds| seconds >= absence_seconds_max),
                 });
             }
         }
@@ -396,7 +397,7 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
         .lags()
         .map(|(node, missed)| (node, next.saturating_sub(missed.first_missed), missed.lost_count))
         .collect();
-    status.skews = coordinator.clock_offsets().collect();
+    status.clock_skews_ms = coordinator.clock_offsets().collect();
     status.anti_entropy = replication.anti_entropy_progress(status.now);
     let (complete_count, count) = replication.recovery_progress();
     status.recovering_ranges = if replication.is_recovering() { count - complete_count } else { 0 };
@@ -435,7 +436,8 @@ fn control_status(host: &mut PeerHost) -> Option<ControlStatus> {
             local_health: swim.local_health(),
             refused_count: control.acceptor.refused_count + control.acceptor.evicted_count(),
             evicted_count: control.acceptor.evicted_count(),
-            datagrams_refused: control.seal.stats().refused() + swim.stats().impostor_packet_count,
+            datagrams_refused: control.datagram_auth.stats().refused()
+                + swim.stats().impostor_packet_count,
             ..ClusterMetrics::default()
         },
     })

@@ -92,8 +92,8 @@ impl PeerHost {
 
     /// Notifies the replication state machine of the unreachable peers.
     fn report_failing_links(&mut self, now: Now) {
-        let (unopened, failing) = self.links().unavailable_nodes();
-        self.drive_replication(now, |it, shards| it.on_links(now, shards, failing, unopened));
+        let (unconnected, failing) = self.links().unavailable_nodes();
+        self.drive_replication(now, |it, shards| it.on_links(now, shards, failing, unconnected));
     }
 
     fn fail_link(&mut self, now: Now, id: LinkId, reason: &str) {
@@ -160,7 +160,7 @@ impl PeerHost {
             let body = body.ok_or("the peer has not identified itself")?;
             let change = links.on_handshake(id, body)?;
             if let Some(LinkChange::Opened(_)) = change {
-                reader.set_authenticated(links.receive_seal(id));
+                reader.set_authenticated(links.receive_integrity(id));
             }
             self.on_link_change(now, change);
         }

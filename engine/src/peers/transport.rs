@@ -36,13 +36,13 @@ impl PeerTransport {
         options: &ClusterConfig,
         registry: &Registry,
         bind: SocketAddr,
-        local: &Credentials,
+        credentials: &Credentials,
     ) -> Result<(Self, Box<dyn Datagrams>), OpenError> {
         let transport = registry.get(&options.transport);
         let transport =
             transport.map_err(|error| invalid_option("transport", &error.to_string()))?;
         let encryption = transport.encryption();
-        if encryption == Encryption::Tls && !local.security.is_signing() {
+        if encryption == Encryption::Tls && !credentials.security.is_signing() {
             let name = &options.transport;
             let problem = format!("{name} requires node authentication; see `cluster_secret`");
             return Err(invalid_option("transport", &problem));
@@ -52,10 +52,10 @@ impl PeerTransport {
             Encryption::Tls => true,
             Encryption::Native => false,
         };
-        let tls = needs_tls.then(|| peer_config(&local.identity)).transpose()?;
+        let tls = needs_tls.then(|| peer_config(&credentials.identity)).transpose()?;
         let transport_options = Options {
             address: bind,
-            identity: local.identity.clone(),
+            identity: credentials.identity.clone(),
             peer_timeout: options.peer_timeout,
             keepalive: options.keepalive,
         };

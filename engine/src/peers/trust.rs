@@ -152,13 +152,13 @@ impl ClusterNode {
     /// Returns true if nodes authenticate with the client password.
     pub(crate) fn uses_client_password(&self, options: &ClusterConfig) -> bool {
         let is_certified =
-            matches!(self.local().security, Security::Sign(Trust::ClusterKeys { .. }));
+            matches!(self.credentials().security, Security::Sign(Trust::ClusterKeys { .. }));
         is_certified && options.secret.is_empty() && options.cluster_key.is_empty()
     }
 
     /// Builds new authentication settings. The keys and secrets can change, but not the method.
     fn reload_trust(&self, options: &ClusterConfig) -> Result<Arc<Credentials>, String> {
-        let local = self.local();
+        let local = self.credentials();
         let uses_key_list = matches!(local.security, Security::Sign(Trust::Keys(_)));
         let is_same_method = uses_key_list == options.secret.is_empty();
         if !local.security.is_signing() || !is_same_method || !options.cluster_key.is_empty() {
@@ -183,15 +183,15 @@ impl ClusterNode {
 
 impl PeerHost {
     /// Replaces the trusted keys.
-    pub(crate) fn set_trust(&mut self, local: &Arc<Credentials>) {
+    pub(crate) fn set_trust(&mut self, credentials: &Arc<Credentials>) {
         let now = self.state().instant();
         let probe_interval = self.state().node.config.cluster.probe_interval;
         let Some(cluster) = self.peer_parts().1 else { return };
-        cluster.links.set_trust(local);
+        cluster.links.set_trust(credentials);
         let Some(control) = &mut cluster.control else { return };
-        let previous = std::mem::replace(&mut control.local, Arc::clone(local));
-        if local.security.has_dropped_key_from(&previous.security) {
-            control.seal.invalidate_certificates();
+        let previous = std::mem::replace(&mut control.credentials, Arc::clone(credentials));
+        if credentials.security.has_dropped_key_from(&previous.security) {
+            control.datagram_auth.invalidate_certificates();
             // Allow enough time for each member to probe every other member twice.
             let members = control.member.state().map_or(0, |state| state.topology.members.len());
             let timeout = probe_interval * u32::try_from(2 * members).expect("members are bounded");
@@ -208,7 +208,7 @@ impl Control {
         if self.proof_deadline.take_if(|at| *at <= context.now.at).is_none() {
             return;
         }
-        let proven: Arc<BTreeSet<MemberId>> = Arc::new(self.seal.certified().collect());
+        let proven: Arc<BTreeSet<MemberId>> = Arc::new(self.datagram_auth.certified().collect());
         let handle = Handle::for_command(context.node);
         context.tasks.spawn_detached(Priority::Background, async move {
             let close_links = move |host: &mut PeerHost| {

@@ -89,7 +89,7 @@ fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
 /// Creates the state machine of a core from its stores.
 fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
     let config = &node.config;
-    let shards = ShardOptions {
+    let shard_options = ShardOptions {
         token_key: node.token_keys.current().clone(),
         durability: config.durability,
         value_bytes_max: config.max_value,
@@ -100,12 +100,14 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         id,
         layout: node.layout,
         stores,
-        shards,
+        shards: shard_options,
         waiting_bytes_max: config.waiting_limit,
         clock: Rc::new(SystemClock),
         replication: node.cluster.map(|cluster| cluster.replication_setup(config)),
     });
-    core.replicate(|replication, _| replication.set_trace_sample(config.cluster.trace_sample));
+    core.with_replication(|replication, _| {
+        replication.set_trace_sample(config.cluster.trace_sample)
+    });
     for shard in core.shards.iter_mut() {
         if config.max_memory.is_some() {
             shard.set_memory_limit(config.max_memory, config.eviction);
@@ -160,13 +162,13 @@ fn open_store(
     data: Option<&DataDir>,
     io: &IoPort,
 ) -> Result<Box<dyn Storage>, OpenError> {
-    let count = node.layout.shard_count;
+    let shard_count = node.layout.shard_count;
     let config = &node.config;
     let options = Options {
-        range: ShardRange::new(index, count),
+        range: ShardRange::new(index, shard_count),
         token_key: node.token_keys.current().clone(),
         disk: data.filter(|_| config.is_on_disk()).map(|data| data.disk_options(config, index, io)),
-        memory_bytes_max: config.max_memory.map(|bytes| bytes / u64::from(count)),
+        memory_bytes_max: config.max_memory.map(|bytes| bytes / u64::from(shard_count)),
         eviction: config.eviction,
         tombstones: if node.is_replicated() { Tombstones::Keep } else { Tombstones::Drop },
         seed: node.start_time.as_millis() ^ u64::from(index),

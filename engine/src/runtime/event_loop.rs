@@ -97,7 +97,7 @@ pub(crate) async fn run(
     wake_fds: WakeFds,
     host: Option<Rc<Host>>,
 ) {
-    let next_tick = driver.state().now + TICK_INTERVAL;
+    let next_tick_at = driver.state().now + TICK_INTERVAL;
     let mut event_loop = EventLoop {
         driver,
         mailbox,
@@ -105,9 +105,9 @@ pub(crate) async fn run(
         ring_fd: executor::register(wake_fds.ring),
         doorbell_fd: executor::register(wake_fds.doorbell),
         host,
-        next_tick_at: next_tick,
+        next_tick_at,
         // In the future, so that the first iteration measures no submit time.
-        ended_at: next_tick,
+        ended_at: next_tick_at,
         idle_since: None,
         has_many_expired: false,
         expiry_slots_left: 0,
@@ -275,7 +275,7 @@ impl<D: Driver> EventLoop<'_, D> {
             self.idle_since = None;
             return Wait::No;
         }
-        let limit = self.sleep_timeout();
+        let timeout = self.sleep_timeout();
         if self.driver.state().settings.idle == Idle::Auto && self.should_spin() {
             std::hint::spin_loop();
             return Wait::No;
@@ -305,14 +305,14 @@ impl<D: Driver> EventLoop<'_, D> {
         let (state, _) = self.driver.parts();
         state.counters.sleeps += 1;
         // Do not batch while disk I/O is pending, because many clients are waiting for that commit.
-        if let Idle::Batch(within) = state.settings.idle
+        if let Idle::Batch(window) = state.settings.idle
             && state.io.in_flight() == 0
             && !state.io.has_submissions()
-            && let Some(count) = self.driver.expected_batch(within)
+            && let Some(count) = self.driver.expected_batch(window)
         {
-            return Wait::Batch { count, window: within, timeout: limit };
+            return Wait::Batch { count, window, timeout };
         }
-        Wait::AtMost(limit)
+        Wait::AtMost(timeout)
     }
 
     /// Returns true if the core should spin, instead of sleeping, for the next call of a thread

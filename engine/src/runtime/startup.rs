@@ -192,7 +192,7 @@ impl CoreThreads {
     ) -> Result<Option<HostedCore>, OpenError> {
         let registry = Arc::new(registry);
         let services: Arc<[Service]> = services.into();
-        let (result_sender, start_results) = crossbeam_channel::unbounded();
+        let (result_sender, result_receiver) = crossbeam_channel::unbounded();
         let mut hosted_launch = None;
         for (id, mailbox) in mailboxes.into_iter().enumerate() {
             let listeners: io::Result<Vec<OwnedFd>> =
@@ -221,7 +221,7 @@ impl CoreThreads {
         drop(result_sender);
         let hosted = hosted_launch.and_then(HostedCore::start::<D>);
         // This ends once every core has dropped its sender, after reporting or in a panic.
-        let mut results: Vec<_> = start_results.iter().collect();
+        let mut results: Vec<_> = result_receiver.iter().collect();
         if results.len() < self.node.ports.len() && results.iter().all(Result::is_ok) {
             let reason = "a core panicked".to_owned();
             results.push(Err(OpenError::Core { core: 0, reason }));

@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::runtime::node::Node;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::recorder::{PerSecond, Recorder};
-use crate::telemetry::stalls::Longest;
+use crate::telemetry::stalls::LongestStalls;
 
 /// The state of one core that every build has, with or without the server.
 pub(crate) struct CoreState {
@@ -75,7 +75,7 @@ pub(crate) struct CoreMetrics {
     /// Bytes of replies that clients have not read.
     pub(crate) unread_bytes: u64,
     /// The longest event loop iteration.
-    pub(crate) longest: Longest,
+    pub(crate) longest: LongestStalls,
 }
 
 impl CoreState {

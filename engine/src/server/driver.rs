@@ -17,10 +17,10 @@ use gridkv_net::ring::DataRing;
 use super::Server;
 use super::accept::{ClientSocket, post_or_return};
 use super::feed::Feed;
-use super::session::RequestBatch;
+use super::session::ParsedBatch;
 use super::state::ServerState;
 use crate::error::OpenError;
-use crate::peers::Cluster;
+use crate::peers::PeerState;
 use crate::peers::host::{PeerDriver, PeerHost};
 use crate::peers::replicas::Undelivered;
 use crate::runtime::mailbox::{Call, CallTarget, Message};
@@ -43,11 +43,11 @@ impl CallTarget for ServerCore {
 }
 
 impl PeerDriver for ServerCore {
-    fn peer_parts(&mut self) -> (&mut CoreState, Option<&mut Cluster>, &mut DataRing) {
+    fn peer_parts(&mut self) -> (&mut CoreState, Option<&mut PeerState>, &mut DataRing) {
         (&mut self.state.base, self.state.cluster.as_deref_mut(), &mut self.server.ring)
     }
 
-    fn cluster(&self) -> Option<&Cluster> {
+    fn cluster(&self) -> Option<&PeerState> {
         self.state.cluster.as_deref()
     }
 }
@@ -76,7 +76,7 @@ impl Driver for ServerCore {
             feed: Feed::new(base.id, directory, base.core.budget().clone()),
             scripts: ScriptCache::default(),
             delay_logged_at: None,
-            batch: RequestBatch::new(),
+            batch: ParsedBatch::new(),
             base,
         };
         Ok(Self { server: Server::new(ring, unread), state })
@@ -124,15 +124,17 @@ impl Driver for ServerCore {
                     CoreOutput::Declined(reply_slot, reads) => {
                         server.on_declined(state, reply_slot, &reads);
                     }
-                    CoreOutput::HoldResolved(connection) => server.on_wal_synced(connection.into()),
-                    CoreOutput::Cluster(output) => {
+                    CoreOutput::HoldResolved(connection) => {
+                        server.on_hold_resolved(connection.into())
+                    }
+                    CoreOutput::Replication(output) => {
                         let failed = self.peers().execute_output(output);
                         undelivered.extend(failed.filter(|it| !undelivered.contains(it)));
                     }
                 }
             }
             let Some(message) = undelivered.pop_front() else { return };
-            self.state.core.replicate(|replication, shards| match message {
+            self.state.core.with_replication(|replication, shards| match message {
                 Undelivered::Request(node) => replication.on_lost(now, shards, node),
                 Undelivered::Command(id) => replication.on_send_failed(now, shards, id),
             });
@@ -201,15 +203,15 @@ impl Driver for ServerCore {
         self.server.batch_sizer.batch_size(self.state.now, window)
     }
 
-    fn add_metrics(&self, stats: &mut CoreMetrics) {
+    fn add_metrics(&self, metrics: &mut CoreMetrics) {
         let Feed { fanout, trackers, .. } = &self.state.feed;
         let shared_bytes = fanout.shared_bytes();
-        stats.subscriber_count = fanout.subscriptions.subscriber_count();
-        [stats.tracking_client_count, stats.tracked_read_count, stats.tracked_prefix_count] =
+        metrics.subscriber_count = fanout.subscriptions.subscriber_count();
+        [metrics.tracking_client_count, metrics.tracked_read_count, metrics.tracked_prefix_count] =
             trackers.counts();
-        stats.client_count = self.server.client_count() as u64;
-        stats.client_bytes = (self.server.client_bytes() + shared_bytes) as u64;
-        stats.unread_bytes = (self.state.unread.bytes() + shared_bytes) as u64;
+        metrics.client_count = self.server.client_count() as u64;
+        metrics.client_bytes = (self.server.client_bytes() + shared_bytes) as u64;
+        metrics.unread_bytes = (self.state.unread.bytes() + shared_bytes) as u64;
     }
 }
 

@@ -39,7 +39,7 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::Token;
 use gridkv_core::account::UnreadReplies;
 use gridkv_core::machine::QueueLengths;
-use gridkv_core::reply_to::{ReplyPart, ReplySlot};
+use gridkv_core::reply_to::{PartOutcome, ReplySlot};
 use gridkv_core::resp::peek_key;
 use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
@@ -239,7 +239,7 @@ impl Server {
 
     /// Serves a connection from its buffered input.
     fn serve(&mut self, state: &mut ServerState, id: ConnectionId) {
-        let Some(mut session) = self.take(id) else { return };
+        let Some(mut session) = self.take_session(id) else { return };
         if session.is_handshaking() {
             return self.put_back(session);
         }
@@ -256,7 +256,7 @@ impl Server {
 
     fn on_received(&mut self, state: &mut ServerState, received: Received) {
         let id = received.connection;
-        let Some(mut session) = self.take(id) else { return self.ring.recycle(received) };
+        let Some(mut session) = self.take_session(id) else { return self.ring.recycle(received) };
         let bytes = self.ring.bytes(&received);
         state.counters.input_bytes += bytes.len() as u64;
         session.client.active_at = state.now;
@@ -320,7 +320,7 @@ impl Server {
     }
 
     fn queue_flush(&mut self, session: &mut Session) {
-        if !std::mem::replace(&mut session.is_queued, true) {
+        if !std::mem::replace(&mut session.is_in_flush_queue, true) {
             self.flush_queue.push(session.connection);
         }
     }
@@ -341,8 +341,8 @@ impl Server {
         let may_be_direct =
             self.flush_queue.len() <= DIRECT_SEND_COUNT_MAX && self.stalled.is_empty();
         for id in std::mem::take(&mut self.flush_queue) {
-            let Some(mut session) = self.take(id) else { continue };
-            session.is_queued = false;
+            let Some(mut session) = self.take_session(id) else { continue };
+            session.is_in_flush_queue = false;
             let output = self.flush_session(state, &mut session);
             let is_direct = may_be_direct && !session.is_paused;
             self.put_back(session);
@@ -411,9 +411,9 @@ impl Server {
     }
 
     /// Resumes a connection once the WAL sync that held its output has succeeded or failed.
-    pub(crate) fn on_wal_synced(&mut self, id: ConnectionId) {
-        let Some(mut session) = self.take(id) else { return };
-        session.awaited_sync = None;
+    pub(crate) fn on_hold_resolved(&mut self, id: ConnectionId) {
+        let Some(mut session) = self.take_session(id) else { return };
+        session.awaited_hold = None;
         self.queue_flush(&mut session);
         self.put_back(session);
     }
@@ -422,7 +422,7 @@ impl Server {
         if self.buffer_pool.len() < POOL_COUNT_MAX && buffer.capacity() <= POOLED_BUFFER_BYTES_MAX {
             self.buffer_pool.push(buffer);
         }
-        if let Some(mut session) = self.take(id) {
+        if let Some(mut session) = self.take_session(id) {
             session.sending_bytes = 0;
             session.output_progress_at = state.now;
             self.put_back(session);
@@ -432,7 +432,7 @@ impl Server {
 
     /// Resumes a connection that may have been waiting for its replies.
     fn resume(&mut self, state: &mut ServerState, id: ConnectionId) {
-        let Some(mut session) = self.take(id) else { return };
+        let Some(mut session) = self.take_session(id) else { return };
         if session.is_paused {
             self.put_back(session);
             return self.serve(state, id);
@@ -445,7 +445,7 @@ impl Server {
     }
 
     fn on_eof(&mut self, id: ConnectionId) {
-        let Some(mut session) = self.take(id) else { return };
+        let Some(mut session) = self.take_session(id) else { return };
         session.is_eof = true;
         session.client.liveness.mark_half_closed(self.tick_started_at);
         // A session that is waiting for replies or has yielded may still have complete requests.
@@ -457,7 +457,7 @@ impl Server {
     }
 
     fn on_closed(&mut self, state: &mut ServerState, id: ConnectionId) {
-        let Some(session) = self.take(id) else { return };
+        let Some(session) = self.take_session(id) else { return };
         session.client.liveness.mark_disconnected();
         state.feed.remove(session.client.id);
         self.input_bytes -= session.input.len();
@@ -475,7 +475,7 @@ impl Server {
         reply_slot: ReplySlot,
         chunks: Vec<Vec<u8>>,
     ) {
-        let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
+        let Some(mut session) = self.take_session(reply_slot.connection.into()) else { return };
         state.counters.errors.count_reply(chunks.first().map_or(&[], Vec::as_slice));
         let (request_start, reply_bytes) = session.deliver_chunks(reply_slot.sequence, chunks);
         state.record_completion(request_start, reply_bytes, &session.client);
@@ -490,7 +490,7 @@ impl Server {
         reply_slot: ReplySlot,
         chunk: Vec<u8>,
     ) -> Option<usize> {
-        let mut session = self.take(reply_slot.connection.into())?;
+        let mut session = self.take_session(reply_slot.connection.into())?;
         session.replies.stream(reply_slot.sequence, chunk);
         let unread_bytes = session.unread_bytes();
         self.put_back(session);
@@ -503,20 +503,20 @@ impl Server {
         &mut self,
         state: &mut ServerState,
         reply_slot: ReplySlot,
-        part: ReplyPart,
+        part: PartOutcome,
         bytes: &[u8],
     ) {
-        let bytes = if part == ReplyPart::Reply {
+        let bytes = if part == PartOutcome::Reply {
             self.publish_attached(state, reply_slot, bytes)
         } else {
             bytes
         };
-        if part == ReplyPart::Failed {
+        if part == PartOutcome::Failed {
             state.counters.errors.count(bytes);
         } else {
             state.counters.errors.count_reply(bytes);
         }
-        let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
+        let Some(mut session) = self.take_session(reply_slot.connection.into()) else { return };
         if let Some((start, reply_bytes)) = session.deliver(reply_slot.sequence, part, bytes) {
             state.record_completion(start, reply_bytes, &session.client);
         }
@@ -592,7 +592,7 @@ impl Server {
         self.ring.stop_listening();
         for session in self.sessions.iter_mut().flatten() {
             session.begin_close();
-            if !std::mem::replace(&mut session.is_queued, true) {
+            if !std::mem::replace(&mut session.is_in_flush_queue, true) {
                 self.flush_queue.push(session.connection);
             }
         }
@@ -624,7 +624,7 @@ impl Server {
         session.filter(|session| session.connection == id)
     }
 
-    fn take(&mut self, id: ConnectionId) -> Option<Box<Session>> {
+    fn take_session(&mut self, id: ConnectionId) -> Option<Box<Session>> {
         self.sessions.get_mut(id.slot())?.take_if(|session| session.connection == id)
     }
 }
@@ -649,23 +649,23 @@ fn serve_input(state: &mut ServerState, session: &mut Session, bytes: &[u8]) -> 
 fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
     session.replies.fill_output(|| state.feed.fanout.chunk_bytes());
     let CoreState { core, counters, now, recorder, .. } = &mut state.base;
-    let mut longest = Duration::ZERO;
+    let mut longest_wait = Duration::ZERO;
     let on_release = |held: HeldRequests, count| {
         recorder.requests.release(held, u32::try_from(count).unwrap_or(u32::MAX));
         let waited = now.saturating_duration_since(held.at);
         counters.waits.record(QueueLengths { log: count, ..QueueLengths::default() }, waited);
-        longest = longest.max(waited);
+        longest_wait = longest_wait.max(waited);
     };
     let output = session.replies.take_output(|hold| core.shards.hold_state(hold), on_release);
-    state.log_if_delayed(longest, &[b"(writes that waited for the disk)"], &session.client);
+    state.log_if_delayed(longest_wait, &[b"(writes that waited for the disk)"], &session.client);
     output
 }
 
 /// Registers the WAL sync that a connection's output is waiting for.
 fn register_wal_wait(state: &mut ServerState, session: &mut Session) {
     let Some(hold) = session.replies.first_hold() else { return };
-    if session.awaited_sync != Some(hold) {
-        session.awaited_sync = Some(hold);
+    if session.awaited_hold != Some(hold) {
+        session.awaited_hold = Some(hold);
         state.core.hold_connection(hold, session.connection.into());
     }
 }

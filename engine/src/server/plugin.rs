@@ -68,28 +68,27 @@ impl Plugin for ServerPlugin {
             scripts: ScriptRegistry::default(),
             users: config.load_users()?,
         };
-        let extensions: Vec<Arc<dyn Any + Send + Sync>> = vec![
+        let state: Vec<Arc<dyn Any + Send + Sync>> = vec![
             Arc::new(server),
             Arc::<EventLog>::default(),
             Arc::<Reports>::default(),
             Arc::<Mutex<GapDetector>>::default(),
         ];
         let guard: Option<Guard> = Some(Box::new(files));
-        let mut opened =
-            Resources { state: extensions, listeners: sockets, guard, ..Resources::default() };
+        let mut resources = Resources { state, listeners: sockets, guard, ..Resources::default() };
         if let Some(cluster) = cluster {
-            opened.token_secret = cluster.persisted_token_secret();
-            opened.cluster = Some(&ClusterOps);
+            resources.token_secret = cluster.persisted_token_secret();
+            resources.cluster = Some(&ClusterOps);
             #[cfg(feature = "otlp")]
             if !config.cluster.otlp.is_empty() {
                 let collector =
                     crate::telemetry::otlp::Collector::start(&config.cluster.otlp, cluster.name());
                 let failed = |problem| OpenError::Option { option: "otlp", problem };
-                opened.state.push(Arc::new(collector.map_err(failed)?));
+                resources.state.push(Arc::new(collector.map_err(failed)?));
             }
-            opened.state.push(Arc::new(cluster));
+            resources.state.push(Arc::new(cluster));
         }
-        Ok(opened)
+        Ok(resources)
     }
 
     fn start_admin(&self, address: SocketAddr, handle: Handle) -> Result<Guard, OpenError> {
@@ -129,8 +128,9 @@ async fn reconfigure(
     let node = handle.node();
     let position_of = |option_name: &str| names.iter().position(|name| *name == option_name);
     if let Some(at) = position_of("trusted_keys").or_else(|| position_of("cluster_secret")) {
-        let local = reload_trust(node, &settings.cluster).await.map_err(|reason| (at, reason))?;
-        let set_trust = move |host: &mut PeerHost| host.set_trust(&local);
+        let credentials =
+            reload_trust(node, &settings.cluster).await.map_err(|reason| (at, reason))?;
+        let set_trust = move |host: &mut PeerHost| host.set_trust(&credentials);
         handle.on_all_cores(set_trust).await.map_err(|error| (at, error.to_string()))?;
     }
     if position_of("password").is_some() {

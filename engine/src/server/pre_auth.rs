@@ -120,7 +120,7 @@ impl Server {
         while bytes > limit - limit / 8
             && let Some((len, id)) = largest.pop()
         {
-            let Some(mut session) = self.take(id) else { continue };
+            let Some(mut session) = self.take_session(id) else { continue };
             bytes -= len;
             count += 1;
             self.input_bytes -= len;

@@ -13,9 +13,9 @@ use gridkv_core::scripts::cache::ScriptCache;
 use gridkv_core::views::SAMPLE_INTERVAL;
 
 use super::feed::Feed;
-use super::session::{Client, RequestBatch};
+use super::session::{Client, ParsedBatch};
 use super::shared::ServerNode;
-use crate::peers::Cluster;
+use crate::peers::PeerState;
 use crate::runtime::clock::wall_time;
 use crate::runtime::state::CoreState;
 use crate::telemetry::requests::RequestStart;
@@ -51,7 +51,7 @@ pub(crate) struct ServerState {
     /// Bytes of replies that clients have not read.
     pub(crate) unread: UnreadReplies,
     /// The core's connections to other nodes.
-    pub(crate) cluster: Option<Box<Cluster>>,
+    pub(crate) cluster: Option<Box<PeerState>>,
     pub(crate) client_pause: Option<ClientPause>,
     /// Clients with subscriptions or client-side caching.
     pub(crate) feed: Feed,
@@ -59,7 +59,7 @@ pub(crate) struct ServerState {
     /// The start of the latest iteration in which a slow deferred reply was logged.
     pub(crate) delay_logged_at: Option<Instant>,
     /// Buffer for the requests that are parsed together.
-    pub(crate) batch: RequestBatch,
+    pub(crate) batch: ParsedBatch,
 }
 
 impl Deref for ServerState {

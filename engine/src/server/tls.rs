@@ -56,7 +56,7 @@ impl Server {
     /// Advances the handshake of one client. Returns true if there was one.
     pub(super) fn advance_handshake(&mut self, state: &mut ServerState) -> bool {
         let Some(id) = self.handshakes.pop_front() else { return false };
-        let Some(mut session) = self.take(id) else { return true };
+        let Some(mut session) = self.take_session(id) else { return true };
         session.replies.acquire_buffer(&mut self.buffer_pool);
         let ciphertext = std::mem::take(&mut session.input);
         let plaintext = session.decrypt(&ciphertext);

@@ -103,9 +103,9 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     let stopped_count = handle.stopped_cores().len() as u64;
     gauge("cores_stopped", "Cores that have stopped after a panic.", stopped_count);
     metric(&mut out, "uptime_seconds", "gauge", "Time since startup.", uptime);
-    write_sums(&mut out, totals);
+    write_counters(&mut out, totals);
     if let Some(log) = &totals.all.log {
-        write_log(&mut out, log);
+        write_wal(&mut out, log);
     }
     write_uploads(&mut out, &handle.node().snapshots.upload_metrics().unwrap_or_default());
     write_loop_timings(&mut out, &totals.all);
@@ -115,7 +115,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     out
 }
 
-fn write_sums(out: &mut String, totals: &Totals) {
+fn write_counters(out: &mut String, totals: &Totals) {
     let (counters, store) = (&totals.all.counters, &totals.all.store);
     let mut counter = |name, help, value: u64| metric(out, name, "counter", help, value);
     counter("commands_total", "Commands started.", counters.commands);
@@ -159,7 +159,7 @@ fn write_uploads(out: &mut String, metrics: &UploadMetrics) {
 }
 
 /// Writes the write-ahead log metrics, for backends that have one.
-fn write_log(out: &mut String, log: &LogStats) {
+fn write_wal(out: &mut String, log: &LogStats) {
     let mut gauge = |name, help, value: u64| metric(out, name, "gauge", help, value);
     gauge("log_disk_bytes", "Size of the WAL files.", log.disk_bytes);
     gauge("log_live_bytes", "Size of the live records in the WAL.", log.live_bytes);

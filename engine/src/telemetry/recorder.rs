@@ -129,9 +129,9 @@ mod tests {
             Counters { commands, busy_nanos: number * 25_000_000, ..Counters::default() }
         };
         (1..=40).for_each(|number| recorder.on_timer(sample(number), &counters(number)));
-        let found = recorder.per_second();
-        assert!((found.commands - 10_000.0).abs() < 1.0, "{found:?}");
-        assert!((found.busy - 0.25).abs() < 0.001, "{found:?}");
+        let load = recorder.per_second();
+        assert!((load.commands - 10_000.0).abs() < 1.0, "{load:?}");
+        assert!((load.busy - 0.25).abs() < 0.001, "{load:?}");
         (41..=80).for_each(|number| recorder.on_timer(sample(number), &counters(number)));
         assert!(recorder.per_second().commands.abs() < 1.0);
     }

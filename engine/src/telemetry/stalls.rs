@@ -26,7 +26,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 const SPIKE_COUNT_MAX: usize = 160;
 
 /// Commands that take at least this long are listed by name.
-const NAMED_MIN: Duration = Duration::from_millis(1);
+const NAMED_COMMAND_MIN: Duration = Duration::from_millis(1);
 
 /// The phases of an event loop iteration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,12 +65,12 @@ const PHASES: [(Phase, &str); 9] = [
 
 /// The longest stall of each cause, for one or more cores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Longest {
+pub(crate) struct LongestStalls {
     phases: [Duration; PHASES.len()],
     commands: BTreeMap<&'static str, Duration>,
 }
 
-impl Longest {
+impl LongestStalls {
     pub(crate) fn merge(&mut self, other: &Self) {
         for (ours, theirs) in self.phases.iter_mut().zip(&other.phases) {
             *ours = (*ours).max(*theirs);
@@ -130,7 +130,7 @@ impl Spikes {
 
 #[derive(Debug)]
 pub(crate) struct Stalls {
-    pub(super) windows: RefCell<Windows<Longest>>,
+    pub(super) windows: RefCell<Windows<LongestStalls>>,
     pub(crate) spikes: RefCell<Spikes>,
     /// The shortest stall that counts as a spike. `None` disables spikes.
     pub(crate) spike_min: Cell<Option<Duration>>,
@@ -160,7 +160,7 @@ impl Stalls {
     /// Records the duration of a command or of one of its steps.
     #[inline]
     pub(crate) fn record_command(&self, name: &'static str, elapsed: Duration) {
-        if elapsed >= NAMED_MIN {
+        if elapsed >= NAMED_COMMAND_MIN {
             let mut windows = self.windows.borrow_mut();
             let longest = windows.current.commands.entry(name).or_default();
             *longest = (*longest).max(elapsed);
@@ -176,7 +176,7 @@ impl Stalls {
     }
 
     /// Returns the longest stalls of the last one to two [`WINDOW`]s.
-    pub(crate) fn longest(&self) -> Longest {
+    pub(crate) fn longest(&self) -> LongestStalls {
         let windows = self.windows.borrow();
         let mut longest = windows.previous.clone();
         longest.merge(&windows.current);

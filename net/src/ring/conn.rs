@@ -53,7 +53,7 @@ pub(super) enum ReceiveState {
 
 pub(super) struct PendingSend {
     pub(super) bytes: Vec<u8>,
-    pub(super) sent: usize,
+    pub(super) sent_bytes: usize,
 }
 
 /// The socket and I/O state of one connection.

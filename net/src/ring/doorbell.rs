@@ -19,7 +19,7 @@ use rustix::event::{EventfdFlags, eventfd};
 /// A core's doorbell, shared by all threads that can wake the core.
 #[derive(Debug)]
 pub struct Doorbell {
-    asleep: AtomicBool,
+    is_asleep: AtomicBool,
     event: OwnedFd,
 }
 
@@ -31,14 +31,14 @@ impl Doorbell {
     /// Fails if the process has run out of file descriptors.
     pub fn new() -> io::Result<Self> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Self { asleep: AtomicBool::new(false), event })
+        Ok(Self { is_asleep: AtomicBool::new(false), event })
     }
 
     /// Wakes the core if it is asleep. Call this after posting the work.
     #[inline]
     pub fn ring(&self) {
         fence(Ordering::SeqCst);
-        if self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::AcqRel) {
+        if self.is_asleep.load(Ordering::Relaxed) && self.is_asleep.swap(false, Ordering::AcqRel) {
             // The write fails only if the counter is full, in which case the core is being woken
             // anyway.
             let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
@@ -48,14 +48,14 @@ impl Doorbell {
     /// Marks the core as asleep. The core must check for work once more after this call.
     #[inline]
     pub fn mark_asleep(&self) {
-        self.asleep.store(true, Ordering::Relaxed);
+        self.is_asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
     /// Marks the core as awake.
     #[inline]
     pub fn mark_awake(&self) {
-        self.asleep.store(false, Ordering::Relaxed);
+        self.is_asleep.store(false, Ordering::Relaxed);
     }
 
     /// Returns a descriptor for a core that sleeps outside its ring. It is readable from the moment

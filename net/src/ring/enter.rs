@@ -27,9 +27,9 @@ impl Enter {
     /// and none is ready.
     pub(super) fn tick(&self, uring: &mut IoUring, wait: Wait) -> io::Result<()> {
         let to_submit = u32::try_from(uring.submission().len()).expect("the ring size fits u32");
-        let idle = uring.completion().is_empty();
+        let is_idle = uring.completion().is_empty();
         let result = match wait {
-            Wait::AtMost(timeout) | Wait::Batch { timeout, .. } if idle => {
+            Wait::AtMost(timeout) | Wait::Batch { timeout, .. } if is_idle => {
                 let timespec = Timespec::from(timeout);
                 let (mut args, mut min_complete) = (SubmitArgs::new().timespec(&timespec), 1);
                 // The kernel treats a minimum wait of zero microseconds as unbounded.

@@ -145,9 +145,9 @@ pub struct DataRing {
     starved: VecDeque<ConnectionId>,
     listeners: Vec<Listener>,
     /// Set after a failed accept. The owner decides when to retry.
-    accept_failed: bool,
+    has_accept_failed: bool,
     doorbell: Arc<Doorbell>,
-    doorbell_armed: bool,
+    is_doorbell_armed: bool,
     /// The target of the doorbell read. Boxed, because the kernel holds its address.
     doorbell_count: Box<u64>,
     completions: VecDeque<Completion>,
@@ -199,9 +199,9 @@ impl DataRing {
             connections: Connections::default(),
             starved: VecDeque::new(),
             listeners: Vec::new(),
-            accept_failed: false,
+            has_accept_failed: false,
             doorbell,
-            doorbell_armed: false,
+            is_doorbell_armed: false,
             doorbell_count: Box::new(0),
             completions: VecDeque::new(),
             external_count: 0,
@@ -223,7 +223,7 @@ impl DataRing {
 
     /// Accepts clients again after [`Event::AcceptFailed`].
     pub fn resume_accepting(&mut self) {
-        self.accept_failed = false;
+        self.has_accept_failed = false;
     }
 
     /// Accepts the clients in the backlog, even if another ring was notified of them.
@@ -361,10 +361,10 @@ impl DataRing {
         self.arm_starved();
         // Do not sleep while more starved receives can be rearmed.
         let wait = if self.may_arm_starved() { Wait::No } else { wait };
-        if !self.accept_failed {
+        if !self.has_accept_failed {
             self.arm_accepts();
         }
-        if !self.doorbell_armed {
+        if !self.is_doorbell_armed {
             self.arm_doorbell();
         }
         self.kernel.tick(wait, &mut self.buffers, &mut self.completions)
@@ -483,9 +483,9 @@ impl DataRing {
             Operation::Accept => self.on_accept(id.slot(), entry),
             Operation::Receive => self.on_receive(id, entry),
             Operation::Send => self.on_send(id, entry),
-            Operation::Cancel => self.on_operation_done(id),
+            Operation::Cancel => self.on_cancel(id),
             Operation::Doorbell => {
-                self.doorbell_armed = entry.has_more;
+                self.is_doorbell_armed = entry.has_more;
                 None
             }
             Operation::Ignored => None,
@@ -514,7 +514,7 @@ impl DataRing {
             }
             error if error == -libc::ECANCELED => None,
             error => {
-                self.accept_failed = true;
+                self.has_accept_failed = true;
                 Some(Event::AcceptFailed(io::Error::from_raw_os_error(-error)))
             }
         }
@@ -531,7 +531,7 @@ impl DataRing {
             self.recycle(unused);
         }
         let connection = self.connections.get_mut(id).expect("a slot outlives its operations");
-        let closing = connection.is_closing;
+        let is_closing = connection.is_closing;
         if !has_more {
             connection.in_flight -= 1;
             connection.receive_state = match -result {
@@ -541,12 +541,14 @@ impl DataRing {
             };
             match connection.receive_state {
                 ReceiveState::Starved => self.starved.push_back(id),
-                ReceiveState::Paused if connection.wants_input && !closing => self.arm_receive(id),
-                ReceiveState::Ended if !closing => return Some(Event::Eof(id)),
+                ReceiveState::Paused if connection.wants_input && !is_closing => {
+                    self.arm_receive(id)
+                }
+                ReceiveState::Ended if !is_closing => return Some(Event::Eof(id)),
                 _ => {}
             }
         }
-        if closing {
+        if is_closing {
             if let Some(received) = received {
                 self.recycle(received);
             }
@@ -555,7 +557,7 @@ impl DataRing {
         received.map(Event::Received)
     }
 
-    fn on_operation_done(&mut self, id: ConnectionId) -> Option<Event> {
+    fn on_cancel(&mut self, id: ConnectionId) -> Option<Event> {
         let connection = self.connections.get_mut(id).expect("a slot outlives its operations");
         connection.in_flight -= 1;
         if connection.is_closing { self.free_if_idle(id) } else { None }
@@ -596,7 +598,7 @@ impl DataRing {
 
     fn arm_doorbell(&mut self) {
         let read = Request::ReadEventFd(self.doorbell.descriptor(), &raw mut *self.doorbell_count);
-        self.doorbell_armed = true;
+        self.is_doorbell_armed = true;
         self.push(read, Operation::Doorbell, NO_CONNECTION);
     }
 
@@ -627,7 +629,7 @@ impl Drop for DataRing {
         for _ in 0..DRAIN_TICK_COUNT_MAX {
             let is_idle = self.connections.ids().is_empty()
                 && self.listeners.iter().all(|it| !it.is_accepting)
-                && !self.doorbell_armed
+                && !self.is_doorbell_armed
                 && self.external_count == 0
                 && self.watched.is_empty();
             if is_idle || self.kernel.tick(wait, &mut self.buffers, &mut self.completions).is_err()

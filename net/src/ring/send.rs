@@ -16,7 +16,7 @@ impl DataRing {
     /// Panics if an earlier send of the connection is still in flight, or `bytes` is empty.
     pub fn send(&mut self, id: ConnectionId, bytes: Vec<u8>) {
         let Some(connection) = self.writable_connection(id, &bytes) else { return };
-        connection.sending = Some(PendingSend { bytes, sent: 0 });
+        connection.sending = Some(PendingSend { bytes, sent_bytes: 0 });
         self.submit_send(id);
     }
 
@@ -36,7 +36,7 @@ impl DataRing {
             bytes.clear();
             return Some(bytes);
         }
-        connection.sending = Some(PendingSend { bytes, sent });
+        connection.sending = Some(PendingSend { bytes, sent_bytes: sent });
         self.submit_send(id);
         None
     }
@@ -58,7 +58,7 @@ impl DataRing {
     pub fn unsent_bytes(&mut self, id: ConnectionId) -> usize {
         let connection = self.connections.get_mut(id);
         let sending = connection.and_then(|connection| connection.sending.as_ref());
-        sending.map_or(0, |sending| sending.bytes.len() - sending.sent)
+        sending.map_or(0, |sending| sending.bytes.len() - sending.sent_bytes)
     }
 
     pub(super) fn on_send(&mut self, id: ConnectionId, entry: &Completion) -> Option<Event> {
@@ -70,7 +70,7 @@ impl DataRing {
         }
         let sending = connection.sending.as_mut().expect("a send completes once");
         match usize::try_from(entry.result) {
-            Ok(len) => sending.sent += len,
+            Ok(len) => sending.sent_bytes += len,
             Err(_) if [-libc::EINTR, -libc::EAGAIN, -libc::ENOMEM].contains(&entry.result) => {}
             Err(_) => {
                 // The unsent bytes are lost, so the stream cannot continue.
@@ -79,7 +79,7 @@ impl DataRing {
                 return None;
             }
         }
-        if sending.sent < sending.bytes.len() {
+        if sending.sent_bytes < sending.bytes.len() {
             self.submit_send(id);
             return None;
         }
@@ -93,7 +93,7 @@ impl DataRing {
         connection.in_flight += 1;
         let Connection { socket, sending, .. } = connection;
         let sending = sending.as_ref().expect("the caller has set up the send");
-        let rest = &sending.bytes[sending.sent..];
+        let rest = &sending.bytes[sending.sent_bytes..];
         // The kernel limits the size of a single send anyway. The rest follows in later sends.
         let len = u32::try_from(rest.len()).unwrap_or(1 << 30);
         let send = Request::Send(socket.as_raw_fd(), rest.as_ptr(), len);

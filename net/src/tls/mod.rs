@@ -136,10 +136,10 @@ impl PemFiles {
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;
         let builder = match &self.client_ca {
-            Some(clients) => {
+            Some(ca_file) => {
                 let mut roots = RootCertStore::empty();
-                for certificate in load_certificates(clients)? {
-                    roots.add(certificate).map_err(|error| file_error(clients, error))?;
+                for certificate in load_certificates(ca_file)? {
+                    roots.add(certificate).map_err(|error| file_error(ca_file, error))?;
                 }
                 let mut verifier =
                     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::FileStorage;
 use super::format::{
-    FORMAT, FORMAT_MIN, SegmentId, put_u32, put_u64, u32_at, u64_at, version_at, write_version,
+    FORMAT, FORMAT_MIN, SegmentId, put_u32, put_u64, put_version, u32_at, u64_at, version_at,
 };
 use super::index::{DumpReader, Index};
 use super::log::{FileMeta, FileState};
@@ -72,11 +72,11 @@ impl Header {
         put_u32(&mut block, FORMAT_AT, FORMAT);
         put_u32(&mut block, SEGMENT_MAX_AT, self.segment_max.0);
         put_u32(&mut block, FILE_COUNT_AT, self.file_count);
-        write_version(&mut block, VERSION_MAX_AT, self.version_max);
-        write_version(&mut block, FLOOR_AT, self.floor);
+        put_version(&mut block, VERSION_MAX_AT, self.version_max);
+        put_version(&mut block, FLOOR_AT, self.floor);
         put_u64(&mut block, BODY_BYTES_AT, self.body_bytes);
         put_u64(&mut block, BODY_CHECKSUM_AT, self.body_checksum);
-        write_version(&mut block, PROMISED_AT, self.promised);
+        put_version(&mut block, PROMISED_AT, self.promised);
         put_u64(&mut block, TOKEN_KEY_ID_AT, self.token_key_id);
         let checksum = xxh3_64(&block[MAGIC_AT..HEADER_BYTES]);
         put_u64(&mut block, 0, checksum);
@@ -141,19 +141,20 @@ pub(super) struct Checkpoint {
 /// then rebuilds the index from the segments.
 pub(super) fn load<D: Disk>(
     disk: &mut D,
-    bytes: u64,
+    file_bytes: u64,
     files: &mut Vec<Option<FileMeta>>,
     segment_max: SegmentId,
-    token_key: u64,
+    token_key_id: u64,
 ) -> Option<Checkpoint> {
     let mut block = zeroed(BLOCK_BYTES);
     disk.read_blocking(FileId::CHECKPOINT, 0, &mut block).ok()?;
     let header = Header::decode(&block)?;
     let file_count = header.file_count as usize;
     let is_current = header.segment_max == segment_max
-        && header.token_key_id == token_key
+        && header.token_key_id == token_key_id
         && file_count <= files.len()
-        && header.body_bytes.next_multiple_of(BLOCK_BYTES as u64) + BLOCK_BYTES as u64 == bytes;
+        && header.body_bytes.next_multiple_of(BLOCK_BYTES as u64) + BLOCK_BYTES as u64
+            == file_bytes;
     if !is_current {
         return None;
     }
@@ -175,7 +176,7 @@ pub(super) fn load<D: Disk>(
 struct BodyReader<'a, D> {
     disk: &'a mut D,
     chunks: ReadAhead,
-    remaining: u64,
+    remaining_bytes: u64,
     checksum: Xxh3,
 }
 
@@ -186,7 +187,7 @@ impl<'a, D: Disk> BodyReader<'a, D> {
             ByteRange { file: FileId::CHECKPOINT, offset: BLOCK_BYTES as u64 + at, len }
         };
         let chunks = ReadAhead::new((0..bytes).step_by(READ_BYTES).map(chunk));
-        Self { disk, chunks, remaining: bytes, checksum: Xxh3::new() }
+        Self { disk, chunks, remaining_bytes: bytes, checksum: Xxh3::new() }
     }
 
     /// Applies the entries of `file_count` files, and returns the index that follows them.
@@ -205,7 +206,7 @@ impl<'a, D: Disk> BodyReader<'a, D> {
         }
         let mut reader = DumpReader::new();
         reader.feed(rest)?;
-        while self.remaining > 0 {
+        while self.remaining_bytes > 0 {
             self.read_chunk(|chunk| reader.feed(chunk))??;
         }
         reader.finish()
@@ -214,9 +215,9 @@ impl<'a, D: Disk> BodyReader<'a, D> {
     /// Passes the next chunk to `visit`. Returns `None` at the end of the body or on a read error.
     fn read_chunk<T>(&mut self, visit: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let buffer = self.chunks.next(self.disk).ok()??;
-        let chunk = &buffer[..buffer.len().min(usize::try_from(self.remaining).ok()?)];
+        let chunk = &buffer[..buffer.len().min(usize::try_from(self.remaining_bytes).ok()?)];
         self.checksum.update(chunk);
-        self.remaining -= chunk.len() as u64;
+        self.remaining_bytes -= chunk.len() as u64;
         let output = visit(chunk);
         self.chunks.recycle(buffer);
         Some(output)
@@ -281,14 +282,14 @@ impl<D: Disk> FileStorage<D> {
 struct BodyWriter<'a, D> {
     disk: &'a mut D,
     chunk: Buffer,
-    written: u64,
+    written_bytes: u64,
     checksum: Xxh3,
 }
 
 impl<'a, D: Disk> BodyWriter<'a, D> {
     fn new(disk: &'a mut D) -> Self {
         let chunk = Buffer::with_capacity(WRITE_BYTES);
-        Self { disk, chunk, written: 0, checksum: Xxh3::new() }
+        Self { disk, chunk, written_bytes: 0, checksum: Xxh3::new() }
     }
 
     fn write(&mut self, mut bytes: &[u8]) -> std::io::Result<()> {
@@ -308,9 +309,9 @@ impl<'a, D: Disk> BodyWriter<'a, D> {
             return Ok(());
         }
         // Only the last chunk is padded, so every chunk starts at a block boundary.
-        let offset = BLOCK_BYTES as u64 + self.written;
+        let offset = BLOCK_BYTES as u64 + self.written_bytes;
         self.checksum.update(&self.chunk);
-        self.written += self.chunk.len() as u64;
+        self.written_bytes += self.chunk.len() as u64;
         let mut buffer = std::mem::take(&mut self.chunk);
         buffer.resize(buffer.len().next_multiple_of(BLOCK_BYTES), 0);
         let op = Op::Write { file: FileId::CHECKPOINT, offset, buffer, is_durable: false };
@@ -322,6 +323,6 @@ impl<'a, D: Disk> BodyWriter<'a, D> {
     /// Finishes the body. Returns its length in bytes and its checksum.
     fn finish(mut self) -> std::io::Result<(u64, u64)> {
         self.flush()?;
-        Ok((self.written, self.checksum.digest()))
+        Ok((self.written_bytes, self.checksum.digest()))
     }
 }

@@ -304,19 +304,19 @@ impl<D: Disk> FileStorage<D> {
         let segment_bytes = self.log.segment_bytes as u64;
         let oldest_segments = self.log.oldest_segments();
         let space = self.log.last_segment_space();
-        let (mut retained_sum, mut dead) = (0, 0);
+        let (mut retained_sum, mut dead_bytes) = (0, 0);
         let mut best: Option<Candidate> = None;
         let mut oldest: Option<Candidate> = None;
-        let mut tombstones = 0;
+        let mut tombstone_bytes = 0;
         for (number, file) in self.log.numbered_files().filter(|(_, file)| file.has_records()) {
             let retained = retained_bytes(number, file, &oldest_segments);
             retained_sum += retained;
-            tombstones += retained - file.compacted_bytes();
+            tombstone_bytes += retained - file.compacted_bytes();
             if file.state != FileState::Sealed || space.is_some_and(|space| retained > space) {
                 continue;
             }
             let gain = gain(file, retained);
-            dead += gain;
+            dead_bytes += gain;
             let candidate = Candidate { retained, gain, file: number, segment: file.id };
             if best.is_none_or(|best| gain > best.gain) {
                 best = Some(candidate);
@@ -327,24 +327,24 @@ impl<D: Disk> FileStorage<D> {
         }
         let is_load_light = self.is_load_light();
         self.compaction.awaits_light_load =
-            !is_load_light && dead * 100 > retained_sum * DEAD_PERCENT_LIGHT;
+            !is_load_light && dead_bytes * 100 > retained_sum * DEAD_PERCENT_LIGHT;
         let percent = if is_load_light { DEAD_PERCENT_LIGHT } else { DEAD_PERCENT_HEAVY };
-        let is_over_limit = dead * 100 > retained_sum * percent;
+        let is_over_limit = dead_bytes * 100 > retained_sum * percent;
         // If compaction falls behind, clients may write only as much as it has read.
         let is_lagging =
-            dead > retained_sum * DEAD_PERCENT_MAX / 100 + SLACK_SEGMENTS_MAX * segment_bytes;
+            dead_bytes > retained_sum * DEAD_PERCENT_MAX / 100 + SLACK_SEGMENTS_MAX * segment_bytes;
         self.log.set_credit(is_lagging.then_some(CREDIT_BYTES));
         // If many tombstones are retained only because older files exist, compact the oldest file
         // regardless of its dead data. This does not help if an even older file is corrupt, because
         // that file and the tombstones are kept.
         let is_oldest =
             oldest.is_some_and(|it| it.segment < oldest_segments.oldest_except(it.file));
-        let pins_tombstones = is_oldest && tombstones * 8 > retained_sum + segment_bytes;
-        let is_starving = self.log.is_exhausted();
+        let pins_tombstones = is_oldest && tombstone_bytes * 8 > retained_sum + segment_bytes;
+        let is_exhausted = self.log.is_exhausted();
         let Candidate { retained, gain, file, segment } =
             if pins_tombstones { oldest? } else { best? };
         let gain_min = u64::from(self.log.file(file).bytes) * GAIN_PERCENT_MIN / 100;
-        let is_worthwhile = if is_starving {
+        let is_worthwhile = if is_exhausted {
             gain >= BLOCK_BYTES as u64
         } else {
             is_over_limit && gain >= gain_min
@@ -352,8 +352,8 @@ impl<D: Disk> FileStorage<D> {
         if !pins_tombstones && !is_worthwhile {
             return None;
         }
-        let is_urgent = is_starving
-            || dead
+        let is_urgent = is_exhausted
+            || dead_bytes
                 > retained_sum * DEAD_PERCENT_URGENT / 100 + SLACK_SEGMENTS_URGENT * segment_bytes;
         let is_empty = retained == 0 && self.log.file(file).live_bytes == 0;
         let stage = if is_empty { Stage::Done } else { Stage::NeedsRead };
@@ -472,7 +472,7 @@ impl<D: Disk> FileStorage<D> {
             unreachable!("compaction has a chunk");
         };
         // `at` and `end` are relative to the chunk, which starts at `job.offset` in the file.
-        let mut fetched_to = at;
+        let mut prefetched_end = at;
         for _ in 0..RECORDS_PER_TICK {
             if at >= end {
                 let next = end.next_multiple_of(BLOCK_BYTES);
@@ -487,8 +487,8 @@ impl<D: Disk> FileStorage<D> {
                 at = next + COMMIT_HEADER_BYTES;
                 end = next + header.bytes as usize;
             }
-            if at >= fetched_to {
-                fetched_to = self.prefetch_records(&bytes[..end], at);
+            if at >= prefetched_end {
+                prefetched_end = self.prefetch_records(&bytes[..end], at);
             }
             let Some(record) = read_record(job.segment, &bytes[at..end]) else {
                 self.quarantine(job.file, job.offset + at, "a record is damaged");

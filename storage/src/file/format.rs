@@ -94,7 +94,7 @@ pub(crate) const DATA_START: usize = HEADER_COUNT * BLOCK_BYTES;
 pub(crate) const COMMIT_HEADER_BYTES: usize = 48;
 pub(crate) const RECORD_HEADER_BYTES: usize = 12;
 /// Size of one entry in the table of contents (TOC).
-pub(crate) const ENTRY_BYTES: usize = 36;
+pub(crate) const TOC_ENTRY_BYTES: usize = 36;
 pub(crate) const TRAILER_BYTES: usize = 64;
 
 const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"GridKVsg");
@@ -231,7 +231,7 @@ pub(crate) const fn record_bytes_max(payload_bytes: usize) -> usize {
 
 /// Returns the size of the TOC for `count` records, including the trailer and padding.
 pub(crate) const fn toc_bytes(count: usize) -> usize {
-    (count * ENTRY_BYTES + TRAILER_BYTES).next_multiple_of(BLOCK_BYTES)
+    (count * TOC_ENTRY_BYTES + TRAILER_BYTES).next_multiple_of(BLOCK_BYTES)
 }
 
 /// The header of a WAL file. See the module documentation for its layout.
@@ -271,9 +271,9 @@ impl SegmentHeader {
         put_u64(header, header::MAGIC, SEGMENT_MAGIC);
         put_u32(header, header::FORMAT, FORMAT);
         put_u32(header, header::SEGMENT, self.segment.map_or(NO_SEGMENT, |segment| segment.0));
-        write_version(header, header::VERSION_MAX, self.version_max);
-        write_version(header, header::FLOOR, self.floor);
-        write_version(header, header::PROMISED, self.promised);
+        put_version(header, header::VERSION_MAX, self.version_max);
+        put_version(header, header::FLOOR, self.floor);
+        put_version(header, header::PROMISED, self.promised);
         put_u64(header, header::TOKEN_KEY_ID, self.token_key_id);
         put_u32(header, header::FILE_BYTES, self.file_bytes);
         // Segments are numbered from 1, so zero means none.
@@ -316,7 +316,7 @@ pub(crate) fn parse_header(block: &[u8]) -> HeaderBlock {
 }
 
 /// Encodes a version into the first 10 bytes of a field. The inverse is [`version_at`].
-pub(super) fn write_version(bytes: &mut [u8], at: usize, version: Version) {
+pub(super) fn put_version(bytes: &mut [u8], at: usize, version: Version) {
     put_u64(bytes, at, version.timestamp.0);
     bytes[at + 8..at + 10].copy_from_slice(&version.node.0.to_le_bytes());
 }
@@ -360,7 +360,7 @@ impl CommitHeader {
         put_u32(header, commit::RECORD_COUNT, self.record_count);
         put_u32(header, commit::DURABLE_SEGMENT, self.durable_end.segment.0);
         put_u32(header, commit::DURABLE_OFFSET, self.durable_end.offset);
-        write_version(header, commit::VERSION_MAX, self.version_max);
+        put_version(header, commit::VERSION_MAX, self.version_max);
         put_u32(header, commit::SEALED_BEFORE, self.sealed_before.0);
         let sum = checksum(&header[8..], segment);
         put_u64(header, 0, sum);
@@ -539,18 +539,18 @@ const _: () = assert!(SEGMENT_BYTES_MAX <= PAYLOAD_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX <= ARCHIVE_MASK as usize);
 
 impl TocEntry {
-    pub(crate) fn encode(&self) -> [u8; ENTRY_BYTES] {
-        let extra = match self.kind {
+    pub(crate) fn encode(&self) -> [u8; TOC_ENTRY_BYTES] {
+        let expiry_or_origin = match self.kind {
             Kind::Value | Kind::Expired => self.expires_at.map_or(0, WallTime::as_millis),
             Kind::Tombstone | Kind::Clear | Kind::Promise | Kind::Purge => u64::from(self.origin.0),
         };
         assert!(self.payload_bytes <= PAYLOAD_MASK);
         let expiry_flag = if self.expires_at.is_some() { HAS_EXPIRY } else { 0 };
         let packed_size = self.payload_bytes | (self.kind as u32) << PAYLOAD_BITS | expiry_flag;
-        let mut bytes = [0; ENTRY_BYTES];
+        let mut bytes = [0; TOC_ENTRY_BYTES];
         put_u64(&mut bytes, entry::TOKEN, self.token.0);
         put_u64(&mut bytes, entry::TIMESTAMP, self.version.timestamp.0);
-        put_u64(&mut bytes, entry::EXPIRY_OR_ORIGIN, extra);
+        put_u64(&mut bytes, entry::EXPIRY_OR_ORIGIN, expiry_or_origin);
         // The node id is stored above the 48 bits of the expiry.
         bytes[entry::NODE..entry::OFFSET].copy_from_slice(&self.version.node.0.to_le_bytes());
         put_u32(&mut bytes, entry::OFFSET, self.offset);
@@ -566,8 +566,8 @@ impl TocEntry {
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "an origin has 32 bits")]
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let bytes: &[u8; ENTRY_BYTES] = bytes.try_into().ok()?;
-        let extra = u64_at(bytes, entry::EXPIRY_OR_ORIGIN) & ((1 << 48) - 1);
+        let bytes: &[u8; TOC_ENTRY_BYTES] = bytes.try_into().ok()?;
+        let expiry_or_origin = u64_at(bytes, entry::EXPIRY_OR_ORIGIN) & ((1 << 48) - 1);
         let packed_size = u32_at(bytes, entry::SIZE_AND_KIND);
         let kind = Self::decode_kind(bytes)?;
         let has_origin = !matches!(kind, Kind::Value | Kind::Expired);
@@ -576,9 +576,10 @@ impl TocEntry {
             token: Token(u64_at(bytes, entry::TOKEN)),
             fingerprint: u32_at(bytes, entry::FINGERPRINT),
             version: Version { timestamp, node: NodeId(u16_at(bytes, entry::NODE)) },
-            expires_at: (packed_size & HAS_EXPIRY != 0).then(|| WallTime::from_millis(extra)),
+            expires_at: (packed_size & HAS_EXPIRY != 0)
+                .then(|| WallTime::from_millis(expiry_or_origin)),
             kind,
-            origin: SegmentId(if has_origin { extra as u32 } else { 0 }),
+            origin: SegmentId(if has_origin { expiry_or_origin as u32 } else { 0 }),
             offset: u32_at(bytes, entry::OFFSET),
             payload_bytes: packed_size & PAYLOAD_MASK,
         })
@@ -589,7 +590,7 @@ impl TocEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Trailer {
     /// Number of records in the segment.
-    pub(crate) count: u32,
+    pub(crate) record_count: u32,
     /// End of the last commit.
     pub(crate) data_end: u32,
     /// Number of those records that have the kind [`Kind::Purge`].
@@ -607,10 +608,10 @@ pub(crate) fn encode_trailer(
     let mut bytes = [0; TRAILER_BYTES];
     put_u64(&mut bytes, trailer::MAGIC, TRAILER_MAGIC);
     put_u32(&mut bytes, trailer::SEGMENT, segment.0);
-    put_u32(&mut bytes, trailer::RECORD_COUNT, trailer.count);
+    put_u32(&mut bytes, trailer::RECORD_COUNT, trailer.record_count);
     put_u32(&mut bytes, trailer::DATA_END, trailer.data_end);
     put_u32(&mut bytes, trailer::PURGE_COUNT, trailer.purge_count);
-    write_version(&mut bytes, trailer::VERSION_MAX, trailer.version_max);
+    put_version(&mut bytes, trailer::VERSION_MAX, trailer.version_max);
     let sum = entries_hash ^ salt(segment) ^ xxh3_64(&bytes[8..]);
     put_u64(&mut bytes, 0, sum);
     bytes
@@ -623,7 +624,7 @@ pub(crate) fn read_trailer(segment: SegmentId, tail: &[u8]) -> Option<Trailer> {
     let is_trailer = u64_at(bytes, trailer::MAGIC) == TRAILER_MAGIC
         && u32_at(bytes, trailer::SEGMENT) == segment.0;
     is_trailer.then(|| Trailer {
-        count: u32_at(bytes, trailer::RECORD_COUNT),
+        record_count: u32_at(bytes, trailer::RECORD_COUNT),
         data_end: u32_at(bytes, trailer::DATA_END),
         purge_count: u32_at(bytes, trailer::PURGE_COUNT),
         version_max: version_at(bytes, trailer::VERSION_MAX),
@@ -633,7 +634,7 @@ pub(crate) fn read_trailer(segment: SegmentId, tail: &[u8]) -> Option<Trailer> {
 /// Parses the TOC from the last [`toc_bytes`] of a file. Returns `None` if it is corrupt.
 pub(crate) fn read_toc(segment: SegmentId, tail: &[u8]) -> Option<impl Iterator<Item = TocEntry>> {
     let trailer = read_trailer(segment, tail)?;
-    let end = trailer.count as usize * ENTRY_BYTES;
+    let end = trailer.record_count as usize * TOC_ENTRY_BYTES;
     let trailer_at = tail.len() - TRAILER_BYTES;
     if end > trailer_at {
         return None;
@@ -642,7 +643,7 @@ pub(crate) fn read_toc(segment: SegmentId, tail: &[u8]) -> Option<impl Iterator<
     if u64_at(tail, trailer_at) != sum {
         return None;
     }
-    let entries = || tail[..end].chunks_exact(ENTRY_BYTES);
+    let entries = || tail[..end].chunks_exact(TOC_ENTRY_BYTES);
     let are_kinds_valid = entries().all(|entry| TocEntry::decode_kind(entry).is_some());
     are_kinds_valid.then(|| entries().filter_map(TocEntry::decode))
 }

@@ -42,7 +42,7 @@ pub(super) struct Inventory {
     /// Size of the checkpoint file, if one exists.
     pub(super) checkpoint_bytes: Option<u64>,
     /// Files whose header write was interrupted. They hold no needed data.
-    pub(super) pending_free: Vec<FileId>,
+    pub(super) torn_files: Vec<FileId>,
 }
 
 enum HeaderState {
@@ -139,7 +139,7 @@ impl Inventory {
             HeaderState::Blank => (FileState::Free, None),
             HeaderState::Torn(headers) => {
                 headers.iter().for_each(|header| self.merge_watermarks(header));
-                self.pending_free.push(file);
+                self.torn_files.push(file);
                 (FileState::Releasing, None)
             }
             HeaderState::Damaged => {

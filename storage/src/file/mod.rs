@@ -110,7 +110,7 @@ const TOMBSTONE_BYTES: u64 = record_bytes(32) as u64;
 const PARTITIONS_FREED_PER_STEP: usize = 64;
 /// Minimum memory reserved for a new key, in bytes. Most of it covers fields that do not fit into
 /// an entry.
-const ENTRY_BYTES: u64 = 64;
+const NEW_KEY_BYTES_MIN: u64 = 64;
 
 /// Options specific to the file store.
 #[derive(Clone, Debug)]
@@ -187,7 +187,7 @@ pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenEr
     }
     let disk = DirectDisk::open(directory, io.clone(), *sync_method)
         .map_err(|error| fail(&error.to_string()))?;
-    let setup = FileOptions {
+    let file_options = FileOptions {
         cache_bytes_max: disk_options.cache_bytes_max,
         durability: disk_options.durability,
         segment_bytes: disk_options.segment_bytes,
@@ -195,7 +195,7 @@ pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenEr
         directory: directory.display().to_string(),
         space: disk_options.space.clone(),
     };
-    let (store, recovered) = FileStorage::open(disk, setup, options, WallTime::EPOCH)
+    let (store, recovered) = FileStorage::open(disk, file_options, options, WallTime::EPOCH)
         .map_err(|error| OpenError::Backend(error.into()))?;
     if recovered.segment_count > 0 {
         tracing::info!(
@@ -427,7 +427,7 @@ impl<D: Disk> FileStorage<D> {
         let Some(max_bytes) = self.memory_bytes_max else { return Ok(()) };
         let growths = key_ids.iter().map(|key_id| self.index.growth_bytes_max(key_id.position));
         let Some(growth_bytes) = growths.max() else { return Ok(()) };
-        let needed_bytes = key_ids.len() as u64 * ENTRY_BYTES + growth_bytes;
+        let needed_bytes = key_ids.len() as u64 * NEW_KEY_BYTES_MIN + growth_bytes;
         if self.memory_bytes() + needed_bytes <= max_bytes || self.reclaim_memory(needed_bytes, now)
         {
             return Ok(());

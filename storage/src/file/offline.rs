@@ -140,9 +140,9 @@ pub(super) fn open_read_only(
 ) -> Result<(FileStorage<DirectDisk>, RecoveryReport), OfflineError> {
     let path = directory.shard_path(index);
     let options = options(directory, index);
-    let extent = RecoveryOptions { cut, is_offline: true };
+    let recovery = RecoveryOptions { cut, is_offline: true };
     let disk = open_disk(&path, SyncMethod::Dsync)?;
-    FileStorage::open_read_only(disk, file_options(directory, &path), &options, extent)
+    FileStorage::open_read_only(disk, file_options(directory, &path), &options, recovery)
         .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
 }
 
@@ -263,7 +263,7 @@ impl<D: Disk> FileStorage<D> {
         let len = toc_bytes(count).min(file_bytes as usize - DATA_START);
         let tail = read(&mut self.log.disk, file, u64::from(file_bytes) - len as u64, len)?;
         let Some(trailer) = read_trailer(id, &tail) else { return Ok(true) };
-        if trailer.count as usize != count {
+        if trailer.record_count as usize != count {
             return Ok(false);
         }
         let Some(entries) = read_toc(id, &tail) else { return Ok(true) };
@@ -426,15 +426,15 @@ pub fn read_copies<D: Disk + Clone>(
     window: RestoreWindow,
     visit: &mut dyn FnMut(&Mutation<'_>),
 ) -> Result<RestoreStats, OfflineError> {
-    let view = |number: usize| {
+    let open = |number: usize| {
         let ShardCopy { disk, setup, options } = &copies[number];
-        let extent = RecoveryOptions { cut: window.cut, is_offline: true };
-        FileStorage::open_read_only(disk.clone(), setup.clone(), options, extent)
+        let recovery = RecoveryOptions { cut: window.cut, is_offline: true };
+        FileStorage::open_read_only(disk.clone(), setup.clone(), options, recovery)
             .map_err(|source| OfflineError::Open { directory: setup.directory.clone(), source })
     };
     let includes = &|_, _: &[u8]| true;
     let source =
-        MergeSource { shard_count: copies.len(), are_replicas: true, open: &view, includes };
+        MergeSource { shard_count: copies.len(), are_replicas: true, open: &open, includes };
     let (restored, _) = source.visit(window, &mut |mutation| {
         visit(mutation);
         Ok(())

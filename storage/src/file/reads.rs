@@ -87,7 +87,7 @@ pub(super) struct Reads {
     ready: VecDeque<(Ticket, Result<(), ReadError>)>,
     /// Tickets waiting for space in the WAL.
     space_waiters: VecDeque<Ticket>,
-    pub(super) count: u64,
+    pub(super) read_count: u64,
     pub(super) error_count: u64,
 }
 
@@ -135,7 +135,7 @@ impl Reads {
     }
 
     /// Returns true if the ticket belongs to a load and has not been released.
-    pub(super) fn is_pending(&self, ticket: Ticket) -> bool {
+    pub(super) fn is_open(&self, ticket: Ticket) -> bool {
         self.tickets.contains_key(&ticket)
     }
 
@@ -188,7 +188,7 @@ impl<D: Disk> FileStorage<D> {
         let file = request.meta.location.file;
         self.log.file_mut(file).reader_count += 1;
         let id = self.log.disk.submit(Op::Read { file, offset, buffer });
-        self.reads.count += 1;
+        self.reads.read_count += 1;
         self.reads.state_mut(ticket).reads_in_flight += 1;
         self.reads.in_flight.insert(id, InFlightRead { request, ticket });
     }
@@ -326,7 +326,7 @@ impl<D: Disk> FileStorage<D> {
         let len = record_bytes_max(meta.payload_bytes as usize);
         let (offset, mut bytes) = aligned_read(meta.location, len);
         let start = offset_in_block(meta.location);
-        self.reads.count += 1;
+        self.reads.read_count += 1;
         let result = match self.log.disk.read_blocking(meta.location.file, offset, &mut bytes) {
             Err(error) => Err(self.report_read_error(meta.location, &error)),
             Ok(()) => match self.verify(key_id, meta, &bytes[start..], true) {

@@ -141,18 +141,19 @@ impl<D: Disk> FileStorage<D> {
     ) -> Result<(Self, RecoveryReport), RecoveryError> {
         let inventory = take_inventory(&mut disk, checked_segment_bytes(&file_options)?)?;
         let Inventory { mut files, segments, version_max, floor, segment_max, .. } = inventory;
-        let token_key = options.token_key.id();
+        let token_key_id = options.token_key.id();
         let checkpoint = if recovery.is_offline { None } else { inventory.checkpoint_bytes };
         let loaded = checkpoint.and_then(|bytes| {
-            checkpoint::load(&mut disk, bytes, &mut files, segment_max, token_key)
+            checkpoint::load(&mut disk, bytes, &mut files, segment_max, token_key_id)
         });
         let promised = inventory.promised;
-        let found_log = RecoveredWal { files, segment_max, version_max, floor, promised };
+        let recovered = RecoveredWal { files, segment_max, version_max, floor, promised };
         let segment_bytes = file_options.segment_bytes as usize;
-        let mut log = Wal::new(disk, segment_bytes, file_options.durability, found_log, token_key);
+        let mut log =
+            Wal::new(disk, segment_bytes, file_options.durability, recovered, token_key_id);
         log.set_shared_space(file_options.space);
         log.keeps_ballast = options.tombstones == Tombstones::Keep;
-        log.pending_free = inventory.pending_free;
+        log.pending_free = inventory.torn_files;
         let mut store = Self {
             log,
             index: Index::new(),
@@ -243,8 +244,8 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
-fn checked_segment_bytes(setup: &FileOptions) -> Result<usize, RecoveryError> {
-    let bytes = setup.segment_bytes;
+fn checked_segment_bytes(options: &FileOptions) -> Result<usize, RecoveryError> {
+    let bytes = options.segment_bytes;
     let is_valid = is_valid_segment_size(bytes as usize);
     if is_valid { Ok(bytes as usize) } else { Err(RecoveryError::InvalidSegmentSize { bytes }) }
 }
@@ -295,7 +296,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             let end = self.durable_ends.entry(location.segment).or_default();
             *end = location.offset.max(*end);
         }
-        let counts = segments.iter().filter_map(|it| Some(it.trailer?.count as usize));
+        let counts = segments.iter().filter_map(|it| Some(it.trailer?.record_count as usize));
         self.batch = LoadBatch::with_capacity(counts.sum::<usize>().min(BATCH_LEN_MAX));
         let mut scanned = BTreeMap::new();
         for segment in &segments {
@@ -640,7 +641,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
 
 fn toc_range(segment: &SegmentInfo) -> ByteRange {
     let trailer = segment.trailer.as_ref().expect("the segment is sealed");
-    let len = toc_bytes(trailer.count as usize).min(segment.bytes - DATA_START);
+    let len = toc_bytes(trailer.record_count as usize).min(segment.bytes - DATA_START);
     ByteRange { file: segment.file, offset: (segment.bytes - len) as u64, len }
 }
 

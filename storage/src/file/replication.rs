@@ -131,21 +131,21 @@ impl<D: Disk> Replicable for FileStorage<D> {
     /// The records become garbage in their segments, which are compacted and freed as usual. Until
     /// then, a purge record makes recovery skip them.
     fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        let mut found = Vec::new();
+        let mut purged = Vec::new();
         let from = self.range.position(first.max(self.range.first()));
         let to = self.range.position(last.min(self.range.last()));
         let next = self.index.scan(from, to, budget, &mut |key_id, meta| {
             let token = self.range.token_at(key_id.position).filter(|token| *token <= last);
-            found.extend(token.map(|token| (token, key_id, meta)));
+            purged.extend(token.map(|token| (token, key_id, meta)));
         });
         let next = next.and_then(|position| self.range.token_at(position));
         let next = next.filter(|next| *next <= last);
         let end = next.map_or(last, |next| Token(next.0 - 1));
-        if !found.is_empty() && self.purge_records(first, end).is_err() {
+        if !purged.is_empty() && self.purge_records(first, end).is_err() {
             // The WAL rejected the purge record, so nothing is removed and the caller retries.
             return Some(first);
         }
-        for (token, key_id, meta) in found {
+        for (token, key_id, meta) in purged {
             while let Some(key) = self.cache.key_of_token(token).map(<[u8]>::to_vec) {
                 self.cache.remove_record(token, &key);
             }
@@ -158,14 +158,14 @@ impl<D: Disk> Replicable for FileStorage<D> {
     /// Removes tombstones from the index. The WAL still prevents older records from being
     /// resurrected; see the documentation of the parent module.
     fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
-        let mut found = Vec::new();
+        let mut tombstones = Vec::new();
         let from = self.range.position(from.max(self.range.first()));
         let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {
             if meta.is_tombstone && meta.version <= through {
-                found.push((key_id, meta));
+                tombstones.push((key_id, meta));
             }
         });
-        for (key_id, meta) in found {
+        for (key_id, meta) in tombstones {
             // A tombstone that is not durable yet is kept until the next call.
             if self.log.pending_position(meta.location).is_none() {
                 self.unindex_tombstone(key_id, &meta);

@@ -36,7 +36,7 @@ pub(super) struct Scan {
     /// End of the last valid commit.
     pub(super) end: usize,
     /// The index that the next commit of the segment would have.
-    pub(super) next_commit: u32,
+    pub(super) next_commit_index: u32,
     /// The durable locations recorded in the commit headers.
     pub(super) durable_ends: Vec<LogLocation>,
     pub(super) version_max: Version,
@@ -59,18 +59,18 @@ pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
     let mut holes_before_last_commit = 0;
     while at + COMMIT_HEADER_BYTES <= bytes.len() {
         let header = CommitHeader::read(segment, &bytes[at..]).filter(|header| {
-            at + header.bytes as usize <= bytes.len() && header.index >= scan.next_commit
+            at + header.bytes as usize <= bytes.len() && header.index >= scan.next_commit_index
         });
         let Some(header) = header else {
             at += BLOCK_BYTES;
             continue;
         };
-        let are_commits_missing = at > scan.end || header.index > scan.next_commit;
+        let are_commits_missing = at > scan.end || header.index > scan.next_commit_index;
         if are_commits_missing {
             scan.add_hole(scan.end, scan.end, at);
         }
         holes_before_last_commit = scan.holes.len();
-        scan.next_commit = header.index + 1;
+        scan.next_commit_index = header.index + 1;
         scan.durable_ends.push(header.durable_end);
         scan.version_max = scan.version_max.max(header.version_max);
         scan.sealed_before = scan.sealed_before.max(header.sealed_before);
@@ -80,7 +80,7 @@ pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
         scan.end = at;
     }
     let tail = bytes.get(scan.end..).unwrap_or_default();
-    scan.has_damaged_tail = CommitHeader::is_corrupt_header(segment, scan.next_commit, tail);
+    scan.has_damaged_tail = CommitHeader::is_corrupt_header(segment, scan.next_commit_index, tail);
     for hole in &mut scan.holes[..holes_before_last_commit] {
         hole.has_successor = true;
     }
@@ -110,14 +110,14 @@ fn scan_commit(
     scan: &mut Scan,
 ) {
     let mut at = commit_at + COMMIT_HEADER_BYTES;
-    let mut hole: Option<usize> = None;
+    let mut hole_start: Option<usize> = None;
     while at + RECORD_HEADER_BYTES <= bytes.len() {
         let Some(record) = read_record(segment, &bytes[at..]) else {
-            hole.get_or_insert(at);
+            hole_start.get_or_insert(at);
             at += GRANULE_BYTES;
             continue;
         };
-        if let Some(offset) = hole.take() {
+        if let Some(offset) = hole_start.take() {
             scan.add_hole(commit_at, offset, at);
         }
         if record.header.kind.has_version() {
@@ -126,7 +126,7 @@ fn scan_commit(
         scan.entries.push(toc_entry(&record, at, token_key));
         at += record.bytes;
     }
-    if let Some(offset) = hole {
+    if let Some(offset) = hole_start {
         scan.add_hole(commit_at, offset, bytes.len());
     }
 }

@@ -208,7 +208,7 @@ impl<D: Disk> FileStorage<D> {
         if !requests.is_empty() {
             let ticket = self.start_loading(requests, Purpose::Scrub);
             // The ticket is already released if all records were still in write buffers.
-            let is_reading = self.reads.is_pending(ticket);
+            let is_reading = self.reads.is_open(ticket);
             self.scrub.in_flight = is_reading.then_some(InFlightRead::Records(ticket));
         }
     }

@@ -328,7 +328,7 @@ impl<D: Disk> Log for FileStorage<D> {
             live_bytes: files().map(|file| file.compacted_bytes()).sum(),
             segment_count: files().count() as u64,
             compacted_bytes: self.compacted_bytes,
-            read_count: self.reads.count,
+            read_count: self.reads.read_count,
             damaged_count: self.damaged_count,
             lost_count: self.lost_count,
             scrubbed_bytes: self.scrub.verified_bytes,
@@ -356,23 +356,23 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.now = now;
         let Some(from) = self.scan_start(from) else { return Step::Done(None) };
         let budget = budget.min(SCAN_LOADS_MAX);
-        let mut found = Vec::new();
+        let mut items = Vec::new();
         let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {
             if self.is_scannable(&meta) {
-                found.push(ScanItem { key_id, meta });
+                items.push(ScanItem { key_id, meta });
             }
         });
         let mut next = next.and_then(|position| self.range.token_at(position));
-        let missing = found.iter().position(|item| !self.is_key_resident(item.key_id, &item.meta));
+        let missing = items.iter().position(|item| !self.is_key_resident(item.key_id, &item.meta));
         if let Some(missing) = missing {
-            let cut = self.truncate_step(ScanMode::Keys, from, &found, missing);
+            let cut = self.truncate_step(ScanMode::Keys, from, &items, missing);
             let Some((count, token)) = cut else {
-                return Step::Loading(self.fetch_keys(from, found[missing].key_id, budget));
+                return Step::Loading(self.fetch_keys(from, items[missing].key_id, budget));
             };
-            found.truncate(count);
+            items.truncate(count);
             next = Some(token);
         }
-        for ScanItem { key_id, meta } in &found {
+        for ScanItem { key_id, meta } in &items {
             if let Some(token) = self.range.token_at(key_id.position)
                 && let Some(key) = self.resident_key(*key_id, meta)
             {

@@ -7,7 +7,7 @@ use gridkv_cluster::Version;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::format::{
-    ENTRY_BYTES, Kind, SegmentId, TRAILER_BYTES, TocEntry, Trailer, encode_trailer, toc_bytes,
+    Kind, SegmentId, TOC_ENTRY_BYTES, TRAILER_BYTES, TocEntry, Trailer, encode_trailer, toc_bytes,
 };
 use crate::disk::{BLOCK_BYTES, Buffer};
 
@@ -80,7 +80,7 @@ impl TocBuilder {
     /// Returns the trailer that follows this table of contents.
     pub(super) fn trailer(&self, data_end: u32, version_max: Version) -> Trailer {
         let Self { count, purge_count, .. } = *self;
-        Trailer { count, data_end, purge_count, version_max }
+        Trailer { record_count: count, data_end, purge_count, version_max }
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -90,11 +90,11 @@ impl TocBuilder {
     /// Converts the entries into the final blocks of their segment, as chunks. The last chunk ends
     /// with the trailer.
     pub(super) fn finish(mut self, segment: SegmentId, trailer: &Trailer) -> VecDeque<Buffer> {
-        assert_eq!(trailer.count, self.count);
+        assert_eq!(trailer.record_count, self.count);
         let full_count = self.full_chunk_count();
         self.chunks.iter().skip(full_count).for_each(|chunk| self.checksum.update(chunk));
         let checksum = self.checksum.digest();
-        let entries_bytes = self.count as usize * ENTRY_BYTES;
+        let entries_bytes = self.count as usize * TOC_ENTRY_BYTES;
         let padding = toc_bytes(self.count as usize) - entries_bytes - TRAILER_BYTES;
         self.extend(&[0; BLOCK_BYTES][..padding]);
         self.extend(&encode_trailer(segment, trailer, checksum));
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn contents_round_trip_at_any_count() {
         let file_bytes = 16 << 20;
-        let per_chunk = (file_bytes / CHUNKS_PER_SEGMENT) / ENTRY_BYTES;
+        let per_chunk = (file_bytes / CHUNKS_PER_SEGMENT) / TOC_ENTRY_BYTES;
         let numbers =
             [0, 1, 111, 112, 113, 114, per_chunk - 2, per_chunk - 1, per_chunk, per_chunk + 1];
         for count in numbers.into_iter().chain([3 * per_chunk, 3 * per_chunk + 7]) {
@@ -127,11 +127,11 @@ mod tests {
                 offset: 4_096,
                 payload_bytes: 7,
             };
-            let mut contents = TocBuilder::new(file_bytes);
-            (0..count).for_each(|number| contents.push(&entry(number)));
-            let trailer = contents.trailer(8_192, Version::ZERO);
-            assert_eq!(trailer.count as usize, count);
-            let chunks = contents.finish(SegmentId(3), &trailer);
+            let mut toc = TocBuilder::new(file_bytes);
+            (0..count).for_each(|number| toc.push(&entry(number)));
+            let trailer = toc.trailer(8_192, Version::ZERO);
+            assert_eq!(trailer.record_count as usize, count);
+            let chunks = toc.finish(SegmentId(3), &trailer);
             assert!(chunks.iter().all(|chunk| chunk.len().is_multiple_of(BLOCK_BYTES)));
             assert!(chunks.iter().all(|chunk| chunk.len() <= file_bytes / CHUNKS_PER_SEGMENT));
             let mut joined = Buffer::new();

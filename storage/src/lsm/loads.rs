@@ -59,16 +59,16 @@ impl Loads {
         if keys.is_empty() {
             self.ready.push_back((ticket, Ok(())));
         }
-        let mut new = Vec::new();
+        let mut unread = Vec::new();
         for key in keys {
             let tickets = self.waiters.entry(key.clone()).or_default();
             if tickets.is_empty() {
-                new.push(key);
+                unread.push(key);
             }
             tickets.push(ticket);
         }
-        self.request_count += new.len();
-        (ticket, new)
+        self.request_count += unread.len();
+        (ticket, unread)
     }
 
     /// Creates a ticket for fetching the blocks that start at token `from`.

@@ -103,7 +103,7 @@ pub(crate) struct LsmStorage {
     state: StoreState,
     /// While records with versions up to `cleared` remain in the trees, the token at which their
     /// removal resumes.
-    sweep_cursor: Option<Token>,
+    clear_cursor: Option<Token>,
     /// The version at which the trees were emptied. A read started before that may still complete.
     wiped: Version,
     /// Position of the latest clear, on which the absence of any key may depend.
@@ -122,7 +122,7 @@ pub(crate) struct LsmStorage {
     /// The key in `expiries` at which the expiry sweep resumes.
     expiry_cursor: Vec<u8>,
     /// The earliest expiry key in the batch that is being written.
-    written_expiry: Option<Vec<u8>>,
+    in_flight_expiry_min: Option<Vec<u8>>,
     /// Random samples whose blocks are being read or have just been read.
     pending_samples: VecDeque<Sample>,
     /// The most recently sampled record.
@@ -188,11 +188,13 @@ impl LsmStorage {
             return Err(io::Error::other("its records were written by another backend").into());
         }
         let directory = disk.directory.join(LSM_DIRECTORY);
-        let record_bytes = disk.cache_bytes_max / RECORD_CACHE_DIVISOR;
+        let record_cache_bytes = disk.cache_bytes_max / RECORD_CACHE_DIVISOR;
         // The size of the block cache is fixed when the trees are opened.
         let allowed_bytes = options.memory_bytes_max.unwrap_or(u64::MAX) / BLOCK_CACHE_DIVISOR;
-        let trees =
-            Trees::open(&directory, (disk.cache_bytes_max - record_bytes).min(allowed_bytes))?;
+        let trees = Trees::open(
+            &directory,
+            (disk.cache_bytes_max - record_cache_bytes).min(allowed_bytes),
+        )?;
         let state = trees.read_state()?.unwrap_or_default();
         if state.is_clearing {
             trees.clear()?;
@@ -215,15 +217,15 @@ impl LsmStorage {
             token_key: options.token_key.clone(),
             tombstones: options.tombstones,
             durability: disk.durability,
-            cache_bytes_max: record_bytes,
+            cache_bytes_max: record_cache_bytes,
             memory_bytes_max: None,
             resident: ResidentSet::default(),
-            cache: MemoryStorage::new_cache(options, record_bytes),
+            cache: MemoryStorage::new_cache(options, record_cache_bytes),
             loads: Loads::default(),
             listings: Listings::default(),
             state: StoreState { is_clearing: false, ..state },
             wiped: Version::ZERO,
-            sweep_cursor: state.is_sweeping.then_some(options.range.first()),
+            clear_cursor: state.is_sweeping.then_some(options.range.first()),
             clear_position: LogPosition::default(),
             appended: LogPosition::default(),
             written: LogPosition::default(),
@@ -232,7 +234,7 @@ impl LsmStorage {
             must_sync: false,
             has_failed: false,
             expiry_cursor: Vec::new(),
-            written_expiry: None,
+            in_flight_expiry_min: None,
             pending_samples: VecDeque::new(),
             last_sample: None,
             now: WallTime::EPOCH,
@@ -248,7 +250,7 @@ impl LsmStorage {
 
     /// Returns the metadata of a key's record from memory: `None` if only the trees know, and
     /// `Some(None)` if the key has no record.
-    fn meta(&self, token: Token, key: &[u8]) -> Option<Option<RecordMeta>> {
+    fn known_meta(&self, token: Token, key: &[u8]) -> Option<Option<RecordMeta>> {
         if let Some(entry) = self.resident.find(token, key) {
             return Some(entry.stored.as_ref().map(|stored| stored.meta(key.len())));
         }
@@ -396,7 +398,7 @@ impl LsmStorage {
         pending.batch.insert(&self.trees.state, record::STATE_KEY, self.state.encode());
         self.log_counters.commit_count += 1;
         self.log_counters.written_bytes += pending.bytes;
-        self.written_expiry = pending.expiry_min;
+        self.in_flight_expiry_min = pending.expiry_min;
         let sync = match self.durability {
             _ if self.must_sync => SyncPolicy::Now,
             Durability::Commit => SyncPolicy::Now,
@@ -467,7 +469,7 @@ impl LsmStorage {
         }
         self.written = through;
         if !self.is_writing
-            && let Some(expiry) = self.written_expiry.take()
+            && let Some(expiry) = self.in_flight_expiry_min.take()
         {
             // The tree now has this entry, so the expiry sweep must not skip it.
             self.expiry_cursor = expiry.min(std::mem::take(&mut self.expiry_cursor));

@@ -18,12 +18,12 @@ use super::{LsmStorage, scan};
 use crate::backend::{KeyRange, LogPosition, Step, Ticket};
 
 /// A step ends after this many bytes of keys, which a core can copy in a fraction of a millisecond.
-const STEP_BYTES: usize = 1 << 20;
+const STEP_BYTES_MAX: usize = 1 << 20;
 
 /// A request to a reader thread to list keys.
 pub(super) struct Query {
     range: KeyRange,
-    pub(super) count: usize,
+    pub(super) count_max: usize,
     token_key: TokenKey,
     /// The query is sent once the trees have all writes up to this position.
     after: LogPosition,
@@ -84,7 +84,7 @@ impl LsmStorage {
             return Step::Loading(self.queue_query(range, budget));
         };
         for (key, expires_at) in &listing.entries {
-            let is_live = match self.meta(self.token_key.token(key), key) {
+            let is_live = match self.known_meta(self.token_key.token(key), key) {
                 Some(meta) => meta.is_some_and(|meta| meta.is_live(now)),
                 None => expires_at.is_none_or(|at| at > now),
             };
@@ -102,11 +102,11 @@ impl LsmStorage {
         let ticket = self.loads.wait_for_listing();
         let query = Query {
             range: range.clone(),
-            count: budget.clamp(1, scan::STEP_COUNT_MAX),
+            count_max: budget.clamp(1, scan::STEP_COUNT_MAX),
             token_key: self.token_key.clone(),
             after: self.appended,
             cleared_through: self.state.cleared,
-            is_sweeping: self.sweep_cursor.is_some(),
+            is_sweeping: self.clear_cursor.is_some(),
         };
         self.listings.waiting.push((ticket, query));
         self.listings.by_ticket.insert(ticket, (range.clone(), None));
@@ -129,7 +129,8 @@ impl Query {
     /// Lists the keys. Blocks the caller.
     pub(super) fn execute(self, trees: &Trees) -> fjall::Result<Listing> {
         let listing = Listing::default();
-        let mut builder = ListingBuilder { query: &self, trees, listing, examined: 0, bytes: 0 };
+        let mut builder =
+            ListingBuilder { query: &self, trees, listing, examined_count: 0, examined_bytes: 0 };
         let KeyRange { first, end } = &self.range;
         // The trees do not accept an empty key, so `names` has no entry for it.
         if first.is_empty()
@@ -160,7 +161,7 @@ impl Query {
                 return Ok(builder.listing);
             }
             if prefix.is_some() {
-                group.add(key, expires_at, self.count);
+                group.add(key, expires_at, self.count_max);
             } else if builder.add(key, expires_at)? {
                 return Ok(builder.listing);
             }
@@ -190,7 +191,7 @@ impl PrefixGroup {
     /// Adds a key, retaining only one more key than a step of `count` keys can use.
     fn add(&mut self, key: Box<[u8]>, expires_at: Option<WallTime>, count: usize) {
         self.0.insert(key, expires_at);
-        if self.0.len() > count.min(STEP_BYTES.div_ceil(record::LONG_PREFIX_BYTES)) + 1 {
+        if self.0.len() > count.min(STEP_BYTES_MAX.div_ceil(record::LONG_PREFIX_BYTES)) + 1 {
             self.0.pop_last();
         }
     }
@@ -201,20 +202,20 @@ struct ListingBuilder<'q> {
     trees: &'q Trees,
     listing: Listing,
     /// The number and total size of the keys examined so far, including cleared ones.
-    examined: usize,
-    bytes: usize,
+    examined_count: usize,
+    examined_bytes: usize,
 }
 
 impl ListingBuilder<'_> {
     /// Adds the next key in order. Returns true if the listing is already full, in which case the
     /// next step starts at this key.
     fn add(&mut self, key: Box<[u8]>, expires_at: Option<WallTime>) -> fjall::Result<bool> {
-        if self.examined == self.query.count || self.bytes >= STEP_BYTES {
+        if self.examined_count == self.query.count_max || self.examined_bytes >= STEP_BYTES_MAX {
             self.listing.next = Some(key.into_vec());
             return Ok(true);
         }
-        self.examined += 1;
-        self.bytes += key.len();
+        self.examined_count += 1;
+        self.examined_bytes += key.len();
         let is_present = !self.query.is_sweeping || self.query.lookup(self.trees, &key)?.is_some();
         if is_present {
             self.listing.entries.push((key, expires_at));

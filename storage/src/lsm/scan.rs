@@ -45,52 +45,56 @@ impl ScannedRecord {
 impl LsmStorage {
     /// Scans a token range. Stops after examining about `budget` records.
     pub(super) fn scan_visible(&self, span: TokenRange, budget: usize) -> fjall::Result<ScanPage> {
-        let (mut found, next) = self.scan_raw(span, budget)?;
-        found.retain(|it| it.meta().version > self.state.cleared);
-        Ok((found, next))
+        let (mut records, next) = self.scan_with_cleared(span, budget)?;
+        records.retain(|it| it.meta().version > self.state.cleared);
+        Ok((records, next))
     }
 
     /// Like [`Self::scan_visible`], but includes cleared records.
-    pub(super) fn scan_raw(&self, span: TokenRange, budget: usize) -> fjall::Result<ScanPage> {
+    pub(super) fn scan_with_cleared(
+        &self,
+        span: TokenRange,
+        budget: usize,
+    ) -> fjall::Result<ScanPage> {
         let (first, last) = (span.first.max(self.range.first()), span.last.min(self.range.last()));
         if first > last {
             return Ok((Vec::new(), None));
         }
-        let (mut found, mut examined, mut value_bytes) = (Vec::new(), 0, 0);
+        let (mut records, mut examined, mut value_bytes) = (Vec::new(), 0, 0);
         let mut last_seen = None;
         let mut tree_cursor = TreeCursor::new(&self.trees, first, last);
         let mut resident = self.resident.range(first..=last).peekable();
         loop {
             let in_tree = tree_cursor.peek()?.map(|record| record.token);
             let next = [in_tree, resident.peek().map(|(token, _)| *token)];
-            let Some(token) = next.into_iter().flatten().min() else { return Ok((found, None)) };
+            let Some(token) = next.into_iter().flatten().min() else { return Ok((records, None)) };
             let aligned = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
             let is_step_full = examined >= budget.max(1) || value_bytes >= STEP_BYTES_MAX;
             // Resuming at the aligned token must not visit a record again.
             if is_step_full && last_seen.is_some_and(|last| aligned > last) {
-                return Ok((found, Some(aligned)));
+                return Ok((records, Some(aligned)));
             }
             last_seen = Some(token);
             let entries = resident.next_if(|(next, _)| *next == token);
             let entries = entries.map_or(&[][..], |(_, entries)| entries);
-            let start = found.len();
+            let start = records.len();
             while let Some(record) = tree_cursor.next_with(token)? {
                 examined += 1;
                 let is_superseded = entries.iter().any(|entry| *entry.key == *record.key());
                 if !is_superseded {
-                    found.push(record);
+                    records.push(record);
                 }
             }
             for entry in entries {
                 examined += 1;
                 if let Some(stored) = entry.stored.clone() {
-                    found.push(ScannedRecord { token, key: entry.key.clone(), stored });
+                    records.push(ScannedRecord { token, key: entry.key.clone(), stored });
                 }
             }
             // Few keys share a token, so this sort is cheap.
-            found[start..].sort_by(|one, other| one.key().cmp(other.key()));
+            records[start..].sort_by(|one, other| one.key().cmp(other.key()));
             let separated =
-                found[start..].iter().map(ScannedRecord::meta).filter(RecordMeta::is_separated);
+                records[start..].iter().map(ScannedRecord::meta).filter(RecordMeta::is_separated);
             value_bytes += separated.filter_map(|meta| meta.value_len).sum::<usize>();
         }
     }
@@ -103,7 +107,7 @@ impl LsmStorage {
             return Step::Loading(self.fetch_blocks(from, budget));
         }
         match self.scan_visible(TokenRange { first: from, last: Token::MAX }, budget) {
-            Ok(found) => Step::Done(found),
+            Ok(page) => Step::Done(page),
             Err(error) => {
                 let error = self.report_read_error(&error);
                 Step::Loading(self.loads.failed_ticket(error))
@@ -140,16 +144,16 @@ impl LsmStorage {
         budget: usize,
         now: WallTime,
     ) -> fjall::Result<(Vec<ScannedRecord>, Vec<u8>)> {
-        let mut found = Vec::new();
+        let mut expired = Vec::new();
         for guard in self.trees.expiries.range(&self.expiry_cursor[..]..) {
             let (key, stub) = guard.into_inner()?;
             let (at, tree_key) = split_expiry_key(&key).ok_or(DecodeError)?;
-            if at > now || found.len() >= budget {
-                return Ok((found, key.to_vec()));
+            if at > now || expired.len() >= budget {
+                return Ok((expired, key.to_vec()));
             }
-            found.push(decode(tree_key, stub)?);
+            expired.push(decode(tree_key, stub)?);
         }
-        Ok((found, LAST_EXPIRY.to_vec()))
+        Ok((expired, LAST_EXPIRY.to_vec()))
     }
 
     /// Returns true if any record may have expired.

@@ -9,7 +9,7 @@ use super::loads::LoadKey;
 use super::record::{self, RecordMeta, StoreState, StoredRecord, Totals};
 use super::resident::Entry as ResidentEntry;
 use super::scan::{ScanPage, ScannedRecord};
-use super::threads::{DELETION_BYTES_MIN, FREE_BYTES_MIN, Job, ReadRequest};
+use super::threads::{DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, ReadRequest};
 use super::{LsmStorage, PendingBatch, Sample, cache_entry};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
@@ -42,14 +42,14 @@ impl LsmStorage {
     ) -> Result<Applied, Error> {
         self.now = now;
         check_size(mutation)?;
-        let Some(mut meta) = self.meta(token, mutation.key) else {
+        let Some(mut meta) = self.known_meta(token, mutation.key) else {
             return Err(Error::Busy(self.load(token, mutation.key)));
         };
         let newest = meta.map_or(self.state.floor, |meta| meta.version);
         if mutation.version <= newest {
             return Ok(Applied::Superseded);
         }
-        self.check_space(mutation.value.map_or(DELETION_BYTES_MIN, |_| free_bytes_min))?;
+        self.check_space(mutation.value.map_or(DELETION_FREE_BYTES_MIN, |_| free_bytes_min))?;
         if let Some(expired) = meta.filter(|it| it.is_value() && it.is_expired(now))
             && self.tombstones == Tombstones::Drop
         {
@@ -72,14 +72,14 @@ impl Records for LsmStorage {
                 return Lookup::Unknown;
             }
         }
-        let meta = self.meta(token, key).expect("the key is loaded");
+        let meta = self.known_meta(token, key).expect("the key is loaded");
         let is_live = meta.is_some_and(|meta| meta.is_live(now));
         self.counters.hit_count += u64::from(is_live);
         self.counters.miss_count += u64::from(!is_live);
         if let Some(meta) = meta.filter(RecordMeta::is_value)
             && !is_live
             && self.tombstones == Tombstones::Drop
-            && self.free_bytes >= DELETION_BYTES_MIN
+            && self.free_bytes >= DELETION_FREE_BYTES_MIN
         {
             self.expire(token, key, meta);
         }
@@ -114,7 +114,7 @@ impl Records for LsmStorage {
         _: Reserve,
     ) -> Result<Applied, Error> {
         // A repair may use half of the space that client writes leave for deletions.
-        self.check_and_merge(token, mutation, now, FREE_BYTES_MIN.midpoint(DELETION_BYTES_MIN))
+        self.check_and_merge(token, mutation, now, FREE_BYTES_MIN.midpoint(DELETION_FREE_BYTES_MIN))
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
@@ -122,7 +122,7 @@ impl Records for LsmStorage {
         let mut unknown: Vec<LoadKey> = Vec::new();
         for (token, mutation) in mutations {
             check_size(mutation)?;
-            if self.meta(*token, mutation.key).is_none() {
+            if self.known_meta(*token, mutation.key).is_none() {
                 unknown.push((*token, mutation.key.into()));
             }
         }
@@ -130,12 +130,12 @@ impl Records for LsmStorage {
             return Err(Error::Busy(self.read_all(unknown)));
         }
         let has_value = mutations.iter().any(|(_, mutation)| mutation.value.is_some());
-        self.check_space(if has_value { FREE_BYTES_MIN } else { DELETION_BYTES_MIN })
+        self.check_space(if has_value { FREE_BYTES_MIN } else { DELETION_FREE_BYTES_MIN })
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         for (token, mutation) in mutations {
-            let meta = self.meta(*token, mutation.key).expect("the key is loaded");
+            let meta = self.known_meta(*token, mutation.key).expect("the key is loaded");
             let is_newer = meta.is_none_or(|meta| meta.version < mutation.version);
             assert!(is_newer, "the write is newer than the record");
             self.merge(*token, mutation, now, meta);
@@ -197,7 +197,7 @@ impl Log for LsmStorage {
     fn next_tick_at(&self) -> Option<Instant> {
         let can_write = !self.is_writing && !self.has_failed;
         let has_work = can_write && (self.must_sync || !self.pending.is_empty());
-        let is_due = has_work || self.loads.has_ready() || self.sweep_cursor.is_some();
+        let is_due = has_work || self.loads.has_ready() || self.clear_cursor.is_some();
         if is_due { Some(Instant::ZERO) } else { self.cache.next_tick_at() }
     }
 
@@ -280,7 +280,7 @@ impl Replicable for LsmStorage {
         if through <= self.state.promised {
             return Ok(());
         }
-        self.check_space(DELETION_BYTES_MIN)?;
+        self.check_space(DELETION_FREE_BYTES_MIN)?;
         self.state.promised = through;
         self.append();
         Ok(())
@@ -301,18 +301,18 @@ impl Replicable for LsmStorage {
         filter: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
-        let (mut found, next) = match self.scan_cached(from, budget) {
-            Step::Done(found) => found,
+        let (mut records, next) = match self.scan_cached(from, budget) {
+            Step::Done(records) => records,
             Step::Loading(ticket) => return Step::Loading(ticket),
         };
-        found.retain(|it| filter(it.token, it.meta().version));
-        let missing = Self::missing_values(&found);
+        records.retain(|it| filter(it.token, it.meta().version));
+        let missing = Self::missing_values(&records);
         if !missing.is_empty() {
             let ticket = self.read_all(missing);
             self.loads.share_blocks(ticket, from.max(self.range.first()));
             return Step::Loading(ticket);
         }
-        let mutations = found.iter().filter_map(|it| it.stored.mutation(it.key()));
+        let mutations = records.iter().filter_map(|it| it.stored.mutation(it.key()));
         mutations.for_each(|mutation| visit(&mutation));
         Step::Done(next)
     }
@@ -366,11 +366,11 @@ impl Keyspace for LsmStorage {
         now: WallTime,
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Step<Option<Token>> {
-        let (found, next) = match self.scan_cached(from, budget) {
-            Step::Done(found) => found,
+        let (records, next) = match self.scan_cached(from, budget) {
+            Step::Done(records) => records,
             Step::Loading(ticket) => return Step::Loading(ticket),
         };
-        found.iter().filter(|it| it.meta().is_live(now)).for_each(|it| visit(scan_entry(it)));
+        records.iter().filter(|it| it.meta().is_live(now)).for_each(|it| visit(scan_entry(it)));
         Step::Done(next)
     }
 
@@ -387,10 +387,10 @@ impl Keyspace for LsmStorage {
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
         self.now = now;
         self.cache.collect_expired(budget / 2, now);
-        if !self.may_expire(now) || self.free_bytes < DELETION_BYTES_MIN {
+        if !self.may_expire(now) || self.free_bytes < DELETION_FREE_BYTES_MIN {
             return 0;
         }
-        let (found, next) = match self.scan_expired(budget, now) {
+        let (records, next) = match self.scan_expired(budget, now) {
             Ok(expired) => expired,
             Err(error) => {
                 self.report_read_error(&error);
@@ -398,9 +398,9 @@ impl Keyspace for LsmStorage {
             }
         };
         let mut collected = 0;
-        for record in &found {
+        for record in &records {
             // The in-memory state may be newer than the tree.
-            let known = self.meta(record.token, record.key());
+            let known = self.known_meta(record.token, record.key());
             if known.is_none_or(|meta| meta == Some(record.meta())) {
                 self.expire(record.token, record.key(), record.meta());
                 collected += 1;
@@ -422,16 +422,16 @@ impl Keyspace for LsmStorage {
             let (first, last) = (self.range.first().0, self.range.last().0);
             Sample { from: Token(self.rng.u64(first..=last)), examined: 0 }
         });
-        let (mut found, next) = match self.scan_cached(sample.from, SAMPLE_RECORDS) {
-            Step::Done(found) => found,
+        let (mut records, next) = match self.scan_cached(sample.from, SAMPLE_RECORDS) {
+            Step::Done(records) => records,
             Step::Loading(ticket) => {
                 self.defer_sample(sample);
                 return Step::Loading(ticket);
             }
         };
-        let examined = sample.examined + found.len() as u64;
-        found.retain(|it| it.meta().is_live(now));
-        if found.is_empty() {
+        let examined = sample.examined + records.len() as u64;
+        records.retain(|it| it.meta().is_live(now));
+        if records.is_empty() {
             if examined > key_count + tombstone_count {
                 return Step::Done(None);
             }
@@ -440,7 +440,7 @@ impl Keyspace for LsmStorage {
             self.defer_sample(Sample { from, examined: examined.max(sample.examined + 1) });
             return Step::Loading(self.fetch_blocks(from, SAMPLE_RECORDS));
         }
-        let record = found.swap_remove(self.rng.usize(..found.len()));
+        let record = records.swap_remove(self.rng.usize(..records.len()));
         Step::Done(Some(scan_entry(self.last_sample.insert(record))))
     }
 
@@ -460,7 +460,7 @@ impl Keyspace for LsmStorage {
     }
 
     fn record_bytes(&self, token: Token, key: &[u8], now: WallTime) -> Option<u64> {
-        let meta = self.meta(token, key)??;
+        let meta = self.known_meta(token, key)??;
         let cached = self.cache.record_bytes(token, key, now).unwrap_or(0);
         meta.is_live(now).then(|| cached.max(meta.payload_bytes()))
     }
@@ -469,7 +469,7 @@ impl Keyspace for LsmStorage {
         if version <= self.state.cleared {
             return Ok(());
         }
-        self.check_space(DELETION_BYTES_MIN)?;
+        self.check_space(DELETION_FREE_BYTES_MIN)?;
         let state = &mut self.state;
         state.floor = state.floor.max(version);
         state.cleared = version;
@@ -477,7 +477,7 @@ impl Keyspace for LsmStorage {
         if version < state.version_max {
             // Newer records may exist, so the older ones must be removed one by one.
             state.is_sweeping = true;
-            self.sweep_cursor = Some(self.range.first());
+            self.clear_cursor = Some(self.range.first());
             self.clear_position = self.append();
             for (token, key, meta) in self.resident.records_up_to(version) {
                 self.replace(token, &key, Some(meta), None);
@@ -487,7 +487,7 @@ impl Keyspace for LsmStorage {
         }
         // Every record is cleared, so the writer empties the trees and the pending batch is moot.
         state.totals = Totals::default();
-        self.sweep_cursor = None;
+        self.clear_cursor = None;
         self.wiped = version;
         state.is_sweeping = false;
         self.pending = PendingBatch::new(&self.trees);
@@ -535,8 +535,8 @@ impl LsmStorage {
 
     /// Starts reading the keys that are not being read yet, and returns a ticket for all of them.
     fn read_all(&mut self, keys: Vec<LoadKey>) -> Ticket {
-        let (ticket, new) = self.loads.wait_for_keys(keys);
-        for (token, key) in new {
+        let (ticket, unread) = self.loads.wait_for_keys(keys);
+        for (token, key) in unread {
             let tree_key = record::tree_key(&self.token_key, token, &key);
             let request = ReadRequest::Record { token, key, tree_key };
             self.readers.send(request, &self.trees, &self.replies);
@@ -569,7 +569,7 @@ impl LsmStorage {
         let meta = stored.as_ref().map(|stored| stored.meta(key.len()));
         let removed = meta.filter(|meta| meta.version <= self.state.cleared);
         if let Some(meta) = removed.filter(|meta| meta.version > self.wiped)
-            && self.sweep_cursor.is_some()
+            && self.clear_cursor.is_some()
             && self.resident.find(token, key).is_none()
         {
             // Remove the cleared record now, so that its replacement inherits neither its counts
@@ -581,18 +581,18 @@ impl LsmStorage {
 
     /// Removes cleared records that are still in the trees but are already invisible to lookups.
     fn continue_clearing(&mut self, budget: usize) {
-        let Some(from) = self.sweep_cursor else { return };
+        let Some(from) = self.clear_cursor else { return };
         let cleared = self.state.cleared;
-        let scanned = self.scan_raw(TokenRange { first: from, last: Token::MAX }, budget);
+        let scanned = self.scan_with_cleared(TokenRange { first: from, last: Token::MAX }, budget);
         let Ok((found, next)) = scanned.inspect_err(|error| self.report_damage(error)) else {
             // `is_sweeping` stays set, so the removal starts again after a restart.
-            self.sweep_cursor = None;
+            self.clear_cursor = None;
             return;
         };
         for record in found.iter().filter(|record| record.meta().version <= cleared) {
             self.replace(record.token, record.key(), Some(record.meta()), None);
         }
-        self.sweep_cursor = next;
+        self.clear_cursor = next;
         self.prefetch_blocks(next, budget);
         if next.is_none() {
             self.state.is_sweeping = false;
@@ -624,7 +624,7 @@ fn lookup(entry: &ResidentEntry, now: WallTime) -> Lookup<'_> {
     }
 }
 
-fn scan_entry(found: &ScannedRecord) -> Entry<'_> {
-    let RecordMeta { version, expires_at, .. } = found.meta();
-    Entry { token: found.token, key: found.key(), version, expires_at }
+fn scan_entry(record: &ScannedRecord) -> Entry<'_> {
+    let RecordMeta { version, expires_at, .. } = record.meta();
+    Entry { token: record.token, key: record.key(), version, expires_at }
 }

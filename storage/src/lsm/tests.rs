@@ -300,7 +300,7 @@ fn range_omits_keys_pending_removal() {
     assert!(matches!(list(), Some(Step::Loading(_))));
     // Query the trees as they are now, before the first removals are written.
     let (_, mut query) = store.listings.waiting.pop().unwrap();
-    query.count = usize::MAX;
+    query.count_max = usize::MAX;
     let listing = query.execute(&store.trees).unwrap();
     assert_eq!(listing.entries, [(Box::<[u8]>::from(&b"key:4999"[..]), None)]);
 }

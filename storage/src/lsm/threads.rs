@@ -36,7 +36,7 @@ const READER_COUNT: usize = 8;
 /// write.
 pub(super) const FREE_BYTES_MIN: u64 = 512 << 20;
 /// With less free space than this, deletions are also rejected.
-pub(super) const DELETION_BYTES_MIN: u64 = 4 << 20;
+pub(super) const DELETION_FREE_BYTES_MIN: u64 = 4 << 20;
 /// Interval between checks of the free disk space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between attempts to reclaim space on a full disk, and the time that an attempt waits

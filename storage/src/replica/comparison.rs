@@ -65,9 +65,9 @@ pub(super) fn handle(
             ReplyWriter::digests(&response).finish(None)
         }
         Summary::Versions(remote) => {
-            let collected = context.view.topology.gc.horizon();
+            let gc_horizon = context.view.topology.gc.horizon();
             let deleted =
-                if is_complete { purged_records(store, collected, remote) } else { Vec::new() };
+                if is_complete { purged_records(store, gc_horizon, remote) } else { Vec::new() };
             missing_records(store, &query, remote, &deleted)?
         }
     };
@@ -78,7 +78,7 @@ pub(super) fn handle(
 /// garbage-collected. Only a store with complete data can determine this.
 fn purged_records(
     store: &dyn Storage,
-    collected: Version,
+    gc_horizon: Version,
     remote: &[(Token, Version)],
 ) -> Vec<(Token, Version)> {
     if StoreVersions(store).is_damaged() {
@@ -89,7 +89,7 @@ fn purged_records(
         let mut is_present = false;
         let range = TokenRange { first: token, last: token };
         store.scan_versions(range, 1, &mut |_, _| is_present = true);
-        version <= collected && !is_present
+        version <= gc_horizon && !is_present
     };
     // Later anti-entropy rounds find the rest.
     remote.iter().copied().filter(is_deleted).take(VERSION_COUNT_MAX).collect()

@@ -36,7 +36,7 @@ use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply,
 use gridkv_cluster::{HybridClock, Mutation, Token, Version, WallTime, mutation};
 use rkyv::util::AlignedVec;
 
-use self::store::{Followers, StoreView, WaitReason};
+use self::store::{ChangeConsumers, StoreView, WaitReason};
 use crate::backend::{
     Applied, Durability, Error, LogPosition, Observer, Patch, ReadError, Reporting, Reserve,
     Storage, StoreEvent, Ticket,
@@ -57,7 +57,7 @@ pub struct Response<S> {
 }
 
 /// A request that is waiting for the store.
-struct QueuedRequest<S> {
+struct QueuedPeerRequest<S> {
     source: S,
     request: PeerRequest,
     mutation: AlignedVec,
@@ -65,7 +65,7 @@ struct QueuedRequest<S> {
 
 /// The messages that are waiting for one token.
 struct Queue<S> {
-    messages: VecDeque<QueuedRequest<S>>,
+    messages: VecDeque<QueuedPeerRequest<S>>,
     /// Tickets held until the first message has been processed. If the message must wait again, for
     /// example for WAL space, it still needs the records that were loaded.
     held_tickets: Vec<Ticket>,
@@ -92,7 +92,7 @@ pub struct ReplicaStore<S> {
     /// Arrival number of the latest held reply.
     held_sequence: u64,
     replies: VecDeque<Response<S>>,
-    followers: Followers,
+    consumers: ChangeConsumers,
     rejected_bytes: Option<u64>,
 }
 
@@ -112,7 +112,7 @@ impl<S> ReplicaStore<S> {
             held: BTreeMap::new(),
             held_sequence: 0,
             replies: VecDeque::new(),
-            followers: Followers::default(),
+            consumers: ChangeConsumers::default(),
             rejected_bytes: None,
         }
     }
@@ -151,7 +151,7 @@ impl<S> ReplicaStore<S> {
     ) {
         assert!(self.replies.is_empty(), "all replies must be polled before the next message");
         if let Some(queue) = self.queues.get_mut(&token) {
-            let message = QueuedRequest::new(source, request, mutation);
+            let message = QueuedPeerRequest::new(source, request, mutation);
             self.waiting_count += 1;
             self.waiting_bytes += message.memory_bytes();
             return queue.messages.push_back(message);
@@ -159,7 +159,7 @@ impl<S> ReplicaStore<S> {
         match self.execute(clock, context, token, request, mutation) {
             Ok((response, durable_at)) => self.queue_reply(source, token, response, durable_at),
             Err(wait_reason) => {
-                let message = QueuedRequest::new(source, request, mutation);
+                let message = QueuedPeerRequest::new(source, request, mutation);
                 self.waiting_count += 1;
                 self.waiting_bytes += message.memory_bytes();
                 let queue = Queue { messages: VecDeque::from([message]), held_tickets: Vec::new() };
@@ -305,8 +305,8 @@ impl<S> ReplicaStore<S> {
     pub fn clear(&mut self, version: Version) -> Result<(), Error> {
         self.store.clear(version)?;
         assert!(self.store.floor() >= version, "the floor covers the flush");
-        self.followers.notify(StoreEvent::Cleared);
-        if let Some(changes) = &mut self.followers.changes {
+        self.consumers.notify(StoreEvent::Cleared);
+        if let Some(changes) = &mut self.consumers.changes {
             changes.push_cleared(version);
         }
         Ok(())
@@ -323,7 +323,7 @@ impl<S> ReplicaStore<S> {
     ) -> Result<Applied, Error> {
         let applied = self.store.apply(token, mutation, now)?;
         if applied != Applied::Superseded {
-            self.followers.on_applied(token, mutation);
+            self.consumers.on_applied(token, mutation);
         }
         Ok(applied)
     }
@@ -333,7 +333,7 @@ impl<S> ReplicaStore<S> {
     #[inline]
     pub fn patch(&mut self, token: Token, key: &[u8], patch: Patch<'_>, now: WallTime) -> bool {
         let Some(record) = self.store.patch(token, key, patch, now) else { return false };
-        self.followers.on_applied(token, &record.mutation(key));
+        self.consumers.on_applied(token, &record.mutation(key));
         true
     }
 
@@ -341,32 +341,32 @@ impl<S> ReplicaStore<S> {
     /// See [`Records::apply_all`](crate::Records::apply_all).
     pub fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         self.store.apply_all(mutations, now);
-        mutations.iter().for_each(|(token, mutation)| self.followers.on_applied(*token, mutation));
+        mutations.iter().for_each(|(token, mutation)| self.consumers.on_applied(*token, mutation));
     }
 
     /// Purges records like [`Replicable::purge_range`](crate::Replicable::purge_range), and
     /// notifies the observer.
     pub fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        self.followers.notify(StoreEvent::Cleared);
+        self.consumers.notify(StoreEvent::Cleared);
         self.store.purge_range(first, last, budget)
     }
 
     /// Registers `observer` for all subsequent changes. Expirations and evictions are included only
     /// to the extent that the store reports them.
     pub fn set_observer(&mut self, observer: Observer) -> Reporting {
-        self.followers.observer = Some(Observer::clone(&observer));
+        self.consumers.observer = Some(Observer::clone(&observer));
         self.store.set_observer(observer)
     }
 
     /// Sets the change log that consumers read.
     pub fn set_change_log(&mut self, changes: ChangeLog) {
-        self.followers.changes = Some(changes);
+        self.consumers.changes = Some(changes);
     }
 
     /// Makes the changes that may be acknowledged under the current durability visible to
     /// consumers. Returns true if any became visible.
     pub fn publish_changes(&mut self) -> bool {
-        let Some(changes) = &mut self.followers.changes else { return false };
+        let Some(changes) = &mut self.consumers.changes else { return false };
         let appended = self.store.appended();
         let is_immediate = self.durability != Durability::Commit;
         changes.publish(appended, if is_immediate { appended } else { self.store.durable() })
@@ -392,7 +392,7 @@ impl<S> ReplicaStore<S> {
             now: context.wall,
             wait_reason: &mut wait_reason,
             promise_position: &mut self.promise_position,
-            followers: &mut self.followers,
+            consumers: &mut self.consumers,
             reserve: if is_recovering { Reserve::Recovery } else { Reserve::Repair },
             rejected_bytes: &mut self.rejected_bytes,
         };
@@ -444,7 +444,7 @@ impl<S> ReplicaStore<S> {
     }
 
     /// Rejects a message whose record cannot be read.
-    fn reject(&mut self, token: Token, message: QueuedRequest<S>) {
+    fn reject(&mut self, token: Token, message: QueuedPeerRequest<S>) {
         let PeerRequest { id, epoch, .. } = message.request;
         // Request id 0 means that the sender expects no reply.
         if id == 0 {
@@ -464,7 +464,7 @@ impl<S> ReplicaStore<S> {
         assert!(previous.is_none(), "a ticket is issued only once");
     }
 
-    fn dequeue(&mut self, queue: &mut Queue<S>) -> Option<QueuedRequest<S>> {
+    fn dequeue(&mut self, queue: &mut Queue<S>) -> Option<QueuedPeerRequest<S>> {
         let message = queue.messages.pop_front()?;
         self.waiting_count -= 1;
         self.waiting_bytes -= message.memory_bytes();
@@ -483,7 +483,7 @@ impl<S> ReplicaStore<S> {
     }
 }
 
-impl<S> QueuedRequest<S> {
+impl<S> QueuedPeerRequest<S> {
     fn new(source: S, request: PeerRequest, mutation: &Mutation<'_>) -> Self {
         Self { source, request, mutation: mutation::encode(mutation) }
     }

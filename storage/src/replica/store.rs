@@ -20,13 +20,13 @@ pub(super) enum WaitReason {
 
 /// The consumers of a store's changes.
 #[derive(Default)]
-pub(super) struct Followers {
+pub(super) struct ChangeConsumers {
     /// The change log, read by other threads.
     pub(super) changes: Option<ChangeLog>,
     pub(super) observer: Option<Observer>,
 }
 
-impl Followers {
+impl ChangeConsumers {
     #[inline]
     pub(super) fn on_applied(&mut self, token: Token, mutation: &Mutation<'_>) {
         self.notify(StoreEvent::Applied(token, mutation));
@@ -51,7 +51,7 @@ pub(super) struct StoreView<'a> {
     pub(super) wait_reason: &'a mut Option<WaitReason>,
     /// WAL position of the most recent promise bound.
     pub(super) promise_position: &'a mut LogPosition,
-    pub(super) followers: &'a mut Followers,
+    pub(super) consumers: &'a mut ChangeConsumers,
     /// The reserve that a repair may use.
     pub(super) reserve: Reserve,
     /// See [`ReplicaStore::rejected_bytes`](super::ReplicaStore::rejected_bytes).
@@ -84,7 +84,7 @@ impl StoreView<'_> {
     ) -> Result<Applied, RecordError> {
         match result {
             Ok(backend::Applied::Won { replaced }) => {
-                self.followers.on_applied(token, mutation);
+                self.consumers.on_applied(token, mutation);
                 Ok(Applied::Won { replaced })
             }
             Ok(backend::Applied::Superseded) => Ok(Applied::Superseded),

@@ -184,10 +184,10 @@ impl Table {
         let home = segment.home(position);
         for (distance, bucket) in segment.probe_sequence(home).enumerate() {
             for slot in bucket.candidates(Tag::from_token(token.0)) {
-                let found = bucket.slot(slot);
-                if accept(found) {
+                let heap_slot = bucket.slot(slot);
+                if accept(heap_slot) {
                     let bucket = (home + distance) % segment.bucket_count();
-                    return Some(SlotRef::new(index, Location::new(bucket, slot), found));
+                    return Some(SlotRef::new(index, Location::new(bucket, slot), heap_slot));
                 }
             }
         }

@@ -28,16 +28,16 @@ impl Table {
     ) -> Option<u64> {
         let mut position = from;
         let mut examined = 0;
-        let mut found = Vec::new();
+        let mut items = Vec::new();
         loop {
             let segment = self.directory.segment(self.directory.index_of(position));
             let home = segment.home(position);
             if let Some(ahead) = segment.bucket(home + PREFETCH_AHEAD) {
                 ahead.prefetch_items(&self.items.heap);
             }
-            examined += 1 + self.collect_home(segment, home, position, &mut found);
-            found.sort_unstable_by_key(|(token, _)| *token);
-            for (token, item) in found.drain(..) {
+            examined += 1 + self.collect_home(segment, home, position, &mut items);
+            items.sort_unstable_by_key(|(token, _)| *token);
+            for (token, item) in items.drain(..) {
                 visit(token, item);
             }
             position = segment.first_position(home + 1, position);
@@ -58,7 +58,7 @@ impl Table {
         segment: &Segment,
         home: usize,
         from: u64,
-        found: &mut Vec<(Token, Item<'a>)>,
+        items: &mut Vec<(Token, Item<'a>)>,
     ) -> usize {
         let mut slot_count = 0;
         for bucket in segment.probe_sequence(home) {
@@ -68,7 +68,7 @@ impl Table {
                 let token = self.token_of(item);
                 let position = self.items.locator.range.position(token);
                 if position >= from && segment.home(position) == home {
-                    found.push((token, item));
+                    items.push((token, item));
                 }
             }
         }

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use gridkv_cluster::quorum::{Config, Level, Quorums};
+use gridkv_cluster::quorum::{Config, Level, QuorumConfig};
 use gridkv_cluster::state::{ClusterState, Survey};
 use gridkv_cluster::{Instant, NodeId, Now, Timestamp, Token, Version, WallTime};
 use gridkv_core::clock::ManualClock;
@@ -17,7 +17,7 @@ use gridkv_core::equivalent::{self, OwnedArgs};
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Job};
 use gridkv_core::machine::{self, CoreOutput};
-use gridkv_core::reply_to::{LinkId, ReplyPart, ReplySlot, ReplyTo};
+use gridkv_core::reply_to::{LinkId, PartOutcome, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Expiry, SetOptions, Shard, ShardOptions};
@@ -98,7 +98,7 @@ impl Core {
         let replication = Some(ReplicationSetup {
             config: Config {
                 request_timeout: options.request_timeout,
-                quorums: Quorums { write: None, read: None },
+                quorums: QuorumConfig { write: None, read: None },
                 drift_max: options.drift_max,
                 has_read_leases: options.has_read_leases,
                 op_count_max: OP_COUNT_MAX,
@@ -130,7 +130,7 @@ impl Core {
     }
 
     fn with_replication<T>(&mut self, event: impl FnOnce(&mut Replication, &mut Shards) -> T) -> T {
-        self.machine.replicate(event).expect("a simulated node is in a cluster")
+        self.machine.with_replication(event).expect("a simulated node is in a cluster")
     }
 
     pub(crate) fn state(&self) -> Option<&ClusterState> {
@@ -354,7 +354,7 @@ impl Core {
     fn drain(&mut self) {
         while let Some(output) = self.machine.poll_output() {
             self.effects.push_back(match output {
-                CoreOutput::Cluster(output) => Effect::Replication(output),
+                CoreOutput::Replication(output) => Effect::Replication(output),
                 CoreOutput::ReplyPart(reply_slot, part, bytes) => replied(reply_slot, part, bytes),
                 _ => unreachable!("a cluster runs only single-key requests"),
             });
@@ -366,13 +366,13 @@ impl Core {
     }
 }
 
-fn replied(reply_slot: ReplySlot, part: ReplyPart, bytes: Vec<u8>) -> Effect {
+fn replied(reply_slot: ReplySlot, part: PartOutcome, bytes: Vec<u8>) -> Effect {
     let reply = match part {
         // Strip the array header of the `EXEC` reply.
-        ReplyPart::Reply => Ok(bytes.strip_prefix(b"*1\r\n").unwrap_or(&bytes).to_vec()),
-        ReplyPart::Count(counted) => Ok(format!(":{}\r\n", u8::from(counted)).into_bytes()),
-        ReplyPart::Failed => Err(String::from_utf8_lossy(&bytes).into_owned()),
-        ReplyPart::Wait => unreachable!("a waiting request has no reply"),
+        PartOutcome::Reply => Ok(bytes.strip_prefix(b"*1\r\n").unwrap_or(&bytes).to_vec()),
+        PartOutcome::Count(counted) => Ok(format!(":{}\r\n", u8::from(counted)).into_bytes()),
+        PartOutcome::Failed => Err(String::from_utf8_lossy(&bytes).into_owned()),
+        PartOutcome::Wait => unreachable!("a waiting request has no reply"),
     };
     Effect::Replied { tag: reply_slot.sequence, reply }
 }

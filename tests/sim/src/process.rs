@@ -562,7 +562,7 @@ impl Process {
                         member::Input::Recovered { core, core_count }
                     }
                     MemberUpdate::Settled { core, settled } => {
-                        member::Input::Settled { core, core_count, settled }
+                        member::Input::GcReport { core, core_count, settled }
                     }
                 };
                 return self.on_member(now, input);
@@ -625,14 +625,14 @@ impl Process {
                     None => self.unsent.push_back((core, Unsent::Command(id))),
                 }
             }
-            ReplicationOutput::Response { link, reply, record } => {
+            ReplicationOutput::PeerReply { link, reply, record } => {
                 let record = record.as_deref().unwrap_or_default();
                 message::push_reply(reply, record, &mut self.reply_frame(link).messages);
             }
             ReplicationOutput::CommandReply { link, encoded: entry } => {
                 self.reply_frame(link).commands.extend_from_slice(&entry);
             }
-            ReplicationOutput::CaughtUp { .. } => {
+            ReplicationOutput::Recovered { .. } => {
                 self.updates.push_back(MemberUpdate::CaughtUp { core });
             }
             ReplicationOutput::Backfilled(filled) => {

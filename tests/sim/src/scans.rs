@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use gridkv_cluster::quorum::{Quorums, ReplicaState};
+use gridkv_cluster::quorum::{QuorumConfig, ReplicaState};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::{Instant, NodeId, Token};
@@ -82,7 +82,7 @@ impl World {
     fn start_step(&mut self, from: Token) -> Option<(usize, ReplicatedStep)> {
         let node = self.scans.rng.usize(..self.nodes.len());
         let state = self.cluster_state(node)?.clone();
-        let quorums = Quorums { write: None, read: None };
+        let quorums = QuorumConfig { write: None, read: None };
         let budget = self.scans.rng.usize(16..512);
         Some((node, ReplicatedStep::by_token(state, quorums, from, budget, |_| true)))
     }

@@ -85,8 +85,8 @@ impl KeyModel {
         filler_len: usize,
     ) -> (Write, Option<Vec<u8>>) {
         self.sequence += 1;
-        let mark = WriteId { client: self.client, sequence: self.sequence, filler_len };
-        let value = (!is_deletion).then(|| mark.value());
+        let write_id = WriteId { client: self.client, sequence: self.sequence, filler_len };
+        let value = (!is_deletion).then(|| write_id.value());
         (Write { sequence: self.sequence, is_deletion }, value)
     }
 
@@ -121,20 +121,23 @@ impl KeyModel {
     /// Returns a description of the mismatch if the key cannot have this value.
     pub fn check(&mut self, key: usize, value: Option<&[u8]>, settles: bool) -> Result<(), String> {
         let name = self.key_name(key);
-        let mark = value.map(WriteId::parse).transpose();
-        let mark = mark.map_err(|error| format!("{name} holds {error}"))?;
+        let write_id = value.map(WriteId::parse).transpose();
+        let write_id = write_id.map_err(|error| format!("{name} holds {error}"))?;
         let state = &mut self.keys[key];
-        let is_match = |write: &Write| match mark {
+        let is_match = |write: &Write| match write_id {
             None => write.is_deletion,
-            Some(mark) => {
-                mark.client == self.client && mark.sequence == write.sequence && !write.is_deletion
+            Some(write_id) => {
+                write_id.client == self.client
+                    && write_id.sequence == write.sequence
+                    && !write.is_deletion
             }
         };
         if is_match(&state.settled) {
             return Ok(());
         }
         let Some(index) = state.uncertain.iter().position(is_match) else {
-            let found = mark.map_or_else(|| "nothing".to_owned(), |mark| mark.to_string());
+            let found =
+                write_id.map_or_else(|| "nothing".to_owned(), |write_id| write_id.to_string());
             return Err(format!("{name} holds {found}, but it must be one of {state:?}"));
         };
         if settles {

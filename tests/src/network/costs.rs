@@ -94,15 +94,15 @@ pub fn run(
     // Use the server's default timeout, which the table assumes.
     let spec = Spec::memory().with("--request-timeout 1s --pinned false --transport");
     let mut cluster = Cluster::new(3, &spec.with(&options.transport));
-    for (place, member) in cluster.members.iter_mut().enumerate() {
-        network.attach(member, place)?;
+    for (host, member) in cluster.members.iter_mut().enumerate() {
+        network.attach(member, host)?;
     }
     let first = cluster.members[A].address.to_string();
     cluster.members[1..].iter_mut().for_each(|member| member.set("--join", &first));
     cluster.start_all();
     let headings = LEVELS.join("` | `");
     print_line(&format!("| network | | `{headings}` |\n|---|---|---:|---:|---:|---:|"));
-    let (mut numbers, mut done_count, mut samples_min) = (0.., 0, usize::MAX);
+    let (mut numbers, mut acked_count, mut samples_min) = (0.., 0, usize::MAX);
     for (name, target, conditions) in PROFILES.iter().filter(|it| it.0.contains(&options.only)) {
         cluster.wait_until_healthy();
         cluster.wait_until_ready();
@@ -124,7 +124,7 @@ pub fn run(
         let other = cluster.members[1].endpoint();
         run_concurrently(&mut clients, |client| client.verify(&other))
             .map_err(|it| format!("{name}: {it}"))?;
-        done_count += clients.iter().map(MeasuringClient::written_count).sum::<usize>();
+        acked_count += clients.iter().map(MeasuringClient::written_count).sum::<usize>();
         for (index, command) in COMMANDS.iter().enumerate() {
             let cells = clients.chunks(CLIENTS_PER_LEVEL).map(|it| Cell::merge(it, index));
             let cells: Vec<Cell> = cells.collect();
@@ -139,7 +139,7 @@ pub fn run(
     }
     print_line(&format!(
         "\nMilliseconds, p50 / p99 of the requests that succeeded; at least {samples_min} requests in each cell.\n\
-         {} packets were lost. {done_count} writes were acknowledged, and all of them are there.",
+         {} packets were lost. {acked_count} writes were acknowledged, and all of them are there.",
         network.lost_count()
     ));
     Ok(())

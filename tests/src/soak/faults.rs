@@ -175,11 +175,11 @@ impl Injector<'_> {
 
     /// Fills the disk. The WAL still has space in files that it created earlier, so large values
     /// are written to use that up.
-    fn fill_disk(&mut self, place: usize) -> Result<String, String> {
-        let mut caller = FailoverClient::new(vec![self.testbed.member(place).endpoint()], None);
+    fn fill_disk(&mut self, index: usize) -> Result<String, String> {
+        let mut caller = FailoverClient::new(vec![self.testbed.member(index).endpoint()], None);
         let ballast = "b".repeat(100_000);
         let mut count = 0;
-        let site = &mut self.testbed.sites[place];
+        let site = &mut self.testbed.sites[index];
         let disk = site.disk.as_ref()?;
         // `lsm` treats this much free space as full. If it really runs out of space, it needs a
         // restart: see `backends.md`.

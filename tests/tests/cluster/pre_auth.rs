@@ -59,16 +59,16 @@ fn unauthenticated_flood_does_not_disturb_the_cluster() {
     // A node that has just started briefly tells clients to retry.
     cluster.wait_until_ready();
     let preamble = Preamble::new(CONTROL, false).encode();
-    let mut crowds = Vec::new();
+    let mut floods = Vec::new();
     for member in &mut cluster.members[..2] {
         let (clients, admin) = (member.program().address, member.program().admin);
-        crowds.push(Flood::start(clients, FLOOD_SIZE, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000\r\n"));
-        crowds.push(Flood::start(member.address, FLOOD_SIZE, &preamble));
-        crowds.push(Flood::start(admin, FLOOD_SIZE, b"GET /metrics HTTP/1.1\r\nHost: gridkv"));
+        floods.push(Flood::start(clients, FLOOD_SIZE, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000\r\n"));
+        floods.push(Flood::start(member.address, FLOOD_SIZE, &preamble));
+        floods.push(Flood::start(admin, FLOOD_SIZE, b"GET /metrics HTTP/1.1\r\nHost: gridkv"));
     }
     let deadline = Instant::now() + 3 * DEADLINE;
     let (mut round, mut is_restarted) = (0, false);
-    while !is_restarted || crowds.iter().any(|it| it.connected_count() < FLOOD_SIZE) {
+    while !is_restarted || floods.iter().any(|it| it.connected_count() < FLOOD_SIZE) {
         assert!(Instant::now() < deadline, "the flood connects and the member returns");
         round += 1;
         for member in &mut cluster.members[..2] {
@@ -88,7 +88,7 @@ fn unauthenticated_flood_does_not_disturb_the_cluster() {
             is_restarted = true;
         }
     }
-    drop(crowds);
+    drop(floods);
     let rejected = "gridkv_cluster_strangers_turned_away_total";
     assert!(cluster.members[0].metric(rejected) > 0);
 }

@@ -138,7 +138,7 @@ impl Target for StoreTarget {
         let store = self.store.as_ref().expect("prepared above");
         let is_batch = self.measure.engine.calls == CallStyle::Batch;
         let new_client = |_| -> Box<dyn StoreClient> {
-            Box::new(SessionCalls { session: store.session(), is_batch })
+            Box::new(SessionClient { session: store.session(), is_batch })
         };
         let clients = (0..self.measure.threads).map(new_client).collect();
         // The store has no dedicated CPU, so callers are unpinned unless `--client-cpus` is given.
@@ -156,12 +156,12 @@ fn is_supported(operation: Operation) -> bool {
     !matches!(operation, Operation::Increment | Operation::Append | Operation::Command(_))
 }
 
-struct SessionCalls {
+struct SessionClient {
     session: Box<dyn Session>,
     is_batch: bool,
 }
 
-impl StoreClient for SessionCalls {
+impl StoreClient for SessionClient {
     fn execute(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
         let ops: Vec<Op<'_>> = requests.iter().map(to_op).collect();
         let group_len = if self.is_batch { ops.len().max(1) } else { 1 };

@@ -42,7 +42,7 @@ impl Lanes {
         Self { slot_owners: address.slot_owners.clone(), lanes, queued_count: 0 }
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn lane_count(&self) -> usize {
         self.lanes.len()
     }
 

@@ -364,7 +364,7 @@ impl RemoteTarget {
 
 impl PhaseResult {
     fn new(
-        outcomes: Vec<ThreadResult>,
+        results: Vec<ThreadResult>,
         timeline: Arc<Timeline>,
         duration: Option<Duration>,
         server: Option<CpuUsage>,
@@ -374,11 +374,11 @@ impl PhaseResult {
         let mut failure = None;
         let mut time = ThreadTime::default();
         let mut finished_at = measure_at;
-        for outcome in outcomes {
-            recorder.merge(&outcome.recorder);
-            failure = failure.or(outcome.failure);
-            time.merge(outcome.time);
-            finished_at = finished_at.max(outcome.finished_at);
+        for result in results {
+            recorder.merge(&result.recorder);
+            failure = failure.or(result.failure);
+            time.merge(result.time);
+            finished_at = finished_at.max(result.finished_at);
         }
         let measured = finished_at - measure_at;
         let window = match duration {

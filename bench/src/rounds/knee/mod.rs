@@ -134,7 +134,7 @@ pub struct KneeSearch {
     rate: Option<f64>,
     /// True if the current rate has already failed once.
     is_retry: bool,
-    outcome: SearchResult,
+    result: SearchResult,
 }
 
 impl KneeSearch {
@@ -154,7 +154,7 @@ impl KneeSearch {
             rate_min: start * START_SHARE_MIN,
             rate: Some(start.min(RATE_MAX)),
             is_retry: false,
-            outcome: SearchResult::default(),
+            result: SearchResult::default(),
         }
     }
 
@@ -169,15 +169,15 @@ impl KneeSearch {
         let is_near_miss = point.achieved >= point.offered * OVERLOADED_SHARE;
         self.is_retry = reason.is_some() && is_near_miss && !self.is_retry;
         match reason {
-            None => self.outcome.knee = Some(point),
+            None => self.result.knee = Some(point),
             Some(_) if self.is_retry => return,
             Some(_) => {
-                self.outcome.failing = Some(point);
-                self.outcome.reason = reason;
+                self.result.failing = Some(point);
+                self.result.reason = reason;
             }
         }
         let offered = |point: &Option<Point>| point.as_ref().map(|it| it.offered);
-        self.rate = match (offered(&self.outcome.knee), offered(&self.outcome.failing)) {
+        self.rate = match (offered(&self.result.knee), offered(&self.result.failing)) {
             (Some(low), Some(high)) => {
                 (high / low > self.bracket_ratio_max).then(|| (low * high).sqrt())
             }
@@ -188,8 +188,8 @@ impl KneeSearch {
     }
 
     /// Returns the result of the search.
-    pub fn into_outcome(self) -> SearchResult {
-        self.outcome
+    pub fn into_result(self) -> SearchResult {
+        self.result
     }
 
     fn failure_reason(&self, point: &Point) -> Option<FailureReason> {

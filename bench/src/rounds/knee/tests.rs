@@ -37,7 +37,7 @@ fn search(start: f64, mut server: impl FnMut(f64) -> Point) -> (SearchResult, Ve
         rates.push(rate);
         knee.on_point(server(rate));
     }
-    (knee.into_outcome(), rates)
+    (knee.into_result(), rates)
 }
 
 /// Returns true if the bracket is narrow and contains the rate at which the p99.9 of [`queue`]

@@ -35,9 +35,9 @@ use crate::topology::replica_set::majority;
 use crate::wire::message::{PeerRequest, PeerRequestKind, encode_key};
 
 /// Interval between clock requests. A reply stays valid for twice as long.
-const CLOCK_QUERY_INTERVAL: Duration = Duration::from_secs(5);
+const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between clock requests until a majority has replied.
-const CLOCK_QUERY_RETRY_DELAY: Duration = Duration::from_millis(200);
+const QUERY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// State of the startup clock check.
 #[derive(Debug, Default)]
@@ -159,7 +159,7 @@ impl Coordinator {
         let view = self.member_view()?;
         let has_others = view.reachable.iter().any(|node| view.local != Some(*node));
         let ClockCheck { has_majority, queried_at, .. } = self.clock_check;
-        let delay = if has_majority { CLOCK_QUERY_INTERVAL } else { CLOCK_QUERY_RETRY_DELAY };
+        let delay = if has_majority { QUERY_INTERVAL } else { QUERY_RETRY_DELAY };
         has_others.then(|| queried_at.map_or(Instant::ZERO, |at| at + delay))
     }
 
@@ -172,7 +172,7 @@ impl Coordinator {
         self.clock_check.queried_at = Some(now.at);
         let is_due = |node: &&NodeId| {
             view.local != Some(**node)
-                && !self.skew.has_replied_within(**node, now.at, CLOCK_QUERY_INTERVAL)
+                && !self.skew.has_replied_within(**node, now.at, QUERY_INTERVAL)
         };
         let to: SmallVec<_> = view.reachable.iter().filter(is_due).copied().collect();
         if to.is_empty() {

@@ -71,7 +71,7 @@ impl Coordinator {
                 continue;
             }
             let id = self.ops.allocate();
-            self.ops.insert(id, OpState::Repair(peer, deadline));
+            self.ops.insert(id, OpState::Hint(peer, deadline));
             self.stats.hints_sent += 1;
             let request =
                 PeerRequest { id: request_id(id, 0), epoch, kind: PeerRequestKind::Repair };
@@ -83,8 +83,8 @@ impl Coordinator {
     }
 
     /// Completes the delivery of one missed write, whether or not the peer confirmed it.
-    pub(super) fn complete_repair(&mut self, now: Now, id: OpId, is_confirmed: bool) {
-        let Some(OpState::Repair(peer, _)) = self.ops.remove(id) else {
+    pub(super) fn complete_hint(&mut self, now: Now, id: OpId, is_confirmed: bool) {
+        let Some(OpState::Hint(peer, _)) = self.ops.remove(id) else {
             unreachable!("the operation is a repair")
         };
         self.catch_up.on_reply(now.at, peer, is_confirmed);

@@ -20,7 +20,7 @@ use crate::quorum::lease::{self, HeldLeases};
 use crate::quorum::op::{Level, OpId, OpMeta, Status, Targets};
 use crate::quorum::read::{LeaseUse, QuorumRead};
 use crate::quorum::round::Phase;
-use crate::quorum::thresholds::Quorum;
+use crate::quorum::thresholds::JointQuorum;
 use crate::time::{Instant, Now};
 use crate::wire::message::{Lease, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};
 
@@ -114,7 +114,7 @@ impl Coordinator {
         let set = view.placement.replica_set(*token);
         if let Some(version) = self.leases.held.leased_version(now, *token, key, set.epoch()) {
             read.targets = Targets::single(local, set);
-            read.quorum = Quorum::stable(1);
+            read.quorum = JointQuorum::stable(1);
             read.lease_use = LeaseUse::Held(version);
         } else {
             self.request_lease(now, read);
@@ -297,7 +297,7 @@ impl Coordinator {
             match (self.rounds.get(&id), self.ops.get(id)) {
                 (Some(round), _) => {
                     let is_in_flight = matches!(round.phase, Phase::Preparing | Phase::Accepting);
-                    (&round.targets, round.attempt, is_in_flight)
+                    (&round.targets, round.phase_sequence, is_in_flight)
                 }
                 (_, Some(OpState::Write(write))) => {
                     (&write.targets, write.attempt, write.meta.level != Level::One)

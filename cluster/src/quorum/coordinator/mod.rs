@@ -62,7 +62,7 @@ use super::{Archive, View};
 use crate::hlc::HybridClock;
 use crate::model::{NodeId, Version};
 use crate::mutation::Mutation;
-use crate::quorum::thresholds::{Quorum, QuorumPolicy, Quorums};
+use crate::quorum::thresholds::{JointQuorum, QuorumConfig, QuorumPolicy};
 use crate::time::{Instant, Now, WallTime};
 use crate::token::Token;
 use crate::topology::replica_set::{ReplicaSet, majority};
@@ -77,7 +77,7 @@ pub struct Config {
     /// Timeout for an operation.
     pub request_timeout: Duration,
     /// Read and write quorum sizes for [`Level::Quorum`].
-    pub quorums: Quorums,
+    pub quorums: QuorumConfig,
     /// Maximum tolerated clock offset between nodes.
     pub drift_max: Duration,
     /// Enables requesting and granting [read leases](super::LeaseGrants). The leases of other nodes
@@ -378,8 +378,8 @@ impl Coordinator {
         &mut self,
         id: OpId,
         token: Token,
-        quorum_for: impl Fn(&ReplicaSet) -> Quorum,
-    ) -> Option<(Targets, Quorum)> {
+        quorum_for: impl Fn(&ReplicaSet) -> JointQuorum,
+    ) -> Option<(Targets, JointQuorum)> {
         let targets = self.member_view().ok_or(OpError::NoCluster).and_then(|view| {
             let set = view.placement.replica_set(token);
             let quorum = quorum_for(set);
@@ -480,12 +480,12 @@ impl Coordinator {
                 Some(OpState::Read(read)) if read.attempt == attempt => {
                     self.on_read_reply(now, id, from, reply, mutation);
                 }
-                Some(OpState::Repair(peer, _)) if *peer == from => {
+                Some(OpState::Hint(peer, _)) if *peer == from => {
                     use ReplyKind::{Preempted, Written};
                     // A preempted write is obsolete: a newer version was promised or accepted and
                     // will reach the peer.
                     let is_confirmed = matches!(reply.kind, Written { .. } | Preempted { .. });
-                    self.complete_repair(now, id, is_confirmed);
+                    self.complete_hint(now, id, is_confirmed);
                 }
                 Some(_) => {}
                 None => self.on_late_read_reply(id, from, reply, mutation),
@@ -547,7 +547,7 @@ impl Coordinator {
                 self.complete(id, Outcome::NotApplied(error));
             }
             Some(OpState::Rmw(..)) => self.time_out_rmw(now, id),
-            Some(OpState::Repair(..)) => self.complete_repair(now, id, false),
+            Some(OpState::Hint(..)) => self.complete_hint(now, id, false),
             Some(OpState::Round) | None => {}
         }
     }
@@ -634,7 +634,11 @@ const fn first_op_id(seed: u64) -> u64 {
 }
 
 /// Returns the replicas of a key, or an error if fewer are reachable than the quorum requires.
-fn reachable_targets(view: &View, set: &ReplicaSet, quorum: Quorum) -> Result<Targets, OpError> {
+fn reachable_targets(
+    view: &View,
+    set: &ReplicaSet,
+    quorum: JointQuorum,
+) -> Result<Targets, OpError> {
     let mut sent = Targets::new(set);
     for (node, status) in &mut sent.nodes {
         *status = if view.reachable.contains(node) { Status::Sent } else { Status::Unsent };

@@ -23,7 +23,7 @@ pub(super) enum OpState {
     /// An operation that is part of a consensus round.
     Rmw(OpMeta, RmwKind),
     /// A missed write that is being sent to a peer, with its deadline.
-    Repair(NodeId, Instant),
+    Hint(NodeId, Instant),
     /// Reserves the ID of a round in flight.
     Round,
 }
@@ -51,7 +51,7 @@ impl OpState {
             Self::Queued(meta, _) | Self::Rmw(meta, _) => Some(meta.deadline),
             Self::Write(write) => Some(write.meta.deadline),
             Self::Read(read) => Some(read.meta.deadline),
-            Self::Repair(_, deadline) => Some(*deadline),
+            Self::Hint(_, deadline) => Some(*deadline),
             Self::Round => None,
         }
     }

@@ -14,7 +14,7 @@ use crate::mutation::{self, Draft, Mutation};
 use crate::quorum::expiry;
 use crate::quorum::op::{Level, OpError, OpId, OpMeta, Outcome, ReplicaRecord, Status, Targets};
 use crate::quorum::read::{LeaseUse, QuorumRead, ReadProgress};
-use crate::quorum::thresholds::Quorum;
+use crate::quorum::thresholds::JointQuorum;
 use crate::quorum::write::{QuorumWrite, WriteProgress};
 use crate::time::Now;
 use crate::topology::replica_set::ReplicaSet;
@@ -36,10 +36,10 @@ impl Coordinator {
     #[inline]
     pub(super) fn new_read(&mut self, id: OpId, meta: OpMeta) -> Option<QuorumRead> {
         let (level, policy) = (meta.level, self.policy());
-        let quorum_for = |set: &ReplicaSet| Quorum::for_read(level, set, policy);
+        let quorum_for = |set: &ReplicaSet| JointQuorum::for_read(level, set, policy);
         let (mut targets, quorum) = self.targets_or_fail(id, meta.token, quorum_for)?;
         let view = self.view.as_ref().expect("the view is set");
-        if quorum == Quorum::stable(1)
+        if quorum == JointQuorum::stable(1)
             && let Some(local) = view.local_replica(meta.token)
         {
             targets = Targets::single(local, view.placement.replica_set(meta.token));
@@ -56,7 +56,7 @@ impl Coordinator {
 
     pub(super) fn start_write(&mut self, now: Now, id: OpId, meta: OpMeta, draft: Draft) {
         let (level, policy) = (meta.level, self.policy());
-        let quorum_for = |set: &ReplicaSet| Quorum::for_write(level, set, policy);
+        let quorum_for = |set: &ReplicaSet| JointQuorum::for_write(level, set, policy);
         let Some((targets, quorum)) = self.targets_or_fail(id, meta.token, quorum_for) else {
             return;
         };

@@ -23,7 +23,7 @@ use crate::quorum::op::{
     Computed, Level, OpError, OpId, OpMeta, Outcome, Rank, ReplicaRecord, Status, Targets,
 };
 use crate::quorum::round::{Phase, Round, RoundProgress};
-use crate::quorum::thresholds::Quorum;
+use crate::quorum::thresholds::JointQuorum;
 use crate::time::{Now, WallTime};
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::VERSION_HASHES;
@@ -61,7 +61,7 @@ pub(super) struct Computation {
     /// The operations that have replaced the record, in order.
     writers: SmallVec<[OpId; 2]>,
     shared_reads: Vec<SharedRead>,
-    version: Version,
+    base_version: Version,
     /// The wall time at which all operations of the round evaluate expiry.
     wall: WallTime,
 }
@@ -85,7 +85,8 @@ impl Computation {
 impl Coordinator {
     pub(super) fn start_rmw(&mut self, now: Now, id: OpId, meta: OpMeta, kind: RmwKind) {
         let policy = self.policy();
-        let quorum_for = |set: &ReplicaSet| Quorum::for_write(Level::Linearizable, set, policy);
+        let quorum_for =
+            |set: &ReplicaSet| JointQuorum::for_write(Level::Linearizable, set, policy);
         if self.targets_or_fail(id, meta.token, quorum_for).is_none() {
             return;
         }
@@ -125,7 +126,8 @@ impl Coordinator {
                 unreachable!("the operation is a read-modify-write")
             };
             // The quorum is a placeholder: each attempt sets it from the current replicas.
-            let round = round.get_or_insert_with(|| Round::new(meta.clone(), Quorum::stable(1)));
+            let round =
+                round.get_or_insert_with(|| Round::new(meta.clone(), JointQuorum::stable(1)));
             round.ops.push(id);
             self.ops.insert(id, OpState::Rmw(meta, kind));
         }
@@ -164,7 +166,7 @@ impl Coordinator {
             return self.fail_round(now, id, OpError::Contended);
         }
         let set = view.placement.replica_set(round.meta.token);
-        let quorum = Quorum::for_write(Level::Linearizable, set, policy);
+        let quorum = JointQuorum::for_write(Level::Linearizable, set, policy);
         let targets = match reachable_targets(view, set, quorum) {
             Ok(targets) => targets,
             Err(error) => return self.fail_round(now, id, error),
@@ -182,7 +184,7 @@ impl Coordinator {
     /// Sends the request of the current phase to the replicas that have not been sent it yet.
     pub(super) fn send_round(&mut self, now: Now, id: OpId, mutation: Archive) {
         let Some(round) = self.rounds.get_mut(&id) else { return };
-        let wire_id = request_id(id, round.attempt);
+        let wire_id = request_id(id, round.phase_sequence);
         let kind = match round.phase {
             Phase::Preparing => PeerRequestKind::Prepare,
             Phase::Accepting => PeerRequestKind::Accept,
@@ -190,7 +192,7 @@ impl Coordinator {
         };
         let mut targets = std::mem::take(&mut round.targets);
         let request = PeerRequest { id: wire_id, epoch: targets.epoch(), kind };
-        let brief = self.compact_request(id, kind, &targets, &mutation);
+        let brief = self.brief_request(id, kind, &targets, &mutation);
         self.send_to(&mut targets, request, mutation, brief);
         if targets.needs_retry() {
             self.retries.schedule(now.at + RETRY_DELAY, id);
@@ -200,7 +202,7 @@ impl Coordinator {
 
     /// Returns a variant of the request that avoids transferring a large hash in full, if one
     /// applies.
-    fn compact_request(
+    fn brief_request(
         &self,
         id: OpId,
         kind: PeerRequestKind,
@@ -234,7 +236,7 @@ impl Coordinator {
             _ => None,
         };
         let round = self.rounds.get_mut(&id).expect("the round is in flight");
-        if round.attempt != attempt {
+        if round.phase_sequence != attempt {
             return;
         }
         let progress = match reply.kind {
@@ -362,7 +364,7 @@ impl Coordinator {
         } else {
             record
         };
-        let computing = Computation {
+        let computation = Computation {
             round: id,
             remaining: round.ops.iter().copied().collect(),
             record,
@@ -370,57 +372,57 @@ impl Coordinator {
             has_noop_delete: false,
             writers: SmallVec::new(),
             shared_reads: Vec::new(),
-            version,
+            base_version: version,
             wall: now.wall,
         };
-        self.compute_next(now, computing);
+        self.compute_next(now, computation);
     }
 
-    fn compute_next(&mut self, now: Now, mut computing: Computation) {
-        let ballot = self.rounds[&computing.round].ballot;
-        while let Some(op) = computing.remaining.pop_front() {
+    fn compute_next(&mut self, now: Now, mut computation: Computation) {
+        let ballot = self.rounds[&computation.round].ballot;
+        while let Some(op) = computation.remaining.pop_front() {
             match self.ops.get_mut(op) {
                 Some(OpState::Rmw(_, RmwKind::Read)) => {
-                    let writer_count = computing.has_changed.then_some(computing.writers.len());
-                    let record = computing.record.clone();
-                    computing.shared_reads.push(SharedRead { op, record, writer_count });
+                    let writer_count = computation.has_changed.then_some(computation.writers.len());
+                    let record = computation.record.clone();
+                    computation.shared_reads.push(SharedRead { op, record, writer_count });
                 }
                 Some(OpState::Rmw(_, RmwKind::Compute)) => {
-                    let record = computing.record.clone();
+                    let record = computation.record.clone();
                     let output = CoordinatorOutput::Compute { op, record, version: ballot };
                     self.outputs.push_back(output);
-                    let previous = self.computing.insert(op, computing);
+                    let previous = self.computing.insert(op, computation);
                     assert!(previous.is_none(), "an operation has one computation in flight");
                     return;
                 }
-                Some(OpState::Rmw(_, RmwKind::Put(draft))) => computing.put(op, draft, ballot),
+                Some(OpState::Rmw(_, RmwKind::Put(draft))) => computation.put(op, draft, ballot),
                 // The operation has timed out.
                 _ => {}
             }
         }
-        self.finish_compute(now, computing);
+        self.finish_compute(now, computation);
     }
 
     /// Handles the driver's result for [`CoordinatorOutput::Compute`].
     pub fn on_computed(&mut self, now: Now, op: OpId, computed: Computed) {
         self.assert_drained();
-        let mut computing = self.computing.remove(&op).expect("a computation was requested");
+        let mut computation = self.computing.remove(&op).expect("a computation was requested");
         // All operations of the round may have timed out in the meantime.
-        let Some(round) = self.rounds.get(&computing.round) else { return };
+        let Some(round) = self.rounds.get(&computation.round) else { return };
         let ballot = round.ballot;
-        computing.has_noop_delete |= matches!(computed, Computed::KeepDeleted);
+        computation.has_noop_delete |= matches!(computed, Computed::KeepDeleted);
         if let Computed::Put(mut draft) = computed {
             assert_eq!(draft.mutation().key, &*round.meta.key, "a round writes only its key");
-            computing.put(op, &mut draft, ballot);
+            computation.put(op, &mut draft, ballot);
         }
-        self.compute_next(now, computing);
+        self.compute_next(now, computation);
         self.finish_event();
     }
 
     /// Completes the computation and proposes the result, unless all replicas that promised already
     /// have it.
-    fn finish_compute(&mut self, now: Now, computing: Computation) {
-        assert!(computing.remaining.is_empty(), "all operations are computed");
+    fn finish_compute(&mut self, now: Now, computation: Computation) {
+        assert!(computation.remaining.is_empty(), "all operations are computed");
         let Computation {
             round: id,
             record,
@@ -428,9 +430,9 @@ impl Coordinator {
             has_noop_delete,
             writers,
             shared_reads,
-            version,
+            base_version: version,
             ..
-        } = computing;
+        } = computation;
         let round = self.rounds.get_mut(&id).expect("the round is in flight");
         for SharedRead { op, mut record, writer_count } in shared_reads {
             if let Some(count) = writer_count {
@@ -487,7 +489,7 @@ impl Coordinator {
             // Append only now, because the sync log must not spread a value that was not chosen.
             let sequence = self.append_log(Rc::clone(proposed));
             let deadline = now.at + self.config.request_timeout;
-            let request = request_id(id, round.attempt);
+            let request = request_id(id, round.phase_sequence);
             self.track_unconfirmed(now, &round.targets, request, sequence, deadline);
         }
         for op in &round.ops {

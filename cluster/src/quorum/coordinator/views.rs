@@ -11,7 +11,7 @@ use crate::model::{NodeId, Version};
 use crate::quorum::op::{OpId, OpMeta, Status, Targets};
 use crate::quorum::read::LeaseUse;
 use crate::quorum::round::{Phase, Round};
-use crate::quorum::thresholds::Quorum;
+use crate::quorum::thresholds::JointQuorum;
 use crate::quorum::view::View;
 use crate::time::Now;
 use crate::topology::Member;
@@ -114,7 +114,7 @@ impl Coordinator {
         let mutation = match self.ops.get_mut(id) {
             Some(OpState::Write(write)) => {
                 let set = view.placement.replica_set(write.meta.token);
-                write.quorum = Quorum::for_write(write.meta.level, set, policy);
+                write.quorum = JointQuorum::for_write(write.meta.level, set, policy);
                 write.retarget(set);
                 write.stamped()
             }
@@ -125,9 +125,9 @@ impl Coordinator {
                     return self.fall_back_to_majority(now, id);
                 }
                 let set = view.placement.replica_set(read.meta.token);
-                read.quorum = Quorum::for_read(read.meta.level, set, policy);
+                read.quorum = JointQuorum::for_read(read.meta.level, set, policy);
                 match view.local_replica(read.meta.token) {
-                    Some(local) if read.quorum == Quorum::stable(1) => {
+                    Some(local) if read.quorum == JointQuorum::stable(1) => {
                         read.targets = Targets::single(local, set);
                         read.discard_reply(local);
                     }
@@ -184,8 +184,8 @@ impl Coordinator {
                     let progress = read.on_failure(node, Status::Lost);
                     self.on_read_progress(now, id, progress);
                 }
-                Some(OpState::Repair(peer, _)) if *peer == node => {
-                    self.complete_repair(now, id, false);
+                Some(OpState::Hint(peer, _)) if *peer == node => {
+                    self.complete_hint(now, id, false);
                 }
                 _ => {}
             }

@@ -17,7 +17,7 @@ use crate::wire::message::{PeerRequest, Reply};
 
 pub(super) const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
-    quorums: Quorums { write: None, read: None },
+    quorums: QuorumConfig { write: None, read: None },
     drift_max: Duration::from_millis(500),
     has_read_leases: false,
     op_count_max: 10_000,

@@ -36,7 +36,7 @@ pub enum Input {
     /// Propose a change and report the result.
     ChangeRequest(Tag, Change),
     /// Like [`Input::ChangeRequest`], but proceed even if the change loses acknowledged writes.
-    ChangeRequestWithLoss(Tag, Change),
+    ForcedChange(Tag, Change),
     /// Propose a change without reporting the result.
     Propose(Change),
     /// The node at this address has a newer topology.
@@ -44,7 +44,7 @@ pub enum Input {
     /// Replaces the seeds that a joining node contacts.
     Seeds(Vec<SocketAddr>),
     /// This node has recovered the writes that it had acknowledged in a lost store.
-    CaughtUp,
+    Recovered,
     /// This node has backfilled slots that are migrating to it.
     Backfilled(Vec<Backfill>),
     /// This node has completed anti-entropy in this garbage collection round. All writes up to the

@@ -214,14 +214,14 @@ pub(crate) fn change(source: &mut Source<'_>) -> Change {
 }
 
 /// Encodes a request, possibly corrupts it, and decodes it. Returns `None` if decoding fails.
-pub(crate) fn wire_request(source: &mut Source<'_>, known: &Observed) -> Option<Request> {
-    let mut bytes = known.request(source).encode();
+pub(crate) fn wire_request(source: &mut Source<'_>, observed: &Observed) -> Option<Request> {
+    let mut bytes = observed.request(source).encode();
     source.maybe_corrupt(&mut bytes);
     Request::decode(&bytes).ok()
 }
 
-pub(crate) fn wire_response(source: &mut Source<'_>, known: &Observed) -> Option<Response> {
-    let mut bytes = known.response(source).encode();
+pub(crate) fn wire_response(source: &mut Source<'_>, observed: &Observed) -> Option<Response> {
+    let mut bytes = observed.response(source).encode();
     source.maybe_corrupt(&mut bytes);
     Response::decode(&bytes).ok()
 }
@@ -287,7 +287,7 @@ impl Harness {
             }
             7 if source.one_in(4) => return self.restart(),
             7 => Input::ChangeRequest(Tag(source.number()), change(source)),
-            _ if source.one_in(3) => Input::CaughtUp,
+            _ if source.one_in(3) => Input::Recovered,
             _ => Input::NewerEpoch(address(source), Epoch(source.number())),
         };
         self.consensus.handle(self.now, self.wall, input);

@@ -179,7 +179,7 @@ pub struct Consensus {
     updated_peers: BTreeSet<SocketAddr>,
     rng: Rng,
     /// This node's next ballot must have a higher timestamp than this.
-    ballot_min: u64,
+    ballot_floor: u64,
     wall: WallTime,
     /// The proposal in flight.
     proposal: Option<Proposal>,
@@ -254,7 +254,7 @@ impl Consensus {
             updated_peers: BTreeSet::new(),
             durable,
             rng: Rng::with_seed(seed),
-            ballot_min: 0,
+            ballot_floor: 0,
             wall: WallTime::EPOCH,
             proposal: None,
             promise_deadline: None,
@@ -324,14 +324,14 @@ impl Consensus {
                 let options = ChangeOptions { tag: Some(tag), accepts_loss: false };
                 self.enqueue(now, options, change);
             }
-            Input::ChangeRequestWithLoss(tag, change) => {
+            Input::ForcedChange(tag, change) => {
                 let options = ChangeOptions { tag: Some(tag), accepts_loss: true };
                 self.enqueue(now, options, change);
             }
             Input::Propose(change) => self.enqueue_once(now, change),
             Input::NewerEpoch(from, epoch) => self.on_newer_epoch(now, from, epoch),
             Input::Seeds(seeds) => self.local.seeds = seeds,
-            Input::CaughtUp => {
+            Input::Recovered => {
                 let Member { id, store, .. } = self.local.member;
                 self.enqueue_once(now, Change::Recovered { id, store });
             }
@@ -532,7 +532,7 @@ impl Consensus {
                 self.outputs.push_back(ConsensusOutput::Rejected(from, refusal));
             }
             Response::Nack(ballot) => {
-                self.ballot_min = self.ballot_min.max(ballot.timestamp);
+                self.ballot_floor = self.ballot_floor.max(ballot.timestamp);
                 if self.proposal.as_ref().is_some_and(|it| it.context.ballot < ballot) {
                     self.abort_proposal(now, Refusal::Busy);
                     self.back_off(now, ballot);

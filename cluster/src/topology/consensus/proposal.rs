@@ -67,7 +67,7 @@ pub(super) struct Proposal {
     /// The topology after the change.
     pub(super) value: Topology,
     /// True if the change is the first queued request, not a no-op or one adopted from a promise.
-    pub(super) is_original: bool,
+    pub(super) is_own_request: bool,
     /// True if phase 1 ended without all promises, so the flush must cover the clocks of
     /// unreachable members.
     pub(super) has_promise_timed_out: bool,
@@ -89,7 +89,7 @@ impl Proposal {
             base,
             change,
             value,
-            is_original: context.queue_len > 0,
+            is_own_request: context.queue_len > 0,
             context,
             has_promise_timed_out: false,
             promises: BTreeMap::new(),
@@ -191,7 +191,7 @@ impl Proposal {
                 return Progress::MustFreeze;
             }
             let highest = highest.clone();
-            self.is_original = false;
+            self.is_own_request = false;
             let applies = self.set_change(highest);
             assert!(applies, "a promised change is valid");
         } else {
@@ -352,19 +352,19 @@ mod tests {
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
         assert_eq!(proposal.on_promise(NodeId(3), promise(None)), Promised);
-        assert!(proposal.is_original && proposal.value.flush_timestamp == 101);
+        assert!(proposal.is_own_request && proposal.value.flush_timestamp == 101);
 
         // The third member may also have accepted the change, in which case it is chosen.
         let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
         assert_eq!(proposal.on_promise_timeout(), Promised);
-        assert_eq!((proposal.is_original, &proposal.change), (false, &stale));
+        assert_eq!((proposal.is_own_request, &proposal.change), (false, &stale));
         let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
         proposal.on_promise(NodeId(3), promise(accepted()));
-        assert_eq!((proposal.is_original, &proposal.change), (false, &stale));
+        assert_eq!((proposal.is_own_request, &proposal.change), (false, &stale));
     }
 
     #[test]
@@ -441,7 +441,7 @@ mod tests {
             proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
             proposal.on_promise(NodeId(2), empty_promise());
             assert_eq!(proposal.on_promise_timeout(), Promised);
-            assert!(proposal.is_original && proposal.change.is_flush());
+            assert!(proposal.is_own_request && proposal.change.is_flush());
         }
     }
 }

@@ -130,12 +130,12 @@ impl Consensus {
 
     /// Issues a ballot above the clock and above all known ballots, unless none is left.
     fn next_ballot(&mut self, clock: Timestamp) -> Option<Ballot> {
-        let floor = self.ballot_min.max(self.durable.vote.promised.timestamp).max(clock.0);
+        let floor = self.ballot_floor.max(self.durable.vote.promised.timestamp).max(clock.0);
         if floor >= Ballot::TIMESTAMP_MAX {
             return None;
         }
-        self.ballot_min = floor + 1;
-        Some(Ballot { timestamp: self.ballot_min, proposer: self.local.member.id })
+        self.ballot_floor = floor + 1;
+        Some(Ballot { timestamp: self.ballot_floor, proposer: self.local.member.id })
     }
 
     /// Backs off so that another member's proposal can complete.
@@ -168,7 +168,7 @@ impl Consensus {
     /// Records that accept requests are being sent for the first change request, if it is the
     /// proposed value.
     fn record_accept_sent(&mut self) {
-        let is_proposed = self.proposal.as_ref().is_some_and(|proposal| proposal.is_original);
+        let is_proposed = self.proposal.as_ref().is_some_and(|proposal| proposal.is_own_request);
         if is_proposed && let Some(request) = self.queue.front_mut() {
             request.has_sent_accept = true;
         }
@@ -241,7 +241,7 @@ impl Consensus {
     /// all flush requests queued before the members were asked to freeze, so concurrent requests
     /// share one epoch.
     fn take_fulfilled(&mut self, proposal: &Proposal) -> Vec<ChangeRequest> {
-        if !proposal.is_original {
+        if !proposal.is_own_request {
             return Vec::new();
         }
         let batch_len = if proposal.change.is_flush() { proposal.context.queue_len } else { 1 };

@@ -16,25 +16,25 @@ use crate::pubsub::TopicKind;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyRule {
     pattern: String,
-    reads: bool,
-    writes: bool,
+    may_read: bool,
+    may_write: bool,
 }
 
 impl KeyRule {
     pub(crate) fn all() -> Self {
-        Self { pattern: "*".to_owned(), reads: true, writes: true }
+        Self { pattern: "*".to_owned(), may_read: true, may_write: true }
     }
 
     /// Parses `~pattern`, optionally preceded by `%R`, `%W` or `%RW`.
     fn parse(rule: &str) -> Option<Self> {
         let (access, pattern) = rule.split_once('~')?;
-        let (reads, writes) = match access.to_ascii_uppercase().as_str() {
+        let (may_read, may_write) = match access.to_ascii_uppercase().as_str() {
             "" | "%RW" | "%WR" => (true, true),
             "%R" => (true, false),
             "%W" => (false, true),
             _ => return None,
         };
-        (!pattern.is_empty()).then(|| Self { pattern: pattern.to_owned(), reads, writes })
+        (!pattern.is_empty()).then(|| Self { pattern: pattern.to_owned(), may_read, may_write })
     }
 
     pub(crate) fn is_all(&self) -> bool {
@@ -42,14 +42,14 @@ impl KeyRule {
     }
 
     pub(crate) fn allows(&self, key: &[u8], KeyUse { reads, writes, .. }: KeyUse) -> bool {
-        let is_access_allowed = (self.reads || !reads) && (self.writes || !writes);
+        let is_access_allowed = (self.may_read || !reads) && (self.may_write || !writes);
         is_access_allowed && glob::matches(self.pattern.as_bytes(), key)
     }
 }
 
 impl fmt::Display for KeyRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.reads, self.writes) {
+        match (self.may_read, self.may_write) {
             (true, false) => f.write_str("%R")?,
             (false, _) => f.write_str("%W")?,
             (true, true) => {}

@@ -52,19 +52,19 @@ type ValueId = [u8; 8];
 #[derive(Clone, Debug)]
 enum KeyState {
     Exact(ValueId),
-    Skipped(Reason, Expiry),
+    Skipped(SkipReason, SkippedExpiry),
 }
 
 /// The reason why a key is skipped.
 #[derive(Clone, Debug)]
-enum Reason {
+enum SkipReason {
     /// The key has this type, or is absent because its last element was removed.
     OtherType(&'static str),
     /// The key may be a string or a hash, with an unknown value.
     Inexact(String),
 }
 
-impl Reason {
+impl SkipReason {
     /// Returns the reason for a value that the dump reader skipped. A skipped hash is inexact,
     /// because later hash commands build on its unknown fields.
     fn from_dump(kind: &'static str) -> Self {
@@ -74,7 +74,7 @@ impl Reason {
 
 /// The expiry of a skipped key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Expiry {
+enum SkippedExpiry {
     Never,
     At(u64),
     Unknown,
@@ -146,8 +146,8 @@ impl Replay {
             Value::String(value) => self.store(ValueType::String, &value, expires_at)?,
             Value::Hash(value) => self.store(ValueType::Hash, &value, expires_at)?,
             Value::Other(kind) => {
-                let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
-                KeyState::Skipped(Reason::from_dump(kind), expiry)
+                let expiry = expires_at.map_or(SkippedExpiry::Never, SkippedExpiry::At);
+                KeyState::Skipped(SkipReason::from_dump(kind), expiry)
             }
         };
         self.put(database, &key, state);
@@ -192,10 +192,11 @@ impl Replay {
             }
             Operation::Execute(command, keys) => self.execute(command, args, &keys)?,
             Operation::WriteOtherType(kind, keys) => {
-                keys.iter().for_each(|at| self.skip_modified(&args[*at], Reason::OtherType(kind)));
+                keys.iter()
+                    .for_each(|at| self.skip_modified(&args[*at], SkipReason::OtherType(kind)));
             }
             Operation::WriteHyperLogLog(key) => {
-                let reason = Reason::Inexact("changed by a HyperLogLog command".to_owned());
+                let reason = SkipReason::Inexact("changed by a HyperLogLog command".to_owned());
                 self.skip_modified(&args[key], reason);
             }
             Operation::Opaque { mut keys, possible_keys } => {
@@ -280,26 +281,30 @@ impl Replay {
             Ok(_) => Ok(KeyState::Exact(id)),
             Err(Error::OutOfMemory { .. }) => Err(OutOfMemory),
             Err(error) => {
-                let reason = Reason::Inexact(Failure::Store(error).to_string());
-                Ok(KeyState::Skipped(reason, expires_at.map_or(Expiry::Never, Expiry::At)))
+                let reason = SkipReason::Inexact(Failure::Store(error).to_string());
+                Ok(KeyState::Skipped(
+                    reason,
+                    expires_at.map_or(SkippedExpiry::Never, SkippedExpiry::At),
+                ))
             }
         }
     }
 
     fn skip_inexact(&mut self, key: &[u8], reason: &str) {
-        let state = KeyState::Skipped(Reason::Inexact(reason.to_owned()), Expiry::Unknown);
+        let state =
+            KeyState::Skipped(SkipReason::Inexact(reason.to_owned()), SkippedExpiry::Unknown);
         self.put(self.selected, key, state);
     }
 
     /// Skips a key after a command that sets no expiry. An existing expiry becomes unknown, because
     /// the command may have deleted or replaced the key.
-    fn skip_modified(&mut self, key: &[u8], reason: Reason) {
+    fn skip_modified(&mut self, key: &[u8], reason: SkipReason) {
         let may_expire = match self.state(key).cloned() {
             Some(KeyState::Exact(id)) => self.record(&id).is_some_and(|(.., at)| at.is_some()),
-            Some(KeyState::Skipped(_, expiry)) => expiry != Expiry::Never,
+            Some(KeyState::Skipped(_, expiry)) => expiry != SkippedExpiry::Never,
             None => false,
         };
-        let expiry = if may_expire { Expiry::Unknown } else { Expiry::Never };
+        let expiry = if may_expire { SkippedExpiry::Unknown } else { SkippedExpiry::Never };
         self.put(self.selected, key, KeyState::Skipped(reason, expiry));
     }
 
@@ -321,7 +326,7 @@ impl Replay {
             Some(state) => state,
             None => {
                 let reason = "copied or renamed from a key that is not in the log".to_owned();
-                KeyState::Skipped(Reason::Inexact(reason), Expiry::Unknown)
+                KeyState::Skipped(SkipReason::Inexact(reason), SkippedExpiry::Unknown)
             }
         };
         self.put(database, target, state);
@@ -379,7 +384,7 @@ impl Replay {
         let uses: Vec<_> = command.key_uses(&request).collect();
         let reads_inexact = uses.iter().any(|(key, key_use)| {
             !key_use.writes
-                && matches!(self.state(key), Some(KeyState::Skipped(Reason::Inexact(_), _)))
+                && matches!(self.state(key), Some(KeyState::Skipped(SkipReason::Inexact(_), _)))
         });
         let keeps_expiry = keeps_expiry(args);
         let mut must_execute = false;
@@ -389,13 +394,15 @@ impl Replay {
             let changes_only_expiry = command.group == "generic" && !is_replaced;
             match self.state(key).cloned() {
                 _ if reads_inexact => self.skip_inexact(key, "computed from a skipped key"),
-                Some(KeyState::Skipped(_, expiry)) if keeps_expiry && expiry != Expiry::Never => {
+                Some(KeyState::Skipped(_, expiry))
+                    if keeps_expiry && expiry != SkippedExpiry::Never =>
+                {
                     self.skip_inexact(key, "inherits the expiry of a skipped key");
                 }
                 Some(KeyState::Skipped(reason, _)) if changes_only_expiry => {
                     self.put(self.selected, key, KeyState::Skipped(reason, expiry_set_by(args)));
                 }
-                Some(KeyState::Skipped(Reason::Inexact(reason), _)) if !is_replaced => {
+                Some(KeyState::Skipped(SkipReason::Inexact(reason), _)) if !is_replaced => {
                     self.skip_inexact(key, &reason);
                 }
                 Some(KeyState::Skipped(..)) => {
@@ -410,7 +417,7 @@ impl Replay {
 
     fn skip_failed(&mut self, command: &Command, args: &Args, error: &str) {
         if let Some(kind) = restored_type(args, self.shard.value_bytes_max()) {
-            let state = KeyState::Skipped(Reason::from_dump(kind), expiry_set_by(args));
+            let state = KeyState::Skipped(SkipReason::from_dump(kind), expiry_set_by(args));
             return self.put(self.selected, &args[1], state);
         }
         let reason = format!("{} failed: {error}", command.name.to_uppercase());
@@ -436,12 +443,12 @@ impl Replay {
 }
 
 /// Returns the expiry that a canonical command of the `generic` group leaves on its key.
-fn expiry_set_by(args: &Args) -> Expiry {
+fn expiry_set_by(args: &Args) -> SkippedExpiry {
     let time = args.get(2).and_then(|arg| parse_number::<u64>(arg));
     match (&args[0][..], time) {
-        (b"persist", _) | (b"restore", Some(0)) => Expiry::Never,
-        (b"pexpireat" | b"restore", Some(at)) => Expiry::At(at),
-        _ => Expiry::Unknown,
+        (b"persist", _) | (b"restore", Some(0)) => SkippedExpiry::Never,
+        (b"pexpireat" | b"restore", Some(at)) => SkippedExpiry::At(at),
+        _ => SkippedExpiry::Unknown,
     }
 }
 
@@ -493,10 +500,10 @@ impl ReplayResult {
                 },
                 KeyState::Skipped(reason, expiry) => {
                     let value = match reason {
-                        Reason::OtherType(kind) => Ok(Value::Other(kind)),
-                        Reason::Inexact(reason) => Err(reason),
+                        SkipReason::OtherType(kind) => Ok(Value::Other(kind)),
+                        SkipReason::Inexact(reason) => Err(reason),
                     };
-                    (value, if let Expiry::At(at) = expiry { Some(at) } else { None })
+                    (value, if let SkippedExpiry::At(at) = expiry { Some(at) } else { None })
                 }
             };
             Some(RecoveredKey { database, key, value, expires_at })

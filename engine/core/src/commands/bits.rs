@@ -72,17 +72,18 @@ type BitRange = (u64, u64);
 
 /// Parses `[start [end [BYTE | BIT]]]` for a value of `len` bytes. An empty range is `None`.
 fn parse_range(args: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
-    let unit: i64 = match args.get(2) {
+    let unit_bits: i64 = match args.get(2) {
         None => 8,
         Some(arg) if is_keyword(arg, "BYTE") => 8,
         Some(arg) if is_keyword(arg, "BIT") => 1,
         Some(_) => return Err(Failure::Syntax),
     };
-    let count = len_to_i64(len) * (8 / unit);
+    let unit_count = len_to_i64(len) * (8 / unit_bits);
     let start = args.first().map_or(Ok(0), |arg| integer(arg))?;
     let end = args.get(1).map_or(Ok(-1), |arg| integer(arg))?;
-    let Some((start, end)) = clamp_range(start, end, count) else { return Ok(None) };
-    let bits = |index: i64| u64::try_from(index * unit).expect("the index is within the value");
+    let Some((start, end)) = clamp_range(start, end, unit_count) else { return Ok(None) };
+    let bits =
+        |index: i64| u64::try_from(index * unit_bits).expect("the index is within the value");
     Ok(Some((bits(start), bits(end + 1) - 1)))
 }
 
@@ -312,10 +313,10 @@ pub(crate) fn bitop(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<
 
 /// An integer within a value.
 #[derive(Clone, Copy)]
-struct Field {
+struct BitField {
     is_signed: bool,
     /// 1 to 64; at most 63 if unsigned.
-    bits: u32,
+    bit_count: u32,
     offset: u64,
 }
 
@@ -328,33 +329,36 @@ enum Overflow {
 }
 
 enum FieldOp {
-    Get(Field),
-    Set(Field, i64, Overflow),
-    Add(Field, i64, Overflow),
+    Get(BitField),
+    Set(BitField, i64, Overflow),
+    Add(BitField, i64, Overflow),
 }
 
-impl Field {
+impl BitField {
     fn parse(kind: &[u8], offset: &[u8]) -> Result<Self> {
         let invalid_type = || {
             let text = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not \
                         supported but i64 is.";
             Failure::text(text)
         };
-        let (is_signed, bits) = match kind {
-            [b'i', bits @ ..] => (true, parse_number::<u32>(bits)),
-            [b'u', bits @ ..] => (false, parse_number::<u32>(bits)),
+        let (is_signed, bit_count) = match kind {
+            [b'i', bit_count @ ..] => (true, parse_number::<u32>(bit_count)),
+            [b'u', bit_count @ ..] => (false, parse_number::<u32>(bit_count)),
             _ => return Err(invalid_type()),
         };
         let bits_max = if is_signed { 64 } else { 63 };
-        let bits = bits.filter(|bits| (1..=bits_max).contains(bits)).ok_or_else(invalid_type)?;
+        let bit_count = bit_count
+            .filter(|bit_count| (1..=bits_max).contains(bit_count))
+            .ok_or_else(invalid_type)?;
         let (offset, factor) = match offset.strip_prefix(b"#") {
-            Some(index) => (index, u64::from(bits)),
+            Some(index) => (index, u64::from(bit_count)),
             None => (offset, 1),
         };
         let offset = parse_number::<u64>(offset).and_then(|offset| offset.checked_mul(factor));
-        let is_in_range = |offset: &u64| offset.saturating_add(u64::from(bits)) <= BIT_COUNT_MAX;
+        let is_in_range =
+            |offset: &u64| offset.saturating_add(u64::from(bit_count)) <= BIT_COUNT_MAX;
         let offset = offset.filter(is_in_range).ok_or_else(invalid_offset)?;
-        Ok(Self { is_signed, bits, offset })
+        Ok(Self { is_signed, bit_count, offset })
     }
 
     fn get(self, value: &[u8]) -> i64 {
@@ -362,33 +366,33 @@ impl Field {
         let (first, last) = (byte_index(self.offset), self.end_byte());
         let byte = |at: usize| u128::from(value.get(at).copied().unwrap_or(0));
         let bytes = (first..last).fold(0_u128, |all, at| all << 8 | byte(at));
-        let trailing_bits = (8 - (self.offset + u64::from(self.bits)) % 8) % 8;
-        let mask = u128::MAX >> (u128::BITS - self.bits);
+        let trailing_bits = (8 - (self.offset + u64::from(self.bit_count)) % 8) % 8;
+        let mask = u128::MAX >> (u128::BITS - self.bit_count);
         let raw =
             u64::try_from(bytes >> trailing_bits & mask).expect("a field has at most 64 bits");
         // Extends the sign.
-        let shift = 64 - self.bits;
+        let shift = 64 - self.bit_count;
         if self.is_signed { (raw << shift).cast_signed() >> shift } else { raw.cast_signed() }
     }
 
     fn set(self, value: &mut [u8], number: i64) {
-        for at in 0..u64::from(self.bits) {
-            let is_set = number >> (u64::from(self.bits) - 1 - at) & 1 == 1;
+        for at in 0..u64::from(self.bit_count) {
+            let is_set = number >> (u64::from(self.bit_count) - 1 - at) & 1 == 1;
             write_bit(value, self.offset + at, is_set);
         }
     }
 
     /// Returns the minimum length in bytes of a value that contains the field.
     fn end_byte(self) -> usize {
-        byte_index(self.offset + u64::from(self.bits) - 1) + 1
+        byte_index(self.offset + u64::from(self.bit_count) - 1) + 1
     }
 
     /// Returns the minimum and maximum values of the field.
     fn bounds(self) -> (i128, i128) {
         if self.is_signed {
-            (-(1 << (self.bits - 1)), (1 << (self.bits - 1)) - 1)
+            (-(1 << (self.bit_count - 1)), (1 << (self.bit_count - 1)) - 1)
         } else {
-            (0, (1 << self.bits) - 1)
+            (0, (1 << self.bit_count) - 1)
         }
     }
 
@@ -426,12 +430,12 @@ fn parse_field_ops(args: &[&[u8]]) -> Result<Vec<FieldOp>> {
                 _ => return Err(Failure::text("ERR Invalid OVERFLOW type specified")),
             };
         } else if is_keyword(arg, "GET") {
-            ops.push(FieldOp::Get(Field::parse(next()?, next()?)?));
+            ops.push(FieldOp::Get(BitField::parse(next()?, next()?)?));
         } else if is_keyword(arg, "SET") {
-            let field = Field::parse(next()?, next()?)?;
+            let field = BitField::parse(next()?, next()?)?;
             ops.push(FieldOp::Set(field, integer(next()?)?, overflow));
         } else if is_keyword(arg, "INCRBY") {
-            let field = Field::parse(next()?, next()?)?;
+            let field = BitField::parse(next()?, next()?)?;
             ops.push(FieldOp::Add(field, integer(next()?)?, overflow));
         } else {
             return Err(Failure::Syntax);
@@ -523,7 +527,7 @@ mod tests {
         for _ in 0..20_000 {
             let is_signed = rng.bool();
             let bits = rng.u32(1..=if is_signed { 64 } else { 63 });
-            let field = Field { is_signed, bits, offset: rng.u64(..40) };
+            let field = BitField { is_signed, bit_count: bits, offset: rng.u64(..40) };
             let mut value: Vec<u8> = (0..14).map(|_| rng.u8(..)).collect();
             let previous = value.clone();
             let number = field.fit(i128::from(rng.i64(..)), Overflow::Wrap).unwrap();
@@ -537,11 +541,11 @@ mod tests {
 
     #[test]
     fn overflow_wraps_saturates_or_fails() {
-        let field = Field { is_signed: true, bits: 8, offset: 0 };
+        let field = BitField { is_signed: true, bit_count: 8, offset: 0 };
         assert_eq!(field.fit(128, Overflow::Wrap), Some(-128));
         assert_eq!(field.fit(-129, Overflow::Saturate), Some(-128));
         assert_eq!(field.fit(1_000, Overflow::Fail), None);
-        let field = Field { is_signed: false, bits: 2, offset: 0 };
+        let field = BitField { is_signed: false, bit_count: 2, offset: 0 };
         assert_eq!(field.fit(5, Overflow::Wrap), Some(1));
         assert_eq!(field.fit(-1, Overflow::Wrap), Some(3));
     }

@@ -47,17 +47,19 @@ pub(super) fn expire_at_millis(call: &mut KeyCall<'_, '_>) -> Result {
 /// The conditions for a new expiry.
 #[derive(Default)]
 pub(super) struct ExpiryCondition {
-    nx: bool,
-    xx: bool,
-    gt: bool,
-    lt: bool,
+    if_persistent: bool,
+    if_expiring: bool,
+    if_later: bool,
+    if_earlier: bool,
 }
 
 impl ExpiryCondition {
     /// Returns true if the conditions hold. No expiry compares as later than any time.
     pub(super) fn holds(&self, current: Option<WallTime>, new: WallTime) -> bool {
-        let Some(current) = current else { return !self.xx && !self.gt };
-        !self.nx && (!self.gt || new > current) && (!self.lt || new < current)
+        let Some(current) = current else { return !self.if_expiring && !self.if_later };
+        !self.if_persistent
+            && (!self.if_later || new > current)
+            && (!self.if_earlier || new < current)
     }
 }
 
@@ -65,19 +67,21 @@ pub(super) fn parse_expiry_condition(args: &[&[u8]]) -> Result<ExpiryCondition> 
     let mut condition = ExpiryCondition::default();
     for arg in args {
         let flag = match arg {
-            _ if is_keyword(arg, "NX") => &mut condition.nx,
-            _ if is_keyword(arg, "XX") => &mut condition.xx,
-            _ if is_keyword(arg, "GT") => &mut condition.gt,
-            _ if is_keyword(arg, "LT") => &mut condition.lt,
+            _ if is_keyword(arg, "NX") => &mut condition.if_persistent,
+            _ if is_keyword(arg, "XX") => &mut condition.if_expiring,
+            _ if is_keyword(arg, "GT") => &mut condition.if_later,
+            _ if is_keyword(arg, "LT") => &mut condition.if_earlier,
             _ => return Err(Failure::text(format!("ERR Unsupported option {}", text(arg)))),
         };
         *flag = true;
     }
-    if condition.nx && (condition.xx || condition.gt || condition.lt) {
+    if condition.if_persistent
+        && (condition.if_expiring || condition.if_later || condition.if_earlier)
+    {
         let text = "ERR NX and XX, GT or LT options at the same time are not compatible";
         return Err(Failure::text(text));
     }
-    if condition.gt && condition.lt {
+    if condition.if_later && condition.if_earlier {
         let text = "ERR GT and LT options at the same time are not compatible";
         return Err(Failure::text(text));
     }

@@ -50,7 +50,7 @@ use self::key_use::AccessSpec;
 use self::scope::TxnScope;
 use crate::error::Error;
 use crate::job::Access;
-use crate::reply_to::ReplyPart;
+use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Reply};
 use crate::shard::{KEY_BYTES_MAX, Key, Shard};
 
@@ -346,13 +346,13 @@ impl Command {
         args: &[&[u8]],
         out: &mut Vec<u8>,
         protocol: Protocol,
-    ) -> ReplyPart {
+    ) -> PartOutcome {
         let start_len = out.len();
         let result = match self.run {
             Run::Key(run) => {
                 let key = Key { bytes: args[self.keys.first], token };
                 let reply = Reply::new(out, protocol);
-                run(&mut KeyCall { shard, key, args, reply }).map(|()| ReplyPart::Reply)
+                run(&mut KeyCall { shard, key, args, reply }).map(|()| PartOutcome::Reply)
             }
             Run::PerKey(op) => per_key::run(op, shard, token, args, out, protocol),
             _ => unreachable!("the command has no single-key parts"),
@@ -360,10 +360,10 @@ impl Command {
         result.unwrap_or_else(|failure| {
             out.truncate(start_len);
             if failure == Failure::Store(Error::Busy) {
-                return ReplyPart::Wait;
+                return PartOutcome::Wait;
             }
             out.extend_from_slice(failure.to_string().as_bytes());
-            ReplyPart::Failed
+            PartOutcome::Failed
         })
     }
 }

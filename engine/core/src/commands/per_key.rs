@@ -5,7 +5,7 @@ use gridkv_cluster::Token;
 
 use super::KeyOp;
 use super::failure::Failure;
-use crate::reply_to::ReplyPart;
+use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Reply};
 use crate::shard::{Key, Shard};
 
@@ -18,18 +18,18 @@ pub(super) fn run(
     args: &[&[u8]],
     out: &mut Vec<u8>,
     protocol: Protocol,
-) -> Result<ReplyPart, Failure> {
+) -> Result<PartOutcome, Failure> {
     let key = Key { bytes: args[0], token };
     Ok(match op {
-        KeyOp::Count(predicate) => ReplyPart::Count(predicate(shard, key)?),
+        KeyOp::Count(predicate) => PartOutcome::Count(predicate(shard, key)?),
         KeyOp::Get => {
             let value = shard.read_if_string(key)?.map(|record| record.value);
             Reply::new(out, protocol).bulk_or_null(value);
-            ReplyPart::Reply
+            PartOutcome::Reply
         }
         KeyOp::Set => {
             shard.write(key, args[1], None)?;
-            ReplyPart::Reply
+            PartOutcome::Reply
         }
     })
 }

@@ -14,7 +14,7 @@ use super::{Command, Flag, KeyOp, Run, text};
 use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::pubsub::{Entry, TopicKind, published};
-use crate::reply_to::ReplyPart;
+use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Reply};
 use crate::shard::dry_run::Savepoint;
 use crate::shard::{Key, Shard};
@@ -320,13 +320,13 @@ fn run_part(
     args: &[&[u8]],
     protocol: Protocol,
     out: &mut Vec<u8>,
-) -> Result<ReplyPart, Error> {
+) -> Result<PartOutcome, Error> {
     let start_len = out.len();
     let part = command.run_part(scope.shard_mut(token), token, args, out, protocol);
-    if part == ReplyPart::Wait {
+    if part == PartOutcome::Wait {
         return Err(Error::Busy);
     }
-    if part == ReplyPart::Failed {
+    if part == PartOutcome::Failed {
         let failure = text(&out[start_len..]);
         out.truncate(start_len);
         Reply::new(out, protocol).error(failure);
@@ -362,9 +362,9 @@ fn run_per_key(
         let args = &args[1 + index * step..][..step];
         let token = scope.key(args[0]).token;
         match run_part(command, scope, token, args, protocol, out)? {
-            ReplyPart::Count(counts) => progress.match_count += i64::from(counts),
+            PartOutcome::Count(counts) => progress.match_count += i64::from(counts),
             // One key failed, so the remaining keys of this request are skipped.
-            ReplyPart::Failed if !matches!(op, KeyOp::Get) => return Ok(false),
+            PartOutcome::Failed if !matches!(op, KeyOp::Get) => return Ok(false),
             _ => {}
         }
         Ok(true)

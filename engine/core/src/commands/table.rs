@@ -603,8 +603,8 @@ pub fn find(name: &[u8]) -> Option<&'static Command> {
     let name = pack(name)?;
     let slots = &*BY_NAME;
     let mut slot = home_slot(name);
-    while let Some((found, command)) = slots[slot] {
-        if found == name {
+    while let Some((packed_name, command)) = slots[slot] {
+        if packed_name == name {
             return Some(command);
         }
         slot = (slot + 1) % SLOT_COUNT;

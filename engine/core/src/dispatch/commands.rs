@@ -31,7 +31,7 @@ use super::{CompletedRequest, Replication, ReplicationOutput};
 use crate::commands::failure::Failure;
 use crate::error::Error;
 use crate::job::{Access, Job};
-use crate::reply_to::{ReplyPart, ReplyTo};
+use crate::reply_to::{PartOutcome, ReplyTo};
 use crate::request::Request;
 use crate::shard::KEY_BYTES_MAX;
 use crate::shard::dry_run::{DryRun, Effect};
@@ -57,7 +57,7 @@ pub(crate) struct QueuedRequest {
 
 /// A request on a replicated key, from a client or the embedded API. It executes as a dry run.
 pub(super) enum ReplicatedRequest {
-    Client { request: Box<Request>, part: ReplyPart, out: Vec<u8> },
+    Client { request: Box<Request>, part: PartOutcome, out: Vec<u8> },
     Job(Box<dyn Job>),
 }
 
@@ -73,20 +73,20 @@ enum OpClass {
 }
 
 /// A request whose coordinator operation is in flight.
-pub(super) struct PendingRequest {
+pub(super) struct CoordinatedRequest {
     request: ReplicatedRequest,
     class: OpClass,
     level: Level,
 }
 
-impl PendingRequest {
+impl CoordinatedRequest {
     fn barrier_key(&self) -> Option<OrderingKey> {
         self.request.ordering_key().filter(|_| self.class == OpClass::Read)
     }
 
     fn local_kind(&self) -> LocalKind {
         if self.request.is_from_peer() {
-            LocalKind::Forwarded
+            LocalKind::FromPeer
         } else if self.class == OpClass::Write && self.level != Level::Linearizable {
             LocalKind::PlainWrite
         } else {
@@ -103,7 +103,7 @@ impl QueuedRequest {
 
     /// Wraps a request that another node has forwarded. `is_local_only` is true if that node is the
     /// preferred proposer and has relayed the request.
-    pub(super) fn forwarded(request: Request, is_local_only: bool) -> Self {
+    pub(super) fn from_peer(request: Request, is_local_only: bool) -> Self {
         Self { request: ReplicatedRequest::new(request), level: Level::Linearizable, is_local_only }
     }
 
@@ -120,7 +120,7 @@ impl QueuedRequest {
 
 impl ReplicatedRequest {
     fn new(request: Request) -> Self {
-        Self::Client { request: Box::new(request), part: ReplyPart::Wait, out: Vec::new() }
+        Self::Client { request: Box::new(request), part: PartOutcome::Wait, out: Vec::new() }
     }
 
     pub(super) fn token(&self) -> Token {
@@ -265,7 +265,7 @@ impl Replication {
         // node must therefore propose it or relay it, but never forward it again.
         let forwarded = match proposer {
             Some((to, route)) if !is_from_peer || route == Route::Relay => {
-                self.encode_command(now, &request, route).map(|entry| (to, route, entry))
+                self.encode_command(now, &request, route).map(|encoded| (to, route, encoded))
             }
             _ => None,
         };
@@ -284,22 +284,22 @@ impl Replication {
         if must_wait {
             return self.forwarder.enqueue(token, QueuedRequest { request, level, is_local_only });
         }
-        if let Some((to, route, entry)) = forwarded {
-            return self.forward_request(now, to, route, request, entry);
+        if let Some((to, route, encoded)) = forwarded {
+            return self.forward_request(now, to, route, request, encoded);
         }
         let (kind, level) = match effect {
             Effect::Write(draft) => (OpKind::Write(draft), level),
             _ if class == OpClass::Rmw => (OpKind::Rmw, Level::Linearizable),
             _ => (OpKind::Read, level),
         };
-        self.start_op(now, shards, PendingRequest { request, class, level }, kind);
+        self.start_op(now, shards, CoordinatedRequest { request, class, level }, kind);
     }
 
-    fn start_op(&mut self, now: Now, shards: &Shards, pending: PendingRequest, kind: OpKind) {
+    fn start_op(&mut self, now: Now, shards: &Shards, pending: CoordinatedRequest, kind: OpKind) {
         let (key, token) = (pending.request.key(), pending.request.token());
         self.forwarder.start_local(token, pending.local_kind());
-        if let Some(sequence) = pending.barrier_key() {
-            self.barriers.start_read(sequence);
+        if let Some(ordering_key) = pending.barrier_key() {
+            self.barriers.start_read(ordering_key);
         }
         if shards.was_rekeyed() && shards.token_key().token(key) != token {
             // The request was made before the node joined the cluster.
@@ -384,9 +384,10 @@ impl Replication {
 
     /// Completes a request that this core coordinated: replies to the client and requeues the
     /// requests that were waiting for it.
-    fn complete_op(&mut self, pending: PendingRequest, result: Result<Version, Error>) {
+    fn complete_op(&mut self, pending: CoordinatedRequest, result: Result<Version, Error>) {
         let waiting = self.forwarder.finish_local(pending.request.token(), pending.local_kind());
-        let held = pending.barrier_key().map(|sequence| self.barriers.finish_read(sequence));
+        let held =
+            pending.barrier_key().map(|ordering_key| self.barriers.finish_read(ordering_key));
         self.finish(pending.request, result);
         // A client's held requests arrived after those of its requests that wait for the key.
         self.requeue_front(held.unwrap_or_default());
@@ -408,20 +409,20 @@ impl Replication {
         }
     }
 
-    fn reply(&mut self, reply_to: ReplyTo, part: ReplyPart, bytes: Vec<u8>, version: Version) {
-        let end = match part {
-            ReplyPart::Reply => CommandOutcome::Reply,
-            ReplyPart::Count(counts) => CommandOutcome::Count(counts),
-            ReplyPart::Failed | ReplyPart::Wait => CommandOutcome::Failed,
+    fn reply(&mut self, reply_to: ReplyTo, part: PartOutcome, bytes: Vec<u8>, version: Version) {
+        let outcome = match part {
+            PartOutcome::Reply => CommandOutcome::Reply,
+            PartOutcome::Count(counts) => CommandOutcome::Count(counts),
+            PartOutcome::Failed | PartOutcome::Wait => CommandOutcome::Failed,
         };
-        self.send_reply(reply_to, part, end, bytes, version);
+        self.send_reply(reply_to, part, outcome, bytes, version);
     }
 
     fn fail(&mut self, reply_to: ReplyTo, error: Error) {
         let is_unknown = error.outcome() == crate::error::Outcome::Unknown;
-        let end = if is_unknown { CommandOutcome::Uncertain } else { CommandOutcome::Failed };
+        let outcome = if is_unknown { CommandOutcome::Unknown } else { CommandOutcome::Failed };
         let text = Failure::Store(error).to_string().into_bytes();
-        self.send_reply(reply_to, ReplyPart::Failed, end, text, Version::ZERO);
+        self.send_reply(reply_to, PartOutcome::Failed, outcome, text, Version::ZERO);
     }
 
     /// Delivers a reply: to a peer as a `CommandReply`, or to a local client through
@@ -429,16 +430,16 @@ impl Replication {
     pub(super) fn send_reply(
         &mut self,
         reply_to: ReplyTo,
-        part: ReplyPart,
-        end: CommandOutcome,
+        part: PartOutcome,
+        outcome: CommandOutcome,
         bytes: Vec<u8>,
         version: Version,
     ) {
         let ReplyTo::Peer { link, id, .. } = reply_to else {
-            return self.completed.push_back(CompletedRequest::Request { reply_to, part, bytes });
+            return self.completed.push_back(CompletedRequest::Client { reply_to, part, bytes });
         };
         let clock = self.coordinator.clock_mut().latest();
-        let reply = CommandReply { id, clock, version, outcome: end, bytes: &bytes };
+        let reply = CommandReply { id, clock, version, outcome, bytes: &bytes };
         self.outputs.push_back(ReplicationOutput::CommandReply { link, encoded: reply.encode() });
     }
 }

@@ -21,7 +21,7 @@
 //! - [`readiness`]: checks whether requests at `quorum` would be served
 //! - [`traces`]: timing of sampled operations
 //!
-//! Events arrive through [`crate::machine::Core::replicate`], which also drains the outputs.
+//! Events arrive through [`crate::machine::Core::with_replication`], which also drains the outputs.
 //!
 //! # Invariants
 //!
@@ -50,7 +50,8 @@ use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
 use gridkv_cluster::quorum::{
-    Archive, Config, Coordinator, CoordinatorOutput, LeaseGrants, OpId, Quorums, ReplicaState, View,
+    Archive, Config, Coordinator, CoordinatorOutput, LeaseGrants, OpId, QuorumConfig, ReplicaState,
+    View,
 };
 use gridkv_cluster::state::{ClusterState, Survey};
 use gridkv_cluster::wire::message::{
@@ -66,7 +67,7 @@ use rkyv::util::AlignedVec;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use self::commands::PendingRequest;
+use self::commands::CoordinatedRequest;
 use self::flush::FlushProgress;
 use self::node_forwarding::{ANNOUNCEMENT_DELAY, Forwarder};
 use self::read_barriers::ReadBarriers;
@@ -77,7 +78,7 @@ use self::watermarks::Watermarks;
 use crate::account::Account;
 use crate::error::Error;
 use crate::job::Job;
-use crate::reply_to::{LinkId, ReplyPart, ReplyTo, Source};
+use crate::reply_to::{LinkId, PartOutcome, ReplicaReplyTo, ReplyTo};
 use crate::shard::Shard;
 use crate::shards::Shards;
 use crate::wait::Wait;
@@ -95,7 +96,7 @@ const PAUSE_DRAIN_TIME: Duration = Duration::from_millis(200);
 
 /// A completed request or job of this node.
 pub(crate) enum CompletedRequest {
-    Request { reply_to: ReplyTo, part: ReplyPart, bytes: Vec<u8> },
+    Client { reply_to: ReplyTo, part: PartOutcome, bytes: Vec<u8> },
     Job { job: Box<dyn Job>, result: Result<(), Error> },
 }
 
@@ -125,7 +126,7 @@ pub struct Replication {
     request_timeout: Duration,
     drift_max: Duration,
     /// The write and read quorum sizes for level `quorum`, where they are not a majority.
-    quorums: Quorums,
+    quorums: QuorumConfig,
     state: Option<ClusterState>,
     anti_entropy: AntiEntropy,
     /// Peers whose links are down, so that messages to them would be lost.
@@ -150,7 +151,7 @@ pub struct Replication {
     announced_at: Option<Instant>,
     /// Requests that have not started yet.
     queued: VecDeque<QueuedRequest>,
-    pending: FxHashMap<OpId, PendingRequest>,
+    pending: FxHashMap<OpId, CoordinatedRequest>,
     forwarder: Forwarder,
     barriers: ReadBarriers<QueuedRequest>,
     /// Coordinator outputs that have not been executed yet.
@@ -480,7 +481,7 @@ impl Replication {
                             continue;
                         }
                         self.traces.begin_serving(now.at, link, request, mutation.key);
-                        let source = Source::Link(link);
+                        let source = ReplicaReplyTo::Link(link);
                         self.submit_to_replica(now, shards, source, request, token, &mutation);
                     }
                     Message::Reply(reply, record) => {
@@ -514,7 +515,7 @@ impl Replication {
         let is_handled = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
         self.account.replace(previous_bytes, shard.waiting_bytes());
         while let Some(response) = shard.poll_reply() {
-            self.deliver_reply(now, response);
+            self.deliver_replica_reply(now, response);
         }
         self.drain(now, shards);
         is_handled
@@ -529,7 +530,7 @@ impl Replication {
             shard.release_durable();
             while let Some(response) = shard.poll_reply() {
                 has_replied = true;
-                self.deliver_reply(now, response);
+                self.deliver_replica_reply(now, response);
             }
         }
         self.drain(now, shards);
@@ -589,7 +590,14 @@ impl Replication {
             } else if let Some((request, archive)) = self.local_requests.pop_front() {
                 let mutation = mutation::access(&archive).expect("a local archive is valid");
                 let token = replica_repair::request_token(shards.token_key(), &request, &mutation);
-                self.submit_to_replica(now, shards, Source::Local, request, token, &mutation);
+                self.submit_to_replica(
+                    now,
+                    shards,
+                    ReplicaReplyTo::Local,
+                    request,
+                    token,
+                    &mutation,
+                );
             } else if let Some(queued) = self.queued.pop_front() {
                 self.start_request(now, shards, queued);
             } else if !self.advance_anti_entropy(now, shards) {

@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use gridkv_cluster::quorum::{Level, OpError};
-use gridkv_cluster::wire::command::{Command, CommandOutcome, CommandReply};
+use gridkv_cluster::wire::command::{CommandOutcome, CommandReply, ForwardedCommand};
 use gridkv_cluster::{Instant, NodeId, Now, Token, Version};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
@@ -45,7 +45,7 @@ use crate::commands::Command as ClientCommand;
 use crate::commands::table::resolve;
 use crate::equivalent;
 use crate::error::Error;
-use crate::reply_to::{LinkId, ReplyPart, ReplyTo};
+use crate::reply_to::{LinkId, PartOutcome, ReplyTo};
 use crate::request::{Request, RequestHeader};
 use crate::resp::Protocol;
 use crate::shards::Shards;
@@ -86,7 +86,7 @@ pub(super) enum LocalKind {
     /// Any other request of this node's clients.
     Other,
     /// A request that another node has forwarded.
-    Forwarded,
+    FromPeer,
 }
 
 /// The in-flight and queued requests for one token.
@@ -244,7 +244,7 @@ impl Forwarder {
 
 impl KeyQueue {
     fn counter_for(&mut self, kind: LocalKind) -> &mut u32 {
-        if kind == LocalKind::Forwarded { &mut self.peer_count } else { &mut self.local_count }
+        if kind == LocalKind::FromPeer { &mut self.peer_count } else { &mut self.local_count }
     }
 }
 
@@ -285,20 +285,20 @@ impl Replication {
             _ => timeout_at,
         };
         let id = self.forwarder.next_id;
-        let encode = |protocol, words| {
+        let encode = |protocol, args| {
             let protocol = if protocol == Protocol::Resp3 { 3 } else { 2 };
-            Command { id, deadline, protocol, is_relayed, args: words }.encode()
+            ForwardedCommand { id, deadline, protocol, is_relayed, args }.encode()
         };
         Some(match request {
             ReplicatedRequest::Client { request, .. } => {
                 encode(request.protocol(), request.name_and_args())
             }
             ReplicatedRequest::Job(job) => {
-                let words = job.command()?;
-                let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
-                let command = resolve(words[0], || None)
+                let args = job.command()?;
+                let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+                let command = resolve(args[0], || None)
                     .expect("an equivalent command is in the command table");
-                encode(equivalent::PROTOCOL, command.forwarded_args(&words))
+                encode(equivalent::PROTOCOL, command.forwarded_args(&args))
             }
         })
     }
@@ -365,15 +365,15 @@ impl Replication {
         let mut count = 0;
         while !rest.is_empty() {
             count += 1;
-            let Command { id, deadline, protocol, is_relayed, args: words } =
-                Command::decode(&mut rest)?;
+            let ForwardedCommand { id, deadline, protocol, is_relayed, args } =
+                ForwardedCommand::decode(&mut rest)?;
             let protocol = if protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
-            let (name, arguments) = words.split_first().expect("a command has a name");
+            let (name, part_args) = args.split_first().expect("a command has a name");
             let command = find_command(name).ok_or(UNKNOWN_COMMAND)?;
-            if !command.can_be_forwarded(arguments.len()) {
+            if !command.can_be_forwarded(part_args.len()) {
                 return Err(UNKNOWN_COMMAND);
             }
-            let token = shards.token_key().token(arguments[command.part_key_index()]);
+            let token = shards.token_key().token(part_args[command.part_key_index()]);
             if !shards.owns(token) {
                 return Err("the peer forwarded a command for a key of another core");
             }
@@ -385,8 +385,8 @@ impl Replication {
             let level = Level::Linearizable;
             let header =
                 RequestHeader { command, protocol, token, level, client: 0, noloop_client: 0 };
-            let request = Request::new(&self.account, reply_to, header, arguments);
-            self.queued.push_back(QueuedRequest::forwarded(request, is_relayed));
+            let request = Request::new(&self.account, reply_to, header, part_args);
+            self.queued.push_back(QueuedRequest::from_peer(request, is_relayed));
         }
         self.drain(now, shards);
         Ok(count)
@@ -428,13 +428,13 @@ impl Replication {
             // versions.
             let _ = self.coordinator.clock_mut().observe(reply.clock, now.wall);
             let part = match reply.outcome {
-                CommandOutcome::Reply => ReplyPart::Reply,
-                CommandOutcome::Count(counts) => ReplyPart::Count(counts),
+                CommandOutcome::Reply => PartOutcome::Reply,
+                CommandOutcome::Count(counts) => PartOutcome::Count(counts),
                 CommandOutcome::Failed if self.forwarder.is_retried_locally(id) => {
                     self.reclaim(id);
                     continue;
                 }
-                CommandOutcome::Failed | CommandOutcome::Uncertain => ReplyPart::Failed,
+                CommandOutcome::Failed | CommandOutcome::Unknown => PartOutcome::Failed,
                 CommandOutcome::NotStarted => {
                     self.reclaim(id);
                     continue;
@@ -478,7 +478,7 @@ impl Replication {
     fn deliver_peer_reply(
         &mut self,
         request: ReplicatedRequest,
-        part: ReplyPart,
+        part: PartOutcome,
         CommandReply { outcome, bytes, version, .. }: CommandReply<'_>,
     ) {
         match request {

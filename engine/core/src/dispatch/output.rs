@@ -30,7 +30,7 @@ pub enum ReplicationOutput {
     /// [`on_lost`](super::Replication::on_lost) after handling all outputs.
     PeerRequest { to: PeerShard, request: PeerRequest, mutation: Archive },
     /// Send a reply to a peer's coordinator.
-    Response { link: LinkId, reply: Reply, record: Option<AlignedVec> },
+    PeerReply { link: LinkId, reply: Reply, record: Option<AlignedVec> },
     /// Forward a client request to a peer. If it cannot be sent, call
     /// [`on_send_failed`](super::Replication::on_send_failed).
     Command { to: PeerShard, id: u64, encoded: Vec<u8> },
@@ -39,7 +39,7 @@ pub enum ReplicationOutput {
     /// Notify the membership protocol that this core has caught up with its peers.
     /// `unverified_count` is the number of ranges for which every replica may have been missing
     /// writes.
-    CaughtUp { unverified_count: usize },
+    Recovered { unverified_count: usize },
     /// Notify the membership protocol that this core has fetched slots that are migrating to this
     /// node.
     Backfilled(Vec<Backfill>),

@@ -102,18 +102,18 @@ impl Replication {
                 // Anti-entropy repeats these three outputs. Drop them until the removal of deleted
                 // keys is durable, so that a crash cannot resurrect those keys.
                 AntiEntropyOutput::Recovered { .. }
-                | AntiEntropyOutput::Settled(..)
+                | AntiEntropyOutput::GcReport(..)
                 | AntiEntropyOutput::Backfilled(_)
                     if !self.are_removals_durable(shards) => {}
                 AntiEntropyOutput::Recovered { unverified_count } => {
-                    self.outputs.push_back(ReplicationOutput::CaughtUp { unverified_count });
+                    self.outputs.push_back(ReplicationOutput::Recovered { unverified_count });
                 }
-                AntiEntropyOutput::Settled(round, floor) => {
+                AntiEntropyOutput::GcReport(round, floor) => {
                     self.report_when_durable(now, shards, round, floor);
                 }
                 AntiEntropyOutput::Purge(token, version) => self.schedule_removal(token, version),
-                AntiEntropyOutput::Backfilled(filled) => {
-                    self.outputs.push_back(ReplicationOutput::Backfilled(filled));
+                AntiEntropyOutput::Backfilled(backfills) => {
+                    self.outputs.push_back(ReplicationOutput::Backfilled(backfills));
                 }
             }
         }

@@ -7,7 +7,7 @@ use gridkv_storage::replica::Response;
 
 use super::traces::SpanPart;
 use super::{Replication, ReplicationOutput};
-use crate::reply_to::{LinkId, Source};
+use crate::reply_to::{LinkId, ReplicaReplyTo};
 use crate::shards::Shards;
 
 impl Replication {
@@ -27,7 +27,7 @@ impl Replication {
             return true;
         };
         let reply = Reply::new(request.id, ReplyKind::Refused { epoch: view.epoch(), reason });
-        self.outputs.push_back(ReplicationOutput::Response { link, reply, record: None });
+        self.outputs.push_back(ReplicationOutput::PeerReply { link, reply, record: None });
         false
     }
 
@@ -52,7 +52,7 @@ impl Replication {
         &mut self,
         now: Now,
         shards: &mut Shards,
-        source: Source,
+        source: ReplicaReplyTo,
         request: PeerRequest,
         token: Token,
         mutation: &Mutation<'_>,
@@ -70,23 +70,23 @@ impl Replication {
         let shard = shards.by_token(token);
         let previous_bytes = shard.waiting_bytes();
         let clock = self.coordinator.clock_mut();
-        shard.handle_request(clock, &context, source, token, request, mutation);
+        shard.on_peer_request(clock, &context, source, token, request, mutation);
         self.account.replace(previous_bytes, shard.waiting_bytes());
         while let Some(response) = shard.poll_reply() {
-            self.deliver_reply(now, response);
+            self.deliver_replica_reply(now, response);
         }
     }
 
     /// Passes a replica's reply to its coordinator.
-    pub(super) fn deliver_reply(&mut self, now: Now, response: Response<Source>) {
+    pub(super) fn deliver_replica_reply(&mut self, now: Now, response: Response<ReplicaReplyTo>) {
         let Response { source, token, mut reply, record } = response;
         reply.lease = self.grants.lease_for(now.at, token, reply.kind);
         match source {
-            Source::Link(link) => {
+            ReplicaReplyTo::Link(link) => {
                 self.traces.end(now.at, SpanPart::Served(reply.id, link), "answered");
-                self.outputs.push_back(ReplicationOutput::Response { link, reply, record });
+                self.outputs.push_back(ReplicationOutput::PeerReply { link, reply, record });
             }
-            Source::Local => self.local_replies.push_back((reply, record)),
+            ReplicaReplyTo::Local => self.local_replies.push_back((reply, record)),
         }
     }
 }

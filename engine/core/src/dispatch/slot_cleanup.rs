@@ -12,9 +12,9 @@ use super::Replication;
 use crate::shards::Shards;
 
 /// Maximum number of entries examined per event loop iteration.
-const ENTRIES_PER_TICK: usize = 512;
+const ENTRIES_PER_ITERATION: usize = 512;
 /// Maximum number of empty ranges skipped per event loop iteration.
-const RANGES_PER_TICK: usize = 256;
+const RANGES_PER_ITERATION: usize = 256;
 /// Delay before retrying after a write-ahead log was full.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -65,7 +65,7 @@ impl Replication {
         if cleanup.next_deadline().is_none_or(|at| at > now) {
             return;
         }
-        let count = cleanup.deleted.len().min(ENTRIES_PER_TICK);
+        let count = cleanup.deleted.len().min(ENTRIES_PER_ITERATION);
         for (token, version) in cleanup.deleted.drain(..count).collect::<Vec<_>>() {
             let shard = shards.by_token(token);
             let mut stored = Vec::new();
@@ -92,7 +92,7 @@ impl Replication {
         let Some((local, (_, end))) = state.local.zip(shards.token_bounds()) else { return };
         let mut next = Some(cursor);
         // Most ranges are empty by now.
-        let mut ranges_left = RANGES_PER_TICK;
+        let mut ranges_left = RANGES_PER_ITERATION;
         while let Some(first) = next
             && first <= end
             && ranges_left > 0
@@ -106,7 +106,7 @@ impl Replication {
             let shard = shards.by_token(first);
             // A range also ends at a shard boundary.
             let last = run_end.min(shard.range().last());
-            if let Some(resume_at) = shard.purge_range(first, last, ENTRIES_PER_TICK) {
+            if let Some(resume_at) = shard.purge_range(first, last, ENTRIES_PER_ITERATION) {
                 if resume_at == first {
                     self.slot_cleanup.retry_at = now + RETRY_DELAY;
                 }

@@ -9,7 +9,7 @@ use super::{Replication, ReplicationOutput};
 use crate::shards::Shards;
 
 /// Maximum number of entries examined per event loop iteration.
-const ENTRIES_PER_TICK: usize = 512;
+const ENTRIES_PER_ITERATION: usize = 512;
 
 /// The state of this core's tombstone scan and of its anti-entropy report.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl Replication {
         let gc = &mut self.tombstone_gc;
         if let Some(cursor) = gc.cursor {
             let shard = shards.by_token(cursor);
-            let next = shard.purge_tombstones(cursor, gc.horizon, ENTRIES_PER_TICK);
+            let next = shard.purge_tombstones(cursor, gc.horizon, ENTRIES_PER_ITERATION);
             assert!(next.is_none_or(|next| next > cursor), "the tombstone scan advances");
             let next_shard = shard.range().last().next();
             let end = shards.token_bounds().map(|(_, end)| end);

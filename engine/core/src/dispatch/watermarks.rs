@@ -301,7 +301,7 @@ impl Replication {
         }
         let kind = ReplyKind::StoredWatermark { mark: stored.into() };
         let reply = Reply::new(request.id, kind);
-        self.outputs.push_back(ReplicationOutput::Response { link, reply, record: None });
+        self.outputs.push_back(ReplicationOutput::PeerReply { link, reply, record: None });
     }
 }
 

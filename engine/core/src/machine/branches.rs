@@ -341,7 +341,7 @@ impl Core {
             let to = participant.branch.expect("a transaction runs with all its locks");
             let commit = std::mem::take(&mut participant.commit);
             let from = BranchAddress { core: self.id, id };
-            self.links.send(participant.core, TxnMessage::Prepare(to, commit, from));
+            self.links.send_txn_message(participant.core, TxnMessage::Prepare(to, commit, from));
             branch.votes_needed += 1;
         }
         Ok(BranchState::Voting)
@@ -370,7 +370,7 @@ impl Core {
                 if !commit.is_empty() {
                     execution.report_count += 1;
                 }
-                self.links.send(participant.core, TxnMessage::Commit(id, commit));
+                self.links.send_txn_message(participant.core, TxnMessage::Commit(id, commit));
             }
         }
         branch.tokens.iter().for_each(|token| self.locks.unlock(*token));

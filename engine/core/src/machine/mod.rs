@@ -23,7 +23,7 @@ use crate::disk_queue::{DiskQueue, StuckWork};
 use crate::dispatch::{CompletedRequest, Replication, ReplicationOutput, ReplicationSetup};
 use crate::error::Error;
 use crate::locks::Locks;
-use crate::reply_to::{ReplyPart, ReplySlot, ReplyTo};
+use crate::reply_to::{PartOutcome, ReplySlot, ReplyTo};
 use crate::shard::{Shard, ShardOptions};
 use crate::shards::{Layout, Shards};
 use crate::transaction::Transaction;
@@ -52,7 +52,7 @@ pub struct CoreSetup {
 /// An action for the driver.
 pub enum CoreOutput {
     /// Deliver a reply part and its bytes to a client.
-    ReplyPart(ReplySlot, ReplyPart, Vec<u8>),
+    ReplyPart(ReplySlot, PartOutcome, Vec<u8>),
     /// Deliver the reply of a transaction to a client.
     Reply(ReplySlot, Vec<u8>),
     /// Serve these reads one key at a time. See [`Transaction::fallback_bytes`].
@@ -60,7 +60,7 @@ pub enum CoreOutput {
     /// Check the held replies of this connection again. See [`Core::hold_connection`].
     HoldResolved(u64),
     /// Send a message to a peer, or notify the membership protocol.
-    Cluster(ReplicationOutput),
+    Replication(ReplicationOutput),
 }
 
 /// The number of pending requests, by the resource that they wait for.
@@ -79,7 +79,7 @@ pub struct QueueLengths {
 /// The state machine of one core. A driver repeats these steps:
 ///
 /// 1. Pass in the inputs that have arrived: requests ([`Core::run`], [`Core::transact`],
-///    [`Core::start_job`]), [`Mail`] from other cores, and peer messages ([`Core::replicate`]).
+///    [`Core::start_job`]), [`Mail`] from other cores, and peer messages ([`Core::with_replication`]).
 /// 2. Call [`Core::run_iteration`] and execute the outputs of [`Core::poll_output`].
 /// 3. Send mail ([`Core::post`]), then sleep until [`Core::poll_timeout`] or the next event.
 ///
@@ -91,7 +91,7 @@ pub struct QueueLengths {
 pub struct Core {
     /// Direct access bypasses queues and locks. Use it only for metrics and settings.
     pub shards: Shards,
-    /// `None` unless keys are replicated. Pass events through [`Core::replicate`].
+    /// `None` unless keys are replicated. Pass events through [`Core::with_replication`].
     pub replication: Option<Box<Replication>>,
     id: usize,
     links: CoreLinks,
@@ -138,7 +138,9 @@ impl Core {
         let mut has_run = false;
         while let Some((wait, result)) = self.shards.poll_ready() {
             has_run = true;
-            if self.replicate(|it, shards| it.on_ready(now, shards, wait, &result)) == Some(true) {
+            if self.with_replication(|it, shards| it.on_ready(now, shards, wait, &result))
+                == Some(true)
+            {
                 continue;
             }
             match self.disk_queue.on_ready(wait, result.map_err(Error::from)) {
@@ -174,7 +176,8 @@ impl Core {
     /// were any.
     fn release_resolved(&mut self, now: Now) -> bool {
         let mut has_released = !self.shards.iter().all(Shard::is_idle)
-            && self.replicate(|it, shards| it.release_durable_replies(now, shards)) == Some(true);
+            && self.with_replication(|it, shards| it.release_durable_replies(now, shards))
+                == Some(true);
         if self.commit_queue.is_empty() {
             return has_released;
         }
@@ -188,24 +191,24 @@ impl Core {
     }
 
     /// Passes an event to the core's replication. Returns `None` if keys are not replicated.
-    pub fn replicate<T>(
+    pub fn with_replication<T>(
         &mut self,
         event: impl FnOnce(&mut Replication, &mut Shards) -> T,
     ) -> Option<T> {
         let result = event(self.replication.as_mut()?, &mut self.shards);
         while let Some(completed) = self.replication.as_mut()?.poll_completed() {
             match completed {
-                CompletedRequest::Request { reply_to: ReplyTo::Client(slot), part, bytes } => {
+                CompletedRequest::Client { reply_to: ReplyTo::Client(slot), part, bytes } => {
                     self.outputs.push_back(CoreOutput::ReplyPart(slot, part, bytes));
                 }
-                CompletedRequest::Request { reply_to, part, bytes } => {
+                CompletedRequest::Client { reply_to, part, bytes } => {
                     self.send_reply(reply_to, part, &bytes);
                 }
                 CompletedRequest::Job { job, result } => self.complete_job(job, result),
             }
         }
         while let Some(output) = self.replication.as_mut()?.poll_output() {
-            self.outputs.push_back(CoreOutput::Cluster(output));
+            self.outputs.push_back(CoreOutput::Replication(output));
         }
         Some(result)
     }
@@ -220,7 +223,7 @@ impl Core {
     /// Ensures that all later writes are newer than the snapshot timestamp `cut`.
     pub fn advance_clocks(&mut self, cut: Timestamp) {
         self.shards.iter_mut().for_each(|shard| shard.advance_clock(cut));
-        self.replicate(|replication, _| replication.advance_clock(cut));
+        self.with_replication(|replication, _| replication.advance_clock(cut));
     }
 
     /// Handles the stop of another core: fails all work that needs it and releases the locks of its
@@ -303,15 +306,15 @@ impl Core {
     /// Returns the bytes of all pending requests, including those outstanding on other cores.
     #[inline]
     pub fn waiting_bytes(&self) -> usize {
-        self.request_memory.bytes() + self.links.waiting_bytes()
+        self.request_memory.bytes() + self.links.outstanding_bytes()
     }
 
     /// Returns the number of pending requests, excluding the held replies in connection queues.
     pub fn queue_lengths(&self) -> QueueLengths {
         QueueLengths {
-            cores: self.links.waiting_count(),
+            cores: self.links.outstanding_count(),
             disk: self.disk_queue.len(),
-            log: self.commit_queue.count(),
+            log: self.commit_queue.owned_reply_count(),
             replicas: self.replication.as_ref().map_or(0, |it| it.coordinator().op_count()),
         }
     }

@@ -16,7 +16,7 @@ use crate::dispatch::QueuedRequest;
 use crate::error::Error;
 use crate::job::{Access, Job};
 use crate::locks::{Locks, Waiter};
-use crate::reply_to::{ReplyPart, ReplySlot, ReplyTo};
+use crate::reply_to::{PartOutcome, ReplySlot, ReplyTo};
 use crate::request::{Request, RequestHeader};
 use crate::shard::{Key, Shard};
 use crate::wait::{Completed, DurablePoint, DurablePoints, HoldState};
@@ -39,7 +39,7 @@ impl Core {
         args: &[&[u8]],
         reply_to: ReplyTo,
         out: &mut Vec<u8>,
-    ) -> Option<Completed<ReplyPart>> {
+    ) -> Option<Completed<PartOutcome>> {
         let RequestHeader { command, protocol, token, .. } = header;
         if self.shards.owns(token) {
             let run = |shard: &mut Shard| command.run_part(shard, token, args, out, protocol);
@@ -165,7 +165,7 @@ impl Core {
         match done {
             None => {}
             Some(Completed { result, hold: None }) => {
-                self.links.commit_reply(core, id, result, out.len() - start_len);
+                self.links.finish_reply(core, id, result, out.len() - start_len);
             }
             Some(done) => {
                 self.reply_when_durable(reply_to, &done, &out[start_len..]);
@@ -179,7 +179,7 @@ impl Core {
     pub fn match_replies<'a>(
         &mut self,
         batch: &'a ReplyBatch,
-    ) -> Vec<(ReplySlot, ReplyPart, &'a [u8])> {
+    ) -> Vec<(ReplySlot, PartOutcome, &'a [u8])> {
         self.links.match_replies(batch)
     }
 
@@ -238,7 +238,7 @@ impl Core {
     pub fn reply_when_durable(
         &mut self,
         reply_to: ReplyTo,
-        done: &Completed<ReplyPart>,
+        done: &Completed<PartOutcome>,
         bytes: &[u8],
     ) {
         match done.hold {
@@ -312,7 +312,7 @@ impl Core {
         self.outputs.extend(replies.connections.into_iter().map(CoreOutput::HoldResolved));
     }
 
-    pub(super) fn send_reply(&mut self, reply_to: ReplyTo, part: ReplyPart, bytes: &[u8]) {
+    pub(super) fn send_reply(&mut self, reply_to: ReplyTo, part: PartOutcome, bytes: &[u8]) {
         match reply_to {
             ReplyTo::Client(slot) => {
                 self.outputs.push_back(CoreOutput::ReplyPart(slot, part, bytes.to_vec()));
@@ -323,6 +323,6 @@ impl Core {
     }
 
     pub(super) fn fail(&mut self, reply_to: ReplyTo, failure: &Failure) {
-        self.send_reply(reply_to, ReplyPart::Failed, failure.to_string().as_bytes());
+        self.send_reply(reply_to, PartOutcome::Failed, failure.to_string().as_bytes());
     }
 }

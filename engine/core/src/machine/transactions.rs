@@ -222,7 +222,7 @@ impl Core {
     /// Sends a transaction message to `core`, or handles it immediately if that is this core.
     pub(super) fn send(&mut self, core: usize, message: TxnMessage) {
         match message {
-            message if core != self.id => self.links.send(core, message),
+            message if core != self.id => self.links.send_txn_message(core, message),
             TxnMessage::Visit(execution) => match self.try_run_forwarded(&execution) {
                 Some(progress) => self.report_done(execution, progress),
                 None => self.on_visit(execution),

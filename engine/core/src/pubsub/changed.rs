@@ -21,7 +21,7 @@ const TIMER_BYTES_MAX: usize = 32 << 20;
 /// Approximate memory of a timer, excluding its key.
 const TIMER_BYTES: usize = 112;
 /// Maximum number of timers that fire in one event loop iteration.
-const EXPIRED_PER_TICK_MAX: usize = 1_024;
+const EXPIRED_PER_ITERATION_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
 struct Timers {
@@ -152,7 +152,7 @@ impl ChangedKeys {
         if !self.directory.is_tracked() {
             *timers = Timers::default();
         }
-        for _ in 0..EXPIRED_PER_TICK_MAX {
+        for _ in 0..EXPIRED_PER_ITERATION_MAX {
             if !timers.is_due(now) {
                 break;
             }

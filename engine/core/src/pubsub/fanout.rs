@@ -357,7 +357,7 @@ impl<C: Copy> Fanout<C> {
     /// It shrinks as the number of subscribers grows, which bounds both their private copies and
     /// the work of one iteration.
     pub fn chunk_bytes(&self) -> usize {
-        (2 * WorkBudget::PER_TICK / self.subscriptions.subscriber_count().max(1))
+        (2 * WorkBudget::PER_ITERATION / self.subscriptions.subscriber_count().max(1))
             .clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
     }
 

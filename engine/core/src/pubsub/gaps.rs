@@ -62,17 +62,17 @@ pub struct GapDetector {
 
 impl GapDetector {
     /// Records a batch. Returns true if earlier changes may have been missed.
-    pub fn on_batch(&mut self, now: WallTime, from: NodeId, head: ChangesHeader) -> bool {
+    pub fn on_batch(&mut self, now: WallTime, from: NodeId, header: ChangesHeader) -> bool {
         let peer = self.peers.entry(from).or_insert_with(|| Peer::new(now));
-        if std::mem::replace(&mut peer.core_count, head.core_count) != head.core_count {
+        if std::mem::replace(&mut peer.core_count, header.core_count) != header.core_count {
             peer.cores.clear();
         }
-        let known_until = WallTime::from_millis(head.wall_ms.min(now.as_millis()));
-        let batch = LastBatch { position: head.position, known_until };
-        let Some(LastBatch { position: last, .. }) = peer.cores.insert(head.core, batch) else {
+        let known_until = WallTime::from_millis(header.wall_ms.min(now.as_millis()));
+        let batch = LastBatch { position: header.position, known_until };
+        let Some(LastBatch { position: last, .. }) = peer.cores.insert(header.core, batch) else {
             return true;
         };
-        head.position != Position { sequence: last.sequence.wrapping_add(1), ..last }
+        header.position != Position { sequence: last.sequence.wrapping_add(1), ..last }
     }
 
     /// Returns true if changes may have been missed. `alive` lists the peers whose replicas may

@@ -67,7 +67,7 @@ impl Default for Limits {
     /// many messages per send.
     fn default() -> Self {
         Self {
-            work: 4 * WorkBudget::PER_TICK,
+            work: 4 * WorkBudget::PER_ITERATION,
             publisher_work: 256 << 10,
             bytes: 128 << 20,
             reserve_bytes: 8 << 20,
@@ -80,7 +80,7 @@ impl Default for Limits {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Publisher {
     /// The congestion that `work` belongs to, counted from 1.
-    congestion: u64,
+    congestion_id: u64,
     work: usize,
 }
 
@@ -243,7 +243,7 @@ pub struct Router {
     /// The congested core that publishers wait for.
     congested_core: Option<usize>,
     /// The number of the current or next congestion, counted from 1.
-    congestion: u64,
+    congestion_id: u64,
     link_reserves: BTreeMap<NodeId, Reserve>,
     peer_messages: BTreeMap<NodeId, Vec<u8>>,
     /// Messages published before this node became a member. `dropped_count` counts those that did
@@ -285,7 +285,7 @@ impl Router {
             outboxes: backlogs.iter().map(outbox).collect(),
             has_mail: false,
             congested_core: None,
-            congestion: 1,
+            congestion_id: 1,
             link_reserves: BTreeMap::new(),
             peer_messages: BTreeMap::new(),
             pre_join: Vec::new(),
@@ -397,8 +397,8 @@ impl Router {
         payload: &[u8],
     ) -> Rc<Audience> {
         let audience = self.audience(kind, channel);
-        if publisher.congestion != self.congestion {
-            *publisher = Publisher { congestion: self.congestion, work: 0 };
+        if publisher.congestion_id != self.congestion_id {
+            *publisher = Publisher { congestion_id: self.congestion_id, work: 0 };
         }
         for &(core, count) in &audience.cores {
             let outbox = &mut self.outboxes[core];
@@ -455,9 +455,9 @@ impl Router {
     /// Returns true if a connection must wait for [`Router::poll_decongested`] before a command
     /// that can publish. See the [module](self) for the rules.
     pub fn must_wait(&self, publisher: Publisher, intent: PublishIntent) -> bool {
-        let is_heavy =
-            publisher.congestion == self.congestion && publisher.work > self.limits.publisher_work;
-        let is_publisher = intent == PublishIntent::Certain || publisher.congestion > 0;
+        let is_heavy = publisher.congestion_id == self.congestion_id
+            && publisher.work > self.limits.publisher_work;
+        let is_publisher = intent == PublishIntent::Certain || publisher.congestion_id > 0;
         let is_saturated =
             || self.outboxes.iter().any(|outbox| outbox.bytes() > self.limits.bytes / 2);
         self.is_congested() && (is_heavy || (is_publisher && is_saturated()))
@@ -468,7 +468,7 @@ impl Router {
         let has_ended = self.has_congestion_ended();
         if has_ended {
             self.congested_core = None;
-            self.congestion += 1;
+            self.congestion_id += 1;
         }
         has_ended
     }

@@ -31,7 +31,7 @@ use self::marks::HoldMarks;
 use self::shared::SharedFrame;
 use crate::commands::failure::Failure;
 use crate::error::Error;
-use crate::reply_to::ReplyPart;
+use crate::reply_to::PartOutcome;
 use crate::resp::reply::encode_error;
 use crate::resp::{Protocol, Reply};
 use crate::wait::{DurablePoint, HoldState};
@@ -228,7 +228,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     pub fn deliver(
         &mut self,
         sequence: u64,
-        part: ReplyPart,
+        part: PartOutcome,
         bytes: &[u8],
     ) -> Option<CompletedReply<B>> {
         let index = self.slot_index(sequence);
@@ -236,11 +236,11 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
             panic!("a reply is completed once");
         };
         match part {
-            ReplyPart::Count(counted) => waiting.count += i64::from(counted),
-            ReplyPart::Reply => waiting.bytes.extend_from_slice(bytes),
-            ReplyPart::Wait => unreachable!("a part that must wait is never sent as a reply"),
-            ReplyPart::Failed if waiting.is_failed => {}
-            ReplyPart::Failed => {
+            PartOutcome::Count(counted) => waiting.count += i64::from(counted),
+            PartOutcome::Reply => waiting.bytes.extend_from_slice(bytes),
+            PartOutcome::Wait => unreachable!("a part that must wait is never sent as a reply"),
+            PartOutcome::Failed if waiting.is_failed => {}
+            PartOutcome::Failed => {
                 waiting.bytes = bytes.to_vec();
                 waiting.is_failed = true;
             }
@@ -250,9 +250,9 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
             return None;
         }
         let reply = waiting.complete();
-        let complete = (waiting.context.clone(), reply.len());
+        let completed = (waiting.context.clone(), reply.len());
         self.fill(index, QueuedReply::Ready(reply, HoldMarks::default()));
-        Some(complete)
+        Some(completed)
     }
 
     /// Completes a reply with a list of chunks.
@@ -266,9 +266,9 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         assert_eq!(waiting.gather, Gather::One, "a gathered reply comes in parts");
         all.extend(if waiting.is_muted { Vec::new() } else { chunks });
         let reply_bytes = all.iter().map(Vec::len).sum::<usize>();
-        let complete = (waiting.context.clone(), reply_bytes);
+        let completed = (waiting.context.clone(), reply_bytes);
         self.fill(index, QueuedReply::Chunks(all, reply_bytes));
-        complete
+        completed
     }
 
     /// Adds a chunk to a reply that is still being produced.
@@ -469,9 +469,9 @@ mod tests {
         replies.buffer().extend_from_slice(b"c");
         let second = wait(&mut replies, Gather::One, 1, false);
         replies.buffer().extend_from_slice(b"e");
-        assert!(replies.deliver(second, ReplyPart::Reply, b"d").is_some());
+        assert!(replies.deliver(second, PartOutcome::Reply, b"d").is_some());
         assert_eq!(output(&mut replies), "a");
-        assert!(replies.deliver(first, ReplyPart::Reply, b"b").is_some());
+        assert!(replies.deliver(first, PartOutcome::Reply, b"b").is_some());
         assert_eq!(output(&mut replies), "bcde");
         assert!(replies.is_drained());
         replies.buffer().extend_from_slice(b"f");
@@ -482,9 +482,9 @@ mod tests {
     fn parts_are_counted() {
         let mut replies = TestQueue::default();
         let sequence = wait(&mut replies, Gather::Count, 3, false);
-        assert!(replies.deliver(sequence, ReplyPart::Count(true), b"").is_none());
-        assert!(replies.deliver(sequence, ReplyPart::Count(false), b"").is_none());
-        assert!(replies.deliver(sequence, ReplyPart::Count(true), b"").is_some());
+        assert!(replies.deliver(sequence, PartOutcome::Count(true), b"").is_none());
+        assert!(replies.deliver(sequence, PartOutcome::Count(false), b"").is_none());
+        assert!(replies.deliver(sequence, PartOutcome::Count(true), b"").is_some());
         assert_eq!(output(&mut replies), ":2\r\n");
     }
 
@@ -492,9 +492,9 @@ mod tests {
     fn first_failed_part_is_the_reply() {
         let mut replies = TestQueue::default();
         let sequence = wait(&mut replies, Gather::Ok, 3, false);
-        replies.deliver(sequence, ReplyPart::Reply, b"");
-        replies.deliver(sequence, ReplyPart::Failed, b"OOM no");
-        replies.deliver(sequence, ReplyPart::Failed, b"ERR other");
+        replies.deliver(sequence, PartOutcome::Reply, b"");
+        replies.deliver(sequence, PartOutcome::Failed, b"OOM no");
+        replies.deliver(sequence, PartOutcome::Failed, b"ERR other");
         assert_eq!(output(&mut replies), "-OOM no\r\n");
     }
 
@@ -503,8 +503,8 @@ mod tests {
         let mut replies = TestQueue::default();
         let first = wait(&mut replies, Gather::Count, 2, false);
         replies.buffer().extend_from_slice(b"+NEXT\r\n");
-        replies.deliver(first, ReplyPart::Count(true), b"");
-        replies.deliver(first, ReplyPart::Failed, b"ERR the core has stopped");
+        replies.deliver(first, PartOutcome::Count(true), b"");
+        replies.deliver(first, PartOutcome::Failed, b"ERR the core has stopped");
         assert!(output(&mut replies).ends_with("+NEXT\r\n"));
         assert!(replies.is_drained());
     }
@@ -552,7 +552,7 @@ mod tests {
         held(&mut replies, "c", 1);
         replies.buffer().extend_from_slice(b"d");
         held(&mut replies, "e", 1);
-        replies.deliver(sequence, ReplyPart::Reply, b"b");
+        replies.deliver(sequence, PartOutcome::Reply, b"b");
         assert_eq!(durable(&mut replies, 0), "ab");
         assert_eq!(durable(&mut replies, 1), "cde");
     }
@@ -585,7 +585,7 @@ mod tests {
         let addresses = [large.as_ptr(), larger.as_ptr()];
         replies.deliver_chunks(sequence, vec![b"head".to_vec(), large, larger]);
         assert_eq!(replies.len(), 5 + 150_000);
-        assert!(replies.deliver(next, ReplyPart::Reply, b"b").is_some());
+        assert!(replies.deliver(next, PartOutcome::Reply, b"b").is_some());
         replies.buffer().extend_from_slice(b"c");
         assert_eq!(output(&mut replies), "ahead");
         for address in addresses {
@@ -610,7 +610,7 @@ mod tests {
             let sequence = (number % 7 == 3).then(|| wait(&mut replies, Gather::Value, 1, false));
             if let Some(sequence) = sequence {
                 assert_eq!((replies.waiting_count(), replies.waiting_value_count()), (1, 1));
-                replies.deliver(sequence, ReplyPart::Reply, &[number; 9]);
+                replies.deliver(sequence, PartOutcome::Reply, &[number; 9]);
                 written.extend([number; 9]);
             }
             replies.begin();
@@ -635,7 +635,7 @@ mod tests {
     fn muted_reply_produces_no_output() {
         let mut replies = TestQueue::default();
         let sequence = wait(&mut replies, Gather::One, 1, true);
-        assert!(replies.deliver(sequence, ReplyPart::Reply, b"+OK\r\n").is_some());
+        assert!(replies.deliver(sequence, PartOutcome::Reply, b"+OK\r\n").is_some());
         assert!(!replies.has_output());
     }
 }

@@ -210,7 +210,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
 mod tests {
     use super::*;
     use crate::replies::Gather;
-    use crate::reply_to::ReplyPart;
+    use crate::reply_to::PartOutcome;
     use crate::resp::Protocol;
     use crate::wait::HoldState;
 
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(deferred.shared_backlog(&replies).map(|it| (it.bytes, it.oldest)), Some((8, 0)));
         deferred.release(&mut replies);
         assert!(!replies.has_output());
-        replies.deliver(sequence, ReplyPart::Reply, b"a");
+        replies.deliver(sequence, PartOutcome::Reply, b"a");
         let mut sent = Vec::new();
         while replies.has_output() {
             replies.fill_output(|| 2);

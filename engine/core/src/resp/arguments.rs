@@ -104,11 +104,11 @@ impl Arguments {
         write: impl FnOnce(&mut Vec<u8>) -> Option<T>,
     ) -> Option<T> {
         let start = self.unquoted.len();
-        let found = write(&mut self.unquoted)?;
+        let result = write(&mut self.unquoted)?;
         let len = self.unquoted.len() - start;
         debug_assert!(start + len <= OFFSET_MAX);
         self.spans.push(Span { offset: start as u32 | UNQUOTED, len: len as u32 });
-        Some(found)
+        Some(result)
     }
 
     /// Returns the allocated memory in bytes.

@@ -3,12 +3,12 @@
 /// Parses a decimal number as Redis does: an optional minus sign and digits, with no plus sign,
 /// whitespace or leading zeros. `-0` is invalid.
 pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
-    let (digits, negative) = match text {
+    let (digits, is_negative) = match text {
         [b'-', digits @ ..] => (digits, true),
         digits => (digits, false),
     };
     match digits {
-        [b'0'] if !negative => return Some(0),
+        [b'0'] if !is_negative => return Some(0),
         [b'1'..=b'9', ..] => {}
         _ => return None,
     }
@@ -20,7 +20,7 @@ pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
         }
         value = value.checked_mul(10)?.checked_sub(i64::from(digit - b'0'))?;
     }
-    if negative { Some(value) } else { value.checked_neg() }
+    if is_negative { Some(value) } else { value.checked_neg() }
 }
 
 /// Returns the header length and the bulk length if `rest` starts with a complete bulk header of
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn unusual_bulk_headers_take_the_slow_path() {
-        for (text, found) in [
+        for (text, expected) in [
             ("$0\r\n", Some((4, 0))),
             ("$42\r\nrest", Some((5, 42))),
             ("$999\r\n", Some((6, 999))),
@@ -125,7 +125,7 @@ mod tests {
             ("$1\r", None),
             ("", None),
         ] {
-            assert_eq!(parse_short_bulk_header(text.as_bytes()), found, "{text:?}");
+            assert_eq!(parse_short_bulk_header(text.as_bytes()), expected, "{text:?}");
         }
     }
 

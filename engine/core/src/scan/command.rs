@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 
 use gridkv_cluster::{Slot, Token, ValueType};
 
-use super::{Cursor, STEP_SLOTS, ScanStep};
+use super::{Cursor, STEP_INDEX_SLOTS, ScanStep};
 use crate::commands::failure::Failure;
 use crate::commands::{integer, is_keyword, text};
 use crate::glob;
@@ -165,7 +165,7 @@ impl ScanCommand {
             return None;
         }
         self.pattern.steps_left.store(MATCH_STEPS_MAX, Ordering::Relaxed);
-        let budget = self.budget.clamp(1, STEP_SLOTS);
+        let budget = self.budget.clamp(1, STEP_INDEX_SLOTS);
         Some(StepRequest { from, budget, pattern: self.pattern.clone() })
     }
 

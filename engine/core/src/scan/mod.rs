@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::shards::Shards;
 
 /// The number of index slots that one step examines.
-pub const STEP_SLOTS: usize = 256;
+pub const STEP_INDEX_SLOTS: usize = 256;
 
 /// A position in a scan over all keys (`Handle::scan`). Its text form is the cursor of the Redis
 /// `SCAN` command.
@@ -99,7 +99,7 @@ pub fn by_key(
 }
 
 /// A step stops once it has this many bytes of keys.
-const STEP_BYTES: usize = 1 << 20;
+const STEP_BYTES_MAX: usize = 1 << 20;
 
 /// Merges, in key order, the steps that all shards have made from the same start key. The result
 /// ends at the earliest position at which one of them stopped.
@@ -112,7 +112,7 @@ pub fn merge(steps: Vec<ScanStep<Vec<u8>>>) -> ScanStep<Vec<u8>> {
     }
     let mut bytes = 0;
     let has_enough = |key: &Vec<u8>| {
-        let has_enough = bytes >= STEP_BYTES;
+        let has_enough = bytes >= STEP_BYTES_MAX;
         bytes += key.len();
         has_enough
     };

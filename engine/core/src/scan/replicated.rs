@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gridkv_cluster::quorum::{OpError, Quorums};
+use gridkv_cluster::quorum::{OpError, QuorumConfig};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::{NodeId, Token};
@@ -43,7 +43,7 @@ pub struct Candidate {
 #[derive(Debug)]
 pub struct ReplicatedStep {
     state: ClusterState,
-    quorums: Quorums,
+    quorums: QuorumConfig,
     call: Call,
     unqueried: VecDeque<NodeId>,
     /// `usize::MAX` if all nodes are queried.
@@ -61,7 +61,7 @@ impl ReplicatedStep {
     /// ends at the first token for which `is_selected` returns false.
     pub fn by_token(
         state: ClusterState,
-        quorums: Quorums,
+        quorums: QuorumConfig,
         from: Token,
         budget: usize,
         is_selected: impl Fn(Token) -> bool,
@@ -94,12 +94,17 @@ impl ReplicatedStep {
 
     /// Creates a step over about `budget` keys of a range in byte order. All nodes are queried,
     /// because each has keys throughout that order.
-    pub fn by_key(state: ClusterState, quorums: Quorums, range: KeyRange, budget: usize) -> Self {
+    pub fn by_key(
+        state: ClusterState,
+        quorums: QuorumConfig,
+        range: KeyRange,
+        budget: usize,
+    ) -> Self {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         Self::new(state, quorums, Call::Range { first: range.first, end: range.end, budget })
     }
 
-    fn new(state: ClusterState, quorums: Quorums, call: Call) -> Self {
+    fn new(state: ClusterState, quorums: QuorumConfig, call: Call) -> Self {
         Self {
             unqueried: state.alive.iter().copied().collect(),
             state,
@@ -256,7 +261,7 @@ mod tests {
     /// The new owner may reply before it has the keys, and the old owner after it has dropped them.
     #[test]
     fn step_is_outdated_only_by_migrated_replicas() {
-        let quorums = Quorums::default();
+        let quorums = QuorumConfig::default();
         let steps = [
             ReplicatedStep::by_token(state(1, 1), quorums, Token::MIN, 10, |_| true),
             ReplicatedStep::by_key(state(1, 1), quorums, KeyRange::default(), 10),

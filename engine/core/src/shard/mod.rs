@@ -50,7 +50,7 @@ pub use self::update::{Current, Update};
 use crate::account::WorkBudget;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
-use crate::reply_to::Source;
+use crate::reply_to::ReplicaReplyTo;
 pub(crate) use crate::resp::header::parse_integer;
 use crate::views::{SAMPLE_INTERVAL, Views};
 
@@ -220,7 +220,7 @@ pub struct Shard {
     range: ShardRange,
     shard_count: u16,
     /// The shard's store, with its state as a replica.
-    replica: ReplicaStore<Source>,
+    replica: ReplicaStore<ReplicaReplyTo>,
     /// Shared with the store, which notifies the views of its changes.
     views: Option<Rc<RefCell<Views>>>,
     clock: HybridClock,

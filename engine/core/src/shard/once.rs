@@ -67,7 +67,7 @@ impl Shard {
         match receipts_of(self.raw_record(key)).find(|prior| prior.id == id.id) {
             Some(prior) if prior.sequence > id.sequence => return reject(OnceRefusal::Superseded),
             Some(prior) if prior.sequence < id.sequence => {}
-            Some(prior) if prior.request != id.args_hash => {
+            Some(prior) if prior.request_hash != id.args_hash => {
                 return reject(OnceRefusal::OtherRequest);
             }
             Some(prior) => return Ok(prior.reply.to_vec()),
@@ -88,7 +88,13 @@ impl Shard {
             return reject(OnceRefusal::AnswerTooLarge);
         }
         let RequestId { id, sequence, args_hash: request } = id;
-        let new = Receipt { id, sequence, request, expires_at: self.now + RETENTION, reply };
+        let new = Receipt {
+            id,
+            sequence,
+            request_hash: request,
+            expires_at: self.now + RETENTION,
+            reply,
+        };
         let (value_type, value, existing) = receipts::split(record.value_type, record.value);
         let all = existing.filter(|it| it.id != id).chain([new]);
         let Some((value_type, value)) = receipts::join(value_type, value, all) else {

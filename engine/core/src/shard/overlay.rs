@@ -108,8 +108,8 @@ impl WriteSet {
             };
             (key, Entry { value: Some(value), value_type, version, expires_at, ..absent })
         };
-        let writes: BTreeMap<_, _> = records.into_iter().map(read).collect();
-        Self { bytes: writes.values().map(Entry::bytes).sum(), entries: writes, ..Self::default() }
+        let entries: BTreeMap<_, _> = records.into_iter().map(read).collect();
+        Self { bytes: entries.values().map(Entry::bytes).sum(), entries, ..Self::default() }
     }
 
     pub(crate) const fn bytes(&self) -> usize {

@@ -9,18 +9,18 @@ use gridkv_storage::{LogPosition, ReadError};
 
 use super::Shard;
 use crate::error::Result;
-use crate::reply_to::Source;
+use crate::reply_to::ReplicaReplyTo;
 use crate::wait::Wait;
 
 #[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
     /// Handles a coordinator's request. [`Shard::poll_reply`] returns the replies that are ready
     /// to be sent.
-    pub(crate) fn handle_request(
+    pub(crate) fn on_peer_request(
         &mut self,
         clock: &mut HybridClock,
         context: &Context<'_>,
-        source: Source,
+        source: ReplicaReplyTo,
         token: Token,
         request: PeerRequest,
         mutation: &Mutation<'_>,
@@ -48,7 +48,7 @@ impl Shard {
         self.replica.release_durable();
     }
 
-    pub(crate) fn poll_reply(&mut self) -> Option<Response<Source>> {
+    pub(crate) fn poll_reply(&mut self) -> Option<Response<ReplicaReplyTo>> {
         self.replica.poll_reply()
     }
 

@@ -41,8 +41,8 @@ impl Shard {
         if self.changed_keys.directory().is_tracked() {
             return self.touch_tracked(key);
         }
-        let found = self.replica.store_mut().get(key.token, key.bytes, self.now);
-        is_present(found).map_err(|OnDisk| self.missing.need_record(key.token, key.bytes))
+        let lookup = self.replica.store_mut().get(key.token, key.bytes, self.now);
+        is_present(lookup).map_err(|OnDisk| self.missing.need_record(key.token, key.bytes))
     }
 
     /// [`Shard::touch`] for when a client may cache the result, which must then be invalidated when
@@ -73,8 +73,8 @@ impl Shard {
             self.hold_for_key(key);
             self.load_if_unknown(key)?;
         }
-        let found = self.replica.store().peek(key.token, key.bytes, self.now);
-        is_present(found).map_err(|OnDisk| self.missing.need_record(key.token, key.bytes))
+        let lookup = self.replica.store().peek(key.token, key.bytes, self.now);
+        is_present(lookup).map_err(|OnDisk| self.missing.need_record(key.token, key.bytes))
     }
 
     /// Writes a string. Returns true if it replaced a value. The caller must handle an expiry in
@@ -653,8 +653,8 @@ const fn deletion(key: Key<'_>) -> Mutation<'_> {
 }
 
 /// Returns whether a lookup found a value, in memory or on disk.
-fn is_present(found: Lookup<'_>) -> Result<bool, OnDisk> {
-    match found {
+fn is_present(lookup: Lookup<'_>) -> Result<bool, OnDisk> {
+    match lookup {
         Lookup::Found(_) | Lookup::OnDisk => Ok(true),
         Lookup::Absent => Ok(false),
         Lookup::Unknown => Err(OnDisk),

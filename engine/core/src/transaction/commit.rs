@@ -50,13 +50,13 @@ impl Commit {
         // several event loop iterations.
         if self.done_count < self.writes.len() {
             let rest = &self.writes[self.done_count..];
-            let part = &rest[..writes_per_tick(rest)];
+            let part = &rest[..writes_per_iteration(rest)];
             for shard in shards.iter_mut() {
                 let mutations = shard.assign_versions(part);
                 shard.apply_all(&mutations);
             }
             self.done_count += part.len();
-            shards.budget().add(WorkBudget::PER_TICK);
+            shards.budget().add(WorkBudget::PER_ITERATION);
             if part.len() < rest.len() {
                 return Err(Error::Busy);
             }
@@ -91,7 +91,7 @@ impl Commit {
     /// iteration. Returns the number applied.
     fn admit_and_apply(&self, shards: &mut Shards) -> Result<usize> {
         let by_shard = self.admit(shards)?;
-        if !shards.have_logs() && writes_per_tick(&self.writes) < self.writes.len() {
+        if !shards.have_logs() && writes_per_iteration(&self.writes) < self.writes.len() {
             return Ok(0);
         }
         for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
@@ -107,11 +107,11 @@ fn cost(write: &KeyWrite) -> usize {
 }
 
 /// Returns the number of writes to apply in one event loop iteration, which is at least one.
-fn writes_per_tick(writes: &[KeyWrite]) -> usize {
+fn writes_per_iteration(writes: &[KeyWrite]) -> usize {
     let mut spent = 0;
     let is_last = |write| {
         spent += cost(write);
-        spent >= WorkBudget::PER_TICK
+        spent >= WorkBudget::PER_ITERATION
     };
     writes.iter().position(is_last).map_or(writes.len(), |last| last + 1)
 }

@@ -163,7 +163,7 @@ impl Handle {
         key: impl AsRef<[u8]>,
         expiry: Expiry,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let get_and_touch = move |shard: &mut Shard, key: &[u8]| {
+        let get_and_expire = move |shard: &mut Shard, key: &[u8]| {
             let value = shard.get(key)?.map(<[u8]>::to_vec);
             if value.is_some() {
                 shard.expire(key, expiry)?;
@@ -173,7 +173,7 @@ impl Handle {
         let key = key.as_ref().to_vec();
         let args = || equivalent::get_and_expire(&key, expiry);
         let hooks = self.forwarding_hooks(args, equivalent::to_value);
-        self.on_owner_with(KeyRequest::write(key, 0), get_and_touch, hooks).await
+        self.on_owner_with(KeyRequest::write(key, 0), get_and_expire, hooks).await
     }
 
     /// Atomically deletes `key` and returns its value. Of several concurrent callers, only one gets

@@ -15,7 +15,7 @@ use futures_lite::future::block_on;
 use gridkv_cluster::Token;
 use gridkv_core::error::Error;
 use gridkv_core::job::{self, JobResult};
-use gridkv_core::scan::{self, Cursor, STEP_SLOTS};
+use gridkv_core::scan::{self, Cursor, STEP_INDEX_SLOTS};
 use gridkv_core::shards::Shards;
 use gridkv_storage::KeyRange;
 
@@ -284,11 +284,11 @@ async fn advance(handle: Handle, position: Position) -> StepResult<Position> {
 /// Runs one scan step in token order, over the whole cluster if the node is a member of one.
 async fn step_by_token(handle: &Handle, from: Token, range: KeyRange) -> StepResult {
     if let Some(cluster) = handle.node().cluster {
-        let (mut keys, next) = cluster.scan_by_token(handle, from, STEP_SLOTS).await?;
+        let (mut keys, next) = cluster.scan_by_token(handle, from, STEP_INDEX_SLOTS).await?;
         keys.retain(|key| range.contains(key));
         return Ok((keys, next));
     }
-    step_local(handle, from, STEP_SLOTS, move |key| range.contains(key)).await
+    step_local(handle, from, STEP_INDEX_SLOTS, move |key| range.contains(key)).await
 }
 
 /// Starts a scan step on a core. The step is cancelled if the receiver of its result is dropped.

@@ -18,8 +18,8 @@ pub(crate) struct Supervisor {
     /// The health check in flight. It has its own thread, so a hung core does not block the caller.
     check: Option<JoinHandle<Result<Health, Error>>>,
     is_ready: bool,
-    status: String,
-    watchdog: Option<Duration>,
+    reported_status: String,
+    watchdog_timeout: Option<Duration>,
     next_check_at: Instant,
 }
 
@@ -30,8 +30,8 @@ impl Supervisor {
             is_supervised: std::env::var_os("NOTIFY_SOCKET").is_some(),
             check: None,
             is_ready: false,
-            status: String::new(),
-            watchdog: sd_notify::watchdog_enabled(),
+            reported_status: String::new(),
+            watchdog_timeout: sd_notify::watchdog_enabled(),
             next_check_at: Instant::now(),
         }
     }
@@ -46,7 +46,8 @@ impl Supervisor {
         }
         if self.is_supervised && self.check.is_none() && Instant::now() >= self.next_check_at {
             // Ping several times per watchdog timeout, so that one late check is harmless.
-            let interval = self.watchdog.map_or(CHECK_INTERVAL, |it| CHECK_INTERVAL.min(it / 4));
+            let interval =
+                self.watchdog_timeout.map_or(CHECK_INTERVAL, |it| CHECK_INTERVAL.min(it / 4));
             self.next_check_at = Instant::now() + interval;
             let handle = self.handle.clone();
             self.check = Some(std::thread::spawn(move || block_on(handle.health())));
@@ -58,13 +59,13 @@ impl Supervisor {
             self.is_ready = true;
             notify(&[NotifyState::Ready]);
         }
-        if self.watchdog.is_some() {
+        if self.watchdog_timeout.is_some() {
             notify(&[NotifyState::Watchdog]);
         }
         let status = health.to_string();
-        if status != self.status {
+        if status != self.reported_status {
             notify(&[NotifyState::Status(&status)]);
-            self.status = status;
+            self.reported_status = status;
         }
     }
 

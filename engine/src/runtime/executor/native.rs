@@ -30,7 +30,7 @@ pub(super) struct GlommioScheduler {
     executor: LocalExecutor,
     /// One queue per priority. Queues can be created only while the executor runs.
     queues: OnceCell<[TaskQueueHandle; 3]>,
-    is_busy: Rc<Cell<bool>>,
+    has_busy_heartbeat: Rc<Cell<bool>>,
 }
 
 impl GlommioScheduler {
@@ -38,7 +38,11 @@ impl GlommioScheduler {
         // glommio's rings and I/O memory serve only tasks. The node itself uses the data ring.
         let builder =
             LocalExecutorBuilder::new(Placement::Unbound).io_memory(64 << 10).ring_depth(64);
-        Ok(Self { executor: builder.make()?, queues: OnceCell::new(), is_busy: Rc::default() })
+        Ok(Self {
+            executor: builder.make()?,
+            queues: OnceCell::new(),
+            has_busy_heartbeat: Rc::default(),
+        })
     }
 }
 
@@ -84,7 +88,7 @@ impl Scheduler for GlommioScheduler {
     }
 
     fn on_first_task(&self, are_running: Box<dyn Fn() -> bool>) {
-        let is_busy = Rc::clone(&self.is_busy);
+        let is_busy = Rc::clone(&self.has_busy_heartbeat);
         if !is_busy.replace(true) {
             spawn_heartbeat(HEARTBEAT_BUSY, move || {
                 is_busy.set(are_running());

@@ -34,9 +34,9 @@ impl HealthLog {
         if previous == HealthVerdict::Ok {
             self.unhealthy_since = now;
         }
-        let count = self.logged_kinds.len();
+        let logged_count = self.logged_kinds.len();
         self.logged_kinds.extend(health.reasons().iter().map(|reason| reason_kind(reason)));
-        if verdict != previous || self.logged_kinds.len() > count {
+        if verdict != previous || self.logged_kinds.len() > logged_count {
             events.warn(health.to_string());
         }
     }

@@ -77,7 +77,7 @@ impl History {
             // A stopped or hung core yields no sample, and the page shows the gap.
             if let Ok((sample, current)) = block_on(take_sample(handle, number, &previous)) {
                 previous = current;
-                handle.node().reports().set_latencies(sample.p99());
+                handle.node().reports().set_latencies(sample.p99_us());
                 self.push(sample);
                 if number.is_multiple_of(SAMPLES_PER_REPORT) && handle.is_replicated() {
                     // This fails if the node has not joined a cluster yet.
@@ -109,7 +109,7 @@ impl History {
 
     /// Returns the samples from `number` on, waiting up to two intervals for one to arrive. Returns
     /// `None` if recording has stopped.
-    pub(super) fn since(&self, number: u64) -> Option<Vec<Sample>> {
+    pub(super) fn wait_for_samples(&self, number: u64) -> Option<Vec<Sample>> {
         let must_wait = |guard: &mut Samples| !guard.is_stopped && guard.next_number <= number;
         let result = self.changed.wait_timeout_while(self.lock(), 2 * SAMPLE_INTERVAL, must_wait);
         let (guard, _) = result.unwrap_or_else(PoisonError::into_inner);
@@ -130,7 +130,7 @@ impl Sample {
     }
 
     /// Returns the p99 read and write latency in microseconds, or 0 if there were no requests.
-    fn p99(&self) -> [u32; 2] {
+    fn p99_us(&self) -> [u32; 2] {
         let [reads, writes, _] = self.latencies;
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
         [reads, writes].map(|group| group.map_or(0, |[_, p99, _]| p99.ceil() as u32))

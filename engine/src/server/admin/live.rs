@@ -56,14 +56,14 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
     )?;
     let mut next = 0;
     // The first sample may take some time.
-    let mut samples = history.since(0).unwrap_or_default();
+    let mut samples = history.wait_for_samples(0).unwrap_or_default();
     loop {
         next = samples.last().map_or(next, Sample::next_number);
         let Ok(event) = block_on(collect_event(handle, samples)) else { return Ok(()) };
         let json = serde_json::to_string(&event)?;
         out.write_all(format!("data: {json}\n\n").as_bytes())?;
         out.flush()?;
-        let Some(new) = history.since(next) else { return Ok(()) };
+        let Some(new) = history.wait_for_samples(next) else { return Ok(()) };
         samples = new;
     }
 }

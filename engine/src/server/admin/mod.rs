@@ -261,9 +261,9 @@ fn serve(
         authorize(&request, &service.handle, client)
     {
         let reason = if response.status == 401 { Reason::Login } else { Reason::Command };
-        let denied = Denial::new(reason, request.target.as_bytes());
-        let refusals = &service.handle.node().server().users.acl_log;
-        refusals.record(denied, "admin", None, client.to_string(), Instant::now());
+        let denial = Denial::new(reason, request.target.as_bytes());
+        let acl_log = &service.handle.node().server().users.acl_log;
+        acl_log.record(denial, "admin", None, client.to_string(), Instant::now());
         if is_wrong_password {
             service.pre_auth.delay(id, WRONG_PASSWORD_DELAY);
         }

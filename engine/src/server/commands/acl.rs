@@ -133,12 +133,12 @@ pub(super) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
     }
     match user.check(command, args) {
         Ok(()) => call.reply.ok(),
-        Err(denied) if matches!(denied.reason, Reason::Key | Reason::Channel) => {
-            let (object, kind) = (&denied.object, denied.reason.name());
+        Err(denial) if matches!(denial.reason, Reason::Key | Reason::Channel) => {
+            let (object, kind) = (&denial.object, denial.reason.name());
             let text = format!("User {name} has no permissions to access the '{object}' {kind}");
             call.reply.bulk(text.as_bytes());
         }
-        Err(denied) => call.reply.bulk(denied.message(&user).as_bytes()),
+        Err(denial) => call.reply.bulk(denial.message(&user).as_bytes()),
     }
     Ok(())
 }
@@ -180,9 +180,9 @@ pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
         let reply = &mut call.reply;
         reply.map(10);
         reply.number_entry("count", entry.count);
-        reply.bulk_entry("reason", entry.denied.reason.name());
+        reply.bulk_entry("reason", entry.denial.reason.name());
         reply.bulk_entry("context", entry.context);
-        reply.bulk_entry("object", &entry.denied.object);
+        reply.bulk_entry("object", &entry.denial.object);
         reply.bulk_entry("username", &entry.user);
         reply.bulk_entry("age-seconds", &age_seconds.to_string());
         reply.bulk_entry("client-info", &entry.client);

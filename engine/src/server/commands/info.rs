@@ -67,8 +67,8 @@ struct InfoData {
 impl InfoData {
     /// Returns the value of a setting by its Redis name.
     fn setting(&self, name: &str) -> &str {
-        let found = self.settings.iter().find(|(setting_name, _)| *setting_name == name);
-        found.map_or("", |(_, value)| value.as_str())
+        let entry = self.settings.iter().find(|(setting_name, _)| *setting_name == name);
+        entry.map_or("", |(_, value)| value.as_str())
     }
 }
 
@@ -253,11 +253,11 @@ fn info_stats(report: &mut String, call: &TaskCall, data: &InfoData) {
     field(report, "tracking_total_items", data.totals.all.tracked_read_count);
     field(report, "tracking_total_prefixes", data.totals.all.tracked_prefix_count);
     field(report, "total_error_replies", counters.errors.total);
-    let refusals = &call.handle.node().server().users.acl_log;
-    field(report, "acl_access_denied_auth", refusals.count(Reason::Login));
-    field(report, "acl_access_denied_cmd", refusals.count(Reason::Command));
-    field(report, "acl_access_denied_key", refusals.count(Reason::Key));
-    field(report, "acl_access_denied_channel", refusals.count(Reason::Channel));
+    let acl_log = &call.handle.node().server().users.acl_log;
+    field(report, "acl_access_denied_auth", acl_log.count(Reason::Login));
+    field(report, "acl_access_denied_cmd", acl_log.count(Reason::Command));
+    field(report, "acl_access_denied_key", acl_log.count(Reason::Key));
+    field(report, "acl_access_denied_channel", acl_log.count(Reason::Channel));
     field(report, "client_output_buffer_limit_disconnections", counters.output_disconnects);
     field(report, "forwarded_requests", counters.forwarded);
 }

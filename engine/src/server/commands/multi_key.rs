@@ -40,23 +40,23 @@ use crate::api::handle::Handle;
 /// `RENAME key newkey`, in a cluster.
 pub(super) async fn rename(call: TaskCall) -> Result {
     let (source, target) = (&call.arguments[1], &call.arguments[2]);
-    let moved = move_key(&call.handle, source, target, RENAME).await?;
-    reply_renamed(moved, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
+    let outcome = move_key(&call.handle, source, target, RENAME).await?;
+    reply_renamed(outcome, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
 }
 
 /// `RENAMENX key newkey`, in a cluster.
 pub(super) async fn renamenx(call: TaskCall) -> Result {
     let (source, target) = (&call.arguments[1], &call.arguments[2]);
-    let moved = move_key(&call.handle, source, target, RENAME_IF_ABSENT).await?;
-    reply_renamed_if_absent(moved, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
+    let outcome = move_key(&call.handle, source, target, RENAME_IF_ABSENT).await?;
+    reply_renamed_if_absent(outcome, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
 }
 
 /// `COPY source destination [DB 0] [REPLACE]`, in a cluster.
 pub(super) async fn copy(call: TaskCall) -> Result {
     let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
     let mode = parse_copy(&args)?;
-    let moved = move_key(&call.handle, args[1], args[2], mode).await?;
-    call.reply(|reply| reply.integer(i64::from(moved == MoveOutcome::Done)));
+    let outcome = move_key(&call.handle, args[1], args[2], mode).await?;
+    call.reply(|reply| reply.integer(i64::from(outcome == MoveOutcome::Done)));
     Ok(())
 }
 
@@ -67,8 +67,8 @@ async fn move_key(
     target: &[u8],
     mode: MoveOptions,
 ) -> Result<MoveOutcome> {
-    let Some(found) = get_any(handle, source).await? else { return Ok(MoveOutcome::NoSource) };
-    let Versioned { value, value_type, expires_at, .. } = found;
+    let Some(record) = get_any(handle, source).await? else { return Ok(MoveOutcome::NoSource) };
+    let Versioned { value, value_type, expires_at, .. } = record;
     let is_written = if value_type == ValueType::String {
         let condition = if mode.replaces_target { Condition::Always } else { Condition::Absent };
         let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
@@ -89,7 +89,7 @@ async fn move_key(
         return Ok(MoveOutcome::TargetExists);
     }
     if mode.removes_source {
-        handle.compare_and_delete(source, found.version).await?;
+        handle.compare_and_delete(source, record.version).await?;
     }
     Ok(MoveOutcome::Done)
 }
@@ -316,15 +316,15 @@ fn write_matches(reply: &mut Reply<'_>, options: &LcsOptions, matches: &[Match],
     reply.map(2);
     reply.bulk(b"matches");
     reply.array(reported.len());
-    for found in reported {
+    for range in reported {
         reply.array(if options.wants_match_len { 3 } else { 2 });
-        for start in [found.start_a, found.start_b] {
+        for start in [range.start_a, range.start_b] {
             reply.array(2);
             reply.number(start);
-            reply.number(start + found.len - 1);
+            reply.number(start + range.len - 1);
         }
         if options.wants_match_len {
-            reply.number(found.len);
+            reply.number(range.len);
         }
     }
     reply.number_entry("len", len);

@@ -194,21 +194,23 @@ pub(super) async fn config_reset_stat(call: TaskCall) -> Result {
 /// `CLIENT LIST [TYPE type] [ID id ...]`
 pub(super) async fn client_list(call: TaskCall) -> Result {
     let mut ids: Option<Vec<i64>> = None;
-    let mut expected = None;
+    let mut type_filter = None;
     match call.arguments[2..].split_first() {
         None => {}
         Some((arg, rest)) if is_keyword(arg, "ID") && !rest.is_empty() => {
             let parsed: Result<Vec<i64>, _> = rest.iter().map(|id| integer(id)).collect();
             ids = Some(parsed.map_err(|_| Failure::text("ERR Invalid client ID"))?);
         }
-        Some((arg, [kind])) if is_keyword(arg, "TYPE") => expected = Some(parse_client_type(kind)?),
+        Some((arg, [kind])) if is_keyword(arg, "TYPE") => {
+            type_filter = Some(parse_client_type(kind)?)
+        }
         Some(_) => return Err(Failure::Syntax),
     }
     let list = move |host: &mut ServerCore| {
         let mut lines = Vec::new();
         for session in host.server.sessions() {
             let client = &session.client;
-            if expected.is_none_or(|kind| kind == client_type(client)) {
+            if type_filter.is_none_or(|kind| kind == client_type(client)) {
                 let (memory, unread) = (session.memory_bytes(), session.unread_bytes());
                 lines.push((client.id, describe_client(client, &host.state, memory, unread)));
             }

@@ -8,7 +8,7 @@ use gridkv_cluster::{ShardRange, Token, ValueType};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::is_keyword;
 use gridkv_core::error::Error;
-use gridkv_core::scan::STEP_SLOTS;
+use gridkv_core::scan::STEP_INDEX_SLOTS;
 use gridkv_core::scan::command::{ScanCommand, StepRequest};
 use gridkv_core::shards::Shards;
 
@@ -24,10 +24,10 @@ use crate::peers::scan as replicated;
 /// `SCAN`, `CLUSTERSCAN` and `KEYS`: see [`ScanCommand`].
 pub(super) async fn list_keys(call: TaskCall) -> Result {
     let handle = &call.handle;
-    let mut listing = ScanCommand::parse(&call.arguments, handle.node().config.output_limit)?;
-    let leaders = if listing.ignores_scope() { None } else { scope_leaders(&call).await? };
+    let mut scan = ScanCommand::parse(&call.arguments, handle.node().config.output_limit)?;
+    let leaders = if scan.ignores_scope() { None } else { scope_leaders(&call).await? };
     let next_in_scope = |from| leaders.as_ref().map_or(Some(from), |it| it.next_local(from));
-    while let Some(StepRequest { from, budget, pattern }) = listing.poll_step(next_in_scope) {
+    while let Some(StepRequest { from, budget, pattern }) = scan.poll_step(next_in_scope) {
         check_connected(&call)?;
         let ((keys, next), cost) = if handle.is_replicated() {
             let (mut keys, next) =
@@ -40,10 +40,10 @@ pub(super) async fn list_keys(call: TaskCall) -> Result {
         } else {
             (step_local(handle, from, budget, move |key| pattern.matches(key)).await?, budget)
         };
-        let keys = filter_by_type(handle, keys, listing.type_filter()).await?;
-        listing.on_step((keys, next), cost)?;
+        let keys = filter_by_type(handle, keys, scan.type_filter()).await?;
+        scan.on_step((keys, next), cost)?;
     }
-    let mut chunks = listing.into_reply();
+    let mut chunks = scan.into_reply();
     call.out.replace(chunks.pop().unwrap_or_default());
     call.chunks.replace(chunks);
     Ok(())
@@ -63,8 +63,8 @@ async fn filter_by_type(
     let mut matching = Vec::new();
     for keys in keys.chunks(READ_CONCURRENCY) {
         let types = join_all(keys.iter().map(|key| type_of(handle, key)).collect()).await;
-        for (key, found) in keys.iter().zip(types) {
-            matching.extend((found? == value_type).then(|| key.clone()));
+        for (key, actual_type) in keys.iter().zip(types) {
+            matching.extend((actual_type? == value_type).then(|| key.clone()));
         }
     }
     Ok(matching)
@@ -143,7 +143,7 @@ async fn leader_key_count(call: &TaskCall, leaders: &Leaders) -> Result<u64> {
     while let Some(from) = next.and_then(|token| leaders.next_local(token)) {
         check_connected(call)?;
         let (keys, resume_at) =
-            replicated::step_by_token(&call.handle, from, STEP_SLOTS, Some(leaders)).await?;
+            replicated::step_by_token(&call.handle, from, STEP_INDEX_SLOTS, Some(leaders)).await?;
         count += keys.len() as u64;
         next = resume_at;
     }

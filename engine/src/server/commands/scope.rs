@@ -122,7 +122,7 @@ pub(crate) struct TaskClient {
     pub(crate) watches: Watches,
     pub(crate) liveness: Liveness,
     /// The accounts charged for the keys that it watches.
-    pub(crate) owner: ClientAccounts,
+    pub(crate) accounts: ClientAccounts,
 }
 
 /// Returns the slot leaders if the client sees only the slots that this node leads, or `None` if it

@@ -102,14 +102,14 @@ pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// Logs the client in as `user`. A failure is recorded in the ACL log.
 fn authenticate(client: &mut Client, state: &ServerState, user: &[u8], password: &[u8]) -> Result {
-    let Some(found) = state.shared.users.authenticate(user, password) else {
+    let Some(authenticated) = state.shared.users.authenticate(user, password) else {
         let named_user = state.shared.users.get(&text(user));
         let address = client.address.to_redis_format();
         let log = &state.shared.users.acl_log;
         log.record(Denial::login(), "toplevel", named_user.as_deref(), address, state.now);
         return Err(Failure::WrongPassword);
     };
-    client.user = found;
+    client.user = authenticated;
     client.is_authenticated = true;
     client.wrong_password_count = 0;
     Ok(())
@@ -327,9 +327,9 @@ pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
     let matches = |name: &str| {
         patterns.iter().any(|pattern| gridkv_core::glob::matches(pattern, name.as_bytes()))
     };
-    let found: Vec<_> = settings.into_iter().filter(|(name, _)| matches(name)).collect();
-    call.reply.map(found.len());
-    for (name, value) in found {
+    let matching: Vec<_> = settings.into_iter().filter(|(name, _)| matches(name)).collect();
+    call.reply.map(matching.len());
+    for (name, value) in matching {
         call.reply.bulk_entry(name, &value);
     }
     Ok(())

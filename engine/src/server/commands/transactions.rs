@@ -57,15 +57,15 @@ impl Watches {
     }
 
     /// Checks the limits and accounts for one more key.
-    fn reserve(&self, key: &[u8], owner: &ClientAccounts) -> Result {
+    fn reserve(&self, key: &[u8], accounts: &ClientAccounts) -> Result {
         let mut watched = self.0.borrow_mut();
         if watched.keys.len() >= WATCH_COUNT_MAX {
             let text = format!("ERR a client can watch at most {WATCH_COUNT_MAX} keys");
             return Err(Failure::text(text));
         }
-        let share = watched.memory.get_or_insert_with(|| owner.charge());
+        let memory = watched.memory.get_or_insert_with(|| accounts.charge());
         // The key is stored twice: in the map and in its `Watch`.
-        share.add(2 * key.len() + ENTRY_BYTES).map_err(|holder| {
+        memory.add(2 * key.len() + ENTRY_BYTES).map_err(|holder| {
             Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
         })
     }
@@ -103,10 +103,10 @@ pub(crate) fn unwatch(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `WATCH key [key ...]`
 pub(crate) async fn watch(call: TaskCall) -> Result {
-    let (watches, owner) = (&call.client.watches, &call.client.owner);
+    let (watches, accounts) = (&call.client.watches, &call.client.accounts);
     let mut new_keys: BTreeSet<&Vec<u8>> = call.arguments[1..].iter().collect();
     new_keys.retain(|key| !watches.contains(key));
-    new_keys.iter().try_for_each(|key| watches.reserve(key, owner))?;
+    new_keys.iter().try_for_each(|key| watches.reserve(key, accounts))?;
     let captured = capture(&call.handle, new_keys.into_iter().cloned().collect()).await?;
     watches.0.borrow_mut().keys.extend(captured.into_iter().map(|it| (it.key.clone(), it)));
     call.reply_ok();

@@ -38,7 +38,7 @@ pub(crate) struct Tracking {
     /// Set by `CLIENT CACHING` for the next request or transaction.
     pub(crate) has_caching_override: bool,
     /// Accounts for the memory of the prefixes.
-    _share: ClientCharge,
+    _charge: ClientCharge,
 }
 
 impl Feed {
@@ -135,9 +135,9 @@ impl Server {
             let message = format!("ERR a client can track at most {PREFIX_COUNT_MAX} prefixes");
             return Err(Failure::text(message));
         }
-        let mut share = state.accounts_for(&client.user).charge();
+        let mut charge = state.accounts_for(&client.user).charge();
         let bytes = options.prefixes.iter().map(|it| 2 * (it.len() + ENTRY_BYTES)).sum();
-        share.add(bytes).map_err(|holder| {
+        charge.add(bytes).map_err(|holder| {
             Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
         })?;
         let tracking = Tracking {
@@ -147,7 +147,7 @@ impl Server {
             redirect: options.redirect.map(|to| to.id),
             is_redirect_broken: false,
             has_caching_override: false,
-            _share: share,
+            _charge: charge,
         };
         if client.tracking.replace(Box::new(tracking)).is_none() {
             state.feed.directory.add(&CHANGES_TOPIC, Subscriber::Client(state.base.id));

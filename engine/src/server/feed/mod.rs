@@ -151,7 +151,7 @@ impl Server {
             }
         }
         for id in disconnected {
-            let session = self.take(id).expect("the session was just listed");
+            let session = self.take_session(id).expect("the session was just listed");
             self.put_back_or_close(state, session, 0);
         }
     }
@@ -174,7 +174,7 @@ impl Server {
     /// output.
     fn flush_notified(&mut self, state: &mut ServerState, notified: FlushList) {
         for id in notified.0 {
-            let mut session = self.take(id).expect("the subscriber has a session");
+            let mut session = self.take_session(id).expect("the subscriber has a session");
             session.is_notified = false;
             let unread_bytes = session.queued_bytes();
             self.put_back_or_close(state, session, unread_bytes);

@@ -80,16 +80,16 @@ impl Session {
 
     /// Replies to a request for which the client's user lacks permission.
     #[cold]
-    pub(super) fn deny(&mut self, state: &mut ServerState, denied: Denial) {
-        let failure = denied.failure(&self.client.user);
-        self.log_denial(state, denied, "toplevel");
+    pub(super) fn deny(&mut self, state: &mut ServerState, denial: Denial) {
+        let failure = denial.failure(&self.client.user);
+        self.log_denial(state, denial, "toplevel");
         self.reject(state, &failure);
     }
 
-    pub(super) fn log_denial(&self, state: &ServerState, denied: Denial, context: &'static str) {
+    pub(super) fn log_denial(&self, state: &ServerState, denial: Denial, context: &'static str) {
         let address = self.client.address.to_redis_format();
         let user = Some(&*self.client.user);
-        state.shared.users.acl_log.record(denied, context, user, address, state.now);
+        state.shared.users.acl_log.record(denial, context, user, address, state.now);
     }
 
     /// Replies with an error, and marks an open transaction as aborted.

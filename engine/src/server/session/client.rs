@@ -118,13 +118,13 @@ impl Client {
     }
 
     /// Returns the client properties that tasks need.
-    pub(crate) fn for_task(&self, owner: ClientAccounts) -> TaskClient {
+    pub(crate) fn for_task(&self, accounts: ClientAccounts) -> TaskClient {
         TaskClient {
             local_address: self.local_address.as_ref().and_then(ClientAddress::tcp),
             scope: self.scope.clone(),
             watches: self.watches.clone(),
             liveness: self.liveness.clone(),
-            owner,
+            accounts,
         }
     }
 }

@@ -29,7 +29,7 @@ use gridkv_core::commands::{Command, Flag};
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::replies::shared::DeferredPushes;
 use gridkv_core::replies::{CompletedReply, ReplyQueue};
-use gridkv_core::reply_to::ReplyPart;
+use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
 use gridkv_core::shard::KEY_BYTES_MAX;
 use gridkv_core::wait::DurablePoint;
@@ -46,7 +46,7 @@ use crate::telemetry::requests::{HeldRequests, RequestStart};
 pub(crate) use self::client::{Client, ReplyMode};
 
 /// Number of requests that are parsed, hashed and prefetched before the first is executed.
-const BATCH_COUNT: usize = 32;
+const BATCH_COUNT_MAX: usize = 32;
 
 /// Number of keys, and bytes of keys and values, that a command handles before it yields.
 const STEP_KEYS_MAX: usize = 256;
@@ -60,7 +60,7 @@ const WINDOW_BYTES: usize = 4 << 20;
 
 /// Requests that are parsed together, with their keys' tokens.
 #[derive(Default)]
-pub(crate) struct RequestBatch {
+pub(crate) struct ParsedBatch {
     requests: Vec<ParsedRequest>,
 }
 
@@ -73,7 +73,7 @@ struct ParsedRequest {
     token: Token,
 }
 
-impl RequestBatch {
+impl ParsedBatch {
     pub(crate) fn new() -> Self {
         let parsed = || ParsedRequest {
             arguments: Arguments::new(),
@@ -82,7 +82,7 @@ impl RequestBatch {
             command: None,
             token: Token::MIN,
         };
-        Self { requests: std::iter::repeat_with(parsed).take(BATCH_COUNT).collect() }
+        Self { requests: std::iter::repeat_with(parsed).take(BATCH_COUNT_MAX).collect() }
     }
 }
 
@@ -140,7 +140,7 @@ pub(crate) struct Session {
     /// True if reading is suspended until the buffered input has been served.
     pub(super) is_paused: bool,
     /// Membership in the server's `flush_queue`, `ready` and `stalled` lists.
-    pub(super) is_queued: bool,
+    pub(super) is_in_flush_queue: bool,
     pub(super) is_ready: bool,
     pub(super) is_stalled: bool,
     /// True if the session received pushes in this iteration.
@@ -161,7 +161,7 @@ pub(crate) struct Session {
     pub(super) output_progress_at: Instant,
     pub(super) replies: ReplyQueue<RequestStart, HeldRequests>,
     /// The WAL sync that the output is waiting for, as registered with the core.
-    pub(super) awaited_sync: Option<DurablePoint>,
+    pub(super) awaited_hold: Option<DurablePoint>,
     parser: Parser,
     incremental: Option<Box<IncrementalCommand>>,
     /// Requests to serve before further input, and a flag set while one of them is being served.
@@ -191,7 +191,7 @@ impl Session {
             input: Vec::new(),
             is_eof: false,
             is_paused: false,
-            is_queued: false,
+            is_in_flush_queue: false,
             is_ready: false,
             is_stalled: false,
             is_notified: false,
@@ -204,7 +204,7 @@ impl Session {
             unsent_bytes: 0,
             output_progress_at: now,
             replies: ReplyQueue::default(),
-            awaited_sync: None,
+            awaited_hold: None,
             parser: Parser::new(),
             incremental: None,
             replay: None,
@@ -340,14 +340,14 @@ impl Session {
         state: &ServerState,
         input: &[u8],
         mut consumed: usize,
-        batch: &mut RequestBatch,
+        batch: &mut ParsedBatch,
     ) -> (usize, usize, ParseEnd) {
         let limits = self.limits(state);
         let token_key = state.core.shards.token_key();
         let mut count = 0;
-        let mut tokens: SmallVec<[Token; BATCH_COUNT]> = SmallVec::new();
+        let mut tokens: SmallVec<[Token; BATCH_COUNT_MAX]> = SmallVec::new();
         let stop = loop {
-            if count == BATCH_COUNT {
+            if count == BATCH_COUNT_MAX {
                 break ParseEnd::BatchFull;
             }
             let parsed = &mut batch.requests[count];
@@ -495,9 +495,9 @@ impl Session {
         if let Some(failure) = self.precheck(command, arguments.len()) {
             self.reject(state, &failure);
         } else if (!self.client.user.is_unrestricted() || command.has_channels())
-            && let Err(denied) = self.client.user.check(command, arguments)
+            && let Err(denial) = self.client.user.check(command, arguments)
         {
-            self.deny(state, denied);
+            self.deny(state, denial);
         } else {
             state.recorder.requests.begin(command);
             let header = self.header(command, token);
@@ -551,16 +551,16 @@ impl Session {
     pub(super) fn deliver(
         &mut self,
         sequence: u64,
-        part: ReplyPart,
+        part: PartOutcome,
         bytes: &[u8],
     ) -> Option<CompletedReply<RequestStart>> {
-        let expected = WINDOW_BYTES / bytes.len().max(1);
-        self.window = (self.window + 1).min(WINDOW_MAX).min(expected.max(1));
-        let complete = self.replies.deliver(sequence, part, bytes);
-        if complete.is_some() && self.barrier == Some(sequence) {
+        let fitting_count = WINDOW_BYTES / bytes.len().max(1);
+        self.window = (self.window + 1).min(WINDOW_MAX).min(fitting_count.max(1));
+        let completed = self.replies.deliver(sequence, part, bytes);
+        if completed.is_some() && self.barrier == Some(sequence) {
             self.barrier = None;
         }
-        complete
+        completed
     }
 
     /// Delivers the complete reply of a task.

@@ -5,7 +5,7 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::key_transaction::{encode, parse_sequence};
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag, Run, is_keyword};
-use gridkv_core::reply_to::{ReplyPart, ReplyTo};
+use gridkv_core::reply_to::{PartOutcome, ReplyTo};
 use gridkv_core::transaction::{Args, Transaction};
 use gridkv_core::wait::Completed;
 
@@ -20,8 +20,8 @@ impl Session {
             Ok(parsed) => parsed,
             Err(failure) => return self.reject(state, &failure),
         };
-        if let Err(denied) = self.client.user.check(inner, request) {
-            return self.deny(state, denied);
+        if let Err(denial) = self.client.user.check(inner, request) {
+            return self.deny(state, denial);
         }
         let transaction = if matches!(inner.run, Run::EvalSha) {
             let script = match state.scripts.find(&state.shared.scripts, request[1]) {
@@ -81,7 +81,7 @@ impl Session {
         else {
             return assert_eq!(self.defer_barrier(state, args), reply_slot);
         };
-        if result == ReplyPart::Reply {
+        if result == PartOutcome::Reply {
             return self.complete_atomic(state, reply_start, hold);
         }
         self.complete_local(state, reply_start, result, hold);

@@ -9,7 +9,7 @@
 use gridkv_core::commands::Command;
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{ReplyPart, ReplySlot};
+use gridkv_core::reply_to::{PartOutcome, ReplySlot};
 use gridkv_core::resp::Parser;
 use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::Completed;
@@ -93,7 +93,7 @@ impl Session {
                 return false;
             }
             Some(Completed { hold, .. }) => {
-                self.complete_local(state, reply_start, ReplyPart::Reply, hold);
+                self.complete_local(state, reply_start, PartOutcome::Reply, hold);
             }
             None => {
                 let mut reads = Box::new(Transaction::single(command, args));
@@ -136,7 +136,7 @@ impl Session {
         // The parser may have consumed part of a later request.
         self.parser = Parser::new();
         let mut bytes = reads.encode();
-        bytes.extend(self.replay.iter().flat_map(|steps| &steps.bytes[steps.offset..]));
+        bytes.extend(self.replay.iter().flat_map(|replay| &replay.bytes[replay.offset..]));
         self.replay = Some(Replay::new(state, bytes, self.client.consistency));
     }
 }

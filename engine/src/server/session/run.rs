@@ -10,13 +10,13 @@ use gridkv_core::commands::table::index_of;
 use gridkv_core::commands::{Command, Flag, KeyOp, Run, text};
 use gridkv_core::error::Error;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{ReplyPart, ReplySlot, ReplyTo};
+use gridkv_core::reply_to::{PartOutcome, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Arguments, Reply};
 use gridkv_core::wait::{Completed, DurablePoint};
 use smallvec::SmallVec;
 
-use super::{BATCH_COUNT, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, reads};
+use super::{BATCH_COUNT_MAX, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, reads};
 use crate::api::handle::Handle;
 use crate::runtime::executor::{Priority, sleep};
 use crate::server::commands::{Handler, SessionCall, TaskCall};
@@ -82,10 +82,10 @@ impl Session {
         let command = header.command;
         match command.run {
             Run::Key(_) => self.run_key(state, header, args),
-            Run::PerKey(each) => self.run_each(state, command, each, args),
+            Run::PerKey(operation) => self.run_per_key(state, command, operation, args),
             Run::Container | Run::Session | Run::Task => self.run_handler(state, command, args),
             Run::Exec => self.exec(state),
-            Run::WithLevel => self.run_with(state, args),
+            Run::WithLevel => self.run_with_level(state, args),
             Run::Once => self.run_once(state, args),
             Run::Subscribe(kind) => self.subscribe(state, command, kind, args),
             Run::Unsubscribe(kind) => self.unsubscribe(state, command, kind, args),
@@ -126,7 +126,7 @@ impl Session {
     #[inline]
     pub(super) const fn header(&self, command: &'static Command, token: Token) -> RequestHeader {
         // Client IDs start at 1, so 0 matches no client.
-        let writer = match &self.client.tracking {
+        let noloop_client = match &self.client.tracking {
             Some(tracking) if tracking.skips_own_writes => self.client.id,
             _ => 0,
         };
@@ -136,7 +136,7 @@ impl Session {
             token,
             level: self.client.consistency,
             client: self.client.id,
-            noloop_client: writer,
+            noloop_client,
         }
     }
 
@@ -255,10 +255,10 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         start: usize,
-        part: ReplyPart,
+        part: PartOutcome,
         hold: Option<DurablePoint>,
     ) {
-        if part == ReplyPart::Failed {
+        if part == PartOutcome::Failed {
             let out = self.replies.buffer();
             state.counters.errors.count(&out[start..]);
             let failure = text(&out[start..]);
@@ -274,11 +274,11 @@ impl Session {
     }
 
     /// Runs a multi-key command: immediately if it has few keys, otherwise incrementally.
-    fn run_each(
+    fn run_per_key(
         &mut self,
         state: &mut ServerState,
         command: &'static Command,
-        each: KeyOp,
+        operation: KeyOp,
         args: &[&[u8]],
     ) {
         let is_isolated = reads::is_isolated(state, command, args.len());
@@ -286,10 +286,10 @@ impl Session {
             return;
         }
         let key_count = command.key_indexes(args.len()).count();
-        if matches!(each, KeyOp::Set) && args.len().is_multiple_of(2) {
+        if matches!(operation, KeyOp::Set) && args.len().is_multiple_of(2) {
             return self.reject(state, &Failure::Arity(command.name.to_owned()));
         }
-        let sequence = match each {
+        let sequence = match operation {
             // Clients retry after this error, but not after an array of such errors.
             KeyOp::Get if state.is_joining() => {
                 return self.reject(state, &Error::NotApplied { why: OpError::NoCluster }.into());
@@ -299,7 +299,8 @@ impl Session {
                 None
             }
             KeyOp::Count(_) | KeyOp::Set => {
-                let gather = if matches!(each, KeyOp::Set) { Gather::Ok } else { Gather::Count };
+                let gather =
+                    if matches!(operation, KeyOp::Set) { Gather::Ok } else { Gather::Count };
                 let parts = u32::try_from(key_count).expect("bounded by the parser");
                 Some(self.defer_reply(state, gather, parts, &args[1..]).sequence)
             }
@@ -351,8 +352,8 @@ impl Session {
     ) -> usize {
         let step = command.keys.step;
         let (mut next, mut bytes) = (0, 0);
-        for keys in args.chunks(step * BATCH_COUNT) {
-            let tokens: SmallVec<[Token; BATCH_COUNT]> =
+        for keys in args.chunks(step * BATCH_COUNT_MAX) {
+            let tokens: SmallVec<[Token; BATCH_COUNT_MAX]> =
                 keys.chunks(step).map(|it| state.core.shards.token_key().token(it[0])).collect();
             state.core.shards.prefetch(&tokens);
             for (token, part) in tokens.into_iter().zip(keys.chunks(step)) {

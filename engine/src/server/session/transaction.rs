@@ -12,7 +12,7 @@ use gridkv_core::commands::scope::PermissionCheck;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag, Run};
 use gridkv_core::machine::AtomicRequest;
-use gridkv_core::reply_to::ReplyPart;
+use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Reply, encode_command};
 use gridkv_core::transaction::{Args, Transaction};
@@ -83,7 +83,7 @@ impl Session {
     }
 
     /// `GRIDKV WITH level command ...`
-    pub(super) fn run_with(&mut self, state: &mut ServerState, args: &[&[u8]]) {
+    pub(super) fn run_with_level(&mut self, state: &mut ServerState, args: &[&[u8]]) {
         let level = match parse_level(args[2]) {
             Ok(level) => level,
             Err(failure) => return self.reject(state, &failure),
@@ -171,10 +171,10 @@ impl Session {
         for index in 0..transaction.request_count() {
             let command = transaction.original_command(index);
             let result = self.client.user.check(command, &transaction.args(index));
-            let Err(denied) = result else { continue };
+            let Err(denial) = result else { continue };
             let mut error = Vec::new();
-            Reply::new(&mut error, self.client.protocol).error(denied.failure_at_exec());
-            self.log_denial(state, denied, "multi");
+            Reply::new(&mut error, self.client.protocol).error(denial.failure_at_exec());
+            self.log_denial(state, denial, "multi");
             transaction.set_reply(index, error);
         }
     }
@@ -219,7 +219,7 @@ impl Session {
         let reply_len = state.publish_attached(&mut self.publisher, &out[start..]).len();
         out.truncate(start + reply_len);
         state.counters.errors.count_reply(&out[start..]);
-        self.complete_local(state, start, ReplyPart::Reply, hold);
+        self.complete_local(state, start, PartOutcome::Reply, hold);
     }
 
     /// Returns the permissions that apply to the client's scripts, or `None` if they are
@@ -246,7 +246,7 @@ impl Session {
         state.counters.errors.count_reply(result);
         let reply_start = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(result);
-        self.complete_local(state, reply_start, ReplyPart::Reply, hold);
+        self.complete_local(state, reply_start, PartOutcome::Reply, hold);
     }
 
     /// Runs the keyless requests of a transaction within one event loop iteration. Slow requests

@@ -25,7 +25,7 @@ const UNKNOWN_USER: &str = "(unknown)";
 #[derive(Clone, Debug)]
 pub(crate) struct AclLogEntry {
     pub(crate) id: u64,
-    pub(crate) denied: Denial,
+    pub(crate) denial: Denial,
     /// `toplevel`, `multi` for a queued request, or `admin` for a request on the admin port.
     pub(crate) context: &'static str,
     pub(crate) user: String,
@@ -66,17 +66,17 @@ impl AclLog {
     /// Records and counts a denial. `user` is `None` if the user does not exist.
     pub(crate) fn record(
         &self,
-        denied: Denial,
+        denial: Denial,
         context: &'static str,
         user: Option<&User>,
         client: String,
         now: Instant,
     ) {
-        self.counts[denied.reason as usize].fetch_add(1, Ordering::Relaxed);
+        self.counts[denial.reason as usize].fetch_add(1, Ordering::Relaxed);
         let user = user.map_or(UNKNOWN_USER, |user| &user.name);
         let mut state = self.state();
-        state.log(&denied, user, &client, now);
-        state.add_entry(denied, context, user, client);
+        state.log(&denial, user, &client, now);
+        state.add_entry(denial, context, user, client);
     }
 
     /// Logs the suppressed denials whose interval has elapsed. Called on every tick.
@@ -113,8 +113,8 @@ impl AclLog {
 
 impl State {
     /// Logs a denial, or only counts it if one for this user and reason was logged recently.
-    fn log(&mut self, denied: &Denial, user: &str, client: &str, now: Instant) {
-        let (reason, object) = (denied.reason, &denied.object);
+    fn log(&mut self, denial: &Denial, user: &str, client: &str, now: Instant) {
+        let (reason, object) = (denial.reason, &denial.object);
         if let Some(throttle) = self.throttles.get_mut(&(user.to_owned(), reason)) {
             throttle.suppressed_count += 1;
             throttle.last_object.clone_from(object);
@@ -126,10 +126,10 @@ impl State {
     }
 
     /// Adds a denial to `ACL LOG`, merging it with an identical entry.
-    fn add_entry(&mut self, denied: Denial, context: &'static str, user: &str, client: String) {
+    fn add_entry(&mut self, denial: Denial, context: &'static str, user: &str, client: String) {
         let now = crate::runtime::clock::wall_time().as_millis();
         let is_same =
-            |it: &AclLogEntry| it.denied == denied && it.context == context && it.user == user;
+            |it: &AclLogEntry| it.denial == denial && it.context == context && it.user == user;
         if let Some(index) = self.entries.iter().position(is_same) {
             let old = self.entries.remove(index).expect("the entry is in the log");
             let entry = AclLogEntry { count: old.count + 1, updated_at_ms: now, client, ..old };
@@ -138,7 +138,7 @@ impl State {
         self.entries.truncate(ENTRY_COUNT_MAX - 1);
         self.entries.push_front(AclLogEntry {
             id: self.next_id,
-            denied,
+            denial,
             context,
             user: user.to_owned(),
             client,
@@ -165,15 +165,15 @@ mod tests {
         };
         for number in 0..1_000 {
             let key = format!("{number}{}", "k".repeat(1_000));
-            let denied = Denial::new(Reason::Key, key.as_bytes());
-            log.record(denied, "toplevel", Some(&user), String::new(), now);
+            let denial = Denial::new(Reason::Key, key.as_bytes());
+            log.record(denial, "toplevel", Some(&user), String::new(), now);
             log.record(Denial::login(), "toplevel", None, String::new(), now);
         }
         assert_eq!((log.count(Reason::Key), log.count(Reason::Login)), (1_000, 1_000));
         assert_eq!(suppressed(&log), [999, 999], "one line each");
         let latest = log.recent(usize::MAX);
         assert_eq!(latest.len(), ENTRY_COUNT_MAX);
-        assert!(latest.iter().all(|it| it.denied.object.len() <= OBJECT_BYTES_MAX + 3));
+        assert!(latest.iter().all(|it| it.denial.object.len() <= OBJECT_BYTES_MAX + 3));
         assert_eq!(latest.iter().map(|it| it.count).max(), Some(1_000));
         log.tick(now + LOG_INTERVAL / 2);
         assert_eq!(suppressed(&log), [999, 999]);

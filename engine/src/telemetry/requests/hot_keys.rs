@@ -45,7 +45,7 @@ struct Summary {
 }
 
 impl Summary {
-    fn count(&mut self, token: Token, key: &[u8]) {
+    fn record(&mut self, token: Token, key: &[u8]) {
         if let Some(tracked) = self.keys.iter_mut().find(|it| it.token == token && it.key == key) {
             tracked.count += 1;
         } else if self.keys.len() < KEY_COUNT {
@@ -72,23 +72,23 @@ pub(crate) struct HotKey {
 #[derive(Debug)]
 pub(crate) struct HotKeys {
     /// Number of requests to skip before the next sample.
-    skip: u32,
+    skip_count: u32,
     random: fastrand::Rng,
     windows: Windows<Summary>,
     /// Keys, each with the size in bytes of its largest request or reply.
     large: Vec<(Vec<u8>, usize)>,
     /// The size in bytes that a key needs to enter the list of the largest.
-    large_min: usize,
+    large_bytes_min: usize,
 }
 
 impl HotKeys {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
-            skip: 0,
+            skip_count: 0,
             random: fastrand::Rng::new(),
             windows: Windows::new(now),
             large: Vec::new(),
-            large_min: LARGE_BYTES_MIN,
+            large_bytes_min: LARGE_BYTES_MIN,
         }
     }
 
@@ -96,7 +96,7 @@ impl HotKeys {
     #[inline]
     pub(crate) fn record(&mut self, token: Token, key: &[u8], bytes: usize) {
         if self.should_sample() {
-            self.windows.current.count(token, key);
+            self.windows.current.record(token, key);
         }
         if self.is_large(bytes) {
             self.record_large(key, bytes);
@@ -105,17 +105,17 @@ impl HotKeys {
 
     /// Records an already sampled request that represents `count` requests.
     pub(crate) fn record_sample(&mut self, token: Token, key: &[u8], count: u32) {
-        (0..count / SAMPLED_ONE_IN).for_each(|_| self.windows.current.count(token, key));
+        (0..count / SAMPLED_ONE_IN).for_each(|_| self.windows.current.record(token, key));
     }
 
     #[inline]
     fn should_sample(&mut self) -> bool {
-        if self.skip > 0 {
-            self.skip -= 1;
+        if self.skip_count > 0 {
+            self.skip_count -= 1;
             return false;
         }
         // The mean of this range is `SAMPLED_ONE_IN - 1`.
-        self.skip = self.random.u32(0..SAMPLED_ONE_IN * 2 - 1);
+        self.skip_count = self.random.u32(0..SAMPLED_ONE_IN * 2 - 1);
         true
     }
 
@@ -145,7 +145,7 @@ impl HotKeys {
     /// Returns true if `bytes` qualifies a key for the list of the largest.
     #[inline]
     pub(crate) const fn is_large(&self, bytes: usize) -> bool {
-        bytes >= self.large_min
+        bytes >= self.large_bytes_min
     }
 
     /// Records a large request or reply of `bytes` bytes for a key.
@@ -160,7 +160,7 @@ impl HotKeys {
         self.large.truncate(LARGE_COUNT);
         // Once the list is full, a key must displace its last entry.
         if let Some((_, smallest)) = self.large.get(LARGE_COUNT - 1) {
-            self.large_min = smallest + 1;
+            self.large_bytes_min = smallest + 1;
         }
     }
 
@@ -173,7 +173,7 @@ impl HotKeys {
     pub(crate) fn remove_large(&mut self, is_deleted: impl Fn(&[u8]) -> bool) {
         self.large.retain(|(key, _)| !is_deleted(key));
         if self.large.len() < LARGE_COUNT {
-            self.large_min = LARGE_BYTES_MIN;
+            self.large_bytes_min = LARGE_BYTES_MIN;
         }
     }
 }

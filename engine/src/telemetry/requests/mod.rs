@@ -37,7 +37,7 @@ const DIGITS: u8 = 2;
 const KEY_PREFIX_BYTES: usize = 32;
 
 /// Sizes are bucketed by their bit length.
-const SIZE_COUNT: usize = 33;
+const SIZE_BUCKET_COUNT: usize = 33;
 
 /// A request whose reply is deferred.
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ impl RequestStart {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HeldRequests {
     /// The index of their command in the command table.
-    index: Option<usize>,
+    command_index: Option<usize>,
     /// The start of the iteration that read them.
     pub(crate) at: Instant,
 }
@@ -103,13 +103,13 @@ impl CommandLatency {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sizes {
     /// Entry `n` counts sizes from `2^(n-1)` up to but excluding `2^n` bytes.
-    pub(crate) counts: [u64; SIZE_COUNT],
+    pub(crate) counts: [u64; SIZE_BUCKET_COUNT],
     pub(crate) bytes: u64,
 }
 
 impl Default for Sizes {
     fn default() -> Self {
-        Self { counts: [0; SIZE_COUNT], bytes: 0 }
+        Self { counts: [0; SIZE_BUCKET_COUNT], bytes: 0 }
     }
 }
 
@@ -117,7 +117,7 @@ impl Sizes {
     #[inline]
     fn record(&mut self, bytes: usize) {
         let bits = (usize::BITS - bytes.leading_zeros()) as usize;
-        self.counts[bits.min(SIZE_COUNT - 1)] += 1;
+        self.counts[bits.min(SIZE_BUCKET_COUNT - 1)] += 1;
         self.bytes += bytes as u64;
     }
 
@@ -182,7 +182,7 @@ pub(crate) struct Requests {
     pub(crate) hot_keys: HotKeys,
     pub(crate) slowlog: Slowlog,
     /// The start of the current event loop iteration.
-    now: Instant,
+    iteration_start: Instant,
     /// The command of the current request, until its reply is deferred.
     current: Option<&'static Command>,
     /// Requests completed in this iteration: their count by command, and the commands with a
@@ -199,7 +199,7 @@ impl Requests {
             stats: RequestStats { commands: vec![None; all().len()], ..RequestStats::default() },
             hot_keys: HotKeys::new(now),
             slowlog: Slowlog::default(),
-            now,
+            iteration_start: now,
             current: None,
             counts: vec![0; all().len()],
             counted: Vec::new(),
@@ -208,7 +208,7 @@ impl Requests {
     }
 
     pub(crate) fn begin_iteration(&mut self, now: Instant) {
-        self.now = now;
+        self.iteration_start = now;
     }
 
     /// Called when a request starts.
@@ -237,7 +237,7 @@ impl Requests {
     /// Called when the reply to the current request is written but held until a WAL sync.
     #[inline]
     pub(crate) fn held(&mut self) -> HeldRequests {
-        HeldRequests { index: self.current.take().map(index_of), at: self.now }
+        HeldRequests { command_index: self.current.take().map(index_of), at: self.iteration_start }
     }
 
     /// Called when the reply to the current request is deferred. `arguments` are those of the
@@ -254,21 +254,21 @@ impl Requests {
         let key = loggable.and_then(|it| arguments.get(index(it)));
         let key = key.copied().unwrap_or_default();
         let key_prefix = SmallVec::from_slice(&key[..key.len().min(KEY_PREFIX_BYTES)]);
-        RequestStart { command, at: self.now, key: key_prefix, key_len: key.len() }
+        RequestStart { command, at: self.iteration_start, key: key_prefix, key_len: key.len() }
     }
 
     /// Called when held replies are released to be sent at the end of this iteration.
     pub(crate) fn release(&mut self, held: HeldRequests, count: u32) {
-        if let Some(index) = held.index {
+        if let Some(index) = held.command_index {
             self.deferred.push((index, held.at, count));
         }
     }
 
     /// Called when a deferred reply is complete.
-    pub(crate) fn complete(&mut self, current: &RequestStart, reply_bytes: usize) {
-        if let Some(command) = current.command {
+    pub(crate) fn complete(&mut self, start: &RequestStart, reply_bytes: usize) {
+        if let Some(command) = start.command {
             self.stats.replies.record(reply_bytes);
-            self.deferred.push((index_of(command), current.at, 1));
+            self.deferred.push((index_of(command), start.at, 1));
         }
     }
 
@@ -276,7 +276,7 @@ impl Requests {
     pub(crate) fn end_iteration(&mut self, now: Instant) {
         while let Some(index) = self.counted.pop() {
             let count = std::mem::take(&mut self.counts[index]);
-            let elapsed = now.saturating_duration_since(self.now);
+            let elapsed = now.saturating_duration_since(self.iteration_start);
             self.latency(index).record(elapsed, u64::from(count));
         }
         while let Some((index, started_at, count)) = self.deferred.pop() {

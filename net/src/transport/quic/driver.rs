@@ -68,11 +68,11 @@ pub(super) struct Driver {
     bridges: BTreeMap<u64, (ConnectionHandle, Bridge)>,
     next_token: u64,
     /// The connections that need processing.
-    due: BTreeSet<ConnectionHandle>,
+    due_peers: BTreeSet<ConnectionHandle>,
     /// The bridges that need processing.
-    ready: BTreeSet<u64>,
+    ready_bridges: BTreeSet<u64>,
     /// Bridges that have more work, which resumes in the next iteration.
-    yielded: BTreeSet<u64>,
+    yielded_bridges: BTreeSet<u64>,
     copy_buffer: Vec<u8>,
     pub(super) send_buffer: Vec<u8>,
 }
@@ -110,9 +110,9 @@ impl Driver {
             by_address: BTreeMap::new(),
             bridges: BTreeMap::new(),
             next_token: FIRST_BRIDGE,
-            due: BTreeSet::new(),
-            ready: BTreeSet::new(),
-            yielded: BTreeSet::new(),
+            due_peers: BTreeSet::new(),
+            ready_bridges: BTreeSet::new(),
+            yielded_bridges: BTreeSet::new(),
             copy_buffer: vec![0; COPY_BUFFER_BYTES],
             send_buffer: Vec::new(),
         })
@@ -132,7 +132,7 @@ impl Driver {
                     token => {
                         if let Some((_, bridge)) = self.bridges.get_mut(&token) {
                             bridge.on_ready(event.flags);
-                            self.ready.insert(token);
+                            self.ready_bridges.insert(token);
                         }
                     }
                 }
@@ -147,7 +147,7 @@ impl Driver {
         let now = Instant::now();
         let next = self.peers.values().filter_map(|peer| peer.due_at).min();
         let timeout = match next {
-            _ if !self.yielded.is_empty() => Some(Duration::ZERO),
+            _ if !self.yielded_bridges.is_empty() => Some(Duration::ZERO),
             next => next.map(|at| at.saturating_duration_since(now)),
         };
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
@@ -155,17 +155,18 @@ impl Driver {
         let _ = epoll::wait(&self.epoll, spare_capacity(events), timeout.as_ref());
         let now = Instant::now();
         let is_due = |peer: &Peer| peer.due_at.is_some_and(|at| at <= now);
-        self.due.extend(self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(id, _)| *id));
-        self.ready.append(&mut self.yielded);
+        self.due_peers
+            .extend(self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(id, _)| *id));
+        self.ready_bridges.append(&mut self.yielded_bridges);
     }
 
     /// Processes all connections and bridges with pending events, until no further work results.
     pub(super) fn process_pending(&mut self) {
-        while !self.ready.is_empty() || !self.due.is_empty() {
-            for token in std::mem::take(&mut self.ready) {
+        while !self.ready_bridges.is_empty() || !self.due_peers.is_empty() {
+            for token in std::mem::take(&mut self.ready_bridges) {
                 self.pump(token);
             }
-            for handle in std::mem::take(&mut self.due) {
+            for handle in std::mem::take(&mut self.due_peers) {
                 self.drive(handle);
             }
         }
@@ -175,11 +176,11 @@ impl Driver {
     fn pump(&mut self, token: u64) {
         let Some((handle, bridge)) = self.bridges.get_mut(&token) else { return };
         let peer = self.peers.get_mut(handle).expect("a bridge is removed with its connection");
-        self.due.insert(*handle);
+        self.due_peers.insert(*handle);
         match bridge.pump(&mut peer.connection, &mut self.copy_buffer) {
             Progress::Wait => {}
             Progress::Yield => {
-                self.yielded.insert(token);
+                self.yielded_bridges.insert(token);
             }
             Progress::Done => {
                 peer.bridges.remove(&bridge.stream());
@@ -194,7 +195,7 @@ impl Driver {
         let now = Instant::now();
         for (handle, peer) in &mut self.peers {
             peer.connection.close(now, ERROR_CODE, Bytes::new());
-            self.due.insert(*handle);
+            self.due_peers.insert(*handle);
         }
         self.process_pending();
     }
@@ -205,28 +206,28 @@ impl Driver {
     fn receive(&mut self) {
         let mut packets = Vec::new();
         for _ in 0..RECEIVE_COUNT_MAX {
-            let mut push = |origin, packet: &[u8]| packets.push((origin, BytesMut::from(packet)));
+            let mut push = |meta, packet: &[u8]| packets.push((meta, BytesMut::from(packet)));
             if !self.udp.receive(&mut push) {
                 break;
             }
         }
-        for (origin, packet) in packets {
-            self.on_packet(origin, packet);
+        for (meta, packet) in packets {
+            self.on_packet(meta, packet);
         }
     }
 
     /// Handles an untrusted incoming packet.
-    pub(super) fn on_packet(&mut self, origin: PacketMeta, packet: BytesMut) {
+    pub(super) fn on_packet(&mut self, meta: PacketMeta, packet: BytesMut) {
         let now = Instant::now();
         let is_plain = is_datagram(&packet);
         self.send_buffer.clear();
-        let PacketMeta { from, to, ecn } = origin;
+        let PacketMeta { from, to, ecn } = meta;
         match self.endpoint.handle(now, from, to, ecn, packet, &mut self.send_buffer) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
                 if let Some(peer) = self.peers.get_mut(&handle) {
                     peer.on_packet(now, self.probe_interval);
                     peer.connection.handle_event(event);
-                    self.due.insert(handle);
+                    self.due_peers.insert(handle);
                 }
             }
             Some(DatagramEvent::NewConnection(incoming)) => self.on_incoming(now, incoming),
@@ -277,7 +278,7 @@ impl Driver {
     ) {
         let peer = Peer::new(quic, to, self.next_token(), now + self.handshake_timeout);
         self.peers.insert(handle, peer);
-        self.due.insert(handle);
+        self.due_peers.insert(handle);
     }
 
     /// Executes the commands of the cores. Returns true if the thread must stop.
@@ -315,7 +316,7 @@ impl Driver {
                 handle
             }
         };
-        self.due.insert(handle);
+        self.due_peers.insert(handle);
         Ok(self.peers.get_mut(&handle).expect("an address maps to an existing connection"))
     }
 
@@ -406,13 +407,13 @@ impl Driver {
                 }
             }
             Event::Stream(StreamEvent::Readable { id } | StreamEvent::Writable { id }) => {
-                self.ready.extend(peer.bridges.get(&id));
+                self.ready_bridges.extend(peer.bridges.get(&id));
             }
             Event::Stream(StreamEvent::Stopped { id, .. }) => {
                 let Some(token) = peer.bridges.get(&id) else { return };
                 if let Some((_, bridge)) = self.bridges.get_mut(token) {
                     bridge.stop_sending(&mut peer.connection);
-                    self.ready.insert(*token);
+                    self.ready_bridges.insert(*token);
                 }
             }
             // Pending streams are opened after all events have been handled.
@@ -467,7 +468,7 @@ impl Driver {
         peer.bridges.insert(id, token);
         let greeting_len = if is_dialled { 0 } else { GREETING.len() };
         self.bridges.insert(token, (handle, Bridge::new(socket, id, greeting_len)));
-        self.ready.insert(token);
+        self.ready_bridges.insert(token);
         true
     }
 
@@ -477,7 +478,7 @@ impl Driver {
         let is_unused = |peer: &Peer| peer.bridges.is_empty() && !peer.connection.is_closed();
         if let Some((&handle, _)) = self.peers.iter().find(|(_, peer)| is_unused(peer)) {
             self.close_connection(handle, "the connection limit is reached");
-            self.due.insert(handle);
+            self.due_peers.insert(handle);
         }
     }
 

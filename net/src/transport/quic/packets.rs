@@ -15,7 +15,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 /// The socket buffer size in each direction, as far as `net.core.rmem_max` and `wmem_max` allow.
 /// With the default of 208 KiB, one packet in forty was lost while a stream ran at full speed.
-const SOCKET_BYTES: usize = 4 << 20;
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// Maximum bytes that the kernel segments into packets in one call.
 const SEND_BYTES_MAX: usize = 60_000;
@@ -48,8 +48,8 @@ impl PacketSocket {
     pub(super) fn bind(address: SocketAddr) -> io::Result<Self> {
         let socket = UdpSocket::bind(address)?;
         let state = UdpSocketState::new((&socket).into())?;
-        state.set_recv_buffer_size((&socket).into(), SOCKET_BYTES)?;
-        state.set_send_buffer_size((&socket).into(), SOCKET_BYTES)?;
+        state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES)?;
+        state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES)?;
         let buffer = vec![0; BUFFER_COUNT * BUFFER_BYTES];
         Ok(Self { socket, state, is_v6: address.is_ipv6(), buffer })
     }

@@ -117,12 +117,12 @@ struct Simulation {
     /// The highest durable promise, the highest that may have survived a crash, and pending ones.
     promised: Version,
     promised_in_doubt: Version,
-    promises: Vec<(LogPosition, Version)>,
+    pending_promises: Vec<(LogPosition, Version)>,
     /// Atomic batches: the first version of each, and its keys.
     batches: Vec<(Version, Vec<Vec<u8>>)>,
     now: WallTime,
-    clock: u64,
-    version: u64,
+    clock_nanos: u64,
+    version_count: u64,
     key_count: u32,
     value_bytes_max: usize,
     flips_bits: bool,
@@ -137,7 +137,7 @@ impl Simulation {
             7 | 8 => Durability::Interval(Duration::from_millis(rng.u64(1..50))),
             _ => Durability::None,
         };
-        let setup = FileOptions {
+        let file_options = FileOptions {
             cache_bytes_max: if rng.bool() { 8 << 10 } else { 1 << 20 },
             durability,
             segment_bytes: 1 << rng.u32(16..19),
@@ -148,26 +148,26 @@ impl Simulation {
         let tombstones = if rng.u8(..4) == 0 { Tombstones::Keep } else { Tombstones::Drop };
         let options = Options { seed: rng.u64(..), ..contract::options(tombstones) };
         let disk = SimulatedDisk::new(rng.u64(..), Faults::NONE);
-        let opened = FileStorage::open(disk.clone(), setup.clone(), &options, START);
+        let opened = FileStorage::open(disk.clone(), file_options.clone(), &options, START);
         let (store, _) = opened.expect("an empty, fault-free disk can be opened");
-        let flips = rng.u8(..10) == 0;
+        let flips_bits = rng.u8(..10) == 0;
         Self {
             key_count: rng.u32(1..60),
             value_bytes_max: [20, 300, 6_000][rng.usize(..3)],
             rng,
             disk,
             store,
-            file_options: setup,
+            file_options,
             options,
             model: BTreeMap::new(),
             promised: Version::ZERO,
             promised_in_doubt: Version::ZERO,
-            promises: Vec::new(),
+            pending_promises: Vec::new(),
             batches: Vec::new(),
             now: START,
-            clock: 0,
-            version: 0,
-            flips_bits: flips,
+            clock_nanos: 0,
+            version_count: 0,
+            flips_bits,
             coverage: Coverage::default(),
         }
     }
@@ -243,8 +243,8 @@ impl Simulation {
     }
 
     fn next_version(&mut self) -> Version {
-        self.version += 1;
-        contract::version(Timestamp::from_wall(START).0 + self.version)
+        self.version_count += 1;
+        contract::version(Timestamp::from_wall(START).0 + self.version_count)
     }
 
     fn write(&mut self, value_lens: Range<usize>) {
@@ -303,21 +303,21 @@ impl Simulation {
         through.timestamp.0 += self.rng.u64(..1_000);
         through.timestamp.0 -= self.rng.u64(..500);
         match self.store.promise(through) {
-            Ok(()) => self.promises.push((self.store.appended(), through)),
+            Ok(()) => self.pending_promises.push((self.store.appended(), through)),
             Err(error) => self.on_rejected(error),
         }
         assert!(self.store.promised() >= self.promised);
     }
 
     fn tick(&mut self) {
-        self.clock += self.rng.u64(..20_000_000);
-        self.store.tick(Instant::from_nanos(self.clock));
+        self.clock_nanos += self.rng.u64(..20_000_000);
+        self.store.tick(Instant::from_nanos(self.clock_nanos));
         while let Some((ticket, _)) = self.store.poll_ready() {
             self.store.release(ticket);
         }
         let durable = self.store.durable();
-        let count = self.promises.iter().take_while(|(at, _)| *at <= durable).count();
-        for (_, through) in self.promises.drain(..count) {
+        let count = self.pending_promises.iter().take_while(|(at, _)| *at <= durable).count();
+        for (_, through) in self.pending_promises.drain(..count) {
             self.promised = self.promised.max(through);
             self.coverage.promised += 1;
         }
@@ -356,8 +356,8 @@ impl Simulation {
     fn wait_for(&mut self, ticket: Ticket) -> Result<(), ReadError> {
         let mut result = None;
         while result.is_none() {
-            self.clock += 1_000_000;
-            self.store.tick(Instant::from_nanos(self.clock));
+            self.clock_nanos += 1_000_000;
+            self.store.tick(Instant::from_nanos(self.clock_nanos));
             while let Some((ready, outcome)) = self.store.poll_ready() {
                 if ready == ticket {
                     result = Some(outcome);
@@ -477,14 +477,14 @@ impl Simulation {
             let pending = std::mem::take(&mut history.pending);
             history.in_doubt.extend(pending.into_iter().map(|(_, written)| written));
         }
-        let latest = self.promises.drain(..).map(|(_, through)| through).max();
+        let latest = self.pending_promises.drain(..).map(|(_, through)| through).max();
         self.promised_in_doubt = self.promised_in_doubt.max(latest.unwrap_or_default());
     }
 
     fn check_promise(&mut self, is_damaged: bool) {
         let promised = self.store.promised();
         assert!(is_damaged || promised >= self.promised, "{promised}, not {}", self.promised);
-        let latest = self.promises.drain(..).map(|(_, through)| through).max();
+        let latest = self.pending_promises.drain(..).map(|(_, through)| through).max();
         let bound = self.promised.max(self.promised_in_doubt).max(latest.unwrap_or_default());
         assert!(promised <= bound, "{promised}");
         (self.promised, self.promised_in_doubt) = (promised, Version::ZERO);

@@ -275,25 +275,28 @@ impl Extra {
     /// the timestamp, a packed word, and the payload size. The packed word has the node id at
     /// bit 0, `is_value_freed` at bit 16 and the low part of the sort key at bit 32.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let node = u64::from(self.version.node.0)
+        let packed = u64::from(self.version.node.0)
             | u64::from(self.is_value_freed) << 16
             | u64::from(self.sort_key.low) << 32;
         out.extend_from_slice(&self.sort_key.high.to_le_bytes());
         out.extend_from_slice(&self.expires_at.map_or(0, WallTime::as_millis).to_le_bytes());
         out.extend_from_slice(&self.version.timestamp.0.to_le_bytes());
-        out.extend_from_slice(&node.to_le_bytes());
+        out.extend_from_slice(&packed.to_le_bytes());
         out.extend_from_slice(&u64::from(self.payload_bytes).to_le_bytes());
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "the fields were written from these types")]
     pub(super) fn decode(bytes: &[u8]) -> Self {
-        let (expires_at, node) = (u64_at(bytes, 8), u64_at(bytes, 24));
+        let (expires_at, packed) = (u64_at(bytes, 8), u64_at(bytes, 24));
         Self {
-            sort_key: SortKey { high: u64_at(bytes, 0), low: (node >> 32) as u32 },
-            version: Version { timestamp: Timestamp(u64_at(bytes, 16)), node: NodeId(node as u16) },
+            sort_key: SortKey { high: u64_at(bytes, 0), low: (packed >> 32) as u32 },
+            version: Version {
+                timestamp: Timestamp(u64_at(bytes, 16)),
+                node: NodeId(packed as u16),
+            },
             expires_at: (expires_at != 0).then(|| WallTime::from_millis(expires_at)),
             payload_bytes: u64_at(bytes, 32) as u32,
-            is_value_freed: node >> 16 & 1 == 1,
+            is_value_freed: packed >> 16 & 1 == 1,
         }
     }
 }

@@ -172,10 +172,10 @@ impl Index {
     pub(crate) fn find(&self, key_id: KeyId) -> Option<RecordMeta> {
         let number = self.trie.leaf(key_id.position);
         let partition = self.partitions.get(number);
-        let found = partition.search(SortKey::new(key_id));
-        let (Ok(at) | Err(at)) = found;
+        let search_result = partition.search(SortKey::new(key_id));
+        let (Ok(at) | Err(at)) = search_result;
         self.last_search.set((number, at));
-        found.ok().map(|at| partition.meta(at))
+        search_result.ok().map(|at| partition.meta(at))
     }
 
     /// Like [`Partition::search`], but starts at the result of the last search if possible.
@@ -206,18 +206,18 @@ impl Index {
     pub(crate) fn put(&mut self, key_id: KeyId, meta: &RecordMeta) -> Option<RecordMeta> {
         let sort_key = SortKey::new(key_id);
         let mut number = self.trie.leaf(key_id.position);
-        let mut found = self.search(number, sort_key);
-        if found.is_err() {
+        let mut search_result = self.search(number, sort_key);
+        if search_result.is_err() {
             while let Some(depth) = split_depth(self.partitions.get(number)) {
                 self.split(number, self.partitions.get(number).key_id(0).position, depth);
                 number = self.trie.leaf(key_id.position);
-                found = self.partitions.get(number).search(sort_key);
+                search_result = self.partitions.get(number).search(sort_key);
             }
         }
         self.timestamp_max = self.timestamp_max.max(meta.version.timestamp);
         let partition = self.partitions.get_mut(number);
         self.partition_bytes -= partition.bytes();
-        let previous = match found {
+        let previous = match search_result {
             Ok(at) => {
                 let previous = partition.meta(at);
                 partition.overwrite(at, meta);
@@ -306,9 +306,9 @@ impl Index {
     /// Changes the location of a key's record, provided that it is still `from`.
     pub(crate) fn relocate(&mut self, key_id: KeyId, from: Location, to: Location) -> bool {
         let number = self.trie.leaf(key_id.position);
-        let found = self.search(number, SortKey::new(key_id));
+        let search_result = self.search(number, SortKey::new(key_id));
         let partition = self.partitions.get_mut(number);
-        match found {
+        match search_result {
             Ok(at) if partition.entries()[at].location() == from => {
                 partition.set_location(at, to);
                 true

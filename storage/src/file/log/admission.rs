@@ -10,7 +10,7 @@ impl<D: Disk> Wal<D> {
         if self.has_failed {
             return Err(AppendError::Failed);
         }
-        if self.is_unwritable(priority) {
+        if self.check_unwritable(priority) {
             // Compaction can retry later.
             let is_compaction = priority == Priority::Compaction;
             return Err(if is_compaction { AppendError::Busy } else { AppendError::Unwritable });
@@ -19,14 +19,15 @@ impl<D: Disk> Wal<D> {
             return Err(AppendError::Busy);
         }
         if priority.adds_data() {
-            if self.queue_bytes > QUEUE_BYTES_MAX || self.credit == Some(0) {
+            if self.queue_bytes > QUEUE_BYTES_MAX || self.credit_bytes == Some(0) {
                 return Err(AppendError::Busy);
             }
-            if let Some(credit) = &mut self.credit {
+            if let Some(credit) = &mut self.credit_bytes {
                 *credit = credit.saturating_sub(bytes as u64);
             }
         }
-        if self.open.as_ref().is_some_and(|open| open.bytes.len() + bytes > COMMIT_BYTES_MAX) {
+        if self.open_commit.as_ref().is_some_and(|open| open.bytes.len() + bytes > COMMIT_BYTES_MAX)
+        {
             self.close_commit();
         }
         if !self.has_space(bytes, priority) {
@@ -55,28 +56,33 @@ impl<D: Disk> Wal<D> {
     /// Returns true if a record and its table of contents entry fit into the active segment.
     pub(super) fn has_space(&self, bytes: usize, priority: Priority) -> bool {
         let Some(active) = &self.active else { return false };
-        let open_bytes = self.open.as_ref().map_or(COMMIT_HEADER_BYTES, |open| open.bytes.len());
+        let open_bytes =
+            self.open_commit.as_ref().map_or(COMMIT_HEADER_BYTES, |open| open.bytes.len());
         let end = (active.end + open_bytes + bytes).next_multiple_of(BLOCK_BYTES);
         let toc = toc_bytes(active.toc.count() as usize + 1);
         end + toc + self.reserved_for_others(active.bytes, priority) <= active.bytes
     }
 
     /// Returns the bytes of the active segment that are reserved for higher priorities.
-    pub(super) fn reserved_for_others(&self, bytes: usize, priority: Priority) -> usize {
+    pub(super) fn reserved_for_others(&self, file_bytes: usize, priority: Priority) -> usize {
         let is_last_segment = self.is_last_segment();
         match priority {
             Priority::Compaction => 0,
             // Compaction has nothing to copy.
             Priority::Deletion if self.has_single_segment() => 0,
             // Compaction needs the entire segment for the records that it copies.
-            Priority::Deletion if is_last_segment && self.expects_space => bytes,
-            Priority::Deletion if is_last_segment => bytes - reserve_bytes(bytes),
+            Priority::Deletion if is_last_segment && self.expects_space => file_bytes,
+            Priority::Deletion if is_last_segment => {
+                file_bytes - deletion_reserve_bytes(file_bytes)
+            }
             Priority::Deletion => 0,
             // Space that becomes free must restore the ballast first.
-            Priority::Client if self.is_ballast_missing() && self.cannot_create_file() => bytes,
-            Priority::Client | Priority::Repair if is_last_segment => bytes,
+            Priority::Client if self.is_ballast_missing() && self.cannot_create_file() => {
+                file_bytes
+            }
+            Priority::Client | Priority::Repair if is_last_segment => file_bytes,
             Priority::Client | Priority::Repair if self.may_roll(priority) => 0,
-            Priority::Client | Priority::Repair => reserve_bytes(bytes),
+            Priority::Client | Priority::Repair => deletion_reserve_bytes(file_bytes),
         }
     }
 
@@ -131,7 +137,7 @@ impl<D: Disk> Wal<D> {
         let has_space = self.may_roll(Priority::Client) || !is_space_expected;
         let can_accept = has_space
             && self.queue_bytes <= QUEUE_BYTES_MAX / 2
-            && self.credit != Some(0)
+            && self.credit_bytes != Some(0)
             && !self.is_sync_overdue();
         // After a failure, waiting clients must retry so that they receive the error.
         self.has_failed || self.is_blocked() || can_accept
@@ -145,12 +151,12 @@ impl<D: Disk> Wal<D> {
     /// Limits the bytes that clients may append until [`Wal::add_credit`] is called. A limit that
     /// is already in effect keeps its balance. `None` removes the limit.
     pub(in crate::file) fn set_credit(&mut self, credit: Option<u64>) {
-        self.credit = credit.map(|credit| self.credit.unwrap_or(credit));
+        self.credit_bytes = credit.map(|credit| self.credit_bytes.unwrap_or(credit));
     }
 
     /// Grants clients more bytes, if a limit is in effect.
     pub(in crate::file) fn add_credit(&mut self, bytes: usize) {
-        self.credit = self.credit.map(|credit| credit + bytes as u64);
+        self.credit_bytes = self.credit_bytes.map(|credit| credit + bytes as u64);
     }
 
     /// Returns true if client commits are queuing up.
@@ -160,12 +166,12 @@ impl<D: Disk> Wal<D> {
 }
 
 /// Returns the bytes of a last segment that are reserved for deletions.
-pub(super) const fn reserve_bytes(bytes: usize) -> usize {
+pub(super) const fn deletion_reserve_bytes(bytes: usize) -> usize {
     bytes / 8
 }
 
 /// Returns true if a record fits into an otherwise empty file.
-pub(super) fn fits(file_bytes: usize, bytes: usize) -> bool {
+pub(super) fn fits_empty_file(file_bytes: usize, bytes: usize) -> bool {
     let end = (DATA_START + COMMIT_HEADER_BYTES + bytes).next_multiple_of(BLOCK_BYTES);
-    end + toc_bytes(1) + reserve_bytes(file_bytes) <= file_bytes
+    end + toc_bytes(1) + deletion_reserve_bytes(file_bytes) <= file_bytes
 }

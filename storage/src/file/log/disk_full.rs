@@ -96,18 +96,18 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true if a write is pending, whose outcome will show whether space is available.
     fn has_pending_writes(&self) -> bool {
-        let has_commits = !self.queue.is_empty() || self.open.is_some();
+        let has_commits = !self.queue.is_empty() || self.open_commit.is_some();
         let needs_file = self.needs_spare() || self.needs_free() || !self.pending_free.is_empty();
         has_commits || !self.sealing.is_empty() || needs_file || self.is_busy()
     }
 
     /// Returns true if a record must be rejected because it could not be written.
-    pub(super) fn is_unwritable(&mut self, priority: Priority) -> bool {
+    pub(super) fn check_unwritable(&mut self, priority: Priority) -> bool {
         if self.is_blocked() {
             return true;
         }
         // Check once per commit. Deletions may use the last free blocks.
-        if priority.adds_data() && self.open.is_none() {
+        if priority.adds_data() && self.open_commit.is_none() {
             self.is_low_on_space = self.disk.is_low_on_space();
         }
         self.is_low_on_space && priority.adds_data()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gridkv_cluster::Instant;
 
-use super::{DISK_FULL_RETRY, FIRST_FILE_BYTES, Purpose, Wal, fits};
+use super::{DISK_FULL_RETRY, FIRST_FILE_BYTES, Purpose, Wal, fits_empty_file};
 use crate::disk::{Disk, FileId, Op, is_out_of_space};
 use crate::file::format::{SegmentHeader, SegmentId, size_u32};
 use crate::file::index::FILE_COUNT_MAX;
@@ -151,7 +151,8 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true if a file is large enough for the record that is waiting for the next segment.
     fn is_large_enough(&self, file: FileId) -> bool {
-        self.waiting_record_bytes.is_none_or(|bytes| fits(self.file(file).bytes as usize, bytes))
+        self.waiting_record_bytes
+            .is_none_or(|bytes| fits_empty_file(self.file(file).bytes as usize, bytes))
     }
 
     /// Returns the index of the largest file in the free list.
@@ -200,7 +201,9 @@ impl<D: Disk> Wal<D> {
         while bytes >= 2 * FIRST_FILE_BYTES && bytes as u64 > live_bytes {
             bytes /= 2;
         }
-        while self.waiting_record_bytes.is_some_and(|record_len| !fits(bytes, record_len))
+        while self
+            .waiting_record_bytes
+            .is_some_and(|record_len| !fits_empty_file(bytes, record_len))
             && bytes < self.segment_bytes
         {
             bytes *= 2;

@@ -51,7 +51,7 @@ use std::time::Duration;
 use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
-use self::admission::fits;
+use self::admission::fits_empty_file;
 use self::commit::{Commit, InFlight};
 pub(super) use self::files::{FileMeta, FileState, OldestSegments};
 use self::seal::SealJob;
@@ -177,7 +177,7 @@ pub(super) struct Wal<D> {
     next_file_bytes: usize,
     next_segment: SegmentId,
     /// The commit to which records are appended.
-    open: Option<Commit>,
+    open_commit: Option<Commit>,
     /// Closed commits that are waiting to be written, oldest first.
     queue: VecDeque<Commit>,
     queue_bytes: usize,
@@ -228,7 +228,7 @@ pub(super) struct Wal<D> {
     /// True if compaction is about to free files.
     expects_space: bool,
     /// Bytes that clients may append until compaction catches up; `None` if it is not lagging.
-    credit: Option<u64>,
+    credit_bytes: Option<u64>,
     has_failed: bool,
     /// True once the WAL is closed to appends.
     is_closed: bool,
@@ -276,7 +276,7 @@ impl<D: Disk> Wal<D> {
             waiting_record_bytes: None,
             next_file_bytes: largest.map_or(FIRST_FILE_BYTES, |size| size * 2).min(segment_bytes),
             next_segment: SegmentId(segment_max.0 + 1),
-            open: None,
+            open_commit: None,
             queue: VecDeque::new(),
             queue_bytes: 0,
             in_flight: None,
@@ -307,7 +307,7 @@ impl<D: Disk> Wal<D> {
             is_low_on_space: false,
             space: SpaceHandle::default(),
             expects_space: false,
-            credit: None,
+            credit_bytes: None,
             has_failed: false,
             is_closed: false,
             now: Instant::ZERO,
@@ -356,7 +356,7 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true if a record of `bytes` bytes fits into a segment.
     pub(super) fn fits_segment(&self, bytes: usize) -> bool {
-        fits(self.segment_bytes, bytes)
+        fits_empty_file(self.segment_bytes, bytes)
     }
 
     /// Appends a record and returns its location.
@@ -369,11 +369,11 @@ impl<D: Disk> Wal<D> {
         if !self.is_in_batch {
             self.admit(bytes, append.priority)?;
         }
-        if self.open.is_none() {
+        if self.open_commit.is_none() {
             self.begin_commit();
         }
         let active = self.active.as_mut().expect("the log has an active file");
-        let open = self.open.as_mut().expect("a commit is open");
+        let open = self.open_commit.as_mut().expect("a commit is open");
         let offset = open.offset + open.bytes.len();
         let origin = append.origin.unwrap_or(active.id);
         let header = RecordHeader { kind: append.kind, origin };
@@ -410,7 +410,8 @@ impl<D: Disk> Wal<D> {
     /// Returns the location after the last record, or `None` if no segment is active.
     pub(super) fn next_location(&self) -> Option<LogLocation> {
         let active = self.active.as_ref()?;
-        let end = self.open.as_ref().map_or(active.end, |open| open.offset + open.bytes.len());
+        let end =
+            self.open_commit.as_ref().map_or(active.end, |open| open.offset + open.bytes.len());
         Some(LogLocation::new(active.id, size_u32(end)))
     }
 
@@ -423,7 +424,7 @@ impl<D: Disk> Wal<D> {
         bytes.clear();
         bytes.resize(COMMIT_HEADER_BYTES, 0);
         self.position.0 += 1;
-        self.open = Some(Commit {
+        self.open_commit = Some(Commit {
             file: active.file,
             segment: active.id,
             offset: active.end,
@@ -437,7 +438,7 @@ impl<D: Disk> Wal<D> {
 
     /// Moves the open commit, if any, to the write queue.
     fn close_commit(&mut self) {
-        let Some(commit) = self.open.take() else { return };
+        let Some(commit) = self.open_commit.take() else { return };
         let active = self.active.as_mut().expect("an open commit is in the active segment");
         assert_eq!((commit.file, commit.offset), (active.file, active.end));
         assert!(commit.record_count > 0, "a commit is opened for a record");
@@ -455,7 +456,7 @@ impl<D: Disk> Wal<D> {
     fn roll(&mut self, priority: Priority, bytes: usize) -> Result<(), AppendError> {
         self.release_ballast(priority);
         let is_usable = |spare: &FileId| {
-            self.may_roll(priority) && fits(self.file(*spare).bytes as usize, bytes)
+            self.may_roll(priority) && fits_empty_file(self.file(*spare).bytes as usize, bytes)
         };
         let Some(spare) = self.spare.filter(is_usable) else {
             self.waiting_record_bytes = Some(self.waiting_record_bytes.unwrap_or(0).max(bytes));
@@ -476,7 +477,7 @@ impl<D: Disk> Wal<D> {
 
     /// Makes a prepared file the active segment.
     fn activate(&mut self, file: FileId) {
-        assert!(self.active.is_none() && self.open.is_none(), "only one segment is active");
+        assert!(self.active.is_none() && self.open_commit.is_none(), "only one segment is active");
         let FileMeta { id, bytes, .. } = *self.file(file);
         *self.file_mut(file) = FileMeta::new(FileState::Active, id, bytes);
         self.file_mut(file).data_end = DATA_START as u32;

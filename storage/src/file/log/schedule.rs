@@ -30,12 +30,12 @@ impl<D: Disk> Wal<D> {
 
     /// Returns the time since which the oldest unwritten record has been waiting.
     pub(super) fn unwritten_since(&self) -> Option<Instant> {
-        self.queue.front().or(self.open.as_ref()).map(|commit| commit.opened_at)
+        self.queue.front().or(self.open_commit.as_ref()).map(|commit| commit.opened_at)
     }
 
     /// Returns the time since which the oldest non-durable record has been waiting.
     pub(super) fn pending_since(&self) -> Option<Instant> {
-        let oldest = self.closed_commits().chain(&self.open).next();
+        let oldest = self.closed_commits().chain(&self.open_commit).next();
         self.unsynced_since.or_else(|| oldest.map(|commit| commit.opened_at))
     }
 
@@ -65,7 +65,7 @@ impl<D: Disk> Wal<D> {
         if !self.queue.is_empty() {
             return true;
         }
-        let Some(open) = &self.open else { return false };
+        let Some(open) = &self.open_commit else { return false };
         self.sync_target >= open.position
             || open.bytes.len() >= COMMIT_BYTES_LAZY
             || self.is_flush_due()

@@ -40,7 +40,7 @@ impl SealJob {
 impl<D: Disk> Wal<D> {
     /// Queues the formerly active segment to be sealed once its commits are durable.
     pub(super) fn start_sealing(&mut self, active: ActiveSegment) {
-        assert!(self.open.is_none(), "the open commit must be closed before its segment");
+        assert!(self.open_commit.is_none(), "the open commit must be closed before its segment");
         assert_eq!(self.file(active.file).state, FileState::Active);
         self.queue_seal(active, self.position);
     }

@@ -26,7 +26,7 @@ impl<D: Disk> Wal<D> {
     /// Returns the commit that contains a record, if it has not been written yet.
     fn find_commit(&self, location: Location) -> Option<&Commit> {
         let offset = location.offset as usize;
-        self.closed_commits().chain(&self.open).find(|commit| {
+        self.closed_commits().chain(&self.open_commit).find(|commit| {
             commit.file == location.file
                 && (commit.offset..commit.offset + commit.bytes.len()).contains(&offset)
         })
@@ -47,7 +47,7 @@ impl<D: Disk> Wal<D> {
     pub(in crate::file) fn buffer_bytes(&self) -> u64 {
         let toc = self.active.as_ref().map_or(0, |active| active.toc.memory_bytes());
         let sealing: usize = self.sealing.iter().map(SealJob::memory_bytes).sum();
-        let commits = self.queue.iter().chain(&self.open);
+        let commits = self.queue.iter().chain(&self.open_commit);
         let commits: usize = commits.map(|commit| commit.bytes.capacity()).sum();
         let pool: usize = self.buffer_pool.iter().map(Buffer::capacity).sum();
         (toc + sealing + commits + pool) as u64

@@ -92,7 +92,8 @@ impl Fixture {
                 }
                 Err(error) => {
                     let active = self.log.active.as_ref().unwrap();
-                    let open_bytes = self.log.open.as_ref().map_or(0, |open| open.bytes.len());
+                    let open_bytes =
+                        self.log.open_commit.as_ref().map_or(0, |open| open.bytes.len());
                     let contents = toc_bytes(active.toc.count() as usize);
                     let used = active.end + open_bytes + contents;
                     return (used.div_ceil(active.bytes / 32), error);
@@ -161,8 +162,8 @@ fn freed_spare_file_ends_the_shortage() {
 #[test]
 fn file_fits_record_headers_contents_and_reserve() {
     let rest = (64 << 10) - DATA_START - COMMIT_HEADER_BYTES - BLOCK_BYTES - (8 << 10);
-    assert!(fits(64 << 10, rest));
-    assert!(!fits(64 << 10, rest + 1));
+    assert!(fits_empty_file(64 << 10, rest));
+    assert!(!fits_empty_file(64 << 10, rest + 1));
 }
 
 /// After the disk was full, file creation is retried after a delay, and only if a file is needed.

@@ -15,11 +15,11 @@ const GAP_BYTES_MAX: usize = 32 << 10;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ChunkRecord {
     /// Index of the record in its window.
-    pub(super) item: u32,
+    pub(super) item_index: u32,
     pub(super) key_id: KeyId,
     pub(super) meta: RecordMeta,
     /// Number of bytes needed from the start of the record.
-    pub(super) bytes: usize,
+    pub(super) needed_bytes: usize,
     pub(super) needs_value: bool,
 }
 
@@ -28,8 +28,8 @@ impl ChunkRecord {
         self.meta.location.offset as usize
     }
 
-    fn end(&self) -> usize {
-        (self.offset() + self.bytes).next_multiple_of(BLOCK_BYTES)
+    fn aligned_end(&self) -> usize {
+        (self.offset() + self.needed_bytes).next_multiple_of(BLOCK_BYTES)
     }
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Chunk {
     pub(super) file: FileId,
     /// Offset in the file, a multiple of [`BLOCK_BYTES`].
     pub(super) offset: usize,
-    end: usize,
+    aligned_end: usize,
     pub(super) records: Vec<ChunkRecord>,
 }
 
@@ -48,11 +48,11 @@ impl Chunk {
     pub(super) fn new(window_id: u64, record: ChunkRecord) -> Self {
         let file = record.meta.location.file;
         let offset = record.offset() / BLOCK_BYTES * BLOCK_BYTES;
-        Self { window_id, file, offset, end: record.end(), records: vec![record] }
+        Self { window_id, file, offset, aligned_end: record.aligned_end(), records: vec![record] }
     }
 
     pub(super) const fn len(&self) -> usize {
-        self.end - self.offset
+        self.aligned_end - self.offset
     }
 
     /// Returns the offset of a record within the bytes of the read.
@@ -63,14 +63,14 @@ impl Chunk {
     /// Adds a record if it closely follows the last one and fits. Returns true if it was added.
     pub(super) fn try_add(&mut self, record: ChunkRecord) -> bool {
         let last = self.records.last().expect("a chunk starts with one record");
-        let end = self.end.max(record.end());
+        let end = self.aligned_end.max(record.aligned_end());
         let follows = record.meta.location.file == self.file && record.offset() > last.offset();
-        let is_near = record.offset() <= self.end + GAP_BYTES_MAX;
+        let is_near = record.offset() <= self.aligned_end + GAP_BYTES_MAX;
         let fits = end - self.offset <= BYTES_MAX && self.records.len() < COUNT_MAX;
         if !(follows && is_near && fits) {
             return false;
         }
-        self.end = end;
+        self.aligned_end = end;
         self.records.push(record);
         true
     }
@@ -93,7 +93,7 @@ mod tests {
             payload_bytes: 0,
             is_tombstone: false,
         };
-        ChunkRecord { item: 0, key_id, meta, bytes, needs_value: false }
+        ChunkRecord { item_index: 0, key_id, meta, needed_bytes: bytes, needs_value: false }
     }
 
     #[test]

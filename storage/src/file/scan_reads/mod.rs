@@ -75,7 +75,7 @@ const CURSOR_ALIGNMENT: u64 = 1 << 11;
 pub(super) struct ScanReads {
     /// The windows, in the order in which they were requested.
     windows: Vec<ScanWindow>,
-    last_id: u64,
+    last_window_id: u64,
     in_flight: BTreeMap<OpId, Chunk>,
     in_flight_bytes: usize,
     /// The id of the window that each ready ticket holds in memory.
@@ -124,8 +124,8 @@ impl ScanReads {
 
     /// Registers a new window, with `ticket` as its first waiter.
     fn add(&mut self, mut window: ScanWindow, ticket: Ticket) {
-        self.last_id += 1;
-        window.id = self.last_id;
+        self.last_window_id += 1;
+        window.id = self.last_window_id;
         window.waiters.push(ticket);
         self.windows.push(window);
     }
@@ -266,7 +266,7 @@ impl<D: Disk> FileStorage<D> {
         // Take the window out while it is filled, because `resident_key` searches the others.
         let mut window = self.scan_reads.windows.remove(at);
         let from = window.select_from.take().expect("the window is being selected");
-        let budget = (window.count_max - window.count()).min(KEYS_PER_TICK);
+        let budget = (window.count_max - window.item_count()).min(KEYS_PER_TICK);
         let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {
             if self.is_scannable(&meta) {
                 window.add(key_id, meta.location);
@@ -316,7 +316,7 @@ impl<D: Disk> FileStorage<D> {
         buffer.resize(chunk.len(), 0);
         let op = Op::Read { file: chunk.file, offset: chunk.offset as u64, buffer };
         let id = self.log.disk.submit(op);
-        self.reads.count += 1;
+        self.reads.read_count += 1;
         self.scan_reads.in_flight_bytes += chunk.len();
         self.scan_reads.in_flight.insert(id, chunk);
     }
@@ -325,7 +325,9 @@ impl<D: Disk> FileStorage<D> {
     /// records are in memory or gone.
     fn next_chunk(&self, window: &mut ScanWindow) -> Option<Chunk> {
         let mut chunk: Option<Chunk> = None;
-        while let Some(PendingRead { item, full_len, .. }) = window.unread.last().copied() {
+        while let Some(PendingRead { item_index: item, full_len, .. }) =
+            window.unread.last().copied()
+        {
             let meta =
                 window.key_id(item).and_then(|key_id| Some((key_id, self.index.find(key_id)?)));
             // The key may have been deleted since it was selected, or the window shortened.
@@ -340,16 +342,17 @@ impl<D: Disk> FileStorage<D> {
                 None if needs_value => record_bytes_max(meta.payload_bytes as usize),
                 None => record_bytes_max(meta.payload_bytes as usize).min(KEY_BYTES_GUESS),
             };
-            let part = ChunkRecord { item, key_id, meta, bytes, needs_value };
+            let wanted =
+                ChunkRecord { item_index: item, key_id, meta, needed_bytes: bytes, needs_value };
             if let Some(staged) = self.log.staged(meta.location) {
                 let segment = self.log.file(meta.location.file).id;
-                self.extract(window, segment, &part, staged);
+                self.extract(window, segment, &wanted, staged);
             } else if let Some(chunk) = &mut chunk {
-                if is_solo_read || !chunk.try_add(part) {
+                if is_solo_read || !chunk.try_add(wanted) {
                     break;
                 }
             } else {
-                chunk = Some(Chunk::new(window.id, part));
+                chunk = Some(Chunk::new(window.id, wanted));
                 if is_solo_read {
                     window.unread.pop();
                     break;
@@ -365,18 +368,18 @@ impl<D: Disk> FileStorage<D> {
         &self,
         window: &mut ScanWindow,
         segment: SegmentId,
-        part: &ChunkRecord,
+        wanted: &ChunkRecord,
         bytes: &[u8],
     ) -> bool {
-        let version = part.meta.version;
-        let record = if part.needs_value {
+        let version = wanted.meta.version;
+        let record = if wanted.needs_value {
             read_record(segment, bytes).map(|it| it.mutation).filter(|it| it.version == version)
         } else {
             read_key(bytes).map(|key| Mutation::new(key, None, version))
         };
-        let is_match = |key: &[u8]| self.key_id(self.token_key.token(key), key) == part.key_id;
+        let is_match = |key: &[u8]| self.key_id(self.token_key.token(key), key) == wanted.key_id;
         let Some(record) = record.filter(|it| is_match(it.key)) else { return false };
-        window.put(part.item, &record);
+        window.put(wanted.item_index, &record);
         true
     }
 
@@ -397,18 +400,18 @@ impl<D: Disk> FileStorage<D> {
         let mut window = self.scan_reads.windows.remove(at);
         window.reads_in_flight -= 1;
         let bytes = if result.is_ok() { buffer } else { None };
-        for part in &chunk.records {
-            let found = bytes.as_ref().map(|bytes| &bytes[chunk.offset_of(part)..]);
-            if found.is_some_and(|found| self.extract(&mut window, segment, part, found)) {
+        for wanted in &chunk.records {
+            let found = bytes.as_ref().map(|bytes| &bytes[chunk.offset_of(wanted)..]);
+            if found.is_some_and(|found| self.extract(&mut window, segment, wanted, found)) {
                 continue;
             }
-            let full_len = record_bytes_max(part.meta.payload_bytes as usize);
-            let full_len = if part.needs_value { full_len } else { full_len.min(KEY_BYTES_MAX) };
+            let full_len = record_bytes_max(wanted.meta.payload_bytes as usize);
+            let full_len = if wanted.needs_value { full_len } else { full_len.min(KEY_BYTES_MAX) };
             // Retry the record on its own: the error may be due to another record in the chunk, or
             // the key may be long.
-            if chunk.records.len() > 1 || part.bytes < full_len {
-                window.requeue(part, full_len);
-            } else if let Some(error) = self.read_error(part, result) {
+            if chunk.records.len() > 1 || wanted.needed_bytes < full_len {
+                window.requeue(wanted, full_len);
+            } else if let Some(error) = self.read_error(wanted, result) {
                 window.error.get_or_insert(error);
             }
         }
@@ -421,13 +424,13 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns the error for an unreadable record, or `None` if the record is no longer needed.
-    fn read_error(&mut self, part: &ChunkRecord, result: &io::Result<()>) -> Option<ReadError> {
-        self.index.find(part.key_id).filter(|it| it.location == part.meta.location)?;
+    fn read_error(&mut self, wanted: &ChunkRecord, result: &io::Result<()>) -> Option<ReadError> {
+        self.index.find(wanted.key_id).filter(|it| it.location == wanted.meta.location)?;
         if let Err(error) = result {
-            return Some(self.report_read_error(part.meta.location, error));
+            return Some(self.report_read_error(wanted.meta.location, error));
         }
-        let error = self.report_corruption(part.meta.location);
-        self.repair_from_cache(part.key_id, &part.meta);
+        let error = self.report_corruption(wanted.meta.location);
+        self.repair_from_cache(wanted.key_id, &wanted.meta);
         Some(error)
     }
 }

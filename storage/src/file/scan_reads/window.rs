@@ -39,7 +39,7 @@ struct Span {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingRead {
-    pub(super) item: u32,
+    pub(super) item_index: u32,
     /// The record's location at the time it was selected.
     location: Location,
     /// Set for a record that is read on its own: a read length that is certain to suffice.
@@ -51,7 +51,7 @@ pub(super) struct PendingRead {
 pub(super) struct ScanWindow {
     pub(super) id: u64,
     pub(super) mode: ScanMode,
-    from: u64,
+    start: u64,
     /// The position after the window; `None` if it extends to the end of the index.
     pub(super) end: Option<u64>,
     /// The position from which more keys are to be selected; `None` once selection has ended.
@@ -73,10 +73,10 @@ pub(super) struct ScanWindow {
 
 impl ScanWindow {
     pub(super) fn new(mode: ScanMode, from: u64, count_max: usize) -> Self {
-        Self { mode, from, count_max, ..Self::default() }
+        Self { mode, start: from, count_max, ..Self::default() }
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn item_count(&self) -> usize {
         self.items.len()
     }
 
@@ -98,7 +98,7 @@ impl ScanWindow {
     }
 
     pub(super) fn contains(&self, position: u64) -> bool {
-        self.from <= position && self.end.is_none_or(|end| position < end)
+        self.start <= position && self.end.is_none_or(|end| position < end)
     }
 
     pub(super) fn has_selected(&self, key_id: KeyId) -> bool {
@@ -136,13 +136,13 @@ impl ScanWindow {
         assert!(self.items.last().is_none_or(|last| last.key_id < key_id));
         let item = u32::try_from(self.items.len()).expect("a window has fewer than 2^32 records");
         self.items.push(Item { key_id, span: None });
-        self.unread.push(PendingRead { item, location, full_len: None });
+        self.unread.push(PendingRead { item_index: item, location, full_len: None });
     }
 
     /// Stores the most recently added record, which was already in memory and needs no read.
     pub(super) fn put_last(&mut self, record: &Mutation<'_>) {
         let last = self.unread.pop().expect("an unread item was added");
-        self.put(last.item, record);
+        self.put(last.item_index, record);
     }
 
     /// Ends the window before the position `end`, and sorts its unread records into WAL order.
@@ -165,9 +165,9 @@ impl ScanWindow {
     }
 
     /// Requeues a record to be read on its own.
-    pub(super) fn requeue(&mut self, part: &ChunkRecord, full_len: usize) {
-        let (item, location) = (part.item, part.meta.location);
-        self.unread.push(PendingRead { item, location, full_len: Some(full_len) });
+    pub(super) fn requeue(&mut self, record: &ChunkRecord, full_len: usize) {
+        let (item, location) = (record.item_index, record.meta.location);
+        self.unread.push(PendingRead { item_index: item, location, full_len: Some(full_len) });
     }
 
     /// Halves a key window repeatedly until its keys fit the memory limit.
@@ -215,10 +215,10 @@ mod tests {
             window.shrink_to_limit();
             assert!(window.bytes.len() <= BYTES_MAX);
         }
-        assert!(window.count() >= 16 && window.end.is_some(), "{} keys", window.count());
+        assert!(window.item_count() >= 16 && window.end.is_some(), "{} keys", window.item_count());
         for item in 0..64 {
             let found = window.find(key_id(100 + u64::from(item)));
-            let expected = ((item as usize) < window.count()).then(|| key(item));
+            let expected = ((item as usize) < window.item_count()).then(|| key(item));
             assert_eq!(found.map(|it| it.key.to_vec()), expected);
         }
     }

@@ -353,7 +353,7 @@ fn check_finds_mismatched_contents() {
     let mut bytes = disk.bytes(file).unwrap();
     let segment = SegmentId(segment_of(&fx, file));
     let trailer = read_trailer(segment, &bytes).unwrap();
-    let at = bytes.len() - toc_bytes(trailer.count as usize);
+    let at = bytes.len() - toc_bytes(trailer.record_count as usize);
     let entries: Vec<TocEntry> = read_toc(segment, &aligned(&bytes[at..])).unwrap().collect();
     let mut contents = TocBuilder::new(bytes.len());
     // Give one entry the offset of another record.

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::disk::{BLOCK_BYTES, Buffer};
 use crate::file::format::{
-    CommitHeader, DATA_START, ENTRY_BYTES, GRANULE_BYTES, SegmentId, parse_header, read_key,
+    CommitHeader, DATA_START, GRANULE_BYTES, SegmentId, TOC_ENTRY_BYTES, parse_header, read_key,
     read_record, read_toc, read_trailer,
 };
 use crate::file::scan::scan;
@@ -51,7 +51,7 @@ fn run_parsers(segment: SegmentId, bytes: &Buffer) {
     read_key(bytes);
     read_trailer(segment, bytes);
     let entry_count = read_toc(segment, bytes).map_or(0, Iterator::count);
-    assert!(entry_count <= bytes.len() / ENTRY_BYTES);
+    assert!(entry_count <= bytes.len() / TOC_ENTRY_BYTES);
     for at in (0..bytes.len()).step_by(GRANULE_BYTES) {
         if let Some(record) = read_record(segment, &bytes[at..]) {
             assert!(record.mutation.key.len() <= bytes.len());

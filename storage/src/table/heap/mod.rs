@@ -244,7 +244,7 @@ struct SizeClass {
     pages: Vec<(u32, u32)>,
     cell_count: usize,
     /// Number of cells in the last page that have been allocated at least once; 0 without a page.
-    allocated: u32,
+    last_page_used: u32,
     holes: Vec<u32>,
     is_sparse: bool,
 }
@@ -252,7 +252,7 @@ struct SizeClass {
 impl SizeClass {
     /// Returns the last cell that has been allocated.
     fn last_cell(&self) -> Option<u32> {
-        self.pages.last().map(|(page, _)| page << INDEX_BITS | (self.allocated - 1))
+        self.pages.last().map(|(page, _)| page << INDEX_BITS | (self.last_page_used - 1))
     }
 
     /// Returns the number of cells in the last page, or 0 without a page.
@@ -434,11 +434,11 @@ impl Heap {
         if let Some(cell) = class.holes.pop() {
             return Some(cell);
         }
-        if class.allocated == class.last_page_len() {
+        if class.last_page_used == class.last_page_len() {
             self.add_page(cell_bytes(bytes))?;
         }
         let class = &mut self.classes[class_of(bytes)];
-        class.allocated += 1;
+        class.last_page_used += 1;
         class.last_cell()
     }
 
@@ -457,7 +457,7 @@ impl Heap {
         let len = next_page_len(class.cell_count, cell_bytes);
         class.pages.push((number, len as u32));
         class.cell_count += len;
-        class.allocated = 0;
+        class.last_page_used = 0;
         let address = self.arena.allocate(page_bytes(len, cell_bytes));
         self.pages[number as usize] = Page::new(address, cell_bytes);
         Some(())
@@ -480,14 +480,14 @@ impl Heap {
     /// Frees the last page if it becomes empty.
     fn pop_cell(&mut self, class: usize) {
         let class = &mut self.classes[class];
-        assert!(class.allocated > 0, "a size class with pages has cells");
-        class.allocated -= 1;
-        if class.allocated != 0 {
+        assert!(class.last_page_used > 0, "a size class with pages has cells");
+        class.last_page_used -= 1;
+        if class.last_page_used != 0 {
             return;
         }
         let (number, len) = class.pages.pop().expect("a size class with cells has pages");
         class.cell_count -= len as usize;
-        class.allocated = class.last_page_len();
+        class.last_page_used = class.last_page_len();
         let page = std::mem::replace(&mut self.pages[number as usize], Page::NONE);
         self.free_pages.push(number);
         let bytes = page_bytes(len as usize, page.cell_bytes());

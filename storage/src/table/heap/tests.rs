@@ -30,7 +30,7 @@ impl Heap {
         let mut count = self.large.len() - self.free_large.len();
         for class in &self.classes {
             let allocated_count =
-                class.cell_count - (class.last_page_len() - class.allocated) as usize;
+                class.cell_count - (class.last_page_len() - class.last_page_used) as usize;
             count += allocated_count - class.holes.len();
             for (index, hole) in class.holes.iter().enumerate() {
                 assert_eq!(self.hole_index(*hole), Some(index));

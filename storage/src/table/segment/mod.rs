@@ -193,7 +193,7 @@ pub(super) struct Segment {
     expiry_next: WallTime,
     item_count: u32,
     expiring_count: u32,
-    stamps_swept_at: u32,
+    stamps_swept_at_secs: u32,
     depth: u8,
     is_clustered: bool,
 }
@@ -207,7 +207,7 @@ impl Segment {
             expiry_next: WallTime::MAX,
             item_count: 0,
             expiring_count: 0,
-            stamps_swept_at: 0,
+            stamps_swept_at_secs: 0,
             depth,
             is_clustered: false,
         }
@@ -252,9 +252,9 @@ impl Segment {
         for _ in 0..self.buckets.len() {
             let bucket = &self.buckets[index];
             for slot in bucket.candidates(tag) {
-                let found = bucket.slot(slot);
-                if heap.item(found).key() == key {
-                    return Some((Location::new(index, slot), found));
+                let heap_slot = bucket.slot(slot);
+                if heap.item(heap_slot).key() == key {
+                    return Some((Location::new(index, slot), heap_slot));
                 }
             }
             if bucket.overflow_count() == 0 {
@@ -397,7 +397,7 @@ impl Segment {
     /// Rehashes the items into a new array of `len` buckets.
     fn rehash(&mut self, len: usize, items: &Items) {
         let mut rebuilt = Self::with_array(self.depth, len);
-        rebuilt.stamps_swept_at = self.stamps_swept_at;
+        rebuilt.stamps_swept_at_secs = self.stamps_swept_at_secs;
         let mut distance_sum = 0;
         drain(&mut self.buckets, &items.heap, |tag, slot| {
             distance_sum += rebuilt.insert(items.position_of(slot), tag, slot, &items.heap);
@@ -431,7 +431,7 @@ impl Segment {
             distance_sums[target] += segment.insert(position, tag, slot, &items.heap);
         });
         for (segment, sum) in new_segments.iter_mut().chain([&mut retained]).zip(distance_sums) {
-            segment.stamps_swept_at = self.stamps_swept_at;
+            segment.stamps_swept_at_secs = self.stamps_swept_at_secs;
             segment.update_clustering(sum);
         }
         let moved_count = new_segments.iter().map(|segment| segment.item_count).sum::<u32>();
@@ -457,10 +457,10 @@ impl Segment {
     pub(super) fn sweep_stamps(&mut self, now: WallTime) -> bool {
         // Truncation is harmless, because seconds are compared with wrapping arithmetic.
         let seconds = (now.as_millis() / 1_000) as u32;
-        if seconds.wrapping_sub(self.stamps_swept_at) < STAMP_SWEEP_SECONDS {
+        if seconds.wrapping_sub(self.stamps_swept_at_secs) < STAMP_SWEEP_SECONDS {
             return false;
         }
-        self.stamps_swept_at = seconds;
+        self.stamps_swept_at_secs = seconds;
         let oldest = (stamp_at(now) + STAMP_COUNT - STAMP_AGE_MAX) % STAMP_COUNT;
         for bucket in &mut self.buckets {
             for slot in bucket.occupied() {

@@ -13,7 +13,7 @@ use gridkv_core::error::Error;
 use gridkv_core::job::{self, Job, JobResult};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{ReplyPart, ReplySlot, ReplyTo};
+use gridkv_core::reply_to::{PartOutcome, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{
     Arguments, Limits, Parser, Protocol, Reply, Step, Value, encode_command, parse_reply,
@@ -90,7 +90,7 @@ impl Connection {
             };
             self.send(|node, slot, out| {
                 let done = node.core(self.core).run(header, &args, ReplyTo::Client(slot), out)?;
-                if done.result == ReplyPart::Failed {
+                if done.result == PartOutcome::Failed {
                     let text = std::mem::take(out);
                     Reply::new(out, PROTOCOL).error(String::from_utf8_lossy(&text));
                 }

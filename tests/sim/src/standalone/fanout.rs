@@ -284,7 +284,7 @@ impl World {
         let Core { budget, router, fanout, mailbox, .. } = &mut self.cores[core_id];
         mailbox.drain(..).for_each(|delivery| fanout.on_delivery(delivery));
         budget.reset();
-        budget.add(WorkBudget::PER_TICK - [1, 20_000, 1_000_000][self.rng.usize(..3)]);
+        budget.add(WorkBudget::PER_ITERATION - [1, 20_000, 1_000_000][self.rng.usize(..3)]);
         let mut connections = CoreConnections { core: core_id, subscribers: &mut self.subscribers };
         fanout.deliver(Instant::ZERO, self.limits, &mut connections);
         router.poll_decongested();

@@ -233,7 +233,8 @@ impl Node {
             self.inject_fault()?;
         }
         let (id, wall) = (self.random_core(), self.now.wall);
-        let spent = if self.has_faults && self.rng.u8(..8) == 0 { WorkBudget::PER_TICK } else { 0 };
+        let spent =
+            if self.has_faults && self.rng.u8(..8) == 0 { WorkBudget::PER_ITERATION } else { 0 };
         let core = self.core(id);
         core.shards.set_now(wall);
         core.budget().reset();
@@ -289,7 +290,7 @@ impl Node {
                     self.socket(slot.connection).replies.deliver_chunks(slot.sequence, Vec::new());
                 }
                 CoreOutput::HoldResolved(connection) => self.socket(connection).is_held = false,
-                CoreOutput::Cluster(_) => unreachable!("the node is standalone"),
+                CoreOutput::Replication(_) => unreachable!("the node is standalone"),
             }
         }
         self.cores[id].as_mut().expect("the core is running").post(|to, mail| {

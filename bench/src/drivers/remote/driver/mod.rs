@@ -121,7 +121,7 @@ pub(super) struct Driver<'a> {
     lanes: Lanes,
     /// Connections with requests that have not been written yet.
     unflushed: Vec<usize>,
-    in_flight: usize,
+    in_flight_count: usize,
     /// Number of requests whose intended start is within the measurement window.
     measured_count: u64,
     /// Time spent polling without finding work.
@@ -132,7 +132,7 @@ pub(super) struct Driver<'a> {
     /// The time of the last check for connections that have timed out or need replacing.
     checked_at: Instant,
     /// The latest group of completed requests and its size, not yet recorded.
-    completed: Option<(Completion, u32)>,
+    pending_group: Option<(Completion, u32)>,
     recorder: Recorder,
 }
 
@@ -147,9 +147,9 @@ impl<'a> Driver<'a> {
         let mut driver = Self {
             lanes: Lanes::new(&plan.address),
             unflushed: Vec::with_capacity(plan.connections.len()),
-            in_flight: 0,
+            in_flight_count: 0,
             measured_count: 0,
-            completed: None,
+            pending_group: None,
             spin_time: Duration::ZERO,
             progress_at: now,
             finished_at: now,
@@ -197,13 +197,13 @@ impl<'a> Driver<'a> {
         let mut idle_since = None;
         while !self.stop.load(Ordering::Relaxed) {
             let now = Instant::now();
-            let in_flight_before = self.in_flight;
+            let in_flight_before = self.in_flight_count;
             self.spin_time += idle_since.map_or(Duration::ZERO, |since| now - since);
             let is_sending = self.is_sending(now);
             if is_sending {
                 self.send(now)?;
             }
-            if self.in_flight == 0 {
+            if self.in_flight_count == 0 {
                 if !is_sending {
                     break;
                 }
@@ -212,15 +212,15 @@ impl<'a> Driver<'a> {
                 return Err(TargetError::Unresponsive {
                     target: self.plan.address.name(),
                     seconds: (now - self.progress_at).as_secs_f64(),
-                    requests: self.in_flight,
+                    requests: self.in_flight_count,
                 });
             }
             let sleep = self.poll_timeout(now, is_sending);
             self.wait(&mut events, sleep)?;
             let is_idle =
-                sleep.is_zero() && events.is_empty() && self.in_flight == in_flight_before;
+                sleep.is_zero() && events.is_empty() && self.in_flight_count == in_flight_before;
             idle_since = is_idle.then_some(now);
-            if is_idle && self.in_flight > 0 {
+            if is_idle && self.in_flight_count > 0 {
                 // The kernel may complete a server's durable write in a worker thread on this CPU,
                 // which would otherwise have to wait for the end of this thread's time slice.
                 std::thread::yield_now();
@@ -271,26 +271,26 @@ impl<'a> Driver<'a> {
         if self.plan.schedule.is_some() {
             return self.send_due(now);
         }
-        for lane in 0..self.lanes.count() {
+        for lane in 0..self.lanes.lane_count() {
             while let Some(&index) = self.lanes.ready(lane).front() {
-                let batch = self.fill_batch(lane, now);
-                if batch == 0 {
+                let batch_size = self.fill_batch(lane, now);
+                if batch_size == 0 {
                     break;
                 }
                 self.lanes.ready(lane).pop_front();
                 let connection = &mut self.plan.connections[index];
                 connection.is_ready = false;
-                for _ in 0..batch {
+                for _ in 0..batch_size {
                     let generator = &mut self.plan.requests;
                     let queued = self.lanes.dequeue(lane);
                     let spec = queued.map_or_else(|| generator.next_spec(), |(spec, _)| spec);
                     connection.push(InFlight::new(spec, now, now), generator, &self.plan.commands);
                 }
-                self.in_flight += batch;
+                self.in_flight_count += batch_size;
                 let start = Instant::now();
-                connection.stamp_batch(batch, start);
+                connection.stamp_batch(batch_size, start);
                 if start >= self.plan.measure_at {
-                    self.measured_count += batch as u64;
+                    self.measured_count += batch_size as u64;
                 }
                 self.flush(index)?;
             }
@@ -313,7 +313,7 @@ impl<'a> Driver<'a> {
         };
         let pipeline = self.plan.pipeline;
         // A single lane needs no queue: its requests are generated as they are sent.
-        if self.lanes.count() == 1 {
+        if self.lanes.lane_count() == 1 {
             return pipeline.min(remaining);
         }
         let queued_max = remaining.min(pipeline.saturating_mul(self.plan.connections.len()));
@@ -334,13 +334,13 @@ impl<'a> Driver<'a> {
             }
             self.advance_schedule();
         }
-        for lane in 0..self.lanes.count() {
+        for lane in 0..self.lanes.lane_count() {
             while let Some(&index) = self.lanes.ready(lane).front()
                 && let Some((spec, intended_at)) = self.lanes.dequeue(lane)
             {
                 self.lanes.ready(lane).pop_front();
                 self.push(index, InFlight::new(spec, intended_at, now));
-                self.in_flight += 1;
+                self.in_flight_count += 1;
                 let connection = &mut self.plan.connections[index];
                 connection.is_ready = connection.in_flight.len() < self.plan.pipeline;
                 if connection.is_ready {
@@ -390,7 +390,7 @@ impl<'a> Driver<'a> {
         if self.plan.schedule.is_none() {
             return;
         }
-        for lane in 0..self.lanes.count() {
+        for lane in 0..self.lanes.lane_count() {
             while let Some((_, intended_at)) = self.lanes.dequeue(lane) {
                 if intended_at >= self.plan.measure_at {
                     self.recorder.record_unsent(now - intended_at);
@@ -533,19 +533,19 @@ impl<'a> Driver<'a> {
         let InFlight { started_at, sent_at, .. } = *request;
         let completion =
             Completion { started_at, sent_at, operation: request.spec.operation, outcome };
-        self.in_flight -= 1;
-        match &mut self.completed {
+        self.in_flight_count -= 1;
+        match &mut self.pending_group {
             Some((earlier, count)) if *earlier == completion => *count += 1,
             _ => {
                 self.record_completed(now);
-                self.completed = Some((completion, 1));
+                self.pending_group = Some((completion, 1));
             }
         }
     }
 
     /// Records the requests that [`Self::complete`] has grouped as completed at `now`.
     fn record_completed(&mut self, now: Instant) {
-        let Some((completion, count)) = self.completed.take() else { return };
+        let Some((completion, count)) = self.pending_group.take() else { return };
         let Completion { started_at, sent_at, operation, outcome } = completion;
         let service = self.plan.schedule.as_ref().map(|_| now.saturating_duration_since(sent_at));
         let sample =

@@ -522,7 +522,7 @@ fn repeated_report_is_queued_once() {
     let round = net.node(2).current().unwrap().gc.round;
     net.isolated.push(second);
     for _ in 0..QUEUE_LEN_MAX {
-        net.handle(2, Input::CaughtUp);
+        net.handle(2, Input::Recovered);
         net.handle(2, Input::GcReport(round, Timestamp(5)));
         net.handle(2, Input::GcReport(round + 1, Timestamp(6)));
     }

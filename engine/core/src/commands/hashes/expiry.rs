@@ -180,9 +180,9 @@ pub(in crate::commands) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
 #[derive(Default)]
 struct SetOptions {
     /// `Some(true)` if the key must exist, `Some(false)` if it must not.
-    key_exists: Option<bool>,
+    key_must_exist: Option<bool>,
     /// The same for each of the fields.
-    fields_exist: Option<bool>,
+    fields_must_exist: Option<bool>,
     expiry: Option<Expiry>,
 }
 
@@ -190,9 +190,9 @@ fn parse_set_options(args: Args<'_>, now: WallTime) -> Result<SetOptions> {
     let (mut options, mut rest) = (SetOptions::default(), args.iter());
     while let Some(arg) = rest.next() {
         let is_repeated = if is_keyword(arg, "NX") || is_keyword(arg, "XX") {
-            options.key_exists.replace(is_keyword(arg, "XX")).is_some()
+            options.key_must_exist.replace(is_keyword(arg, "XX")).is_some()
         } else if is_keyword(arg, "FNX") || is_keyword(arg, "FXX") {
-            options.fields_exist.replace(is_keyword(arg, "FXX")).is_some()
+            options.fields_must_exist.replace(is_keyword(arg, "FXX")).is_some()
         } else if is_keyword(arg, "KEEPTTL") {
             options.expiry.replace(Expiry::Keep).is_some()
         } else {
@@ -214,13 +214,13 @@ fn parse_set_options(args: Args<'_>, now: WallTime) -> Result<SetOptions> {
 pub(in crate::commands) fn set_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
     let (options, pairs) = split_fields(&call.args[2..], 2)?;
-    let SetOptions { key_exists, fields_exist, expiry } = parse_set_options(options, now)?;
+    let SetOptions { key_must_exist, fields_must_exist, expiry } = parse_set_options(options, now)?;
     let (pairs, _) = pairs.as_chunks::<2>();
     let fields = call.shard.read_hash(call.key)?;
     let has_field = |name: &[u8]| fields.get(name, now).is_some();
     let all_fields_are = |present: bool| pairs.iter().all(|[name, _]| has_field(name) == present);
-    let holds = key_exists.is_none_or(|must_exist| must_exist == (fields.live_count(now) > 0))
-        && fields_exist.is_none_or(all_fields_are);
+    let holds = key_must_exist.is_none_or(|must_exist| must_exist == (fields.live_count(now) > 0))
+        && fields_must_exist.is_none_or(all_fields_are);
     if holds {
         let edit = |&[name, value]: &[_; 2]| {
             let expires_at = match expiry.unwrap_or(Expiry::Never) {

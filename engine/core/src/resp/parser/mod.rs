@@ -58,7 +58,7 @@ const _: () = assert!(size_of::<Parser>() == size_of::<usize>());
 #[derive(Debug)]
 struct PartialRequest {
     cursor: Cursor,
-    arguments: Arguments,
+    args: Arguments,
     /// Input shorter than this cannot change the result.
     input_len_min: usize,
 }
@@ -86,33 +86,28 @@ impl Parser {
     pub fn pending_argument<'a>(&'a self, input: &'a [u8]) -> Option<(usize, usize, &'a [u8])> {
         let partial = self.partial.as_ref()?;
         let len = partial.cursor.bulk_len?;
-        let index = partial.arguments.len();
-        if index == 0 { None } else { Some((index, len, partial.arguments.get(0, input))) }
+        let index = partial.args.len();
+        if index == 0 { None } else { Some((index, len, partial.args.get(0, input))) }
     }
 
     /// Parses the request at the start of `input`. After [`Step::Incomplete`], call again with the
-    /// same bytes plus more. `arguments` may be used for other connections in between. It holds the
+    /// same bytes plus more. `args` may be used for other connections in between. It holds the
     /// request's arguments if [`Step::Request`] is returned, and is unspecified otherwise.
     ///
     /// # Errors
     ///
     /// [`ProtocolError`]. The parser is then reset, and the connection must be closed.
     #[inline]
-    pub fn parse(
-        &mut self,
-        input: &[u8],
-        limits: &Limits,
-        arguments: &mut Arguments,
-    ) -> Result<Step> {
+    pub fn parse(&mut self, input: &[u8], limits: &Limits, args: &mut Arguments) -> Result<Step> {
         if self.partial.is_some() {
-            return self.resume(input, limits, arguments);
+            return self.resume(input, limits, args);
         }
-        arguments.clear();
-        let cursor = parse_fast(input, limits, arguments);
-        if cursor.position > 0 && cursor.remaining == 0 {
+        args.clear();
+        let cursor = parse_fast(input, limits, args);
+        if cursor.position > 0 && cursor.args_left == 0 {
             return Ok(Step::Request { consumed: cursor.position });
         }
-        self.start(cursor, input, limits, arguments)
+        self.start(cursor, input, limits, args)
     }
 
     /// Continues from where [`parse_fast`] stopped.
@@ -122,15 +117,15 @@ impl Parser {
         mut cursor: Cursor,
         input: &[u8],
         limits: &Limits,
-        arguments: &mut Arguments,
+        args: &mut Arguments,
     ) -> Result<Step> {
-        let step = cursor.advance(input, limits, arguments)?;
+        let step = cursor.advance(input, limits, args)?;
         if let Step::Incomplete { bytes_needed_min } = step
             && !input.is_empty()
         {
             self.partial = Some(Box::new(PartialRequest {
                 cursor,
-                arguments: std::mem::take(arguments),
+                args: std::mem::take(args),
                 input_len_min: input.len() + bytes_needed_min,
             }));
         }
@@ -139,19 +134,19 @@ impl Parser {
 
     /// Continues from where an earlier call stopped.
     #[inline(never)]
-    fn resume(&mut self, input: &[u8], limits: &Limits, arguments: &mut Arguments) -> Result<Step> {
+    fn resume(&mut self, input: &[u8], limits: &Limits, args: &mut Arguments) -> Result<Step> {
         let mut partial = self.partial.take().expect("a partial request exists");
         if input.len() < partial.input_len_min {
             let bytes_needed_min = partial.input_len_min - input.len();
             self.partial = Some(partial);
             return Ok(Step::Incomplete { bytes_needed_min });
         }
-        let step = partial.cursor.advance(input, limits, &mut partial.arguments)?;
+        let step = partial.cursor.advance(input, limits, &mut partial.args)?;
         if let Step::Incomplete { bytes_needed_min } = step {
             partial.input_len_min = input.len() + bytes_needed_min;
             self.partial = Some(partial);
         } else {
-            *arguments = partial.arguments;
+            *args = partial.args;
         }
         Ok(step)
     }
@@ -160,15 +155,15 @@ impl Parser {
 /// The fast path for up to nine short arguments that have all arrived. Reads as far as it can and
 /// leaves everything else, including errors, to [`Cursor::advance`].
 #[inline]
-fn parse_fast(input: &[u8], limits: &Limits, arguments: &mut Arguments) -> Cursor {
+fn parse_fast(input: &[u8], limits: &Limits, args: &mut Arguments) -> Cursor {
     let [b'*', count @ b'1'..=b'9', b'\r', b'\n', ..] = *input else { return Cursor::START };
-    let mut remaining = usize::from(count - b'0');
-    if remaining > limits.multibulk_count_max {
+    let mut args_left = usize::from(count - b'0');
+    if args_left > limits.multibulk_count_max {
         return Cursor::START;
     }
     let request_bytes_max = limits.request_bytes_max.min(OFFSET_MAX);
     let mut position = "*1\r\n".len();
-    while remaining > 0 {
+    while args_left > 0 {
         let Some((header_len, bulk_len)) = parse_short_bulk_header(&input[position..]) else {
             break;
         };
@@ -178,11 +173,11 @@ fn parse_fast(input: &[u8], limits: &Limits, arguments: &mut Arguments) -> Curso
         if !is_within_limits || input.get(end..end + 2) != Some(b"\r\n") {
             break;
         }
-        arguments.push_range(start, bulk_len);
+        args.push_range(start, bulk_len);
         position = end + 2;
-        remaining -= 1;
+        args_left -= 1;
     }
-    Cursor { position, line_end_min: position, remaining, bulk_len: None }
+    Cursor { position, line_end_min: position, args_left, bulk_len: None }
 }
 
 /// The progress within a request.
@@ -194,34 +189,29 @@ struct Cursor {
     line_end_min: usize,
     /// The number of outstanding arguments, including the current one; not set before the first
     /// header.
-    remaining: usize,
+    args_left: usize,
     /// The length of the current bulk, once its header has been read.
     bulk_len: Option<usize>,
 }
 
 impl Cursor {
-    const START: Self = Self { position: 0, line_end_min: 0, remaining: 0, bulk_len: None };
+    const START: Self = Self { position: 0, line_end_min: 0, args_left: 0, bulk_len: None };
 
-    fn advance(
-        &mut self,
-        input: &[u8],
-        limits: &Limits,
-        arguments: &mut Arguments,
-    ) -> Result<Step> {
+    fn advance(&mut self, input: &[u8], limits: &Limits, args: &mut Arguments) -> Result<Step> {
         const LINE_INCOMPLETE: Step = Step::Incomplete { bytes_needed_min: 1 };
         if self.position == 0 {
             match input.first() {
                 None => return Ok(LINE_INCOMPLETE),
                 Some(b'*') => {}
-                Some(_) => return self.read_inline(input, limits, arguments),
+                Some(_) => return self.read_inline(input, limits, args),
             }
             match self.read_count(input, limits)? {
                 None => return Ok(LINE_INCOMPLETE),
                 Some(0) => return Ok(Step::Empty { consumed: self.position }),
-                Some(count) => self.remaining = count,
+                Some(count) => self.args_left = count,
             }
         }
-        while self.remaining > 0 {
+        while self.args_left > 0 {
             if self.bulk_len.is_none() {
                 self.bulk_len = self.read_bulk_len(input, limits)?;
             }
@@ -231,10 +221,10 @@ impl Cursor {
             let end = self.position + bulk_len;
             match input.get(end..end + 2) {
                 None => return Ok(Step::Incomplete { bytes_needed_min: end + 2 - input.len() }),
-                Some(b"\r\n") => arguments.push_range(self.position, bulk_len),
+                Some(b"\r\n") => args.push_range(self.position, bulk_len),
                 Some(_) => return Err(ProtocolError::UnterminatedBulk),
             }
-            self.remaining -= 1;
+            self.args_left -= 1;
             self.bulk_len = None;
             self.start_line(end + 2);
         }
@@ -314,30 +304,30 @@ impl Cursor {
         }
     }
 
-    fn read_inline(
-        &mut self,
-        input: &[u8],
-        limits: &Limits,
-        arguments: &mut Arguments,
-    ) -> Result<Step> {
+    fn read_inline(&mut self, input: &[u8], limits: &Limits, args: &mut Arguments) -> Result<Step> {
         let Some(line_end) = self.find_line_end(b'\n', input, limits)? else {
             return Ok(Step::Incomplete { bytes_needed_min: 1 });
         };
         let line = &input[..line_end];
-        split_words(line.strip_suffix(b"\r").unwrap_or(line), arguments)?;
+        split_words(line.strip_suffix(b"\r").unwrap_or(line), args)?;
         let consumed = line_end + 1;
-        Ok(if arguments.is_empty() { Step::Empty { consumed } } else { Step::Request { consumed } })
+        Ok(if args.is_empty() { Step::Empty { consumed } } else { Step::Request { consumed } })
     }
 
     /// Finds the end of the current line, once it has arrived. Fails if the line is too long.
-    fn find_line_end(&mut self, end: u8, input: &[u8], limits: &Limits) -> Result<Option<usize>> {
+    fn find_line_end(
+        &mut self,
+        terminator: u8,
+        input: &[u8],
+        limits: &Limits,
+    ) -> Result<Option<usize>> {
         let line_end_max = self.position + limits.inline_bytes_max.min(OFFSET_MAX);
         let window = &input[..input.len().min(line_end_max + 1)];
         let searched_len = self.line_end_min.min(window.len());
-        let found = memchr(end, &window[searched_len..]).map(|it| searched_len + it);
-        self.line_end_min = found.unwrap_or(window.len());
-        let is_too_long = found.is_none() && input.len() > line_end_max;
-        if is_too_long { Err(ProtocolError::TooBigInline) } else { Ok(found) }
+        let line_end = memchr(terminator, &window[searched_len..]).map(|it| searched_len + it);
+        self.line_end_min = line_end.unwrap_or(window.len());
+        let is_too_long = line_end.is_none() && input.len() > line_end_max;
+        if is_too_long { Err(ProtocolError::TooBigInline) } else { Ok(line_end) }
     }
 
     fn start_line(&mut self, position: usize) {

@@ -178,7 +178,7 @@ fn announced_numbers_allocate_nothing() {
     let input = b"*1048576\r\n$536870912\r\nx";
     let step = parser.parse(input, &LIMITS, &mut Arguments::new()).unwrap();
     assert_eq!(step, Step::Incomplete { bytes_needed_min: 536_870_913 });
-    assert_eq!(parser.partial.unwrap().arguments.memory_bytes(), 0);
+    assert_eq!(parser.partial.unwrap().args.memory_bytes(), 0);
 }
 
 /// Consumed bytes are overwritten, so reading them again would fail.
@@ -318,7 +318,7 @@ proptest! {
         if let Ok(Step::Incomplete { .. }) = parser.parse(&stream, &LIMITS, &mut arguments)
             && let Some(partial) = parser.partial
         {
-            arguments = partial.arguments;
+            arguments = partial.args;
         }
         prop_assert!(arguments.memory_bytes() <= 64 + 16 * stream.len());
     }

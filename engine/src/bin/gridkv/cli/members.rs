@@ -140,7 +140,7 @@ fn wait_until_drained(address: &str, timeout: Duration) {
 fn repair(address: &str, should_wait: bool) -> Result<(), String> {
     // Repeating a request with the same ID polls the repair that it started.
     let target = format!("/repair?id={}", RandomState::new().hash_one(std::process::id()));
-    let mut printed = None;
+    let mut last_printed = None;
     loop {
         let text = admin::post(address, &target)?;
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
@@ -158,7 +158,7 @@ fn repair(address: &str, should_wait: bool) -> Result<(), String> {
             print_line(summary);
             return Ok(());
         }
-        if printed.replace(pending) != Some(pending) {
+        if last_printed.replace(pending) != Some(pending) {
             print_line(&format!("{pending} anti-entropy sessions are pending"));
         }
         std::thread::sleep(POLL_INTERVAL);

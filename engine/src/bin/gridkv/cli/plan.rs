@@ -14,7 +14,7 @@ use std::path::Path;
 
 use clap::{ArgMatches, Command};
 use gridkv::Config;
-use gridkv::identity_files::first_store;
+use gridkv::identity_files::initial_store_id;
 use gridkv_cluster::Slot;
 use gridkv_cluster::identity::PublicKey;
 use gridkv_cluster::token::SLOT_COUNT;
@@ -170,7 +170,7 @@ fn build_topology(members: Vec<Member>, config: &Config) -> Result<Topology, Str
     // 0 means "no cluster".
     let cluster = u64::from_le_bytes(random_bytes()?).max(1);
     let mut members = members.into_iter().map(|member| {
-        let store = first_store(&Directory::format_id(directory_id(cluster, &member)));
+        let store = initial_store_id(&Directory::format_id(directory_id(cluster, &member)));
         Member { store, ..member }
     });
     let first = members.next().expect("there are at least as many members as replicas");

@@ -102,18 +102,18 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, destination: &Path) -> Resu
         _ => Sources::open(matches, destination)?,
     };
     let portions = select_portions(plan, planned_sources, &sources)?;
-    let mut files = vec![(TOPOLOGY.into(), encode_durable_state(&plan.topology))];
+    let mut extra_files = vec![(TOPOLOGY.into(), encode_durable_state(&plan.topology))];
     let mut identity_files = vec![key_path(identity), certificate_path(identity)];
     identity_files.retain(|path| path.exists());
     for path in &identity_files {
         let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-        files.push((path.file_name().expect("identity files have names").into(), bytes));
+        extra_files.push((path.file_name().expect("identity files have names").into(), bytes));
     }
     let (shard_count, token_secret) = (member.shard_count, plan.topology.token_secret);
     let settings =
         DirectorySettings { shard_count, token_secret, ..directory_settings(matches, &sources)? };
     let id = directory_id(plan.topology.cluster, member);
-    Restore { sources: &sources, portions, window: plan.window, settings, id, extra_files: files }
+    Restore { sources: &sources, portions, window: plan.window, settings, id, extra_files }
         .run(matches, destination)?;
     for path in &identity_files {
         std::fs::remove_file(path).map_err(write_error(path))?;

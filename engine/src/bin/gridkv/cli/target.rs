@@ -45,7 +45,7 @@ struct Request {
 
 impl Pipeline {
     pub(super) fn connect(address: &str) -> Result<Self, String> {
-        let mut target = Self {
+        let mut pipeline = Self {
             address: address.to_owned(),
             stream: open(address)?,
             value_bytes_max: usize::MAX,
@@ -56,13 +56,13 @@ impl Pipeline {
             written_count: 0,
         };
         // Without permission for `CONFIG GET`, the limit stays unknown until a value exceeds it.
-        if let Value::Array(pair) = target.call(&[b"CONFIG", b"GET", b"proto-max-bulk-len"])?
+        if let Value::Array(pair) = pipeline.call(&[b"CONFIG", b"GET", b"proto-max-bulk-len"])?
             && let Some(Value::Bulk(text)) = pair.get(1)
             && let Some(bytes) = std::str::from_utf8(text).ok().and_then(|it| it.parse().ok())
         {
-            target.value_bytes_max = bytes;
+            pipeline.value_bytes_max = bytes;
         }
-        Ok(target)
+        Ok(pipeline)
     }
 
     /// Replaces a key with a string. `expires_at` is a Unix time in milliseconds.

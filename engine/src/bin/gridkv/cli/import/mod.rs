@@ -91,7 +91,7 @@ fn import(path: &Path, address: &str, database: Option<u64>) -> Result<Report, S
     let value_bytes_max = Pipeline::connect(address)?.value_bytes_max.min(VALUE_BYTES_MAX);
     let replayed_count = source.parts.iter().map(|part| part.command_count).sum();
     let recovered = replay(&source, value_bytes_max, replayed_count)?;
-    let mut import = Importer {
+    let mut importer = Importer {
         // Reconnect, because the node may close a connection that is idle during a long replay.
         target: Pipeline::connect(address)?,
         database,
@@ -99,12 +99,12 @@ fn import(path: &Path, address: &str, database: Option<u64>) -> Result<Report, S
         report: Report { replayed_count, ..Report::default() },
         log: BufWriter::new(std::io::stderr()),
     };
-    import.report_non_keys(&source, &recovered);
-    let result = import.write_all(&source, recovered);
-    let written_count = import.target.written_count;
+    importer.report_non_keys(&source, &recovered);
+    let result = importer.write_all(&source, recovered);
+    let written_count = importer.target.written_count;
     result
         .map_err(|problem| format!("{problem}; {written_count} keys were written before that"))?;
-    Ok(Report { written_count, ..import.report })
+    Ok(Report { written_count, ..importer.report })
 }
 
 fn now() -> WallTime {
