@@ -432,6 +432,10 @@ impl<'a, D: Disk> Recovery<'a, D> {
         for hole in &scanned.holes {
             self.report_damage(segment, hole.offset, hole.bytes, RECORDS);
         }
+        // A scan reports a missing commit only if a valid one follows it.
+        if scanned.end < len {
+            self.report_damage(segment, scanned.end, len - scanned.end, RECORDS);
+        }
         Ok(scanned.entries)
     }
 

@@ -140,7 +140,7 @@ pub(super) fn toc_entry(record: &Record<'_>, offset: usize, token_key: &TokenKey
         Kind::Value | Kind::Tombstone | Kind::Expired => {
             (token_key.token(mutation.key), fingerprint(token_key, mutation.key))
         }
-        // These records have no key, and are appended with the same placeholders.
+        // These records have no key, so their token and fingerprint are unused.
         Kind::Clear | Kind::Promise => (Token::MIN, 0),
     };
     TocEntry {

@@ -447,3 +447,17 @@ fn duplicate_segment_is_harmless() {
         assert_eq!(disk.bytes(copy), Some(bytes), "it is kept");
     }
 }
+
+#[test]
+fn sealed_segment_reports_a_lost_last_commit() {
+    let (fx, disk, _) = five_segment_log(14);
+    let (file, _) = fx.location_of(&key(0));
+    disk.crash();
+    let mut bytes = disk.bytes(file).unwrap();
+    let trailer = read_trailer(SegmentId(segment_of(&fx, file)), &bytes).unwrap();
+    let toc_at = bytes.len() - toc_bytes(trailer.record_count as usize);
+    bytes[toc_at] ^= 1;
+    bytes[DATA_START + 2 * BLOCK_BYTES..trailer.data_end as usize].fill(0);
+    disk.put(file, bytes);
+    assert!(fx.reopen(disk).store.lost_count > 0);
+}
