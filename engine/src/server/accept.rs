@@ -1,6 +1,7 @@
 //! Admits new client connections and assigns them to cores.
 
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
 
 use crossbeam_channel::TrySendError;
 
@@ -80,7 +81,8 @@ impl Server {
         };
         self.evict_pre_auth(state);
         let id = self.ring.adopt(socket);
-        let client = Client::new(state, address, local_address);
+        let client_id = state.shared.next_client_id.fetch_add(1, Ordering::Relaxed);
+        let client = Client::new(client_id, &state.shared.users, state.now, address, local_address);
         if id.slot() >= self.sessions.len() {
             self.sessions.resize_with(id.slot() + 1, || None);
         }

@@ -1,7 +1,6 @@
 //! The state of a client.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use gridkv_cluster::quorum::Level;
@@ -13,7 +12,7 @@ use crate::config::ClientAddress;
 use crate::server::commands::scope::{Liveness, ScopeCell, TaskClient};
 use crate::server::commands::transactions::{Multi, Watches};
 use crate::server::feed::invalidations::Tracking;
-use crate::server::state::ServerState;
+use crate::server::users::Users;
 
 /// The `CLIENT REPLY` mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,28 +67,31 @@ pub(crate) struct Client {
 impl Client {
     /// Creates the state of a new connection, as the default user.
     pub(crate) fn new(
-        state: &ServerState,
+        id: u64,
+        users: &Users,
+        now: Instant,
         remote: ClientAddress,
         local: Option<ClientAddress>,
     ) -> Self {
         Self {
-            id: state.shared.next_client_id.fetch_add(1, Ordering::Relaxed),
+            id,
             address: remote,
             local_address: local,
             name: Vec::new(),
             library_name: Vec::new(),
             library_version: Vec::new(),
             protocol: Protocol::Resp2,
-            is_authenticated: state.shared.users.allows_anonymous(),
-            user: state.shared.users.get(DEFAULT_USER).unwrap_or_default(),
-            users_version: state.shared.users.version(),
+            // Read first, so that a concurrent change of the users is noticed later.
+            users_version: users.version(),
+            is_authenticated: users.allows_anonymous(),
+            user: users.get(DEFAULT_USER).unwrap_or_default(),
             certificate_user: None,
             wrong_password_count: 0,
             reply_mode: ReplyMode::On,
             no_evict: false,
             no_touch: false,
-            connected_at: state.now,
-            active_at: state.now,
+            connected_at: now,
+            active_at: now,
             last_command: "NULL",
             wants_close: false,
             consistency: Level::Quorum,
