@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Applies each mutant in tests/mutants/, one at a time, and reports what catches it: a unit test of replication or
-# the core, a simulator seed, one of the simulator's scripted partitions, or nothing.
+# Applies each mutant in tests/mutants/, one at a time, and reports what catches it: a unit test of cluster, storage
+# or core, a simulator seed, one of the simulator's scripted partitions, or nothing.
 #
 #   tests/mutants.sh DIRECTORY [SEEDS] [NAME..]
 #
@@ -26,8 +26,7 @@ git -C "$tree" checkout --quiet --force --detach "$(git -C "$root" rev-parse HEA
 # Prints the names of the failed tests on one line, or nothing if all pass.
 unit_tests() {
     local log=$1
-    if timeout 1200 cargo test -j2 --lib -p gridkv-cluster -p gridkv-storage -p gridkv-core --no-fail-fast -- replica machine \
-        >"$log" 2>&1; then
+    if timeout 1200 cargo test -j2 --lib -p gridkv-cluster -p gridkv-storage -p gridkv-core --no-fail-fast >"$log" 2>&1; then
         return
     fi
     sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' "$log" | sort -u | paste -sd ' '

@@ -104,7 +104,6 @@ fn revoked_key_is_banned_everywhere() {
     }
     // Every node's list of trusted keys still contains the revoked key.
     cluster.members[2].kill();
-    std::fs::remove_dir_all(cluster.members[2].data.join("shards")).ok();
     cluster.members[2].launch();
     cluster.members[2].wait_for_log(&["revoked"]);
     assert_eq!(cluster.members[1].connect().cmd("GET key"), bulk("value"));

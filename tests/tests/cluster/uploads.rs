@@ -168,7 +168,7 @@ fn upload_command_is_hidden_from_clients() {
     let line = node.wait_for_line("cannot upload snapshot one");
     assert!(line.to_string().contains("no entry for ***, ."), "{line}");
     let config = run_cli(&["config", "--snapshot-to", &remote.target]).stdout;
-    let cmdline = format!("{:?}", client.cmd("CONFIG GET *"));
+    let cmdline = client.cmd_text("CONFIG GET *");
     let reported = [node.lines.join("\n"), health(&node), config, cmdline];
     assert!(reported.iter().all(|it| !it.is_empty() && !it.contains(SECRET)), "{reported:?}");
 

@@ -269,16 +269,11 @@ fn requests_to_a_stopping_core_are_answered() {
             client.send_raw(&[incr, encode(&["GET", &dead]).repeat(200)].concat());
         }
         panic_on(&node, &dead);
-        for client in &mut clients {
+        for client in clients.iter_mut().chain(&mut transaction_clients) {
             // Each request gets a reply, unless its connection belonged to the stopped core and is
             // closed.
-            let reply_count = (0..400).map_while(|_| client.try_reply_bytes().ok()).count();
-            let is_closed = reply_count < 400;
-            assert!(is_closed || reply_count == 400);
-        }
-        for client in &mut transaction_clients {
-            let reply_count = (0..400).map_while(|_| client.try_reply_bytes().ok()).count();
-            assert!(reply_count <= 400);
+            let end = (0..400).find_map(|_| client.try_reply_bytes().err());
+            assert_ne!(end, Some(gridkv_tests::client::ReadEnd::TimedOut));
         }
         // Transactions that were lost with the stopped core must not leave locks on the other core.
         node.connect().call_ok(&["SET", &alive, "after"]);

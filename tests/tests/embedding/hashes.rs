@@ -54,4 +54,5 @@ fn unread_subscription_is_cut_off() {
     (0..5).for_each(|_| drop(store.wait(handle.publish("c", vec![0; 600_000]))));
     assert!(unread.is_cut_off());
     assert_eq!(std::iter::from_fn(|| unread.next_within(DEADLINE)).count(), 2);
+    node.stop();
 }

@@ -69,7 +69,7 @@ fn diff_with_table(file: &str, scenario: &Scenario, address: SocketAddr) -> Vec<
                 let (location, text) = (describe_step(file, step), &expected.text);
                 diffs.push(format!("{location}\n  expected {text}\n       got {reply}"));
             }
-            if ["Closed", "Reset", "Silent"].contains(&reply.as_str()) {
+            if ["Closed", "Reset", "TimedOut"].contains(&reply.as_str()) {
                 return diffs;
             }
         }

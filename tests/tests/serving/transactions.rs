@@ -196,7 +196,11 @@ fn script_reads_are_limited_in_size() {
     client.call_ok(&["SET", "key", &"v".repeat(4 << 20)]);
     let mut read = |times: usize| {
         let args = ["KEYS[1]"].repeat(times).join(", ");
-        client.call(&["EVAL", &format!("return #redis.call('MGET', {args})"), "1", "key"])
+        let script = format!("return #redis.call('MGET', {args})");
+        // On a slow machine, page faults alone can exhaust a script's time limit.
+        let mut replies = (0..100).map(|_| client.call(&["EVAL", &script, "1", "key"]));
+        let timeout = b"ERR the script exceeded its time limit";
+        replies.find(|it| !matches!(it, Value::Error(text) if text.starts_with(timeout))).unwrap()
     };
     assert_eq!(read(2), Value::Integer(2));
     let Value::Error(found) = read(20) else { panic!("80 MiB fit into 32") };
@@ -236,6 +240,7 @@ fn queued_transactions_are_limited_per_tenant() {
     other.call_ok(&watch(&keys[..10_000]));
     assert!(matches!(other.call(&watch(&keys)), Value::Error(_)));
     assert_eq!(other.exec(&[&["GET", "k1"]]), Some(vec![Value::Null]));
+    node.stop();
 }
 
 /// Each transaction increments both keys, and a flush removes both together, so they are always

@@ -361,6 +361,11 @@ mod tests {
         watermarks
     }
 
+    #[test]
+    fn replica_is_verifying_until_peers_reply() {
+        assert_eq!(querying().effective_state(ReplicaState::Serving), ReplicaState::Verifying);
+    }
+
     /// A store below the watermark that a peer remembers has lost data.
     #[test]
     fn store_below_its_watermark_is_suspect() {

@@ -107,7 +107,7 @@ mod tests {
         let expected: [&[&[u8]]; 2] = [&[b"SELECT", b"0"], &[b"SET", b"k", b"\r\n"]];
         assert_eq!(all, expected);
         for len in 0..file.len() {
-            let error = Commands::new(&file[..len]).find_map(Result::err);
+            let error = Commands::new(&file[..len]).last().and_then(Result::err);
             let is_complete = [0, 8, 31].contains(&len);
             let is_truncated = error.is_some_and(|it| it.kind() == ErrorKind::UnexpectedEof);
             assert_eq!(is_truncated, !is_complete, "cut at {len}");
