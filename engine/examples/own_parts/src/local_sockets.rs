@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use gridkv::transport::{Datagrams, Dialled, Endpoint, Interest, Options, Streams};
+use gridkv::transport::{Connecting, Datagrams, Endpoint, Interest, Options, Streams};
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketAddrAny, SocketAddrUnix, SocketFlags, SocketType,
@@ -61,20 +61,20 @@ struct LocalStreams {
 }
 
 impl Streams for LocalStreams {
-    fn dial(&self, address: SocketAddr) -> io::Result<Dialled> {
+    fn dial(&self, address: SocketAddr) -> io::Result<Connecting> {
         // The peer learns the address of this node from the socket name.
         let number = self.dial_count.fetch_add(1, Ordering::Relaxed);
         let socket = bind(SocketType::STREAM, &name("dials", self.local, number)?)?;
         // A Unix-domain connect succeeds or fails immediately.
         rustix::net::connect(&socket, &name("listens", address, 0)?)?;
-        Ok(Dialled { socket: Arc::new(socket), ready: Interest::Writable })
+        Ok(Connecting { socket: Arc::new(socket), interest: Interest::Writable })
     }
 
-    fn finish(&self, _: &OwnedFd) -> io::Result<()> {
+    fn finish_dial(&self, _: &OwnedFd) -> io::Result<()> {
         Ok(())
     }
 
-    fn peer_waiting(&self) -> &Arc<OwnedFd> {
+    fn accept_fd(&self) -> &Arc<OwnedFd> {
         &self.listener
     }
 
