@@ -445,7 +445,7 @@ impl Coordinator {
             Err(error) => tracing::error!(name, %error, "snapshot failed"),
         }
         self.record(&result, took);
-        result.map(|(info, _)| info)
+        result.map(|(info, _)| SnapshotInfo { took, ..info })
     }
 
     fn is_scheduled(&self) -> bool {

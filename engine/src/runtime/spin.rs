@@ -57,7 +57,7 @@ thread_local! {
     static IS_BLOCKED: Cell<bool> = const { Cell::new(false) };
     /// The number of calls that this thread has started to wait for.
     static CALL_COUNT: Cell<u64> = const { Cell::new(0) };
-/// True if this thread runs a core, which cannot reply while the thread waits.
+    /// True if this thread runs a core, which cannot reply while the thread waits.
     static IS_CORE: Cell<bool> = const { Cell::new(false) };
 }
 

@@ -61,7 +61,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) client_count: u64,
     /// The number of subscribed clients.
     pub(crate) subscriber_count: usize,
-    /// The numbers of tracking clients, tracked keys and tracked prefixes.
+    /// The number of clients with tracking on.
     pub(crate) tracking_client_count: usize,
     pub(crate) tracked_read_count: usize,
     pub(crate) tracked_prefix_count: usize,

@@ -47,7 +47,7 @@ impl Consensus {
     /// Returns the change needed to free an address that the topology still assigns to another
     /// member that has moved. That member later announces its new address itself.
     fn release_address(&self, current: &Topology, joiner: &Member) -> Option<Change> {
-        // Only an existing member may take over an address.
+        // A moved member's address is released only for an existing member.
         current.member(joiner.id())?;
         let has_address = |it: &&Member| it.id != joiner.id && it.address == joiner.address;
         let occupant = current.members.iter().find(has_address)?;

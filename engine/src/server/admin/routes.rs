@@ -94,7 +94,7 @@ pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
             return Ok(Response::line(400, "missing parameter member=NAME"));
         }
         ("/replicas", _) => {
-            // A missing parameter becomes 0, which leaves the setting unchanged.
+            // A missing parameter becomes 0: refused for `count`, unchanged for `min_copies`.
             let number = |name| param(name).map_or(Some(0), |text| text.parse::<u8>().ok());
             let Some((count, write_min)) = number("count").zip(number("min_copies")) else {
                 return Ok(Response::line(400, "expected count=N and optionally min_copies=M"));

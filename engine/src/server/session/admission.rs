@@ -6,13 +6,11 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::unsupported::data_type_of;
 use gridkv_core::commands::{Command, Flag, Run, text};
 
-use super::{Pause, Session, pubsub};
+use super::{ATOMIC_ARGUMENT_COUNT_MAX, Pause, Session, pubsub};
 use crate::server::state::ServerState;
 
 /// Maximum number of arguments of a command without keys, which runs in one step.
 const ARGUMENT_COUNT_MAX: usize = 10_000;
-/// The limit for a command that writes atomically. `MSET`, `MGET` and `DEL` run key by key.
-pub(super) const ATOMIC_ARGUMENT_COUNT_MAX: usize = 32_768;
 /// The limit for a command on the fields of one hash. A field costs much less than a key.
 const HASH_ARGUMENT_COUNT_MAX: usize = 262_144;
 

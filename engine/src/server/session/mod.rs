@@ -45,6 +45,9 @@ use crate::telemetry::requests::{HeldRequests, RequestStart};
 
 pub(crate) use self::client::{Client, ReplyMode};
 
+/// Maximum arguments of an atomic command. Longer `MSET`, `MGET` and `DEL` requests run key by key.
+const ATOMIC_ARGUMENT_COUNT_MAX: usize = 32_768;
+
 /// Number of requests that are parsed, hashed and prefetched before the first is executed.
 const BATCH_COUNT_MAX: usize = 32;
 

@@ -14,9 +14,8 @@ use gridkv_core::resp::Parser;
 use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::Completed;
 
-use super::admission::ATOMIC_ARGUMENT_COUNT_MAX;
 use super::transaction::Replay;
-use super::{ReplyMode, Session};
+use super::{ATOMIC_ARGUMENT_COUNT_MAX, ReplyMode, Session};
 use crate::server::state::ServerState;
 
 /// Maximum total size of the values in one isolated read.
