@@ -106,7 +106,7 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         replication: node.cluster.map(|cluster| cluster.replication_setup(config)),
     });
     core.with_replication(|replication, _| {
-        replication.set_trace_sample(config.cluster.trace_sample)
+        replication.set_trace_sample(config.cluster.trace_sample);
     });
     for shard in core.shards.iter_mut() {
         if config.max_memory.is_some() {

@@ -125,7 +125,7 @@ impl Driver for ServerCore {
                         server.on_declined(state, reply_slot, &reads);
                     }
                     CoreOutput::HoldResolved(connection) => {
-                        server.on_hold_resolved(connection.into())
+                        server.on_hold_resolved(connection.into());
                     }
                     CoreOutput::Replication(output) => {
                         let failed = self.peers().execute_output(output);

@@ -542,7 +542,7 @@ impl DataRing {
             match connection.receive_state {
                 ReceiveState::Starved => self.starved.push_back(id),
                 ReceiveState::Paused if connection.wants_input && !is_closing => {
-                    self.arm_receive(id)
+                    self.arm_receive(id);
                 }
                 ReceiveState::Ended if !is_closing => return Some(Event::Eof(id)),
                 _ => {}

@@ -202,7 +202,7 @@ pub(super) async fn client_list(call: TaskCall) -> Result {
             ids = Some(parsed.map_err(|_| Failure::text("ERR Invalid client ID"))?);
         }
         Some((arg, [kind])) if is_keyword(arg, "TYPE") => {
-            type_filter = Some(parse_client_type(kind)?)
+            type_filter = Some(parse_client_type(kind)?);
         }
         Some(_) => return Err(Failure::Syntax),
     }
