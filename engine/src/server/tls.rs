@@ -47,6 +47,7 @@ impl TlsListener {
     }
 
     /// Creates the TLS state for a new client.
+    #[allow(unreachable_code, reason = "a build without TLS has no such listener")]
     pub(super) fn accept(&self, now: Instant) -> Box<TlsConnection> {
         Box::new(self.identity.accept(now))
     }
