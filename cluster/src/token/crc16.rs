@@ -5,9 +5,7 @@
 //!
 //! The function runs for every key. Byte-wise table lookups form a dependency chain that takes 100
 //! cycles for a 16-byte key. This implementation uses slicing-by-16: it looks up sixteen bytes
-//! independently in sixteen tables. Because the initial value is zero, leading zeros do not affect
-//! the result, so a short first chunk is zero-extended to sixteen bytes and no byte-wise loop is
-//! needed.
+//! independently in sixteen tables. The remaining bytes take at most four shorter steps.
 
 /// Bytes processed per step.
 const STEP_BYTES: usize = 16;
@@ -43,66 +41,35 @@ const fn tables() -> [[u16; 256]; STEP_BYTES] {
 }
 
 /// Returns the CRC of `bytes`.
-#[inline]
+#[inline(always)]
 pub(super) fn crc16(bytes: &[u8]) -> u16 {
-    if bytes.len() <= STEP_BYTES / 2 {
-        return half_step(load_half(bytes));
+    let (steps, rest) = bytes.as_chunks::<STEP_BYTES>();
+    let crc = steps.iter().fold(0, step);
+    if rest.is_empty() {
+        return crc;
     }
-    if bytes.len() <= STEP_BYTES {
-        return step(0, load(bytes));
-    }
-    let (first, rest) = bytes.split_at(bytes.len() % STEP_BYTES);
-    let (steps, _) = rest.as_chunks::<STEP_BYTES>();
-    let crc = step(0, load(first));
-    steps.iter().fold(crc, |crc, bytes| step(crc, u128::from_be_bytes(*bytes)))
+    let (crc, rest) = optional_step::<8>(crc, rest);
+    let (crc, rest) = optional_step::<4>(crc, rest);
+    let (crc, rest) = optional_step::<2>(crc, rest);
+    rest.first().map_or(crc, |byte| crc << 8 ^ TABLES[0][usize::from(byte ^ (crc >> 8) as u8)])
 }
 
-#[inline]
-fn step(crc: u16, bytes: u128) -> u16 {
-    let bytes = bytes ^ u128::from(crc) << (u128::BITS - u16::BITS);
-    let bytes = bytes.to_le_bytes();
-    (crc_of_four(bytes, 0) ^ crc_of_four(bytes, 4))
-        ^ (crc_of_four(bytes, 8) ^ crc_of_four(bytes, 12))
-}
-
-/// Returns the CRC of up to eight bytes, which covers most hash tags.
-#[inline]
-fn half_step(bytes: u64) -> u16 {
-    let bytes = bytes.to_le_bytes();
-    crc_of_four(bytes, 0) ^ crc_of_four(bytes, 4)
-}
-
-/// Returns the contribution of four bytes, the last of which is followed by `at` bytes. Groups of
-/// four are combined separately to avoid a dependency chain.
-#[inline]
-fn crc_of_four<const LEN: usize>(bytes: [u8; LEN], at: usize) -> u16 {
-    let lookup = |at: usize| TABLES[at][usize::from(bytes[at])];
-    (lookup(at) ^ lookup(at + 1)) ^ (lookup(at + 2) ^ lookup(at + 3))
-}
-
-/// Loads up to sixteen bytes as a big-endian integer. It reads a word from each end, possibly
-/// overlapping, because copying a few bytes would cost more than the CRC.
-#[inline]
-fn load(bytes: &[u8]) -> u128 {
-    match (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
-        (Some(first), Some(last)) => {
-            u128::from(u64::from_be_bytes(*first)) << ((bytes.len() - 8) * 8)
-                | u128::from(u64::from_be_bytes(*last))
-        }
-        _ => u128::from(load_half(bytes)),
+/// Adds the next `LEN` bytes to the CRC, if there are as many. Returns the CRC and the rest.
+#[inline(always)]
+fn optional_step<const LEN: usize>(crc: u16, bytes: &[u8]) -> (u16, &[u8]) {
+    match bytes.split_first_chunk::<LEN>() {
+        Some((chunk, rest)) => (step(crc, chunk), rest),
+        None => (crc, bytes),
     }
 }
 
-/// Loads up to eight bytes as a big-endian integer in the same way.
-#[inline]
-fn load_half(bytes: &[u8]) -> u64 {
-    match (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
-        (Some(first), Some(last)) => {
-            u64::from(u32::from_be_bytes(*first)) << ((bytes.len() - 4) * 8)
-                | u64::from(u32::from_be_bytes(*last))
-        }
-        _ => bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)),
-    }
+/// Adds 2 to 16 bytes to the CRC.
+#[inline(always)]
+fn step<const LEN: usize>(crc: u16, bytes: &[u8; LEN]) -> u16 {
+    let lookup = |at: usize, byte: u8| TABLES[LEN - 1 - at][usize::from(byte)];
+    let rest = (2..LEN).fold(0, |sum, at| sum ^ lookup(at, bytes[at]));
+    let [high, low] = crc.to_be_bytes();
+    rest ^ lookup(0, bytes[0] ^ high) ^ lookup(1, bytes[1] ^ low)
 }
 
 #[cfg(test)]

@@ -86,11 +86,12 @@ impl fmt::Display for Slot {
 
 /// Returns the part of a key that determines its slot.
 #[must_use]
+#[inline]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
-    // Fast path: most keys have no hash tag.
-    if !has_brace(key) {
-        return key;
-    }
+    if has_brace(key) { find_hash_tag(key) } else { key }
+}
+
+fn find_hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = key.iter().position(|byte| *byte == b'{') else { return key };
     let after_brace = &key[open + 1..];
     match after_brace.iter().position(|byte| *byte == b'}') {
@@ -99,14 +100,19 @@ pub fn hash_tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// Returns true if the key contains `{`. Checking every byte takes fewer instructions than exiting
-/// early.
+/// Returns true if the key contains `{`. It tests eight bytes at a time (Warren, "Hacker's
+/// Delight", section 6-1).
 #[inline]
 fn has_brace(key: &[u8]) -> bool {
-    let (words, rest) = key.as_chunks::<16>();
-    let is_brace = |found: bool, byte: &u8| found | (*byte == b'{');
-    words.iter().fold(false, |found, word| found | word.iter().fold(false, is_brace))
-        | rest.iter().fold(false, is_brace)
+    let is_in = |word: &[u8; 8]| {
+        let splat = |byte| u64::from_ne_bytes([byte; 8]);
+        let word = u64::from_ne_bytes(*word) ^ splat(b'{');
+        word.wrapping_sub(splat(1)) & !word & splat(0x80) != 0
+    };
+    match key.last_chunk() {
+        Some(last) => is_in(last) || key[..key.len() - 1].as_chunks().0.iter().any(is_in),
+        None => key.contains(&b'{'),
+    }
 }
 
 /// A position in the token space: a 14-bit slot followed by 50 bits of a keyed hash.
@@ -278,5 +284,17 @@ mod tests {
         let first_word = [0xb8, 0xfe, 0x6c, 0x39, 0x23, 0xa4, 0x4b, 0xbe];
         let key = |number: u64| [first_word, number.to_le_bytes(), [7; 8], [9; 8]].concat();
         (0..count).map(key).collect()
+    }
+
+    #[test]
+    fn brace_is_found_at_every_position() {
+        for len in 0..40 {
+            assert!(!has_brace(&vec![b'z'; len]));
+            for position in 0..len {
+                let mut key = vec![b'z'; len];
+                key[position] = b'{';
+                assert!(has_brace(&key), "{position} of {len}");
+            }
+        }
     }
 }
