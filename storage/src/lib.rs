@@ -35,6 +35,8 @@
     )
 )]
 
+#[expect(unsafe_code, reason = "maps, shares and purges memory")]
+mod arena;
 pub mod backend;
 mod built_in;
 pub mod changes;
@@ -58,12 +60,14 @@ pub mod sync_log;
 #[cfg(feature = "memory")]
 mod table;
 
+pub use arena::{ReceiveBuffer, ReceivePool};
 pub use backend::{
     Accepted, Applied, DiskOptions, Durability, Entry, Error, Eviction, KeyRange, Keyspace, Log,
     LogPosition, LogStats, Lookup, Observer, OnDisk, Options, Patch, ReadError, Record, Records,
-    RemovalCause, Replicable, Reporting, Reserve, Stats, Step, Storage, StoreEvent, Ticket,
-    Tombstones,
+    RemovalCause, Replicable, Reporting, Reserve, SHARED_VALUE_BYTES_MIN, Stats, Step, Storage,
+    StoreEvent, Ticket, Tombstones,
 };
+pub use bytes::Bytes;
 pub use gridkv_cluster::registry::UnknownName;
 #[cfg(feature = "memory")]
 pub use memory::MemoryStorage;

@@ -1,4 +1,4 @@
-//! Page-granular memory for a table's [heap](super::heap), mapped from the kernel.
+//! Page-granular memory for a table's heap and for large requests, mapped from the kernel.
 //!
 //! A general-purpose allocator keeps freed blocks resident in per-size-class pages. Values that
 //! grow pass through many size classes, so the resident set can reach twice the live data. The
@@ -21,15 +21,24 @@
 //! - No two free extents are adjacent.
 //! - No decision depends on an address, so a simulation replays exactly.
 
+mod shared;
+
 use std::alloc::{Layout, handle_alloc_error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::ptr::{null_mut, with_exposed_provenance_mut};
+use std::sync::Arc;
 
+use crossbeam_channel::{Receiver, Sender};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 
+pub(crate) use self::shared::SharedExtent;
+pub use self::shared::{ReceiveBuffer, ReceivePool};
+
+/// The alignment of long values, in bytes.
+pub(crate) const VALUE_ALIGNMENT: usize = 8;
 /// Extents are multiples of this size, and aligned to it.
-pub(super) const UNIT_BYTES: usize = 4 << 10;
+pub(crate) const UNIT_BYTES: usize = 4 << 10;
 
 const HUGE_PAGE_UNITS: usize = (2 << 20) / UNIT_BYTES;
 const CHUNK_UNITS: usize = (64 << 20) / UNIT_BYTES;
@@ -48,9 +57,22 @@ struct Position {
     unit: usize,
 }
 
-/// One anonymous mapping.
-struct Chunk {
+/// An anonymous mapping, which is unmapped on drop.
+struct Mapping {
     address: usize,
+    bytes: usize,
+}
+
+/// When the pages of a new extent become resident.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Paging {
+    Immediate,
+    OnDemand,
+}
+
+/// A mapping and the state of its units.
+struct Chunk {
+    mapping: Arc<Mapping>,
     unit_count: usize,
     /// One bit per unit that was allocated since it was last purged.
     resident: Vec<u64>,
@@ -76,7 +98,7 @@ impl Chunk {
             handle_alloc_error(Layout::array::<u8>(bytes).expect("a chunk is at most 2 GiB"));
         };
         let mut chunk = Self {
-            address: base.expose_provenance(),
+            mapping: Arc::new(Mapping { address: base.expose_provenance(), bytes }),
             unit_count,
             resident: vec![0; unit_count.div_ceil(64)],
             resident_units: 0,
@@ -94,7 +116,7 @@ impl Chunk {
         let start = (units.start * UNIT_BYTES).next_multiple_of(page_bytes);
         let end = units.end * UNIT_BYTES / page_bytes * page_bytes;
         if start < end {
-            let base = with_exposed_provenance_mut(self.address + start);
+            let base = with_exposed_provenance_mut(self.mapping.address + start);
             // SAFETY: the range lies in this mapping. Only `purge` passes an advice that changes
             // its contents, and only for units that are not in use.
             let _ = unsafe { madvise(base, end - start, advice) };
@@ -125,7 +147,7 @@ impl Chunk {
     }
 
     /// Marks units as resident, and returns how many of them were not resident before.
-    fn populate(&mut self, units: Range<usize>) -> usize {
+    fn populate(&mut self, units: Range<usize>, paging: Paging) -> usize {
         let mut count = 0;
         for (word, mask) in bitmap_words(units.clone()) {
             count += (!self.resident[word] & mask).count_ones() as usize;
@@ -133,7 +155,7 @@ impl Chunk {
         }
         self.resident_units += count;
         if count > 0 && !self.has_huge_pages {
-            if count >= POPULATE_UNITS_MIN {
+            if count >= POPULATE_UNITS_MIN && paging == Paging::Immediate {
                 self.advise(units, Advice::LinuxPopulateWrite);
             }
             self.adjust_huge_pages();
@@ -155,18 +177,18 @@ impl Chunk {
     }
 }
 
-impl Drop for Chunk {
+impl Drop for Mapping {
     fn drop(&mut self) {
         let base = with_exposed_provenance_mut(self.address);
-        // SAFETY: this is the mapping that `map` created, and no extent outlives its arena.
-        let _ = unsafe { munmap(base, self.unit_count * UNIT_BYTES) };
+        // SAFETY: `Chunk::map` created this mapping, and its arena and shared extents are gone.
+        let _ = unsafe { munmap(base, self.bytes) };
     }
 }
 
 /// An allocator of extents. Allocation and deallocation take `O(log n)` for `n` free extents.
-/// Dropping it frees all extents.
+/// Dropping it frees all extents that are not [shared].
 #[derive(Default)]
-pub(super) struct Arena {
+pub(crate) struct Arena {
     chunks: Vec<Chunk>,
     /// Chunk numbers by start address.
     by_address: BTreeMap<usize, usize>,
@@ -178,12 +200,28 @@ pub(super) struct Arena {
     cold: BTreeSet<(usize, Position)>,
     used_units: usize,
     resident_units: usize,
+    /// Free units that may stay resident in addition to the budget.
+    retained_units: usize,
+    /// Created when the first extent is shared.
+    returns: Option<ReturnChannel>,
 }
+
+/// Carries the addresses of shared extents that are no longer referenced.
+type ReturnChannel = (Sender<Range<usize>>, Receiver<Range<usize>>);
 
 impl Arena {
     /// Allocates `bytes` bytes, a positive multiple of [`UNIT_BYTES`], and returns their address.
     /// The contents are unspecified. Aborts the process if the kernel refuses the mapping.
-    pub(super) fn allocate(&mut self, bytes: usize) -> usize {
+    pub(crate) fn allocate(&mut self, bytes: usize) -> usize {
+        self.allocate_with(bytes, Paging::Immediate)
+    }
+
+    /// Like [`Arena::allocate`], for memory that may never be written.
+    fn allocate_on_demand(&mut self, bytes: usize) -> usize {
+        self.allocate_with(bytes, Paging::OnDemand)
+    }
+
+    fn allocate_with(&mut self, bytes: usize, paging: Paging) -> usize {
         assert!(bytes > 0 && bytes.is_multiple_of(UNIT_BYTES));
         let count = bytes / UNIT_BYTES;
         let minimum = (count, Position { chunk: 0, unit: 0 });
@@ -193,7 +231,7 @@ impl Arena {
         if len > count {
             self.add_free(Position { unit: start.unit + count, ..start }, len - count);
         }
-        let added = self.chunks[start.chunk].populate(start.unit..start.unit + count);
+        let added = self.chunks[start.chunk].populate(start.unit..start.unit + count, paging);
         self.used_units += count;
         self.resident_units += added;
         // Purging as much as was added keeps the resident set from growing, at a cost proportional
@@ -202,7 +240,7 @@ impl Arena {
         while self.resident_units > target && self.needs_purge() {
             self.purge_step();
         }
-        self.chunks[start.chunk].address + start.unit * UNIT_BYTES
+        self.chunks[start.chunk].mapping.address + start.unit * UNIT_BYTES
     }
 
     /// Frees an extent.
@@ -211,10 +249,8 @@ impl Arena {
     ///
     /// [`Arena::allocate`] must have returned `address` for `bytes`, and the extent must not be
     /// used or freed again.
-    pub(super) unsafe fn deallocate(&mut self, address: usize, bytes: usize) {
-        let (base, &chunk) =
-            self.by_address.range(..=address).next_back().expect("an extent lies in a chunk");
-        let mut start = Position { chunk, unit: (address - base) / UNIT_BYTES };
+    pub(crate) unsafe fn deallocate(&mut self, address: usize, bytes: usize) {
+        let mut start = self.position_of(address);
         let mut len = bytes / UNIT_BYTES;
         self.used_units -= len;
         let next = Position { unit: start.unit + len, ..start };
@@ -230,6 +266,12 @@ impl Arena {
         self.add_free(start, len);
     }
 
+    fn position_of(&self, address: usize) -> Position {
+        let (base, &chunk) =
+            self.by_address.range(..=address).next_back().expect("an extent lies in a chunk");
+        Position { chunk, unit: (address - base) / UNIT_BYTES }
+    }
+
     /// Maps a chunk of at least `count` units, and returns its only extent, which is free.
     fn add_chunk(&mut self, count: usize) -> Position {
         let minimum = if self.chunks.is_empty() { HUGE_PAGE_UNITS } else { CHUNK_UNITS };
@@ -237,7 +279,7 @@ impl Arena {
             if count <= minimum { minimum } else { count.next_power_of_two().max(CHUNK_UNITS) };
         let chunk = Chunk::map(unit_count);
         let start = Position { chunk: self.chunks.len(), unit: 0 };
-        self.by_address.insert(chunk.address, start.chunk);
+        self.by_address.insert(chunk.mapping.address, start.chunk);
         self.chunks.push(chunk);
         self.add_free(start, unit_count);
         start
@@ -261,25 +303,25 @@ impl Arena {
 
     /// Returns the physical memory in bytes: the used extents, and the free ones that have not been
     /// purged.
-    pub(super) const fn resident_bytes(&self) -> usize {
+    pub(crate) const fn resident_bytes(&self) -> usize {
         self.resident_units * UNIT_BYTES
     }
 
     /// Returns the number of resident units beyond the budget.
     const fn excess_units(&self) -> usize {
         let budget = self.used_units + self.used_units / SPARE_DIVISOR + SPARE_UNITS;
-        self.resident_units.saturating_sub(budget)
+        self.resident_units.saturating_sub(budget + self.retained_units)
     }
 
     /// Returns true if [`Arena::purge_step`] has work to do.
     #[inline]
-    pub(super) const fn needs_purge(&self) -> bool {
+    pub(crate) const fn needs_purge(&self) -> bool {
         self.excess_units() > 0
     }
 
     /// Purges at most 2 MiB with one system call. It takes the shortest extent, which is the least
     /// likely to be reused.
-    pub(super) fn purge_step(&mut self) {
+    pub(crate) fn purge_step(&mut self) {
         let Some(&(len, start)) = self.warm.first() else { return };
         let count = self.excess_units().clamp(PURGE_UNITS_MIN, HUGE_PAGE_UNITS);
         let chunk = &mut self.chunks[start.chunk];
@@ -296,12 +338,15 @@ impl Arena {
     ///
     /// # Safety
     ///
-    /// No extent may be used afterwards, and no method may be called but this one and
+    /// Only shared extents may be used afterwards, and no method may be called but this one and
     /// [`Arena::resident_bytes`].
-    pub(super) unsafe fn teardown_step(&mut self, bytes_max: usize) -> Option<usize> {
+    pub(crate) unsafe fn teardown_step(&mut self, bytes_max: usize) -> Option<usize> {
         loop {
             let chunk = self.chunks.last_mut()?;
-            let Some(last) = chunk.last_resident(0..chunk.unit_count) else {
+            // A chunk with a shared extent stays intact until its last reference unmaps it.
+            let is_private = Arc::get_mut(&mut chunk.mapping).is_some();
+            let Some(last) = chunk.last_resident(0..chunk.unit_count).filter(|_| is_private) else {
+                self.resident_units -= chunk.resident_units;
                 self.chunks.pop();
                 continue;
             };

@@ -20,75 +20,25 @@
 mod eviction;
 mod key_range;
 mod observer;
+mod options;
 mod record;
 mod reserve;
 mod stats;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use ambassador::delegatable_trait;
+use bytes::Bytes;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
-
-use crate::disk::{IoPort, SharedSpace, SyncMethod};
+use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
 pub use self::eviction::Eviction;
 pub use self::key_range::KeyRange;
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
-pub use self::record::{Patch, Record};
+pub use self::options::{DiskOptions, Durability, Options, Tombstones};
+pub use self::record::{Patch, Record, SHARED_VALUE_BYTES_MIN};
 pub use self::reserve::Reserve;
 pub use self::stats::{LogStats, Stats};
-
-/// Determines what a store retains of a deleted or expired record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tombstones {
-    /// The record's memory is freed. The store retains only the highest removed version, its
-    /// *floor*, and rejects older mutations of keys that it does not hold. For unreplicated data.
-    Drop,
-    /// A tombstone retains the version, and the expiry of an expired record. For replicated data.
-    Keep,
-}
-
-/// Options of a store.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// Range of tokens that the store holds.
-    pub range: ShardRange,
-    /// Hash key used to compute tokens.
-    pub token_key: TokenKey,
-    /// Options for a disk-backed store; `None` for an in-memory store.
-    pub disk: Option<DiskOptions>,
-    /// Memory limit for records and index, in bytes; `None` for no limit.
-    pub memory_bytes_max: Option<u64>,
-    /// Policy for writes that would exceed the memory limit.
-    pub eviction: Eviction,
-    /// Tombstone policy for deleted records.
-    pub tombstones: Tombstones,
-    /// Seed for random choices (eviction victims, random keys), so that runs can be replayed.
-    pub seed: u64,
-}
-
-/// Options of a disk-backed store.
-#[derive(Clone, Debug)]
-pub struct DiskOptions {
-    /// The shard's directory, which must exist.
-    pub directory: PathBuf,
-    /// I/O port that executes the shard's reads and writes.
-    pub io: IoPort,
-    /// Memory limit of the record cache, in bytes.
-    pub cache_bytes_max: u64,
-    /// Determines when a write is acknowledged.
-    pub durability: Durability,
-    /// Size of a WAL segment in bytes. Applies only to a new directory.
-    pub segment_bytes: u32,
-    /// Method used to make a write durable.
-    pub sync_method: SyncMethod,
-    /// Duration of one scrub pass, which checks the whole WAL for corruption. Zero disables it.
-    pub scrub_interval: Duration,
-    /// Free space accounting shared by the WALs of all shards on the same disk.
-    pub space: SharedSpace,
-}
 
 /// The result of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,17 +151,6 @@ pub enum Step<T> {
     Loading(Ticket),
 }
 
-/// Determines when a write is acknowledged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Durability {
-    /// After the write is on disk.
-    Commit,
-    /// Immediately. The write reaches the disk within this interval.
-    Interval(Duration),
-    /// Immediately. The write reaches the disk when the operating system or the store flushes it.
-    None,
-}
-
 /// A key visited by a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
@@ -290,6 +229,18 @@ pub trait Records {
     fn expiry_on_disk(&self, _token: Token, _key: &[u8]) -> Option<Option<WallTime>> {
         None
     }
+
+    /// Returns a reference to the value that [`Records::get`] has just returned for `key`, in
+    /// constant time. Later writes do not change the referenced bytes. With the default, `None`,
+    /// the caller copies the value.
+    fn share(&mut self, _token: Token, _key: &[u8]) -> Option<Bytes> {
+        None
+    }
+
+    /// Names the buffer from which the following mutations may borrow their values, until it is
+    /// withdrawn with `None`. The store may keep a reference to it instead of copying a value. By
+    /// default, the buffer is ignored.
+    fn offer(&mut self, _buffer: Option<Bytes>) {}
 
     /// Applies a mutation if its version is higher than the current one (last writer wins).
     ///
@@ -681,6 +632,7 @@ impl<S: Records + Log + Replicable + Keyspace> Storage for S {}
 pub mod parts {
     pub use std::time::Duration;
 
+    pub use bytes::Bytes;
     pub use gridkv_cluster::anti_entropy::TokenRange;
     pub use gridkv_cluster::{Instant, Mutation, Token, TokenKey, ValueType, Version, WallTime};
 

@@ -2,6 +2,9 @@
 
 use gridkv_cluster::{Mutation, ValueType, Version, WallTime};
 
+/// From this length on, in bytes, passing a value by reference is cheaper than copying it.
+pub const SHARED_VALUE_BYTES_MIN: usize = 32 << 10;
+
 /// The record of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
 
@@ -183,6 +184,14 @@ impl<D: Disk> Records for FileStorage<D> {
         apply_admitted(self, mutations, now);
         self.log.set_in_batch(false);
         self.memory_bytes_max = saved_limit;
+    }
+
+    fn share(&mut self, token: Token, key: &[u8]) -> Option<Bytes> {
+        self.cache.share(token, key)
+    }
+
+    fn offer(&mut self, buffer: Option<Bytes>) {
+        self.cache.offer(buffer);
     }
 
     fn prefetch(&self, tokens: &[Token]) {

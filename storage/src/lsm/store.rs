@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
@@ -140,6 +141,14 @@ impl Records for LsmStorage {
             assert!(is_newer, "the write is newer than the record");
             self.merge(*token, mutation, now, meta);
         }
+    }
+
+    fn share(&mut self, token: Token, key: &[u8]) -> Option<Bytes> {
+        self.cache.share(token, key)
+    }
+
+    fn offer(&mut self, buffer: Option<Bytes>) {
+        self.cache.offer(buffer);
     }
 
     fn prefetch(&self, tokens: &[Token]) {

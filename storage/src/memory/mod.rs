@@ -22,10 +22,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use eviction::{Lfu, Waiters};
 use fastrand::Rng;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{
+    Instant, Mutation, ShardRange, Token, TokenKey, ValueType, Version, WallTime,
+};
 
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, Lookup, Observer, Options, Patch,
@@ -154,9 +157,7 @@ impl MemoryStorage {
     /// The background counterpart of [`Self::reclaim`], which may also make a system call.
     fn reclaim_in_background(&mut self) {
         self.reclaim(RECLAIM_PER_TICK);
-        if self.table.needs_purge() {
-            self.table.purge_step();
-        }
+        self.table.purge_step();
     }
 
     /// Applies a deletion that has passed the version check.
@@ -186,7 +187,7 @@ impl MemoryStorage {
         let slot = self.reserve_memory(token, mutation, slot, now)?;
         if let Some(slot) = slot {
             let slot = self.table.overwrite(slot, mutation);
-            self.table.set_stamp(slot, stamp_at(now));
+            self.table.touch(slot, stamp_at(now));
         } else {
             self.table.insert(token, mutation, stamp_at(now));
             if let Some(lfu) = &mut self.lfu {
@@ -259,7 +260,7 @@ impl MemoryStorage {
             lfu.sketch.record(token);
         }
         let slot = self.find_live(token, key, now)?;
-        self.table.set_stamp(slot, stamp_at(now));
+        self.table.touch(slot, stamp_at(now));
         Some(slot)
     }
 
@@ -355,13 +356,20 @@ impl Records for MemoryStorage {
             return Lookup::Absent;
         };
         self.counters.hit_count += 1;
-        self.table.set_stamp(slot, stamp_at(now));
-        Lookup::Found(record(self.table.item(slot)))
+        Lookup::Found(record(self.table.touch(slot, stamp_at(now))))
     }
 
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         self.find_live(token, key, now)
             .map_or(Lookup::Absent, |slot| Lookup::Found(record(self.table.item(slot))))
+    }
+
+    fn share(&mut self, token: Token, key: &[u8]) -> Option<Bytes> {
+        self.table.share(self.table.find(token, key)?)
+    }
+
+    fn offer(&mut self, buffer: Option<Bytes>) {
+        self.table.offer(buffer);
     }
 
     fn apply(
@@ -654,8 +662,11 @@ fn entry(token: Token, item: Item<'_>) -> Entry<'_> {
     Entry { token, key: item.key(), version: item.version(), expires_at: item.expires_at() }
 }
 
-#[inline]
+#[inline(always)]
 fn record(item: Item<'_>) -> Record<'_> {
+    if let Some((value, version)) = item.plain_value() {
+        return Record { value, value_type: ValueType::String, version, expires_at: None };
+    }
     let value = item.value().expect("a tombstone is never returned as a record");
     let value_type = item.value_type();
     Record { value, value_type, version: item.version(), expires_at: item.expires_at() }

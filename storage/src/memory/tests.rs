@@ -422,3 +422,81 @@ fn same_seed_draws_the_same_keys() {
     assert_eq!(draw(1), draw(1));
     assert_ne!(draw(1), draw(2));
 }
+
+fn set(store: &mut MemoryStorage, number: u64, value: &[u8]) {
+    let mutation = Mutation::new(b"k", Some(value), version(number));
+    store.apply(contract::token_of(b"k"), &mutation, START).unwrap();
+}
+
+/// Writes a large value of ones from a receive buffer. Returns its address in that buffer.
+fn set_received(store: &mut MemoryStorage, value_offset: usize) -> *const u8 {
+    let mut buffer = crate::ReceivePool::default().allocate(value_offset + 100_000, value_offset);
+    buffer.spare().fill(1);
+    buffer.commit(value_offset + 100_000);
+    store.offer(Some(buffer.share()));
+    set(store, 1, &buffer.filled()[value_offset..]);
+    store.offer(None);
+    buffer.filled()[value_offset..].as_ptr()
+}
+
+#[test]
+fn shared_value_survives_every_change() {
+    let token = contract::token_of(b"k");
+    let changes: [&dyn Fn(&mut MemoryStorage); 4] = [
+        &|store| set(store, 2, &vec![2; 100_000]),
+        &|store| {
+            let patch = Patch { version: version(2), value_len: 100_000, apply: &|it| it.fill(2) };
+            assert_eq!(store.patch(token, b"k", patch, START), None);
+        },
+        &|store| store.clear(version(2)).unwrap(),
+        &|store| *store = MemoryStorage::new(&options(Tombstones::Drop)),
+    ];
+    for (change, (value_offset, is_adopted)) in
+        changes.iter().flat_map(|it| [(it, (29, true)), (it, (5_000, false))])
+    {
+        let mut store = MemoryStorage::new(&options(Tombstones::Drop));
+        let address = set_received(&mut store, value_offset);
+        let shared = store.share(token, b"k").unwrap();
+        assert_eq!(shared.as_ptr() == address, is_adopted);
+        assert_eq!(
+            store.find_record(token, b"k").unwrap().value.as_ptr_range(),
+            shared.as_ptr_range()
+        );
+        assert!((100_000..120_000).contains(&store.stats().memory_bytes));
+        change(&mut store);
+        while store.next_tick_at().is_some() {
+            store.tick(Instant::ZERO);
+        }
+        set(&mut store, 3, &vec![3; 100_000]);
+        assert!(shared == vec![1; 100_000]);
+    }
+}
+
+#[test]
+fn memory_of_shared_values_is_reused() {
+    let mut store = MemoryStorage::new(&options(Tombstones::Drop));
+    set_received(&mut store, 0);
+    for number in 2..100 {
+        let _shared = store.share(contract::token_of(b"k"), b"k").unwrap();
+        set(&mut store, number, &vec![2; 100_000]);
+    }
+    assert!(store.stats().fragmentation_bytes < 150_000);
+}
+
+#[test]
+fn keys_differing_in_one_byte_are_distinct() {
+    for len in 1..40 {
+        let mut store =
+            MemoryStorage::with_token_fn(&options(Tombstones::Drop), Arc::new(|_| Token(1)));
+        store
+            .apply(Token(1), &Mutation::new(&vec![0; len], Some(b"v"), version(1)), START)
+            .unwrap();
+        assert_ne!(store.get(Token(1), &vec![0; len], START), Lookup::Absent);
+        assert_eq!(store.get(Token(1), &vec![0; len + 1], START), Lookup::Absent);
+        for position in 0..len {
+            let mut other = vec![0; len];
+            other[position] = 1;
+            assert_eq!(store.get(Token(1), &other, START), Lookup::Absent);
+        }
+    }
+}

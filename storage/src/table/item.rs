@@ -6,7 +6,7 @@
 //!    lengths  31..16 node   15..9 key_len   8..0 value_len; all ones = tombstone
 //!
 //!  long header, 20 bytes
-//!    word     38..23 node   22..6 key_len     5..3 type   2  has_expiry   1  1   0  1
+//!    word     39 is_indirect   38..23 node   22..6 key_len   5..3 type   2  has_expiry   1  1   0  1
 //!    lengths  31..0  value_len; all ones = tombstone
 //!    timestamp, 8 bytes
 //!
@@ -16,6 +16,8 @@
 //! The short header fits keys of up to 127 bytes, values of up to 510 bytes, and timestamps before
 //! the year 2109. For longer records, 8 additional bytes matter little. The lowest bit of a cell
 //! distinguishes an item from a [hole](super::heap).
+//!
+//! An indirect item holds the address of its value in place of the value.
 //!
 //! A tombstone with an expiry is an expired record whose value has been freed.
 //!
@@ -30,6 +32,7 @@ use std::slice;
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{Mutation, NodeId, Timestamp, ValueType, Version, WallTime, receipts};
 
+use crate::arena::VALUE_ALIGNMENT;
 use crate::backend::Patch;
 
 /// Maximum key length of an item, in bytes.
@@ -48,7 +51,6 @@ const LENGTHS_OFFSET: usize = size_of::<u64>();
 const SHORT_BYTES: usize = 12;
 const LONG_BYTES: usize = 20;
 const EXPIRY_BYTES: usize = 6;
-pub(super) const VALUE_ALIGNMENT: usize = 8;
 
 const SHORT_KEY_BITS: u32 = 7;
 const SHORT_VALUE_BITS: u32 = 9;
@@ -56,6 +58,7 @@ const SHORT_NODE_SHIFT: u32 = SHORT_KEY_BITS + SHORT_VALUE_BITS;
 const SHORT_TOMBSTONE: u32 = (1 << SHORT_VALUE_BITS) - 1;
 const LONG_KEY_BITS: u32 = 17;
 const LONG_NODE_SHIFT: u32 = FLAG_BITS + LONG_KEY_BITS;
+const LONG_IS_INDIRECT: u64 = 1 << (LONG_NODE_SHIFT + u16::BITS);
 const LONG_TOMBSTONE: u32 = u32::MAX;
 
 const _: () = assert!(SHORT_NODE_SHIFT + u16::BITS == u32::BITS);
@@ -198,9 +201,32 @@ pub(super) const fn encoded_len(mutation: &Mutation<'_>) -> usize {
 /// `mutation` borrows.
 pub(super) unsafe fn write_item(base: *mut u8, mutation: &Mutation<'_>) {
     let header = Header::from_mutation(mutation);
-    // SAFETY: the caller guarantees that `base` is valid for the header, the optional expiry, the
-    // key and the value, in this order, and that it overlaps neither the source key nor the source
-    // value.
+    // SAFETY: guaranteed by the caller.
+    unsafe { write_parts(base, header, mutation) }
+}
+
+/// Returns an indirect item for a mutation with a long value. It is valid for as long as the value.
+pub(super) fn indirect_item(mutation: &Mutation<'_>) -> Vec<u8> {
+    let mut header = Header::from_mutation(mutation);
+    assert!(header.is_long() && !header.is_tombstone());
+    header.word |= LONG_IS_INDIRECT;
+    let address = mutation.value.unwrap_or_default().as_ptr().expose_provenance().to_ne_bytes();
+    let mut item = vec![0; header.value_offset() + address.len()];
+    // SAFETY: the new vector has space for all parts.
+    unsafe {
+        write_parts(item.as_mut_ptr(), header, &Mutation { value: Some(&address), ..*mutation });
+    }
+    item
+}
+
+/// Writes `header`, followed by the expiry, the key and the value of `mutation`.
+///
+/// # Safety
+///
+/// `base` must be valid for writes of these parts, and overlap nothing that `mutation` borrows.
+#[inline(always)]
+unsafe fn write_parts(base: *mut u8, header: Header, mutation: &Mutation<'_>) {
+    // SAFETY: guaranteed by the caller.
     unsafe {
         header.write(base, mutation.version);
         if let Some(expires_at) = mutation.expires_at {
@@ -290,19 +316,58 @@ impl<'a> Item<'a> {
         self.bytes(header.key_offset(), header.key_len())
     }
 
+    /// Compares the key. For the most common lengths, two overlapping loads replace `memcmp`.
+    #[inline(always)]
+    pub(crate) fn has_key(self, other: &[u8]) -> bool {
+        fn ends_match<const LEN: usize>(a: &[u8], b: &[u8]) -> bool {
+            a.first_chunk::<LEN>() == b.first_chunk() && a.last_chunk::<LEN>() == b.last_chunk()
+        }
+        #[cold]
+        fn all_match(a: &[u8], b: &[u8]) -> bool {
+            a == b
+        }
+        let key = self.key();
+        key.len() == other.len()
+            && match key.len() {
+                8..=16 => ends_match::<8>(key, other),
+                17..=32 => ends_match::<16>(key, other),
+                _ => all_match(key, other),
+            }
+    }
+
+    /// Returns the value and version of a short string without an expiry, with a single test of the
+    /// flags. Returns `None` for any other item.
+    #[inline(always)]
+    pub(crate) fn plain_value(self) -> Option<(&'a [u8], Version)> {
+        let Header { word, lengths } = self.header();
+        let header = Header { word: IS_ITEM, lengths };
+        if word & FLAG_MASK != header.word || header.is_tombstone() {
+            return None;
+        }
+        let (timestamp, node) =
+            (Timestamp(word >> FLAG_BITS), NodeId((lengths >> SHORT_NODE_SHIFT) as u16));
+        Some((self.bytes(header.value_offset(), header.value_len()), Version { timestamp, node }))
+    }
+
     /// Returns the value, or `None` for a tombstone.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn value(self) -> Option<&'a [u8]> {
         let header = self.header();
+        if header.is_long() && header.word & LONG_IS_INDIRECT != 0 {
+            let address = self.bytes(header.value_offset(), size_of::<usize>()).first_chunk()?;
+            let value = with_exposed_provenance(usize::from_ne_bytes(*address));
+            // SAFETY: the heap keeps the value of an indirect item for as long as the item.
+            return Some(unsafe { slice::from_raw_parts(value, header.value_len()) });
+        }
         (!header.is_tombstone()).then(|| self.bytes(header.value_offset(), header.value_len()))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn value_type(self) -> ValueType {
         ValueType::of_number((self.header().word & FLAG_MASK) >> TYPE_SHIFT).unwrap_or_default()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn version(self) -> Version {
         let header = self.header();
         if header.is_long() {
@@ -315,7 +380,7 @@ impl<'a> Item<'a> {
         Version { timestamp: Timestamp(header.word >> FLAG_BITS), node }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn expires_at(self) -> Option<WallTime> {
         let header = self.header();
         if !header.has_expiry() {

@@ -16,8 +16,6 @@
 //!
 //! The table neither compares versions nor knows the time; [`crate::memory`] does both.
 
-#[expect(unsafe_code, reason = "maps and purges memory")]
-mod arena;
 mod bucket;
 pub(crate) mod chunks;
 mod directory;
@@ -35,6 +33,7 @@ mod tests;
 
 use std::num::{NonZeroU32, NonZeroU64};
 
+use bytes::Bytes;
 use fastrand::Rng;
 use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
@@ -49,6 +48,8 @@ pub(crate) use sweep::{Sweep, Teardown};
 
 /// Number of tokens that [`Table::prefetch`] handles per batch.
 const PREFETCH_BATCH: usize = 32;
+/// A table with fewer bytes of items stays in the CPU cache without prefetching.
+const PREFETCH_BYTES_MIN: u64 = 128 << 10;
 /// Number of buckets that a prefetch probes per token. Few items are farther from their home
 /// bucket.
 const PROBE_COUNT_MAX: usize = 4;
@@ -160,7 +161,7 @@ impl Table {
         Self { items, directory, totals, array_bytes: 0, timestamp_max }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn find(&self, token: Token, key: &[u8]) -> Option<SlotRef> {
         debug_assert_eq!(token, (self.items.locator.token_of)(key));
         let position = self.items.locator.range.position(token);
@@ -204,17 +205,31 @@ impl Table {
         self.items.heap.item(slot_ref.slot)
     }
 
+    /// Returns a reference to the value of a large item.
+    pub(crate) fn share(&mut self, slot_ref: SlotRef) -> Option<Bytes> {
+        self.items.heap.share(slot_ref.slot)
+    }
+
+    /// See [`Records::offer`](crate::Records::offer).
+    pub(crate) fn offer(&mut self, buffer: Option<Bytes>) {
+        self.items.heap.offer(buffer);
+    }
+
     /// Returns the access stamp of an item. See `stamp_at`.
     pub(crate) const fn stamp(slot_ref: SlotRef) -> u16 {
         slot_ref.slot.stamp()
     }
 
-    #[inline]
-    pub(crate) fn set_stamp(&mut self, slot_ref: SlotRef, stamp: u16) {
+    /// Sets the access stamp of an item, and returns the item.
+    #[inline(always)]
+    pub(crate) fn touch(&mut self, slot_ref: SlotRef, stamp: u16) -> Item<'_> {
+        let item = self.items.heap.item(slot_ref.slot);
         // Write only if the stamp changed, so that the cache line stays clean.
         if slot_ref.slot.stamp() != stamp {
-            self.set_slot(slot_ref, slot_ref.slot.with_stamp(stamp));
+            let segment = self.directory.segment_mut(slot_ref.segment());
+            segment.set_slot(slot_ref.location(), slot_ref.slot.with_stamp(stamp));
         }
+        item
     }
 
     fn set_slot(&mut self, slot_ref: SlotRef, slot: HeapSlot) {
@@ -344,7 +359,7 @@ impl Table {
         self.items.heap.needs_purge()
     }
 
-    /// Releases up to 2 MiB of free memory to the kernel, with one system call.
+    /// Releases up to 2 MiB of surplus memory to the kernel, with at most one system call.
     pub(crate) fn purge_step(&mut self) {
         self.items.heap.purge_step();
     }
@@ -365,22 +380,26 @@ impl Table {
 
     /// Prefetches the memory that lookups of `tokens` will access.
     pub(crate) fn prefetch(&self, tokens: &[Token]) {
+        if self.totals.item_bytes < PREFETCH_BYTES_MIN {
+            return;
+        }
         for tokens in tokens.chunks(PREFETCH_BATCH) {
             let mut probes = [None; PREFETCH_BATCH];
             for (token, probe) in tokens.iter().zip(&mut probes) {
                 let position = self.items.locator.range.position(*token);
                 let segment = self.directory.segment(self.directory.index_of(position));
-                *probe = segment.start_probe(position);
+                *probe = segment.start_probe(position).map(|it| (it, Tag::from_token(token.0)));
             }
+            // Each round moves the unfinished probes to the front.
+            let mut count = tokens.len();
             for _ in 0..PROBE_COUNT_MAX {
-                let mut is_done = true;
-                for (token, probe) in tokens.iter().zip(&mut probes) {
-                    let tag = Tag::from_token(token.0);
-                    *probe = probe.and_then(|probe| probe.advance(tag, &self.items.heap));
-                    is_done &= probe.is_none();
-                }
-                if is_done {
-                    break;
+                for index in 0..std::mem::take(&mut count) {
+                    if let Some((probe, tag)) = probes[index]
+                        && let Some(next) = probe.advance(tag, &self.items.heap)
+                    {
+                        probes[count] = Some((next, tag));
+                        count += 1;
+                    }
                 }
             }
         }

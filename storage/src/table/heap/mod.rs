@@ -26,22 +26,25 @@
 //!
 //! # Safety
 //!
-//! The table's unsafe code is in this file, `arena.rs`, `item.rs` and `cpu.rs`. It relies on these
+//! The table's unsafe code is in this module, `arena`, `item` and `cpu`. It relies on these
 //! invariants:
 //!
 //! - A table passes its heap only slots that this heap returned and that have not been freed since.
 //! - The cell of such a slot holds an item written by `write_item`, and no other slot refers to it.
 //! - An [`Item`] borrows the heap, so it can neither outlive its cell nor observe a change to it.
 
+mod large;
 #[cfg(test)]
 mod tests;
 
 use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_provenance_mut};
 
+use bytes::Bytes;
 use gridkv_cluster::Mutation;
 
-use super::arena::{Arena, UNIT_BYTES};
-use super::item::{Item, VALUE_ALIGNMENT, encoded_len, patch_item, write_item};
+use self::large::LargeItem;
+use super::item::{Item, encoded_len, patch_item, write_item};
+use crate::arena::{Arena, UNIT_BYTES, VALUE_ALIGNMENT};
 use crate::backend::Patch;
 use crate::cpu::prefetch_line;
 
@@ -73,6 +76,9 @@ const CELL_UNIT: usize = 4;
 /// Number of size classes per doubling.
 const CLASS_STEPS: usize = 32;
 const CLASS_COUNT: usize = class_of(CELL_BYTES_MAX) + 1;
+
+/// Number of large items that one step of a retired heap examines.
+const RETIRED_ITEMS_PER_STEP: usize = 256;
 
 /// A size class is sparse when more than one in this many of its cells are holes.
 const SPARSE_DIVISOR: usize = 32;
@@ -230,13 +236,6 @@ impl Page {
     }
 }
 
-/// An item with its own extent. Both fields are 0 if the number is unused.
-#[derive(Clone, Copy)]
-struct Extent {
-    address: usize,
-    bytes: usize,
-}
-
 /// A size class: all cells of one size.
 #[derive(Default)]
 struct SizeClass {
@@ -280,8 +279,12 @@ pub(crate) struct Heap {
     free_pages: Vec<u32>,
     classes: Box<[SizeClass]>,
     sparse_classes: Vec<usize>,
-    large: Vec<Extent>,
+    large: Vec<LargeItem>,
     free_large: Vec<u32>,
+    /// The buffer whose value may be adopted.
+    offered: Option<Bytes>,
+    /// The memory of the items with adopted values.
+    adopted_bytes: usize,
 }
 
 impl Heap {
@@ -294,6 +297,8 @@ impl Heap {
             sparse_classes: Vec::new(),
             large: Vec::new(),
             free_large: Vec::new(),
+            offered: None,
+            adopted_bytes: 0,
         }
     }
 
@@ -346,10 +351,13 @@ impl Heap {
 
     /// Adds an item with stamp 0.
     pub(super) fn insert(&mut self, mutation: &Mutation<'_>) -> HeapSlot {
+        if let Some(value) = self.adoptable(mutation) {
+            return self.adopt(mutation, value);
+        }
         let bytes = encoded_len(mutation);
         let slot = match self.allocate_cell(bytes) {
             Some(cell) => HeapSlot(u64::from(cell)),
-            None => HeapSlot(u64::from(self.add_large(bytes)) | IS_LARGE),
+            None => self.allocate_large(bytes),
         };
         self.write(slot, mutation)
     }
@@ -366,7 +374,10 @@ impl Heap {
 
     /// Replaces an item, in place if it fits its cell with little slack. The stamp is preserved.
     pub(super) fn overwrite(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
-        if fits_cell(encoded_len(mutation), self.bytes_of(slot)) {
+        if fits_cell(encoded_len(mutation), self.bytes_of(slot))
+            && self.is_writable(slot)
+            && self.adoptable(mutation).is_none()
+        {
             return self.write(slot, mutation);
         }
         self.free(slot);
@@ -377,6 +388,9 @@ impl Heap {
     pub(super) fn patch(&mut self, slot: HeapSlot, patch: Patch<'_>) -> bool {
         let cell_bytes = self.bytes_of(slot);
         assert!(!self.item(slot).is_tombstone(), "a tombstone cannot be patched");
+        if !self.is_writable(slot) {
+            return false;
+        }
         // SAFETY: the cell holds an item with a value, and the heap is borrowed exclusively.
         // `fits_cell` accepts only sizes that fit into the cell.
         unsafe { patch_item(self.address(slot), patch, |bytes| fits_cell(bytes, cell_bytes)) }
@@ -385,13 +399,7 @@ impl Heap {
     pub(super) fn free(&mut self, slot: HeapSlot) {
         let number = slot.cell();
         if slot.is_large() {
-            let free = Extent { address: 0, bytes: 0 };
-            let large = std::mem::replace(&mut self.large[number as usize], free);
-            self.free_large.push(number);
-            // SAFETY: this extent was allocated by `add_large`, and its only reference was just
-            // removed.
-            unsafe { self.arena.deallocate(large.address, large.bytes) };
-            return;
+            return self.free_large(number);
         }
         assert_eq!(self.hole_index(number), None, "double free of a cell");
         let cell_bytes = self.page(number).cell_bytes();
@@ -463,19 +471,6 @@ impl Heap {
         Some(())
     }
 
-    /// Allocates an extent for a large item, and returns its number.
-    fn add_large(&mut self, bytes: usize) -> u32 {
-        let bytes = bytes.next_multiple_of(UNIT_BYTES);
-        let large = Extent { address: self.arena.allocate(bytes), bytes };
-        if let Some(number) = self.free_large.pop() {
-            self.large[number as usize] = large;
-            return number;
-        }
-        assert!(self.large.len() < 1 << CELL_BITS, "the number of large items must fit in a slot");
-        self.large.push(large);
-        self.large.len() as u32 - 1
-    }
-
     /// Shrinks a size class by its last cell, which must be neither an item nor in the hole list.
     /// Frees the last page if it becomes empty.
     fn pop_cell(&mut self, class: usize) {
@@ -498,7 +493,7 @@ impl Heap {
 
     /// Returns the physical memory in bytes, including holes and free extents.
     pub(super) const fn resident_bytes(&self) -> usize {
-        self.arena.resident_bytes()
+        self.arena.resident_bytes() + self.adopted_bytes
     }
 
     /// Returns true if any size class has many holes.
@@ -511,9 +506,13 @@ impl Heap {
         self.arena.needs_purge()
     }
 
-    /// Releases some free memory to the kernel, with one system call.
+    /// Releases some surplus memory to the kernel, with at most one system call.
+    #[inline]
     pub(super) fn purge_step(&mut self) {
-        self.arena.purge_step();
+        self.arena.collect_returned();
+        if self.needs_purge() {
+            self.arena.purge_step();
+        }
     }
 
     /// Performs or returns the next step of defragmentation.
@@ -569,13 +568,16 @@ impl Heap {
 
     /// Discards all items, so that their memory can be released incrementally.
     pub(super) fn retire(self) -> RetiredHeap {
-        RetiredHeap { arena: self.arena, credit_bytes: 0 }
+        let Self { arena, large, adopted_bytes, .. } = self;
+        RetiredHeap { arena, large, adopted_bytes, credit_bytes: 0 }
     }
 }
 
 /// The memory of a discarded heap.
 pub(super) struct RetiredHeap {
     arena: Arena,
+    large: Vec<LargeItem>,
+    adopted_bytes: usize,
     /// Unused release budget from earlier steps, in bytes.
     credit_bytes: usize,
 }
@@ -583,12 +585,20 @@ pub(super) struct RetiredHeap {
 impl RetiredHeap {
     /// Returns the remaining physical memory, in bytes.
     pub(super) const fn resident_bytes(&self) -> usize {
-        self.arena.resident_bytes()
+        self.arena.resident_bytes() + self.adopted_bytes
     }
 
     /// Releases [`PAGE_BYTES`] per call on average: nothing in most calls, and a huge page in some.
-    /// Returns that average, or `None` once nothing is left.
+    /// Returns that average, or the size of an adopted item, or `None` once nothing is left.
     pub(super) fn step(&mut self) -> Option<usize> {
+        // Drop the references first, because the arena skips chunks that are still referenced.
+        if !self.large.is_empty() {
+            let mut items = std::iter::from_fn(|| self.large.pop()).take(RETIRED_ITEMS_PER_STEP);
+            let bytes =
+                items.find(LargeItem::is_reference_counted).map_or(0, |it| it.adopted_bytes());
+            self.adopted_bytes -= bytes;
+            return Some(bytes);
+        }
         self.credit_bytes += PAGE_BYTES;
         // SAFETY: the heap is gone, so no slot can be resolved to an address any more.
         let bytes = unsafe { self.arena.teardown_step(self.credit_bytes) }?;

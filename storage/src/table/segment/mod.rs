@@ -172,12 +172,12 @@ impl Probe<'_> {
     #[inline]
     pub(super) fn advance(self, tag: Tag, heap: &Heap) -> Option<Self> {
         let bucket = &self.segment.buckets[self.index];
-        let mut is_found = false;
-        for slot in bucket.candidates(tag) {
+        // A second slot with the same tag is too rare to look for.
+        if let Some(slot) = bucket.candidates(tag).next() {
             heap.prefetch(bucket.slot(slot));
-            is_found = true;
+            return None;
         }
-        if is_found || bucket.overflow_count() == 0 {
+        if bucket.overflow_count() == 0 {
             return None;
         }
         let index = self.segment.next_bucket(self.index);
@@ -240,7 +240,7 @@ impl Segment {
     }
 
     /// Looks up the item of a key by probing from its home bucket.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find(
         &self,
         position: u64,
@@ -253,7 +253,7 @@ impl Segment {
             let bucket = &self.buckets[index];
             for slot in bucket.candidates(tag) {
                 let heap_slot = bucket.slot(slot);
-                if heap.item(heap_slot).key() == key {
+                if heap.item(heap_slot).has_key(key) {
                     return Some((Location::new(index, slot), heap_slot));
                 }
             }
